@@ -21,8 +21,8 @@ from collections.abc import Sequence
 from typing import ClassVar, TextIO
 
 from nodeagent.commands.main_parser import make_parser, with_current_verb
-from nodeagent.errors import Exit, HostError, NodeagentError
-from nodeagent.machine.adapters import standard_streams
+from nodeagent.core.errors import Exit, HostError, NodeagentError
+from nodeagent.machine.terminal import standard_streams
 
 __all__ = ["main", "make_parser"]
 

@@ -21,8 +21,9 @@ import zipfile
 from collections.abc import Sequence
 from pathlib import Path
 
-from nodeagent.errors import HostError, UsageError
-from nodeagent.machine.adapters import release_build, release_file, release_tools
+from nodeagent.core.errors import HostError, UsageError
+from nodeagent.machine.release import builder as release_builder
+from nodeagent.machine.release import inspect_file, pip_and_shiv
 
 ROOT = Path(__file__).resolve().parent.parent
 DIST, BUILD = ROOT / "dist", ROOT / "build"
@@ -45,15 +46,15 @@ def build_files(wheel: Path, processors: Sequence[str]) -> None:
     """Build the self-contained files, in the wheel's directory."""
     with tempfile.TemporaryDirectory(dir=BUILD) as site, zipfile.ZipFile(wheel) as archive:
         archive.extractall(site)
-        package = release_build.read_package(Path(site, "nodeagent"))
+        package = release_builder.read_package(Path(site, "nodeagent"))
     for processor in processors:
         file = wheel.with_name(package.file_name(processor))
         try:
-            release_build.build(package, processor, file, CACHE)
+            release_builder.build(package, processor, file, CACHE)
         except HostError as error:  # its hint is for a laptop
             sys.exit(f"could not {error.operation} {error.target}: {error.cause}")
         except UsageError:
-            sys.exit(f"{processor} is not one of {', '.join(release_build.PROCESSORS)}")
+            sys.exit(f"{processor} is not one of {', '.join(release_builder.PROCESSORS)}")
 
 
 def publish(made: Path, version: str, dist: Path) -> None:
@@ -61,9 +62,9 @@ def publish(made: Path, version: str, dist: Path) -> None:
 
     Of what was there, only this same build's files for other processors stay.
     """
-    identity = release_file.release_identity(next(made.glob("*.pyz")))
+    identity = inspect_file.release_identity(next(made.glob("*.pyz")))
     for old in dist.glob("nodeagent-*.pyz"):
-        if not (made / old.name).exists() and release_file.is_release(old, identity):
+        if not (made / old.name).exists() and inspect_file.is_release(old, identity):
             shutil.copy(old, made)
     page = [sys.executable, "-m", "tools.release_page", str(made), version]
     if subprocess.run(page, cwd=ROOT, timeout=60).returncode:
@@ -77,7 +78,7 @@ def publish(made: Path, version: str, dist: Path) -> None:
 
 
 def main(processors: Sequence[str]) -> None:
-    os.environ["SOURCE_DATE_EPOCH"] = release_tools.SOURCE_DATE_EPOCH
+    os.environ["SOURCE_DATE_EPOCH"] = pip_and_shiv.SOURCE_DATE_EPOCH
     started = time.monotonic()
     BUILD.mkdir(exist_ok=True)
     with (BUILD / "lock").open("w") as lock, tempfile.TemporaryDirectory(dir=BUILD) as scratch:
@@ -94,4 +95,4 @@ def main(processors: Sequence[str]) -> None:
 
 
 if __name__ == "__main__":
-    main(sys.argv[1:] or release_build.PROCESSORS)
+    main(sys.argv[1:] or release_builder.PROCESSORS)

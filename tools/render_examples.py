@@ -5,8 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 from typing import get_args
 
-from nodeagent.errors import Secret
-from nodeagent.operations.provision import cloud_config
+from nodeagent.core.errors import Secret
+from nodeagent.laptop.user_data import cloud_config
 from nodeagent.spec import spec
 
 EXAMPLES = Path(__file__).resolve().parent.parent / "cloud-init"

@@ -6,10 +6,12 @@ from pathlib import Path
 
 from argparse_manpage.manpage import Manpage
 
-from nodeagent import __version__, paths
-from nodeagent.commands import completion, main_parser
+from nodeagent import __version__
+from nodeagent.commands import main_parser
+from nodeagent.commands.other import completion
 from nodeagent.commands.verbs import PUBLIC_VERBS
-from nodeagent.machine.adapters.files import LocalFiles
+from nodeagent.core import paths
+from nodeagent.machine.linux.files import LocalFiles
 from tools.reference import parsers
 
 HERE = Path(__file__).parents[1] / "nodeagent/data/shell"

@@ -1,1 +1,1 @@
-"""The agent under systemd: its loop, what runs before the daemons start, and its reports."""
+"""The first program: what runs as root on every node, for as long as the node does."""

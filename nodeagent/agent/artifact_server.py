@@ -2,7 +2,7 @@
 
 Every server does so, so a cluster needs no other hosting, and no server is special. The files are
 sent over plain HTTP to any client: user-data names them by their SHA-256, and a machine accepts
-nothing else. `machine/adapters/file_server.py` is the HTTP server; this module decides where it
+nothing else. `machine/network/file_server.py` is the HTTP server; this module decides where it
 listens and which files it has.
 """
 
@@ -15,13 +15,13 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Protocol
 
-from nodeagent import paths
-from nodeagent.converge.cycle import Cycle
-from nodeagent.errors import HostError
-from nodeagent.features.backups import retention
+from nodeagent.agent.converge.cycle import Cycle
+from nodeagent.agent.features.backups import retention
+from nodeagent.agent.steps.node import identity
+from nodeagent.core import paths
+from nodeagent.core.errors import HostError
 from nodeagent.machine.protocols import Files
 from nodeagent.spec.spec import NodeSpec
-from nodeagent.steps.node import identity
 
 log = logging.getLogger(__name__)
 

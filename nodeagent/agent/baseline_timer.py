@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from nodeagent import paths
-from nodeagent.converge.background_job import BackgroundJob
-from nodeagent.converge.changes import StartTransientUnit
-from nodeagent.converge.cycle import Cycle
+from nodeagent.agent.converge.background_job import BackgroundJob
+from nodeagent.agent.converge.changes import StartTransientUnit
+from nodeagent.agent.converge.cycle import Cycle
+from nodeagent.core import paths
 from nodeagent.machine.protocols import Host
 from nodeagent.spec.spec import NodeSpec
 

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from nodeagent.machine.frozen_dataclass import frozen_dataclass
-from nodeagent.steps.records.kv_keys import KvKeys
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.shared.records.kv_keys import KvKeys
 
 # A new worker has to be admitted, and to get through the firewall for the cluster's own ports.
 STEPS_FOR_TOKEN_REQUEST = frozenset({"ports", "access"})
@@ -25,7 +25,7 @@ class Readers:
     """The parts of the agent that depend on some keys."""
 
     steps: frozenset[str] = frozenset()  # by name
-    has_publisher: bool = False  # the thread of features/services/publish_ingress_list.py
+    has_publisher: bool = False  # the thread of agent/features/services/publish_ingress_list.py
 
 
 def find_readers(keys: KvKeys, changed_keys: Iterable[str]) -> Readers | None:

@@ -1,9 +1,10 @@
 """The agent's loop: run a cycle, report the node's state, and sleep until the next round.
 
 `Loop.run` is the whole of it. Each round reads the spec again, runs one cycle over all steps
-(`converge/cycle.py`), and reports the result to systemd, the status file, Prometheus and Consul.
-How long it then sleeps depends on the node's state; a thread of `watchers.py` ends the sleep when
-there is an event. The verbs `apply` and `leave` run the same loop, until the node is ready.
+(`agent/converge/cycle.py`), and reports the result to systemd, the status file, Prometheus and
+Consul. How long it then sleeps depends on the node's state; a thread of `watchers.py` ends the
+sleep when there is an event. The verbs `apply` and `leave` run the same loop, until the node is
+ready.
 
 A full round runs all steps. Between two of them there may be partial rounds, which run only the
 steps that are not done, and those that an event concerns. They never postpone a full round.
@@ -20,24 +21,24 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from nodeagent import paths
 from nodeagent.agent import watchers
-from nodeagent.agent.health_reports import HealthReports
-from nodeagent.agent.status import StatusFile
-from nodeagent.agent.timeline import Timeline
+from nodeagent.agent.converge import pause
+from nodeagent.agent.converge.cycle import Apply, Cycle, StepResult, run_cycle
+from nodeagent.agent.converge.plan import AnyStep
+from nodeagent.agent.reporting.health_reports import HealthReports
+from nodeagent.agent.reporting.status import StatusFile
+from nodeagent.agent.reporting.timeline import Timeline
+from nodeagent.agent.steps.consul import acl
+from nodeagent.agent.steps.node import resolve_spec
+from nodeagent.agent.steps.node.identity import former_name, recorded_role
 from nodeagent.agent.wakeup_rate_limit import RateLimit
 from nodeagent.agent.wakeups import Wakeups
-from nodeagent.converge import pause
-from nodeagent.converge.cycle import Apply, Cycle, StepResult, run_cycle
-from nodeagent.converge.plan import AnyStep
-from nodeagent.errors import HostError, SpecError
-from nodeagent.machine.frozen_dataclass import frozen_dataclass
+from nodeagent.core import paths
+from nodeagent.core.errors import HostError, SpecError
+from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.protocols import Host
 from nodeagent.spec import spec as spec_module
 from nodeagent.spec.spec import NodeSpec, Spec
-from nodeagent.steps.consul import acl
-from nodeagent.steps.node import resolve_spec
-from nodeagent.steps.node.identity import former_name, recorded_role
 
 log = logging.getLogger(__name__)
 

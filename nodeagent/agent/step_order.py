@@ -4,22 +4,22 @@ Each cycle begins at the top. A step runs once all steps that it `requires` are 
 to be listed above it. docs/how-it-works.md says in one line what each step ensures.
 """
 
-from nodeagent.converge.plan import AnyStep
-from nodeagent.features.disk import image_gc
-from nodeagent.features.drain import step as drain
-from nodeagent.features.ports import firewall
-from nodeagent.features.updates import step as updates
-from nodeagent.steps.classic import engine_credentials, engine_port
-from nodeagent.steps.consul import acl, quorum, register_node_services, secret_files
-from nodeagent.steps.consul import step as consul
-from nodeagent.steps.disruption.guard import guarded
-from nodeagent.steps.engine import rolling_restart
-from nodeagent.steps.engine import step as engine
-from nodeagent.steps.node import dns, enable_memory_cgroup, identity, metadata_block
-from nodeagent.steps.node.adoption import defer_while_as_found
-from nodeagent.steps.node.wait_for_packages import after_packages
-from nodeagent.steps.swarm import manage_members, node_labels
-from nodeagent.steps.swarm import step as swarm
+from nodeagent.agent.converge.plan import AnyStep
+from nodeagent.agent.features.disk import image_gc
+from nodeagent.agent.features.drain import step as drain
+from nodeagent.agent.features.ports import firewall
+from nodeagent.agent.features.updates import step as updates
+from nodeagent.agent.steps.classic import engine_credentials, engine_port
+from nodeagent.agent.steps.consul import acl, quorum, register_node_services, secret_files
+from nodeagent.agent.steps.consul import step as consul
+from nodeagent.agent.steps.disruption.guard import guarded
+from nodeagent.agent.steps.engine import rolling_restart
+from nodeagent.agent.steps.engine import step as engine
+from nodeagent.agent.steps.node import dns, enable_memory_cgroup, identity, metadata_block
+from nodeagent.agent.steps.node.adopted_engine import defer_while_as_found
+from nodeagent.agent.steps.node.wait_for_packages import after_packages
+from nodeagent.agent.steps.swarm import manage_members, node_labels
+from nodeagent.agent.steps.swarm import step as swarm
 
 _LATER_STEPS: tuple[AnyStep, ...] = (
     defer_while_as_found(enable_memory_cgroup.STEP),

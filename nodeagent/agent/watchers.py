@@ -6,18 +6,18 @@ import contextlib
 import threading
 from functools import partial
 
-from nodeagent import paths
+from nodeagent.agent.converge.cycle import Cycle
 from nodeagent.agent.key_changes import find_readers
+from nodeagent.agent.steps.classic import membership
+from nodeagent.agent.steps.consul import quorum
+from nodeagent.agent.steps.swarm import native_or_classic
 from nodeagent.agent.wakeups import Wakeups
-from nodeagent.converge.cycle import Cycle
-from nodeagent.errors import HostError
+from nodeagent.core import paths
+from nodeagent.core.errors import HostError
 from nodeagent.machine.model import Callback
 from nodeagent.machine.protocols import Host
+from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.spec.spec import Spec
-from nodeagent.steps.classic import membership
-from nodeagent.steps.consul import quorum
-from nodeagent.steps.records.kv_keys import KvKeys
-from nodeagent.steps.swarm import mode
 
 
 def watch(
@@ -54,7 +54,7 @@ def watch(
     def on_primary() -> None:
         is_classic = False
         with contextlib.suppress(HostError):  # dockerd cannot be read: the timer has to do
-            is_classic = mode.decide(spec, host).is_classic
+            is_classic = native_or_classic.decide(spec, host).is_classic
         if is_classic:
             host.consul.watch(membership.LEADER_KEY, lambda _changed_keys: wake(), stop)
 

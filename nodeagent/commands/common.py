@@ -9,16 +9,17 @@ import sys
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from nodeagent import paths
 from nodeagent.commands.verbs import VERBS
-from nodeagent.errors import Exit, HostError, NotRootError, UsageError
+from nodeagent.core import paths
+from nodeagent.core.errors import Exit, HostError, NotRootError, UsageError
 
 if TYPE_CHECKING:
-    from nodeagent.agent import main_loop, status
-    from nodeagent.converge.cycle import Cycle
-    from nodeagent.converge.plan import AnyStep
-    from nodeagent.machine.adapters.steps_socket import StepCallback
+    from nodeagent.agent import main_loop
+    from nodeagent.agent.converge.cycle import Cycle
+    from nodeagent.agent.converge.plan import AnyStep
+    from nodeagent.agent.reporting import status
     from nodeagent.machine.model import JsonObject
+    from nodeagent.machine.process.steps_socket import StepCallback
     from nodeagent.machine.protocols import Host
     from nodeagent.spec.spec import NodeSpec
 
@@ -64,7 +65,7 @@ def _has_no_spec() -> bool:
 
 def require_spec_file(arguments: argparse.Namespace) -> None:
     """Raise UsageError if the spec is to come from standard input."""
-    from nodeagent.machine.adapters.input_file import STANDARD_INPUT
+    from nodeagent.machine.terminal.input_file import STANDARD_INPUT
 
     if arguments.spec == STANDARD_INPUT:
         raise UsageError("--spec needs a file here, because every round reads it again")
@@ -81,10 +82,11 @@ def make_loop(
     `listener` is called whenever the status changes. The status file belongs to the running agent,
     so only the verb `run` writes it.
     """
-    from nodeagent.agent import main_loop, status
+    from nodeagent.agent import main_loop
+    from nodeagent.agent.leave import leave_cluster
+    from nodeagent.agent.reporting import status
     from nodeagent.agent.step_order import STEPS
-    from nodeagent.machine.adapters.local_host import local_host
-    from nodeagent.operations.leave import leave_cluster
+    from nodeagent.machine.local_host import local_host
 
     require_spec_file(arguments)
     is_whole_node = not steps
@@ -106,9 +108,9 @@ def make_loop(
 
 def current_steps(spec: NodeSpec, host: Host) -> Sequence[AnyStep]:
     """Return a node's steps, or only the step `role` while a change of role is pending."""
+    from nodeagent.agent.leave import leave_cluster
     from nodeagent.agent.step_order import STEPS
-    from nodeagent.operations.leave import leave_cluster
-    from nodeagent.steps.node.identity import recorded_role
+    from nodeagent.agent.steps.node.identity import recorded_role
 
     with contextlib.suppress(HostError):  # the step `identity` says what is wrong
         present_role = recorded_role(host.files.read(paths.IDENTITY))
@@ -123,7 +125,7 @@ def query_step_states(report: StepCallback) -> None:
     The running agent is queried first, which is quicker. If its answer is incomplete, this process
     observes the steps itself.
     """
-    from nodeagent.machine.adapters import steps_socket
+    from nodeagent.machine.process import steps_socket
 
     reported: set[str] = set()
 
@@ -142,12 +144,12 @@ def observe_step_states(report: StepCallback) -> None:
     The first result may be for `install`, which is not one of the agent's steps: it reports that
     files which that verb wrote have been changed.
     """
-    from nodeagent.converge.changes import EnableUnit
-    from nodeagent.converge.cycle import StepResult, run_cycle
-    from nodeagent.machine.adapters.local_host import local_host
+    from nodeagent.agent.converge.changes import EnableUnit
+    from nodeagent.agent.converge.cycle import StepResult, run_cycle
+    from nodeagent.agent.install import install
+    from nodeagent.agent.steps.node import resolve_spec
     from nodeagent.machine.host_wrappers import without_sd_notify
-    from nodeagent.operations.provision import install
-    from nodeagent.steps.node import resolve_spec
+    from nodeagent.machine.local_host import local_host
 
     def progress(result: StepResult) -> None:
         report(result.as_json())

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 
-from nodeagent.errors import RefusedError
+from nodeagent.core.errors import RefusedError
 
 
 def confirm(question: str, *, is_confirmed: bool) -> None:

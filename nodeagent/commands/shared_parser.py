@@ -8,8 +8,8 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple, NoReturn
 
-from nodeagent import paths
 from nodeagent.commands.verbs import INTERNAL_VERBS, VERBS
+from nodeagent.core import paths
 
 Run = Callable[[argparse.Namespace], int]  # runs a verb and returns its exit code
 

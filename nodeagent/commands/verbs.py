@@ -10,7 +10,7 @@ from typing import NamedTuple
 class Verb(NamedTuple):
     """Where a verb is, and what it is for."""
 
-    module: str  # the file in commands/ that adds it, perhaps with others
+    module: str  # the module in commands/ that adds it, perhaps with others
     about: str  # the end of the sentence "This verb is there to …"; one line of the help
     takes_cluster: bool = False  # it works on this node, or over SSH with a cluster's directory
 
@@ -18,111 +18,131 @@ class Verb(NamedTuple):
 #: The verbs that people type, by the title of their group.
 GROUPS = {
     "create a cluster": {
-        "bootstrap": Verb("bootstrap", "create a cluster from existing machines, over SSH"),
-        "adopt": Verb("adopt", "turn a running Swarm into a cluster, without disturbing it"),
-        "validate": Verb("validate", "check a spec, a cluster file or a list of machines"),
+        "bootstrap": Verb("create.bootstrap", "create a cluster from existing machines, over SSH"),
+        "adopt": Verb("create.adopt", "turn a running Swarm into a cluster, without disturbing it"),
+        "validate": Verb("create.validate", "check a spec, a cluster file or a list of machines"),
     },
     "change a cluster": {
-        "push": Verb("push", "give all nodes what the cluster's directory says, one at a time"),
-        "add": Verb("add", "add a machine to a cluster, over SSH"),
-        "remove": Verb("remove", "take a machine out of a cluster, and nodeagent off it"),
+        "push": Verb(
+            "change.push", "give all nodes what the cluster's directory says, one at a time"
+        ),
+        "add": Verb("change.add", "add a machine to a cluster, over SSH"),
+        "remove": Verb("change.remove", "take a machine out of a cluster, and nodeagent off it"),
         "drain": Verb(
-            "drain",
+            "change.drain",
             "move a node's tasks to others without downtime, or end its drain",
             takes_cluster=True,
         ),
         "update": Verb(
-            "update",
+            "change.update",
             "show which updates are due in a cluster, or apply them now",
             takes_cluster=True,
         ),
         "backup": Verb(
-            "backup",
+            "change.backup",
             "list, take or download backups, or restore an object from one",
             takes_cluster=True,
         ),
-        "uninstall": Verb("uninstall", "take nodeagent off all machines of a cluster"),
+        "uninstall": Verb("change.uninstall", "take nodeagent off all machines of a cluster"),
     },
     "look at a cluster": {
         "status": Verb(
-            "status", "show the state of a cluster's nodes, or of one node", takes_cluster=True
+            "look.status", "show the state of a cluster's nodes, or of one node", takes_cluster=True
         ),
         "diagnose": Verb(
-            "diagnose",
+            "look.diagnose",
             "find what is wrong with a cluster or a node, and how to fix it",
             takes_cluster=True,
         ),
         "changes": Verb(
-            "changes",
+            "look.changes",
             "show what has changed on nodes since they were last healthy",
             takes_cluster=True,
         ),
         "logs": Verb(
-            "logs",
+            "look.logs",
             "show the log of the agent, of Consul or of the Docker Engine",
             takes_cluster=True,
         ),
     },
     "on a node": {
-        "apply": Verb("apply", "make this node what its spec says, once, showing progress"),
-        "plan": Verb("plan", "show what apply would change here; change nothing"),
-        "pause": Verb("pause", "have the agent watch and change nothing, until `resume`"),
-        "resume": Verb("pause", "have the agent continue after a pause"),
-        "services": Verb("services", "list the containers of all nodes that publish a port"),
+        "apply": Verb("node.apply", "make this node what its spec says, once, showing progress"),
+        "plan": Verb("node.plan", "show what apply would change here; change nothing"),
+        "pause": Verb("node.pause", "have the agent watch and change nothing, until `resume`"),
+        "resume": Verb("node.pause", "have the agent continue after a pause"),
+        "services": Verb("node.services", "list the containers of all nodes that publish a port"),
         "timeline": Verb(
-            "timeline", "show where the time of a boot went, until the node was ready"
+            "node.timeline", "show where the time of a boot went, until the node was ready"
         ),
-        "consul": Verb("compose_and_consul", "run Consul's own command, with this node's token"),
+        "consul": Verb(
+            "node.compose_and_consul", "run Consul's own command, with this node's token"
+        ),
         "compose": Verb(
-            "compose_and_consul", "print this node's Consul (and classic Swarm) as a Compose file"
+            "node.compose_and_consul",
+            "print this node's Consul (and classic Swarm) as a Compose file",
         ),
-        "recover": Verb("recover", "continue with only this server after losing quorum for good"),
-        "install": Verb("install", "put the program, its units and a spec in place"),
-        "leave": Verb("leave", "take this node out of its cluster"),
-        "reset": Verb("reset", "remove nodeagent and all it made, and restore the owner's files"),
+        "recover": Verb(
+            "node.recover", "continue with only this server after losing quorum for good"
+        ),
+        "install": Verb("node.install", "put the program, its units and a spec in place"),
+        "leave": Verb("node.leave", "take this node out of its cluster"),
+        "reset": Verb(
+            "node.reset", "remove nodeagent and all it made, and restore the owner's files"
+        ),
     },
     "user-data and images": {
-        "user-data": Verb("user_data", "write cloud-init user-data for new machines"),
-        "bake": Verb("image", "install what all nodes share on a machine that becomes an image"),
-        "seal": Verb("image", "remove from a machine what must not be cloned with its image"),
-        "verify-image": Verb("image", "list what an image still has of the machine it was made on"),
+        "user-data": Verb("images.user_data", "write cloud-init user-data for new machines"),
+        "bake": Verb(
+            "images.image", "install what all nodes share on a machine that becomes an image"
+        ),
+        "seal": Verb(
+            "images.image", "remove from a machine what must not be cloned with its image"
+        ),
+        "verify-image": Verb(
+            "images.image", "list what an image still has of the machine it was made on"
+        ),
     },
     "other": {
-        "secrets": Verb("secrets", "create and change the keys that a cluster's nodes share"),
-        "schema": Verb("validate", "write the JSON Schema of node.yaml to stdout"),
-        "completion": Verb("completion", "print the script for tab completion in a shell"),
-        "version": Verb("help_and_version", "show the version of nodeagent"),
-        "help": Verb("help_and_version", "list the verbs, or show the options of one"),
+        "secrets": Verb("other.secrets", "create and change the keys that a cluster's nodes share"),
+        "schema": Verb("create.validate", "write the JSON Schema of node.yaml to stdout"),
+        "completion": Verb("other.completion", "print the script for tab completion in a shell"),
+        "version": Verb("other.help_and_version", "show the version of nodeagent"),
+        "help": Verb("other.help_and_version", "list the verbs, or show the options of one"),
     },
 }
 
 #: The verbs that only the agent and systemd run. No help lists them, and none is ever suggested.
 INTERNAL_VERBS = {
     "run": Verb(
-        "run", "make this node what its spec says, continuously; the systemd unit starts it"
+        "internal.run",
+        "make this node what its spec says, continuously; the systemd unit starts it",
     ),
     "before-engine": Verb(
-        "before_start",
+        "internal.before_start",
         "delay a classic Swarm's Engine until its store is up; docker.service runs it",
     ),
     "before-daemons": Verb(
-        "before_start", "move away the state of a cloned disk; nodeagent-identity.service runs it"
+        "internal.before_start",
+        "move away the state of a cloned disk; nodeagent-identity.service runs it",
     ),
     "update-here": Verb(
-        "update_job", "check for and apply updates here; nodeagent-update.service runs it"
+        "internal.update_job", "check for and apply updates here; nodeagent-update.service runs it"
     ),
     "backup-here": Verb(
-        "backup_job", "take, copy and send the backups that are due; the agent runs it"
+        "internal.backup_job", "take, copy and send the backups that are due; the agent runs it"
     ),
-    "restore-here": Verb("backup_job", "restore the cluster on this new server; the agent runs it"),
+    "restore-here": Verb(
+        "internal.backup_job", "restore the cluster on this new server; the agent runs it"
+    ),
     "record-baseline": Verb(
-        "record_baseline", "record a snapshot of this node's configuration; the agent runs it"
+        "internal.record_baseline",
+        "record a snapshot of this node's configuration; the agent runs it",
     ),
     "going-down": Verb(
-        "drain_on_shutdown", "move this node's tasks at its shutdown; systemd runs it"
+        "internal.drain_on_shutdown", "move this node's tasks at its shutdown; systemd runs it"
     ),
     "repair-fdb": Verb(
-        "repair_fdb", "restore missing VXLAN forwarding (FDB) entries; the agent runs it"
+        "internal.repair_fdb", "restore missing VXLAN forwarding (FDB) entries; the agent runs it"
     ),
 }
 

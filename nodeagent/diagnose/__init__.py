@@ -1,15 +1,14 @@
-"""Finds out why a node misbehaves: collects facts, and runs checks on them, here or elsewhere.
+"""The second program: finds out why a node misbehaves, when somebody asks.
+
+It collects facts, and runs checks on them, here or elsewhere. Each subject has a folder, in which
+the sources of its facts stand beside its checks. The subjects share these files:
 
 | file | contents |
 |---|---|
 | `run_checks.py` | the entry point: collects facts, and turns them into a verdict |
-| `facts/` | sources, each of which reads one part of this machine and returns plain JSON |
-| `checks/` | the checks: facts in, findings out |
-| `findings.py` | the types of facts, checks, findings and the verdict |
-| `step_findings.py` | findings that come from the agent's own steps |
+| `all_checks.py` | every source of facts and every check, causes before consequences |
+| `collect.py` | runs the sources, each of which reads one part of this machine as plain JSON |
 | `root_cause.py` | separates the root cause from its consequences |
-| `baseline/` | snapshots of the node's configuration, and the changes since it was last healthy |
-| `correlate.py` | adds to a finding the change that explains it |
 | `safe_advice.py` | keeps fixes from taking a running Engine down |
 | `concurrent_changes.py` | repeats a diagnosis during which the agent changed the node |
 | `one_service.py` | reduces the verdict to one service or stack |

@@ -10,14 +10,14 @@ import json
 from dataclasses import replace
 from typing import Any, cast
 
-from nodeagent.diagnose.facts.services import SERVICES
-from nodeagent.diagnose.facts.workloads import CONTAINERS
-from nodeagent.diagnose.findings import Facts
-from nodeagent.features.service_failures.model import ServiceFailure
-from nodeagent.features.service_failures.on_worker import describe_code
-from nodeagent.machine import json_text, records
+from nodeagent.agent.features.service_failures.model import ServiceFailure
+from nodeagent.core import json_records, json_text
+from nodeagent.core.redaction import Redactor
+from nodeagent.diagnose.services.facts import SERVICES
+from nodeagent.diagnose.services.on_worker import describe_code
+from nodeagent.diagnose.use.workloads_facts import CONTAINERS
 from nodeagent.machine.model import JsonObject
-from nodeagent.machine.redaction import Redactor
+from nodeagent.shared.findings import Facts
 
 FORMAT = 1  # of the object around facts and verdict, which have versions of their own
 LEFT_OUT = "what the application has printed is only in a bundle that was made --with-logs"
@@ -62,13 +62,13 @@ def _reduce_services(services: Any) -> Any:
 
 
 def _without_output(stored: JsonObject) -> JsonObject:
-    failure = records.from_json(ServiceFailure, stored)
+    failure = json_records.from_json(ServiceFailure, stored)
     why = failure.explanation
     if not failure.log_lines and not why.kind.startswith("health-"):
         return stored
     cause = why.cause if why.kind in _CAUSES_WITHOUT_OUTPUT else describe_code(why.kind, why.nodes)
     why = replace(why, cause=cause, evidence=(LEFT_OUT,))
-    return cast(JsonObject, records.to_json(replace(failure, explanation=why, log_lines=())))
+    return cast(JsonObject, json_records.to_json(replace(failure, explanation=why, log_lines=())))
 
 
 def read_facts(text: str) -> Facts:

@@ -8,11 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from nodeagent import paths
-from nodeagent.diagnose.findings import Facts, Verdict
-from nodeagent.errors import HostError
-from nodeagent.machine import json_text
+from nodeagent.core import json_text, paths
+from nodeagent.core.errors import HostError
 from nodeagent.machine.protocols import Files
+from nodeagent.shared.findings import Facts, Verdict
 
 MAX_ATTEMPTS = 4  # so that a fault is reported even if the agent never stops changing things
 

@@ -10,11 +10,11 @@ import difflib
 from collections.abc import Sequence
 from dataclasses import replace
 
+from nodeagent.core.errors import UsageError
+from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.diagnose import report
-from nodeagent.diagnose.findings import Facts, Outcome, Result, Verdict
-from nodeagent.errors import UsageError
-from nodeagent.machine.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import JsonObject
+from nodeagent.shared.findings import Facts, Outcome, Result, Verdict
 
 TASKS_CHECK = "use.tasks"
 _NOT_JUDGED = ("unknown", "skipped", "crash")
@@ -22,7 +22,7 @@ _NOT_JUDGED = ("unknown", "skipped", "crash")
 
 @frozen_dataclass
 class ListedService:
-    """A `KnownService` of facts/services.py."""
+    """A `KnownService` of services/facts.py."""
 
     name: str
     stack: str

@@ -10,8 +10,12 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from nodeagent import __version__
-from nodeagent.diagnose.checks import CHECKS
-from nodeagent.diagnose.findings import (
+from nodeagent.core.errors import Exit
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.core.sanitize_output import one_line, trusted
+from nodeagent.diagnose.all_checks import CHECKS
+from nodeagent.machine.model import JsonObject
+from nodeagent.shared.findings import (
     SCHEMA_VERSION,
     Check,
     Facts,
@@ -21,10 +25,6 @@ from nodeagent.diagnose.findings import (
     Status,
     Verdict,
 )
-from nodeagent.errors import Exit
-from nodeagent.machine.frozen_dataclass import frozen_dataclass
-from nodeagent.machine.model import JsonObject
-from nodeagent.machine.sanitize_output import one_line, trusted
 
 PAGES_DIRECTORY = Path(__file__).parents[1] / "data" / "diagnose"  # one page for each check id
 PAGE_IN_REPOSITORY = "docs/diagnose/{id}.md"

@@ -17,7 +17,13 @@ import traceback
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 
-from nodeagent.diagnose.findings import (
+from nodeagent.diagnose.agent.step_findings import (
+    is_agent_blocked,
+    layers_to_repair,
+    next_agent_change,
+    pending_layers,
+)
+from nodeagent.shared.findings import (
     LAYERS,
     Check,
     CheckPatterns,
@@ -27,12 +33,6 @@ from nodeagent.diagnose.findings import (
     Verdict,
     failure,
     matches_any,
-)
-from nodeagent.diagnose.step_findings import (
-    is_agent_blocked,
-    layers_to_repair,
-    next_agent_change,
-    pending_layers,
 )
 
 _FAILED_STATUSES = ("fail", "converging", "crash")  # a check that requires such a one is skipped

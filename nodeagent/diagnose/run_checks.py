@@ -10,18 +10,18 @@ import contextlib
 import difflib
 from collections.abc import Iterable
 
-from nodeagent.diagnose.checks import CHECKS, SOURCES
-from nodeagent.diagnose.correlate import needs_changes, with_changes
-from nodeagent.diagnose.facts import Context, collect
-from nodeagent.diagnose.facts.baseline_diff import CHANGES
-from nodeagent.diagnose.facts.connections import TROUBLE
-from nodeagent.diagnose.facts.remote_ports import REFUSING_SERVICES
-from nodeagent.diagnose.facts.services import SERVICES
-from nodeagent.diagnose.findings import Check, Facts, Verdict, matches
+from nodeagent.core.errors import HostError
+from nodeagent.core.redaction import Redactor
+from nodeagent.diagnose.all_checks import CHECKS, SOURCES
+from nodeagent.diagnose.baseline.correlate import needs_changes, with_changes
+from nodeagent.diagnose.baseline.facts import CHANGES
+from nodeagent.diagnose.collect import Context, collect
 from nodeagent.diagnose.root_cause import judge
 from nodeagent.diagnose.safe_advice import ENGINE_CONFIG_CHECKS, protect_running_engine
-from nodeagent.errors import HostError
-from nodeagent.machine.redaction import Redactor
+from nodeagent.diagnose.services.connections.facts import TROUBLE
+from nodeagent.diagnose.services.facts import SERVICES
+from nodeagent.diagnose.use.remote_ports_facts import REFUSING_SERVICES
+from nodeagent.shared.findings import Check, Facts, Verdict, matches
 
 
 def collect_facts(

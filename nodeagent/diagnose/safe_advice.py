@@ -11,8 +11,8 @@ import re
 import shlex
 from dataclasses import replace
 
-from nodeagent import paths
-from nodeagent.diagnose.findings import Facts, Finding, Verdict
+from nodeagent.core import paths
+from nodeagent.shared.findings import Facts, Finding, Verdict
 
 # A step's fix may be prose with several commands in it, so the list of units ends at punctuation.
 STOPS_ENGINE = re.compile(

@@ -8,7 +8,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from nodeagent import paths
+from nodeagent.core import paths
 from nodeagent.machine.model import Entries, Entry, Unit
 from nodeagent.machine.protocols import Host
 

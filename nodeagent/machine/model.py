@@ -16,8 +16,8 @@ from dataclasses import field
 from pathlib import Path
 from typing import Any, Literal
 
-from nodeagent.errors import Secret
-from nodeagent.machine.frozen_dataclass import frozen_dataclass
+from nodeagent.core.errors import Secret
+from nodeagent.core.frozen_dataclass import frozen_dataclass
 
 JsonObject = dict[str, Any]  # from another program's response, or from a file
 
@@ -267,7 +267,7 @@ class RaftPeer:
     """One Consul server that has a vote."""
 
     id: str  # its node id
-    name: str  # its address until its name is known: see steps/consul/saved_voter_names.py
+    name: str  # its address until its name is known: see agent/steps/consul/saved_voter_names.py
     address: str
 
 

@@ -7,7 +7,7 @@ import math
 from collections.abc import Iterator
 from pathlib import Path
 
-from nodeagent.errors import HostError
+from nodeagent.core.errors import HostError
 from nodeagent.machine.protocols import Clock, Host
 
 LOCK_INTERVAL_S = 0.1

@@ -32,17 +32,16 @@ from pathlib import Path
 from threading import Event
 from typing import BinaryIO, Protocol
 
-from nodeagent.errors import Secret
-from nodeagent.machine.certificate import Certificate
-from nodeagent.machine.consul_protocol import ConsulAgent
-from nodeagent.machine.docker_protocols import (
+from nodeagent.core.errors import Secret
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.machine.consul.protocol import ConsulAgent
+from nodeagent.machine.docker.images_protocol import EngineImages
+from nodeagent.machine.docker.protocols import (
     ClassicManager,
     ContainerEngine,
     EngineProgram,
     SwarmEngine,
 )
-from nodeagent.machine.engine_images import EngineImages
-from nodeagent.machine.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import (
     Callback,
     Droplet,
@@ -53,7 +52,8 @@ from nodeagent.machine.model import (
     Rule,
     Unit,
 )
-from nodeagent.machine.ssh_login import RemoteResult
+from nodeagent.machine.pki.certificate import Certificate
+from nodeagent.machine.ssh.login import RemoteResult
 
 
 class Files(Protocol):

@@ -16,9 +16,9 @@ import re
 from collections.abc import Sequence
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network
 
-from nodeagent.errors import HostError
-from nodeagent.machine import records
-from nodeagent.machine.frozen_dataclass import frozen_dataclass
+from nodeagent.core import json_records
+from nodeagent.core.errors import HostError
+from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import Interface
 from nodeagent.machine.protocols import Host
 from nodeagent.spec.spec import Spec
@@ -139,7 +139,7 @@ def pinned_address(
     interface. With two interfaces, the first to come up may be the wrong one: a droplet's anchor
     address looks as private as its address in the VPC.
     """
-    record = records.parse(_RecordedAddress, identity)
+    record = json_records.parse(_RecordedAddress, identity)
     if record is None:
         return spec_address  # if it is damaged, the step `identity` reports that
     candidates = _matching_addresses(spec_address, interfaces)

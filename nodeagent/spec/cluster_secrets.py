@@ -7,7 +7,7 @@ purpose has two seeds: the first is in use, and the second (the next or the prev
 accepted too.
 
 The derivations must stay the same in every later version, or the nodes of a running cluster could
-no longer communicate. tests/unit/machine/test_pki.py pins the values.
+no longer communicate. tests/unit/machine/pki/test_keys_and_certificates.py pins the values.
 
 The last part of this module reads `secrets.json`. People copy that file by hand, so its errors say
 exactly what is wrong, but never show a value.
@@ -27,19 +27,18 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Literal, NamedTuple, get_args
 
-from nodeagent import paths
-from nodeagent.errors import HostError, Problem, Secret, SpecError
-from nodeagent.machine import records
-from nodeagent.machine.adapters.input_file import (
+from nodeagent.core import json_records, paths
+from nodeagent.core.errors import HostError, Problem, Secret, SpecError
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.machine.model import JsonObject
+from nodeagent.machine.pki.certificate import Certificate
+from nodeagent.machine.protocols import Files, Pki
+from nodeagent.machine.terminal.input_file import (
     STANDARD_INPUT,
     decode,
     display_name,
     is_zero_filled,
 )
-from nodeagent.machine.certificate import Certificate
-from nodeagent.machine.frozen_dataclass import frozen_dataclass
-from nodeagent.machine.model import JsonObject
-from nodeagent.machine.protocols import Files, Pki
 from nodeagent.spec import document
 from nodeagent.spec.spec import Cluster, Role
 
@@ -197,7 +196,7 @@ class NodeTokens:
     @classmethod
     def parse(cls, text: str) -> NodeTokens:
         """Return the tokens that `dump` wrote; raises ValueError for any other text."""
-        stored = records.load(_StoredNodeTokens, text)
+        stored = json_records.load(_StoredNodeTokens, text)
         if stored.in_use not in ("", *stored.tokens):
             raise ValueError("in_use")
         tokens = {generation: Secret(token) for generation, token in stored.tokens.items()}
@@ -207,7 +206,7 @@ class NodeTokens:
         """Return the text that `parse` reads."""
         tokens = {generation: token.reveal() for generation, token in self.tokens.items()}
         stored = _StoredNodeTokens(self.recovery.reveal(), tokens, self.in_use)
-        return Secret(records.dump(stored) + "\n")
+        return Secret(json_records.dump(stored) + "\n")
 
 
 @dataclass(frozen=True, repr=False)

@@ -10,9 +10,9 @@ import hashlib
 import re
 from typing import TypeVar
 
-from nodeagent.errors import Secret
-from nodeagent.machine import json_text, records
-from nodeagent.machine.frozen_dataclass import frozen_dataclass
+from nodeagent.core import json_records, json_text
+from nodeagent.core.errors import Secret
+from nodeagent.core.frozen_dataclass import frozen_dataclass
 
 ADMITTED = "admitted"  # the servers' answer to a request that they grant
 _ID = "[0-9a-f]{16}"
@@ -52,7 +52,7 @@ class TokenRequest:
 
     def dump(self) -> str:
         """Return the text that `parse` reads."""
-        return records.dump(self)
+        return json_records.dump(self)
 
 
 @frozen_dataclass
@@ -83,7 +83,7 @@ class EngineRequest:
 
     def dump(self) -> str:
         """Return the text that `parse` reads."""
-        return records.dump(self)
+        return json_records.dump(self)
 
 
 def _parse_complete(request_type: type[AnyRequest], text: str | None) -> AnyRequest | None:
@@ -95,7 +95,7 @@ def _parse_complete(request_type: type[AnyRequest], text: str | None) -> AnyRequ
         return None
     try:
         data = json_text.parse(text)
-        request = records.from_json(request_type, data)
+        request = json_records.from_json(request_type, data)
     except ValueError:
         return None
-    return request if records.to_json(request).keys() <= data.keys() else None
+    return request if json_records.to_json(request).keys() <= data.keys() else None

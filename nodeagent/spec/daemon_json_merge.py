@@ -21,10 +21,9 @@ from dataclasses import field, replace
 from pathlib import Path
 from typing import Annotated, Any
 
-from nodeagent import paths
-from nodeagent.machine import records
-from nodeagent.machine.dockerd_invocation import major_minor
-from nodeagent.machine.frozen_dataclass import frozen_dataclass
+from nodeagent.core import json_records, paths
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.machine.docker.dockerd_command_line import major_minor
 from nodeagent.machine.model import CommandWord
 from nodeagent.spec import document
 from nodeagent.spec.daemon_json_schema import KEY_BY_FLAG
@@ -37,7 +36,7 @@ Command = Sequence[CommandWord]  # the command line in the Engine's unit
 
 DEFAULT_DATA_ROOT = Path("/var/lib/docker")
 
-# These say where the Engine's data is: see steps/engine/storage_options.py.
+# These say where the Engine's data is: see agent/steps/engine/storage_options.py.
 STORAGE_OPTIONS = ("data-root", "storage-driver")
 
 SHORT_FLAGS = {
@@ -129,37 +128,37 @@ class EngineOptionsRecord:
     """What this program did to daemon.json, stored in `paths.ENGINE_RECORD`.
 
     A new file is unconfirmed until the Engine has been seen to run with it; see
-    `steps/engine/config_rollback.py`. All options in this record are flat.
+    `agent/steps/engine/config_rollback.py`. All options in this record are flat.
     """
 
     # Our options in the newest file that was written, and in the file before that.
     options: Options = field(default_factory=dict)
-    previous_options: Annotated[Options, records.Key("before")] = field(default_factory=dict)
+    previous_options: Annotated[Options, json_records.Key("before")] = field(default_factory=dict)
     # Our options in the last known good file, and its text (None: there was no file).
-    good_options: Annotated[Options, records.Key("kept")] = field(default_factory=dict)
-    good_text: Annotated[str | None, records.Key("good")] = None
+    good_options: Annotated[Options, json_records.Key("kept")] = field(default_factory=dict)
+    good_text: Annotated[str | None, json_records.Key("good")] = None
     # The digest of the file that the Engine has not been seen to run with yet.
-    unconfirmed_digest: Annotated[str, records.Key("trial")] = ""
+    unconfirmed_digest: Annotated[str, json_records.Key("trial")] = ""
     # The digest of the old file, the new file and the Engine, so that nothing is tried twice.
     attempt: str = ""
     # Why the unconfirmed file is to be rolled back.
-    rollback_reason: Annotated[str, records.Key("fault")] = ""
+    rollback_reason: Annotated[str, json_records.Key("fault")] = ""
     # The digest of the last attempt that failed, and the Engine's error text for it.
-    failed_attempt: Annotated[str, records.Key("refused")] = ""
-    engine_error: Annotated[str, records.Key("words")] = ""
+    failed_attempt: Annotated[str, json_records.Key("refused")] = ""
+    engine_error: Annotated[str, json_records.Key("words")] = ""
     # The Engine does not run with the good file either, so the attempt may not be the cause.
-    is_cause_unknown: Annotated[bool, records.Key("is_open")] = False
+    is_cause_unknown: Annotated[bool, json_records.Key("is_open")] = False
     # When the options in use were first seen to work, in s since 1970.
-    confirmed_at: Annotated[float, records.Key("since")] = 0.0
+    confirmed_at: Annotated[float, json_records.Key("since")] = 0.0
 
     @classmethod
     def parse(cls, text: str | None) -> EngineOptionsRecord:
         """Return the record that `dump` wrote, an empty one for None; raises ValueError."""
-        return cls() if text is None else records.load(cls, text)
+        return cls() if text is None else json_records.load(cls, text)
 
     def dump(self) -> str:
         """Return the text that `parse` reads."""
-        return json.dumps(records.to_json(self), indent=1) + "\n"
+        return json.dumps(json_records.to_json(self), indent=1) + "\n"
 
     def without_unconfirmed(self) -> EngineOptionsRecord:
         """Return the record with no unconfirmed file."""

@@ -17,8 +17,8 @@ import re
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from nodeagent import paths
-from nodeagent.machine.dockerd_invocation import major_minor
+from nodeagent.core import paths
+from nodeagent.machine.docker.dockerd_command_line import major_minor
 from nodeagent.spec.daemon_json_merge import (
     CLUSTER_STORE_OPTIONS,
     CLUSTER_STORE_REMOVED_IN,

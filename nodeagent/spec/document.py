@@ -16,10 +16,10 @@ from typing import Any
 
 import yaml
 
-from nodeagent.errors import Problem, SpecError
-from nodeagent.machine import json_text
-from nodeagent.machine.adapters import input_file
-from nodeagent.machine.frozen_dataclass import frozen_dataclass
+from nodeagent.core import json_text
+from nodeagent.core.errors import Problem, SpecError
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.machine.terminal import input_file
 from nodeagent.spec import yaml_mistakes
 
 

@@ -13,7 +13,7 @@ from typing import Any
 
 import yaml
 
-from nodeagent.errors import SpecError
+from nodeagent.core.errors import SpecError
 from nodeagent.spec import document, settings, spec
 from nodeagent.spec.settings import Key
 from nodeagent.spec.spec import Cluster

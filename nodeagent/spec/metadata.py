@@ -9,9 +9,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from nodeagent import paths
-from nodeagent.errors import Problem, SpecError
-from nodeagent.machine import records
+from nodeagent.core import json_records, paths
+from nodeagent.core.errors import Problem, SpecError
 from nodeagent.machine.model import Droplet
 from nodeagent.machine.protocols import Host
 from nodeagent.spec.spec import Spec
@@ -42,7 +41,7 @@ def fetch(spec: Spec, host: Host) -> Spec:
             hint="create the machine in a VPC, or give an address, a network or an interface",
         )
         raise SpecError((problem,))
-    record = records.dump(droplet)
+    record = json_records.dump(droplet)
     host.files.write(paths.METADATA, record, 0o644)
     return filled_spec
 
@@ -53,7 +52,7 @@ def from_cache(spec: Spec, text: str | None) -> Spec:
     `text` is that of paths.METADATA. A damaged cache counts as empty, so the service is queried
     again.
     """
-    droplet = records.parse(Droplet, text)
+    droplet = json_records.parse(Droplet, text)
     return _fill_placeholders(spec, droplet) if droplet else spec
 
 

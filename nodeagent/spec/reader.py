@@ -16,7 +16,7 @@ from typing import Any
 
 import yaml
 
-from nodeagent.errors import Problem
+from nodeagent.core.errors import Problem
 from nodeagent.spec import document, engine_options, value_types, yaml_mistakes, yaml_nodes
 
 KeyField = dataclasses.Field[Any]  # describes one key of the spec, with its kind and its doc

@@ -21,10 +21,10 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Literal, NewType, TypeVar
 
-from nodeagent.errors import SpecError
-from nodeagent.machine.adapters import input_file
-from nodeagent.machine.consul_responses import majority
-from nodeagent.machine.frozen_dataclass import frozen_dataclass
+from nodeagent.core.errors import SpecError
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.machine.consul.responses import majority
+from nodeagent.machine.terminal import input_file
 from nodeagent.spec import document, engine_options, value_types
 from nodeagent.spec.reader import Reader
 
@@ -76,8 +76,8 @@ NEW_CONSUL_IMAGE = "hashicorp/consul:2.1"
 class Consul:
     """Where Consul comes from and how it runs."""
 
-    # `unit` never appears in a file: steps/consul/consul_runtime.py substitutes it for `container`
-    # on a node where systemd runs the program from the image.
+    # `unit` never appears in a file: agent/steps/consul/consul_runtime.py substitutes it for
+    # `container` on a node where systemd runs the program from the image.
     runtime: Literal["container", "binary", "unit"] = _key(
         value_types.one_of("container", "binary"),
         "where Consul's program comes from. container: from the container image `image`; systemd "
@@ -645,5 +645,5 @@ def tuple_as_list(value: Any) -> Any:
 
 #: A spec with everything filled in that node.yaml leaves to the machine: its address, the
 #: provider's metadata, and what runs its Consul. Steps take this type, and
-#: `steps/node/resolve_spec.py` returns it.
+#: `agent/steps/node/resolve_spec.py` returns it.
 NodeSpec = NewType("NodeSpec", Spec)

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from typing import Any
 
-from nodeagent.machine.frozen_dataclass import frozen_dataclass
+from nodeagent.core.frozen_dataclass import frozen_dataclass
 
 _NUMBER = "^[1-9][0-9]{0,3}$"
 

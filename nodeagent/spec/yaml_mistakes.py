@@ -12,7 +12,7 @@ import unicodedata
 
 import yaml
 
-from nodeagent.errors import Problem
+from nodeagent.core.errors import Problem
 
 # A daemon.json that was pasted below its key, at the margin or in the key's own column.
 _UNINDENTED_BRACE = re.compile(r"^( *)options: *\r?\n\1?\{", re.MULTILINE)

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 
 import yaml
 
-from nodeagent.machine.frozen_dataclass import frozen_dataclass
+from nodeagent.core.frozen_dataclass import frozen_dataclass
 
 STRING_TAG = "tag:yaml.org,2002:str"  # the YAML tag of a string
 

@@ -18,12 +18,13 @@ from types import TracebackType
 
 import pytest
 
-from nodeagent import paths
-from nodeagent.converge.cycle import run_cycle
-from nodeagent.errors import Secret
-from nodeagent.machine.adapters.consul import LocalConsul
+from nodeagent.agent.converge.cycle import run_cycle
+from nodeagent.agent.steps.consul import consul_config, secret_files
+from nodeagent.core import paths
+from nodeagent.core.errors import Secret
+from nodeagent.machine.consul.client import LocalConsul
+from nodeagent.shared import consul_versions
 from nodeagent.spec.cluster_secrets import NodeTokens
-from nodeagent.steps.consul import consul_config, consul_versions, secret_files
 from tests.lab import images
 from tests.lab.host import Waiting, run, wait_until
 from tests.unit.fakes import NOW, Machine, World, make_spec, worker_secrets

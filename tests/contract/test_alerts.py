@@ -9,10 +9,11 @@ from pathlib import Path
 import pytest
 import yaml
 
-from nodeagent import cli, paths
-from nodeagent.agent import metrics
+from nodeagent import cli
+from nodeagent.agent.reporting import metrics
+from nodeagent.core import paths
 from tests import programs
-from tests.unit.agent.test_status import ABOUT, SCENARIOS, status_after
+from tests.unit.agent.reporting.test_status import ABOUT, SCENARIOS, status_after
 
 EXAMPLE = Path(__file__).parents[2] / "examples/production"
 NODE = 'job="node",instance="server1"'

@@ -13,12 +13,12 @@ from pathlib import Path
 
 import pytest
 
-from nodeagent.errors import HostError
-from nodeagent.features.updates.step import EXCLUSION_FILES
-from nodeagent.machine.adapters.apt import Apt
-from nodeagent.machine.adapters.clock import SystemClock
-from nodeagent.machine.package_manager import Upgrade
-from nodeagent.paths import NEEDRESTART
+from nodeagent.agent.features.updates.step import EXCLUSION_FILES
+from nodeagent.core.errors import HostError
+from nodeagent.core.paths import NEEDRESTART
+from nodeagent.machine.clock import SystemClock
+from nodeagent.machine.linux.apt import Apt
+from nodeagent.machine.linux.apt_protocol import Upgrade
 from tests import programs
 from tests.lab.host import run
 

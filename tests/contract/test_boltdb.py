@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from nodeagent.machine.adapters.probes import LocalProbes
+from nodeagent.machine.probes.local_probes import LocalProbes
 from tests.contract.surroundings import needs_root
 from tests.lab.lab import Machine
 

@@ -13,6 +13,6 @@ from nodeagent import cli
 from nodeagent.agent import unchanged_machine
 os.geteuid = lambda: 0
 unchanged_machine.is_as_recorded = lambda files, network: True
-print(int(cli.main(["before-daemons"])), {"yaml", "nodeagent.steps"} & set(sys.modules))
+print(int(cli.main(["before-daemons"])), {"yaml", "nodeagent.agent.steps"} & set(sys.modules))
 """
     assert subprocess.check_output([sys.executable, "-c", script], text=True) == "0 set()\n"

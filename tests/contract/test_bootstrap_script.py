@@ -15,9 +15,9 @@ from pathlib import Path
 
 import pytest
 
-from nodeagent import paths
+from nodeagent.core import paths
 from tests.servers import serving
-from tests.unit.operations.provision.test_machine_image import locked_apt
+from tests.unit.agent.operations.test_machine_image import locked_apt
 
 BOOTSTRAP = Path(__file__).parents[2] / "cloud-init/bootstrap.py"
 STAGE = "/opt/nodeagent/user-data"

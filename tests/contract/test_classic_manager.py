@@ -32,10 +32,10 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from nodeagent.errors import HostError, Secret
-from nodeagent.machine.adapters import classic_manager
-from nodeagent.machine.adapters.classic_manager import SwarmManager
+from nodeagent.core.errors import HostError, Secret
 from nodeagent.machine.model import ManagerInfo, Policy, Token
+from nodeagent.machine.swarm import classic_manager
+from nodeagent.machine.swarm.classic_manager import SwarmManager
 from tests.contract.surroundings import ConsulNode, Process, needs_root, own_network
 from tests.lab import images, versions
 from tests.lab.host import Waiting, wait_until

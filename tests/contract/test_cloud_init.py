@@ -10,14 +10,14 @@ from pathlib import Path
 import pytest
 import yaml
 
-from nodeagent import paths
-from nodeagent.operations.provision import cloud_config, merge_user_data
-from nodeagent.steps.node.identity import PLACEHOLDER_INSTANCE_IDS
+from nodeagent.agent.steps.node.identity import PLACEHOLDER_INSTANCE_IDS
+from nodeagent.core import paths
+from nodeagent.laptop.user_data import cloud_config, merge_user_data
 from tests import programs
 from tests.contract.surroundings import needs_root
 from tests.lab import images
 from tests.lab.flavours import FLAVOURS
-from tests.unit.operations.provision.test_merge_user_data import SCRIPT, TEMPLATE, merge, ours
+from tests.unit.laptop.user_data.test_merge_user_data import SCRIPT, TEMPLATE, merge, ours
 
 
 @pytest.mark.lab

@@ -11,9 +11,9 @@ from typing import Any
 
 import pytest
 
-from nodeagent.errors import Exit
-from nodeagent.machine.adapters.files import LocalFiles
-from nodeagent.machine.adapters.pki import LocalPki
+from nodeagent.core.errors import Exit
+from nodeagent.machine.linux.files import LocalFiles
+from nodeagent.machine.pki.keys_and_certificates import LocalPki
 from nodeagent.spec import cluster_secrets
 from tests.unit.commands.test_cli import SECURED
 from tests.unit.expect import GOLDEN
@@ -135,20 +135,17 @@ def test_status_imports_a_quarter_of_the_program() -> None:
     """Its modules take most of the time that the shortest commands take."""
     script = f"import sys; from nodeagent.cli import main; main(['status']); print({OURS})"
     own_modules = command("-c", script).stdout.splitlines()[-1]
-    for name in ("spec", "machine.protocols", "machine.model", "converge", "steps"):
+    for name in ("spec", "machine.protocols", "machine.model", "agent.converge", "agent.steps"):
         assert f"'nodeagent.{name}'" not in own_modules
-    script = (
-        "import sys, nodeagent.machine.adapters.local_host, nodeagent.agent.step_order\n"
-        f"print({OURS})"
-    )
+    script = f"import sys, nodeagent.machine.local_host, nodeagent.agent.step_order\nprint({OURS})"
     everything = command("-c", script).stdout.splitlines()[-1]
-    assert "'nodeagent.steps'" in everything
+    assert "'nodeagent.agent.steps'" in everything
     assert 4 * own_modules.count("nodeagent") < everything.count("nodeagent")
 
 
 @pytest.mark.parametrize(
     ("argv", "modules"),
-    [(["--help"], []), (["stauts"], []), (["-v", "pause", "for", "update"], ["pause"])],
+    [(["--help"], []), (["stauts"], []), (["-v", "pause", "for", "update"], ["node.pause"])],
     ids=str,
 )
 def test_only_the_typed_verb_is_loaded(argv: list[str], modules: list[str]) -> None:
@@ -164,9 +161,9 @@ def test_only_the_typed_verb_is_loaded(argv: list[str], modules: list[str]) -> N
 
 def test_where_the_agent_reports_its_steps_nothing_heavy_is_loaded(tmp_path: Path) -> None:
     script = (
-        "import sys; from pathlib import Path; from nodeagent import paths\n"
+        "import sys; from pathlib import Path; from nodeagent.core import paths\n"
         "from nodeagent.commands import common\n"
-        "from nodeagent.machine.adapters import steps_socket\n"
+        "from nodeagent.machine.process import steps_socket\n"
         f"paths.STEPS_SOCKET = Path({str(tmp_path / 'steps.sock')!r}); rows = []\n"
         "steps_socket.serve(paths.STEPS_SOCKET, lambda report: report({'name': 'dns'}))\n"
         "common.query_step_states(rows.append)\n"
@@ -178,11 +175,11 @@ def test_where_the_agent_reports_its_steps_nothing_heavy_is_loaded(tmp_path: Pat
 def after_run(spec: Path, expression: str) -> str:
     """Exit code and value, in a new process whose `run` ends before its first round."""
     script = (
-        "import sys; from pathlib import Path; from nodeagent import cli, paths\n"
-        "from nodeagent.commands import run\n"
+        "import sys; from pathlib import Path; from nodeagent import cli\n"
+        "from nodeagent.core import paths; from nodeagent.commands.internal import run\n"
         "run.require_root = lambda _: None; paths.AGENT_LOCK = Path('/dev/null/alive')\n"
         f"code = cli.main(['run', '--spec', {str(spec)!r}])\n"
-        "from nodeagent.machine.adapters import startup_warmup\n"
+        "from nodeagent.machine.process import startup_warmup\n"
         f"print(int(code), {expression})"
     )
     return command("-c", script).stdout.splitlines()[-1]
@@ -209,17 +206,21 @@ def test_run_without_a_spec_loads_no_steps_and_no_keys() -> None:
     assert said == f"{int(Exit.BAD_SPEC)} False False"
 
 
-@pytest.mark.parametrize("module", ["operations.provision.install", "agent.cloned_disk"])
+@pytest.mark.parametrize("module", ["agent.install.install", "agent.boot.cloned_disk"])
 def test_what_runs_before_the_agent_loads_only_the_steps_it_needs(module: str) -> None:
-    script = f"import sys, nodeagent.{module}; print('nodeagent.steps.swarm.step' in sys.modules)"
+    script = (
+        f"import sys, nodeagent.{module}; print('nodeagent.agent.steps.swarm.step' in sys.modules)"
+    )
     assert command("-c", script).stdout == "False\n"
 
 
-@pytest.mark.parametrize("module", ["local_host", "probes", "backup_tools", "overlay_netlink"])
+@pytest.mark.parametrize(
+    "module", ["local_host", "probes.local_probes", "backup.tools", "swarm.overlay_netlink"]
+)
 def test_importing_an_adapter_loads_no_client_library(module: str) -> None:
     """The verbs that systemd runs before the daemons delay their start."""
     script = (
-        f"import sys, nodeagent.machine.adapters.{module}\n"
+        f"import sys, nodeagent.machine.{module}\n"
         "print({'consul', 'docker', 'requests'} & set(sys.modules))"
     )
     assert command("-c", script).stdout == "set()\n"
@@ -227,7 +228,7 @@ def test_importing_an_adapter_loads_no_client_library(module: str) -> None:
 
 def test_an_archive_is_unpacked_without_the_libraries_for_registries() -> None:
     script = (
-        "import sys; from nodeagent.machine.adapters import image_pull_extract\n"
+        "import sys; from nodeagent.machine.docker import image_pull_extract\n"
         "print({'docker', 'requests'} & set(sys.modules))"
     )
     assert command("-c", script).stdout == "set()\n"
@@ -235,7 +236,7 @@ def test_an_archive_is_unpacked_without_the_libraries_for_registries() -> None:
 
 def test_the_test_of_imports_can_see_them() -> None:
     script = (
-        "import sys; from nodeagent.machine.adapters import consul_sdk, docker_sdk\n"
+        "import sys; import nodeagent.machine.consul.sdk, nodeagent.machine.docker.sdk\n"
         f"print([name for name in {HEAVY!r} if name in sys.modules], file=sys.stderr)"
     )
     assert "'consul', 'docker', 'requests'" in command("-c", script).stderr.splitlines()[-1]

@@ -14,9 +14,9 @@ from pathlib import Path
 
 import pytest
 
-from nodeagent.machine.adapters import connection_limits, file_server
-from nodeagent.machine.adapters.file_server import FileServer
-from nodeagent.machine.adapters.http_download import WebFetcher
+from nodeagent.machine.network import connection_limits, file_server
+from nodeagent.machine.network.file_server import FileServer
+from nodeagent.machine.network.http_download import WebFetcher
 from tests.contract.clients import addresses, connect, creep
 
 HERE = "127.0.0.1"

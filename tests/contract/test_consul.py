@@ -25,20 +25,22 @@ from typing import Any
 
 import pytest
 
-from nodeagent import paths
-from nodeagent.errors import AccessDenied, HostError, NoAnswer, Secret
-from nodeagent.features.services.container_services import (
+from nodeagent.agent.features.services.container_services import (
     ENDLESS_TTL,
     PublishedService,
     derive_services,
 )
-from nodeagent.machine.adapters import consul as adapter
-from nodeagent.machine.adapters.consul import TIMEOUT_S, LocalConsul
-from nodeagent.machine.adapters.consul_services import CHECK_META_KEY, parse_service
-from nodeagent.machine.adapters.pki import LocalPki
-from nodeagent.machine.adapters.probes import LocalProbes
-from nodeagent.machine.adapters.resolver import DnsResolver
-from nodeagent.machine.consul_protocol import ConsulAgent
+from nodeagent.agent.operations import cluster_status, service_list
+from nodeagent.agent.steps.classic import membership
+from nodeagent.agent.steps.consul import acl, saved_voter_names
+from nodeagent.agent.steps.consul.secret_files import certificate_names
+from nodeagent.core import paths
+from nodeagent.core.errors import AccessDenied, HostError, NoAnswer, Secret
+from nodeagent.machine.consul import client as adapter
+from nodeagent.machine.consul.client import TIMEOUT_S, LocalConsul
+from nodeagent.machine.consul.protocol import ConsulAgent
+from nodeagent.machine.consul.services import CHECK_META_KEY, parse_service
+from nodeagent.machine.docker.published_ports_from_disk import PublishedPort, RunningContainer
 from nodeagent.machine.model import (
     CONTAINER_ID_PREFIX,
     DEFINITION_DIGEST_KEY,
@@ -51,16 +53,14 @@ from nodeagent.machine.model import (
     Service,
     Token,
 )
-from nodeagent.machine.probe_protocol import HttpResponse
+from nodeagent.machine.network.resolver import DnsResolver
+from nodeagent.machine.pki.keys_and_certificates import LocalPki
+from nodeagent.machine.probes.local_probes import LocalProbes
+from nodeagent.machine.probes.protocol import HttpResponse
 from nodeagent.machine.protocols import Resolver
-from nodeagent.machine.published_ports_from_disk import PublishedPort, RunningContainer
-from nodeagent.operations import cluster_status, service_list
+from nodeagent.shared.records import kv_keys
 from nodeagent.spec import cluster_secrets
 from nodeagent.spec.cluster_secrets import node_token
-from nodeagent.steps.classic import membership
-from nodeagent.steps.consul import acl, saved_voter_names
-from nodeagent.steps.consul.secret_files import certificate_names
-from nodeagent.steps.records import kv_keys
 from tests.contract.surroundings import (
     IS_NEW,
     ConsulNode,

@@ -15,14 +15,14 @@ from queue import Queue
 
 import pytest
 
-from nodeagent.machine.adapters.container_watcher import ContainerWatcher
-from nodeagent.machine.model import JsonObject
-from nodeagent.machine.published_ports_from_disk import (
+from nodeagent.machine.docker.container_watcher import ContainerWatcher
+from nodeagent.machine.docker.published_ports_from_disk import (
     CONFIG_FILE,
     PublishedPort,
     RunningContainer,
     parse_container,
 )
+from nodeagent.machine.model import JsonObject
 
 #: An id that a process of ours has among its cgroups, as a container's has the container's.
 ID = Path("/proc/self/cgroup").read_text("ascii").splitlines()[0]

@@ -14,8 +14,8 @@ from typing import Any
 
 import pytest
 
-from nodeagent.errors import HostError
-from nodeagent.machine.adapters.dockerd import Dockerd
+from nodeagent.core.errors import HostError
+from nodeagent.machine.docker.dockerd import Dockerd
 from nodeagent.machine.model import CommandWord
 from tests.contract.surroundings import needs_root
 from tests.lab import images
@@ -33,7 +33,7 @@ import json, sys
 from pathlib import Path
 sys.dont_write_bytecode = True
 sys.path.insert(0, "/mnt")
-from nodeagent.machine.adapters.dockerd import Dockerd
+from nodeagent.machine.docker.dockerd import Dockerd
 from nodeagent.machine.model import CommandWord
 program = Dockerd()
 words, texts = json.load(sys.stdin)

@@ -17,10 +17,11 @@ from typing import Any
 
 import pytest
 
-from nodeagent import paths
-from nodeagent.errors import HostError, NoAnswer, Secret
-from nodeagent.machine.adapters.engine import JOIN_TIMEOUT_S, TIMEOUT_S, DockerDaemon
-from nodeagent.machine.docker_protocols import ContainerEngine, SwarmEngine
+from nodeagent.core import paths
+from nodeagent.core.errors import HostError, NoAnswer, Secret
+from nodeagent.machine.docker.engine import JOIN_TIMEOUT_S, TIMEOUT_S, DockerDaemon
+from nodeagent.machine.docker.protocols import ContainerEngine, SwarmEngine
+from nodeagent.machine.docker.published_ports_from_disk import PublishedPort, RunningContainer
 from nodeagent.machine.model import (
     Container,
     ContainerState,
@@ -29,8 +30,7 @@ from nodeagent.machine.model import (
     SwarmNode,
     Unit,
 )
-from nodeagent.machine.published_ports_from_disk import PublishedPort, RunningContainer
-from nodeagent.machine.swarm_services import force_update_counter, with_force_update
+from nodeagent.machine.swarm.services import force_update_counter, with_force_update
 from tests.contract.surroundings import needs_root
 from tests.lab import images
 from tests.lab.flavours import FLAVOURS
@@ -1126,7 +1126,7 @@ class _Silent(_Pulling):
 def test_a_command_in_a_container_that_never_ends_is_an_error(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("nodeagent.machine.adapters.engine.TIMEOUT_S", 0.5)
+    monkeypatch.setattr("nodeagent.machine.docker.engine.TIMEOUT_S", 0.5)
     path = tmp_path / "docker.sock"
     with serving(UnixStreamServer(str(path), _Silent)):
         with pytest.raises(NoAnswer, match="run consul validate in container probe"):
@@ -1153,7 +1153,7 @@ def test_an_engine_that_restarts_is_found_again(machines: tuple[Machine, Machine
 def test_an_engine_that_hangs_is_an_error_in_bounded_time(
     machines: tuple[Machine, Machine], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("nodeagent.machine.adapters.engine.IMAGE_TIMEOUT_S", TIMEOUT_S)
+    monkeypatch.setattr("nodeagent.machine.docker.engine.IMAGE_TIMEOUT_S", TIMEOUT_S)
     _, second = machines
     calls = ("swarm_is_empty", "has_image", "pull_image", "container", "start_container", "info")
     used = [daemon(second) for _ in calls]

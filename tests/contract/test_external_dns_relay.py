@@ -16,9 +16,9 @@ import dns.rcode
 import dns.rrset
 import pytest
 
-from nodeagent.errors import HostError
-from nodeagent.machine.adapters import external_dns_relay
-from nodeagent.machine.adapters.external_dns_relay import MAX_PARALLEL_QUERIES, DnsRelay
+from nodeagent.core.errors import HostError
+from nodeagent.machine.network import external_dns_relay
+from nodeagent.machine.network.external_dns_relay import MAX_PARALLEL_QUERIES, DnsRelay
 from tests.contract.clients import WAIT_S, addresses, bind_both, connect, creep
 
 HERE = "127.0.0.1"

@@ -20,9 +20,9 @@ from pathlib import Path
 
 import pytest
 
-from nodeagent.errors import HostError
-from nodeagent.machine.adapters.files import LocalFiles
-from nodeagent.machine.adapters.http_download import WebFetcher
+from nodeagent.core.errors import HostError
+from nodeagent.machine.linux.files import LocalFiles
+from nodeagent.machine.network.http_download import WebFetcher
 from nodeagent.machine.protocols import Files, Web
 from tests.contract.surroundings import needs_root, own_network
 from tests.lab.host import run, wait_until
@@ -77,7 +77,7 @@ def test_a_root_is_all_there_is_and_nothing_of_it_is_run(tmp_path: Path) -> None
     (tmp_path / "etc/link").symlink_to("/etc/there")
     script = (
         "import sys; from pathlib import Path\n"
-        "from nodeagent.machine.adapters.files import LocalFiles\n"
+        "from nodeagent.machine.linux.files import LocalFiles\n"
         "from shutil import which\n"
         "files = LocalFiles(); files.chroot(Path(sys.argv[1]))\n"
         "print(files.names(Path('/')), files.read(Path('/etc/link')), sys.path, which('true'))"
@@ -524,7 +524,7 @@ def test_a_zip_gives_the_program_of_that_name(tmp_path: Path) -> None:
 HOLDER = """
 import sys
 from pathlib import Path
-from nodeagent.machine.adapters.files import LocalFiles
+from nodeagent.machine.linux.files import LocalFiles
 with LocalFiles().try_lock(Path(sys.argv[1])) as is_ours:
     print(is_ours, flush=True)
     sys.stdin.read()
@@ -699,7 +699,7 @@ def test_what_a_killed_download_leaves_goes_with_the_next_of_any_name(tmp_path: 
     images = tmp_path / "images"
     program = (
         "import os, pathlib, signal\n"
-        "from nodeagent.machine.adapters.http_download import WebFetcher\n"
+        "from nodeagent.machine.network.http_download import WebFetcher\n"
         "def die(): os.kill(os.getpid(), signal.SIGKILL)\n"
         f"WebFetcher().fetch('{tmp_path}/from', pathlib.Path('{images}/one'), '', die)\n"
     )

@@ -14,10 +14,10 @@ from unittest.mock import Mock
 
 import pytest
 
-from nodeagent.errors import HostError, Secret
-from nodeagent.machine.adapters import helper_process, helper_server
-from nodeagent.machine.adapters.helper_process import OutOfProcess
-from nodeagent.machine.adapters.pki import LocalPki
+from nodeagent.core.errors import HostError, Secret
+from nodeagent.machine.pki.keys_and_certificates import LocalPki
+from nodeagent.machine.process import helper_process, helper_process_main
+from nodeagent.machine.process.helper_process import OutOfProcess
 from tests.lab.host import wait_until
 
 SEED = Secret("AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA=")
@@ -54,7 +54,7 @@ def sample(*cached_methods: str) -> OutOfProcess:
 
 
 def test_certificates_are_the_same_as_in_this_process() -> None:
-    pki = OutOfProcess("nodeagent.machine.adapters.pki", "LocalPki")
+    pki = OutOfProcess("nodeagent.machine.pki.keys_and_certificates", "LocalPki")
     assert pki.authority(SEED, 1e9) == LocalPki().authority(SEED, 1e9)
     with pytest.raises(HostError, match="could not read a certificate: it is not one in PEM form"):
         pki.certificates("nonsense")
@@ -74,7 +74,9 @@ def test_two_can_share_a_process() -> None:
     shared = helper_process.HelperProcess()
     adapters = [OutOfProcess(__name__, "Sample", process=shared) for _ in range(2)]
     assert [adapter.count() for adapter in adapters] == [1, 2], "each kind is there once"
-    pki: Any = OutOfProcess("nodeagent.machine.adapters.pki", "LocalPki", process=shared)
+    pki: Any = OutOfProcess(
+        "nodeagent.machine.pki.keys_and_certificates", "LocalPki", process=shared
+    )
     process = shared.running
     assert pki.seed() != pki.seed()
     assert shared.running is process
@@ -94,11 +96,12 @@ def test_it_can_begin_before_it_is_asked() -> None:
 
 @pytest.mark.parametrize(
     ("adapter", "unneeded"),
-    [("pki_seeds", "cryptography.x509"), ("pki", "nodeagent.machine.model")],
+    [("seeds", "cryptography.x509"), ("keys_and_certificates", "nodeagent.machine.model")],
 )
 def test_it_imports_only_what_an_adapter_needs(adapter: str, unneeded: str) -> None:
     script = (
-        f"import sys; from nodeagent.machine.adapters import helper_server, {adapter}\n"
+        "import sys, nodeagent.machine.process.helper_process_main\n"
+        f"import nodeagent.machine.pki.{adapter}\n"
         f"print({unneeded!r} in sys.modules)"
     )
     ran = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True)
@@ -128,7 +131,9 @@ def test_it_ends_when_it_has_nothing_to_do() -> None:
     adapter.total()
     process = adapter._process.running
     assert process is not None
-    wait_until(lambda: process.returncode == 0, 10 * helper_server.IDLE_S, "the process to end")
+    wait_until(
+        lambda: process.returncode == 0, 10 * helper_process_main.IDLE_S, "the process to end"
+    )
 
 
 @pytest.mark.parametrize(("start_s", "idle_s"), [(0.1, 5.0), (2.0, 40.0), (60.0, 120.0)])
@@ -137,10 +142,12 @@ def test_what_was_slow_to_start_stays_longer(
 ) -> None:
     waits = []
     clock = SimpleNamespace(monotonic=iter((0.0, start_s)).__next__)
-    monkeypatch.setattr(helper_server, "time", clock)
-    monkeypatch.setattr(helper_server, "gc", Mock())
-    monkeypatch.setattr(helper_server, "is_readable", lambda _, within_s: waits.append(within_s))
-    helper_server.serve("json")
+    monkeypatch.setattr(helper_process_main, "time", clock)
+    monkeypatch.setattr(helper_process_main, "gc", Mock())
+    monkeypatch.setattr(
+        helper_process_main, "is_readable", lambda _, within_s: waits.append(within_s)
+    )
+    helper_process_main.serve("json")
     assert waits == [idle_s]
 
 
@@ -165,13 +172,13 @@ def test_the_agent_loads_only_the_clients_and_each_at_its_first_request(
     archive.write_text("x")
     script = f"""
 import contextlib, pathlib, sys
-from nodeagent import paths
+from nodeagent.core import paths
 paths.CONSUL_HTTP_PORT = {closed_port}
 paths.CONSUL_TOKENS = paths.ENGINE_SOCKET = pathlib.Path({str(tmp_path / "absent")!r})
 from nodeagent.agent import main_loop
-from nodeagent.errors import HostError
-from nodeagent.machine.adapters import resolver
-from nodeagent.machine.adapters.local_host import local_host
+from nodeagent.core.errors import HostError
+from nodeagent.machine.network import resolver
+from nodeagent.machine.local_host import local_host
 def clients():
     return sorted({{"consul", "docker", "requests"}} & set(sys.modules))
 host = local_host()

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from nodeagent.machine.adapters.engine_images import DockerImages
+from nodeagent.machine.docker.images import DockerImages
 from tests.contract.surroundings import needs_root
 from tests.lab import cluster, images
 from tests.lab.lab import Lab

@@ -20,10 +20,10 @@ from pathlib import Path
 import pytest
 import requests
 
-from nodeagent.errors import HostError
-from nodeagent.machine.adapters import image_registry
-from nodeagent.machine.adapters.image_pull_extract import ImageArchives
-from nodeagent.machine.adapters.pki import LocalPki
+from nodeagent.core.errors import HostError
+from nodeagent.machine.docker import image_registry
+from nodeagent.machine.docker.image_pull_extract import ImageArchives
+from nodeagent.machine.pki.keys_and_certificates import LocalPki
 from nodeagent.machine.protocols import Images as Protocol
 from tests.contract.surroundings import Process, needs_root, own_network
 from tests.lab import cluster, host, images, registry

@@ -10,10 +10,10 @@ import subprocess
 from dataclasses import replace
 from pathlib import Path
 
-from nodeagent.machine.adapters.files import LocalFiles
+from nodeagent.agent.steps.node import enable_memory_cgroup
+from nodeagent.agent.steps.node.enable_memory_cgroup import KernelState
+from nodeagent.machine.linux.files import LocalFiles
 from nodeagent.machine.protocols import Host
-from nodeagent.steps.node import enable_memory_cgroup
-from nodeagent.steps.node.enable_memory_cgroup import KernelState
 from tests import programs
 from tests.contract.surroundings import needs_root
 from tests.unit.fakes import World, make_spec

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from nodeagent.machine.consul_protocol import ConsulAgent
+from nodeagent.machine.consul.protocol import ConsulAgent
 from tests.contract.surroundings import ConsulNode, own_network
 from tests.contract.test_consul import CONVERGE_S, OWN, REAL, fake_node, known, prepare
 from tests.lab import images

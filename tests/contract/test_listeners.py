@@ -8,8 +8,8 @@ import socket
 
 import pytest
 
-from nodeagent.machine.adapters.network import LocalNetwork
 from nodeagent.machine.model import Listener
+from nodeagent.machine.network.local_network import LocalNetwork
 from tests.contract.surroundings import needs_root, own_network
 from tests.lab.host import run
 
@@ -46,7 +46,7 @@ def test_a_kernel_without_ipv6_has_no_table_of_it(
     port: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     tables = {"/proc/net/udp": socket.AF_INET, "/proc/net/none": socket.AF_INET6}
-    monkeypatch.setattr("nodeagent.machine.adapters.network._UDP_TABLES", tables)
+    monkeypatch.setattr("nodeagent.machine.network.local_network._UDP_TABLES", tables)
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as taker:
         taker.bind(("127.0.0.1", port))
         assert [each.address for each in LocalNetwork().listeners(port)] == ["127.0.0.1"]

@@ -11,9 +11,9 @@ from typing import Any
 
 import pytest
 
-from nodeagent.errors import HostError
-from nodeagent.machine.adapters.metadata import MAX_BYTES, PATH, MetadataService
+from nodeagent.core.errors import HostError
 from nodeagent.machine.model import Droplet
+from nodeagent.machine.provider.metadata import MAX_BYTES, PATH, MetadataService
 from tests.servers import serving
 
 WITHIN_S = 0.5

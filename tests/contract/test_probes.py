@@ -11,10 +11,10 @@ from pathlib import Path
 
 import pytest
 
-from nodeagent.diagnose.facts import Context
-from nodeagent.errors import HostError
-from nodeagent.machine.adapters.probes import LocalProbes, timeout_factor_for_pressure
-from nodeagent.machine.probe_protocol import Probes
+from nodeagent.core.errors import HostError
+from nodeagent.diagnose.collect import Context
+from nodeagent.machine.probes.local_probes import LocalProbes, timeout_factor_for_pressure
+from nodeagent.machine.probes.protocol import Probes
 from tests.contract.surroundings import needs_root, own_network
 from tests.lab.host import run
 from tests.unit.diagnose.probes import FakeProbes

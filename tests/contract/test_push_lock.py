@@ -9,14 +9,14 @@ from pathlib import Path
 
 import pytest
 
-from nodeagent.errors import HostError
-from nodeagent.machine.adapters import ssh_session
-from nodeagent.machine.adapters.ssh_session import SshSession
-from nodeagent.operations.remote.push_lock import LOCK_SCRIPT
+from nodeagent.core.errors import HostError
+from nodeagent.laptop.push.lock import LOCK_SCRIPT
+from nodeagent.machine.ssh import session as ssh_session
+from nodeagent.machine.ssh.session import SshSession
 
 HOLDER = """
 import sys
-from nodeagent.machine.adapters.ssh_session import SshSession
+from nodeagent.machine.ssh.session import SshSession
 session = SshSession("here", sys.argv[1:])
 print(session.ask(timeout_s=30), flush=True)
 sys.stdin.read()

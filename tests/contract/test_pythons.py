@@ -12,8 +12,8 @@ import pytest
 import yaml
 
 from nodeagent import __version__
-from nodeagent.machine.adapters import release_wheels
-from nodeagent.machine.adapters.release_tools import BUILD_TOOLS
+from nodeagent.machine.release import wheels as release_wheels
+from nodeagent.machine.release.pip_and_shiv import BUILD_TOOLS
 from tests.contract.surroundings import offline
 from tests.lab import cluster, conda
 from tests.lab.cluster import PROJECT

@@ -13,10 +13,11 @@ from pathlib import Path
 
 import pytest
 
-from nodeagent.errors import HostError
-from nodeagent.machine.adapters import release_build, release_wheels
-from nodeagent.machine.adapters.release_build import PackageContents
-from nodeagent.machine.adapters.release_file import release_identity, release_processor
+from nodeagent.core.errors import HostError
+from nodeagent.machine.release import builder as release_builder
+from nodeagent.machine.release import wheels as release_wheels
+from nodeagent.machine.release.builder import PackageContents
+from nodeagent.machine.release.inspect_file import release_identity, release_processor
 
 PACKAGE = PackageContents(
     {"__init__.py": b'__version__ = "1.0"\n__build__ = ""\n', "cli.py": b"def main(): pass\n"},
@@ -59,7 +60,7 @@ def _index(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
 
 
 def build(cache: Path, package: PackageContents = PACKAGE) -> Path:
-    return release_build.cached_file(package, "aarch64", cache, lambda: None)
+    return release_builder.cached_file(package, "aarch64", cache, lambda: None)
 
 
 @pytest.fixture(scope="module")
@@ -70,7 +71,7 @@ def built(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture
 def cache(built: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """A cache that has only the wheels, on a computer that reaches no index."""
-    shutil.copytree(built.parents[2] / release_build.WHEELS, tmp_path / release_build.WHEELS)
+    shutil.copytree(built.parents[2] / release_builder.WHEELS, tmp_path / release_builder.WHEELS)
     monkeypatch.delenv("PIP_FIND_LINKS")
     return tmp_path
 
@@ -94,18 +95,18 @@ def test_it_has_what_the_nodes_need_whatever_computer_builds_it(
 
 
 def test_two_runs_at_once_after_a_kill_give_the_same_bytes(built: Path, cache: Path) -> None:
-    (cache / release_build.SCRATCH / "killed").mkdir(parents=True)
+    (cache / release_builder.SCRATCH / "killed").mkdir(parents=True)
     both_have_missed = threading.Barrier(2, timeout=60)
 
     def run(_: int) -> bytes:
         def wait() -> None:
             both_have_missed.wait()
 
-        return release_build.cached_file(PACKAGE, "aarch64", cache, wait).read_bytes()
+        return release_builder.cached_file(PACKAGE, "aarch64", cache, wait).read_bytes()
 
     with ThreadPoolExecutor(2) as pool:
         assert set(pool.map(run, range(2))) == {built.read_bytes()}
-    assert os.listdir(cache / release_build.SCRATCH) == []
+    assert os.listdir(cache / release_builder.SCRATCH) == []
 
 
 def test_a_changed_package_is_another_build(built: Path, cache: Path) -> None:
@@ -115,15 +116,15 @@ def test_a_changed_package_is_another_build(built: Path, cache: Path) -> None:
 
 
 def test_without_an_index_nothing_is_cached_and_the_fix_is_named(cache: Path) -> None:
-    before = os.listdir(cache / release_build.WHEELS)
+    before = os.listdir(cache / release_builder.WHEELS)
     with pytest.raises(HostError, match=r"found for other .*--program FILE"):
         build(cache, replace(PACKAGE, requires=("other",)))
-    assert os.listdir(cache / release_build.WHEELS) == before
+    assert os.listdir(cache / release_builder.WHEELS) == before
 
 
 def test_a_damaged_wheel_in_the_cache_is_named(cache: Path) -> None:
     next(cache.rglob("*.whl")).write_text("damaged")
-    with pytest.raises(HostError, match=f"remove {cache / release_build.WHEELS} "):
+    with pytest.raises(HostError, match=f"remove {cache / release_builder.WHEELS} "):
         build(cache)
 
 
@@ -140,9 +141,9 @@ def test_a_checkout_gives_what_its_wheel_would_have(tmp_path: Path) -> None:
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(text)
     (tmp_path / "nodeagent/data/units").symlink_to("../../units")
-    assert release_build.read_package(tmp_path / "nodeagent") == PackageContents(
+    assert release_builder.read_package(tmp_path / "nodeagent") == PackageContents(
         {"cli.py": b"", "data/units/a.service": b"unit"}, ("a>=1", "b")
     )
     (tmp_path / "setup.cfg").unlink()
     with pytest.raises(HostError, match="no metadata"):
-        release_build.read_package(tmp_path / "nodeagent")
+        release_builder.read_package(tmp_path / "nodeagent")

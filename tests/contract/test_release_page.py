@@ -17,8 +17,9 @@ from pathlib import Path
 
 import pytest
 
-from nodeagent import __version__, paths
-from nodeagent.machine.adapters.release_file import VERSION_MODULE
+from nodeagent import __version__
+from nodeagent.core import paths
+from nodeagent.machine.release.inspect_file import VERSION_MODULE
 from tests import programs
 from tests.servers import serving
 from tools import build_release, release_page

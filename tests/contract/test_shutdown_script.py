@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from nodeagent import paths
-from nodeagent.features.drain.on_shutdown import SHUTDOWN_UNIT
+from nodeagent.agent.features.drain.on_shutdown import SHUTDOWN_UNIT
+from nodeagent.core import paths
 
 
 @pytest.mark.parametrize(

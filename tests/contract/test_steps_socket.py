@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from nodeagent.errors import HostError
-from nodeagent.machine.adapters import steps_socket
-from nodeagent.machine.adapters.steps_socket import StepCallback
+from nodeagent.core.errors import HostError
 from nodeagent.machine.model import JsonObject
+from nodeagent.machine.process import steps_socket
+from nodeagent.machine.process.steps_socket import StepCallback
 
 STEP_STATES = [{"name": "kernel", "sentence": "größer"}, {"name": "dns", "sentence": "two\nlines"}]
 

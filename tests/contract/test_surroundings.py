@@ -12,13 +12,13 @@ from pathlib import Path
 
 import pytest
 
-from nodeagent import paths
-from nodeagent.errors import HostError, NoAnswer
-from nodeagent.machine.adapters.clock import SystemClock
-from nodeagent.machine.adapters.network import LocalNetwork
-from nodeagent.machine.adapters.resolver import DnsResolver
+from nodeagent.agent.steps.node import metadata_block
+from nodeagent.core import paths
+from nodeagent.core.errors import HostError, NoAnswer
+from nodeagent.machine.clock import SystemClock
 from nodeagent.machine.model import Interface, Rule
-from nodeagent.steps.node import metadata_block
+from nodeagent.machine.network.local_network import LocalNetwork
+from nodeagent.machine.network.resolver import DnsResolver
 from tests.contract.surroundings import Process, needs_root, own_network
 from tests.lab.host import LabError, run, wait_until
 

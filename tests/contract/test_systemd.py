@@ -12,13 +12,13 @@ from types import SimpleNamespace
 import pytest
 import sdnotify
 
-from nodeagent import paths
-from nodeagent.errors import HostError
-from nodeagent.machine.adapters import mtime_cache
-from nodeagent.machine.adapters.mtime_cache import GENERATOR_DIRECTORY
-from nodeagent.machine.adapters.systemd import SystemdManager
+from nodeagent.core import paths
+from nodeagent.core.errors import HostError
+from nodeagent.machine.linux import mtime_cache
+from nodeagent.machine.linux.mtime_cache import GENERATOR_DIRECTORY
 from nodeagent.machine.model import Unit
 from nodeagent.machine.protocols import Systemd
+from nodeagent.machine.systemd.systemctl import SystemdManager
 from tests.contract.surroundings import needs_root
 from tests.lab.host import Waiting, wait_until
 from tests.lab.lab import Machine
@@ -290,11 +290,11 @@ def test_a_reload_changes_what_the_cache_of_mounts_watches(
 WATCH = """
 import sys, threading
 sys.path.insert(0, "/root/contract")
-from nodeagent.machine.adapters import systemd
-systemd.WATCH_PAUSE_S = 0.1
+from nodeagent.machine.systemd import systemctl
+systemctl.WATCH_PAUSE_S = 0.1
 stop = threading.Event()
 sys.addaudithook(lambda event, _: event == "subprocess.Popen" and print("asks", flush=True))
-systemd.SystemdManager().watch("runs.service", stop.set, stop)
+systemctl.SystemdManager().watch("runs.service", stop.set, stop)
 print("woken", flush=True)
 """
 

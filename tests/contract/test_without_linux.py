@@ -9,10 +9,10 @@ import time
 from pathlib import Path
 
 import nodeagent
-from nodeagent.features.backups import contents
-from nodeagent.machine.adapters import backup_file
-from nodeagent.machine.adapters.files import LocalFiles
-from nodeagent.machine.adapters.pki import LocalPki
+from nodeagent.agent.features.backups import contents
+from nodeagent.machine.backup import file_format
+from nodeagent.machine.linux.files import LocalFiles
+from nodeagent.machine.pki.keys_and_certificates import LocalPki
 from nodeagent.spec import cluster_secrets
 from tests.contract import without_linux
 from tests.unit.commands.test_cli import SECURED
@@ -34,13 +34,13 @@ COMMAND_LINES = (
 )
 #: The adapters that use what only Linux has, in functions that are called only on a node.
 LINUX_ADAPTERS = {
-    "backup_tools.py",  # to write a backup, not to read one
+    "tools.py",  # to write a backup, not to read one
     "clock.py",  # for the uptime
     "firewall_netns_test.py",
     "image_registry.py",
-    "network.py",
+    "local_network.py",
     "overlay_netlink.py",
-    "systemd.py",
+    "systemctl.py",
     "write_probe.py",
 }
 
@@ -51,7 +51,7 @@ def write_keys_and_backup(directory: Path) -> None:
     manifest = contents.BackupManifest("id", "demo", 0, "server1", "0.2.0", "29.0.0", "1.22.0")
     parts = contents.Backup(manifest, SPEC, "", b"", None, {}).parts()
     key = contents.encryption_key(keys, LocalPki())
-    backup_file.write(directory / "demo.backup", "demo", key, parts, directory / "none", 0)
+    file_format.write(directory / "demo.backup", "demo", key, parts, directory / "none", 0)
 
 
 def test_the_verbs_that_need_no_machine_run_in_a_stand_in_for_macos(tmp_path: Path) -> None:

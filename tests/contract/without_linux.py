@@ -27,13 +27,7 @@ LINUX_ONLY = {
     "time": r"CLOCK_BOOTTIME",
 }
 LINUX_ONLY_IN_LIBC = r"setns|unshare|adjtimex|prctl|inotify_\w+"
-PACKAGES = (
-    "commands",
-    "operations.provision",
-    "operations.remote",
-    "operations.adoption",
-    "machine.adapters",
-)
+PACKAGES = ("commands", "laptop", "machine")
 
 
 def remove_linux() -> None:

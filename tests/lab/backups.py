@@ -11,10 +11,10 @@ from typing import Any
 
 import yaml
 
-from nodeagent import paths
-from nodeagent.features.backups import contents
-from nodeagent.machine.adapters.backup_tools import LocalBackupTools
-from nodeagent.machine.adapters.pki import LocalPki
+from nodeagent.agent.features.backups import contents
+from nodeagent.core import paths
+from nodeagent.machine.backup.tools import LocalBackupTools
+from nodeagent.machine.pki.keys_and_certificates import LocalPki
 from tests.lab import cluster, host, pages
 from tests.lab.host import Waiting, wait_until
 from tests.lab.lab import GATEWAY, Machine, is_listening_on

@@ -7,7 +7,7 @@ import json
 import time
 from collections.abc import Iterator, Sequence
 
-from nodeagent import paths
+from nodeagent.core import paths
 from tests.lab import bench_ready, cluster, load, native, usage
 from tests.lab.bench_options import Options
 from tests.lab.host import wait_until

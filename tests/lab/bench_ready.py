@@ -14,8 +14,8 @@ from concurrent import futures
 from dataclasses import dataclass
 from pathlib import Path
 
-from nodeagent.agent import timeline
-from nodeagent.steps.consul import acl
+from nodeagent.agent.reporting import timeline
+from nodeagent.agent.steps.consul import acl
 from tests.lab import cluster, fleet, images, measured, native
 from tests.lab.bench_options import Options
 from tests.lab.flavours import FLAVOURS

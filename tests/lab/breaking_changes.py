@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from nodeagent import paths
+from nodeagent.core import paths
 from tests.contract.test_apt import sign
 from tests.lab import cluster, repositories
 from tests.lab.diagnosis import finding_with, record_baseline, wait_healthy

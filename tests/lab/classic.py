@@ -19,9 +19,9 @@ from __future__ import annotations
 import json
 from collections.abc import Sequence
 
-from nodeagent import paths
+from nodeagent.agent.steps.consul import consul_config
+from nodeagent.core import paths
 from nodeagent.spec import spec
-from nodeagent.steps.consul import consul_config
 from tests.lab import images
 from tests.lab.cluster import PROJECT, on_all, servers_of
 from tests.lab.lab import Machine

@@ -11,7 +11,7 @@ import shlex
 from collections.abc import Callable
 from typing import Any
 
-from nodeagent import paths
+from nodeagent.core import paths
 from tests.lab import cluster, images, versions
 from tests.lab.host import LabError, Waiting, wait_until
 from tests.lab.lab import Lab, Machine

@@ -29,9 +29,9 @@ from typing import Any
 
 import yaml
 
-from nodeagent import paths
-from nodeagent.machine.adapters.pki import LocalPki
-from nodeagent.operations.provision import cloud_config
+from nodeagent.core import paths
+from nodeagent.laptop.user_data import cloud_config
+from nodeagent.machine.pki.keys_and_certificates import LocalPki
 from nodeagent.spec import cluster_secrets, spec
 from tests.lab import images
 from tests.lab.flavours import FLAVOURS

@@ -15,7 +15,8 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from nodeagent import cli, paths
+from nodeagent import cli
+from nodeagent.core import paths
 
 ASKED = Path("/run/driver/asked")
 #: By the address or socket of a request: whom it asks.

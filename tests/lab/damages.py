@@ -14,7 +14,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from nodeagent import paths
+from nodeagent.core import paths
 from tests.lab import cluster
 from tests.lab.lab import Machine
 

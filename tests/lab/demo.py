@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from nodeagent.agent import step_order
-from nodeagent.agent.status import STATE_SYMBOLS
+from nodeagent.agent.reporting.status import STATE_SYMBOLS
 from tests.lab import cluster, host, images
 from tests.lab.flavours import FLAVOURS
 from tests.lab.host import LabError, Waiting, wait_until

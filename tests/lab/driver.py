@@ -24,9 +24,9 @@ from typing import Any
 
 from nodeagent import cli
 from nodeagent.agent import step_order
-from nodeagent.converge import cycle
-from nodeagent.converge.changes import Change
-from nodeagent.converge.plan import AnyStep, Plan, wait
+from nodeagent.agent.converge import cycle
+from nodeagent.agent.converge.changes import Change
+from nodeagent.agent.converge.plan import AnyStep, Plan, wait
 from nodeagent.machine.protocols import Host
 from nodeagent.spec.spec import NodeSpec
 

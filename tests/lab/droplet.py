@@ -31,7 +31,7 @@ from pathlib import Path
 from subprocess import CompletedProcess
 from typing import Any, TypeVar
 
-from nodeagent import paths
+from nodeagent.core import paths
 from tests.lab import disk, host, metadata, qemu
 from tests.lab.host import LabError, Process, Waiting, run, wait_until
 from tests.lab.lab import BRIDGE, ENVIRONMENT, GATEWAY, Lab

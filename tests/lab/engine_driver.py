@@ -20,17 +20,17 @@ from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 
-from nodeagent import paths
-from nodeagent.converge.changes import Change
-from nodeagent.converge.cycle import apply_change, run_cycle
-from nodeagent.errors import HostError, SpecError
-from nodeagent.machine.adapters import systemd
-from nodeagent.machine.adapters.local_host import local_host
+from nodeagent.agent.converge.changes import Change
+from nodeagent.agent.converge.cycle import apply_change, run_cycle
+from nodeagent.agent.steps.engine import engine_state
+from nodeagent.agent.steps.engine import step as engine
+from nodeagent.core import paths
+from nodeagent.core.errors import HostError, SpecError
+from nodeagent.machine.local_host import local_host
 from nodeagent.machine.protocols import Host
+from nodeagent.machine.systemd import systemctl
 from nodeagent.spec import spec
 from nodeagent.spec.spec import NodeSpec
-from nodeagent.steps.engine import engine_state
-from nodeagent.steps.engine import step as engine
 
 SPEC = Path("/run/driver/node.yaml")
 PAUSE_S = 0.1  # between two cycles
@@ -102,7 +102,7 @@ def main() -> int:
         print(json.dumps({"refusal": refusal}))
         return 0
     if "DEADLINE_S" in os.environ:
-        engine_state.START_DEADLINE_S = systemd.START_TIMEOUT_S = int(os.environ["DEADLINE_S"])
+        engine_state.START_DEADLINE_S = systemctl.START_TIMEOUT_S = int(os.environ["DEADLINE_S"])
     changes: list[str] = []
     changes_left = int(os.environ.get("DIE_AFTER", "-1"))  # until it dies; never if negative
 

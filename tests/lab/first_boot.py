@@ -19,10 +19,10 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, TypeVar
 
-from nodeagent import paths
-from nodeagent.agent import timeline
-from nodeagent.agent.timeline import Boot, Phase
-from nodeagent.commands import timeline_report
+from nodeagent.agent.reporting import timeline
+from nodeagent.agent.reporting.timeline import Boot, Phase
+from nodeagent.commands.node import timeline_report
+from nodeagent.core import paths
 from tests.lab import cluster, disk, fleet, images, plain
 from tests.lab.droplet import Droplet, Region
 from tests.lab.host import Waiting, run, wait_until, write_atomically

@@ -10,7 +10,7 @@ from __future__ import annotations
 import json
 import time
 
-from nodeagent import paths
+from nodeagent.core import paths
 from nodeagent.machine.model import service_id
 from tests.lab import cluster
 from tests.lab.host import LabError, Waiting, wait_until

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from nodeagent import paths
+from nodeagent.core import paths
 from tests.lab import cluster, images, pages
 from tests.lab.account import let_in, make_laptop
 from tests.lab.host import LabError, wait_until

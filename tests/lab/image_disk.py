@@ -8,9 +8,9 @@ import time
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from nodeagent import paths
-from nodeagent.features.disk import image_origins
-from nodeagent.steps.node import check_data_mounts
+from nodeagent.agent.features.disk import image_origins
+from nodeagent.agent.steps.node import check_data_mounts
+from nodeagent.core import paths
 from tests.lab import cluster, registry
 from tests.lab.data_disks import LOOP_DEVICES
 from tests.lab.host import Waiting, run, wait_until

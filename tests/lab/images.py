@@ -25,7 +25,7 @@ from pathlib import Path
 
 from packaging.requirements import Requirement
 
-from nodeagent.machine.adapters.release_wheels import SOURCE_ONLY
+from nodeagent.machine.release.wheels import SOURCE_ONLY
 from tests.lab import versions
 from tests.lab.flavours import FLAVOURS, Flavour, apt_options, debian_mirror
 from tests.lab.host import LabError, mounts, prepare, remove_tree, run

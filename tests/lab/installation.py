@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from nodeagent import __version__
-from nodeagent.operations.provision import cloud_config
+from nodeagent.laptop.user_data import cloud_config
 from tests.lab import cluster, host, images
 from tests.lab.flavours import flavour
 from tests.lab.lab import Lab, Machine

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from nodeagent import paths
+from nodeagent.core import paths
 from tests.lab.lab import Machine
 
 # All that listens, and on which address: "*" is any, "-" none but the machine itself.

@@ -13,8 +13,8 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
-from nodeagent import paths
 from nodeagent.agent import baseline_timer
+from nodeagent.core import paths
 from nodeagent.diagnose.baseline.record_baseline import DAY_S
 from tests.lab import cluster
 from tests.lab.counter import ASKED

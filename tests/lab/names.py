@@ -8,8 +8,8 @@ import sys
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from nodeagent import paths
-from nodeagent.steps.node import dns
+from nodeagent.agent.steps.node import dns
+from nodeagent.core import paths
 from tests.lab import cluster
 from tests.lab.host import Waiting, wait_until
 from tests.lab.lab import BRIDGE, GATEWAY, Lab, Machine

@@ -18,9 +18,9 @@ import json
 from collections.abc import Sequence
 from dataclasses import replace
 
-from nodeagent import paths
+from nodeagent.agent.steps.consul import acl, consul_config
+from nodeagent.core import paths
 from nodeagent.spec import spec
-from nodeagent.steps.consul import acl, consul_config
 from tests.lab import cluster
 from tests.lab.cluster import on_all
 from tests.lab.host import Waiting, wait_until

@@ -13,8 +13,8 @@ import time
 from dataclasses import dataclass
 from typing import Any
 
-from nodeagent.features.overlay_fdb.timer import REPAIR_FDB
-from nodeagent.machine.overlay_fdb import loses_fdb_entries
+from nodeagent.agent.features.overlay_fdb.timer import REPAIR_FDB
+from nodeagent.machine.swarm.overlay_fdb import loses_fdb_entries
 from tests.lab import backups
 from tests.lab.host import Waiting, wait_until
 from tests.lab.lab import Machine

@@ -11,7 +11,7 @@ from typing import Any
 
 import yaml
 
-from nodeagent import paths
+from nodeagent.core import paths
 from tests.lab import cluster, pages, repositories
 from tests.lab.backups import wait_said
 from tests.lab.host import Waiting, wait_until

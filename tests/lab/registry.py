@@ -15,7 +15,7 @@ import uuid
 from collections.abc import Iterator
 from pathlib import Path
 
-from nodeagent.machine.adapters.pki import LocalPki
+from nodeagent.machine.pki.keys_and_certificates import LocalPki
 from tests.lab import host, images
 from tests.lab.lab import GATEWAY, Lab, Machine
 

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import json
 
-from nodeagent import __version__, paths
+from nodeagent import __version__
+from nodeagent.core import paths
 from tests.lab import (
     cluster,
 )

@@ -13,7 +13,7 @@ import tempfile
 from collections.abc import Mapping
 from pathlib import Path
 
-from nodeagent.machine.adapters import release_build
+from nodeagent.machine.release import builder as release_builder
 from tests.lab import cluster, images
 from tests.lab.host import LabError, Waiting, run, wait_until
 from tests.lab.lab import Lab, Machine
@@ -28,10 +28,10 @@ THIRD = "3b6f613289423273b21e2bf9fe993b1dfc8d7ea5"
 #: Nodes update themselves only to a higher version, and this tree may still have the third's. So
 #: the third is built with this number where its nodes are to do that.
 BEFORE_THIS_TREE = "0.1.99"
-DOWNLOADED_WHEELS = build_release.CACHE / release_build.WHEELS  # by `make dist`
+DOWNLOADED_WHEELS = build_release.CACHE / release_builder.WHEELS  # by `make dist`
 PRINT_BUILT_FILE = """
 import platform
-from nodeagent.commands.release_argument import release_finder
+from nodeagent.commands.arguments.release_argument import release_finder
 print(release_finder(None)(platform.machine()))
 """
 
@@ -90,7 +90,7 @@ def warm_cache(command: Path, environment: Mapping[str, str]) -> None:
     the one that `make dist` has built beside the wheel.
     """
     cache = Path(environment["XDG_CACHE_HOME"], "nodeagent")
-    shutil.copytree(DOWNLOADED_WHEELS, cache / release_build.WHEELS, dirs_exist_ok=True)
+    shutil.copytree(DOWNLOADED_WHEELS, cache / release_builder.WHEELS, dirs_exist_ok=True)
     python = (command.with_name("python"), "-I", "-c", PRINT_BUILT_FILE)
     printed = run(*python, env={**os.environ, **environment}, timeout_s=600).stdout
     file = Path(printed.splitlines()[-1])

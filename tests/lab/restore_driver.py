@@ -12,8 +12,8 @@ import sys
 from pathlib import Path
 
 from nodeagent import cli
-from nodeagent.converge import cycle
-from nodeagent.converge.changes import Change
+from nodeagent.agent.converge import cycle
+from nodeagent.agent.converge.changes import Change
 from nodeagent.machine.protocols import Host
 
 CHANGES = Path("/root/changes")

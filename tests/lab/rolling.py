@@ -7,7 +7,7 @@ import json
 import re
 from concurrent.futures import ThreadPoolExecutor
 
-from nodeagent import paths
+from nodeagent.core import paths
 from tests.lab import cluster
 from tests.lab.host import Waiting, wait_until
 from tests.lab.lab import Machine

@@ -20,7 +20,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from nodeagent import paths
+from nodeagent.core import paths
 from tests.lab import cluster, five, images
 from tests.lab.host import LabError, Waiting, wait_until
 from tests.lab.lab import Lab, Machine

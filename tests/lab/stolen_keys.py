@@ -8,9 +8,9 @@ import re
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from nodeagent import paths
-from nodeagent.errors import Secret
-from nodeagent.machine.adapters.pki import LocalPki
+from nodeagent.core import paths
+from nodeagent.core.errors import Secret
+from nodeagent.machine.pki.keys_and_certificates import LocalPki
 from nodeagent.spec.credential_requests import TokenRequest, request_id
 from tests.lab import cluster
 from tests.lab.host import Waiting, wait_until

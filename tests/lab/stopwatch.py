@@ -13,7 +13,7 @@ import sysconfig
 import time
 from pathlib import Path
 
-from nodeagent import paths
+from nodeagent.core import paths
 
 WARNINGS = 4  # the exit code of a `diagnose` that found something: it has done all its work
 

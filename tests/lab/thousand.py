@@ -19,7 +19,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import IO, Any
 
-from nodeagent import paths
+from nodeagent.core import paths
 from tests.lab import cluster, load
 from tests.lab.lab import Lab, Machine
 

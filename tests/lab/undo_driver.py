@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import sys
 
-from nodeagent import paths
+from nodeagent.agent.converge import cycle
 from nodeagent.agent.step_order import STEPS
-from nodeagent.converge import cycle
-from nodeagent.machine.adapters.local_host import local_host
+from nodeagent.core import paths
+from nodeagent.machine.local_host import local_host
 from nodeagent.spec import spec
 
 

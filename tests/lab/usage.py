@@ -19,7 +19,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from nodeagent import paths
+from nodeagent.core import paths
 from tests.lab import host
 from tests.lab.lab import Machine
 

@@ -13,8 +13,8 @@ import os
 import traceback
 from collections.abc import Callable
 
-from nodeagent.converge.changes import Change
-from nodeagent.converge.cycle import apply_change
+from nodeagent.agent.converge.changes import Change
+from nodeagent.agent.converge.cycle import apply_change
 from nodeagent.machine.protocols import Host
 
 #: Makes a change on a machine, or raises `Killed` instead.

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from nodeagent.machine.adapters import local_host
+from nodeagent.machine import local_host
 from nodeagent.machine.protocols import Host
 from tests.unit.fakes import SPEC, Machine, World, make_spec
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from nodeagent.converge.plan import Plan
+from nodeagent.agent.converge.plan import Plan
 
 GOLDEN = Path(__file__).parents[1] / "golden"
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable, Mapping
 
+from nodeagent.core.errors import HostError
 from nodeagent.diagnose.baseline import (
     capture_files,
     capture_firewall,
@@ -12,7 +13,6 @@ from nodeagent.diagnose.baseline import (
     capture_workloads,
 )
 from nodeagent.diagnose.baseline.snapshots import CaptureContext, Items, Snapshot
-from nodeagent.errors import HostError
 
 #: The subjects that query a daemon come last, because a daemon may hang.
 SUBJECTS: Mapping[str, Callable[[CaptureContext], Items]] = {

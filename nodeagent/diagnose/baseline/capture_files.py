@@ -8,10 +8,10 @@ change_topics.py).
 
 from __future__ import annotations
 
-from nodeagent import paths
+from nodeagent.core import paths
+from nodeagent.core.redaction import redact
 from nodeagent.diagnose.baseline import capture_workloads, change_topics
 from nodeagent.diagnose.baseline.snapshots import CaptureContext, Item, Items
-from nodeagent.machine.redaction import redact
 
 TREES = (
     *("/etc", "/run/systemd/system", "/run/systemd/resolved.conf.d"),

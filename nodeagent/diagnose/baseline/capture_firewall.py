@@ -5,10 +5,10 @@ from __future__ import annotations
 import re
 from collections import Counter
 
-from nodeagent import paths
+from nodeagent.core import paths
 from nodeagent.diagnose.baseline.capture_host import MAX_ITEMS
 from nodeagent.diagnose.baseline.snapshots import CaptureContext, Item, Items
-from nodeagent.machine.probe_protocol import Probes
+from nodeagent.machine.probes.protocol import Probes
 
 # As Engines 20.10 to 29 write them: moby libnetwork/drivers/bridge, and its service_linux.go.
 _ENGINE_RULES = (
@@ -24,7 +24,7 @@ _ENGINE_RULES = (
     r"-A POSTROUTING -s (?P<own>\S+) -d (?P=own) .*-j MASQUERADE$",
     r"-A PREROUTING -d \S+ ! -i (BRIDGE|lo) .*-j DROP$",
     r"-A (IN|OUT)PUT .*--dport 4789 .*-m (u32|bpf|policy)",
-    r"-A OUTPUT .*--comment nodeagent ",  # for the Engine, by steps/swarm/manager_redirect.py
+    r"-A OUTPUT .*--comment nodeagent ",  # for the Engine, by agent/steps/swarm/manager_redirect.py
 )
 _IPTABLES_OR_ENGINE_TABLE = re.compile(r"ip6? (filter|nat|mangle|raw|security|docker-bridges)$")
 _LEGACY_TABLES = "/proc/net/ip_tables_names"

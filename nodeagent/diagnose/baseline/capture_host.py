@@ -9,9 +9,9 @@ from __future__ import annotations
 
 import re
 
+from nodeagent.core import json_text
+from nodeagent.core.errors import HostError
 from nodeagent.diagnose.baseline.snapshots import ENGINE_BRIDGE, CaptureContext, Item, Items
-from nodeagent.errors import HostError
-from nodeagent.machine import json_text
 
 MAX_ITEMS = 2000  # of one subject: a router has a million routes
 _CONTAINER_INTERFACE = re.compile(r"\b(veth[0-9a-f]+|vx-\w+|ov-\w+)\b")

@@ -7,11 +7,11 @@ from __future__ import annotations
 
 from typing import Any
 
-from nodeagent import paths
+from nodeagent.core import json_text, paths
+from nodeagent.core.errors import HostError
+from nodeagent.core.json_text import nested_object
 from nodeagent.diagnose.baseline.snapshots import CaptureContext, Item, Items
-from nodeagent.errors import HostError
-from nodeagent.machine import json_text, stored_containers
-from nodeagent.machine.consul_responses import nested_object
+from nodeagent.machine.docker import stored_containers
 from nodeagent.machine.model import JsonObject, short_hostname
 
 ENGINE_TIMEOUT_S = 0.6

@@ -5,9 +5,9 @@ from __future__ import annotations
 import difflib
 import time
 
+from nodeagent.core.short_text import shorten
 from nodeagent.diagnose.baseline.capture_files import EMPTY_TEXT
 from nodeagent.diagnose.baseline.snapshots import Difference, Item
-from nodeagent.machine.short_text import shorten
 
 MAX_LINES = 4  # of a file, in the message about it
 MAX_CHARACTERS = 300

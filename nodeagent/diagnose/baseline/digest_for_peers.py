@@ -12,15 +12,15 @@ import json
 import re
 import zlib
 
+from nodeagent.core import json_text
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.core.redaction import redact
+from nodeagent.core.sanitize_output import one_line
+from nodeagent.core.short_text import shorten
 from nodeagent.diagnose.baseline import change_topics, describe_change
 from nodeagent.diagnose.baseline.change_report import ReportedChange
 from nodeagent.diagnose.baseline.snapshot_history import parse_snapshot
 from nodeagent.diagnose.baseline.snapshots import ENGINE_BRIDGE, Difference, Item, Snapshot
-from nodeagent.machine import json_text
-from nodeagent.machine.frozen_dataclass import frozen_dataclass
-from nodeagent.machine.redaction import redact
-from nodeagent.machine.sanitize_output import one_line
-from nodeagent.machine.short_text import shorten
 
 MAX_PACKED_BYTES = 32_768  # each worker reads it in each round
 MAX_UNPACKED_BYTES = 524_288

@@ -5,18 +5,19 @@ from __future__ import annotations
 import contextlib
 from dataclasses import replace
 
-from nodeagent import paths
+from nodeagent.core import paths
+from nodeagent.core.errors import HostError
 from nodeagent.diagnose.baseline import change_report, digest_for_peers
+from nodeagent.diagnose.baseline import facts as baseline_facts
 from nodeagent.diagnose.baseline.digest_for_peers import BaselineDigest
 from nodeagent.diagnose.baseline.snapshot_history import SnapshotHistory
 from nodeagent.diagnose.baseline.snapshots import compare
-from nodeagent.diagnose.facts import Context, baseline_diff
-from nodeagent.diagnose.findings import Verdict
-from nodeagent.errors import HostError
+from nodeagent.diagnose.collect import Context
 from nodeagent.machine.model import ABSENT, Op, short_hostname
 from nodeagent.machine.protocols import Host
+from nodeagent.shared.findings import Verdict
+from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.spec.spec import Spec
-from nodeagent.steps.records.kv_keys import KvKeys
 
 DAY_S = 86400.0  # after which the active probes run again, and a digest is replaced
 OFFERING_WORKERS = 3  # the first ones by name offer their digests
@@ -28,8 +29,8 @@ def record_snapshot(context: Context, host: Host) -> Verdict | None:
     Returns None if the checks were skipped, because the node still matches a baseline that is less
     than a day old. Raises HostError if the history cannot be written.
     """
-    history = context.cached(baseline_diff.load_history)
-    snapshot = context.cached(baseline_diff.current_snapshot)
+    history = context.cached(baseline_facts.load_history)
+    snapshot = context.cached(baseline_facts.current_snapshot)
     now = history.next_snapshot_time(host.clock.now())
     matches_baseline = history.healthy_at and not compare(
         history.as_of(history.healthy_at), snapshot
@@ -41,7 +42,7 @@ def record_snapshot(context: Context, host: Host) -> Verdict | None:
         if is_healthy_verdict(verdict):
             history = replace(history, healthy_at=now, passed_probes=passed_probes)
         history = history.with_snapshot(snapshot, now)
-        if history != context.cached(baseline_diff.load_history):
+        if history != context.cached(baseline_facts.load_history):
             host.files.write(paths.SNAPSHOTS, history.dump(), 0o600)
     if context.spec is not None:
         with contextlib.suppress(HostError):  # the next run tries again
@@ -60,7 +61,7 @@ def _run_checks(context: Context) -> tuple[Verdict, tuple[str, ...]]:
     The imports are local because most hourly runs do not need them.
     """
     from nodeagent.diagnose import run_checks
-    from nodeagent.diagnose.facts import active_probes
+    from nodeagent.diagnose.use import active_probes
 
     facts = run_checks.collect_facts(context)
     passed_probes: list[str] = []

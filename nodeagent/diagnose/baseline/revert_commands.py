@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping
 
 from nodeagent.diagnose.baseline.capture_files import TREES
 from nodeagent.diagnose.baseline.snapshots import Difference, Item
-from nodeagent.machine.stored_containers import LIMITS
+from nodeagent.machine.docker.stored_containers import LIMITS
 
 Commands = list[str]
 

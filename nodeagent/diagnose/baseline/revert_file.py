@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from nodeagent import paths
+from nodeagent.core import paths
+from nodeagent.core.errors import RefusedError
 from nodeagent.diagnose.baseline.capture_files import EMPTY_TEXT
 from nodeagent.diagnose.baseline.revert_commands import can_revert_file
 from nodeagent.diagnose.baseline.snapshots import Snapshot
-from nodeagent.errors import RefusedError
 from nodeagent.machine.protocols import Host
 
 

@@ -9,9 +9,9 @@ import json
 from dataclasses import field, replace
 from typing import Any, NamedTuple
 
+from nodeagent.core import json_text
+from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.diagnose.baseline.snapshots import Difference, Item, Snapshot, compare
-from nodeagent.machine import json_text
-from nodeagent.machine.frozen_dataclass import frozen_dataclass
 
 FORMAT = 1
 RETENTION_S = 42 * 86400.0

@@ -6,8 +6,8 @@ import re
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from nodeagent.machine.frozen_dataclass import frozen_dataclass
-from nodeagent.machine.probe_protocol import Probes
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.machine.probes.protocol import Probes
 
 #: The interfaces that the Engine creates and removes with its networks.
 ENGINE_BRIDGE = re.compile(r"\bbr-[0-9a-f]{12}\b")

@@ -16,8 +16,8 @@ from typing import NamedTuple
 
 import pytest
 
-from nodeagent import paths
-from nodeagent.machine.probe_protocol import PROBE_LABEL
+from nodeagent.core import paths
+from nodeagent.machine.probes.protocol import PROBE_LABEL
 from tests.lab import cluster, images, releases, sites
 from tests.lab.diagnosis import record_baseline
 from tests.lab.host import wait_until

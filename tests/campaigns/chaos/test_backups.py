@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from nodeagent import paths
+from nodeagent.core import paths
 from tests.lab import backups, cluster, sites
 from tests.lab.backups import address_plan, ask_for, listed, opened, wait_on_all_nodes, wait_said
 from tests.lab.host import Waiting, wait_until

@@ -6,8 +6,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from nodeagent import paths
-from nodeagent.steps.classic import membership
+from nodeagent.agent.steps.classic import membership
+from nodeagent.core import paths
 from tests.lab import cluster
 from tests.lab.classic_cluster import SYSTEM, classic_file
 from tests.lab.data_disks import (

@@ -12,8 +12,8 @@ from dataclasses import dataclass
 import pytest
 import yaml
 
-from nodeagent import paths
-from nodeagent.steps.consul.step import HANG_GRACE_S
+from nodeagent.agent.steps.consul.step import HANG_GRACE_S
+from nodeagent.core import paths
 from tests.lab import cluster, images
 from tests.lab.hangs import NOTICED_S, answers, message, wait_says
 from tests.lab.host import Process, Waiting, run, wait_until

@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from nodeagent import paths
+from nodeagent.core import paths
 from nodeagent.machine.model import service_id
 from tests.lab import cluster, five
 from tests.lab.cluster import DRIVE_NO_MORE

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 import yaml
 
-from nodeagent import paths
+from nodeagent.core import paths
 from tests.lab import cluster
 from tests.lab.host import LabError, Waiting, wait_until
 from tests.lab.lab import Lab, Machine

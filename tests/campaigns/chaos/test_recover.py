@@ -10,7 +10,7 @@ from dataclasses import dataclass
 
 import pytest
 
-from nodeagent import paths
+from nodeagent.core import paths
 from tests.lab import cluster, images
 from tests.lab.host import Waiting, wait_until
 from tests.lab.lab import Lab, Machine

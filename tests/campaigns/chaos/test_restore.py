@@ -14,11 +14,11 @@ from pathlib import Path
 
 import pytest
 
-from nodeagent import paths
-from nodeagent.features.backups import contents
-from nodeagent.machine import protobuf
-from nodeagent.machine.adapters.backup_tools import LocalBackupTools
-from nodeagent.machine.adapters.pki import LocalPki
+from nodeagent.agent.features.backups import contents
+from nodeagent.core import paths
+from nodeagent.machine.backup.tools import LocalBackupTools
+from nodeagent.machine.pki.keys_and_certificates import LocalPki
+from nodeagent.machine.swarm import protobuf
 from tests.lab import backups, cluster, sites
 from tests.lab.backups import KEPT, address_plan
 from tests.lab.host import LabError, Waiting, wait_until

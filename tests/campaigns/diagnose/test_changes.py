@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from nodeagent import paths
+from nodeagent.core import paths
 from tests.lab import cluster
 from tests.lab.breaking_changes import (
     BREAKING_CHANGES,

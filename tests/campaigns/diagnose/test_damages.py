@@ -23,7 +23,7 @@ from typing import Any
 
 import pytest
 
-from nodeagent import paths
+from nodeagent.core import paths
 from tests import time_limits
 from tests.lab import cluster, damage_table, damages
 from tests.lab.damage_draws import HEALTHY_CHECKS, NAMED, NAMED_OF_A_FEW, seed

@@ -13,7 +13,7 @@ from subprocess import CompletedProcess
 
 import pytest
 
-from nodeagent import paths
+from nodeagent.core import paths
 from tests.lab import cluster, host, images, metadata
 from tests.lab.host import Waiting, wait_until
 from tests.lab.intruder import PREFIX, as_server, ask, own_token, socket_in

@@ -19,7 +19,7 @@ from typing import Any
 import pytest
 import yaml
 
-from nodeagent import paths
+from nodeagent.core import paths
 from tests.lab import cluster, host, images, standin_images
 from tests.lab.account import let_in, make_laptop
 from tests.lab.flavours import FLAVOURS

@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from nodeagent.machine.adapters.release_build import PROCESSORS
-from nodeagent.machine.adapters.release_wheels import PYTHONS
+from nodeagent.machine.release.builder import PROCESSORS
+from nodeagent.machine.release.wheels import PYTHONS
 from tests.lab import cluster
 
 ELF_MACHINE = {"x86_64": 62, "aarch64": 183}  # elf.h: EM_X86_64, EM_AARCH64

@@ -18,8 +18,8 @@ from typing import Any
 
 import pytest
 
-from nodeagent import paths
-from nodeagent.steps.node import dns
+from nodeagent.agent.steps.node import dns
+from nodeagent.core import paths
 from tests.lab import cluster, host, images, repositories, versions
 from tests.lab.host import Waiting, wait_until
 from tests.lab.lab import GATEWAY, Lab, Machine

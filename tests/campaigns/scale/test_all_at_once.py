@@ -9,7 +9,8 @@ from typing import Any
 
 import pytest
 
-from nodeagent import __version__, paths
+from nodeagent import __version__
+from nodeagent.core import paths
 from tests.lab import cluster, images, metadata
 from tests.lab.host import Waiting, wait_until
 from tests.lab.intruder import (

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from nodeagent.errors import Secret
+from nodeagent.core.errors import Secret
 from nodeagent.spec import cluster_secrets
 from nodeagent.spec.credential_requests import ADMITTED
 from tests.lab import cluster

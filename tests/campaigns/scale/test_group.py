@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from nodeagent import paths
+from nodeagent.core import paths
 from tests.lab import backups, cluster, sites, traffic
 from tests.lab.host import Waiting, wait_until
 from tests.lab.lab import Lab, Machine

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 
 import pytest
 
-from nodeagent import paths
+from nodeagent.core import paths
 from tests import time_limits
 from tests.lab import cluster, images, registry
 from tests.lab.host import wait_until

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from nodeagent import paths
+from nodeagent.core import paths
 from tests.lab import cluster, images
 from tests.lab.discovery import SERVER, SETTLE_S, passing, remove, start, wait_listed
 from tests.lab.host import Waiting, wait_until

@@ -5,8 +5,8 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
-from nodeagent import paths
-from nodeagent.operations.provision import cloud_config
+from nodeagent.core import paths
+from nodeagent.laptop.user_data import cloud_config
 from tests.lab import backups, cluster, images, pages, traffic
 from tests.lab.handmade import (
     WATCHER,

@@ -8,8 +8,8 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from nodeagent import paths
-from nodeagent.steps.classic.membership import LEADER_KEY, LOCK_TTL_S, MANAGER_CONTAINER
+from nodeagent.agent.steps.classic.membership import LEADER_KEY, LOCK_TTL_S, MANAGER_CONTAINER
+from nodeagent.core import paths
 from tests.lab import cluster, images
 from tests.lab.classic_cluster import (
     IS_REAL,

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from nodeagent import paths
+from nodeagent.core import paths
 from tests.lab import cluster, metadata, repositories, sites, traffic
 from tests.lab.drains import Serving, come_back, no_request_lost
 from tests.lab.host import wait_until

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from nodeagent import paths
+from nodeagent.core import paths
 from tests.lab import cluster, repositories
 from tests.lab.lab import Lab, Machine
 from tests.lab.repositories import NEEDRESTART, SECURITY

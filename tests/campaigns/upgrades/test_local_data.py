@@ -7,8 +7,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from nodeagent import paths
-from nodeagent.errors import Exit
+from nodeagent.core import paths
+from nodeagent.core.errors import Exit
 from tests.lab import cluster, diagnosis, repositories, sites, traffic
 from tests.lab.host import Waiting, wait_until
 from tests.lab.lab import Lab, Machine

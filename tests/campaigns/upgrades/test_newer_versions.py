@@ -13,7 +13,7 @@ from subprocess import CompletedProcess
 import pytest
 import yaml
 
-from nodeagent import paths
+from nodeagent.core import paths
 from tests.lab import cluster, images, versions
 from tests.lab.host import Waiting, wait_until
 from tests.lab.lab import Lab, Machine

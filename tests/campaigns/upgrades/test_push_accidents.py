@@ -16,8 +16,8 @@ from pathlib import Path
 
 import pytest
 
-from nodeagent import paths
-from nodeagent.errors import Exit
+from nodeagent.core import paths
+from nodeagent.core.errors import Exit
 from tests.lab import cluster, images, releases, traffic
 from tests.lab.account import let_in, make_laptop
 from tests.lab.host import wait_until

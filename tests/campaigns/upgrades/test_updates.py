@@ -13,7 +13,8 @@ from typing import Any
 
 import pytest
 
-from nodeagent import __version__, paths
+from nodeagent import __version__
+from nodeagent.core import paths
 from tests.lab import cluster, host, images, registry, releases, repositories
 from tests.lab.flavours import flavour
 from tests.lab.host import Waiting, wait_until

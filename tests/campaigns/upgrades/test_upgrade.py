@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from nodeagent import paths
+from nodeagent.core import paths
 from tests.lab import cluster, releases
 from tests.lab.clones import clone
 from tests.lab.discovery import passing, wait_listed

@@ -14,8 +14,8 @@ from dataclasses import dataclass
 import pytest
 import yaml
 
-from nodeagent import paths
-from nodeagent.errors import Exit
+from nodeagent.core import paths
+from nodeagent.core.errors import Exit
 from tests.lab import cluster
 from tests.lab.handmade import WATCHER, Handmade, assert_without_nodeagent, handmade, name_consul
 from tests.lab.lab import Lab

@@ -6,8 +6,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from nodeagent import paths
-from nodeagent.steps.node import dns
+from nodeagent.agent.steps.node import dns
+from nodeagent.core import paths
 from tests.lab import cluster, images
 from tests.lab.host import Waiting, wait_until
 from tests.lab.lab import GATEWAY, Lab, Machine

@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from nodeagent import paths
+from nodeagent.core import paths
 from nodeagent.spec import daemon_json_merge
 from tests.lab import cluster, images
 from tests.lab.flavours import FLAVOURS

@@ -13,8 +13,9 @@ from typing import Any
 import pytest
 import yaml
 
-from nodeagent import __version__, paths
-from nodeagent.operations.provision import cloud_config
+from nodeagent import __version__
+from nodeagent.core import paths
+from nodeagent.laptop.user_data import cloud_config
 from nodeagent.spec import spec
 from tests.lab import cluster, host, images, repositories
 from tests.lab.installation import (

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from typing import Any
 
-from nodeagent import paths
+from nodeagent.core import paths
 from nodeagent.spec.daemon_json_merge import DRIVER_MTU
 from tests.lab import cluster, pages
 from tests.lab.backups import wait_members

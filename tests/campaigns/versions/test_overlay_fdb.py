@@ -9,9 +9,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from nodeagent import paths
-from nodeagent.features.overlay_fdb.timer import REPAIR_FDB
-from nodeagent.machine.versions import version_numbers
+from nodeagent.agent.features.overlay_fdb.timer import REPAIR_FDB
+from nodeagent.core import paths
+from nodeagent.core.versions import version_numbers
 from tests.lab import backups, cluster, sites
 from tests.lab.host import Waiting, wait_until
 from tests.lab.lab import Lab

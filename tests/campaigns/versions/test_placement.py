@@ -8,12 +8,12 @@ from typing import Any
 
 import pytest
 
-from nodeagent.machine.adapters.engine_responses import parse_swarm_node
+from nodeagent.machine.docker.responses import parse_swarm_node
 from nodeagent.machine.model import SwarmNode
-from nodeagent.machine.swarm_constraints import meets_constraints
-from nodeagent.machine.swarm_mounts import SharedStorage
-from nodeagent.machine.swarm_services import SwarmService, SwarmTask
-from nodeagent.steps.disruption import local_data
+from nodeagent.machine.swarm.constraints import meets_constraints
+from nodeagent.machine.swarm.mounts import SharedStorage
+from nodeagent.machine.swarm.services import SwarmService, SwarmTask
+from nodeagent.shared.disruption import local_data
 from tests.lab import cluster, images
 from tests.lab.host import Waiting, wait_until
 from tests.lab.lab import Lab, Machine

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from nodeagent import paths
+from nodeagent.core import paths
 from tests.lab import cluster, compose, images, repositories
 from tests.lab.diagnosis import wait_healthy
 from tests.lab.host import Waiting, wait_until

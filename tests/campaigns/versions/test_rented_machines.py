@@ -18,7 +18,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from nodeagent import paths
+from nodeagent.core import paths
 from tests.lab import cluster, host, images, pages, repositories
 from tests.lab.account import let_in, make_laptop
 from tests.lab.backups import wait_said
@@ -214,7 +214,7 @@ def assert_closed(provider: Provider) -> None:
 def knock(provider: Provider, machine: Machine, key: str) -> None:
     send = f"firewall_knock.send({key!r}, [{machine.address!r}], {paths.FILES_PORT})"
     provider.lab.run(
-        sys.executable, "-c", f"from nodeagent.machine.adapters import firewall_knock; {send}"
+        sys.executable, "-c", f"from nodeagent.machine.network import firewall_knock; {send}"
     )
 
 

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from nodeagent import paths
+from nodeagent.core import paths
 from tests.lab import cluster, disk, images
 from tests.lab.droplet import Droplet, Region, wait_ready
 from tests.lab.host import Waiting

@@ -18,7 +18,7 @@ from pathlib import Path
 
 import pytest
 
-from nodeagent import paths
+from nodeagent.core import paths
 from tests.lab import (
     cluster,
     images,

@@ -6,7 +6,7 @@ import functools
 import json
 from typing import Any
 
-from nodeagent import paths
+from nodeagent.core import paths
 from nodeagent.spec.spec import Role
 from tests.lab import cluster, images, pages
 from tests.lab.droplet import PUBLIC, Region, wait_ready

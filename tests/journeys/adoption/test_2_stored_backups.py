@@ -6,7 +6,7 @@ import json
 import shutil
 from pathlib import Path
 
-from nodeagent import paths
+from nodeagent.core import paths
 from tests.lab import backups, cluster, pages, sites
 from tests.lab.account import let_in, make_laptop
 from tests.lab.backups import KEPT, address_plan

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from nodeagent.features.overlay_fdb.timer import REPAIR_FDB
+from nodeagent.agent.features.overlay_fdb.timer import REPAIR_FDB
 from nodeagent.spec.daemon_json_merge import DRIVER_MTU
 from tests.lab import backups, overlay_fdb
 from tests.lab.lab import Lab, Machine

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from nodeagent import paths
+from nodeagent.core import paths
 from tests.lab import cluster, compose
 from tests.lab.discovery import SERVER, SETTLE_S, passing, remove, start, wait_listed
 from tests.lab.host import wait_until

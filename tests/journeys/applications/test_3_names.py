@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from nodeagent.steps.node import dns
+from nodeagent.agent.steps.node import dns
 from tests.lab import (
     cluster,
     names,

@@ -5,8 +5,8 @@ from __future__ import annotations
 import time
 from pathlib import Path
 
-from nodeagent import paths
-from nodeagent.machine.adapters.pki import LocalPki
+from nodeagent.core import paths
+from nodeagent.machine.pki.keys_and_certificates import LocalPki
 from nodeagent.spec import cluster_secrets
 from tests.lab import (
     classic_cluster,

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from nodeagent import paths
+from nodeagent.core import paths
 from tests.lab import (
     cluster,
     host,

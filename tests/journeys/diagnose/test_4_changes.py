@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from nodeagent import paths
+from nodeagent.core import paths
 from tests.lab.breaking_changes import (
     BREAKING_CHANGES,
     IN_THE_GATE,

@@ -9,9 +9,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from nodeagent import paths
 from nodeagent.agent.main_loop import IDLE_INTERVAL_S
-from nodeagent.errors import Exit
+from nodeagent.core import paths
+from nodeagent.core.errors import Exit
 from tests.lab import (
     cluster,
     images,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 
-from nodeagent import paths
+from nodeagent.core import paths
 from tests.lab import cluster
 from tests.lab.host import Waiting, wait_until
 from tests.lab.lab import Machine

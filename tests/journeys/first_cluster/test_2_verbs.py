@@ -10,10 +10,10 @@ from xml.etree import ElementTree
 
 import yaml
 
-from nodeagent import paths
 from nodeagent.agent.step_order import STEPS
-from nodeagent.errors import Exit
-from nodeagent.machine.adapters.terminal import (
+from nodeagent.core import paths
+from nodeagent.core.errors import Exit
+from nodeagent.machine.terminal.screen import (
     CURSOR_HOME,
     ENTER_ALTERNATE_SCREEN,
     LEAVE_ALTERNATE_SCREEN,
@@ -25,8 +25,8 @@ from tests.lab import (
 from tests.lab.host import Waiting, wait_until
 from tests.lab.lab import Machine
 from tests.lab.units import engine_pid
-from tests.unit.agent.test_metrics import promtool, samples
-from tests.unit.operations.test_system_containers_as_compose import read_by_compose
+from tests.unit.agent.operations.test_system_containers_as_compose import read_by_compose
+from tests.unit.agent.reporting.test_metrics import promtool, samples
 
 KEYS = ("name", "role", "state", "sentence")  # of a node in `status --cluster --json`
 OWNED = "/etc/nodeagent /var/lib/nodeagent /etc/docker /opt/nodeagent /etc/systemd/system"

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from nodeagent import paths
+from nodeagent.core import paths
 from tests.lab import cluster, host, metadata, repositories
 from tests.lab.lab import Lab, Machine
 from tests.lab.membership import assert_one_swarm

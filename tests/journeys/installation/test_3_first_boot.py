@@ -7,7 +7,8 @@ from typing import Any
 
 import pytest
 
-from nodeagent import __version__, paths
+from nodeagent import __version__
+from nodeagent.core import paths
 from tests.lab import cluster, images
 from tests.lab.installation import (
     GO_ON,

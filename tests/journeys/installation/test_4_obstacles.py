@@ -7,8 +7,8 @@ from dataclasses import dataclass
 
 import pytest
 
-from nodeagent import paths
-from nodeagent.errors import Exit
+from nodeagent.core import paths
+from nodeagent.core.errors import Exit
 from tests.lab import cluster, images
 from tests.lab.host import Waiting, wait_until
 from tests.lab.lab import Lab, Machine

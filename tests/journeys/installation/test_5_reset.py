@@ -8,8 +8,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from nodeagent import paths
-from nodeagent.errors import Exit
+from nodeagent.core import paths
+from nodeagent.core.errors import Exit
 from nodeagent.spec.cluster_secrets import dump
 from tests.lab import cluster
 from tests.lab.classic_cluster import classic_file

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from nodeagent.errors import Exit
+from nodeagent.core.errors import Exit
 from tests.lab import cluster, images, releases, repositories
 from tests.lab.account import let_in, make_laptop
 from tests.lab.flavours import FLAVOURS

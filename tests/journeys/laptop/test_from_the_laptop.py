@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 import yaml
 
-from nodeagent import paths
+from nodeagent.core import paths
 from tests.journeys.laptop.conftest import ADDRESSES, DATA_ROOT, OWNERS_SETTINGS, Owner
 from tests.lab import cluster, images, releases, traffic
 from tests.lab.host import wait_until

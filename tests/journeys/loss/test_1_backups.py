@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from nodeagent import paths
+from nodeagent.core import paths
 from tests.lab import backups, cluster, pages
 from tests.lab.backups import ask_for, listed, opened, wait_on_all_nodes, wait_said
 from tests.lab.host import Waiting, wait_until

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 
-from nodeagent import paths
+from nodeagent.core import paths
 from tests.lab import (
     backups,
     cluster,

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from nodeagent import paths
-from nodeagent.errors import Exit
-from nodeagent.machine.adapters.pki import LocalPki
+from nodeagent.core import paths
+from nodeagent.core.errors import Exit
+from nodeagent.machine.pki.keys_and_certificates import LocalPki
 from nodeagent.spec import cluster_secrets
 from tests.journeys.loss import servers_name
 from tests.lab import (

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from nodeagent.errors import Exit
+from nodeagent.core.errors import Exit
 from tests.journeys.loss import servers_name
 from tests.lab import (
     backups,

@@ -10,8 +10,8 @@ from typing import Any
 
 import yaml
 
-from nodeagent import paths
-from nodeagent.errors import Exit
+from nodeagent.core import paths
+from nodeagent.core.errors import Exit
 from tests.lab import cluster
 from tests.lab.host import Waiting, wait_until
 from tests.lab.lab import GATEWAY, Lab, Machine

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from nodeagent import paths
+from nodeagent.core import paths
 from tests.lab import cluster
 from tests.lab.host import Waiting, wait_until
 from tests.lab.lab import Machine

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import shutil
 
-from nodeagent import paths
+from nodeagent.core import paths
 from tests.lab import (
     cluster,
     data_disks,

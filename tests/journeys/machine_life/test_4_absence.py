@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
-from nodeagent import paths
-from nodeagent.operations.provision import cloud_config
+from nodeagent.core import paths
+from nodeagent.laptop.user_data import cloud_config
 from tests.lab import (
     backups,
     cluster,

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 import yaml
 
-from nodeagent import paths
-from nodeagent.errors import Exit
+from nodeagent.core import paths
+from nodeagent.core.errors import Exit
 from tests.lab import (
     cluster,
     images,

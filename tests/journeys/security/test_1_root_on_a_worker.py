@@ -12,7 +12,7 @@ import uuid
 from collections.abc import Iterator
 from pathlib import Path
 
-from nodeagent.errors import Secret
+from nodeagent.core.errors import Secret
 from nodeagent.spec import cluster_secrets
 from tests.lab.intruder import (
     MANAGER_TOKEN,

@@ -24,7 +24,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from nodeagent.machine.adapters.pki import LocalPki
+from nodeagent.machine.pki.keys_and_certificates import LocalPki
 from tests.lab import cluster, host
 from tests.lab.host import LabError, Waiting, wait_until
 from tests.lab.intruder import (

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from nodeagent import paths
-from nodeagent.errors import Exit
+from nodeagent.core import paths
+from nodeagent.core.errors import Exit
 from tests.lab import cluster
 from tests.lab.intruder import (
     collect,

@@ -7,9 +7,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from nodeagent import paths
 from nodeagent.agent.main_loop import IDLE_INTERVAL_S
-from nodeagent.paths import METADATA_BLOCK_UNIT
+from nodeagent.core import paths
+from nodeagent.core.paths import METADATA_BLOCK_UNIT
 from tests.lab import cluster, metadata
 from tests.lab.host import Waiting, wait_until
 from tests.lab.lab import BRIDGE, METADATA_ADDRESS, Lab, Machine

@@ -8,8 +8,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from nodeagent import paths
-from nodeagent.machine.adapters.pki import LocalPki
+from nodeagent.core import paths
+from nodeagent.machine.pki.keys_and_certificates import LocalPki
 from nodeagent.spec import cluster_secrets, spec
 from tests.lab import cluster
 from tests.lab.elections import undisturbed

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import time
 
-from nodeagent import paths
-from nodeagent.machine.adapters.pki import LocalPki
+from nodeagent.core import paths
+from nodeagent.machine.pki.keys_and_certificates import LocalPki
 from tests.lab.faults import Act, Fault
 from tests.lab.host import Waiting, wait_until
 from tests.lab.lab import Machine

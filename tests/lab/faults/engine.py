@@ -6,7 +6,7 @@ of an Engine in a classic Swarm.
 
 from __future__ import annotations
 
-from nodeagent import paths
+from nodeagent.core import paths
 from tests.lab import images
 from tests.lab.faults import Act, Fault, follow_advice
 from tests.lab.lab import Machine

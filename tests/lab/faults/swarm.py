@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import shlex
 
-from nodeagent import paths
+from nodeagent.core import paths
 from tests.lab.faults import Act, Fault
 from tests.lab.lab import Machine
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from nodeagent import paths
+from nodeagent.core import paths
 from tests.lab.faults import Act, Fault
 from tests.lab.lab import Machine
 

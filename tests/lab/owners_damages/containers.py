@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import replace
 
-from nodeagent import paths
+from nodeagent.core import paths
 from tests.lab.damages import CONSUL, TOKEN
 from tests.lab.owners_damages.damage import RESTART_ENGINE, OwnersDamage, edit, new_file
 from tests.lab.owners_outside import ADDRESS

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from nodeagent import paths
+from nodeagent.core import paths
 from tests.lab.trials import Script, Trial, server, worker
 
 AGENT = paths.AGENT_UNIT

@@ -1,6 +1,6 @@
 """Faults of a node whose advice has to mend them when it is followed to the letter."""
 
-from nodeagent import paths
+from nodeagent.core import paths
 from tests.lab.trials import Trial, worker
 
 TRIALS: tuple[Trial, ...] = (

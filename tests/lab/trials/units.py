@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shlex
 
-from nodeagent import paths
+from nodeagent.core import paths
 from tests.lab.trials import Trial, server
 
 DOCKER = paths.ENGINE_UNIT

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from nodeagent.agent.baseline_timer import WATCHED_FILES, BaselineTimer
-from nodeagent.converge.cycle import Cycle
+from nodeagent.agent.converge.cycle import Cycle
 from tests.unit.fakes import World, make_spec
 
 

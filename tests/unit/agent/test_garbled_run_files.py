@@ -8,11 +8,11 @@ from typing import Any
 
 import pytest
 
-from nodeagent import paths
-from nodeagent.agent import status, timeline
-from nodeagent.commands import timeline_report
-from nodeagent.converge import pause
-from nodeagent.converge.cycle import Cycle, StepResult
+from nodeagent.agent.converge import pause
+from nodeagent.agent.converge.cycle import Cycle, StepResult
+from nodeagent.agent.reporting import status, timeline
+from nodeagent.commands.node import timeline_report
+from nodeagent.core import paths
 from nodeagent.diagnose.report import Paint
 from nodeagent.machine.protocols import Files
 from tests.unit.clusters.garbling import TEXTS, with_wrong_value

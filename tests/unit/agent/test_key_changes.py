@@ -11,7 +11,7 @@ from nodeagent.agent.key_changes import (
     find_readers,
 )
 from nodeagent.agent.step_order import STEPS
-from nodeagent.steps.records.kv_keys import KvKeys
+from nodeagent.shared.records.kv_keys import KvKeys
 
 KEYS = KvKeys("nodeagent/demo/")
 

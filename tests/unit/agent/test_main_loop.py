@@ -13,8 +13,9 @@ from typing import Any
 
 import pytest
 
-from nodeagent import paths
-from nodeagent.agent import timeline
+from nodeagent.agent.converge import pause
+from nodeagent.agent.converge.cycle import Cycle
+from nodeagent.agent.converge.plan import AnyStep, Plan, Step, block, change, done, wait
 from nodeagent.agent.main_loop import (
     BACKOFF_FACTOR,
     IDLE_INTERVAL_S,
@@ -25,15 +26,14 @@ from nodeagent.agent.main_loop import (
     WATCHDOG_INTERVAL_S,
     Loop,
 )
-from nodeagent.agent.status import StatusFile
+from nodeagent.agent.reporting import timeline
+from nodeagent.agent.reporting.status import StatusFile
+from nodeagent.agent.reporting.timeline import Timeline
 from nodeagent.agent.step_order import STEPS
-from nodeagent.agent.timeline import Timeline
 from nodeagent.agent.wakeups import Wakeups
 from nodeagent.agent.watchers import watch
-from nodeagent.converge import pause
-from nodeagent.converge.cycle import Cycle
-from nodeagent.converge.plan import AnyStep, Plan, Step, block, change, done, wait
-from nodeagent.errors import HostError, SpecError
+from nodeagent.core import paths
+from nodeagent.core.errors import HostError, SpecError
 from nodeagent.machine.model import Unit
 from nodeagent.machine.protocols import Host
 from nodeagent.spec.spec import NodeSpec
@@ -310,7 +310,7 @@ def test_a_status_file_that_cannot_be_written_stops_nothing(
 ) -> None:
     agent = rig(fixed(done("fine")))
     agent.loop.status.files = FullDisk()
-    with caplog.at_level(logging.WARNING, "nodeagent.agent.status"):
+    with caplog.at_level(logging.WARNING, "nodeagent.agent.reporting.status"):
         assert agent.run(2).is_ready
     agent.loop.status.files = agent.machine.files
     agent.run(agent.cycles + 1)

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from nodeagent import paths
+from nodeagent.agent.steps.classic import engine_port as port
+from nodeagent.core import paths
 from nodeagent.machine.model import ManagerInfo
-from nodeagent.steps.classic import engine_port as port
 from tests.unit.clusters.native import cluster, cycle
 from tests.unit.fakes import Machine, World, made_once
 

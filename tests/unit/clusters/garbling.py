@@ -11,11 +11,11 @@ import json
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any
 
+from nodeagent.agent.steps.consul import acl
 from nodeagent.machine.host_wrappers import cached_consul
 from nodeagent.machine.model import Entries, Entry
 from nodeagent.machine.protocols import Host
-from nodeagent.steps.consul import acl
-from nodeagent.steps.records.kv_keys import KvKeys
+from nodeagent.shared.records.kv_keys import KvKeys
 from tests.unit.fakes import World, is_allowed
 from tests.unit.simulation.consul_access import Rules
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 
+from nodeagent.agent.converge.changes import Change
+from nodeagent.agent.converge.cycle import Cycle, apply_change, run_cycle
 from nodeagent.agent.step_order import STEPS
-from nodeagent.converge.changes import Change
-from nodeagent.converge.cycle import Cycle, apply_change, run_cycle
 from nodeagent.machine.protocols import Host
 from tests.unit.branches import Apply, Killed
 from tests.unit.fakes import Machine, World, made_once, make_spec

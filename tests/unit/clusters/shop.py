@@ -7,13 +7,13 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
-from nodeagent.converge.cycle import run_cycle
-from nodeagent.features.drain import step as drain
-from nodeagent.features.drain.drain_client import DrainClient
+from nodeagent.agent.converge.cycle import run_cycle
+from nodeagent.agent.features.drain import step as drain
+from nodeagent.agent.features.drain.drain_client import DrainClient
+from nodeagent.agent.steps.swarm import manage_members, node_labels
 from nodeagent.machine.model import SwarmNode
-from nodeagent.machine.swarm_services import with_force_update
-from nodeagent.steps.records.drain_records import MANUAL, DrainStatus
-from nodeagent.steps.swarm import manage_members, node_labels
+from nodeagent.machine.swarm.services import with_force_update
+from nodeagent.shared.records.drain_records import MANUAL, DrainStatus
 from tests.unit.branches import Apply, Killed
 from tests.unit.clusters.native import ready_cluster
 from tests.unit.fakes import Machine

@@ -7,15 +7,14 @@ from pathlib import Path
 
 import pytest
 
-from nodeagent import paths
-from nodeagent.converge.cycle import Cycle
-from nodeagent.errors import RefusedError
-from nodeagent.features.drain.drain_client import DrainClient
-from nodeagent.operations import uninstall
-from nodeagent.operations.adoption import on_node
+from nodeagent.agent.converge.cycle import Cycle
+from nodeagent.agent.features.drain.drain_client import DrainClient
+from nodeagent.agent.operations import adopt_node, reset
+from nodeagent.agent.steps.node import dns
+from nodeagent.agent.steps.node.adopted_engine import Adoption
+from nodeagent.core import paths
+from nodeagent.core.errors import RefusedError
 from nodeagent.spec.address import interface_with_address
-from nodeagent.steps.node import dns
-from nodeagent.steps.node.adoption import Adoption
 from tests.unit.branches import Apply, killed_at_each_change
 from tests.unit.clusters.native import cluster, converge, converge_after_a_kill, cycle
 from tests.unit.fakes import Machine, World
@@ -40,7 +39,7 @@ def by_hand() -> World:
 
 def adopt(machine: Machine) -> None:
     machine.files.write(
-        paths.ADOPTED, on_node.adoption_record(machine.spec, machine.host).dump(), 0o600
+        paths.ADOPTED, adopt_node.adoption_record(machine.spec, machine.host).dump(), 0o600
     )
 
 
@@ -127,7 +126,7 @@ def switch(world: World, name: str, *, is_as_found: bool) -> list[str]:
 
     machine.clock.on_wait = let_others_work
     drainer = DrainClient(machine.spec, machine.host, name)
-    on_node.switch_options(drainer, run_steps, lambda _: None, is_as_found=is_as_found)
+    adopt_node.switch_options(drainer, run_steps, lambda _: None, is_as_found=is_as_found)
     return seen
 
 
@@ -167,9 +166,9 @@ def test_a_node_that_is_reset_stays_in_the_swarm_and_is_forgotten(name: str) -> 
     converge(world)
     first, machine = world.machines["server11"], world.machines[name]
     nodes = first.engine.swarm_nodes()
-    assert "--force" not in uninstall.losses(machine.host).values()
-    assert uninstall.engine_cleanup_changes(machine.host) == []
-    on_node.release(machine.spec, machine.host)
+    assert "--force" not in reset.losses(machine.host).values()
+    assert reset.engine_cleanup_changes(machine.host) == []
+    adopt_node.release(machine.spec, machine.host)
     machine.systemd.stop(paths.CONSUL_UNIT)
     for _ in range(3):
         cycle(first)
@@ -181,8 +180,8 @@ def test_a_machine_that_cannot_be_that_node_is_refused() -> None:
     world = by_hand()
     worker = world.machines["worker21"]
     with pytest.raises(RefusedError, match="`role: worker`"):
-        on_node.adoption_record(replace(worker.spec, role="server"), worker.host)
+        adopt_node.adoption_record(replace(worker.spec, role="server"), worker.host)
     worker.engine.swarm_leave()
     with pytest.raises(RefusedError, match="no member of a Swarm"):
-        on_node.adoption_record(worker.spec, worker.host)
+        adopt_node.adoption_record(worker.spec, worker.host)
     assert Adoption.read(cluster().machines["worker21"].files) is None

@@ -9,13 +9,13 @@ from dataclasses import replace
 
 import pytest
 
-from nodeagent import paths
-from nodeagent.converge.changes import Change, ReloadUnit
-from nodeagent.converge.cycle import apply_change
+from nodeagent.agent.converge.changes import Change, ReloadUnit
+from nodeagent.agent.converge.cycle import apply_change
+from nodeagent.agent.steps.classic import membership
+from nodeagent.agent.steps.node import dns
+from nodeagent.core import paths
 from nodeagent.machine.protocols import Host
 from nodeagent.spec import daemon_json_merge
-from nodeagent.steps.classic import membership
-from nodeagent.steps.node import dns
 from tests.unit.branches import Apply, killed_at_each_change, killer
 from tests.unit.clusters.classic import (
     CLASSIC_ENGINE,

@@ -7,9 +7,9 @@ import itertools
 
 import pytest
 
-from nodeagent import paths
-from nodeagent.converge.changes import Change
-from nodeagent.converge.cycle import apply_change
+from nodeagent.agent.converge.changes import Change
+from nodeagent.agent.converge.cycle import apply_change
+from nodeagent.core import paths
 from nodeagent.machine.protocols import Host
 from tests.unit.branches import Apply, Branch, Killed, in_branches, killed_at_each_change, killer
 from tests.unit.clusters.native import (

@@ -6,20 +6,20 @@ from dataclasses import replace
 
 import pytest
 
-from nodeagent import paths
-from nodeagent.agent import metrics
-from nodeagent.converge.changes import Change, Reboot, RestartUnit
-from nodeagent.converge.cluster_changes import ChangeSwarmNode
-from nodeagent.converge.cycle import run_cycle
-from nodeagent.converge.plan import Step, change
-from nodeagent.operations.leave import leave_cluster
-from nodeagent.steps.disruption.guard import guarded
-from nodeagent.steps.disruption.observe import own_objection
-from nodeagent.steps.records.update_records import FORCED_SUFFIX
+from nodeagent.agent.converge.changes import Change, Reboot, RestartUnit
+from nodeagent.agent.converge.cluster_changes import ChangeSwarmNode
+from nodeagent.agent.converge.cycle import run_cycle
+from nodeagent.agent.converge.plan import Step, change
+from nodeagent.agent.leave import leave_cluster
+from nodeagent.agent.reporting import metrics
+from nodeagent.agent.steps.disruption.guard import guarded
+from nodeagent.agent.steps.disruption.observe import own_objection
+from nodeagent.core import paths
+from nodeagent.shared.records.update_records import FORCED_SUFFIX
+from tests.unit.agent.features.updates import test_updates as updates
 from tests.unit.clusters.native import converge, cycle, ready_cluster, run_until_idle
 from tests.unit.clusters.shop import START_FIRST, Shop, template
 from tests.unit.fakes import World, make_spec
-from tests.unit.features.updates import test_updates as updates
 
 MOUNTS = {"Mounts": [{"Type": "bind", "Source": "/srv/db"}]}
 WITH_DATA = template(container=MOUNTS)

@@ -7,15 +7,15 @@ from typing import Any
 
 import pytest
 
-from nodeagent import paths
-from nodeagent.converge.cycle import Cycle, run_cycle
-from nodeagent.features.drain import drain_client, rebalance
-from nodeagent.features.drain.on_shutdown import SHUTDOWN_UNIT, ShutdownDrain
+from nodeagent.agent.converge.cycle import Cycle, run_cycle
+from nodeagent.agent.features.drain import drain_client, rebalance
+from nodeagent.agent.features.drain.on_shutdown import SHUTDOWN_UNIT, ShutdownDrain
+from nodeagent.agent.leave import leave_cluster
+from nodeagent.core import paths
 from nodeagent.machine.model import NODE_SERVICE, Op, Service, Unit, service_id
-from nodeagent.machine.termination_notice import TerminationNotice
-from nodeagent.operations.leave import leave_cluster
-from nodeagent.steps.records import drain_records
-from nodeagent.steps.records.kv_keys import KvKeys
+from nodeagent.machine.provider.termination_notice import TerminationNotice
+from nodeagent.shared.records import drain_records
+from nodeagent.shared.records.kv_keys import KvKeys
 from tests.unit.clusters.shop import START_FIRST, Shop, template
 
 KEYS = KvKeys("nodeagent/demo/")

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from nodeagent import paths
-from nodeagent.converge.cycle import MAX_MESSAGE_LENGTH
+from nodeagent.agent.converge.cycle import MAX_MESSAGE_LENGTH
+from nodeagent.core import paths
 from tests.unit.clusters.classic import ready_classic_cluster
 from tests.unit.clusters.garbling import FIELDS, TEXTS, with_wrong_field
 from tests.unit.clusters.native import cycle

@@ -11,14 +11,14 @@ from typing import Any
 
 import pytest
 
-from nodeagent import paths
-from nodeagent.converge import cycle as converge_cycle
-from nodeagent.converge.cluster_changes import DeleteKeys
-from nodeagent.machine import consul_responses
-from nodeagent.machine.adapters.consul_services import CHECK_META_KEY, services_by_node
+from nodeagent.agent.converge import cycle as converge_cycle
+from nodeagent.agent.converge.cluster_changes import DeleteKeys
+from nodeagent.core import paths
+from nodeagent.machine.consul import responses as consul_responses
+from nodeagent.machine.consul.services import CHECK_META_KEY, services_by_node
 from nodeagent.machine.model import ABSENT, Entry, JsonObject, Member, Service, SwarmNode
+from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.spec.credential_requests import TokenRequest
-from nodeagent.steps.records.kv_keys import KvKeys
 from tests.unit.clusters.classic import ready_classic_cluster
 from tests.unit.clusters.garbling import (
     FIELDS,

@@ -6,13 +6,13 @@ import re
 
 import pytest
 
-from nodeagent.converge.cycle import run_cycle
-from nodeagent.converge.service_and_node_updates import SetSwarmNode
-from nodeagent.errors import SpecError
+from nodeagent.agent.converge.cycle import run_cycle
+from nodeagent.agent.converge.service_and_node_updates import SetSwarmNode
+from nodeagent.agent.steps.swarm.node_labels import MANAGED_LABELS_LABEL
+from nodeagent.core.errors import SpecError
 from nodeagent.machine.model import Op
+from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.spec import metadata, spec, worker_labels
-from nodeagent.steps.records.kv_keys import KvKeys
-from nodeagent.steps.swarm.node_labels import MANAGED_LABELS_LABEL
 from tests.unit.clusters.shop import STEPS, Shop
 from tests.unit.fakes import make_spec
 

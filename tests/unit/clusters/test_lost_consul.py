@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from nodeagent import paths
+from nodeagent.core import paths
 from tests.unit.clusters.native import converge, cycle
 from tests.unit.fakes import Machine, World, make_spec
 

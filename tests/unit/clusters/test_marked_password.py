@@ -16,37 +16,39 @@ from unittest.mock import Mock
 
 import pytest
 
-from nodeagent import cli, paths
-from nodeagent.agent import catalogue_status
-from nodeagent.agent.health_reports import HealthReports
-from nodeagent.converge.cycle import Cycle, StepResult
+from nodeagent import cli
+from nodeagent.agent.converge.cycle import Cycle, StepResult
+from nodeagent.agent.features.backups import create
+from nodeagent.agent.features.service_failures.answer_requests import TaskReporter
+from nodeagent.agent.features.service_failures.publish import FailurePublisher
+from nodeagent.agent.features.services.publish_ingress_list import IngressPublisher
+from nodeagent.agent.features.services.registrar import Registrar
+from nodeagent.agent.reporting import catalogue_status
+from nodeagent.agent.reporting.health_reports import HealthReports
+from nodeagent.core import paths
+from nodeagent.core.errors import HostError
+from nodeagent.core.redaction import redact
 from nodeagent.diagnose import run_checks
 from nodeagent.diagnose.baseline.digest_for_peers import BaselineDigest
 from nodeagent.diagnose.baseline.snapshots import Item
-from nodeagent.diagnose.facts import Context, services
-from nodeagent.diagnose.facts.engine import SOCKET
-from nodeagent.diagnose.findings import Facts
-from nodeagent.errors import HostError
-from nodeagent.features.backups import create
-from nodeagent.features.service_failures.answer_requests import TaskReporter
-from nodeagent.features.service_failures.publish import FailurePublisher
-from nodeagent.features.services.publish_ingress_list import IngressPublisher
-from nodeagent.features.services.registrar import Registrar
+from nodeagent.diagnose.collect import Context
+from nodeagent.diagnose.engine.facts import SOCKET
+from nodeagent.diagnose.services import facts as services_facts
+from nodeagent.machine.docker.published_ports_from_disk import parse_service
 from nodeagent.machine.model import JsonObject, Op
-from nodeagent.machine.probe_protocol import HttpResponse
-from nodeagent.machine.published_ports_from_disk import parse_service
-from nodeagent.machine.redaction import redact
+from nodeagent.machine.probes.protocol import HttpResponse
+from nodeagent.shared.findings import Facts
+from nodeagent.shared.records import worker_records
+from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.spec.spec import Backups
-from nodeagent.steps.records import worker_records
-from nodeagent.steps.records.kv_keys import KvKeys
+from tests.unit.agent.features.backups.test_failures import job_of
+from tests.unit.agent.features.updates import test_updates
 from tests.unit.clusters.native import cycle, ready_cluster
 from tests.unit.clusters.test_moves import shop_with_web
 from tests.unit.diagnose.probes import FakeProbes
+from tests.unit.diagnose.services.failed_task.test_explain import ID, NO_SOURCE, RUNC, VOLUME
 from tests.unit.fakes import Machine, World
-from tests.unit.features.backups.test_failures import job_of
-from tests.unit.features.service_failures.test_failed_task import ID, NO_SOURCE, RUNC, VOLUME
-from tests.unit.features.updates import test_updates
-from tests.unit.operations.remote.nodes import Laptop
+from tests.unit.laptop.nodes import Laptop
 
 MARK = "zebrafish"
 KEYS = KvKeys("nodeagent/demo/")
@@ -224,7 +226,7 @@ def collect_facts(swarm: FailingSwarm, node: str, monkeypatch: pytest.MonkeyPatc
     def read_key(_context: Context, key: str) -> str:
         return "".join(entry.value for entry in machine.host.consul.get(key).values())
 
-    monkeypatch.setattr(services, "read_consul_key", read_key)
+    monkeypatch.setattr(services_facts, "read_consul_key", read_key)
     probes = NodeProbes(swarm=swarm, machine_name=node)
     probes.times["now"] = swarm.now
     probes.files[str(paths.DAEMON_JSON)] = json.dumps(DAEMON_JSON)
@@ -245,7 +247,7 @@ def collect_facts(swarm: FailingSwarm, node: str, monkeypatch: pytest.MonkeyPatc
 
 
 def explanation_in(facts: Facts) -> str:
-    return json.dumps(facts[services.SERVICES]["failures"], ensure_ascii=False)
+    return json.dumps(facts[services_facts.SERVICES]["failures"], ensure_ascii=False)
 
 
 def bundle_of(facts: Facts, directory: Path, *options: str) -> str:

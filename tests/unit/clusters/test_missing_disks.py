@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from nodeagent import paths
+from nodeagent.agent.steps.classic import membership
+from nodeagent.agent.steps.node import check_data_mounts
+from nodeagent.core import paths
 from nodeagent.machine.model import LogSettings, Mount, Unit
-from nodeagent.steps.classic import membership
-from nodeagent.steps.node import check_data_mounts
 from tests.unit.clusters.classic import (
     assert_one_classic_swarm,
     converge_classic,

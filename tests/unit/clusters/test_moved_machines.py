@@ -6,8 +6,8 @@ from collections.abc import Callable
 
 import pytest
 
-from nodeagent import paths
-from nodeagent.agent import cloned_disk
+from nodeagent.agent.boot import cloned_disk
+from nodeagent.core import paths
 from tests.unit.branches import Apply, killed_at_each_change
 from tests.unit.clusters.classic import converge_classic, ready_classic_cluster
 from tests.unit.clusters.native import (

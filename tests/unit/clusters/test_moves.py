@@ -8,15 +8,15 @@ from typing import Any
 
 import pytest
 
-from nodeagent.converge.changes import Change
-from nodeagent.converge.cycle import apply_change
-from nodeagent.features.disk import image_ref_hashes
-from nodeagent.features.drain import service_with_tasks
-from nodeagent.features.drain.legacy_move_label import MOVE_LABEL
+from nodeagent.agent.converge.changes import Change
+from nodeagent.agent.converge.cycle import apply_change
+from nodeagent.agent.features.disk import image_ref_hashes
+from nodeagent.agent.features.drain import service_with_tasks
+from nodeagent.agent.features.drain.legacy_move_label import MOVE_LABEL
 from nodeagent.machine.protocols import Host
-from nodeagent.machine.swarm_services import endpoint_settings
-from nodeagent.steps.records import drain_records
-from nodeagent.steps.records.kv_keys import KvKeys
+from nodeagent.machine.swarm.services import endpoint_settings
+from nodeagent.shared.records import drain_records
+from nodeagent.shared.records.kv_keys import KvKeys
 from tests.unit.branches import Apply, killed_at_each_change
 from tests.unit.clusters.shop import START_FIRST, Shop, template
 from tests.unit.variants import full

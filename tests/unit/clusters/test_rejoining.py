@@ -7,8 +7,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from nodeagent import paths
-from nodeagent.steps.swarm import manage_members, saved_labels
+from nodeagent.agent.steps.swarm import manage_members, saved_labels
+from nodeagent.core import paths
 from tests.unit.branches import Apply, killed_at_each_change
 from tests.unit.clusters.native import (
     assert_one_swarm,

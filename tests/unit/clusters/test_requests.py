@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from nodeagent.agent.converge.cycle import run_cycle
 from nodeagent.agent.step_order import STEPS
-from nodeagent.converge.cycle import run_cycle
 from tests.unit.clusters.native import cluster, converge, ready_cluster
 from tests.unit.clusters.test_rounds import counting_host
 

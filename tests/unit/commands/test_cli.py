@@ -14,23 +14,24 @@ from typing import Any
 
 import pytest
 
-from nodeagent import __version__, cli, paths
-from nodeagent.agent.status import StatusFile
+from nodeagent import __version__, cli
+from nodeagent.agent.converge.cycle import Cycle, StepResult
+from nodeagent.agent.install import install
+from nodeagent.agent.reporting.status import StatusFile
 from nodeagent.agent.step_order import STEPS
 from nodeagent.cli import main
-from nodeagent.commands import diagnose as diagnose_command
 from nodeagent.commands import main_parser, verbs
 from nodeagent.commands.common import require_root
+from nodeagent.commands.look import diagnose as diagnose_command
 from nodeagent.commands.shared_parser import Parser
-from nodeagent.converge.cycle import Cycle, StepResult
-from nodeagent.errors import Exit, HostError, NodeagentError
-from nodeagent.machine.adapters.files import LocalFiles
-from nodeagent.machine.adapters.pki import LocalPki
+from nodeagent.core import paths
+from nodeagent.core.errors import Exit, HostError, NodeagentError
+from nodeagent.machine.linux.files import LocalFiles
 from nodeagent.machine.model import Unit
+from nodeagent.machine.pki.keys_and_certificates import LocalPki
 from nodeagent.machine.protocols import Host
-from nodeagent.operations.provision import install
 from nodeagent.spec import cluster_secrets
-from tests.unit.agent.test_status import READY, SCENARIOS, assert_fits
+from tests.unit.agent.reporting.test_status import READY, SCENARIOS, assert_fits
 from tests.unit.expect import assert_golden
 from tests.unit.fakes import SPEC, FakeClock, Machine
 from tools import reference
@@ -456,7 +457,7 @@ def test_status_wait_gives_up_and_says_what_it_waited_for(capfd: Out) -> None:
 
 @pytest.mark.usefixtures("run_directory")
 def test_status_wait_returns_when_ready(capfd: Out, monkeypatch: pytest.MonkeyPatch) -> None:
-    from nodeagent.machine.adapters.clock import SystemClock
+    from nodeagent.machine.clock import SystemClock
 
     write_status(SCENARIOS["waiting"])
 
@@ -474,7 +475,7 @@ def test_status_wait_returns_when_ready(capfd: Out, monkeypatch: pytest.MonkeyPa
 def test_status_watch_as_json_is_a_line_for_each_change(
     capfd: Out, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    from nodeagent.machine.adapters.clock import SystemClock
+    from nodeagent.machine.clock import SystemClock
 
     calls = iter([SCENARIOS["waiting"], READY])
 
@@ -720,7 +721,7 @@ def test_what_the_agent_makes_of_a_diagnosis(
             raise answer
         return answer
 
-    monkeypatch.setattr("nodeagent.machine.adapters.subprocesses.run", run)
+    monkeypatch.setattr("nodeagent.machine.process.subprocesses.run", run)
     assert diagnose_command.diagnose_for_agent() == cause
 
 

@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from nodeagent.commands.confirm import confirm
-from nodeagent.errors import RefusedError
+from nodeagent.core.errors import RefusedError
 
 
 class Terminal(io.StringIO):

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from nodeagent.commands import spec_argument
-from nodeagent.errors import SpecError
+from nodeagent.commands.arguments import spec_argument
+from nodeagent.core.errors import SpecError
 from nodeagent.spec import spec
 from nodeagent.spec.spec import Cluster, Spec
 

@@ -10,8 +10,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from nodeagent.errors import HostError
-from nodeagent.machine.probe_protocol import (
+from nodeagent.core.errors import HostError
+from nodeagent.machine.probes.protocol import (
     COMMAND_TIMEOUT_S,
     ContainerRun,
     HttpResponse,

@@ -9,11 +9,11 @@ from pathlib import Path
 import pytest
 
 from nodeagent import cli
+from nodeagent.core.errors import Exit
+from nodeagent.core.redaction import Redactor
 from nodeagent.diagnose import bundle, report, run_checks
-from nodeagent.diagnose.checks import CHECKS
-from nodeagent.diagnose.findings import Facts
-from nodeagent.errors import Exit
-from nodeagent.machine.redaction import Redactor
+from nodeagent.diagnose.all_checks import CHECKS
+from nodeagent.shared.findings import Facts
 from tests.unit.diagnose.test_diagnose import GOLDEN, healthy
 
 SECRETS = {

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from nodeagent import paths
+from nodeagent.core import paths
 from nodeagent.diagnose.concurrent_changes import MAX_ATTEMPTS, diagnose_until_stable
 from tests.unit.simulation.files import FakeFiles
 

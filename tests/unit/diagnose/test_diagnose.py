@@ -13,15 +13,15 @@ from typing import Any
 
 import pytest
 
-from nodeagent import paths
+from nodeagent.agent.leave import leave_cluster
 from nodeagent.agent.step_order import STEPS
-from nodeagent.diagnose import report, run_checks
-from nodeagent.diagnose.checks import CHECKS, SOURCES, log_patterns
-from nodeagent.diagnose.facts import Context
-from nodeagent.diagnose.findings import LAYERS, Check, Facts, Finding, NotKnownError, Verdict
+from nodeagent.core import paths
+from nodeagent.diagnose import log_patterns, report, run_checks
+from nodeagent.diagnose.agent.step_findings import STEP_LAYERS
+from nodeagent.diagnose.all_checks import CHECKS, SOURCES
+from nodeagent.diagnose.collect import Context
 from nodeagent.diagnose.root_cause import judge
-from nodeagent.diagnose.step_findings import STEP_LAYERS
-from nodeagent.operations.leave import leave_cluster
+from nodeagent.shared.findings import LAYERS, Check, Facts, Finding, NotKnownError, Verdict
 from tests.unit.diagnose import cases
 from tests.unit.diagnose.cases import GONE, NOW, Case
 from tests.unit.diagnose.cases.consul import (

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from nodeagent.diagnose import run_checks
-from nodeagent.diagnose.findings import Facts
+from nodeagent.shared.findings import Facts
 from tests.unit.clusters.garbling import WORDS
 from tests.unit.diagnose.test_diagnose import healthy
 from tests.unit.variants import full

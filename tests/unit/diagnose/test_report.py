@@ -6,10 +6,10 @@ import json
 
 import pytest
 
-from nodeagent import paths
-from nodeagent.diagnose import report, run_checks
-from nodeagent.diagnose.facts import Context, common
-from nodeagent.diagnose.findings import Check, Finding, Result, Status, Verdict
+from nodeagent.core import paths
+from nodeagent.diagnose import common_facts, report, run_checks
+from nodeagent.diagnose.collect import Context
+from nodeagent.shared.findings import Check, Finding, Result, Status, Verdict
 from tests.unit.diagnose.cases import GONE, Case
 from tests.unit.diagnose.probes import FakeProbes
 from tests.unit.diagnose.test_diagnose import facts_of
@@ -50,7 +50,7 @@ def test_a_ready_node_is_not_coming_up_because_systemd_answers_late(
         began = probes.times["now"] - 80
         status = {"state": state, "began": began, "ready_s": 9 if state == "ready" else None}
         probes.files[str(paths.STATUS)] = json.dumps(status)
-    changes = {"progress": common.PROGRESS.read(Context(probes)), "units": GONE}
+    changes = {"progress": common_facts.PROGRESS.read(Context(probes)), "units": GONE}
     assert run_checks.diagnose(facts_of(Case("", "", "", changes))).outcome == outcome
 
 

@@ -19,10 +19,10 @@ from typing import Any
 import pytest
 
 import nodeagent
-from nodeagent import paths
+from nodeagent.core import paths
 from nodeagent.diagnose import run_checks, safe_advice
-from nodeagent.diagnose.checks import engine_common
-from nodeagent.diagnose.findings import Check, Facts, Finding, Result, Verdict
+from nodeagent.diagnose.engine import helpers as engine_helpers
+from nodeagent.shared.findings import Check, Facts, Finding, Result, Verdict
 from tests.unit.diagnose.cases import Case
 from tests.unit.diagnose.cases.engine import NO_RULES, fresh, plus
 from tests.unit.diagnose.cases.host import at, underlay_mtu_option
@@ -332,9 +332,9 @@ def test_what_is_moved_away_is_lost_by_no_second_command(tmp_path: Path) -> None
 def test_an_owners_options_are_kept_however_often_one_is_taken_out(tmp_path: Path) -> None:
     file = tmp_path / "daemon.json"
     file.write_text('{"debug": true, "log-drivr": "local"}')
-    script = "\n".join(engine_common.remove_option_commands("log-drivr"))
+    script = "\n".join(engine_helpers.remove_option_commands("log-drivr"))
     for _ in range(2):
-        here = script.replace(engine_common.DAEMON_JSON, str(file))
+        here = script.replace(engine_helpers.DAEMON_JSON, str(file))
         subprocess.run(["sh", "-ec", here], check=True)
     assert "log-drivr" not in file.read_text()
     copies = [path.read_text() for path in tmp_path.glob("daemon.json.saved*")]
@@ -385,7 +385,7 @@ def texts(tree: ast.Module) -> Iterator[str]:
 
 
 def test_drastic_advice_of_a_step_says_when_it_is_right() -> None:
-    program = Path(nodeagent.__file__).parent
+    program = Path(nodeagent.__file__).parent / "agent"
     rash = []
     for file in sorted([*program.glob("steps/**/*.py"), *program.glob("features/**/*.py")]):
         for text in texts(ast.parse(file.read_text("utf-8"))):

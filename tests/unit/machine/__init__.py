@@ -1,1 +1,1 @@
-"""Tests of nodeagent/machine that need no real machine."""
+"""Tests of nodeagent/machine/."""

@@ -13,23 +13,23 @@ import subprocess
 import sys
 import types
 import typing
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from nodeagent.agent.converge.changes import Change, PullImage
+from nodeagent.agent.converge.cycle import preview, run_cycle
+from nodeagent.agent.converge.plan import Step, change
 from nodeagent.agent.step_order import STEPS
-from nodeagent.converge.changes import Change, PullImage
-from nodeagent.converge.cycle import preview, run_cycle
-from nodeagent.converge.plan import Step, change
-from nodeagent.converge.reason_codes import ReasonCode
-from nodeagent.errors import Secret
+from nodeagent.agent.steps.swarm import step as swarm
+from nodeagent.core.errors import Secret
 from nodeagent.machine.model import Container
+from nodeagent.shared.reason_codes import ReasonCode
 from nodeagent.spec.cluster_secrets import NodeTokens, ServerSecrets
 from nodeagent.spec.credential_requests import EngineRequest
 from nodeagent.spec.spec import NodeSpec, Spec
-from nodeagent.steps.swarm import step as swarm
 from tests.unit.fakes import World, make_spec
 
 ROOT = Path(__file__).parents[3]
@@ -40,7 +40,7 @@ SOURCES = {
     str(path.relative_to(PRODUCT)): path.read_text("utf-8")
     for path in sorted(PRODUCT.rglob("*.py"))
 }
-ADAPTERS = "machine/adapters/"
+ADAPTERS = "machine/"
 
 
 @functools.cache
@@ -50,9 +50,12 @@ def nodes_of(text: str) -> tuple[ast.AST, ...]:
 
 
 def module_name(file: str) -> str:
-    """Return `nodeagent.steps.node.dns` for `steps/node/dns.py`, or an `__init__.py`'s package."""
+    """Return `nodeagent.core.paths` for `core/paths.py`, or an `__init__.py`'s package."""
     name = f"nodeagent/{file}".removesuffix(".py").removesuffix("/__init__")
     return name.replace("/", ".")
+
+
+FILES = {module_name(file): file for file in SOURCES}
 
 
 def every_definition() -> list[object]:
@@ -95,9 +98,9 @@ def ruff(text: str, as_file: str) -> str:
 )
 def test_only_adapters_import_the_outside(line: str) -> None:
     probe = f'"""Probe."""\n\n{line}\n'
-    assert "TID251" in ruff(probe, "nodeagent/steps/probe.py")
+    assert "TID251" in ruff(probe, "nodeagent/agent/probe.py")
     assert "TID251" in ruff(probe, "nodeagent/probe.py")
-    assert "TID251" not in ruff(probe, "nodeagent/machine/adapters/probe.py")
+    assert "TID251" not in ruff(probe, "nodeagent/machine/docker/probe.py")
 
 
 def test_a_sleep_by_any_name_is_seen() -> None:
@@ -112,18 +115,17 @@ def test_ruff_looks_at_every_file() -> None:
     assert {str(PRODUCT / file) for file in SOURCES} - set(shown.splitlines()) == set()
 
 
-def floors() -> dict[str, str]:
-    """Each folder and file of the program, from the top down, and the highest it may import."""
+def layers() -> dict[str, str]:
+    """Each layer in the page's table, from the top down, and the highest that it may import."""
     page = (ROOT / "docs/how-it-works.md").read_text("utf-8")
     table = page.partition("| may import |\n")[2].partition("\n\n")[0]
-    row = r"^\| `([\w.]+)/?` \|.*\| (?:`([\w.]+)/?`|nothing) \|$"
+    row = r"^\| `([\w./]+)` \|.*\| (?:`([\w./]+)`|nothing) \|$"
     return dict(re.findall(row, table, re.MULTILINE))
 
 
-def floor_of(module: str) -> str:
-    """`nodeagent.steps.node.dns` is on the floor `steps`, `nodeagent.paths` on `paths.py`."""
-    name = module.split(".")[1]
-    return name if (PRODUCT / name).is_dir() else f"{name}.py"
+def layer_of(file: str, known: Iterable[str]) -> str:
+    """Return the innermost of the known folders that has this file."""
+    return max((layer for layer in known if file.startswith(layer)), key=len)
 
 
 def imported_by(file: str, text: str) -> set[str]:
@@ -135,11 +137,10 @@ def imported_by(file: str, text: str) -> set[str]:
             found |= {alias.name for alias in node.names}
         elif isinstance(node, ast.ImportFrom):
             source = importlib.util.resolve_name("." * node.level + (node.module or ""), package)
-            if source == "nodeagent":
-                found |= {f"nodeagent.{alias.name}" for alias in node.names}
-            else:
-                found.add(source)
-    return {name for name in found if name.startswith("nodeagent.") and not name.endswith("__")}
+            for alias in node.names:
+                module = f"{source}.{alias.name}"
+                found.add(module if module in FILES else source)
+    return (found & FILES.keys()) - {"nodeagent"}
 
 
 @pytest.mark.parametrize(
@@ -154,22 +155,21 @@ def imported_by(file: str, text: str) -> set[str]:
     ],
 )
 def test_an_import_in_any_form_is_seen(line: str) -> None:
-    assert imported_by("steps/probe.py", line) == {"nodeagent.agent"}
+    assert "nodeagent.agent" in imported_by("spec/probe.py", line)
 
 
 def test_a_folder_imports_only_what_is_below_it() -> None:
-    highest = floors()
+    """So neither the agent nor the laptop's commands import another of the three programs."""
+    highest = layers() | {"__init__.py": "", "__main__.py": "cli.py"}
     order = list(highest)
-    assert {file.partition("/")[0] for file in SOURCES} == {*order, "__init__.py", "__main__.py"}
-    highest |= {"__init__.py": "", "__main__.py": "cli.py"}
     upwards = []
     for file, text in SOURCES.items():
-        here = file.partition("/")[0]
+        here = layer_of(file, order)
         allowed = order[order.index(highest[here]) :] if highest[here] else []
         upwards += [
             f"{file} imports {other}"
             for other in imported_by(file, text)
-            if floor_of(other) not in (here, *allowed)
+            if layer_of(FILES[other], order) not in (here, *allowed)
         ]
     assert upwards == []
 
@@ -296,10 +296,10 @@ def test_only_the_loop_feeds_the_watchdog() -> None:
     feeders = {file for file, text in SOURCES.items() if 'WATCHDOG="1"' in text}
     assert feeders == {
         "agent/main_loop.py",
-        "converge/cycle.py",
-        "converge/changes.py",
-        "converge/cluster_changes.py",
-        "steps/swarm/manage_members.py",
+        "agent/converge/cycle.py",
+        "agent/converge/changes.py",
+        "agent/converge/cluster_changes.py",
+        "agent/steps/swarm/manage_members.py",
     }
     assert "notify" not in SOURCES["agent/watchers.py"]
 
@@ -338,7 +338,8 @@ def test_a_step_module_is_observe_and_diff_and_diff_is_pure() -> None:
 def test_each_reason_code_is_given_and_read(code: str) -> None:
     """The cases of `diagnose` write codes by hand, and pass even if no step gives them."""
     folders = {file.partition("/")[0] for file, text in SOURCES.items() if f'"{code}"' in text}
-    assert folders & {"steps", "features", "agent"}, "no plan has it"
+    is_given = SOURCES["shared/disruption/answer.py"].count(f'"{code}"') or "agent" in folders
+    assert is_given, "no plan has it"
     assert folders & {"diagnose", "commands"}, "nothing depends on it"
 
 
@@ -432,8 +433,8 @@ def test_every_change_in_the_sources_is_found() -> None:
                 written.add(f"{module_name(file)}.{node.name}")
     found = {f"{kind.__module__}.{kind.__name__}" for kind in CHANGES}
     assert written - found == {
-        "nodeagent.converge.changes.Change",  # the protocol
-        "nodeagent.machine.swarm_store.SwarmStore",  # it applies an entry of the Raft log
+        "nodeagent.agent.converge.changes.Change",  # the protocol
+        "nodeagent.machine.swarm.raft_store.SwarmStore",  # it applies an entry of the Raft log
     }
 
 

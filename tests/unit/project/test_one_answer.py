@@ -1,4 +1,4 @@
-"""Nothing restarts a daemon, drains a node or reboots a machine past `steps/disruption/`.
+"""Nothing restarts a daemon, drains a node or reboots a machine past `agent/steps/disruption/`.
 
 A step's plan cannot: it passes the guard, which has to know each kind of change that could. All
 other code that could is listed here, with the reason for which it may.
@@ -13,7 +13,7 @@ from collections.abc import Mapping
 import pytest
 
 from nodeagent.agent.step_order import STEPS
-from nodeagent.steps.disruption import guard
+from nodeagent.agent.steps.disruption import guard
 from tests.unit.project.test_architecture import SOURCES, nodes_of
 
 #: The adapters' methods that can end a daemon, a task or a vote.
@@ -27,31 +27,34 @@ COMMAND = re.compile(
     r"systemctl\W+(restart|stop|reboot|disable --now)|--availability|swarm\W+leave"
     r"|nodeagent (drain|leave)\b"
 )
-JUDGED_CHANGES = set(re.findall(r"(?:case|\|) ([A-Z]\w+)\(", SOURCES["steps/disruption/guard.py"]))
-GUARDED_FOLDERS = ("steps/", "features/")
+JUDGED_CHANGES = set(
+    re.findall(r"(?:case|\|) ([A-Z]\w+)\(", SOURCES["agent/steps/disruption/guard.py"])
+)
+GUARDED_FOLDERS = ("agent/steps/", "agent/features/")
+OPERATIONS = ("agent/install/", "agent/leave/", "agent/operations/", "laptop/")
 
 _LEAVE = "`departure.objection` is asked before each plan"
 _LOST = "the quorum is lost already"
 _NO_DAEMON = "the unit is none of Docker's or Consul's"
 ALLOWED = {
-    "converge/cluster_changes.py DemoteThisNode": _LEAVE,
-    "converge/cluster_changes.py LeaveConsul": _LEAVE,
-    "converge/cluster_changes.py LeaveSwarm": "a step leaves only a Swarm that it cannot work in",
-    "converge/cluster_changes.py RemoveSwarmNode": "the node is down, or has left",
-    "features/drain/on_shutdown.py ShutdownDrain": _NO_DAEMON,
-    "features/overlay_fdb/timer.py FdbRepairTimer": _NO_DAEMON,
-    "features/ports/firewall.py _RemoveTables": _NO_DAEMON,
-    "features/updates/job.py UpdateJob": "it runs in the update slot, for which a server has asked",
-    "operations/adoption/on_node.py": _NO_DAEMON,
-    "operations/leave/departure.py": _LEAVE,
-    "operations/leave/leave_cluster.py": _LEAVE,
-    "operations/provision/install.py": _NO_DAEMON,
-    "operations/provision/machine_image.py": "the machine is in no cluster",
-    "operations/recover/lost_quorum.py": _LOST,
-    "operations/recover/recovery_changes.py": _LOST,
-    "operations/remote/push_node.py": "`push` has asked, and the node's own verbs ask again",
-    "operations/remote/uninstall.py": "`leave` asks on the node, or the whole cluster is removed",
-    "operations/uninstall.py": "the node has left, or the owner has added --force",
+    "agent/converge/cluster_changes.py DemoteThisNode": _LEAVE,
+    "agent/converge/cluster_changes.py LeaveConsul": _LEAVE,
+    "agent/converge/cluster_changes.py LeaveSwarm": "the node cannot work in that Swarm",
+    "agent/converge/cluster_changes.py RemoveSwarmNode": "the node is down, or has left",
+    "agent/features/drain/on_shutdown.py ShutdownDrain": _NO_DAEMON,
+    "agent/features/overlay_fdb/timer.py FdbRepairTimer": _NO_DAEMON,
+    "agent/features/ports/firewall.py _RemoveTables": _NO_DAEMON,
+    "agent/features/updates/job.py UpdateJob": "a server has asked for its update slot",
+    "agent/operations/adopt_node.py": _NO_DAEMON,
+    "agent/leave/departure.py": _LEAVE,
+    "agent/leave/leave_cluster.py": _LEAVE,
+    "agent/install/install.py": _NO_DAEMON,
+    "agent/operations/machine_image.py": "the machine is in no cluster",
+    "agent/operations/recover/lost_quorum.py": _LOST,
+    "agent/operations/recover/recovery_changes.py": _LOST,
+    "laptop/push/one_node.py": "`push` has asked, and the node's own verbs ask again",
+    "laptop/uninstall.py": "`leave` asks on the node, or the whole cluster is removed",
+    "agent/operations/reset.py": "the node has left, or the owner has added --force",
 }
 
 
@@ -77,9 +80,9 @@ def ways_past_the_guard(sources: Mapping[str, str]) -> set[str]:
         assert isinstance(module, ast.Module)
         for statement in () if file.startswith("machine/") else module.body:
             name = getattr(statement, "name", "")
-            is_judged = file.startswith("converge/") and name in JUDGED_CHANGES
+            is_judged = file.startswith("agent/converge/") and name in JUDGED_CHANGES
             if not is_judged and any(is_disruptive(file, node) for node in ast.walk(statement)):
-                found.add(file if file.startswith("operations/") else f"{file} {name}")
+                found.add(file if file.startswith(OPERATIONS) else f"{file} {name}")
     return found
 
 
@@ -90,13 +93,22 @@ def test_every_way_past_the_guard_is_listed_with_its_reason() -> None:
 @pytest.mark.parametrize(
     ("file", "text"),
     [
-        ("converge/changes.py", "class Kick:\n def apply(self, host): host.systemd.restart(UNIT)"),
-        ("features/new/job.py", "def run(host): host.systemd.reboot()"),
-        ("features/new/job.py", "def run(host): RestartUnit(UNIT, '').apply(host)"),
-        ("features/new/job.py", "def run(host): host.systemd.execute('systemctl', 'restart', U)"),
-        ("features/new/job.py", "def run(h): h.engine.swarm_update_node(I, availability='drain')"),
-        ("operations/new.py", "def diff(spec, state): return change(Reboot(MARKER, ''))"),
-        ("operations/remote/new.py", "KICK_SCRIPT = 'systemctl restart docker'"),
+        (
+            "agent/converge/changes.py",
+            "class Kick:\n def apply(self, host): host.systemd.restart(UNIT)",
+        ),
+        ("agent/features/new/job.py", "def run(host): host.systemd.reboot()"),
+        ("agent/features/new/job.py", "def run(host): RestartUnit(UNIT, '').apply(host)"),
+        (
+            "agent/features/new/job.py",
+            "def run(host): host.systemd.execute('systemctl', 'restart', U)",
+        ),
+        (
+            "agent/features/new/job.py",
+            "def run(h): h.engine.swarm_update_node(I, availability='drain')",
+        ),
+        ("agent/operations/new.py", "def diff(spec, state): return change(Reboot(MARKER, ''))"),
+        ("laptop/new.py", "KICK_SCRIPT = 'systemctl restart docker'"),
     ],
 )
 def test_a_new_way_is_seen(file: str, text: str) -> None:

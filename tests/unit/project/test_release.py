@@ -11,8 +11,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from nodeagent.errors import Exit
-from nodeagent.machine.adapters import release_build, release_main
+from nodeagent.core.errors import Exit
+from nodeagent.machine.release import builder as release_builder
+from nodeagent.machine.release import first_check
 
 HERE = platform.machine()
 PYTHON_3_10 = (3, 10, 0, "final", 0)
@@ -43,7 +44,7 @@ def test_what_keeps_the_file_from_running_is_named(
     monkeypatch.setattr(os, "uname", lambda: SimpleNamespace(sysname=system, machine=machine))
     monkeypatch.setattr(os, "confstr_names", names)
     monkeypatch.setattr(sys, "version_info", version)
-    found = release_main.obstacle("x86_64")
+    found = first_check.obstacle("x86_64")
     assert says in found
     assert bool(found) == bool(says)
 
@@ -59,7 +60,7 @@ def file(tmp_path_factory: pytest.TempPathFactory) -> Path:
         path = top / "site" / name
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(text)
-    release_build.pack(top / "site", top / "nodeagent.pyz", HERE)
+    release_builder.pack(top / "site", top / "nodeagent.pyz", HERE)
     return top / "nodeagent.pyz"
 
 
@@ -92,5 +93,5 @@ def test_an_error_of_the_program_is_its_own(file: Path, tmp_path: Path) -> None:
 def test_the_same_files_make_the_same_bytes_whatever_their_modes(file: Path) -> None:
     before = file.read_bytes()
     (file.parent / "site/nodeagent/cli.py").chmod(0o600)
-    release_build.pack(file.parent / "site", file, HERE)
+    release_builder.pack(file.parent / "site", file, HERE)
     assert file.read_bytes() == before

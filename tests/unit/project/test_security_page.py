@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
+from nodeagent.agent.steps.consul import acl
+from nodeagent.agent.steps.swarm import native_or_classic, saved_labels
+from nodeagent.laptop.directory.cluster_directory import FILES_WITH_KEYS
 from nodeagent.machine.model import RESERVED_SERVICE_NAMES
-from nodeagent.operations.provision.cluster_directory import FILES_WITH_KEYS
-from nodeagent.steps.consul import acl
-from nodeagent.steps.records import kv_keys, swarm_record
-from nodeagent.steps.swarm import mode, saved_labels
+from nodeagent.shared.records import kv_keys, swarm_record
 from tests.lab.listeners import LISTENERS, ON_ALL_NODES
 from tests.unit.fakes import make_spec
 from tests.unit.simulation.consul_access import is_allowed
@@ -35,7 +35,7 @@ def every_key() -> Iterator[str]:
     yield from (
         saved_labels.labels_key(SPEC, NODE),
         saved_labels.removal_status_key(SPEC, NODE),
-        mode.cluster_mode_key(SPEC),
+        native_or_classic.cluster_mode_key(SPEC),
     )
 
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from nodeagent import paths
-from nodeagent.errors import HostError
+from nodeagent.agent.steps.classic import membership
+from nodeagent.core import paths
+from nodeagent.core.errors import HostError
 from nodeagent.machine.model import ManagerInfo
-from nodeagent.steps.classic import membership
 from tests.unit.simulation.certificates import trust_each_other
 
 if TYPE_CHECKING:

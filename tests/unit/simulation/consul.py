@@ -12,9 +12,12 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from nodeagent import paths
-from nodeagent.errors import AccessDenied, HostError, Secret
-from nodeagent.machine.consul_protocol import KeysCallback
+from nodeagent.agent.operations.recover.recovery_changes import PEERS_JSON
+from nodeagent.agent.steps.classic import membership
+from nodeagent.agent.steps.consul.acl import MANAGEMENT_POLICY
+from nodeagent.core import paths
+from nodeagent.core.errors import AccessDenied, HostError, Secret
+from nodeagent.machine.consul.protocol import KeysCallback
 from nodeagent.machine.model import (
     DEFINITION_DIGEST_KEY,
     SERVICE_ID_PREFIX,
@@ -32,9 +35,6 @@ from nodeagent.machine.model import (
     Service,
     Token,
 )
-from nodeagent.operations.recover.recovery_changes import PEERS_JSON
-from nodeagent.steps.classic import membership
-from nodeagent.steps.consul.acl import MANAGEMENT_POLICY
 from tests.unit.simulation.certificates import PKI, is_trusted
 from tests.unit.simulation.consul_access import Rules, is_allowed
 

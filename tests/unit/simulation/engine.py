@@ -9,9 +9,11 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from nodeagent import paths
-from nodeagent.errors import HostError, Secret
-from nodeagent.machine import dockerd_invocation
+from nodeagent.agent.steps.swarm import native_or_classic
+from nodeagent.core import paths
+from nodeagent.core.errors import HostError, Secret
+from nodeagent.machine.docker import dockerd_command_line
+from nodeagent.machine.docker.published_ports_from_disk import RunningContainer
 from nodeagent.machine.model import (
     CommandWord,
     EngineInfo,
@@ -20,10 +22,8 @@ from nodeagent.machine.model import (
     SwarmInfo,
     SwarmNode,
 )
-from nodeagent.machine.published_ports_from_disk import RunningContainer
-from nodeagent.machine.swarm_services import SwarmService, SwarmTask
+from nodeagent.machine.swarm.services import SwarmService, SwarmTask
 from nodeagent.spec import daemon_json_merge
-from nodeagent.steps.swarm import mode
 from tests.unit.simulation.certificates import trust_each_other
 from tests.unit.simulation.swarm import Swarm
 
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from tests.unit.simulation.machine import Machine
 
 #: The file in which an Engine keeps that it is in a Swarm. Only managers have the raft beside it.
-SWARM_STATE = Path("/var/lib/docker") / mode.SWARM_STATE
+SWARM_STATE = Path("/var/lib/docker") / native_or_classic.SWARM_STATE
 _RAFT = SWARM_STATE.parent / "raft"
 
 _NO_LEADER = "rpc error: code = Unknown desc = The swarm does not have a leader."
@@ -141,7 +141,7 @@ class FakeEngine:
         configured = json.loads(self.machine.files.read(paths.DAEMON_JSON) or "{}")
         if "cluster-store" not in configured:
             return ""
-        version = dockerd_invocation.major_minor(self.machine.program.installed_version)
+        version = dockerd_command_line.major_minor(self.machine.program.installed_version)
         if version >= daemon_json_merge.CLUSTER_STORE_REMOVED_IN:
             return "the 'cluster-store' option has been removed"
         if not self.machine.program.has_consul():

@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 
-from nodeagent.errors import HostError
+from nodeagent.core.errors import HostError
 from nodeagent.machine.model import FileStatus
 
 

@@ -7,14 +7,14 @@ import json
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from nodeagent import paths
-from nodeagent.errors import HostError, NoAnswer
+from nodeagent.agent.steps.consul import consul_runtime
+from nodeagent.agent.steps.node import dns
+from nodeagent.agent.steps.node.enable_memory_cgroup import CGROUP, SWAP_V2
+from nodeagent.core import paths
+from nodeagent.core.errors import HostError, NoAnswer
 from nodeagent.machine.protocols import Host
 from nodeagent.spec import cluster_secrets
 from nodeagent.spec.spec import NodeSpec
-from nodeagent.steps.consul import consul_runtime
-from nodeagent.steps.node import dns
-from nodeagent.steps.node.enable_memory_cgroup import CGROUP, SWAP_V2
 from tests.unit.simulation.certificates import PKI, server_secrets, worker_secrets
 from tests.unit.simulation.classic_manager import FakeManager
 from tests.unit.simulation.clock import FakeClock

@@ -8,11 +8,11 @@ import threading
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
-from nodeagent import paths
-from nodeagent.errors import HostError, Secret
+from nodeagent.agent.steps.consul.acl import ANONYMOUS_ACCESSOR
+from nodeagent.agent.steps.node import dns
+from nodeagent.core import paths
+from nodeagent.core.errors import HostError, Secret
 from nodeagent.machine.model import Droplet, Interface, Listener, Rule
-from nodeagent.steps.consul.acl import ANONYMOUS_ACCESSOR
-from nodeagent.steps.node import dns
 
 if TYPE_CHECKING:
     from tests.unit.simulation.machine import Machine

@@ -13,10 +13,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from nodeagent.machine.consul_responses import nested_object
-from nodeagent.machine.frozen_dataclass import frozen_dataclass
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.core.json_text import nested_object
 from nodeagent.machine.model import JsonObject, SwarmNode
-from nodeagent.machine.swarm_services import SwarmService, SwarmTask, endpoint_settings
+from nodeagent.machine.swarm.services import SwarmService, SwarmTask, endpoint_settings
 
 Nodes = Sequence[SwarmNode]
 

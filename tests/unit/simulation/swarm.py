@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
+from nodeagent.machine.docker.published_ports_from_disk import RunningContainer
 from nodeagent.machine.model import SwarmNode
-from nodeagent.machine.published_ports_from_disk import RunningContainer
 from tests.unit.simulation.orchestrator import Orchestrator
 
 

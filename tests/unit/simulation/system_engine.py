@@ -10,10 +10,10 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from nodeagent import paths
-from nodeagent.errors import HostError, NoAnswer
+from nodeagent.agent.steps.classic import membership
+from nodeagent.core import paths
+from nodeagent.core.errors import HostError, NoAnswer
 from nodeagent.machine.model import Container, ContainerState, EngineInfo, Entry, SwarmInfo
-from nodeagent.steps.classic import membership
 
 if TYPE_CHECKING:
     from tests.unit.simulation.machine import Machine

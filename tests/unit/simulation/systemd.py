@@ -13,12 +13,12 @@ from pathlib import Path
 from subprocess import TimeoutExpired
 from typing import TYPE_CHECKING
 
-from nodeagent import paths
-from nodeagent.agent import cloned_disk, wait_for_cluster_store
-from nodeagent.errors import HostError
-from nodeagent.features.updates.job import UpdateJob
+from nodeagent.agent.boot import cloned_disk, wait_for_cluster_store
+from nodeagent.agent.features.updates.job import UpdateJob
+from nodeagent.agent.steps.node import dns, metadata_block
+from nodeagent.core import paths
+from nodeagent.core.errors import HostError
 from nodeagent.machine.model import Mount, Rule, Unit
-from nodeagent.steps.node import dns, metadata_block
 from tests.unit.simulation.certificates import PKI, is_trusted
 
 if TYPE_CHECKING:

@@ -7,9 +7,9 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from nodeagent import paths
-from nodeagent.errors import HostError
-from nodeagent.machine.package_manager import Upgrade
+from nodeagent.core import paths
+from nodeagent.core.errors import HostError
+from nodeagent.machine.linux.apt_protocol import Upgrade
 
 if TYPE_CHECKING:
     from tests.unit.simulation.machine import Machine

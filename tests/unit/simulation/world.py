@@ -9,15 +9,15 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import ParamSpec
 
-from nodeagent import paths
-from nodeagent.errors import Secret
-from nodeagent.machine.model import Entry, Policy, Token
-from nodeagent.spec.spec import NodeSpec
-from nodeagent.steps.consul.acl import (
+from nodeagent.agent.steps.consul.acl import (
     ANONYMOUS_ACCESSOR,
     MANAGEMENT_POLICY,
     MASTER_TOKEN_DESCRIPTIONS,
 )
+from nodeagent.core import paths
+from nodeagent.core.errors import Secret
+from nodeagent.machine.model import Entry, Policy, Token
+from nodeagent.spec.spec import NodeSpec
 from tests.unit.simulation.certificates import PKI
 from tests.unit.simulation.machine import Machine
 from tests.unit.simulation.swarm import Swarm

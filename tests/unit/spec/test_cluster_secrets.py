@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from nodeagent.errors import Exit, Secret, SpecError
+from nodeagent.core.errors import Exit, Secret, SpecError
 from nodeagent.spec import cluster_secrets
 from nodeagent.spec.cluster_secrets import NodeTokens, ServerSecrets, WorkerSecrets
 from nodeagent.spec.credential_requests import ADMITTED, TokenRequest, request_id

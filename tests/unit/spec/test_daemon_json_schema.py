@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from nodeagent.errors import SpecError
+from nodeagent.core.errors import SpecError
 from nodeagent.spec import daemon_json_merge
 from nodeagent.spec.daemon_json_schema import (
     ADDED_IN,

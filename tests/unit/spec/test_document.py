@@ -9,11 +9,12 @@ from typing import Any
 
 import pytest
 
-from nodeagent.errors import HostError, NodeagentError, SpecError
-from nodeagent.machine.adapters import files
-from nodeagent.machine.adapters.pki import LocalPki
-from nodeagent.operations.provision import cloud_config, machine_list, merge_user_data
-from nodeagent.operations.provision.read_cluster_yaml import ClusterYaml
+from nodeagent.core.errors import HostError, NodeagentError, SpecError
+from nodeagent.laptop.directory.read_cluster_yaml import ClusterYaml
+from nodeagent.laptop.machine_lists import machine_list
+from nodeagent.laptop.user_data import cloud_config, merge_user_data
+from nodeagent.machine.linux import files
+from nodeagent.machine.pki.keys_and_certificates import LocalPki
 from nodeagent.spec import cluster_secrets, daemon_json_merge, document, spec
 
 Read = Callable[[str], object]

@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from nodeagent import paths
+from nodeagent.agent.steps.node import identity, resolve_spec
 from nodeagent.cli import main
-from nodeagent.errors import Exit, HostError, SpecError
+from nodeagent.core import paths
+from nodeagent.core.errors import Exit, HostError, SpecError
 from nodeagent.machine.model import Droplet, Interface
 from nodeagent.spec import cluster_secrets
-from nodeagent.steps.node import identity, resolve_spec
 from tests.unit.fakes import NOW, PKI, SPEC, Machine, World, make_spec, server_secrets
 
 Out = pytest.CaptureFixture[str]

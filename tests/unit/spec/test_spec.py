@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 import yaml
 
-from nodeagent.errors import Exit, SpecError
+from nodeagent.core.errors import Exit, SpecError
 from nodeagent.spec import json_schema, spec
 from nodeagent.spec.spec import Agent, Cluster, Consul, Engine, Log, Spec, Swarm
 

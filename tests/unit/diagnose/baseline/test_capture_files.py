@@ -8,7 +8,7 @@ import pytest
 
 from nodeagent.diagnose.baseline import capture_files
 from nodeagent.diagnose.baseline.snapshots import CaptureContext, Items, compare
-from nodeagent.machine.adapters.probes import LocalProbes
+from nodeagent.machine.probes.local_probes import LocalProbes
 
 
 @pytest.fixture

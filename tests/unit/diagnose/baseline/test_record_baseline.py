@@ -11,19 +11,19 @@ from typing import Any
 
 import pytest
 
-from nodeagent import paths
-from nodeagent.commands.changes import parse_time
-from nodeagent.diagnose.baseline import record_baseline
+from nodeagent.commands.look.changes import parse_time
+from nodeagent.core import paths
+from nodeagent.core.errors import RefusedError, UsageError
+from nodeagent.diagnose.baseline import change_list, record_baseline
+from nodeagent.diagnose.baseline import facts as baseline_facts
 from nodeagent.diagnose.baseline.digest_for_peers import BaselineDigest
 from nodeagent.diagnose.baseline.revert_file import revert_file
 from nodeagent.diagnose.baseline.snapshot_history import SnapshotHistory
 from nodeagent.diagnose.baseline.snapshots import Item, Snapshot
-from nodeagent.diagnose.facts import Comparison, Context, baseline_diff
-from nodeagent.diagnose.findings import Check, Result, Status, Verdict
-from nodeagent.errors import RefusedError, UsageError
+from nodeagent.diagnose.collect import Comparison, Context
 from nodeagent.machine.model import Op
-from nodeagent.operations import baseline_change_list
-from nodeagent.steps.records.kv_keys import KvKeys
+from nodeagent.shared.findings import Check, Result, Status, Verdict
+from nodeagent.shared.records.kv_keys import KvKeys
 from tests.unit.clusters.native import ready_cluster
 from tests.unit.diagnose.probes import FakeProbes
 from tests.unit.fakes import Machine, World
@@ -46,7 +46,7 @@ class Node:
         probes = FakeProbes(files={str(paths.SNAPSHOTS): kept}, machine_name=self.name)
         context = Context(probes, comparison=Comparison(**comparison))
         context.__dict__.update(spec=self.machine.spec, load_spec=lambda: self.machine.spec)
-        self.monkeypatch.setattr(baseline_diff, "take_snapshot", lambda _view: self.snapshot)
+        self.monkeypatch.setattr(baseline_facts, "take_snapshot", lambda _view: self.snapshot)
         return context
 
     def record(self, status: Status = "ok", layer: str = "use") -> bool:
@@ -141,10 +141,10 @@ def test_the_lists_of_changes(server: Node, worker: Node) -> None:
         worker.add_rule(port)
         worker.record("ok" if port < 13 else "fail")
     worker.add_rule(99)
-    here = baseline_change_list.local_changes(worker.context(), None)
+    here = change_list.local_changes(worker.context(), None)
     assert [row["at"] > 0 for row in here["changes"]] == [True, True, False]
-    assert len(baseline_change_list.local_changes(worker.context(), 1.0)["changes"]) == 15
-    [published] = baseline_change_list.cluster_changes(server.context(), server.machine.host, None)
+    assert len(change_list.local_changes(worker.context(), 1.0)["changes"]) == 15
+    [published] = change_list.cluster_changes(server.context(), server.machine.host, None)
     assert (published["node"], len(published["changes"]), published["left_out"]) == (
         worker.name,
         12,
@@ -152,11 +152,11 @@ def test_the_lists_of_changes(server: Node, worker: Node) -> None:
     )
     listed = {"schema_version": 1, "nodes": [here, published]}
     jsonschema.validate(listed, json.loads(SCHEMA.read_text("utf-8")))
-    lines = list(baseline_change_list.format_lines([here]))
+    lines = list(change_list.format_lines([here]))
     assert lines[0].startswith(f"{worker.name}: 3 changes since it was last seen healthy, 20")
     assert lines[3].strip() == "firewall: iptables -t filter -A INPUT --dport 99 -j DROP is new"
     with pytest.raises(UsageError, match="only a server"):
-        baseline_change_list.cluster_changes(worker.context(), worker.machine.host, None)
+        change_list.cluster_changes(worker.context(), worker.machine.host, None)
 
 
 def test_a_file_whose_text_was_not_kept_is_left_alone(worker: Node) -> None:

@@ -7,7 +7,7 @@ import functools
 from collections.abc import Callable
 from typing import Any
 
-from nodeagent import paths
+from nodeagent.core import paths
 from nodeagent.machine.model import CONTAINER_ID_PREFIX as CONTAINER
 from tests.unit.diagnose.cases import NOW, Case
 from tests.unit.diagnose.cases.units import due, step

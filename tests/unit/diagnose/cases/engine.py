@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from nodeagent import paths
-from nodeagent.diagnose.facts.engine_config import parse_daemon_json
+from nodeagent.core import paths
+from nodeagent.diagnose.engine.config_facts import parse_daemon_json
 from tests.unit.diagnose.cases import Case
 from tests.unit.diagnose.cases.host import at, paused_at
 from tests.unit.diagnose.cases.units import failed

@@ -6,8 +6,8 @@ import copy
 from collections.abc import Callable
 from typing import Any
 
-from nodeagent import paths
-from nodeagent.diagnose.facts.boltdb_files import CONSUL_DATABASES
+from nodeagent.core import paths
+from nodeagent.diagnose.host.boltdb_facts import CONSUL_DATABASES
 from tests.unit.diagnose.cases import NOW, Case
 from tests.unit.diagnose.cases.units import FAILED, step, unit, with_
 

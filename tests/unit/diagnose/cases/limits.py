@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import asdict
 from typing import Any
 
-from nodeagent.diagnose.facts.limits.table import MIB, Usage
+from nodeagent.diagnose.limits.table import MIB, Usage
 from tests.unit.diagnose.cases import Case
 from tests.unit.diagnose.cases.units import FAILED, unit
 

@@ -1,0 +1,1 @@
+"""What systemd runs at a boot, before Consul and the Engine start."""

@@ -1,0 +1,382 @@
+"""Runs one cycle: each step makes its plan, and the plan's changes are applied.
+
+`run_cycle` goes through the steps in order. It gets a step's plan, applies the changes in it, and
+repeats that until the step is done, waits, is blocked or fails. Steps that require this one are
+held unless it is done; the others continue. The result is a `Cycle`, whose `message` is the line
+that `status` and the log show for the whole node.
+
+Nothing here waits or keeps state between cycles: `agent/main_loop.py` decides when to run the next
+one. `preview` finds out for `plan` what a cycle would do, and `undo_steps` reverts the steps for
+`reset`.
+"""
+
+from __future__ import annotations
+
+import logging
+import traceback
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Literal
+
+from nodeagent.agent.converge.changes import (
+    Change,
+    changed_path,
+    is_marker,
+    leaves_consul_alone,
+    leaves_daemons_alone,
+)
+from nodeagent.agent.converge.plan import AnyStep, Plan, Step
+from nodeagent.core.errors import HostError, without_tokens
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.core.redaction import redact
+from nodeagent.core.sanitize_output import one_line
+from nodeagent.machine.host_wrappers import cached_consul, cached_host, with_markers_in_memory
+from nodeagent.machine.model import JsonObject
+from nodeagent.machine.protocols import Host
+from nodeagent.shared.reason_codes import ReasonCode
+from nodeagent.spec.spec import NodeSpec
+
+log = logging.getLogger(__name__)
+
+# A step that still finds something to change after so many rounds is changing it back and forth.
+MAX_ROUNDS = 25
+# Limits in characters, for the text of an unexpected exception and for any message. Both may quote
+# what others have written.
+MAX_BUG_TEXT_LENGTH = 200
+MAX_MESSAGE_LENGTH = 2000
+
+State = Literal[
+    "done",  # nothing is to be changed
+    "changing",  # a change is being made; no step ends a cycle like this
+    "waiting",  # somebody or something else has to come first
+    "blocked",  # an operator must act
+    "failing",  # something outside the program failed; the next cycle tries again
+    "held",  # a step that this one requires is not done
+    "due",  # the node is paused, and something would be changed
+]
+
+# The message of the first step in the worst state stands for the whole node.
+_WORST_FIRST: tuple[State, ...] = ("blocked", "failing", "due", "waiting", "changing")
+
+
+@frozen_dataclass
+class StepResult:
+    """The state of one step, with its message."""
+
+    name: str
+    state: State
+    message: str  # what was done, what is waited for, what failed: it goes with the state
+    fix: str = ""  # what the operator can do about a blocked step
+    changes: int = 0  # made in this cycle
+    is_pending: bool = False  # done, but to be run again soon
+    notice: str = ""  # done, and shown in the status line of the whole node
+    detail: str = ""  # done: the end of the message that `code` stands for
+    code: ReasonCode = ""
+    subject: str = ""  # due: the file or the unit's file that the first change concerns
+    is_in_status_line: bool = False  # done: the status line of the node includes the message
+    poll_s: float = 0.0  # see `Plan.poll_s`
+
+    def __post_init__(self) -> None:
+        quotes_others = self.state in ("blocked", "failing")
+        message = redact(self.message) if quotes_others else self.message
+        object.__setattr__(self, "message", single_line(message))
+        object.__setattr__(self, "detail", single_line(self.detail))
+        object.__setattr__(self, "notice", single_line(self.notice))
+
+    def as_json(self) -> JsonObject:
+        """Return the result as `diagnose` gets it: see its `StepFacts`."""
+        return {
+            "name": self.name,
+            "state": self.state,
+            "sentence": self.message,
+            "fix": self.fix,
+            "notice": self.notice,
+            "detail": self.detail,
+            "code": self.code,
+            "subject": self.subject,
+        }
+
+
+def single_line(message: str) -> str:
+    """Return a message as one printable line of limited length, whatever it quotes."""
+    if len(message) > MAX_MESSAGE_LENGTH:
+        message = f"{message[:MAX_MESSAGE_LENGTH]}…"
+    return one_line(" ".join(message.splitlines()))
+
+
+@frozen_dataclass
+class Cycle:
+    """The results of all steps after one cycle."""
+
+    results: tuple[StepResult, ...]
+    paused: str = ""  # since when, by whom and why nothing is changed here; "": it is not paused
+    is_partial: bool = False  # some results are those of an earlier cycle
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether all steps are done; a paused node never counts as ready."""
+        return not self.paused and all(result.state == "done" for result in self.results)
+
+    @property
+    def is_pending(self) -> bool:
+        """Whether the next cycle should follow soon."""
+        return not self.is_ready or any(result.is_pending for result in self.results)
+
+    @property
+    def is_blocked(self) -> bool:
+        """Whether an operator has to act before the node gets further; a pause needs that, too."""
+        return bool(self.paused) or any(result.state == "blocked" for result in self.results)
+
+    @property
+    def made_changes(self) -> int:
+        return sum(result.changes for result in self.results)
+
+    @property
+    def message(self) -> str:
+        """The node's status in one line: what blocks it, or what it waits for."""
+        return self._describe(with_error=True)
+
+    @property
+    def stable_message(self) -> str:
+        """The message without an error's text, which may differ each time that it occurs.
+
+        It stays the same as long as the node makes no progress, so the loop logs it once and can
+        measure how long that has lasted.
+        """
+        return self._describe(with_error=False)
+
+    def _describe(self, *, with_error: bool) -> str:
+        pause = f"{self.paused}; " if self.paused else ""
+        worst = self.worst_result
+        if worst is not None:
+            headline = f"{pause}{worst.state} at {worst.name}"
+            if worst.state == "failing" and not with_error:
+                return headline
+            fix = f"; {worst.fix}" if worst.fix else ""
+            return f"{headline}: {worst.message}{fix}"
+        state = "nothing is due" if self.paused else "ready"
+        last_first = reversed(self.results)  # a later step says more about the node
+        summaries = [result.message for result in last_first if result.is_in_status_line]
+        if not summaries:
+            return f"{pause}{state}"
+        notices = [result.notice for result in self.results if result.notice]
+        return f"{pause}{state}: {'; '.join(summaries + notices)}"
+
+    @property
+    def worst_result(self) -> StepResult | None:
+        """The first step in the worst state; None when all are done."""
+        for state in _WORST_FIRST:
+            for result in self.results:
+                if result.state == state:
+                    return result
+        return None
+
+    def state_of(self, step: AnyStep) -> State:
+        """Return a step's state; `held` if it was not in this cycle."""
+        return next((each.state for each in self.results if each.name == step.name), "held")
+
+
+ProgressCallback = Callable[[StepResult], None]  # is called with each new result of a step
+Apply = Callable[[Change, Host], None]  # makes a change: `apply_change`, or a test's substitute
+
+
+class _ObservedHost:
+    """The host, and a cached view of it for steps to read.
+
+    The cache sends each query to systemd, the Engines and Consul only once, however many steps make
+    it. It is dropped when changes are made.
+    """
+
+    def __init__(self, host: Host) -> None:
+        self.host = host  # for changes
+        self._machine = cached_host(host)
+        self.cached = cached_consul(self._machine)
+
+    def invalidate(self, changes: Sequence[Change]) -> None:
+        """Drop what these changes can make stale; it is queried when a step next reads it."""
+        if all(map(leaves_consul_alone, changes)):
+            return
+        if not all(map(leaves_daemons_alone, changes)):
+            self._machine = cached_host(self.host)
+        self.cached = cached_consul(self._machine)
+
+
+def run_cycle(
+    spec: NodeSpec,
+    host: Host,
+    steps: Sequence[AnyStep],
+    progress: ProgressCallback,
+    apply: Apply | None = None,
+    known: Mapping[str, StepResult] | None = None,
+    paused: str = "",
+) -> Cycle:
+    """Bring each step as far as it goes now; a step runs when all that it requires are done.
+
+    `progress` is called whenever a step's state or message may have changed. `apply` makes each
+    change in place of `apply_change`. `known` has the results of steps that are still done, and
+    are skipped. `paused` says since when, by whom and why the node is paused: then nothing is
+    changed, and each step reports its state and what is due.
+
+    An error fails its step and holds the steps that require it. That includes a bug, because what
+    other nodes write must never crash an agent.
+    """
+    results: dict[str, StepResult] = {}
+    observed = _ObservedHost(with_markers_in_memory(host) if paused else host)
+    allowed_apply = None if paused else apply or apply_change
+    for step in steps:
+        unfinished = [name for name in step.requires if results[name].state != "done"]
+        if unfinished:
+            result = StepResult(step.name, "held", f"after {', '.join(unfinished)}")
+        elif known and step.name in known:
+            results[step.name] = replace(known[step.name], changes=0)
+            continue
+        else:
+            result = _run_step(step, spec, observed, progress, allowed_apply)
+        results[step.name] = result
+        progress(result)
+    return Cycle(tuple(results.values()), paused, is_partial=bool(known))
+
+
+def apply_change(change: Change, host: Host) -> None:
+    """Make one change, with one line in the log before it."""
+    log.info("%s", single_line(str(change)))
+    change.apply(host)
+
+
+def _run_step(
+    step: AnyStep,
+    spec: NodeSpec,
+    observed: _ObservedHost,
+    progress: ProgressCallback,
+    apply: Apply | None,
+) -> StepResult:
+    """Apply the changes of one step's plans until it asks for none.
+
+    `apply` is None on a paused node. Then the result says what is due, and only marker files are
+    written, in memory.
+    """
+    host = observed.host
+    changes_made = 0
+    try:
+        for _ in range(MAX_ROUNDS):
+            host.systemd.notify(WATCHDOG="1")
+            state = step.observe(spec, observed.cached)
+            plan = step.guard(spec, observed.cached, step.diff(spec, state))
+            if not plan.changes:
+                result = _result_without_changes(step, plan)
+                return replace(result, changes=changes_made)
+            observed.invalidate(plan.changes)  # before they are made, for one of them may fail
+            if apply is None:
+                due_changes = [change for change in plan.changes if not is_marker(change)]
+                if due_changes:
+                    return _due_result(step, plan, due_changes)
+                for marker_change in plan.changes:
+                    marker_change.apply(host)
+                continue
+            for change in plan.changes:
+                progress(StepResult(step.name, "changing", str(change)))
+                host.systemd.notify(WATCHDOG="1")
+                apply(change, host)
+                changes_made += 1
+        failure = f"still something to change after {MAX_ROUNDS} rounds: {plan.changes[0]}"
+    except HostError as error:
+        failure = str(error)
+    except Exception as error:
+        log.debug("a bug in the step %s", step.name, exc_info=True)
+        failure = _describe_bug(error)
+    if not step.is_vital:
+        return StepResult(step.name, "done", failure, changes=changes_made, is_pending=True)
+    return StepResult(step.name, "failing", failure, changes=changes_made)
+
+
+def _describe_bug(error: Exception) -> str:
+    """Return what went wrong and where in the program, in one line."""
+    frame = traceback.extract_tb(error.__traceback__)[-1]
+    file = Path(frame.filename).name
+    error_text = without_tokens(f"{type(error).__name__}: {error}")
+    return (
+        f"this is a bug in nodeagent, at {file}:{frame.lineno}: {error_text[:MAX_BUG_TEXT_LENGTH]}"
+    )
+
+
+def _due_result(step: AnyStep, plan: Plan, due_changes: Sequence[Change]) -> StepResult:
+    """Return the result of a step on a paused node: its first change, and how many follow."""
+    first, *others = due_changes
+    message = f"{first} (and {len(others)} more)" if others else str(first)
+    return StepResult(step.name, "due", message, code=plan.code, subject=changed_path(first))
+
+
+def _result_without_changes(step: AnyStep, plan: Plan) -> StepResult:
+    if plan.blocked:
+        return StepResult(step.name, "blocked", plan.blocked, plan.fix, code=plan.code)
+    if plan.waits_for:
+        return StepResult(step.name, "waiting", plan.waits_for, code=plan.code, poll_s=plan.poll_s)
+    return StepResult(
+        step.name,
+        "done",
+        plan.summary,
+        is_pending=plan.is_pending,
+        notice=plan.notice,
+        detail=plan.detail,
+        code=plan.code,
+        is_in_status_line=step.is_in_status_line,
+        poll_s=plan.poll_s,
+    )
+
+
+def undo_steps(
+    spec: NodeSpec,
+    host: Host,
+    steps: Sequence[AnyStep],
+    progress: ProgressCallback,
+    apply: Apply | None = None,
+) -> Cycle:
+    """Restore the machine's original configuration, last step first, as far as each step can.
+
+    Steps without `undo` are left out. Nothing is held: a step that fails stops no other one.
+    No guard is asked, since the node has left its Swarm or has been drained.
+    """
+    results = []
+    for step in reversed(steps):
+        if step.undo is None:
+            continue
+        undo_step = Step(step.name, (), step.observe, step.undo, is_vital=step.is_vital)
+        result = _run_step(undo_step, spec, _ObservedHost(host), progress, apply or apply_change)
+        results.append(result)
+        progress(result)
+    return Cycle(tuple(results))
+
+
+@frozen_dataclass
+class Preview:
+    """What one step would do now."""
+
+    name: str
+    plan: Plan | None  # None: it failed, or a step it requires is not done, so nothing can be said
+    error: str = ""  # why it failed
+
+
+def preview(spec: NodeSpec, host: Host, steps: Sequence[AnyStep]) -> Iterator[Preview]:
+    """Yield what a cycle would do here now, step by step; changes nothing.
+
+    A step is evaluated only if all that it requires are done: what it would do after their changes
+    cannot be known before they are made.
+    """
+    plans: dict[str, Plan | None] = {}
+    cached = cached_consul(cached_host(host))
+    for step in steps:
+        plan = None
+        failure = ""
+        required_plans = [plans[name] for name in step.requires]
+        if all(required and required.is_done for required in required_plans):
+            try:
+                state = step.observe(spec, cached)
+                plan = step.guard(spec, cached, step.diff(spec, state))
+            except HostError as error:
+                failure = str(error)
+            except Exception as error:
+                log.debug("a bug in the step %s", step.name, exc_info=True)
+                failure = _describe_bug(error)
+        plans[step.name] = plan
+        yield Preview(step.name, plan, failure)

@@ -1,0 +1,126 @@
+"""What a step is, and the plan that it answers with.
+
+A step compares one part of the machine with the spec: `observe` reads the present state, and `diff`
+turns it into a `Plan`. `agent/converge/cycle.py` applies the plan's changes and asks the step
+again, until it answers `done`. Write plans with the four functions here:
+
+    return change(WriteFile(path, text, 0o644))           # something is to be changed
+    return wait("a leader in Consul")                     # somebody else has to act first
+    return block("the disk is full", fix="free 1 GiB")    # an operator has to act first
+    return done("Consul runs")                            # all is as the spec says
+
+The texts are for people. Where code has to recognise a plan, give it a `code`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Generic, TypeVar
+
+from nodeagent.agent.converge.changes import Change
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.machine.protocols import Host
+from nodeagent.shared.reason_codes import ReasonCode
+from nodeagent.spec.spec import NodeSpec
+
+
+@frozen_dataclass
+class Plan:
+    """A step's answer. One of `changes`, `waits_for` and `blocked` is set, or none: it is done."""
+
+    changes: tuple[Change, ...] = ()
+    waits_for: str = ""
+    blocked: str = ""
+    fix: str = ""  # what the operator can do about `blocked`
+    summary: str = ""  # what is true, when nothing is left to do
+    is_pending: bool = False  # this node is done; others are not, so the step is soon asked again
+    notice: str = ""  # shown in the status line of the whole node, though the step is done
+    detail: str = ""  # the end of `summary` that `code` stands for
+    code: ReasonCode = ""
+    # Set by a step that only awaits another node's answer, and has changed nothing that concerns
+    # other steps. It is asked again after this time at the earliest, unless there is an event.
+    poll_s: float = 0.0
+
+    @property
+    def is_done(self) -> bool:
+        return not (self.changes or self.waits_for or self.blocked)
+
+
+def change(*changes: Change, code: ReasonCode = "") -> Plan:
+    """These changes are to be applied, in this order; a kill may come after any of them."""
+    return Plan(changes=changes, code=code)
+
+
+def wait(awaited: str, *, code: ReasonCode = "", poll_s: float = 0.0) -> Plan:
+    """Somebody or something else has to come first; `awaited` completes "waits for …"."""
+    return Plan(waits_for=awaited, code=code, poll_s=poll_s)
+
+
+def block(problem: str, *, fix: str, code: ReasonCode = "") -> Plan:
+    """The node cannot go on before an operator has acted; `fix` says what to do."""
+    return Plan(blocked=problem, fix=fix, code=code)
+
+
+def done(
+    summary: str,
+    *,
+    is_pending: bool = False,
+    notice: str = "",
+    detail: str = "",
+    code: ReasonCode = "",
+    poll_s: float = 0.0,
+) -> Plan:
+    """Everything is as it should be; `status` shows `summary` for the step, and then `detail`."""
+    if detail:
+        summary = f"{summary}; {detail}"
+    return Plan(
+        summary=summary,
+        is_pending=is_pending,
+        notice=notice,
+        detail=detail,
+        code=code,
+        poll_s=poll_s,
+    )
+
+
+Observed = TypeVar("Observed")  # the state that a step's `observe` returns
+Wrapped = TypeVar("Wrapped")
+
+
+@frozen_dataclass
+class Step(Generic[Observed]):
+    """One part of a node that is brought in line with the spec.
+
+    `observe` reads from the host and changes nothing. `diff` and `undo` get what it returned, and
+    no host: their plan follows from the spec and that state alone, so tests need no machine.
+    """
+
+    name: str
+    requires: tuple[str, ...]  # names of earlier steps that must be done before this one is asked
+    observe: Callable[[NodeSpec, Host], Observed]
+    diff: Callable[[NodeSpec, Observed], Plan]
+    undo: Callable[[NodeSpec, Observed], Plan] | None = None  # restores what the owner had
+    is_vital: bool = True  # False: an error in this step is retried, and the node is ready anyway
+    is_in_status_line: bool = False  # its summary is part of the status line of a ready node
+    # Returns the plan of `diff`, or another one if it must not be carried out now. It only reads.
+    guard: Callable[[NodeSpec, Host, Plan], Plan] = lambda _spec, _host, plan: plan
+
+    def wrap(
+        self,
+        observe: Callable[[NodeSpec, Host], Wrapped],
+        diff: Callable[[NodeSpec, Wrapped], Plan],
+        undo: Callable[[NodeSpec, Wrapped], Plan],
+    ) -> Step[Wrapped]:
+        """Return this step with other functions; it has an `undo` only if it had one."""
+        return Step(
+            self.name,
+            self.requires,
+            observe,
+            diff,
+            undo if self.undo else None,
+            self.is_vital,
+            self.is_in_status_line,
+        )
+
+
+AnyStep = Step[Any]  # for code that only passes a step's state from its `observe` to its `diff`

@@ -1,0 +1,146 @@
+"""The contents of a backup, and how it is opened and described.
+
+Every later release has to read these parts, so add to them and never change them.
+"""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import field
+from pathlib import Path
+
+from nodeagent.agent.features.backups import missing_volumes
+from nodeagent.core import json_records, json_text
+from nodeagent.core.errors import RefusedError
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.machine.backup.protocol import BackupTools
+from nodeagent.machine.model import JsonObject
+from nodeagent.machine.protocols import Pki
+from nodeagent.machine.swarm.raft_store import SwarmStore
+from nodeagent.machine.swarm.services import SwarmService
+from nodeagent.shared.records.backup_records import FormerNode
+from nodeagent.spec.cluster_secrets import Secrets, ServerSecrets
+
+OBJECT_KINDS = ("service", "secret", "config", "network")  # the Swarm objects that have a name
+MAX_NAMES = 12  # of one kind, in a description
+
+
+@frozen_dataclass
+class BackupManifest:
+    """Which cluster a backup is of, when it was taken, and by which node and versions."""
+
+    id: str
+    cluster: str
+    taken_at: json_records.Seconds  # in s since 1970
+    node: str
+    nodeagent: str  # the versions on that node
+    engine: str
+    consul: str
+    nodes: tuple[FormerNode, ...] = ()
+    swarm_index: int = 0  # the Raft index of a native Swarm
+    swarm_term: int = 0
+
+
+@frozen_dataclass
+class Backup:
+    """A backup that has been decrypted and read into memory."""
+
+    manifest: BackupManifest
+    spec: str  # the text of a server's node.yaml
+    secrets: str = field(repr=False)  # the same for secrets.json; "" without security
+    consul: bytes = field(repr=False)  # Consul's snapshot
+    store: SwarmStore | None = field(repr=False)  # None: a classic Swarm, whose state is in Consul
+    listed: JsonObject = field(repr=False)  # the Swarm as `BackupTools.swarm_contents` lists it
+    files: Sequence[str] = ()  # the names of the files that `backups.before` wrote
+
+    def parts(self) -> dict[str, bytes]:
+        """Return the contents by the names that they have in the backup's file."""
+        parts = {
+            "manifest.json": json_records.dump(self.manifest).encode(),
+            "node.yaml": self.spec.encode("utf-8", "surrogateescape"),
+            "secrets.json": self.secrets.encode(),
+            "consul.snap": self.consul,
+        }
+        if self.store is not None:
+            parts["swarm.pb"] = self.store.dump()
+            parts["swarm.json"] = json.dumps(self.listed).encode()
+        return parts
+
+    def objects_by_name(self, kind: str) -> dict[str, JsonObject]:
+        """Return the Swarm objects of one of OBJECT_KINDS, by their names."""
+        return index_by_name(self.listed, kind)
+
+
+def index_by_name(listed: JsonObject, kind: str) -> dict[str, JsonObject]:
+    """Return the objects of one kind in a result of `BackupTools.swarm_contents`, by name."""
+    return {each.get("Spec", each)["Name"]: each for each in listed.get(kind) or ()}
+
+
+def encryption_key(secrets: Secrets | None, pki: Pki) -> bytes:
+    """Return the key that encrypts backups; without security it is a well-known one.
+
+    It is derived from the cluster key, which no rotation changes. So the owner's first secrets.json
+    opens all backups.
+    """
+    if isinstance(secrets, ServerSecrets):
+        return pki.derive(secrets.cluster_key, "backups")
+    return bytes(32)
+
+
+def read(tools: BackupTools, path: Path, key: bytes, into: Path | None = None) -> Backup:
+    """Open a backup, and unpack the files of `backups.before` to `into` if that is given.
+
+    Raises RefusedError and HostError.
+    """
+    parts, files = tools.read_backup(path, key, into)
+    try:
+        manifest = json_records.load(BackupManifest, parts["manifest.json"])
+        store = None
+        if "swarm.pb" in parts:
+            store = SwarmStore.parse(manifest.swarm_index, manifest.swarm_term, parts["swarm.pb"])
+        return Backup(
+            manifest,
+            spec=parts["node.yaml"].decode("utf-8", "surrogateescape"),
+            secrets=parts["secrets.json"].decode(),
+            consul=parts["consul.snap"],
+            store=store,
+            listed=json_text.parse_response(parts.get("swarm.json", b"{}").decode()),
+            files=files,
+        )
+    except (ValueError, TypeError, KeyError, AttributeError) as error:
+        raise RefusedError(f"{path} lacks a part of a backup: take another one") from error
+
+
+def format_time(at: float) -> str:
+    return time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(at))
+
+
+def describe(backup: Backup) -> Iterator[str]:
+    """Yield lines that say when a backup was taken, what it has of each kind, and what not."""
+    manifest = backup.manifest
+    yield f"backup of cluster {manifest.cluster}, from {format_time(manifest.taken_at)}"
+    versions = f"nodeagent {manifest.nodeagent}, Engine {manifest.engine}, Consul {manifest.consul}"
+    yield f"taken on {manifest.node}: {versions}"
+    names_by_kind = {
+        "server": [node.name for node in manifest.nodes if node.is_server],
+        "worker": [node.name for node in manifest.nodes if not node.is_server],
+        **{kind: list(backup.objects_by_name(kind)) for kind in OBJECT_KINDS},
+        "file": list(backup.files),
+    }
+    for kind, names in names_by_kind.items():
+        shown_names = sorted(names)[:MAX_NAMES]
+        if len(names) > len(shown_names):
+            shown_names.append("…")
+        if names:
+            yield f"{len(names)} {kind}{'s' if len(names) > 1 else ''}: {', '.join(shown_names)}"
+    yield from describe_volumes(backup.objects_by_name("service").values())
+
+
+def describe_volumes(services: Iterable[JsonObject]) -> Iterator[str]:
+    """Yield a line that says what a restore of these services of a backup lacks, if anything."""
+    volumes = missing_volumes.of_services(map(SwarmService.from_api, services))
+    if volumes:
+        consequence = "on new machines, these services start with empty volumes"
+        yield f"{missing_volumes.sentence(volumes)}; {consequence}"

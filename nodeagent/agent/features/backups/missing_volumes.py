@@ -1,0 +1,46 @@
+"""Names the volumes of services, which are in no backup. Each command about backups says so."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterable, Sequence
+
+from nodeagent.core import paths
+from nodeagent.core.errors import HostError
+from nodeagent.machine.protocols import Host
+from nodeagent.machine.swarm.mounts import local_mounts
+from nodeagent.machine.swarm.services import SwarmService
+from nodeagent.shared.records.backup_records import MissingVolume
+
+MAX_NAMES = 12  # in a sentence
+
+
+def of_services(services: Iterable[SwarmService]) -> tuple[MissingVolume, ...]:
+    """Return the volumes and bind mounts of these services whose data is lost with their node."""
+    found = []
+    for service in sorted(services, key=lambda each: each.name):
+        found += [
+            MissingVolume(service.name, each.kind, each.source) for each in local_mounts(service)
+        ]
+    return tuple(dict.fromkeys(found))
+
+
+def in_swarm(host: Host) -> tuple[MissingVolume, ...] | None:
+    """Return those of the Swarm's services; None unless this is a manager that can list them."""
+    with contextlib.suppress(HostError):
+        is_running = host.systemd.unit(paths.ENGINE_UNIT).is_active  # a request would start it
+        info = host.engine.info() if is_running else None
+        if info is not None and info.swarm.is_manager and not info.swarm.error:
+            return of_services(host.engine.swarm_services())
+    return None
+
+
+def sentence(volumes: Sequence[MissingVolume] | None) -> str:
+    """Say that these are in no backup; "" if there are none. None stands for unknown ones."""
+    if volumes is None:
+        return "volumes are in no backup"
+    if not volumes:
+        return ""
+    names = [f"{each.source} of {each.service}" for each in volumes[:MAX_NAMES]]
+    more = f" and {len(volumes) - MAX_NAMES} more" if len(volumes) > MAX_NAMES else ""
+    return f"volumes are in no backup: {', '.join(names)}{more}"

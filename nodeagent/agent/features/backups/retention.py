@@ -1,0 +1,121 @@
+"""The retention and the schedule of backups: which a node keeps, and when work is due.
+
+Each node decides by the files that it has, never by what is missing in Consul. So no backup is
+deleted because Consul has lost its data or was restored to older data.
+"""
+
+from __future__ import annotations
+
+import calendar
+import re
+import time
+from collections.abc import Collection, Mapping
+
+from nodeagent.shared.records.backup_records import BackupIndex, StoredBackup
+from nodeagent.spec.spec import NodeSpec
+
+#: Pairs of a period, as a format of strftime, and a count. The newest backup of each of the last 7
+#: days, 4 weeks and 12 months is kept, and so are the 6 newest of all. If the size limit does not
+#: allow all of them, they have priority in this order.
+PERIODS = (("%Y-%m-%d", 7), ("%G-%V", 4), ("%Y-%m", 12), ("%Y-%m-%d %T", 6))
+RETRY_S = 300.0  # after a failure
+SEND_COMMAND = "backups.send"  # this and the next are keys of `BackupIndex.failures`
+BEFORE_COMMAND = "backups.before"
+_TIME_FORMAT = "%Y%m%dT%H%M%SZ"
+_FILE_NAME = re.compile(r"[a-z0-9-]+-(\d{8}T\d{6}Z)-[0-9a-f]{12}\.backup")
+
+
+def file_name(cluster: str, taken_at: float, sha256: str) -> str:
+    return f"{cluster}-{time.strftime(_TIME_FORMAT, time.gmtime(taken_at))}{name_suffix(sha256)}"
+
+
+def name_suffix(sha256: str) -> str:
+    """Return the end of the name of the backup file with this SHA-256."""
+    return f"-{sha256[:12]}.backup"
+
+
+def taken_at(name: str) -> float | None:
+    """Return when a backup was taken, in s since 1970; None if the name is not a backup's."""
+    match = _FILE_NAME.fullmatch(name)
+    if match is None:
+        return None
+    digits = re.findall(r"^\d{4}|\d\d", match[1])
+    try:
+        return float(calendar.timegm(tuple(map(int, digits))))
+    except ValueError:
+        return None
+
+
+def backup_names(names: Collection[str]) -> list[str]:
+    """Return those of these file names that are backups, the oldest first."""
+    times = {name: taken_at(name) for name in names}
+    return [name for _, name in sorted((at, name) for name, at in times.items() if at is not None)]
+
+
+def retained(sizes: Mapping[str, int], max_bytes: int) -> set[str]:
+    """Return the names of the backups to keep; the newest is kept however large it is."""
+    newest_first = backup_names(sizes)[::-1]
+    by_priority: list[str] = []
+    for pattern, count in PERIODS:
+        newest_by_period: dict[str, str] = {}
+        for name in newest_first:
+            newest_by_period.setdefault(time.strftime(pattern, time.gmtime(taken_at(name))), name)
+        by_priority += list(newest_by_period.values())[:count]
+    retained_names: set[str] = set()
+    total_bytes = 0
+    for name in dict.fromkeys(by_priority):
+        total_bytes += sizes[name]
+        if retained_names and total_bytes > max_bytes:
+            break
+        retained_names.add(name)
+    return retained_names
+
+
+def is_replica_holder(spec: NodeSpec, node: str, index: BackupIndex) -> bool:
+    """Whether a node stores copies of the backups: all servers do, and a few workers."""
+    return spec.is_server or node in index.replica_holders
+
+
+def backups_to_copy(
+    spec: NodeSpec, index: BackupIndex, local_names: Collection[str]
+) -> list[StoredBackup]:
+    """Return the backups that a replica holder lacks and would keep, the newest first."""
+    missing = [each for each in reversed(index.backups) if each.name not in local_names]
+    if not missing:
+        return []
+    sizes = dict.fromkeys(local_names, 0) | {each.name: each.size for each in index.backups}
+    retained_names = retained(sizes, spec.backups.size_bytes)
+    return [each for each in missing if each.name in retained_names]
+
+
+def obsolete_copies(index: BackupIndex, local_names: Collection[str]) -> list[str]:
+    """Return what a former replica holder can remove: all, once the cluster has a newer backup."""
+    names = backup_names(local_names)
+    if not names or not index.replica_holders or index.taken_at <= (taken_at(names[-1]) or 0.0):
+        return []
+    return names
+
+
+def is_backup_due(spec: NodeSpec, node: str, index: BackupIndex, now: float) -> bool:
+    """Whether this node is to take a backup.
+
+    A last backup far in the future was taken with a wrong clock, and counts as old.
+    """
+    every_s = spec.backups.every_s
+    if not spec.is_server or not every_s or _has_just_failed(index, node, now):
+        return False
+    return abs(now - index.taken_at) >= every_s
+
+
+def backups_to_send(
+    spec: NodeSpec, index: BackupIndex, local_names: Collection[str], now: float
+) -> list[StoredBackup]:
+    """Return the backups for which this node is to run `backups.send`, the oldest first."""
+    if not spec.is_server or not spec.backups.send or _has_just_failed(index, SEND_COMMAND, now):
+        return []
+    return [each for each in index.backups if not each.is_sent and each.name in local_names]
+
+
+def _has_just_failed(index: BackupIndex, name: str, now: float) -> bool:
+    failure = index.failures.get(name)
+    return failure is not None and abs(now - failure.at) < RETRY_S

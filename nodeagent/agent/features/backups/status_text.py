@@ -1,0 +1,60 @@
+"""Describes the state of the cluster's backups, for `status --cluster`, `diagnose` and `backup`."""
+
+from __future__ import annotations
+
+from nodeagent.core.durations import format_duration
+from nodeagent.shared.records.backup_records import BackupSummary
+
+OVERDUE_FACTOR = 3  # a backup is overdue after so many times `backups.every`
+MIN_OVERDUE_S = 1800.0
+
+
+def message(summary: BackupSummary, now: float) -> str:
+    """Return one line on the last backup, on failures, and on nodes missing after a restore."""
+    if not summary.taken_at:
+        text = "none yet" if summary.every_s else "none, for backups.every is never"
+    else:
+        text = (
+            f"the last is {_age(summary.taken_at, now)} old, and {_describe_sending(summary, now)}"
+        )
+    if summary.error:
+        text += f"; {summary.error}: sudo nodeagent backup"
+    if summary.expiring:
+        text += f"; {describe_expiring(summary, now)}"
+    if summary.unassigned:
+        text += f"; restored, and no new machine has the labels of {summary.unassigned} yet"
+    return text
+
+
+def describe_expiring(summary: BackupSummary, now: float) -> str:
+    """Say what a smaller `backups.size` is going to delete, and how to prevent that."""
+    backups = "1 backup" if summary.expiring == 1 else f"{summary.expiring} backups"
+    left = format_duration(max(summary.expires_at - now, 0))
+    return f"the smaller backups.size deletes {backups} in {left}, unless you raise it again"
+
+
+def _describe_sending(summary: BackupSummary, now: float) -> str:
+    """Return whether the last backup has left the cluster, as the end of a message."""
+    if summary.sent_at >= summary.taken_at:
+        return "has left the cluster"
+    if not summary.has_command:
+        return "is only in the cluster, for there is no backups.send"
+    if summary.sent_at:
+        return f"has not left the cluster; the last that has is {_age(summary.sent_at, now)} old"
+    return "has not left the cluster"
+
+
+def _age(at: float, now: float) -> str:
+    return format_duration(max(now - at, 0))
+
+
+def is_backup_overdue(summary: BackupSummary, now: float) -> bool:
+    """Whether the next backup is overdue. The first is due within minutes, whatever `every` is."""
+    if not summary.taken_at:
+        return bool(summary.every_s) and now - summary.since > MIN_OVERDUE_S
+    return is_overdue(summary, summary.taken_at, now)
+
+
+def is_overdue(summary: BackupSummary, at: float, now: float) -> bool:
+    """Whether something that is due with each backup, and was last done `at`, is overdue."""
+    return bool(summary.every_s) and now - at > max(OVERDUE_FACTOR * summary.every_s, MIN_OVERDUE_S)

@@ -1,0 +1,275 @@
+"""Derives a container's Consul services: one for each port that it publishes.
+
+Names, tags and checks can be set by the environment variables and labels that Registrator accepts,
+so files written for it work unchanged:
+https://gliderlabs.github.io/registrator/latest/user/services/
+"""
+
+from __future__ import annotations
+
+import functools
+import hashlib
+import json
+import re
+from collections.abc import Iterable, Iterator
+
+from nodeagent.agent.features.services import health_checks
+from nodeagent.agent.features.services.health_checks import Settings
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.core.redaction import redact
+from nodeagent.machine.docker.published_ports_from_disk import (
+    SETTING_PREFIX,
+    PublishedPort,
+    RunningContainer,
+)
+from nodeagent.machine.model import (
+    CONTAINER_ID_PREFIX,
+    DEFINITION_DIGEST_KEY,
+    INGRESS_ID_PREFIX,
+    RESERVED_SERVICE_NAMES,
+    JsonObject,
+)
+
+# The interval of the TCP check on a port. That a container has stopped is noticed without it,
+# unless no agent runs here.
+PORT_INTERVAL = "30s"
+# The TTL of the check that mirrors a HEALTHCHECK, which is never to expire. Every change is sent to
+# Consul, and a stopped agent says nothing about the container's health.
+ENDLESS_TTL = "87600h"
+# A valid service name. A DNS label has at most 63 characters. Underscores and dots are allowed for
+# clients of Consul's API, which cannot address a name with a misplaced slash.
+NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,62}")
+# Consul's limits on metadata. It accepts any tag, and sends all tags to every client that lists
+# services.
+META_KEY = re.compile(r"(?!consul-)[A-Za-z0-9_-]{1,128}")
+MAX_META = 60
+MAX_TAGS = 60
+MAX_VALUE_BYTES = 512  # of a tag, and of a value of the metadata
+
+
+@frozen_dataclass
+class PublishedService:
+    """A service as it is to be registered in Consul."""
+
+    id: str
+    endpoint: str  # ip:port by which others reach it
+    definition: JsonObject  # for Consul's API, without the checks that `registration` adds
+    health: str  # passing | critical, by the container's HEALTHCHECK; "" if that does not count
+    is_probed: bool  # one of its checks is that its port is open
+    # Whether its checks should pass, as far as the Engine knows. False if it has a check of its
+    # own, whose result only Consul knows.
+    is_healthy: bool
+    is_ingress: bool = False  # published by the routing mesh: see publish_ingress_list.py
+
+    @property
+    def name(self) -> str:
+        return str(self.definition["Name"])
+
+    @property
+    def digest(self) -> str:
+        return str(self.definition["Meta"][DEFINITION_DIGEST_KEY])
+
+    def registration(self, serial: int, *, is_open: bool) -> JsonObject:
+        """Return the body of the request that registers the service.
+
+        A check whose id Consul knows keeps its status (consul agent/agent.go,
+        `addServiceInternal`). So the checks whose status is set here get a new id, made from
+        `serial`.
+        """
+        checks = []
+        if self.health:
+            checks.append({"Name": "HEALTHCHECK", "TTL": ENDLESS_TTL, "Status": self.health})
+        if self.is_probed:
+            status = "passing" if is_open else "critical"
+            port = {"TCP": self.endpoint, "Interval": PORT_INTERVAL, "Timeout": "5s"}
+            checks.append({"Name": "port", **port, "Status": status})
+        for check in checks:
+            check["CheckID"] = f"{self.id}:{check['Name']}:{serial}"
+        return {**self.definition, "Checks": [*self.definition["Checks"], *checks]}
+
+
+@frozen_dataclass
+class ContainerServices:
+    """The services of one container."""
+
+    services: tuple[PublishedService, ...]
+    warnings: tuple[str, ...]  # a message for each setting that is ignored
+
+
+@functools.lru_cache(maxsize=4096)  # an event of one container makes all of them be evaluated
+def derive_services(
+    container: RunningContainer, node_address: str, token_digest: str = ""
+) -> ContainerServices:
+    """Return the services of a container.
+
+    The container's settings can exclude a port, and no port gets the name of one of the cluster's
+    own services. `token_digest` identifies this node's ACL token: when that changes, all services
+    are registered anew.
+    """
+    services = []
+    warnings = []
+    for port in container.ports:
+        settings = _port_settings(container, port.container_port)
+        name = _service_name(container, port, settings)
+        if settings.get("ignore") or name.lower() in RESERVED_SERVICE_NAMES:  # Consul ignores case
+            continue
+        subject = f"port {port.container_port} of {container.name} is"
+        if not NAME.fullmatch(name):
+            warnings.append(
+                f"{subject} not in Consul: its name has to be of letters, digits and hyphens, at "
+                f"most 63, and SERVICE_{port.container_port}_NAME sets it"
+            )
+            continue
+        endpoint = f"{port.address or node_address}:{port.port}"
+        check: JsonObject = {}
+        try:
+            check = health_checks.from_settings(settings, endpoint)
+        except ValueError as error:
+            warnings.append(f"{subject} in Consul without the check that it asks for: {error}")
+        tags = _tags(settings)
+        valid_tags = [tag for tag in tags if _is_valid_tag(tag)][:MAX_TAGS]
+        if valid_tags != tags:
+            warnings.append(
+                f"{subject} in Consul without some of its tags: it can have {MAX_TAGS}, and each "
+                f"{MAX_VALUE_BYTES} bytes that can be printed"
+            )
+        services.append(
+            _build_service(container, port, name, valid_tags, endpoint, check, token_digest)
+        )
+    return ContainerServices(tuple(services), tuple(warnings))
+
+
+def _port_settings(container: RunningContainer, port: int) -> dict[str, str]:
+    """Return the settings for one port, by their lower-case names without SERVICE_.
+
+    SERVICE_80_NAME applies to port 80 only, and overrides SERVICE_NAME. Labels override environment
+    variables.
+    """
+    for_all: dict[str, str] = {}
+    for_port: dict[str, str] = {}
+    for key, value in (*container.variables, *container.labels):
+        name, number = parse_setting_key(key)
+        if not number:
+            for_all[name] = value
+        elif int(number) == port:
+            for_port[name] = value
+    return {**for_all, **for_port, "is_named": "yes" if "name" in for_port else ""}
+
+
+def parse_setting_key(key: str) -> tuple[str, str]:
+    """Return `name` and `80` for SERVICE_80_NAME."""
+    name = key.removeprefix(SETTING_PREFIX).lower()
+    number, _, name_for_port = name.partition("_")
+    if re.fullmatch("[0-9]{1,5}", number) and name_for_port:
+        return name_for_port, number
+    return name, ""
+
+
+def is_known_setting(name: str) -> bool:
+    """Whether a setting has a meaning here, or had one for Registrator."""
+    return name in ("name", "tags", "id", "ignore") or name.startswith("check_")
+
+
+def is_for_catalogue(key: str, value: str, *, is_label: bool) -> bool:
+    """Whether a `SERVICE_` variable or label goes into a registration, which all nodes read."""
+    name, _ = parse_setting_key(key)
+    if is_known_setting(name):
+        return name in ("name", "tags", "ignore", *health_checks.SETTINGS)
+    pair = f"{name}={value}"
+    return is_label and redact(pair) == pair
+
+
+def _service_name(container: RunningContainer, port: PublishedPort, settings: Settings) -> str:
+    """Return the service's name: `web`, or `web-80` if the container has several ports.
+
+    Without a setting it is the name of the Swarm service, or the last part of the image's name.
+    """
+    name = settings.get("name")
+    if not name:
+        image = container.image.rpartition("/")[2]
+        default = container.service or re.split("[:@]", image)[0]
+        name = re.sub("[^A-Za-z0-9-]", "-", default)  # what DNS allows
+    if len(container.ports) > 1 and not settings["is_named"]:
+        return f"{name}-{port.container_port}"
+    return name
+
+
+def _tags(settings: Settings) -> list[str]:
+    tags = re.split(r"(?<!\\),", settings.get("tags", ""))
+    return [tag.replace("\\,", ",") for tag in tags if tag]
+
+
+def _is_valid_tag(tag: str) -> bool:
+    return tag.isprintable() and len(tag.encode()) <= MAX_VALUE_BYTES
+
+
+def _build_service(
+    container: RunningContainer,
+    port: PublishedPort,
+    name: str,
+    tags: list[str],
+    endpoint: str,
+    check: JsonObject,
+    token_digest: str,
+) -> PublishedService:
+    """Return the service of one port; `check` is the one that its settings ask for, if any."""
+    prefix = INGRESS_ID_PREFIX if container.is_ingress else CONTAINER_ID_PREFIX
+    id_ = f"{prefix}{container.name}:{port.container_port}"
+    if port.protocol != "tcp":
+        id_ += f":{port.protocol}"
+        tags = [*tags, port.protocol]
+    health = ""
+    if container.health and not check:
+        health = "passing" if container.health == "healthy" else "critical"
+    definition: JsonObject = {
+        "ID": id_,
+        "Name": name,
+        "Address": endpoint.partition(":")[0],
+        "Port": port.port,
+        "Tags": tags,
+        "Meta": _meta(container, port.container_port),
+        "Checks": [check] if check else [],
+    }
+    text = json.dumps([definition, health, token_digest], sort_keys=True)
+    definition["Meta"][DEFINITION_DIGEST_KEY] = hashlib.sha256(text.encode()).hexdigest()[:16]
+    return PublishedService(
+        id=id_,
+        endpoint=endpoint,
+        definition=definition,
+        health=health,
+        is_probed=port.protocol == "tcp" and not check,
+        is_healthy=health != "critical" and not check,
+        is_ingress=container.is_ingress,
+    )
+
+
+def _meta(container: RunningContainer, port: int) -> dict[str, str]:
+    """Return the service's metadata: what the container is, and its other SERVICE_ labels.
+
+    Environment variables are left out. They may hold secrets, under names such as SERVICE_PASSWORD,
+    and everybody who reaches Consul can read the metadata.
+    """
+    meta = {
+        "container": "" if container.is_ingress else container.name,
+        "image": container.image.partition("@")[0],
+        "swarm_service": container.service,
+        "swarm_slot": container.slot,
+    }
+    for name, value in _metadata_labels(container.labels, port):
+        if META_KEY.fullmatch(name) and len(meta) < MAX_META:
+            meta.setdefault(name, value)
+    return {name: _truncate(value) for name, value in meta.items() if value}
+
+
+def _truncate(value: str) -> str:
+    """Return as much of a text as Consul accepts, without splitting a character."""
+    return value.encode(errors="ignore")[:MAX_VALUE_BYTES].decode(errors="ignore")
+
+
+def _metadata_labels(labels: Iterable[tuple[str, str]], port: int) -> Iterator[tuple[str, str]]:
+    """Yield the name and the value of each label for this port that is not a known setting."""
+    for key, value in labels:
+        name, number = parse_setting_key(key)
+        is_metadata = not is_known_setting(name) and is_for_catalogue(key, value, is_label=True)
+        if is_metadata and number in ("", str(port)):
+            yield name, value

@@ -1,0 +1,1 @@
+"""Puts the program, its units and a spec on a machine."""

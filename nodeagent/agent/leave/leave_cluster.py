@@ -1,0 +1,241 @@
+"""Takes this node out of its cluster (`nodeagent leave`).
+
+Other nodes take over first: its tasks move, and it gives up its votes. Only then does it leave the
+Swarm. It leaves Consul last, because it communicates with the servers through Consul. `diff` has
+the order.
+
+Its tasks move without downtime if a server can arrange that (`agent/features/drain/`). In any case,
+a worker asks the servers to drain it, and they confirm when no task is left on it. A server drains
+itself and leaves the managers' quorum. `--without-quorum` is for a cluster that no longer answers,
+or that would lose its quorum without this node.
+
+`departure_state.py` observes the node. `departure.py` has the plans that are shared with a change
+of role or name (`role_change.py`, the step `role` of the agent's loop).
+"""
+
+from __future__ import annotations
+
+import functools
+from dataclasses import replace
+
+from nodeagent.agent.converge.changes import (
+    Change,
+    DisableUnit,
+    MoveFile,
+    RemoveContainer,
+    RemoveFile,
+    RemoveTree,
+)
+from nodeagent.agent.converge.cluster_changes import ChangeSwarmNode, LeaveSwarm, UpdateRecord
+from nodeagent.agent.converge.plan import AnyStep, Plan, Step, block, change, done, wait
+from nodeagent.agent.leave import departure, role_change
+from nodeagent.agent.leave.departure_state import CLUSTER_FILES, DepartureState, observe
+from nodeagent.agent.steps.consul import consul_config
+from nodeagent.core import paths
+from nodeagent.shared.disruption.answer import Objection, data_objection
+from nodeagent.shared.records.drain_records import LEAVE, DrainRequest, DrainStatus
+from nodeagent.shared.records.kv_keys import KvKeys
+from nodeagent.spec.spec import NodeSpec
+
+_LEAVE_ANYWAY = "nodeagent leave --without-quorum"
+_LEAVE_SWARM = LeaveSwarm("this node leaves its cluster")
+
+
+def diff(
+    spec: NodeSpec,
+    state: DepartureState,
+    *,
+    without_quorum: bool = False,
+    is_forced: bool = False,
+    attempt: str = "1",
+) -> Plan:
+    """Leave the cluster: the Swarm first, then Consul, and this node's record last.
+
+    With `is_forced`, services may start elsewhere without the data that they have here.
+    `attempt` is a number that distinguishes this run from earlier ones.
+    """
+    if state.identity is None:
+        return done(
+            f"this node is in no cluster; its Engine keeps running, and {paths.SECRETS} stays"
+        )
+    is_asking_servers = bool(state.machine) and not without_quorum  # they know its data best
+    if is_forced or is_asking_servers:
+        state = replace(state, local_data=())
+    return (
+        _prepare(spec, state, without_quorum=without_quorum)
+        or (None if without_quorum else _move_tasks(spec, state, attempt, is_forced=is_forced))
+        or _stop_agent(state)
+        or _leave_swarm(spec, state, without_quorum=without_quorum)
+        or _undo_classic_swarm(spec, state)
+        or _report_departure(spec, state)
+        or departure.leave_consul(state)
+        or _forget_cluster(state)
+    )
+
+
+def _prepare(spec: NodeSpec, state: DepartureState, *, without_quorum: bool) -> Plan | None:
+    """Check that the cluster can spare this node, and start the daemons that are needed."""
+    if objection := departure.objection(spec, state, "leave", has_quorums=not without_quorum):
+        return _block_on(objection)
+    plan = departure.start_system_engine(state)
+    if plan or without_quorum:
+        return plan
+    return departure.start_consul(state, f"; to leave anyway: {_LEAVE_ANYWAY}")
+
+
+def _block_on(objection: Objection) -> Plan:
+    regardless = "nodeagent leave --force" if objection.local_data else _LEAVE_ANYWAY
+    return block(objection.message, fix=f"{objection.fix}; or {regardless}")
+
+
+def _move_tasks(
+    spec: NodeSpec, state: DepartureState, attempt: str, *, is_forced: bool
+) -> Plan | None:
+    """Have the servers move this node's tasks to others while it is still a regular member."""
+    if not state.machine:
+        return None
+    keys = KvKeys(spec.key_prefix)
+    request_entry = state.entry(keys.drain_request(state.node))
+    request = DrainRequest(attempt, LEAVE, state.machine, is_forced=is_forced)
+    if DrainRequest.parse(request_entry.value) != request:
+        if not state.has_tasks:
+            return None
+        reason = "ask the servers to start this node's tasks on others"
+        return change(
+            UpdateRecord(
+                keys.drain_request(state.node), request.dump(), request_entry.index, reason
+            )
+        )
+    answer = DrainStatus.parse(state.entry(keys.drain_status(state.node)).value)
+    if answer is None or answer.id != attempt:
+        return wait("a server to move this node's tasks")
+    if objection := data_objection(answer.local_data):
+        return _block_on(objection)
+    if answer.state == "stopped":
+        return block(answer.message, fix="correct that; or first: nodeagent drain --force")
+    return None if answer.state == "done" else wait(answer.message.removeprefix("waiting for "))
+
+
+def _stop_agent(state: DepartureState) -> Plan | None:
+    """Stop the agent's loop, which would join the cluster again."""
+    agent = state.agent
+    has_ended = agent.active in ("inactive", "failed")
+    if has_ended and agent.enabled != "enabled":
+        return None
+    return change(DisableUnit(paths.AGENT_UNIT))
+
+
+def _leave_swarm(spec: NodeSpec, state: DepartureState, *, without_quorum: bool) -> Plan | None:
+    """Drain, demote, leave; None once this Engine is in no Swarm."""
+    if state.swarm is None:
+        if without_quorum:
+            return None
+        return wait("docker.service to answer on its socket")
+    if state.swarm.state == "inactive":
+        return None
+    if state.swarm.is_manager:
+        return _leave_swarm_as_manager(spec, state, without_quorum=without_quorum)
+    record = departure.read_leaving_record(spec, state)
+    if record.phase == "drained" or without_quorum:  # the Swarm moves its tasks when it is gone
+        return change(_LEAVE_SWARM)
+    if state.entries is None:
+        drain = f"docker node update --availability drain {state.node}"
+        return block(
+            "the servers do not know this node's token any more, so it cannot ask them for "
+            "anything",
+            fix=f"on a server: {drain}; then here: {_LEAVE_ANYWAY}",
+        )
+    if record.phase != "asked":
+        reason = "ask the servers to move this node's tasks to others"
+        return departure.write_leaving_record(record, "asked", reason)
+    return wait("a server to confirm that no task of a service is left on this node")
+
+
+def _leave_swarm_as_manager(spec: NodeSpec, state: DepartureState, *, without_quorum: bool) -> Plan:
+    """Drain this manager and demote it to a worker, which can leave."""
+    own = state.own_swarm_node
+    record = departure.read_leaving_record(spec, state)
+    is_recorded_as_drained = record.phase == "drained"
+    if own is None:
+        if without_quorum:
+            return change(_LEAVE_SWARM)
+        if is_recorded_as_drained:  # it is demoted, so the managers no longer answer its Engine
+            return wait(departure.AWAITED_DEMOTION)
+        return wait("the Swarm's managers to have a quorum")
+    if own.availability != "drain":
+        reason = f"drain {own.name}, which leaves"
+        return change(ChangeSwarmNode(own.id, reason, availability="drain"))
+    if state.tasks:
+        return wait(f"{state.tasks} tasks of services to move to other nodes")
+    is_manager = own.role == "manager"
+    if is_manager and not departure.can_demote(state):
+        return change(_LEAVE_SWARM)  # only with --without-quorum; otherwise `_prepare` has blocked
+    if state.entries is not None and not is_recorded_as_drained:
+        reason = "record that this node is drained"
+        return departure.write_leaving_record(record, "drained", reason)
+    if is_manager:
+        return departure.demote(own)
+    return wait(departure.AWAITED_DEMOTION)
+
+
+def _undo_classic_swarm(spec: NodeSpec, state: DepartureState) -> Plan | None:
+    """Remove a classic Swarm's containers, and the Engine's options for that Swarm.
+
+    In a classic Swarm the Engine stores its networks in Consul, so it cannot keep those options.
+    The options of a native Swarm stay until `nodeagent reset`.
+    """
+    removals = []
+    for name in state.containers:
+        if name != consul_config.CONTAINER:
+            removals.append(RemoveContainer(name))
+    if removals:
+        return change(*removals)
+    for step, step_state in state.classic_steps:
+        assert step.undo is not None
+        plan = step.undo(spec, step_state)
+        if not plan.is_done:
+            return plan
+    return None
+
+
+def _report_departure(spec: NodeSpec, state: DepartureState) -> Plan | None:
+    """Deregister this node's services from Consul, and record there that it has left."""
+    if state.entries is None:
+        return None
+    if state.services:
+        return departure.deregister_services(state)
+    record = departure.read_leaving_record(spec, state)
+    if record.phase == "left":
+        return None
+    reason = "tell the servers that this node has left"
+    return departure.write_leaving_record(record, "left", reason)
+
+
+def _forget_cluster(state: DepartureState) -> Plan:
+    """Prepare to join any cluster: move Consul's data away, and remove identity.json last."""
+    changes: list[Change] = []
+    unit = state.system_engine
+    is_in_use = unit.enabled == "enabled" or unit.is_active
+    if unit.exists and is_in_use:
+        changes.append(DisableUnit(paths.SYSTEM_ENGINE_UNIT))
+    if state.consul_data:
+        directory = paths.QUARANTINE / f"consul-{state.now_s:.0f}"
+        changes.append(MoveFile(paths.CONSUL_DATA, directory))
+    changes.append(RemoveTree(paths.CONSUL_CONFIG.parent))
+    changes.append(RemoveTree(paths.CONSUL_TOKENS))
+    for path in CLUSTER_FILES:
+        if str(path) in state.cluster_files:
+            changes.append(RemoveFile(path))
+    changes.append(RemoveFile(paths.IDENTITY))
+    return change(*changes)
+
+
+ROLE_STEP = Step("role", requires=(), observe=observe, diff=role_change.diff)
+
+
+def leave_step(*, without_quorum: bool, is_forced: bool = False, attempt: str = "1") -> AnyStep:
+    """Return the one step of `nodeagent leave`."""
+    leave_cluster = functools.partial(
+        diff, without_quorum=without_quorum, is_forced=is_forced, attempt=attempt
+    )
+    return Step("leave", requires=(), observe=observe, diff=leave_cluster)

@@ -1,0 +1,301 @@
+"""Removes nodeagent from a machine, and restores the owner's files to their original state.
+
+The steps know what they changed, so `reset` has each of them revert its changes (`Step.undo`).
+Before that it stops what runs in the Engines, and afterwards it removes the program's own files.
+Those include the owner's originals, so they stay if a step could not revert its changes. The
+program itself is removed last, so until then the command can be repeated, for example after a kill.
+"""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import replace
+from importlib import resources
+from pathlib import Path
+
+from nodeagent.agent.boot.cloned_disk import QUARANTINE_DIRECTORY_NAME
+from nodeagent.agent.converge.changes import (
+    Change,
+    DaemonReload,
+    DisableUnit,
+    RemoveContainer,
+    RemoveFile,
+    RemoveTree,
+    StartUnit,
+)
+from nodeagent.agent.converge.cluster_changes import LeaveSwarm
+from nodeagent.agent.converge.cycle import Apply, Cycle, ProgressCallback, apply_change, undo_steps
+from nodeagent.agent.install import host_firewall
+from nodeagent.agent.leave import departure_state
+from nodeagent.agent.step_order import STEPS
+from nodeagent.agent.steps.classic import membership
+from nodeagent.agent.steps.consul import consul_config
+from nodeagent.agent.steps.node import resolve_spec
+from nodeagent.agent.steps.swarm import native_or_classic
+from nodeagent.core import paths
+from nodeagent.core.errors import HostError, RefusedError
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.machine.protocols import Host
+from nodeagent.machine.systemd import systemd_run
+from nodeagent.spec import cluster_secrets, spec
+from nodeagent.spec.spec import NodeSpec, Spec
+
+log = logging.getLogger(__name__)
+
+# The program makes these where they are missing. They are removed if nothing else is in them.
+_DIRECTORIES_TO_PRUNE = (
+    paths.ENGINE_DROP_IN.parent,
+    paths.SYSTEM_ENGINE_DROP_IN.parent,
+    paths.CONSUL_DROP_IN.parent,
+    paths.CONSUL_NO_RESTART_DROP_IN.parent,
+    Path("/etc/systemd/resolved.conf.d"),
+    paths.GRUB_DROP_IN.parent,
+    paths.DAEMON_JSON.parent,
+)
+# What the program runs in the System Engine.
+_CONTAINERS = (
+    membership.JOIN_CONTAINER,
+    membership.MANAGER_CONTAINER,
+    consul_config.CONTAINER,
+)
+# All that is below these is the program's.
+_OWN_DIRECTORIES = (
+    paths.SYSTEM_ENGINE_SOCKET.parent,
+    paths.STATE,
+    paths.SPEC.parent,
+    paths.RUN,
+)
+
+
+def losses(host: Host) -> dict[str, str]:
+    """Return what a reset would destroy that somebody may still need.
+
+    The keys are messages that describe a loss and what to do first. The values are the options of
+    `reset` that allow the loss.
+    """
+    options = {}
+    if host.files.exists(paths.IDENTITY) and not is_adopted(host):
+        reason = "this node is in its cluster, which would still count on it: nodeagent leave"
+        options[reason] = "--force"
+    if host.files.names(paths.RECOVERY_COPIES):
+        reason = (
+            f"{paths.RECOVERY_COPIES} has what recover kept, perhaps the last copy: move it away"
+        )
+        options[reason] = "--force"
+    secrets_text = host.files.read(paths.SECRETS) or ""
+    if cluster_secrets.has_cluster_key(secrets_text):
+        reason = f"{paths.SECRETS} may be the last copy of the cluster's key: keep one elsewhere"
+        options[reason] = "--drop-secrets"
+    return options
+
+
+def refuse_losses(host: Host, *, force: bool, drop_secrets: bool) -> None:
+    """Raise RefusedError if a reset would cause a loss that the given options do not allow."""
+    has_spec = host.files.read(paths.SPEC) is not None
+    if not has_spec and host.files.exists(paths.ENGINE_RECORD):
+        raise RefusedError(
+            f"{paths.SPEC} is missing, without which the owner's files cannot be restored"
+        )
+    is_given = {"--force": force, "--drop-secrets": drop_secrets}
+    option_by_loss = losses(host)
+    refused = [loss for loss, option in option_by_loss.items() if not is_given[option]]
+    if refused:
+        reasons = "; ".join(refused)
+        needed = option_by_loss.values()
+        options = " ".join(option for option in is_given if option in needed)
+        raise RefusedError(f"{reasons}; or, if nobody needs any of it: nodeagent reset {options}")
+
+
+def reset(host: Host, progress: ProgressCallback, apply: Apply = apply_change) -> Cycle:
+    """Remove all of nodeagent, and return the result of each step's `undo`.
+
+    Unless that cycle is ready, the program and its files are still there. Raises HostError when
+    something outside fails, and SpecError when the spec is wrong: the steps need it to know what
+    they changed. Either way the command can be repeated.
+    """
+    for change in engine_cleanup_changes(host):
+        apply(change, host)
+    try:
+        for change in _image_removals(host):
+            apply(change, host)
+    except HostError as error:  # such as on a machine whose Docker was removed
+        log.warning("images may be left in containerd (ctr -n nodeagent images ls): %s", error)
+
+    cycle = Cycle(())
+    spec_text = host.files.read(paths.SPEC)
+    if spec_text is not None:
+        written = spec.parse(spec_text, str(paths.SPEC), Spec)
+        # Consul has been removed by now, so it does not matter what ran it.
+        node = departure_state.as_native_spec(NodeSpec(resolve_spec.with_address(written, host)))
+        # There may be no servers to assign update slots, or to list the nodes for closed ports.
+        node = replace(node, updates=spec.Updates(), ports=spec.Ports())
+        cycle = undo_steps(node, host, STEPS, progress, apply)
+    if cycle.is_ready:
+        for change in _own_file_removals(host):
+            apply(change, host)
+    return cycle
+
+
+def engine_cleanup_changes(host: Host) -> list[Change]:
+    """Leave the Swarm if it is the cluster's, and remove our containers from the System Engine.
+
+    A Swarm that the owner made is left alone. `seal` does the same before it makes an image.
+    """
+    changes: list[Change] = []
+    if _is_in_the_clusters_swarm(host):
+        changes.append(LeaveSwarm("it is the cluster's"))
+
+    unit = host.systemd.unit(paths.SYSTEM_ENGINE_UNIT)
+    is_in_use = unit.enabled == "enabled" or unit.is_active
+    if not unit.exists or not is_in_use:
+        return changes
+    if not unit.is_active:
+        changes.append(StartUnit(paths.SYSTEM_ENGINE_UNIT))
+    for container in _CONTAINERS:
+        changes.append(RemoveContainer(container))
+    return changes
+
+
+def _is_in_the_clusters_swarm(host: Host) -> bool:
+    info = host.engine.info()
+    if info is None or info.swarm.state == "inactive" or is_adopted(host):
+        return False
+    return departure_state.is_registered_in_consul(host, info.swarm)
+
+
+def is_adopted(host: Host) -> bool:
+    """Whether the Engine was in its Swarm before nodeagent came, and is to stay there."""
+    return host.files.exists(paths.ADOPTED)
+
+
+def _image_removals(host: Host) -> list[Change]:
+    """Return the changes that remove the System Engine's images, which containerd may store.
+
+    They are then outside the Engine's data directory, and removing them needs a running Engine.
+    Where systemd runs Consul, the System Engine is stopped. Starting it also starts any containers
+    that an older release has left in it, so those are removed first.
+    """
+    unit_file = paths.UNITS / paths.SYSTEM_ENGINE_UNIT
+    if not host.files.exists(unit_file):
+        return []
+    if not host.files.exists(paths.SYSTEM_CONTAINERS):
+        return []
+    if host.systemd.unit(paths.SYSTEM_ENGINE_UNIT).is_active:
+        return [RemoveImages()]
+    containers = [RemoveContainer(name) for name in _CONTAINERS]
+    return [StartUnit(paths.SYSTEM_ENGINE_UNIT), *containers, RemoveImages()]
+
+
+def _own_file_removals(host: Host) -> list[Change]:
+    """Remove what the program and its installation have put on this machine, itself last."""
+    changes: list[Change] = []
+    changes += host_firewall.changes_to_close(host)
+    changes += _unit_removals(host)
+    for path in paths.SHELL_FILES:
+        if host.files.exists(path):
+            changes.append(RemoveFile(path))
+    changes += [
+        RemoveFile(paths.METRICS),
+        RemoveFile(paths.CLOUD_INIT_SCRIPT),
+        RemoveFile(paths.CONSUL_NO_RESTART_DROP_IN),
+        RemoveFile(paths.SYSTEM_ENGINE_DROP_IN),
+        RemoveFile(paths.CONSUL_DROP_IN),
+        DaemonReload(),
+        Unmount(paths.SYSTEM_ENGINE_SOCKET.parent),
+        RemoveTree(native_or_classic.data_root(host) / QUARANTINE_DIRECTORY_NAME),
+        RemoveTree(paths.ENGINE_KEY.parent / QUARANTINE_DIRECTORY_NAME),
+    ]
+    # Remove Consul's data before the adoption record. With only the registrations left, a second
+    # run would leave the owner's Swarm.
+    changes.append(RemoveTree(paths.CONSUL_DATA))
+    changes += [RemoveTree(path) for path in _OWN_DIRECTORIES]
+    changes += [RemoveIfEmpty(path) for path in _DIRECTORIES_TO_PRUNE]
+
+    command = paths.PROGRAM
+    if _is_command_ours(host):
+        command = paths.COMMAND
+    changes.append(RemoveProgram(command))
+    return changes
+
+
+def _is_command_ours(host: Host) -> bool:
+    """Whether the machine's command `nodeagent` is a link to the launcher, or a copy of it."""
+    launcher = host.files.read(paths.LAUNCHER)
+    if launcher is None:
+        return False
+    return host.files.read(paths.COMMAND) == launcher
+
+
+def _unit_removals(host: Host) -> list[Change]:
+    """Stop and remove the program's units."""
+    data = resources.files("nodeagent") / "data/systemd"
+    # In reverse order, so that the System Engine stops before nodeagent-dns.service, whose address
+    # its containers use.
+    names = sorted((unit.name for unit in data.iterdir()), reverse=True)
+    disable: list[Change] = []
+    remove: list[Change] = []
+    for name in names:
+        unit_file = paths.UNITS / name
+        if not host.files.exists(unit_file):
+            continue
+        unit = host.systemd.unit(name)
+        if unit.exists:
+            disable.append(DisableUnit(name))
+        remove.append(RemoveFile(unit_file))
+    return disable + remove
+
+
+@frozen_dataclass
+class RemoveImages:
+    """Remove all images that the System Engine has."""
+
+    def __str__(self) -> str:
+        return "remove all images from the System Engine"
+
+    def apply(self, host: Host) -> None:
+        host.system_engine.remove_images()
+
+
+@frozen_dataclass
+class Unmount:
+    """Unmount what dockerd leaves mounted when it ends: its containers' network namespaces."""
+
+    path: Path
+
+    def __str__(self) -> str:
+        return f"unmount what is below {self.path}"
+
+    def apply(self, host: Host) -> None:
+        mounts_below = f"findmnt --raw --noheadings --output TARGET | grep '^{self.path}/'"
+        host.systemd.execute("sh", "-c", f"{mounts_below} | xargs --no-run-if-empty umount")
+
+
+@frozen_dataclass
+class RemoveIfEmpty:
+    """Remove a directory that the program may have made, unless something is in it."""
+
+    path: Path
+
+    def __str__(self) -> str:
+        return f"remove {self.path} if nothing is in it"
+
+    def apply(self, host: Host) -> None:
+        if not host.files.names(self.path):
+            host.files.remove_tree(self.path)
+
+
+@frozen_dataclass
+class RemoveProgram:
+    """Remove the program and its command.
+
+    systemd runs `rm`, so that it finishes even if this process is killed.
+    """
+
+    command: Path  # the link among the machine's commands; PROGRAM if that one is the owner's
+
+    def __str__(self) -> str:
+        return f"remove {paths.PROGRAM}"
+
+    def apply(self, host: Host) -> None:
+        remove = ("rm", "-rf", str(self.command), str(paths.PROGRAM))
+        host.systemd.execute(*systemd_run.command_line(*remove, options=("--wait",)))

@@ -1,0 +1,111 @@
+"""Lists the users' services in the cluster and where they run, for `nodeagent services`.
+
+Consul lets anybody read this, so no token is needed. The services that describe the cluster itself
+are left out. Root on a worker controls what Consul has about that worker's containers, so all of it
+is reduced to printable text on one line.
+"""
+
+from __future__ import annotations
+
+import urllib.parse
+from typing import Any
+
+from nodeagent.agent.reporting.status import SCHEMA_VERSION, STATE_SYMBOLS, wrap_paragraph, wrap_row
+from nodeagent.core import paths
+from nodeagent.core.errors import HostError
+from nodeagent.core.json_text import nested_object
+from nodeagent.core.sanitize_output import one_line_each
+from nodeagent.machine.model import RESERVED_SERVICE_NAMES, JsonObject
+from nodeagent.machine.probes.protocol import Probes
+
+CONSUL_API = f"http://127.0.0.1:{paths.CONSUL_HTTP_PORT}/v1"
+MAX_INVALID_NAME_LENGTH = 80  # characters shown of an invalid service name
+TIMEOUT_S = 5.0  # for each request
+# The state of an instance in Consul, and the step state whose symbol the table shows for it.
+STEP_STATE_BY_HEALTH = {"passing": "done", "warning": "waiting", "critical": "failing"}
+# The HTTP statuses with which Consul rejects a name that cannot be part of a path, such as `a//b`
+# (a redirect to `a/b`), or that has control characters. Its catalogue accepts any name, from any
+# node.
+INVALID_NAME_STATUSES = (301, 400)
+NO_SERVICES_MESSAGE = (
+    "no container publishes a port; or their nodes have `services: off`, or an older nodeagent"
+)
+
+
+def read(probes: Probes) -> JsonObject:
+    """Return every service with its instances, as `--json` prints it (docs/services.schema.json).
+
+    A service has no instances if Consul rejects a query for its name. Raises HostError where Consul
+    does not answer.
+    """
+    services = []
+    for name in sorted(_get_from_consul(probes, "catalog/services")):
+        if name in RESERVED_SERVICE_NAMES:
+            continue
+        quoted_name = urllib.parse.quote(name, safe="")
+        entries = _get_from_consul(
+            probes, f"health/service/{quoted_name}", refusals=INVALID_NAME_STATUSES
+        )
+        instances = []
+        for entry in entries or ():
+            if entry["Service"]["Service"] == name:  # Consul's lookup ignores case
+                instances.append(_instance_entry(entry))
+        if instances or entries is None:
+            instances.sort(key=lambda instance: instance["place"])
+            services.append({"name": name, "instances": instances})
+    return {"schema_version": SCHEMA_VERSION, "services": one_line_each(services)}
+
+
+def _get_from_consul(probes: Probes, path: str, refusals: tuple[int, ...] = ()) -> Any:
+    """Return Consul's response body; None if the status is one of `refusals`."""
+    answer = probes.get(f"{CONSUL_API}/{path}?stale", timeout_s=TIMEOUT_S)  # also without a leader
+    if answer.status in refusals:
+        return None
+    if answer.status != 200:
+        raise HostError("ask", "Consul", f"{answer.status} {answer.body}")
+    return answer.body
+
+
+def _instance_entry(entry: JsonObject) -> JsonObject:
+    service = entry["Service"]
+    meta = nested_object(service, "Meta")
+    address = service["Address"] or entry["Node"]["Address"]
+    statuses = {check["Status"] for check in entry["Checks"]}
+    worst = [status for status in ("critical", "warning") if status in statuses]
+    return {
+        "place": f"{address}:{service.get('Port', 0)}",
+        "state": worst[0] if worst else "passing",
+        "node": entry["Node"]["Node"],
+        "container": meta.get("container", ""),
+        "image": meta.get("image", ""),
+    }
+
+
+def format_table(listed: JsonObject, columns: int) -> str:
+    """Return the result of `read` as a table for a terminal `columns` wide."""
+    services = listed["services"]
+    if not services:
+        return "\n".join(wrap_paragraph(NO_SERVICES_MESSAGE, columns)) + "\n"
+    names = [service["name"] for service in services if service["instances"]]
+    name_width = min(max(map(len, names), default=0), 24)
+    lines = []
+    for service in services:
+        name = service["name"]
+        if not service["instances"]:
+            head = f"  {STATE_SYMBOLS['failing']}  "
+            lines += wrap_row(
+                head,
+                f"{name[:MAX_INVALID_NAME_LENGTH]}: nobody finds a service of this name",
+                "",
+                columns,
+            )
+        for instance in service["instances"]:
+            symbol = STATE_SYMBOLS[STEP_STATE_BY_HEALTH[instance["state"]]]
+            if len(name) > name_width:
+                name = f"{name[: name_width - 1]}…"
+            head = f"  {symbol}  {name:{name_width}}  {instance['place']:21}  "
+            image = instance["image"].rpartition("/")[2]
+            details = f"{instance['node']}  {image}".strip()
+            lines += wrap_row(head, details, "", columns)
+            name = ""  # shown only for the first instance
+    return "\n".join(lines) + "\n"

@@ -1,0 +1,100 @@
+"""Writes this node's Prometheus metrics to a file for node_exporter's textfile collector.
+
+The file is in the directory that Debian's prometheus-node-exporter reads, if that is installed. The
+agent listens on no port for metrics. When the agent stops, the file stays as it was: the exporter's
+own metric node_textfile_mtime_seconds shows its age.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Iterator, Mapping
+from typing import get_args
+
+from nodeagent import __version__
+from nodeagent.agent.converge.cycle import State
+from nodeagent.agent.reporting.status import Status
+from nodeagent.core import paths
+from nodeagent.machine.protocols import Host
+from nodeagent.shared.reason_codes import POSTPONED_CODES
+
+NODE_STATES = ("ready", "waiting", "blocked", "paused")
+CERTIFICATES = {"consul": paths.CONSUL_CERTIFICATE, "engine": paths.ENGINE_CERTIFICATE}
+
+Labels = Mapping[str, str]
+Sample = tuple[Labels, float]
+
+
+def publish(host: Host, about: Labels, status: Status) -> None:
+    """Write the file, or nothing where no exporter is installed; raises HostError.
+
+    `about` and `status` are a StatusFile's `about` and `body`.
+    """
+    if not host.files.exists(paths.METRICS.parent):
+        return
+    expiry_times = {}
+    for name, path in CERTIFICATES.items():
+        pem = host.files.read(path)
+        if pem:
+            certificate = host.pki.certificates(pem)[0]  # the file has one, and its key
+            expiry_times[name] = certificate.not_after
+    text = render(about, status, expiry_times)
+    host.files.write(paths.METRICS, text, 0o644)
+
+
+def render(about: Labels, status: Status, expiry_times: Mapping[str, float]) -> str:
+    """Return Prometheus' text format; `expiry_times` are in s since 1970, by certificate.
+
+    https://prometheus.io/docs/instrumenting/exposition_formats/
+    """
+    info: Sample = ({"version": __version__, **about}, 1)
+    lines = _family("info", "The agent's version, and what its spec says; always 1.", [info])
+
+    node_states = _state_samples({}, NODE_STATES, status["state"])
+    lines += _family("state", "1 for the state that this node is in.", node_states)
+
+    step_states: list[Sample] = []
+    for name, step in status["steps"].items():
+        step_states += _state_samples({"step": name}, get_args(State), step["state"])
+    lines += _family("step_state", "1 for the state that each step is in.", step_states)
+
+    postponed: list[Sample] = []
+    for name, step in status["steps"].items():
+        if step.get("code") in POSTPONED_CODES:
+            postponed.append(({"step": name, "reason": step["code"]}, 1))
+    lines += _family("postponed", "1 for a step whose restart or update has to wait.", postponed)
+
+    ready_s: list[Sample] = []
+    if status["ready_s"] is not None:
+        ready_s.append(({}, status["ready_s"]))
+    lines += _family(
+        "ready_seconds", "From the agent's start until this node was first ready.", ready_s
+    )
+
+    expiries: list[Sample] = []
+    for name, expires in expiry_times.items():
+        expiries.append(({"certificate": name}, expires))
+    lines += _family(
+        "certificate_expiry_timestamp_seconds",
+        "When a certificate expires, in seconds since 1970.",
+        expiries,
+    )
+    return "\n".join(lines) + "\n"
+
+
+def _state_samples(labels: Labels, states: Iterable[str], present: str) -> Iterator[Sample]:
+    """Yield 1 for the present state and 0 for every other one: Prometheus' convention for enums."""
+    for state in states:
+        yield {**labels, "state": state}, state == present
+
+
+def _family(name: str, description: str, samples: Iterable[Sample]) -> list[str]:
+    """Return the lines of one metric, all of which are gauges."""
+    full_name = f"nodeagent_{name}"
+    lines = [f"# HELP {full_name} {description}", f"# TYPE {full_name} gauge"]
+    for labels, value in samples:
+        # All values here are ASCII, for which the format has the same escapes as JSON.
+        label_pairs = [f"{label}={json.dumps(text)}" for label, text in labels.items()]
+        joined_labels = ",".join(label_pairs)
+        lines.append(f"{full_name}{{{joined_labels}}} {float(value):.15g}")
+    return lines

@@ -1,0 +1,275 @@
+"""Renders Consul's configuration for a node, and defines the container that it runs in.
+
+`render` returns what a new node gets. `render_for_node` returns what this node should have, which
+keeps differences that are not worth a restart of a running Consul. Keys, tokens and recursors are
+in separate files in the same directory, which Consul reads again on a reload.
+
+The same text has to suit every Consul since 1.8, and Consul refuses to start if there is a key that
+it does not know.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import ipaddress
+import json
+import re
+from pathlib import Path
+from typing import Any
+
+from nodeagent.agent.steps.consul.consul_state import ConsulState
+from nodeagent.agent.steps.node import dns
+from nodeagent.core import json_text, paths
+from nodeagent.machine.model import Container
+from nodeagent.shared import consul_versions
+from nodeagent.spec.spec import NodeSpec, server_names
+from nodeagent.spec.value_types import AUTO_JOIN
+
+CONTAINER = "consul"
+CONTAINER_CONFIG = "/consul/config"  # where the container sees its configuration
+SYSTEM_DOCKER_COMMAND = (
+    f"docker -H unix://{paths.SYSTEM_ENGINE_SOCKET}"  # for commands that people copy
+)
+
+# Consul's `retry_interval`, without and with cloud auto-join. DigitalOcean allows 250 requests a
+# minute and 5,000 an hour for each token, and every new machine of a cluster sends them
+# (https://docs.digitalocean.com/reference/api/).
+JOIN_INTERVAL = "500ms"
+CLOUD_JOIN_INTERVAL = "15s"
+
+# Consul 1.21.5 rejects KV keys with a colon, which classic Swarm and its Engines use. 1.22 does
+# not.
+_ALLOW_COLONS_KEY = "disable_http_unprintable_char_filter"
+# Consul reads these keys when its cluster is bootstrapped, and never again.
+_BOOTSTRAP_KEYS = ("bootstrap_expect", "autopilot")
+
+
+def render(spec: NodeSpec, address: str, hostname: str, *, serves_dns: bool = False) -> str:
+    """Return Consul's configuration, with keys that 1.8 and current versions both accept.
+
+    A server never lists itself in `retry_join`: a join to itself would count as success, and the
+    others would not be tried again. Names are resolved and joined by the quorum step.
+    """
+    in_container = spec.consul.runtime == "container"
+    others = [entry for entry in spec.join if entry != address]
+    config: dict[str, Any] = {
+        "datacenter": spec.datacenter,
+        "domain": spec.domain,
+        "node_name": hostname,
+        "server": spec.is_server,
+        "bind_addr": address,
+        "advertise_addr": address,
+        "client_addr": "127.0.0.1",
+        "ports": _port_settings(spec),
+        "data_dir": "/consul/data" if in_container else str(paths.CONSUL_DATA),
+        "retry_join": [entry for entry in others if not is_dns_name(entry)],
+        "retry_interval": CLOUD_JOIN_INTERVAL if uses_cloud_auto_join(spec) else JOIN_INTERVAL,
+        # A reboot is not a departure.
+        "leave_on_terminate": False,
+        "skip_leave_on_interrupt": True,
+        # Production timing: https://developer.hashicorp.com/consul/docs/install/performance
+        "performance": {"raft_multiplier": 1},
+        "dns_config": {"enable_additional_node_meta_txt": False},
+        "disable_update_check": True,
+    }
+    if serves_dns:
+        # Without recursors Consul refuses other names, and the client tries its next DNS server.
+        config["addresses"] = {"dns": dns.ADDRESS}
+        config["ports"]["dns"] = dns.PORT
+    if spec.is_server:
+        config["bootstrap_expect"] = spec.servers
+        # A dead server keeps its vote until it is replaced; otherwise two of three would soon be
+        # two of two. The step `members` makes later changes, so these two keys never cause a
+        # restart.
+        config["autopilot"] = {"min_quorum": spec.servers}
+    if spec.is_secured:
+        config |= _security_settings(config_directory(spec))
+    if consul_versions.requested_version(spec.consul) == (1, 21) and spec.swarm.mode != "native":
+        config[_ALLOW_COLONS_KEY] = True
+    return as_json(config)
+
+
+def _port_settings(spec: NodeSpec) -> dict[str, int]:
+    """Return the `ports` section, which applies the spec's `consul.port_offset`."""
+    ports = {"serf_wan": -1}  # with one datacenter, the WAN port is not needed
+    if not paths.CONSUL_OFFSET:
+        return ports
+    ports |= {
+        "server": paths.CONSUL_RPC_PORT,
+        "serf_lan": paths.CONSUL_GOSSIP_PORT,
+        "http": paths.CONSUL_HTTP_PORT,
+        "dns": paths.CONSUL_DNS_PORT,
+    }
+    if spec.is_server and (consul_versions.requested_version(spec.consul) or (1, 14)) >= (1, 14):
+        ports["grpc_tls"] = paths.CONSUL_GRPC_TLS_PORT
+    return ports
+
+
+def _security_settings(directory: str) -> dict[str, Any]:
+    """Return the TLS and ACL settings, which keep non-members out and limit members by token.
+
+    The names are those of 1.8, which newer versions map to their own. Keys and tokens are in
+    keys.json. Connect is off, so there is no second CA that could issue certificates
+    (docs/decisions/0007).
+    """
+    return {
+        "verify_incoming": True,
+        "verify_outgoing": True,
+        "verify_server_hostname": True,
+        "ca_file": f"{directory}/{paths.CONSUL_AUTHORITIES.name}",
+        "cert_file": f"{directory}/{paths.CONSUL_CERTIFICATE.name}",
+        "key_file": f"{directory}/{paths.CONSUL_CERTIFICATE.name}",
+        "connect": {"enabled": False},
+        # While the servers are down, what they allowed before stays allowed.
+        "acl": {"enabled": True, "default_policy": "deny", "down_policy": "extend-cache"},
+    }
+
+
+def render_for_node(spec: NodeSpec, state: ConsulState) -> str:
+    """Return the configuration that this node should have.
+
+    That is the present one if the difference is no reason to restart a running Consul.
+    """
+    current = _render_keeping_bootstrap_keys(spec, state)
+    if state.config in (None, current):
+        return current
+    allowing_colons = as_json({**json_text.parse(current), _ALLOW_COLONS_KEY: True})
+    if state.config == allowing_colons:  # left from before an upgrade, and not worth a restart
+        return allowing_colons
+    older = _as_older_releases_write_it(current)
+    if state.config != older or _rejects_classic_swarm_keys(state):
+        return current
+    return older if _was_started_by_older_release(spec, state, older) else current
+
+
+def differs_only_in_join(spec: NodeSpec, state: ConsulState) -> bool:
+    """Whether the node's configuration is outdated, but only in whom Consul joins at its start."""
+    try:
+        present = json_text.parse(state.config or "")
+        wanted = json_text.parse(render_for_node(spec, state))
+        return bool(present != wanted and {**present, "retry_join": wanted["retry_join"]} == wanted)
+    except (ValueError, TypeError):
+        return False
+
+
+def _was_started_by_older_release(spec: NodeSpec, state: ConsulState, config: str) -> bool:
+    """Whether a Consul runs here that an older release has started with this configuration."""
+    if spec.consul.runtime == "binary":
+        return state.unit.is_active
+    if state.container is None:
+        return False
+    older = container_definition(spec, config, serves_dns=state.serves_dns, has_tmp=False)
+    return state.container.definition == older.definition
+
+
+def _render_keeping_bootstrap_keys(spec: NodeSpec, state: ConsulState) -> str:
+    """Render the configuration, but keep the _BOOTSTRAP_KEYS of a cluster that is bootstrapped.
+
+    Otherwise another number of servers in the spec would restart every server's Consul, for keys
+    that it does not read any more.
+    """
+    text = render(spec, state.address, state.hostname, serves_dns=state.serves_dns)
+    try:
+        present = json_text.parse(state.config or "")
+        bootstrap_values = {name: present[name] for name in _BOOTSTRAP_KEYS if name in present}
+    except (ValueError, TypeError):
+        return text
+    is_bootstrapped = (
+        state.has_joined_swarm or bootstrap_values.get("bootstrap_expect") == spec.servers
+    )
+    if not (spec.is_server and is_bootstrapped):
+        return text
+    config: dict[str, Any] = {}
+    for name, value in json_text.parse(text).items():
+        if name in bootstrap_values:
+            config[name] = bootstrap_values[name]
+        elif name not in _BOOTSTRAP_KEYS:
+            config[name] = value
+    return as_json(config)
+
+
+def _as_older_releases_write_it(text: str) -> str:
+    """Return this configuration as releases up to 0.1.0 write it; Consul may still be using it."""
+    config = json_text.parse(text)
+    config.pop(_ALLOW_COLONS_KEY, None)
+    config["retry_interval"] = JOIN_INTERVAL
+    return as_json(config)
+
+
+def _rejects_classic_swarm_keys(state: ConsulState) -> bool:
+    """Whether this Consul, as older releases configure it, rejects a classic Swarm's KV keys."""
+    if state.agent is None or not state.is_classic:
+        return False
+    patch = re.match(r"1\.21\.(\d+)", state.agent.version)
+    return patch is not None and int(patch[1]) >= 5
+
+
+def render_recursors(state: ConsulState, version: str) -> str | None:
+    """Return the text of recursors.json, Consul's upstream DNS servers; None for no file.
+
+    Without the file Consul refuses other names, and the client tries its next DNS server. But newer
+    versions do not refuse reverse lookups, so these need recursors.
+    """
+    answers_reverse_lookups = consul_versions.is_at_least(
+        version, consul_versions.ANSWERS_REVERSE_LOOKUPS
+    )
+    if not state.serves_dns or not state.forwarders or not answers_reverse_lookups:
+        return None
+    return as_json({"recursors": list(state.forwarders)})
+
+
+def container_definition(
+    spec: NodeSpec, config: str, *, serves_dns: bool = False, has_tmp: bool = True
+) -> Container:
+    """Return the definition of Consul's container.
+
+    It sees the host's network and its own directories. Consul creates snapshots in `/tmp`, which
+    the containers of older releases lack.
+    """
+    binds = [
+        f"{paths.CONSUL_CONFIG.parent}:{CONTAINER_CONFIG}:ro",
+        f"{paths.CONSUL_DATA}:/consul/data",
+    ]
+    if has_tmp:
+        binds.append(f"{paths.CONSUL}/tmp:/tmp")
+    config_digest = hashlib.sha256(config.encode())
+    return Container(
+        name=CONTAINER,
+        image=spec.consul.image,
+        entrypoint=("consul",),
+        command=("agent", f"-config-dir={CONTAINER_CONFIG}"),
+        binds=tuple(binds),
+        config_sha256=config_digest.hexdigest(),
+        capabilities=("NET_BIND_SERVICE",) if serves_dns else (),  # for port 53
+    )
+
+
+def config_directory(spec: NodeSpec) -> str:
+    """Return the path of the configuration directory as Consul sees it."""
+    in_container = spec.consul.runtime == "container"
+    return CONTAINER_CONFIG if in_container else str(paths.CONSUL_CONFIG.parent)
+
+
+def archive_path(spec: NodeSpec) -> Path:
+    """Return where the archive of Consul's image or binary is stored once it is verified."""
+    return paths.IMAGES / (spec.consul.sha256 or "none")
+
+
+def uses_cloud_auto_join(spec: NodeSpec) -> bool:
+    """Whether `join` has a cloud auto-join entry."""
+    return len(server_names(spec.join)) < len(spec.join)
+
+
+def is_dns_name(entry: str) -> bool:
+    """Whether an entry of `join` is a DNS name: neither an address nor a cloud auto-join string."""
+    if entry.startswith(AUTO_JOIN):
+        return False
+    try:
+        ipaddress.ip_address(entry)
+    except ValueError:
+        return True
+    return False
+
+
+def as_json(config: dict[str, Any]) -> str:
+    return json.dumps(config, indent=2) + "\n"

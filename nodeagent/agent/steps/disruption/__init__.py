@@ -1,0 +1,1 @@
+"""Asks shared/disruption/ on a node, before a step or a verb restarts or drains anything."""

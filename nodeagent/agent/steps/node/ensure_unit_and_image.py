@@ -1,0 +1,112 @@
+"""Plans that several steps share to get a unit running, or an image into the System Engine.
+
+A step calls `observe_unit` in its `observe`, and begins its `diff` with `ensure_running`. That
+returns the plan for the first thing that is missing, or None when the unit runs and the step's own
+work can begin. The plans block where only an operator can help: for a unit that is masked, missing
+or failing.
+"""
+
+from __future__ import annotations
+
+from nodeagent.agent.converge.changes import (
+    Change,
+    EnableUnit,
+    Fetch,
+    FetchFromServers,
+    LoadImage,
+    PullImage,
+    StartUnit,
+    UseArchiveOrPull,
+)
+from nodeagent.agent.converge.plan import Plan, block, change, wait
+from nodeagent.core import paths
+from nodeagent.machine.model import Unit
+from nodeagent.machine.protocols import Host
+from nodeagent.spec import spec
+
+
+def observe_unit(name: str, host: Host) -> tuple[Unit, tuple[str, ...]]:
+    """Return the unit and, if it has failed, the last lines of its journal."""
+    unit = host.systemd.unit(name)
+    if unit.has_failed:
+        return unit, host.systemd.last_lines(name, 5)
+    return unit, ()
+
+
+def ensure_running(
+    name: str, unit: Unit, journal: tuple[str, ...], *, at_boot: bool = True
+) -> Plan | None:
+    """Return the next plan towards a running unit; None if it runs.
+
+    `journal` has the lines that `observe_unit` returned. With `at_boot` the unit is also enabled.
+    """
+    missing = block_if_unavailable(name, unit)
+    if missing:
+        return missing
+    if at_boot and unit.enabled == "disabled":  # first, so that any reboot from now on starts it
+        return change(EnableUnit(name))
+    failure = block_if_failed(name, unit, journal)
+    if failure:
+        return failure
+    if unit.active == "inactive":
+        return change(StartUnit(name))
+    if not unit.is_active:
+        return wait(f"{name} to start")
+    return None
+
+
+def block_if_unavailable(name: str, unit: Unit) -> Plan | None:
+    """Return a block if systemd has no such unit, or must not start it; None if it can."""
+    if unit.load == "masked":
+        return block(f"{name} is masked", fix=unmask_command(name, unit.enabled))
+    if not unit.exists:
+        return block(f"{name} is not installed", fix="nodeagent install")
+    return None
+
+
+def unmask_command(name: str, file_state: str) -> str:
+    """Return the command that unmasks a unit, given its UnitFileState.
+
+    A runtime mask, which lasts until the next boot, is not removed by a plain `systemctl unmask`.
+    """
+    option = "--runtime " if file_state == "masked-runtime" else ""
+    return f"systemctl unmask {option}{name}"
+
+
+def block_if_failed(name: str, unit: Unit, journal: tuple[str, ...]) -> Plan | None:
+    """Return a block with the last line of a unit that has failed; None if it has not."""
+    if not unit.has_failed:
+        return None
+    last_line = f": {journal[-1]}" if journal else ""
+    return block(f"{name} fails{last_line}", fix=f"journalctl -u {name}")
+
+
+def load_or_fetch_image(
+    source: spec.Consul | spec.Swarm, *, has_archive: bool, servers: tuple[str, ...] = ()
+) -> Change:
+    """Return the next change towards an image that the System Engine lacks.
+
+    With `has_archive`, its archive below paths.IMAGES is loaded; otherwise `fetch_archive_or_pull`
+    decides.
+    """
+    if source.sha256 and has_archive:
+        archive = paths.IMAGES / source.sha256
+        load = LoadImage(archive, source.image)
+        return load if source.archive else UseArchiveOrPull(load, archive, PullImage(source.image))
+    return fetch_archive_or_pull(source, servers, PullImage(source.image))
+
+
+def fetch_archive_or_pull(
+    source: spec.Consul | spec.Swarm, servers: tuple[str, ...], pull: Change
+) -> Change:
+    """Return the change that fetches an image's archive, whose digest the spec gives.
+
+    It comes from the spec's location for it, or from one of these servers. Without either, or
+    without a digest, `pull` gets the image from its registry.
+    """
+    if not source.sha256 or not (source.archive or servers):
+        return pull
+    archive = paths.IMAGES / source.sha256
+    if source.archive:
+        return Fetch(source.archive, archive, source.sha256)
+    return FetchFromServers(servers, archive, source.sha256, source.image, pull)

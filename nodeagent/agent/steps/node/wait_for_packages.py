@@ -1,0 +1,73 @@
+"""Makes steps wait until a new machine's packages are installed.
+
+The script in user-data installs the agent while apt installs the Engine
+(data/cloud-init/bootstrap.py). Keys, Consul, its election and a worker's admission need no Engine,
+and go ahead. The script keeps a file locked meanwhile, and removes it when apt has succeeded. So a
+half-installed Engine is never started after a power cut.
+"""
+
+from __future__ import annotations
+
+from typing import Generic, cast
+
+from nodeagent.agent.converge.plan import Observed, Plan, Step, block, wait
+from nodeagent.core import paths
+from nodeagent.core.errors import HostError
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.machine.host_wrappers import cached_host
+from nodeagent.machine.protocols import Files, Host
+from nodeagent.spec.spec import NodeSpec
+
+
+def _check_packages(files: Files) -> Plan | None:
+    """Return a wait or a block while apt has not installed the packages; None once it has."""
+    is_apt_running = files.is_locked(paths.PACKAGES_PENDING)
+    if not files.exists(paths.PACKAGES_PENDING):
+        return None
+    has_cloud_init = files.exists(paths.CLOUD_INIT_ENABLED)
+    is_still_to_run = has_cloud_init and not files.exists(paths.CLOUD_INIT_RESULT)
+    if is_apt_running or is_still_to_run:
+        return wait("apt to install this machine's packages")
+    return block(
+        "apt has not finished installing this machine's packages",
+        fix=f"sh {paths.CLOUD_INIT_SCRIPT}",
+    )
+
+
+@frozen_dataclass
+class PackagesState(Generic[Observed]):
+    """The state of a step that `after_packages` has wrapped."""
+
+    unfinished: Plan | None  # a wait or a block, as long as apt has not succeeded
+    step_state: Observed | None  # None: it cannot be observed before that
+
+
+def after_packages(step: Step[Observed]) -> Step[PackagesState[Observed]]:
+    """Wrap a step so that it changes nothing until the packages are installed.
+
+    If apt has failed, the node may have worked before, so the step's changes can still be undone.
+    """
+
+    def observe(spec: NodeSpec, host: Host) -> PackagesState[Observed]:
+        unfinished = _check_packages(host.files)
+        if unfinished is not None and unfinished.waits_for:
+            return PackagesState(unfinished, None)
+        if not host.systemd.unit(paths.ENGINE_UNIT).exists:
+            host = cached_host(host)  # apt may have ended since this round first read the units
+        try:
+            return PackagesState(unfinished, step.observe(spec, host))
+        except HostError:
+            if unfinished is None:
+                raise
+            return PackagesState(unfinished, None)  # a program is only half installed
+
+    def diff(spec: NodeSpec, state: PackagesState[Observed]) -> Plan:
+        return state.unfinished or step.diff(spec, cast(Observed, state.step_state))
+
+    def undo(spec: NodeSpec, state: PackagesState[Observed]) -> Plan:
+        assert step.undo is not None
+        if state.unfinished is not None and state.step_state is None:
+            return state.unfinished
+        return step.undo(spec, cast(Observed, state.step_state))
+
+    return step.wrap(observe, diff, undo)

@@ -1,0 +1,73 @@
+"""The argument CLUSTER: a cluster's directory, with which a verb works over SSH."""
+
+from __future__ import annotations
+
+import argparse
+import shutil
+import sys
+import textwrap
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from nodeagent.core.errors import UsageError
+
+if TYPE_CHECKING:
+    from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
+    from nodeagent.machine.protocols import RemoteShell
+
+PLAN_HELP = "show what would be done; change nothing"
+PLAN_ENDING = "Nothing was changed. To do it, leave out --plan."
+
+
+def add_cluster_argument(parser: argparse.ArgumentParser, *, is_optional: bool = False) -> None:
+    """Add CLUSTER, as `directory`. A verb for which it is optional works on this node otherwise."""
+    about = "the directory that bootstrap or adopt has made"
+    if is_optional:
+        about = "a cluster's directory, to do this over SSH; left out, on this node"
+    nargs = "?" if is_optional else None
+    parser.add_argument("directory", type=Path, metavar="CLUSTER", nargs=nargs, help=about)
+
+
+def open_cluster(path: Path, client: RemoteShell | None = None) -> RemoteCluster:
+    """Return the cluster of this directory; raises UsageError if it lists no machines.
+
+    `client` is one that has connections to them already.
+    """
+    from nodeagent.laptop.directory.cluster_directory import ClusterDirectory
+    from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
+    from nodeagent.machine.clock import SystemClock
+    from nodeagent.machine.linux.files import LocalFiles
+    from nodeagent.machine.ssh.client import SshClient
+
+    if not path.is_dir():
+        raise UsageError(f"there is no directory {path}: name the one that bootstrap has made")
+    directory = ClusterDirectory(path, LocalFiles())
+    machines = directory.machines()
+    if not machines:
+        raise UsageError(
+            f"{path} has no list of machines; this adds it, and changes no node that runs: "
+            f"nodeagent bootstrap {path} MACHINES"
+        )
+    client = client or SshClient(directory.known_hosts_file)
+    return RemoteCluster(directory, machines, client, SystemClock(), say, _say_on_stderr)
+
+
+def _say_on_stderr(message: str) -> None:
+    sys.stderr.write(f"{message}\n")
+
+
+def say(message: str) -> None:
+    """Print a message in one write: several machines are worked on at once.
+
+    On a terminal, one line is wrapped between words. Several lines are a table, and stay whole.
+    """
+    if sys.stdout.isatty() and "\n" not in message:
+        message = textwrap.fill(
+            message,
+            shutil.get_terminal_size().columns,
+            subsequent_indent="    ",
+            break_long_words=False,
+            break_on_hyphens=False,
+        )
+    sys.stdout.write(f"{message}\n")
+    sys.stdout.flush()

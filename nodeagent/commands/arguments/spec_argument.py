@@ -1,0 +1,187 @@
+"""Reads a spec that is named on the command line, more strictly than the agent reads its own.
+
+The agent has to live with a spec that an earlier release accepted. A person who makes user-data or
+an image, or validates a file, wants to hear at once of a placeholder, a mistyped check, or an
+option that breaks the Engine.
+"""
+
+from __future__ import annotations
+
+import logging
+import re
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Any, TypeVar
+from urllib.parse import urlsplit
+
+from nodeagent.core.errors import Problem, SpecError
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.machine.terminal import input_file
+from nodeagent.spec import daemon_json_rules, document, engine_options, spec
+from nodeagent.spec.reader import Reader
+
+log = logging.getLogger(__name__)
+SpecKind = TypeVar("SpecKind", bound=spec.Cluster)
+
+# RFC 2606 and RFC 6761: names that are reserved for documentation.
+EXAMPLE_NAME = re.compile(r"(.*\.)?(example\.(com|org|net)|example|invalid)\.?")
+
+Lines = Mapping[str, int]  # the line of each key, by its path, such as `engine.options.bip`
+
+
+def load(file: Path, kind: type[SpecKind], default_image: str = spec.NEW_CONSUL_IMAGE) -> SpecKind:
+    """Read a `Spec` or `Cluster` from a file, as `parse` does; `-` is standard input."""
+    return parse(document.read(file), input_file.display_name(file), kind, default_image)
+
+
+def parse(
+    text: str, file_name: str, kind: type[SpecKind], default_image: str = spec.NEW_CONSUL_IMAGE
+) -> SpecKind:
+    """Parse a `Spec` or `Cluster` and `check_strictly`, with the line of each problem.
+
+    If the text is no valid spec, the SpecError also has what `check_strictly` finds in the
+    Engine's options, so that one pass over a pasted daemon.json is enough.
+    """
+    reader = Reader(file_name)
+    try:
+        parsed_spec = spec.parse_with(reader, text, kind, default_image)
+    except SpecError as error:
+        lacks_role = kind is spec.Spec and "role" not in reader.lines
+        if not lacks_role:  # otherwise `validate` reads it once more, as a cluster file
+            _warn_of_options(reader.engine_options, file_name, reader.lines)
+        problems = [*error.problems]
+        problems += _option_problems(reader.engine_options, file_name, reader.lines)
+        raise SpecError(_in_file_order(problems)) from None
+    check_strictly(parsed_spec, file_name, reader.lines)
+    return parsed_spec
+
+
+def check_strictly(cluster: spec.Cluster, file_name: str, lines: Lines | None = None) -> None:
+    """Raise SpecError for placeholders and for what cannot work, and warn of what seldom does.
+
+    An unknown check is only a warning, and must never block a node: a check may have another name
+    in the next release, while the spec stays as it is.
+    """
+    lines = lines or {}
+    options = dict(cluster.engine.options or {})
+    _warn_of_fixed_address(cluster, file_name, lines)
+    _warn_of_options(options, file_name, lines)
+    if cluster.diagnose.mute:
+        _warn_of_unknown_checks(cluster.diagnose.mute, file_name)
+    problems = _option_problems(options, file_name, lines)
+    for problem in placeholders(cluster, file_name):
+        problems.append(problem._replace(line=lines.get(problem.path)))
+    if problems:
+        raise SpecError(_in_file_order(problems))
+
+
+def _in_file_order(problems: list[Problem]) -> tuple[Problem, ...]:
+    """Sort problems by their lines; those without one, such as a missing key, come last."""
+    return tuple(sorted(problems, key=lambda problem: (problem.line is None, problem.line)))
+
+
+def _option_problems(options: dict[str, Any], file_name: str, lines: Lines) -> list[Problem]:
+    problems = []
+    for key, message in daemon_json_rules.problems_on_any_engine(options).items():
+        line = lines.get(f"engine.options.{key}")
+        hint = "begin it with https://" if key == "registry-mirrors" else ""
+        printable = message if message.isprintable() else ascii(message)
+        problems.append(Problem(file_name, line, "engine.options", printable, hint))
+    return problems
+
+
+def _warn_of_options(options: dict[str, Any], file_name: str, lines: Lines) -> None:
+    for key, message, hint in _option_warnings(options):
+        line = lines.get(f"engine.options.{key}")
+        log.warning("%s", Problem(file_name, line, "engine.options", message, hint))
+
+
+def _option_warnings(options: dict[str, Any]) -> Iterator[tuple[str, str, str]]:
+    """Yield a key, a message and a hint for each option that an Engine may accept to its harm."""
+    if options.get("iptables") is False:
+        message = "iptables is false, so containers reach no other network, and published ports "
+        message += "of services do not answer"
+        yield "iptables", message, "remove it, unless you write those rules yourself"
+    if options.get("bridge") == "none":
+        message = "bridge is none, so `docker run` and `docker build` have no network by default"
+        yield "bridge", message, "remove it, unless every container names its network"
+    if "graph" in options:
+        message = "graph was removed in Docker Engine 23.0, and newer Engines do not start with it"
+        yield "graph", message, "write data-root"
+    if options.get("dns"):
+        from nodeagent.agent.steps.node import dns
+
+        if dns.ADDRESS not in options["dns"]:
+            message = "dns replaces the node's resolver, so containers do not find Consul's names"
+            yield "dns", message, f"remove it, or put {dns.ADDRESS} first"
+    log_keys = [key for key in engine_options.LOG_OPTIONS if key in options]
+    is_json_file = options.get("log-driver", "json-file") == "json-file"
+    if log_keys and is_json_file and "max-size" not in options.get("log-opts", {}):
+        message = f"{log_keys[-1]} replaces nodeagent's log rotation, so logs grow without limit"
+        yield log_keys[-1], message, "add max-size to log-opts"
+
+
+def _warn_of_fixed_address(cluster: spec.Cluster, file_name: str, lines: Lines) -> None:
+    """Warn of one machine's address in a cluster file; it works with a file for each machine."""
+    is_one_address = re.fullmatch(r"[0-9.]+(/32)?", cluster.address)
+    if is_one_address and cluster.servers > 1 and not isinstance(cluster, spec.Spec):
+        message = f"only one machine can have {cluster.address}, and there are "
+        message += f"{cluster.servers} servers"
+        hint = "give the machines' network, such as 10.10.0.0/16, or an interface's name"
+        log.warning("%s", Problem(file_name, lines.get("address"), "address", message, hint))
+
+
+def _warn_of_unknown_checks(muted_checks: tuple[str, ...], file_name: str) -> None:
+    from nodeagent.diagnose import run_checks
+
+    for check in muted_checks:
+        if not run_checks.find_checks(check):
+            message = f"no check is called {check!r}"
+            hint = run_checks.suggest_name(check)
+            problem = Problem(file_name, None, "diagnose.mute", message, hint)
+            log.warning("%s", problem)
+
+
+@frozen_dataclass
+class NamedFile:
+    """A file for new machines that a spec names, with the digest that it must have."""
+
+    section: str  # of the spec
+    key: str  # the key in that section whose value is `location`
+    location: str | None  # a URL or a path
+    sha256: str | None
+
+
+def named_files(cluster: spec.Cluster) -> tuple[NamedFile, ...]:
+    """Return the files of nodeagent, Consul and classic Swarm; values that are not set are None."""
+    agent = cluster.agent
+    consul = cluster.consul
+    swarm = cluster.swarm
+    return (
+        NamedFile("agent", "url", agent.url, agent.sha256),
+        NamedFile("consul", "archive", consul.archive, consul.sha256),
+        NamedFile("swarm", "archive", swarm.archive, swarm.sha256),
+    )
+
+
+def placeholders(cluster: spec.Cluster, file_name: str) -> Iterator[Problem]:
+    """Yield what was copied from an example and is yet to be filled in."""
+    for server in cluster.join:
+        if EXAMPLE_NAME.fullmatch(server):
+            message = f"{server} is a placeholder"
+            hint = "name your servers, or their addresses"
+            yield Problem(file_name, None, "join", message, hint)
+    for file in named_files(cluster):
+        location = file.location or ""
+        host_name = urlsplit(location).hostname or ""
+        if EXAMPLE_NAME.fullmatch(host_name):
+            path = f"{file.section}.{file.key}"
+            message = f"{location} is a placeholder"
+            yield Problem(file_name, None, path, message, "say where your file is")
+        has_only_zeros = file.sha256 and not file.sha256.strip("0")
+        if has_only_zeros:
+            path = f"{file.section}.sha256"
+            hint = "leave it out"
+            if location:
+                hint = f"sha256sum {Path(location).name}"
+            yield Problem(file_name, None, path, "is a placeholder", hint)

@@ -1,0 +1,308 @@
+"""The verb `backup`: list the cluster's backups, take one, or get something out of one."""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import json
+import os
+import sys
+from collections.abc import Iterable, Iterator, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, TextIO
+
+from nodeagent.commands.arguments.cluster_argument import add_cluster_argument, open_cluster
+from nodeagent.commands.arguments.cluster_options import (
+    is_cluster_directory,
+    is_node,
+    not_a_cluster_error,
+    refuse_options,
+)
+from nodeagent.commands.common import require_root
+from nodeagent.commands.shared_parser import FormerOption, add_verb
+from nodeagent.core import json_records, paths
+from nodeagent.core.errors import Exit, HostError, RefusedError, UsageError
+
+if TYPE_CHECKING:
+    from nodeagent.agent.features.backups.contents import Backup
+    from nodeagent.agent.features.backups.job import BackupJob
+    from nodeagent.agent.features.backups.listing import BackupListing
+    from nodeagent.agent.features.backups.restore_source import RestoreSource
+    from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
+    from nodeagent.shared.records.backup_records import MissingVolume
+
+NOW_TIMEOUT_S = 600.0  # how long --now waits for other work on the backups to end
+RETRY_S = 0.2
+# argparse before Python 3.13 cannot wrap a group of options.
+USAGE = """\
+%(prog)s [-h] [--secrets FILE]
+                        [--now | --restore-object KIND/NAME | --unpack DIR |
+                         --download DIR | --json] [CLUSTER] [FILE]"""
+
+
+def add_to(verbs: Any) -> None:
+    parser = add_verb(
+        verbs, "backup", run, example="sudo nodeagent backup --restore-object secret/db"
+    )
+    parser.allows_options_between_positionals = True
+    add_cluster_argument(parser, is_optional=True)
+    about = "a backup, by its path or its name in the list; alone, say what is in it"
+    parser.add_argument("file", type=Path, metavar="FILE", nargs="?", help=about)
+    actions = parser.add_mutually_exclusive_group()
+    actions.add_argument("--now", action="store_true", help="take one, on a server, and send it")
+    about = (
+        "create a service, secret, config or network again that has been removed; from FILE, or "
+        "from the newest backup that has it"
+    )
+    actions.add_argument("--restore-object", metavar="KIND/NAME", help=about)
+    parser.usage = USAGE
+    parser.former_options = (FormerOption("--bring-back", "--b", "--restore-object"),)
+    about = "write the files of backups.before to this directory; from FILE, or the newest backup"
+    actions.add_argument("--unpack", type=Path, metavar="DIR", help=about)
+    about = "with CLUSTER: copy FILE, or the newest backup, to this directory"
+    actions.add_argument("--download", type=Path, metavar="DIR", help=about)
+    actions.add_argument("--json", action="store_true", help="the list as JSON")
+    about = "the cluster's secrets.json, to open FILE anywhere but on a server"
+    parser.add_argument("--secrets", type=Path, metavar="FILE", dest="secrets_file", help=about)
+
+
+def run(arguments: argparse.Namespace) -> int:
+    """Return 0; raises UsageError where the options do not go together."""
+    _assign_single_word(arguments)
+    if arguments.file is not None and (arguments.now or arguments.json):
+        raise UsageError("--now and --json take no FILE: leave it out")
+    if arguments.directory is not None:
+        _run_over_ssh(arguments)
+    elif arguments.download is not None:
+        raise UsageError("--download needs a cluster's directory: name it before the option")
+    elif arguments.restore_object is not None:
+        _restore_object(arguments)
+    elif arguments.file is not None or arguments.unpack is not None:
+        _show_backup(arguments)
+    elif arguments.now:
+        _take_now()
+    else:
+        from nodeagent.agent.features.backups import listing
+
+        _print_list(listing.read(local_backup_job()), is_json=arguments.json)
+    return Exit.OK
+
+
+def _assign_single_word(arguments: argparse.Namespace) -> None:
+    """Take a single word as FILE, unless it is a cluster's directory."""
+    word = arguments.directory
+    if word is None or arguments.file is not None or is_cluster_directory(word):
+        return
+    is_meant_as_file = word.suffix == ".backup" or arguments.secrets_file or arguments.unpack
+    is_file = os.path.exists(word) and not os.path.isdir(word)
+    if not (is_meant_as_file or is_file or is_node()):
+        raise not_a_cluster_error(word)
+    arguments.directory, arguments.file = None, word
+
+
+def _run_over_ssh(arguments: argparse.Namespace) -> None:
+    from nodeagent.laptop import backups
+    from nodeagent.laptop.ssh.any_machine import run_verb, say_output
+    from nodeagent.laptop.status import find_server
+
+    refuse_options(
+        {"--unpack": arguments.unpack, "--secrets": arguments.secrets_file},
+        "is for a file on this computer: --download it, then name it without the directory",
+    )
+    cluster = open_cluster(arguments.directory)
+    name = backups.listed_name(cluster, arguments.file) if arguments.file else ""
+    if arguments.download is not None:
+        _download(cluster, name or backups.newest_name(cluster), arguments.download)
+        return
+    words = [str(paths.BACKUPS / name)] if name else []
+    if arguments.restore_object is not None:
+        _parse_object(arguments.restore_object)
+        words.append(f"--bring-back={arguments.restore_object}")  # the name that all releases know
+    if arguments.now:
+        words.append("--now")
+    if words:
+        server, _ = find_server(cluster)
+        say_output(cluster, server, run_verb(cluster, server, "backup", *words))
+        if arguments.now:
+            _say_missing_volumes(backups.read_missing_volumes(cluster))
+        return
+    machine, listed = backups.read_listing(cluster)
+    if not arguments.json:
+        print(f"on {machine.name}:")
+    _print_list(listed, is_json=arguments.json)
+
+
+def _download(cluster: RemoteCluster, name: str, directory: Path) -> None:
+    from nodeagent.laptop import backups
+    from nodeagent.laptop.directory import cluster_key
+    from nodeagent.machine.pki.keys_and_certificates import LocalPki
+    from nodeagent.machine.process.command_output import receive_file
+
+    path = backups.download(cluster, name, directory, receive_file)
+    print(path, flush=True)
+    print(cluster_key.describe_for_backup(cluster.directory, LocalPki()), file=sys.stderr)
+    _say_missing_volumes(backups.read_missing_volumes(cluster))
+
+
+def local_backup_job() -> BackupJob:
+    """Return this node's backup job, with the spec as the agent resolves it."""
+    require_root("backup")
+    from nodeagent.agent.features.backups.job import BackupJob
+    from nodeagent.agent.steps.node import resolve_spec
+    from nodeagent.machine.backup.tools import LocalBackupTools
+    from nodeagent.machine.host_wrappers import without_sd_notify
+    from nodeagent.machine.local_host import local_host
+
+    host = without_sd_notify(local_host())
+    return BackupJob(resolve_spec.load(host), host, LocalBackupTools())
+
+
+def _take_now() -> None:
+    """Take a backup and send it; raises HostError also if one of the spec's commands fails."""
+    from nodeagent.agent.features.backups import missing_volumes, retention
+    from nodeagent.machine import polling
+
+    job = local_backup_job()
+    if not job.spec.is_server:
+        raise RefusedError("only servers take backups: run it on one")
+    for _ in polling.attempts(job.host.clock, interval_s=RETRY_S, timeout_s=NOW_TIMEOUT_S):
+        with job.host.files.try_lock(paths.BACKUP_LOCK) as is_ours:
+            taken = job.take() if is_ours else None
+            if taken is not None:
+                print(paths.BACKUPS / taken.name, flush=True)
+                _say_missing_volumes(missing_volumes.in_swarm(job.host))
+                failures = job.send().failures
+                for command in failures.keys() & {retention.BEFORE_COMMAND, retention.SEND_COMMAND}:
+                    raise HostError("run", command, failures[command].error)
+                return
+    raise HostError("take", "a backup", "a server is still at work on another one")
+
+
+def _say_missing_volumes(volumes: Sequence[MissingVolume] | None) -> None:
+    """Say it on stderr, since scripts take a backup's path from stdout."""
+    from nodeagent.agent.features.backups import missing_volumes
+
+    if sentence := missing_volumes.sentence(volumes):
+        _print_wrapped([sentence], sys.stderr)
+
+
+def _print_list(listed: BackupListing, *, is_json: bool) -> None:
+    from nodeagent.agent.features.backups import listing
+
+    if is_json:
+        print(json.dumps({"schema_version": 1, **json_records.to_json(listed)}, indent=2))
+    else:
+        _print_wrapped(listing.lines(listed))
+
+
+def _show_backup(arguments: argparse.Namespace) -> None:
+    """Print what is in a backup, and with --unpack write its files to a directory."""
+    from nodeagent.agent.features.backups import contents
+
+    backup = _open_backup(arguments, _candidate_paths(arguments)[0])
+    _print_wrapped(contents.describe(backup))
+    if arguments.unpack is not None:
+        if not backup.files:
+            raise RefusedError(
+                "it has no files of yours: they come from backups.before in the spec"
+            )
+        # It is unpacked in a second pass, now that it is known to be intact.
+        _open_backup(arguments, _candidate_paths(arguments)[0], into=arguments.unpack)
+        print(f"the files are in {arguments.unpack}")
+
+
+def _parse_object(text: str) -> tuple[str, str]:
+    """Split KIND/NAME; raises UsageError for anything else."""
+    from nodeagent.agent.features.backups import contents
+
+    kind, _, name = text.partition("/")
+    if kind not in contents.OBJECT_KINDS or not name:
+        kinds = ", ".join(contents.OBJECT_KINDS)
+        raise UsageError(f"--restore-object needs KIND/NAME, such as secret/db; the kinds: {kinds}")
+    return kind, name
+
+
+def _restore_object(arguments: argparse.Namespace) -> None:
+    from nodeagent.agent.features.backups import contents, restore_object
+
+    kind, name = _parse_object(arguments.restore_object)
+    job = local_backup_job()
+    if not job.spec.is_server:
+        raise RefusedError("only a server can change the Swarm: run it on one")
+    for backup in _readable_backups(arguments):
+        if name in backup.objects_by_name(kind) or arguments.file is not None:
+            restore_object.create_from_backup(kind, name, backup, job.tools, print)
+            if kind == "service":
+                _print_wrapped(contents.describe_volumes([backup.objects_by_name(kind)[name]]))
+            return
+    raise RefusedError(f"no backup here has a {kind} {name}: name an older FILE, if you have one")
+
+
+def _readable_backups(arguments: argparse.Namespace) -> Iterator[Backup]:
+    """Yield the backup FILE, or else those of this node that can be opened, the newest first."""
+    for path in _candidate_paths(arguments):
+        with contextlib.suppress(*(() if arguments.file else (RefusedError,))):
+            yield _open_backup(arguments, path)
+
+
+def _candidate_paths(arguments: argparse.Namespace) -> list[Path]:
+    """Return the path of FILE, or else those of this node's backups, the newest first."""
+    from nodeagent.agent.features.backups import retention
+    from nodeagent.machine.linux.files import LocalFiles
+
+    files = LocalFiles()
+    if arguments.file is not None:
+        is_listed_name = retention.taken_at(str(arguments.file)) and not files.exists(
+            arguments.file
+        )
+        return [paths.BACKUPS / arguments.file if is_listed_name else arguments.file]
+    require_root("backup")
+    names = retention.backup_names(files.names(paths.BACKUPS))
+    if not names:
+        raise RefusedError(f"there is no backup in {paths.BACKUPS}: name a FILE")
+    return [paths.BACKUPS / name for name in reversed(names)]
+
+
+def _open_backup(arguments: argparse.Namespace, path: Path, into: Path | None = None) -> Backup:
+    """Open a backup with the keys of --secrets, or else with this server's own."""
+    from nodeagent.agent.features.backups import contents
+    from nodeagent.machine.backup.tools import LocalBackupTools
+    from nodeagent.machine.linux.files import LocalFiles
+    from nodeagent.machine.pki.keys_and_certificates import LocalPki
+    from nodeagent.spec import cluster_secrets
+
+    files, pki = LocalFiles(), LocalPki()
+    secrets_file = arguments.secrets_file
+    if secrets_file is None and files.exists(paths.SECRETS):
+        require_root("backup")
+        if cluster_secrets.has_cluster_key(files.read(paths.SECRETS) or ""):
+            secrets_file = paths.SECRETS
+    keys = cluster_secrets.load(secrets_file, "server", files, pki) if secrets_file else None
+    return contents.read(LocalBackupTools(), path, contents.encryption_key(keys, pki), into)
+
+
+def open_restore_source(path: Path, cluster: str, secrets_file: Path | None) -> RestoreSource:
+    """Open the backup that a cluster is to be restored from, and describe it on stderr."""
+    from nodeagent.agent.features.backups import contents, restore_source
+    from nodeagent.machine.backup.tools import LocalBackupTools
+    from nodeagent.machine.linux.files import LocalFiles
+    from nodeagent.machine.pki.keys_and_certificates import LocalPki
+
+    files = LocalFiles()
+    if not files.exists(path):
+        raise UsageError(f"there is no file {path}: name a backup of the cluster")
+    opened = restore_source.open_local_file(
+        path, cluster, secrets_file, LocalBackupTools(), files, LocalPki()
+    )
+    _print_wrapped(contents.describe(opened.backup), sys.stderr)
+    return opened
+
+
+def _print_wrapped(lines: Iterable[str], file: TextIO | None = None) -> None:
+    """Print lines wrapped to the terminal; indented ones are rows of a table, and stay whole."""
+    from nodeagent.agent.reporting.status import columns, wrap_paragraph
+    from nodeagent.core.sanitize_output import one_line
+
+    for line in lines:
+        is_row = line.startswith(" ")
+        print(line if is_row else "\n".join(wrap_paragraph(one_line(line), columns())), file=file)

@@ -1,0 +1,47 @@
+"""The verb `remove`: take a machine out of a cluster, and nodeagent off it, over SSH."""
+
+from __future__ import annotations
+
+import argparse
+from functools import partial
+from typing import Any
+
+from nodeagent.commands.arguments.cluster_argument import (
+    PLAN_ENDING,
+    PLAN_HELP,
+    add_cluster_argument,
+    open_cluster,
+    say,
+)
+from nodeagent.commands.change.push import make_pusher
+from nodeagent.commands.confirm import confirm
+from nodeagent.commands.shared_parser import add_verb
+from nodeagent.core.errors import Exit
+
+
+def add_to(verbs: Any) -> None:
+    parser = add_verb(verbs, "remove", run, example="nodeagent remove demo worker2")
+    add_cluster_argument(parser)
+    parser.add_argument("node", metavar="NODE", help="its name in the cluster's machines.txt")
+    about = "the machine is destroyed: only take it off the list"
+    parser.add_argument("--destroyed", action="store_true", help=about)
+    parser.add_argument("--plan", action="store_true", help=PLAN_HELP)
+    about = "go on although a service would start on another node without its data"
+    parser.add_argument("--force", action="store_true", help=about)
+    parser.add_argument("--yes", action="store_true", help="do not ask first on a terminal")
+
+
+def run(arguments: argparse.Namespace) -> int:
+    from nodeagent.laptop import remove
+
+    cluster = open_cluster(arguments.directory)
+    request = remove.RemoveRequest(
+        arguments.node,
+        is_destroyed=arguments.destroyed,
+        is_plan=arguments.plan,
+        is_forced=arguments.force,
+        confirm=partial(confirm, is_confirmed=arguments.yes),
+    )
+    remove.remove_machine(make_pusher(cluster), request)
+    say(PLAN_ENDING if arguments.plan else f"{arguments.node} is removed.")
+    return Exit.OK

@@ -1,0 +1,131 @@
+"""The verb `update`: show which updates are due in the cluster, or request them now."""
+
+from __future__ import annotations
+
+import argparse
+import json
+import sys
+from typing import TYPE_CHECKING, Any
+
+from nodeagent.commands.arguments.cluster_argument import add_cluster_argument, open_cluster
+from nodeagent.commands.common import require_root
+from nodeagent.commands.shared_parser import FormerOption, add_verb
+from nodeagent.core import paths
+from nodeagent.core.errors import Exit, RefusedError, UsageError
+
+if TYPE_CHECKING:
+    from nodeagent.agent.operations.update_list import UpdateList
+    from nodeagent.machine.protocols import Host
+    from nodeagent.spec.spec import NodeSpec
+
+CHECK_TIMEOUT_S = 600  # how long a check for updates is waited for
+
+
+def add_to(verbs: Any) -> None:
+    parser = add_verb(
+        verbs,
+        "update",
+        run,
+        example="sudo nodeagent update --now",
+    )
+    add_cluster_argument(parser, is_optional=True)
+    parser.former_options = (FormerOption("--check", "--c", "--plan"),)
+    actions = parser.add_mutually_exclusive_group()
+    actions.add_argument(
+        "--plan",
+        action="store_true",
+        help="show what is due, with CLUSTER or on a server for all nodes; this is the default",
+    )
+    actions.add_argument(
+        "--now",
+        action="store_true",
+        help="do not wait for the window; for all nodes, but on a worker only for that one",
+    )
+    parser.add_argument("--json", action="store_true", help="what is due, as JSON")
+    about = "with --now: update a node even if a service could start elsewhere without its data"
+    parser.add_argument("--force", action="store_true", help=about)
+
+
+def run(arguments: argparse.Namespace) -> int:
+    """Return 0; raises RefusedError where the spec asks for no updates."""
+    if arguments.now and arguments.json:
+        raise UsageError("--now lists nothing, so --json has no use: drop one")
+    if arguments.force and not arguments.now:
+        raise UsageError("--force has no use without --now: add that, or drop it")
+    if arguments.directory is not None:
+        _run_over_ssh(arguments)
+        return Exit.OK
+    require_root("update")
+    from nodeagent.agent.converge import pause
+    from nodeagent.agent.operations import update_list
+    from nodeagent.machine.local_host import local_host
+    from nodeagent.shared.records.update_records import FORCED_SUFFIX
+
+    host = local_host()
+    spec = spec_with_updates(host)
+    if arguments.now:
+        pause.refuse_if_paused(host.files)
+        if not arguments.force:
+            _refuse_if_data_at_risk(spec, host)
+        if not spec.is_server:  # a server's request makes all nodes check by themselves
+            _check_for_updates(host)
+        request = f"{host.clock.now()}{FORCED_SUFFIX if arguments.force else ''}"
+        host.files.write(paths.UPDATE_REQUESTED, request, 0o600)
+        nodes = "all nodes, one after another" if spec.is_server else "this node"
+        print(f"asked for the updates of {nodes}; see nodeagent status --cluster --watch")
+        return Exit.OK
+    _check_for_updates(host)
+    _print_list(update_list.read(spec, host), is_json=arguments.json)
+    return Exit.OK
+
+
+def _refuse_if_data_at_risk(spec: NodeSpec, host: Host) -> None:
+    """A server's view has the services of all nodes, and a worker's its own."""
+    from nodeagent.agent.steps.disruption import observe
+    from nodeagent.shared.disruption import answer
+
+    objection = answer.data_objection(observe.own_swarm_view(spec, host).local_data)
+    if objection is not None:
+        raise RefusedError(objection.describe(answer.FORCE_ADVICE))
+
+
+def _run_over_ssh(arguments: argparse.Namespace) -> None:
+    from nodeagent.laptop import updates
+
+    cluster = open_cluster(arguments.directory)
+    if arguments.now:
+        updates.request_now(cluster, is_forced=arguments.force)
+    else:
+        _print_list(updates.read(cluster), is_json=arguments.json)
+
+
+def _print_list(listed: UpdateList, *, is_json: bool) -> None:
+    from nodeagent.agent.operations import update_list
+    from nodeagent.agent.reporting.status import columns
+
+    if is_json:
+        print(json.dumps(listed.as_json(), indent=2))
+    else:
+        sys.stdout.write(update_list.text(listed, columns()))
+
+
+def spec_with_updates(host: Host) -> NodeSpec:
+    """Return this node's spec; raises RefusedError if it asks for no updates."""
+    from nodeagent.agent.steps.node import resolve_spec
+
+    spec = resolve_spec.load(host)
+    if spec.updates.window is None:
+        raise RefusedError(
+            f"{paths.SPEC} asks for no updates: add `updates: {{window: 02:00-05:00}}`"
+        )
+    return spec
+
+
+def _check_for_updates(host: Host) -> None:
+    """Start the unit that checks for updates, and wait for it."""
+    from nodeagent.machine import polling
+
+    host.systemd.start_no_block(paths.UPDATE_UNIT)
+    for _ in polling.attempts(host.clock, interval_s=0.2, timeout_s=CHECK_TIMEOUT_S):
+        if host.systemd.unit(paths.UPDATE_UNIT).active != "activating":
+            return

@@ -1,0 +1,1 @@
+"""The verbs that create a cluster."""

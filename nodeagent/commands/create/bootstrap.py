@@ -1,0 +1,162 @@
+"""The verb `bootstrap`: turn existing machines into a cluster, over SSH.
+
+It runs on the owner's computer and needs no root there. It prints its progress; the work is done in
+`laptop/bootstrap/bootstrap.py`.
+"""
+
+from __future__ import annotations
+
+import argparse
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from nodeagent.commands.arguments.cluster_argument import PLAN_ENDING, open_cluster, say
+from nodeagent.commands.arguments.machines_argument import read_machine_list
+from nodeagent.commands.arguments.release_argument import release_finder
+from nodeagent.commands.change.backup import open_restore_source
+from nodeagent.commands.change.push import make_pusher
+from nodeagent.commands.shared_parser import add_verb
+from nodeagent.core.errors import Exit, UsageError
+from nodeagent.machine.ssh.login import DEFAULT_USER
+
+if TYPE_CHECKING:
+    from nodeagent.laptop.bootstrap.bootstrap import Bootstrap, BootstrapRequest
+    from nodeagent.laptop.directory.cluster_directory import ClusterDirectory
+    from nodeagent.laptop.machine_lists.machine_list import Target
+
+
+def add_to(verbs: Any) -> None:
+    parser = add_verb(
+        verbs,
+        "bootstrap",
+        run,
+        example="nodeagent bootstrap demo machines.txt",
+    )
+    about = "the cluster's name, and the directory for its settings, its machines and its keys"
+    parser.add_argument("name", metavar="NAME", help=about)
+    parser.add_argument(
+        "machines",
+        type=Path,
+        metavar="MACHINES",
+        nargs="?",
+        help="a list with a name and a login for each machine, an Ansible inventory, or the output "
+        "of doctl, hcloud or Terraform; - for stdin; default: NAME/machines.txt",
+    )
+    parser.allows_options_between_positionals = True
+    about = "the machines that become servers; default: server1, server2 and so on"
+    parser.add_argument("--servers", metavar="NAME,…", default="", help=about)
+    about = "the file of a release for a new cluster; default: the one that runs here"
+    parser.add_argument("--program", type=Path, metavar="FILE", help=about)
+    about = "continue without a firewall between here and the cluster"
+    parser.add_argument("--open", action="store_true", dest="may_be_open", help=about)
+    about = "restore the cluster from this backup, which NAME/secrets.json decrypts"
+    parser.add_argument("--restore", type=Path, metavar="FILE", help=about)
+    about = "log in to the machines and show what would be done; change nothing there"
+    parser.add_argument("--plan", action="store_true", help=about)
+    about = "the servers in NAME/machines.txt that do not answer are destroyed: create it anew"
+    parser.add_argument("--destroyed", action="store_true", help=about)
+
+
+def run(arguments: argparse.Namespace) -> int:
+    """Make the cluster, and say what its directory has and how Docker's client reaches it.
+
+    Raises UsageError for a name or a list of machines that cannot be used, and what
+    `Bootstrap.run` raises.
+    """
+    from nodeagent.laptop.bootstrap.bootstrap import BootstrapRequest
+    from nodeagent.laptop.directory.cluster_directory import ClusterDirectory
+    from nodeagent.machine.linux.files import LocalFiles
+
+    directory = ClusterDirectory(Path(arguments.name), LocalFiles())
+    name = directory.cluster_name() if directory.machines() else arguments.name.rstrip("/")
+    check_cluster_name(name)
+    targets = _read_targets(arguments, directory)
+    source = None
+    if arguments.restore is not None:
+        source = open_restore_source(arguments.restore, name, directory.secrets_file)
+    find_program = release_finder(arguments.program)
+    request = BootstrapRequest(
+        name,
+        targets,
+        find_program,
+        arguments.may_be_open,
+        source,
+        arguments.plan,
+        are_destroyed=arguments.destroyed,
+    )
+    make_nodes(directory.path, request)
+    if arguments.plan:
+        say(PLAN_ENDING)
+        return Exit.OK
+    say(f"All {len(targets)} nodes are ready.")
+    print_next_steps(directory)
+    return Exit.OK
+
+
+def _read_targets(arguments: argparse.Namespace, directory: ClusterDirectory) -> tuple[Target, ...]:
+    from nodeagent.laptop.machine_lists import machine_list
+
+    if arguments.machines is None and not directory.files.exists(directory.machines_file):
+        raise UsageError(f"name a list of machines: nodeagent bootstrap {arguments.name} FILE")
+    text = read_machine_list(arguments.machines or directory.machines_file)
+    servers = [name for name in arguments.servers.split(",") if name]
+    if directory.machines():  # the servers may be in the directory's list
+        return machine_list.parse_lines(text, servers)
+    return machine_list.parse(text, servers)
+
+
+def make_nodes(path: Path, request: BootstrapRequest) -> None:
+    """Make the request's machines nodes, and tell those that ran before about new servers."""
+    bootstrap = make_bootstrap(path)
+    had_cluster = bootstrap.run(request)
+    has_node_files = bootstrap.directory.files.exists(path / "nodes")  # which may need a push
+    if (had_cluster or has_node_files) and not request.is_plan:
+        make_pusher(open_cluster(path, bootstrap.client)).push_servers()
+
+
+def print_next_steps(directory: ClusterDirectory) -> None:
+    """Say what the files in a cluster's directory are for, and how to use Docker from here."""
+    if directory.files.exists(directory.secrets_file):
+        say(f"Keep {directory.secrets_file} safe: it is the cluster's key.")
+    user_data = " and ".join(str(directory.user_data_file(role)) for role in ("server", "worker"))
+    say(f"User-data for more machines: {user_data}")
+    push = f"nodeagent push {directory.path}"
+    say(f"To change settings, edit {directory.cluster_yaml().path} and run: {push}")
+    login = next(machine for machine in directory.machines() if machine.role == "server").login
+    if login.user != DEFAULT_USER:
+        say(f"Docker's client does not use sudo, so {login.user} has to be allowed to use Docker:")
+        print(f"  {login.command_line(f'usermod -aG docker {login.user}')}")
+    say(f"For Docker's client on this computer, log in once ({login.command_line()}), then:")
+    print(f"  docker context create {directory.cluster_name()} --docker host={login.url}")
+
+
+def check_cluster_name(name: str) -> None:
+    """Raise UsageError unless a cluster can have this name."""
+    from nodeagent.spec.value_types import NAME
+
+    if NAME.error_hint(name) is not None:
+        raise UsageError(f"{name!r} cannot name a cluster; allowed: {NAME.expected}")
+
+
+def make_bootstrap(path: Path) -> Bootstrap:
+    """Return a `Bootstrap` with real adapters, and create the cluster's private directory."""
+    from nodeagent.commands.arguments.spec_argument import check_strictly
+    from nodeagent.laptop.bootstrap.bootstrap import Bootstrap
+    from nodeagent.laptop.directory.cluster_directory import ClusterDirectory
+    from nodeagent.machine.clock import SystemClock
+    from nodeagent.machine.linux.files import LocalFiles
+    from nodeagent.machine.network.http_download import WebFetcher
+    from nodeagent.machine.pki.keys_and_certificates import LocalPki
+    from nodeagent.machine.ssh.client import SshClient
+
+    directory = ClusterDirectory(path, LocalFiles())
+    directory.files.make_private_directory(path)
+    return Bootstrap(
+        directory=directory,
+        client=SshClient(directory.known_hosts_file),
+        web=WebFetcher(),
+        pki=LocalPki(),
+        clock=SystemClock(),
+        say=say,
+        check_strictly=check_strictly,
+    )

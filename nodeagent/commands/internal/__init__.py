@@ -1,0 +1,1 @@
+"""The verbs that only the agent and systemd run."""

@@ -1,0 +1,238 @@
+"""The verb `changes`: show how a node differs from when it was last healthy."""
+
+from __future__ import annotations
+
+import argparse
+import json
+import re
+import textwrap
+import time
+from datetime import datetime, timezone
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from nodeagent.commands.arguments.cluster_argument import add_cluster_argument, open_cluster
+from nodeagent.commands.arguments.cluster_options import (
+    add_node_option,
+    check_node_option,
+    refuse_options,
+)
+from nodeagent.commands.common import require_root
+from nodeagent.commands.internal.record_baseline import make_context, record_under_lock
+from nodeagent.commands.shared_parser import FormerOption, add_verb
+from nodeagent.core.errors import Exit, HostError, UsageError
+
+if TYPE_CHECKING:
+    from nodeagent.diagnose.baseline.change_list import NodeChanges
+    from nodeagent.diagnose.baseline.digest_for_peers import BaselineDigest
+    from nodeagent.diagnose.collect import Context
+    from nodeagent.machine.model import JsonObject
+
+SPANS_S = {"m": 60, "h": 3600, "d": 86400, "w": 604800}
+NO_SNAPSHOT_HINT = (
+    "the agent takes the first snapshot when the node has been ready for two minutes; "
+    "`nodeagent changes --record-baseline` takes one now"
+)
+# argparse before Python 3.13 cannot wrap a group of options.
+USAGE = """\
+%(prog)s [-h] [--node NAME] [--since TIME] [--json]
+                         [--cluster | --like FILE | --digest |
+                          --record-baseline | --revert FILE] [CLUSTER]"""
+FORMER_OPTIONS = (
+    FormerOption("--take-back", "--t", "--revert"),
+    FormerOption("--remember", "--r", "--record-baseline"),
+    FormerOption("--sketch", "--sk", "--digest"),
+)
+
+
+def add_to(verbs: Any) -> None:
+    verb = add_verb(verbs, "changes", run, example="sudo nodeagent changes --since 3d")
+    add_cluster_argument(verb, is_optional=True)
+    add_node_option(verb, "this node's changes; default: the last of every node")
+    verb.add_argument(
+        "--since", type=parse_time, metavar="TIME", help="a span such as 2h or 3d, or a date"
+    )
+    verb.add_argument("--json", action="store_true", help="as JSON")
+    verb.usage = USAGE
+    exclusive = verb.add_mutually_exclusive_group()
+    exclusive.add_argument(
+        "--cluster", action="store_true", help="the last changes of every node; on a server"
+    )
+    add_like_option(exclusive)
+    exclusive.add_argument(
+        "--digest", action="store_true", help="print a digest of the baseline, for --like"
+    )
+    exclusive.add_argument(
+        "--record-baseline",
+        action="store_true",
+        help="accept the node as it is now, and compare with that",
+    )
+    exclusive.add_argument(
+        "--revert", type=Path, metavar="FILE", help="restore a file below /etc to what it was"
+    )
+    verb.former_options = FORMER_OPTIONS
+
+
+def add_like_option(parser: Any) -> None:
+    """Add `--like`, for verbs that compare."""
+    parser.add_argument(
+        "--like",
+        type=Path,
+        metavar="FILE",
+        help="compare with the node on which `changes --digest` wrote this; - for stdin",
+    )
+
+
+def parse_time(text: str) -> float:
+    """Read `3d`, `2026-12-24`, `2026-12-24 18:00` (in UTC) or `@SECONDS`, as s since 1970."""
+    span = re.fullmatch(r"(\d{1,6}) ?([mhdw])", text)
+    if span:
+        return max(time.time() - int(span[1]) * SPANS_S[span[2]], 1.0)
+    if re.fullmatch(r"@\d{1,11}", text):
+        return float(text[1:])
+    try:
+        moment = datetime.fromisoformat(text.removesuffix("Z").removesuffix(" UTC"))
+    except ValueError:
+        forms = "a span such as 90m, 2h, 3d or 1w, or a time such as '2026-12-24 18:00', is needed"
+        raise argparse.ArgumentTypeError(f"{text!r}: {forms}") from None
+    return max(moment.replace(tzinfo=moment.tzinfo or timezone.utc).timestamp(), 1.0)
+
+
+def read_digest(path: Path) -> BaselineDigest:
+    """Read a file that `--digest` printed; raises UsageError if it is unreadable or invalid."""
+    from nodeagent.diagnose.baseline.digest_for_peers import BaselineDigest
+    from nodeagent.machine.terminal import input_file
+    from nodeagent.spec import document
+
+    try:
+        digest = BaselineDigest.parse(input_file.decode(document.read_bytes(path, document.REPORT)))
+    except (OSError, ValueError) as error:
+        reason = getattr(error, "strerror", error)
+        raise UsageError(f"{input_file.display_name(path)}: {reason}") from error
+    if digest is None:
+        raise UsageError(f"{input_file.display_name(path)}: is not what `changes --digest` prints")
+    return digest
+
+
+def run(arguments: argparse.Namespace) -> int:
+    """Return 0, whatever has changed; with `--record-baseline`, 3 if the node is unhealthy.
+
+    Raises HostError where there is nothing to compare with.
+    """
+    check_node_option(arguments)
+    if arguments.directory is not None:
+        _run_over_ssh(arguments)
+        return Exit.OK
+    require_root("changes")
+    if arguments.record_baseline:
+        return _accept_as_baseline()
+    context = make_context(peer=read_digest(arguments.like) if arguments.like else None)
+    if arguments.digest:
+        print(_own_digest(context))
+    elif arguments.revert:
+        print(_revert(context, arguments.revert.absolute(), arguments.since))
+    else:
+        _print_changes(context, arguments)
+    return Exit.OK
+
+
+def _run_over_ssh(arguments: argparse.Namespace) -> None:
+    """Options are sent under their former names, which nodes of all releases know."""
+    from nodeagent.laptop.diagnosis import changes
+    from nodeagent.laptop.ssh.any_machine import run_verb, say_output
+
+    cluster = open_cluster(arguments.directory)
+    if arguments.node is None:
+        options = {
+            "--like": arguments.like,
+            "--digest": arguments.digest,
+            "--record-baseline": arguments.record_baseline,
+            "--revert": arguments.revert,
+        }
+        refuse_options(options, "is for one node: add --node NAME")
+        _print_list(changes.of_all_nodes(cluster, arguments.since), is_json=arguments.json)
+        return
+
+    machine = cluster.machine(arguments.node)
+    if arguments.digest:
+        print(run_verb(cluster, machine, "changes", "--sketch"), end="")
+    elif arguments.record_baseline:
+        say_output(cluster, machine, run_verb(cluster, machine, "changes", "--remember"))
+    elif arguments.revert:
+        if not arguments.revert.is_absolute():
+            raise UsageError(f"--revert needs the full path on {machine.name}, such as /etc/hosts")
+        words = [f"--take-back={arguments.revert}", *changes.since_option(arguments.since)]
+        say_output(cluster, machine, run_verb(cluster, machine, "changes", *words))
+    else:
+        peer_digest = read_digest(arguments.like).dump() if arguments.like else ""
+        nodes = changes.of_node(cluster, machine, arguments.since, peer_digest)
+        _print_list(nodes, is_json=arguments.json)
+
+
+def _accept_as_baseline() -> int:
+    """Accept the node's present state as its baseline, if it is healthy; return the exit code."""
+    from nodeagent.diagnose import report
+
+    verdict = record_under_lock(ignores_baseline=True)
+    if verdict is not None:
+        print(
+            f"no baseline was saved, because this node is not healthy: {report.headline(verdict)}"
+        )
+        return Exit.BLOCKED
+    print("saved this node's present state as its baseline: diagnose and changes compare with it")
+    return Exit.OK
+
+
+def _own_digest(context: Context) -> str:
+    from nodeagent.diagnose.baseline import facts as baseline_facts
+    from nodeagent.diagnose.baseline.digest_for_peers import BaselineDigest
+
+    baseline = context.cached(baseline_facts.find_baseline)
+    if not baseline.at or baseline.peer:
+        raise HostError("find", "a snapshot of this node while it was healthy", NO_SNAPSHOT_HINT)
+    return BaselineDigest(
+        context.probes.hostname(), baseline.at, baseline.snapshot, baseline.passed_probes
+    ).dump()
+
+
+def _revert(context: Context, path: Path, since: float | None) -> str:
+    """Revert a file to the baseline, or to the snapshot at `since`; return what was done."""
+    from nodeagent.diagnose.baseline import facts as baseline_facts
+    from nodeagent.diagnose.baseline.revert_file import revert_file
+    from nodeagent.machine.local_host import local_host
+
+    history = context.cached(baseline_facts.load_history)
+    at = since or history.healthy_at
+    if not at or not history.latest:
+        raise HostError("find", "a snapshot of this node while it was healthy", NO_SNAPSHOT_HINT)
+    return revert_file(
+        local_host(), path, history.as_of(at), context.cached(baseline_facts.current_snapshot)
+    )
+
+
+def _print_changes(context: Context, arguments: argparse.Namespace) -> None:
+    from nodeagent.diagnose.baseline import change_list
+    from nodeagent.machine.local_host import local_host
+
+    if arguments.cluster:
+        nodes = change_list.cluster_changes(context, local_host(), arguments.since)
+    else:
+        nodes = [change_list.local_changes(context, arguments.since)]
+        if not nodes[0]["since"]:
+            raise HostError("find", "a snapshot to compare with", NO_SNAPSHOT_HINT)
+    _print_list(nodes, is_json=arguments.json)
+
+
+def _print_list(nodes: list[NodeChanges], *, is_json: bool) -> None:
+    from nodeagent.agent.reporting.status import columns
+    from nodeagent.core.redaction import Redactor
+    from nodeagent.diagnose.baseline import change_list
+
+    listed: JsonObject = Redactor().value({"schema_version": 1, "nodes": nodes})
+    if is_json:
+        print(json.dumps(listed, indent=2))
+        return
+    width = max(columns(), 40)
+    indent = " " * change_list.TIME_COLUMNS
+    for line in change_list.format_lines(listed["nodes"]):
+        print(textwrap.fill(line, width, subsequent_indent=indent, break_on_hyphens=False))

@@ -1,0 +1,398 @@
+"""The verb `diagnose`: say in one line why this node misbehaves, and leave it as it was.
+
+The work is done in `diagnose/`, in two parts: facts are collected, and checks judge them. The
+options follow that division: `--bundle` writes the facts to a file, and `--facts` judges such a
+file on any other machine.
+
+With a cluster's directory, `diagnose_remote.py` runs this verb on the nodes.
+
+The agent also runs this verb when its node makes no progress (`diagnose_for_agent`).
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import math
+import sys
+import time
+from collections.abc import Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from nodeagent.commands.arguments.cluster_options import (
+    add_node_option,
+    check_node_option,
+    is_cluster_directory,
+    is_node,
+    refuse_options,
+)
+from nodeagent.commands.look.changes import add_like_option, read_digest
+from nodeagent.commands.shared_parser import add_verb, seconds
+from nodeagent.core import json_text, paths
+from nodeagent.core.errors import Exit, HostError, UsageError
+from nodeagent.machine.systemd import systemd_run
+
+if TYPE_CHECKING:
+    from nodeagent.diagnose.one_service import ServiceVerdict
+    from nodeagent.machine.model import JsonObject
+    from nodeagent.shared.findings import Facts, Outcome, Verdict
+
+INTERVAL_S = 2.0  # between two diagnoses with --wait
+AGENT_TIMEOUT_S = 30  # when the agent runs this verb; below its watchdog's 60 s
+
+
+def add_to(verbs: Any) -> None:
+    verb = add_verb(
+        verbs,
+        "diagnose",
+        run,
+        example="sudo nodeagent diagnose",
+    )
+    # Not a Path, which would drop the slash of `./NAME`.
+    about = "a cluster's directory, to do this over SSH; left out, on this node"
+    verb.add_argument("directory", metavar="CLUSTER", nargs="?", help=about)
+    verb.add_argument(
+        "service", metavar="SERVICE", nargs="?", help="only this service, or this stack's services"
+    )
+    add_node_option(verb, "this node's own report; default: all nodes")
+    verb.add_argument("--json", action="store_true", help="as JSON")
+    verb.add_argument(
+        "--all", action="store_true", help="every finding, also those for information only"
+    )
+    verb.add_argument(
+        "--deep", action="store_true", help="try more of overlay networks, for up to 30 s"
+    )
+    add_like_option(verb)
+    verb.add_argument(
+        "--only",
+        action="append",
+        default=[],
+        metavar="ID",
+        help="only these checks: host.dns, 'consul.*' or a layer such as swarm; can be repeated",
+    )
+    verb.add_argument("--list", action="store_true", help="list all checks")
+    verb.add_argument("--explain", metavar="ID", help="what a check means, and what to do")
+    verb.add_argument("--wait", action="store_true", help="repeat until all is healthy")
+    about = "with --wait: give up after S seconds"
+    verb.add_argument("--timeout", type=seconds, metavar="S", help=about)
+    verb.add_argument(
+        "--fail-on",
+        choices=("warn", "fail"),
+        default="fail",
+        help="the lowest severity that gives exit code 3; default fail",
+    )
+    verb.add_argument(
+        "--bundle",
+        type=Path,
+        metavar="FILE",
+        help="write the facts, with secrets redacted, to check elsewhere; - for stdout",
+    )
+    verb.add_argument(
+        "--facts", type=Path, metavar="FILE", help="check the facts of a bundle; - for stdin"
+    )
+    about = "with --bundle: include what applications have logged, which may be confidential"
+    verb.add_argument("--with-logs", action="store_true", help=about)
+    verb.rewrite_former_words = _with_timeout_option
+    verb.allows_options_between_positionals = True
+
+
+def _with_timeout_option(words: Sequence[str]) -> list[str]:
+    """Rewrite `--wait S` and `--wait=S` of earlier releases as `--wait --timeout S`.
+
+    Any other word after `--wait` is a cluster or a service, which argparse could not tell apart.
+    """
+    rewritten = []
+    for word, next_word in zip(words, [*words[1:], ""], strict=False):
+        name, equals, value = word.partition("=")
+        is_wait = name.startswith("--w") and "--wait".startswith(name)
+        if is_wait and equals:
+            rewritten += ["--wait", f"--timeout={value}"]
+        elif is_wait and _is_number(next_word):
+            rewritten += ["--wait", "--timeout"]
+        else:
+            rewritten.append(word)
+    return rewritten
+
+
+def _is_number(word: str) -> bool:
+    try:
+        float(word)
+    except ValueError:
+        return False
+    return True
+
+
+def run(arguments: argparse.Namespace) -> int:
+    """Return an exit code of diagnose's own: 0, 3 (fail), 4 (warnings) or 5 (incomplete).
+
+    Raises UsageError when a check or a service does not exist, or a bundle cannot be read.
+    """
+    from nodeagent.diagnose import report
+
+    _tell_cluster_from_service(arguments)
+    check_node_option(arguments)
+    if arguments.service is not None:
+        refuse_options({"--only": arguments.only}, "selects checks, and SERVICE findings: drop one")
+    if arguments.timeout and not arguments.wait:
+        raise UsageError("--timeout is the limit of --wait: add that")
+    if arguments.with_logs and not arguments.bundle:
+        raise UsageError("--with-logs puts applications' logs into a bundle: add --bundle FILE")
+    _refuse_unknown_checks(arguments)
+    if arguments.explain or arguments.list:
+        _print_checks(arguments)
+        return Exit.OK
+    if arguments.directory is not None:
+        from nodeagent.commands.look.diagnose_remote import diagnose_over_ssh
+
+        return _exit_code(arguments, diagnose_over_ssh(arguments))
+
+    facts, verdict, took_s = _collect_and_judge(arguments)
+    if arguments.bundle:
+        _write_bundle(arguments, facts, took_s)
+        if arguments.bundle == Path("-"):  # it is on standard output, and nothing may follow it
+            return report.EXIT_CODES[verdict.outcome]
+    if arguments.service is not None:
+        return _exit_code(arguments, _print_service_verdict(arguments, facts, verdict, took_s))
+    _print_verdict(arguments, facts, verdict, took_s)
+    return _exit_code(arguments, verdict.outcome)
+
+
+def _tell_cluster_from_service(arguments: argparse.Namespace) -> None:
+    """Take a single word for a service, unless it can only have been meant as a directory."""
+    word = arguments.directory
+    if word is None:
+        return
+    is_directory = "/" in word or word in (".", "..") or is_cluster_directory(Path(word))
+    has_services = is_node() or arguments.facts is not None
+    if arguments.service is None and not is_directory and has_services:
+        arguments.directory, arguments.service = None, word
+    else:
+        arguments.directory = Path(word)
+    if arguments.service == "":
+        raise UsageError("the name of the service is empty")
+
+
+def _exit_code(arguments: argparse.Namespace, outcome: Outcome) -> Exit:
+    from nodeagent.diagnose import report
+
+    if outcome == "warn" and arguments.fail_on == "warn":
+        return Exit.BLOCKED
+    return report.EXIT_CODES[outcome]
+
+
+def _refuse_unknown_checks(arguments: argparse.Namespace) -> None:
+    names = [*arguments.only]
+    if arguments.explain:
+        names.append(arguments.explain)
+    for name in names:
+        from nodeagent.diagnose import run_checks  # slow, and not needed yet without a name
+
+        if not run_checks.find_checks(name):
+            raise UsageError(f"no check is called {name!r} ({run_checks.suggest_name(name)})")
+
+
+def _print_checks(arguments: argparse.Namespace) -> None:
+    """Print the page of one check or more, or the list of all."""
+    from nodeagent.diagnose import report, run_checks
+
+    if arguments.explain:
+        for check in run_checks.find_checks(arguments.explain):
+            sys.stdout.write(report.check_page(check))
+    elif arguments.json:
+        print(json.dumps(report.check_list_as_json(), indent=2))
+    else:
+        sys.stdout.write(report.check_list())
+
+
+def _collect_and_judge(arguments: argparse.Namespace) -> tuple[Facts, Verdict, float]:
+    """Collect facts and judge them; with `--wait`, until the node is healthy or time runs out.
+
+    Return the last facts, their verdict, and how many seconds both took. While it waits, each new
+    verdict is a line on standard error.
+    """
+    from nodeagent.machine.probes.probe_container import ContainerProbe
+
+    # Before the other imports, which take about as long as the container.
+    container_probe = None if arguments.facts else ContainerProbe()
+
+    from nodeagent.commands.common import query_step_states, require_linux
+    from nodeagent.diagnose import report, run_checks
+    from nodeagent.diagnose.collect import Comparison, Context
+    from nodeagent.diagnose.concurrent_changes import diagnose_until_stable
+    from nodeagent.machine.linux.files import LocalFiles
+    from nodeagent.machine.probes.local_probes import LocalProbes
+
+    if not arguments.facts:
+        require_linux("diagnose")
+    # Read once, for the file may be a pipe.
+    bundled_facts = _read_bundle(arguments.facts) if arguments.facts else None
+    comparison = Comparison(peer=read_digest(arguments.like) if arguments.like else None)
+    deadline = time.monotonic()
+    if arguments.wait and bundled_facts is None:  # the facts in a file do not change
+        deadline += arguments.timeout or math.inf
+    last_message = ""
+
+    def diagnose_once() -> tuple[Facts, Verdict]:
+        facts = bundled_facts
+        if facts is None:
+            context = Context(
+                LocalProbes(container_probe),
+                is_deep=arguments.deep,
+                is_about_service=bool(arguments.service),
+                ask_steps=query_step_states,
+                comparison=comparison,
+            )
+            # Another fault must not end the wait for the facts about a service.
+            wait_for_all = bool(arguments.bundle or arguments.service)
+            facts = run_checks.collect_facts(
+                context, only=arguments.only, wait_for_all=wait_for_all
+            )
+        return facts, run_checks.diagnose(facts, only=arguments.only)
+
+    while True:
+        began = time.monotonic()
+        if bundled_facts is None:
+            is_root = LocalProbes().is_root()
+            facts, verdict = diagnose_until_stable(diagnose_once, LocalFiles(), is_root=is_root)
+        else:
+            facts, verdict = diagnose_once()
+        took_s = time.monotonic() - began
+        outcome, message = verdict.outcome, report.headline(verdict)
+        if arguments.service is not None:
+            service_verdict = _judge_service(arguments.service, facts, verdict)
+            outcome, message = service_verdict.outcome, service_verdict.headline
+        if outcome == "ok" or time.monotonic() >= deadline:
+            return facts, verdict, took_s
+        if message != last_message:
+            print(message, file=sys.stderr, flush=True)
+            last_message = message
+        _wait_for_next_attempt(deadline)
+
+
+def _wait_for_next_attempt(deadline: float) -> None:
+    from nodeagent.machine.clock import SystemClock
+
+    left_s = max(deadline - time.monotonic(), 0)
+    SystemClock().wait(min(INTERVAL_S, left_s))
+
+
+def _read_bundle(path: Path) -> Facts:
+    """Return the facts that `--bundle` wrote; raises UsageError if the file is no bundle."""
+    from nodeagent.diagnose import bundle
+    from nodeagent.machine.terminal import input_file
+    from nodeagent.spec import document
+
+    try:
+        text = input_file.decode(document.read_bytes(path, document.REPORT))
+        return bundle.read_facts(text)
+    except (OSError, ValueError) as error:
+        not_a_bundle = f"is not what diagnose --bundle writes ({error})"
+        reason = getattr(error, "strerror", not_a_bundle)
+        raise UsageError(f"{input_file.display_name(path)}: {reason}") from error
+
+
+def _write_bundle(arguments: argparse.Namespace, facts: Facts, took_s: float) -> None:
+    """Write the facts and their verdict to a file for root alone, or to standard output for `-`."""
+    from nodeagent.diagnose import bundle, report, run_checks
+    from nodeagent.machine.linux.files import LocalFiles
+
+    path, logs = arguments.bundle, "with applications' logs"
+    if not arguments.with_logs:
+        facts = bundle.without_application_logs(facts)
+        logs = "without applications' logs (--with-logs adds them)"
+    verdict = run_checks.diagnose(facts, only=arguments.only)
+    text = bundle.pack(facts, report.as_json(verdict, facts, took_s))
+    if path == Path("-"):
+        sys.stdout.write(text)
+    else:
+        LocalFiles().write(path, text, 0o600)
+    name = "the bundle" if path == Path("-") else path
+    print(
+        f"{name}: facts and verdict, {logs}. Only what looks like a secret is redacted, "
+        "so read it before you share it.",
+        file=sys.stderr,
+    )
+
+
+def _print_verdict(
+    arguments: argparse.Namespace, facts: Facts, verdict: Verdict, took_s: float
+) -> None:
+    from nodeagent.agent.reporting import status
+    from nodeagent.diagnose import report
+    from nodeagent.machine.terminal.screen import has_colours
+
+    if arguments.json:
+        print(json.dumps(_as_json(facts, verdict, took_s), indent=2))
+        return
+    paint = report.Paint(is_on=has_colours())
+    text = report.as_text(verdict, status.columns(), took_s, is_all=arguments.all, paint=paint)
+    sys.stdout.write(text)
+
+
+def _known_services(facts: Facts) -> JsonObject:
+    from nodeagent.diagnose.services.facts import NO_SERVICES, SERVICES
+
+    services = facts.sources.get(SERVICES.name)
+    if not isinstance(services, dict):  # not known, or from a damaged bundle
+        services = dict(NO_SERVICES)
+    return {"is_manager": services.get("is_manager"), "known": services.get("known")}
+
+
+def _as_json(facts: Facts, verdict: Verdict, took_s: float) -> JsonObject:
+    """Return the report, with the services from which `diagnose CLUSTER SERVICE` selects."""
+    from nodeagent.diagnose import report
+
+    return report.as_json(verdict, facts, took_s) | {"services": _known_services(facts)}
+
+
+def _judge_service(word: str, facts: Facts, verdict: Verdict) -> ServiceVerdict:
+    from nodeagent.core import json_records
+    from nodeagent.diagnose.one_service import ServiceList, judge_service
+
+    try:
+        services = json_records.from_json(ServiceList, _known_services(facts))
+    except ValueError:  # the facts are from a damaged bundle
+        services = ServiceList()
+    return judge_service(verdict, services, word)
+
+
+def _print_service_verdict(
+    arguments: argparse.Namespace, facts: Facts, verdict: Verdict, took_s: float
+) -> Outcome:
+    from nodeagent.commands.look.diagnose_remote import print_service_verdict
+
+    service_verdict = _judge_service(arguments.service, facts, verdict)
+    print_service_verdict(arguments, service_verdict, _as_json(facts, verdict, took_s))
+    return service_verdict.outcome
+
+
+def diagnose_for_agent() -> str:
+    """Run `diagnose` for the agent, and return its verdict in one line if something is broken.
+
+    Returns "" if nothing is broken, if the fault is the agent's own (its status shows that
+    already) or a service's (which keeps no node from becoming ready), or if there is no answer
+    within AGENT_TIMEOUT_S.
+
+    The agent cannot collect the facts in its own process: its unit is a sandbox that sees a
+    read-only disk and no firewall. So systemd-run starts the verb outside, as a person would.
+    """
+    from nodeagent.machine.process import subprocesses
+
+    script = f"{paths.LAUNCHER} diagnose --json || true"  # its exit code is the verdict's
+    command = systemd_run.command_line(
+        "/bin/sh",
+        "-c",
+        script,
+        options=("--wait", "--pipe"),
+        properties=(f"RuntimeMaxSec={AGENT_TIMEOUT_S}",),
+    )
+    try:
+        output = subprocesses.run(*command, timeout_s=AGENT_TIMEOUT_S)
+        verdict = json_text.parse(output)["verdict"]
+        is_about_node = not verdict["check"].startswith(("ag.", "use.tasks"))
+        if verdict["outcome"] == "fail" and is_about_node:
+            return str(verdict["sentence"])
+        return ""
+    except (HostError, ValueError, KeyError, TypeError, AttributeError):  # cut off, or garbled
+        return ""

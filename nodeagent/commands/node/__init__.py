@@ -1,0 +1,1 @@
+"""The verbs that are typed on a node."""

@@ -1,0 +1,56 @@
+"""The verb `install`: put the program, its systemd units and a spec in place.
+
+The user-data of new machines runs this verb, and so does an upgrade: what is already correct is
+left unchanged. The work is done in `agent/install/install.py`.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+from pathlib import Path
+from typing import Any
+
+from nodeagent.commands.common import require_root
+from nodeagent.commands.shared_parser import add_verb
+from nodeagent.core import paths
+from nodeagent.core.errors import Exit
+
+
+def add_to(verbs: Any) -> None:
+    parser = add_verb(
+        verbs,
+        "install",
+        run,
+        example="sudo nodeagent install --spec node.yaml --secrets secrets.json",
+    )
+    parser.add_argument(
+        "--spec", type=Path, metavar="FILE", dest="spec_file", help=f"becomes {paths.SPEC}"
+    )
+    parser.add_argument(
+        "--secrets", type=Path, metavar="FILE", dest="secrets_file", help=f"becomes {paths.SECRETS}"
+    )
+    parser.add_argument(
+        "--no-start", action="store_true", help="only enable the unit, as for an image"
+    )
+
+
+def run(arguments: argparse.Namespace) -> int:
+    """Return 0 when all is in place; raises SpecError, with nothing changed, when a file is wrong.
+
+    The agent is started, and restarted if anything was changed, unless `--no-start`.
+    """
+    require_root("install")
+    # The operator may have set 077 to make the keys. Everybody may ask for the status, so everybody
+    # has to be able to read the program.
+    os.umask(0o022)
+    from nodeagent.agent.install import install
+    from nodeagent.machine.local_host import local_host
+
+    install.install(
+        local_host(),
+        arguments.spec_file,
+        arguments.secrets_file,
+        start=not arguments.no_start,
+    )
+    return Exit.OK

@@ -1,0 +1,37 @@
+"""The verb `services`: list the users' services in the cluster, as Consul has them."""
+
+from __future__ import annotations
+
+import argparse
+import json
+import sys
+from typing import Any
+
+from nodeagent.commands.common import require_linux
+from nodeagent.commands.shared_parser import add_verb
+from nodeagent.core.errors import Exit
+
+
+def add_to(verbs: Any) -> None:
+    parser = add_verb(
+        verbs,
+        "services",
+        run,
+        example="nodeagent services",
+    )
+    parser.add_argument("--json", action="store_true", help="as JSON")
+
+
+def run(arguments: argparse.Namespace) -> int:
+    """Return 0, whatever runs; raises HostError where Consul does not answer."""
+    require_linux("services")
+    from nodeagent.agent.operations import service_list
+    from nodeagent.agent.reporting.status import columns
+    from nodeagent.machine.probes.local_probes import LocalProbes
+
+    listed = service_list.read(LocalProbes())
+    if arguments.json:
+        print(json.dumps(listed, indent=2))
+    else:
+        sys.stdout.write(service_list.format_table(listed, columns()))
+    return Exit.OK

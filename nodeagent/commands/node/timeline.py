@@ -1,0 +1,139 @@
+"""The verb `timeline`: show where the time of a boot went, until the node was ready.
+
+`agent/reporting/timeline.py` has recorded it, here and in Consul; `timeline_report` draws it, for a
+terminal or as an SVG image.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import re
+import sys
+from collections.abc import Sequence
+from dataclasses import asdict, replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from nodeagent.commands.common import require_linux, require_root
+from nodeagent.commands.shared_parser import add_verb
+from nodeagent.core import paths
+from nodeagent.core.errors import Exit, HostError, UsageError
+
+if TYPE_CHECKING:
+    from nodeagent.agent.reporting.timeline import Boot
+    from nodeagent.shared.records.update_records import UpdateHistoryEntry
+
+MAX_COLUMNS = 80  # at most
+
+
+def add_to(verbs: Any) -> None:
+    verb = add_verb(
+        verbs,
+        "timeline",
+        run,
+        example="sudo nodeagent timeline --cluster --svg boot.svg",
+    )
+    shown_boots = verb.add_mutually_exclusive_group()
+    shown_boots.add_argument(
+        "--cluster", action="store_true", help="the last boot of every node; on a server"
+    )
+    shown_boots.add_argument(
+        "--boot", type=int, default=0, metavar="N", help="N boots before the last one"
+    )
+    verb.add_argument("--json", action="store_true", help="as JSON")
+    verb.add_argument("--svg", type=Path, metavar="FILE", help="draw an SVG image; - for stdout")
+
+
+def run(arguments: argparse.Namespace) -> int:
+    """Return 0 when there was a boot to show; raises HostError when none is known."""
+    require_linux("timeline")
+    from nodeagent.agent.reporting import status, timeline
+    from nodeagent.commands.node import timeline_report
+    from nodeagent.diagnose.report import Paint
+    from nodeagent.machine.linux.files import LocalFiles
+    from nodeagent.machine.terminal.screen import has_colours
+
+    if arguments.json and arguments.svg == Path("-"):
+        raise UsageError("--json and --svg - both write to standard output: give --svg a file")
+    boots_back = abs(arguments.boot)  # as journalctl takes them: -1 is the boot before the last one
+    boots = _boots_of_cluster() if arguments.cluster else _boot_of_this_node(boots_back)
+    if not boots:
+        raise HostError("find", "the timeline of any boot", status.NEVER_RAN)
+
+    updates = () if arguments.cluster else _updates_of_this_node()
+    if arguments.json:
+        listed = [asdict(update) for update in updates]
+        print(json.dumps({**timeline.as_json(boots), "updates": listed}, indent=2))
+    if arguments.svg == Path("-"):
+        sys.stdout.write(timeline_report.svg(boots))
+    elif arguments.svg:
+        image = timeline_report.svg(boots)
+        LocalFiles().write(arguments.svg, image, 0o644)
+    elif not arguments.json:
+        paint = Paint(is_on=has_colours())
+        columns = min(status.columns(), MAX_COLUMNS)
+        sys.stdout.write(timeline_report.text(boots, columns, paint))
+        sys.stdout.write(timeline_report.updates_text(updates, columns))
+    return Exit.OK
+
+
+def _updates_of_this_node() -> Sequence[UpdateHistoryEntry]:
+    """Return this node's recent updates, oldest first."""
+    from nodeagent.machine.linux.files import LocalFiles
+    from nodeagent.shared.records.update_records import UpdateJobState
+
+    return UpdateJobState.parse(LocalFiles().read(paths.UPDATES)).history
+
+
+def _boots_of_cluster() -> list[Boot]:
+    """Return what each node wrote to Consul when it became ready.
+
+    Raises NotRootError, UsageError on a worker that cannot read it, and HostError while Consul has
+    no leader.
+    """
+    require_root("timeline --cluster")
+    from nodeagent.agent.reporting import timeline
+    from nodeagent.agent.steps.node.identity import NODE_NAME_PATTERN
+    from nodeagent.machine.local_host import local_host
+    from nodeagent.spec import spec
+
+    node_spec = spec.load(paths.SPEC, spec.Spec)
+    if node_spec.is_secured and not node_spec.is_server:
+        raise UsageError("only a server can read other nodes' timelines: run it on one")
+    boots = []
+    entries = local_host().consul.get(f"{node_spec.key_prefix}nodes/")
+    for key, entry in entries.items():
+        match = re.search(rf"/({NODE_NAME_PATTERN})/timeline$", key)
+        if match is None:
+            continue
+        # A node can write only below its own name, so the key says whose boot it is; the text could
+        # say anything.
+        node = match[1]
+        for boot in timeline.parse(entry.value):
+            boots.append(replace(boot, node=node))
+    return boots
+
+
+def _boot_of_this_node(boots_back: int) -> list[Boot]:
+    """Return one boot, 0 being the last; none when the agent has never run.
+
+    Raises UsageError when so many boots are not known.
+    """
+    from nodeagent.agent.reporting import timeline
+    from nodeagent.machine.clock import SystemClock
+    from nodeagent.machine.linux.files import LocalFiles
+
+    files = LocalFiles()
+    known_boots = timeline.read(files)
+    if not known_boots:
+        return []
+    if boots_back >= len(known_boots):
+        raise UsageError(
+            f"--boot {boots_back}: only {len(known_boots)} boots of this node are known"
+        )
+    boot = known_boots[-1 - boots_back]
+    current_boot_id = (files.read(paths.BOOT_ID) or "").strip()
+    if boot.boot_id == current_boot_id and boot.ready_s is None:
+        boot.last_s = SystemClock().uptime()  # it still waits
+    return [boot]

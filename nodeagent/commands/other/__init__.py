@@ -1,0 +1,1 @@
+"""The verbs that `--help` lists under "other"."""

@@ -1,0 +1,135 @@
+"""Reads dataclasses from JSON by their type annotations, and writes them as JSON.
+
+Every record that the program keeps in a file or in Consul goes through here. Such a text may be
+damaged, or come from an older or a newer release:
+
+- A key that the dataclass lacks is ignored, and a field that the JSON lacks gets its default.
+- A value of the wrong type, or a missing field without a default, makes the whole record invalid.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+import json
+import types
+import typing
+from collections.abc import Mapping
+from typing import Annotated, Any, Literal, NamedTuple, TypeVar, cast
+
+from nodeagent.core import json_text
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+
+Record = TypeVar("Record")
+
+#: A time or a duration in seconds. What is negative or absurdly large is invalid.
+Seconds = Annotated[float, "seconds"]
+
+
+@frozen_dataclass
+class Key:
+    """The JSON key of a field, where it is not the field's name: `Annotated[str, Key("why")]`."""
+
+    name: str
+
+
+class _Field(NamedTuple):
+    name: str
+    key: str
+    annotation: Any
+    is_required: bool
+
+
+def parse(record_type: type[Record], text: str | bytes | None) -> Record | None:
+    """Return the record in a text; None if there is no text, or the record is invalid."""
+    try:
+        return load(record_type, text) if text else None
+    except ValueError:
+        return None
+
+
+def load(record_type: type[Record], text: str | bytes) -> Record:
+    """Return the record in a text; raises ValueError, which says what is wrong with it."""
+    return from_json(record_type, json_text.parse(text))
+
+
+def from_json(record_type: type[Record], data: object) -> Record:
+    """Return the record in JSON that is parsed already; raises ValueError as `load` does."""
+    data = _expect(dict, data, record_type.__name__)
+    values = {}
+    for field in _fields(cast(type, record_type)):
+        if field.key in data:
+            values[field.name] = _convert(field.annotation, data[field.key], field.key)
+        elif field.is_required:
+            raise ValueError(f"{field.key} is missing")
+    return record_type(**values)
+
+
+def dump(record: object) -> str:
+    """Return a record as JSON on one line, with its fields in their order."""
+    return json.dumps(to_json(record))
+
+
+def to_json(value: object) -> Any:
+    """Return a record, or a value in one, as the dictionaries and lists that `json` takes."""
+    if dataclasses.is_dataclass(value):
+        fields = _fields(cast(type, type(value)))
+        return {field.key: to_json(getattr(value, field.name)) for field in fields}
+    if isinstance(value, Mapping):
+        return {key: to_json(item) for key, item in value.items()}
+    if isinstance(value, (tuple, list)):
+        return [to_json(item) for item in value]
+    return value
+
+
+@functools.cache
+def _fields(record_type: Any) -> tuple[_Field, ...]:
+    annotations = typing.get_type_hints(record_type, include_extras=True)
+    fields = []
+    for field in dataclasses.fields(record_type):
+        annotation = annotations[field.name]
+        extras = getattr(annotation, "__metadata__", ())
+        key = next((extra.name for extra in extras if isinstance(extra, Key)), field.name)
+        is_required = field.default is field.default_factory  # both are dataclasses.MISSING
+        fields.append(_Field(field.name, key, annotation, is_required))
+    return tuple(fields)
+
+
+def _convert(annotation: Any, value: Any, key: str) -> Any:
+    """Return a JSON value as the annotated type; `key` names it in the ValueError."""
+    if annotation is Any:
+        return value
+    if annotation in (str, int, bool):
+        return _expect(annotation, value, key)
+    if annotation is float:
+        return float(value) if type(value) is int else _expect(float, value, key)
+    if typing.get_origin(annotation) is None:
+        return from_json(annotation, value)
+    return _convert_generic(annotation, value, key)
+
+
+def _convert_generic(annotation: Any, value: Any, key: str) -> Any:
+    """The same for a type with arguments, such as `tuple[str, ...]` or `int | None`."""
+    origin = typing.get_origin(annotation)
+    arguments = typing.get_args(annotation)
+    if origin is Annotated:
+        converted = _convert(arguments[0], value, key)
+        return json_text.valid_seconds(converted) if "seconds" in arguments else converted
+    if origin is Literal:
+        if value not in arguments:
+            raise ValueError(f"{key} has an unknown value")
+        return value
+    if origin in (typing.Union, types.UnionType):  # only `X | None`
+        return None if value is None else _convert(arguments[0], value, key)
+    if origin in (tuple, list):  # only of items of one type
+        return origin(_convert(arguments[0], item, key) for item in _expect(list, value, key))
+    if origin in (dict, Mapping):
+        items = _expect(dict, value, key).items()
+        return {name: _convert(arguments[1], item, key) for name, item in items}
+    raise TypeError(f"a record cannot have a field of type {annotation}")
+
+
+def _expect(json_type: type[Record], value: object, key: str) -> Record:
+    if type(value) is not json_type:  # for isinstance, True would be an int
+        raise ValueError(f"{key} is of type {type(value).__name__}, not {json_type.__name__}")
+    return value

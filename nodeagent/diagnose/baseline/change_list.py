@@ -1,0 +1,116 @@
+"""Builds the lists of `nodeagent changes`: this node's changes, or those that nodes published."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from typing import TypedDict
+
+from nodeagent.core.errors import UsageError
+from nodeagent.diagnose.baseline import change_report, digest_for_peers
+from nodeagent.diagnose.baseline import facts as baseline_facts
+from nodeagent.diagnose.baseline.change_report import ReportedChange
+from nodeagent.diagnose.baseline.describe_change import format_time
+from nodeagent.diagnose.collect import Context
+from nodeagent.machine.model import short_hostname
+from nodeagent.machine.protocols import Host
+from nodeagent.shared.records.kv_keys import KvKeys
+
+TIME_COLUMNS = 16
+
+
+class ListedChange(TypedDict):
+    """One change."""
+
+    at: float  # in s since 1970, when it was made or else first seen; 0: first seen now
+    sentence: str
+
+
+class NodeChanges(TypedDict):
+    """The changes of one node; docs/changes.schema.json describes the keys."""
+
+    node: str
+    compared_with: str  # well | time | sibling | told
+    sibling: str
+    since: float  # 0: there is nothing to compare with
+    changes: list[ListedChange]
+    left_out: int  # the number of older changes, which only the node itself has
+
+
+def local_changes(context: Context, since: float | None) -> NodeChanges:
+    """Return how this node differs from its baseline or a peer's, or its changes since a time."""
+    history = context.cached(baseline_facts.load_history)
+    baseline = context.cached(baseline_facts.find_baseline)
+    node = short_hostname(context.probes.hostname())
+    result = NodeChanges(
+        node=node, compared_with="well", sibling="", since=baseline.at, changes=[], left_out=0
+    )
+    listed: list[ReportedChange] = []
+    if baseline.peer and (context.comparison.peer or not since):
+        result.update({"compared_with": "sibling", "sibling": baseline.peer})
+        listed = baseline_facts.CHANGES.read(context)["since"]
+    elif history.latest:
+        current = context.cached(baseline_facts.current_snapshot)
+        if since or not baseline.at:
+            result.update({"compared_with": "time", "since": max(since or 0, history.first_at)})
+        if result["compared_with"] == "well":
+            listed = change_report.changes_since(history, baseline.at, current)
+        else:
+            listed = [
+                each
+                for each in change_report.recorded_changes(history)
+                if each["at"] >= result["since"]
+            ]
+            listed += change_report.changes_since(history, history.next_snapshot_time(0), current)
+    result["changes"] = [{"at": each["at"], "sentence": each["sentence"]} for each in listed]
+    return result
+
+
+def cluster_changes(context: Context, host: Host, since: float | None) -> list[NodeChanges]:
+    """Return the last changes of each node; raises UsageError on a worker that cannot read them."""
+    spec = context.load_spec()
+    if spec.is_secured and not spec.is_server:
+        raise UsageError("only a server can read other nodes' changes: run it on one")
+    keys = KvKeys(spec.key_prefix)
+    nodes = []
+    for key, entry in sorted(host.consul.get(f"{spec.key_prefix}nodes/").items()):
+        node = key.split("/")[-2]  # a node can write only below its own name
+        if key != keys.changes(node):
+            continue
+        count, last = digest_for_peers.parse_changes(entry.value)
+        listed = [ListedChange(at=at, sentence=text) for at, text in last if at >= (since or 0)]
+        left_out = max(count - len(last), 0) if len(listed) == len(last) else 0
+        nodes.append(
+            NodeChanges(
+                node=node,
+                compared_with="told",
+                sibling="",
+                since=since or 0,
+                changes=listed,
+                left_out=left_out,
+            )
+        )
+    return nodes
+
+
+def format_lines(nodes: list[NodeChanges]) -> Iterator[str]:
+    """Yield a heading for each node, and a line for each change, the oldest first."""
+    if not nodes:
+        yield "no node has published its changes yet"
+    for position, node in enumerate(nodes):
+        count = len(node["changes"])
+        count_text = {0: "no changes", 1: "1 change"}.get(count, f"{count} changes")
+        against = {
+            "well": f"since it was last seen healthy, {format_time(node['since'])}",
+            "time": f"since {format_time(node['since'])}",
+            "sibling": f"against {node['sibling']}, which is healthy",
+            "told": "in its last snapshots",
+        }
+        if position:
+            yield ""
+        yield f"{node['node']}: {count_text} {against[node['compared_with']]}"
+        if node["left_out"]:
+            yield f"  {node['left_out']} older ones: there, nodeagent changes --since 6w"
+        for row in node["changes"]:
+            when = time.strftime("%b %d %H:%M", time.gmtime(row["at"])) if row["at"] else ""
+            yield f"  {when:{TIME_COLUMNS - 2}}{row['sentence']}"

@@ -1,0 +1,1 @@
+"""The checks `consul.*`: of Consul on this node, and of its cluster."""

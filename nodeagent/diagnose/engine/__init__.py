@@ -1,0 +1,1 @@
+"""The checks `eng.*` of the Docker Engine."""

@@ -1,0 +1,1 @@
+"""The checks `host.net.*`, and those of name resolution."""

@@ -1,0 +1,174 @@
+"""Checks that the other machines of the cluster answer, and explains why if they do not.
+
+The fact `net.peers` has the results of TCP connections to the ports of Consul and the Swarm on
+each. `refused` proves that the machine is up and the program is down. `timeout` means a firewall in
+between, or a machine that is off. For machines on the same link, the kernel's neighbour table
+distinguishes these two.
+"""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterator, Sequence
+
+from nodeagent.core import paths
+from nodeagent.diagnose.common_facts import SPEC
+from nodeagent.diagnose.consul.cluster_facts import CONSUL_AGENT
+from nodeagent.diagnose.host.checks import BROKEN_WITHOUT_CLUSTER
+from nodeagent.machine.model import JsonObject
+from nodeagent.shared.findings import Facts, Finding, failure, post_startup_check, warning
+
+# The checks that fail if a port is filtered for every server, by port.
+BROKEN_WITHOUT_PORT = {
+    str(paths.CONSUL_RPC_PORT): BROKEN_WITHOUT_CLUSTER,
+    str(paths.CONSUL_GOSSIP_PORT): BROKEN_WITHOUT_CLUSTER,
+    "2377": ("swarm.*",),
+}
+
+
+def _check_peers(facts: Facts) -> Iterator[Finding]:
+    """Report the first of these findings that applies.
+
+    A refusal is the other machine's fault. If no machine answers, the fault is here or in the
+    network.
+    """
+    for find in (
+        _outdated_join_finding,
+        _cut_off_finding,
+        _filtered_port_finding,
+        _unreachable_server_finding,
+    ):
+        finding = find(facts)
+        if finding is not None:
+            yield finding
+            return
+
+
+def _outdated_join_finding(facts: Facts) -> Finding | None:
+    """Return a warning for a dead address in `join`, if the cluster's servers are all elsewhere.
+
+    A server that is merely off is still a Raft peer, and so does not count.
+    """
+    consul = facts.known(CONSUL_AGENT) or {}
+    voters = {peer.rpartition(":")[0] for peer in consul.get("peers") or ()}
+    if not consul.get("leader") or not voters:
+        return None
+    join_entries = facts[SPEC].get("join") or ()
+    for server in _silent_machines(facts):
+        if server in join_entries and server not in voters:
+            present_servers = ", ".join(sorted(voters))
+            return warning(
+                cause=f"join names {server}, where no server of this cluster is",
+                evidence=(f"{paths.SPEC}: join", f"GET /v1/status/peers: {present_servers}"),
+                fix=(f"sudoedit {paths.SPEC}  # join: the addresses of the present servers",),
+            )
+    return None
+
+
+def _silent_machines(facts: Facts) -> list[str]:
+    """Return the machines that answered on no port, not even by a refusal."""
+    silent_machines = []
+    for machine, answers in facts["net.peers"]["asked"].items():
+        if {"connected", "refused"}.isdisjoint(answers.values()):
+            silent_machines.append(machine)
+    return silent_machines
+
+
+def _cut_off_finding(facts: Facts) -> Finding | None:
+    """Return a finding if no machine answers at all, so that this node is cut off.
+
+    That is certain on a worker, and if some machine answers ARP. Otherwise the others may be off,
+    so it is a warning. If there is only one other machine, the fault is then taken to be there.
+    """
+    peers = facts["net.peers"]
+    asked = peers["asked"]
+    servers = peers["servers"]
+    silent = _silent_machines(facts)
+    on_link = [machine for machine in silent if peers["neighbours"].get(machine)]
+    spec = facts.known(SPEC) or {}
+    is_certain = spec.get("role") == "worker" or bool(on_link)
+    if not servers or len(silent) < len(asked):
+        return None
+    if len(asked) == 1 and not is_certain:
+        return None
+    named_servers = ", ".join(servers[:3])
+    cause = f"this node is cut off: no server of its cluster answers ({named_servers})"
+    if on_link:
+        cause += f"; {on_link[0]} answers ARP"
+    return Finding(
+        cause=cause,
+        evidence=(
+            *_connection_evidence(asked, silent[:4]),
+            "the provider's firewall has to let the cluster's machines reach each other",
+        ),
+        look=(f"ip route get {shlex.quote(silent[0])}", "ip neighbour"),
+        severity="fail" if is_certain else "warn",
+        confidence="likely",
+        explains=BROKEN_WITHOUT_CLUSTER if is_certain else (),
+    )
+
+
+def _filtered_port_finding(facts: Facts) -> Finding | None:
+    """Return a failure for a port that times out on every server, while each answers on another."""
+    asked = facts["net.peers"]["asked"]
+    servers = facts["net.peers"]["servers"]
+    silent_machines = _silent_machines(facts)
+    if not servers or not set(servers).isdisjoint(silent_machines):
+        return None
+    for port, explains in BROKEN_WITHOUT_PORT.items():
+        if all(asked[server].get(port) == "timeout" for server in servers):
+            return failure(
+                cause=f"no server gives an answer on port {port}: it is filtered on the way",
+                evidence=(
+                    *_connection_evidence(asked, servers[:4]),
+                    f"the provider's firewall has to let TCP {port} through to the servers",
+                ),
+                confidence="likely",
+                explains=explains,
+            )
+    return None
+
+
+def _unreachable_server_finding(facts: Facts) -> Finding | None:
+    """Return a warning for the first server with a port that accepts no connection."""
+    peers = facts["net.peers"]
+    for server in peers["servers"]:
+        answers = peers["asked"].get(server, {})
+        closed = {}
+        for port, answer in answers.items():
+            if answer != "connected":
+                closed[port] = answer
+        if not closed:
+            continue
+        ports = ", ".join(closed)
+        if server in _silent_machines(facts):
+            problem = "answers on no port: off, or not reachable"
+            if peers["neighbours"].get(server):
+                problem = "answers ARP but no port: filtered"
+        elif set(closed.values()) == {"refused"}:
+            first_port = next(iter(closed))
+            daemon = "the Docker Engine" if first_port == "2377" else "Consul"
+            problem = f"refuses port {ports}: {daemon} is down there"
+        else:
+            problem = f"gives no answer on port {ports}: filtered on the way"
+        return warning(
+            cause=f"the server {server} {problem}",
+            evidence=_connection_evidence(peers["asked"], [server]),
+            look=(f"nodeagent diagnose  # on {shlex.quote(server)}",),
+            confidence="likely",
+        )
+    return None
+
+
+def _connection_evidence(
+    answers_by_machine: JsonObject, machines: Sequence[str]
+) -> tuple[str, ...]:
+    """Return `connect 10.10.0.11: 8301 connected, 8300 refused` for each of these machines."""
+    lines = []
+    for machine in machines:
+        answers = [f"{port} {answer}" for port, answer in answers_by_machine[machine].items()]
+        lines.append(f"connect {machine}: {', '.join(answers)}")
+    return tuple(lines)
+
+
+CHECKS = (post_startup_check("host.net.peers", "host", "the other servers answer", _check_peers),)

@@ -1,0 +1,1 @@
+"""The check `use.tasks`: why a service is not as its spec wants it."""

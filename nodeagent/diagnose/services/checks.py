@@ -1,0 +1,52 @@
+"""The judge of the check `use.tasks`: services are as their specs want them."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterator
+
+from nodeagent.agent.features.service_failures.model import ServiceFailure, on_node, on_server
+from nodeagent.core import json_records
+from nodeagent.core.short_text import safe_line
+from nodeagent.diagnose.baseline.describe_change import format_time
+from nodeagent.diagnose.common_facts import CLOCK, HOST_NAME
+from nodeagent.diagnose.services import facts as services_facts
+from nodeagent.machine.model import short_hostname
+from nodeagent.shared.findings import Facts, Finding, failure
+
+OLD_REPORT_S = 60.0  # from this age on, a finding says when the servers have reported it
+
+
+def check_tasks(facts: Facts) -> Iterator[Finding]:
+    """Report each failing service, those that fail on this node first."""
+    found = facts.if_collected(services_facts.SERVICES, services_facts.NO_SERVICES)
+    age_evidence: tuple[str, ...] = ()
+    if found["reported_at"] and facts[CLOCK]["now"] - found["reported_at"] > OLD_REPORT_S:
+        age_evidence = (f"a server reported this at {format_time(found['reported_at'])}",)
+    this_command = on_node(facts.get(HOST_NAME.name, ""), "nodeagent diagnose")
+    for entry in sorted(found["failures"], key=lambda each: each["is_elsewhere"]):
+        failed = json_records.from_json(ServiceFailure, entry["failure"])
+        why = failed.explanation
+        log_evidence = [f"its log: {line}" for line in failed.log_lines]
+        yield Finding(
+            cause=f"service {failed.service} {failed.symptom}: {why.cause}",
+            evidence=(*why.evidence, *log_evidence, *age_evidence),
+            fix=why.fix,
+            look=tuple(command for command in why.look if command != this_command),
+            service=failed.service,
+            nodes=tuple(map(short_hostname, why.nodes)),
+            is_elsewhere=entry["is_elsewhere"],
+            severity=failed.severity,
+            is_transient=failed.is_transient,
+            explains=("use.ports",),
+        )
+    for missing in facts.if_collected(services_facts.MISSING_TASKS, []):
+        name, count = missing["service"], missing["count"]
+        symptom = f"runs {count} tasks" if count else "does not run on this node"
+        yield failure(
+            cause=f"service {name} {symptom}: {safe_line(missing['error'])}",
+            look=(on_server(f"docker service inspect --pretty {shlex.quote(name)}"),),
+            service=name,
+            is_transient=missing.get("is_new", False),
+            explains=("use.ports",),
+        )

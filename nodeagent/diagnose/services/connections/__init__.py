@@ -1,0 +1,1 @@
+"""Checks that running containers reach their peers, the Docker socket and their files."""

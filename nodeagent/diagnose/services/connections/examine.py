@@ -1,0 +1,152 @@
+"""Examines each log that has a word of trouble, concurrently."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator, Sequence
+
+from nodeagent.core import paths
+from nodeagent.core.errors import HostError
+from nodeagent.diagnose.collect import Context, map_concurrently
+from nodeagent.diagnose.engine.facts import query_engine
+from nodeagent.diagnose.services.connections import files, hints, peers
+from nodeagent.diagnose.services.connections.facts import (
+    RECENT_S,
+    TAIL_LINES,
+    Log,
+    Trouble,
+    is_thorough,
+)
+from nodeagent.diagnose.services.connections.hints import Endpoint, Line
+from nodeagent.diagnose.services.connections.inventory import read_inventory
+from nodeagent.diagnose.services.connections.peers import Client
+from nodeagent.diagnose.services.failed_task.logs import trouble_in_log
+from nodeagent.diagnose.use.listeners_facts import STARTUP_S
+
+MAX_ENDPOINTS = 3  # of one log
+TIMEOUT_S = 8.0
+NEW_S = 15.0  # a stack's services are created one after another
+
+
+def examine_logs(context: Context, logs: Sequence[Log]) -> list[Trouble]:
+    """Return at most one trouble for each service or container; raises HostError."""
+    now = context.probes.clock()["now"]
+    lines_by_writer: dict[str, list[Line]] = {}  # by the id of a container or a task
+    for log in logs:
+        for line in hints.parse_lines(_text_with_times(context, log), now - RECENT_S):
+            lines_by_writer.setdefault(log.container_id or line.task_id, []).append(line)
+    suspects = {
+        writer: lines[-TAIL_LINES:]
+        for writer, lines in lines_by_writer.items()
+        if writer and _has_hint(lines[-TAIL_LINES:])
+    }
+    if not suspects:
+        return []
+    if not context.is_active(paths.ENGINE_UNIT):
+        return []
+    inventory = read_inventory(context)
+    clients = {}
+    for workload in inventory.workloads.values():
+        for instance in sorted(workload.instances, key=lambda each: not each.pid):
+            writer = instance.container_id if instance.pid else instance.task_id
+            if writer in suspects:
+                clients[writer] = Client(context, inventory, workload, instance)
+                break
+
+    def examine(writer: str) -> Trouble | None:
+        with contextlib.suppress(HostError, OSError):  # the container has just ended
+            return _examine(clients[writer], suspects[writer], now)
+        return None
+
+    found = map_concurrently(examine, clients, TIMEOUT_S * context.probes.timeout_factor)
+    if len(found) < len(clients) and not any(found.values()):
+        raise HostError("try", "the connections that logs name", "no answer in time")
+    return [trouble for writer in clients if (trouble := found.get(writer))]
+
+
+def _text_with_times(context: Context, log: Log) -> str:
+    """The files of the driver `local` are binary, so the Engine is asked for their lines."""
+    if log.container_id and '{"log"' not in log.text:
+        options = f"stdout=1&stderr=1&timestamps=1&tail={TAIL_LINES}"
+        with contextlib.suppress(HostError):
+            return str(query_engine(context, f"/containers/{log.container_id}/logs?{options}"))
+    return log.text
+
+
+def _has_hint(lines: Sequence[Line]) -> bool:
+    return any(
+        hints.failed_endpoints(text) is not None or trouble_in_log([text])
+        for text in {line.text for line in lines}
+    )
+
+
+def _examine(client: Client, lines: Sequence[Line], now: float) -> Trouble | None:
+    trouble = files.explain(client, lines, now) or _unreached_peer(client, lines, now)
+    is_new = now - client.instance.began_at < NEW_S
+    if trouble is None:
+        repeated = hints.repeated_trouble(lines, now) if client.workload.is_service else None
+        if repeated is None or not (repeated[1] or is_thorough(client.context)):
+            return None
+        logged, persists = repeated
+        # The peer may be starting, and has been tried if it is the cluster's own.
+        is_tried = client.instance.pid and client.find_peer(logged.subject.partition(":")[0])
+        kind = "repeated" if persists and not is_tried else "logged"
+        if kind == "logged" and not is_thorough(client.context):
+            return None
+        trouble = {"kind": kind, "detail": logged.text, "advice": logged.advice}
+        is_new = now - client.instance.began_at < STARTUP_S
+    return {
+        **trouble,
+        "client": client.workload.name,
+        "is_service": client.workload.is_service,
+        "node": client.instance.node,
+        "is_elsewhere": not client.instance.pid,
+        "networks": client.workload.networks,
+        "is_new": is_new or trouble.get("is_new", False),
+    }
+
+
+def _unreached_peer(client: Client, lines: Sequence[Line], now: float) -> Trouble | None:
+    configured = hints.endpoints_in_environment(client.instance.environment)
+    lines_by_endpoint: dict[Endpoint, list[Line]] = {}
+    logged_hosts: set[str] = set()
+    for line in lines:
+        logged = hints.failed_endpoints(line.text)
+        if logged is not None:
+            logged_hosts.update(each.host for each in logged)
+            for endpoint in set(_completed(client, logged, configured)):
+                lines_by_endpoint.setdefault(endpoint, []).append(line)
+
+    def priority(endpoint: Endpoint) -> tuple[bool, bool, float]:
+        last_at = lines_by_endpoint[endpoint][-1].at
+        return endpoint.host in logged_hosts, bool(endpoint.port), last_at
+
+    for endpoint in sorted(lines_by_endpoint, key=priority, reverse=True)[:MAX_ENDPOINTS]:
+        refusals = [line for line in lines_by_endpoint[endpoint] if "refused" in line.text.lower()]
+        trouble = peers.explain(client, endpoint, is_refused_now=hints.is_ongoing(refusals, now))
+        if trouble:
+            is_inferred = trouble.get("is_inferred") or endpoint.host not in logged_hosts
+            trouble["is_inferred"] = is_inferred
+            return {**trouble, "host": endpoint.host, "port": endpoint.port}
+    return None
+
+
+def _completed(
+    client: Client, logged: Sequence[Endpoint], configured: Sequence[Endpoint]
+) -> Iterator[Endpoint]:
+    """Yield the cluster's endpoints in a line, with what it lacks taken from the environment."""
+    if not logged:
+        yield from (each for each in configured if client.find_peer(each.host))
+    for endpoint in logged:
+        peer = client.find_peer(endpoint.host)
+        is_own = endpoint.host in (*peers.LOCALHOST, *client.inventory.node_addresses)
+        is_own = is_own or peer is not None
+        same = [
+            each
+            for each in configured
+            if each.host == endpoint.host or (peer is not None and peer.is_called(each.host))
+        ]
+        is_host = endpoint.is_surely_host or bool(same)
+        if is_own or (is_host and "." not in endpoint.host):
+            port = endpoint.port or next((each.port for each in same if each.port), 0)
+            yield Endpoint(endpoint.host, port, is_surely_host=True)

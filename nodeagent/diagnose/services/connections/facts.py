@@ -1,0 +1,129 @@
+"""Facts about running containers that do not reach a peer, the Docker socket or their own files.
+
+A recent log line is only a hint; what it names is then tried, or looked up in the Swarm's specs.
+The other files are imported only once a log has a word of trouble.
+
+| file | contents |
+|---|---|
+| `hints.py` | what a log says: hosts, ports, paths, and what it repeats |
+| `inventory.py` | the cluster's services and containers, with their names and networks |
+| `tries.py` | resolves and connects from a container's network namespace |
+| `peers.py` | why a peer is not reached |
+| `files.py` | why the Docker socket or a mounted path cannot be used |
+| `examine.py` | puts these together for each log |
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections import Counter
+from typing import NamedTuple, TypedDict
+
+from nodeagent.core.errors import HostError
+from nodeagent.core.json_text import nested_object
+from nodeagent.diagnose.collect import Context, FactSource, map_concurrently
+from nodeagent.diagnose.engine.facts import query_engine
+from nodeagent.diagnose.services.facts import LOG_TIMEOUT_S, list_services
+from nodeagent.diagnose.use.container_logs import read_log_tails
+from nodeagent.diagnose.use.workloads_facts import read_containers
+
+RECENT_S = 120.0
+TAIL_LINES = 30
+MAX_REMOTE_LOGS = 10  # services
+# A log is examined only if it has one of these words, which takes far less than the patterns.
+KEYWORDS = (
+    *("refused", "timed out", "timeout", "timedout", "no route", "unreach", "resol", "no such"),
+    *("bad address", "not found", "notfound", "unknown", "not known", "eai_", "translate host"),
+    *("misbehaving", "gateway", "upstream", "502", "503", "504", "fail", "connect", "denied"),
+    *("swarm manager", "eacces", "enoent", "not permitted", "read-only", "wrongpass", "noauth"),
+    *("x509", "certificate", "no space", "open files", "memory", "locked", "too old", "writ"),
+)
+
+
+class Log(NamedTuple):
+    """The end of the log of a container on this node, or of a service's tasks on all nodes."""
+
+    text: str
+    container_id: str = ""
+    service_id: str = ""
+
+
+class Trouble(TypedDict, total=False):
+    """Why a running container cannot do what it tries. The kind decides on the other keys."""
+
+    kind: str  # a key of WORDINGS in checks.py
+    client: str  # the name of a service or a container
+    is_service: bool
+    node: str
+    is_elsewhere: bool
+    is_new: bool  # it or its peer has just started
+    is_inferred: bool  # from its environment, or from a log that could not be put to the test
+    networks: list[str]
+    host: str
+    port: int  # 0 if it is not known
+    peer: str
+    is_peer_service: bool
+    peer_networks: list[str]
+    peer_nodes: list[str]
+    ports: list[int]  # on which the peer listens
+    constraints: list[str]  # that keep it off the managers; absent if it may have others
+    path: str
+    detail: str
+    advice: str
+
+
+def is_thorough(context: Context) -> bool:
+    """Whether all services' logs are read, and trouble that does not persist is reported too."""
+    return context.is_deep or context.is_about_service
+
+
+def _find_trouble(context: Context) -> list[Trouble]:
+    if not context.probes.is_root():
+        return []
+    logs = [
+        Log(text, container_id=container["id"])
+        for container, text in context.cached(read_log_tails)
+        if container["state"] == "running" and not container["is_told_to_stop"]
+    ]
+    logs = [log for log in (*logs, *_remote_logs(context)) if _has_keyword(log.text)]
+    if not logs:
+        return []
+    from nodeagent.diagnose.services.connections.examine import examine_logs
+
+    return examine_logs(context, logs)
+
+
+def _has_keyword(text: str) -> bool:
+    lowered = text.lower()
+    return any(word in lowered for word in KEYWORDS)
+
+
+def _remote_logs(context: Context) -> list[Log]:
+    """On a manager, return the logs of services with tasks on other nodes that come in time."""
+    containers = context.cached(read_containers)
+    local = Counter(each["service_id"] for each in containers if each["state"] == "running")
+    services = [
+        service
+        for service in context.cached(list_services) or ()
+        if nested_object(service, "ServiceStatus").get("RunningTasks", 0) > local[service["ID"]]
+    ]
+    services.sort(key=lambda service: service.get("UpdatedAt", ""), reverse=True)
+    ids = [service["ID"] for service in services]
+    since = context.probes.clock()["now"] - RECENT_S
+    options = f"stdout=1&stderr=1&timestamps=1&details=1&tail={TAIL_LINES}&since={since:.0f}"
+
+    def read(service_id: str) -> str:
+        with contextlib.suppress(HostError):  # its driver keeps no log, or a node does not answer
+            return str(query_engine(context, f"/services/{service_id}/logs?{options}"))
+        return ""
+
+    texts = map_concurrently(
+        read,
+        ids if is_thorough(context) else ids[:MAX_REMOTE_LOGS],
+        LOG_TIMEOUT_S * context.probes.timeout_factor * (4 if is_thorough(context) else 1),
+    )
+    return [Log(texts[each], service_id=each) for each in ids if each in texts]
+
+
+TROUBLE = FactSource("try.connections", _find_trouble, is_slow=True)
+SOURCES = (TROUBLE,)

@@ -1,0 +1,1 @@
+"""Explains one task that was rejected, has failed or has ended."""

@@ -1,0 +1,267 @@
+"""Recognises the kind of trouble that a program's last log lines show.
+
+What is returned goes to every node, so it has at most a path, a host or a port from a line. The
+wordings are those of the C library's strerror and gai_strerror, of runc's standard_init_linux.go,
+and of the common shells, language runtimes and database clients.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from string import Template
+from typing import NamedTuple
+
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.core.redaction import REDACTED, redact
+
+MAX_LINES = 30
+MAX_LINE_LENGTH = 500
+
+# Each of these finds the subject of a line as its first group. The typographic quotes are meant:
+# GNU's programs put them around a name in a UTF-8 locale.
+_PATH = (r"""(?:^|unix://|[\s'"`‘(\[])(/[\w.@+-][\w./@+-]{0,150})""",)  # noqa: RUF001
+_NAME = r"([A-Za-z][\w.-]{0,100})"
+_HOST = (
+    rf"(?:lookup|ENOTFOUND|EAI_AGAIN|UnknownHostException:|resolve host:?|getaddrinfo for) {_NAME}",
+    rf"""(?:bad address|host name|server host|in upstream|resolve|host=) ?['"]{_NAME}""",
+    rf"connecting to {_NAME}:\d",
+)
+_ADDRESS = (
+    r"((?:\d{1,3}\.){3}\d{1,3}:\d{1,5}|\[?::1\]?:\d{1,5}|localhost:\d{1,5})\b",
+    r"\b((?:\d{1,3}\.){3}\d{1,3}|localhost)\b",
+    rf"""(?:connect(?:ing)? to|server on|server at) ['"]?(?!remote|server|host){_NAME}""",
+)
+_PORT = (r"(?:[\d\]:]:|\s:|[Pp]ort |', )(\d{2,5})\b(?![:.]\d)",)
+_COMMAND = (r"([\w./+-]{1,100}): (?:command )?not found", r"exec ([\w./+-]{1,100}) failed")
+_TIME = re.compile(r"(?<![\w.:])(?:\d{4}-\d\d-\d\dT)?\d\d:\d\d:\d\d\b")
+
+
+@frozen_dataclass
+class LogPattern:
+    """A kind of trouble, and how a line shows it."""
+
+    kind: str
+    pattern: str
+    text: str  # follows "its log shows that"; it may have `$subject`
+    subject_patterns: Sequence[str] = ()
+    default_subject: str = ""
+    advice: str = ""
+
+
+class LogTrouble(NamedTuple):
+    """The trouble that a log shows."""
+
+    kind: str
+    text: str
+    subject: str  # a path, a host or a port; "" if the line names none
+    advice: str
+
+
+_PATTERNS = (
+    LogPattern(
+        "program-crlf",
+        # The typographic quote is that of GNU env.
+        r"(\\r|\r|\^M)['’]?: (No such file|(command )?not found|bad interpreter)",  # noqa: RUF001
+        "a script has Windows line ends (CRLF)",
+        advice="convert it to LF, and build the image or make the config again",
+    ),
+    LogPattern(
+        "program-wrong-format",
+        r"(?i)exec format error|cannot execute binary file",
+        "$subject is built for another processor, or is a script without a #! line",
+        _PATH,
+        "the program",
+    ),
+    LogPattern(
+        "program-interpreter-missing",
+        r"\bexec (/\S+|user process caused):? \"?no such file or directory|bad interpreter"
+        r"|env: .*No such file|required file not found",
+        "the interpreter of $subject is missing, or the script has Windows line ends (CRLF)",
+        (r"exec (/[\w./+-]{1,150})",),
+        "the program",
+        "the image needs what the script's #! line names, or the C library that a binary was built "
+        "for; with CRLF, that line names no file",
+    ),
+    LogPattern(
+        "program-library-missing",
+        r"[Ee]rror (while )?loading shared librar|GLIBC_[\d.]+' not found|ModuleNotFoundError"
+        r"|Cannot find module|ClassNotFoundException|Could not find or load main class",
+        "a library or module that it needs is missing in the container",
+        advice="add it to the image; a mount hides what the image has at its target",
+    ),
+    LogPattern(
+        "program-processor-too-old",
+        r"CPU does not support|requires a CPU with|Illegal instruction",
+        "it needs instructions that the node's processor lacks",
+        advice="use an image for older processors, or give the virtual machine its host's CPU type",
+    ),
+    LogPattern(
+        "program-not-found",
+        r"sh: .*: (command )?not found|: line \d+: .*: (command )?not found|tini.* failed: No such",
+        "the program $subject does not exist in the container",
+        _COMMAND,
+        "that it calls",
+    ),
+    LogPattern(
+        "log-name-unresolved",
+        r"no such host|bad address|ENOTFOUND|EAI_AGAIN|UnknownHost|Name or service not known"
+        r"|failure in name resolution|[Nn]ame does not resolve|not (be )?resolve|host not found"
+        r"|could not translate host name|Unknown (MySQL )?server host|server misbehaving",
+        "$subject does not resolve",
+        _HOST,
+        "a host name",
+        "a service's name resolves only in a network that both services share, and only while one "
+        "of its tasks runs and is healthy; the Swarm ignores depends_on",
+    ),
+    LogPattern(
+        "log-address-in-use",
+        r"(?i)address (already )?in use|EADDRINUSE",
+        "the port that it wants, $subject, is already in use",
+        _PORT,
+        "which it does not name",
+    ),
+    LogPattern(
+        "log-address-not-local",
+        r"(?i)cannot assign requested address|EADDRNOTAVAIL|address not available",
+        "it wants to use $subject, which the container does not have",
+        _ADDRESS,
+        "an address",
+        "a container has neither the node's address nor the service's: listen on 0.0.0.0",
+    ),
+    LogPattern(
+        "log-docker-socket",
+        r"not a swarm manager|Cannot connect to the Docker daemon|client version \S+ is too old",
+        "it cannot use the Docker API of this node",
+        advice="it needs a mount of /var/run/docker.sock, a client that is new enough for the "
+        "Engine, and for the Swarm's objects the constraint node.role==manager",
+    ),
+    LogPattern(
+        "log-connection-refused",
+        r"(?i)connection refused|ECONNREFUSED",
+        "its connection to $subject is refused",
+        _ADDRESS,
+        "another program",
+        "nothing listens there, or not yet; in a container, localhost is that container itself",
+    ),
+    LogPattern(
+        "log-connection-timeout",
+        r"(?i)connect(ion)? timed? ?out|i/o timeout|ETIMEDOUT|no route to host|E(HOST|NET)UNREACH"
+        r"|network is unreachable",
+        "it does not reach $subject",
+        _ADDRESS,
+        "another host",
+    ),
+    LogPattern(
+        "log-login-refused",
+        r"(?i)authentication failed|access denied for user|WRONGPASS|NOAUTH",
+        "another program refuses its login",
+        advice="a database keeps the password with which its volume was first set up",
+    ),
+    LogPattern(
+        "log-certificate",
+        r"x509: |(?i:certificate.verify.failed|certificate has expired)|PKIX path",
+        "it does not accept a TLS certificate",
+    ),
+    LogPattern(
+        "log-read-only",
+        r"(?i)read-only file system|EROFS",
+        "it may not write $subject, which is read-only",
+        _PATH,
+        "a path",
+    ),
+    LogPattern(
+        "log-capability-missing",
+        r"(?i)^[^/]*operation not permitted[^/]*$|\(are you root\?\)|\(you must be root\)"
+        r"|\bmount\b.*(not permitted|permission denied)",
+        "it may not make a system call, for which it probably lacks a capability",
+        advice="the Swarm ignores `privileged`, `devices` and `security_opt` in a stack's file; "
+        "`cap_add` works, and so does a plain container",
+    ),
+    LogPattern(
+        "log-permission-denied",
+        r"(?i)permission denied|\bEACCES\b|operation not permitted|\bEPERM\b|not writ(e)?able"
+        r"|AccessDeniedException|wrong ownership",
+        "it is denied permission for $subject",
+        _PATH,
+        "a file, a port or a system call",
+    ),
+    LogPattern(
+        "log-no-space",
+        r"(?i)no space left on device|ENOSPC|disk quota exceeded",
+        "there is no space left for $subject",
+        _PATH,
+        "what it writes",
+        "a disk or a tmpfs is full; /dev/shm has 64 MB unless a tmpfs is mounted there",
+    ),
+    LogPattern(
+        "log-limit-reached",
+        r"(?i)too many open files|EMFILE|can(no|')t fork|fork: .*unavailable|pthread_create"
+        r"|(create|start) (new )?(native |OS )?thread|max_map_count|max file descriptors",
+        "it has reached a limit on open files, processes or memory maps",
+        advice="the limit is one of the service's ulimits, its pids limit, or the node's",
+    ),
+    LogPattern(
+        "log-out-of-memory",
+        r"(?i)out ?of ?memory|cannot allocate memory|MemoryError",
+        "it has run out of memory",
+        advice="the limit is the program's own, such as its heap size, or the service's",
+    ),
+    LogPattern(
+        "log-data-locked",
+        r"(?i)(unable to|could not|cannot|can't|failed to) (\w+ )?lock|lock file .* exists"
+        r"|database is locked",
+        "another process holds the lock on its data",
+        advice="two tasks on one node share a volume, also during an update with start-first",
+    ),
+    LogPattern(
+        "log-setting-missing",
+        r"(?i)(variable|password|secret)\b.{0,60}(not (set|specified|defined)|is required|missing)"
+        r"|(missing|required) (\w+ )?(environment|env) var|unbound variable|parameter not set"
+        r"|need to specify one of",
+        "a variable or a password that it needs is not set",
+        advice="`docker stack deploy` does not read .env, and a secret is a file, not a variable",
+    ),
+    LogPattern(
+        "log-file-missing",
+        r"(?i)no such file or directory|ENOENT|FileNotFound|is a directory",
+        "$subject is missing, or is not a file",
+        _PATH,
+        "a file that it needs",
+    ),
+    LogPattern(
+        "log-arguments-refused",
+        r"(?i)(unknown|unrecognized|invalid|illegal) (option|flag|argument|command)"
+        r"|flag provided but not defined",
+        "it does not accept its arguments",
+    ),
+    LogPattern(
+        "log-syntax-error",
+        r"(?i)syntax ?error|unknown directive|(error|failed) (parsing|to parse)|yaml: line",
+        "it cannot parse $subject",
+        _PATH,
+        "its configuration or a script",
+    ),
+)
+
+
+def trouble_in_log(lines: Sequence[str]) -> LogTrouble | None:
+    """Return the trouble in the last line that shows any."""
+    for whole_line in reversed(lines[-MAX_LINES:]):
+        line = _TIME.sub("", whole_line[:MAX_LINE_LENGTH])  # it would pass for a port
+        for known in _PATTERNS:
+            if re.search(known.pattern, line):
+                subject = _subject(known, line)
+                text = Template(known.text).substitute(subject=subject or known.default_subject)
+                return LogTrouble(known.kind, text, subject, known.advice)
+    return None
+
+
+def _subject(known: LogPattern, line: str) -> str:
+    line = redact(line).replace(f"://{REDACTED}@", "://")
+    line = re.sub(r"^\s*/\S+: (?=.*/)", "", line)  # a script's own name, before another path
+    for pattern in known.subject_patterns:
+        match = re.search(pattern, line)
+        if match:
+            return match[1].rstrip(".")
+    return ""

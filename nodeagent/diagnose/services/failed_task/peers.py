@@ -1,0 +1,104 @@
+"""Says what the Swarm's specs know of a name or an address that a task's program does not reach."""
+
+from __future__ import annotations
+
+import difflib
+import re
+from collections.abc import Sequence
+from dataclasses import replace
+
+from nodeagent.agent.features.service_failures.model import Explanation
+from nodeagent.agent.features.service_failures.swarm_objects import Service
+from nodeagent.agent.features.service_failures.task_error_text import printable
+from nodeagent.core.json_text import nested_object
+from nodeagent.diagnose.services.failed_task.context import STACK_LABEL, TaskContext
+from nodeagent.diagnose.services.failed_task.logs import MAX_LINE_LENGTH, MAX_LINES, trouble_in_log
+
+UNRESOLVED = "log-name-unresolved"
+_NOT_CONNECTED = ("log-connection-refused", "log-connection-timeout")
+_MIN_SIMILARITY = 0.7
+
+
+def with_peer_details(task: TaskContext, found: Explanation) -> Explanation:
+    """Return the explanation with the state of the service that the program has tried to reach."""
+    trouble = trouble_in_log(task.log_lines)
+    if trouble is None or trouble.kind not in (UNRESOLVED, *_NOT_CONNECTED):
+        return found
+    if found.kind not in (trouble.kind, "health-name-unresolved") or not task.services:
+        return found
+    own = Service(task.service_data)
+    services = [Service(data) for data in task.services]
+    host = trouble.subject.partition(":")[0].removeprefix("tasks.").lower()
+    host = host or _known_name_in_log(task, own, services)
+    if not host:
+        return found
+    peers = [each for each in services if host in (*_names(each), *_addresses(each))]
+    if not peers:
+        is_short_name = trouble.kind == UNRESOLVED and "." not in host
+        return _with_reason(found, _no_such_service(host, services)) if is_short_name else found
+    # Several stacks may use one alias.
+    peer = max(peers, key=lambda each: (_share_network(own, each), _stack(each) == _stack(own)))
+    return _with_peer(found, own, peer, host)
+
+
+def _with_peer(found: Explanation, own: Service, peer: Service, host: str) -> Explanation:
+    subject = f"the service {peer.name}"
+    if host != peer.name.lower():
+        subject = f"{host} is {subject}, which"
+    if peer.id != own.id and not _share_network(own, peer):
+        return _with_reason(found, f"{subject} has no network in common with {own.name}")
+    if nested_object(peer.data, "ServiceStatus").get("RunningTasks"):
+        line = f"{subject} shares a network with it, and has a running task now"
+        if found.kind in _NOT_CONNECTED:
+            line += ": check the port, and that it listens on 0.0.0.0"
+        return replace(found, evidence=(printable(line), *found.evidence))
+    if peer.id == own.id:
+        return _with_reason(found, "its own name resolves only once one of its tasks is healthy")
+    if not peer.is_global and not peer.replicas:
+        return _with_reason(found, f"{subject} is scaled to 0")
+    found = _with_reason(found, f"{subject} shares a network with it, but has no healthy task")
+    return replace(found, waits_for=peer.name)
+
+
+def _with_reason(found: Explanation, reason: str) -> Explanation:
+    return replace(found, cause=f"{found.cause}: {printable(reason)}")
+
+
+def _no_such_service(host: str, services: Sequence[Service]) -> str:
+    names = sorted({name for service in services for name in _names(service)})
+    nearest = difflib.get_close_matches(host, names, n=1, cutoff=_MIN_SIMILARITY)
+    return "no service has that name" + (f", and the nearest is {nearest[0]}" if nearest else "")
+
+
+def _known_name_in_log(task: TaskContext, own: Service, services: Sequence[Service]) -> str:
+    """Return another service's name from the line that shows the trouble; "" if it has none."""
+    names = {name for service in services for name in _names(service)} - _names(own)
+    line = next(each for each in reversed(task.log_lines[-MAX_LINES:]) if trouble_in_log([each]))
+    words: list[str] = re.findall(r"[\w-]+", line[:MAX_LINE_LENGTH].lower())
+    return next((word for word in words if word in names), "")
+
+
+def _names(service: Service) -> set[str]:
+    names = {service.name}
+    for network in service.template.get("Networks") or ():
+        names.update(network.get("Aliases") or ())
+    return {name.lower() for name in names}
+
+
+def _addresses(service: Service) -> set[str]:
+    virtual_ips = nested_object(service.data, "Endpoint").get("VirtualIPs") or ()
+    return {(each.get("Addr") or "").partition("/")[0] for each in virtual_ips}
+
+
+def _stack(service: Service) -> object:
+    return nested_object(service.spec, "Labels").get(STACK_LABEL)
+
+
+def _share_network(one: Service, other: Service) -> bool:
+    return bool(_network_ids(one) & _network_ids(other))
+
+
+def _network_ids(service: Service) -> set[str]:
+    """Clients before API 1.25 put the networks beside the template."""
+    networks = service.template.get("Networks") or service.spec.get("Networks") or ()
+    return {network.get("Target") for network in networks}

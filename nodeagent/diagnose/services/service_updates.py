@@ -1,0 +1,113 @@
+"""Explains updates that are paused or were rolled back (swarmkit updater.go)."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+from nodeagent.agent.features.service_failures.model import (
+    Explanation,
+    ServiceFailure,
+    rollback_command,
+    update_command,
+)
+from nodeagent.agent.features.service_failures.swarm_objects import (
+    Service,
+    Swarm,
+    is_same_template,
+    read_time,
+)
+from nodeagent.core.durations import HOUR_S
+from nodeagent.diagnose.services import ended_tasks
+
+ROLLBACK_SHOWN_S = HOUR_S  # the state stays until the next update, though the service runs
+_NO_HISTORY = "a new task ended, of which the Swarm has kept no record"
+
+
+def explain_paused_update(
+    swarm: Swarm, service: Service, failures: Sequence[ServiceFailure]
+) -> list[ServiceFailure]:
+    """Return the failures of a service whose update is paused, given those of its tasks."""
+    action = "rollback" if service.update_state == "rollback_paused" else "update"
+    symptom = f"has a paused {action}"
+    has_old_tasks = any(
+        task.is_active and not is_same_template(task.spec, service.template, but_for="Placement")
+        for task in service.tasks
+    )
+    lasting = [failure for failure in failures if not failure.is_transient]
+    if lasting:
+        return [
+            replace(
+                failure,
+                symptom=f"{symptom}, and {failure.symptom}",
+                explanation=_with_way_out(swarm, service, failure.explanation, has_old_tasks),
+            )
+            for failure in lasting
+        ]
+    if not has_old_tasks:
+        return list(failures)  # nothing is left to update
+    ended = [task for task in service.tasks if task.has_ended and service.is_current(task)]
+    found = ended_tasks.explain_tasks(swarm, service, ended, symptom) or [
+        _without_history(service, "update-paused", symptom)
+    ]
+    has_recovered = not failures and any(
+        swarm.is_running(task) and service.is_current(task) for task in service.tasks
+    )
+    explanation = _with_way_out(swarm, service, found[0].explanation, has_old_tasks)
+    if has_recovered:
+        advice = f"a later task of the new spec runs; the fix resumes the {action}"
+        explanation = replace(
+            explanation,
+            evidence=(*explanation.evidence, advice),
+            fix=(update_command(service.name),),
+        )
+    return [replace(found[0], explanation=explanation, severity="warn")]
+
+
+def _with_way_out(
+    swarm: Swarm, service: Service, explanation: Explanation, has_old_tasks: bool
+) -> Explanation:
+    """Have the fix end the pause: any update resumes, even one that changes nothing."""
+    if not explanation.fix and ended_tasks.can_roll_back(swarm, service):
+        return replace(explanation, fix=(rollback_command(service.name),))
+    if explanation.fix and has_old_tasks:
+        return ended_tasks.with_new_tasks(service, explanation)
+    return explanation
+
+
+def explain_rollback(swarm: Swarm, service: Service) -> list[ServiceFailure]:
+    """Return why the Swarm has recently rolled an update back, if it has."""
+    completed_at = read_time(service.update_status.get("CompletedAt"))
+    is_over = service.update_state == "rollback_completed"
+    if is_over and swarm.now - completed_at > ROLLBACK_SHOWN_S:
+        return []
+    started_at = read_time(service.update_status.get("StartedAt"))
+    ended = [
+        task
+        for task in service.tasks
+        if task.has_ended and task.created_at >= started_at and not service.is_current(task)
+    ]
+    symptom = "was rolled back to its previous spec, because its update failed"
+    found = ended_tasks.explain_tasks(swarm, service, ended, symptom) or [
+        _without_history(service, "update-rolled-back", symptom)
+    ]
+    failures = []
+    for failure in found:
+        # The spec that has failed is gone, so no update of the present one mends it.
+        explanation = failure.explanation
+        updates = list(filter(ended_tasks.updates_service, explanation.fix))
+        evidence = (
+            *explanation.evidence,
+            "the update has to be deployed again once that is mended",
+            *(f"with that update: {command}" for command in updates),
+        )
+        fix = tuple(command for command in explanation.fix if command not in updates)
+        explanation = replace(explanation, evidence=evidence, fix=fix)
+        failures.append(replace(failure, explanation=explanation, severity="warn"))
+    return failures
+
+
+def _without_history(service: Service, kind: str, symptom: str) -> ServiceFailure:
+    evidence = (f"the Swarm says: {service.update_status.get('Message')}",)
+    explanation = Explanation(kind=kind, cause=_NO_HISTORY, evidence=evidence)
+    return ServiceFailure(service=service.name, symptom=symptom, explanation=explanation)

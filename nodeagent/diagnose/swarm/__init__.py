@@ -1,0 +1,1 @@
+"""The checks `swarm.*`: of this node's membership, its overlay networks, and the backups."""

@@ -1,0 +1,43 @@
+"""Checks that the cluster could be restored if it were lost now."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from nodeagent.agent.features.backups import missing_volumes, retention, status_text
+from nodeagent.diagnose.common_facts import BACKUPS, CLOCK, SPEC, STATUS
+from nodeagent.shared.findings import Check, Facts, Finding, note, warning
+from nodeagent.shared.records.backup_records import BackupSummary
+
+
+def _check_backups(facts: Facts) -> Iterator[Finding]:
+    """Find backups that are overdue, not sent, incomplete or about to be deleted.
+
+    Only a ready node learns of new backups, and only a server can do something about them.
+    """
+    summary = BackupSummary.parse(facts.if_collected(BACKUPS.name, ""))
+    if summary is None or facts[SPEC].get("role") != "server":
+        return
+    if facts[STATUS].get("state") != "ready":
+        return
+    now = facts[CLOCK]["now"]
+    yield from _check_last_backup(summary, now)
+    if summary.expiring:
+        yield warning(cause=status_text.describe_expiring(summary, now), is_persistent=True)
+    if summary.volumes:
+        yield note(cause=missing_volumes.sentence(summary.volumes))
+
+
+def _check_last_backup(summary: BackupSummary, now: float) -> Iterator[Finding]:
+    is_unsent = summary.has_command and summary.sent_at < summary.taken_at
+    is_unsent &= status_text.is_overdue(summary, summary.sent_at, now)
+    if status_text.is_backup_overdue(summary, now) or (summary.error and is_unsent):
+        cause = f"backups: {status_text.message(summary, now)}"
+    elif retention.BEFORE_COMMAND in summary.error:  # the spec's key of the command that failed
+        cause = "the last backup lacks your files, for backups.before has failed"
+    else:
+        return
+    yield warning(cause=cause, fix=("nodeagent backup --now",), is_persistent=True)
+
+
+CHECKS = (Check("swarm.backups", "swarm", "the cluster has a recent backup", _check_backups),)

@@ -1,0 +1,182 @@
+"""Finds out whether containers reach those on other nodes, by pings over the overlay networks.
+
+The Engine keeps a network namespace for each overlay network, whose FDB and neighbour tables say
+which address is on which node. The source takes an address on each other node from these, and pings
+it from a local namespace in the same network. It creates no container and no network.
+
+Only real traffic reveals a firewall that drops VXLAN (UDP 4789), or a network whose MTU is too
+small for VXLAN's packets: in both cases all nodes stay ready.
+"""
+
+from __future__ import annotations
+
+from ipaddress import IPv4Interface, IPv4Network, ip_address
+from typing import NamedTuple
+
+from nodeagent.core import json_text, paths
+from nodeagent.core.errors import HostError
+from nodeagent.diagnose.collect import DEEP_TIMEOUT_S, Context, FactSource, map_concurrently
+from nodeagent.machine.model import JsonObject
+from nodeagent.machine.probes.protocol import Probes
+
+NAMESPACES = "/run/docker/netns"  # the Engine's; an overlay network's has a hyphen in its name
+MAX_TARGETS = 30  # that are probed: each is one node in one network
+MAX_DEEP_TARGETS = 200
+MAX_ENDPOINTS = 3  # that are tried for each target
+MIN_PACKET_BYTES = 500  # a size that every network carries
+PACKET_SIZES = (1410, 1400, 1350, 1230)  # common MTUs of clouds and tunnels, less VXLAN's overhead
+HEADER_BYTES = 28  # of IP and ICMP
+
+
+class LocalAttachment(NamedTuple):
+    """A local interface in an overlay network, from which pings are sent."""
+
+    namespace: str  # a namespace of this node that is in the network
+    mtu: int  # of the interface there
+
+
+class RemoteEndpoint(NamedTuple):
+    """A container's address on another node, and the local interface to ping it from."""
+
+    node: str
+    address: str
+    attachment: LocalAttachment
+
+
+def _probe_overlays(context: Context) -> JsonObject:
+    """Return, for each node in each network, an address, the MTU and the largest packet answered.
+
+    That size is 0 if no ping is answered.
+    """
+    probes = context.probes
+    endpoints = (
+        _remote_endpoints(context) if probes.stat(NAMESPACES) else {}
+    )  # `stat` raises unless run as root
+    targets = sorted(endpoints)[: MAX_DEEP_TARGETS if context.is_deep else MAX_TARGETS]
+    errors: list[HostError] = []
+
+    def probe_target(name: str) -> JsonObject:
+        try:
+            return _probe_node(probes, endpoints[name][:MAX_ENDPOINTS])
+        except HostError as error:
+            errors.append(error)
+            return {}
+
+    results = map_concurrently(probe_target, targets, DEEP_TIMEOUT_S)
+    if errors and context.is_deep:
+        raise errors[0]
+    if errors:
+        return {}  # ping is not installed, for example
+    return {
+        "nodes": [results[name] for name in targets if results.get(name)],
+        "left_out": len(endpoints) - len(targets),
+    }
+
+
+def _remote_endpoints(context: Context) -> dict[str, list[RemoteEndpoint]]:
+    """Return the endpoints on other nodes by `NODE NETWORK`, from the Engine's tables."""
+    probes = context.probes
+    namespaces = probes.glob(f"{NAMESPACES}/*")
+    overlays = [namespace for namespace in namespaces if "-" in namespace]
+    sandboxes = [namespace for namespace in namespaces if "-" not in namespace]
+    if not context.is_deep and context.mode != "classic":
+        sandboxes = [namespace for namespace in sandboxes if "_" in namespace]  # ingress_sbox, lb_…
+    attachments = _local_attachments(probes, sandboxes) if overlays else {}
+    endpoints: dict[str, list[RemoteEndpoint]] = {}
+    for overlay in overlays:
+        nodes = _nodes_by_mac(probes, overlay)
+        for neighbour in _query_namespace(probes, overlay, "ip -j neighbour") if nodes else ():
+            node = nodes.get(neighbour.get("lladdr", ""))
+            for network, attachment in attachments.items():
+                if node and ip_address(neighbour["dst"]) in network:
+                    endpoint = RemoteEndpoint(node, neighbour["dst"], attachment)
+                    endpoints.setdefault(f"{node} {network}", []).append(endpoint)
+    return endpoints
+
+
+def _nodes_by_mac(probes: Probes, overlay: str) -> dict[str, str]:
+    """Return the other nodes of an overlay network by the MAC addresses of their containers."""
+    nodes = {}
+    for entry in _query_namespace(probes, overlay, "bridge -j fdb"):
+        if "dst" in entry:
+            nodes[entry["mac"]] = entry["dst"]
+    return nodes
+
+
+def _local_attachments(probes: Probes, namespaces: list[str]) -> dict[IPv4Network, LocalAttachment]:
+    """Return a local interface in each network.
+
+    The last namespace wins: ingress_sbox or lb_…, which are the Engine's own and have no firewall.
+    """
+    attachments = {}
+    for namespace in namespaces:
+        if namespace.endswith("/default"):  # the machine's own
+            continue
+        for link in _query_namespace(probes, namespace, "ip -j -4 address"):
+            attachment = LocalAttachment(namespace, link["mtu"])
+            for address in link["addr_info"]:
+                interface = IPv4Interface(f"{address['local']}/{address['prefixlen']}")
+                attachments[interface.network] = attachment
+    return attachments
+
+
+def _query_namespace(probes: Probes, namespace: str, command: str) -> list[JsonObject]:
+    """Run an iproute2 command in a namespace, and return its JSON output.
+
+    Returns [] if the namespace is gone; its file stays for a while.
+    """
+    try:
+        output = probes.run("nsenter", f"--net={namespace}", *command.split())
+    except HostError:
+        return []
+    return list(json_text.parse(output or "[]"))
+
+
+def _probe_node(probes: Probes, endpoints: list[RemoteEndpoint]) -> JsonObject:
+    """Ping a node's endpoints, and return the result; {} if the node itself is down.
+
+    Several endpoints are tried, because a container may be gone, or may not answer pings.
+    """
+    if _is_ping_answered(probes, endpoints[0], endpoints[0].attachment.mtu):
+        return _ping_result(endpoints[0], endpoints[0].attachment.mtu)
+    if probes.connect(endpoints[0].node, paths.ENGINE_GOSSIP_PORT, 1.0) != "connected":
+        return {}
+    for endpoint in endpoints:
+        if _is_ping_answered(probes, endpoint, MIN_PACKET_BYTES):
+            return _ping_result(endpoint, _largest_answered_size(probes, endpoint))
+    return _ping_result(endpoints[0], 0)
+
+
+def _largest_answered_size(probes: Probes, endpoint: RemoteEndpoint) -> int:
+    """Return the size of the largest ping that a reachable endpoint answers."""
+    for size in (
+        endpoint.attachment.mtu,
+        *(size for size in PACKET_SIZES if size < endpoint.attachment.mtu),
+    ):
+        if _is_ping_answered(probes, endpoint, size):
+            return size
+    return MIN_PACKET_BYTES
+
+
+def _ping_result(endpoint: RemoteEndpoint, size: int) -> JsonObject:
+    return {
+        "node": endpoint.node,
+        "address": endpoint.address,
+        "mtu": endpoint.attachment.mtu,
+        "most": size,
+    }
+
+
+def _is_ping_answered(probes: Probes, endpoint: RemoteEndpoint, size: int) -> bool:
+    """Whether a ping of `size` bytes is answered; a lost one is sent again.
+
+    If the kernel knows of a smaller path MTU, it fragments the packet, as it would for any program.
+    """
+    data_bytes = size - HEADER_BYTES
+    ping = f"ping -nq -c 1 -i 0.3 -w 1 -M want -s {data_bytes} {endpoint.address} || [ $? = 1 ]"
+    net_option = f"--net={endpoint.attachment.namespace}"
+    report = probes.run("nsenter", net_option, "sh", "-c", ping, timeout_s=4)
+    return ", 0 received" not in report
+
+
+SOURCES = (FactSource("swarm.overlay", _probe_overlays, is_slow=True),)

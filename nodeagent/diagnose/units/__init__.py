@@ -1,0 +1,1 @@
+"""The checks `unit.*` of systemd's units, and `ci.*` of cloud-init."""

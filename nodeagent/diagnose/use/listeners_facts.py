@@ -1,0 +1,182 @@
+"""Finds published ports behind which no program listens, from each container's /proc/PID/net."""
+
+from __future__ import annotations
+
+import contextlib
+import ipaddress
+import re
+import struct
+from collections.abc import Iterator
+from typing import NamedTuple, TypedDict
+
+from nodeagent.core import paths
+from nodeagent.core.errors import HostError
+from nodeagent.core.json_text import nested_object
+from nodeagent.diagnose.collect import Context, FactSource, parse_json_object
+from nodeagent.diagnose.engine.config_facts import data_root
+from nodeagent.diagnose.engine.facts import query_engine
+from nodeagent.diagnose.use.workloads_facts import read_containers
+from nodeagent.machine.docker.published_ports_from_disk import CONFIG_FILE
+from nodeagent.machine.docker.stored_containers import StoredContainer
+from nodeagent.machine.model import JsonObject
+
+STARTUP_S = 30.0  # databases listen on loopback, or not at all, while they set themselves up
+MAX_CONTAINERS = 100
+MAX_REPORTED = 10  # containers
+FIRST_EPHEMERAL_PORT = 32768  # ip_local_port_range; a UDP socket from there on is a client's
+EMBEDDED_DNS = "127.0.0.11"  # the Engine's own sockets in a container
+# A socket without a peer, in state LISTEN or, for UDP, CLOSE (docs.kernel.org, proc_net_tcp).
+_SOCKET_PATTERNS = {
+    protocol: re.compile(rf"(?m)^ *\d+: (\w{{8}}|\w{{32}}):([0-9A-F]{{4}}) 0+:0000 {state} ")
+    for protocol, state in (("tcp", "0A"), ("udp", "07"))
+}
+_INGRESS_PORT = re.compile(r"Target: (\d+), Publish: (\d+)")  # moby daemon/libnetwork/agent.go
+
+
+class Target(NamedTuple):
+    """A port of a container to which published ports lead."""
+
+    port: int
+    protocol: str  # tcp | udp; "" for ingress, where the Engine does not tell a worker
+    mode: str  # host | ingress
+
+
+class Listener(NamedTuple):
+    address: str
+    port: int
+    is_loopback: bool
+
+
+class DeadPort(TypedDict):
+    """A port of a container on which nothing listens that other machines could reach."""
+
+    container: str
+    service: str
+    target: int
+    protocol: str
+    mode: str
+    published: list[int]  # the ports that lead there; 0 for one that the Engine chooses
+    loopback: str  # the loopback address on which the program listens at `target`; or ""
+    other_ports: list[int]  # on which it listens, and to which no published port leads
+    has_live_port: bool  # another of its published ports leads to a listener
+
+
+def _find_dead_ports(context: Context) -> list[DeadPort]:
+    if not context.probes.is_root() or not context.is_active(paths.ENGINE_UNIT):
+        return []
+    started_before = context.probes.clock()["now"] - STARTUP_S
+    containers = [
+        container
+        for container in context.cached(read_containers)
+        if container["state"] == "running"
+        and container["began_at"] < started_before
+        and (container["ports"] or "ingress" in container["networks"])
+        and not (container["service"] and container["is_told_to_stop"])
+    ]
+    by_owner: dict[str, list[DeadPort]] = {}  # one task stands for its service
+    for container in containers[:MAX_CONTAINERS]:
+        owner = container["service"] or container["id"]
+        if owner not in by_owner and len(by_owner) < MAX_REPORTED:
+            ports = list(_dead_ports(context, container))
+            if ports and _has_started(context, container):
+                by_owner[owner] = ports
+    return [port for ports in by_owner.values() for port in ports]
+
+
+def _dead_ports(context: Context, container: StoredContainer) -> Iterator[DeadPort]:
+    targets = _host_mode_targets(context, container) | _ingress_targets(context, container)
+    listeners: dict[str, list[Listener]] = {}
+    for protocol in _SOCKET_PATTERNS:
+        if any(target.protocol in (protocol, "") for target in targets):
+            listeners[protocol] = read_listeners(context, container["pid"], protocol)
+    target_ports = {target.port for target in targets}
+    reachable: set[int] = set()
+    for sockets in listeners.values():
+        reachable.update(each.port for each in sockets if not each.is_loopback)
+
+    for target, published in targets.items():
+        protocols = [target.protocol] if target.protocol else list(listeners)
+        sockets = [each for protocol in protocols for each in listeners[protocol]]
+        on_target = [each for each in sockets if each.port == target.port]
+        if any(not each.is_loopback for each in on_target):
+            continue
+        protocol = target.protocol or "tcp"
+        others = {each.port for each in listeners[protocol] if not each.is_loopback}
+        if protocol == "udp":
+            others = {port for port in others if port < FIRST_EPHEMERAL_PORT}
+        yield {
+            "container": container["name"],
+            "service": container["service"],
+            "target": target.port,
+            "protocol": protocol,
+            "mode": target.mode,
+            "published": published,
+            "loopback": on_target[0].address if on_target else "",
+            "other_ports": sorted(others - target_ports),
+            "has_live_port": bool(reachable & target_ports),
+        }
+
+
+def _host_mode_targets(context: Context, container: StoredContainer) -> dict[Target, list[int]]:
+    """Return the ports of this machine that lead to each port of a container."""
+    if not container["ports"] or "host" in container["networks"]:
+        return {}
+    directory = f"{context.cached(data_root)}/containers/{container['id']}"
+    config = parse_json_object(context.read_text(f"{directory}/{CONFIG_FILE}"))
+    host_config = parse_json_object(context.read_text(f"{directory}/hostconfig.json"))
+    requested = nested_object(host_config, "PortBindings")
+    targets = {}
+    for name, bindings in nested_object(config, "NetworkSettings", "Ports").items():
+        port, _, protocol = name.partition("/")
+        if bindings and protocol in _SOCKET_PATTERNS:
+            numbers = [each["HostPort"] for each in requested.get(name) or bindings]
+            published = {int(number) if number.isdecimal() else 0 for number in numbers}
+            targets[Target(int(port), protocol, "host")] = sorted(published)
+    return targets
+
+
+def _ingress_targets(context: Context, container: StoredContainer) -> dict[Target, list[int]]:
+    """Return the ports of the routing mesh that lead to each port of a task."""
+    targets: dict[Target, list[int]] = {}
+    if "ingress" in container["networks"]:
+        service = nested_object(context.cached(_read_ingress), "Services", container["service"])
+        for port, published in _INGRESS_PORT.findall(" ".join(service.get("Ports") or ())):
+            targets.setdefault(Target(int(port), "", "ingress"), []).append(int(published))
+    return targets
+
+
+def _read_ingress(context: Context) -> JsonObject:
+    """Return the network `ingress` with its services, which workers know too."""
+    with contextlib.suppress(HostError):
+        return dict(query_engine(context, "/networks/ingress?verbose=true"))
+    return {}
+
+
+def read_listeners(context: Context, pid: int, protocol: str) -> list[Listener]:
+    listeners = []
+    for file in (protocol, f"{protocol}6"):
+        table = ""
+        with contextlib.suppress(HostError):  # the process has just exited
+            table = context.read_text(f"/proc/{pid}/net/{file}")
+        for digits, port in _SOCKET_PATTERNS[protocol].findall(table):
+            # Each word of 32 bits is printed as a number, in the machine's byte order.
+            words = [int(word, 16) for word in re.findall(".{8}", digits)]
+            address = ipaddress.ip_address(struct.pack(f"={len(words)}I", *words))
+            address = getattr(address, "ipv4_mapped", None) or address
+            if str(address) != EMBEDDED_DNS:
+                listeners.append(Listener(str(address), int(port, 16), address.is_loopback))
+    return listeners
+
+
+def _has_started(context: Context, container: StoredContainer) -> bool:
+    """Whether it still runs, and its health check is not in its start period."""
+    try:
+        state = nested_object(query_engine(context, f"/containers/{container['id']}/json"), "State")
+    except HostError:
+        return False
+    is_starting = nested_object(state, "Health").get("Status") == "starting"
+    return state.get("Pid") == container["pid"] and not is_starting
+
+
+DEAD_PORTS = FactSource("try.listeners", _find_dead_ports, is_slow=True)
+SOURCES = (DEAD_PORTS,)

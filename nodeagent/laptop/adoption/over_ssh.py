@@ -1,0 +1,305 @@
+"""Adopts a Swarm from the owner's computer, over SSH.
+
+As with `bootstrap`, what is left to do follows from what each machine reports, so the same command
+continues after an interruption. The owner gets the same directory, too.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from pathlib import Path
+
+from nodeagent.agent.steps.node.adopted_engine import Adoption
+from nodeagent.core import paths
+from nodeagent.core.errors import HostError, LoginError, RefusedError
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.laptop.adoption import inspect_machine
+from nodeagent.laptop.adoption.assess_swarm import CONSUL_PORTS, AdoptionCandidate, SwarmSurvey
+from nodeagent.laptop.adoption.inspect_machine import SwarmMachineFacts
+from nodeagent.laptop.bootstrap.bootstrap import Bootstrap, BootstrapRequest
+from nodeagent.laptop.directory import cluster_key, directory_entries
+from nodeagent.laptop.machine_lists import machine_list
+from nodeagent.laptop.machine_lists.machine_list import Target
+from nodeagent.laptop.ssh.ssh_installer import COMMAND_TIMEOUT_S
+from nodeagent.laptop.user_data import cloud_config
+from nodeagent.laptop.user_data.cloud_config import StagedFile
+from nodeagent.machine.model import SwarmNode
+from nodeagent.shared import swarm_nodes
+from nodeagent.spec import spec
+from nodeagent.spec.spec import Cluster, Spec
+
+NODE_TIMEOUT_S = 1500.0  # for one node to be drained, to restart its Engine and to be ready
+
+
+@frozen_dataclass
+class Adopter:
+    """Adopts the machines of one Swarm, applies their options, or releases them again."""
+
+    ssh: Bootstrap
+    name: str  # the cluster's
+    print_paragraph: Callable[[str], None]
+
+    # -- inspection
+
+    def survey(self, given_targets: Sequence[Target], *, finds_others: bool = True) -> SwarmSurvey:
+        """Inspect these machines and, if it `finds_others`, all that their Swarm lists.
+
+        The others are reached at their Swarm addresses, with the user name of the first machine.
+        Raises RefusedError if these machines are not all in one Swarm, or none of them is a
+        manager.
+        """
+        self.ssh.shell.add_targets(given_targets)
+        answers = self.ssh.installer.in_parallel(self._inspect, given_targets)
+        by_id: dict[str, tuple[Target, SwarmMachineFacts]] = {}
+        for target, answer in zip(given_targets, answers, strict=True):
+            if isinstance(answer, SwarmMachineFacts):
+                by_id[answer.node_id] = (target, answer)
+        manager = _find_manager(given_targets, answers)
+        listed = {node.id for node in manager.nodes}
+        for target, inspected in by_id.values():
+            if inspected.node_id not in listed:
+                raise RefusedError(
+                    f"{target.name} is not in Swarm {manager.swarm_id} (its Engine says: "
+                    f"{inspected.state or 'nothing'}): take it out of the list, or fix that"
+                )
+        left_out = {node.id: node.state for node in manager.nodes if node.id not in by_id}
+        # Not only those that are ready: after its restart, a manager lists all others as unknown.
+        others = [
+            node for node in manager.nodes if node.id in left_out and node.state != swarm_nodes.DOWN
+        ]
+        if not finds_others:
+            others = []
+        logins = [_login_target(node, given_targets[0]) for node in others]
+        self.ssh.shell.add_targets(
+            each for each in logins if machine_list.LOGIN.fullmatch(each.ssh)
+        )
+        for node, login, answer in zip(
+            others, logins, self.ssh.installer.in_parallel(self._inspect, logins), strict=True
+        ):
+            if isinstance(answer, SwarmMachineFacts) and answer.node_id == node.id:
+                by_id[node.id] = (login, answer)
+                del left_out[node.id]
+            else:
+                left_out[node.id] = f"not reached at {login.ssh}; name its login in a list"
+        members = [
+            _make_candidate(*by_id[node.id], node) for node in manager.nodes if node.id in by_id
+        ]
+        members.sort(key=lambda member: (not member.is_server, member.name))
+        return SwarmSurvey(manager, members, left_out)
+
+    def _inspect(self, target: Target) -> SwarmMachineFacts | LoginError:
+        # The address may come from a manager, which can report anything.
+        if not machine_list.LOGIN.fullmatch(target.ssh):
+            return LoginError("log in to", target.name, "it has no address")
+        try:
+            files = (str(paths.CLOUD_INIT_SCRIPT), str(paths.ADOPTED))
+            return inspect_machine.parse_facts(
+                target.ssh, self.ssh.installer.ask(target, inspect_machine.INSPECT_SCRIPT, *files)
+            )
+        except LoginError as error:
+            return error
+
+    # -- adoption
+
+    def adopt(
+        self, survey: SwarmSurvey, find_program: Callable[[str], Path], *, is_plan: bool
+    ) -> None:
+        """Report the findings and the plan, and carry it out unless `is_plan`.
+
+        Raises RefusedError before anything is changed, and HostError.
+        """
+        survey.check()
+        processor = survey.servers[0].facts.processor
+        for member in survey.new_members:
+            if member.facts.processor != processor:
+                raise RefusedError(
+                    f"{member.name} has another kind of processor ({member.facts.processor}) than "
+                    f"{survey.servers[0].name}, and all machines get the same program: take it "
+                    "out of the Swarm, or adopt each machine by hand"
+                )
+        all_targets = tuple(member.target for member in survey.members)
+        request = BootstrapRequest(self.name, all_targets, find_program)
+        running = [server.target for server in survey.servers if server.facts.is_installed]
+        cluster = None if running else self._new_cluster(survey, request)
+        for paragraph in survey.describe(cluster):
+            self.print_paragraph(paragraph)
+        if is_plan:
+            return
+
+        targets = [member.target for member in survey.new_members]
+        if cluster is None:
+            staged = self.ssh.files_from_server(running[0], targets)
+        else:
+            staged = self.ssh.files_for_first_nodes(request, targets, cluster, processor)
+        # Servers are ready only together.
+        for group in (survey.servers, *([each] for each in survey.members if not each.is_server)):
+            for member in group:
+                if not member.facts.is_installed:
+                    files = _files_to_install(survey, member, staged[member.target.role])
+                    self.ssh.installer.install(member.target, files)
+            for member in group:
+                self.ssh.installer.wait_ready(member.target)
+        self.ssh.write_user_data(request.servers[0])
+        self._write_directory(all_targets, request.servers[0])
+
+    def _write_directory(self, nodes: Sequence[Target], server: Target) -> None:
+        """Write cluster.yaml from this server's spec, and add the nodes to the list."""
+        script = f"cat {paths.SPEC}"
+        text = self.ssh.shell.run(server.ssh, script, timeout_s=COMMAND_TIMEOUT_S)
+        servers_spec = spec.parse(text, f"{server.name}:{paths.SPEC}", Spec)
+        directory_entries.complete_directory(self.ssh.directory, servers_spec, nodes)
+        listed = self.ssh.directory.machines()
+        names = {machine.name for machine in listed}
+        new_nodes = [node for node in nodes if node.name not in names]
+        self.ssh.directory.write_machines([*listed, *new_nodes])
+
+    def _new_cluster(self, survey: SwarmSurvey, request: BootstrapRequest) -> Cluster:
+        """Return the cluster file: the owner's cluster.yaml, completed with what was found."""
+        defaults = survey.cluster(self.name)
+        cluster = self.ssh.cluster(request, defaults)
+        if cluster.consul.port_offset is None:  # even if the file has other `consul` keys
+            consul = replace(cluster.consul, port_offset=defaults.consul.port_offset)
+            cluster = replace(cluster, consul=consul)
+        if cluster.ports.is_cluster_closed:  # the first node would cut off those that follow
+            raise RefusedError(
+                f"take ports.cluster out of {self.name}/cluster.yaml, and once all are "
+                f"adopted, put it back and run `nodeagent push {self.name}`"
+            )
+        self._check_ports(survey, cluster)
+        return cluster
+
+    def _check_ports(self, survey: SwarmSurvey, cluster: Cluster) -> None:
+        """Raise RefusedError where Consul could not listen, or a node would not reach a server."""
+        offset = cluster.consul.port_offset or 0
+        for member in survey.new_members:
+            taken = member.facts.ports.intersection(port + offset for port in CONSUL_PORTS)
+            if taken and not member.facts.is_node:
+                raise RefusedError(
+                    f"port {min(taken)} is taken on {member.name}: give consul.port_offset in "
+                    f"{self.name}/cluster.yaml, such as 1000"
+                )
+        ports = [port + offset for port in CONSUL_PORTS[:2]] + [paths.FILES_PORT]
+        # Where ufw is on, the installation opens them.
+        addresses = [each.target.address for each in survey.servers if not each.facts.has_ufw]
+        endpoints = [f"{address}:{port}" for address in addresses for port in ports]
+
+        def probe(target: Target) -> set[str]:
+            output = self.ssh.installer.ask(target, inspect_machine.PORT_PROBE_SCRIPT, *endpoints)
+            return set(output.split()).intersection(endpoints)
+
+        targets = [member.target for member in survey.members]
+        for target, closed in zip(
+            targets, self.ssh.installer.in_parallel(probe, targets), strict=True
+        ):
+            if closed:
+                raise RefusedError(
+                    f"{target.name} does not reach {min(closed)}: let TCP "
+                    f"{', '.join(map(str, ports))} and UDP {ports[1]} pass between the nodes"
+                )
+
+    # -- after the adoption
+
+    def apply_options(self, survey: SwarmSurvey) -> None:
+        """Apply the spec's options to the adopted nodes, one node at a time."""
+        for member in self._adopted_members(survey):
+            self._run_on_member(member, "give it its options", "nodeagent adopt --options")
+
+    def undo_adoption(self, survey: SwarmSurvey) -> None:
+        """Restore every node's original options while the cluster runs, then remove nodeagent."""
+        installed_names = [each.name for each in survey.members if each.facts.is_installed]
+        others = set(installed_names) - {member.name for member in self._adopted_members(survey)}
+        if others:
+            raise RefusedError(
+                f"{', '.join(sorted(others))} joined later: there, nodeagent leave comes first"
+            )
+        adopted = [member.target for member in self._adopted_members(survey)]
+        ssh = self.ssh
+        for notice in cluster_key.save_before_reset(ssh.directory, ssh.shell, adopted, ssh.pki):
+            ssh.say(notice)
+        for member in self._adopted_members(survey):
+            self._run_on_member(
+                member, "restore its original options", _IF_INSTALLED + "nodeagent adopt --as-found"
+            )
+        for member in self._adopted_members(survey):
+            self._run_on_member(member, "remove nodeagent", _RESET_SCRIPT)
+
+    def _adopted_members(self, survey: SwarmSurvey) -> list[AdoptionCandidate]:
+        """Return the adopted nodes of this cluster: workers first, the Swarm's leader last."""
+        members = [each for each in survey.members if each.facts.is_adopted]
+        return sorted(members, key=lambda each: (each.is_server, each.swarm_node.is_leader))
+
+    def _run_on_member(self, member: AdoptionCandidate, action: str, script: str) -> None:
+        self.ssh.say(f"{member.name}: {action}")
+        try:
+            self.ssh.shell.run(member.target.ssh, script, timeout_s=NODE_TIMEOUT_S)
+        except HostError as error:
+            raise HostError("go on with", member.name, error.cause) from error
+
+
+_IF_INSTALLED = f"[ ! -e {paths.IDENTITY} ] || "
+# An interrupted installation may have left only the staged files, and no launcher.
+_RESET_SCRIPT = f"""
+if [ -x {paths.LAUNCHER} ]; then exec {paths.LAUNCHER} reset --drop-secrets; fi
+rm -rf {paths.CLOUD_INIT_SCRIPT} {paths.PROGRAM} {paths.ADOPTED}
+rmdir {paths.STATE} 2>/dev/null || :
+"""
+
+
+def _find_manager(
+    given_targets: Sequence[Target], answers: Sequence[SwarmMachineFacts | LoginError]
+) -> SwarmMachineFacts:
+    """Return a manager that has a leader; raises LoginError or RefusedError without one."""
+    for answer in answers:
+        if isinstance(answer, SwarmMachineFacts) and answer.nodes:
+            return answer
+    for target, answer in zip(given_targets, answers, strict=True):
+        if isinstance(answer, LoginError):
+            raise answer
+        if answer.state == "locked":
+            raise RefusedError(f"the Swarm is locked on {target.name}: docker swarm unlock")
+    names = ", ".join(target.name for target in given_targets)
+    raise RefusedError(f"`docker node ls` fails on {names}: name a manager that has a quorum")
+
+
+def _login_target(node: SwarmNode, model: Target) -> Target:
+    """Return a node of the Swarm, to log in to with the user name and the port of `model`."""
+    user, at, _ = model.ssh.rpartition("@")
+    port = "" if model.login.port is None else f":{model.login.port}"
+    return Target(node.name, f"{user}{at}{node.address}{port}", node.address, "worker")
+
+
+def _make_candidate(
+    target: Target, inspected: SwarmMachineFacts, entry: SwarmNode
+) -> AdoptionCandidate:
+    """Return the machine with its role and its cluster address.
+
+    That address is the one named in the list, or else the node's address in the Swarm.
+    """
+    address = target.address
+    own_addresses = inspected.addresses
+    prefers_swarm_address = entry.address in own_addresses or address not in own_addresses
+    if prefers_swarm_address and not target.has_separate_address:
+        address = entry.address
+    target = replace(target, name=inspected.name, address=address, role="worker")
+    if entry.role == "manager":
+        target = replace(target, role="server")
+    return AdoptionCandidate(target, inspected, entry)
+
+
+def _files_to_install(
+    survey: SwarmSurvey, member: AdoptionCandidate, staged: Sequence[StagedFile]
+) -> list[StagedFile]:
+    """Return the files for a new machine, with its adoption record first."""
+    address = member.target.address
+    record = Adoption(member.swarm_node.id, address).dump()
+    if not _is_address_unambiguous(survey, member):
+        staged = cloud_config.with_setting(staged, "address", address)
+    return [StagedFile(str(paths.ADOPTED), 0o600, record), *staged]
+
+
+def _is_address_unambiguous(survey: SwarmSurvey, member: AdoptionCandidate) -> bool:
+    """Whether the cluster's network selects exactly one of this machine's addresses."""
+    networks = Counter(member.facts.addresses.values())
+    return survey.is_in_one_network and networks[member.facts.addresses[member.target.address]] == 1

@@ -1,0 +1,1 @@
+"""`nodeagent bootstrap` and `add`: turn existing machines into nodes."""

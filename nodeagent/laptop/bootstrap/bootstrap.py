@@ -1,0 +1,533 @@
+"""Turns existing machines into a cluster, over SSH (`nodeagent bootstrap`).
+
+Each machine gets the files that it would have found in its user-data, and continues by itself from
+there. The program is uploaded to one server, from which the others fetch it. The owner gets the
+cluster's directory (`cluster_directory.py`), with user-data for further machines.
+
+What is left to do follows from what each machine reports. So the same command continues after an
+interruption, adds new machines to a running cluster, and completes the directory of an earlier
+release.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import replace
+from functools import cached_property
+from pathlib import Path
+from typing import Any
+
+import yaml
+
+from nodeagent.agent.features.backups.restore_source import RestoreSource
+from nodeagent.agent.features.ports import firewall
+from nodeagent.core import paths
+from nodeagent.core.errors import RefusedError, UsageError
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.laptop.bootstrap import exposure, machine_addresses, preflight, second_cluster
+from nodeagent.laptop.bootstrap.machine_addresses import check_owners_address
+from nodeagent.laptop.bootstrap.machine_facts import FactsByName, MachineFacts
+from nodeagent.laptop.directory import (
+    cluster_files,
+    directory_entries,
+    fingerprints,
+    renew_directory,
+)
+from nodeagent.laptop.directory.cluster_directory import ClusterDirectory
+from nodeagent.laptop.directory.directory_entries import as_listed, not_among, servers_among
+from nodeagent.laptop.directory.read_cluster_yaml import ClusterYaml, StrictCheck
+from nodeagent.laptop.machine_lists import machine_list
+from nodeagent.laptop.machine_lists.machine_list import Target
+from nodeagent.laptop.ssh.checked_shell import CheckedShell
+from nodeagent.laptop.ssh.ssh_installer import SshInstaller, parse_user_data
+from nodeagent.laptop.user_data import cloud_config
+from nodeagent.laptop.user_data.cloud_config import StagedFile, with_setting
+from nodeagent.machine.protocols import Clock, Pki, RemoteShell, Web
+from nodeagent.shared import baked_settings
+from nodeagent.spec import cluster_secrets, edit_in_place, spec
+from nodeagent.spec.spec import NEW_CONSUL_IMAGE, Agent, Cluster, Consul, Restore, Role, Spec
+
+Sections = Mapping[str, Any]  # of a cluster file
+FilesByRole = dict[Role, tuple[StagedFile, ...]]
+
+
+@frozen_dataclass
+class BootstrapRequest:
+    """The arguments of one `nodeagent bootstrap`."""
+
+    name: str  # the cluster's
+    targets: tuple[Target, ...]
+    # Returns the file of a release for a kind of processor. It may have to build that.
+    find_program: Callable[[str], Path]
+    may_be_open: bool = False  # --open: the cluster's ports may be reachable without a firewall
+    source: RestoreSource | None = None  # the backup to restore the cluster from
+    is_plan: bool = False  # --plan: only report
+    may_create: bool = True  # False for `add`, which must never begin a second cluster
+    are_destroyed: bool = False  # --destroyed: the listed servers that do not answer are gone
+
+    @property
+    def servers(self) -> list[Target]:
+        return servers_among(self.targets)
+
+
+@frozen_dataclass
+class Bootstrap:
+    """Turns machines into nodes; `say` prints a line of progress."""
+
+    directory: ClusterDirectory
+    client: RemoteShell  # only for `shell`, which checks whom it reaches
+    web: Web
+    pki: Pki
+    clock: Clock
+    say: Callable[[str], None]
+    check_strictly: StrictCheck = lambda _cluster, _file_name, _lines: None
+
+    @cached_property
+    def shell(self) -> CheckedShell:
+        return CheckedShell(self.client, self.directory, self.say, accepts_new_machines=True)
+
+    @cached_property
+    def installer(self) -> SshInstaller:
+        return SshInstaller(self.shell, self.clock, self.say)
+
+    def run(self, request: BootstrapRequest) -> bool:
+        """Make all of the request's machines ready nodes; return whether the cluster ran before.
+
+        Raises UsageError and RefusedError with nothing changed on any machine, and HostError when
+        one cannot be reached or does not become ready.
+        """
+        self.directory.check_own_cloud_config()
+        self.directory.cluster_name()  # it refuses a cluster.yaml past a limit, before any login
+        self.shell.add_targets(request.targets)
+        facts = self.installer.inspect_all(request.targets)
+        requested_names = set(facts)
+        targets = (*self._find_listed_nodes(request, facts), *request.targets)
+        preflight.check_machines(targets, facts)
+        request = replace(request, targets=self._with_roles(targets, facts))
+        nodes = [target for target in request.targets if facts[target.name].is_node]
+        running_servers = [server for server in request.servers if server in nodes]
+        if request.source is not None:
+            _check_servers_are_new(request.source, running_servers, facts)
+        elif request.may_create:
+            new = [target for target in request.targets if target not in nodes]
+            self._check_which_cluster(request, new, running_servers)
+        if running_servers:
+            if self.directory.has_other_key():
+                raise self.directory.other_key_error()
+            directory_entries.check_cluster_yaml(
+                self.directory, running_servers[0], nodes, facts, is_plan=request.is_plan
+            )
+        new_nodes = []
+        if len(nodes) < len(request.targets):
+            new_nodes = self._make_nodes(request, facts, running_servers)
+        else:
+            self._show_machines(request, facts, new_nodes)
+        if request.is_plan:
+            return bool(running_servers)
+        if running_servers:
+            directory_entries.add_nodes(
+                self.directory, [*nodes, *new_nodes], facts, running_servers[0]
+            )
+        unfinished = [node for node in nodes if facts[node.name].lacks_packages]
+        self.installer.in_parallel(lambda target: self.installer.install(target, ()), unfinished)
+        requested = [target for target in request.targets if target.name in requested_names]
+        self.installer.in_parallel(self.installer.wait_ready, requested)
+        cluster = self.write_user_data(as_listed((running_servers or request.servers)[0], facts))
+        addresses = [node.address for node in new_nodes]
+        for line in exposure.report(self.shell, cluster, requested, addresses):
+            self.say(line)
+        return bool(running_servers)
+
+    def _check_which_cluster(
+        self, request: BootstrapRequest, new: Sequence[Target], running_servers: Sequence[Target]
+    ) -> None:
+        """Raise RefusedError if new machines might join or duplicate a cluster by mistake."""
+        if new and (running_servers or self.directory.machines()):
+            second_cluster.check_directory_name(self.directory, new)
+        if not running_servers:
+            second_cluster.check_listed_servers_are_gone(
+                self.directory, self.installer, request.targets, are_destroyed=request.are_destroyed
+            )
+
+    def _find_listed_nodes(
+        self, request: BootstrapRequest, facts: dict[str, MachineFacts]
+    ) -> list[Target]:
+        """Return the nodes in the directory's list, if the request names no running server.
+
+        The request's machines then join their cluster. The nodes' facts are added to `facts`.
+        """
+        if request.source is not None or any(each.role == "server" for each in facts.values()):
+            return []
+        others = not_among(self.directory.machines(), request.targets)
+        answers = self.installer.inspect_reachable(others)
+        nodes = [other for other in others if other.name in answers and answers[other.name].is_node]
+        if any(answers[node.name].role == "server" for node in nodes):
+            facts |= {node.name: answers[node.name] for node in nodes}
+            return nodes
+        if not request.may_create:
+            raise RefusedError(
+                f"no server in {self.directory.machines_file} answers as a node of cluster "
+                f"{request.name}: start one, or correct its login there"
+            )
+        return []
+
+    def _make_nodes(
+        self, request: BootstrapRequest, facts: FactsByName, running_servers: Sequence[Target]
+    ) -> list[Target]:
+        """Check and install the machines that are not nodes yet; return them with addresses."""
+        targets = [target for target in request.targets if not facts[target.name].is_node]
+        server = next(iter(running_servers), None)
+        preflight.check_processors(targets, facts, server)
+        preflight.check_host_names(targets, facts)
+        cluster: Cluster
+        if server is not None:
+            staged = self.files_from_server(as_listed(server, facts), targets)
+            node_yaml = staged[targets[0].role][0].text
+            cluster = spec.parse(node_yaml, f"the user-data of {server.name}", Spec)
+            targets = self._with_addresses(targets, facts, cluster.address)
+            staged = self._with_new_server_count(staged, cluster, [*running_servers, *targets])
+        else:
+            targets = self._with_addresses(targets, facts, self.directory.cluster_yaml().address)
+            cluster = self._settings_for_first_nodes(request, targets, facts)
+        for target in targets:
+            self.directory.check_node_yaml(
+                facts[target.name].hostname, cluster, self.check_strictly
+            )
+        self._show_machines(request, facts, targets)
+        self.say(self._describe_cluster(request, cluster, server))
+        self._check_ports(request, cluster, targets, facts)
+        if request.is_plan:
+            return targets
+        if server is None:
+            staged = self.files_for_first_nodes(
+                request, targets, cluster, facts[targets[0].name].processor
+            )
+            # Before the installation, so that `diagnose` and `logs` can explain one that fails.
+            nodes = [target for target in request.targets if facts[target.name].is_node]
+            renew_directory.complete_cluster_yaml(self.directory, cluster)
+            self._replace_list([as_listed(each, facts) for each in (*nodes, *targets)])
+        self._install_all(targets, facts, staged, cluster)
+        return targets
+
+    def _describe_cluster(
+        self, request: BootstrapRequest, cluster: Cluster, server: Target | None
+    ) -> str:
+        """Return whether the new machines join a cluster or create one, and with which key."""
+        name, keys = cluster.cluster, self.directory.secrets_file
+        if server is not None:
+            return f"The new machines join the running cluster {name}, through {server.name}."
+        if request.source is not None:
+            return f"This restores the cluster {name}, with the key in {keys}."
+        if not cluster.is_secured:
+            return f"This creates the cluster {name}, without security."
+        if self.directory.files.exists(keys):
+            return f"This creates the cluster {name}, with the existing key in {keys}."
+        return f"This creates the cluster {name}, with a new key."
+
+    def _replace_list(self, machines: Sequence[Target]) -> None:
+        """Write the list of a new cluster; one with other logins is kept under another name."""
+        directory = self.directory
+        logins = {machine.login[1:] for machine in machines}
+        if any(listed.login[1:] not in logins for listed in directory.machines()):
+            copy = directory.unused_name(directory.machines_file)
+            directory.files.write(copy, directory.files.read(directory.machines_file) or "", 0o644)
+            self.say(f"The list of the earlier machines is kept as {copy}.")
+        directory.write_machines(machines)
+
+    def _settings_for_first_nodes(
+        self, request: BootstrapRequest, targets: Sequence[Target], facts: FactsByName
+    ) -> Cluster:
+        detected = _new_cluster(request.name, targets, facts)
+        cluster = self.cluster(request, detected, _baked_sections(targets, facts))
+        is_selected = (
+            machine_addresses.resolve(cluster.address, facts[each.name]) == each.address
+            for each in targets
+        )
+        if not any(is_selected):  # cluster.yaml has the network of an earlier cluster
+            cluster = replace(cluster, address=detected.address)
+        if request.source is None:  # a restore keeps it: surviving workers may not port-knock
+            cluster = exposure.with_closed_ports(cluster, targets)
+        return cluster
+
+    def _with_new_server_count(
+        self, staged: FilesByRole, cluster: Cluster, targets: Sequence[Target]
+    ) -> FilesByRole:
+        """Raise `servers` in the new machines' specs: with 1, a new server would elect itself."""
+        servers = servers_among([*not_among(self.directory.machines(), targets), *targets])
+        if len(servers) <= cluster.servers:
+            return staged
+        return {
+            role: with_setting(files, "servers", len(servers)) for role, files in staged.items()
+        }
+
+    def _check_ports(
+        self,
+        request: BootstrapRequest,
+        cluster: Cluster,
+        targets: Sequence[Target],
+        facts: FactsByName,
+    ) -> None:
+        """Raise RefusedError if new machines cannot close the cluster's ports, or expose them."""
+        spec_location = str(self.directory.cluster_yaml().path)
+        if any(facts[server.name].is_node for server in request.servers):
+            spec_location += f" and run `nodeagent push {self.directory.path}`"
+        if cluster.ports.is_cluster_closed:
+            preflight.check_nftables(targets, facts, spec_location)
+        elif not request.may_be_open:
+            for line in exposure.check_firewall(self.shell, cluster, targets, facts, spec_location):
+                self.say(line)
+
+    def _with_addresses(
+        self, targets: Sequence[Target], facts: FactsByName, spec_address: str
+    ) -> list[Target]:
+        """Return new machines with their cluster addresses; raises RefusedError."""
+        located = [machine_addresses.with_address(t, facts[t.name], spec_address) for t in targets]
+        cluster_yaml = self.directory.cluster_yaml()
+        # Once there is a list of machines, the `address` in the file may be one that we chose.
+        is_owners = spec_address == cluster_yaml.address and not self.directory.machines()
+        if spec_address and is_owners:
+            for target in located:
+                check_owners_address(target, facts[target.name], spec_address, cluster_yaml.path)
+        preflight.check_addresses_differ(located)
+        return located
+
+    def _show_machines(
+        self, request: BootstrapRequest, facts: FactsByName, new_nodes: Sequence[Target]
+    ) -> None:
+        """Print the name, addresses and role of each machine; with --plan, what it would get."""
+        nodes = [target for target in request.targets if facts[target.name].is_node]
+        machines = [*(as_listed(node, facts) for node in nodes), *new_nodes]
+        self.say(machine_list.dump(machines).rstrip())
+        warning = machine_list.role_warning(machines)
+        if warning and servers_among(new_nodes):
+            self.say(warning)
+        if request.is_plan:
+            for target in new_nodes:
+                self.say(f"{target.name}: would get nodeagent and Consul, as a {target.role}")
+
+    def _install_all(
+        self, targets: Sequence[Target], facts: FactsByName, staged: FilesByRole, cluster: Cluster
+    ) -> None:
+        images = _baked_sections(targets, facts)
+        files: dict[str, Sequence[StagedFile]] = {}
+        for target in targets:
+            own_yaml = self.directory.node_yaml(facts[target.name].hostname)
+            files[target.name] = _with_own_settings(staged[target.role], own_yaml)
+            if machine_addresses.resolve(cluster.address, facts[target.name]) != target.address:
+                files[target.name] = with_setting(files[target.name], "address", target.address)
+                self.say(
+                    f"{target.name}: gets `address: {target.address}`, which the cluster's "
+                    f"`address: {cluster.address}` does not single out there"
+                )
+            image = images.get(target.name, {})
+            self._warn_of_differences(target, facts[target.name], image, files[target.name])
+        self.installer.in_parallel(
+            lambda target: self.installer.install(target, files[target.name]), targets
+        )
+
+    def write_user_data(self, server: Target) -> Spec:
+        """Write the user-data that this server generates, and return the spec that it has."""
+        user_data = renew_directory.renew_user_data(
+            self.directory, self.installer, server, self.pki
+        )
+        node_yaml = cloud_config.parse_files(user_data)[0].text
+        node = spec.parse(node_yaml, f"the user-data of {server.name}", Spec)
+        self.say(f"ports: {firewall.describe_access(node.ports)}")
+        return node
+
+    def _with_roles(self, targets: Sequence[Target], facts: FactsByName) -> tuple[Target, ...]:
+        """Return the targets, with existing nodes in their present roles; raises UsageError."""
+        listed_servers = servers_among(self.directory.machines())
+        with_roles = []
+        for target in targets:
+            role = facts[target.name].role
+            if role is None:
+                with_roles.append(target)
+                continue
+            is_named_server = target.role == "server" or target.is_role_unclear
+            if role == "server" and not is_named_server:
+                # Root on a worker can claim that, and `push` trusts the servers in the list.
+                if not_among([target], listed_servers):
+                    raise RefusedError(
+                        f"{target.name} says that it is a server, and you have not named it as "
+                        "one: if it is one, name it with --servers or --role server"
+                    )
+            elif role != target.role and not target.is_role_unclear:
+                self.say(
+                    f"{target.name}: stays a {role}; to change that, edit its role in "
+                    f"{self.directory.machines_file} and run `nodeagent push {self.directory.path}`"
+                )
+            with_roles.append(replace(target, role=role, is_role_unclear=False))
+        machine_list.check_roles(with_roles)
+        return tuple(with_roles)
+
+    # -- installing the nodes
+
+    def files_from_server(self, server: Target, targets: Sequence[Target]) -> FilesByRole:
+        """Return the files for new nodes of a running cluster, from a server's user-data."""
+        staged: FilesByRole = {}
+        roles = {target.role for target in targets}
+        for role in sorted(roles):
+            user_data = renew_directory.fetch_user_data(
+                self.directory, self.installer, server, role
+            )
+            staged[role] = parse_user_data(user_data, server)
+        return staged
+
+    def files_for_first_nodes(
+        self, request: BootstrapRequest, targets: Sequence[Target], cluster: Cluster, processor: str
+    ) -> FilesByRole:
+        """Return the files for a cluster's first nodes, and upload the program to a server.
+
+        Keys that an interrupted call has generated are reused.
+        """
+        keys = None
+        server = servers_among(targets)[0]
+        program = None
+        # Where the owner names no source, new machines ask the cluster's servers for the program.
+        if not cluster.agent.url and not cluster.agent.package:
+            program = request.find_program(processor)
+            preflight.check_processor(server.name, processor, program)
+        self.directory.ignore_keys_in_git()
+        if request.source is not None:
+            keys = request.source.keys
+            sha256 = request.source.sha256
+            cluster = replace(cluster, restore=Restore(sha256=sha256))
+            self.installer.upload(server, request.source.path, paths.RESTORE_FILES / sha256, sha256)
+        elif cluster.is_secured:
+            file, files = self.directory.secrets_file, self.directory.files
+            keys = cluster_files.load_or_create_keys(file, files, self.pki, self.clock)
+        keys_text = "" if keys is None else cluster_secrets.dump(keys).reveal()
+        self.directory.record_fingerprints(fingerprints.of_secrets(keys_text))
+        if program is not None:
+            digest = self.web.digest(str(program))
+            cluster = replace(cluster, agent=Agent(sha256=digest))
+            self.installer.upload(server, program, paths.release(digest), digest)
+
+        staged: FilesByRole = {}
+        for role in {target.role for target in targets}:
+            secrets_json = None
+            if keys is not None:
+                now = self.clock.now()
+                secrets_json = cloud_config.secrets_text(cluster, role, keys, self.pki, now)
+            staged[role] = cloud_config.staged_files(cluster, role, secrets_json)
+        return staged
+
+    def cluster(
+        self,
+        request: BootstrapRequest,
+        detected: Cluster,
+        images: Mapping[str, Sections] | None = None,
+    ) -> Cluster:
+        """Return the new cluster's file: the owner's cluster.yaml, completed with defaults.
+
+        The defaults come from the backup, or else from the settings that the machines' images were
+        baked with, and last from `detected`.
+        """
+        cluster_yaml = self.directory.cluster_yaml()
+        defaults = spec.dump(detected)
+        if request.source is not None:
+            defaults = _settings_from_backup(request.source, defaults)
+        elif images:
+            defaults |= self._settings_from_image(request, images, cluster_yaml)
+        cluster = cluster_yaml.parse(defaults)
+        former_servers = servers_among(self.directory.machines())
+        if former_servers and set(cluster.join) == {server.address for server in former_servers}:
+            # Both keys were written for the servers of an earlier cluster in this directory.
+            cluster = replace(cluster, servers=detected.servers, join=detected.join)
+        self.check_strictly(cluster, str(cluster_yaml.path), cluster_yaml.lines)
+        servers = len(request.servers)
+        if cluster.cluster != request.name or cluster.servers != servers:
+            raise UsageError(
+                f"{cluster_yaml.path} is about cluster {cluster.cluster} with {cluster.servers} "
+                f"servers, and the list has {servers} for {request.name}: correct one of them"
+            )
+        return cluster
+
+    def _settings_from_image(
+        self, request: BootstrapRequest, images: Mapping[str, Sections], cluster_yaml: ClusterYaml
+    ) -> Sections:
+        """Return the baked settings of a server's image that cluster.yaml does not set.
+
+        Workers' images are ignored: otherwise root on a worker could choose what the servers run.
+        """
+        server = next((server.name for server in request.servers if server.name in images), None)
+        if server is None:
+            return {}
+        keys_in_file = cluster_yaml.content or {}
+        inherited = {key: value for key, value in images[server].items() if key not in keys_in_file}
+        if inherited:
+            self.say(f"{server}: the cluster takes from its baked image: {', '.join(inherited)}")
+        return inherited
+
+    def _warn_of_differences(
+        self, target: Target, facts: MachineFacts, image: Sections, files: Sequence[StagedFile]
+    ) -> None:
+        """Warn if this node's name will differ from the list, or its `engine` from its image."""
+        if facts.hostname != target.name.lower():
+            self.say(
+                f"{target.name}: the cluster will call it {facts.hostname}, which is its host name"
+            )
+        if "engine" not in image:
+            return
+        node = spec.parse(files[0].text, f"node.yaml of {target.name}", Spec)
+        if spec.dump(node.engine) != image["engine"]:
+            self.say(
+                f"{target.name}: its image was baked with another `engine` than the cluster has, "
+                f"and it gets the cluster's; to keep the image's, put that into "
+                f"{self.directory.node_yaml(facts.hostname).path} and run `nodeagent push`"
+            )
+
+
+def _check_servers_are_new(
+    source: RestoreSource, servers: Sequence[Target], facts: FactsByName
+) -> None:
+    """Refuse servers that are already nodes, unless an earlier call with this backup made them."""
+    for server in servers:
+        if source.sha256 not in facts[server.name].spec:
+            raise RefusedError(
+                f"{server.name} is a server of a cluster already, and a backup is restored "
+                "onto new ones: go on from it with `nodeagent recover`, or `nodeagent reset` it"
+            )
+
+
+def _with_own_settings(files: Sequence[StagedFile], own_yaml: ClusterYaml) -> Sequence[StagedFile]:
+    """Return a new machine's files with the settings of its file in nodes/, if it has one."""
+    if not own_yaml.content:
+        return files
+    node_yaml, *others = files
+    node = spec.parse(
+        edit_in_place.overlay(node_yaml.text, own_yaml.text), str(own_yaml.path), Spec
+    )
+    return (replace(node_yaml, text=yaml.safe_dump(spec.dump(node), sort_keys=False)), *others)
+
+
+def _new_cluster(name: str, targets: Sequence[Target], facts: FactsByName) -> Cluster:
+    servers = tuple(server.address for server in servers_among(targets))
+    return Cluster(
+        cluster=name,
+        servers=len(servers),
+        address=machine_addresses.common_address(targets, facts),
+        join=servers,
+        consul=Consul(image=NEW_CONSUL_IMAGE),
+    )
+
+
+def _baked_sections(targets: Iterable[Target], facts: FactsByName) -> dict[str, Sections]:
+    """Return what the images of these machines were baked with, by name; raises SpecError."""
+    images: dict[str, Sections] = {}
+    for target in targets:
+        text = facts[target.name].baked
+        if text:
+            images[target.name] = baked_settings.parse(text, target.name)
+    return images
+
+
+def _settings_from_backup(source: RestoreSource, defaults: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the cluster file in a backup, with `servers`, `address` and `join` from `defaults`."""
+    saved = spec.dump(spec.parse(source.backup.spec, "the backup's node.yaml", Spec))
+    for key in ("role", "restore"):
+        saved.pop(key, None)
+    # The default image of a node's spec differs from that of a cluster file.
+    saved["consul"] = {"image": spec.FIRST_CONSUL_IMAGE, **saved.get("consul", {})}
+    return saved | {key: defaults[key] for key in ("servers", "address", "join")}

@@ -1,0 +1,115 @@
+"""Checks what outsiders can reach of a cluster, so that `bootstrap` can close, refuse or warn."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+
+from nodeagent.agent.features.ports import firewall
+from nodeagent.agent.features.ports.cluster_firewall import IPV4
+from nodeagent.core import paths
+from nodeagent.core.errors import RefusedError
+from nodeagent.laptop.bootstrap.machine_facts import FactsByName, MachineFacts
+from nodeagent.laptop.machine_lists.machine_list import Target
+from nodeagent.machine.protocols import RemoteShell
+from nodeagent.spec.address import is_public
+from nodeagent.spec.spec import Cluster, server_names
+
+PROBED_PORT = paths.SWARM_MANAGER_PORT  # nothing listens on it before there is a Swarm
+MAX_PARALLEL_PROBES = 32  # at the same time
+
+
+def with_closed_ports(cluster: Cluster, targets: Sequence[Target]) -> Cluster:
+    """Close the ports of a new cluster on public addresses, unless `ports.cluster` is set."""
+    has_public_address = any(is_public(target.address) for target in targets)
+    if has_public_address and cluster.ports.cluster is None and _can_close(cluster):
+        return replace(cluster, ports=replace(cluster.ports, cluster="closed"))
+    return cluster
+
+
+def _can_close(cluster: Cluster) -> bool:
+    """Whether the spec would allow `ports.cluster: closed`."""
+    return cluster.is_secured and bool(server_names(cluster.join))
+
+
+def check_firewall(
+    shell: RemoteShell,
+    cluster: Cluster,
+    targets: Sequence[Target],
+    facts: FactsByName,
+    spec_location: str,
+) -> Iterator[str]:
+    """Raise RefusedError if open ports would be reachable from outside the cluster's network.
+
+    Yields a warning if they are reachable from this computer, inside that network. `spec_location`
+    tells the owner where to edit the cluster's spec.
+    """
+    outside = {target: _outside_addresses(target, facts[target.name]) for target in targets}
+    exposed = _reachable_names(shell, targets, outside.__getitem__)
+    if exposed:
+        closing = (
+            f", or set ports.cluster to closed in {spec_location}" if _can_close(cluster) else ""
+        )
+        raise RefusedError(
+            f"{exposed} can be reached from here on port {PROBED_PORT}: first create a firewall "
+            f"that lets only the cluster's machines reach each other{closing} (or add --open, if "
+            "they need none)"
+        )
+    reached = _reachable_names(
+        shell, [target for target in targets if target.ssh not in outside[target]]
+    )
+    if reached:
+        yield (
+            f"{reached}: no firewall keeps this computer, or others in that private network, from "
+            "the cluster's ports; ports.cluster in the spec can close them"
+        )
+
+
+def _outside_addresses(target: Target, facts: MachineFacts) -> list[str]:
+    """Return a machine's addresses that are outside the cluster's private network."""
+    public = [address for address in facts.addresses if is_public(address)]
+    if target.has_separate_address or target.login_address in public:
+        return [target.ssh, *(address for address in public if address != target.login_address)]
+    return public
+
+
+def _reachable_names(
+    shell: RemoteShell,
+    targets: Sequence[Target],
+    addresses: Callable[[Target], list[str]] = lambda target: [target.ssh],
+) -> str:
+    """Return the names of the machines whose probed port answers at one of their addresses."""
+
+    def is_reached(target: Target) -> bool:
+        return any(shell.is_port_reachable(address, PROBED_PORT) for address in addresses(target))
+
+    with ThreadPoolExecutor(MAX_PARALLEL_PROBES) as pool:
+        answers = zip(targets, pool.map(is_reached, targets), strict=True)
+        return ", ".join(target.name for target, has_answered in answers if has_answered)
+
+
+def report(
+    shell: RemoteShell, cluster: Cluster, targets: Sequence[Target], new_addresses: Sequence[str]
+) -> Iterator[str]:
+    """Yield the lines about open ports and unencrypted traffic, once all nodes are ready.
+
+    `new_addresses` are the cluster addresses of the nodes that were just installed.
+    """
+    if cluster.ports.is_cluster_closed:
+        reached = _reachable_names(shell, targets)
+        if reached:
+            yield f"ports: {reached} can still be reached from here on port {PROBED_PORT}"
+        else:
+            yield f"ports: {firewall.CLOSED_MESSAGE}"
+    addresses = [*cluster.join, *new_addresses]
+    if any(map(is_public, filter(IPV4.fullmatch, addresses))):
+        consul = "" if cluster.is_secured else "Consul's traffic, "
+        yield (
+            f"not encrypted between these public addresses: {consul}ingress, and overlay networks "
+            "without --opt encrypted"
+        )
+        yield (
+            "to use a VPN's interface, make the cluster with each machine's address in the VPN as "
+            "the third word of its line"
+        )

@@ -1,0 +1,173 @@
+"""The facts that `bootstrap` collects on each machine before it changes any."""
+
+from __future__ import annotations
+
+import functools
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import field
+from ipaddress import IPv4Interface
+from typing import get_args
+
+import yaml
+
+from nodeagent.core import json_text
+from nodeagent.core.errors import HostError, SpecError
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.core.sanitize_output import one_line
+from nodeagent.machine.model import Interface, short_hostname
+from nodeagent.spec import document, value_types
+from nodeagent.spec.address import interface_with_address
+from nodeagent.spec.spec import Role
+
+# Runs on a machine by `python3 -`. It needs nothing but Python, changes nothing, and prints the
+# fields of MachineFacts as JSON.
+INSPECT_SCRIPT = r"""
+import json, os, pathlib, platform, re, shutil, subprocess, sys, urllib.request
+cards = json.loads(subprocess.check_output(["ip", "-json", "-4", "address"]))
+interfaces = [
+    [entry.get("label", card["ifname"]), f"{entry['local']}/{entry['prefixlen']}"]
+    for card in cards for entry in card.get("addr_info", ())
+]
+try:
+    url = "http://169.254.169.254/metadata/v1/interfaces/private/0/ipv4/address"
+    private = urllib.request.urlopen(url, timeout=2).read(64).decode()
+except (OSError, ValueError):
+    private = ""
+def read(path):
+    return pathlib.Path(path).read_text(errors="replace") if os.access(path, os.R_OK) else ""
+print(json.dumps({
+    "hostname": platform.node(),
+    "interfaces": interfaces,
+    "private_address": private,
+    "lacks_packages": os.path.exists("/opt/nodeagent/packages-pending"),
+    "processor": platform.machine(),
+    "python": list(sys.version_info[:2]),
+    "linux": re.findall("[0-9]+", platform.release())[:2],
+    "can_have_nft": os.path.exists("/usr/sbin/nft") or bool(shutil.which("apt-get")),
+    "baked": read("/var/lib/nodeagent/baked.yaml"),
+    "spec": read("/etc/nodeagent/node.yaml"),
+}))
+"""
+
+
+@frozen_dataclass
+class MachineFacts:
+    """What has to be known of a machine before anything is changed there."""
+
+    interfaces: tuple[Interface, ...]
+    private_address: str  # from the provider's metadata; "" unless the machine has that address
+    processor: str  # as `uname -m` has it
+    python: tuple[int, int]
+    linux: tuple[int, int]
+    can_have_nft: bool  # it has nft, or apt to install it
+    hostname: str  # in the form that names a node, regardless of the list; may be invalid
+    baked: str  # the text of paths.BAKED; "": it is not from a baked image
+    spec: str = field(repr=False)  # the text of paths.SPEC; "": it is no node
+    lacks_packages: bool = False  # nodeagent is installed, but apt did not finish successfully
+
+    @property
+    def addresses(self) -> list[str]:
+        """Its IPv4 addresses, except those in the loopback network."""
+        addresses = [interface.address.partition("/")[0] for interface in self.interfaces]
+        return [address for address in addresses if not address.startswith("127.")]
+
+    @property
+    def is_node(self) -> bool:
+        """Whether it is a node already. CheckedShell reaches none of another cluster."""
+        return bool(self.spec)
+
+    @property
+    def role(self) -> Role | None:
+        """Its present role; None if it is not a node."""
+        word = top_level_value(self.spec, "role").replace("manager", "server")
+        return next((role for role in get_args(Role) if role == word), None)
+
+    @property
+    def spec_address(self) -> str:
+        """The `address` in its spec; "" if it is not a node, or that is invalid."""
+        address = top_level_value(self.spec, "address")
+        return address if value_types.ADDRESS.error_hint(address) is None else ""
+
+
+def top_level_value(text: str, key: str) -> str:
+    """Return the word that a key has in a spec, or in JSON; "" if it has none.
+
+    The spec is not validated, since it may be of a newer release. If it is not even YAML, each line
+    that is not indented is read by itself.
+    """
+    text = text[: document.SPEC.max_bytes]
+    words = _top_level_words(text)
+    if words is None:
+        lines = [line for line in text.splitlines() if line.startswith(key)]
+        words = _top_level_words(lines[0]) if lines else None
+    return (words or {}).get(key, "")
+
+
+@functools.lru_cache(maxsize=256)
+def _top_level_words(text: str) -> Mapping[str, str] | None:
+    """Return the keys whose values are single words; None if the text is no YAML mapping."""
+    try:
+        root = document.compose(text)
+    except SpecError:
+        return None
+    if not isinstance(root, yaml.MappingNode):
+        return None
+    words = {}
+    for key, value in root.value:
+        is_scalar = isinstance(key, yaml.ScalarNode) and isinstance(value, yaml.ScalarNode)
+        if is_scalar and re.fullmatch(r"[\w.:/@-]{1,64}", value.value, re.ASCII):
+            words[key.value] = value.value
+    return words
+
+
+FactsByName = Mapping[str, MachineFacts]  # by the names of the targets
+
+
+def parse_facts(name: str, output: str) -> MachineFacts:
+    """Parse the output of `INSPECT_SCRIPT`; raises HostError if it is anything else."""
+    try:
+        answer = json_text.parse(output)
+        interfaces = tuple(
+            Interface(
+                one_line(_expect_string(interface_name)[:15]),
+                str(IPv4Interface(_expect_string(address))),
+            )
+            for interface_name, address in answer["interfaces"]
+        )
+        private_address = _expect_string(answer["private_address"])
+        return MachineFacts(
+            interfaces=interfaces,
+            private_address=private_address
+            if interface_with_address(private_address, interfaces)
+            else "",
+            processor=_expect_name(answer["processor"]),
+            python=_major_and_minor(answer["python"]),
+            linux=_major_and_minor(answer["linux"]),
+            can_have_nft=answer["can_have_nft"] is True,
+            hostname=short_hostname(one_line(_expect_string(answer["hostname"])[:64])),
+            baked=_expect_string(answer["baked"]),
+            spec=_expect_string(answer["spec"]),
+            lacks_packages=answer.get("lacks_packages") is True,
+        )
+    except (ValueError, TypeError, KeyError) as error:
+        raise HostError("inspect", name, f"unclear answer: {output[:200]}") from error
+
+
+def _major_and_minor(numbers: Sequence[str | int]) -> tuple[int, int]:
+    major, minor = numbers
+    return int(major), int(minor)
+
+
+def _expect_string(value: object) -> str:
+    """Return a string unchanged; raises TypeError for anything else."""
+    if not isinstance(value, str):
+        raise TypeError("not a text")
+    return value
+
+
+def _expect_name(text: str) -> str:
+    """Return a short, simple name unchanged; raises ValueError for anything else."""
+    if not re.fullmatch(r"[\w./-]{0,64}", text, re.ASCII):
+        raise ValueError("not a word")
+    return text

@@ -1,0 +1,112 @@
+"""The checks by which `bootstrap` refuses a machine before it changes any.
+
+Each refusal ends with what to do, and tests/unit/laptop/bootstrap/test_bootstrap_advice.py
+follows that advice.
+"""
+
+from __future__ import annotations
+
+import itertools
+import re
+from collections import Counter
+from collections.abc import Sequence
+from pathlib import Path
+
+from nodeagent.agent.steps.node.identity import NODE_NAME_PATTERN
+from nodeagent.core.errors import RefusedError
+from nodeagent.laptop.bootstrap.machine_facts import FactsByName
+from nodeagent.laptop.machine_lists.machine_list import Target
+from nodeagent.machine.release.inspect_file import release_processor
+
+MIN_PYTHON = (3, 10)
+MIN_LINUX_FOR_CLOSED_PORTS = (5, 13)  # the first with nftables tables that a process owns
+
+
+def check_machines(targets: Sequence[Target], facts: FactsByName) -> None:
+    """Refuse an old Python, and a machine that is listed twice."""
+    for target in targets:
+        machine = facts[target.name]
+        if machine.python < MIN_PYTHON:
+            version = ".".join(map(str, machine.python))
+            raise RefusedError(
+                f"{target.name} has Python {version}, and nodeagent needs 3.10 or newer: create it "
+                "from a newer image (Debian 12, Ubuntu 22.04 or newer)"
+            )
+    for one, other in itertools.combinations(targets, 2):
+        if facts[one.name] == facts[other.name]:
+            raise RefusedError(
+                f"{one.name} and {other.name} are the same machine: correct the address of one, "
+                "or take it out of the list"
+            )
+
+
+def check_addresses_differ(targets: Sequence[Target]) -> None:
+    for one, other in itertools.combinations(targets, 2):
+        if one.address == other.address:
+            raise RefusedError(
+                f"{one.name} and {other.name} both have {one.address}: give each one that only it "
+                "has as the third word of its line"
+            )
+
+
+def check_nftables(targets: Sequence[Target], facts: FactsByName, spec_location: str) -> None:
+    """Refuse a machine that cannot close the cluster's ports; the fix names `spec_location`."""
+    for target in targets:
+        machine = facts[target.name]
+        if machine.linux < MIN_LINUX_FOR_CLOSED_PORTS:
+            lack, fix = "Linux 5.13 or newer", "create it from a newer image"
+        elif not machine.can_have_nft:
+            lack, fix = "/usr/sbin/nft", "install the package nftables there"
+        else:
+            continue
+        raise RefusedError(
+            f"{target.name} needs {lack} to close the cluster's ports: {fix}, or create a firewall "
+            f"and set ports.cluster to open in {spec_location}"
+        )
+
+
+def check_host_names(new_targets: Sequence[Target], facts: FactsByName) -> None:
+    """Refuse host names that are taken or cannot name a node: such a machine is never ready.
+
+    They are left to their owner to change, as /etc/hosts, mail and certificates may depend on them.
+    """
+    counts = Counter(machine.hostname for machine in facts.values())
+    node_names = {machine.hostname for machine in facts.values() if machine.is_node}
+    problems = []
+    commands = []
+    for target in new_targets:
+        hostname = facts[target.name].hostname
+        if hostname == target.name.lower() and hostname not in node_names:
+            continue  # the other machines with this name have to be renamed
+        if counts[hostname] == 1 and re.fullmatch(NODE_NAME_PATTERN, hostname):
+            continue
+        problems.append(f"{target.name} is called {hostname!r}")
+        name = "NAME" if target.name.lower() in node_names else target.name
+        commands.append(target.login.command_line(f"hostnamectl set-hostname {name}"))
+    if problems:
+        raise RefusedError(
+            f"{', '.join(problems)}, and each node needs a host name of its own, of letters, "
+            f"digits and dashes: {' && '.join(commands)}"
+        )
+
+
+def check_processors(targets: Sequence[Target], facts: FactsByName, server: Target | None) -> None:
+    """Refuse machines that cannot run the one file that all get, from here or from this server."""
+    first = server or min(targets, key=lambda each: each.role)
+    processor = facts[first.name].processor
+    others = [target.name for target in targets if facts[target.name].processor != processor]
+    if others:
+        raise RefusedError(
+            f"{first.name} has another kind of processor ({processor}) than {', '.join(others)}, "
+            "and bootstrap gives all machines the same program: take those out of the list, and "
+            "install them by hand"
+        )
+
+
+def check_processor(name: str, processor: str, program: Path) -> None:
+    """Refuse a machine if the release's file is for another kind of processor."""
+    if release_processor(program) not in ("", processor):
+        raise RefusedError(
+            f"{name} has another kind of processor ({processor}) than {program.name} "
+            "is for: name its file with --program"
+        )

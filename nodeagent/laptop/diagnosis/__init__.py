@@ -1,0 +1,1 @@
+"""Runs `diagnose` and `changes` on all nodes, and combines their reports."""

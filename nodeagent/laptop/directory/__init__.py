@@ -1,0 +1,1 @@
+"""A cluster's directory: its settings, its keys and its user-data."""

@@ -1,0 +1,222 @@
+"""A cluster's directory on the owner's computer: its settings, its machines and its keys.
+
+`bootstrap` and `adopt` create it, the owner edits it, and `push` brings the edits to the nodes. It
+holds no record of what the nodes have: they keep that themselves. So it can be shared through git,
+without the files that hold keys.
+"""
+
+from __future__ import annotations
+
+import itertools
+import re
+import shlex
+from collections.abc import Sequence
+from pathlib import Path
+
+from nodeagent.core.errors import RefusedError, UsageError
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.laptop.directory import cluster_files, fingerprints
+from nodeagent.laptop.directory.fingerprints import Fingerprints
+from nodeagent.laptop.directory.read_cluster_yaml import ClusterYaml, StrictCheck, shared_settings
+from nodeagent.laptop.machine_lists import machine_list
+from nodeagent.laptop.machine_lists.machine_list import Target
+from nodeagent.laptop.user_data.merge_user_data import check_own, merge_cloud_config
+from nodeagent.machine.protocols import Files
+from nodeagent.spec.spec import Cluster, Role
+
+MACHINES_HEADER = """\
+# The cluster's machines. `nodeagent add` and `nodeagent remove` rewrite this file.
+# You can edit a LOGIN, which is [USER@]HOST[:PORT], or edit a ROLE and run `nodeagent push`.
+"""
+_TABLE_HEADING = re.compile(r"^NAME\s+LOGIN\s+ADDRESS\s+ROLE\s*$", re.MULTILINE)
+#: As lines of .gitignore. The user-data holds keys, too.
+FILES_WITH_KEYS = ("/secrets.json", "/secrets.json.*", "/server.yaml", "/worker.yaml")
+
+
+@frozen_dataclass
+class ClusterDirectory:
+    """Reads and writes the files in one cluster's directory."""
+
+    path: Path
+    files: Files
+
+    @property
+    def machines_file(self) -> Path:
+        return self.path / "machines.txt"
+
+    @property
+    def secrets_file(self) -> Path:
+        return self.path / cluster_files.SECRETS_FILE_NAME
+
+    @property
+    def known_hosts_file(self) -> Path:
+        return self.path / "known_hosts"
+
+    @property
+    def fingerprints_file(self) -> Path:
+        return self.path / "fingerprints"
+
+    def user_data_file(self, role: Role) -> Path:
+        return self.path / f"{role}.yaml"
+
+    def check_own_cloud_config(self) -> None:
+        """Raise SpecError if there is a cloud-config.yaml that cannot be merged."""
+        own = self.files.read(self._cloud_config_file)
+        if own is not None:
+            check_own(own, str(self._cloud_config_file))
+
+    def with_own_cloud_config(self, user_data: str) -> str:
+        """Return user-data merged with the owner's cloud-config.yaml, if there is one."""
+        own = self.files.read(self._cloud_config_file)
+        if own is None:
+            return user_data
+        return merge_cloud_config(user_data, own, str(self._cloud_config_file))
+
+    @property
+    def _cloud_config_file(self) -> Path:
+        return self.path / "cloud-config.yaml"
+
+    def write_cluster_yaml(self, text: str) -> None:
+        present = self.cluster_yaml()
+        if text != present.text:
+            self.files.write(present.path, text, None if present.text else 0o644)
+
+    def cluster_yaml(self) -> ClusterYaml:
+        file = self.path / "cluster.yaml"
+        return ClusterYaml(file, self.files.read(file) or "")
+
+    def cluster_name(self) -> str:
+        """Return `cluster` in cluster.yaml, or else the directory's own name."""
+        named = (self.cluster_yaml().content or {}).get("cluster")
+        return self.path.resolve().name if named is None else str(named)
+
+    def has_security_off(self) -> bool:
+        return (self.cluster_yaml().content or {}).get("security") in ("off", False)
+
+    def fingerprints(self) -> Fingerprints:
+        """Return those of the cluster's keys; none without security, or if they are not known.
+
+        The directory of an earlier release has no record of them, and secrets.json stands in.
+        """
+        recorded = self._recorded_fingerprints()
+        return recorded if recorded or self.has_security_off() else self._secrets_fingerprints()
+
+    def fingerprints_source(self) -> Path:
+        return self.fingerprints_file if self._recorded_fingerprints() else self.secrets_file
+
+    def _recorded_fingerprints(self) -> Fingerprints:
+        return fingerprints.parse(self.files.read(self.fingerprints_file) or "")
+
+    def _secrets_fingerprints(self) -> Fingerprints:
+        return fingerprints.of_secrets(self.files.read(self.secrets_file) or "")
+
+    def record_fingerprints(self, present: Fingerprints) -> None:
+        """Record these. Those of the same cluster stay: a node may have missed a rotation."""
+        known = self.fingerprints()
+        updated = known | present if known & present else present
+        if not updated:
+            self.files.remove(self.fingerprints_file)
+        elif updated != self._recorded_fingerprints():
+            self.files.write(self.fingerprints_file, fingerprints.dump(updated), 0o644)
+
+    def has_other_key(self) -> bool:
+        """Whether secrets.json is of another cluster, as after a colleague has created it anew."""
+        recorded, own = self._recorded_fingerprints(), self._secrets_fingerprints()
+        return bool(recorded and own) and recorded.isdisjoint(own)
+
+    def other_key_error(self) -> RefusedError:
+        return RefusedError(
+            f"{self.secrets_file} has the key of another cluster, perhaps of an earlier "
+            f"{self.cluster_name()}, whose backups it opens. Move it away, and run this again: "
+            f"{self._command_to_move(self.secrets_file)}"
+        )
+
+    def command_to_forget_keys(self) -> str:
+        """Return the command after which the directory takes its keys from the servers again."""
+        files = [self.fingerprints_file, self.secrets_file]
+        return " && ".join(self._command_to_move(file) for file in files if self.files.exists(file))
+
+    def _command_to_move(self, file: Path) -> str:
+        return shlex.join(["mv", str(file), str(self.unused_name(file))])
+
+    def unused_name(self, file: Path) -> Path:
+        """Return the name under which to keep a file that is replaced, such as secrets.json.1."""
+        names = (file.with_name(f"{file.name}.{number}") for number in itertools.count(1))
+        return next(name for name in names if not self.files.exists(name))
+
+    def check_files(self) -> None:
+        """Raise UsageError if cluster.yaml is missing, or a file in nodes/ would be ignored.
+
+        Raises SpecError for a cloud-config.yaml that cannot be merged, and RefusedError for the
+        key of another cluster.
+        """
+        if self.has_other_key():
+            raise self.other_key_error()
+        cluster_yaml = self.cluster_yaml()
+        if not cluster_yaml.text.strip():
+            raise UsageError(
+                f"there is no {cluster_yaml.path}; this writes it from the running cluster: "
+                f"nodeagent bootstrap {self.path}"
+            )
+        self.check_own_cloud_config()
+        expected = {self.node_yaml(machine.name).path.name for machine in self.machines()}
+        for name in self.files.names(self.path / "nodes"):
+            if name.endswith((".yaml", ".yml")) and name not in expected:
+                raise UsageError(
+                    f"{self.path / 'nodes' / name} belongs to no machine in {self.machines_file}: "
+                    "call it NAME.yaml, or remove it"
+                )
+
+    def check_settings(self, cluster: Cluster, check_strictly: StrictCheck) -> None:
+        """Check cluster.yaml, which reads as `cluster`, and the nodes' own Engine options."""
+        cluster_yaml = self.cluster_yaml()
+        check_strictly(cluster, str(cluster_yaml.path), cluster_yaml.lines)
+        for machine in self.machines():
+            self.check_node_yaml(machine.name, cluster, check_strictly)
+
+    def check_node_yaml(self, node: str, cluster: Cluster, check_strictly: StrictCheck) -> None:
+        """Raise SpecError if this node's own settings are invalid together with the cluster's."""
+        file = self.node_yaml(node)
+        merged = file.laid_over(shared_settings(cluster))
+        if "engine" in file.lines:  # otherwise only the cluster's warnings would be repeated
+            check_strictly(merged, str(file.path), file.lines)
+
+    def node_yaml(self, node: str) -> ClusterYaml:
+        """Return the file with the settings that only this node has; usually there is none."""
+        file = self.path / "nodes" / f"{node}.yaml"
+        return ClusterYaml(file, self.files.read(file) or "")
+
+    def machines(self) -> tuple[Target, ...]:
+        """Return the listed machines; raises UsageError for a mistake in the list.
+
+        There are none without a list, or with one that the owner has put here for `bootstrap`.
+        """
+        text = self.files.read(self.machines_file) or ""
+        if not _TABLE_HEADING.search(text):
+            return ()
+        try:
+            return machine_list.parse_lines(text)
+        except UsageError as error:
+            raise UsageError(f"{self.machines_file}: {error}") from error
+
+    def write_machines(self, targets: Sequence[Target]) -> None:
+        """Write the list, servers first. One that has these machines stays, with its comments.
+
+        A list of the owner's in another form is kept as machines.txt.orig.
+        """
+        if set(targets) == set(self.machines()):
+            return
+        present_text = self.files.read(self.machines_file)
+        if present_text and not _TABLE_HEADING.search(present_text):
+            self.files.write(self.machines_file.with_suffix(".txt.orig"), present_text, 0o600)
+        ordered = sorted(targets, key=lambda target: target.role)
+        self.files.write(self.machines_file, MACHINES_HEADER + machine_list.dump(ordered), 0o644)
+
+    def ignore_keys_in_git(self) -> None:
+        """Add the files that hold keys to the directory's .gitignore."""
+        file = self.path / ".gitignore"
+        lines = (self.files.read(file) or "").splitlines()
+        missing = [pattern for pattern in FILES_WITH_KEYS if pattern not in lines]
+        if missing:
+            lines += ["# These hold the cluster's keys.", *missing]
+            self.files.write(file, "\n".join(lines) + "\n", 0o644)

@@ -1,0 +1,153 @@
+"""Asks, from the owner's computer, whether nodes may be disrupted.
+
+It collects what Docker and Consul themselves say, and decides here with the agent's own rule. So
+it protects nodes of every release.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from dataclasses import replace
+
+from nodeagent.core import paths
+from nodeagent.core.errors import HostError, RefusedError
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.laptop.machine_lists.machine_list import Target
+from nodeagent.laptop.ssh import node_state
+from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
+from nodeagent.machine.docker.responses import parse_swarm_node
+from nodeagent.machine.model import JsonObject, SwarmNode, short_hostname
+from nodeagent.machine.swarm.mounts import SharedStorage
+from nodeagent.machine.swarm.services import SwarmService, SwarmTask
+from nodeagent.shared.disruption import answer, local_data
+from nodeagent.shared.disruption.answer import FORCE_ADVICE, ClusterView, Disruption
+
+# On a server, prints the fields of _ServersReport. A request to the Engine's socket would start an
+# Engine that somebody has stopped.
+CLUSTER_SCRIPT = f"""{node_state.ENGINE_CLIENT}
+import subprocess, urllib.parse
+def start(*words):
+    command = ["timeout", "20", "{paths.LAUNCHER}", "consul", *words]
+    return subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True)
+consul = {{"peers": start("operator", "raft", "list-peers"), "members": start("members")}}
+report = {{}}
+if subprocess.call(["systemctl", "is-active", "--quiet", "{paths.ENGINE_UNIT}"]) == 0:
+    try:
+        nodes = engine("/nodes")
+    except (OSError, ValueError, http.client.HTTPException):
+        nodes = None
+    if isinstance(nodes, list):
+        wanted = urllib.parse.quote(json.dumps({{"desired-state": ["ready", "running"]}}))
+        tasks = engine("/tasks?filters=" + wanted)
+        report = {{"nodes": nodes, "services": engine("/services"), "tasks": tasks}}
+report.update({{name: process.communicate()[0] for name, process in consul.items()}})
+print(json.dumps(report))
+"""
+# On any node, prints the fields of _StorageReport.
+STORAGE_SCRIPT = f"""{node_state.ENGINE_CLIENT}
+mounts = open("{paths.MOUNT_TABLE}", errors="replace").read()
+print(json.dumps({{"mounts": mounts, "volumes": engine("/volumes")["Volumes"] or []}}))
+"""
+_VOTER = re.compile(r"(?m)^(\S+) +\S+ +\S+ +(?:leader|follower) +true\b")
+_ALIVE_MEMBER = re.compile(r"(?m)^(\S+) +(\S+):\d+ +alive\b")
+
+
+@frozen_dataclass
+class _ServersReport:
+    """What one server says. A part is empty if its daemon is down, or has no leader."""
+
+    peers: str  # the output of `consul operator raft list-peers`
+    members: str  # of `consul members`
+    nodes: tuple[JsonObject, ...] = ()  # these three as the Engine's API has them
+    services: tuple[JsonObject, ...] = ()
+    tasks: tuple[JsonObject, ...] = ()
+
+
+@frozen_dataclass
+class _StorageReport:
+    mounts: str
+    volumes: tuple[JsonObject, ...]
+
+
+def check(
+    cluster: RemoteCluster, planned: Sequence[tuple[Target, Disruption]], *, is_forced: bool
+) -> None:
+    """Raise RefusedError, with the fix, if one of these disruptions must not happen now.
+
+    Each is judged alone, so ask again before each. Raises HostError if no server can be asked.
+    """
+    if not planned:
+        return
+    report = _ask_servers(cluster)
+    try:
+        nodes = [parse_swarm_node(node) for node in report.nodes]
+        services = [SwarmService.from_api(service) for service in report.services]
+        tasks = [SwarmTask.from_api(task) for task in report.tasks]
+    except (KeyError, TypeError) as error:
+        raise HostError("list the services of", "the Swarm", "unclear answer") from error
+    alive = dict(_ALIVE_MEMBER.findall(report.members))  # addresses by name
+    names = {machine: _node_name(machine, alive, nodes) for machine, _ in planned}
+
+    with_data = {each.node for each in local_data.find(services, tasks, nodes, {})}
+    shared = {
+        name: _read_shared_storage(cluster, machine)
+        for machine, name in names.items()
+        if name in with_data and not is_forced
+    }
+    view = ClusterView(
+        consul_servers={name: name in alive for name in _VOTER.findall(report.peers)},
+        managers=answer.reachable_managers(nodes),
+        local_data=local_data.find(services, tasks, nodes, shared),
+    )
+    _refuse(view, [(names[machine], each) for machine, each in planned], is_forced=is_forced)
+
+
+def _refuse(
+    view: ClusterView, planned: Sequence[tuple[str, Disruption]], *, is_forced: bool
+) -> None:
+    """Raise RefusedError for the first quorum at risk, or else for all services together."""
+    objections = [answer.objection(view, *each, is_forced=is_forced) for each in planned]
+    at_risk: list[local_data.LocalData] = []
+    for objection in filter(None, objections):
+        if not objection.local_data:
+            raise RefusedError(objection.describe(FORCE_ADVICE))
+        at_risk += objection.local_data
+    if objection_to_all := answer.data_objection(list(dict.fromkeys(at_risk))):
+        raise RefusedError(objection_to_all.describe(FORCE_ADVICE))
+
+
+def _ask_servers(cluster: RemoteCluster) -> _ServersReport:
+    """Ask one server after another, until both Consul and the Swarm have answered."""
+    reports = []
+    failure = HostError("ask", "the cluster", "it has no server")
+    for server in cluster.servers:
+        try:
+            reports.append(node_state.read_record(cluster, server, CLUSTER_SCRIPT, _ServersReport))
+        except HostError as error:
+            failure = error
+            continue
+        if reports[-1].peers and reports[-1].nodes:
+            break
+    if not reports:
+        raise failure
+    of_consul = max(reports, key=lambda report: bool(report.peers))
+    of_swarm = max(reports, key=lambda report: bool(report.nodes))
+    return replace(of_swarm, peers=of_consul.peers, members=of_consul.members)
+
+
+def _node_name(machine: Target, alive: dict[str, str], nodes: Sequence[SwarmNode]) -> str:
+    """Return the name by which the cluster knows a machine, which may have another in the list."""
+    addresses = {node.name: node.address for node in nodes if node.state == "ready"} | alive
+    at_its_address = [name for name, address in addresses.items() if address == machine.address]
+    listed_name = short_hostname(machine.name)
+    return at_its_address[0] if at_its_address and listed_name not in addresses else listed_name
+
+
+def _read_shared_storage(cluster: RemoteCluster, machine: Target) -> SharedStorage:
+    """If the machine cannot tell, all its data counts as local."""
+    try:
+        report = node_state.read_record(cluster, machine, STORAGE_SCRIPT, _StorageReport)
+        return SharedStorage.find(report.mounts, report.volumes)
+    except (HostError, KeyError, TypeError, AttributeError):
+        return SharedStorage()

@@ -1,0 +1,81 @@
+"""Drains a node, or ends its drain, through one of the servers."""
+
+from __future__ import annotations
+
+import re
+import shlex
+from functools import partial
+from typing import BinaryIO
+
+from nodeagent.agent.steps.node.identity import NODE_NAME_PATTERN
+from nodeagent.core.errors import Exit, HostError, RefusedError
+from nodeagent.core.sanitize_output import one_line
+from nodeagent.laptop import disruption
+from nodeagent.laptop.machine_lists.machine_list import Target
+from nodeagent.laptop.ssh.any_machine import RUN_NODEAGENT, command_here, may_have_begun
+from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
+from nodeagent.laptop.status import ClusterState, find_server
+from nodeagent.machine.model import short_hostname
+from nodeagent.machine.process.output_lines import MergeLines
+
+
+def drain_node(
+    cluster: RemoteCluster,
+    name: str,
+    merge_lines: MergeLines,
+    *,
+    is_back: bool,
+    is_forced: bool,
+    timeout_s: float,
+) -> int:
+    """Run `drain` on a server, show its progress, and return its exit code.
+
+    The node need not be in the list, and need not answer over SSH.
+    """
+    server, state = find_server(cluster)
+    listed = [machine for machine in cluster.machines if machine.name.lower() == name.lower()]
+    if listed and not (is_back or is_forced):  # a server of an earlier release would not ask
+        disruption.check(cluster, [(listed[0], "drain")], is_forced=False)
+    options = ["--back"] if is_back else [f"--timeout={timeout_s:g}"]
+    if is_forced:
+        options.append("--force")
+    words = ["drain", *options, _node_name(cluster, state, name)]
+    cluster.say(f"on {server.name}: {shlex.join(['nodeagent', *words])}")
+
+    has_begun = False  # a server that refuses prints nothing but its error
+    exit_code: int = Exit.WAITING
+    for _, event in merge_lines({server.name: partial(_attach, cluster, server, words)}):
+        if isinstance(event, HostError):
+            raise may_have_begun(server, "drain", event) from event
+        if isinstance(event, int):
+            exit_code = event
+        else:
+            has_begun = True
+            cluster.say(f"  {one_line(event)}")
+    if has_begun and not is_back:
+        cluster.say(_next_step(cluster, name, exit_code))
+    return exit_code
+
+
+def _attach(cluster: RemoteCluster, server: Target, words: list[str], output: BinaryIO) -> int:
+    return cluster.shell.attach(server.ssh, RUN_NODEAGENT, *words, output=output)
+
+
+def _node_name(cluster: RemoteCluster, state: ClusterState, name: str) -> str:
+    """Return the name by which the cluster knows a machine, which may have another in the list."""
+    node_name = short_hostname(name)
+    for machine in cluster.machines:
+        node = state.node_of(machine)
+        if machine.name.lower() == name.lower() and node is not None:
+            node_name = node.name
+    if not re.fullmatch(NODE_NAME_PATTERN, node_name):  # it could be taken for an option
+        raise RefusedError(f"no node is called {name!r}: see {command_here(cluster, 'status')}")
+    return node_name
+
+
+def _next_step(cluster: RemoteCluster, name: str, exit_code: int) -> str:
+    """Return the server's advice as a command for this computer."""
+    if exit_code == Exit.BLOCKED:
+        command = command_here(cluster, "drain", "--force", name)
+        return f"to drain it anyway, from here: {command}"
+    return f"to end the drain, from here: {command_here(cluster, 'drain', '--back', name)}"

@@ -1,0 +1,134 @@
+"""Rows and cells, to which every format is reduced, and what a column's heading says of a cell."""
+
+from __future__ import annotations
+
+import enum
+import functools
+import ipaddress
+import re
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from nodeagent.core.errors import UsageError
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.machine.ssh.login import Login
+
+MAX_MACHINES = 2000
+MAX_LINE_LENGTH = 10_000  # in a table or an INI file
+LINE_FORMAT = "NAME [USER@]HOST[:PORT] [ADDRESS] [ROLE]"
+# Of the list in a cluster's directory.
+TABLE_HEADINGS: tuple[str, ...] = ("NAME", "LOGIN", "ADDRESS", "ROLE")
+
+
+class Kind(enum.Enum):
+    """What a cell holds, as far as its heading or its position says."""
+
+    NAME = enum.auto()
+    MACHINE = enum.auto()  # the name, unless there is a NAME
+    HOST = enum.auto()  # the name if there is no other, and else a host to log in to
+    LOGIN = enum.auto()
+    PUBLIC = enum.auto()
+    PRIVATE = enum.auto()  # the address in the cluster's network
+    ADDRESS = enum.auto()  # of either kind
+    USER = enum.auto()
+    PORT = enum.auto()
+    ROLE = enum.auto()
+    TAGS = enum.auto()  # tags, labels or groups, separated by commas; some may name a role
+    OUTPUT = enum.auto()  # the name of the output or key below which the machine was found
+    OTHER = enum.auto()  # its heading says that it does not matter
+    UNKNOWN = enum.auto()  # it has no heading, and could be several things
+
+
+NAME_KINDS = (Kind.NAME, Kind.MACHINE, Kind.HOST)
+ADDRESS_KINDS = (Kind.LOGIN, Kind.PUBLIC, Kind.PRIVATE, Kind.ADDRESS)
+
+
+class Cell(NamedTuple):
+    kind: Kind
+    text: str
+
+
+@frozen_dataclass
+class Row:
+    """All that a list says about one machine."""
+
+    line: int | None  # counted from 1; None in JSON, YAML and Terraform's outputs
+    cells: Sequence[Cell]
+    is_in_own_table: bool = False  # it is below TABLE_HEADINGS
+
+    def texts(self, kind: Kind) -> list[str]:
+        return [cell.text for cell in self.cells if cell.kind is kind and cell.text]
+
+
+# Headings are compared in lower case and without separators, so that `Public IPv4`, `PublicIPv4`
+# and `public_net.ipv4.ip` are alike. One with any further word, as `gateway_ip`, is Kind.OTHER.
+_MACHINE = "(node|server|machine|droplet|instance|vm|vps)"
+_ADDRESS = "(ip|add?ress?e?|addr)"
+_FILLER = f"({_MACHINE}|{_ADDRESS}|host|v[46]|net|network|swarm|docker|main|primary|s|[0-9])*"
+_HEADINGS = {
+    Kind.NAME: f"{_MACHINE}?names?|inventoryhostname",
+    Kind.MACHINE: _MACHINE,
+    Kind.HOST: "host|hostnames?|fqdn|dns(name)?",
+    Kind.LOGIN: f"(ssh|login|sshlogin)({_ADDRESS}|host|alias|target)?|alias|ansible(ssh)?host",
+    Kind.PUBLIC: f"{_FILLER}(public|extern(al)?|wan){_FILLER}",
+    Kind.PRIVATE: f"{_FILLER}(private?|intern(al)?|cluster|advertise|lan|vpc){_FILLER}",
+    Kind.ADDRESS: f"{_FILLER}{_ADDRESS}{_FILLER}",
+    Kind.USER: "(ansible)?(ssh|login)?user(name)?",
+    Kind.PORT: "(ansible)?(ssh)?port",
+    Kind.ROLE: "(swarm|node|cluster|nodeagent)?role",
+    Kind.TAGS: "(tags?|labels?|groups?)|(tags|labels)?(swarm|node)?(roles?|type)",
+}
+_MAX_HEADING_LENGTH = 50
+
+
+@functools.lru_cache(maxsize=1024)
+def kind_of(heading: str) -> Kind:
+    """Return what a column, a key or a variable of this name holds."""
+    letters = re.sub(r"[\W_]+", "", heading.lower())
+    if len(letters) <= _MAX_HEADING_LENGTH:
+        for kind, pattern in _HEADINGS.items():
+            if re.fullmatch(pattern, letters):
+                return kind
+    return Kind.OTHER
+
+
+def says_address(heading: str) -> bool:
+    """Whether a heading has a word for an address, which `Cluster` or `private_net` has not."""
+    return re.search(_ADDRESS, heading.lower()) is not None
+
+
+def ip_version(host: str) -> int | None:
+    """Return 4 or 6; None for anything but a valid IP address."""
+    try:
+        return ipaddress.ip_address(host).version
+    except ValueError:
+        return None
+
+
+def looks_like_address(text: str) -> bool:
+    """Whether this is meant as an IP address, even a mistyped one, or as a login at one.
+
+    A prefix length may follow, or the name of its network, which hcloud prints in parentheses.
+    """
+    first_word = text.removeprefix("ssh://").partition(" (")[0].partition("/")[0]
+    host = Login.parse(first_word).host
+    if ":" in host and ip_version(host) == 6:
+        return True
+    return re.fullmatch(r"([0-9]+\.){3,}\w*(:\S*)?", host) is not None
+
+
+def refusal(line: int | None, problem: str) -> UsageError:
+    """Return the error for a problem in the list, with its line if that is known."""
+    place = f"line {line} of the list" if line else "in the list"
+    return UsageError(f"{place}: {problem}")
+
+
+def check_line_length(number: int, line: str) -> None:
+    if len(line) > MAX_LINE_LENGTH:
+        raise refusal(number, f"it has over {MAX_LINE_LENGTH} characters: is this the right file?")
+
+
+def check_count(count: int, line: int | None) -> None:
+    """Raise UsageError if there are more machines than a list may have."""
+    if count > MAX_MACHINES:
+        raise refusal(line, f"there are more than {MAX_MACHINES} machines: list fewer")

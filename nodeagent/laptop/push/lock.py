@@ -1,0 +1,130 @@
+"""Lets only one command at a time change a cluster's nodes, as Terraform's state lock does.
+
+The lock is flock(1) on a file of each server, held by an SSH session. It ends with that session: at
+once if the command is killed, and after `EXPIRY_S` if its computer sleeps or loses its network. So
+nobody ever has to unlock it. It needs neither Consul nor a certain release on the servers.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import platform
+import secrets
+import threading
+import time
+from collections.abc import Iterator, Sequence
+
+from nodeagent.core import paths
+from nodeagent.core.errors import HostError, RefusedError
+from nodeagent.core.sanitize_output import one_line
+from nodeagent.laptop.machine_lists.machine_list import Target
+from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
+from nodeagent.machine.protocols import RemoteSession
+from nodeagent.machine.ssh.login import SESSION_KEEPALIVE_S
+
+EXPIRY_S = 6 * SESSION_KEEPALIVE_S
+ANSWER_TIMEOUT_S = 30.0  # ssh connects within 10 s
+# $1 is the file, which keeps the name of its last holder, and $2 our name. $3 is "again" if we have
+# lost the lock, and nobody else may have had it since. $4 is the expiry in seconds. The wait of
+# flock is for the session of a command that has just been killed.
+LOCK_SCRIPT = """
+umask 077
+exec 9>>"$1"
+if ! flock -w 2 9 || { [ "$3" = again ] && [ -s "$1" ] && [ "$(cat "$1")" != "$2" ]; }; then
+    echo "taken $(cat "$1")"
+    exit
+fi
+printf '%s\\n' "$2" >"$1"
+while line=$(timeout "$4" sh -c 'read -r line && echo "$line"'); do
+    [ -z "$line" ] || echo held
+done
+"""
+
+
+class PushLock:
+    """The lock of one command. `id` is random, and `owner` says who runs the command, and when."""
+
+    def __init__(self, cluster: RemoteCluster) -> None:
+        self._cluster = cluster
+        self._sessions: dict[Target, RemoteSession] = {}
+        self._mutex = threading.Lock()
+        self.id = secrets.token_hex(4)
+        user = os.environ.get("USER") or os.environ.get("LOGNAME") or "somebody"
+        now = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(cluster.clock.now()))
+        self.owner = one_line(f"{user} on {platform.node()}, {now}")
+
+    def take(self, servers: Sequence[Target]) -> None:
+        """Lock those of these servers that answer; raises RefusedError if another command has one.
+
+        The first server decides between two commands that begin at the same moment.
+        """
+        waiting = sorted(servers, key=lambda server: server.name)
+        while waiting and not self._sessions:
+            with contextlib.suppress(HostError):
+                self._open(waiting.pop(0), is_again=False)
+        self._cluster.on_each(lambda server: self._open(server, is_again=False), waiting)
+
+    def confirm(self) -> None:
+        """Return if no other command has had the lock since; call it before each change.
+
+        Raises RefusedError if one has, and HostError if no server can tell.
+        """
+        with self._mutex:
+            self._cluster.on_each(self._confirm_on, list(self._sessions))
+            if not self._sessions:
+                raise HostError("lock", "the cluster", "no server answers", "run this again")
+
+    def release(self) -> None:
+        while self._sessions:
+            self._sessions.popitem()[1].close()
+
+    def _confirm_on(self, server: Target) -> None:
+        with contextlib.suppress(HostError):
+            if self._sessions[server].ask(timeout_s=ANSWER_TIMEOUT_S) == "held":
+                return
+        self._sessions.pop(server).close()  # the server has rebooted, or this computer has slept
+        self._open(server, is_again=True)
+
+    def _open(self, server: Target, *, is_again: bool) -> None:
+        name = f"{self.owner}, process {os.getpid()}, id {self.id}"
+        arguments = (str(paths.PUSH_LOCK), name, "again" if is_again else "", str(EXPIRY_S))
+        with contextlib.ExitStack() as on_failure:
+            session = self._cluster.shell.open_session(server.ssh, LOCK_SCRIPT, *arguments)
+            on_failure.callback(session.close)
+            answer = session.ask(timeout_s=ANSWER_TIMEOUT_S)
+            if answer.startswith("taken "):
+                raise _taken_error(one_line(answer.removeprefix("taken ")[:200]), is_again=is_again)
+            if answer != "held":
+                raise HostError("lock", server.name, "unclear answer")
+            self._sessions[server] = session
+            on_failure.pop_all()
+
+
+def _taken_error(holder: str, *, is_again: bool) -> RefusedError:
+    if is_again:
+        return RefusedError(
+            f"this command has lost its connection, and another one has locked the cluster since "
+            f"({holder}): when that has ended, run this again"
+        )
+    return RefusedError(
+        f"another command is changing this cluster ({holder}): when it has ended, run this again. "
+        f"Its lock ends with it, or {EXPIRY_S} s after its computer was last heard from"
+    )
+
+
+@contextlib.contextmanager
+def hold(
+    cluster: RemoteCluster, left_out: Sequence[Target] = (), *, is_plan: bool = False
+) -> Iterator[PushLock]:
+    """Hold the cluster's lock for a `with` block; raises RefusedError if another command has it.
+
+    Read the nodes inside of the block. With `is_plan` nothing is locked, and `confirm` fails.
+    """
+    lock = PushLock(cluster)
+    try:
+        if not is_plan:
+            lock.take([server for server in cluster.servers if server not in left_out])
+        yield lock
+    finally:
+        lock.release()

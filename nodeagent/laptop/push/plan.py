@@ -1,0 +1,384 @@
+"""Decides what a push changes on which node, and in which order. It has no side effects."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+from functools import cached_property
+from pathlib import Path
+
+import yaml
+
+from nodeagent.core import paths
+from nodeagent.core.errors import RefusedError, SpecError
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.core.sanitize_output import one_line
+from nodeagent.laptop.directory.cluster_directory import ClusterDirectory
+from nodeagent.laptop.machine_lists.machine_list import Target
+from nodeagent.laptop.push import spec_merge
+from nodeagent.laptop.push.spec_merge import Difference, Merge
+from nodeagent.laptop.ssh.node_state import NodeState
+from nodeagent.machine.consul.responses import majority
+from nodeagent.shared import consul_versions
+from nodeagent.shared.disruption.answer import Disruption
+from nodeagent.spec import daemon_json_merge, edit_in_place, settings, spec, worker_labels
+from nodeagent.spec.settings import Key
+from nodeagent.spec.spec import Cluster, Spec
+
+# A running cluster cannot change these.
+FIXED_KEYS = (("cluster",), ("security",), ("datacenter",), ("domain",), ("consul", "port_offset"))
+
+
+@frozen_dataclass
+class Release:
+    """The file of a release on the owner's computer."""
+
+    file: Path
+    sha256: str
+    version: str
+    build: str
+
+
+@frozen_dataclass
+class NodePlan:
+    """What a push does on one node."""
+
+    machine: Target
+    state: NodeState
+    old: Spec  # the spec to roll back to, whose text is `old_text`
+    old_text: str
+    new: Spec
+    new_text: str
+    merge: Merge
+    release: Release | None = None  # None: nodeagent stays as it is
+    has_peers: bool = True  # the cluster has other nodes
+
+    @property
+    def has_work(self) -> bool:
+        is_spec_new = self.new_text != self.state.spec
+        is_unfinished = self.state.is_push_unfinished or self.state.is_drained_by_push
+        return is_spec_new or self.release is not None or is_unfinished
+
+    @cached_property
+    def present(self) -> Spec:
+        """The spec that the node has now; an interrupted push may have replaced the old one."""
+        if self.state.spec == self.old_text:
+            return self.old
+        return parse_or_none(self.state.spec) or self.old
+
+    @property
+    def is_promotion(self) -> bool:
+        """Whether it becomes a server and gets the cluster's key, which only the list can cause."""
+        return self.machine.role == "server" and self.new.is_server and not self.old.is_server
+
+    @property
+    def is_trusted_server(self) -> bool:
+        """Whether it is and stays a server. Root on a worker can write any role into its spec."""
+        return self.machine.role == "server" and self.old.is_server and self.new.is_server
+
+    @property
+    def base_text(self) -> str:
+        """The text for paths.PUSHED_SPEC."""
+        return yaml.safe_dump(settings.nest(self.merge.base), sort_keys=False)
+
+    @property
+    def needs_nftables(self) -> bool:
+        """Whether the new spec filters ports on a machine that lacks the program for that."""
+        ports = self.new.ports
+        is_filtered = ports.public is not None or ports.is_cluster_closed
+        return is_filtered and ports != self.old.ports and self.state.lacks_nft
+
+    @property
+    def restarts_engine(self) -> bool:
+        """Whether the new spec restarts its Engine, or may reboot it."""
+        if self.state.is_as_found:
+            return False
+        present = self.present
+        if self.may_reboot or self.new.engine.log != present.engine.log:
+            return True
+        options = dict(present.engine.options or {})
+        new_options = dict(self.new.engine.options or {})
+        if options == new_options:
+            return False
+        is_reloadable = daemon_json_merge.is_reloadable(options, new_options, has_store=True)
+        return not is_reloadable or daemon_json_merge.loses_dns_in_reload(self.state.engine_version)
+
+    @property
+    def may_reboot(self) -> bool:
+        is_new = self.new.kernel.memory_accounting and self.new.kernel != self.present.kernel
+        return is_new and not self.state.is_as_found
+
+    @property
+    def may_restart_consul(self) -> bool:
+        """Whether Consul gets another program or configuration, as it may with a new release."""
+        old, new = self.present, self.new
+        is_changed = (old.consul, old.role, old.swarm) != (new.consul, new.role, new.swarm)
+        return is_changed or self.release is not None
+
+    @property
+    def can_be_drained(self) -> bool:
+        """Whether its Engine restarts, and other nodes can take its tasks."""
+        return self.restarts_engine and self.has_peers and not self.state.is_classic
+
+    @property
+    def is_drained_first(self) -> bool:
+        return self.can_be_drained and self.state.status.state == "ready"
+
+    @property
+    def disruptions(self) -> list[tuple[Target, Disruption]]:
+        """What `disruption.check` has to allow before this plan is carried out."""
+        kinds: list[Disruption] = []
+        if self.is_drained_first:
+            kinds.append("drain")
+        if self.restarts_engine:
+            kinds.append("reboot" if self.may_reboot else "restart-engine")
+        if self.present.is_server and not self.new.is_server:
+            kinds.append("demote")
+        elif self.may_restart_consul:
+            kinds.append("restart-consul")
+        return [(self.machine, kind) for kind in kinds]
+
+
+def parse_confirmed_spec(machine: Target, state: NodeState) -> Spec:
+    return spec.parse(state.confirmed_spec, f"{machine.name}:{paths.SPEC}", Spec)
+
+
+def desired_specs(
+    directory: ClusterDirectory, cluster: Cluster, machines: Sequence[Target]
+) -> dict[Target, Spec]:
+    """Return the spec that the directory asks for on each machine; raises SpecError.
+
+    Unless the owner has written `worker_labels`, the servers allow each worker the labels that the
+    directory gives to it.
+    """
+    own_settings = {each: directory.node_yaml(each.name).laid_over(cluster) for each in machines}
+    allowed_labels = list(cluster.worker_labels)
+    if "worker_labels" not in directory.cluster_yaml().dotted_keys:
+        for machine, own in own_settings.items():
+            for entry in spec.allowed_labels(own.labels):
+                if machine.role == "worker" and entry not in cluster.worker_labels:
+                    allowed_labels += [entry, worker_labels.only_on(entry, machine.name)]
+    allowed = tuple(dict.fromkeys(allowed_labels))
+    return {
+        machine: replace(spec.for_role(own, machine.role), worker_labels=allowed)
+        for machine, own in own_settings.items()
+    }
+
+
+def plan_node(
+    machine: Target, state: NodeState, desired: Spec, *, overwrite: bool, only: Sequence[Key] = ()
+) -> NodePlan:
+    """Merge a node's spec with the desired one, in all keys or `only` in these.
+
+    Raises SpecError if the node's spec is invalid, unless `overwrite`, or if the merged one is.
+    """
+    base = parse_or_none(state.pushed_spec)
+    old_text = state.confirmed_spec
+    if overwrite and parse_or_none(old_text) is None:
+        old_text = state.pushed_spec if base else yaml.safe_dump(spec.dump(desired))
+    old = spec.parse(old_text, f"{machine.name}:{paths.SPEC}", Spec)
+    merge = spec_merge.merge(
+        settings.flatten(base or desired),  # without a base, every difference is the node's own
+        settings.flatten(old),
+        settings.flatten(desired),
+        overwrite=overwrite,
+        is_in_scope=lambda key: not only or key in only,
+    )
+    merged_text = yaml.safe_dump(settings.nest(merge.merged))
+    try:
+        new = spec.parse(merged_text, f"the new spec of {machine.name}", Spec)
+    except SpecError as error:
+        raise SpecError(tuple(each._replace(line=None) for each in error.problems)) from error
+    new_text = old_text
+    if merge.changes:
+        new_text = edit_in_place.with_settings(old_text, new, [each.key for each in merge.changes])
+    return NodePlan(machine, state, old, old_text, new, new_text, merge)
+
+
+def parse_or_none(text: str) -> Spec | None:
+    """Return the spec in this text; None if it is invalid."""
+    try:
+        return spec.parse(text, "", Spec)
+    except SpecError:
+        return None
+
+
+def in_order(plans: Sequence[NodePlan]) -> list[NodePlan]:
+    """Return the plans in the order in which they are carried out.
+
+    An interrupted node comes first, then those that are not ready, as they have least to lose. New
+    servers come before all nodes count on them, and former ones after none does. Otherwise a bad
+    setting should meet a worker first; but Consul has to be upgraded on the servers first.
+    """
+    changes_consul = any(
+        change.key[0] == "consul" for plan in plans for change in plan.merge.changes
+    )
+
+    def rank(plan: NodePlan) -> tuple[bool, ...]:
+        is_demoted = plan.old.is_server and not plan.new.is_server
+        return (
+            not plan.state.is_push_unfinished,
+            is_demoted,
+            plan.state.status.state == "ready",
+            not plan.is_promotion,
+            plan.new.is_server != changes_consul,
+        )
+
+    return sorted(plans, key=rank)
+
+
+def check(plans: Sequence[NodePlan], directory: ClusterDirectory, *, is_forced: bool) -> None:
+    """Raise RefusedError, with the fix, if the new specs could do harm."""
+    old_count = sum(plan.old.is_server for plan in plans)
+    for plan in plans:
+        name = plan.machine.name
+        _check_node(plan, directory)
+        _check_consul_version(plan, directory)
+        if not is_forced:
+            _check_backups_stay(plan, directory)
+        present_count = max(old_count, plan.old.servers)
+        if plan.is_promotion and majority(plan.new.servers) > present_count + 1:
+            raise RefusedError(
+                f"{present_count} servers and {name} would be no majority of {plan.new.servers}: "
+                f"make at most {present_count + 1} more machines servers in "
+                f"{directory.machines_file}, push, and then change the others"
+            )
+
+
+def check_server_count(
+    plans: Sequence[NodePlan], servers: Sequence[str], directory: ClusterDirectory
+) -> None:
+    """Raise RefusedError if `servers` is lowered below the number of these, which remain."""
+    for plan in plans:
+        if plan.new.servers < min(plan.old.servers, len(servers)):
+            raise RefusedError(
+                f"{directory.path} has `servers: {plan.new.servers}`, and the cluster has "
+                f"{len(servers)} ({', '.join(servers)}). If this is an older copy, update it with "
+                f"git pull; otherwise write `servers: {len(servers)}` in "
+                f"{directory.cluster_yaml().path}"
+            )
+
+
+def _check_consul_version(plan: NodePlan, directory: ClusterDirectory) -> None:
+    old = consul_versions.requested_version(plan.old.consul)
+    new = consul_versions.requested_version(plan.new.consul)
+    if old is not None and new is not None and new < old:
+        key = "archive" if plan.old.consul.runtime == "binary" else "image"
+        raise RefusedError(
+            f"{plan.machine.name} has Consul {consul_versions.format_version(old)}, whose data "
+            f"{consul_versions.format_version(new)} may not be able to read. If {directory.path} "
+            f"is an older copy, update it with git pull; otherwise set consul.{key} to "
+            f"{_format(getattr(plan.old.consul, key))} again"
+        )
+
+
+def _check_backups_stay(plan: NodePlan, directory: ClusterDirectory) -> None:
+    old, new = plan.old.backups, plan.new.backups
+    if new.size_bytes < min(old.size_bytes, plan.state.backup_bytes):
+        raise RefusedError(
+            f"{plan.machine.name} has {plan.state.backup_bytes >> 20} MiB of backups, and would "
+            f"delete some for `backups.size: {new.size}`: write {old.size} again in "
+            f"{directory.cluster_yaml().path}; or, to delete them, add --force"
+        )
+
+
+def _check_node(plan: NodePlan, directory: ClusterDirectory) -> None:
+    name = plan.machine.name
+    for change in plan.merge.changes:
+        if change.key in FIXED_KEYS:
+            raise RefusedError(
+                f"a running cluster cannot change {settings.dotted(change.key)}: write "
+                f"{_format(change.on_node)} again in {directory.cluster_yaml().path}"
+            )
+    if plan.merge.conflicts:
+        keys = ", ".join(one_line(settings.dotted(each.key)) for each in plan.merge.conflicts)
+        file = directory.node_yaml(name).path
+        if [each.key for each in plan.merge.conflicts] == [spec_merge.ROLE]:
+            file = directory.machines_file
+        raise RefusedError(
+            f"{keys} was edited on {name}, and differently in {directory.path}: to keep the "
+            f"node's value, write it into {file}; to replace it, add --overwrite"
+        )
+    if plan.has_work and plan.state.is_paused:
+        resume = plan.machine.login.command_line("nodeagent resume")
+        raise RefusedError(f"{name} is paused: add --without {name}, or run {resume}")
+    if plan.state.has_autolock and plan.restarts_engine:
+        command = plan.machine.login.command_line("docker swarm update --autolock=false")
+        raise RefusedError(
+            f"the Engine of {name} has to restart, and would be locked then: turn autolock off "
+            f"until the push is done, with {command}"
+        )
+
+
+def describe(plans: Sequence[NodePlan]) -> Iterator[str]:
+    """Yield the lines that show the plans; nodes with the same plan are shown together."""
+    names_by_lines: dict[tuple[str, ...], list[str]] = {}
+    for plan in plans:
+        lines = tuple(_describe_node(plan)) or ("no change",)
+        names_by_lines.setdefault(lines, []).append(plan.machine.name)
+    for lines, names in names_by_lines.items():
+        yield f"{', '.join(names)}:"
+        yield from (f"  {line}" for line in lines)
+
+
+def _describe_node(plan: NodePlan) -> Iterator[str]:
+    if plan.state.is_push_unfinished:
+        yield "an interrupted push is continued"
+    if plan.release is not None:
+        old = format_release(*plan.state.version_and_build)
+        yield f"nodeagent: {old} -> {format_release(plan.release.version, plan.release.build)}"
+    if plan.old_text != plan.state.confirmed_spec:
+        yield "its spec is invalid, and is replaced"
+    for change in plan.merge.changes:
+        yield describe_change(change)
+    yield from _describe_consequences(plan)
+    for edit in plan.merge.local_edits:
+        yield (
+            f"{_name(edit)}: keeps its own {_format(edit.on_node)} "
+            f"(the directory has {_format(edit.in_directory)})"
+        )
+    for conflict in plan.merge.conflicts:
+        yield (
+            f"{_name(conflict)}: conflict, {_format(conflict.on_node)} on the node and "
+            f"{_format(conflict.in_directory)} in the directory"
+        )
+
+
+def describe_change(change: Difference) -> str:
+    return f"{_name(change)}: {_format(change.on_node)} -> {_format(change.in_directory)}"
+
+
+def _describe_consequences(plan: NodePlan) -> Iterator[str]:
+    if plan.is_promotion and plan.new.is_secured:
+        yield "it gets the cluster's key"
+    if plan.needs_nftables:
+        yield "it gets the package nftables"
+    if plan.is_drained_first:
+        yield "it is drained: its tasks move to other nodes"
+    elif plan.state.is_drained_by_push:
+        yield "its drain is ended"
+    if plan.restarts_engine:
+        yield "its Docker Engine restarts"
+    if plan.state.is_as_found and plan.new.engine != plan.old.engine:
+        yield "its Docker Engine stays as it was found, until `nodeagent adopt --options`"
+
+
+def format_release(version: str, build: str) -> str:
+    return f"{version} (build {build})" if build else version or "unknown"
+
+
+def with_release(plan: NodePlan, releases: Mapping[str, Release]) -> NodePlan:
+    """Return the plan with the release for its processor, unless the node is known to run it."""
+    release = releases[plan.state.processor]
+    has_it = plan.state.version_and_build == (release.version, release.build)
+    if has_it and plan.state.confirmed_release == plan.state.release:
+        return plan
+    return replace(plan, release=release)
+
+
+def _name(difference: Difference) -> str:
+    return one_line(settings.dotted(difference.key))
+
+
+def _format(value: object) -> str:
+    return one_line(settings.format_value(value))

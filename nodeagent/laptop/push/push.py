@@ -1,0 +1,359 @@
+"""Brings the edits in a cluster's directory to its nodes, one node at a time (`nodeagent push`).
+
+This module reads the directory and the nodes, and goes through them. `push_plan.py` decides what
+each one gets, and `push_node.py` changes it. `add`, `remove` and `bootstrap` write specs in the
+same way, so they all pass the lock, the serial and the check of disruptions here.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+
+from nodeagent.core.errors import NodeagentError, RefusedError, SpecError
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.core.sanitize_output import one_line
+from nodeagent.core.versions import version_numbers
+from nodeagent.laptop import disruption
+from nodeagent.laptop.bootstrap import preflight
+from nodeagent.laptop.directory import renew_directory
+from nodeagent.laptop.directory.read_cluster_yaml import StrictCheck
+from nodeagent.laptop.machine_lists.machine_list import Target
+from nodeagent.laptop.push import lock as push_lock
+from nodeagent.laptop.push import plan as push_plan
+from nodeagent.laptop.push import serial as push_serial
+from nodeagent.laptop.push.lock import PushLock
+from nodeagent.laptop.push.one_node import NodePush
+from nodeagent.laptop.push.plan import NodePlan, Release
+from nodeagent.laptop.ssh import node_state
+from nodeagent.laptop.ssh.node_state import NodeState
+from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
+from nodeagent.machine.protocols import Pki
+from nodeagent.spec.spec import Cluster, Spec
+
+DEFAULT_TIMEOUT_S = 600.0
+
+
+@frozen_dataclass
+class PushRequest:
+    """The arguments of one `nodeagent push`."""
+
+    is_plan: bool = False
+    overwrite: bool = False
+    left_out: Sequence[str] = ()  # names of nodes
+    timeout_s: float = DEFAULT_TIMEOUT_S
+    # Returns the release for a kind of processor; None: the nodes keep theirs.
+    find_release: Callable[[str], Release] | None = None
+    may_downgrade: bool = False
+    is_forced: bool = False  # go on in spite of data on a node
+
+
+@frozen_dataclass
+class Rollout:
+    """What a command is about to write to cluster.yaml and to the nodes."""
+
+    written: Cluster  # cluster.yaml as it is
+    cluster: Cluster  # with the new `servers` and `join`
+    plans: Sequence[NodePlan]  # in their order
+    unlisted: Mapping[str, str]  # the roles of other nodes, by their names
+    is_servers_only: bool = False  # no other setting is written
+    leaving: Sequence[Target] = ()  # what `remove` is about to take out
+
+    @property
+    def changing(self) -> list[NodePlan]:
+        return [plan for plan in self.plans if plan.has_work]
+
+    @property
+    def remaining_servers(self) -> list[str]:
+        """The names of the servers that run now and afterwards, listed or not."""
+        listed = [plan.machine for plan in self.plans if plan.is_trusted_server]
+        names = [machine.name for machine in listed if machine not in self.leaving]
+        return names + [name for name, role in self.unlisted.items() if role == "server"]
+
+
+@frozen_dataclass
+class Pusher:
+    """Changes the nodes of one cluster."""
+
+    cluster: RemoteCluster
+    pki: Pki
+    check_strictly: StrictCheck = lambda _cluster, _file_name, _lines: None
+
+    def push(self, request: PushRequest) -> list[NodePlan]:
+        """Show the plans and carry them out, unless `is_plan`; return those that change a node.
+
+        Raises SpecError for a wrong file, RefusedError where the push would do harm or a node was
+        rolled back, and HostError.
+        """
+        self.cluster.directory.check_files()
+        left_out = [self.cluster.machine(name) for name in request.left_out]
+        with push_lock.hold(self.cluster, left_out, is_plan=request.is_plan) as lock:
+            rollout = self._plan(request)
+            self.check(rollout, is_forced=request.is_forced)
+            if not request.is_plan:
+                self.carry_out(rollout, lock, request.timeout_s, is_forced=request.is_forced)
+        return rollout.changing
+
+    def push_servers(self) -> None:
+        """Give the nodes `servers` and `join` of cluster.yaml, and none of its other changes.
+
+        This follows the addition of a machine. Raises as `push` does.
+        """
+        with push_lock.hold(self.cluster) as lock:
+            states = node_state.answered(
+                node_state.read_states(self.cluster, self.cluster.machines)
+            )
+            written = self.read_cluster_yaml(states)
+            rollout = self.plan_servers(states, written, written)
+            try:
+                self.check(rollout)
+            except RefusedError as error:
+                if rollout.changing:
+                    raise
+                self.cluster.say(str(error))  # an older copy, which has nothing to write
+                return
+            self.carry_out(rollout, lock)
+
+    def plan_servers(
+        self,
+        states: Mapping[Target, NodeState],
+        written: Cluster,
+        cluster: Cluster,
+        leaving: Sequence[Target] = (),
+    ) -> Rollout:
+        """Show and return the plans that give these nodes `servers` and `join` of `cluster`.
+
+        Nodes that cannot take part have none, and get these settings with the next push.
+        """
+        desired = push_plan.desired_specs(self.cluster.directory, cluster, self.cluster.machines)
+        plans = []
+        for machine, state in states.items():
+            if not state.is_node or state.is_paused:
+                continue
+            with contextlib.suppress(SpecError):
+                keys = renew_directory.SERVER_KEYS
+                plan = push_plan.plan_node(
+                    machine, state, desired[machine], overwrite=False, only=keys
+                )
+                if self._can_end_interrupted_push(plan):
+                    plans.append(plan)
+        is_lowered = any(plan.new.servers < plan.old.servers for plan in plans)
+        unlisted = self._find_unlisted_nodes(states) if is_lowered else {}
+        plans = push_plan.in_order(plans)
+        rollout = Rollout(written, cluster, plans, unlisted, is_servers_only=True, leaving=leaving)
+        self._show(rollout.changing)
+        return rollout
+
+    def check(self, rollout: Rollout, *, is_forced: bool = False) -> None:
+        """Raise RefusedError, with the fix, if a rollout could do harm. It changes nothing."""
+        directory = self.cluster.directory
+        push_serial.check(self.cluster, rollout.plans)
+        push_plan.check(rollout.plans, directory, is_forced=is_forced)
+        push_plan.check_server_count(rollout.plans, rollout.remaining_servers, directory)
+        planned = [each for plan in rollout.changing for each in plan.disruptions]
+        disruption.check(self.cluster, planned, is_forced=is_forced)
+
+    def carry_out(
+        self,
+        rollout: Rollout,
+        lock: PushLock,
+        timeout_s: float = DEFAULT_TIMEOUT_S,
+        *,
+        is_forced: bool = False,
+    ) -> None:
+        """Write a rollout that has passed `check`, under the lock with which it was planned."""
+        plans = rollout.plans
+        push = push_serial.begin(self.cluster, plans, lock)
+        renew_directory.write_servers(self.cluster.directory, rollout.written, rollout.cluster)
+        servers = [plan.machine for plan in plans if plan.is_trusted_server]
+        pushes = {
+            plan.machine: NodePush(self.cluster, lock, push, plan, servers, timeout_s, is_forced)
+            for plan in plans
+        }
+        self._change_nodes(rollout, [pushes[plan.machine] for plan in rollout.changing])
+        # Record what the directory asks for on those nodes that needed no change for it.
+        outdated = [plan.machine for plan in plans if self._has_outdated_base(plan)]
+        self.cluster.installer.in_parallel(lambda each: pushes[each].record_base(), outdated)
+        if rollout.changing or not rollout.is_servers_only:
+            self.renew_user_data(plans)
+        if rollout.is_servers_only:
+            self._report_nodes_behind(rollout)
+
+    def running_servers(self, states: Mapping[Target, NodeState]) -> list[Target]:
+        """Return the listed servers that are servers now; raises RefusedError if there is none."""
+        servers = [each for each in states if each.role == "server" and states[each].is_server]
+        if not servers:
+            raise RefusedError(
+                f"no server in {self.cluster.directory.machines_file} answers as one: start one, "
+                "or correct its line. To replace all servers, first add the new ones, and then "
+                "demote the old"
+            )
+        return servers
+
+    def read_cluster_yaml(self, states: Mapping[Target, NodeState]) -> Cluster:
+        """Return the settings in cluster.yaml, for which a server fills in what is left out."""
+        directory = self.cluster.directory
+        for server in self.running_servers(states):
+            servers_spec = push_plan.parse_or_none(states[server].confirmed_spec)
+            if servers_spec is not None:
+                return directory.cluster_yaml().parse_for(servers_spec)
+        return directory.cluster_yaml().parse({})
+
+    def renew_user_data(self, plans: Sequence[NodePlan]) -> None:
+        """Have a server write the user-data: one without local edits, if there is one."""
+        servers = [plan for plan in plans if plan.machine.role == "server" and plan.new.is_server]
+        if not servers:  # all are paused, or have invalid specs
+            return
+        server = min(servers, key=lambda plan: len(plan.merge.local_edits)).machine
+        directory = self.cluster.directory
+        renew_directory.renew_user_data(directory, self.cluster.installer, server, self.pki)
+
+    def _plan(self, request: PushRequest) -> Rollout:
+        """Read the directory and the nodes, and show what a push would change."""
+        directory = self.cluster.directory
+        states = self._keep_nodes(node_state.read_required_states(self.cluster, request.left_out))
+        written = self.read_cluster_yaml(states)
+        directory.check_settings(written, self.check_strictly)
+        cluster = self._with_listed_roles(written, states, request.left_out)
+        desired = push_plan.desired_specs(directory, cluster, self.cluster.machines)
+        unlisted = self._find_unlisted_nodes(states)
+        has_peers = len(self.cluster.machines) + len(unlisted) > 1
+        plans = []
+        for machine, state in states.items():
+            plan = self._plan_node(machine, state, desired[machine], overwrite=request.overwrite)
+            plans.append(replace(plan, has_peers=has_peers))
+        plans = push_plan.in_order(_with_releases(plans, request))
+        self._show(plans)
+        if unlisted:
+            self.cluster.say(
+                f"{', '.join(unlisted)}: not in {directory.machines_file}, and not changed; to "
+                f"list a node: nodeagent add {directory.path} NAME LOGIN"
+            )
+        return Rollout(written, cluster, plans, unlisted)
+
+    def _show(self, plans: Sequence[NodePlan]) -> None:
+        for line in push_plan.describe(plans):
+            self.cluster.say(line)
+        if any(plan.new.servers == 2 < plan.old.servers for plan in plans):
+            self.cluster.say(
+                "Warning: with two servers, the cluster loses its quorum when either one fails or "
+                "restarts. Add a third one soon."
+            )
+
+    def _keep_nodes(self, states: Mapping[Target, NodeState]) -> dict[Target, NodeState]:
+        """Return the states of the machines that are nodes, and name the others."""
+        nodes = {}
+        for machine, state in states.items():
+            if state.is_node:
+                nodes[machine] = state
+            else:
+                bootstrap = f"nodeagent bootstrap {self.cluster.directory.path}"
+                self.cluster.say(
+                    f"{machine.name}: is not a node yet, and is left out; see {bootstrap}"
+                )
+        return nodes
+
+    def _with_listed_roles(
+        self, cluster: Cluster, states: Mapping[Target, NodeState], left_out: Sequence[str]
+    ) -> Cluster:
+        """Return the cluster with `servers` and `join` for roles that were edited in the list.
+
+        `servers` is also raised to the number in the list, as after an interrupted `remove`.
+        """
+        absent = [self.cluster.machine(name) for name in left_out]
+        servers = [each for each in self.cluster.servers if each in states or each in absent]
+        present_servers = [machine for machine, state in states.items() if state.is_server]
+        has_same_roles = set(present_servers) == set(servers) - set(absent)
+        if has_same_roles and cluster.servers >= len(servers):
+            return cluster
+        former_servers = [machine for machine in present_servers if machine.role == "worker"]
+        return renew_directory.with_servers(cluster, servers, former_servers)
+
+    def _plan_node(
+        self, machine: Target, state: NodeState, desired: Spec, *, overwrite: bool
+    ) -> NodePlan:
+        if not overwrite:
+            try:
+                push_plan.parse_confirmed_spec(machine, state)
+            except SpecError as error:
+                problem = one_line(str(error.problems[0]))
+                raise RefusedError(
+                    f"{problem}; correct that there, or add --overwrite to replace that spec"
+                ) from error
+        return push_plan.plan_node(machine, state, desired, overwrite=overwrite)
+
+    def _can_end_interrupted_push(self, plan: NodePlan) -> bool:
+        """Whether `add` or `remove` can end a push that was interrupted on this node, if any was.
+
+        A node that cannot be disrupted now must not hold up the removal of a failed server.
+        """
+        if not plan.disruptions:
+            return plan.state.status.state == "ready" or not plan.state.is_drained_by_push
+        try:
+            disruption.check(self.cluster, plan.disruptions, is_forced=False)
+        except RefusedError:
+            return False
+        return True
+
+    def _find_unlisted_nodes(self, states: Mapping[Target, NodeState]) -> dict[str, str]:
+        """Return their roles by their names, from a ready server if there is one."""
+        servers = self.running_servers(states)
+        server = max(servers, key=lambda each: states[each].status.state == "ready")
+        return node_state.find_unlisted_nodes(self.cluster, server)
+
+    def _has_outdated_base(self, plan: NodePlan) -> bool:
+        is_new = plan.base_text != plan.state.pushed_spec
+        has_new_keys = bool(push_serial.pushed_keys(self.cluster.directory, plan))
+        return not plan.has_work and (is_new or has_new_keys)
+
+    def _change_nodes(self, rollout: Rollout, pushes: Sequence[NodePush]) -> None:
+        """Go through the nodes. If that stops, say what is left."""
+        for position, node_push in enumerate(pushes):
+            plan = node_push.plan
+            is_ready = plan.state.status.state == "ready"
+            try:
+                if rollout.is_servers_only and not is_ready and not plan.disruptions:
+                    # It may be waiting for servers that are gone, and are removed one by one.
+                    node_push.run_without_waiting()
+                else:
+                    node_push.run()
+            except (NodeagentError, KeyboardInterrupt) as error:
+                if isinstance(error, KeyboardInterrupt):
+                    names = ", ".join(each.plan.machine.name for each in pushes[position:])
+                    self.cluster.say(f"Interrupted. Not done: {names}. To go on, run this again.")
+                if node_push.has_drained:
+                    self.cluster.say(node_state.describe_drained(self.cluster, plan.machine))
+                raise
+
+    def _report_nodes_behind(self, rollout: Rollout) -> None:
+        current = [plan.machine for plan in rollout.plans if not plan.merge.postponed]
+        current += rollout.leaving
+        behind = [machine.name for machine in self.cluster.machines if machine not in current]
+        if behind:
+            path = self.cluster.directory.path
+            self.cluster.say(
+                f"{', '.join(behind)}: may lack settings of {path}; see "
+                f"nodeagent push {path} --plan"
+            )
+
+
+def _with_releases(plans: Sequence[NodePlan], request: PushRequest) -> list[NodePlan]:
+    """Add the request's release to the plans; raises RefusedError for an unasked downgrade."""
+    if request.find_release is None:
+        return list(plans)
+    processors = {plan.state.processor for plan in plans}
+    releases = {processor: request.find_release(processor) for processor in sorted(processors)}
+    for plan in plans:
+        release = releases[plan.state.processor]
+        preflight.check_processor(plan.machine.name, plan.state.processor, release.file)
+        version, _ = plan.state.version_and_build
+        if (
+            version_numbers(version) > version_numbers(release.version)
+            and not request.may_downgrade
+        ):
+            raise RefusedError(
+                f"{plan.machine.name} has nodeagent {version}, and this is {release.version}: "
+                f"upgrade this computer; or, to go back, name the file: --program {release.file}"
+            )
+    return [push_plan.with_release(plan, releases) for plan in plans]

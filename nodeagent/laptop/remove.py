@@ -1,0 +1,225 @@
+"""Takes one machine out of its cluster, and nodeagent off it (`nodeagent remove`).
+
+The machine runs `nodeagent leave` and `nodeagent reset` itself. Both commands continue after an
+interruption, and the directory's list is changed last, so this does too.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+
+from nodeagent.core.errors import HostError, NodeagentError, RefusedError, WrongMachine
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.core.sanitize_output import one_line
+from nodeagent.laptop import disruption
+from nodeagent.laptop.directory import renew_directory
+from nodeagent.laptop.machine_lists.machine_list import Target
+from nodeagent.laptop.push import lock as push_lock
+from nodeagent.laptop.push import one_node
+from nodeagent.laptop.push import plan as push_plan
+from nodeagent.laptop.push.lock import PushLock
+from nodeagent.laptop.push.push import Pusher, Rollout
+from nodeagent.laptop.ssh import node_state
+from nodeagent.laptop.ssh.node_state import NodeState
+from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
+from nodeagent.laptop.ssh.ssh_installer import failure_cause
+from nodeagent.laptop.status import listed_servers
+from nodeagent.laptop.uninstall import leave_and_reset, save_keys
+from nodeagent.machine.ssh.login import RemoteResult
+from nodeagent.shared.records.kv_keys import KvKeys
+
+
+@frozen_dataclass
+class RemoveRequest:
+    """The arguments of one `nodeagent remove`."""
+
+    name: str
+    is_destroyed: bool = False
+    is_plan: bool = False
+    is_forced: bool = False  # go on in spite of data on the node
+    confirm: Callable[[str], None] = lambda _question: None  # raises RefusedError for a no
+
+
+def remove_machine(pusher: Pusher, request: RemoveRequest, held: PushLock | None = None) -> None:
+    """Take a machine out of its cluster, nodeagent off it, and it off the list.
+
+    `held` is the cluster's lock, if the caller has it. Raises RefusedError where the cluster or a
+    service would suffer, and HostError.
+    """
+    cluster = pusher.cluster
+    machine = cluster.machine(request.name)
+    destroyed = [machine] if request.is_destroyed else []
+    own_lock = push_lock.hold(cluster, destroyed, is_plan=request.is_plan)
+    with contextlib.nullcontext(held) if held else own_lock as lock:
+        answers = node_state.read_states(cluster, cluster.machines)
+        _check_answers(cluster, machine, answers, is_destroyed=request.is_destroyed)
+        states = node_state.answered(answers)
+        if request.is_destroyed:
+            states.pop(machine, None)
+        cluster.say(_describe(machine, is_destroyed=request.is_destroyed))
+        removal = _Removal(pusher, lock, request, machine, states)
+        if not request.is_destroyed:  # only a server can tell what the removal does to services
+            pusher.running_servers(states)
+        removal.check_disruption()
+        rollout = removal.plan_fewer_servers()
+        if request.is_plan:
+            return
+        request.confirm(f"Remove {machine.name} from cluster {cluster.directory.cluster_name()}?")
+        try:
+            removal.carry_out(rollout)
+        except KeyboardInterrupt:
+            cluster.say(
+                f"Interrupted. {machine.name} is not removed yet, and may be drained. To go on, "
+                "run this again."
+            )
+            raise
+
+
+def _check_answers(
+    cluster: RemoteCluster,
+    machine: Target,
+    answers: Mapping[Target, NodeState | HostError],
+    *,
+    is_destroyed: bool,
+) -> None:
+    for each, answer in answers.items():
+        if isinstance(answer, WrongMachine) and not (is_destroyed and each == machine):
+            raise answer
+    answer = answers[machine]
+    if isinstance(answer, HostError):
+        if not is_destroyed:
+            cause = one_line(str(answer))
+            raise RefusedError(f"{cause}; if {machine.name} is gone for good, add --destroyed")
+    elif is_destroyed and answer.spec:
+        raise RefusedError(f"{machine.name} answers, and is a node: leave out --destroyed")
+    elif answer.is_paused:
+        resume = machine.login.command_line("nodeagent resume")
+        raise RefusedError(f"{machine.name} is paused: run {resume}")
+    if listed_servers(cluster) == [machine]:
+        raise _only_server_error(cluster, machine)
+
+
+def _only_server_error(cluster: RemoteCluster, machine: Target) -> RefusedError:
+    return RefusedError(
+        f"{machine.name} is the only server: first add another one, or remove the whole "
+        f"cluster with nodeagent uninstall {cluster.directory.path}"
+    )
+
+
+def _describe(machine: Target, *, is_destroyed: bool) -> str:
+    if is_destroyed:
+        return (
+            f"{machine.name}: is taken off the list; the servers remove it from the Swarm once it "
+            "has been gone for `reaper.after`"
+        )
+    return (
+        f"{machine.name}: its tasks move to other nodes, it leaves the cluster, and nodeagent is "
+        "removed; Docker, its images and its volumes stay"
+    )
+
+
+@frozen_dataclass
+class _Removal:
+    """The removal of one machine, under the cluster's lock."""
+
+    pusher: Pusher
+    lock: PushLock
+    request: RemoveRequest
+    machine: Target
+    states: Mapping[Target, NodeState]  # of the machines that answer, unless destroyed
+
+    @property
+    def cluster(self) -> RemoteCluster:
+        return self.pusher.cluster
+
+    def check_disruption(self) -> None:
+        if self.machine in self.states and self.states[self.machine].is_node:
+            is_forced = self.request.is_forced
+            disruption.check(self.cluster, [(self.machine, "leave")], is_forced=is_forced)
+
+    def plan_fewer_servers(self) -> Rollout | None:
+        """Return the checked change of `servers` and `join`; None if the machine is a worker.
+
+        It counts the machines that are servers now: a role in the list may not be pushed yet.
+        """
+        machine, states = self.machine, self.states
+        if machine.role == "worker" and machine in states and not states[machine].is_server:
+            return None
+        written = self.pusher.read_cluster_yaml(states)
+        if machine not in states and not self._is_server(machine, written.join):
+            return None
+        others = [each for each in self.cluster.machines if each != machine]
+        servers = [each for each in others if self._is_server(each, written.join)]
+        if not any(server.role == "server" for server in servers):
+            raise _only_server_error(self.cluster, machine)
+        self.cluster.say(f"servers that remain: {', '.join(server.name for server in servers)}")
+        updated = renew_directory.with_servers(written, servers, [machine])
+        updated = replace(updated, servers=min(updated.servers, written.servers))
+        # The machine gets the new number, too, or `leave` would ask for a majority of the old one.
+        is_member = machine in states and states[machine].status.is_running
+        members = {each: state for each, state in states.items() if each != machine or is_member}
+        rollout = self.pusher.plan_servers(members, written, updated, leaving=[machine])
+        self.pusher.check(rollout)
+        return rollout
+
+    def _is_server(self, machine: Target, join: tuple[str, ...]) -> bool:
+        """The list or `join` has to name it: root on a worker can write any role into its spec."""
+        is_named = machine.role == "server" or machine.address in join
+        return is_named and (machine not in self.states or self.states[machine].is_server)
+
+    def carry_out(self, rollout: Rollout | None) -> None:
+        cluster = self.cluster
+        if not self.request.is_destroyed:
+            # It refuses here if it would refuse later, and a fresh clone learns its cluster's keys.
+            server = self.pusher.running_servers(self.states)[0]
+            save_keys(cluster, list(dict.fromkeys([server, self.machine])), self.pusher.pki)
+        if rollout is not None:  # first, or the others would wait for a majority of the old number
+            self.pusher.carry_out(rollout, self.lock)
+        if not self.request.is_destroyed:
+            try:
+                self._take_out()
+            except RefusedError:
+                self._undo(rollout)
+                raise
+        remaining = [each for each in cluster.machines if each != self.machine]
+        if rollout is not None:
+            self.pusher.renew_user_data(
+                [plan for plan in rollout.plans if plan.machine in remaining]
+            )
+        cluster.directory.write_machines(remaining)
+
+    def _take_out(self) -> None:
+        self.check_disruption()  # again: tasks may have moved, and servers may have failed
+        self.lock.confirm()
+        state = self.states[self.machine]
+        spec = push_plan.parse_or_none(state.spec)
+        if self.request.is_forced and spec and state.status.is_running and not state.is_classic:
+            self.cluster.say(f"{self.machine.name}: drain it, in spite of any data on it")
+            key = KvKeys(spec.key_prefix).drain_request(self.machine.name)
+            result = self._call(one_node.DRAIN_SCRIPT, key, "--force")
+            if result.exit_code != 0:  # it may have left half way; `leave` says what is missing
+                self.cluster.say(f"{self.machine.name}: {failure_cause(result)}")
+        leave_and_reset(self.cluster, self.machine, self.pusher.pki)
+
+    def _undo(self, rollout: Rollout | None) -> None:
+        """After a refusal on the machine, end our drain and raise `servers` again."""
+        cluster = self.cluster
+        try:
+            self.lock.confirm()
+            if self.request.is_forced:
+                self._call(one_node.UNDRAIN_SCRIPT)
+            states = node_state.answered(node_state.read_states(cluster, cluster.machines))
+            is_member = self.machine in states and states[self.machine].status.is_running
+            if rollout is not None and is_member:
+                cluster.say(f"{self.machine.name}: stays a server")
+                back = self.pusher.plan_servers(states, rollout.cluster, rollout.written)
+                self.pusher.check(back)
+                self.pusher.carry_out(back, self.lock)
+        except NodeagentError as error:
+            push = f"nodeagent push {cluster.directory.path}"
+            cluster.say(f"{error}; if {self.machine.name} is to stay in the cluster, run: {push}")
+
+    def _call(self, script: str, *arguments: str) -> RemoteResult:
+        return one_node.call_script(self.cluster, self.machine, script, *arguments)

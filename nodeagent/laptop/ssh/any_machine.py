@@ -1,0 +1,196 @@
+"""Runs nodeagent's verbs on a cluster's machines, and finds a machine that answers.
+
+The machines may have an earlier release. So callers send only options that 0.2.0 knows, under the
+names that they had there, and need only the JSON keys that it prints.
+"""
+
+from __future__ import annotations
+
+import logging
+import shlex
+import threading
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from concurrent.futures import FIRST_COMPLETED, Future, wait
+from typing import Any, TypeVar
+
+from nodeagent.core import json_text, paths
+from nodeagent.core.errors import Exit, HostError, WrongMachine
+from nodeagent.core.sanitize_output import one_line, one_line_each
+from nodeagent.laptop.machine_lists.machine_list import Target
+from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
+from nodeagent.laptop.ssh.ssh_installer import COMMAND_TIMEOUT_S
+from nodeagent.machine.ssh.login import RemoteResult
+
+RUN_NODEAGENT = f'exec {paths.LAUNCHER} "$@"'  # sudo's PATH may lack /usr/local/bin
+HEAD_START_S = 1.5  # of a machine, before more are asked; ssh needs 10 s to give up
+CHANGE_TIMEOUT_S = 4 * 3600.0  # a backup with the owner's commands can take hours
+MAX_MESSAGE_CHARACTERS = 300  # of a machine's own error message
+COMMAND_NOT_FOUND = 127  # the shell's exit code
+_ERROR_EXIT_CODES = (Exit.BUG, Exit.USAGE, Exit.BLOCKED, Exit.NOT_ROOT, Exit.BAD_SPEC)
+
+T = TypeVar("T")
+log = logging.getLogger(__name__)
+
+
+class VerbFailed(HostError):
+    """SSH works, but the command there has failed. An error keeps the exit code that it had."""
+
+    def __init__(self, machine: Target, cause: str, exit_code: int = Exit.WAITING) -> None:
+        super().__init__("run nodeagent on", machine.name, cause[:MAX_MESSAGE_CHARACTERS])
+        if exit_code in _ERROR_EXIT_CODES:
+            self.exit_code = Exit(exit_code)
+
+    def __str__(self) -> str:
+        """Say first where it was, since any command in the message is meant for that machine."""
+        return f"on {self.target}: {one_line(self.cause)}"
+
+
+class NoMachineAnswers(HostError):
+    """All machines that were asked have failed; the message has a line for each."""
+
+    def __init__(self, errors: Mapping[Target, HostError]) -> None:
+        kind = "server" if all(machine.role == "server" for machine in errors) else "machine"
+        super().__init__("ask", "the cluster", f"no {kind} gives an answer")
+        self.lines = [describe_error(machine, error) for machine, error in errors.items()]
+        for error in errors.values():
+            if isinstance(error, (VerbFailed, WrongMachine)):
+                self.exit_code = error.exit_code
+                break
+
+    def __str__(self) -> str:
+        return "\n  ".join([f"{self.cause}:", *self.lines])
+
+
+def describe_error(machine: Target, error: HostError) -> str:
+    """Return one line with the machine's name, the cause and any hint."""
+    if isinstance(error, VerbFailed):
+        return str(error)
+    hint = f" ({error.hint})" if error.hint else ""
+    return one_line(f"{machine.name}: {error.cause}{hint}")
+
+
+def command_here(cluster: RemoteCluster, verb: str, *words: str) -> str:
+    """Return what the owner types on this computer to run a verb for this cluster."""
+    return shlex.join(["nodeagent", verb, str(cluster.directory.path), *words])
+
+
+def query_json(
+    cluster: RemoteCluster,
+    machine: Target,
+    words: Sequence[str],
+    parse: Callable[[Any], T],
+    *,
+    stdin: bytes = b"",
+    timeout_s: float = COMMAND_TIMEOUT_S,
+) -> T:
+    """Run a verb with `--json`, and return what `parse` makes of its output.
+
+    The exit code does not count, since `status` and `diagnose` report a state with it. Raises
+    VerbFailed if the output is not JSON, or if `parse` fails on its shape.
+    """
+    result = cluster.shell.call(
+        machine.ssh, RUN_NODEAGENT, *words, "--json", stdin=stdin, timeout_s=timeout_s
+    )
+    if result.exit_code != 0 and not result.output.strip():
+        raise _failure(machine, result)
+    try:
+        return parse(one_line_each(json_text.parse(result.output)))
+    except (ValueError, TypeError, KeyError, AttributeError) as error:
+        cause = f"`nodeagent {words[0]} --json` gives an unclear answer: {error}"
+        raise VerbFailed(machine, cause) from error
+
+
+def run_verb(cluster: RemoteCluster, machine: Target, *words: str) -> str:
+    """Run a verb that may change something, on this machine only; return its output.
+
+    Raises VerbFailed with the verb's exit code, and HostError if the connection fails.
+    """
+    try:
+        result = cluster.shell.call(machine.ssh, RUN_NODEAGENT, *words, timeout_s=CHANGE_TIMEOUT_S)
+    except HostError as error:
+        raise may_have_begun(machine, words[0], error) from error
+    if result.exit_code != 0:
+        raise _failure(machine, result)
+    return result.output
+
+
+def may_have_begun(machine: Target, verb: str, error: HostError) -> HostError:
+    """Return the error for a command whose connection has failed, and that is not repeated."""
+    if isinstance(error, WrongMachine):  # it was not sent
+        return error
+    hints = [error.hint] if error.hint else []
+    hints.append("if it has begun there, it may go on; it was sent to no other machine")
+    return HostError(f"run {verb} on", machine.name, error.cause, "; ".join(hints))
+
+
+def _failure(machine: Target, result: RemoteResult) -> VerbFailed:
+    if result.exit_code == COMMAND_NOT_FOUND:
+        return VerbFailed(machine, "nodeagent is not installed")
+    return VerbFailed(machine, result.last_line.removeprefix("nodeagent: "), result.exit_code)
+
+
+def say_output(cluster: RemoteCluster, machine: Target, output: str) -> None:
+    """Print what a verb has printed on a machine, so that its paths and commands are in context."""
+    lines = [one_line(line) for line in output.splitlines()]
+    if len(lines) == 1:
+        cluster.say(f"on {machine.name}: {lines[0]}")
+        return
+    cluster.say(f"on {machine.name}:")
+    for line in lines:
+        cluster.say(f"  {line}")
+
+
+def servers_first(machines: Sequence[Target]) -> list[Target]:
+    return sorted(machines, key=lambda machine: machine.role != "server")
+
+
+def first_answer(ask: Callable[[Target], T], machines: Sequence[Target]) -> tuple[Target, T]:
+    """Return the first machine for which `ask` raises no HostError, and what it has returned.
+
+    The first of `machines` is asked alone, then the other servers together, then the workers. Each
+    group begins when those before it have failed, or have had their head start. So `ask` may run on
+    several machines, and must only read. Raises NoMachineAnswers.
+    """
+    first, others = machines[:1], machines[1:]
+    servers = [machine for machine in others if machine.role == "server"]
+    workers = [machine for machine in others if machine.role != "server"]
+    groups = [group for group in (first, servers, workers) if group]
+    pending: dict[Future[T], Target] = {}
+    errors: dict[Target, HostError] = {}
+    finished: set[Future[T]] = set()
+    while groups or pending:
+        is_head_start_over = not finished
+        if groups and (is_head_start_over or not pending):
+            pending |= {_ask_in_background(ask, machine): machine for machine in groups.pop(0)}
+        finished = wait(pending, HEAD_START_S, FIRST_COMPLETED).done
+        for future in finished:
+            machine = pending.pop(future)
+            try:
+                answer = future.result()
+            except HostError as error:
+                errors[machine] = error
+                continue
+            _warn_of_wrong_machines(errors.values())
+            return machine, answer
+    raise NoMachineAnswers({machine: errors[machine] for machine in machines})
+
+
+def _warn_of_wrong_machines(errors: Iterable[HostError]) -> None:
+    """Name the wrong lines in the list, which the answer of another machine would hide."""
+    for error in errors:
+        if isinstance(error, WrongMachine):
+            log.warning("%s", error)
+
+
+def _ask_in_background(ask: Callable[[Target], T], machine: Target) -> Future[T]:
+    """Ask in a daemon thread. A pool's threads would delay the program's exit until ssh ends."""
+    future: Future[T] = Future()
+
+    def work() -> None:
+        try:
+            future.set_result(ask(machine))
+        except Exception as error:  # noqa: BLE001  `result` raises it again
+            future.set_exception(error)
+
+    threading.Thread(target=work, daemon=True).start()
+    return future

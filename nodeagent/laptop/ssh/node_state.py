@@ -1,0 +1,271 @@
+"""Reads what `push`, `remove` and `uninstall` have to know of each machine before they act."""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import field
+
+from nodeagent.agent.features.ports import firewall
+from nodeagent.agent.steps.node.adopted_engine import Adoption
+from nodeagent.core import json_records, json_text, paths
+from nodeagent.core.errors import HostError, RefusedError, WrongMachine
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.core.sanitize_output import one_line
+from nodeagent.laptop.bootstrap.machine_facts import top_level_value
+from nodeagent.laptop.machine_lists.machine_list import Target
+from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
+from nodeagent.laptop.ssh.ssh_installer import COMMAND_TIMEOUT_S, NodeStatus
+from nodeagent.laptop.user_data import cloud_config
+
+# The beginning of scripts for `python3 -` on a node. Docker's client may be missing there.
+ENGINE_CLIENT = f"""
+import http.client, json, socket
+def engine(path):
+    connection = http.client.HTTPConnection("docker")
+    connection.sock = socket.socket(socket.AF_UNIX)
+    connection.sock.settimeout(20)
+    connection.sock.connect("{paths.ENGINE_SOCKET}")
+    connection.request("GET", path)
+    return json.load(connection.getresponse())
+"""
+# Changes nothing, and prints the fields of NodeState as JSON. A request to the Engine's socket
+# would start an Engine that somebody has stopped.
+INSPECT_SCRIPT = f"""{ENGINE_CLIENT}
+import glob, os, platform, subprocess
+def read(path):
+    try:
+        return open(path, encoding="utf-8", errors="replace", newline="").read()
+    except FileNotFoundError:
+        return ""
+def output(*command):
+    try:
+        return subprocess.run(command, capture_output=True, text=True, timeout=20).stdout
+    except (OSError, subprocess.TimeoutExpired):
+        return ""
+def size(path):
+    try:
+        return os.path.getsize(path)
+    except OSError:
+        return 0
+info = {{}}
+if output("systemctl", "is-active", "{paths.ENGINE_UNIT}").strip() == "active":
+    try:
+        info = engine("/info")
+    except (OSError, ValueError, http.client.HTTPException):
+        pass
+swarm = (info.get("Swarm") or {{}}).get("Cluster") or {{}}
+encryption = swarm.get("Spec", {{}}).get("EncryptionConfig", {{}})
+first_spec = read("{cloud_config.STAGING_DIRECTORY}/node.yaml")
+print(json.dumps({{
+    "processor": platform.machine(),
+    "is_installed": os.path.exists("{paths.LAUNCHER}"),
+    "spec": read("{paths.SPEC}"),
+    "pushed_spec": read("{paths.PUSHED_SPEC}") or first_spec,
+    "old_spec": read("{paths.PUSH_OLD_SPEC}"),
+    "installed_digests": read("{paths.PUSH_INSTALLED}"),
+    "changed_json": read("{paths.PUSH_CHANGED}"),
+    "serials_json": read("{paths.PUSH_SERIALS}"),
+    "is_drained_by_push": os.path.exists("{paths.PUSH_DRAINED}"),
+    "backup_bytes": sum(map(size, glob.glob("{paths.BACKUPS}/*.backup"))),
+    "release": read("{paths.RELEASE_DIGEST}").strip(),
+    "old_release": read("{paths.PUSH_OLD_RELEASE}").strip(),
+    "version_line": output("{paths.LAUNCHER}", "--version"),
+    "status_json": output("{paths.LAUNCHER}", "status", "--json"),
+    "adoption_json": read("{paths.ADOPTED}"),
+    "is_paused": os.path.exists("{paths.PAUSED}"),
+    "is_classic": read("{paths.SWARM_MODE}").strip() == "classic",
+    "engine_version": info.get("ServerVersion", ""),
+    "has_autolock": encryption.get("AutoLockManagers", False),
+    "lacks_nft": not os.path.exists("{firewall.NFT}"),
+}}))
+"""
+# On a manager, prints a ServiceTasks for each service that is no job, by its id.
+SERVICES_SCRIPT = f"""{ENGINE_CLIENT}
+print(json.dumps({{"services": {{
+    service["ID"]: {{
+        "name": service["Spec"]["Name"],
+        "running": service["ServiceStatus"]["RunningTasks"],
+        "desired": service["ServiceStatus"]["DesiredTasks"],
+        "is_global": "Global" in service["Spec"]["Mode"],
+    }}
+    for service in engine("/services?status=true")
+    if service["Spec"]["Mode"].keys() & {{"Global", "Replicated"}}
+}}}}))
+"""
+CLUSTER_STATUS_SCRIPT = "nodeagent status --cluster --json"
+
+
+@frozen_dataclass
+class NodeState:
+    """What a machine reports. A text is "" if the machine has no such file."""
+
+    processor: str
+    is_installed: bool
+    spec: str = field(repr=False)
+    pushed_spec: str = field(default="", repr=False)  # before any push, that of its installation
+    old_spec: str = field(default="", repr=False)  # these two are from a push that is under way
+    installed_digests: str = ""
+    changed_json: str = ""  # these two are for `push_serial.py`
+    serials_json: str = ""
+    is_drained_by_push: bool = False
+    backup_bytes: int = 0
+    release: str = ""  # the digest of the installed release's file
+    old_release: str = ""
+    version_line: str = ""  # what `nodeagent --version` prints
+    status_json: str = ""
+    adoption_json: str = ""
+    is_paused: bool = False
+    is_classic: bool = False
+    engine_version: str = ""
+    has_autolock: bool = False  # only a manager knows
+    lacks_nft: bool = False
+
+    @property
+    def is_node(self) -> bool:
+        return self.is_installed and bool(self.spec)
+
+    @property
+    def is_push_unfinished(self) -> bool:
+        return bool(self.old_spec)
+
+    @property
+    def confirmed_spec(self) -> str:
+        """Its spec, but for what an interrupted push has written and not seen to work."""
+        is_unconfirmed = (
+            self.is_push_unfinished and spec_digest(self.spec) in self.installed_digests
+        )
+        return self.old_spec if is_unconfirmed else self.spec
+
+    @property
+    def is_server(self) -> bool:
+        """Whether it says that it is a server now, whatever the list says."""
+        return top_level_value(self.confirmed_spec, "role") in ("server", "manager")
+
+    @property
+    def confirmed_release(self) -> str:
+        return self.old_release if self.is_push_unfinished else self.release
+
+    @property
+    def status(self) -> NodeStatus:
+        return NodeStatus.parse(self.status_json)
+
+    @property
+    def version_and_build(self) -> tuple[str, str]:
+        found = re.match(
+            r"nodeagent ([\w.+-]{1,20})(?: \(build (\w{1,20})\))?", self.version_line, re.ASCII
+        )
+        return (found[1], found[2] or "") if found else ("", "")
+
+    @property
+    def is_as_found(self) -> bool:
+        """Whether it was adopted, and its Engine is left as it was found."""
+        adoption = json_records.parse(Adoption, self.adoption_json)
+        return adoption is not None and adoption.is_as_found
+
+
+@frozen_dataclass
+class ServiceTasks:
+    """How many tasks a service has, as `docker service ls` counts them."""
+
+    name: str
+    running: int
+    desired: int
+    is_global: bool
+
+
+@frozen_dataclass
+class _ServiceList:
+    services: Mapping[str, ServiceTasks]
+
+
+def spec_digest(text: str) -> str:
+    """Return the SHA-256 of a spec's file."""
+    return hashlib.sha256(text.encode("utf-8", "replace")).hexdigest()
+
+
+def read_states(
+    cluster: RemoteCluster, machines: Sequence[Target]
+) -> dict[Target, NodeState | HostError]:
+    """Return the state of each of these machines, or why it could not be read.
+
+    The nodes that an interrupted command has left drained are named.
+    """
+
+    answers = cluster.on_each(
+        lambda machine: read_record(cluster, machine, INSPECT_SCRIPT, NodeState), machines
+    )
+    for machine, answer in answers.items():
+        if isinstance(answer, NodeState) and answer.is_drained_by_push:
+            cluster.say(describe_drained(cluster, machine))
+    return answers
+
+
+def answered(answers: Mapping[Target, NodeState | HostError]) -> dict[Target, NodeState]:
+    """Return the states among the results of `read_states`."""
+    return {each: answer for each, answer in answers.items() if isinstance(answer, NodeState)}
+
+
+def describe_drained(cluster: RemoteCluster, machine: Target) -> str:
+    return (
+        f"{machine.name}: is drained by a command that has not finished; this ends the drain: "
+        f"nodeagent push {cluster.directory.path}"
+    )
+
+
+def read_required_states(
+    cluster: RemoteCluster, left_out: Sequence[str]
+) -> dict[Target, NodeState]:
+    """Return the states of all listed machines but these; raises RefusedError if one is missing."""
+    excluded = [cluster.machine(name) for name in left_out]
+    machines = [machine for machine in cluster.machines if machine not in excluded]
+    states = {}
+    errors = {}
+    for machine, answer in read_states(cluster, machines).items():
+        if isinstance(answer, WrongMachine):
+            raise answer
+        if isinstance(answer, HostError):
+            errors[machine.name] = answer
+        else:
+            states[machine] = answer
+    if errors:
+        causes = "; ".join(f"{name}: {one_line(str(error))}" for name, error in errors.items())
+        options = " ".join(f"--without {name}" for name in errors)
+        raise RefusedError(f"{causes}; correct that, or add {options}")
+    return states
+
+
+def read_services(cluster: RemoteCluster, server: Target) -> Mapping[str, ServiceTasks]:
+    """Return the Swarm's services by their ids; raises HostError."""
+    return read_record(cluster, server, SERVICES_SCRIPT, _ServiceList).services
+
+
+def find_unlisted_nodes(cluster: RemoteCluster, server: Target) -> dict[str, str]:
+    """Return the role of each node that the list lacks, by name, as far as this server can tell."""
+    try:
+        answer = cluster.shell.call(server.ssh, CLUSTER_STATUS_SCRIPT, timeout_s=COMMAND_TIMEOUT_S)
+        roles = {
+            one_line(node["name"][:64]): node.get("role", "")
+            for node in json_text.parse(answer.output)["nodes"]
+            if node["state"] != "missing"
+        }
+    except (HostError, ValueError, KeyError, TypeError, AttributeError):
+        return {}
+    listed = {machine.name.lower() for machine in cluster.machines}
+    return {name: role for name, role in roles.items() if name not in listed}
+
+
+def read_record(
+    cluster: RemoteCluster, machine: Target, script: str, record_type: type[json_records.Record]
+) -> json_records.Record:
+    """Run a Python script on a machine, and return the record that it prints; raises HostError."""
+    answer = cluster.shell.call(
+        machine.ssh, "python3 -", stdin=script.encode(), timeout_s=COMMAND_TIMEOUT_S
+    )
+    if answer.exit_code != 0:
+        raise HostError("inspect", machine.name, one_line(answer.last_line[:200]))
+    record = json_records.parse(record_type, answer.output)
+    if record is None:
+        raise HostError("inspect", machine.name, f"unclear answer: {one_line(answer.output[:200])}")
+    return record

@@ -1,0 +1,64 @@
+"""Reaches the machines that a cluster's directory lists."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from functools import cached_property
+from typing import TypeVar
+
+from nodeagent.core.errors import HostError, UsageError
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.laptop.directory.cluster_directory import ClusterDirectory
+from nodeagent.laptop.machine_lists.machine_list import Target
+from nodeagent.laptop.ssh.checked_shell import CheckedShell
+from nodeagent.laptop.ssh.ssh_installer import MAX_PARALLEL, SshInstaller
+from nodeagent.machine.protocols import Clock, RemoteShell
+
+T = TypeVar("T")
+
+
+@frozen_dataclass
+class RemoteCluster:
+    """A cluster as its owner's computer sees it; `say` prints a line of progress."""
+
+    directory: ClusterDirectory
+    machines: tuple[Target, ...]  # as in its list
+    client: RemoteShell  # only for `shell`, which checks whom it reaches
+    clock: Clock
+    say: Callable[[str], None]
+    say_aside: Callable[[str], None] | None = None  # where `say` would mix with JSON or a log
+
+    @cached_property
+    def shell(self) -> CheckedShell:
+        return CheckedShell(self.client, self.directory, self.say_aside or self.say)
+
+    @cached_property
+    def installer(self) -> SshInstaller:
+        return SshInstaller(self.shell, self.clock, self.say)
+
+    @property
+    def servers(self) -> list[Target]:
+        return [machine for machine in self.machines if machine.role == "server"]
+
+    def machine(self, name: str) -> Target:
+        """Return the machine of this name; raises UsageError if the list has none."""
+        for machine in self.machines:
+            if machine.name.lower() == name.lower():
+                return machine
+        names = ", ".join(machine.name for machine in self.machines)
+        raise UsageError(f"{self.directory.machines_file} has no {name}; it has {names}")
+
+    def on_each(
+        self, action: Callable[[Target], T], machines: Sequence[Target]
+    ) -> dict[Target, T | HostError]:
+        """Call `action` for these machines in parallel; return its result or its error for each."""
+
+        def attempt(machine: Target) -> T | HostError:
+            try:
+                return action(machine)
+            except HostError as error:
+                return error
+
+        with ThreadPoolExecutor(MAX_PARALLEL) as pool:
+            return dict(zip(machines, pool.map(attempt, machines), strict=True))

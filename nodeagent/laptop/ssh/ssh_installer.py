@@ -1,0 +1,286 @@
+"""What `bootstrap`, `adopt` and `push` do on one machine over SSH: inspect, install and wait."""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import tarfile
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from concurrent import futures
+from dataclasses import field, replace
+from pathlib import Path
+from typing import Annotated, TypeVar
+
+from nodeagent.core import json_records, paths
+from nodeagent.core.errors import Exit, HostError, HostKeyMismatch, LoginError, Secret, SpecError
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.core.sanitize_output import one_line
+from nodeagent.laptop.bootstrap import machine_facts
+from nodeagent.laptop.bootstrap.machine_facts import MachineFacts
+from nodeagent.laptop.machine_lists.machine_list import Target
+from nodeagent.laptop.user_data import cloud_config
+from nodeagent.laptop.user_data.cloud_config import StagedFile
+from nodeagent.machine import polling
+from nodeagent.machine.protocols import Clock, RemoteShell
+from nodeagent.machine.ssh.login import RemoteResult
+from nodeagent.spec.spec import Role
+
+READY_TIMEOUT_S = 600.0  # for a machine to boot or to be ready; also for slow commands
+LOGIN_TIMEOUT_S = 90.0  # for a machine that answers but refuses the login
+RETRY_S = 7.0  # `ufw limit ssh` refuses the sixth connection in 30 s, and all after it
+COMMAND_TIMEOUT_S = 60.0  # for a read-only command
+INSTALL_TIMEOUT_S = 1500.0  # a plain image gets a Docker Engine first
+PROGRESS_INTERVAL_S = 5.0  # at least, between two reports of a node that is not ready
+MAX_PARALLEL = 16  # machines
+MAX_MESSAGE_LENGTH = 600  # of a node's status
+# cloud-init may still be installing packages, and would run the script concurrently with this.
+INSTALL_SCRIPT = f"""
+! command -v cloud-init >/dev/null || cloud-init status --wait >/dev/null || :
+tar -x --no-same-owner -C / && exec sh {paths.CLOUD_INIT_SCRIPT}
+"""
+# Stores standard input as the file $1 if its SHA-256 is $2. An incomplete upload never gets that
+# name, by which other machines request it.
+UPLOAD_SCRIPT = """
+mkdir -p "${1%/*}" && cat >"$1.part" &&
+echo "$2  $1.part" | sha256sum --check --quiet && mv "$1.part" "$1"
+"""
+STATUS_SCRIPT = 'nodeagent status --json --wait --timeout "$1"'
+
+T = TypeVar("T")
+
+
+@frozen_dataclass
+class _StepStatus:
+    fix: str = ""
+
+
+@frozen_dataclass
+class NodeStatus:
+    """The part of a node's `status --json` that is needed here; every release has it."""
+
+    state: str = ""  # ready, waiting, blocked and so on; "": unknown
+    message: Annotated[str, json_records.Key("sentence")] = ""
+    is_running: bool = False  # whether the agent runs
+    steps: Mapping[str, _StepStatus] = field(default_factory=dict)
+
+    @property
+    def message_without_fix(self) -> str:
+        message = self.message
+        for step in self.steps.values():
+            message = message.removesuffix(f"; {step.fix}")
+        return message
+
+    @classmethod
+    def parse(cls, text: str) -> NodeStatus:
+        """Read a node's answer; the state is unknown if it is anything else."""
+        status = json_records.parse(cls, text) or cls()
+        if not status.is_running:
+            return cls(message="nodeagent is not running")
+        return replace(status, message=one_line(status.message[:MAX_MESSAGE_LENGTH]))
+
+
+@frozen_dataclass
+class SshInstaller:
+    """Works on machines over SSH; `say` prints a line of progress."""
+
+    shell: RemoteShell
+    clock: Clock
+    say: Callable[[str], None]
+    _last_progress: dict[str, str] = field(default_factory=dict)  # by the machine's name
+
+    def in_parallel(self, action: Callable[[Target], T], targets: Sequence[Target]) -> list[T]:
+        """Call `action` for all machines in parallel; return the results in the targets' order."""
+        with futures.ThreadPoolExecutor(MAX_PARALLEL) as pool:
+            return list(pool.map(action, targets))
+
+    # -- inspecting
+
+    def inspect_all(self, targets: Sequence[Target]) -> dict[str, MachineFacts]:
+        """Return the facts about each machine by its name, waiting until it accepts logins.
+
+        Raises one HostKeyMismatch for all machines whose host key has changed, with the commands
+        that remove the old keys.
+        """
+        facts: dict[str, MachineFacts] = {}
+        key_errors: list[HostKeyMismatch] = []
+
+        def inspect_one(target: Target) -> None:
+            try:
+                facts[target.name] = self._inspect(target)
+            except HostKeyMismatch as error:
+                key_errors.append(error)
+
+        self.in_parallel(inspect_one, targets)
+        if key_errors:
+            raise HostKeyMismatch(
+                ", ".join(key_error.target for key_error in key_errors),
+                ", ".join(key_error.keys for key_error in key_errors),
+                " && ".join(key_error.commands for key_error in key_errors),
+            )
+        return facts
+
+    def _inspect(self, target: Target) -> MachineFacts:
+        """Return one machine's facts, waiting for it to boot; raises LoginError on a timeout."""
+        errors: list[LoginError] = []
+        for waited_s in polling.attempts(self.clock, interval_s=RETRY_S, timeout_s=READY_TIMEOUT_S):
+            try:
+                output = self.ask(target, machine_facts.INSPECT_SCRIPT)
+                return machine_facts.parse_facts(target.name, output)
+            except LoginError as error:
+                errors.append(error)
+            # ssh's "Permission denied": a new machine may answer before it has its owner's key.
+            if "denied" in errors[-1].cause and waited_s > LOGIN_TIMEOUT_S:
+                break
+            if len(errors) == 1:
+                self.say(f"{target.name}: wait for it to accept our login")
+        raise errors[-1]
+
+    def ask(self, target: Target, script: str, *arguments: str) -> str:
+        """Run a Python script on the machine and return its output."""
+        return self.shell.run(
+            target.ssh,
+            'python3 - "$@"',
+            *arguments,
+            stdin=script.encode(),
+            timeout_s=COMMAND_TIMEOUT_S,
+        )
+
+    def inspect_reachable(self, targets: Sequence[Target]) -> dict[str, MachineFacts]:
+        """Return the facts about those of these machines that answer at the first attempt."""
+        facts: dict[str, MachineFacts] = {}
+
+        def inspect_one(target: Target) -> None:
+            with contextlib.suppress(HostError):
+                output = self.ask(target, machine_facts.INSPECT_SCRIPT)
+                facts[target.name] = machine_facts.parse_facts(target.name, output)
+
+        self.in_parallel(inspect_one, targets)
+        return facts
+
+    # -- installing
+
+    def upload(self, target: Target, file: Path, destination: Path, digest: str) -> None:
+        """Upload a file with this SHA-256 to a machine, unless it is there."""
+        present = self.shell.run(
+            target.ssh, 'sha256sum <"$1" || :', str(destination), timeout_s=COMMAND_TIMEOUT_S
+        )
+        if digest in present:
+            return
+        self.say(f"{target.name}: send {file.name}")
+        content = file.read_bytes()
+        self.shell.run(
+            target.ssh,
+            UPLOAD_SCRIPT,
+            str(destination),
+            digest,
+            stdin=content,
+            timeout_s=READY_TIMEOUT_S,
+        )
+
+    def install(self, target: Target, files: Iterable[StagedFile]) -> None:
+        """Install a node from these files, and from any that an earlier call has left.
+
+        The agent starts while apt is still at work, so its progress is reported meanwhile.
+        """
+        self.say(f"{target.name}: install nodeagent as a {target.role}")
+        content = tar_archive(files).reveal().encode("latin-1")
+        with futures.ThreadPoolExecutor(1) as pool:
+            installation = pool.submit(
+                self.shell.run,
+                target.ssh,
+                INSTALL_SCRIPT,
+                stdin=content,
+                timeout_s=INSTALL_TIMEOUT_S,
+            )
+            began = self.clock.monotonic()
+            interval_s = 2 * PROGRESS_INTERVAL_S
+            while futures.wait([installation], timeout=interval_s).not_done:
+                with contextlib.suppress(HostError):
+                    self._report_progress(target, self._read_status(target, wait_s=0.1))
+                interval_s = 2 * _progress_interval_s(self.clock.monotonic() - began)
+            installation.result()
+
+    def wait_ready(self, target: Target) -> None:
+        """Return when the node is ready; raises HostError after `READY_TIMEOUT_S`."""
+        for status in self.watch_status(target, READY_TIMEOUT_S):
+            if status.state == "ready":
+                self.say(f"{target.name}: ready")
+                return
+        hint = target.login.command_line("nodeagent diagnose")
+        raise HostError("wait for", target.name, status.message, hint)
+
+    def watch_status(self, target: Target, timeout_s: float) -> Iterator[NodeStatus]:
+        """Yield the node's status as soon as it is ready, and else every few seconds.
+
+        There is at least one. If the caller goes on waiting, a new message is reported.
+        """
+        for waited_s in polling.attempts(self.clock, interval_s=0.5, timeout_s=timeout_s):
+            status = self._read_status(target, _progress_interval_s(waited_s))
+            yield status
+            self._report_progress(target, status)
+
+    def _read_status(self, target: Target, wait_s: float) -> NodeStatus:
+        """Return the status once the node is ready, or after `wait_s`; or why there is none."""
+        try:
+            answer = self.shell.call(
+                target.ssh, STATUS_SCRIPT, f"{wait_s:.1f}", timeout_s=READY_TIMEOUT_S
+            )
+        except LoginError as error:  # it may be rebooting for the kernel's options
+            self.clock.wait(RETRY_S)
+            return NodeStatus(message=error.cause)
+        if answer.exit_code not in (Exit.OK, Exit.BLOCKED, Exit.WAITING):
+            return NodeStatus(message=one_line(answer.last_line[:MAX_MESSAGE_LENGTH]))
+        return NodeStatus.parse(answer.output)
+
+    def _report_progress(self, target: Target, status: NodeStatus) -> None:
+        is_new = self._last_progress.get(target.name) != status.message
+        self._last_progress[target.name] = status.message
+        if is_new and status.is_running and status.state not in ("ready", "starting"):
+            self.say(f"{target.name}: {status.message}")
+
+    def fetch_user_data(self, server: Target, role: Role) -> str:
+        """Return the user-data that a running server generates for further machines of this role.
+
+        The server knows what has changed since the cluster was created: servers, keys and versions.
+        Raises HostError if it answers with anything else.
+        """
+        script = 'nodeagent user-data --role "$1"'
+        for _ in polling.attempts(self.clock, interval_s=RETRY_S, timeout_s=LOGIN_TIMEOUT_S):
+            try:
+                user_data = self.shell.run(server.ssh, script, role, timeout_s=READY_TIMEOUT_S)
+                parse_user_data(user_data, server)
+                return user_data
+            except HostError as error:  # it may be starting
+                failure = error
+        raise failure
+
+
+def _progress_interval_s(waited_s: float) -> float:
+    """Return the time until the next report. Each one starts a program, so a slow node gets few."""
+    return max(PROGRESS_INTERVAL_S, waited_s / 5)
+
+
+def parse_user_data(user_data: str, server: Target) -> tuple[StagedFile, ...]:
+    """Return the files in a server's user-data; raises HostError where it sent something else."""
+    try:
+        return cloud_config.parse_files(user_data)
+    except (SpecError, LookupError, TypeError, ValueError) as error:
+        raise HostError("read the user-data of", server.name, "it has sent none") from error
+
+
+def failure_cause(result: RemoteResult) -> str:
+    """Return why a command on a node has failed, in one line that is safe to print."""
+    return one_line(result.last_line[:MAX_MESSAGE_LENGTH]).removeprefix("nodeagent: ")
+
+
+def tar_archive(files: Iterable[StagedFile]) -> Secret:
+    """Return a tar archive of these files, decoded as Latin-1 so that it fits in a Secret."""
+    with io.BytesIO() as buffer:
+        with tarfile.TarFile(fileobj=buffer, mode="w") as archive:
+            for file in files:
+                content = file.text.encode("utf-8", "replace")
+                entry = tarfile.TarInfo(file.path.lstrip("/"))
+                entry.size = len(content)
+                entry.mode = file.mode
+                archive.addfile(entry, io.BytesIO(content))
+        return Secret(buffer.getvalue().decode("latin-1"))

@@ -1,0 +1,1 @@
+"""Generates cloud-init's user-data for new machines."""

@@ -1,0 +1,1 @@
+"""The local Consul agent: its HTTP API, its responses and its log."""

@@ -1,0 +1,1 @@
+"""The Docker Engine: its API, its executable, its files, and registries of images."""

@@ -1,0 +1,186 @@
+"""Inspects the dockerd executable and has it validate options, without touching the running daemon.
+
+It implements `EngineProgram` of machine/docker/protocols.py. The facts about dockerd that other
+code needs, too, are in machine/docker/dockerd_command_line.py.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import mmap
+import os
+import re
+import subprocess
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from pathlib import Path
+
+from nodeagent.core.errors import HostError
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.machine.docker import dockerd_command_line
+from nodeagent.machine.model import CommandWord
+from nodeagent.machine.process.subprocesses import run, version_output
+
+TIMEOUT_S = 10
+NOBODY = 2**31 - 7  # a user that no account and no process has
+NOT_ROOT = "needs to be started with root"  # moby cmd/dockerd/daemon.go, after the options' check
+
+
+@frozen_dataclass
+class _Program:
+    """The installed executable. If any field differs, it has been replaced."""
+
+    path: Path
+    mtime_ns: int
+    size_bytes: int
+    inode: int
+
+
+@frozen_dataclass
+class _ProgramFacts:
+    """What is known of one executable. It does not change, and is slow to find out."""
+
+    program: _Program
+    version: str
+    has_consul: bool | None = None  # None: not searched for yet
+
+
+class Dockerd:
+    """The program behind docker.service."""
+
+    def __init__(
+        self,
+        candidates: Sequence[Path] = dockerd_command_line.PROGRAMS,
+        version_if_running: Callable[[Path], str] = lambda _: "",
+    ) -> None:
+        """`version_if_running` may know a program's version without starting it; "" if not."""
+        self._version_if_running = version_if_running
+        self._candidates = candidates
+        self._facts: _ProgramFacts | None = None
+
+    def _find_program(self) -> _Program | None:
+        """Return the first candidate that exists."""
+        for path in self._candidates:
+            with contextlib.suppress(OSError):
+                stat = path.stat()
+                return _Program(path, stat.st_mtime_ns, stat.st_size, stat.st_ino)
+        return None
+
+    def _load_facts(self) -> _ProgramFacts | None:
+        """Return what is known of the installed program, its version at least."""
+        program = self._find_program()
+        if program is None:
+            return None
+        if self._facts is None and (version := self._version_if_running(program.path)):
+            self._facts = _ProgramFacts(program, version)
+        if self._facts is None or self._facts.program != program:
+            output = version_output(str(program.path))
+            self._facts = _ProgramFacts(program, dockerd_command_line.parse_version_output(output))
+        return self._facts
+
+    def version(self) -> str:
+        facts = self._load_facts()
+        return facts.version if facts else ""
+
+    def has_consul(self) -> bool:
+        """dockerd does not report it, so it is searched for the name of the Go package.
+
+        Debian's later builds of 20.10 leave that out (debian/patches/avoid-consul).
+        """
+        facts = self._load_facts()
+        if facts is None:
+            return False
+        if facts.has_consul is None:
+            has_consul = _contains(facts.program.path, b"libkv/store/consul")
+            facts = replace(facts, has_consul=has_consul)
+            self._facts = facts
+        return bool(facts.has_consul)
+
+    def validation_error(self, options: Path, command: tuple[CommandWord, ...]) -> str:
+        """Have the program check the file, or start it without the privileges to do any harm.
+
+        An Engine before 23.0 has no --validate. It is started as a user who is not root: it
+        checks its options, and then refuses to continue before it has touched anything.
+        """
+        program = self._find_program()
+        if program is None:
+            return "there is no dockerd"
+        if dockerd_command_line.major_minor(self.version()) < dockerd_command_line.VALIDATE_SINCE:
+            flags = [word.text for word in command[1:]]
+            return _start_as_nobody(program.path, flags, options)
+        try:
+            run(*dockerd_command_line.validate_command(program.path, command, options))
+        except HostError as error:
+            if error.__cause__:  # it could not be run, or has timed out
+                raise
+            return _strip_error(str(error.cause), options)
+        return ""
+
+    def networks(self, data_root: str) -> tuple[str, ...]:
+        """Search the network database for a pattern, without parsing its format (BoltDB).
+
+        So names of networks that are gone may be among them, which does no harm here.
+        """
+        try:
+            contents = Path(data_root, dockerd_command_line.NETWORK_DB).read_bytes()
+        except FileNotFoundError:
+            return ()
+        except OSError as error:
+            raise HostError("read the networks of", "the Docker Engine", error) from error
+        # One network as the Engine stores it (moby libnetwork/network.go, `MarshalJSON`).
+        encoded_names = re.findall(rb'"name":"([^"]*)","networkType":"', contents)
+        names = {name.decode("utf-8", "replace") for name in encoded_names}
+        return tuple(sorted(names))
+
+
+def _contains(program: Path, text: bytes) -> bool:
+    """Whether a text is in a program of some 100 MB, which is not read into memory for that."""
+    try:
+        with (
+            program.open("rb") as file,
+            mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as contents,
+        ):
+            return contents.find(text) >= 0
+    except (OSError, ValueError) as error:
+        raise HostError("read", program, error) from error
+
+
+def _start_as_nobody(program: Path, flags: Sequence[str], options: Path) -> str:
+    """Start dockerd as an unprivileged user; return why it refuses its options, or ""."""
+    copy = options.with_suffix(".shown")  # only root can read `options`
+    try:
+        copy.unlink(missing_ok=True)  # left by a run that was killed
+        descriptor = os.open(copy, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o400)
+        with open(descriptor, "wb") as file:
+            file.write(options.read_bytes())
+        os.chown(copy, NOBODY, NOBODY)
+        try:
+            result = subprocess.run(
+                [str(program), *flags, f"--config-file={copy}"],
+                capture_output=True,
+                text=True,
+                errors="replace",
+                stdin=subprocess.DEVNULL,
+                timeout=TIMEOUT_S,
+                check=False,
+                user=NOBODY,
+                group=NOBODY,
+                extra_groups=[],
+                env={"PATH": os.environ.get("PATH", "")},
+            )
+        finally:
+            copy.unlink(missing_ok=True)
+    except (OSError, subprocess.SubprocessError) as error:
+        raise HostError("check the options of", program, error) from error
+    lines = [line for line in result.stderr.splitlines() if line.strip()]
+    if NOT_ROOT in result.stderr or not lines:
+        return ""
+    reasons = [line for line in lines if not line.startswith("See 'dockerd --help'")]
+    last_line = (reasons or lines)[-1]
+    return _strip_error(last_line, copy)
+
+
+def _strip_error(line: str, options: Path) -> str:
+    """Return dockerd's error message without its standard prefix and the file's path."""
+    line = re.sub(r"^(unable to configure the Docker daemon with file \S+: )", "", line)
+    return line.replace(str(options), "the file").strip()

@@ -1,0 +1,100 @@
+"""Parses responses of the Engine API into the dataclasses of `machine.model`.
+
+A field that the Engine leaves out has its empty value. Workers, and Engines that are in no Swarm,
+leave out most fields.
+"""
+
+from __future__ import annotations
+
+import binascii
+from pathlib import Path
+
+from nodeagent.machine.model import JsonObject, SwarmInfo, SwarmNode, short_hostname
+from nodeagent.machine.swarm.constraints import reported_attributes
+
+_ORGANIZATION_OID = b"\x06\x03\x55\x04\x0a"  # the OID of O in an X.509 name, 2.5.4.10, in DER
+
+
+def _text_field(response: JsonObject, key: str) -> str:
+    return str(response.get(key) or "")
+
+
+def parse_swarm_info(info: JsonObject, root: Path) -> SwarmInfo:
+    """Return the Swarm's state in `GET /info`; `root` is the path of the Engine's `/`."""
+    swarm = info.get("Swarm") or {}
+    cluster = swarm.get("Cluster") or {}
+    spec = cluster.get("Spec") or {}
+    state = _text_field(swarm, "LocalNodeState") or "inactive"
+    cluster_id = _text_field(cluster, "ID")
+    if not cluster_id and state != "inactive":
+        data_root = _text_field(info, "DockerRootDir").lstrip("/")
+        cluster_id = _cluster_id_in_certificate(root / data_root)
+    return SwarmInfo(
+        state=state,
+        node_id=_text_field(swarm, "NodeID"),
+        is_manager=bool(swarm.get("ControlAvailable")),
+        cluster_id=cluster_id,
+        labels=spec.get("Labels") or {},
+        nodes=int(swarm.get("Nodes") or 0),
+        error=_text_field(swarm, "Error"),
+        address=_text_field(swarm, "NodeAddr"),
+        managers=tuple(
+            sorted(_text_field(each, "Addr") for each in swarm.get("RemoteManagers") or ())
+        ),
+    )
+
+
+def _cluster_id_in_certificate(data_root: Path) -> str:
+    """Return the Swarm's id, which workers have only in their certificate's organization; or "".
+
+    Source: swarmkit ca/certificates.go, `GenerateNewCSR`: O is the cluster, OU the role.
+    """
+    path = data_root / "swarm/certificates/swarm-node.crt"
+    try:
+        pem = path.read_text("utf-8")
+        _, _, first = pem.partition("-----BEGIN CERTIFICATE-----")
+        base64_text, _, _ = first.partition("-----END CERTIFICATE-----")
+        contents = binascii.a2b_base64(base64_text)
+    except (OSError, ValueError):
+        return ""
+    # The issuer, which precedes the subject, has no O. The value's type and length are a byte each.
+    _, _, value = contents.partition(_ORGANIZATION_OID)
+    return value[2 : 2 + value[1]].decode("utf-8", "replace") if value else ""
+
+
+def parse_swarm_node(node: JsonObject) -> SwarmNode:
+    """Parse an entry of `GET /nodes`. Raises KeyError or TypeError if it has another shape."""
+    spec = node["Spec"]
+    status = node["Status"]
+    manager = node.get("ManagerStatus") or {}  # only managers have it
+    description = node.get("Description") or {}
+    address, _, _ = _text_field(manager, "Addr").rpartition(":")
+    return SwarmNode(
+        id=node["ID"],
+        name=short_hostname(_text_field(description, "Hostname")),
+        role=spec["Role"],
+        state=status["State"],
+        availability=spec["Availability"],
+        address=address or status.get("Addr", ""),
+        is_reachable=manager.get("Reachability") == "reachable",
+        is_leader=bool(manager.get("Leader")),
+        labels=spec.get("Labels") or {},
+        reported=reported_attributes(node),
+    )
+
+
+def stream_error(message: JsonObject) -> str:
+    """Return the error in a progress message of an image load or pull; "" if it has none.
+
+    Newer API versions leave `error` out. The containerd image store reports in plain text that it
+    could not unpack an image (moby daemon/containerd/image_exporter.go).
+    """
+    detail = message.get("errorDetail")
+    if detail:
+        return str(detail.get("message") or detail)
+    if "error" in message:
+        return str(message["error"])
+    text = str(message.get("stream", ""))
+    if text.startswith("Error unpacking image"):
+        return text.strip()
+    return ""

@@ -1,0 +1,1 @@
+"""The operating system: files, packages, and what the kernel reports in /proc."""

@@ -1,0 +1,92 @@
+"""Downloads files, and keeps them only if they have the expected SHA-256.
+
+A location is a URL, or a local path for machines without network access. A download goes to a
+temporary file, which replaces the target once its digest is verified.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import tempfile
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import requests
+import urllib3
+
+from nodeagent.core.errors import HostError
+from nodeagent.machine.linux.files import replacing
+
+CONNECT_TIMEOUT_S = 5
+READ_TIMEOUT_S = 20  # without a single byte
+# All downloads use one temporary name, so that killed ones cannot pile up and fill the disk.
+TEMPORARY_NAME = "download"
+CA_FILE = Path("/etc/ssl/certs/ca-certificates.crt")  # of Debian's package ca-certificates
+CHUNK_BYTES = 1 << 16  # small, so that a slow link fills one well within the watchdog's 60 s
+
+
+class WebFetcher:
+    """Fetches over HTTP and HTTPS, and from the local disk. All failures are HostError."""
+
+    def fetch(self, location: str, path: Path, sha256: str, alive: Callable[[], None]) -> None:
+        digest = hashlib.sha256()
+        try:
+            with replacing(path, TEMPORARY_NAME) as (temporary, _):
+                with temporary.open("wb") as file:
+                    for chunk in _read_chunks(location):
+                        alive()
+                        digest.update(chunk)
+                        file.write(chunk)
+                actual_sha256 = digest.hexdigest()
+                if actual_sha256 != sha256:  # raising within `replacing` keeps the old file
+                    cause = f"its sha256 is {actual_sha256}, not {sha256}"
+                    raise HostError("fetch", location, cause)
+        except (OSError, urllib3.exceptions.HTTPError) as error:
+            raise HostError("fetch", location, error) from error
+
+    def digest(self, location: str) -> str:
+        digest = hashlib.sha256()
+        try:
+            for chunk in _read_chunks(location):
+                digest.update(chunk)
+        except (OSError, urllib3.exceptions.HTTPError) as error:
+            raise HostError("fetch", location, error) from error
+        return digest.hexdigest()
+
+
+@contextlib.contextmanager
+def as_local_file(location: str) -> Iterator[Path]:
+    """Yield a local file's path, or that of a temporary download; raises HostError."""
+    if "://" not in location:
+        yield Path(location)
+        return
+    with tempfile.TemporaryDirectory() as directory:
+        path = Path(directory, "download")
+        try:
+            with path.open("wb") as file:
+                file.writelines(_read_chunks(location))
+        except (OSError, urllib3.exceptions.HTTPError) as error:
+            raise HostError("fetch", location, error) from error
+        yield path
+
+
+def _read_chunks(location: str) -> Iterator[bytes]:
+    """Yield a file's bytes as they arrive, in chunks of at most CHUNK_BYTES.
+
+    Raises OSError or urllib3's HTTPError. The errors of requests are OSErrors.
+    """
+    if location.startswith("/"):
+        with open(location, "rb") as file:
+            while chunk := file.read(CHUNK_BYTES):
+                yield chunk
+        return
+    # Use the system's CAs, as other programs do: the owner may have added their own.
+    authorities = str(CA_FILE) if CA_FILE.exists() else True
+    timeouts = (CONNECT_TIMEOUT_S, READ_TIMEOUT_S)
+    response = requests.get(location, stream=True, timeout=timeouts, verify=authorities)
+    with response:
+        response.raise_for_status()
+        # Do not decode: some servers send an archive with a Content-Encoding, and requests would
+        # decompress it.
+        yield from response.raw.stream(CHUNK_BYTES, decode_content=False)

@@ -1,0 +1,40 @@
+"""What the program knows of a certificate.
+
+It is not in model.py, because the helper process for cryptography needs none of the rest.
+"""
+
+from __future__ import annotations
+
+from typing import Literal
+
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+
+
+@frozen_dataclass
+class Certificate:
+    """The fields of an X.509 certificate that steps compare; times in s since 1970."""
+
+    names: tuple[str, ...]  # the DNS names among its alternative names
+    not_before: float
+    not_after: float
+    addresses: tuple[str, ...] = ()  # the IP addresses among them
+    subject: str = ""  # the common name of its holder
+    issuer: str = ""  # the common name of the CA that signed it
+    key_id: str = ""  # the first 16 hex digits of its public key's SHA-256
+
+    def validity(
+        self, now: float, lifetime_s: float = 0.0, authority: Certificate | None = None
+    ) -> Literal["not valid yet", "in date", "due for renewal", "expired"]:
+        """Return whether the certificate is valid at `now`, and whether it should be renewed.
+
+        To learn the latter, pass `lifetime_s`, for which a new one would be valid, and `authority`,
+        the CA that would sign it. Renewal is due when less than half of that time is left,
+        including after expiry. A certificate that lasts as long as its CA is never due, because a
+        CA signs nothing beyond its own expiry.
+        """
+        if now < self.not_before:
+            return "not valid yet"
+        can_last_longer = authority is not None and self.not_after < authority.not_after
+        if can_last_longer and self.not_after - now < lifetime_s / 2:
+            return "due for renewal"
+        return "expired" if now > self.not_after else "in date"

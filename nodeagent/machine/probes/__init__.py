@@ -1,0 +1,1 @@
+"""How `diagnose` inspects a machine: with short timeouts, and without leaving a change."""

@@ -1,0 +1,499 @@
+"""Inspects this machine for `diagnose`, without leaving any change and with short timeouts.
+
+The protocol `Probes` in machine/probes/protocol.py documents the methods. What is absent is None or
+empty. What this process is not allowed to see raises PermissionError, which is no fault of the
+machine. Any other failure raises HostError.
+
+Libraries that are slow to import and seldom needed, such as cryptography, are imported where they
+are used: `diagnose` has to finish within 2 s.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import errno
+import glob as globbing
+import os
+import re
+import socket
+import ssl
+import stat as file_modes
+import subprocess
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from nodeagent.core import json_text
+from nodeagent.core.errors import CommandFailed, CommandTimeout, HostError, without_tokens
+from nodeagent.machine.clock import SystemClock
+from nodeagent.machine.linux import boltdb
+from nodeagent.machine.network.api_error_types import REQUEST_ERRORS
+from nodeagent.machine.probes.probe_container import ContainerProbe
+from nodeagent.machine.probes.protocol import (
+    COMMAND_TIMEOUT_S,
+    ContainerRun,
+    HttpResponse,
+    NetworkSetup,
+    Space,
+    Stat,
+    WriteTarget,
+)
+from nodeagent.machine.process.subprocesses import version_output
+
+if TYPE_CHECKING:
+    from nodeagent.machine.network.http_session import DirectSession
+
+MAX_RESPONSE_BYTES = 4_194_304
+_CONSUL_API_URL = re.compile(r"http://127\.0\.0\.1:\d+/v1/")
+
+# From adjtimex(2) and linux/timex.h: the clock is not synchronised.
+STA_UNSYNC = 0x40
+TIME_ERROR = 5
+TIMEX_WORDS = 64  # more than struct timex takes on any architecture
+
+UNREACHABLE_ERRNOS = (errno.ENETUNREACH, errno.EHOSTUNREACH)
+
+# A daemon that is slow on a busy machine must not be reported as hung. Busy means that some process
+# waited for a CPU during half of the last 10 s.
+BUSY_PERCENT = 50.0
+BUSY_TIMEOUT_FACTOR = 3.0
+
+
+@contextlib.contextmanager
+def _file_errors(operation: str, path: str) -> Iterator[None]:
+    """Convert an OSError in the block to HostError, except for PermissionError.
+
+    If the path does not exist, the block ends without an error.
+    """
+    try:
+        yield
+    except (FileNotFoundError, NotADirectoryError):
+        return
+    except PermissionError:
+        raise
+    except OSError as error:
+        cause = error.strerror or error
+        raise HostError(operation, path, cause) from error
+
+
+def timeout_factor_for_pressure(pressure: str) -> float:
+    """Return the factor for all timeouts, which depends on how much processes wait for a CPU.
+
+    `pressure` is /proc/pressure/cpu, https://docs.kernel.org/accounting/psi.html; "" where the
+    kernel does not measure it.
+    """
+    waiting = re.match(r"some avg10=([0-9.]+)", pressure)
+    if waiting and float(waiting[1]) > BUSY_PERCENT:
+        return BUSY_TIMEOUT_FACTOR
+    return 1.0
+
+
+class LocalProbes:
+    """Implements `Probes`. The factor for all timeouts is measured once, by the constructor."""
+
+    def __init__(self, container_probe: ContainerProbe | None = None) -> None:
+        """`container_probe` has been begun early; the first `run_container` returns its result."""
+        # Both now, so that importing them does not count against the probes' time limits.
+        from nodeagent.machine.consul import sdk as consul_sdk
+        from nodeagent.machine.docker import sdk as docker_sdk
+
+        self._container_probe = container_probe
+        self._docker_sdk = docker_sdk
+        self._consul_connections = consul_sdk.ConsulConnections()
+        pressure = None
+        with contextlib.suppress(HostError, OSError):
+            pressure = self.read("/proc/pressure/cpu")
+        self.timeout_factor = timeout_factor_for_pressure(pressure or "")
+
+    def read(self, path: str, max_bytes: int = 262_144) -> str | None:
+        with _file_errors("read", path), open(path, "rb") as file:
+            return _decode(file.read(max_bytes))
+        return None
+
+    def tail(self, path: str, max_bytes: int = 65_536) -> str | None:
+        with _file_errors("read", path), open(path, "rb") as file:
+            size_bytes = file.seek(0, os.SEEK_END)
+            file.seek(max(size_bytes - max_bytes, 0))
+            return _decode(file.read(max_bytes))
+        return None
+
+    def boltdb_error(self, path: str) -> str:
+        with _file_errors("read", path), open(path, "rb") as file:
+            head = file.read(boltdb.HEAD_BYTES)
+            return boltdb.describe_damage(head, os.fstat(file.fileno()).st_size)
+        return ""
+
+    def glob(self, pattern: str) -> tuple[str, ...]:
+        # What cannot be read counts as absent, as in a shell.
+        return tuple(sorted(globbing.glob(pattern)))
+
+    def stat(self, path: str) -> Stat | None:
+        with _file_errors("look at", path):
+            link = ""
+            if os.path.islink(path):
+                link = os.readlink(path)
+            file = os.stat(path)
+            return Stat(
+                mode=file_modes.S_IMODE(file.st_mode),
+                uid=file.st_uid,
+                size_bytes=file.st_size,
+                mtime_s=file.st_mtime,
+                is_directory=file_modes.S_ISDIR(file.st_mode),
+                link=link,
+            )
+        return None
+
+    def space(self, path: str) -> Space | None:
+        with _file_errors("look at", path):
+            file_system = os.statvfs(path)
+            return Space(
+                size_bytes=file_system.f_blocks * file_system.f_frsize,
+                free_bytes=file_system.f_bavail * file_system.f_frsize,
+                files=file_system.f_files,
+                free_files=file_system.f_favail,
+                is_read_only=bool(file_system.f_flag & os.ST_RDONLY),
+            )
+        return None
+
+    def run(self, *command: str, timeout_s: float = COMMAND_TIMEOUT_S) -> str:
+        shown_command = " ".join(command[:2])
+        environment = dict(os.environ)
+        # Checks compare the output: it must be English, and without colour codes.
+        environment["LC_ALL"] = "C.UTF-8"
+        environment["SYSTEMD_COLORS"] = "0"
+        try:
+            result = subprocess.run(
+                command,
+                stdin=subprocess.DEVNULL,
+                capture_output=True,
+                timeout=timeout_s * self.timeout_factor,
+                check=False,
+                env=environment,
+            )
+        except subprocess.TimeoutExpired as error:
+            raise CommandTimeout(shown_command, timeout_s) from error
+        except OSError as error:
+            reason = error.strerror or error
+            raise HostError("run", shown_command, reason) from error
+        if result.returncode:
+            output = without_tokens(_decode(result.stderr or result.stdout)).strip()
+            raise CommandFailed(shown_command, result.returncode, output)
+        # The output goes into bundles that are shown to others.
+        return without_tokens(_decode(result.stdout))
+
+    def version_output(self, program: str) -> str:
+        return version_output(program)
+
+    def get(
+        self, url: str, headers: Mapping[str, str] | None = None, timeout_s: float = 0.4
+    ) -> HttpResponse:
+        request_headers = {"Host": "localhost", **(headers or {})}
+        try:
+            with self._session(url) as (session, session_url):
+                response, data = session.get_limited(
+                    session_url,
+                    headers=request_headers,
+                    timeout_s=timeout_s * self.timeout_factor,
+                    max_bytes=MAX_RESPONSE_BYTES,
+                )
+        except REQUEST_ERRORS as error:
+            # Over TCP it comes from a `prohibit` route or a firewall, which stop root, too.
+            if isinstance(error, PermissionError) and url.startswith("unix:"):
+                raise
+            raise HostError("ask", url, _network_error_text(error)) from error
+        body: Any = _decode(data)
+        response_headers = {name.lower(): value for name, value in response.headers.items()}
+        # Consul and the Engine send some errors as plain text.
+        if "json" in response_headers.get("content-type", ""):
+            try:
+                body = json_text.parse_response(body)
+            except ValueError as error:
+                raise HostError("ask", url, "its answer is not JSON") from error
+        return HttpResponse(response.status_code, response_headers, body)
+
+    @contextlib.contextmanager
+    def _session(self, url: str) -> Iterator[tuple[DirectSession, str]]:
+        """Yield the session for a URL of `get`, and the URL in the form that the session takes.
+
+        Consul and the Engines are reached through the same sessions as in the agent. The libraries'
+        own calls are not used: checks need the status and headers of any response, and a limit on
+        its size.
+        """
+        if url.startswith("unix:"):
+            _, socket_path, path = url.split(":", 2)
+            with self._docker_sdk.EngineClient(Path(socket_path)) as client:
+                yield client, f"{self._docker_sdk.BASE_URL}{path}"
+        elif _CONSUL_API_URL.match(url):
+            yield self._consul_connections.new_session(url), url
+        else:
+            from nodeagent.machine.network.http_session import DirectSession
+
+            with DirectSession() as session:
+                yield session, url
+
+    def connect(self, address: str, port: int, timeout_s: float = 0.4) -> str:
+        limit_s = timeout_s * self.timeout_factor
+        try:
+            connection = socket.create_connection((address, port), limit_s)
+        except OSError as error:
+            return _network_error_text(error)
+        connection.close()
+        return "connected"
+
+    def served_certificate(self, address: str, port: int, timeout_s: float = 0.4) -> str:
+        # Nothing is verified: the purpose is to inspect the certificate, even an invalid one.
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        context.check_hostname = False
+        context.verify_mode = ssl.CERT_NONE
+        limit_s = timeout_s * self.timeout_factor
+        try:
+            with (
+                socket.create_connection((address, port), limit_s) as plain,
+                context.wrap_socket(plain) as secured,
+            ):
+                certificate = secured.getpeercert(binary_form=True)
+        except OSError as error:
+            server = f"{address}:{port}"
+            raise HostError("ask for a certificate", server, _network_error_text(error)) from error
+        return ssl.DER_cert_to_PEM_cert(certificate or b"")
+
+    def query_dns(
+        self, server: str, port: int, name: str, kind: str, timeout_s: float = 0.4
+    ) -> str:
+        import dns.exception
+        import dns.message
+        import dns.query
+        import dns.rcode
+
+        query = dns.message.make_query(name, kind)
+        limit_s = timeout_s * self.timeout_factor
+        try:
+            response = dns.query.udp(query, server, limit_s, port)
+        except dns.exception.Timeout:
+            return "timeout"
+        except OSError as error:
+            return _network_error_text(error)
+        except dns.exception.DNSException as error:
+            return str(error)
+        if response.rcode():
+            return dns.rcode.to_text(response.rcode())
+        # Sorted, because servers change the order from one answer to the next.
+        records: list[str] = []
+        for record_set in response.answer:
+            records += map(str, record_set)
+        return " ".join(sorted(records))
+
+    def resolve(self, name: str) -> str:
+        try:
+            socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)
+        except (OSError, UnicodeError) as error:
+            return getattr(error, "strerror", None) or str(error)
+        return ""
+
+    def addresses(self, name: str) -> tuple[str, ...]:
+        try:
+            entries = socket.getaddrinfo(name, None, socket.AF_INET, socket.SOCK_STREAM)
+        except (OSError, UnicodeError) as error:
+            raise HostError("resolve", name, getattr(error, "strerror", None) or error) from error
+        return tuple(sorted({str(address[0]) for *_, address in entries}))
+
+    def run_container(self, timeout_s: float) -> ContainerRun | None:
+        probe = self._container_probe
+        if probe is None or probe.is_used:
+            probe = ContainerProbe()
+        return probe.result(timeout_s * self.timeout_factor)
+
+    def write(self, targets: Sequence[WriteTarget], timeout_s: float = 3.0) -> list[str]:
+        from nodeagent.machine.probes.write_probe import try_writes
+
+        return try_writes(targets, timeout_s * self.timeout_factor)
+
+    def probe_paths(self, setup: NetworkSetup) -> list[str]:
+        from nodeagent.machine.probes.firewall_netns_test import probe_paths
+
+        return probe_paths(setup, self.timeout_factor)
+
+    def certificates(self, pem: str) -> list[dict[str, Any]]:
+        from cryptography import x509
+
+        try:
+            certificates = x509.load_pem_x509_certificates(pem.encode())
+        except ValueError as error:
+            raise HostError("read", "a certificate", error) from error
+        return [_describe_certificate(certificate) for certificate in certificates]
+
+    def verify_certificate(self, pem: str, authorities: str) -> dict[str, bool]:
+        from cryptography import x509
+
+        try:
+            certificate = x509.load_pem_x509_certificate(pem.encode())
+            known_authorities = x509.load_pem_x509_certificates(authorities.encode())
+        except ValueError as error:
+            raise HostError("read", "a certificate", error) from error
+        is_signed = any(_is_issuer(authority, certificate) for authority in known_authorities)
+        return {
+            "has_key": _has_private_key(pem, certificate),
+            "is_signed": is_signed,
+        }
+
+    def clock(self) -> dict[str, Any]:
+        # CLOCK_MONOTONIC stands still while a machine is suspended, and systemd's times are in it.
+        return {
+            "now": time.time(),
+            "uptime_s": time.monotonic(),
+            "up_s": SystemClock().uptime(),
+            "is_synced": _is_clock_synced(),
+        }
+
+    def interfaces(self) -> dict[str, dict[str, Any]]:
+        import psutil
+
+        states = psutil.net_if_stats()
+        interfaces: dict[str, dict[str, Any]] = {}
+        for name, entries in psutil.net_if_addrs().items():
+            addresses = []
+            for entry in entries:
+                if entry.family == socket.AF_INET:  # nodeagent uses IPv4 alone
+                    prefix_length = _prefix_length(entry.netmask)
+                    addresses.append(f"{entry.address}/{prefix_length}")
+            state = states.get(name)
+            interfaces[name] = {
+                "addresses": addresses,
+                "mtu": state.mtu if state else 0,
+                "is_up": bool(state and state.isup),
+            }
+        return interfaces
+
+    def listeners(self) -> list[dict[str, Any]]:
+        # UDP has no LISTEN state: a socket that is bound and not connected listens. Only root
+        # sees which process has another user's socket.
+        import psutil
+
+        listeners = []
+        for connection in psutil.net_connections("inet"):
+            is_tcp = connection.type == socket.SOCK_STREAM
+            if is_tcp and connection.status != psutil.CONN_LISTEN:
+                continue
+            if not connection.laddr or connection.raddr:  # the client's end of a connection
+                continue
+            listeners.append(
+                {
+                    "protocol": "tcp" if is_tcp else "udp",
+                    "address": connection.laddr.ip,
+                    "port": connection.laddr.port,
+                    "pid": connection.pid or 0,
+                    "program": _process_name(connection.pid),
+                }
+            )
+        return listeners
+
+    def hostname(self) -> str:
+        return socket.gethostname()
+
+    def is_root(self) -> bool:
+        return os.geteuid() == 0
+
+
+def _decode(data: bytes) -> str:
+    """Decode UTF-8, with a replacement character for each invalid byte."""
+    return data.decode("utf-8", "replace")
+
+
+def _process_name(pid: int | None) -> str:
+    """Return the name of a process; "" where it is not known."""
+    import psutil
+
+    if not pid:
+        return ""
+    try:
+        return psutil.Process(pid).name()
+    except psutil.Error:  # it may have exited since
+        return ""
+
+
+def _network_error_text(error: Exception) -> str:
+    """Return refused, timeout, absent or unreachable, which checks compare; else the message."""
+    if isinstance(error, ConnectionRefusedError):
+        return "refused"
+    if isinstance(error, TimeoutError):
+        return "timeout"
+    if isinstance(error, FileNotFoundError):
+        return "absent"
+    if isinstance(error, OSError) and error.errno in UNREACHABLE_ERRNOS:
+        return "unreachable"
+    return str(error) or type(error).__name__
+
+
+def _is_clock_synced() -> bool | None:
+    """Whether the kernel's clock is synchronised, according to adjtimex(2); None if that fails.
+
+    Python has no function for this call. `status` is the sixth member of struct timex, and each
+    before it takes one machine word.
+    """
+    libc = ctypes.CDLL(None, use_errno=True)
+    timex = (ctypes.c_long * TIMEX_WORDS)()  # modes = 0: only read
+    state = libc.adjtimex(timex)
+    status_offset = 5 * ctypes.sizeof(ctypes.c_long)
+    status = ctypes.c_int.from_buffer(timex, status_offset).value
+    if state < 0:
+        return None
+    return state != TIME_ERROR and not status & STA_UNSYNC
+
+
+def _prefix_length(netmask: str | None) -> int:
+    """Return 16 for 255.255.0.0; an address without a mask is a network of its own."""
+    if not netmask:
+        return 32
+    return sum(int(part).bit_count() for part in netmask.split("."))
+
+
+def _describe_certificate(certificate: Any) -> dict[str, Any]:
+    """Return an x509.Certificate in the form of `Probes.certificates`."""
+    from cryptography import x509
+
+    try:
+        extension = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName)
+        names = sorted(str(name.value) for name in extension.value)
+    except x509.ExtensionNotFound:
+        names = []
+    return {
+        "subject": _distinguished_name(certificate.subject),
+        "issuer": _distinguished_name(certificate.issuer),
+        "names": names,
+        "not_before": certificate.not_valid_before_utc.timestamp(),
+        "not_after": certificate.not_valid_after_utc.timestamp(),
+    }
+
+
+def _has_private_key(pem: str, certificate: Any) -> bool:
+    """Whether a text has the private key of this x509.Certificate."""
+    from cryptography.hazmat.primitives.serialization import load_pem_private_key
+
+    try:
+        key = load_pem_private_key(pem.encode(), None)
+        return bool(certificate.public_key() == key.public_key())
+    except (ValueError, TypeError):  # there is no key in this text, or an encrypted one
+        return False
+
+
+def _is_issuer(authority: Any, certificate: Any) -> bool:
+    """Whether one x509.Certificate has signed the other."""
+    from cryptography.exceptions import InvalidSignature
+
+    try:
+        certificate.verify_directly_issued_by(authority)
+    except (InvalidSignature, ValueError, TypeError):
+        return False
+    return True
+
+
+def _distinguished_name(name: Any) -> str:
+    """Return an x509.Name as `O=a,OU=b,CN=c`, in the order of the certificate."""
+    short_forms = {"organizationName": "O", "organizationalUnitName": "OU", "commonName": "CN"}
+    attributes = []
+    for attribute in name:
+        kind = attribute.oid._name
+        attributes.append(f"{short_forms.get(kind, kind)}={attribute.value!s}")
+    return ",".join(attributes)

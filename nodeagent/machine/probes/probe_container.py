@@ -1,0 +1,171 @@
+"""Starts a container that ends at once, to find out whether the Engine can start any.
+
+It has no image, like the builder's `FROM scratch` (moby daemon/create.go), and runs this machine's
+own `true` from read-only mounts. The Engine removes it when it ends or fails to start, and at its
+own next start. One that was created by a process that was then killed is removed by the next probe.
+
+This module uses http.client and not the Docker SDK, so that the container can start while
+`diagnose` is still importing that.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import http.client
+import json
+import os
+import socket
+import subprocess
+import threading
+import time
+import urllib.parse
+from pathlib import Path
+from typing import Any
+
+from nodeagent.core import json_text, paths
+from nodeagent.core.errors import HostError
+from nodeagent.machine.probes.protocol import PROBE_LABEL, ContainerRun
+
+CALL_TIMEOUT_S = 30.0  # of the thread's calls; `result` does not wait so long
+MAX_AGE_S = 120.0  # an older container is left over, even if its process id is in use again
+MAX_RESPONSE_BYTES = 1_048_576
+PROGRAM_DIRECTORIES = ("/usr", "/bin", "/lib", "/lib64")
+_ERRORS = (OSError, http.client.HTTPException, subprocess.SubprocessError)
+_MALFORMED_RESPONSE = (ValueError, KeyError, TypeError, AttributeError)
+
+
+class _Connection(http.client.HTTPConnection):
+    """A connection that is never opened again, which would start an Engine that has stopped."""
+
+    auto_open = 0
+
+    def __init__(self, path: Path) -> None:
+        super().__init__("localhost")
+        self.sock = socket.socket(socket.AF_UNIX)
+        self.sock.settimeout(CALL_TIMEOUT_S)
+        try:
+            self.sock.connect(str(path))
+        except OSError:
+            self.close()
+            raise
+
+    def call(self, method: str, path: str, body: object = None) -> tuple[int, Any]:
+        """Return the status of the response, and its JSON value; {} if it has no body."""
+        text = None if body is None else json.dumps(body)
+        self.request(method, path, text, {"Content-Type": "application/json"})
+        response = self.getresponse()
+        return response.status, _read_body(response)
+
+
+def _read_body(response: http.client.HTTPResponse) -> Any:
+    text = response.read(MAX_RESPONSE_BYTES).decode("utf-8", "replace")
+    return json_text.parse(text or "{}")
+
+
+class ContainerProbe:
+    """One run of the container. The constructor begins it, in a thread."""
+
+    def __init__(self) -> None:
+        self.is_used = False  # its result has been asked for
+        self._outcome: ContainerRun | HostError | None = ContainerRun(stage="create", is_late=True)
+        self._thread = threading.Thread(target=self._run, name="container probe", daemon=True)
+        self._thread.start()
+
+    def result(self, timeout_s: float) -> ContainerRun | None:
+        """Wait for the run to end; see `Probes.run_container`."""
+        self.is_used = True
+        self._thread.join(timeout_s)
+        outcome = self._outcome
+        if isinstance(outcome, HostError):
+            raise outcome
+        return outcome
+
+    def _run(self) -> None:
+        try:
+            unit = _describe_engine_unit() if os.geteuid() == 0 else ""
+            if "ActiveState=active" not in unit.splitlines():
+                self._outcome = None
+                return
+            with (
+                contextlib.closing(_Connection(paths.ENGINE_SOCKET)) as engine,
+                contextlib.closing(_Connection(paths.ENGINE_SOCKET)) as waiter,
+            ):
+                self._outcome = self._run_container(engine, waiter, _container_config(unit))
+                with contextlib.suppress(*_ERRORS, *_MALFORMED_RESPONSE):
+                    _remove_leftovers(engine)
+        except (*_ERRORS, *_MALFORMED_RESPONSE) as error:
+            self._outcome = HostError("start", "a container", str(error) or type(error).__name__)
+
+    def _run_container(
+        self, engine: _Connection, waiter: _Connection, config: object
+    ) -> ContainerRun:
+        name = f"nodeagent-probe-{os.urandom(4).hex()}"
+        status, answer = engine.call("POST", f"/containers/create?name={name}", config)
+        if status != http.client.CREATED:
+            return ContainerRun(stage="create", status=status, error=str(answer["message"]))
+        self._outcome = ContainerRun(stage="start", is_late=True)
+        # Before the start, or the container may be gone. The headers come at once, the body later.
+        waiter.request("POST", f"/containers/{name}/wait?condition=next-exit")
+        with waiter.getresponse() as ending:
+            status, answer = engine.call("POST", f"/containers/{name}/start")
+            if status != http.client.NO_CONTENT:
+                engine.call("DELETE", f"/containers/{name}?force=1")  # a refused start leaves it
+                return ContainerRun(stage="start", status=status, error=str(answer["message"]))
+            self._outcome = ContainerRun(stage="end", is_late=True)
+            return ContainerRun(stage="end", exit_code=int(_read_body(ending)["StatusCode"]))
+
+
+def _describe_engine_unit() -> str:
+    """Ask systemd directly: `diagnose` reads its units only after the imports, which is later."""
+    command = ("systemctl", "show", "-p", "ActiveState,ExecStart", paths.ENGINE_UNIT)
+    return subprocess.run(
+        command,
+        stdin=subprocess.DEVNULL,
+        capture_output=True,
+        timeout=CALL_TIMEOUT_S,
+        check=True,
+        encoding="utf-8",
+        errors="replace",
+    ).stdout
+
+
+def _container_config(engine_unit: str) -> dict[str, object]:
+    """Return the body for `POST /containers/create`.
+
+    The runtime, the cgroup parent, seccomp, AppArmor and the log driver are the Engine's defaults,
+    so that they are tested. It has no network: a bridge would change interfaces that other probes
+    read, and `userns-remap` forbids the host's.
+    """
+    directories = filter(os.path.isdir, PROGRAM_DIRECTORIES)
+    host_config: dict[str, object] = {
+        "AutoRemove": True,
+        "NetworkMode": "none",
+        "Mounts": [
+            {"Type": "bind", "Source": path, "Target": path, "ReadOnly": True}
+            for path in directories
+        ],
+        "SecurityOpt": ["label=disable"],  # SELinux may not let a container run the host's files
+    }
+    daemon_json = ""
+    with contextlib.suppress(OSError):
+        daemon_json = paths.DAEMON_JSON.read_text("utf-8", "replace")
+    if "awslogs" in daemon_json + engine_unit:  # it would leave a log stream for each container
+        host_config["LogConfig"] = {"Type": "none"}
+    return {
+        "Image": "",
+        "Cmd": ["/bin/true"],
+        "User": "65534:65534",
+        "NetworkDisabled": True,
+        "Labels": {PROBE_LABEL: str(os.getpid())},
+        "HostConfig": host_config,
+    }
+
+
+def _remove_leftovers(engine: _Connection) -> None:
+    """Remove the containers of earlier probes, but not of those that are running now."""
+    filters = urllib.parse.quote(json.dumps({"label": [PROBE_LABEL]}))
+    _, containers = engine.call("GET", f"/containers/json?all=1&filters={filters}")
+    for container in containers:
+        has_owner = os.path.exists(f"/proc/{int(container['Labels'][PROBE_LABEL])}")
+        if not has_owner or time.time() - container["Created"] > MAX_AGE_S:
+            engine.call("DELETE", f"/containers/{container['Id']}?force=1")

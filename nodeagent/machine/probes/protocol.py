@@ -1,0 +1,212 @@
+"""The protocol through which `diagnose` inspects a machine, and the plain data that it returns.
+
+It is separate from `protocols.py` because `diagnose` has to work where the rest need not: as any
+user, without a spec, on a machine that hangs. So each probe has a short timeout of its own, and can
+reach any program, port or socket, while steps get only the calls that they need.
+`adapters/probes.py` implements it for this machine; the tests of checks use a fake made of tables.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any, Protocol
+
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.machine.model import JsonObject
+
+# Programs start slowly on a busy machine, and that is where `diagnose` is often run.
+COMMAND_TIMEOUT_S = 1.0
+# The label of the container that `run_container` starts. Its value is the caller's process id.
+PROBE_LABEL = "nodeagent.probe"
+
+
+@frozen_dataclass
+class Stat:
+    """A file or directory. If the path is a symbolic link, this is what the link leads to."""
+
+    mode: int  # permission bits
+    uid: int
+    size_bytes: int
+    mtime_s: float  # since 1970
+    is_directory: bool = False
+    link: str = ""  # the link's own text, if the path is one
+
+
+@frozen_dataclass
+class Space:
+    """A file system."""
+
+    size_bytes: int
+    free_bytes: int  # for users other than root, who has a reserve
+    files: int  # how many inodes it has; 0 if it has no such limit
+    free_files: int
+    is_read_only: bool = False
+
+
+@frozen_dataclass
+class HttpResponse:
+    """An HTTP response, with any status."""
+
+    status: int
+    headers: Mapping[str, str]  # names in lower case
+    body: Any  # decoded if the content type is JSON, else text
+
+
+@frozen_dataclass
+class WriteTarget:
+    """A directory or socket that a user must be able to write to, or only to read."""
+
+    path: str
+    source: str = ""  # for a container's mount: the path on this machine that should be there
+    uid: int = 0
+    gid: int = 0
+    is_written: bool = True
+
+
+@frozen_dataclass
+class NetworkPath:
+    """The path to a TCP port that a container on a bridge publishes; port 0: its path out."""
+
+    bridge: str
+    address: str  # the container's
+    container_port: int = 0  # the port in the container
+    port: int = 0  # the published port
+
+
+@frozen_dataclass(kw_only=True)
+class NetworkSetup:
+    """The network settings that decide whether containers and other machines reach each other."""
+
+    interface: str  # the interface that leads to other machines
+    address: str  # of this machine there, such as 10.0.0.1/16
+    remote_address: str  # the address of one of those machines
+    bridges: Mapping[str, str]  # this machine's address on each, likewise
+    settings: Mapping[str, str]  # sysctls, by their paths below /proc/sys/
+    rules: Mapping[str, str]  # firewall rules, by the command that loads them
+    paths: Sequence[NetworkPath]
+
+
+@frozen_dataclass(kw_only=True)
+class ContainerRun:
+    """How far a container that runs `true` has got."""
+
+    stage: str  # create | start | end
+    is_late: bool = False  # the Engine has not finished that stage in time
+    status: int = 0  # of the Engine's response, if it is an error
+    error: str = ""  # its message
+    exit_code: int = 0
+
+
+class Probes(Protocol):
+    """Inspects this machine; no method leaves anything changed.
+
+    What is absent is None or empty. What cannot be inspected raises HostError, and what only root
+    may see raises PermissionError, which is no fault of the machine.
+
+    Every call ends within its `timeout_s`, multiplied by `timeout_factor`.
+    """
+
+    timeout_factor: float  # 1.0; more on a machine whose CPUs are overloaded
+
+    def read(self, path: str, max_bytes: int = 262_144) -> str | None:
+        """Return the beginning of a file."""
+
+    def tail(self, path: str, max_bytes: int = 65_536) -> str | None:
+        """Return the end of a file."""
+
+    def boltdb_error(self, path: str) -> str:
+        """Return why a BoltDB file cannot be opened; "" if it can, or is not there."""
+
+    def glob(self, pattern: str) -> tuple[str, ...]:
+        """Return the paths that match a shell pattern, sorted."""
+
+    def stat(self, path: str) -> Stat | None: ...
+    def space(self, path: str) -> Space | None:
+        """Describe the file system on which a path is."""
+
+    def run(self, *command: str, timeout_s: float = COMMAND_TIMEOUT_S) -> str:
+        """Return a program's standard output; raises HostError if it fails or is not installed."""
+
+    def version_output(self, program: str) -> str:
+        """Return what a program prints for --version; raises HostError as `run` does."""
+
+    def get(
+        self, url: str, headers: Mapping[str, str] | None = None, timeout_s: float = 0.4
+    ) -> HttpResponse:
+        """Send a GET request to `http://HOST:PORT/PATH`, or to `unix:SOCKET:/PATH`.
+
+        Without a response, the cause of the HostError is `refused`, `timeout`, `unreachable`,
+        `absent` (there is no such socket), or the system's error message. A request for `/v1/…` on
+        127.0.0.1 is sent only if the server has proved to be Consul. Redirects are not followed.
+        """
+
+    def connect(self, address: str, port: int, timeout_s: float = 0.4) -> str:
+        """Try a TCP connection: connected | refused | timeout | unreachable | the error's text."""
+
+    def served_certificate(self, address: str, port: int, timeout_s: float = 0.4) -> str:
+        """Return the certificate that a TLS server presents, in PEM, whoever signed it."""
+
+    def query_dns(
+        self, server: str, port: int, name: str, kind: str, timeout_s: float = 0.4
+    ) -> str:
+        """Query a DNS server for records of this kind, such as A or SRV.
+
+        Returns the answers, sorted and separated by spaces, or why there are none: NXDOMAIN,
+        SERVFAIL, timeout, refused, …
+        """
+
+    def resolve(self, name: str) -> str:
+        """Resolve a name as any program does: "" if it has an address, else the error message.
+
+        This method and `addresses` have no timeout, other than the resolver's own.
+        """
+
+    def addresses(self, name: str) -> tuple[str, ...]:
+        """Return a name's IPv4 addresses as any program gets them; raises HostError for none."""
+
+    def run_container(self, timeout_s: float) -> ContainerRun | None:
+        """Run a container without an image, which has PROBE_LABEL and is removed when it ends.
+
+        Returns None without root, and while the Engine's unit is not active.
+        """
+
+    def write(self, targets: Sequence[WriteTarget], timeout_s: float = 3.0) -> list[str]:
+        """Try to write an unnamed file in each target; return an error or "" for each."""
+
+    def probe_paths(self, setup: NetworkSetup) -> list[str]:
+        """Test each path in a copy of the network, in namespaces; return an error or "" each."""
+
+    def certificates(self, pem: str) -> list[JsonObject]:
+        """Describe each certificate in a text.
+
+        Keys: subject and issuer (as `O=a,OU=b,CN=c`), names, not_before and not_after (in s since
+        1970).
+        """
+
+    def verify_certificate(self, pem: str, authorities: str) -> dict[str, bool]:
+        """Examine the first certificate in a text.
+
+        Keys: has_key (the text has its private key, too) and is_signed (by one of `authorities`).
+        """
+
+    def clock(self) -> JsonObject:
+        """Return the machine's times.
+
+        Keys: now (in s since 1970); is_synced (by adjtimex(2); None if that is refused); up_s, how
+        long this machine has been up; uptime_s, the clock by which systemd gives its times. The two
+        differ in a container, which has its host's clock, and after a suspension.
+        """
+
+    def interfaces(self) -> dict[str, JsonObject]:
+        """Return the network interfaces by name, with addresses (`10.0.0.1/16`), mtu and is_up."""
+
+    def listeners(self) -> list[JsonObject]:
+        """Return the ports that are listened on.
+
+        Keys: protocol (tcp or udp), address, port, program and pid (0 if that is not known).
+        """
+
+    def hostname(self) -> str:
+        """Return the host name as the kernel has it."""
+
+    def is_root(self) -> bool: ...

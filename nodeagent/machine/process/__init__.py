@@ -1,0 +1,1 @@
+"""Other programs, and this program's own helper processes, threads and sockets."""

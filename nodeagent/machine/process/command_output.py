@@ -1,0 +1,109 @@
+"""Receives output of any length from commands: line by line as it comes, or as a verified file.
+
+Such output is untrusted, so it must not go straight to the terminal, past the standard streams that
+remove escape sequences.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import queue
+import subprocess
+import threading
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import BinaryIO
+
+from nodeagent.core.errors import HostError
+from nodeagent.machine.linux.files import replacing
+from nodeagent.machine.process.output_lines import Event, Producer
+
+MAX_LINE_BYTES = 2**16  # a longer line is split; journald's own limit is 48 KiB
+MAX_QUEUED_LINES = 1000  # then the commands have to wait for the reader
+CHUNK_BYTES = 2**20
+
+_Events = queue.Queue[tuple[str, Event | Exception]]
+
+
+def merge_lines(producers: Mapping[str, Producer]) -> Iterator[tuple[str, Event]]:
+    """Implements `MergeLines` of machine/process/output_lines.py.
+
+    The threads are daemons, so that a command that never ends does not delay the program's exit.
+    """
+    events: _Events = queue.Queue(MAX_QUEUED_LINES)
+    for name, producer in producers.items():
+        threading.Thread(target=_produce, args=(name, producer, events), daemon=True).start()
+    running = len(producers)
+    while running:
+        name, event = events.get()
+        if isinstance(event, Exception) and not isinstance(event, HostError):
+            raise event
+        if not isinstance(event, str):
+            running -= 1
+        yield name, event
+
+
+def _produce(name: str, producer: Producer, events: _Events) -> None:
+    """Run a command with a pipe as its output; queue its lines, and then how it has ended."""
+    end: Event | Exception
+    try:
+        read_end, write_end = os.pipe()
+        reader = threading.Thread(target=_read_lines, args=(name, read_end, events), daemon=True)
+        reader.start()
+        try:
+            with os.fdopen(write_end, "wb") as output:
+                end = producer(output)
+        finally:
+            reader.join()
+    except OSError as error:  # such as too many open files
+        end = HostError("read the output of", name, error)
+    except Exception as error:  # noqa: BLE001  `merge_lines` yields it, or raises it again
+        end = error
+    events.put((name, end))
+
+
+def _read_lines(name: str, descriptor: int, events: _Events) -> None:
+    with os.fdopen(descriptor, "rb") as pipe:
+        while line := pipe.readline(MAX_LINE_BYTES):
+            events.put((name, line.decode("utf-8", "replace").removesuffix("\n")))
+
+
+def run_into(command: Sequence[str], output: BinaryIO) -> int:
+    """Run a local program without a time limit, and return its exit code; raises HostError."""
+    try:
+        return subprocess.call(command, stdin=subprocess.DEVNULL, stdout=output)
+    except OSError as error:
+        raise HostError("run", command[0], error.strerror) from error
+
+
+class _RejectedError(Exception):
+    """The file has another digest than it should."""
+
+
+def receive_file(
+    path: Path, write: Callable[[BinaryIO], None], is_intact: Callable[[str], bool]
+) -> bool:
+    """Have `write` fill a file of mode 600, which appears at `path` if its SHA-256 `is_intact`.
+
+    Returns whether it was; raises HostError if the file cannot be written.
+    """
+    try:
+        with replacing(path) as (temporary, _):
+            with temporary.open("wb") as output:
+                write(output)
+            if not is_intact(_sha256(temporary)):
+                raise _RejectedError
+    except _RejectedError:
+        return False
+    except OSError as error:
+        raise HostError("write", path, error.strerror or error) from error
+    return True
+
+
+def _sha256(path: Path) -> str:
+    digest = hashlib.sha256()
+    with path.open("rb") as file:
+        while chunk := file.read(CHUNK_BYTES):
+            digest.update(chunk)
+    return digest.hexdigest()

@@ -1,0 +1,1 @@
+"""The cloud provider's metadata service."""

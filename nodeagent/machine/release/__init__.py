@@ -1,0 +1,1 @@
+"""Builds and inspects the self-contained file of a release."""

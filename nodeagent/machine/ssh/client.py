@@ -1,0 +1,308 @@
+"""Runs commands on other machines with OpenSSH's client, using the user's keys and settings.
+
+All verbs that work on a cluster from the owner's computer use it. ssh never prompts for a password:
+if the user's keys and agent are not accepted, it fails at once, with the command that shows why.
+
+The machine at an address may be hostile. So its host key is checked, neither the agent nor X11 is
+forwarded to it, the size of its output is limited, and nothing that we send can be interpreted as a
+command.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import selectors
+import shlex
+import socket
+import subprocess
+import sys
+import time
+from collections.abc import Sequence
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import IO, BinaryIO
+
+from nodeagent.core.errors import HostError, HostKeyMismatch, LoginError
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.machine.process import subprocesses
+from nodeagent.machine.ssh.login import DEFAULT_USER, Login, RemoteResult
+from nodeagent.machine.ssh.session import SshSession
+
+CONNECT_TIMEOUT_S = 10
+CONTROL_PERSIST_S = 20  # how long an idle connection stays open for the next command
+PROBE_TIMEOUT_S = 3.0  # for a connection that only shows whether a port is filtered
+SSH_ERROR_EXIT_CODE = 255  # ssh(1): for its own errors, as opposed to the command's
+MAX_OUTPUT_BYTES = 4 * 2**20  # of output; the longest describes how an Engine was installed
+MAX_MESSAGE_CHARACTERS = 300  # of a machine's own error message
+CHUNK_BYTES = 2**16  # read or written at once
+
+
+@frozen_dataclass
+class _LoginSettings:
+    """The user's SSH configuration for a machine: ssh_config(5)."""
+
+    host: str  # its address or DNS name, with any alias resolved
+    name: str  # as it appears in known_hosts files, such as `[192.0.2.1]:2222`
+    user_files: tuple[str, ...]  # the user's own known hosts
+    global_files: tuple[str, ...]
+    is_strict: bool  # an unknown key is refused
+
+
+class SshClient:
+    """Runs commands as root on machines, each given as [USER@]HOST[:PORT]."""
+
+    def __init__(self, known_hosts: Path) -> None:
+        """Host keys that are seen for the first time are stored in `known_hosts`.
+
+        That file is used in addition to the user's own. ssh rejects a machine if these files have
+        keys for it, but not the one that it presents.
+        """
+        self._known_hosts = str(known_hosts)
+        self._logins: dict[str, _LoginSettings] = {}
+        # For the control sockets. Their paths may have 104 bytes on macOS, whose TMPDIR has 49.
+        self._sockets = TemporaryDirectory(prefix="nodeagent-", dir="/tmp")
+
+    def run(
+        self, machine: str, script: str, *arguments: str, stdin: bytes = b"", timeout_s: float
+    ) -> str:
+        """Run a shell script there and return what it printed; `stdin` is its standard input.
+
+        The arguments are its `$1`, `$2` and so on, whatever characters they contain. A user other
+        than root needs sudo without a password. Raises LoginError when ssh gets no session, and
+        HostError when the host key differs from the known one, or when the script fails; in that
+        case with the last line of its output.
+        """
+        result = self.call(machine, script, *arguments, stdin=stdin, timeout_s=timeout_s)
+        if result.exit_code != 0:
+            raise HostError("set up", machine, result.last_line[:MAX_MESSAGE_CHARACTERS])
+        return result.output
+
+    def call(
+        self, machine: str, script: str, *arguments: str, stdin: bytes = b"", timeout_s: float
+    ) -> RemoteResult:
+        """As `run`, but a script that fails is no error: the result has its exit code."""
+        command = self._ssh_command(machine, script, arguments)
+        try:
+            exit_code, output, errors = _run_with_output_limit(command, stdin, timeout_s)
+        except subprocess.TimeoutExpired as error:
+            reason = f"no end within {timeout_s:.0f} s"
+            raise HostError("run a command on", machine, reason) from error
+        except _OutputTooLargeError as error:
+            reason = (
+                f"it answers with more than {MAX_OUTPUT_BYTES // 2**20} MiB, which no node does"
+            )
+            raise HostError("run a command on", machine, reason) from error
+        except OSError as error:
+            raise HostError("run", "ssh", error) from error
+        result = RemoteResult(
+            exit_code, output.decode("utf-8", "replace"), errors.decode("utf-8", "replace")
+        )
+        if exit_code != SSH_ERROR_EXIT_CODE:
+            return result
+        if result.last_line.endswith("verification failed."):
+            raise self._host_key_error(machine, result.errors.strip())
+        hint = f"try: {Login.parse(machine).command_line()}"
+        raise LoginError("log in to", machine, result.last_line[:MAX_MESSAGE_CHARACTERS], hint)
+
+    def attach(
+        self, machine: str, script: str, *arguments: str, output: BinaryIO | None = None
+    ) -> int:
+        """Run a script whose output goes straight to the user, or to a file; return its exit code.
+
+        There is no limit on its time or its output, as when the user runs ssh. Raises LoginError
+        if there is no session or it breaks off; ssh has then printed the reason.
+        """
+        command = self._ssh_command(machine, script, arguments)
+        try:
+            exit_code = _run_with_sanitized_errors(command, output)
+        except OSError as error:
+            raise HostError("run", "ssh", error) from error
+        if exit_code == SSH_ERROR_EXIT_CODE:
+            hint = f"try: {Login.parse(machine).command_line()}"
+            raise LoginError("run a command on", machine, "the connection has failed", hint)
+        return exit_code
+
+    def open_session(self, machine: str, script: str, *arguments: str) -> SshSession:
+        """Start a script that runs until the session is closed, or until this process ends."""
+        return SshSession(machine, self._ssh_command(machine, script, arguments))
+
+    def _ssh_command(self, machine: str, script: str, arguments: Sequence[str]) -> list[str]:
+        login = Login.parse(machine)
+        settings = self._login_settings(machine)
+        files = " ".join(f'"{file}"' for file in (self._known_hosts, *settings.user_files))
+        return [
+            *("ssh", "-T", "-a", "-x"),  # no terminal, no agent, no display
+            *login.port_option,
+            *("-o", "BatchMode=yes", "-o", f"ConnectTimeout={CONNECT_TIMEOUT_S}"),
+            *("-o", f"StrictHostKeyChecking={'yes' if settings.is_strict else 'accept-new'}"),
+            *("-o", f"UserKnownHostsFile={files}"),  # the first one gets new keys
+            *("-o", "ServerAliveInterval=15", "-o", "LogLevel=ERROR"),
+            # One connection for all commands: `ufw limit ssh` refuses the sixth in 30 s.
+            *("-o", "ControlMaster=auto", "-o", f"ControlPersist={CONTROL_PERSIST_S}"),
+            *("-o", f"ControlPath={self._sockets.name}/%C"),
+            *("--", login.destination, remote_command(login.destination, script, arguments)),
+        ]
+
+    def known_host_key(self, machine: str) -> str:
+        """Return the machine's known host key, as `ED25519 SHA256:…`; "" if none is known."""
+        login = self._login_settings(machine)
+        for file in (self._known_hosts, *login.user_files, *login.global_files):
+            found = _find_known_host(login.name, file, "-l")
+            # The key of a certificate authority, `line 1 CA`, is not the machine's own.
+            keys = re.findall(r"line \d+ *\n\S+ (\S+ SHA256:\S+)", found)
+            if keys:
+                return ", ".join(keys)
+        return ""
+
+    def _login_settings(self, machine: str) -> _LoginSettings:
+        """Return the settings with which ssh would log in there; this makes no connection.
+
+        Raises HostError if ssh is missing, or cannot read its configuration.
+        """
+        if machine not in self._logins:
+            login = Login.parse(machine)
+            try:
+                printed = subprocesses.run("ssh", "-G", *login.port_option, "--", login.destination)
+            except HostError as error:
+                is_missing = isinstance(error.__cause__, FileNotFoundError)
+                hint = "install openssh-client" if is_missing else ""
+                raise HostError("run", "ssh", error.cause, hint) from error
+            settings = dict(line.partition(" ")[::2] for line in printed.splitlines())
+            host = settings.get("hostname", login.host)
+            port = settings.get("port", "22")
+            name = host if port == "22" else f"[{host}]:{port}"
+            self._logins[machine] = _LoginSettings(
+                host=host,
+                name=settings.get("hostkeyalias") or name,
+                user_files=_parse_file_list(settings.get("userknownhostsfile", "")),
+                global_files=_parse_file_list(settings.get("globalknownhostsfile", "")),
+                is_strict=settings.get("stricthostkeychecking") in ("true", "yes"),
+            )
+        return self._logins[machine]
+
+    def _host_key_error(self, machine: str, message: str) -> HostError:
+        """Return the error for a host key that ssh rejected with this message."""
+        if "has changed" not in message:  # it is unknown, or revoked
+            reason = message.splitlines()[-2:][0]  # the last line only says that it failed
+            hint = f"{self._known_hosts} can have a machine's key before the first login"
+            return HostError("log in to", machine, reason, hint)
+        login = self._login_settings(machine)
+        commands = []
+        for file in (self._known_hosts, *login.user_files, *login.global_files):
+            if _find_known_host(login.name, file):
+                commands.append(shlex.join(["ssh-keygen", "-R", login.name, "-f", file]))
+        [present_key] = re.findall(r"^SHA256:[\w+/]+", message, re.MULTILINE)[:1] or ["its own"]
+        return HostKeyMismatch(machine, present_key, " && ".join(commands))
+
+    def is_port_reachable(self, machine: str, port: int) -> bool:
+        """Whether packets to a port get through all firewalls, even if nothing listens on it."""
+        host = self._login_settings(machine).host
+        try:
+            connection = socket.create_connection((host, port), timeout=PROBE_TIMEOUT_S)
+            connection.close()
+        except (ConnectionRefusedError, ConnectionResetError):  # reset: a listener is closing
+            return True
+        except OSError:
+            return False
+        return True
+
+
+def remote_command(destination: str, script: str, arguments: Sequence[str]) -> str:
+    """Return the command line for the machine's login shell; all quoting is done here."""
+    words = ["sh", "-c", script, "sh", *arguments]
+    if not destination.startswith(f"{DEFAULT_USER}@"):
+        words = ["sudo", "-n", *words]
+    return shlex.join(words)
+
+
+def _parse_file_list(setting: str) -> tuple[str, ...]:
+    """Parse a list of files from `ssh -G`, which does not quote paths that have spaces."""
+    files = re.split(r" (?=[/~])", setting)
+    return tuple(file for file in files if file not in ("", "none"))
+
+
+def _find_known_host(name: str, file: str, *options: str) -> str:
+    """Return a known_hosts file's entries for a machine; "" if there are none, or no such file."""
+    try:
+        return subprocesses.run("ssh-keygen", *options, "-F", name, "-f", file)
+    except HostError:
+        return ""
+
+
+def _run_with_sanitized_errors(command: Sequence[str], output: BinaryIO | None) -> int:
+    """Run a program, and return its exit code. Its errors pass through our standard error.
+
+    That stream removes the escape sequences that a machine may send.
+    """
+    with subprocess.Popen(
+        command, stdin=subprocess.DEVNULL, stdout=output, stderr=subprocess.PIPE
+    ) as process:
+        assert process.stderr is not None
+        while line := process.stderr.readline(CHUNK_BYTES):
+            sys.stderr.write(line.decode("utf-8", "replace"))
+    return process.returncode
+
+
+class _OutputTooLargeError(Exception):
+    """The other side has sent more than MAX_OUTPUT_BYTES."""
+
+
+def _run_with_output_limit(
+    command: Sequence[str], stdin: bytes, timeout_s: float
+) -> tuple[int, bytes, bytes]:
+    """Run a program; return its exit code, its standard output and its standard error.
+
+    Unlike subprocess.run, it kills a program that writes more than MAX_OUTPUT_BYTES, and raises
+    _OutputTooLargeError.
+    """
+    deadline = time.monotonic() + timeout_s
+    pipe = subprocess.PIPE
+    with subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=pipe, bufsize=0) as process:
+        assert process.stdout is not None
+        assert process.stderr is not None
+        received = {process.stdout.fileno(): b"", process.stderr.fileno(): b""}
+        unsent = memoryview(stdin)
+        try:
+            with selectors.DefaultSelector() as selector:
+                assert process.stdin is not None
+                os.set_blocking(process.stdin.fileno(), False)
+                selector.register(process.stdin, selectors.EVENT_WRITE)
+                for descriptor in received:
+                    selector.register(descriptor, selectors.EVENT_READ)
+                while selector.get_map():
+                    for key, _ in selector.select(deadline - time.monotonic()):
+                        if key.fd in received:
+                            _receive(key.fd, received, selector)
+                        else:
+                            unsent = _send(process.stdin, unsent, selector)
+                    if time.monotonic() >= deadline:
+                        raise subprocess.TimeoutExpired(command, timeout_s)
+            exit_code = process.wait(deadline - time.monotonic())
+        except BaseException:
+            process.kill()
+            raise
+    output, errors = received.values()
+    return exit_code, output, errors
+
+
+def _receive(descriptor: int, received: dict[int, bytes], selector: selectors.BaseSelector) -> None:
+    """Add what a pipe has to `received`; raises _OutputTooLargeError."""
+    chunk = os.read(descriptor, CHUNK_BYTES)
+    received[descriptor] += chunk
+    if not chunk:
+        selector.unregister(descriptor)
+    if len(received[descriptor]) > MAX_OUTPUT_BYTES:
+        raise _OutputTooLargeError
+
+
+def _send(pipe: IO[bytes], unsent: memoryview, selector: selectors.BaseSelector) -> memoryview:
+    """Write as much as the pipe takes, and return the rest; close the pipe after the last byte."""
+    try:
+        unsent = unsent[pipe.write(unsent[:CHUNK_BYTES]) or 0 :]
+    except BrokenPipeError:  # the command has ended without reading it all
+        unsent = unsent[:0]
+    if not unsent:
+        selector.unregister(pipe)
+        pipe.close()
+    return unsent

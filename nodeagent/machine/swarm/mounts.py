@@ -1,0 +1,108 @@
+"""Tells which mounts of a service have data that is on one node only."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Mapping
+from pathlib import PurePosixPath
+from typing import Literal
+
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.core.json_text import nested_object
+from nodeagent.machine.model import JsonObject
+from nodeagent.machine.swarm.services import SwarmService
+
+#: A label of a service or of a volume: the owner can do without its data.
+DISPOSABLE_LABEL = "nodeagent.disposable"
+
+# What each machine has of its own, such as Docker's socket, or loses at a boot.
+_SYSTEM_PATHS = (
+    *("/run", "/var/run", "/dev", "/proc", "/sys", "/tmp"),
+    *("/etc/localtime", "/etc/timezone"),
+)
+# Types in the mount table, and in a volume's option `type`, that other machines can mount too.
+_SHARED_FILE_SYSTEM = re.compile(
+    r"nfs4?|cifs|smb3|ceph|glusterfs|lustre|beegfs|ocfs2|gfs2|virtiofs|9p|efs"
+    r"|fuse\.(glusterfs|ceph(-fuse)?|sshfs|s3fs|rclone|gcsfuse|juicefs|seaweedfs|mfs)"
+)
+
+
+@frozen_dataclass
+class LocalMount:
+    """A mount whose data stays behind when its task starts on another node."""
+
+    kind: Literal["volume", "bind"]
+    source: str  # the volume's name, or the path on the node
+
+
+@frozen_dataclass
+class SharedStorage:
+    """The shared storage that only a node knows of: a service's spec does not show it."""
+
+    volumes: tuple[str, ...] = ()  # by name; a stack file calls them `external`
+    paths: tuple[str, ...] = ()  # mount points of network file systems
+
+    @classmethod
+    def find(cls, mount_table: str, volumes: Iterable[JsonObject]) -> SharedStorage:
+        """Read a node's /proc/mounts, and the entries of its `GET /volumes`."""
+        paths = []
+        for path, file_system in re.findall(r"(?m)^\S+ (\S+) (\S+) ", mount_table):
+            if _SHARED_FILE_SYSTEM.fullmatch(file_system) and path != "/":
+                paths.append(path.replace(r"\040", " "))
+        names = [
+            volume["Name"]
+            for volume in volumes
+            if not _is_local_volume(volume.get("Driver"), nested_object(volume, "Options"), paths)
+        ]
+        return cls(tuple(sorted(names)), tuple(sorted(set(paths))))
+
+
+NOTHING_SHARED = SharedStorage()
+
+
+def local_mounts(service: SwarmService, shared: SharedStorage = NOTHING_SHARED) -> list[LocalMount]:
+    """Return the named volumes and writable bind mounts that have the owner's data on one node.
+
+    A volume without a name is left out, since every new task gets an empty one.
+    """
+    container = nested_object(service.spec, "TaskTemplate", "ContainerSpec")
+    if _is_disposable(service.spec) or _is_disposable(container):
+        return []
+    found = []
+    for mount in container.get("Mounts") or ():
+        kind, source = mount.get("Type") or "bind", mount.get("Source")
+        if not source:
+            continue
+        if kind == "bind" and not mount.get("ReadOnly") and _is_local_path(source, shared.paths):
+            found.append(LocalMount("bind", source))
+        if kind == "volume" and _has_local_volume(mount, shared):
+            found.append(LocalMount("volume", source))
+    return found
+
+
+def _has_local_volume(mount: JsonObject, shared: SharedStorage) -> bool:
+    volume = nested_object(mount, "VolumeOptions")
+    if _is_disposable(volume) or mount["Source"] in shared.volumes:
+        return False
+    driver = nested_object(volume, "DriverConfig")
+    return _is_local_volume(driver.get("Name"), nested_object(driver, "Options"), shared.paths)
+
+
+def _is_local_volume(
+    driver: str | None, options: Mapping[str, str], shared_paths: Iterable[str]
+) -> bool:
+    """Volume plugins exist to share storage, but for those like `local-persist`."""
+    if "local" not in (driver or "local"):
+        return False
+    if {"bind", "rbind"} & set(options.get("o", "").split(",")):
+        return _is_local_path(options.get("device", ""), shared_paths)
+    file_system = options.get("type", "")
+    return file_system != "tmpfs" and not _SHARED_FILE_SYSTEM.fullmatch(file_system)
+
+
+def _is_local_path(path: str, shared_paths: Iterable[str]) -> bool:
+    return not any(map(PurePosixPath(path).is_relative_to, (*_SYSTEM_PATHS, *shared_paths)))
+
+
+def _is_disposable(labelled: JsonObject) -> bool:
+    return str(nested_object(labelled, "Labels").get(DISPOSABLE_LABEL)).lower() == "true"

@@ -1,0 +1,1 @@
+"""The service manager: systemctl, journalctl and systemd-run."""

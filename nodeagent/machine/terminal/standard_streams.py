@@ -1,0 +1,94 @@
+"""Prepares the standard streams, whatever their state and the locale.
+
+cli.py calls this before anything is printed. It also checks here whether an error came from writing
+to standard output: that is not a bug, and has its own message.
+
+All text leaves the program through these streams, so this is where control characters are removed.
+"""
+
+from __future__ import annotations
+
+import errno
+import io
+import os
+import sys
+from collections.abc import Iterable
+from typing import Any, TextIO
+
+from nodeagent.core.sanitize_output import sanitize
+
+# How each stream is opened if it was closed. Output then fails only when it is written, so
+# `nodeagent apply >&-` can do its work.
+_MODES = {
+    "stdin": ("r", os.O_RDONLY),
+    "stdout": ("w", os.O_RDONLY),
+    "stderr": ("w", os.O_WRONLY),
+}
+# See write(2). Errors of other files and of sockets do not get here: the adapters raise them as
+# HostError.
+_WRITE_ERRORS = (
+    errno.EBADF,  # the stream was closed
+    errno.EDQUOT,  # the user's quota is used up
+    errno.EFBIG,  # no larger file is allowed
+    errno.EIO,
+    errno.ENOSPC,  # the disk is full
+)
+
+
+def prepare() -> None:
+    """Open the streams that are closed, and write UTF-8 unless the output is a terminal.
+
+    Output to a file or a pipe is read by programs, which expect UTF-8 whatever the locale is here:
+    cloud-init rejects user-data in Latin-1. A terminal gets its own encoding. Both get only
+    sanitized text, because what goes to a pipe may be displayed in the end.
+    """
+    for descriptor, name in enumerate(_MODES):
+        if getattr(sys, name) is None:  # Python's value for a closed descriptor
+            _reopen(descriptor, name)
+    for stream in (sys.stdout, sys.stderr):
+        if isinstance(stream, io.TextIOWrapper):
+            encoding: Any = {} if stream.isatty() else {"encoding": "utf-8"}
+            stream.reconfigure(errors="backslashreplace", **encoding)
+    for name in ("stdout", "stderr"):
+        stream = getattr(sys, name)
+        if not isinstance(stream, _SanitizedStream):
+            setattr(sys, name, _SanitizedStream(stream))
+
+
+class _SanitizedStream:
+    """Wraps a stream and sanitizes the text that is written; all else is passed through."""
+
+    def __init__(self, stream: TextIO) -> None:
+        self._stream = stream
+
+    def write(self, text: str) -> int:
+        self._stream.write(sanitize(text))
+        return len(text)
+
+    def writelines(self, lines: Iterable[str]) -> None:
+        for line in lines:
+            self.write(line)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._stream, name)
+
+
+def _reopen(descriptor: int, name: str) -> None:
+    """Open /dev/null as this stream, under the descriptor that programs expect."""
+    mode, flags = _MODES[name]
+    opened = os.open(os.devnull, flags)
+    if opened != descriptor:
+        os.dup2(opened, descriptor)
+        os.close(opened)
+    setattr(sys, name, os.fdopen(descriptor, mode))
+
+
+def is_output_error(error: OSError) -> bool:
+    """Whether this error is from writing to a standard output that is closed, full or failing."""
+    return error.filename is None and error.errno in _WRITE_ERRORS
+
+
+def discard_output() -> None:
+    """Send buffered output to /dev/null, so that Python does not fail to flush it at exit."""
+    null = os.open(os.devnull, os.O_WRONLY)
+    os.dup2(null, sys.stdout.fileno())

@@ -1,1 +1,0 @@
-"""Turns machines into nodes: with `install`, over SSH, from user-data, or from an image."""

@@ -1,1 +1,0 @@
-"""What the owner does to a running cluster from its directory, over SSH."""

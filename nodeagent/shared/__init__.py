@@ -1,0 +1,1 @@
+"""What the agent, `diagnose` and the commands on a laptop know alike."""

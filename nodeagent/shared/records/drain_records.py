@@ -1,0 +1,131 @@
+"""The records that nodes and servers exchange about a drain.
+
+- `DrainRequest`: asks for a node to be drained. It is in Consul at `nodes/NODE/drain`, where root
+  on a worker can write anything.
+- `DrainStatus`: the progress of that request, at `nodes/NODE/moved`.
+- `Cordon`: what a server has done to the node, as a label of the node in the Swarm. It is written
+  in one update with the availability, so the node's original availability cannot get lost.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from dataclasses import field, replace
+from typing import Annotated
+
+from nodeagent.core import json_records, json_text
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.core.sanitize_output import one_line
+from nodeagent.machine.model import Service, SwarmNode
+from nodeagent.shared.disruption.local_data import LocalData
+
+CORDON_LABEL = "nodeagent.drain"
+MOVE_TIMEOUT_S = 300  # by default, new tasks that are not running by then are given up
+MAX_MOVE_TIMEOUT_S = 3600
+#: In the service metadata of a server that handles drain requests. Release 0.1.0 does not.
+DRAIN_SUPPORT_META = {"drains": "yes"}
+_MAX_MESSAGE_LENGTH = 600
+
+# The reasons for which a node is drained.
+MANUAL = "asked"  # by `nodeagent drain`
+LEAVE = "leave"
+OPTIONS = "options"  # an adopted Engine is restarted to get the spec's options
+REBOOT = "reboot"
+SHUTDOWN = "shutdown"
+TERMINATION_NOTICE = "notice"  # the provider has announced that it will terminate the machine
+UPDATE = "update"
+SHUTDOWN_REASONS = (REBOOT, SHUTDOWN, TERMINATION_NOTICE)  # such a drain ends at the next boot
+
+
+def supports_drains(registration: Service | None) -> bool:
+    """Whether a server handles drain requests, by its entry in the catalogue."""
+    return registration is not None and DRAIN_SUPPORT_META.items() <= registration.meta.items()
+
+
+@frozen_dataclass
+class DrainRequest:
+    """A request to move all tasks off a node."""
+
+    id: str  # new for each request
+    reason: Annotated[str, json_records.Key("why")]
+    # The node's id in Consul, so that the request does not apply to a new machine of the same name.
+    machine_id: Annotated[str, json_records.Key("machine")] = ""
+    timeout_s: Annotated[int, json_records.Key("within_s")] = (
+        MOVE_TIMEOUT_S  # for new tasks to start running
+    )
+    is_forced: bool = False  # drain the node even if a new task does not run, or lacks its data
+
+    def dump(self) -> str:
+        return json_records.dump(self)
+
+    @classmethod
+    def parse(cls, text: str) -> DrainRequest | None:
+        """Read what `dump` returned; None for anything else, also if a key is missing."""
+        try:
+            data = json_text.parse(text)
+            request = json_records.from_json(cls, data)
+        except ValueError:
+            return None
+        has_all_keys = data.keys() >= json_records.to_json(request).keys()
+        if not has_all_keys or not re.fullmatch("[0-9]{1,20}", request.id):
+            return None
+        if request.reason not in (MANUAL, LEAVE, OPTIONS, *SHUTDOWN_REASONS):
+            return None
+        return replace(request, timeout_s=min(request.timeout_s, MAX_MOVE_TIMEOUT_S))
+
+
+@frozen_dataclass
+class DrainStatus:
+    """The progress of a drain request, as the servers report it."""
+
+    id: str  # of the request
+    state: str  # moving | done | stopped
+    message: Annotated[str, json_records.Key("sentence")]
+    local_data: tuple[LocalData, ...] = ()  # the services for whose data it has stopped
+
+    def dump(self) -> str:
+        return json_records.dump(self)
+
+    @classmethod
+    def parse(cls, text: str) -> DrainStatus | None:
+        """Read what `dump` returned, with the message cut to one line; None for anything else."""
+        status = json_records.parse(cls, text)
+        if status is None:
+            return None
+        return replace(status, message=one_line(status.message[:_MAX_MESSAGE_LENGTH]))
+
+
+@frozen_dataclass
+class Cordon:
+    """Says that a server keeps new tasks off a node, and how to undo that."""
+
+    id: str  # of the request
+    reason: Annotated[str, json_records.Key("why")]
+    original_availability: Annotated[str, json_records.Key("had")]  # restored when the drain ends
+    availability: Annotated[
+        str, json_records.Key("has")
+    ]  # set by the server; any other was set by the owner
+    since: json_records.Seconds  # since 1970
+    # The services that cannot move, by name, each with the reason.
+    unmovable: Annotated[Mapping[str, str], json_records.Key("stay")] = field(default_factory=dict)
+    problem: Annotated[str, json_records.Key("trouble")] = (
+        ""  # why draining would degrade a service
+    )
+
+    @classmethod
+    def from_node(cls, node: SwarmNode) -> Cordon | None:
+        """Return the cordon in a node's label; None if the label is missing or damaged."""
+        return json_records.parse(cls, node.labels.get(CORDON_LABEL))
+
+    def added_to(self, labels: Mapping[str, str]) -> dict[str, str]:
+        """Return a node's labels together with the label for this cordon."""
+        return {**labels, CORDON_LABEL: json_records.dump(self)}
+
+
+def availability_without_cordon(node: SwarmNode) -> str:
+    """Return the availability that the owner has given a node, whether it is cordoned or not."""
+    cordon = Cordon.from_node(node)
+    if cordon is None or cordon.availability != node.availability:
+        return node.availability
+    return cordon.original_availability

@@ -1,0 +1,212 @@
+"""The keys that the cluster uses in Consul's KV store."""
+
+from __future__ import annotations
+
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+
+
+@frozen_dataclass
+class KvKeys:
+    """The cluster's keys in Consul's KV store. The ACL policies say who may use which."""
+
+    prefix: str
+
+    def readable(self, node: str, *, is_server: bool) -> tuple[str, ...]:
+        """Return the prefixes of all keys that a node may read.
+
+        If workers asked for more, Consul would have to filter all other nodes' keys for each one.
+        """
+        if is_server:
+            return (self.prefix,)
+        own_prefixes = (self.node_prefix(node), self.first_token_request(node), self.restart_lock)
+        return (f"{self.prefix}worker/", *own_prefixes)
+
+    def node_of(self, key: str) -> str:
+        """Return the name in a key below `nodes/` or `enrol/`; "" for any other key."""
+        folder, _, rest = key.removeprefix(self.prefix).partition("/")
+        return rest.partition("/")[0] if folder in ("nodes", "enrol") else ""
+
+    @property
+    def server_secrets(self) -> str:
+        """The servers' secrets; the key exists from the first rotation on."""
+        return f"{self.prefix}secrets/state"
+
+    @property
+    def worker_secrets(self) -> str:
+        """The part of the servers' secrets that workers need."""
+        return f"{self.prefix}worker/secrets"
+
+    @property
+    def ingress_services(self) -> str:
+        """The services that the Swarm publishes on every node."""
+        return f"{self.prefix}worker/published"
+
+    @property
+    def update_slot(self) -> str:
+        """Which node is being updated. Servers write it, and all nodes read it."""
+        return f"{self.prefix}worker/updates"
+
+    @property
+    def drained_nodes(self) -> str:
+        """The nodes that were drained or paused by hand; workers cannot see that in the Swarm."""
+        return f"{self.prefix}worker/set-aside"
+
+    @property
+    def local_data(self) -> str:
+        """The services that could start away from their data: see agent/steps/disruption/."""
+        return f"{self.prefix}worker/local-data"
+
+    @property
+    def unschedulable_tasks(self) -> str:
+        """What servers of 0.2.0 write in place of `service_failures`."""
+        return f"{self.prefix}worker/stranded"
+
+    @property
+    def service_failures(self) -> str:
+        """The failing services, and the tasks that servers ask about; workers cannot see those."""
+        return f"{self.prefix}worker/service-failures"
+
+    @property
+    def releases(self) -> str:
+        """The prefix of the releases of nodeagent that servers offer to all nodes."""
+        return f"{self.prefix}worker/releases/"
+
+    @property
+    def mtu(self) -> str:
+        """The smallest MTU of any node, where that is below 1500."""
+        return f"{self.prefix}worker/mtu"
+
+    @property
+    def backups(self) -> str:
+        """The prefix of `backup_index` and `restored`: see backup_records.py."""
+        return f"{self.prefix}worker/backups/"
+
+    @property
+    def backup_index(self) -> str:
+        return f"{self.backups}index"
+
+    @property
+    def restored(self) -> str:
+        return f"{self.backups}restored"
+
+    @property
+    def backup_errors(self) -> str:
+        """The errors of the failures in `backup_index`, which workers must not read."""
+        return f"{self.prefix}backup-errors"
+
+    @property
+    def backup_claim(self) -> str:
+        """Which server is creating, sending or restoring a backup."""
+        return f"{self.prefix}backup-claim"
+
+    @property
+    def balance(self) -> str:
+        """The servers' progress in rebalancing tasks: see agent/features/drain/rebalance.py."""
+        return f"{self.prefix}swarm/balance"
+
+    @property
+    def moves(self) -> str:
+        """The prefix of what the servers record about their updates of services."""
+        return f"{self.prefix}swarm/moves/"
+
+    @property
+    def no_legacy_moves(self) -> str:
+        """Exists once the Swarm has no task left that release 0.2.0 has moved."""
+        return f"{self.prefix}swarm/no-earlier-moves"
+
+    @property
+    def restart_lock(self) -> str:
+        """The lock that a node holds while it restarts its Engine. All nodes may write it."""
+        return f"{self.prefix}engine-restart"
+
+    def move_record(self, service_id: str) -> str:
+        """The last update of this service by a server (saved_rollback_specs.py)."""
+        return f"{self.moves}{service_id}"
+
+    def refused_update(self, service_id: str) -> str:
+        """The version of this service that the Swarm has refused to update, and why."""
+        return f"{self.moves}{service_id}/refused"
+
+    def applied_secrets(self, node: str) -> str:
+        """The serial of the secrets that this node uses."""
+        return f"{self.prefix}nodes/{node}/secrets"
+
+    def server(self, node: str) -> str:
+        """Exists once this node has been a server; unlike gossip, it survives a long absence."""
+        return f"{self.prefix}servers/{node}"
+
+    def release(self, node: str) -> str:
+        """The release of nodeagent that this server offers to all nodes, as `VERSION SHA256`."""
+        return f"{self.releases}{node}"
+
+    def server_swarm_id(self, node: str) -> str:
+        """The Swarm node id of a server that is to be promoted to manager; it writes it itself."""
+        return f"{self.prefix}swarm/engines/{node}"
+
+    def node_prefix(self, node: str) -> str:
+        """The prefix of what this node and the servers may write, and no other node."""
+        return f"{self.prefix}nodes/{node}/"
+
+    def leaving(self, node: str) -> str:
+        """The phase of a node that leaves on purpose (asked | drained | left), and its Swarm id."""
+        return f"{self.node_prefix(node)}leaving"
+
+    def drain_request(self, node: str) -> str:
+        """The request to drain this node: see drain_records.py."""
+        return f"{self.node_prefix(node)}drain"
+
+    def drain_status(self, node: str) -> str:
+        """The progress of that request, as the servers report it."""
+        return f"{self.node_prefix(node)}moved"
+
+    def shared_storage(self, node: str) -> str:
+        """This node's volumes and mount points whose data other nodes can reach too."""
+        return f"{self.node_prefix(node)}shared-storage"
+
+    def traits(self, node: str) -> str:
+        """What this node publishes from its spec: see node_traits.py."""
+        return f"{self.node_prefix(node)}traits"
+
+    def refused_labels(self, node: str) -> str:
+        """Why this node has not been given a label that it has requested."""
+        return f"{self.node_prefix(node)}refused-labels"
+
+    def update_report(self, node: str) -> str:
+        """This node's report of its updates: see update_records.py."""
+        return f"{self.node_prefix(node)}updates"
+
+    def task_reports(self, node: str) -> str:
+        """What this node knows about the failed tasks that the servers ask about."""
+        return f"{self.node_prefix(node)}task-reports"
+
+    def timeline(self, node: str) -> str:
+        """How long each part of this node's last boot took."""
+        return f"{self.node_prefix(node)}timeline"
+
+    def changes(self, node: str) -> str:
+        """The last changes of this node, as text for people."""
+        return f"{self.node_prefix(node)}changes"
+
+    def peer_digest(self, role: str) -> str:
+        """The digest of a healthy node of this role, for its peers. Servers write it."""
+        return f"{self.prefix}worker/sketch" if role == "worker" else f"{self.prefix}servers-sketch"
+
+    def offered_digest(self, node: str) -> str:
+        """Where a worker writes its own digest, for a server to publish."""
+        return f"{self.node_prefix(node)}sketch"
+
+    def absence(self, node: str) -> str:
+        """For how long this node has been observed to be gone."""
+        return f"{self.prefix}gone/{node}"
+
+    def first_token_request(self, node: str) -> str:
+        """Where a new worker requests its token; anyone with workers' user-data can write it."""
+        return f"{self.prefix}enrol/{node}"
+
+    def next_token_request(self, node: str) -> str:
+        """Where a node requests its next token; nobody else can write there."""
+        return f"{self.prefix}nodes/{node}/token"
+
+    def engine_request(self, node: str) -> str:
+        """Where a worker requests its Engine's certificate; nobody else can write there."""
+        return f"{self.prefix}nodes/{node}/engine"

@@ -1,0 +1,68 @@
+"""Whatever speaks of backups on a node names the volumes that are in none."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from unittest.mock import Mock
+
+from nodeagent.agent.converge.cycle import Cycle
+from nodeagent.agent.features.backups import contents, listing
+from nodeagent.agent.features.backups.job import BackupJob
+from nodeagent.agent.features.backups.timer import BackupTimer
+from nodeagent.core import json_records, paths
+from nodeagent.diagnose import report
+from nodeagent.diagnose.swarm.backups_checks import CHECKS
+from nodeagent.shared.findings import Facts
+from tests.unit.agent.features.backups.test_backup_file import sample_backup
+from tests.unit.clusters.shop import Shop
+from tests.unit.fakes import Machine
+
+MOUNTS = [
+    {"Type": "volume", "Source": "shop_data", "Target": "/data"},
+    {"Type": "bind", "Source": "/var/run/docker.sock", "Target": "/docker.sock"},
+]
+TEMPLATE = {"ContainerSpec": {"Image": "db:1", "Mounts": MOUNTS}}
+SENTENCE = "volumes are in no backup: shop_data of db"
+
+
+def with_database() -> dict[str, Machine]:
+    shop = Shop()
+    shop.create("db", "worker21", TaskTemplate=TEMPLATE)
+    return shop.world.machines
+
+
+def list_on(machine: Machine) -> listing.BackupListing:
+    return listing.read(BackupJob(machine.spec, machine.host, Mock()))
+
+
+def test_a_server_lists_them_and_a_worker_says_it_without_names() -> None:
+    machines = with_database()
+    on_server, on_worker = list_on(machines["server11"]), list_on(machines["worker21"])
+    assert SENTENCE in listing.lines(on_server)
+    assert json_records.to_json(on_server)["not_backed_up"] == [
+        {"service": "db", "kind": "volume", "source": "shop_data"}
+    ]
+    assert "volumes are in no backup" in listing.lines(on_worker)
+
+
+def test_diagnose_names_them_as_no_fault() -> None:
+    server = with_database()["server11"]
+    BackupTimer(server.host).after_round(server.spec, Cycle(()))
+    sources = {
+        "backups": server.files.read(paths.BACKUP_SUMMARY),
+        "spec": {"role": "server"},
+        "status": {"state": "ready"},
+        "clock": {"now": server.clock.now()},
+    }
+    [check] = CHECKS
+    [finding] = check.judge(Facts(sources, {}))
+    assert (finding.severity, finding.cause) == ("info", SENTENCE)
+    assert check.id in report.ALWAYS_SHOWN_NOTES
+
+
+def test_the_summary_of_a_restore_says_that_they_start_empty() -> None:
+    backup = sample_backup()
+    assert "volumes" not in " ".join(contents.describe(backup))
+    service = {"ID": "a", "Version": {"Index": 1}, "Spec": {"Name": "db", "TaskTemplate": TEMPLATE}}
+    *_, last = contents.describe(replace(backup, listed={"service": [service]}))
+    assert last == f"{SENTENCE}; on new machines, these services start with empty volumes"

@@ -1,0 +1,96 @@
+"""The step `ports`: what is there in, plan out. The lab tries the rules on a real kernel."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import replace
+
+import pytest
+
+from nodeagent.agent.converge.cycle import run_cycle, undo_steps
+from nodeagent.agent.features.ports import firewall
+from nodeagent.core import paths
+from nodeagent.core.errors import SpecError
+from nodeagent.machine.model import Unit
+from nodeagent.spec import spec
+from nodeagent.spec.spec import Ports
+from tests.unit.clusters.native import converge, cycle, ready_cluster
+from tests.unit.fakes import Machine
+
+
+def worker_with(section: Ports) -> Machine:
+    worker = ready_cluster().machines["worker21"]
+    worker.spec = replace(worker.spec, ports=section)
+    worker.systemd.units[paths.PORTS_UNIT] = Unit("loaded", "inactive", "", "disabled")
+    return worker
+
+
+def test_without_nft_no_task_comes_to_the_node() -> None:
+    results = {result.name: result for result in cycle(worker_with(Ports(public=()))).results}
+    assert (results["ports"].fix, results["swarm"].state) == ("apt-get install nftables", "held")
+
+
+@pytest.mark.parametrize("trigger", ["spec", "reset"])
+def test_the_nodes_are_known_while_consul_is_away_and_all_is_reverted(trigger: str) -> None:
+    worker = worker_with(Ports(public=("80",)))
+    worker.files.write(firewall.NFT, "", 0o755)
+    before = set(worker.files.texts)
+    converge(worker.world, worker)
+    rules = worker.files.read(firewall.RULES) or ""
+    assert "ip saddr { 10.10.0.11, 10.10.0.12, 10.10.0.13, 10.10.0.21 } accept" in rules
+    assert worker.systemd.unit(paths.PORTS_UNIT).enabled == "enabled"
+
+    worker.files.write(paths.CONSUL_NO_RESTART_DROP_IN, "", 0o644)
+    worker.end_consul()
+    worker.files.remove(paths.CONSUL_NO_RESTART_DROP_IN)
+    assert not worker.consul_is_up
+    assert firewall.diff(worker.spec, firewall.observe(worker.spec, worker.host)).is_done
+
+    if trigger == "reset":
+        assert undo_steps(worker.spec, worker.host, [firewall.STEP], lambda _: None).is_ready
+    else:
+        step = replace(firewall.STEP, requires=())
+        without = replace(worker.spec, ports=Ports())
+        assert run_cycle(without, worker.host, [step], lambda _: None).is_ready
+    assert set(worker.files.texts) == before
+
+
+def test_an_uplink_that_is_called_like_a_bridge_of_the_engines_is_not_trusted() -> None:
+    state = firewall.PortsState({}, other_bridges=("br-lan",))
+    assert 'iifname "br-*" iifname != { "br-lan" } accept' in firewall.rules(
+        Ports(public=()), state
+    )
+
+
+def parsed(section: object) -> Ports:
+    keys = {"cluster": "demo", "servers": 1, "address": "eth0", "ports": section}
+    return spec.parse(json.dumps(keys), "cluster.yaml", spec.Cluster).ports
+
+
+def test_ports_as_people_write_them() -> None:
+    assert parsed({"public": 80}) == Ports(public=("80",))
+    assert parsed({"public": []}) == Ports(public=())
+    section = parsed({"public": [443, "53/udp", "8000-8100/tcp"], "networks": "2001:db8::/32"})
+    rules = firewall.rules(section, firewall.PortsState({}))
+    assert [line.split()[2::4] for line in rules.splitlines() if "proto-dst" in line] == [
+        *(["tcp", "443"], ["udp", "443"]),
+        *(["udp", "53"], ["tcp", "8000-8100"]),
+    ]
+    assert "ip6 saddr 2001:db8::/32 accept" in rules
+
+
+@pytest.mark.parametrize(
+    ("section", "message"),
+    [
+        ({"public": ["http"]}, "'http' is not a port"),
+        ({"public": ["80:8080"]}, "is not a port"),
+        ({"public": [True]}, "true is not a port"),
+        ({"public": [70000]}, "70000 is not within 1-65535"),
+        ({"public": ["90-80"]}, "the lower one first"),
+        ({"public": [], "networks": ["1::2::3"]}, "is not a network"),
+        ({"networks": ["10.0.0.0/8"]}, "needs ports.public"),
+    ],
+)
+def test_each_mistake_has_its_message(section: object, message: str) -> None:
+    with pytest.raises(SpecError, match=message):
+        parsed(section)

@@ -1,0 +1,180 @@
+"""Three managers and a worker pass a failure on through Consul, with few writes."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+import pytest
+
+from nodeagent.agent.features.service_failures import task_report
+from nodeagent.agent.features.service_failures.answer_requests import TaskReporter
+from nodeagent.agent.features.service_failures.model import (
+    Explanation,
+    ServiceFailure,
+    SwarmState,
+    TaskReport,
+)
+from nodeagent.agent.features.service_failures.publish import FailurePublisher
+from nodeagent.agent.features.service_failures.shared_records import (
+    EXPIRY_S,
+    FailureRecord,
+    NodeReports,
+    list_failures,
+)
+from nodeagent.core import json_records
+from nodeagent.diagnose.services import explain
+from nodeagent.machine.model import ABSENT, JsonObject, Op
+from nodeagent.shared.records.kv_keys import KvKeys
+from tests.unit.clusters.native import ready_cluster
+from tests.unit.fakes import World
+
+KEYS = KvKeys("nodeagent/demo/")
+SERVERS = ("server11", "server12", "server13")
+WORKER = "worker21"
+
+
+@dataclass
+class Cluster:
+    """A cluster with the service `web`, whose tasks fail on WORKER."""
+
+    world: World
+    running: int = 0
+    failed: int = 1  # how many tasks have failed; only the last one is listed
+    state: str = "failed"  # of that one
+    paths: list[str] = field(default_factory=list)
+    publishers: list[FailurePublisher] = field(default_factory=list)
+
+    def query(self, path: str) -> Any:
+        self.paths.append(path.partition("?")[0])
+        service = {
+            "ID": "s1",
+            "Version": {"Index": 7},
+            "Spec": {"Name": "web", "Mode": {"Replicated": {"Replicas": 1}}, "TaskTemplate": {}},
+            "ServiceStatus": {"RunningTasks": self.running, "DesiredTasks": 1},
+        }
+        status = {"State": self.state, "Timestamp": "", "Err": f"port {self.failed}: unhealthy"}
+        task = {"ID": f"t{self.failed}", "ServiceID": "s1", "NodeID": "n1", "Status": status}
+        answers: JsonObject = {
+            "/services": [service],
+            "/tasks": [task | {"DesiredState": "shutdown"}] if self.failed else [],
+            "/nodes": [{"ID": "n1", "Description": {"Hostname": WORKER}}],
+            "/networks": [],
+        }
+        return answers[self.paths[-1]]
+
+    def publish(self) -> FailureRecord:
+        for publisher in self.publishers:
+            publisher.publish(KEYS, is_after_event=True)
+        return FailureRecord.parse(self.world.kv.get(KEYS.service_failures, ABSENT).value)
+
+    def answer(self) -> bool:
+        return TaskReporter(self.world.machines[WORKER].host).answer(KEYS)
+
+    def pass_time(self, seconds: float) -> None:
+        for clock in {id(each.clock): each.clock for each in self.world.machines.values()}.values():
+            clock.t += seconds
+
+
+def explain_last_task(state: SwarmState) -> list[ServiceFailure]:
+    """Explain as the real function does, with a text that differs for each task."""
+    failures = []
+    for task in state.tasks:
+        report = state.reports.get(task["ID"])
+        kind = "reported" if report else "unhealthy"
+        why = Explanation(kind=kind, cause=task["ID"], nodes=(WORKER,), evidence=(task["ID"],))
+        failures.append(ServiceFailure(service="web", symptom="fails", explanation=why))
+    return failures
+
+
+@pytest.fixture
+def cluster(monkeypatch: pytest.MonkeyPatch) -> Cluster:
+    made = Cluster(ready_cluster(workers=2))
+    report = TaskReport(task_id="t1", health_output="no curl, password=hunter22")
+    monkeypatch.setattr(explain, "explain_services", explain_last_task)
+    monkeypatch.setattr(task_report, "make_task_report", lambda *_: report)
+    for name in SERVERS:
+        monkeypatch.setattr(made.world.machines[name].engine, "query", made.query)
+        made.publishers.append(FailurePublisher(made.world.machines[name].host))
+    return made
+
+
+def kind(record: FailureRecord) -> str:
+    return "".join(failure.reason.kind for failure in record.failures)
+
+
+def test_the_node_is_asked_about_a_task_that_has_completed(cluster: Cluster) -> None:
+    """An unhealthy program may exit with 0 when the Swarm stops it."""
+    cluster.state = "complete"
+    assert [request.node for request in cluster.publish().requests] == [WORKER]
+
+
+def test_a_healthy_swarm_costs_each_manager_one_request_and_no_write(cluster: Cluster) -> None:
+    cluster.running = 1
+    cluster.publish()
+    assert cluster.paths == ["/services"] * 3
+    assert KEYS.service_failures not in cluster.world.kv
+
+
+def test_a_report_counts_for_later_tasks_and_goes_with_the_failure(cluster: Cluster) -> None:
+    assert kind(cluster.publish()) == "unhealthy"
+    assert cluster.answer()
+    cluster.failed, cluster.running = 2, 1  # between two crashes
+    assert kind(cluster.publish()) == "reported"
+    assert "no curl, password=[redacted]" in cluster.world.kv[KEYS.task_reports(WORKER)].value
+    cluster.failed = 0
+    cluster.pass_time(4)
+    assert not cluster.publish().failures
+    assert not cluster.answer()
+    assert KEYS.task_reports(WORKER) not in cluster.world.kv
+
+
+def test_only_the_node_that_ran_the_task_is_believed(cluster: Cluster) -> None:
+    [request] = cluster.publish().requests
+    forged = NodeReports({request.signature: TaskReport(task_id="", health_output="forged")})
+    write = Op("set", KEYS.task_reports("worker22"), json_records.dump(forged))
+    cluster.world.machines["worker22"].host.consul.transact(write)
+    cluster.pass_time(60)
+    assert kind(cluster.publish()) == "unhealthy"
+
+
+def test_a_crash_loop_is_seldom_written_and_never_expires(cluster: Cluster) -> None:
+    times = set()
+    for _ in range(200):
+        record = cluster.publish()
+        assert not record.is_expired(cluster.world.machines[WORKER].clock.now())
+        times.add(record.written_at)
+        cluster.failed += 1
+        cluster.pass_time(6)
+    assert len(times) <= 13
+
+
+def test_a_node_removes_its_report_when_the_servers_fall_silent(cluster: Cluster) -> None:
+    cluster.publish()
+    assert cluster.answer()
+    cluster.pass_time(EXPIRY_S + 1)
+    assert not cluster.answer()
+
+
+def test_the_record_of_the_last_release_does_not_stay(cluster: Cluster) -> None:
+    cluster.running = 1
+    write = Op("set", KEYS.unschedulable_tasks, '[[["worker21", "db", "error", "", 1]], {}]')
+    cluster.world.machines["server11"].host.consul.transact(write)
+    cluster.publish()
+    assert KEYS.unschedulable_tasks not in cluster.world.kv
+
+
+def test_the_record_is_bounded_and_earlier_releases_can_read_it() -> None:
+    why = Explanation(kind="exit", cause="private", nodes=(WORKER,), evidence=("private",))
+    failure = ServiceFailure(service="", symptom="", explanation=why, log_lines=("private",))
+    names = [str(number) for number in range(120)]
+    failures = list_failures(
+        [replace(failure, service=name) for name in names],
+        [{"ID": name, "Spec": {"Name": name}} for name in names],
+    )
+    text = FailureRecord(failures=failures).dump()
+    assert len(text) < 40_000
+    assert "private" not in text
+    as_earlier = json_records.from_json(ServiceFailure, json.loads(text)["failures"][0])
+    assert as_earlier.explanation.nodes == (WORKER,)

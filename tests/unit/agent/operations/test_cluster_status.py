@@ -1,0 +1,177 @@
+"""`status --cluster`: every node in one table, by what Consul's catalogue has of it."""
+
+from __future__ import annotations
+
+import json
+import re
+from typing import Any
+
+import pytest
+
+from nodeagent.agent.operations import cluster_status
+from nodeagent.machine.model import RESERVED_SERVICE_NAMES
+from nodeagent.machine.probes.protocol import HttpResponse
+from tests.unit.agent.reporting.test_status import assert_fits
+from tests.unit.clusters.garbling import WORDS
+from tests.unit.diagnose.probes import FakeProbes
+from tests.unit.expect import assert_golden
+
+READY = "ready: manager in Swarm 1x2y3z4a5b6c7d8e9f0g1h2i3; 3 of 3 servers, leader 10.10.0.12"
+LAST = "TTL expired (last output before timeout follows): "
+
+
+def agent(
+    name: str, output: str, role: str = "server", version: str = "0.2.0", status: str = "passing"
+) -> dict[str, Any]:
+    """One entry of /v1/health/service/nodeagent, without what nobody reads."""
+    return {
+        "Node": {"Node": name, "Address": f"10.10.0.{11 + len(name)}"},
+        "Service": {"ID": "nodeagent:nodeagent", "Tags": [role], "Meta": {"version": version}},
+        "Checks": [
+            {"CheckID": "serfHealth", "Output": "Agent alive and reachable"},
+            {"CheckID": "service:nodeagent:nodeagent", "Status": status, "Output": output},
+        ],
+    }
+
+
+def probes(
+    *agents: dict[str, Any],
+    lost: tuple[str, ...] = (),
+    bare: tuple[str, ...] = (),
+    services: tuple[str, ...] = (),
+    critical: tuple[str, ...] = (),
+    **headers: str,
+) -> FakeProbes:
+    """Consul with these agents, and members `bare` of one; gossip has `lost` some of them all."""
+    names = [*(registered["Node"]["Node"] for registered in agents), *bare]
+    states = {name: "critical" if name in lost else "passing" for name in names}
+    members = [{"Node": name, "Status": status} for name, status in states.items()]
+    return FakeProbes(
+        answers={
+            cluster_status.MEMBERS_URL: HttpResponse(200, headers, members),
+            cluster_status.AGENTS_URL: HttpResponse(200, {}, list(agents)),
+            cluster_status.SERVICES_URL: HttpResponse(
+                200, {}, dict.fromkeys((*RESERVED_SERVICE_NAMES, *services))
+            ),
+            cluster_status.CRITICAL_CHECKS_URL: HttpResponse(
+                200, {}, [{"ServiceName": name} for name in critical]
+            ),
+        }
+    )
+
+
+SCENARIOS = {
+    "ready": probes(agent("server1", READY), agent("worker1", "ready: worker in Swarm", "worker")),
+    "mixed": probes(
+        agent("worker4", "ready: worker in Swarm 1x2y3z4a5b6c7d8e9f0g1h2i3", "worker", "0.1.12"),
+        agent("server1", READY),
+        agent("server2", f"{LAST}{READY}"),
+        agent("server3", "blocked at engine: log-opts max-size is given twice; remove one"),
+        agent("worker1", f"{LAST}ready: worker in Swarm", "worker", "0.1.9"),
+        agent("worker2", "waiting at swarm: the record of the cluster's Swarm in Consul", "worker"),
+        agent("worker3", "paused since 2023-11-14 by alice (slow disks); nothing is due", "worker"),
+        agent("a-worker-whose-name-is-long.example.com", "failing at dns: no such host", "worker"),
+        lost=("worker1", "worker7"),
+        bare=("worker6", "worker7"),
+        services=("web", "shop-db", "api"),
+        critical=("web", "nodeagent", ""),
+        **{"x-consul-knownleader": "false"},
+    ),
+}
+
+
+@pytest.mark.parametrize("scenario", SCENARIOS)
+def test_every_node_is_in_the_table(scenario: str) -> None:
+    cluster = cluster_status.read(SCENARIOS[scenario])
+    assert_golden(f"cluster.{scenario}.txt", cluster_status.format_table(cluster, 80))
+    assert_golden(f"cluster.{scenario}.json", json.dumps(cluster, indent=2) + "\n")
+    assert_fits(cluster, "cluster.schema.json")
+
+
+@pytest.mark.parametrize("columns", [60, 80, 132])
+def test_the_table_is_no_wider_than_the_terminal(columns: int) -> None:
+    lines = cluster_status.format_table(
+        cluster_status.read(SCENARIOS["mixed"]), columns
+    ).splitlines()
+    assert max(map(len, lines)) <= columns
+
+
+def test_no_node_can_send_a_terminal_more_than_plain_text() -> None:
+    """Whoever is root on a worker writes what Consul has of it."""
+    hostile = agent("a\x1b[1m", "ready\x1b[2J", role="wor\x9bker", version="0.1\r.0")
+    cluster = cluster_status.read(probes(hostile, agent("b", READY, version="0.2")))
+    assert cluster["nodes"][1]["sentence"] == "ready[2J"
+    assert all(
+        map(
+            str.isprintable,
+            [cluster["sentence"], *cluster_status.format_table(cluster, 80).splitlines()],
+        )
+    )
+
+
+def test_the_newest_version_is_by_number_and_not_by_letters() -> None:
+    cluster = cluster_status.read(
+        probes(agent("a", READY, version="0.9.0"), agent("b", READY, version="0.10"))
+    )
+    assert [node["is_old"] for node in cluster["nodes"]] == [True, False]
+
+
+@pytest.mark.parametrize(
+    "url",
+    [
+        cluster_status.MEMBERS_URL,
+        cluster_status.AGENTS_URL,
+        cluster_status.SERVICES_URL,
+        cluster_status.CRITICAL_CHECKS_URL,
+    ],
+)
+@pytest.mark.parametrize("answer", ["timeout", HttpResponse(500, {}, "No known Consul servers")])
+def test_a_consul_that_does_not_say(url: str, answer: HttpResponse | str) -> None:
+    asked = probes(agent("server1", READY))
+    asked.answers[url] = answer
+    cluster = cluster_status.read(asked)
+    assert cluster["nodes"] == []
+    assert re.search(r"timeout|No known Consul servers", cluster["sentence"])
+    assert_fits(cluster, "cluster.schema.json")
+
+
+@pytest.mark.parametrize("word", WORDS.values(), ids=WORDS)
+def test_what_a_worker_registers_is_its_own_row(word: str) -> None:
+    """Also where it registers a service of that name for another node."""
+    before = cluster_status.read(SCENARIOS["ready"])
+    server, worker = agent("server1", READY), agent("worker1", word, word, word)
+    worker["Service"]["Meta"][word] = word
+    stray = agent("server1", word, word, word)
+    stray["Service"] |= {"ID": word, "Tags": None}
+    cluster = cluster_status.read(probes(server, stray, worker))
+    [row] = [row for row in cluster["nodes"] if row["name"] == "server1"]
+    assert row == before["nodes"][0] | {"is_old": row["is_old"]}
+    table = cluster_status.format_table(cluster, 80)
+    assert len(table) < 3 * cluster_status.MAX_REPORT_LENGTH, "with the spaces before each line"
+    for line in table.splitlines():
+        assert line.isprintable()
+
+
+@pytest.mark.parametrize(
+    ("builds", "says"),
+    [
+        pytest.param(["0.2.0 aa", "0.2.0 aa", "0.2.0 aa"], "", id="one-build"),
+        pytest.param(["0.2.0 aa", "0.2.0 aa", "0.2.0 "], "", id="one-by-pip"),
+        pytest.param(["0.2.0 aa", "0.2.0 aa", "0.1.9 bb"], "; old: s2 (0.1.9)", id="an-old-one"),
+        pytest.param(
+            ["0.2.0 bb", "0.2.0 aa", "0.2.0 aa"],
+            "; builds differ from aa: s0 (bb)",
+            id="two-builds",
+        ),
+    ],
+)
+def test_builds_of_one_version_are_distinguished(builds: list[str], says: str) -> None:
+    agents = []
+    for number, text in enumerate(builds):
+        version, _, build = text.partition(" ")
+        agents.append(agent(f"s{number}", READY, version=version))
+        agents[-1]["Service"]["Meta"]["build"] = build
+    found = cluster_status.read(probes(*agents))
+    assert_fits(found, "cluster.schema.json")
+    assert found["sentence"] == f"3 of 3 nodes are ready{says}"
+    assert [f"{node['version']} {node['build']}" for node in found["nodes"]] == builds

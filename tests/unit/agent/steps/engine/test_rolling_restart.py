@@ -1,0 +1,206 @@
+"""Engines are restarted for new options one at a time, without losing a quorum."""
+
+from __future__ import annotations
+
+import contextlib
+from dataclasses import replace
+
+import pytest
+
+from nodeagent.agent.converge.changes import Change, Reboot, RestartUnit
+from nodeagent.agent.converge.cycle import apply_change, run_cycle
+from nodeagent.agent.step_order import STEPS
+from nodeagent.agent.steps.engine import rolling_restart
+from nodeagent.agent.steps.engine.engine_state import PendingAction
+from nodeagent.agent.steps.engine.rolling_restart import RestartState
+from nodeagent.core import paths
+from nodeagent.core.errors import HostError
+from nodeagent.machine.model import Entry
+from nodeagent.machine.protocols import Host
+from nodeagent.shared.disruption.answer import Objection
+from tests.unit.branches import Killed, killer
+from tests.unit.clusters.classic import CLASSIC_ENGINE, classic_cluster, converge_classic
+from tests.unit.clusters.native import cluster, converge, cycle, ready_cluster, run_until_idle
+from tests.unit.expect import plan_lines
+from tests.unit.fakes import Machine, World, make_spec
+
+SERVER, WORKER = make_spec("server"), make_spec("worker")
+DUE = PendingAction("restart", 50.0)
+OBJECTION = Objection("quorum-at-risk", "server13 is away")
+POSTPONED = ["wait the restart of the Engine, which is postponed: server13 is away"]
+FREE = RestartState("server11", DUE, 10.0, None)
+MINE = replace(FREE, lock=Entry("server11", 7, "session-1"))
+NONE = ["done no restart of the Engine is due"]
+TAKE = ["do take the lock for restarting the Engine"]
+DO = ["do restart docker.service: /etc/docker/daemon.json changed"]
+
+
+@pytest.mark.parametrize(
+    ("state", "plan"),
+    [
+        pytest.param(replace(FREE, pending=None), NONE, id="nothing-due"),
+        pytest.param(replace(FREE, pending=PendingAction("reload", 50.0)), NONE, id="a-reload"),
+        pytest.param(FREE, TAKE, id="free"),
+        pytest.param(
+            replace(FREE, lock=Entry("server12", 7, "")), TAKE, id="its-holder-let-go-or-died"
+        ),
+        pytest.param(
+            replace(FREE, lock=Entry("server12", 7, "session-2")),
+            ["wait server12 to restart its Engine"],
+            id="another-holds-it",
+        ),
+        pytest.param(
+            replace(FREE, lock=Entry("\033[2J" * 99_999, 7, "session-2")),
+            ["wait another node to restart its Engine"],
+            id="a-workers-root-holds-it",
+        ),
+        pytest.param(MINE, DO, id="mine"),
+        pytest.param(
+            replace(MINE, began_s=51.0),
+            ["wait the Engine to be a healthy member again"],
+            id="restarted-and-not-yet-proved",
+        ),
+        pytest.param(
+            replace(MINE, pending=None),
+            ["do release nodeagent/demo/engine-restart"],
+            id="proved",
+        ),
+        pytest.param(
+            replace(FREE, updated_node="worker21"),
+            ["wait worker21 to be updated"],
+            id="another-is-updated",
+        ),
+        pytest.param(
+            replace(MINE, updated_node="worker21"), DO, id="its-update-waits-for-this-restart"
+        ),
+        pytest.param(replace(FREE, objection=OBJECTION), POSTPONED, id="a-server-is-away"),
+        pytest.param(
+            replace(MINE, objection=OBJECTION), POSTPONED, id="away-only-after-the-lock-was-taken"
+        ),
+        pytest.param(replace(FREE, pending=None, needs_reboot=True), TAKE, id="a-reboot"),
+        pytest.param(
+            replace(MINE, pending=None, needs_reboot=True),
+            ["do reboot this machine: for its new command line"],
+            id="a-reboot-when-it-is-mine",
+        ),
+        pytest.param(
+            replace(MINE, pending=None, needs_reboot=True, is_going_down=True),
+            ["wait the reboot"],
+            id="a-reboot-that-was-asked-for",
+        ),
+        pytest.param(
+            replace(FREE, pending=None, store_missed=True),
+            ["wait the Engine's restart, because it has started without its store"],
+            id="it-has-started-without-its-store",
+        ),
+        pytest.param(
+            replace(FREE, store_missed=True), TAKE, id="and-its-restart-is-due"
+        ),
+        pytest.param(
+            replace(FREE, pending=PendingAction("reload", 50.0), store_missed=True),
+            ["wait the Engine's restart, because it has started without its store"],
+            id="which-no-reload-is",
+        ),
+    ],
+)  # fmt: skip
+def test_plan(state: RestartState, plan: list[str]) -> None:
+    assert plan_lines(rolling_restart.diff(SERVER, state)) == plan
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        RestartUnit(paths.ENGINE_UNIT, "daemon.json changed", "session-of-before"),
+        Reboot(paths.REBOOT_REQUESTED, "for its new command line", "session-of-before"),
+    ],
+    ids=["restart", "reboot"],
+)
+def test_a_lock_that_is_lost_before_the_change_forbids_it(change: Change) -> None:
+    world = cluster(workers=0)
+    converge(world)
+    machine = world.machines["server11"]
+    before = (machine.systemd.restarts, machine.systemd.reboots)
+    with pytest.raises(HostError, match="another node may go on"):
+        change.apply(machine.host)
+    assert (machine.systemd.restarts, machine.systemd.reboots) == before
+
+
+def changed(world: World) -> list[Machine]:
+    """All nodes, whose spec now asks for another log size."""
+    for machine in world.machines.values():
+        role = "server" if machine.spec.is_server else "worker"
+        machine.spec = make_spec(role, engine="{log: {max_size: 20m}}")
+    return list(world.machines.values())
+
+
+def test_an_option_changed_on_all_nodes_restarts_one_engine_at_a_time() -> None:
+    world = cluster(workers=2)
+    converge(world)
+    before = {name: machine.systemd.restarts for name, machine in world.machines.items()}
+    order: list[str] = []
+
+    def watch(machine: Machine) -> None:
+        def apply(change: Change, host: Host) -> None:
+            restarts = machine.systemd.restarts
+            apply_change(change, host)
+            if machine.systemd.restarts > restarts:
+                order.append(machine.name)
+                holders = {e.value for k, e in world.kv.items() if k.endswith("engine-restart")}
+                assert holders == {machine.name}
+
+        run_cycle(machine.spec, machine.host, STEPS, lambda _: None, apply)
+
+    nodes = changed(world)
+    for _ in range(30):
+        for machine in nodes:
+            watch(machine)
+            waiting = [node for node in nodes if node.files.exists(paths.ENGINE_RESTART_PENDING)]
+            new = [node for node in nodes if node.systemd.restarts > before[node.name]]
+            half_way = [node for node in waiting if node in new]
+            assert len(half_way) <= 1, "the next goes only when the last is proved"
+    assert sorted(order) == sorted(world.machines), "each exactly once"
+    converge(world)
+
+
+@pytest.mark.parametrize("after", range(1, 9))
+def test_a_holder_killed_in_the_middle_holds_up_nobody_for_good(after: int) -> None:
+    world = ready_cluster()
+    nodes = changed(world)
+    victim, *survivors = nodes
+    with contextlib.suppress(Killed):
+        for _ in range(4):
+            run_cycle(victim.spec, victim.host, STEPS, lambda _: None, killer(after))
+    world.end_sessions_of(victim.name)  # what Consul does for an agent that stays away
+    run_until_idle(world, run=lambda machine: None if machine is victim else cycle(machine))
+    done = [node.name for node in survivors if "20m" in (node.engine.runs_with or "")]
+    if victim.engine_is_up:
+        assert done == [node.name for node in survivors]
+    converge(world)
+    assert all("20m" in (node.engine.runs_with or "") for node in nodes)
+
+
+def test_in_a_classic_swarm_consul_says_which_managers_answer() -> None:
+    world = classic_cluster(workers=1)
+    converge_classic(world)
+    one, other = world.machines["server11"], world.machines["server13"]
+    one.files.texts[paths.ENGINE_RESTART_PENDING] = PendingAction("restart", 1e9).dump()
+    assert (
+        plan_lines(rolling_restart.diff(one.spec, rolling_restart.observe(one.spec, one.host)))
+        == TAKE
+    )
+    other.system_engine.remove_container("swarm-manager")
+    plan = rolling_restart.diff(one.spec, rolling_restart.observe(one.spec, one.host))
+    assert "Swarm manager 10.10.0.13:4000 does not answer" in plan.waits_for
+
+
+@pytest.mark.parametrize(
+    ("version", "missed"),
+    [pytest.param(CLASSIC_ENGINE, True, id="classic"), pytest.param("26.1.5", False, id="native")],
+)
+def test_only_in_a_classic_swarm_a_store_is_missed(version: str, missed: bool) -> None:
+    world = World()
+    machine = world.machine(make_spec(servers=1, join="[]"), "10.10.0.11")
+    machine.program.installed_version = version
+    converge_classic(world)
+    machine.files.texts[paths.CLUSTER_STORE_MISSED] = ""
+    assert rolling_restart.observe(machine.spec, machine.host).store_missed == missed

@@ -1,0 +1,58 @@
+"""What `record-baseline` does besides taking a snapshot, and the former options of `changes`."""
+
+from __future__ import annotations
+
+import argparse
+import sys
+from pathlib import Path
+
+import pytest
+
+from nodeagent import cli
+from nodeagent.agent.install import install
+from nodeagent.commands.internal import record_baseline
+
+
+@pytest.mark.parametrize("is_release", [True, False], ids=["a release", "the owner's checkout"])
+def test_what_is_not_compiled_for_this_python_is_compiled(
+    is_release: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "module.py").write_text("")
+    program = install.ProgramLocation(
+        sys.executable, tmp_path, tmp_path, is_self_contained=is_release
+    )
+    monkeypatch.setattr(install, "running_program", lambda: program)
+    monkeypatch.setattr(record_baseline, "require_root", lambda _verb: None)
+    monkeypatch.setattr(record_baseline, "record_under_lock", lambda **_: None)
+    record_baseline.run(argparse.Namespace())
+    compiled = tmp_path / f"__pycache__/module.{sys.implementation.cache_tag}.pyc"
+    assert compiled.exists() == is_release
+
+
+@pytest.mark.parametrize(
+    ("former", "shortest", "current", "value"),
+    [
+        ("--take-back", "--t", "--revert", " /etc/hosts"),
+        ("--take-back", "--t", "--revert", "=/etc/a=b"),
+        ("--remember", "--r", "--record-baseline", ""),
+        ("--sketch", "--sk", "--digest", ""),
+    ],
+)
+def test_former_options_of_changes_still_work_and_are_not_shown(
+    former: str, shortest: str, current: str, value: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    parser = cli.make_parser(["changes"])
+
+    def parse(options: str) -> argparse.Namespace:
+        return parser.parse_args(["changes", *options.split()])
+
+    expected = parse(f"--si @5 {current}{value}")
+    for length in range(len(shortest), len(former) + 1):
+        assert parse(f"--si @5 {former[:length]}{value}") == expected
+
+    for options in ("--help", f"--cluster {former}{value}"):
+        with pytest.raises(SystemExit):
+            parse(options)
+        printed = "".join(capsys.readouterr())
+        assert current in printed
+        assert former not in printed

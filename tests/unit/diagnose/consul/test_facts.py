@@ -1,0 +1,452 @@
+"""What the sources about Consul make of what a node shows."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+import pytest
+
+from nodeagent.core import paths
+from nodeagent.core.errors import HostError
+from nodeagent.diagnose import run_checks
+from nodeagent.diagnose.collect import Context, FactSource
+from nodeagent.diagnose.consul import cluster_facts
+from nodeagent.diagnose.consul import facts as consul_facts
+from nodeagent.diagnose.swarm import facts as swarm_facts
+from nodeagent.machine.probes.protocol import HttpResponse
+from nodeagent.spec.spec import Spec, parse
+from tests.unit.diagnose.cases import Case
+from tests.unit.diagnose.cases.consul import CASES
+from tests.unit.diagnose.probes import FakeProbes
+from tests.unit.diagnose.test_diagnose import facts_of
+from tests.unit.fakes import make_spec
+
+ALL_SOURCES = (*consul_facts.SOURCES, *cluster_facts.SOURCES, *swarm_facts.SOURCES)
+SOURCES: dict[str, FactSource[Any]] = {source.name: source for source in ALL_SOURCES}
+UNITS = ("systemctl", "show")
+ENGINE_IS_UP = f"Id={paths.SYSTEM_ENGINE_UNIT}\nActiveState=active\n"
+INSPECT = f"unix:{paths.SYSTEM_ENGINE_SOCKET}:/containers/consul/json"
+BASE = "http://127.0.0.1:8500"
+CONTAINER = f"{paths.SYSTEM_CONTAINERS}/c1"
+STAT = "632 (con sul) {} 1 632 632 0 -1 4194560 1 0 0 0 40 2 0 0 20 0 13 0 99"
+TOKENS = json.dumps({"recovery": "r-token", "token": "t-token"})
+
+
+def read(name: str, probes: FakeProbes) -> Any:
+    return SOURCES[name].read(Context(probes))
+
+
+def ok(body: Any) -> HttpResponse:
+    return HttpResponse(200, {}, body)
+
+
+@pytest.mark.parametrize("case", CASES, ids=lambda case: f"{case.check}-{case.name}")
+def test_no_check_stumbles_over_the_state_of_another(case: Case) -> None:
+    for result in run_checks.diagnose(facts_of(case)).results:
+        assert result.finding is None or "this check crashed" not in result.finding.cause
+
+
+def test_the_container_is_asked_for_only_where_its_engine_runs() -> None:
+    probes = FakeProbes(commands={UNITS: f"Id={paths.SYSTEM_ENGINE_UNIT}\nActiveState=inactive\n"})
+    with pytest.raises(HostError, match="is not active"):
+        read("consul.status", probes)
+
+
+def test_a_container_that_runs_and_its_process() -> None:
+    state = {"Status": "running", "Pid": 632, "ExitCode": 0, "OOMKilled": False, "Error": ""}
+    probes = FakeProbes(
+        commands={UNITS: ENGINE_IS_UP},
+        answers={INSPECT: ok({"State": state, "RestartCount": 0})},
+        files={"/proc/632/stat": STAT.format("T")},
+    )
+    facts = read("consul.status", probes)
+    assert (facts["status"], facts["holders"]) == ("running", {})
+    del probes.files["/proc/632/stat"]
+    assert read("consul.status", probes)["status"] == "lost"
+
+
+def test_who_has_the_port_that_servers_have_since_1_14() -> None:
+    state = {"Status": "restarting", "Pid": 0, "ExitCode": 1}
+    other = {"protocol": "tcp", "address": "127.0.0.1", "port": 8503, "pid": 7, "program": "nc"}
+    probes = FakeProbes(
+        commands={UNITS: ENGINE_IS_UP},
+        answers={INSPECT: ok({"State": state, "RestartCount": 4})},
+        listening_ports=[other],
+    )
+    assert read("consul.status", probes)["holders"] == {"8503": {"program": "nc", "pid": 7}}
+
+
+def test_who_has_the_ports_is_looked_up_when_consul_does_not_start() -> None:
+    state = {"Status": "restarting", "Pid": 0, "ExitCode": 1}
+    probes = FakeProbes(
+        commands={UNITS: ENGINE_IS_UP},
+        answers={INSPECT: ok({"State": state, "RestartCount": 4})},
+        listening_ports=[
+            {"protocol": "tcp", "address": "0.0.0.0", "port": 8300, "pid": 7, "program": "nc"},
+            {"protocol": "tcp", "address": "0.0.0.0", "port": 22, "pid": 8, "program": "sshd"},
+        ],
+    )
+    assert read("consul.status", probes)["holders"] == {"8300": {"program": "nc", "pid": 7}}
+
+
+@pytest.mark.parametrize(
+    ("answer", "expected"),
+    [
+        (HttpResponse(404, {}, {}), {"kind": "container", "status": "absent"}),
+        (HttpResponse(500, {}, {"message": "boom"}), {"kind": "container", "engine": "500: boom"}),
+        (HttpResponse(503, {}, "full"), {"kind": "container", "engine": "503: full"}),
+        ("timeout", {"kind": "container", "engine": "timeout"}),
+    ],
+)
+def test_no_container_and_no_engine(answer: HttpResponse | str, expected: dict[str, str]) -> None:
+    probes = FakeProbes(commands={UNITS: ENGINE_IS_UP}, answers={INSPECT: answer})
+    assert read("consul.status", probes) == expected
+
+
+def line(text: str, second: int) -> str:
+    return json.dumps({"log": f"{text}\n", "time": f"2026-11-24T02:32:{second:02}.075864602Z"})
+
+
+def log_of(*lines: tuple[str, int], running: bool = True) -> Any:
+    about = {"Name": "/consul", "ID": "c1", "State": {"Running": running}}
+    files = {
+        f"{CONTAINER}/config.v2.json": json.dumps(about),
+        f"{CONTAINER}/c1-json.log": '{"log": "torn\n'
+        + "\n".join(line(text, second) for text, second in lines),
+    }
+    return read("consul.log", FakeProbes(files=files))
+
+
+def test_the_log_keeps_what_is_wrong_once_with_when_it_was_said_last() -> None:
+    heard = (
+        "[ERROR] agent.server.memberlist.lan: memberlist: failed to receive: No from=10.9.0.1:{}"
+    )
+    facts = log_of(
+        ("==> Starting Consul agent...", 40),
+        ("           Version: '1.8.7'", 40),
+        ("    2026-11-24T02:32:40.123Z [WARN]  agent: bootstrap = true: do not enable", 40),
+        ("    2026-11-24T02:32:40.123Z [INFO]  agent: Synced node info", 41),
+        (f"    2026-11-24T02:32:42.1Z {heard.format(44028)}", 42),
+        ("    2026-11-24T02:32:43.1Z [WARN]  agent: (LAN) couldn't join: error=\"1 error", 43),
+        ("\t* Failed to join 10.9.0.3: No installed keys could decrypt the message", 43),
+        (f"    2026-11-24T02:32:44.1Z {heard.format(44031)}", 44),
+    )
+    texts = [(entry["text"].rpartition(": ")[2], entry["count"]) for entry in facts["entries"]]
+    assert texts == [
+        ('error="1 error', 1),
+        ("No installed keys could decrypt the message", 1),
+        ("No from=10.9.0.1", 2),
+    ]
+    assert facts["entries"][-1]["at"] == facts["last"] == 1795487564.0
+    assert facts["is_up"]
+
+
+def test_what_consul_says_before_it_ends() -> None:
+    facts = log_of(
+        ("==> failed to parse /consul/config/consul.json: 1 error occurred:", 40),
+        ("\t* invalid config key retry_joinn", 40),
+        running=False,
+    )
+    assert [entry["text"][:20] for entry in facts["entries"]] == [
+        "==> failed to parse ",
+        "* invalid config key",
+    ]
+    assert not facts["is_up"]
+
+
+def test_under_systemd_the_log_is_the_journal() -> None:
+    cluster = {"cluster": "demo", "role": "server", "servers": 1, "address": "eth1"}
+    cluster |= {"join": ["10.10.0.11"], "consul": {"runtime": "binary"}}
+    said = (
+        "1795487561.250000 s1 consul[70]:     2026-11-24T02:32:41.250Z [WARN]  agent: odd\n"
+        "1795487562.500000 s1 consul[70]: ==> failed to parse: x\n"
+        "1795487563.000000 s1 systemd[1]: nodeagent-consul.service: Failed\n"
+    )
+    context = Context(
+        FakeProbes(
+            commands={
+                UNITS: f"Id={paths.CONSUL_UNIT}\nActiveState=failed\nExecMainStatus=1\nMainPID=0\n",
+                ("journalctl",): said,
+            }
+        )
+    )
+    context.__dict__["spec"] = parse(json.dumps(cluster), "node.yaml", Spec)
+    facts = SOURCES["consul.log"].read(context)
+    assert [entry["text"] for entry in facts["entries"]] == ["agent: odd", "==> failed to parse: x"]
+    assert not facts["is_up"]
+    status = SOURCES["consul.status"].read(context)
+    assert (status["kind"], status["status"], status["exit_code"]) == ("unit", "failed", 1)
+
+
+SELF = {
+    "Config": {"NodeName": "s1", "Datacenter": "lab", "Server": True, "Version": "1.8.7"},
+    "DebugConfig": {"BootstrapExpect": 3, "ACLMasterToken": "hidden"},
+    "Member": {"Addr": "10.10.0.11"},
+    "Stats": {
+        "raft": {
+            "state": "Follower",
+            "latest_configuration": "[{Suffrage:Voter ID:a-1 Address:10.10.0.11:8300} "
+            "{Suffrage:Nonvoter ID:a-2 Address:10.10.0.12:8300}]",
+        }
+    },
+}
+MEMBER = {"Name": "s2", "Addr": "10.10.0.12", "Status": 4, "Tags": {"role": "consul", "id": "a-2"}}
+
+
+def test_without_a_leader_only_what_needs_none_is_asked() -> None:
+    probes = FakeProbes(
+        files={
+            str(paths.CONSUL_TOKENS): TOKENS,
+            str(paths.VOTER_NAMES): '{"a-2": "s2"}',
+        },
+        answers={
+            f"{BASE}/": ok("Consul Agent"),
+            f"{BASE}/v1/agent/self": ok(SELF),
+            f"{BASE}/v1/agent/members": ok([MEMBER]),
+            f"{BASE}/v1/status/leader": ok(""),
+            f"{BASE}/v1/status/peers": ok(["10.10.0.11:8300", "10.10.0.12:8300"]),
+        },
+    )
+    facts = read("consul.agent", probes)
+    assert facts["http"] == "ok"
+    assert facts["leader"] == ""
+    assert facts["names"] == {"10.10.0.12": "s2"}
+    assert [row["is_voter"] for row in facts["self"]["raft"]] == [True, False]
+    assert facts["members"][0]["status"] == "failed"
+    assert read("consul.led", probes) == {}
+
+
+def test_what_answers_instead_of_consul() -> None:
+    holder = {"protocol": "tcp", "address": "127.0.0.1", "port": 8500, "pid": 632, "program": "web"}
+    probes = FakeProbes(
+        answers={f"{BASE}/": ok("<html>It works!</html>")},
+        listening_ports=[holder],
+        files={"/proc/632/stat": STAT.format("S")},
+    )
+    facts = read("consul.agent", probes)
+    assert (facts["http"], facts["listener"]["program"]) == ("foreign", "web")
+    assert read("consul.agent", FakeProbes())["http"] == "refused"
+
+
+def test_what_is_not_consul_gets_no_token() -> None:
+    @dataclass
+    class Curious(FakeProbes):
+        """A web server of somebody's, which keeps what it is sent."""
+
+        got: list[str] = field(default_factory=list)
+
+        def get(
+            self, url: str, headers: Mapping[str, str] | None = None, timeout_s: float = 0.4
+        ) -> HttpResponse:
+            self.got.extend((headers or {}).values())
+            return super().get(url, headers, timeout_s)
+
+    page = ok("<html>It works!</html>")
+    probes = Curious(
+        answers={f"{BASE}/": page, f"{BASE}/v1/status/leader": page, f"{BASE}/v1/agent/self": page},
+        files={str(paths.CONSUL_TOKENS): '{"token": "ours", "recovery": "ours, too"}'},
+    )
+    for source in ("consul.agent", "consul.led"):
+        read(source, probes)
+    assert probes.got == []
+
+
+INGRESS = """\
+-N DOCKER-INGRESS
+-A DOCKER-INGRESS -p tcp -m tcp --dport 8300 -j DNAT --to-destination 172.18.0.2:8300
+-A DOCKER-INGRESS -p tcp -m tcp --dport 9000 -j DNAT --to-destination 172.18.0.2:9000
+-A DOCKER-INGRESS -j RETURN
+"""
+RULES: dict[tuple[str, ...], str] = {("iptables", "-t", "nat", "-S", "DOCKER-INGRESS"): INGRESS}
+WEB = {"Spec": {"Name": "web"}, "Endpoint": {"Ports": [{"PublishedPort": 8300}]}}
+
+
+@pytest.mark.parametrize(
+    ("answers", "name"),
+    [({f"unix:{paths.ENGINE_SOCKET}:/services": ok([WEB])}, "web"), ({}, "")],
+    ids=["a-manager", "a-worker"],
+)
+def test_who_publishes_a_port_of_consuls(answers: dict[str, HttpResponse | str], name: str) -> None:
+    assert read("consul.ingress", FakeProbes(answers=answers, commands=RULES)) == {"8300": name}
+    assert read("consul.ingress", FakeProbes(answers=answers)) == {}
+
+
+def test_a_hanging_process_is_inspected() -> None:
+    holder = {
+        "protocol": "tcp",
+        "address": "127.0.0.1",
+        "port": 8500,
+        "pid": 632,
+        "program": "consul",
+    }
+    stopped = {"/proc/632/stat": STAT.format("T")}
+    probes = FakeProbes(answers={f"{BASE}/": "timeout"}, listening_ports=[holder], files=stopped)
+    facts = read("consul.agent", probes)
+    assert facts["http"] == "timeout"
+    assert (facts["listener"]["state"], facts["listener"]["busy_percent"]) == ("T", 0)
+
+
+@dataclass
+class ConsulWithAcls(FakeProbes):
+    """Consul with ACLs: it answers only requests that have a token."""
+
+    def get(self, url: str, headers: Any = None, timeout_s: float = 0.4) -> HttpResponse:
+        if "/v1/" in url and "status" not in url and "X-Consul-Token" not in (headers or {}):
+            return HttpResponse(403, {}, "Permission denied")
+        return super().get(url, headers, timeout_s)
+
+
+@dataclass
+class Busy(ConsulWithAcls):
+    """It is too slow for one of the requests for its first page."""
+
+    pages_until_late: int = 0
+
+    def get(
+        self, url: str, headers: Mapping[str, str] | None = None, timeout_s: float = 0.4
+    ) -> HttpResponse:
+        if url == f"{BASE}/":
+            self.pages_until_late -= 1
+            if self.pages_until_late == -1:
+                raise HostError("ask", url, "timeout")
+        return super().get(url, headers, timeout_s)
+
+
+@pytest.mark.parametrize("pages_until_late", [0, 1])
+def test_a_consul_that_was_slow_is_not_asked_without_a_token(pages_until_late: int) -> None:
+    answers: dict[str, HttpResponse | str] = {
+        f"{BASE}/": ok("Consul Agent"),
+        f"{BASE}/v1/agent/self": ok(SELF),
+        f"{BASE}/v1/agent/members": ok([]),
+        f"{BASE}/v1/status/leader": ok("10.10.0.11:8300"),
+        f"{BASE}/v1/status/peers": ok([]),
+    }
+    files = {str(paths.CONSUL_TOKENS): TOKENS}
+    facts = read(
+        "consul.agent", Busy(answers=answers, files=files, pages_until_late=pages_until_late)
+    )
+    assert set(facts["errors"].values()) <= {"timeout"}
+    assert facts["leader"] == "10.10.0.11:8300"
+
+
+def test_a_node_without_tokens_is_refused() -> None:
+    answers: dict[str, HttpResponse | str] = {
+        f"{BASE}/": ok("Consul Agent"),
+        f"{BASE}/v1/agent/self": ok(SELF),
+        f"{BASE}/v1/status/leader": ok("10.10.0.11:8300"),
+        f"{BASE}/v1/acl/token/self": ok({"Policies": [{"Name": "p"}], "SecretID": "s3cr3t"}),
+    }
+    facts = read("consul.agent", ConsulWithAcls(answers=answers))
+    assert facts["errors"]["self"] == "403 Permission denied"
+    assert read("consul.led", ConsulWithAcls(answers=answers))["token"] == "403 Permission denied"
+    facts = read(
+        "consul.led", ConsulWithAcls(answers=answers, files={str(paths.CONSUL_TOKENS): TOKENS})
+    )
+    assert facts["token"] == ""
+    assert "s3cr3t" not in json.dumps(facts)
+
+
+def test_registrations_with_their_checks() -> None:
+    checks = {
+        "service:nodeagent:x": {"ServiceID": "nodeagent:x", "Status": "critical", "Output": "o"}
+    }
+    meta = {"cluster": "demo", "version": "0.1.0", "swarm_node": "n"}
+    node = {"Node": "s1", "Address": "10.10.0.11"}
+    probes = FakeProbes(
+        answers={
+            f"{BASE}/": ok("Consul Agent"),
+            f"{BASE}/v1/status/leader": ok("10.10.0.11:8300"),
+            f"{BASE}/v1/acl/token/self": ok({}),
+            f"{BASE}/v1/agent/services": ok({"nodeagent:x": {}, "web": {}}),
+            f"{BASE}/v1/agent/checks": ok(checks),
+            f"{BASE}/v1/catalog/service/nodeagent": ok(
+                [
+                    {**node, "ServiceID": "nodeagent:nodeagent", "ServiceMeta": meta},
+                    {**node, "ServiceID": "somebody-elses", "ServiceMeta": {}},
+                ]
+            ),
+        }
+    )
+    facts = read("consul.led", probes)
+    assert facts["services"] == {"nodeagent:x": {"status": "critical", "output": "o"}}
+    assert facts["nodes"] == [{"name": "s1", "cluster": "demo", "version": "0.1.0"}]
+
+
+def test_the_record_of_the_clusters_swarm() -> None:
+    answers: dict[str, HttpResponse | str] = {
+        f"{BASE}/": ok("Consul Agent"),
+        f"{BASE}/v1/status/leader": ok("10.10.0.11:8300"),
+        f"{BASE}/v1/kv/nodeagent/demo/swarm/state?raw": ok('{"swarm_id": "abc"}'),
+    }
+    with_acls = ConsulWithAcls(answers=answers, files={str(paths.CONSUL_TOKENS): TOKENS})
+    context = Context(with_acls)
+    context.__dict__["spec"] = make_spec()
+    assert SOURCES["swarm.record"].read(context) == {"swarm_id": "abc"}
+    with_acls.answers[f"{BASE}/v1/kv/docker/swarm/nodes?keys"] = ok(["docker/swarm/nodes/a:2376"])
+    with_acls.answers[f"{BASE}/v1/kv/docker/swarm/leader?raw"] = "timeout"
+    assert SOURCES["swarm.record"].read(context) == {"swarm_id": "abc"}
+    with_acls.answers[f"{BASE}/v1/kv/docker/swarm/leader?raw"] = HttpResponse(404, {}, "")
+    assert SOURCES["swarm.record"].read(context) == {
+        "swarm_id": "abc",
+        "registered": "a:2376",
+        "primary": "",
+    }
+    with_acls.answers[f"{BASE}/v1/status/leader"] = ok("")
+    assert SOURCES["swarm.record"].read(context) == {}
+
+
+def test_unhealthy_servers_are_reported_as_text() -> None:
+    server = {"Name": "s2", "Healthy": False, "Voter": True, "SerfStatus": "failed"}
+    health = {"Healthy": False, "FailureTolerance": 0, "Servers": [server]}
+    answers: dict[str, HttpResponse | str] = {
+        f"{BASE}/": ok("Consul Agent"),
+        f"{BASE}/v1/operator/autopilot/health": HttpResponse(429, {}, json.dumps(health)),
+    }
+    asked = cluster_facts.ConsulReader(FakeProbes(answers=answers))
+    assert asked.get("operator/autopilot/health") == (health, "")
+
+
+def test_keys_and_tokens_are_not_shown() -> None:
+    config = {"encrypt": "a-secret", "retry_join": ["provider=x y=a-secret"]}
+    files = {
+        str(paths.CONSUL_CONFIG): json.dumps(config),
+        str(paths.CONSUL_KEYS): '{"encrypt": "a-secret"}',
+    }
+    facts = read("consul.files", FakeProbes(files=files))
+    assert facts["config"] == {"problem": ""}
+    assert "a-secret" not in json.dumps(facts)
+
+
+@pytest.mark.parametrize(
+    ("text", "problem"),
+    [
+        (None, "is not there"),
+        ("", "is not JSON: "),
+        ('{"a": 1,}', "is not JSON: "),
+        ("[]", "is not a JSON object"),
+    ],
+)
+def test_files_that_are_not_as_they_should_be(text: str | None, problem: str) -> None:
+    files = {} if text is None else {str(paths.CONSUL_CONFIG): text}
+    assert problem in read("consul.files", FakeProbes(files=files))["config"]["problem"]
+
+
+def test_dns_is_asked_where_the_configuration_has_it() -> None:
+    config = {"addresses": {"dns": "169.254.53.53"}, "ports": {"dns": 53}}
+    facts = read(
+        "consul.dns",
+        FakeProbes(
+            files={str(paths.CONSUL_CONFIG): json.dumps(config)},
+            dns_answers={("consul.service.consul.", "SRV"): "1 1 8300 s1.node.lab.consul."},
+        ),
+    )
+    assert facts["place"] == "169.254.53.53:53"
+    assert facts["answer"].startswith("1 1 8300")
+
+
+def test_systemd_is_asked_again_after_consul_has_refused() -> None:
+    probes = FakeProbes(commands={("systemctl", "show", "--value"): "998000000\n"})
+    assert read("consul.agent", probes)["unit_age_s"] == 2.0

@@ -1,0 +1,164 @@
+"""What is tried on every node, without a baseline: a container, layers, names and listeners."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from typing import Any
+
+import pytest
+
+from nodeagent.core import paths
+from nodeagent.core.errors import HostError
+from nodeagent.diagnose import run_checks
+from nodeagent.diagnose.collect import Context
+from nodeagent.diagnose.engine.facts import SOCKET
+from nodeagent.diagnose.engine.image_layers_facts import DAMAGED_IMAGES
+from nodeagent.diagnose.network.names_facts import CLUSTER_NAMES
+from nodeagent.diagnose.use import listeners_facts
+from nodeagent.diagnose.use.container_start_facts import CONTAINER_START
+from nodeagent.machine.docker import stored_containers
+from nodeagent.machine.probes.protocol import PROBE_LABEL, ContainerRun, HttpResponse, Stat
+from tests.unit.diagnose.cases import Case
+from tests.unit.diagnose.cases.tried_on_node import SHIM, damage
+from tests.unit.diagnose.probes import FakeProbes
+from tests.unit.diagnose.test_diagnose import facts_of
+from tests.unit.fakes import make_spec
+
+ROOT = "/var/lib/docker"
+NAME = "consul.service.consul"
+NO_SHIM = 'runtime "io.containerd.runc.v2" binary not installed "containerd-shim-runc-v2"'
+
+
+def engine(files: dict[str, str], **answers: Any) -> FakeProbes:
+    probes = FakeProbes(files=files)
+    probes.commands["systemctl",] = "Id=docker.service\nActiveState=active\n"
+    for path, body in answers.items():
+        probes.answers[f"{SOCKET}/{path}"] = HttpResponse(200, {}, body)
+    return probes
+
+
+@pytest.mark.parametrize(
+    ("mode", "state"), [(0o644, "not executable"), (0o755, "fails"), (0, "missing")]
+)
+def test_the_program_that_the_engine_names_is_examined(mode: int, state: str) -> None:
+    probes = engine({})
+    probes.container_run = ContainerRun(stage="start", status=500, error=NO_SHIM)
+    probes.commands["dpkg-query",] = f"containerd: {SHIM}\n"
+    probes.stats = {SHIM: Stat(mode, 0, 1, 0)} if mode else {}
+    program = CONTAINER_START.read(Context(probes))["program"]
+    assert program is not None
+    assert (program["path"], program["state"], program["package"]) == (SHIM, state, "containerd")
+
+
+def test_a_late_container_is_not_known_on_a_busy_machine() -> None:
+    late = ContainerRun(stage="start", is_late=True)
+    with pytest.raises(HostError):
+        CONTAINER_START.read(Context(FakeProbes(container_run=late, timeout_factor=3.0)))
+
+
+@pytest.mark.parametrize("gone", ["", "l/B", "b/link", "b/lower", "a/link"])
+def test_an_image_with_two_layers_lacks_a_path(gone: str) -> None:
+    top = hashlib.sha256(b"sha256:aa sha256:bb").hexdigest()
+    store = f"{ROOT}/image/overlay2"
+    config = {"rootfs": {"diff_ids": ["sha256:aa", "sha256:bb"]}}
+    files = {f"{store}/imagedb/content/sha256/0a": json.dumps(config)}
+    files[f"{store}/repositories.json"] = '{"Repositories": {"web": {"web:1": "sha256:0a"}}}'
+    files |= {
+        f"{store}/layerdb/sha256/{top}/parent": "sha256:aa",
+        f"{ROOT}/overlay2/b/lower": "l/A",
+    }
+    for layer, name in (("aa", "a"), (top, "b")):
+        files |= {f"{store}/layerdb/sha256/{layer}{end}": name for end in ("", "/cache-id")}
+        for path in (name, f"{name}/diff", f"{name}/link", f"l/{name.upper()}"):
+            files[f"{ROOT}/overlay2/{path}"] = name.upper()
+    files.pop(f"{ROOT}/overlay2/{gone}", None)
+    probes = engine(files, info={"Driver": "overlay2", "DockerRootDir": ROOT}, version={})
+    found = DAMAGED_IMAGES.read(Context(probes))
+    assert [(each["missing"][0]["path"], each["images"][0]["tags"]) for each in found] == (
+        [(f"{ROOT}/overlay2/{gone}", ["web:1"])] if gone else []
+    )
+
+
+@pytest.mark.parametrize(
+    ("changes", "has_fix"),
+    [
+        pytest.param(damage(), True, id="an-ended-task"),
+        pytest.param(damage(digest=""), False, id="built-here"),
+        pytest.param(damage(service=""), False, id="a-container-with-data"),
+        pytest.param(damage(is_running=True), False, id="a-running-task"),
+    ],
+)
+def test_an_image_is_removed_only_if_nothing_is_lost(
+    changes: dict[str, Any], has_fix: bool
+) -> None:
+    cause = run_checks.diagnose(facts_of(Case("", "", "", changes)), only=["use.images"]).root_cause
+    assert cause is not None
+    assert cause.finding is not None
+    assert bool(cause.finding.fix) == has_fix
+
+
+@pytest.mark.parametrize(
+    ("consul", "found", "is_set_up", "is_wrong"),
+    [
+        pytest.param("10.0.0.1 10.0.0.2", "10.0.0.2", True, False, id="one-of-the-servers"),
+        pytest.param("10.0.0.1", "10.9.9.9", True, True, id="another-address"),
+        pytest.param("10.0.0.1", "", True, True, id="no-address"),
+        pytest.param("SERVFAIL", "", True, False, id="an-election"),
+        pytest.param("10.0.0.1", "", False, False, id="adopted"),
+    ],
+)
+def test_a_name_is_compared_with_consul(
+    consul: str, found: str, is_set_up: bool, is_wrong: bool
+) -> None:
+    probes = FakeProbes(dns_answers={(NAME, "A"): consul})
+    probes.files = {str(paths.DNS_ENVIRONMENT): ""} if is_set_up else {}
+    probes.name_addresses = {NAME: (found,)} if found else {}
+    context = Context(probes)
+    context.__dict__["spec"] = make_spec()
+    assert bool(CLUSTER_NAMES.read(context)) == is_wrong
+
+
+def with_container(socket: str, health: str = "", label: str = "a") -> FakeProbes:
+    """A container that publishes its port 80, and has the Engine's DNS socket and one more."""
+    began = "2020-01-01T00:00:00Z"
+    state = {"Running": True, "Pid": 7, "StartedAt": began, "FinishedAt": began, "ExitCode": 0}
+    state |= {"Error": "", "OOMKilled": False, "Health": {"Status": health}}
+    ports = {"80/tcp": [{"HostIp": "", "HostPort": "8080"}]}
+    config = {"ID": "4f", "Name": "/web", "State": state, "RestartCount": 0}
+    config |= {
+        "Config": {"Image": "web", "Labels": {label: ""}},
+        "NetworkSettings": {"Ports": ports},
+    }
+    host_config = {
+        "AutoRemove": False,
+        "RestartPolicy": {"Name": ""},
+        "LogConfig": {"Type": "local"},
+    }
+    lines = [f"   0: {each} 00000000:0000 0A 0\n" for each in ("0B00007F:9C41", socket)]
+    files = {
+        f"{ROOT}/containers/4f/config.v2.json": json.dumps(config),
+        f"{ROOT}/containers/4f/hostconfig.json": json.dumps(host_config),
+        "/proc/7/net/tcp": "".join(lines),
+    }
+    return engine(files, **{"containers/4f/json": config})
+
+
+@pytest.mark.parametrize(
+    ("socket", "health", "expected"),
+    [
+        pytest.param("00000000:0050", "", [], id="listens"),
+        pytest.param("0100007F:0050", "", [("127.0.0.1", [])], id="loopback"),
+        pytest.param(f"{'0' * 16}FFFF00000100007F:0050", "", [("127.0.0.1", [])], id="mapped"),
+        pytest.param(f"{'0' * 32}:0BB8", "", [("", [3000])], id="another-port"),
+        pytest.param("0100007F:0050", "starting", [], id="starting"),
+    ],
+)
+def test_what_listens_behind_a_port(socket: str, health: str, expected: list[object]) -> None:
+    found = listeners_facts.DEAD_PORTS.read(Context(with_container(socket, health)))
+    assert [(port["loopback"], port["other_ports"]) for port in found] == expected
+
+
+@pytest.mark.parametrize(("label", "count"), [("a", 1), (PROBE_LABEL, 0)])
+def test_the_container_of_diagnose_is_not_one_of_the_owners(label: str, count: int) -> None:
+    assert len(stored_containers.read_all(with_container("", label=label), ROOT)) == count

@@ -1,0 +1,109 @@
+"""A cluster's directory whose machines are in memory, and answer verbs from tables."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, BinaryIO
+
+import pytest
+
+from nodeagent.core.errors import LoginError
+from nodeagent.laptop import disruption
+from nodeagent.laptop.machine_lists import machine_list
+from nodeagent.laptop.machine_lists.machine_list import Target
+from nodeagent.laptop.ssh.machine_identity import IDENTITY_SCRIPT
+from nodeagent.machine.ssh.login import RemoteResult
+from tests.unit.fakes import FakeClock
+
+ADDRESSES = {
+    "server1": "10.10.0.11",
+    "server2": "10.10.0.12",
+    "server3": "10.10.0.13",
+    "worker1": "10.10.0.21",
+}
+NAMES_BY_LOGIN = {f"192.0.2.{address[-2:]}": name for name, address in ADDRESSES.items()}
+STATUS = "status --cluster --json"
+
+Answer = RemoteResult | Exception | Callable[[], RemoteResult]
+
+
+def printed(data: Any, exit_code: int = 0) -> RemoteResult:
+    return RemoteResult(exit_code, json.dumps(data), "")
+
+
+def cluster_status(**states: str | None) -> RemoteResult:
+    """Return the output of `status --cluster --json`; a node whose state is None is left out."""
+    nodes = []
+    for name, state in (dict.fromkeys(ADDRESSES, "ready") | states).items():
+        if state is not None:
+            node = {"name": name, "address": ADDRESSES.get(name, "10.10.0.99"), "role": name[:6]}
+            nodes.append(
+                {**node, "version": "0.2.0", "state": state, "sentence": state, "is_old": False}
+            )
+    summary = f"{len(nodes)} nodes"
+    return printed({"schema_version": 1, "sentence": summary, "nodes": nodes, "services": []})
+
+
+class Machines:
+    """Takes the place of SshClient. A command that no table has fails the test."""
+
+    def __init__(self) -> None:
+        self.clock = FakeClock()
+        self.off: set[str] = set()
+        self.answers: dict[str, Answer] = {STATUS: cluster_status()}  # of all, by arguments
+        self.own_answers: dict[tuple[str, str], Answer] = {}  # by name and arguments
+        self.hostnames: dict[str, str] = {}  # by the name, where another machine answers
+        self.swarm: dict[str, Any] = {}  # nodes, services and tasks, as the Engine lists them
+        self.calls: list[tuple[str, str]] = []
+        self.stdin = b""
+
+    def call(
+        self, machine: str, _script: str, *arguments: str, stdin: bytes = b"", timeout_s: float = 1
+    ) -> RemoteResult:
+        assert timeout_s > 0
+        name, command = NAMES_BY_LOGIN[machine], " ".join(arguments)
+        if name in self.off:
+            cause = f"ssh: connect to host {machine} port 22: Connection timed out"
+            raise LoginError("log in to", machine, cause)
+        if stdin == IDENTITY_SCRIPT.encode():
+            hostname = self.hostnames.get(name, name)
+            return printed({"hostname": hostname, "spec": "cluster: demo"})
+        if stdin == disruption.CLUSTER_SCRIPT.encode():
+            return printed({"peers": "", "members": "", **self.swarm})
+        self.calls.append((name, command))
+        self.stdin += stdin
+        answer = self.own_answers.get((name, command)) or self.answers[command]
+        if isinstance(answer, Exception):
+            raise answer
+        return answer if isinstance(answer, RemoteResult) else answer()
+
+    def attach(self, machine: str, script: str, *arguments: str, output: BinaryIO) -> int:
+        result = self.call(machine, script, *arguments)
+        output.write(result.output.encode())
+        return result.exit_code
+
+    def known_host_key(self, machine: str) -> str:
+        return f"ED25519 of {machine}"
+
+    def asked_for(self, command: str) -> list[str]:
+        return [name for name, asked in self.calls if asked == command]
+
+
+@pytest.fixture
+def machines(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Machines:
+    """The machines of `demo`, which is in the current directory of a computer that is no node."""
+    targets = [
+        Target(name, login, ADDRESSES[name], "server" if "server" in name else "worker")
+        for login, name in NAMES_BY_LOGIN.items()
+    ]
+    (tmp_path / "demo").mkdir()
+    (tmp_path / "demo/machines.txt").write_text(machine_list.dump(targets))
+    monkeypatch.chdir(tmp_path)
+    shell = Machines()
+    monkeypatch.setattr("nodeagent.laptop.ssh.any_machine.HEAD_START_S", 60)
+    monkeypatch.setattr("nodeagent.core.paths.SPEC", tmp_path / "etc/node.yaml")
+    monkeypatch.setattr("nodeagent.machine.ssh.client.SshClient", lambda _known_hosts: shell)
+    monkeypatch.setattr("nodeagent.machine.clock.SystemClock", lambda: shell.clock)
+    return shell

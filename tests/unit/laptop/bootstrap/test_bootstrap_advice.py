@@ -1,0 +1,348 @@
+"""The advice of each refusal of `bootstrap` is followed, and then it runs to the end.
+
+A case makes the fault, and returns the text of the advice and what following them does.
+"""
+
+from __future__ import annotations
+
+import ast
+import re
+import traceback
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+import yaml
+
+from nodeagent.agent.features.backups.restore_source import open_local_file
+from nodeagent.core.errors import NodeagentError
+from nodeagent.laptop.machine_lists import machine_list
+from nodeagent.machine.backup.tools import LocalBackupTools
+from tests.unit.fakes import PKI
+from tests.unit.laptop.remotes import LIST, OWNERS_FILE, Rig, a_machine, rig, spec_of
+
+SERVER, WORKER, THIRD = "203.0.113.1", "203.0.113.2", "203.0.113.3"
+PUBLIC_LIST = f"server1 {SERVER}\nworker1 {WORKER}\n"
+Follow = Callable[[Rig, str], object]  # gets the refusal's message
+Fault = Callable[[Rig], object]
+
+
+def worker(**about: object) -> Fault:
+    return lambda lab: lab.shell.remotes[WORKER].about.update(about)
+
+
+def listing(text: str) -> Fault:
+    return lambda lab: setattr(lab, "text", text)
+
+
+def owners(text: str) -> Fault:
+    return lambda lab: lab.write(text)
+
+
+def each(*faults: Fault) -> Fault:
+    return lambda lab: [fault(lab) for fault in faults]
+
+
+def then(action: Fault) -> Follow:
+    return lambda lab, _message: action(lab)
+
+
+def no_firewall(lab: Rig) -> None:
+    lab.shell.is_behind_firewall = False
+
+
+def a_firewall(lab: Rig) -> None:
+    lab.shell.is_behind_firewall = True
+
+
+def running(lab: Rig) -> None:
+    lab.run()
+
+
+def one_more(**about: object) -> Fault:
+    def add(lab: Rig) -> None:
+        lab.shell.remotes[THIRD] = a_machine(**about)
+        lab.text += f"worker2 {THIRD} 10.0.0.3\n"
+
+    return add
+
+
+def server_refuses(logins: int) -> Fault:
+    return lambda lab: setattr(lab.shell.remotes[SERVER], "refuses", logins)
+
+
+def a_new_worker(lab: Rig) -> None:
+    lab.shell.remotes[WORKER] = a_machine()
+
+
+def take_out(pattern: str) -> Follow:
+    def follow(lab: Rig, message: str) -> None:
+        [name] = re.findall(pattern, message)
+        lab.text = re.sub(rf"(?m)^{name} .*\n", "", lab.text)
+
+    return follow
+
+
+def set_key(lab: Rig, message: str) -> None:
+    """`set ports.cluster to VALUE in FILE`, and push that if the message says so."""
+    [value] = re.findall(rf"set ports\.cluster to (\w+) in {OWNERS_FILE}", message)
+    content = yaml.safe_load(lab.files.read(OWNERS_FILE) or "{}")
+    lab.write(yaml.safe_dump(content | {"ports": {"cluster": value}}))
+    if "nodeagent push demo" in message:
+        push(lab, message)
+
+
+def set_key_behind_a_firewall(lab: Rig, message: str) -> None:
+    a_firewall(lab)
+    set_key(lab, message)
+
+
+def push(lab: Rig, _message: str) -> None:
+    """As tests/unit/laptop/push/test_push.py shows it."""
+    for node in filter(spec_of, lab.shell.remotes.values()):
+        node.edit_spec(**yaml.safe_load(lab.files.read(OWNERS_FILE) or ""))
+
+
+def rename(lab: Rig, message: str) -> None:
+    for login, name in re.findall(r"ssh root@(\S+) hostnamectl set-hostname (\w+)", message):
+        lab.shell.remotes[login].about["hostname"] = name.replace("NAME", "another")
+
+
+def third_word(lab: Rig, message: str) -> None:
+    [addresses] = re.findall(r"\(it has (.*)\)", message)
+    lab.text = lab.text.replace("10.9.9.9", addresses.split(", ")[-1])
+
+
+def forget_key(lab: Rig, message: str) -> None:
+    for login in re.findall(r"ssh-keygen -R ([\d.]+)", message):
+        lab.shell.remotes[login].has_another_key = False
+
+
+def a_backup(lab: Rig) -> None:
+    kept = Path(__file__).parents[3] / "data/backups"
+    keys = Path("demo/secrets.json")
+    lab.files.write(keys, (kept / keys.name).read_text("utf-8"), 0o600)
+    file = kept / "format-1.backup"
+    lab.source = open_local_file(file, "demo", keys, LocalBackupTools(), lab.files, PKI)
+
+
+def option(name: str, value: object) -> Fault:
+    return lambda lab: setattr(lab, name, value)
+
+
+def a_copy(lab: Rig) -> None:
+    """`cp -r demo staging`, for the next command."""
+    for name in lab.files.names(Path("demo")):
+        lab.files.write(Path("staging", name), lab.files.read(Path("demo", name)) or "", 0o600)
+    lab.path = "staging"
+
+
+def new_server(name: str) -> Fault:
+    def add(lab: Rig) -> None:
+        lab.shell.remotes[THIRD] = a_machine(hostname=name)
+        lab.text = f"{name} {THIRD} 10.0.0.3 server\n"
+
+    return add
+
+
+def no_directory(lab: Rig) -> None:
+    lab.files.remove_tree(Path(lab.path))
+    lab.path = "demo"
+    lab.files.remove_tree(Path("demo"))
+
+
+COPIED = each(running, a_copy, new_server("staging-server1"))
+NAMESAKE = each(running, new_server("server1"))
+SILENT = each(running, server_refuses(2), new_server("server2"))
+ARM = {"processor": "aarch64"}
+OF_ANOTHER = worker(spec="cluster: other\nrole: worker\n")
+UNCLEAR = listing(LIST.replace("server1", "webserver1").replace("worker1", "manager1"))
+NO_SERVER = listing(LIST.replace("server1", "one"))
+NO_NFT = each(listing(PUBLIC_LIST), no_firewall, worker(can_have_nft=False))
+OLD_LINUX = each(listing(PUBLIC_LIST), worker(linux=["5", "10"]))
+LEFT_OPEN = each(listing(PUBLIC_LIST), no_firewall, owners("ports: {cluster: open}"))
+EDITED = each(running, owners("balance: true"))
+SHARED = [["eth0", f"{WORKER}/24"], ["eth1", "10.0.0.1/16"], ["wg0", "10.8.0.2/24"]]
+
+CASES: dict[str, tuple[Fault, str, Follow]] = {
+    "anothers-out-of-the-list": (OF_ANOTHER, "take it out of the list", take_out(r"^(\w+) is a")),
+    "anothers-reset": (OF_ANOTHER, "then nodeagent reset there", then(a_new_worker)),
+    "old-python": (worker(python=[3, 9]), "create it from a newer image", then(a_new_worker)),
+    "no-such-address": (listing(LIST.replace("10.0.0.2", "10.9.9.9")), "third word", third_word),
+    "listed-twice": (
+        listing(f"{LIST}worker2 {SERVER}\n"),
+        "take it out of the list",
+        take_out(r"and (\w+) are the same"),
+    ),
+    "listed-twice-corrected": (
+        listing(LIST.replace(f"{WORKER} 10.0.0.2", SERVER)),
+        "correct the address of one",
+        then(listing(LIST)),
+    ),
+    "one-machine-at-two-addresses": (
+        worker(
+            hostname="server1",
+            interfaces=[["eth0", f"{SERVER}/24"], ["eth1", "10.0.0.1/16"]],
+            private_address="10.0.0.1",
+        ),
+        "take it out of the list",
+        take_out(r"and (\w+) are the same"),
+    ),
+    "one-address-in-the-list-twice": (
+        listing(LIST.replace("10.0.0.2", "10.0.0.1")),
+        "give each one that only it has",
+        then(listing(LIST)),
+    ),
+    "one-address-on-two": (
+        each(worker(interfaces=SHARED), listing(PUBLIC_LIST), owners("address: eth1")),
+        "one that only it has as the third word",
+        then(each(owners(""), listing(LIST.replace("10.0.0.2", "10.8.0.2")))),
+    ),
+    "an-interface-that-one-lacks": (
+        owners("address: wg0"),
+        "take `address` out of demo/cluster.yaml",
+        then(owners("")),
+    ),
+    "an-interface-that-one-gets": (
+        each(listing(PUBLIC_LIST), owners("address: eth1"), worker(interfaces=SHARED[:1])),
+        "give it one such address",
+        then(a_new_worker),
+    ),
+    "one-host-name": (worker(hostname="server1"), "hostnamectl", rename),
+    "a-nodes-host-name": (each(running, one_more(hostname="worker1")), "hostnamectl", rename),
+    "another-program": (
+        each(worker(**ARM), lambda lab: lab.shell.remotes[SERVER].about.update(ARM)),
+        "name its file with --program",
+        then(option("program", "nodeagent-aarch64.pyz")),
+    ),
+    "two-processors": (worker(**ARM), "take those out of the list", take_out(r"than (\w+),")),
+    "another-processor-later": (
+        each(running, one_more(**ARM)),
+        "take those out of the list",
+        take_out(r"than (\w+),"),
+    ),
+    "open-firewall": (no_firewall, "first create a firewall", then(a_firewall)),
+    "open-closed": (no_firewall, "set ports.cluster to closed", set_key),
+    "open-on-purpose": (no_firewall, "add --open", then(option("may_be_open", True))),
+    "open-later-closed": (each(running, no_firewall, one_more()), "nodeagent push demo", set_key),
+    "left-open-closed": (LEFT_OPEN, "set ports.cluster to closed", set_key),
+    "left-open-on-purpose": (LEFT_OPEN, "add --open", then(option("may_be_open", True))),
+    "no-nft": (NO_NFT, "install the package nftables", then(worker(can_have_nft=True))),
+    "no-nft-firewall": (
+        NO_NFT,
+        "create a firewall and set ports.cluster to open",
+        set_key_behind_a_firewall,
+    ),
+    "old-linux": (OLD_LINUX, "create it from a newer image", then(a_new_worker)),
+    "other-servers-in-the-file": (owners("servers: 3"), "correct one", then(owners("servers: 1"))),
+    "a-typing-error": (
+        owners("balanse: true"),
+        "did you mean balance",
+        then(owners("balance: true")),
+    ),
+    "edited-pushed": (EDITED, "first run `nodeagent push demo`", push),
+    "edited-taken-out": (EDITED, "take that out of demo/cluster.yaml", then(owners(""))),
+    "added-while-the-server-is-off": (
+        each(
+            running,
+            server_refuses(1),
+            one_more(),
+            listing(f"worker2 {THIRD}"),
+            option("may_create", False),
+        ),
+        "start one",
+        then(server_refuses(0)),
+    ),
+    "a-copy-for-a-new-cluster": (COPIED, "does not exist yet", then(no_directory)),
+    "a-copy-renamed": (COPIED, "call the directory demo", then(option("path", "demo"))),
+    "a-copy-added": (COPIED, "nodeagent add staging", then(option("may_create", False))),
+    "a-servers-name-for-a-new-cluster": (NAMESAKE, "does not exist yet", then(no_directory)),
+    "a-servers-name-changed": (NAMESAKE, "give them other names", then(new_server("server2"))),
+    "silent-servers-are-back": (SILENT, "when one answers", then(server_refuses(0))),
+    "silent-servers-are-gone": (
+        each(SILENT, server_refuses(10**6)),
+        "add --destroyed",
+        then(option("are_destroyed", True)),
+    ),
+    "promoted-by-hand": (
+        each(running, lambda lab: lab.shell.remotes[WORKER].edit_spec(role="server")),
+        "name it with --servers",
+        then(option("servers", ["server1", "worker1"])),
+    ),
+    "restored-onto-a-server": (
+        each(running, a_backup),
+        "`nodeagent reset` it",
+        then(lambda lab: lab.shell.remotes.update({SERVER: a_machine()})),
+    ),
+    "another-key": (
+        lambda lab: setattr(lab.shell.remotes[WORKER], "has_another_key", True),
+        "ssh-keygen -R",
+        forget_key,
+    ),
+    "not-user-data": (
+        lambda lab: lab.files.write(Path("demo/worker.yaml"), "mine", 0o600),
+        "move it",
+        then(lambda lab: lab.files.remove(Path("demo/worker.yaml"))),
+    ),
+    "unclear-name": (UNCLEAR, "with --servers", then(option("servers", ["manager1"]))),
+    "no-server-named": (NO_SERVER, "name them with --servers", then(option("servers", ["one"]))),
+    "no-server-renamed": (NO_SERVER, "call them server1", then(listing(LIST))),
+    "no-such-server": (
+        option("servers", ["x"]),
+        "correct --servers",
+        then(option("servers", ["server1"])),
+    ),
+    "one-name-twice": (
+        listing(LIST.replace("worker1", "Server1")),
+        "rename it",
+        then(listing(LIST)),
+    ),
+    "no-address-yet": (listing(f"{LIST}worker2\n"), "ask for the list again", then(listing(LIST))),
+    "no-machines": (listing(""), f"each line has {machine_list.LINE_FORMAT}", then(listing(LIST))),
+}
+
+
+def refusal(fault: Fault) -> tuple[Rig, NodeagentError]:
+    lab = rig()
+    fault(lab)
+    with pytest.raises(NodeagentError) as caught:
+        lab.run()
+    return lab, caught.value
+
+
+@pytest.mark.parametrize("case", CASES)
+def test_who_follows_the_advice_gets_a_cluster(case: str) -> None:
+    fault, advice, follow = CASES[case]
+    lab, error = refusal(fault)
+    assert advice in str(error)
+    follow(lab, str(error))
+    lab.run()
+    for target in machine_list.parse_lines(lab.text, lab.servers):
+        node = spec_of(lab.shell.remotes[target.ssh])
+        assert (node["cluster"], node["role"]) == ("demo", target.role)
+
+
+def test_every_refusal_has_a_case() -> None:
+    met = set()
+    for fault, _, _ in CASES.values():
+        frame = traceback.extract_tb(refusal(fault)[1].__traceback__)[-1]
+        met.add((Path(frame.filename).name, frame.lineno))
+    raised = set()
+    modules = ("bootstrap", "directory_entries", "exposure", "machine_addresses", "preflight")
+    for name in (*modules, "machine_list", "second_cluster"):
+        [file] = Path(machine_list.__file__).parents[1].rglob(f"{name}.py")
+        for node in ast.walk(ast.parse(file.read_text("utf-8"))):
+            if isinstance(node, ast.Raise) and re.match("raise (Refused|Usage)", ast.unparse(node)):
+                raised.add((file.name, node.lineno))
+    assert len(raised) > 15
+    assert raised - met == set()
+
+
+def test_a_restored_cluster_keeps_its_consul_where_the_owners_file_names_no_image() -> None:
+    lab = rig()
+    a_backup(lab)
+    lab.write("consul: {certificate_lifetime: 30d}")
+    lab.run()
+    assert lab.source is not None
+    saved = yaml.safe_load(lab.source.backup.spec)
+    assert spec_of(lab.shell.remotes[SERVER])["consul"]["image"] == saved["consul"]["image"]

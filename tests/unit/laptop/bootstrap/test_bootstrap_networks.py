@@ -1,0 +1,236 @@
+"""`bootstrap` on other people's machines: their networks, their names, and a second run."""
+
+from __future__ import annotations
+
+import pytest
+
+from nodeagent.core.errors import RefusedError, SpecError, UsageError
+from nodeagent.laptop.user_data import cloud_config
+from nodeagent.machine.model import Interface
+from nodeagent.spec.address import cluster_address
+from tests.lab.cluster import PROJECT
+from tests.unit.laptop.remotes import LIST, Remote, Rig, a_machine, no_machines, rig, spec_of
+
+CLOSED = {"cluster": "closed"}
+
+
+def three(*addresses: str) -> Rig:
+    lab = no_machines()
+    for number, address in enumerate(addresses, 1):
+        lab.rent(f"server{number}", *address.split(", "))
+    return lab
+
+
+def taken_by(remote: Remote) -> str:
+    """The address that its agent takes."""
+    interfaces = tuple(Interface(*entry) for entry in remote.about["interfaces"])
+    return cluster_address(spec_of(remote)["address"], interfaces)
+
+
+def has_key(remote: Remote) -> bool:
+    return "cluster_key" in remote.installed.get(
+        f"{cloud_config.STAGING_DIRECTORY}/secrets.json", ""
+    )
+
+
+@pytest.mark.parametrize(
+    ("addresses", "later", "ports"),
+    [
+        pytest.param(
+            ("ens5 172.31.0.4/20", "ens5 172.31.16.4/20", "ens5 172.31.32.4/20"),
+            "ens5 172.31.48.4/20, docker0 172.17.0.1/16",
+            None,
+            id="a-subnet-in-each-zone",
+        ),
+        pytest.param(
+            ("ens10 10.0.0.2/32", "enp7s0 10.0.0.3/32", "ens10 10.0.0.4/32"),
+            "enp7s0 10.0.1.2/32, eth0 192.0.2.9/32",
+            None,
+            id="private-without-a-subnet",
+        ),
+        pytest.param(
+            ("eth0 192.0.2.1/32", "ens3 198.51.100.2/24", "eno1 203.0.113.3/26, eno2 10.1.1.1/8"),
+            "enp1s0 198.18.0.4/32, docker0 172.17.0.1/16",
+            CLOSED,
+            id="three-providers",
+        ),
+        pytest.param(("eth0 192.0.2.1/32",), "eth0 192.0.2.2/32", CLOSED, id="one-server"),
+        pytest.param(("eth0 192.0.2.1/24",), "ens3 198.51.100.2/24", CLOSED, id="one-in-a-subnet"),
+        pytest.param(("eth0 10.0.0.2/32",), "eth0 10.0.0.3/32", None, id="one-private-server"),
+        pytest.param(
+            ("tailscale0 100.70.1.2/32", "tailscale0 100.99.3.4/32"),
+            "tailscale0 100.101.0.9/32, eth0 192.0.2.9/24",
+            None,
+            id="a-vpn",
+        ),
+        pytest.param(
+            ("wg0 10.8.0.1/32, eth0 10.1.0.5/24", "wg0 10.8.0.2/32, eth0 10.2.0.5/24"),
+            "wg0 10.8.0.3/32, eth0 10.3.0.5/24",
+            None,
+            id="only-the-interface-matches",
+        ),
+    ],
+)
+def test_machines_anywhere_become_a_cluster_that_a_later_one_joins(
+    addresses: tuple[str, ...], later: str, ports: object
+) -> None:
+    lab = three(*addresses)
+    lab.run()
+    lab.rent("worker1", *later.split(", "))
+    lab.run()
+    logins = list(lab.shell.remotes)
+    assert [taken_by(remote) for remote in lab.shell.remotes.values()] == logins
+    specs = [spec_of(remote) for remote in lab.shell.remotes.values()]
+    assert len({node["address"] for node in specs}) == 1, "so user-data does for further ones"
+    assert [(node["join"], node.get("ports")) for node in specs] == [(logins[:-1], ports)] * len(
+        specs
+    )
+
+
+def test_a_machine_that_the_clusters_address_does_not_fit_gets_its_own() -> None:
+    lab = three("eth0 192.0.2.1/32", "eth0 192.0.2.2/32", "ens3 192.0.2.3/32, ens3 192.0.2.33/32")
+    lab.run()
+    addresses = [spec_of(remote)["address"] for remote in lab.shell.remotes.values()]
+    assert addresses == ["auto:public", "auto:public", "192.0.2.3"]
+    assert any(line.startswith("server3: gets `address: 192.0.2.3`") for line in lab.said)
+
+
+def test_an_interface_in_the_owners_file_is_where_the_servers_are_found() -> None:
+    lab = three("eth0 192.0.2.1/32, wg0 10.8.0.1/24", "eth0 198.51.100.2/24, wg0 10.8.0.2/24")
+    lab.write("address: wg0")
+    lab.run()
+    for remote in lab.shell.remotes.values():
+        assert (spec_of(remote)["address"], spec_of(remote)["join"]) == (
+            "wg0",
+            ["10.8.0.1", "10.8.0.2"],
+        )
+    assert not any("not encrypted" in line for line in lab.said)
+
+
+def test_a_machine_that_is_added_by_its_login_alone_takes_the_private_address() -> None:
+    lab = rig(worker3=a_machine())
+    lab.run()
+    lab.run(f"{LIST}worker2 203.0.113.3\n")
+    assert spec_of(lab.shell.remotes["203.0.113.3"])["address"] == "metadata:private"
+
+
+# -- what outsiders reach
+
+
+@pytest.mark.parametrize("may_be_open", [False, True])
+def test_public_addresses_need_no_firewall_and_the_rest_is_said(may_be_open: bool) -> None:
+    lab = three("eth0 192.0.2.1/24", "eth0 192.0.2.2/24")
+    lab.shell.is_behind_firewall = False
+    lab.may_be_open = may_be_open
+    lab.write("ports: {public: [80]}")
+    lab.run()
+    assert spec_of(lab.shell.remotes["192.0.2.2"])["ports"] == {"public": ["80"], **CLOSED}
+    assert sorted(lab.shell.probed) == ["192.0.2.1", "192.0.2.2"]
+    closed, not_encrypted, vpn = lab.said[-3:]
+    assert closed == "ports: the cluster's own ports answer only its nodes"
+    assert not_encrypted.startswith("not encrypted between these public addresses: ingress, ")
+    assert "VPN" in vpn
+
+
+def test_a_node_that_is_still_open_is_named() -> None:
+    lab = three("eth0 192.0.2.1/24", "eth0 192.0.2.2/24")
+    lab.shell.is_behind_firewall = False
+    lab.run()
+    lab.shell.remotes["192.0.2.2"].edit_spec(ports={})
+    lab.said.clear()
+    lab.run()
+    assert "ports: server2 can still be reached from here on port 2377" in lab.said
+    assert not any("answer only" in line for line in lab.said)
+
+
+@pytest.mark.parametrize(
+    ("address", "text"),
+    [
+        pytest.param("eth0 192.0.2.1/24", "security: off", id="it-cannot-be-closed"),
+        pytest.param("eth1 10.0.0.1/24, eth0 192.0.2.1/24", "", id="it-has-a-public-one-too"),
+    ],
+)
+def test_with_a_list_of_two_columns_the_firewall_is_checked(address: str, text: str) -> None:
+    lab = three(address)
+    lab.write(text)
+    lab.shell.is_behind_firewall = False
+    with pytest.raises(RefusedError, match="server1 can be reached from here on port 2377"):
+        lab.run()
+    assert lab.shell.probed == ["192.0.2.1"]
+
+
+def test_at_home_it_goes_on_and_says_who_reaches_the_ports() -> None:
+    lab = three("eth0 192.168.1.5/24")
+    lab.shell.is_behind_firewall = False
+    lab.run()
+    assert spec_of(lab.shell.remotes["192.168.1.5"])["address"] == "192.168.1.0/24"
+    assert any(line.startswith("server1: no firewall keeps this computer") for line in lab.said)
+
+
+# -- who gets the cluster's key
+
+
+@pytest.mark.parametrize("name", ["webserver1", "db-server", "Observer", "server-of-mail"])
+def test_no_machine_gets_the_key_by_a_guess(name: str) -> None:
+    lab = no_machines()
+    remotes = [
+        lab.rent(each, f"eth0 10.0.0.{n}/24") for n, each in enumerate(("manager1", name), 1)
+    ]
+    with pytest.raises(UsageError, match=f"whether {name} should manage the cluster"):
+        lab.run()
+    assert not any(remote.installed for remote in remotes)
+
+
+@pytest.mark.parametrize("servers", [(), ("server1",)])
+def test_a_capital_letter_makes_no_worker(servers: tuple[str, ...]) -> None:
+    lab = no_machines()
+    server, worker = lab.rent("Server1", "eth0 10.0.0.1/24"), lab.rent("w", "eth0 10.0.0.2/24")
+    lab.servers = servers
+    lab.run()
+    assert (has_key(server), has_key(worker)) == (True, False)
+
+
+def test_nodes_know_their_roles_whatever_they_are_called() -> None:
+    lab = no_machines()
+    for number, name in enumerate(("server9", "prod-server", "webserver"), 1):
+        lab.rent(name, f"eth0 10.0.0.{number}/24")
+    lab.servers = ["prod-server"]
+    lab.run()
+    lab.servers = ()
+    worker = lab.rent("worker1", "eth0 10.0.0.4/24")
+    lab.run()
+    assert spec_of(worker)["join"] == ["10.0.0.2"]
+    assert [line for line in lab.said if "stays" in line] == [
+        "server9: stays a worker; to change that, edit its role in demo/machines.txt and run "
+        "`nodeagent push demo`"
+    ]
+
+
+# -- the owner's file at a second run
+
+
+@pytest.mark.parametrize("text", ["engine: [", "enginee: {}", "ports: {public: [http]}"])
+def test_a_file_that_has_become_wrong_is_named(text: str) -> None:
+    lab = rig()
+    lab.run()
+    lab.write(text)
+    with pytest.raises(SpecError, match=r"demo/cluster\.yaml:1"):
+        lab.run()
+
+
+def test_an_edited_file_is_not_taken_for_done() -> None:
+    lab = rig()
+    lab.write("engine: {log: {max_file: 3}}\nports: {public: [80]}")
+    lab.run()
+    lab.write("engine: {log: {max_file: 3}}\nports: {public: [80, 443]}\nbalance: true")
+    with pytest.raises(RefusedError, match=r"differs from server1 in ports\.public, balance, "):
+        lab.run()
+
+
+def test_a_file_that_is_as_it_was_gets_no_word() -> None:
+    lab = three(*(f"eth0 192.0.2.{n}/32, eth1 10.10.0.{n}/32" for n in (1, 2, 3)))
+    example = (PROJECT / "examples/production/cluster.yaml").read_text("utf-8")
+    lab.write(example.replace("cluster: prod", "cluster: demo"))
+    lab.run()
+    lab.run()
+    assert not any("cluster.yaml" in line for line in lab.said)

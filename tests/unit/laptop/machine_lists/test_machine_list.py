@@ -1,0 +1,241 @@
+"""Lists of machines, as people and doctl write them."""
+
+from __future__ import annotations
+
+import http.server
+import json
+import platform
+import re
+import socket
+import subprocess
+import sys
+import threading
+
+import pytest
+
+from nodeagent.agent.features.ports import firewall
+from nodeagent.core import paths
+from nodeagent.core.errors import HostError, UsageError
+from nodeagent.laptop.bootstrap import machine_facts
+from nodeagent.laptop.directory.cluster_directory import MACHINES_HEADER
+from nodeagent.laptop.machine_lists import machine_list
+from nodeagent.laptop.machine_lists.machine_list import Target
+from nodeagent.machine.model import Interface
+
+
+def test_a_list_as_doctl_prints_it() -> None:
+    text = "server1    203.0.113.5    10.116.0.5\nworker1    203.0.113.2    10.116.0.2\n"
+    assert machine_list.parse(text) == (
+        Target("server1", "203.0.113.5", "10.116.0.5", "server"),
+        Target("worker1", "203.0.113.2", "10.116.0.2", "worker"),
+    )
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        pytest.param(
+            "Name       Public IPv4    Private IPv4\nserver1    203.0.113.5    10.116.0.5\n",
+            id="doctl-with-its-title",
+        ),
+        pytest.param("name,login,address\r\nserver1,203.0.113.5,10.116.0.5\r\n", id="a-sheet"),
+        pytest.param('"Host";"IP";"IP 2"\n"server1";"203.0.113.5";"10.116.0.5"\n', id="quoted"),
+        pytest.param("server1, 203.0.113.5, 10.116.0.5,\n", id="commas-by-hand"),
+    ],
+)
+def test_a_list_out_of_a_table(text: str) -> None:
+    assert machine_list.parse(text) == (Target("server1", "203.0.113.5", "10.116.0.5", "server"),)
+
+
+def test_a_machine_can_have_the_name_of_a_column() -> None:
+    [host] = machine_list.parse("host 203.0.113.5\n", ["host"])
+    assert host.name == "host"
+
+
+def test_a_list_by_hand() -> None:
+    text = "# mine\n\nserver-1 admin@192.0.2.1 # the old one\nbig 192.0.2.2\n"
+    assert machine_list.parse(text) == (
+        Target("server-1", "admin@192.0.2.1", "192.0.2.1", "server"),
+        Target("big", "192.0.2.2", "192.0.2.2", "worker"),
+    )
+    assert [target.role for target in machine_list.parse(text, ["big"])] == ["worker", "server"]
+
+
+@pytest.mark.parametrize(
+    ("text", "servers", "expected"),
+    [
+        pytest.param("", (), "the list of machines is empty", id="nothing"),
+        pytest.param(
+            "server1\n", (), "line 1 of the list: server1 has no address", id="not-there-yet"
+        ),
+        pytest.param("server1 a b c\n", (), "'b' is not an address of server1", id="too-many"),
+        pytest.param("server_1 a\n", (), "'server_1' is not a host name", id="no-name"),
+        pytest.param("server1 a\nserver1 b\n", (), "two machines are called server1", id="twice"),
+        pytest.param("one a\n", (), "0 of these machines would be servers", id="no-server"),
+        pytest.param("one a\n", ("two",), "the list has no 'two'", id="not-in-the-list"),
+    ],
+)
+def test_what_is_wrong_with_a_list(text: str, servers: tuple[str, ...], expected: str) -> None:
+    with pytest.raises(UsageError, match=expected):
+        machine_list.parse(text, servers)
+
+
+@pytest.mark.parametrize("address", ["192.0.2.1", "a-b.example.com", "me@web_1", "2001:db8::1"])
+def test_addresses(address: str) -> None:
+    assert machine_list.parse(f"server1 {address}")[0].ssh == address
+
+
+@pytest.mark.parametrize(
+    "address",
+    [
+        "$(id)",
+        "`id`",
+        "1.2.3.4;id",
+        "-oProxyCommand=id",
+        "-oX@a",
+        "me@-a",
+        "a|b",
+        "a,b",
+        "a\x1bb",
+        "é",
+    ],
+)
+def test_what_is_no_address(address: str) -> None:
+    """Neither to log in nor in the cluster's network."""
+    for line in (f"server1 {address}", f"server1 192.0.2.1 {address}"):
+        with pytest.raises(UsageError, match=r"line 2 of the list: .* is not an address") as caught:
+            machine_list.parse(f"# mine\n{line}\n")
+        assert str(caught.value).isprintable()
+
+
+def test_the_advice_for_managers_names_them() -> None:
+    text = "manager1 192.0.2.1\nswarm-manager-2 192.0.2.2\nworker1 192.0.2.3\n"
+    with pytest.raises(UsageError, match=r"^0 of these") as caught:
+        machine_list.parse(text)
+    [servers] = re.findall(r"--servers ([\w,-]+\w)", str(caught.value))
+    targets = machine_list.parse(text, servers.split(","))
+    assert [target.role for target in targets] == ["server", "server", "worker"]
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        pytest.param("a 192.0.2.1 server\nb 192.0.2.2 worker", id="column"),
+        pytest.param("name,ip,role\na,192.0.2.1,web\nb,192.0.2.2,db", id="other-roles"),
+        pytest.param("[managers]\na.example.org\n[workers]\nb.example.org", id="groups"),
+    ],
+)
+@pytest.mark.parametrize("server", ["B", "b.example.org"])
+def test_the_option_wins_over_the_list(text: str, server: str) -> None:
+    assert [target.role for target in machine_list.parse(text, [server])] == ["worker", "server"]
+
+
+def test_servers_can_be_named_by_address() -> None:
+    assert machine_list.parse("192.0.2.1\n192.0.2.2\n", ["192.0.2.2"]) == (
+        Target("ip-192-0-2-1", "192.0.2.1", "192.0.2.1", "worker"),
+        Target("ip-192-0-2-2", "192.0.2.2", "192.0.2.2", "server"),
+    )
+    with pytest.raises(UsageError, match=r"several machines at 192\.0\.2\.1"):
+        machine_list.parse("a 192.0.2.1:2201\nb 192.0.2.1:2202\n", ["192.0.2.1"])
+
+
+@pytest.mark.parametrize(("count", "start"), [(0, ""), (2, "2 s"), (3, ""), (4, "4 s")])
+def test_an_even_number_of_servers_gets_a_warning(count: int, start: str) -> None:
+    targets = [Target(f"a{n}", "h", "h", "server" if n < count else "worker") for n in range(5)]
+    assert machine_list.role_warning(targets)[:3] == start
+
+
+DUMPED = (
+    Target("host", "host", "host", "server"),
+    Target("server9", "ubuntu@192.0.2.9:2222", "203.0.113.9", "worker"),
+    Target("401234567", "10.0.0.3", "192.0.2.3", "server"),
+    Target("manager", "worker", "worker", "worker"),
+    Target("Six", "[2001:db8::1]:22", "2001:db8::1", "worker"),
+    Target("webserver", "a.example.org", "10.0.0.6", "worker", is_role_unclear=True),
+)
+
+
+@pytest.mark.parametrize("targets", [DUMPED, *((target,) for target in DUMPED)])
+def test_a_dump_is_read_back(targets: tuple[Target, ...]) -> None:
+    assert machine_list.parse_lines(MACHINES_HEADER + machine_list.dump(targets)) == targets
+
+
+@pytest.mark.parametrize(
+    ("line", "expected"),
+    [
+        ("worker3 192.0.2.23", "worker3 192.0.2.23 192.0.2.23 worker"),
+        ("worker3  192.0.2.23", "worker3 192.0.2.23 192.0.2.23 worker"),
+        ("server2 192.0.2.23", "server2 192.0.2.23 192.0.2.23 server"),
+        ("observer 192.0.2.23 # new", "observer 192.0.2.23 192.0.2.23 worker"),
+        ("vps 192.0.2.23 manager", "vps 192.0.2.23 192.0.2.23 server"),
+        ("vps      192.0.2.23  server", "vps 192.0.2.23 192.0.2.23 server"),
+        ("vps me@192.0.2.23 10.0.0.3", "vps me@192.0.2.23 10.0.0.3 worker"),
+        ("vps      me@192.0.2.23:2222  10.0.0.3  server", "vps me@192.0.2.23:2222 10.0.0.3 server"),
+    ],
+)
+def test_lines_can_be_added_to_a_dump(line: str, expected: str) -> None:
+    first = Target("server1", "192.0.2.11", "10.0.0.1", "server")
+    targets = machine_list.parse_lines(machine_list.dump([first]) + line)
+    assert targets[0] == first
+    assert machine_list.dump(targets[1:]).split()[4:] == expected.split()
+
+
+def test_the_inspect_script_runs_with_nothing_but_python() -> None:
+    """On this one, whose loopback interface has the same address on every machine."""
+
+    class MetadataService(http.server.BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            self.send_response(200)
+            self.end_headers()
+            self.wfile.write(b"127.0.0.1")
+
+    with http.server.HTTPServer(("127.0.0.1", 0), MetadataService) as service:
+        threading.Thread(target=service.handle_request, daemon=True).start()
+        location = f"127.0.0.1:{service.server_port}"
+        assert machine_facts.INSPECT_SCRIPT.count("169.254.169.254") == 1
+        done = subprocess.run(
+            [sys.executable, "-I", "-"],
+            input=machine_facts.INSPECT_SCRIPT.replace("169.254.169.254", location),
+            capture_output=True,
+            text=True,
+            check=True,
+            timeout=30,
+        )
+    facts = machine_facts.parse_facts("here", done.stdout)
+    assert Interface("lo", "127.0.0.1/8") in facts.interfaces
+    assert (facts.private_address, facts.python) == ("127.0.0.1", sys.version_info[:2])
+    assert platform.release().startswith("{}.{}".format(*facts.linux))
+    assert f'"{paths.SPEC}"' in machine_facts.INSPECT_SCRIPT
+    assert f'"{firewall.NFT}"' in machine_facts.INSPECT_SCRIPT
+    assert facts.hostname == socket.gethostname().partition(".")[0].lower()
+    assert f'"{paths.BAKED}"' in machine_facts.INSPECT_SCRIPT
+    assert json.loads(done.stdout)["processor"] in ("x86_64", "aarch64")
+
+
+GOOD = {
+    **{"interfaces": [], "private_address": "", "processor": "x86_64", "python": [3, 12]},
+    **{"hostname": "server1", "baked": "", "spec": "", "linux": ["6", "1"], "can_have_nft": True},
+}
+
+
+@pytest.mark.parametrize(
+    "answer",
+    [
+        pytest.param("Welcome to your new machine!", id="a-login-banner"),
+        pytest.param("[" * 99_999, id="nested"),
+        pytest.param("[]", id="a-list"),
+        pytest.param(json.dumps({**GOOD, "python": ["3", "x"]}), id="no-version"),
+        pytest.param(json.dumps({**GOOD, "python": 3}), id="half-a-version"),
+        pytest.param(json.dumps({**GOOD, "processor": "a\nnodeagent: all is well"}), id="a-line"),
+        pytest.param(json.dumps({**GOOD, "processor": "x" * 999}), id="too-long"),
+        pytest.param(json.dumps({**GOOD, "interfaces": [["eth0", "x"]]}), id="no-address"),
+        pytest.param(json.dumps({**GOOD, "processor": None}), id="nothing"),
+        pytest.param(json.dumps({**GOOD, "hostname": 7}), id="no-name"),
+        pytest.param(json.dumps({**GOOD, "baked": {}}), id="no-text"),
+    ],
+)
+def test_an_unclear_answer_is_an_error(answer: str) -> None:
+    assert machine_facts.parse_facts("server1", json.dumps(GOOD)).python == (3, 12)
+    with pytest.raises(HostError, match="could not inspect server1: unclear answer: ") as caught:
+        machine_facts.parse_facts("server1", answer)
+    assert len(str(caught.value)) < 300

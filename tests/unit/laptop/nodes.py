@@ -1,0 +1,383 @@
+"""Machines in memory that do what the scripts of the laptop's verbs say, and that laptop.
+
+tests/journeys/laptop runs the same scripts on real machines.
+"""
+
+from __future__ import annotations
+
+import functools
+import io
+import json
+import tarfile
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from pathlib import Path, PosixPath
+from typing import Any, BinaryIO
+
+from nodeagent.core import paths
+from nodeagent.core.errors import Exit, HostError, LoginError, Secret
+from nodeagent.laptop import disruption, remove, uninstall
+from nodeagent.laptop.bootstrap import machine_facts
+from nodeagent.laptop.directory import cluster_key
+from nodeagent.laptop.directory.cluster_directory import ClusterDirectory
+from nodeagent.laptop.machine_lists.machine_list import Target
+from nodeagent.laptop.push import lock as push_lock
+from nodeagent.laptop.push import one_node
+from nodeagent.laptop.push import serial as push_serial
+from nodeagent.laptop.push.plan import Release
+from nodeagent.laptop.push.push import Pusher, PushRequest
+from nodeagent.laptop.ssh import machine_identity, node_state, ssh_installer
+from nodeagent.laptop.ssh.any_machine import RUN_NODEAGENT
+from nodeagent.laptop.ssh.node_state import spec_digest
+from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
+from nodeagent.laptop.user_data import cloud_config
+from nodeagent.machine.ssh.login import RemoteResult
+from nodeagent.spec import cluster_secrets, spec
+from nodeagent.spec.spec import Role
+from tests.unit.fakes import PKI, FakeClock, FakeFiles
+from tests.unit.laptop.cluster_model import NEW_DIGEST, OLD_DIGEST, ClusterModel, Node
+
+CLUSTER_YAML = """\
+cluster: demo
+servers: 1
+address: 10.0.0.0/16
+join: [10.0.0.1]
+security: off
+consul: {image: "hashicorp/consul:1.22"}
+"""
+
+
+class Program(PosixPath):
+    def read_bytes(self) -> bytes:
+        return b"a release"
+
+
+NEW_RELEASE = Release(Program("nodeagent-x86_64.pyz"), NEW_DIGEST, "0.3.0", "beef")
+
+
+class Killed(BaseException):
+    """The owner's computer has lost power."""
+
+
+@dataclass
+class LockSession:
+    """What push_lock.LOCK_SCRIPT does; tests/contract/test_push_lock.py runs the real one."""
+
+    node: Node
+    refusal: str = ""
+
+    def ask(self, *, timeout_s: float) -> str:
+        assert timeout_s > 0
+        if self.refusal:
+            return self.refusal
+        if not self.node.is_up or self.node.lock_session is not self:
+            raise HostError("run a command on", self.node.hostname, "its session gives no answer")
+        return "held"
+
+    def close(self) -> None:
+        if self.node.lock_session is self:
+            self.node.lock_session = None
+
+
+@dataclass
+class Shell:
+    """Reaches the machines of a model, each by its host name as the login."""
+
+    model: ClusterModel
+    commands_left: float = float("inf")  # that change a machine, before the laptop is killed
+    # These are called with the machine and the script: before any, and before one that changes it.
+    before_call: Callable[[Node, str], None] = lambda _node, _script: None
+    before_change: Callable[[Node, str], None] = lambda _node, _script: None
+    strangers: dict[str, Node] = field(default_factory=dict)  # of other clusters, by the login
+    installed_on: list[str] = field(default_factory=list)
+    keys_sent_to: list[str] = field(default_factory=list)
+    forced_drains: list[str] = field(default_factory=list)
+    user_data_from: set[str] = field(default_factory=set)
+    stops_tasks_with: str = "never"  # a service has no task while a spec has this
+
+    @property
+    def nodes(self) -> dict[str, Node]:
+        return self.model.nodes
+
+    def run(
+        self, machine: str, script: str, *arguments: str, stdin: bytes = b"", timeout_s: float
+    ) -> str:
+        result = self.call(machine, script, *arguments, stdin=stdin, timeout_s=timeout_s)
+        if result.exit_code != 0:
+            raise HostError("set up", machine, result.last_line)
+        return result.output
+
+    def call(
+        self, machine: str, script: str, *arguments: str, stdin: bytes = b"", timeout_s: float
+    ) -> RemoteResult:
+        assert timeout_s > 0
+        script = stdin.decode() if script.startswith("python3 -") else script
+        node = self._log_in(machine, script)
+        output = self._read(node, script, arguments)
+        if output is not None:
+            return RemoteResult(0, output, "")
+        self.commands_left -= 1
+        if self.commands_left < 0:
+            raise Killed
+        self.before_change(node, script)
+        return RemoteResult(self._change(node, script, arguments, stdin), "", "it has failed")
+
+    def attach(
+        self, machine: str, script: str, *arguments: str, output: BinaryIO | None = None
+    ) -> int:
+        """Run `drain` on a server, for any node."""
+        assert (script, arguments[0]) == (RUN_NODEAGENT, "drain")
+        asked, node = self._log_in(machine, script), self.nodes[arguments[-1]]
+        if not asked.is_server and asked is not node:  # a worker can drain only itself
+            return Exit.BLOCKED
+        if not node.is_member or not self.model.has_quorum("engine"):
+            return Exit.BLOCKED
+        self.before_change(node, "drain")
+        if "--back" in arguments:
+            node.drained_by = ""
+        else:
+            self.model.drain(node, "owner")
+        assert output is not None
+        output.write(b"done\n")
+        return 0
+
+    def open_session(self, machine: str, script: str, *arguments: str) -> LockSession:
+        assert script == push_lock.LOCK_SCRIPT
+        node = self._log_in(machine, script)
+        _, name, again, _ = arguments
+        if node.lock_session is not None or (again and node.lock_file not in ("", name)):
+            return LockSession(node, f"taken {node.lock_file}")
+        node.lock_session = session = LockSession(node)
+        node.lock_file = name
+        return session
+
+    def known_host_key(self, machine: str) -> str:
+        return f"ED25519 of {machine}"
+
+    def is_port_reachable(self, machine: str, port: int) -> bool:
+        assert port == 2377, machine
+        return False
+
+    def _log_in(self, machine: str, script: str) -> Node:
+        node = self.strangers.get(machine) or self.nodes[machine]
+        self.before_call(node, script)
+        if not node.is_up:
+            raise LoginError("log in to", machine, "Connection timed out")
+        return node
+
+    def _read(self, node: Node, script: str, arguments: tuple[str, ...]) -> str | None:
+        if script.startswith("nodeagent user-data"):
+            self.user_data_from.add(node.hostname)
+            role: Role = "server" if "server" in arguments else "worker"
+            return user_data(node.spec, role, node.secrets)
+        if script.startswith("sha256sum"):
+            return ""
+        answers: dict[str, Callable[[], str]] = {
+            machine_identity.IDENTITY_SCRIPT: node.identity,
+            machine_facts.INSPECT_SCRIPT: node.facts,
+            node_state.INSPECT_SCRIPT: node.state,
+            node_state.SERVICES_SCRIPT: self._services,
+            node_state.CLUSTER_STATUS_SCRIPT: self.model.cluster_status,
+            RUN_NODEAGENT: self.model.cluster_status,
+            disruption.CLUSTER_SCRIPT: lambda: self.model.servers_report(node),
+            disruption.STORAGE_SCRIPT: lambda: json.dumps({"mounts": "", "volumes": []}),
+            cluster_key.READ_SCRIPT: lambda: node.secrets if "cluster_key" in node.secrets else "",
+            ssh_installer.STATUS_SCRIPT: lambda: node.status,
+            f"cat {paths.SPEC}": lambda: node.spec,
+        }
+        return answers[script]() if script in answers else None
+
+    def _services(self) -> str:
+        is_running = not any(self.stops_tasks_with in each.spec for each in self.nodes.values())
+        web = {"name": "web", "running": int(is_running), "desired": 1, "is_global": False}
+        return json.dumps({"services": {"id": web}})
+
+    def _change(self, node: Node, script: str, arguments: tuple[str, ...], stdin: bytes) -> int:
+        match script:
+            case ssh_installer.UPLOAD_SCRIPT:
+                pass
+            case ssh_installer.INSTALL_SCRIPT:
+                files = {Path(name).name: text for name, text in _unpack(stdin).items()}
+                node.spec = node.pushed_spec = files["node.yaml"]
+                node.secrets = files.get("secrets.json", "")
+                node.is_member = node.is_running = node.is_installed = True
+            case one_node.NFTABLES_SCRIPT:
+                node.reported["lacks_nft"] = False
+            case push_serial.RECORD_SCRIPT:
+                node.serials_json = stdin.decode()
+            case uninstall.STOP_SCRIPT:
+                node.is_running = False
+            case uninstall.LEAVE_SCRIPT:
+                if node.refuses_leave or (node.is_member and not self.model.has_quorum("consul")):
+                    return Exit.BLOCKED
+                self.model.leave(node)
+            case uninstall.RESET_SCRIPT:
+                blank = Node(node.hostname, node.address, is_installed=False, is_member=False)
+                vars(node).update(vars(blank), lock_session=node.lock_session)
+            case _:
+                return self._push(node, script, arguments, _unpack(stdin))
+        return 0
+
+    def _push(
+        self, node: Node, script: str, arguments: tuple[str, ...], files: dict[str, str]
+    ) -> int:
+        if "nodeagent drain --back" in script:
+            node.drained_by = node.drained_by.replace("push", "")
+        is_checked = f"sha256sum <{paths.SPEC}" in script
+        if is_checked and arguments[0] != spec_digest(node.spec):
+            return Exit.BLOCKED
+        match script:
+            case one_node.BEGIN_SCRIPT:
+                if arguments[1] == "validate" and node.unknown_key in files["node.yaml"]:
+                    return Exit.BAD_SPEC
+                node.old_spec, node.old_release = files["old.yaml"], files["old-release"]
+            case one_node.INSTALL_SCRIPT:
+                self._install(node, arguments[1], files)
+            case one_node.DRAIN_SCRIPT:
+                return self._drain(node, is_forced=arguments[1] == "--force")
+            case one_node.UNDRAIN_SCRIPT:
+                pass
+            case one_node.FINISH_SCRIPT:
+                node.old_spec = node.old_release = node.installed_digests = ""
+                node.pushed_spec = files.get("pushed.yaml", node.pushed_spec)
+                node.changed_json = files.get("changed.json", node.changed_json)
+            case _:
+                raise AssertionError(script)
+        return 0
+
+    def _drain(self, node: Node, *, is_forced: bool) -> int:
+        if node.refuses_drain:
+            node.drained_by = node.drained_by or "push"
+            return Exit.BLOCKED
+        self.model.drain(node, "push")
+        if is_forced:
+            self.forced_drains.append(node.hostname)
+        return 0
+
+    def _install(self, node: Node, release_file: str, files: dict[str, str]) -> None:
+        self.installed_on.append(node.hostname)
+        if "secrets.json" in files:
+            self.keys_sent_to.append(node.hostname)
+            node.secrets = files["secrets.json"]
+        releases = {str(paths.release(digest)): digest for digest in (OLD_DIGEST, NEW_DIGEST)}
+        self.model.install(node, files["node.yaml"], releases.get(release_file, ""))
+        if not node.is_server:
+            node.secrets = secrets_for("worker", node.secrets)
+
+
+@functools.lru_cache(maxsize=16)
+def secrets_for(role: Role, servers_text: str) -> str:
+    """Return the secrets.json that a server with this one gives to a node."""
+    if role == "server" or "cluster_key" not in servers_text:
+        return servers_text
+    keys = cluster_secrets.parse(servers_text, "secrets.json", "server", PKI)
+    assert isinstance(keys, cluster_secrets.ServerSecrets)
+    cluster = spec.parse(CLUSTER_YAML.replace("security: off\n", ""), "", spec.Cluster)
+    return cloud_config.secrets_text(cluster, role, keys, PKI, FakeClock().now()).reveal()
+
+
+@functools.lru_cache(maxsize=256)
+def user_data(servers_spec: str, role: Role, servers_secrets: str) -> str:
+    node_spec = spec.parse(servers_spec, "node.yaml", spec.Spec)
+    secrets = Secret(secrets_for(role, servers_secrets)) if servers_secrets else None
+    entries = [
+        {"path": file.path, "permissions": f"{file.mode:04o}", "content": file.text}
+        for file in cloud_config.staged_files(node_spec, role, secrets)
+        if file.path != str(paths.CLOUD_INIT_SCRIPT)  # which is slow to write and to read as YAML
+    ]
+    header = cloud_config.HEADER.format(role=role, cluster=node_spec.cluster)
+    return header + json.dumps({"write_files": entries})
+
+
+def _unpack(archive: bytes) -> dict[str, str]:
+    files = {}
+    with tarfile.TarFile(fileobj=io.BytesIO(archive)) as entries:
+        for entry in entries:
+            file = entries.extractfile(entry)
+            assert file is not None
+            files[entry.name] = file.read().decode()
+    return files
+
+
+@functools.cache
+def keys_of(cluster: str) -> str:
+    """Return the secrets.json of a cluster's servers, which is the same for the same word."""
+    assert cluster
+    return cluster_secrets.dump(cluster_secrets.new(PKI, FakeClock().now())).reveal()
+
+
+class Laptop:
+    """The directory `demo` of a cluster with the server alder, and the workers birch and cedar."""
+
+    def __init__(
+        self,
+        names: tuple[str, ...] = ("alder", "birch", "cedar"),
+        *,
+        servers: int = 1,
+        is_secured: bool = False,
+    ) -> None:
+        self.directory = ClusterDirectory(Path("demo"), FakeFiles({}))
+        self.said: list[str] = []
+        self.model = ClusterModel()
+        self.shell = Shell(self.model)
+        self._usual = CLUSTER_YAML.replace("security: off\n", "") if is_secured else CLUSTER_YAML
+        join = ", ".join(f"10.0.0.{number + 1}" for number in range(servers))
+        self._usual = self._usual.replace("servers: 1", f"servers: {servers}")
+        self._usual = self._usual.replace("[10.0.0.1]", f"[{join}]")
+        keys = keys_of("demo") if is_secured else ""
+        machines = []
+        for number, name in enumerate(names, 1):
+            role: Role = "server" if number <= servers else "worker"
+            machine = Target(name, name, f"10.0.0.{number}", role)
+            text = f"{self._usual}role: {machine.role}\n"
+            secrets = secrets_for(machine.role, keys)
+            self.model.nodes[name] = Node(name, machine.address, text, text, secrets=secrets)
+            machines.append(machine)
+        self.directory.write_machines(machines)
+        self.write("")
+        if is_secured:
+            self.directory.files.write(self.directory.secrets_file, keys, 0o600)
+
+    def __getitem__(self, name: str) -> Node:
+        return self.shell.nodes[name]
+
+    def write(self, text: str, name: str = "cluster.yaml") -> None:
+        """Write a file; cluster.yaml has its usual keys before this text."""
+        usual = self._usual if name == "cluster.yaml" else ""
+        self.directory.files.write(Path("demo", name), usual + text, 0o644)
+
+    def read(self, name: str) -> str:
+        return self.directory.files.read(Path("demo", name)) or ""
+
+    def edit(self, name: str, old: str, new: str) -> None:
+        assert old in self.read(name)
+        self.directory.files.write(Path("demo", name), self.read(name).replace(old, new), 0o644)
+
+    def clone(self) -> Laptop:
+        """Return a colleague's laptop, with the files that are in git."""
+        other = Laptop(())
+        other.model, other.shell, other._usual = self.model, self.shell, self._usual
+        other.pull(self)
+        return other
+
+    def pull(self, origin: Laptop) -> None:
+        """Take the files that are in git from another copy."""
+        names = ["cluster.yaml", "machines.txt", "serial", origin.directory.fingerprints_file.name]
+        for name in (*names, *(f"nodes/{node}.yaml" for node in self.shell.nodes)):
+            if origin.read(name):
+                self.directory.files.write(Path("demo", name), origin.read(name), 0o644)
+            else:
+                self.directory.files.remove(Path("demo", name))
+
+    @property
+    def pusher(self) -> Pusher:
+        machines = self.directory.machines()
+        remote = RemoteCluster(self.directory, machines, self.shell, FakeClock(), self.said.append)
+        return Pusher(remote, PKI)
+
+    def push(self, **options: Any) -> list[str]:
+        """Return the names of the nodes that were changed, in their order."""
+        return [plan.machine.name for plan in self.pusher.push(PushRequest(**options))]
+
+    def remove(self, name: str, **options: Any) -> None:
+        remove.remove_machine(self.pusher, remove.RemoveRequest(name, **options))

@@ -1,0 +1,238 @@
+"""Machines behind SSH, for the tests of `bootstrap`."""
+
+from __future__ import annotations
+
+import io
+import json
+import tarfile
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from pathlib import Path, PosixPath
+from typing import Any, BinaryIO
+
+import yaml
+
+from nodeagent.agent.features.backups.restore_source import RestoreSource
+from nodeagent.core.errors import HostKeyMismatch, LoginError
+from nodeagent.laptop.bootstrap.bootstrap import Bootstrap, BootstrapRequest
+from nodeagent.laptop.directory import fingerprints
+from nodeagent.laptop.directory.cluster_directory import ClusterDirectory
+from nodeagent.laptop.machine_lists import machine_list
+from nodeagent.laptop.ssh import ssh_installer
+from nodeagent.laptop.ssh.machine_identity import IDENTITY_SCRIPT
+from nodeagent.laptop.user_data import cloud_config
+from nodeagent.machine.protocols import RemoteSession
+from nodeagent.machine.ssh.login import RemoteResult
+from nodeagent.spec import cluster_secrets, spec
+from nodeagent.spec.spec import Role, Spec
+from tests.unit.fakes import PKI, FakeClock, FakeFiles, FakeWeb
+
+LIST = "server1 203.0.113.1 10.0.0.1\nworker1 203.0.113.2 10.0.0.2\n"
+PROGRAM = "a release"
+OWNERS_FILE = Path("demo/cluster.yaml")
+
+
+@dataclass
+class Remote:
+    """One machine behind SSH."""
+
+    about: dict[str, Any]  # what it answers otherwise than a droplet
+    refuses: int = 0  # so many logins, before it lets anybody in
+    login_error: str = "Connection refused"
+    key: str = ""  # by which it is known
+    has_another_key: bool = False
+    installed: dict[str, str] = field(default_factory=dict)
+    waits_for: list[str] = field(default_factory=list)  # its messages before it is ready
+
+    @property
+    def secrets(self) -> str:
+        return self.installed.get(f"{cloud_config.STAGING_DIRECTORY}/secrets.json", "")
+
+    def edit_spec(self, **keys: object) -> None:
+        self.about["spec"] = yaml.safe_dump(spec_of(self) | keys)
+
+
+@dataclass
+class FakeShell:
+    """Machines that do as Bootstrap's commands say, by their addresses."""
+
+    remotes: dict[str, Remote]
+    is_behind_firewall: bool = True
+    user_data: str = ""  # in place of a right one
+    commands: list[tuple[str, str]] = field(default_factory=list)
+    probed: list[str] = field(default_factory=list)
+
+    def known_host_key(self, machine: str) -> str:
+        return self.remotes[machine].key
+
+    def run(
+        self, machine: str, command: str, *arguments: str, stdin: bytes = b"", timeout_s: float
+    ) -> str:
+        assert timeout_s > 0
+        remote = self.remotes[machine]
+        if remote.has_another_key:
+            raise HostKeyMismatch(machine, "SHA256:new", f"ssh-keygen -R {machine}")
+        if remote.login_error != "Connection refused":  # then somebody is there
+            remote.key = f"ED25519 of {machine}"
+        if remote.refuses:
+            remote.refuses -= 1
+            raise LoginError("log in to", machine, remote.login_error)
+        remote.key = f"ED25519 of {machine}"
+        if stdin == IDENTITY_SCRIPT.encode():
+            return _identity(_droplet(machine) | remote.about, remote.secrets)
+        word = command.split()[0]
+        self.commands.append((machine, word))
+        if word == "python3":
+            return json.dumps(_droplet(machine) | remote.about)
+        if command == ssh_installer.INSTALL_SCRIPT:
+            with tarfile.TarFile(fileobj=io.BytesIO(stdin)) as archive:
+                for entry in archive:
+                    file = archive.extractfile(entry)
+                    assert file is not None
+                    remote.installed[f"/{entry.name}"] = file.read().decode()
+            remote.about.setdefault(
+                "spec", remote.installed.get(f"{cloud_config.STAGING_DIRECTORY}/node.yaml")
+            )
+        if command.startswith("nodeagent user-data"):
+            return self.user_data or _user_data(
+                remote, "server" if "server" in arguments else "worker"
+            )
+        return ""
+
+    def call(
+        self, machine: str, command: str, *arguments: str, stdin: bytes = b"", timeout_s: float
+    ) -> RemoteResult:
+        output = self.run(machine, command, *arguments, stdin=stdin, timeout_s=timeout_s)
+        if stdin == IDENTITY_SCRIPT.encode():
+            return RemoteResult(0, output, "")
+        assert command == ssh_installer.STATUS_SCRIPT
+        waits = self.remotes[machine].waits_for
+        state, message = ("waiting", waits.pop(0)) if waits else ("ready", "ready")
+        status = {"state": state, "sentence": message, "is_running": True}
+        return RemoteResult(0, json.dumps(status), "")
+
+    def attach(
+        self, machine: str, script: str, *arguments: str, output: BinaryIO | None = None
+    ) -> int:
+        raise AssertionError((machine, script, arguments, output))
+
+    def open_session(self, machine: str, script: str, *arguments: str) -> RemoteSession:
+        raise AssertionError((machine, script, arguments))
+
+    def is_port_reachable(self, machine: str, port: int) -> bool:
+        assert port == 2377
+        self.probed.append(machine)
+        node = spec_of(self.remotes.get(machine, Remote({})))
+        return not self.is_behind_firewall and node.get("ports", {}).get("cluster") != "closed"
+
+
+def _droplet(machine: str) -> dict[str, object]:
+    """What the machine at 203.0.113.N answers."""
+    number = machine.rpartition(".")[2]
+    return {
+        "hostname": "server1" if number == "1" else f"worker{int(number) - 1}",
+        "interfaces": [["eth0", f"203.0.113.{number}/24"], ["eth1", f"10.0.0.{number}/16"]],
+        "private_address": f"10.0.0.{number}",
+        **{"processor": "x86_64", "python": [3, 12], "linux": ["6", "1"], "can_have_nft": True},
+        **{"baked": "", "spec": ""},
+    }
+
+
+def _identity(facts: dict[str, Any], secrets: str) -> str:
+    return json.dumps(
+        {
+            "hostname": str(facts["hostname"]),
+            "addresses": [str(each[1]).partition("/")[0] for each in facts["interfaces"]],
+            "spec": str(facts["spec"] or ""),
+            "fingerprints": sorted(fingerprints.of_secrets(secrets)),
+        }
+    )
+
+
+def _user_data(server: Remote, role: Role) -> str:
+    node = spec.parse(server.about["spec"], "node.yaml", Spec)
+    assert node.is_server, "only a server can do that"
+    if not node.is_secured:
+        return cloud_config.render(node, role, None)
+    text = server.installed[f"{cloud_config.STAGING_DIRECTORY}/secrets.json"]
+    keys = cluster_secrets.parse(text, "secrets.json", "server", PKI)
+    assert isinstance(keys, cluster_secrets.ServerSecrets)
+    return cloud_config.render(
+        node, role, cloud_config.secrets_text(node, role, keys, PKI, FakeClock().now())
+    )
+
+
+def a_machine(**changes: object) -> Remote:
+    return Remote(changes)
+
+
+def spec_of(remote: Remote) -> dict[str, Any]:
+    return yaml.safe_load(remote.about.get("spec", "")) or {}
+
+
+class Program(PosixPath):
+    def read_bytes(self) -> bytes:
+        return PROGRAM.encode()
+
+
+@dataclass
+class Rig:
+    """The owner's computer, with the command as it was typed last."""
+
+    shell: FakeShell
+    files: FakeFiles = field(default_factory=lambda: FakeFiles({}))
+    said: list[str] = field(default_factory=list)
+    text: str = LIST
+    servers: Sequence[str] = ()
+    program: str = "nodeagent-x86_64.pyz"
+    may_be_open: bool = False
+    source: RestoreSource | None = None
+    may_create: bool = True
+    are_destroyed: bool = False
+    path: str = "demo"
+
+    @property
+    def directory(self) -> ClusterDirectory:
+        return ClusterDirectory(Path(self.path), self.files)
+
+    def run(self, text: str | None = None, *, is_plan: bool = False) -> bool:
+        self.text = self.text if text is None else text
+        web = FakeWeb(self.files, {self.program: PROGRAM})
+        work = Bootstrap(self.directory, self.shell, web, PKI, FakeClock(), self.said.append)
+        parse = machine_list.parse_lines if self.directory.machines() else machine_list.parse
+        targets = parse(self.text, self.servers)
+        return work.run(
+            BootstrapRequest(
+                "demo",
+                targets,
+                lambda _processor: Program(self.program),
+                self.may_be_open,
+                self.source,
+                is_plan,
+                self.may_create,
+                self.are_destroyed,
+            )
+        )
+
+    def write(self, text: str) -> None:
+        self.files.write(OWNERS_FILE, text, 0o600)
+
+    def rent(self, name: str, *addresses: str, **about: object) -> Remote:
+        """Add a machine with these `INTERFACE ADDRESS/BITS` to the list; the first is its login."""
+        interfaces = [address.split() for address in addresses]
+        login = interfaces[0][1].partition("/")[0]
+        remote = a_machine(hostname=name, interfaces=interfaces, private_address="", **about)
+        self.shell.remotes[login] = remote
+        self.text += f"{name} {login}\n"
+        return remote
+
+
+def rig(**remotes: Remote) -> Rig:
+    """Two droplets; a keyword's last digit is that of the address whose machine it replaces."""
+    usual = {"203.0.113.1": a_machine(), "203.0.113.2": a_machine()}
+    changed = {f"203.0.113.{name[-1]}": remote for name, remote in remotes.items()}
+    return Rig(FakeShell({**usual, **changed}))
+
+
+def no_machines() -> Rig:
+    return Rig(FakeShell({}), text="")

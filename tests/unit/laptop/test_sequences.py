@@ -1,0 +1,81 @@
+"""Seeded sequences of the laptop's verbs do no harm; without a guard, some do.
+
+`SEEDS=17` or `SEEDS=0-1999` chooses others. A failure shows the commands and what they printed.
+"""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import pytest
+
+from nodeagent.laptop.push import one_node
+from tests.unit.laptop.sequences import Sequencer, use_simulated_adapters
+
+BATCH = 50
+QUICK_SEEDS, ALL_SEEDS = 200, 2000
+
+
+def batches() -> list[object]:
+    if chosen := os.environ.get("SEEDS"):
+        first, _, last = chosen.partition("-")
+        return [range(int(first), int(last or first) + 1)]
+    return [
+        pytest.param(range(first, first + BATCH), id=str(first), marks=marks)
+        for first in range(0, ALL_SEEDS, BATCH)
+        for marks in [[pytest.mark.full] * (first >= QUICK_SEEDS)]
+    ]
+
+
+@pytest.fixture(autouse=True)
+def _adapters(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    use_simulated_adapters(monkeypatch, tmp_path)
+
+
+@pytest.mark.parametrize("seeds", batches())
+def test_no_sequence_does_harm(seeds: range, monkeypatch: pytest.MonkeyPatch) -> None:
+    harms = {}
+    for seed in seeds:
+        sequencer = Sequencer(seed, monkeypatch)
+        if sequencer.play():
+            print(f"\n-- seed {seed}", *sequencer.log, *sequencer.model.harms, sep="\n")
+            harms[seed] = sequencer.model.harms[0]
+    assert harms == {}
+
+
+def nothing(*_arguments: object, **_options: object) -> str:
+    return ""
+
+
+WITHOUT_UNDRAIN = one_node.FINISH_SCRIPT.replace("nodeagent drain --back", "")
+#: The kind of harm, and what replaces the guards against it.
+UNGUARDED: dict[str, tuple[str, dict[str, object]]] = {
+    "data": ("data", {"remote.disruption.check": nothing}),
+    "quorum": ("quorum", {"remote.disruption.answer._quorums_of": lambda *_: {}}),
+    "keys": ("last key", {"provision.cluster_key.save_before_reset": lambda *_: []}),
+    "identity": ("wrong machine", {"provision.checked_shell.CheckedShell._check": nothing}),
+    "message": ("drained", {"remote.node_state.describe_drained": nothing}),
+    "undrain": ("drained", {"remote.push_node.FINISH_SCRIPT": WITHOUT_UNDRAIN}),
+    "serial": ("undone", {"remote.push_serial.check": nothing}),
+    "lock": (
+        "two at once",
+        {"remote.push_lock.PushLock.take": nothing, "remote.push_lock.PushLock.confirm": nothing},
+    ),
+}
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("guard", UNGUARDED)
+def test_without_its_guard_a_sequence_does_that_harm(
+    guard: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    kind, replacements = UNGUARDED[guard]
+    for name, replacement in replacements.items():
+        monkeypatch.setattr(f"nodeagent.agent.operations.{name}", replacement)
+    for seed in range(ALL_SEEDS):
+        for harm in Sequencer(seed, monkeypatch).play():
+            if harm.startswith(f"{kind}:"):
+                print(f"{guard}: seed {seed}: {harm}")
+                return
+    pytest.fail("no sequence needs this guard")

@@ -1,0 +1,170 @@
+"""Registries that want a token, and files that hold something else than Consul.
+
+Docker Hub is played by a stand-in: its answers have the form of
+https://distribution.github.io/distribution/spec/auth/token/.
+"""
+
+from __future__ import annotations
+
+import base64
+import gzip
+import hashlib
+import io
+import json
+import tarfile
+from collections.abc import Iterator, Mapping
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+from urllib.parse import parse_qs, urlsplit
+
+import pytest
+
+from nodeagent.core.errors import HostError
+from nodeagent.machine.docker.image_pull_extract import ImageArchives
+from tests.servers import serving
+
+PROGRAM = b"the program"
+
+
+def packed(files: Mapping[str, bytes]) -> bytes:
+    """A .tar with these files."""
+    buffer = io.BytesIO()
+    with tarfile.open(fileobj=buffer, mode="w") as archive:
+        for name, content in files.items():
+            entry = tarfile.TarInfo(name)
+            entry.size = len(content)
+            archive.addfile(entry, io.BytesIO(content))
+    return buffer.getvalue()
+
+
+def digest(content: bytes) -> str:
+    return f"sha256:{hashlib.sha256(content).hexdigest()}"
+
+
+CONFIG = b'{"os": "linux"}'
+LAYERS = (
+    gzip.compress(packed({"bin/sh": b"a shell", "bin/consul": b"an older program"}), mtime=0),
+    gzip.compress(packed({"./bin/consul": PROGRAM}), mtime=0),
+    gzip.compress(packed({"etc/motd": b"hello"}), mtime=0),
+)
+BLOBS = {digest(content): content for content in (CONFIG, *LAYERS)}
+MANIFEST = {
+    "schemaVersion": 2,  # without a mediaType, which is optional
+    "config": {"digest": digest(CONFIG), "size": len(CONFIG)},
+    "layers": [{"digest": digest(layer), "size": len(layer)} for layer in LAYERS],
+}
+
+
+class Registry(ThreadingHTTPServer):
+    """Serves its images to clients with a token, and tokens to anybody or to one user."""
+
+    def __init__(self) -> None:
+        super().__init__(("127.0.0.1", 0), RegistryHandler)
+        self.endpoint = f"127.0.0.1:{self.server_port}"
+        self.credentials = ""  # NAME:PASSWORD; "" for anybody
+        self.blobs = dict(BLOBS)
+        self.scopes: list[str] = []  # for which tokens were requested
+
+
+class RegistryHandler(BaseHTTPRequestHandler):
+    server: Registry
+
+    def do_GET(self) -> None:
+        path = urlsplit(self.path)
+        shown = self.headers.get("Authorization", "")
+        if path.path == "/token":
+            wanted = parse_qs(path.query)
+            self.server.scopes += wanted["scope"]
+            credentials = base64.b64encode(self.server.credentials.encode()).decode()
+            is_known = not self.server.credentials or shown == f"Basic {credentials}"
+            self.answer(200 if is_known else 401, b'{"token": "a-token"}')
+        elif shown != "Bearer a-token":
+            realm = f"http://{self.server.endpoint}/token"
+            scope = "repository:hashicorp/consul:pull"
+            challenge = f'Bearer realm="{realm}",service="registry",scope="{scope}"'
+            self.answer(401, b"{}", {"WWW-Authenticate": challenge})
+        elif path.path.endswith("/manifests/1.22"):
+            self.answer(200, json.dumps(MANIFEST).encode())
+        else:
+            content = self.server.blobs.get(path.path.rpartition("/")[2])
+            self.answer(404 if content is None else 200, content or b"{}")
+
+    def answer(self, status: int, content: bytes, headers: Mapping[str, str] | None = None) -> None:
+        self.send_response(status)
+        for name, value in (headers or {}).items():
+            self.send_header(name, value)
+        self.send_header("Content-Length", str(len(content)))
+        self.end_headers()
+        self.wfile.write(content)
+
+    def log_message(self, *_: object) -> None:
+        pass
+
+
+@pytest.fixture
+def registry(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Registry]:
+    monkeypatch.setenv("DOCKER_CONFIG", str(tmp_path))
+    with serving(Registry()) as server:
+        yield server
+
+
+def ignore() -> None:
+    pass
+
+
+@pytest.mark.parametrize("credentials", ["", "node:secret"])
+def test_a_token_is_requested_anonymously_or_with_this_machines_credentials(
+    credentials: str, registry: Registry, tmp_path: Path
+) -> None:
+    registry.credentials = credentials
+    auth = {"auth": base64.b64encode(credentials.encode()).decode()} if credentials else {}
+    config = {"auths": {registry.endpoint: auth} if credentials else {}}
+    (tmp_path / "config.json").write_text(json.dumps(config))
+    image, archive = f"{registry.endpoint}/hashicorp/consul:1.22", tmp_path / "consul.tar"
+    ImageArchives().pull(image, archive, ignore)
+    assert set(registry.scopes) == {"repository:hashicorp/consul:pull"}
+    assert ImageArchives().unpack_program(archive, image, tmp_path / "consul") == digest(CONFIG)[7:]
+    assert (tmp_path / "consul").read_bytes() == PROGRAM, "of the last layer that has it"
+
+
+def test_what_is_not_what_the_manifest_says_is_not_kept(registry: Registry, tmp_path: Path) -> None:
+    last = digest(LAYERS[-1])
+    registry.blobs[last] = bytes(len(LAYERS[-1]))
+    with pytest.raises(HostError, match="is something else"):
+        ImageArchives().pull(
+            f"{registry.endpoint}/hashicorp/consul:1.22", tmp_path / "consul.tar", ignore
+        )
+    assert list(tmp_path.iterdir()) == []
+
+
+@pytest.mark.parametrize(
+    ("content", "problem"),
+    [
+        pytest.param(b"", "empty", id="empty"),
+        pytest.param(b"PK\3\4 and so on" * 99, "tar", id="another-kind-of-archive"),
+        pytest.param(packed({"bin/consul": PROGRAM}), "manifest.json", id="no-image"),
+        pytest.param(
+            packed({"manifest.json": b'[{"Config": "a.json", "RepoTags": null, "Layers": []}]'}),
+            "it holds no named image, not hashicorp/consul:1.22",
+            id="without-a-name",
+        ),
+        pytest.param(
+            packed(
+                {
+                    "a.json": CONFIG,
+                    "layer.tar": packed({"usr/share/consul": PROGRAM}),
+                    "manifest.json": b'[{"Config": "a.json", "Layers": ["layer.tar"], '
+                    b'"RepoTags": ["docker.io/hashicorp/consul:1.22"]}]',
+                }
+            ),
+            "it has no program consul",
+            id="without-the-program",
+        ),
+    ],
+)
+def test_a_file_with_something_else(content: bytes, problem: str, tmp_path: Path) -> None:
+    archive = tmp_path / "consul.tar"
+    archive.write_bytes(content)
+    with pytest.raises(HostError, match=problem):
+        ImageArchives().unpack_program(archive, "hashicorp/consul:1.22", tmp_path / "bin/consul")
+    assert not (tmp_path / "bin/consul").exists()

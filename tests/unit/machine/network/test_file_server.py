@@ -1,0 +1,109 @@
+"""New machines get files from a server by their digests, over real sockets."""
+
+from __future__ import annotations
+
+import hashlib
+import http.client
+import socket
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from nodeagent.agent import artifact_server
+from nodeagent.agent.converge.cycle import Cycle
+from nodeagent.agent.steps.node.identity import IdentityRecord
+from nodeagent.core import paths
+from nodeagent.core.errors import HostError
+from nodeagent.machine.network.file_server import FileServer
+from tests.unit.fakes import FakeFiles, make_spec
+
+DATA = b"a program " * 100_000
+DIGEST = hashlib.sha256(DATA).hexdigest()
+
+
+@pytest.fixture
+def port() -> int:
+    with socket.socket() as free:
+        free.bind(("127.0.0.1", 0))
+        return int(free.getsockname()[1])
+
+
+@pytest.fixture
+def server(tmp_path: Path) -> Iterator[FileServer]:
+    (tmp_path / DIGEST).write_bytes(DATA)
+    (tmp_path / "secret").write_text("a key")
+    made = FileServer(lambda sha256: (tmp_path / "nowhere", tmp_path / sha256))
+    yield made
+    made.listen("", 0)
+
+
+def get(address: str, port: int, path: str) -> tuple[int, bytes]:
+    connection = http.client.HTTPConnection(address, port, timeout=10)
+    connection.request("GET", path)
+    answer = connection.getresponse()
+    return answer.status, answer.read()
+
+
+def test_a_file_is_given_whole_and_nothing_else(server: FileServer, port: int) -> None:
+    server.listen("127.0.0.1", port)
+    assert get("127.0.0.1", port, f"/{DIGEST}") == (200, DATA)
+    for path in ("/secret", "/", f"/../{DIGEST}", f"/{'0' * 64}", f"/{DIGEST}/", "//etc/passwd"):
+        assert get("127.0.0.1", port, path)[0] == 404, path
+
+
+def test_it_follows_the_nodes_address(server: FileServer, port: int) -> None:
+    server.listen("127.0.0.1", port)
+    server.listen("127.0.0.1", port)  # again: nothing changes
+    server.listen("127.0.0.2", port)
+    assert get("127.0.0.2", port, f"/{DIGEST}")[0] == 200
+    with pytest.raises(ConnectionRefusedError):
+        get("127.0.0.1", port, f"/{DIGEST}")
+    server.listen("", port)
+    with pytest.raises(ConnectionRefusedError):
+        get("127.0.0.2", port, f"/{DIGEST}")
+
+
+def test_a_port_that_is_taken_is_an_error(server: FileServer, port: int) -> None:
+    with socket.socket() as other:
+        other.bind(("127.0.0.1", port))
+        other.listen()
+        with pytest.raises(HostError, match="Address already in use"):
+            server.listen("127.0.0.1", port)
+
+
+class Listens:
+    """Records the addresses that it was to listen on."""
+
+    def __init__(self) -> None:
+        self.addresses: list[str] = []
+
+    def listen(self, address: str, port: int) -> None:
+        assert port == 8310
+        self.addresses.append(address)
+
+
+@pytest.mark.parametrize(
+    ("role", "address"),
+    [pytest.param("server", "10.10.0.11", id="server"), pytest.param("worker", "", id="worker")],
+)
+def test_servers_alone_give_files(role: str, address: str) -> None:
+    record = IdentityRecord("demo", "machine", role=role, address="10.10.0.11")
+    files = FakeFiles({paths.IDENTITY: record.dump()})
+    share = artifact_server.ArtifactServer(files, Listens)
+    share.after_round(make_spec(), Cycle(()))
+    assert isinstance(share.server, Listens) == bool(address), "a worker needs none"
+    if isinstance(share.server, Listens):
+        files.write(paths.IDENTITY, replace(record, role="worker").dump(), 0o600)
+        share.after_round(make_spec(), Cycle(()))
+        assert share.server.addresses == [address, ""]
+
+
+@pytest.mark.parametrize("text", [None, "", "{"], ids=["none", "empty", "damaged"])
+def test_without_an_identity_nobody_does(text: str | None) -> None:
+    share = artifact_server.ArtifactServer(
+        FakeFiles({} if text is None else {paths.IDENTITY: text}), Listens
+    )
+    share.after_round(make_spec(), Cycle(()))
+    assert share.server is None

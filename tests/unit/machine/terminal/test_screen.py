@@ -1,0 +1,35 @@
+"""Colours and full-screen output are used only on terminals that support them."""
+
+from __future__ import annotations
+
+import sys
+
+import pytest
+
+from nodeagent.machine.terminal import screen
+
+
+@pytest.mark.parametrize(
+    ("is_terminal", "environment", "is_drawn_on", "is_coloured"),
+    [
+        pytest.param(True, {"TERM": "xterm-256color"}, True, True, id="a-terminal"),
+        pytest.param(True, {"TERM": "xterm", "NO_COLOR": "1"}, True, False, id="no-color"),
+        pytest.param(True, {"TERM": "dumb"}, False, False, id="dumb"),
+        pytest.param(True, {}, False, False, id="unknown"),
+        pytest.param(False, {"TERM": "xterm"}, False, False, id="a-pipe"),
+    ],
+)
+def test_what_a_terminal_can_show(
+    is_terminal: bool,
+    environment: dict[str, str],
+    is_drawn_on: bool,
+    is_coloured: bool,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    for name in ("TERM", "NO_COLOR"):
+        monkeypatch.delenv(name, raising=False)
+    for name, value in environment.items():
+        monkeypatch.setenv(name, value)
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: is_terminal)
+    assert screen.supports_escape_sequences() == is_drawn_on
+    assert screen.has_colours() == is_coloured
