@@ -10,9 +10,9 @@ import json
 from dataclasses import replace
 from typing import Any, cast
 
-from nodeagent.agent.features.service_failures.model import ServiceFailure
 from nodeagent.core import json_records, json_text
 from nodeagent.core.redaction import Redactor
+from nodeagent.diagnose.services.explanation import ServiceFailure
 from nodeagent.diagnose.services.facts import SERVICES
 from nodeagent.diagnose.services.on_worker import describe_code
 from nodeagent.diagnose.use.workloads_facts import CONTAINERS

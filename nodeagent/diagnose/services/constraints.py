@@ -7,8 +7,8 @@ import shlex
 from collections.abc import Iterator
 from dataclasses import replace
 
-from nodeagent.agent.features.service_failures.model import on_server
-from nodeagent.agent.features.service_failures.swarm_objects import Node, Obstacle, Service, Swarm
+from nodeagent.diagnose.services.explanation import on_server
+from nodeagent.diagnose.services.swarm_objects import Node, Obstacle, Service, Swarm
 from nodeagent.machine.model import SwarmNode, short_hostname
 from nodeagent.machine.swarm import constraints as swarm_constraints
 from nodeagent.machine.swarm.constraints import NODE_LABELS, Constraint, parse_constraints

@@ -9,13 +9,17 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 
-from nodeagent.agent.features.service_failures.model import (
+from nodeagent.core.durations import DAY_S, format_duration
+from nodeagent.core.json_text import nested_object
+from nodeagent.diagnose.services.explanation import (
     Explanation,
     FailedTask,
     ServiceFailure,
     update_command,
 )
-from nodeagent.agent.features.service_failures.swarm_objects import (
+from nodeagent.diagnose.services.failed_task.explain import explain_failed_task
+from nodeagent.diagnose.services.scheduler_filters import usable_nodes
+from nodeagent.diagnose.services.swarm_objects import (
     Service,
     Swarm,
     Task,
@@ -23,10 +27,6 @@ from nodeagent.agent.features.service_failures.swarm_objects import (
     join_names,
     read_time,
 )
-from nodeagent.core.durations import DAY_S, format_duration
-from nodeagent.core.json_text import nested_object
-from nodeagent.diagnose.services.failed_task.explain import explain_failed_task
-from nodeagent.diagnose.services.scheduler_filters import usable_nodes
 
 STABLE_S = 900.0  # a task that has lived so long was no part of a crash loop
 LOOP_MARGIN_S = (

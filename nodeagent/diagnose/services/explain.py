@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from nodeagent.agent.features.service_failures.model import ServiceFailure, SwarmState
-from nodeagent.agent.features.service_failures.swarm_objects import Service, Swarm, Task
+from nodeagent.agent.features.service_failures.model import SwarmState
 from nodeagent.core.json_text import nested_object
 from nodeagent.diagnose.services import ended_tasks, service_updates, unscheduled_tasks
+from nodeagent.diagnose.services.explanation import ServiceFailure
 from nodeagent.diagnose.services.scheduler_filters import usable_nodes
 from nodeagent.diagnose.services.stuck_tasks import explain_waiting_task
+from nodeagent.diagnose.services.swarm_objects import Service, Swarm, Task
 from nodeagent.machine.model import JsonObject
 
 SEVERITIES = ("fail", "warn", "info")

@@ -13,7 +13,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, TypedDict
 
 from nodeagent.agent.features.service_failures import read_swarm
-from nodeagent.agent.features.service_failures.model import ServiceFailure, SwarmState, TaskReport
+from nodeagent.agent.features.service_failures.model import SwarmState, TaskReport
 from nodeagent.agent.features.service_failures.shared_records import (
     FailureRecord,
     ListedFailure,
@@ -26,6 +26,7 @@ from nodeagent.core.json_text import nested_object
 from nodeagent.diagnose.baseline.facts import read_consul_key
 from nodeagent.diagnose.collect import Context, FactSource, map_concurrently
 from nodeagent.diagnose.engine.facts import query_engine
+from nodeagent.diagnose.services.explanation import ServiceFailure
 from nodeagent.diagnose.use.workloads_facts import MAX_INSPECTED, last_log_lines, read_containers
 from nodeagent.machine.docker.stored_containers import parse_timestamp
 from nodeagent.machine.model import JsonObject, short_hostname

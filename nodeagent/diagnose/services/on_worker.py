@@ -10,18 +10,18 @@ import shlex
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
-from nodeagent.agent.features.service_failures.model import (
+from nodeagent.agent.features.service_failures.model import TaskReport
+from nodeagent.agent.features.service_failures.shared_records import ListedFailure
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.core.json_text import nested_object
+from nodeagent.diagnose.services.explanation import (
     Explanation,
     FailedTask,
     ServiceFailure,
-    TaskReport,
     on_server,
     rollback_command,
 )
-from nodeagent.agent.features.service_failures.shared_records import ListedFailure
-from nodeagent.agent.features.service_failures.swarm_objects import join_names
-from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.core.json_text import nested_object
+from nodeagent.diagnose.services.swarm_objects import join_names
 from nodeagent.machine.model import JsonObject
 
 _MISSING_IMAGE = re.compile(r"No such image: (\S+)")

@@ -10,8 +10,10 @@ import shlex
 from collections import Counter
 from collections.abc import Iterator, Sequence
 
-from nodeagent.agent.features.service_failures.model import on_node, on_server
-from nodeagent.agent.features.service_failures.swarm_objects import (
+from nodeagent.core.json_text import nested_object
+from nodeagent.diagnose.services.constraints import meets_constraints, unmet_constraints
+from nodeagent.diagnose.services.explanation import on_node, on_server
+from nodeagent.diagnose.services.swarm_objects import (
     Node,
     Obstacle,
     Service,
@@ -19,8 +21,6 @@ from nodeagent.agent.features.service_failures.swarm_objects import (
     Task,
     join_names,
 )
-from nodeagent.core.json_text import nested_object
-from nodeagent.diagnose.services.constraints import meets_constraints, unmet_constraints
 from nodeagent.machine.model import JsonObject
 from nodeagent.shared.records.drain_records import CORDON_LABEL
 

@@ -5,20 +5,15 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
-from nodeagent.agent.features.service_failures.model import (
+from nodeagent.core.durations import HOUR_S
+from nodeagent.diagnose.services import ended_tasks
+from nodeagent.diagnose.services.explanation import (
     Explanation,
     ServiceFailure,
     rollback_command,
     update_command,
 )
-from nodeagent.agent.features.service_failures.swarm_objects import (
-    Service,
-    Swarm,
-    is_same_template,
-    read_time,
-)
-from nodeagent.core.durations import HOUR_S
-from nodeagent.diagnose.services import ended_tasks
+from nodeagent.diagnose.services.swarm_objects import Service, Swarm, is_same_template, read_time
 
 ROLLBACK_SHOWN_S = HOUR_S  # the state stays until the next update, though the service runs
 _NO_HISTORY = "a new task ended, of which the Swarm has kept no record"

@@ -7,15 +7,10 @@ import ipaddress
 import shlex
 from collections import Counter
 
-from nodeagent.agent.features.service_failures.model import Explanation, on_node, on_server
-from nodeagent.agent.features.service_failures.swarm_objects import (
-    NANOSECONDS,
-    Service,
-    Swarm,
-    Task,
-)
 from nodeagent.core.durations import format_duration
 from nodeagent.core.json_text import nested_object
+from nodeagent.diagnose.services.explanation import Explanation, on_node, on_server
+from nodeagent.diagnose.services.swarm_objects import NANOSECONDS, Service, Swarm, Task
 from nodeagent.machine.model import JsonObject
 
 ALLOCATE_S = 20.0  # the allocator takes milliseconds, but needs a leader

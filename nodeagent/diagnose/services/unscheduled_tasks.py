@@ -5,13 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
-from nodeagent.agent.features.service_failures.model import (
-    Explanation,
-    on_node,
-    on_server,
-    update_command,
-)
-from nodeagent.agent.features.service_failures.swarm_objects import (
+from nodeagent.core.json_text import nested_object
+from nodeagent.diagnose.services.explanation import Explanation, on_node, on_server, update_command
+from nodeagent.diagnose.services.scheduler_filters import find_obstacles
+from nodeagent.diagnose.services.swarm_objects import (
     MAX_NAMES,
     NANOSECONDS,
     Node,
@@ -21,8 +18,6 @@ from nodeagent.agent.features.service_failures.swarm_objects import (
     Task,
     is_same_template,
 )
-from nodeagent.core.json_text import nested_object
-from nodeagent.diagnose.services.scheduler_filters import find_obstacles
 from nodeagent.shared.records.drain_records import CORDON_LABEL
 
 RESCHEDULE_S = 10.0  # within which a task gets a node, if there is one

@@ -17,12 +17,12 @@ from nodeagent.agent.features.service_failures.model import (
     MountSource,
     PortHolder,
     TaskReport,
+    options_text,
 )
 from nodeagent.agent.features.service_failures.shared_records import ReportRequest
 from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.json_text import nested_object
-from nodeagent.diagnose.services.failed_task.volumes import VOLUME_NAME, options_text
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.protocols import Host
 
@@ -30,6 +30,7 @@ Subject = TypeVar("Subject")
 Found = TypeVar("Found")
 
 MAX_PROGRAMS = 3
+_VOLUME_NAME = re.compile(r"[A-Za-z0-9][\w.-]{0,199}", re.ASCII)
 _CONTAINER_CGROUP = re.compile(r"docker[-/]([0-9a-f]{64})")  # with the driver systemd or cgroupfs
 _CGROUP_ROOTS = ("/sys/fs/cgroup", "/sys/fs/cgroup/unified")  # the second beside cgroup v1
 _DIFFERENT_IN_SANDBOX = ("/dev/", "/proc/", "/sys/")  # see nodeagent.service
@@ -109,7 +110,7 @@ class NodeExaminer:
                     )
 
     def _inspect_volume(self, name: str) -> JsonObject:
-        is_name = VOLUME_NAME.fullmatch(name)
+        is_name = _VOLUME_NAME.fullmatch(name)
         return (self.host.engine.query(f"/volumes/{name}") or {}) if is_name else {}
 
     def _volume(self, name: str) -> Iterator[LocalVolume]:

@@ -1,17 +1,18 @@
-"""What is known about a failing service, and what is said about it.
+"""What is known about a failing service.
 
 Only a manager knows services and tasks, and only the node that ran a task knows how its container
-ended. `SwarmState` has both. A `ServiceFailure` is the conclusion.
+ended. `SwarmState` has both.
 """
 
 from __future__ import annotations
 
-import shlex
+import re
 from collections.abc import Mapping, Sequence
 from dataclasses import field
-from typing import Literal
 
 from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.core.redaction import is_secret_name
+from nodeagent.core.short_text import safe_line
 from nodeagent.machine.model import FileStatus, JsonObject
 
 MAX_EXAMINED = 8  # things of each kind, for one task
@@ -97,64 +98,11 @@ class SwarmState:
     log_lines: Mapping[str, Sequence[str]] = field(default_factory=dict)  # the last, likewise
 
 
-@frozen_dataclass(kw_only=True)
-class FailedTask:
-    """A task that was rejected, has failed or has ended, with what is known about it."""
-
-    service: JsonObject
-    task: JsonObject
-    node: JsonObject  # {} if it is no longer in the Swarm
-    report: TaskReport | None = None  # None until its node has answered
-    log_lines: Sequence[str] = ()  # its last ones
-    can_roll_back: bool = False  # the service has an earlier spec, which is not known to fail
-    services: Sequence[JsonObject] = ()  # all, each with its ServiceStatus; none on a worker
-
-
-@frozen_dataclass(kw_only=True)
-class Explanation:
-    """Why tasks do not run, and what to do. Workers get only its kind and its names."""
-
-    kind: str  # a stable name, such as `bind-source-missing`
-    cause: str  # a sentence without a full stop, which names the nodes
-    nodes: tuple[str, ...] = ()  # the names of those on which it happens
-    evidence: tuple[str, ...] = ()
-    fix: tuple[str, ...] = ()  # commands that change something, from `on_server` and `on_node`
-    look: tuple[str, ...] = ()  # commands that only show more, likewise
-    waits_for: str = ""  # a service that it needs and that is down, whose failure comes first
-
-
-@frozen_dataclass(kw_only=True)
-class ServiceFailure:
-    """A service that is not as its spec wants it."""
-
-    service: str  # its name
-    symptom: str  # to follow "service NAME": `runs 0 of 2 tasks`
-    explanation: Explanation
-    severity: Literal["fail", "warn", "info"] = "fail"
-    is_transient: bool = False  # a deployment is under way, or the next task may well run
-    log_lines: tuple[str, ...] = ()  # of the last failed task
-
-
-def on_server(command: str) -> str:
-    """Return a command with the comment that says that it needs a manager."""
-    return f"{command}  # on a server"
-
-
-def update_command(service: str, *flags: str) -> str:
-    """Return `docker service update` with these flags."""
-    return on_server(shlex.join(["docker", "service", "update", "--detach", *flags, service]))
-
-
-def rollback_command(service: str) -> str:
-    """Return a command that rolls back only once: a second rollback would undo the first."""
-    name = shlex.quote(service)
-    status = f"docker service inspect --format '{{{{json .UpdateStatus}}}}' {name}"
-    return on_server(f"{status} | grep -q rollback_ || docker service rollback --detach {name}")
-
-
-def on_node(node: str, command: str) -> str:
-    """Return a command with the comment that says on which node to run it.
-
-    A node chooses its own name, and an interactive zsh takes no comments: so that is quoted too.
-    """
-    return f"{command}  # on {shlex.quote(node)}"
+def options_text(options: JsonObject) -> str:
+    """Return a volume's options without passwords, to be shown and compared."""
+    pairs = []
+    for key, value in sorted(options.items()):
+        items = re.split("(?<!,),(?!,)", str(value))  # CIFS doubles a password's comma
+        kept = [item for item in items if not is_secret_name(item.rpartition("=")[0])]
+        pairs.append(f"{key}={','.join(kept)}")
+    return safe_line(" ".join(pairs))

@@ -7,9 +7,10 @@ import urllib.parse
 from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
-from nodeagent.agent.features.service_failures.model import ServiceFailure, SwarmState
+from nodeagent.agent.features.service_failures.model import SwarmState
 from nodeagent.core.errors import HostError
 from nodeagent.core.json_text import nested_object
+from nodeagent.diagnose.services.explanation import ServiceFailure
 from nodeagent.machine.model import JsonObject
 
 #: Returns the body of the Engine's answer to `GET PATH`, or raises HostError.

@@ -7,16 +7,12 @@ from collections.abc import Mapping, Sequence
 from dataclasses import field, replace
 from typing import Annotated, Any, Literal
 
-from nodeagent.agent.features.service_failures.model import (
-    MAX_EXAMINED,
-    ServiceFailure,
-    TaskReport,
-    rollback_command,
-)
+from nodeagent.agent.features.service_failures.model import MAX_EXAMINED, TaskReport
 from nodeagent.core import json_records, json_text
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.json_text import nested_object
 from nodeagent.core.short_text import safe_line
+from nodeagent.diagnose.services.explanation import ServiceFailure, rollback_command
 from nodeagent.machine.model import JsonObject
 from nodeagent.shared.records import worker_records
 from nodeagent.shared.records.worker_records import Name

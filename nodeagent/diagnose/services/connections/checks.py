@@ -6,9 +6,9 @@ import shlex
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from nodeagent.agent.features.service_failures.model import on_server
 from nodeagent.diagnose.engine.helpers import REQUIRES_ENGINE
 from nodeagent.diagnose.services.connections.facts import TROUBLE, Trouble
+from nodeagent.diagnose.services.explanation import on_server
 from nodeagent.diagnose.services.facts import NO_SERVICES, SERVICES
 from nodeagent.shared.findings import Facts, Finding, Severity, join_first, post_startup_check
 

@@ -8,14 +8,7 @@ from collections.abc import Iterable, Sequence
 from string import Template
 from typing import Any
 
-from nodeagent.agent.features.service_failures.model import (
-    Explanation,
-    FailedTask,
-    TaskReport,
-    on_node,
-    rollback_command,
-    update_command,
-)
+from nodeagent.agent.features.service_failures.model import TaskReport
 from nodeagent.agent.features.service_failures.task_error_text import (
     excerpt,
     innermost_error,
@@ -23,6 +16,13 @@ from nodeagent.agent.features.service_failures.task_error_text import (
 )
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.json_text import nested_object
+from nodeagent.diagnose.services.explanation import (
+    Explanation,
+    FailedTask,
+    on_node,
+    rollback_command,
+    update_command,
+)
 from nodeagent.machine.model import JsonObject
 
 DIAGNOSE = "nodeagent diagnose"

@@ -6,9 +6,9 @@ import math
 import re
 import shlex
 
-from nodeagent.agent.features.service_failures.model import Explanation
 from nodeagent.agent.features.service_failures.task_error_text import excerpt, printable
 from nodeagent.core.json_text import nested_object
+from nodeagent.diagnose.services.explanation import Explanation
 from nodeagent.diagnose.services.failed_task.context import DIAGNOSE, TaskContext
 from nodeagent.diagnose.services.failed_task.files import mount_with
 from nodeagent.diagnose.services.failed_task.logs import LogTrouble, trouble_in_log

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from nodeagent.agent.features.service_failures.model import Explanation, FailedTask
 from nodeagent.agent.features.service_failures.task_error_text import excerpt, innermost_error
 from nodeagent.core.json_text import nested_object
+from nodeagent.diagnose.services.explanation import Explanation, FailedTask
 from nodeagent.diagnose.services.failed_task import start as failed_task_start
 from nodeagent.diagnose.services.failed_task.context import DIAGNOSE, KnownError, TaskContext
 from nodeagent.diagnose.services.failed_task.exits import explain_exit, explain_out_of_memory

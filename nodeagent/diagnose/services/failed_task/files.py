@@ -9,9 +9,10 @@ from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import PurePosixPath
 
-from nodeagent.agent.features.service_failures.model import Explanation, MountSource
+from nodeagent.agent.features.service_failures.model import MountSource
 from nodeagent.agent.features.service_failures.task_error_text import printable
 from nodeagent.core.json_text import nested_object
+from nodeagent.diagnose.services.explanation import Explanation
 from nodeagent.diagnose.services.failed_task.context import TaskContext
 from nodeagent.diagnose.services.failed_task.logs import trouble_in_log
 from nodeagent.diagnose.services.failed_task.volumes import outdated_volumes

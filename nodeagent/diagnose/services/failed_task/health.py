@@ -7,12 +7,12 @@ from __future__ import annotations
 
 import re
 
-from nodeagent.agent.features.service_failures.model import Explanation
 from nodeagent.agent.features.service_failures.task_error_text import (
     excerpt,
     innermost_error,
     printable,
 )
+from nodeagent.diagnose.services.explanation import Explanation
 from nodeagent.diagnose.services.failed_task.context import TaskContext
 from nodeagent.diagnose.services.failed_task.logs import LogTrouble, trouble_in_log
 from nodeagent.diagnose.services.failed_task.peers import UNRESOLVED

@@ -10,9 +10,9 @@ import re
 import shlex
 from pathlib import PurePosixPath
 
-from nodeagent.agent.features.service_failures.model import Explanation
 from nodeagent.agent.features.service_failures.task_error_text import excerpt
 from nodeagent.core.json_text import nested_object
+from nodeagent.diagnose.services.explanation import Explanation
 from nodeagent.diagnose.services.failed_task.context import DIAGNOSE, KnownError, TaskContext
 
 _SOURCE_MISSING = re.compile(

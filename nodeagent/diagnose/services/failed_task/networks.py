@@ -9,10 +9,11 @@ from __future__ import annotations
 import shlex
 from dataclasses import replace
 
-from nodeagent.agent.features.service_failures.model import Explanation, PortHolder, on_node
+from nodeagent.agent.features.service_failures.model import PortHolder
 from nodeagent.agent.features.service_failures.task_error_text import printable
 from nodeagent.core import paths
 from nodeagent.core.json_text import nested_object
+from nodeagent.diagnose.services.explanation import Explanation, on_node
 from nodeagent.diagnose.services.failed_task.context import DIAGNOSE, KnownError, TaskContext
 
 # The Engine moves a VXLAN interface into its network's namespace as soon as it has made it. One

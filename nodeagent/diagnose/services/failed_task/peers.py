@@ -7,12 +7,12 @@ import re
 from collections.abc import Sequence
 from dataclasses import replace
 
-from nodeagent.agent.features.service_failures.model import Explanation
-from nodeagent.agent.features.service_failures.swarm_objects import Service
 from nodeagent.agent.features.service_failures.task_error_text import printable
 from nodeagent.core.json_text import nested_object
+from nodeagent.diagnose.services.explanation import Explanation
 from nodeagent.diagnose.services.failed_task.context import STACK_LABEL, TaskContext
 from nodeagent.diagnose.services.failed_task.logs import MAX_LINE_LENGTH, MAX_LINES, trouble_in_log
+from nodeagent.diagnose.services.swarm_objects import Service
 
 UNRESOLVED = "log-name-unresolved"
 _NOT_CONNECTED = ("log-connection-refused", "log-connection-timeout")

@@ -5,19 +5,15 @@ The Engine ignores the options of a mount whose volume exists (moby daemon/volum
 
 from __future__ import annotations
 
-import re
 import shlex
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from nodeagent.agent.features.service_failures.model import Explanation, LocalVolume
+from nodeagent.agent.features.service_failures.model import LocalVolume, options_text
 from nodeagent.core.json_text import nested_object
-from nodeagent.core.redaction import is_secret_name
-from nodeagent.core.short_text import safe_line
+from nodeagent.diagnose.services.explanation import Explanation
 from nodeagent.diagnose.services.failed_task.context import TaskContext
 from nodeagent.machine.model import JsonObject
-
-VOLUME_NAME = re.compile(r"[A-Za-z0-9][\w.-]{0,199}", re.ASCII)
 
 
 class OutdatedVolume(NamedTuple):
@@ -32,16 +28,6 @@ class OutdatedVolume(NamedTuple):
             f"{self.local.options or 'no options'}, and ignores the service's "
             f"{options_text(self.wanted)}"
         )
-
-
-def options_text(options: JsonObject) -> str:
-    """Return a volume's options without passwords, to be shown and compared."""
-    pairs = []
-    for key, value in sorted(options.items()):
-        items = re.split("(?<!,),(?!,)", str(value))  # CIFS doubles a password's comma
-        kept = [item for item in items if not is_secret_name(item.rpartition("=")[0])]
-        pairs.append(f"{key}={','.join(kept)}")
-    return safe_line(" ".join(pairs))
 
 
 def outdated_volumes(task: TaskContext) -> Iterator[OutdatedVolume]:

@@ -14,10 +14,10 @@ from nodeagent.agent.features.service_failures.model import (
     LocalVolume,
     MountSource,
     PortHolder,
+    options_text,
 )
 from nodeagent.agent.features.service_failures.shared_records import NodeReports
 from nodeagent.core import json_records
-from nodeagent.diagnose.services.failed_task.volumes import options_text
 from nodeagent.machine.linux.files import LocalFiles
 from nodeagent.machine.model import FileStatus, JsonObject
 from tests.unit.diagnose.services.failed_task.test_explain import (

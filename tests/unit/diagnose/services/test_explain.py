@@ -10,17 +10,12 @@ from typing import Any
 import pytest
 
 from nodeagent.agent.features.service_failures import read_swarm
-from nodeagent.agent.features.service_failures.model import (
-    Explanation,
-    FailedTask,
-    ServiceFailure,
-    SwarmState,
-    on_node,
-)
-from nodeagent.agent.features.service_failures.swarm_objects import Node, Service
+from nodeagent.agent.features.service_failures.model import SwarmState
 from nodeagent.diagnose.services import ended_tasks
 from nodeagent.diagnose.services.constraints import meets_constraints
 from nodeagent.diagnose.services.explain import explain_services, is_suspect
+from nodeagent.diagnose.services.explanation import Explanation, FailedTask, ServiceFailure, on_node
+from nodeagent.diagnose.services.swarm_objects import Node, Service
 from nodeagent.machine.model import JsonObject
 
 NOW = 1_798_539_371.0

@@ -10,12 +10,7 @@ import pytest
 
 from nodeagent.agent.features.service_failures import task_report
 from nodeagent.agent.features.service_failures.answer_requests import TaskReporter
-from nodeagent.agent.features.service_failures.model import (
-    Explanation,
-    ServiceFailure,
-    SwarmState,
-    TaskReport,
-)
+from nodeagent.agent.features.service_failures.model import SwarmState, TaskReport
 from nodeagent.agent.features.service_failures.publish import FailurePublisher
 from nodeagent.agent.features.service_failures.shared_records import (
     EXPIRY_S,
@@ -25,6 +20,7 @@ from nodeagent.agent.features.service_failures.shared_records import (
 )
 from nodeagent.core import json_records
 from nodeagent.diagnose.services import explain
+from nodeagent.diagnose.services.explanation import Explanation, ServiceFailure
 from nodeagent.machine.model import ABSENT, JsonObject, Op
 from nodeagent.shared.records.kv_keys import KvKeys
 from tests.unit.clusters.native import ready_cluster

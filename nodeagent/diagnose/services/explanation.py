@@ -1,0 +1,74 @@
+"""What is said about a failing service, and the commands that its advice is made of."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Sequence
+from typing import Literal
+
+from nodeagent.agent.features.service_failures.model import TaskReport
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.machine.model import JsonObject
+
+
+@frozen_dataclass(kw_only=True)
+class FailedTask:
+    """A task that was rejected, has failed or has ended, with what is known about it."""
+
+    service: JsonObject
+    task: JsonObject
+    node: JsonObject  # {} if it is no longer in the Swarm
+    report: TaskReport | None = None  # None until its node has answered
+    log_lines: Sequence[str] = ()  # its last ones
+    can_roll_back: bool = False  # the service has an earlier spec, which is not known to fail
+    services: Sequence[JsonObject] = ()  # all, each with its ServiceStatus; none on a worker
+
+
+@frozen_dataclass(kw_only=True)
+class Explanation:
+    """Why tasks do not run, and what to do. Workers get only its kind and its names."""
+
+    kind: str  # a stable name, such as `bind-source-missing`
+    cause: str  # a sentence without a full stop, which names the nodes
+    nodes: tuple[str, ...] = ()  # the names of those on which it happens
+    evidence: tuple[str, ...] = ()
+    fix: tuple[str, ...] = ()  # commands that change something, from `on_server` and `on_node`
+    look: tuple[str, ...] = ()  # commands that only show more, likewise
+    waits_for: str = ""  # a service that it needs and that is down, whose failure comes first
+
+
+@frozen_dataclass(kw_only=True)
+class ServiceFailure:
+    """A service that is not as its spec wants it."""
+
+    service: str  # its name
+    symptom: str  # to follow "service NAME": `runs 0 of 2 tasks`
+    explanation: Explanation
+    severity: Literal["fail", "warn", "info"] = "fail"
+    is_transient: bool = False  # a deployment is under way, or the next task may well run
+    log_lines: tuple[str, ...] = ()  # of the last failed task
+
+
+def on_server(command: str) -> str:
+    """Return a command with the comment that says that it needs a manager."""
+    return f"{command}  # on a server"
+
+
+def update_command(service: str, *flags: str) -> str:
+    """Return `docker service update` with these flags."""
+    return on_server(shlex.join(["docker", "service", "update", "--detach", *flags, service]))
+
+
+def rollback_command(service: str) -> str:
+    """Return a command that rolls back only once: a second rollback would undo the first."""
+    name = shlex.quote(service)
+    status = f"docker service inspect --format '{{{{json .UpdateStatus}}}}' {name}"
+    return on_server(f"{status} | grep -q rollback_ || docker service rollback --detach {name}")
+
+
+def on_node(node: str, command: str) -> str:
+    """Return a command with the comment that says on which node to run it.
+
+    A node chooses its own name, and an interactive zsh takes no comments: so that is quoted too.
+    """
+    return f"{command}  # on {shlex.quote(node)}"
