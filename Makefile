@@ -48,11 +48,11 @@ campaign: venv  ## one of docs/campaigns.md, up to an hour: make campaign NAME=c
 bench: venv  ## measure: docs/bench.md (needs root; 2 hours, or less: make bench PARTS=work OLD=3b6f6132)
 	$(BIN)/python -m tests.lab.bench $(PARTS) $(if $(OLD),--old $(OLD))
 
-tried: venv  ## docs/tried.md: each kind of machine as a node (needs root; see tests/lab/versions.py)
+tried: venv  ## docs/tried.md: each kind of machine as a node (needs root; see tests/lab/rig/versions.py)
 	NODEAGENT_TRIED=write $(BIN)/pytest -n 0 tests/journeys/engines
 
 demo: venv  ## four machines from user-data alone become a Swarm cluster (needs root)
-	$(BIN)/python -m tests.lab.demo
+	$(BIN)/python -m tests.lab.clusters.demo
 
 demo-down: venv  ## take the demo's machines down, whatever state they are in
 	$(BIN)/python -m tests.lab down

@@ -12,7 +12,7 @@ import pytest
 
 from tests import time_limits
 from tests.journeys.budgets import BUDGETS_S, FIRST
-from tests.lab import fixtures
+from tests.lab.rig import fixtures
 
 TESTS = Path(__file__).parent
 JOURNEY = "journey"  # the property by which a step's reports name its journey

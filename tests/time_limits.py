@@ -15,7 +15,7 @@ from collections.abc import Generator
 import psutil
 import pytest
 
-from tests.lab.host import Process
+from tests.lab.rig.host import Process
 
 LIMIT_S = 600
 LIMIT_IN_A_CAMPAIGN_S = 1800

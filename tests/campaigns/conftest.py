@@ -6,8 +6,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.lab import cluster
-from tests.lab.lab import Lab, Machine
+from tests.lab.clusters import cluster
+from tests.lab.rig.lab import Lab, Machine
 
 
 @pytest.fixture(scope="module")

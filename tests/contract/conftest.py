@@ -7,8 +7,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.lab import host, images
-from tests.lab.lab import Lab, Machine
+from tests.lab.rig import host, images
+from tests.lab.rig.lab import Lab, Machine
 
 
 @pytest.fixture(scope="session", autouse=True)

@@ -25,8 +25,8 @@ from nodeagent.core.errors import Secret
 from nodeagent.machine.consul.client import LocalConsul
 from nodeagent.shared import consul_versions
 from nodeagent.spec.cluster_secrets import NodeTokens
-from tests.lab import images
-from tests.lab.host import Waiting, run, wait_until
+from tests.lab.rig import images
+from tests.lab.rig.host import Waiting, run, wait_until
 from tests.unit.fakes import NOW, Machine, World, make_spec, worker_secrets
 
 needs_root = pytest.mark.skipif(

@@ -20,7 +20,7 @@ from nodeagent.machine.clock import SystemClock
 from nodeagent.machine.linux.apt import Apt
 from nodeagent.machine.linux.apt_protocol import Upgrade
 from tests import programs
-from tests.lab.host import run
+from tests.lab.rig.host import run
 
 PACKAGE = "Package: {name}\nVersion: {version}\nArchitecture: all\nMaintainer: x <x@example.com>\n"
 FILE = b"no package, but nobody installs it"

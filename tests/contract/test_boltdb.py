@@ -9,7 +9,7 @@ import pytest
 
 from nodeagent.machine.probes.local_probes import LocalProbes
 from tests.contract.surroundings import needs_root
-from tests.lab.lab import Machine
+from tests.lab.rig.lab import Machine
 
 pytestmark = [pytest.mark.lab, needs_root]
 DATABASES = (

@@ -6,9 +6,9 @@ import json
 from pathlib import Path
 
 from tests.contract.surroundings import offline
-from tests.lab import conda
-from tests.lab.cluster import PROJECT
-from tests.lab.host import run
+from tests.lab.clusters.cluster import PROJECT
+from tests.lab.rig import conda
+from tests.lab.rig.host import run
 
 CADDYFILE = PROJECT / "examples/production/Caddyfile"
 

@@ -37,8 +37,8 @@ from nodeagent.machine.model import ManagerInfo, Policy, Token
 from nodeagent.machine.swarm import classic_manager
 from nodeagent.machine.swarm.classic_manager import SwarmManager
 from tests.contract.surroundings import ConsulNode, Process, needs_root, own_network
-from tests.lab import images, versions
-from tests.lab.host import Waiting, wait_until
+from tests.lab.rig import images, versions
+from tests.lab.rig.host import Waiting, wait_until
 from tests.unit.expect import GOLDEN, assert_golden
 
 pytestmark = [pytest.mark.lab, needs_root]

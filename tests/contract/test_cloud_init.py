@@ -15,8 +15,8 @@ from nodeagent.core import paths
 from nodeagent.laptop.user_data import cloud_config, merge_user_data
 from tests import programs
 from tests.contract.surroundings import needs_root
-from tests.lab import images
-from tests.lab.flavours import FLAVOURS
+from tests.lab.rig import images
+from tests.lab.rig.flavours import FLAVOURS
 from tests.unit.laptop.user_data.test_merge_user_data import SCRIPT, TEMPLATE, merge, ours
 
 

@@ -69,8 +69,8 @@ from tests.contract.surroundings import (
     own_network,
     write_keys,
 )
-from tests.lab import images
-from tests.lab.host import Waiting, wait_until
+from tests.lab.rig import images
+from tests.lab.rig.host import Waiting, wait_until
 from tests.servers import serving
 from tests.unit.fakes import (
     NODE_ID,

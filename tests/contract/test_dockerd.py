@@ -18,9 +18,9 @@ from nodeagent.core.errors import HostError
 from nodeagent.machine.docker.dockerd import Dockerd
 from nodeagent.machine.model import CommandWord
 from tests.contract.surroundings import needs_root
-from tests.lab import images
-from tests.lab.flavours import FLAVOURS, flavour
-from tests.lab.host import run
+from tests.lab.rig import images
+from tests.lab.rig.flavours import FLAVOURS, flavour
+from tests.lab.rig.host import run
 from tests.unit.fakes import World, make_spec
 
 PROJECT = Path(__file__).parents[2]

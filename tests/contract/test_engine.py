@@ -32,10 +32,10 @@ from nodeagent.machine.model import (
 )
 from nodeagent.machine.swarm.services import force_update_counter, with_force_update
 from tests.contract.surroundings import needs_root
-from tests.lab import images
-from tests.lab.flavours import FLAVOURS
-from tests.lab.host import Waiting, wait_until
-from tests.lab.lab import Machine
+from tests.lab.rig import images
+from tests.lab.rig.flavours import FLAVOURS
+from tests.lab.rig.host import Waiting, wait_until
+from tests.lab.rig.lab import Machine
 from tests.servers import serving
 from tests.unit.fakes import World, make_spec
 

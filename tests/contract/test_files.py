@@ -25,7 +25,7 @@ from nodeagent.machine.linux.files import LocalFiles
 from nodeagent.machine.network.http_download import WebFetcher
 from nodeagent.machine.protocols import Files, Web
 from tests.contract.surroundings import needs_root, own_network
-from tests.lab.host import run, wait_until
+from tests.lab.rig.host import run, wait_until
 from tests.servers import serving
 from tests.unit.fakes import FakeFiles, FakeWeb
 

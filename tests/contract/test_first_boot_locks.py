@@ -13,9 +13,9 @@ import pytest
 
 from tests import programs
 from tests.contract.test_apt import HOLD
-from tests.lab import repositories
-from tests.lab.cluster import PROJECT
-from tests.lab.host import run
+from tests.lab.clusters.cluster import PROJECT
+from tests.lab.rig.host import run
+from tests.lab.standins import repositories
 
 CONFIG = """
 Dir "{root}";

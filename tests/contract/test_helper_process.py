@@ -18,7 +18,7 @@ from nodeagent.core.errors import HostError, Secret
 from nodeagent.machine.pki.keys_and_certificates import LocalPki
 from nodeagent.machine.process import helper_process, helper_process_main
 from nodeagent.machine.process.helper_process import OutOfProcess
-from tests.lab.host import wait_until
+from tests.lab.rig.host import wait_until
 
 SEED = Secret("AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA=")
 

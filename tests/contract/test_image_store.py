@@ -9,8 +9,9 @@ import pytest
 
 from nodeagent.machine.docker.images import DockerImages
 from tests.contract.surroundings import needs_root
-from tests.lab import cluster, images
-from tests.lab.lab import Lab
+from tests.lab.clusters import cluster
+from tests.lab.rig import images
+from tests.lab.rig.lab import Lab
 
 pytestmark = [pytest.mark.lab, pytest.mark.full, needs_root]
 

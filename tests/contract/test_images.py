@@ -26,10 +26,12 @@ from nodeagent.machine.docker.image_pull_extract import ImageArchives
 from nodeagent.machine.pki.keys_and_certificates import LocalPki
 from nodeagent.machine.protocols import Images as Protocol
 from tests.contract.surroundings import Process, needs_root, own_network
-from tests.lab import cluster, host, images, registry
-from tests.lab.host import Waiting, run, wait_until
-from tests.lab.lab import Machine
-from tests.lab.registry import ACCOUNT
+from tests.lab.clusters import cluster
+from tests.lab.rig import host, images
+from tests.lab.rig.host import Waiting, run, wait_until
+from tests.lab.rig.lab import Machine
+from tests.lab.standins import registry
+from tests.lab.standins.registry import ACCOUNT
 from tests.unit.fakes import World, make_spec
 
 LOCAL_REGISTRY = "127.0.0.1:5000"

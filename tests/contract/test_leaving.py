@@ -12,8 +12,8 @@ import pytest
 from nodeagent.machine.consul.protocol import ConsulAgent
 from tests.contract.surroundings import ConsulNode, own_network
 from tests.contract.test_consul import CONVERGE_S, OWN, REAL, fake_node, known, prepare
-from tests.lab import images
-from tests.lab.host import Waiting, wait_until
+from tests.lab.rig import images
+from tests.lab.rig.host import Waiting, wait_until
 from tests.unit.fakes import World
 
 

@@ -11,7 +11,7 @@ import pytest
 from nodeagent.machine.model import Listener
 from nodeagent.machine.network.local_network import LocalNetwork
 from tests.contract.surroundings import needs_root, own_network
-from tests.lab.host import run
+from tests.lab.rig.host import run
 
 
 @pytest.fixture

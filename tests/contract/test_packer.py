@@ -14,9 +14,9 @@ import pytest
 
 from tests import programs
 from tests.contract.surroundings import offline
-from tests.lab import conda, packer
-from tests.lab.cluster import PROJECT
-from tests.lab.host import run
+from tests.lab.clusters.cluster import PROJECT
+from tests.lab.rig import conda, packer
+from tests.lab.rig.host import run
 
 CLUSTER = PROJECT / "cloud-init/cluster.example.yaml"
 

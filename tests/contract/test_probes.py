@@ -16,7 +16,7 @@ from nodeagent.diagnose.collect import Context
 from nodeagent.machine.probes.local_probes import LocalProbes, timeout_factor_for_pressure
 from nodeagent.machine.probes.protocol import Probes
 from tests.contract.surroundings import needs_root, own_network
-from tests.lab.host import run
+from tests.lab.rig.host import run
 from tests.unit.diagnose.probes import FakeProbes
 
 

@@ -15,9 +15,10 @@ from nodeagent import __version__
 from nodeagent.machine.release import wheels as release_wheels
 from nodeagent.machine.release.pip_and_shiv import BUILD_TOOLS
 from tests.contract.surroundings import offline
-from tests.lab import cluster, conda
-from tests.lab.cluster import PROJECT
-from tests.lab.host import run
+from tests.lab.clusters import cluster
+from tests.lab.clusters.cluster import PROJECT
+from tests.lab.rig import conda
+from tests.lab.rig.host import run
 
 CLUSTER = "cluster: demo\nservers: 3\naddress: metadata:private\njoin: [10.10.0.11]\n"
 

@@ -17,9 +17,10 @@ from nodeagent.machine.model import JsonObject
 from nodeagent.machine.swarm import protobuf
 from nodeagent.machine.swarm.raft_store import SwarmStore
 from tests.contract.surroundings import needs_root
-from tests.lab import cluster, images
-from tests.lab.host import Waiting, wait_until
-from tests.lab.lab import Lab, Machine
+from tests.lab.clusters import cluster
+from tests.lab.rig import images
+from tests.lab.rig.host import Waiting, wait_until
+from tests.lab.rig.lab import Lab, Machine
 
 pytestmark = [pytest.mark.lab, pytest.mark.full, needs_root]
 

@@ -22,7 +22,7 @@ from nodeagent.machine.ssh import client as ssh_client
 from nodeagent.machine.ssh.client import SshClient
 from tests import programs
 from tests.contract.surroundings import own_network
-from tests.lab.host import run, wait_until
+from tests.lab.rig.host import run, wait_until
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="logs in as root")
 HERE = "127.0.0.1"

@@ -20,7 +20,7 @@ from nodeagent.machine.model import Interface, Rule
 from nodeagent.machine.network.local_network import LocalNetwork
 from nodeagent.machine.network.resolver import DnsResolver
 from tests.contract.surroundings import Process, needs_root, own_network
-from tests.lab.host import LabError, run, wait_until
+from tests.lab.rig.host import LabError, run, wait_until
 
 LONG_S = 60  # a wait that nothing but a wake ends in time
 

@@ -20,8 +20,8 @@ from nodeagent.machine.model import Unit
 from nodeagent.machine.protocols import Systemd
 from nodeagent.machine.systemd.systemctl import SystemdManager
 from tests.contract.surroundings import needs_root
-from tests.lab.host import Waiting, wait_until
-from tests.lab.lab import Machine
+from tests.lab.rig.host import Waiting, wait_until
+from tests.lab.rig.lab import Machine
 from tests.unit.fakes import FakeSystemd, World, make_spec
 
 REAL = pytest.param("real", marks=[pytest.mark.lab, needs_root])

@@ -8,9 +8,9 @@ from pathlib import Path
 from subprocess import CompletedProcess
 
 from tests.contract.surroundings import offline
-from tests.lab import conda
-from tests.lab.cluster import PROJECT
-from tests.lab.host import run
+from tests.lab.clusters.cluster import PROJECT
+from tests.lab.rig import conda
+from tests.lab.rig.host import run
 
 EXAMPLE = PROJECT / "terraform/digitalocean.tf"
 #: The one thing in the example that the provider 1.20 does not know, and a value of its shape.

@@ -14,12 +14,12 @@ from typing import Any
 
 import pytest
 
-from tests.lab import cluster
-from tests.lab.diagnosis import wait_healthy
-from tests.lab.host import LabError
-from tests.lab.lab import Machine
-from tests.lab.membership import wait_listed_ready
-from tests.lab.sites import Site
+from tests.lab.clusters import cluster
+from tests.lab.clusters.owners_machines import Site
+from tests.lab.observers.diagnosis import wait_healthy
+from tests.lab.observers.membership import wait_listed_ready
+from tests.lab.rig.host import LabError
+from tests.lab.rig.lab import Machine
 
 WHOLE_S = 90  # for a cluster to be whole again after a step
 HEALTHY_S = 150  # likewise for `diagnose`, which speaks of a restart for up to two minutes

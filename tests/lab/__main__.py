@@ -6,10 +6,11 @@ import argparse
 import os
 import sys
 
-from tests.lab import demo, host, images
-from tests.lab.flavours import FLAVOURS
-from tests.lab.lab import Lab, Machine
-from tests.lab.pages import DOCS
+from tests.lab.clusters import demo
+from tests.lab.rig import host, images
+from tests.lab.rig.flavours import FLAVOURS
+from tests.lab.rig.lab import Lab, Machine
+from tests.lab.rig.pages import DOCS
 from tools import terminal_svg
 
 

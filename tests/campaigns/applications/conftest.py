@@ -6,18 +6,23 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.lab import cluster, images, registry, sites
-from tests.lab.diagnosis import record_baseline
-from tests.lab.fault_table import ADDRESSES
-from tests.lab.lab import Lab
-from tests.lab.trials import Pair
+from tests.lab.clusters import cluster, owners_machines
+from tests.lab.faults.fault_table import ADDRESSES
+from tests.lab.faults.trials import Pair
+from tests.lab.observers.diagnosis import record_baseline
+from tests.lab.rig import images
+from tests.lab.rig.lab import Lab
+from tests.lab.standins import registry
 
 
 @pytest.fixture(scope="module")
 def pair(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Pair]:
-    """A server and a worker as tests/lab/trials describes them, each with a baseline."""
+    """A server and a worker as tests/lab/faults/trials describes them, each with a baseline."""
     directory = tmp_path_factory.mktemp("owner")
-    with registry.started(lab, directory) as authority, sites.site(lab, directory) as site:
+    with (
+        registry.started(lab, directory) as authority,
+        owners_machines.site(lab, directory) as site,
+    ):
         registry.push(lab, images.box_archive(), f"{registry.ENDPOINT}/private:1")
         site.user_data(ADDRESSES)
         machines = site.make(ADDRESSES)

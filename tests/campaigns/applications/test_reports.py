@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from tests.campaigns.applications.reports import first, second
-from tests.lab.diagnosis import wait_healthy
-from tests.lab.trials import Pair, Trial, assert_named
+from tests.lab.faults.trials import Pair, Trial, assert_named
+from tests.lab.observers.diagnosis import wait_healthy
 
 TIMEOUT_S = 45  # from the symptom on; an owner would not ask for longer
 

@@ -18,10 +18,11 @@ import pytest
 
 from nodeagent.core import paths
 from nodeagent.machine.probes.protocol import PROBE_LABEL
-from tests.lab import cluster, images, releases, sites
-from tests.lab.diagnosis import record_baseline
-from tests.lab.host import wait_until
-from tests.lab.lab import Lab, Machine
+from tests.lab.clusters import cluster, owners_machines
+from tests.lab.observers.diagnosis import record_baseline
+from tests.lab.rig import images, releases
+from tests.lab.rig.host import wait_until
+from tests.lab.rig.lab import Lab, Machine
 
 #: The last commit whose `diagnose` started no container and explained no service.
 REFERENCE = "b41ed592f937d5edae55ea4a652a434ec1b91284"
@@ -65,7 +66,9 @@ def servers(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[list
     with contextlib.ExitStack() as stack:
         machines: list[Machine] = []
         for name, address, release in clusters:
-            site = stack.enter_context(sites.site(lab, tmp_path_factory.mktemp(name), cluster=name))
+            site = stack.enter_context(
+                owners_machines.site(lab, tmp_path_factory.mktemp(name), cluster=name)
+            )
             site.release = release
             site.begin({f"server-{name[:3]}": address})
             machines += site.all

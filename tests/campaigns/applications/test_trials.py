@@ -7,10 +7,11 @@ from concurrent.futures import Future, ThreadPoolExecutor
 
 import pytest
 
-from tests.lab import cluster, trial_table
-from tests.lab.diagnosis import wait_healthy
-from tests.lab.looks import looking
-from tests.lab.trials import Pair, Trial, assert_named, server
+from tests.lab.clusters import cluster
+from tests.lab.faults import trial_table
+from tests.lab.faults.trials import Pair, Trial, assert_named, server
+from tests.lab.observers.diagnosis import wait_healthy
+from tests.lab.observers.repeated_diagnosis import looking
 
 TRIALS = [
     trial for name, trial in trial_table.TRIALS.items() if name not in trial_table.IN_THE_GATE

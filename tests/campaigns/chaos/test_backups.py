@@ -9,18 +9,28 @@ from pathlib import Path
 import pytest
 
 from nodeagent.core import paths
-from tests.lab import backups, cluster, sites
-from tests.lab.backups import address_plan, ask_for, listed, opened, wait_on_all_nodes, wait_said
-from tests.lab.host import Waiting, wait_until
-from tests.lab.lab import Lab
-from tests.lab.sites import Site
+from tests.lab.clusters import cluster, owners_machines
+from tests.lab.clusters.owners_machines import Site
+from tests.lab.rig.host import Waiting, wait_until
+from tests.lab.rig.lab import Lab
+from tests.lab.scenarios import backups
+from tests.lab.scenarios.backups import (
+    address_plan,
+    ask_for,
+    listed,
+    opened,
+    wait_on_all_nodes,
+    wait_said,
+)
 
 ADDRESSES = address_plan("t", 14, 3, 1)
 
 
 @pytest.fixture(scope="module")
 def site(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
-    with sites.site(lab, tmp_path_factory.mktemp("owner"), backups={"every": "1m"}) as made:
+    with owners_machines.site(
+        lab, tmp_path_factory.mktemp("owner"), backups={"every": "1m"}
+    ) as made:
         made.begin(ADDRESSES)
         backups.deploy(made["server-t1"], "worker-t1")
         backups.wait_stack(made.machines.values(), "worker-t1")

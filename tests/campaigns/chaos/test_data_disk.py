@@ -8,9 +8,9 @@ import pytest
 
 from nodeagent.agent.steps.classic import membership
 from nodeagent.core import paths
-from tests.lab import cluster
-from tests.lab.classic_cluster import SYSTEM, classic_file
-from tests.lab.data_disks import (
+from tests.lab.clusters import cluster
+from tests.lab.clusters.classic_cluster import SYSTEM, classic_file
+from tests.lab.rig.data_disks import (
     DATA,
     DISK,
     MOUNT_POINT,
@@ -20,9 +20,9 @@ from tests.lab.data_disks import (
     own,
     wait_identity,
 )
-from tests.lab.host import Waiting, run, wait_until
-from tests.lab.lab import STATE_VOLUME, Lab, Machine
-from tests.lab.pages import printed
+from tests.lab.rig.host import Waiting, run, wait_until
+from tests.lab.rig.lab import STATE_VOLUME, Lab, Machine
+from tests.lab.rig.pages import printed
 
 NODES = {"server-d1": "10.10.3.61", "worker-d1": "10.10.3.71", "worker-d2": "10.10.3.72"}
 FLAVOURS = {"native": "trixie", "classic": "classic"}

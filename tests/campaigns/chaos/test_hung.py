@@ -14,12 +14,13 @@ import yaml
 
 from nodeagent.agent.steps.consul.step import HANG_GRACE_S
 from nodeagent.core import paths
-from tests.lab import cluster, images
-from tests.lab.hangs import NOTICED_S, answers, message, wait_says
-from tests.lab.host import Process, Waiting, run, wait_until
-from tests.lab.lab import Lab, Machine
-from tests.lab.partitions import can_change
-from tests.lab.units import engine_pid, restarts
+from tests.lab.clusters import cluster
+from tests.lab.observers.units import engine_pid, restarts
+from tests.lab.rig import images
+from tests.lab.rig.host import Process, Waiting, run, wait_until
+from tests.lab.rig.lab import Lab, Machine
+from tests.lab.scenarios.hangs import NOTICED_S, answers, message, wait_says
+from tests.lab.scenarios.partitions import can_change
 
 NAME = "servers-h.example"
 ADDRESSES = {"server-h1": "10.10.6.11", "worker-h1": "10.10.6.21"}
@@ -176,9 +177,9 @@ def set_hours(pair: Pair) -> Iterator[Callable[[float], None]]:
     """Sets the clocks that the two agents see, while they run."""
     drop_in = "/etc/systemd/system/nodeagent.service.d/later.conf"
     for machine in pair.both:
-        cluster.install_driver(machine, "/srv/later")
+        cluster.install_driver(machine, "/srv/agent_with_wrong_clock")
         machine.write("/run/hours", "0")
-        machine.write(drop_in, "[Service]\nExecStart=\nExecStart=/srv/later\n")
+        machine.write(drop_in, "[Service]\nExecStart=\nExecStart=/srv/agent_with_wrong_clock\n")
         machine.sh("systemctl daemon-reload; systemctl restart nodeagent", timeout_s=60)
     cluster.wait_ready(pair.both)
 

@@ -12,10 +12,10 @@ import pytest
 
 from nodeagent.core import paths
 from nodeagent.machine.model import service_id
-from tests.lab import cluster, five
-from tests.lab.cluster import DRIVE_NO_MORE
-from tests.lab.host import Waiting, wait_until
-from tests.lab.lab import Machine
+from tests.lab.clusters import cluster, five_nodes
+from tests.lab.clusters.cluster import DRIVE_NO_MORE
+from tests.lab.rig.host import Waiting, wait_until
+from tests.lab.rig.lab import Machine
 
 SEED = 6
 MEAN_S = 2.5  # from one kill to the next: an agent takes a second or two to its first change
@@ -32,13 +32,13 @@ DAMAGE = (
     f"systemctl stop {paths.DNS_UNIT}",
     f"systemctl disable --now {paths.METADATA_BLOCK_UNIT}",
     "systemctl stop docker.socket docker.service",
-    f"echo '{json.dumps(five.OWNERS)}' >{paths.DAEMON_JSON}",
+    f"echo '{json.dumps(five_nodes.OWNERS)}' >{paths.DAEMON_JSON}",
 )
 # All of it, as before the agent's first run. What is the owner's stays.
 AS_INSTALLED = f"""
 systemctl disable --now {paths.DNS_UNIT} {paths.METADATA_BLOCK_UNIT} 2>/dev/null
 rm -f {paths.DNS_ENVIRONMENT} {paths.SWARM_MODE}
-echo '{json.dumps(five.OWNERS)}' >{paths.DAEMON_JSON}
+echo '{json.dumps(five_nodes.OWNERS)}' >{paths.DAEMON_JSON}
 """
 
 
@@ -46,7 +46,7 @@ echo '{json.dumps(five.OWNERS)}' >{paths.DAEMON_JSON}
 def crew(four: list[Machine]) -> list[Machine]:
     """Four machines with an option of their owner's."""
     give_owners_options(four)
-    five.wait_whole(four)
+    five_nodes.wait_whole(four)
     return four
 
 
@@ -57,13 +57,13 @@ def driven(crew: list[Machine]) -> Iterator[list[Machine]]:
         drive(machine)
     yield crew
     on_all(crew, DRIVE_NO_MORE)
-    five.wait_whole(crew)
+    five_nodes.wait_whole(crew)
 
 
 def give_owners_options(machines: list[Machine]) -> None:
     for machine in machines:
         options = json.loads(machine.read(str(paths.DAEMON_JSON)))
-        machine.write(str(paths.DAEMON_JSON), json.dumps({**options, **five.OWNERS}))
+        machine.write(str(paths.DAEMON_JSON), json.dumps({**options, **five_nodes.OWNERS}))
 
 
 def as_installed(machines: list[Machine]) -> None:
@@ -82,8 +82,8 @@ def test_a_cluster_whose_agents_die_after_each_of_their_changes_comes_about(
     as_installed(driven)
     since = f"@{time.time():.0f}"
     on_all(driven, "touch /run/driver/mortal; systemctl start --no-block nodeagent")
-    five.wait_whole(driven, 600)
-    five.assert_owners(driven)
+    five_nodes.wait_whole(driven, 600)
+    five_nodes.assert_owners(driven)
     for machine in driven:
         made = set(changes_of(machine))
         killed = machine.journal("nodeagent.service", since).count("code=killed, status=9/KILL")
@@ -130,7 +130,7 @@ def kill_at_random(machine: Machine, chance: random.Random, kills: int) -> list[
 
 
 def test_agents_killed_at_random_instants(crew: list[Machine]) -> None:
-    event_log, before = five.EventLog(), five.wait_whole(crew)
+    event_log, before = five_nodes.EventLog(), five_nodes.wait_whole(crew)
     chances = {machine.name: random.Random(f"{SEED} {machine.name}") for machine in crew}
     pairs = [(crew[number % 3], crew[3]) for number in range(KILLS)]
     found: list[str] = []
@@ -148,8 +148,8 @@ def test_agents_killed_at_random_instants(crew: list[Machine]) -> None:
         with ThreadPoolExecutor(2) as pool:
             for killed in pool.map(one, pair):
                 found += killed
-        assert five.wait_whole(crew) == before
-        five.assert_owners(crew)
+        assert five_nodes.wait_whole(crew) == before
+        five_nodes.assert_owners(crew)
         event_log.record("whole again")
     at_work = sum(each != "-" for each in found)
     print(f"{len(found)} kills, {at_work} of them at work: one Swarm, nothing doubled, {before}")
@@ -158,7 +158,7 @@ def test_agents_killed_at_random_instants(crew: list[Machine]) -> None:
 
 def test_machines_killed_at_random_instants(crew: list[Machine]) -> None:
     """A server and the worker lose power while their agents work, and once more on their way up."""
-    event_log, before = five.EventLog(), five.wait_whole(crew)
+    event_log, before = five_nodes.EventLog(), five_nodes.wait_whole(crew)
     chance = random.Random(SEED)
     for number in range(MACHINE_ROUNDS):
         for machine in (crew[number % 3], crew[3]):
@@ -171,12 +171,12 @@ def test_machines_killed_at_random_instants(crew: list[Machine]) -> None:
             event_log.record(
                 f"{machine.name}: killed after {work}, and {seconds:.1f} s after its boot"
             )
-        assert five.wait_whole(crew) == before
-        five.assert_owners(crew)
+        assert five_nodes.wait_whole(crew) == before
+        five_nodes.assert_owners(crew)
         event_log.record("whole again")
 
 
-DRIVER = "/srv/driver"
+DRIVER = "/srv/dying_agent"
 
 
 def drive(machine: Machine) -> None:

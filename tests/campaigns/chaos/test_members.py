@@ -12,10 +12,17 @@ import pytest
 import yaml
 
 from nodeagent.core import paths
-from tests.lab import cluster
-from tests.lab.host import LabError, Waiting, wait_until
-from tests.lab.lab import Lab, Machine
-from tests.lab.membership import alone_in_the_swarm, entries, message, no_trace, traces, voters
+from tests.lab.clusters import cluster
+from tests.lab.observers.membership import (
+    alone_in_the_swarm,
+    entries,
+    message,
+    no_trace,
+    traces,
+    voters,
+)
+from tests.lab.rig.host import LabError, Waiting, wait_until
+from tests.lab.rig.lab import Lab, Machine
 
 NODES = {
     "server-m1": "10.10.2.11",

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.lab.lab import Machine
-from tests.lab.partitions import assert_partition_heals
+from tests.lab.rig.lab import Machine
+from tests.lab.scenarios.partitions import assert_partition_heals
 
 
 @pytest.mark.parametrize("who", ["two", "worker"])

@@ -11,10 +11,11 @@ from dataclasses import dataclass
 import pytest
 
 from nodeagent.core import paths
-from tests.lab import cluster, images
-from tests.lab.host import Waiting, wait_until
-from tests.lab.lab import Lab, Machine
-from tests.lab.recovery import NOTHING_LEFT, printed_command, recover, type_in
+from tests.lab.clusters import cluster
+from tests.lab.rig import images
+from tests.lab.rig.host import Waiting, wait_until
+from tests.lab.rig.lab import Lab, Machine
+from tests.lab.scenarios.recovery import NOTHING_LEFT, printed_command, recover, type_in
 
 SERVERS = {f"server-r{number}": f"10.10.4.{10 + number}" for number in (1, 2, 3)}
 WORKER = {"worker-r1": "10.10.4.21"}

@@ -19,10 +19,11 @@ from nodeagent.core import paths
 from nodeagent.machine.backup.tools import LocalBackupTools
 from nodeagent.machine.pki.keys_and_certificates import LocalPki
 from nodeagent.machine.swarm import protobuf
-from tests.lab import backups, cluster, sites
-from tests.lab.backups import KEPT, address_plan
-from tests.lab.host import LabError, Waiting, wait_until
-from tests.lab.lab import Lab, Machine
+from tests.lab.clusters import cluster, owners_machines
+from tests.lab.rig.host import LabError, Waiting, wait_until
+from tests.lab.rig.lab import Lab, Machine
+from tests.lab.scenarios import backups
+from tests.lab.scenarios.backups import KEPT, address_plan
 
 WITHIN_S = 120  # of the last boot's end
 
@@ -31,7 +32,7 @@ WITHIN_S = 120  # of the last boot's end
 def test_all_five_are_lost_and_then_the_servers(
     lab: Lab, tmp_path: Path, flavour: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    with sites.site(lab, tmp_path, flavour) as site:
+    with owners_machines.site(lab, tmp_path, flavour) as site:
 
         def restore(backup: Path, new: dict[str, str], db_on: str) -> None:
             machines = site.to_restore(backup, new)
@@ -100,7 +101,7 @@ def wait_stopped(machine: Machine) -> None:
 
 def test_killed_after_every_change_under_the_old_names(lab: Lab, tmp_path: Path) -> None:
     """One worker survives, and one is replaced. The backup is older than the last service."""
-    with sites.site(lab, tmp_path) as site:
+    with owners_machines.site(lab, tmp_path) as site:
         site.begin(address_plan("k", 10, 1, 2))
         backups.deploy(site["server-k1"], "worker-k2")
         backups.wait_stack(site.machines.values(), "worker-k2")
@@ -142,7 +143,7 @@ def test_killed_after_every_change_under_the_old_names(lab: Lab, tmp_path: Path)
 
 def test_a_server_that_is_away_half_way_is_outrun(lab: Lab, tmp_path: Path) -> None:
     """It comes back with a Swarm of the same id and a log of its own, and has to give that up."""
-    with sites.site(lab, tmp_path) as site:
+    with owners_machines.site(lab, tmp_path) as site:
         backup = KEPT / "format-1.backup"
         shutil.copyfile(KEPT / "secrets.json", tmp_path / "secrets.json")
         (tmp_path / "secrets.json").chmod(0o600)
@@ -189,7 +190,7 @@ def as_if_older(path: Path, days: int) -> None:
 
 def test_an_old_backup_with_keys_that_the_owner_has_not(lab: Lab, tmp_path: Path) -> None:
     """And the old server is still alive at first; and a worker has come since."""
-    with sites.site(lab, tmp_path) as site:
+    with owners_machines.site(lab, tmp_path) as site:
         site.begin(address_plan("p", 17, 1, 1))
         old, survivor = site["server-p1"], site["worker-p1"]
         backups.deploy(old, "worker-p1")

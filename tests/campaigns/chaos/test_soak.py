@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.lab import five
-from tests.lab.lab import Lab, Machine
-from tests.lab.soak import ON_THE_HOST, Client, Soak, serve, wait_serving
+from tests.lab.clusters import five_nodes
+from tests.lab.rig.lab import Lab, Machine
+from tests.lab.scenarios.soak import ON_THE_HOST, Client, Soak, serve, wait_serving
 
 SECONDS = float(os.environ.get("NODEAGENT_SOAK_S", "600"))
 SEED = int(os.environ.get("NODEAGENT_SOAK_SEED", time.strftime("%Y%m%d")))
@@ -22,24 +22,24 @@ AFTERWARDS_S = 300
 @pytest.fixture(scope="module")
 def machines(lab: Lab) -> Iterator[list[Machine]]:
     try:
-        made = five.make(lab)
+        made = five_nodes.make(lab)
         serve(lab, made, ON_THE_HOST)
         yield made
     finally:
-        for name in five.NODES:
+        for name in five_nodes.NODES:
             if machine := lab.machines().get(name):
                 machine.destroy()
 
 
 def test_nothing_is_lost_in_a_soak(lab: Lab, machines: list[Machine], tmp_path: Path) -> None:
-    before = five.wait_whole(machines)
-    event_log = five.EventLog()
+    before = five_nodes.wait_whole(machines)
+    event_log = five_nodes.EventLog()
     event_log.record(f"NODEAGENT_SOAK_SEED={SEED} NODEAGENT_SOAK_S={SECONDS:g}")
     soak = Soak(machines, random.Random(SEED), event_log.record)
     with Client(lab, machines, tmp_path / "end", SECONDS * 2 + 600) as client:
         soak.run(SECONDS)
         event_log.record("the end; now all is to be healthy again")
-        assert five.wait_whole(machines, AFTERWARDS_S) == before
+        assert five_nodes.wait_whole(machines, AFTERWARDS_S) == before
         wait_serving(lab, machines)
         for machine in machines:
             running = machine.sh("docker ps --format '{{.Names}}'").split()

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 from tests.campaigns.diagnose.nodes import Nodes
-from tests.lab.lab import Lab
+from tests.lab.rig.lab import Lab
 
 
 @pytest.fixture(scope="module")

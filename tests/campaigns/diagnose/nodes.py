@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from tests.lab import cluster, images
-from tests.lab.diagnosis import wait_healthy
-from tests.lab.fault_table import ADDRESSES
-from tests.lab.lab import Lab, Machine
+from tests.lab.clusters import cluster
+from tests.lab.faults.fault_table import ADDRESSES
+from tests.lab.observers.diagnosis import wait_healthy
+from tests.lab.rig import images
+from tests.lab.rig.lab import Lab, Machine
 
 OLD = {"server-c1": "10.10.6.12"}
 OTHERS = {"bookworm": "10.10.6.41", "sid": "10.10.6.42"}  # flavours, of a native Swarm

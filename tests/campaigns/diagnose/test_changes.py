@@ -16,8 +16,8 @@ from typing import Any
 import pytest
 
 from nodeagent.core import paths
-from tests.lab import cluster
-from tests.lab.breaking_changes import (
+from tests.lab.clusters import cluster
+from tests.lab.faults.breaking_changes import (
     BREAKING_CHANGES,
     CONTAINERS,
     HOOK,
@@ -28,11 +28,11 @@ from tests.lab.breaking_changes import (
     follow,
     furnish,
 )
-from tests.lab.diagnosis import finding_with, paused, record_baseline, wait_healthy
-from tests.lab.faults.engine import merged
-from tests.lab.host import run, wait_until
-from tests.lab.images import BOX_IMAGE
-from tests.lab.lab import Lab, Machine
+from tests.lab.faults.named.engine import merged
+from tests.lab.observers.diagnosis import finding_with, paused, record_baseline, wait_healthy
+from tests.lab.rig.host import run, wait_until
+from tests.lab.rig.images import BOX_IMAGE
+from tests.lab.rig.lab import Lab, Machine
 
 ADDRESSES = {"server-w1": "10.10.6.81", "worker-w1": "10.10.6.82"}
 RESTART_ENGINE = "systemctl reset-failed docker; systemctl restart docker"

@@ -25,13 +25,14 @@ import pytest
 
 from nodeagent.core import paths
 from tests import time_limits
-from tests.lab import cluster, damage_table, damages
-from tests.lab.damage_draws import HEALTHY_CHECKS, NAMED, NAMED_OF_A_FEW, seed
-from tests.lab.damage_table import Outcome, Result
-from tests.lab.damages import Damage
-from tests.lab.diagnosis import diagnose, first_finding, wait_healthy
-from tests.lab.host import LabError, Waiting, wait_until
-from tests.lab.lab import Lab, Machine
+from tests.lab.clusters import cluster
+from tests.lab.faults import damage_table, damages
+from tests.lab.faults.damage_draws import HEALTHY_CHECKS, NAMED, NAMED_OF_A_FEW, seed
+from tests.lab.faults.damage_table import Outcome, Result
+from tests.lab.faults.damages import Damage
+from tests.lab.observers.diagnosis import diagnose, first_finding, wait_healthy
+from tests.lab.rig.host import LabError, Waiting, wait_until
+from tests.lab.rig.lab import Lab, Machine
 
 ADDRESSES = {"server-g1": "10.10.6.61", "worker-g1": "10.10.6.62"}
 #: How many damages CI takes of each machine.

@@ -13,14 +13,15 @@ import pytest
 from nodeagent.core import paths
 from nodeagent.spec.daemon_json_merge import DRIVER_MTU
 from tests.campaigns.diagnose.nodes import OTHERS, Nodes
-from tests.lab import cluster, images
-from tests.lab.diagnosis import diagnose, paused, wait_healthy
-from tests.lab.fault_table import BY_NAME
-from tests.lab.faults import engine as engine_faults
-from tests.lab.faults.host import CARD
-from tests.lab.hangs import wait_says
-from tests.lab.host import Waiting, wait_until
-from tests.lab.lab import Machine
+from tests.lab.clusters import cluster
+from tests.lab.faults.fault_table import BY_NAME
+from tests.lab.faults.named import engine as engine_faults
+from tests.lab.faults.named.host import CARD
+from tests.lab.observers.diagnosis import diagnose, paused, wait_healthy
+from tests.lab.rig import images
+from tests.lab.rig.host import Waiting, wait_until
+from tests.lab.rig.lab import Machine
+from tests.lab.scenarios.hangs import wait_says
 
 LOOKS = 10
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from tests.campaigns.diagnose.nodes import Nodes
-from tests.lab.fault_table import FAULTS, IN_THE_GATE, assert_named_and_repair
-from tests.lab.faults import Fault
-from tests.lab.host import wait_until
+from tests.lab.faults.fault_table import FAULTS, IN_THE_GATE, assert_named_and_repair
+from tests.lab.faults.named import Fault
+from tests.lab.rig.host import wait_until
 
 
 @pytest.mark.parametrize(

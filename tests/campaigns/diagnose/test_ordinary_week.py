@@ -15,14 +15,14 @@ from typing import Any
 
 import pytest
 
-from tests.lab import cluster, owners_pair
-from tests.lab.damage_draws import is_alarm, record_baseline
-from tests.lab.diagnosis import diagnose
-from tests.lab.host import Waiting, wait_until
-from tests.lab.lab import GATEWAY, Lab, Machine
-from tests.lab.owners_damages.damage import RESTART_ENGINE, write
-from tests.lab.owners_outside import PACKAGE
-from tests.lab.owners_pair import IMAGE, ROLES, Node, create_service, docker_run
+from tests.lab.clusters import cluster, owners_pair
+from tests.lab.clusters.owners_pair import IMAGE, ROLES, Node, create_service, docker_run
+from tests.lab.faults.damage_draws import is_alarm, record_baseline
+from tests.lab.faults.owners_damages.damage import RESTART_ENGINE, write
+from tests.lab.observers.diagnosis import diagnose
+from tests.lab.rig.host import Waiting, wait_until
+from tests.lab.rig.lab import GATEWAY, Lab, Machine
+from tests.lab.standins.owners_outside import PACKAGE
 
 
 @dataclass(frozen=True)

@@ -28,8 +28,10 @@ from typing import Any
 import pytest
 
 from tests import time_limits
-from tests.lab import damage_table, owners_damages, owners_pair
-from tests.lab.damage_draws import (
+from tests.lab.clusters import owners_pair
+from tests.lab.clusters.owners_pair import NAMES, ROLES, Node
+from tests.lab.faults import damage_table, owners_damages
+from tests.lab.faults.damage_draws import (
     HEALTHY_CHECKS,
     NAMED,
     NAMED_OF_A_FEW,
@@ -37,14 +39,13 @@ from tests.lab.damage_draws import (
     record_baseline,
     seed,
 )
-from tests.lab.damage_table import Result
-from tests.lab.diagnosis import diagnose, first_finding, wait_healthy
-from tests.lab.host import LabError, wait_until
-from tests.lab.lab import Lab, Machine
-from tests.lab.owners_damages import outcomes
-from tests.lab.owners_damages.damage import OwnersDamage
-from tests.lab.owners_damages.outcomes import OwnersOutcome
-from tests.lab.owners_pair import NAMES, ROLES, Node
+from tests.lab.faults.damage_table import Result
+from tests.lab.faults.owners_damages import outcomes
+from tests.lab.faults.owners_damages.damage import OwnersDamage
+from tests.lab.faults.owners_damages.outcomes import OwnersOutcome
+from tests.lab.observers.diagnosis import diagnose, first_finding, wait_healthy
+from tests.lab.rig.host import LabError, wait_until
+from tests.lab.rig.lab import Lab, Machine
 
 #: How many damages CI takes: one of each kind for each role.
 SAMPLE = 26

@@ -7,11 +7,13 @@ from typing import Any
 
 import pytest
 
-from tests.lab import cluster, host, images, repositories
-from tests.lab.flavours import flavour
-from tests.lab.lab import Lab
-from tests.lab.packed import pack
-from tests.lab.repositories import NEEDRESTART
+from tests.lab.clusters import cluster
+from tests.lab.rig import host, images
+from tests.lab.rig.flavours import flavour
+from tests.lab.rig.lab import Lab
+from tests.lab.rig.packer_provisioning import pack
+from tests.lab.standins import repositories
+from tests.lab.standins.repositories import NEEDRESTART
 
 ADDRESSES = {f"server-p{number}": f"10.10.8.{10 + number}" for number in (1, 2, 3)}
 

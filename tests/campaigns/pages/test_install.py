@@ -6,7 +6,8 @@ import os
 import subprocess
 from pathlib import Path
 
-from tests.lab import cluster, pages
+from tests.lab.clusters import cluster
+from tests.lab.rig import pages
 
 
 def test_the_one_file_program_from_a_checkout(tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""The lab keeps its promises: machines boot, break and go as `tests.lab.lab` says they do."""
+"""The lab keeps its promises: machines boot, break and go as `tests.lab.rig.lab` says they do."""
 
 from __future__ import annotations
 
@@ -14,10 +14,11 @@ from pathlib import Path
 import pytest
 
 from nodeagent import __version__
-from tests.lab import cluster, host, images
-from tests.lab.flavours import FLAVOURS, debian_mirror, flavour
-from tests.lab.host import LabError, Process, Waiting, wait_until
-from tests.lab.lab import GATEWAY, Lab, Machine
+from tests.lab.clusters import cluster
+from tests.lab.rig import host, images
+from tests.lab.rig.flavours import FLAVOURS, debian_mirror, flavour
+from tests.lab.rig.host import LabError, Process, Waiting, wait_until
+from tests.lab.rig.lab import GATEWAY, Lab, Machine
 
 pytestmark = [
     pytest.mark.lab,
@@ -374,7 +375,7 @@ def state_dir() -> Iterator[Path]:
 
 def start(state_dir: Path) -> subprocess.Popen[str]:
     return subprocess.Popen(
-        [sys.executable, "-m", "tests.lab.demo", str(state_dir)],
+        [sys.executable, "-m", "tests.lab.clusters.demo", str(state_dir)],
         cwd=cluster.PROJECT,
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,

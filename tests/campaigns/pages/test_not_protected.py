@@ -14,11 +14,12 @@ from subprocess import CompletedProcess
 import pytest
 
 from nodeagent.core import paths
-from tests.lab import cluster, host, images, metadata
-from tests.lab.host import Waiting, wait_until
-from tests.lab.intruder import PREFIX, as_server, ask, own_token, socket_in
-from tests.lab.lab import Lab, Machine
-from tests.lab.metadata_block import ANSWER, ASK
+from tests.lab.clusters import cluster
+from tests.lab.observers.metadata_block import ANSWER, ASK
+from tests.lab.observers.secret_searches import PREFIX, as_server, ask, own_token, socket_in
+from tests.lab.rig import host, images, metadata
+from tests.lab.rig.host import Waiting, wait_until
+from tests.lab.rig.lab import Lab, Machine
 
 NETWORK = "plain"
 VALUE = "x" * 512_000  # Consul takes 512 KiB a key

@@ -20,14 +20,16 @@ import pytest
 import yaml
 
 from nodeagent.core import paths
-from tests.lab import cluster, host, images, standin_images
-from tests.lab.account import let_in, make_laptop
-from tests.lab.flavours import FLAVOURS
-from tests.lab.host import Waiting, wait_until
-from tests.lab.lab import BRIDGE, GATEWAY, Lab, Machine, is_listening_on
-from tests.lab.laptop import Laptop
-from tests.lab.owners_pair import NFTABLES
-from tests.lab.pages import printed
+from tests.lab.clusters import cluster
+from tests.lab.clusters.owners_pair import NFTABLES
+from tests.lab.rig import host, images
+from tests.lab.rig.flavours import FLAVOURS
+from tests.lab.rig.host import Waiting, wait_until
+from tests.lab.rig.lab import BRIDGE, GATEWAY, Lab, Machine, is_listening_on
+from tests.lab.rig.pages import printed
+from tests.lab.standins import standin_images
+from tests.lab.standins.account import let_in, make_laptop
+from tests.lab.standins.laptop import Laptop
 
 PAGE = "production.md"
 EXAMPLE = cluster.PROJECT / "examples/production"

@@ -14,12 +14,14 @@ from pathlib import Path
 
 import pytest
 
-from tests.lab import cluster, conda, images, packer, pages, repositories, versions
-from tests.lab.account import ANSWERS, Account
-from tests.lab.lab import Lab
-from tests.lab.laptop import Laptop
-from tests.lab.owners_account import new_account
-from tests.lab.pages import NAMES
+from tests.lab.clusters import cluster
+from tests.lab.rig import conda, images, packer, pages, versions
+from tests.lab.rig.lab import Lab
+from tests.lab.rig.pages import NAMES
+from tests.lab.standins import repositories
+from tests.lab.standins.account import ANSWERS, Account
+from tests.lab.standins.laptop import Laptop
+from tests.lab.standins.owners_account import new_account
 
 PROVIDER = versions.terraform_provider()
 
@@ -106,7 +108,7 @@ def test_an_image_by_packer_makes_nodes_that_fetch_nothing(
 
 
 @pytest.mark.skipif(
-    PROVIDER is None, reason="there is no package of it: name one (tests/lab/versions.py)"
+    PROVIDER is None, reason="there is no package of it: name one (tests/lab/rig/versions.py)"
 )
 def test_terraforms_machines_become_a_cluster(account: Account, laptop: Laptop) -> None:
     assert PROVIDER is not None

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.lab import readme
+from tests.lab.rig import readme
 
 
 def test_on_a_bare_debian() -> None:

@@ -14,7 +14,7 @@ import pytest
 
 from nodeagent.machine.release.builder import PROCESSORS
 from nodeagent.machine.release.wheels import PYTHONS
-from tests.lab import cluster
+from tests.lab.clusters import cluster
 
 ELF_MACHINE = {"x86_64": 62, "aarch64": 183}  # elf.h: EM_X86_64, EM_AARCH64
 

@@ -20,10 +20,12 @@ import pytest
 
 from nodeagent.agent.steps.node import dns
 from nodeagent.core import paths
-from tests.lab import cluster, host, images, repositories, versions
-from tests.lab.host import Waiting, wait_until
-from tests.lab.lab import GATEWAY, Lab, Machine
-from tests.lab.pages import printed
+from tests.lab.clusters import cluster
+from tests.lab.rig import host, images, versions
+from tests.lab.rig.host import Waiting, wait_until
+from tests.lab.rig.lab import GATEWAY, Lab, Machine
+from tests.lab.rig.pages import printed
+from tests.lab.standins import repositories
 
 ADDRESSES = {"server-c": "10.10.6.76", "worker-c": "10.10.6.77"}
 PAGE = "services.md"

@@ -11,9 +11,8 @@ import pytest
 
 from nodeagent import __version__
 from nodeagent.core import paths
-from tests.lab import cluster, images, metadata
-from tests.lab.host import Waiting, wait_until
-from tests.lab.intruder import (
+from tests.lab.clusters import cluster
+from tests.lab.observers.secret_searches import (
     API_PATHS,
     as_server,
     ask,
@@ -22,11 +21,13 @@ from tests.lab.intruder import (
     search,
     servers_secrets,
 )
-from tests.lab.lab import METADATA_ADDRESS, Lab, Machine
+from tests.lab.rig import images, metadata
+from tests.lab.rig.host import Waiting, wait_until
+from tests.lab.rig.lab import METADATA_ADDRESS, Lab, Machine
 
 SERVERS = {f"server-x{number}": f"10.10.13.{10 + number}" for number in (1, 2, 3)}
 INTRUDER, LATE = {"worker-x1": "10.10.13.21"}, {"worker-x2": "10.10.13.22"}
-SCRIPT = cluster.PROJECT / "tests/lab/occupied.py"
+SCRIPT = cluster.PROJECT / "tests/lab/in_machine/hostile_worker.py"
 UNIT = "occupied"
 LOOKS = 3  # of each server
 

@@ -14,9 +14,8 @@ import pytest
 from nodeagent.core.errors import Secret
 from nodeagent.spec import cluster_secrets
 from nodeagent.spec.credential_requests import ADMITTED
-from tests.lab import cluster
-from tests.lab.host import Waiting, wait_until
-from tests.lab.intruder import (
+from tests.lab.clusters import cluster
+from tests.lab.observers.secret_searches import (
     MANAGER_TOKEN,
     PREFIX,
     STRANGER,
@@ -31,8 +30,15 @@ from tests.lab.intruder import (
     search,
     wait_forgotten,
 )
-from tests.lab.lab import Lab, Machine
-from tests.lab.stolen_keys import Loot, catalogued, consuls_words, search_worker, wait_said
+from tests.lab.rig.host import Waiting, wait_until
+from tests.lab.rig.lab import Lab, Machine
+from tests.lab.scenarios.stolen_keys import (
+    Loot,
+    catalogued,
+    consuls_words,
+    search_worker,
+    wait_said,
+)
 
 
 @pytest.fixture(scope="module")

@@ -14,10 +14,12 @@ from typing import Any
 import pytest
 
 from nodeagent.core import paths
-from tests.lab import backups, cluster, sites, traffic
-from tests.lab.host import Waiting, wait_until
-from tests.lab.lab import Lab, Machine
-from tests.lab.membership import wait_listed_ready
+from tests.lab.clusters import cluster, owners_machines
+from tests.lab.observers import traffic
+from tests.lab.observers.membership import wait_listed_ready
+from tests.lab.rig.host import Waiting, wait_until
+from tests.lab.rig.lab import Lab, Machine
+from tests.lab.scenarios import backups
 
 FIRST = {"server-g1": "10.10.8.11", "worker-g1": "10.10.8.21"}
 SECOND = {"worker-g2": "10.10.8.22"}
@@ -26,14 +28,14 @@ ROUNDS = int(os.environ.get("NODEAGENT_LAB_ROUNDS", "2"))
 
 
 @pytest.fixture(scope="module")
-def site(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[sites.Site]:
+def site(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[owners_machines.Site]:
     keys: dict[str, Any] = {"machine": "disposable", "labels": {"disk": "ssd"}, "balance": True}
-    with sites.site(lab, tmp_path_factory.mktemp("owner"), **keys) as made:
+    with owners_machines.site(lab, tmp_path_factory.mktemp("owner"), **keys) as made:
         made.begin(FIRST)
         yield made
 
 
-def test_a_node_that_comes_gets_its_labels_and_its_share(site: sites.Site) -> None:
+def test_a_node_that_comes_gets_its_labels_and_its_share(site: owners_machines.Site) -> None:
     server = site["server-g1"]
     on_ssd = "--constraint=node.labels.disk==ssd"
     # A worker is ready before a server has given it its labels.
@@ -101,7 +103,9 @@ def go(machine: Machine) -> None:
         machine.power_off(timeout_s=200)
 
 
-def test_it_grows_to_twenty_and_shrinks_to_two_and_nothing_is_left(site: sites.Site) -> None:
+def test_it_grows_to_twenty_and_shrinks_to_two_and_nothing_is_left(
+    site: owners_machines.Site,
+) -> None:
     server = site["server-g1"]
     if "worker-g2" not in site.machines:
         site.boot(site.make(SECOND))

@@ -18,9 +18,11 @@ import pytest
 
 from nodeagent.core import paths
 from tests import time_limits
-from tests.lab import cluster, images, registry
-from tests.lab.host import wait_until
-from tests.lab.image_disk import (
+from tests.lab.clusters import cluster
+from tests.lab.rig import images
+from tests.lab.rig.host import wait_until
+from tests.lab.rig.lab import Lab
+from tests.lab.scenarios.image_disk import (
     DISK_BYTES,
     IMAGE_BYTES,
     MB,
@@ -29,7 +31,7 @@ from tests.lab.image_disk import (
     Pair,
     attach_disk,
 )
-from tests.lab.lab import Lab
+from tests.lab.standins import registry
 
 NODES = {"server-r1": "10.10.3.81", "worker-r1": "10.10.3.82"}
 MINUTES = int(os.environ.get("NODEAGENT_ROOM_MINUTES", "0"))

@@ -11,10 +11,11 @@ from collections.abc import Iterator
 import pytest
 
 from nodeagent.core import paths
-from tests.lab import cluster, images
-from tests.lab.discovery import SERVER, SETTLE_S, passing, remove, start, wait_listed
-from tests.lab.host import Waiting, wait_until
-from tests.lab.lab import Lab, Machine
+from tests.lab.clusters import cluster
+from tests.lab.observers.discovery import SERVER, SETTLE_S, passing, remove, start, wait_listed
+from tests.lab.rig import images
+from tests.lab.rig.host import Waiting, wait_until
+from tests.lab.rig.lab import Lab, Machine
 
 ADDRESSES = {"server-v": "10.10.6.71", "worker-v": "10.10.6.72", "worker-w": "10.10.6.73"}
 BURST = 20  # containers

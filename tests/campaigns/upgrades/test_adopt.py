@@ -7,8 +7,8 @@ from pathlib import Path
 
 from nodeagent.core import paths
 from nodeagent.laptop.user_data import cloud_config
-from tests.lab import backups, cluster, images, pages, traffic
-from tests.lab.handmade import (
+from tests.lab.clusters import cluster
+from tests.lab.clusters.handmade_swarm import (
     WATCHER,
     Handmade,
     assert_healthy,
@@ -19,7 +19,10 @@ from tests.lab.handmade import (
     swarm_of,
     wait_swarm,
 )
-from tests.lab.lab import Lab
+from tests.lab.observers import traffic
+from tests.lab.rig import images, pages
+from tests.lab.rig.lab import Lab
+from tests.lab.scenarios import backups
 
 MANAGERS = {"alder": "10.10.9.11", "birch": "10.10.9.12", "cedar": "10.10.9.13"}
 WORKERS = {"daisy": "10.10.9.21", "elder": "10.10.9.22"}

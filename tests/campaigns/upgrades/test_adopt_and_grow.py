@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from tests.lab import traffic
-from tests.lab.handmade import (
+from tests.lab.clusters.handmade_swarm import (
     WATCHER,
     assert_without_nodeagent,
     command,
@@ -14,7 +13,8 @@ from tests.lab.handmade import (
     swarm_of,
     wait_swarm,
 )
-from tests.lab.lab import Lab
+from tests.lab.observers import traffic
+from tests.lab.rig.lab import Lab
 
 LATER_SERVERS = {"server2": "10.10.9.12", "server3": "10.10.9.13"}
 

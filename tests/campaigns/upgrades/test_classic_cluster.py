@@ -10,8 +10,8 @@ import pytest
 
 from nodeagent.agent.steps.classic.membership import LEADER_KEY, LOCK_TTL_S, MANAGER_CONTAINER
 from nodeagent.core import paths
-from tests.lab import cluster, images
-from tests.lab.classic_cluster import (
+from tests.lab.clusters import cluster
+from tests.lab.clusters.classic_cluster import (
     IS_REAL,
     STARTS,
     SYSTEM,
@@ -26,8 +26,9 @@ from tests.lab.classic_cluster import (
     serves,
     wait_blocked,
 )
-from tests.lab.host import LabError, Waiting, wait_until
-from tests.lab.lab import Lab, Machine
+from tests.lab.rig import images
+from tests.lab.rig.host import LabError, Waiting, wait_until
+from tests.lab.rig.lab import Lab, Machine
 
 NODES = {
     "server-a": "10.10.0.71",

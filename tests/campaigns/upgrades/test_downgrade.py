@@ -9,12 +9,14 @@ import json
 from statistics import median
 
 from tests.campaigns.upgrades.test_moves import server_and_worker
-from tests.lab import cluster, load, releases
-from tests.lab.diagnosis import wait_healthy
-from tests.lab.host import Waiting, wait_until
-from tests.lab.lab import Lab, Machine
-from tests.lab.membership import assert_one_swarm
-from tests.lab.units import engine_pid
+from tests.lab.bench import agent_load
+from tests.lab.clusters import cluster
+from tests.lab.observers.diagnosis import wait_healthy
+from tests.lab.observers.membership import assert_one_swarm
+from tests.lab.observers.units import engine_pid
+from tests.lab.rig import releases
+from tests.lab.rig.host import Waiting, wait_until
+from tests.lab.rig.lab import Lab, Machine
 
 
 def store_state(server: Machine, worker: Machine) -> str:
@@ -39,7 +41,7 @@ def assert_state_opens(server: Machine, worker: Machine, backup: str) -> None:
         assert machine.sh("nodeagent apply", timeout_s=60).endswith("(0 changes made)")
 
 
-def start_agent(machine: Machine) -> load.Used:
+def start_agent(machine: Machine) -> agent_load.Used:
     """Restart the agent, and return what it has used when the node is ready."""
     former_pid = cluster.status(machine)["pid"]
     machine.sh("systemctl restart nodeagent", timeout_s=60)
@@ -49,12 +51,12 @@ def start_agent(machine: Machine) -> load.Used:
         return (status["pid"] != former_pid and status["state"] == "ready") or Waiting(status)
 
     wait_until(is_ready, 90, "the new agent")
-    return load.used(machine)
+    return agent_load.used(machine)
 
 
 def print_costs(release: str, machines: list[Machine]) -> None:
     for machine in machines:
-        memory_mb = load.used(machine).memory_bytes / 1e6
+        memory_mb = agent_load.used(machine).memory_bytes / 1e6
         starts_s = [start_agent(machine).cpu_s for _ in range(3)]
         print(f"\n{release}, {machine.name}: {memory_mb:.1f} MB; a start {median(starts_s):.2f} s")
 

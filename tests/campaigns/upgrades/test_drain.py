@@ -12,11 +12,14 @@ from typing import Any
 import pytest
 
 from nodeagent.core import paths
-from tests.lab import cluster, metadata, repositories, sites, traffic
-from tests.lab.drains import Serving, come_back, no_request_lost
-from tests.lab.host import wait_until
-from tests.lab.lab import Lab, Machine
-from tests.lab.updates import wait_due, wait_stopped
+from tests.lab.clusters import cluster, owners_machines
+from tests.lab.observers import traffic
+from tests.lab.observers.updates import wait_due, wait_stopped
+from tests.lab.rig import metadata
+from tests.lab.rig.host import wait_until
+from tests.lab.rig.lab import Lab, Machine
+from tests.lab.scenarios.drains import Serving, come_back, no_request_lost
+from tests.lab.standins import repositories
 
 FIVE = {
     "server-d1": "10.10.7.11",
@@ -35,7 +38,7 @@ def six(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Serving]
     metadata.serve(lab)
     url = repositories.publish(lab, directory, repositories.SECURITY, "1")
     keys: dict[str, Any] = {"updates": {"window": "never"}, "backups": {"every": "never"}}
-    with sites.site(lab, directory, machine="disposable", **keys) as site:
+    with owners_machines.site(lab, directory, machine="disposable", **keys) as site:
         site.user_data(FIVE)
         machines = site.make(FIVE)
         for machine in machines:

@@ -8,11 +8,12 @@ from pathlib import Path
 import pytest
 
 from nodeagent.core import paths
-from tests.lab import cluster, repositories
-from tests.lab.lab import Lab, Machine
-from tests.lab.repositories import NEEDRESTART, SECURITY
-from tests.lab.units import invocation
-from tests.lab.updates import update_slot, version, wait_slot_released
+from tests.lab.clusters import cluster
+from tests.lab.observers.units import invocation
+from tests.lab.observers.updates import update_slot, version, wait_slot_released
+from tests.lab.rig.lab import Lab, Machine
+from tests.lab.standins import repositories
+from tests.lab.standins.repositories import NEEDRESTART, SECURITY
 
 #: One of the Engine's packages that Debian does not have, so that an empty one can stand for it.
 PACKAGE = "runc-stable"

@@ -9,11 +9,13 @@ import pytest
 
 from nodeagent.core import paths
 from nodeagent.core.errors import Exit
-from tests.lab import cluster, diagnosis, repositories, sites, traffic
-from tests.lab.host import Waiting, wait_until
-from tests.lab.lab import Lab, Machine
-from tests.lab.repositories import LIBRARY
-from tests.lab.updates import update_slot, version, wait_due, wait_slot_released
+from tests.lab.clusters import cluster, owners_machines
+from tests.lab.observers import diagnosis, traffic
+from tests.lab.observers.updates import update_slot, version, wait_due, wait_slot_released
+from tests.lab.rig.host import Waiting, wait_until
+from tests.lab.rig.lab import Lab, Machine
+from tests.lab.standins import repositories
+from tests.lab.standins.repositories import LIBRARY
 
 STACK = f"""
 version: "3.8"
@@ -39,7 +41,7 @@ def pair(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Ma
     """A server, and a worker with the database; their sources have a security update."""
     directory = tmp_path_factory.mktemp("owner")
     url = repositories.publish(lab, directory, repositories.SECURITY, "2", name=LIBRARY)
-    with sites.site(lab, directory, backups={"every": "never"}) as site:
+    with owners_machines.site(lab, directory, backups={"every": "never"}) as site:
         site.user_data(cluster.PAIR)
         for machine in site.make(cluster.PAIR):
             repositories.use(machine, directory, url, name=LIBRARY)

@@ -19,10 +19,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.lab import cluster, images, owner, releases, sequences, traffic
-from tests.lab.host import Waiting, wait_until
-from tests.lab.lab import Lab, Machine
-from tests.lab.owner import Owner, Swarm
+from tests.lab.clusters import cluster
+from tests.lab.observers import traffic
+from tests.lab.rig import images, releases
+from tests.lab.rig.host import Waiting, wait_until
+from tests.lab.rig.lab import Lab, Machine
+from tests.lab.scenarios import drain_sequences, service_changes
+from tests.lab.scenarios.service_changes import Owner, Swarm
 
 AT_ONCE = 12
 START_FIRST = {"order": "start-first"}
@@ -54,14 +57,14 @@ def two(lab: Lab) -> Iterator[list[Machine]]:
 
 @pytest.fixture
 def swarm(two: list[Machine]) -> Iterator[Swarm]:
-    with owner.watching(two[0]) as watched:
+    with service_changes.watching(two[0]) as watched:
         yield watched
-    sequences.remove_services(two)
+    drain_sequences.remove_services(two)
 
 
 def deploy_on_worker(swarm: Swarm, *stacks: str, replicas: int = 1) -> list[Owner]:
     owners = [Owner(swarm, stack, START_FIRST, replicas) for stack in stacks]
-    with sequences.paused(swarm.manager):
+    with drain_sequences.paused(swarm.manager):
         for each in owners:
             each.create()
         for each in owners:
@@ -80,19 +83,19 @@ def batches() -> list[list[str]]:
         texts = os.environ["SEQUENCES"].split(";")
     if "SEEDS" in os.environ:
         first, last = map(int, os.environ["SEEDS"].split("-"))
-        texts = [sequences.draw(seed) for seed in range(first, last + 1)]
+        texts = [drain_sequences.draw(seed) for seed in range(first, last + 1)]
     return [texts[start : start + AT_ONCE] for start in range(0, len(texts), AT_ONCE)]
 
 
 @pytest.mark.parametrize("texts", batches())
 def test_sequences_end_as_with_dockers_drain(two: list[Machine], texts: list[str]) -> None:
-    ours = sequences.play(two, texts, sequences.drain_by_nodeagent)
-    dockers = sequences.play(two, texts, sequences.drain_by_docker)
+    ours = drain_sequences.play(two, texts, drain_sequences.drain_by_nodeagent)
+    dockers = drain_sequences.play(two, texts, drain_sequences.drain_by_docker)
     worse = []
     print("\nhealthy tasks, most containers and seconds without a task: nodeagent/Docker")
     for text in texts:
         our, their = ours[text], dockers[text]
-        result = sequences.judge(text, our, their)
+        result = drain_sequences.judge(text, our, their)
         print(
             f"{result} {our.healthy}/{their.healthy} {our.most_containers}/{their.most_containers}",
             f"{our.gap_s:.0f}/{their.gap_s:.0f} {'moved' if our.is_moved else '-'}  {text}",
@@ -126,7 +129,7 @@ def test_after_a_new_registry_login_a_failed_move_ends_no_task(two: list[Machine
 
     log_in("first")
     create("spread", "true", replicas=4)
-    with sequences.paused(server):
+    with drain_sequences.paused(server):
         create("single", f"test $NODE = {worker.name}", replicas=1)
     log_in("second")
     for name in ("spread", "single"):
@@ -149,13 +152,13 @@ def test_a_rollback_that_the_swarm_refuses_stops_no_other_move(
 ) -> None:
     server, worker = two
     api, web = deploy_on_worker(swarm, "api", "web")
-    with sequences.paused(server):
+    with drain_sequences.paused(server):
         api.rotate()
     drain_and_back(server, worker)
     api.rollback()  # to the secret that was removed
     swarm.wait_settled(api.name)
     swarm.gaps_s.clear()
-    sequences.drain_by_nodeagent(server, server.name)
+    drain_sequences.drain_by_nodeagent(server, server.name)
     assert web.name not in swarm.gaps_s
     assert len(swarm.wait_settled(api.name).running) == 1
     assert not server.sh("docker ps -q")
@@ -181,7 +184,7 @@ def test_a_task_that_an_earlier_release_has_moved_gets_its_new_port(lab: Lab) ->
     """By the upgrade; and by the changelog's advice, for where the upgrade cannot tell."""
     with (
         server_and_worker(lab, releases.of(releases.THIRD), 2) as (server, worker),
-        owner.watching(server) as swarm,
+        service_changes.watching(server) as swarm,
     ):
         healed, forced = deploy_on_worker(swarm, "healed", "forced")
         drain_and_back(server, worker)

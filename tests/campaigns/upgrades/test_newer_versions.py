@@ -14,11 +14,12 @@ import pytest
 import yaml
 
 from nodeagent.core import paths
-from tests.lab import cluster, images, versions
-from tests.lab.host import Waiting, wait_until
-from tests.lab.lab import Lab, Machine
-from tests.lab.membership import assert_one_swarm, wait_listed_ready
-from tests.lab.soak import Client, serve, wait_serving
+from tests.lab.clusters import cluster
+from tests.lab.observers.membership import assert_one_swarm, wait_listed_ready
+from tests.lab.rig import images, versions
+from tests.lab.rig.host import Waiting, wait_until
+from tests.lab.rig.lab import Lab, Machine
+from tests.lab.scenarios.soak import Client, serve, wait_serving
 
 ADDRESSES = {
     **{f"server-v{number}": f"10.10.10.{10 + number}" for number in (1, 2, 3)},

@@ -18,12 +18,14 @@ import pytest
 
 from nodeagent.core import paths
 from nodeagent.core.errors import Exit
-from tests.lab import cluster, images, releases, traffic
-from tests.lab.account import let_in, make_laptop
-from tests.lab.host import wait_until
-from tests.lab.lab import BRIDGE, Lab, Machine
-from tests.lab.laptop import Laptop
-from tests.lab.units import engine_pid
+from tests.lab.clusters import cluster
+from tests.lab.observers import traffic
+from tests.lab.observers.units import engine_pid
+from tests.lab.rig import images, releases
+from tests.lab.rig.host import wait_until
+from tests.lab.rig.lab import BRIDGE, Lab, Machine
+from tests.lab.standins.account import let_in, make_laptop
+from tests.lab.standins.laptop import Laptop
 
 NODES = {"server-p1": "10.10.14.11", "worker-p1": "10.10.14.21"}
 LOGINS = {"server-p1": "192.0.2.41", "worker-p1": "192.0.2.42"}

@@ -9,14 +9,15 @@ from pathlib import Path
 import pytest
 
 from nodeagent import __version__
-from tests.lab import cluster, releases
-from tests.lab.discovery import passing, wait_listed
-from tests.lab.lab import Lab, Machine
-from tests.lab.membership import assert_one_swarm, wait_listed_ready
-from tests.lab.release_updates import MAX_ROLLOUT_S, install_by_the_line, wait_one_build
-from tests.lab.soak import PORT, Client, serve
-from tests.lab.units import engine_pid, restarts_of
-from tests.lab.updates import wait_due
+from tests.lab.clusters import cluster
+from tests.lab.observers.discovery import passing, wait_listed
+from tests.lab.observers.membership import assert_one_swarm, wait_listed_ready
+from tests.lab.observers.units import engine_pid, restarts_of
+from tests.lab.observers.updates import wait_due
+from tests.lab.rig import releases
+from tests.lab.rig.lab import Lab, Machine
+from tests.lab.scenarios.release_updates import MAX_ROLLOUT_S, install_by_the_line, wait_one_build
+from tests.lab.scenarios.soak import PORT, Client, serve
 
 NODES = {
     "server-w1": "10.10.11.11",  # acts for the others, as the first by name

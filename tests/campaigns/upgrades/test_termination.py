@@ -9,9 +9,11 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.lab import cluster, metadata, sites, traffic
-from tests.lab.host import wait_until
-from tests.lab.lab import Lab, Machine
+from tests.lab.clusters import cluster, owners_machines
+from tests.lab.observers import traffic
+from tests.lab.rig import metadata
+from tests.lab.rig.host import wait_until
+from tests.lab.rig.lab import Lab, Machine
 
 SERVER = {"server-t1": "10.10.9.11"}
 NOTICE_S = 30
@@ -23,14 +25,16 @@ DATA = "--mount=type=bind,source=/srv,target=/data"
 
 
 @pytest.fixture(scope="module")
-def site(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[sites.Site]:
+def site(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[owners_machines.Site]:
     metadata.serve(lab)
-    with sites.site(lab, tmp_path_factory.mktemp("owner"), backups={"every": "never"}) as made:
+    with owners_machines.site(
+        lab, tmp_path_factory.mktemp("owner"), backups={"every": "never"}
+    ) as made:
         made.begin(SERVER)
         yield made
 
 
-def busy_worker(site: sites.Site, number: int, kind: str) -> Machine:
+def busy_worker(site: owners_machines.Site, number: int, kind: str) -> Machine:
     """Make a worker that runs `database`, and `slow`, whose new task stays starting elsewhere."""
     server, name = site["server-t1"], f"worker-t{number}"
     server.sh("docker service ls -q | xargs -r docker service rm")
@@ -80,13 +84,15 @@ def preempt_and_shut_down(worker: Machine) -> list[str]:
     return cut_power(worker, deadline)
 
 
-def test_a_shutdown_stops_the_containers_before_the_deadline(site: sites.Site) -> None:
+def test_a_shutdown_stops_the_containers_before_the_deadline(site: owners_machines.Site) -> None:
     worker = busy_worker(site, 1, "disposable")
     assert preempt_and_shut_down(worker) == ["container", "task"]
     assert_move_was_tried(site["server-t1"])
 
 
-def test_a_permanent_machine_keeps_the_deadline_while_no_server_answers(site: sites.Site) -> None:
+def test_a_permanent_machine_keeps_the_deadline_while_no_server_answers(
+    site: owners_machines.Site,
+) -> None:
     server, worker = site["server-t1"], busy_worker(site, 2, "permanent")
     server.sh("systemctl stop nodeagent")
     try:
@@ -97,7 +103,7 @@ def test_a_permanent_machine_keeps_the_deadline_while_no_server_answers(site: si
 
 
 def test_a_notice_without_a_shutdown_stops_the_tasks_before_the_deadline(
-    site: sites.Site,
+    site: owners_machines.Site,
 ) -> None:
     worker = busy_worker(site, 3, "disposable")
     deadline = time.time() + NOTICE_S

@@ -15,13 +15,15 @@ import pytest
 
 from nodeagent import __version__
 from nodeagent.core import paths
-from tests.lab import cluster, host, images, registry, releases, repositories
-from tests.lab.flavours import flavour
-from tests.lab.host import Waiting, wait_until
-from tests.lab.lab import Lab, Machine
-from tests.lab.membership import wait_listed_ready
-from tests.lab.soak import Client
-from tests.lab.updates import ALL_S, wait_due, wait_stopped, wait_updated
+from tests.lab.clusters import cluster
+from tests.lab.observers.membership import wait_listed_ready
+from tests.lab.observers.updates import ALL_S, wait_due, wait_stopped, wait_updated
+from tests.lab.rig import host, images, releases
+from tests.lab.rig.flavours import flavour
+from tests.lab.rig.host import Waiting, wait_until
+from tests.lab.rig.lab import Lab, Machine
+from tests.lab.scenarios.soak import Client
+from tests.lab.standins import registry, repositories
 
 NODES = {
     "server-a": "10.10.6.41",

@@ -12,16 +12,17 @@ from pathlib import Path
 import pytest
 
 from nodeagent.core import paths
-from tests.lab import cluster, releases
-from tests.lab.clones import clone
-from tests.lab.discovery import passing, wait_listed
-from tests.lab.elections import undisturbed
-from tests.lab.host import run
-from tests.lab.lab import Lab, Machine
-from tests.lab.looks import looking
-from tests.lab.membership import assert_one_swarm, wait_listed_ready
-from tests.lab.soak import PORT, Client, serve
-from tests.lab.units import engine_pid, restarts_of
+from tests.lab.clusters import cluster
+from tests.lab.observers.discovery import passing, wait_listed
+from tests.lab.observers.elections import undisturbed
+from tests.lab.observers.membership import assert_one_swarm, wait_listed_ready
+from tests.lab.observers.repeated_diagnosis import looking
+from tests.lab.observers.units import engine_pid, restarts_of
+from tests.lab.rig import releases
+from tests.lab.rig.clones import clone
+from tests.lab.rig.host import run
+from tests.lab.rig.lab import Lab, Machine
+from tests.lab.scenarios.soak import PORT, Client, serve
 
 ADDRESSES = {
     **{f"server-u{number}": f"10.10.9.{10 + number}" for number in (1, 2, 3)},

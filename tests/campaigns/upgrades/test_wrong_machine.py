@@ -16,9 +16,15 @@ import yaml
 
 from nodeagent.core import paths
 from nodeagent.core.errors import Exit
-from tests.lab import cluster
-from tests.lab.handmade import WATCHER, Handmade, assert_without_nodeagent, handmade, name_consul
-from tests.lab.lab import Lab
+from tests.lab.clusters import cluster
+from tests.lab.clusters.handmade_swarm import (
+    WATCHER,
+    Handmade,
+    assert_without_nodeagent,
+    handmade,
+    name_consul,
+)
+from tests.lab.rig.lab import Lab
 
 ALDER, BIRCH, TWIN = "10.10.9.11", "10.10.9.21", "10.10.9.31"
 UNINSTALL = "nodeagent uninstall demo --yes"

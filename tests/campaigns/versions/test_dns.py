@@ -8,10 +8,8 @@ import pytest
 
 from nodeagent.agent.steps.node import dns
 from nodeagent.core import paths
-from tests.lab import cluster, images
-from tests.lab.host import Waiting, wait_until
-from tests.lab.lab import GATEWAY, Lab, Machine
-from tests.lab.names import (
+from tests.lab.clusters import cluster
+from tests.lab.observers.names import (
     CONSUL,
     OUTSIDE,
     OUTSIDE_ADDRESS,
@@ -26,6 +24,9 @@ from tests.lab.names import (
     do_without_resolved,
     start_containers,
 )
+from tests.lab.rig import images
+from tests.lab.rig.host import Waiting, wait_until
+from tests.lab.rig.lab import GATEWAY, Lab, Machine
 
 #: Machines whose Engines or systems resolve names otherwise than those of the gate.
 DIFFERENT = ("classic", "sid")

@@ -17,11 +17,12 @@ import pytest
 
 from nodeagent.core import paths
 from nodeagent.spec import daemon_json_merge
-from tests.lab import cluster, images
-from tests.lab.flavours import FLAVOURS
-from tests.lab.host import LabError, Waiting, wait_until
-from tests.lab.lab import Lab, Machine
-from tests.lab.network_db import ANEW, NETWORK_DB, SETTLED, break_network_db
+from tests.lab.clusters import cluster
+from tests.lab.rig import images
+from tests.lab.rig.flavours import FLAVOURS
+from tests.lab.rig.host import LabError, Waiting, wait_until
+from tests.lab.rig.lab import Lab, Machine
+from tests.lab.scenarios.network_db import ANEW, NETWORK_DB, SETTLED, break_network_db
 
 DRIVER = "/srv/engine_driver"
 FILE = str(paths.DAEMON_JSON)

@@ -17,8 +17,10 @@ from nodeagent import __version__
 from nodeagent.core import paths
 from nodeagent.laptop.user_data import cloud_config
 from nodeagent.spec import spec
-from tests.lab import cluster, host, images, repositories
-from tests.lab.installation import (
+from tests.lab.clusters import cluster
+from tests.lab.rig import host, images
+from tests.lab.rig.lab import Lab, Machine
+from tests.lab.scenarios.installation import (
     GO_ON,
     TOLD,
     assert_nothing_is_installed,
@@ -29,7 +31,7 @@ from tests.lab.installation import (
     wait_for,
     while_apt_is_held,
 )
-from tests.lab.lab import Lab, Machine
+from tests.lab.standins import repositories
 
 UNITS = sorted(path.name for path in (cluster.PROJECT / "systemd").iterdir())
 # What a machine has of its own, and an image made of it must not have (see cloud-init clean).

@@ -7,11 +7,12 @@ from typing import Any
 
 from nodeagent.core import paths
 from nodeagent.spec.daemon_json_merge import DRIVER_MTU
-from tests.lab import cluster, pages
-from tests.lab.backups import wait_members
-from tests.lab.diagnosis import wait_healthy
-from tests.lab.lab import Lab, Machine
-from tests.lab.mtu import SIZE, carrying, fetched, set_mtu, wait_mtu
+from tests.lab.clusters import cluster
+from tests.lab.observers.diagnosis import wait_healthy
+from tests.lab.rig import pages
+from tests.lab.rig.lab import Lab, Machine
+from tests.lab.scenarios.backups import wait_members
+from tests.lab.scenarios.mtu import SIZE, carrying, fetched, set_mtu, wait_mtu
 
 
 def narrow(

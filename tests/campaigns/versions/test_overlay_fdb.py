@@ -12,17 +12,18 @@ import pytest
 from nodeagent.agent.features.overlay_fdb.timer import REPAIR_FDB
 from nodeagent.core import paths
 from nodeagent.core.versions import version_numbers
-from tests.lab import backups, cluster, sites
-from tests.lab.host import Waiting, wait_until
-from tests.lab.lab import Lab
-from tests.lab.overlay_fdb import MAX_WAIT_S, Pair, connect, endpoint, inspect, start_in
+from tests.lab.clusters import cluster, owners_machines
+from tests.lab.rig.host import Waiting, wait_until
+from tests.lab.rig.lab import Lab
+from tests.lab.scenarios import backups
+from tests.lab.scenarios.overlay_fdb import MAX_WAIT_S, Pair, connect, endpoint, inspect, start_in
 
 ADDRESSES = {"server1": "10.10.7.11", "worker1": "10.10.7.21"}
 
 
 @pytest.fixture(scope="module")
 def pair(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Pair]:
-    with sites.site(lab, tmp_path_factory.mktemp("owner")) as site:
+    with owners_machines.site(lab, tmp_path_factory.mktemp("owner")) as site:
         site.begin(ADDRESSES)
         server, worker = site["server1"], site["worker1"]
         server.sh("docker swarm update --dispatcher-heartbeat 2m")  # tasks outlive a short failure

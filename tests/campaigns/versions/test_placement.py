@@ -14,9 +14,10 @@ from nodeagent.machine.swarm.constraints import meets_constraints
 from nodeagent.machine.swarm.mounts import SharedStorage
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask
 from nodeagent.shared.disruption import local_data
-from tests.lab import cluster, images
-from tests.lab.host import Waiting, wait_until
-from tests.lab.lab import Lab, Machine
+from tests.lab.clusters import cluster
+from tests.lab.rig import images
+from tests.lab.rig.host import Waiting, wait_until
+from tests.lab.rig.lab import Lab, Machine
 
 HOSTNAMES = ("one", "Two.example.org", "three")
 CONSTRAINTS = (

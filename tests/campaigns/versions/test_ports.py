@@ -11,11 +11,13 @@ from pathlib import Path
 import pytest
 
 from nodeagent.core import paths
-from tests.lab import cluster, compose, images, repositories
-from tests.lab.diagnosis import wait_healthy
-from tests.lab.host import Waiting, wait_until
-from tests.lab.lab import GATEWAY, Lab, Machine
-from tests.lab.published import (
+from tests.lab.clusters import cluster
+from tests.lab.observers.diagnosis import wait_healthy
+from tests.lab.rig import images
+from tests.lab.rig.host import Waiting, wait_until
+from tests.lab.rig.lab import GATEWAY, Lab, Machine
+from tests.lab.scenarios import compose
+from tests.lab.scenarios.published_ports import (
     FRIEND,
     PORTS,
     PUBLIC,
@@ -32,6 +34,7 @@ from tests.lab.published import (
     strangers,
     wait_containers,
 )
+from tests.lab.standins import repositories
 
 ADDRESSES = {"server-p1": "10.10.21.11", "worker-p1": "10.10.21.21"}
 FIREWALLD = (

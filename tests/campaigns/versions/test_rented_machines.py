@@ -19,14 +19,16 @@ import pytest
 import yaml
 
 from nodeagent.core import paths
-from tests.lab import cluster, host, images, pages, repositories
-from tests.lab.account import let_in, make_laptop
-from tests.lab.backups import wait_said
-from tests.lab.diagnosis import wait_healthy
-from tests.lab.host import Waiting, wait_until
-from tests.lab.lab import BRIDGE, GATEWAY, Lab, Machine
-from tests.lab.laptop import Laptop
-from tests.lab.owners_pair import NFTABLES
+from tests.lab.clusters import cluster
+from tests.lab.clusters.owners_pair import NFTABLES
+from tests.lab.observers.diagnosis import wait_healthy
+from tests.lab.rig import host, images, pages
+from tests.lab.rig.host import Waiting, wait_until
+from tests.lab.rig.lab import BRIDGE, GATEWAY, Lab, Machine
+from tests.lab.scenarios.backups import wait_said
+from tests.lab.standins import repositories
+from tests.lab.standins.account import let_in, make_laptop
+from tests.lab.standins.laptop import Laptop
 
 README = pages.steps(cluster.PROJECT / "README.md", until="## In a checkout")
 [BOOTSTRAP] = [
@@ -34,7 +36,7 @@ README = pages.steps(cluster.PROJECT / "README.md", until="## In a checkout")
 ]
 ROUTERS = ("192.0.2.1", "198.51.100.1", "203.0.113.1", "198.18.0.1")
 ROUTER_V6 = "2001:db8::1"
-SCANNER = cluster.PROJECT / "tests/lab/scanner.py"
+SCANNER = cluster.PROJECT / "tests/lab/observers/scanner.py"
 CLUSTERS_PORTS = (2377, 4789, 7946, 8300, 8301, 8310)
 CLOSED = {f"tcp . {port}" for port in (2377, 7946, 8300, 8301, 8310)}
 CLOSED |= {f"udp . {port}" for port in (4789, 7946, 8301, 8310)}

@@ -9,18 +9,18 @@ from pathlib import Path
 
 import pytest
 
-from tests.lab import cluster
-from tests.lab.elections import undisturbed
-from tests.lab.host import Waiting, wait_until
-from tests.lab.lab import Lab, Machine
-from tests.lab.membership import wait_listed_ready
-from tests.lab.rolling import (
+from tests.lab.clusters import cluster
+from tests.lab.observers.elections import undisturbed
+from tests.lab.observers.membership import wait_listed_ready
+from tests.lab.rig.host import Waiting, wait_until
+from tests.lab.rig.lab import Lab, Machine
+from tests.lab.scenarios.rolling_restarts import (
     TWENTY,
     assert_one_at_a_time,
     set_spec,
     wait_applied,
 )
-from tests.lab.soak import Client, serve
+from tests.lab.scenarios.soak import Client, serve
 
 # A cluster in which every Engine is there: 26.1, 20.10.24, 28.5 and 20.10.5.
 MIXED = {

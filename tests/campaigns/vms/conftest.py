@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from tests.lab import host
-from tests.lab.droplet import Region
-from tests.lab.lab import Lab
+from tests.lab.rig import host
+from tests.lab.rig.droplet import Region
+from tests.lab.rig.lab import Lab
 
 
 @pytest.fixture(scope="module")

@@ -10,10 +10,11 @@ from typing import Any
 import pytest
 
 from nodeagent.core import paths
-from tests.lab import cluster, disk, images
-from tests.lab.droplet import Droplet, Region, wait_ready
-from tests.lab.host import Waiting
-from tests.lab.lab import Lab
+from tests.lab.clusters import cluster
+from tests.lab.rig import disk, images
+from tests.lab.rig.droplet import Droplet, Region, wait_ready
+from tests.lab.rig.host import Waiting
+from tests.lab.rig.lab import Lab
 
 ADDRESS = "10.10.0.61"
 

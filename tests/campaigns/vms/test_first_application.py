@@ -19,22 +19,17 @@ from pathlib import Path
 import pytest
 
 from nodeagent.core import paths
-from tests.lab import (
-    cluster,
-    images,
-    owners_account,
-    pages,
-    repositories,
-    standin_images,
-)
-from tests.lab.account import let_in, make_laptop
-from tests.lab.droplet import TIMEOUT_S, Droplet, Region
-from tests.lab.flavours import FLAVOURS
-from tests.lab.host import Waiting, wait_until
-from tests.lab.lab import BRIDGE, Lab, Machine
-from tests.lab.laptop import Laptop
-from tests.lab.owners_pair import NFTABLES
-from tests.lab.pages import NAMES, Command, File
+from tests.lab.clusters import cluster
+from tests.lab.clusters.owners_pair import NFTABLES
+from tests.lab.rig import images, pages
+from tests.lab.rig.droplet import TIMEOUT_S, Droplet, Region
+from tests.lab.rig.flavours import FLAVOURS
+from tests.lab.rig.host import Waiting, wait_until
+from tests.lab.rig.lab import BRIDGE, Lab, Machine
+from tests.lab.rig.pages import NAMES, Command, File
+from tests.lab.standins import owners_account, repositories, standin_images
+from tests.lab.standins.account import let_in, make_laptop
+from tests.lab.standins.laptop import Laptop
 
 README = pages.steps(cluster.PROJECT / "README.md", until="## In a checkout")
 QUICK_START = pages.steps(pages.DOCS / "digitalocean.md")

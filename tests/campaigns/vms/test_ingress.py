@@ -8,12 +8,13 @@ from typing import Any
 
 from nodeagent.core import paths
 from nodeagent.spec.spec import Role
-from tests.lab import cluster, images, pages
-from tests.lab.droplet import PUBLIC, Region, wait_ready
-from tests.lab.host import Waiting
-from tests.lab.lab import Lab
-from tests.lab.mtu import SIZE, carrying, fetched, has_mtu
-from tests.lab.owners_pair import NFTABLES
+from tests.lab.clusters import cluster
+from tests.lab.clusters.owners_pair import NFTABLES
+from tests.lab.rig import images, pages
+from tests.lab.rig.droplet import PUBLIC, Region, wait_ready
+from tests.lab.rig.host import Waiting
+from tests.lab.rig.lab import Lab
+from tests.lab.scenarios.mtu import SIZE, carrying, fetched, has_mtu
 
 #: A file of that size, and a page that says who has asked for it.
 SITE = (

@@ -10,12 +10,8 @@ from pathlib import Path
 import pytest
 
 from nodeagent.core import paths
-from tests.lab import (
-    cluster,
-    releases,
-    traffic,
-)
-from tests.lab.handmade import (
+from tests.lab.clusters import cluster
+from tests.lab.clusters.handmade_swarm import (
     WATCHER,
     Handmade,
     assert_healthy,
@@ -26,7 +22,9 @@ from tests.lab.handmade import (
     swarm_of,
     wait_swarm,
 )
-from tests.lab.lab import Lab
+from tests.lab.observers import traffic
+from tests.lab.rig import releases
+from tests.lab.rig.lab import Lab
 
 
 @pytest.fixture

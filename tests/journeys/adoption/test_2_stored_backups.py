@@ -7,11 +7,13 @@ import shutil
 from pathlib import Path
 
 from nodeagent.core import paths
-from tests.lab import backups, cluster, pages, sites
-from tests.lab.account import let_in, make_laptop
-from tests.lab.backups import KEPT, address_plan
-from tests.lab.lab import Lab
-from tests.lab.laptop import Laptop
+from tests.lab.clusters import cluster, owners_machines
+from tests.lab.rig import pages
+from tests.lab.rig.lab import Lab
+from tests.lab.scenarios import backups
+from tests.lab.scenarios.backups import KEPT, address_plan
+from tests.lab.standins.account import let_in, make_laptop
+from tests.lab.standins.laptop import Laptop
 
 
 def test_a_backup_of_each_format_by_bootstrap(lab: Lab, tmp_path: Path) -> None:
@@ -28,7 +30,7 @@ def test_a_backup_of_each_format_by_bootstrap(lab: Lab, tmp_path: Path) -> None:
     (tmp_path / "machines.txt").write_text("".join(f"{name} {at}\n" for name, at in new.items()))
     laptop = Laptop(lab, tmp_path)
     for backup in sorted(KEPT.glob("*.backup")):
-        with sites.site(lab, tmp_path) as site:
+        with owners_machines.site(lab, tmp_path) as site:
             for name, address in new.items():
                 site.machines[name] = lab.machine(name, address=address)
                 let_in(site[name], address.replace("10.10.", "192.0."), key)

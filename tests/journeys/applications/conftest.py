@@ -10,18 +10,13 @@ from typing import Any
 
 import pytest
 
-from tests.lab import (
-    cluster,
-    image_disk,
-    images,
-    mtu,
-    names,
-    published,
-    registry,
-    sites,
-)
-from tests.lab.lab import Lab, Machine
-from tests.lab.sites import Site
+from tests.lab.clusters import cluster, owners_machines
+from tests.lab.clusters.owners_machines import Site
+from tests.lab.observers import names
+from tests.lab.rig import images
+from tests.lab.rig.lab import Lab, Machine
+from tests.lab.scenarios import image_disk, mtu, published_ports
+from tests.lab.standins import registry
 
 #: https://docs.aws.amazon.com/AWSEC2/latest/UserGuide/instancedata-add-user-data.html
 EC2_BYTES = 16 * 1024
@@ -58,13 +53,13 @@ def site(lab: Lab, authority: Path, tmp_path_factory: pytest.TempPathFactory) ->
     """The server has public addresses; the worker has a small disk, and an MTU of 1450."""
     lab.dns(a={names.OUTSIDE: [names.OUTSIDE_ADDRESS]})
     keys: dict[str, Any] = {"join": ["first"], "consul": {"image": registry.CONSUL}}
-    with sites.site(lab, tmp_path_factory.mktemp("owner"), **keys) as made:
+    with owners_machines.site(lab, tmp_path_factory.mktemp("owner"), **keys) as made:
         made.user_data(cluster.PAIR)
         server, worker = made.make(cluster.PAIR)
         for machine, size in ((server, 1500), (worker, 1450)):
             prepare(machine, authority)
             mtu.set_mtu(machine, size)
-        published.give_public_addresses(server)
+        published_ports.give_public_addresses(server)
         image_disk.attach_disk(worker)
         made.boot(made.all)
         mtu.wait_mtu(made.all, 1450)

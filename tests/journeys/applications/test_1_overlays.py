@@ -8,9 +8,9 @@ import pytest
 
 from nodeagent.agent.features.overlay_fdb.timer import REPAIR_FDB
 from nodeagent.spec.daemon_json_merge import DRIVER_MTU
-from tests.lab import backups, overlay_fdb
-from tests.lab.lab import Lab, Machine
-from tests.lab.mtu import SIZE, carrying, fetched
+from tests.lab.rig.lab import Lab, Machine
+from tests.lab.scenarios import backups, overlay_fdb
+from tests.lab.scenarios.mtu import SIZE, carrying, fetched
 
 
 def test_a_large_answer_crosses_a_network_with_a_small_mtu(

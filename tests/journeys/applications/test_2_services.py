@@ -10,10 +10,11 @@ from typing import Any
 import pytest
 
 from nodeagent.core import paths
-from tests.lab import cluster, compose
-from tests.lab.discovery import SERVER, SETTLE_S, passing, remove, start, wait_listed
-from tests.lab.host import wait_until
-from tests.lab.lab import Machine
+from tests.lab.clusters import cluster
+from tests.lab.observers.discovery import SERVER, SETTLE_S, passing, remove, start, wait_listed
+from tests.lab.rig.host import wait_until
+from tests.lab.rig.lab import Machine
+from tests.lab.scenarios import compose
 
 
 @pytest.fixture(autouse=True)

@@ -7,13 +7,11 @@ from collections.abc import Iterator
 import pytest
 
 from nodeagent.agent.steps.node import dns
-from tests.lab import (
-    cluster,
-    names,
-    pages,
-)
-from tests.lab.host import wait_until
-from tests.lab.lab import Lab, Machine
+from tests.lab.clusters import cluster
+from tests.lab.observers import names
+from tests.lab.rig import pages
+from tests.lab.rig.host import wait_until
+from tests.lab.rig.lab import Lab, Machine
 
 CLIENT, GONE = "10.10.0.98", "10.10.0.96"
 

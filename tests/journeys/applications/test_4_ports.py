@@ -8,10 +8,20 @@ from pathlib import Path
 import pytest
 import yaml
 
-from tests.lab import cluster, pages, published
-from tests.lab.host import wait_until
-from tests.lab.lab import GATEWAY, Lab, Machine
-from tests.lab.published import FRIEND, PUBLIC, V4, as_the_page_says, fetches, scan, wait_scan
+from tests.lab.clusters import cluster
+from tests.lab.rig import pages
+from tests.lab.rig.host import wait_until
+from tests.lab.rig.lab import GATEWAY, Lab, Machine
+from tests.lab.scenarios import published_ports
+from tests.lab.scenarios.published_ports import (
+    FRIEND,
+    PUBLIC,
+    V4,
+    as_the_page_says,
+    fetches,
+    scan,
+    wait_scan,
+)
 
 #: The two public ones, and one each of a bridge, an overlay, UDP and a service.
 PORTS = (80, 443, 8001, 8009, 8012, 8016)
@@ -21,8 +31,8 @@ PORTS = (80, 443, 8001, 8009, 8012, 8016)
 def node(lab: Lab, pair: list[Machine]) -> Iterator[Machine]:
     """The server, with containers that publish ports."""
     server = pair[0]
-    with published.strangers(lab):
-        published.publish(server, PORTS)
+    with published_ports.strangers(lab):
+        published_ports.publish(server, PORTS)
         yield server
     server.sh("docker service rm s8016; docker ps -aq | xargs -r docker rm --force", check=False)
 
@@ -45,13 +55,13 @@ def test_they_stay_closed_through_a_flush_and_a_boot_without_the_agent(
     as_the_page_says(node)
     node.sh("systemctl disable --now nodeagent")
     try:
-        with published.only_public_answer(lab, tmp_path):
+        with published_ports.only_public_answer(lab, tmp_path):
             node.sh("iptables -P FORWARD ACCEPT; iptables -F; iptables -t nat -F; ip6tables -F")
             assert scan(lab) <= PUBLIC
             node.sh("systemctl restart docker", timeout_s=120)
-            published.wait_containers(node, len(PORTS))
+            published_ports.wait_containers(node, len(PORTS))
             node.reboot(180)
-            published.wait_containers(node, len(PORTS))
+            published_ports.wait_containers(node, len(PORTS))
     finally:
         node.sh("systemctl enable --now nodeagent", timeout_s=60)
 
@@ -63,7 +73,7 @@ def test_the_clusters_own_ports_answer_only_its_nodes(
     open_ports = {f"{node.address} {port}/tcp" for port in ports.split(",")}
     wait_until(lambda: open_ports <= scan(lab, ports, at=node.address), 30, "them to be open")
     section = yaml.safe_load(pages.printed("ports.md", "cluster: closed"))
-    published.give(node, section, "answer only its nodes")
+    published_ports.give(node, section, "answer only its nodes")
     assert scan(lab, ports, at=node.address) == set()
     worker.run("bash", "-c", f": </dev/tcp/{node.address}/2377", timeout_s=10)
     cluster.wait_ready([node, worker])
@@ -71,7 +81,7 @@ def test_the_clusters_own_ports_answer_only_its_nodes(
 
 def test_without_the_key_all_is_reverted(lab: Lab, node: Machine) -> None:
     as_the_page_says(node)
-    published.give(node, {}, "published ports are open to all")
+    published_ports.give(node, {}, "published ports are open to all")
     assert "nodeagent" not in node.sh("nft list tables")
     assert node.sh("find /etc /run -name '*nodeagent-ports*' -o -path '*nodeagent/ports*'") == ""
     wait_until(lambda: f"{V4} 8001/tcp" in scan(lab), 90, "a port to answer")

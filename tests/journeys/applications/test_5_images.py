@@ -4,13 +4,11 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from tests.lab import (
-    cluster,
-    image_disk,
-    images,
-    registry,
-)
-from tests.lab.lab import Machine
+from tests.lab.clusters import cluster
+from tests.lab.rig import images
+from tests.lab.rig.lab import Machine
+from tests.lab.scenarios import image_disk
+from tests.lab.standins import registry
 
 
 def test_an_old_version_goes_and_the_one_for_a_rollback_stays(

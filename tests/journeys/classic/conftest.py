@@ -7,15 +7,12 @@ from collections.abc import Iterator
 import pytest
 import yaml
 
-from tests.lab import (
-    cluster,
-    pages,
-    repositories,
-    sites,
-)
-from tests.lab.classic_cluster import classic_file
-from tests.lab.lab import Lab
-from tests.lab.sites import Site
+from tests.lab.clusters import cluster, owners_machines
+from tests.lab.clusters.classic_cluster import classic_file
+from tests.lab.clusters.owners_machines import Site
+from tests.lab.rig import pages
+from tests.lab.rig.lab import Lab
+from tests.lab.standins import repositories
 
 
 @pytest.fixture(scope="package")
@@ -29,7 +26,7 @@ def site(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
     source = repositories.publish(
         lab, directory, repositories.POINT_RELEASE, "1.1", name=repositories.CONTAINERD
     )
-    with sites.site(lab, directory, "classic", **keys) as made:
+    with owners_machines.site(lab, directory, "classic", **keys) as made:
         made.user_data(cluster.PAIR)
         server, worker = made.make(cluster.PAIR)
         repositories.use(server, directory, source, name=repositories.CONTAINERD)

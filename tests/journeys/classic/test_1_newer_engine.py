@@ -9,15 +9,11 @@ import pytest
 import yaml
 
 from nodeagent.core import paths
-from tests.lab import cluster
-from tests.lab.classic_cluster import (
-    classic_file,
-    kv,
-    wait_blocked,
-)
-from tests.lab.flavours import FLAVOURS
-from tests.lab.host import run
-from tests.lab.lab import Lab, Machine
+from tests.lab.clusters import cluster
+from tests.lab.clusters.classic_cluster import classic_file, kv, wait_blocked
+from tests.lab.rig.flavours import FLAVOURS
+from tests.lab.rig.host import run
+from tests.lab.rig.lab import Lab, Machine
 
 
 @pytest.fixture

@@ -8,14 +8,8 @@ from pathlib import Path
 from nodeagent.core import paths
 from nodeagent.machine.pki.keys_and_certificates import LocalPki
 from nodeagent.spec import cluster_secrets
-from tests.lab import (
-    classic_cluster,
-    cluster,
-    compose,
-    pages,
-    repositories,
-)
-from tests.lab.classic_cluster import (
+from tests.lab.clusters import classic_cluster, cluster
+from tests.lab.clusters.classic_cluster import (
     IS_REAL,
     STARTS,
     info,
@@ -24,11 +18,14 @@ from tests.lab.classic_cluster import (
     run_both,
     servers,
 )
-from tests.lab.discovery import passing, wait_listed
-from tests.lab.host import Waiting, wait_until
-from tests.lab.lab import Machine
-from tests.lab.sites import Site
-from tests.lab.units import engine_pid
+from tests.lab.clusters.owners_machines import Site
+from tests.lab.observers.discovery import passing, wait_listed
+from tests.lab.observers.units import engine_pid
+from tests.lab.rig import pages
+from tests.lab.rig.host import Waiting, wait_until
+from tests.lab.rig.lab import Machine
+from tests.lab.scenarios import compose
+from tests.lab.standins import repositories
 
 
 def test_the_manager_has_both_nodes_and_is_found_by_its_srv_record(

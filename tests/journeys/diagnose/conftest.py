@@ -6,15 +6,12 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.lab import (
-    cluster,
-    sites,
-)
-from tests.lab.diagnosis import wait_healthy
-from tests.lab.fault_table import ADDRESSES
-from tests.lab.lab import Lab
-from tests.lab.looks import Looks, looking
-from tests.lab.sites import Site
+from tests.lab.clusters import cluster, owners_machines
+from tests.lab.clusters.owners_machines import Site
+from tests.lab.faults.fault_table import ADDRESSES
+from tests.lab.observers.diagnosis import wait_healthy
+from tests.lab.observers.repeated_diagnosis import Looks, looking
+from tests.lab.rig.lab import Lab
 
 
 @pytest.fixture(scope="package")
@@ -27,7 +24,7 @@ def first_looks() -> list[Looks]:
 def site(
     lab: Lab, first_looks: list[Looks], tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Site]:
-    with sites.site(lab, tmp_path_factory.mktemp("owner")) as made:
+    with owners_machines.site(lab, tmp_path_factory.mktemp("owner")) as made:
         made.user_data(ADDRESSES)
         with looking(made.make(ADDRESSES)) as looks:
             made.boot(made.all)

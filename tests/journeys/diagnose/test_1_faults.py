@@ -4,15 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from tests.lab import (
-    cluster,
-    trial_table,
-    trials,
-)
-from tests.lab.diagnosis import wait_healthy
-from tests.lab.fault_table import BY_NAME, IN_THE_GATE, assert_named_and_repair
-from tests.lab.lab import Machine
-from tests.lab.looks import Looks
+from tests.lab.clusters import cluster
+from tests.lab.faults import trial_table, trials
+from tests.lab.faults.fault_table import BY_NAME, IN_THE_GATE, assert_named_and_repair
+from tests.lab.observers.diagnosis import wait_healthy
+from tests.lab.observers.repeated_diagnosis import Looks
+from tests.lab.rig.lab import Machine
 
 
 @pytest.mark.usefixtures("site")

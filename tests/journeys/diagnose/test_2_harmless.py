@@ -11,13 +11,11 @@ from typing import Any
 import pytest
 
 from nodeagent.core import paths
-from tests.lab import (
-    cluster,
-    host,
-)
-from tests.lab.diagnosis import paused, record_baseline
-from tests.lab.lab import Machine
-from tests.lab.units import engine_pid
+from tests.lab.clusters import cluster
+from tests.lab.observers.diagnosis import paused, record_baseline
+from tests.lab.observers.units import engine_pid
+from tests.lab.rig import host
+from tests.lab.rig.lab import Machine
 
 UNITS = f"{paths.AGENT_UNIT} docker.socket {paths.ENGINE_UNIT} {paths.CONSUL_UNIT}"
 

@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 from nodeagent.core import paths
-from tests.lab import (
-    backups,
-    cluster,
-)
-from tests.lab.diagnosis import wait_healthy
-from tests.lab.fault_table import BY_NAME
-from tests.lab.host import Waiting, wait_until
-from tests.lab.lab import Machine
+from tests.lab.clusters import cluster
+from tests.lab.faults.fault_table import BY_NAME
+from tests.lab.observers.diagnosis import wait_healthy
+from tests.lab.rig.host import Waiting, wait_until
+from tests.lab.rig.lab import Machine
+from tests.lab.scenarios import backups
 
 
 def test_a_node_that_does_not_get_on_names_the_cause_by_itself(worker: Machine) -> None:

@@ -7,14 +7,14 @@ import json
 import pytest
 
 from nodeagent.core import paths
-from tests.lab.breaking_changes import (
+from tests.lab.faults.breaking_changes import (
     BREAKING_CHANGES,
     IN_THE_GATE,
     assert_named_and_reverted,
     furnish,
 )
-from tests.lab.diagnosis import record_baseline, wait_healthy
-from tests.lab.lab import Machine
+from tests.lab.observers.diagnosis import record_baseline, wait_healthy
+from tests.lab.rig.lab import Machine
 
 
 @pytest.fixture(scope="module", autouse=True)

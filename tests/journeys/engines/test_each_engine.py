@@ -12,17 +12,15 @@ import pytest
 from nodeagent.agent.main_loop import IDLE_INTERVAL_S
 from nodeagent.core import paths
 from nodeagent.core.errors import Exit
-from tests.lab import (
-    cluster,
-    images,
-    tried,
-)
-from tests.lab.classic_cluster import STARTS
-from tests.lab.discovery import SERVER, wait_listed
-from tests.lab.flavours import FLAVOURS
-from tests.lab.host import wait_until
-from tests.lab.lab import Lab, Machine
-from tests.lab.network_db import NETWORK_DB, break_network_db
+from tests.lab.bench import tried_versions
+from tests.lab.clusters import cluster
+from tests.lab.clusters.classic_cluster import STARTS
+from tests.lab.observers.discovery import SERVER, wait_listed
+from tests.lab.rig import images
+from tests.lab.rig.flavours import FLAVOURS
+from tests.lab.rig.host import wait_until
+from tests.lab.rig.lab import Lab, Machine
+from tests.lab.scenarios.network_db import NETWORK_DB, break_network_db
 
 SYSTEM_DOCKER = f"docker -H unix://{paths.SYSTEM_ENGINE_SOCKET}"
 
@@ -115,7 +113,7 @@ def test_after_a_reboot_its_engine_starts_once(machine: Machine) -> None:
     machine.reboot()
     cluster.wait_ready([machine])
     assert int(machine.sh(STARTS)) == 1, "the options are there already"
-    tried.note(machine)
+    tried_versions.note(machine)
 
 
 def apply_options(machine: Machine, options: str) -> str:

@@ -6,12 +6,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.lab import (
-    cluster,
-    sites,
-)
-from tests.lab.lab import Lab
-from tests.lab.sites import Site
+from tests.lab.clusters import cluster, owners_machines
+from tests.lab.clusters.owners_machines import Site
+from tests.lab.rig.lab import Lab
 
 SRV = "_consul._tcp.names.lab"
 
@@ -20,6 +17,6 @@ SRV = "_consul._tcp.names.lab"
 def site(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
     hosts = {f"{name}.lab": [address] for name, address in cluster.SERVERS.items()}
     lab.dns(a=hosts, srv={SRV: [(name, 8301) for name in hosts]})
-    with sites.site(lab, tmp_path_factory.mktemp("owner"), join=[SRV]) as made:
+    with owners_machines.site(lab, tmp_path_factory.mktemp("owner"), join=[SRV]) as made:
         made.begin({**cluster.SERVERS, **cluster.WORKERS})
         yield made

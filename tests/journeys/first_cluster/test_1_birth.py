@@ -5,11 +5,11 @@ from __future__ import annotations
 import json
 
 from nodeagent.core import paths
-from tests.lab import cluster
-from tests.lab.host import Waiting, wait_until
-from tests.lab.lab import Machine
-from tests.lab.membership import assert_one_swarm
-from tests.lab.units import restarts_of
+from tests.lab.clusters import cluster
+from tests.lab.observers.membership import assert_one_swarm
+from tests.lab.observers.units import restarts_of
+from tests.lab.rig.host import Waiting, wait_until
+from tests.lab.rig.lab import Machine
 
 # A static busybox cannot use glibc's resolver; its nslookup has one of its own.
 FETCH_BY_NAME = """

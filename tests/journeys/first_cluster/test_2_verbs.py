@@ -18,13 +18,11 @@ from nodeagent.machine.terminal.screen import (
     ENTER_ALTERNATE_SCREEN,
     LEAVE_ALTERNATE_SCREEN,
 )
-from tests.lab import (
-    cluster,
-    pages,
-)
-from tests.lab.host import Waiting, wait_until
-from tests.lab.lab import Machine
-from tests.lab.units import engine_pid
+from tests.lab.clusters import cluster
+from tests.lab.observers.units import engine_pid
+from tests.lab.rig import pages
+from tests.lab.rig.host import Waiting, wait_until
+from tests.lab.rig.lab import Machine
 from tests.unit.agent.operations.test_system_containers_as_compose import read_by_compose
 from tests.unit.agent.reporting.test_metrics import promtool, samples
 

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from tests.lab import cluster
-from tests.lab.host import Waiting, wait_until
-from tests.lab.lab import Machine
-from tests.lab.membership import assert_one_swarm, wait_listed_ready
-from tests.lab.units import engine_pid, restarts_of
+from tests.lab.clusters import cluster
+from tests.lab.observers.membership import assert_one_swarm, wait_listed_ready
+from tests.lab.observers.units import engine_pid, restarts_of
+from tests.lab.rig.host import Waiting, wait_until
+from tests.lab.rig.lab import Machine
 
 
 def test_an_engine_restart_leaves_consul_alone(four: list[Machine]) -> None:

@@ -11,10 +11,12 @@ from typing import Any
 import pytest
 
 from nodeagent.core import paths
-from tests.lab import cluster, host, metadata, repositories
-from tests.lab.lab import Lab, Machine
-from tests.lab.membership import assert_one_swarm
-from tests.lab.packed import pack, verify
+from tests.lab.clusters import cluster
+from tests.lab.observers.membership import assert_one_swarm
+from tests.lab.rig import host, metadata
+from tests.lab.rig.lab import Lab, Machine
+from tests.lab.rig.packer_provisioning import pack, verify
+from tests.lab.standins import repositories
 
 ADDRESSES = cluster.PAIR
 

@@ -9,8 +9,10 @@ import pytest
 
 from nodeagent import __version__
 from nodeagent.core import paths
-from tests.lab import cluster, images
-from tests.lab.installation import (
+from tests.lab.clusters import cluster
+from tests.lab.rig import images
+from tests.lab.rig.lab import Lab, Machine
+from tests.lab.scenarios.installation import (
     GO_ON,
     TOLD,
     assert_nothing_is_installed,
@@ -21,7 +23,6 @@ from tests.lab.installation import (
     wait_for,
     while_apt_is_held,
 )
-from tests.lab.lab import Lab, Machine
 
 
 @pytest.fixture(scope="module")

@@ -9,9 +9,10 @@ import pytest
 
 from nodeagent.core import paths
 from nodeagent.core.errors import Exit
-from tests.lab import cluster, images
-from tests.lab.host import Waiting, wait_until
-from tests.lab.lab import Lab, Machine
+from tests.lab.clusters import cluster
+from tests.lab.rig import images
+from tests.lab.rig.host import Waiting, wait_until
+from tests.lab.rig.lab import Lab, Machine
 
 GOOD = """\
 cluster: alone

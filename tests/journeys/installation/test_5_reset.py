@@ -11,10 +11,10 @@ import pytest
 from nodeagent.core import paths
 from nodeagent.core.errors import Exit
 from nodeagent.spec.cluster_secrets import dump
-from tests.lab import cluster
-from tests.lab.classic_cluster import classic_file
-from tests.lab.flavours import FLAVOURS
-from tests.lab.lab import Lab, Machine
+from tests.lab.clusters import cluster
+from tests.lab.clusters.classic_cluster import classic_file
+from tests.lab.rig.flavours import FLAVOURS
+from tests.lab.rig.lab import Lab, Machine
 
 # As no program would write it: an owner's own hand.
 OWNERS = (

@@ -10,13 +10,15 @@ from dataclasses import dataclass, field
 import pytest
 
 from nodeagent.core.errors import Exit
-from tests.lab import cluster, images, releases, repositories
-from tests.lab.account import let_in, make_laptop
-from tests.lab.flavours import FLAVOURS
-from tests.lab.lab import BRIDGE, Lab, Machine
-from tests.lab.laptop import Laptop
-from tests.lab.owners_pair import NFTABLES
-from tests.lab.units import engine_pid
+from tests.lab.clusters import cluster
+from tests.lab.clusters.owners_pair import NFTABLES
+from tests.lab.observers.units import engine_pid
+from tests.lab.rig import images, releases
+from tests.lab.rig.flavours import FLAVOURS
+from tests.lab.rig.lab import BRIDGE, Lab, Machine
+from tests.lab.standins import repositories
+from tests.lab.standins.account import let_in, make_laptop
+from tests.lab.standins.laptop import Laptop
 
 ADDRESSES = {"alder": "192.0.2.11", "birch": "192.0.2.21", "cedar": "192.0.2.22"}
 INVENTORY = """\

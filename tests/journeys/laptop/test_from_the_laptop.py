@@ -12,10 +12,12 @@ import yaml
 
 from nodeagent.core import paths
 from tests.journeys.laptop.conftest import ADDRESSES, DATA_ROOT, OWNERS_SETTINGS, Owner
-from tests.lab import cluster, images, releases, traffic
-from tests.lab.host import wait_until
-from tests.lab.lab import Lab, Machine
-from tests.lab.units import engine_pid
+from tests.lab.clusters import cluster
+from tests.lab.observers import traffic
+from tests.lab.observers.units import engine_pid
+from tests.lab.rig import images, releases
+from tests.lab.rig.host import wait_until
+from tests.lab.rig.lab import Lab, Machine
 
 PUSH = "nodeagent push demo"
 OPTIONS = "  options:\n"  # of the Engine, in cluster.yaml

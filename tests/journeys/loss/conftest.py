@@ -8,20 +8,17 @@ from typing import Any
 import pytest
 
 from tests.journeys.loss import servers_name
-from tests.lab import (
-    backups,
-    cluster,
-    sites,
-)
-from tests.lab.lab import Lab
-from tests.lab.sites import Site
+from tests.lab.clusters import cluster, owners_machines
+from tests.lab.clusters.owners_machines import Site
+from tests.lab.rig.lab import Lab
+from tests.lab.scenarios import backups
 
 
 @pytest.fixture(scope="package")
 def site(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
     addresses = {**cluster.SERVERS, **cluster.WORKERS}
     keys: dict[str, Any] = {"join": [servers_name.NAME], "backups": {"every": "never"}}
-    with sites.site(lab, tmp_path_factory.mktemp("owner"), **keys) as made:
+    with owners_machines.site(lab, tmp_path_factory.mktemp("owner"), **keys) as made:
         made.user_data(addresses)
         made.make(addresses)
         servers_name.publish(made)

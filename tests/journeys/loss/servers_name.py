@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.lab.sites import Site
+from tests.lab.clusters.owners_machines import Site
 
 NAME = "servers.lab"
 

@@ -5,10 +5,12 @@ from __future__ import annotations
 import re
 
 from nodeagent.core import paths
-from tests.lab import backups, cluster, pages
-from tests.lab.backups import ask_for, listed, opened, wait_on_all_nodes, wait_said
-from tests.lab.host import Waiting, wait_until
-from tests.lab.sites import Site
+from tests.lab.clusters import cluster
+from tests.lab.clusters.owners_machines import Site
+from tests.lab.rig import pages
+from tests.lab.rig.host import Waiting, wait_until
+from tests.lab.scenarios import backups
+from tests.lab.scenarios.backups import ask_for, listed, opened, wait_on_all_nodes, wait_said
 
 
 def test_they_are_taken_and_copied_by_themselves(site: Site) -> None:

@@ -5,16 +5,14 @@ from __future__ import annotations
 import time
 
 from nodeagent.core import paths
-from tests.lab import (
-    backups,
-    cluster,
-)
-from tests.lab.diagnosis import wait_healthy
-from tests.lab.host import wait_until
-from tests.lab.looks import looking
-from tests.lab.membership import assert_one_swarm, wait_listed_ready
-from tests.lab.partitions import assert_partition_heals, leader, wait_led_by
-from tests.lab.sites import Site
+from tests.lab.clusters import cluster
+from tests.lab.clusters.owners_machines import Site
+from tests.lab.observers.diagnosis import wait_healthy
+from tests.lab.observers.membership import assert_one_swarm, wait_listed_ready
+from tests.lab.observers.repeated_diagnosis import looking
+from tests.lab.rig.host import wait_until
+from tests.lab.scenarios import backups
+from tests.lab.scenarios.partitions import assert_partition_heals, leader, wait_led_by
 
 
 def test_the_leader_is_cut_off_and_let_back(site: Site) -> None:
@@ -52,7 +50,7 @@ def test_an_agent_that_is_killed_after_each_change_goes_on(site: Site) -> None:
     worker = site["worker1"]
     units = f"{paths.AGENT_UNIT} {paths.CONSUL_UNIT} {paths.METADATA_BLOCK_UNIT}"
     worker.sh(f"systemctl stop {units}; rm {paths.CONSUL_CONFIG}", timeout_s=60)
-    cluster.drive(worker, "/srv/driver")
+    cluster.drive(worker, "/srv/dying_agent")
     since = f"@{time.time():.0f}"
     try:
         worker.sh("touch /run/driver/mortal; systemctl start --no-block nodeagent")

@@ -7,13 +7,11 @@ import re
 from typing import Any
 
 from tests.journeys.loss import servers_name
-from tests.lab import (
-    cluster,
-)
-from tests.lab.host import LabError, Waiting, wait_until
-from tests.lab.lab import Machine
-from tests.lab.membership import assert_one_swarm, wait_listed_ready
-from tests.lab.sites import Site
+from tests.lab.clusters import cluster
+from tests.lab.clusters.owners_machines import Site
+from tests.lab.observers.membership import assert_one_swarm, wait_listed_ready
+from tests.lab.rig.host import LabError, Waiting, wait_until
+from tests.lab.rig.lab import Machine
 
 NETWORK = "/etc/systemd/network/10-host0.network"
 

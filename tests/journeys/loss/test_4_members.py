@@ -7,21 +7,19 @@ from nodeagent.core.errors import Exit
 from nodeagent.machine.pki.keys_and_certificates import LocalPki
 from nodeagent.spec import cluster_secrets
 from tests.journeys.loss import servers_name
-from tests.lab import (
-    backups,
-    cluster,
-)
-from tests.lab.host import LabError, Waiting, wait_until
-from tests.lab.lab import Machine
-from tests.lab.membership import (
+from tests.lab.clusters import cluster
+from tests.lab.clusters.owners_machines import Site
+from tests.lab.observers.membership import (
     alone_in_the_swarm,
     assert_has_left,
     assert_one_swarm,
     no_trace,
     voters,
 )
-from tests.lab.sites import Site
-from tests.lab.units import invocation
+from tests.lab.observers.units import invocation
+from tests.lab.rig.host import LabError, Waiting, wait_until
+from tests.lab.rig.lab import Machine
+from tests.lab.scenarios import backups
 
 
 def wait_servers(server: Machine, count: int) -> None:

@@ -6,14 +6,12 @@ import pytest
 
 from nodeagent.core.errors import Exit
 from tests.journeys.loss import servers_name
-from tests.lab import (
-    backups,
-    cluster,
-)
-from tests.lab.host import wait_until
-from tests.lab.membership import no_trace, traces, voters
-from tests.lab.recovery import printed_command, recover, type_in
-from tests.lab.sites import Site
+from tests.lab.clusters import cluster
+from tests.lab.clusters.owners_machines import Site
+from tests.lab.observers.membership import no_trace, traces, voters
+from tests.lab.rig.host import wait_until
+from tests.lab.scenarios import backups
+from tests.lab.scenarios.recovery import printed_command, recover, type_in
 
 
 def test_recover_refuses_while_there_is_a_quorum(site: Site) -> None:

@@ -6,15 +6,11 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.lab import (
-    cluster,
-    images,
-    registry,
-    repositories,
-    sites,
-)
-from tests.lab.lab import Lab
-from tests.lab.sites import Site
+from tests.lab.clusters import cluster, owners_machines
+from tests.lab.clusters.owners_machines import Site
+from tests.lab.rig import images
+from tests.lab.rig.lab import Lab
+from tests.lab.standins import registry, repositories
 
 IN_ZONE = "[Manager]\nDefaultEnvironment=TZ="
 ALL_SOURCES = 'Unattended-Upgrade::Origins-Pattern { "origin=*"; };\n'
@@ -30,7 +26,7 @@ def site(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
     )
     with (
         registry.started(lab, tmp_path_factory.mktemp("registry"), is_open=True) as authority,
-        sites.site(lab, directory, consul={"image": registry.CONSUL}) as made,
+        owners_machines.site(lab, directory, consul={"image": registry.CONSUL}) as made,
     ):
         registry.push(lab, images.consul_archive(), registry.CONSUL)
         made.user_data(cluster.PAIR)

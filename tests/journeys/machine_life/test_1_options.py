@@ -12,11 +12,11 @@ import yaml
 
 from nodeagent.core import paths
 from nodeagent.core.errors import Exit
-from tests.lab import cluster
-from tests.lab.host import Waiting, wait_until
-from tests.lab.lab import GATEWAY, Lab, Machine
-from tests.lab.pages import printed
-from tests.lab.units import engine_pid
+from tests.lab.clusters import cluster
+from tests.lab.observers.units import engine_pid
+from tests.lab.rig.host import Waiting, wait_until
+from tests.lab.rig.lab import GATEWAY, Lab, Machine
+from tests.lab.rig.pages import printed
 
 SPEC, OPTIONS = str(paths.SPEC), str(paths.DAEMON_JSON)
 

@@ -8,9 +8,9 @@ from collections.abc import Iterator
 import pytest
 
 from nodeagent.core import paths
-from tests.lab import cluster
-from tests.lab.host import Waiting, wait_until
-from tests.lab.lab import Machine
+from tests.lab.clusters import cluster
+from tests.lab.rig.host import Waiting, wait_until
+from tests.lab.rig.lab import Machine
 
 OPTIONS = str(paths.DAEMON_JSON)
 

@@ -6,16 +6,14 @@ import json
 import shutil
 
 from nodeagent.core import paths
-from tests.lab import (
-    cluster,
-    data_disks,
-)
-from tests.lab.clones import clone
-from tests.lab.host import Waiting, wait_until
-from tests.lab.lab import Lab, Machine
-from tests.lab.membership import assert_has_left, assert_one_swarm, no_trace
-from tests.lab.sites import Site
-from tests.lab.units import engine_pid
+from tests.lab.clusters import cluster
+from tests.lab.clusters.owners_machines import Site
+from tests.lab.observers.membership import assert_has_left, assert_one_swarm, no_trace
+from tests.lab.observers.units import engine_pid
+from tests.lab.rig import data_disks
+from tests.lab.rig.clones import clone
+from tests.lab.rig.host import Waiting, wait_until
+from tests.lab.rig.lab import Lab, Machine
 
 CLONE = {"worker2": "10.10.0.22"}
 NODE_ID = paths.CONSUL_DATA / "node-id"

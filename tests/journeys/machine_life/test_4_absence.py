@@ -12,15 +12,13 @@ import pytest
 
 from nodeagent.core import paths
 from nodeagent.laptop.user_data import cloud_config
-from tests.lab import (
-    backups,
-    cluster,
-)
-from tests.lab.host import Waiting, wait_until
-from tests.lab.lab import Machine
-from tests.lab.membership import no_trace
-from tests.lab.pages import printed
-from tests.lab.recovery import printed_command, type_in
+from tests.lab.clusters import cluster
+from tests.lab.observers.membership import no_trace
+from tests.lab.rig.host import Waiting, wait_until
+from tests.lab.rig.lab import Machine
+from tests.lab.rig.pages import printed
+from tests.lab.scenarios import backups
+from tests.lab.scenarios.recovery import printed_command, type_in
 
 ASK_FOR_TOKEN = "; (rm [^,]*), and it asks for another"
 

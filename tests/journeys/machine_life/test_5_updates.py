@@ -11,17 +11,15 @@ import yaml
 
 from nodeagent.core import paths
 from nodeagent.core.errors import Exit
-from tests.lab import (
-    cluster,
-    images,
-    registry,
-)
-from tests.lab.flavours import flavour
-from tests.lab.host import Waiting, wait_until
-from tests.lab.lab import Lab, Machine
-from tests.lab.pages import printed
-from tests.lab.repositories import LIBRARY
-from tests.lab.updates import update_slot, version, wait_due, wait_slot_released
+from tests.lab.clusters import cluster
+from tests.lab.observers.updates import update_slot, version, wait_due, wait_slot_released
+from tests.lab.rig import images
+from tests.lab.rig.flavours import flavour
+from tests.lab.rig.host import Waiting, wait_until
+from tests.lab.rig.lab import Lab, Machine
+from tests.lab.rig.pages import printed
+from tests.lab.standins import registry
+from tests.lab.standins.repositories import LIBRARY
 
 
 def set_updates(machines: list[Machine], updates: dict[str, Any] | None) -> None:

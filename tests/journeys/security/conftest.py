@@ -6,18 +6,15 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.lab import (
-    cluster,
-    sites,
-)
-from tests.lab.lab import Lab, Machine
-from tests.lab.sites import Site
-from tests.lab.stolen_keys import Loot, search_worker
+from tests.lab.clusters import cluster, owners_machines
+from tests.lab.clusters.owners_machines import Site
+from tests.lab.rig.lab import Lab, Machine
+from tests.lab.scenarios.stolen_keys import Loot, search_worker
 
 
 @pytest.fixture(scope="package")
 def site(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
-    with sites.site(lab, tmp_path_factory.mktemp("owner")) as made:
+    with owners_machines.site(lab, tmp_path_factory.mktemp("owner")) as made:
         made.begin({**cluster.SERVERS, **cluster.WORKERS})
         yield made
 

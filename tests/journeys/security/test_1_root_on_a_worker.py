@@ -14,7 +14,7 @@ from pathlib import Path
 
 from nodeagent.core.errors import Secret
 from nodeagent.spec import cluster_secrets
-from tests.lab.intruder import (
+from tests.lab.observers.secret_searches import (
     MANAGER_TOKEN,
     PREFIX,
     STRANGER,
@@ -32,8 +32,8 @@ from tests.lab.intruder import (
     servers_secrets,
     store,
 )
-from tests.lab.lab import Machine
-from tests.lab.stolen_keys import Loot, catalogued
+from tests.lab.rig.lab import Machine
+from tests.lab.scenarios.stolen_keys import Loot, catalogued
 
 
 def kv_reads(key: str) -> list[Call]:

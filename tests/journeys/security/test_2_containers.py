@@ -7,14 +7,10 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.lab import cluster
-from tests.lab.host import Waiting, wait_until
-from tests.lab.intruder import (
-    MANAGER_TOKEN,
-    PREFIX,
-    ask,
-)
-from tests.lab.lab import METADATA_ADDRESS, Machine
+from tests.lab.clusters import cluster
+from tests.lab.observers.secret_searches import MANAGER_TOKEN, PREFIX, ask
+from tests.lab.rig.host import Waiting, wait_until
+from tests.lab.rig.lab import METADATA_ADDRESS, Machine
 
 NETWORKS = {"bridge": "", "attacked": "bridge", "attacked-wide": "overlay --attachable"}
 REFUSED = "Connection refused"

@@ -25,9 +25,9 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from nodeagent.machine.pki.keys_and_certificates import LocalPki
-from tests.lab import cluster, host
-from tests.lab.host import LabError, Waiting, wait_until
-from tests.lab.intruder import (
+from tests.lab.clusters import cluster
+from tests.lab.observers.listeners import LISTENERS, listeners
+from tests.lab.observers.secret_searches import (
     CONFIG,
     PREFIX,
     STRANGER,
@@ -39,9 +39,10 @@ from tests.lab.intruder import (
     store,
     stranger,
 )
-from tests.lab.lab import Lab, Machine
-from tests.lab.listeners import LISTENERS, listeners
-from tests.lab.stolen_keys import Loot, consuls_words, wait_said
+from tests.lab.rig import host
+from tests.lab.rig.host import LabError, Waiting, wait_until
+from tests.lab.rig.lab import Lab, Machine
+from tests.lab.scenarios.stolen_keys import Loot, consuls_words, wait_said
 
 SIGNERS: tuple[Call, ...] = (
     ("GET", "connect/ca/roots", None),

@@ -13,8 +13,8 @@ import pytest
 
 from nodeagent.core import paths
 from nodeagent.core.errors import Exit
-from tests.lab import cluster
-from tests.lab.intruder import (
+from tests.lab.clusters import cluster
+from tests.lab.observers.secret_searches import (
     collect,
     disk,
     gather,
@@ -23,7 +23,7 @@ from tests.lab.intruder import (
     servers_secrets,
     workers_secrets,
 )
-from tests.lab.lab import Machine
+from tests.lab.rig.lab import Machine
 
 #: Where secrets may be, and on which machines each path has some; all are root's, for root alone.
 ON_ALL_NODES = {

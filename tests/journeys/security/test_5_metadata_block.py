@@ -10,10 +10,11 @@ import pytest
 from nodeagent.agent.main_loop import IDLE_INTERVAL_S
 from nodeagent.core import paths
 from nodeagent.core.paths import METADATA_BLOCK_UNIT
-from tests.lab import cluster, metadata
-from tests.lab.host import Waiting, wait_until
-from tests.lab.lab import BRIDGE, METADATA_ADDRESS, Lab, Machine
-from tests.lab.metadata_block import ANSWER, ASK
+from tests.lab.clusters import cluster
+from tests.lab.observers.metadata_block import ANSWER, ASK
+from tests.lab.rig import metadata
+from tests.lab.rig.host import Waiting, wait_until
+from tests.lab.rig.lab import BRIDGE, METADATA_ADDRESS, Lab, Machine
 
 URL = f"http://{METADATA_ADDRESS}/"
 # At once, by the kernel's word to the sender (EHOSTUNREACH); after a drop it would be a time-out.

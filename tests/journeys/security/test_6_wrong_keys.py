@@ -11,11 +11,11 @@ import pytest
 from nodeagent.core import paths
 from nodeagent.machine.pki.keys_and_certificates import LocalPki
 from nodeagent.spec import cluster_secrets, spec
-from tests.lab import cluster
-from tests.lab.elections import undisturbed
-from tests.lab.host import Waiting, wait_until
-from tests.lab.intruder import KEYRING, SECRETS
-from tests.lab.lab import Lab, Machine
+from tests.lab.clusters import cluster
+from tests.lab.observers.elections import undisturbed
+from tests.lab.observers.secret_searches import KEYRING, SECRETS
+from tests.lab.rig.host import Waiting, wait_until
+from tests.lab.rig.lab import Lab, Machine
 
 NODE_TOKEN = "/var/lib/nodeagent/node-token.json"
 PKI = LocalPki()

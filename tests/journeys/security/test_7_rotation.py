@@ -6,17 +6,11 @@ import json
 from typing import Any
 
 from nodeagent.core import paths
-from tests.lab import (
-    cluster,
-)
-from tests.lab.elections import (
-    ask,
-    token,
-    undisturbed,
-)
-from tests.lab.host import Waiting, wait_until
-from tests.lab.intruder import KEYRING, SECRETS
-from tests.lab.lab import Machine
+from tests.lab.clusters import cluster
+from tests.lab.observers.elections import ask, token, undisturbed
+from tests.lab.observers.secret_searches import KEYRING, SECRETS
+from tests.lab.rig.host import Waiting, wait_until
+from tests.lab.rig.lab import Machine
 
 NODE_PEM = "/var/lib/nodeagent/consul/config/node.pem"
 

@@ -8,16 +8,12 @@ from typing import Any
 import pytest
 
 from nodeagent import __version__
-from tests.lab import (
-    cluster,
-    metadata,
-    releases,
-    repositories,
-    sites,
-)
-from tests.lab.drains import CLIENT, Serving
-from tests.lab.lab import Lab
-from tests.lab.sites import Site
+from tests.lab.clusters import cluster, owners_machines
+from tests.lab.clusters.owners_machines import Site
+from tests.lab.rig import metadata, releases
+from tests.lab.rig.lab import Lab
+from tests.lab.scenarios.drains import CLIENT, Serving
+from tests.lab.standins import repositories
 
 REPLICAS = {"one": 1, "four": 4}
 
@@ -33,7 +29,7 @@ def site(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
         "updates": {"window": "never", "packages": ["security", "nodeagent"]},
         "backups": {"every": "never"},
     }
-    with sites.site(lab, directory, **keys) as made:
+    with owners_machines.site(lab, directory, **keys) as made:
         made.release = releases.of(releases.THIRD, releases.BEFORE_THIS_TREE)
         made.user_data(addresses)
         for machine in made.make(addresses):

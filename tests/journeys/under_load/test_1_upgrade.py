@@ -9,20 +9,23 @@ from pathlib import Path
 import pytest
 
 from nodeagent import __version__
-from tests.lab import (
-    releases,
+from tests.lab.clusters.owners_machines import Site
+from tests.lab.observers.discovery import passing, wait_listed
+from tests.lab.observers.elections import undisturbed
+from tests.lab.observers.membership import assert_one_swarm, wait_listed_ready
+from tests.lab.observers.repeated_diagnosis import looking
+from tests.lab.observers.units import engine_pid
+from tests.lab.observers.updates import wait_due
+from tests.lab.rig import releases
+from tests.lab.rig.lab import Lab, Machine
+from tests.lab.scenarios.release_updates import MAX_ROLLOUT_S, install_by_the_line, wait_one_build
+from tests.lab.scenarios.rolling_restarts import (
+    TWENTY,
+    assert_one_at_a_time,
+    set_spec,
+    wait_applied,
 )
-from tests.lab.discovery import passing, wait_listed
-from tests.lab.elections import undisturbed
-from tests.lab.lab import Lab, Machine
-from tests.lab.looks import looking
-from tests.lab.membership import assert_one_swarm, wait_listed_ready
-from tests.lab.release_updates import MAX_ROLLOUT_S, install_by_the_line, wait_one_build
-from tests.lab.rolling import TWENTY, assert_one_at_a_time, set_spec, wait_applied
-from tests.lab.sites import Site
-from tests.lab.soak import PORT, PUBLISHED, Client, serve
-from tests.lab.units import engine_pid
-from tests.lab.updates import wait_due
+from tests.lab.scenarios.soak import PORT, PUBLISHED, Client, serve
 
 
 @pytest.fixture(scope="module")

@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 from nodeagent.core import paths
-from tests.lab import (
-    backups,
-    cluster,
-    metadata,
-    repositories,
-    traffic,
-)
-from tests.lab.drains import Serving, come_back, no_request_lost
-from tests.lab.host import Waiting, wait_until
-from tests.lab.lab import Lab
-from tests.lab.updates import wait_due, wait_updated
+from tests.lab.clusters import cluster
+from tests.lab.observers import traffic
+from tests.lab.observers.updates import wait_due, wait_updated
+from tests.lab.rig import metadata
+from tests.lab.rig.host import Waiting, wait_until
+from tests.lab.rig.lab import Lab
+from tests.lab.scenarios import backups
+from tests.lab.scenarios.drains import Serving, come_back, no_request_lost
+from tests.lab.standins import repositories
 
 
 def test_a_drain_moves_only_that_nodes_tasks_and_leaves_the_service_as_it_was(

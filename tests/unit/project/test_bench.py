@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.lab.measured import Table, markdown, merged
+from tests.lab.bench.measurements import Table, markdown, merged
 
 
 def test_a_part_that_is_measured_again_leaves_the_rest_as_it_was() -> None:

@@ -20,7 +20,7 @@ from markdown_it.token import Token
 
 from nodeagent import cli
 from nodeagent.spec import spec
-from tests.lab import pages
+from tests.lab.rig import pages
 from tools import reference
 
 PROJECT = Path(__file__).parents[3]

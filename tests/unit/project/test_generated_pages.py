@@ -4,19 +4,20 @@ from __future__ import annotations
 
 import json
 
-from tests.lab import damage_table, measured, tried
+from tests.lab.bench import measurements, tried_versions
+from tests.lab.faults import damage_table
 
 
 def test_tested_versions_are_those_of_the_json() -> None:
-    results = json.loads(tried.RESULTS.read_text("utf-8"))
-    assert tried.PAGE.read_text("utf-8") == tried.page(results)
+    results = json.loads(tried_versions.RESULTS.read_text("utf-8"))
+    assert tried_versions.PAGE.read_text("utf-8") == tried_versions.page(results)
 
 
 def test_a_new_benchmark_keeps_the_figures_of_campaigns() -> None:
     heading = "## Measured by campaigns"
-    figures = measured.DOCUMENT.read_text("utf-8").partition(heading)[2]
+    figures = measurements.DOCUMENT.read_text("utf-8").partition(heading)[2]
     assert figures
-    assert measured.markdown({}).partition(heading)[2] == figures
+    assert measurements.markdown({}).partition(heading)[2] == figures
 
 
 def test_the_table_of_faults_is_explained_as_its_generator_does() -> None:

@@ -14,7 +14,7 @@ from nodeagent.agent.steps.swarm import native_or_classic, saved_labels
 from nodeagent.laptop.directory.cluster_directory import FILES_WITH_KEYS
 from nodeagent.machine.model import RESERVED_SERVICE_NAMES
 from nodeagent.shared.records import kv_keys, swarm_record
-from tests.lab.listeners import LISTENERS, ON_ALL_NODES
+from tests.lab.observers.listeners import LISTENERS, ON_ALL_NODES
 from tests.unit.fakes import make_spec
 from tests.unit.simulation.consul_access import is_allowed
 

@@ -18,8 +18,8 @@ from typing import Any
 
 import pytest
 
-from tests.lab import host
-from tests.lab.pages import DOCS
+from tests.lab.rig import host
+from tests.lab.rig.pages import DOCS
 
 pytestmark = pytest.mark.full
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import psutil
 
-from tests.lab import cluster
+from tests.lab.clusters import cluster
 
 CONFTEST = """
 from tests import time_limits

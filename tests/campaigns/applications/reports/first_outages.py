@@ -15,7 +15,7 @@ from tests.campaigns.applications.reports.first_scripts import (
     stack,
     worker_is,
 )
-from tests.lab.trials import Trial, server, worker
+from tests.lab.faults.trials import Trial, server, worker
 
 RESTART = "systemctl reset-failed docker.service docker.socket; systemctl restart docker"
 WORKERS_LINK = "$(ip -o address show to $WORKER_ADDRESS | awk '{print $2}')"

@@ -6,7 +6,7 @@ import json
 from collections.abc import Mapping
 from typing import Any
 
-from tests.lab.trials import Role, Script, server, worker
+from tests.lab.faults.trials import Role, Script, server, worker
 
 SERVE = "echo ok > /tmp/index.html; exec httpd -f -p 8080 -h /tmp"
 PAUSE = "nodeagent pause a trial"

@@ -14,7 +14,7 @@ from tests.campaigns.applications.reports.first_scripts import (
     task,
     update_is,
 )
-from tests.lab.trials import Script, Trial, server, worker
+from tests.lab.faults.trials import Script, Trial, server, worker
 
 ABSENT = r"not (exist|found|there|on)|missing|lacks|no such|has no|absent|moved|gone"
 ASK_ITSELF = "wget -q -O /dev/null http://127.0.0.1:8080/"

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from textwrap import dedent
 
-from tests.lab.trials import Script, Trial, server, worker
+from tests.lab.faults.trials import Script, Trial, server, worker
 
 CREATE = (
     "docker service create --detach --no-resolve-image --endpoint-mode dnsrr --stop-grace-period 1s"

@@ -8,7 +8,7 @@ from nodeagent.core.errors import RefusedError, SpecError, UsageError
 from nodeagent.laptop.user_data import cloud_config
 from nodeagent.machine.model import Interface
 from nodeagent.spec.address import cluster_address
-from tests.lab.cluster import PROJECT
+from tests.lab.clusters.cluster import PROJECT
 from tests.unit.laptop.remotes import LIST, Remote, Rig, a_machine, no_machines, rig, spec_of
 
 CLOSED = {"cluster": "closed"}

@@ -18,7 +18,7 @@ from nodeagent.shared.records.backup_records import FormerNode, RestoreRecord
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.spec import cluster_secrets, spec
 from nodeagent.spec.spec import Agent, Ports, Restore, Role
-from tests.lab.host import Waiting, wait_until
+from tests.lab.rig.host import Waiting, wait_until
 from tests.unit.clusters.native import converge, ready_cluster
 from tests.unit.fakes import PKI, Machine, World, make_spec
 

@@ -1,0 +1,1 @@
+"""Measurements: `make bench`, `make tried`, and those that campaigns record."""

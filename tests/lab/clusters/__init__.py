@@ -1,0 +1,1 @@
+"""The clusters and sets of machines on which tests begin."""

@@ -1,0 +1,1 @@
+"""Ways to ask running machines about their state, and to wait until it changes."""

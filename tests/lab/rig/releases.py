@@ -1,0 +1,122 @@
+"""Releases of nodeagent: those of other commits on machines, and this tree's wheel on a laptop."""
+
+from __future__ import annotations
+
+import importlib.metadata
+import os
+import platform
+import re
+import shutil
+import subprocess
+import sys
+import tempfile
+from collections.abc import Mapping
+from pathlib import Path
+
+from nodeagent.machine.release import builder as release_builder
+from tests.lab.clusters import cluster
+from tests.lab.rig import images
+from tests.lab.rig.host import LabError, Waiting, run, wait_until
+from tests.lab.rig.lab import Lab, Machine
+from tools import build_release
+
+#: The first release; what its nodes have stored opens in every later one.
+FIRST = "0d1c726f479168ed5e78b2aaa662a5005eb7d91f"
+#: The second, the first that updates clusters and has containers in Consul.
+SECOND = "eb0d09aaeb518b691b7d0eaa4dd4836455c52b43"
+#: The third, 0.2.0.
+THIRD = "3b6f613289423273b21e2bf9fe993b1dfc8d7ea5"
+#: Nodes update themselves only to a higher version, and this tree may still have the third's. So
+#: the third is built with this number where its nodes are to do that.
+BEFORE_THIS_TREE = "0.1.99"
+DOWNLOADED_WHEELS = build_release.CACHE / release_builder.WHEELS  # by `make dist`
+PRINT_BUILT_FILE = """
+import platform
+from nodeagent.commands.arguments.release_argument import release_finder
+print(release_finder(None)(platform.machine()))
+"""
+
+
+def of(commit: str, version: str = "") -> Path:
+    """The self-contained file of a commit, built by that commit's own script.
+
+    With `version`, it says that it is this one. Raises `LabError` if this clone does not have the
+    commit.
+    """
+    git = ("git", "-C", str(cluster.PROJECT))
+    if subprocess.run([*git, "cat-file", "-e", f"{commit}^{{commit}}"], check=False).returncode:
+        raise LabError(f"no commit {commit[:7]} in this clone: git fetch --unshallow")
+    cluster.release()
+
+    def build(part: Path) -> None:
+        with tempfile.TemporaryDirectory() as scratch:
+            run("sh", "-c", f'{" ".join(git)} archive {commit} | tar -x -C "$0"', scratch)
+            if version:
+                about = Path(scratch, "nodeagent/__init__.py")
+                text = re.sub('__version__ = ".*"', f'__version__ = "{version}"', about.read_text())
+                about.write_text(text, "utf-8")
+                with Path(scratch, "CHANGELOG.md").open("a", encoding="utf-8") as changelog:
+                    changelog.write(f"\n## [{version}]\n")  # no release is made without that
+            # Its dependencies are those of today, and are not fetched again.
+            run("cp", "-a", cluster.PROJECT / "build", f"{scratch}/build", timeout_s=60)
+            command = (sys.executable, "tools/build_release.py", platform.machine())
+            own_package = {**os.environ, "PYTHONPATH": scratch}  # not this tree's
+            run(*command, cwd=Path(scratch), env=own_package, timeout_s=900)
+            (release,) = Path(scratch, "dist").glob("*.pyz")
+            run("cp", release, part)
+
+    kind = f"release-as-{version}" if version else f"release-{commit[:7]}"
+    return images.stored(kind, [commit, version, platform.machine()], build, ".pyz")
+
+
+def install_wheel(directory: Path) -> Path:
+    """Install this tree's wheel in a new virtual environment, and return its command `nodeagent`.
+
+    The environment starts without pip, as those of pipx and uv do.
+    """
+    (wheel,) = cluster.release().parent.glob("nodeagent-*.whl")
+    run(sys.executable, "-m", "venv", "--clear", "--without-pip", directory)
+    pip = [sys.executable, "-m", "pip", f"--python={directory}/bin/python"]
+    options = ["--quiet", "--disable-pip-version-check", "--no-compile"]
+    options += [f"--find-links={each}" for each in DOWNLOADED_WHEELS.iterdir()]
+    shiv = f"shiv=={importlib.metadata.version('shiv')}"  # another one would pack other bytes
+    run(*pip, "install", *options, wheel, shiv, timeout_s=600)
+    return directory / "bin/nodeagent"
+
+
+def warm_cache(command: Path, environment: Mapping[str, str]) -> None:
+    """Have an installation build its file for this processor, in `environment`'s XDG_CACHE_HOME.
+
+    The lab's laptop reaches no package index. Raises `LabError` unless the file is byte for byte
+    the one that `make dist` has built beside the wheel.
+    """
+    cache = Path(environment["XDG_CACHE_HOME"], "nodeagent")
+    shutil.copytree(DOWNLOADED_WHEELS, cache / release_builder.WHEELS, dirs_exist_ok=True)
+    python = (command.with_name("python"), "-I", "-c", PRINT_BUILT_FILE)
+    printed = run(*python, env={**os.environ, **environment}, timeout_s=600).stdout
+    file = Path(printed.splitlines()[-1])
+    if cluster.digest(file) != cluster.digest(cluster.release()):
+        raise LabError(f"{file} differs from {cluster.release()}")
+
+
+def source(lab: Lab, release: Path) -> dict[str, str]:
+    """The key `agent` of the cluster file of machines that get this release from the lab."""
+    return {"url": lab.serve(release), "sha256": cluster.digest(release)}
+
+
+def version_on(machine: Machine) -> str:
+    """The version of its command `nodeagent`, without the build."""
+    return machine.run("nodeagent", "--version").stdout.split()[1]
+
+
+def install(lab: Lab, machine: Machine, release: Path) -> None:
+    """Install a release as docs/upgrade.md says; returns when its agent has a ready node."""
+    pid = cluster.status(machine)["pid"]
+    url = lab.serve(release, "other.pyz")
+    machine.sh(f"curl -sSfo other.pyz {url}; python3 other.pyz install", timeout_s=120)
+
+    def is_replaced() -> bool | Waiting:
+        return cluster.status(machine).get("pid") != pid or Waiting("the former one is there")
+
+    wait_until(is_replaced, 60, f"{machine.name}'s other agent")
+    cluster.wait_ready([machine])

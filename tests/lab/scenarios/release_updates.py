@@ -1,0 +1,49 @@
+"""One server gets a release by hand, and the other nodes follow it."""
+
+from __future__ import annotations
+
+import json
+
+from nodeagent import __version__
+from nodeagent.core import paths
+from tests.lab.clusters import cluster
+from tests.lab.rig.host import Waiting, wait_until
+from tests.lab.rig.lab import Lab, Machine
+from tools.release_page import INSTALL_LINE
+
+MAX_ROLLOUT_S = 500  # for all nodes to have been updated
+
+
+def install_by_the_line(lab: Lab, node: Machine) -> None:
+    """As the release's notes say; root needs no sudo."""
+    program = cluster.release()
+    lab.serve(program)
+    lab.serve(program.with_name("install.sh"))
+    said = node.sh(f"release={lab.url}; {INSTALL_LINE.replace('sudo ', '')}", timeout_s=300)
+    assert said.startswith(f"nodeagent {__version__} is in /usr/local/bin, and this node has it")
+    assert node.sh(f"readlink {paths.COMMAND}") == str(paths.LAUNCHER)
+    assert node.sh("find /usr/local/bin -name '.*'") == ""
+    node.sh(said.rpartition(": ")[2], timeout_s=300)
+
+    def is_announced() -> bool:
+        return __version__ in cluster.consul_kv(node, "worker/updates")
+
+    wait_until(is_announced, 90, "the servers to tell all nodes of the release")
+
+
+def wait_one_build(nodes: list[Machine]) -> None:
+    """Return when all agents are of the second server's build, and the cluster lists them so."""
+    build = nodes[1].sh("nodeagent --version").rstrip(")").partition("(build ")[2]
+    assert len(build) == 8
+
+    def do_all_run_it() -> bool | Waiting:
+        builds = [cluster.status(machine).get("agent_build") for machine in nodes]
+        return set(builds) == {build} or Waiting(builds)
+
+    def are_all_listed_with_it() -> bool | Waiting:
+        listed = json.loads(nodes[0].sh("nodeagent status --cluster --json", check=False))["nodes"]
+        return {node["build"] for node in listed} == {build} or Waiting(listed)
+
+    wait_until(do_all_run_it, MAX_ROLLOUT_S, "all nodes to have the new release")
+    cluster.wait_ready(nodes)
+    wait_until(are_all_listed_with_it, 90, "all nodes to name the build")

@@ -1,0 +1,1 @@
+"""Stand-ins for what lies outside a cluster: a provider, registries, package sources, a laptop."""

@@ -1,0 +1,55 @@
+"""Where the owner of the machines types what a page says, outside the cluster's network."""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from tests.lab.rig.lab import Lab
+
+#: For one command. `bootstrap` of a virtual machine on a busy box takes longest.
+COMMAND_S = 1500
+
+
+@dataclass
+class Laptop:
+    """A shell in `home`, with the programs in its `bin`."""
+
+    lab: Lab
+    home: Path
+    environment: Mapping[str, str] = field(default_factory=dict)
+    typed_before: str = ""  # what sets the shell's variables
+
+    def type(self, text: str) -> str:
+        """Paste it into a shell; return what that printed, and at the end `exit CODE`."""
+        path = f"{self.home}/bin:{os.environ['PATH']}"
+        enter = ("nsenter", f"--net={self.lab.netns_path}", "--")
+        done = subprocess.run(
+            [*enter, "bash", "-c", self.typed_before + text],
+            env={**os.environ, **self.environment, "PATH": path, "COLUMNS": "80"},
+            cwd=self.home,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+            timeout=COMMAND_S,
+            check=False,
+        )
+        print(f"$ {text.strip()}\n{done.stdout}")
+        return f"{done.stdout}exit {done.returncode}"
+
+    def must(self, text: str) -> str:
+        """As `type`, for what must succeed."""
+        said = self.type(text)
+        assert said.endswith("exit 0"), said
+        return said
+
+    def assign(self, text: str) -> None:
+        """Type assignments to variables, and keep their values for all later commands."""
+        names = " ".join(re.findall(r"(?:^|\s)(\w+)=", text))
+        said = self.must(f"{text}\ndeclare -p {names}")
+        self.typed_before += "".join(re.findall(r"^declare .*\n", said, re.MULTILINE))
