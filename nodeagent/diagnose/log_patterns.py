@@ -14,27 +14,26 @@ import re
 import shlex
 from collections.abc import Iterable
 
-from nodeagent.core import paths
+from nodeagent.core import error_texts, paths
 from nodeagent.core.short_text import shorten
 from nodeagent.machine.docker import dockerd_command_line
 
 MAX_CAUSE_LENGTH = 110  # characters
 
-LogPattern = tuple[str, str]  # a regular expression, and the cause that it means
-
 CONTAINERD_SOCKET = "/run/containerd/containerd.sock"
 
 # For every daemon: the error strings of system calls, as Go programs log them.
-COMMON_PATTERNS: tuple[LogPattern, ...] = (
-    (r"no space left on device", "its disk is full"),
-    (r"(?i)read-only file system", "its disk cannot be written to"),
-    (r"(?i)too many open files", "it has run out of open files"),
-    (r"(?i)cannot allocate memory", "there was no memory left for it"),
+COMMON_PATTERNS = (
+    (f"(?i){error_texts.DISK_FULL}", "its disk is full"),
+    (f"(?i){error_texts.READ_ONLY}", "its disk cannot be written to"),
+    (f"(?i){error_texts.NO_OPEN_FILES}", "it has run out of open files"),
+    (f"(?i){error_texts.NO_MEMORY}", "there was no memory left for it"),
+    (f"(?i){error_texts.NO_PROCESSES}", "it has reached a limit on processes"),
     (r"listener for main endpoint: is a directory", f"{CONTAINERD_SOCKET} is a directory"),
     (r"(/\S+\.sock): is a directory", "{0} is a directory"),
 )
 # For dockerd, which includes the System Engine.
-ENGINE_PATTERNS: tuple[LogPattern, ...] = (
+ENGINE_PATTERNS = (
     (r"unable to configure the Docker daemon with file (\S+): (.*)", "{0}: {1}"),
     (r"(--[\w-]+[^\"]*incompatible with swarm mode)", "{0}"),
     (r"discovery service not supported", "its build has no Consul backend"),
@@ -56,7 +55,7 @@ ENGINE_PATTERNS: tuple[LogPattern, ...] = (
     (r"failed to start daemon: (.*?)\"?$", "{0}"),
 )
 # Crashes and fatal errors of any kind.
-FATAL_PATTERNS: tuple[LogPattern, ...] = (
+FATAL_PATTERNS = (
     *((pattern, "it crashed: {0}") for pattern in dockerd_command_line.CRASH_PATTERNS),
     (r'level=fatal msg="((?:[^"\\]|\\.)*)"', "{0}"),
     (r"^containerd: (.*)", "{0}"),

@@ -17,7 +17,7 @@ from dataclasses import replace
 
 from nodeagent.agent.steps.consul.consul_config import SYSTEM_DOCKER_COMMAND
 from nodeagent.agent.steps.swarm.report_lost_acl_tokens import NEW_TOKEN_COMMAND
-from nodeagent.core import paths
+from nodeagent.core import error_texts, paths
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.diagnose.agent.step_findings import (
     find_step,
@@ -85,16 +85,16 @@ class _DataFault:
 
 _DATA_FAULTS = (
     _DataFault(
-        "no space left on device",
+        f"(?i){error_texts.DISK_FULL}",
         "the disk is full",
         look=f"du -xh -d2 {paths.STATE} | sort -h | tail",
     ),
     _DataFault(
-        "read-only file system",
+        f"(?i){error_texts.READ_ONLY}",
         "its file system is read-only",
         look=f"findmnt -T {paths.CONSUL_DATA}",
     ),
-    _DataFault("[Ii]nput/output error", "the disk fails", look="dmesg --level=err,crit"),
+    _DataFault(f"(?i){error_texts.DISK_FAILED}", "the disk fails", look="dmesg --level=err,crit"),
     _DataFault(
         "permission denied|not permitted",
         "it has no permission to write",

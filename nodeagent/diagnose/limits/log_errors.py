@@ -10,7 +10,7 @@ import re
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from nodeagent.core import paths
+from nodeagent.core import error_texts, paths
 from nodeagent.core.errors import HostError
 from nodeagent.diagnose.collect import Context, UnitProperties
 from nodeagent.diagnose.engine.config_facts import data_root
@@ -29,14 +29,7 @@ DAEMONS = (
     paths.AGENT_UNIT,
 )
 JOURNAL_LINES = 200
-# Each error in LIMITS has one of these words. Looking for them takes far less than the patterns.
-KEYWORDS = (
-    *("temporarily", "eagain", "t fork", "os thread", "native thread", "new thread"),
-    *("open files", "descriptors", "emfile", "no space", "enospc", "inotify", "quota"),
-    *("allocate memory", "out of memory", "map failed", "max_map_count", "shared memory"),
-    *("requested address", "address not", "eaddrnotavail", "io_setup", "aio-max-nr"),
-    *("subnetted", "non-overlapping", "no available", "exchange full"),
-)
+KEYWORDS = sorted(error_texts.keywords(limit.error for limit in LIMITS.values() if limit.error))
 
 
 class LoggedError(NamedTuple):

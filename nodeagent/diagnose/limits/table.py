@@ -11,21 +11,21 @@ import math
 from dataclasses import field
 from typing import NamedTuple
 
+from nodeagent.core.error_texts import (
+    ADDRESS_NOT_AVAILABLE,
+    NO_KEYS,
+    NO_MEMORY,
+    NO_NAMESPACES,
+    NO_OPEN_FILES,
+    NO_PROCESSES,
+    NO_SPACE,
+)
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 
 NEAR_SHARE = 0.9  # of a limit: a lower use is not recorded, unless something was refused
 RECENT_S = 300.0  # an error or a kill that is older says nothing of now
 MIB = 1 << 20
 
-# The texts of errno(3), and what Go's runtime, libuv and the JVM write in their place.
-_EAGAIN = (
-    r"(fork|thread|clone|spawn).{0,80}(resource temporarily unavailable|EAGAIN)|can.?(no)?t fork"
-    r"|failed to create new OS thread|unable to create (new )?native thread|can't start new thread"
-)
-_EMFILE = r"too many open files|no file descriptors available|EMFILE"
-_ENOSPC = r"no space left on device|ENOSPC"
-_ENOMEM = r"cannot allocate memory|out of memory|map failed"
-_EDQUOT = r"key.{0,80}quota exceeded"
 # The Engine's libnetwork/ipamapi/contract.go (since 27) and network.go, and its endpoint.go.
 _NO_SUBNET = r"have been fully subnetted|non-overlapping IPv4 address pool"
 _NO_ADDRESS = r"no available (IPv4 )?addresses|exchange full"
@@ -44,49 +44,49 @@ class Limit(NamedTuple):
 
 
 def _namespaces(kind: str) -> Limit:
-    error = rf"(unshare|clone|namespace|fork/exec).{{0,120}}({_ENOSPC})"
-    return Limit(f"{kind} namespaces", f"user.max_{kind}_namespaces", error, 16384)
+    return Limit(f"{kind} namespaces", f"user.max_{kind}_namespaces", NO_NAMESPACES, 16384)
 
 
 NAMESPACES = ("net", "mnt", "pid", "ipc", "uts", "cgroup", "user")
 LIMITS = {
     # Of a unit, a slice or a container:
-    "tasks": Limit("processes and threads", "TasksMax", _EAGAIN, 512),
-    "open-files": Limit("open files", "LimitNOFILE", _EMFILE, 16384, 1048576),
+    "tasks": Limit("processes and threads", "TasksMax", NO_PROCESSES, 512),
+    "open-files": Limit("open files", "LimitNOFILE", NO_OPEN_FILES, 16384, 1048576),
     # A program may well use all its memory. It is the kill or the stall that does harm.
     "memory": Limit("memory", "MemoryMax", "", 128 * MIB, full_share=math.inf, is_bytes=True),
     "memory-high": Limit("memory", "MemoryHigh", "", 128 * MIB, full_share=1.01, is_bytes=True),
     # Of a file system:
-    "space": Limit("space", "", _ENOSPC, 64 * MIB, full_share=0.999, is_bytes=True),
-    "inodes": Limit("files", "", _ENOSPC, 16384, full_share=1.0),
+    "space": Limit("space", "", NO_SPACE, 64 * MIB, full_share=0.999, is_bytes=True),
+    "inodes": Limit("files", "", NO_SPACE, 16384, full_share=1.0),
     # PostgreSQL's src/backend/storage/ipc/dsm_impl.c. It frees the segment at once.
     "shm": Limit("space", "", "could not resize shared memory segment", 256 * MIB, is_bytes=True),
     # Of the kernel:
-    "threads": Limit("processes and threads", "kernel.threads-max", _EAGAIN),
-    "pids": Limit("process ids", "kernel.pid_max", _EAGAIN, 4194304, 4194304),
-    "files": Limit("open files", "fs.file-max", _EMFILE),
+    "threads": Limit("processes and threads", "kernel.threads-max", NO_PROCESSES),
+    "pids": Limit("process ids", "kernel.pid_max", NO_PROCESSES, 4194304, 4194304),
+    "files": Limit("open files", "fs.file-max", NO_OPEN_FILES),
     "inotify-instances": Limit(
-        "inotify instances", "fs.inotify.max_user_instances", f"{_EMFILE}|inotify.instance", 1024
+        "inotify instances",
+        "fs.inotify.max_user_instances",
+        f"{NO_OPEN_FILES}|inotify.instance",
+        1024,
     ),
     "inotify-watches": Limit(
-        "inotify watches", "fs.inotify.max_user_watches", f"{_ENOSPC}|inotify.watch", 524288
+        "inotify watches", "fs.inotify.max_user_watches", f"{NO_SPACE}|inotify.watch", 524288
     ),
     "conntrack": Limit("tracked connections", "net.netfilter.nf_conntrack_max", "", 262144),
     "neighbours": Limit("neighbour (ARP) entries", "net.ipv4.neigh.default.gc_thresh3", "", 8192),
     "neighbours6": Limit("IPv6 neighbour entries", "net.ipv6.neigh.default.gc_thresh3", "", 8192),
-    "ports": Limit(
-        "ephemeral ports",
-        "net.ipv4.ip_local_port_range",
-        "(cannot assign requested address|address not available|EADDRNOTAVAIL)",
-    ),
-    "root-keys": Limit("keyring keys", "kernel.keys.root_maxkeys", _EDQUOT, 1000000),
-    "root-key-bytes": Limit("keyring bytes", "kernel.keys.root_maxbytes", _EDQUOT, 25000000),
-    "keys": Limit("keyring keys", "kernel.keys.maxkeys", _EDQUOT, 20000),
-    "key-bytes": Limit("keyring bytes", "kernel.keys.maxbytes", _EDQUOT, 500000),
-    "mounts": Limit("mounts", "fs.mount-max", rf"mount.{{0,400}}({_ENOSPC})", 100000),
+    "ports": Limit("ephemeral ports", "net.ipv4.ip_local_port_range", ADDRESS_NOT_AVAILABLE),
+    "root-keys": Limit("keyring keys", "kernel.keys.root_maxkeys", NO_KEYS, 1000000),
+    "root-key-bytes": Limit("keyring bytes", "kernel.keys.root_maxbytes", NO_KEYS, 25000000),
+    "keys": Limit("keyring keys", "kernel.keys.maxkeys", NO_KEYS, 20000),
+    "key-bytes": Limit("keyring bytes", "kernel.keys.maxbytes", NO_KEYS, 500000),
+    "mounts": Limit("mounts", "fs.mount-max", "mount.{0,400}no space left on device", 100000),
     **{f"{kind}-namespaces": _namespaces(kind) for kind in NAMESPACES},
-    "maps": Limit("memory maps", "vm.max_map_count", f"{_ENOMEM}|max_map_count", 262144),
-    "ptys": Limit("pseudoterminals", "kernel.pty.max", _ENOSPC, 4096, 1048576),
+    "maps": Limit(
+        "memory maps", "vm.max_map_count", f"{NO_MEMORY}|map failed|max_map_count", 262144
+    ),
+    "ptys": Limit("pseudoterminals", "kernel.pty.max", NO_SPACE, 4096, 1048576),
     "aio": Limit("asynchronous I/O requests", "fs.aio-max-nr", "io_setup|aio-max-nr", 1048576),
     # Of the Engine:
     "subnets": Limit("subnets", "", _NO_SUBNET, full_share=1.0),

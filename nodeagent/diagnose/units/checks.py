@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from nodeagent.agent.steps.node.ensure_unit_and_image import unmask_command
-from nodeagent.core import paths
+from nodeagent.core import error_texts, paths
 from nodeagent.core.short_text import shorten
 from nodeagent.diagnose import log_patterns
 from nodeagent.diagnose.agent.step_findings import (
@@ -246,7 +246,7 @@ def _log_finding(facts: Facts, unit: Unit, name: str) -> Finding | None:
         cause=f"{name} does not run: {cause}",
         evidence=(line, *_owners_command(unit), _state_evidence(unit)),
         fix=(*remedy, _start_again_command(unit)),
-        look=("df -h",) if "no space left on device" in line else (),
+        look=("df -h",) if re.search(error_texts.NO_SPACE, line, re.IGNORECASE) else (),
     )
 
 

@@ -14,6 +14,7 @@ import shlex
 from collections.abc import Iterator
 from functools import partial
 
+from nodeagent.agent.features.service_failures.task_error_text import innermost_error
 from nodeagent.agent.steps.node.dns import ADDRESS
 from nodeagent.core import paths
 from nodeagent.core.short_text import shorten
@@ -99,7 +100,7 @@ def _container_problem(container: ContainerFacts) -> str:
     )
     is_a_server = bool(container["ports"])
     if container["error"] and (should_keep_running or is_a_server):
-        return f"does not start: {_shorten_error(container['error'])}"
+        return f"does not start: {innermost_error(container['error'])}"
     reason = f"exit status {container['exit_code']}"
     if container["is_killed"]:
         reason = "out of memory"
@@ -109,15 +110,6 @@ def _container_problem(container: ContainerFacts) -> str:
     if state == "exited" and (should_keep_running or (container["did_run"] and has_failed)):
         return f"ended at {format_time(container['ended_at'])}, and does not run: {reason}"
     return ""
-
-
-def _shorten_error(error: str) -> str:
-    """Return the end of an Engine's error, without ids: the cause comes after all its wrappers."""
-    text = re.sub(r" \(?[0-9a-f]{64}\)?", "", error)
-    if len(text) <= MAX_ERROR_LENGTH:
-        return text
-    end = text[-MAX_ERROR_LENGTH:]
-    return f"… {end.partition(': ')[2] or end.partition(' ')[2] or text.split()[-1]}"
 
 
 def _container_fix(container: ContainerFacts) -> tuple[str, ...]:

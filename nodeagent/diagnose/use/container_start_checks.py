@@ -8,7 +8,8 @@ from collections.abc import Iterator
 from dataclasses import replace
 from typing import NamedTuple
 
-from nodeagent.core import paths
+from nodeagent.agent.features.service_failures.task_error_text import innermost_error
+from nodeagent.core import error_texts, paths
 from nodeagent.diagnose.engine.helpers import REQUIRES_ENGINE, Commands, running_info
 from nodeagent.diagnose.use.active_probes import NO_RESULTS
 from nodeagent.diagnose.use.container_start_facts import (
@@ -25,7 +26,7 @@ READ_LOGS = f"journalctl -b -u {paths.ENGINE_UNIT} -u {CONTAINERD_UNIT} -n 30"
 CONSEQUENCES = ("use.containers", "use.tasks", "use.ports", "eng.containers")
 
 
-class KnownError(NamedTuple):
+class StartFault(NamedTuple):
     pattern: str
     reason: str
     look: str
@@ -34,50 +35,51 @@ class KnownError(NamedTuple):
 # The first that matches counts. The texts are those of errno(3), of moby's daemon/start.go,
 # daemon/apparmor_default.go, daemon/logger/factory.go and daemon/runtime_unix.go, and of runc's
 # libcontainer.
-KNOWN_ERRORS = (
-    KnownError(
+START_FAULTS = (
+    StartFault(
         r"logging driver|log driver|logging plugin",
         "the Engine's default log driver does not work",
         f"grep -A5 '\"log-' {paths.DAEMON_JSON}",
     ),
-    KnownError(r"apparmor", "its AppArmor profile cannot be loaded or applied", "aa-status"),
-    KnownError(
+    StartFault(r"apparmor", "its AppArmor profile cannot be loaded or applied", "aa-status"),
+    StartFault(
         r"seccomp",
         "its seccomp profile cannot be applied",
         "docker info --format '{{.SecurityOptions}}'",
     ),
-    KnownError(
-        r"session key|keyring",
+    StartFault(
+        f"{error_texts.NO_KEYS}|session key|keyring",
         "the kernel's quota of keys is used up",
         "cat /proc/key-users /proc/sys/kernel/keys/root_maxkeys",
     ),
-    KnownError(
-        r"no space left|quota exceeded",
+    StartFault(
+        error_texts.DISK_FULL,
         "a disk is full, or a limit on mounts, namespaces or cgroups is reached",
         "df -h --output=target,pcent,ipcent",
     ),
-    KnownError(
-        r"too many open files|temporarily unavailable|cannot allocate memory|pthread_create",
+    StartFault(
+        f"{error_texts.NO_OPEN_FILES}|{error_texts.NO_PROCESSES}|{error_texts.NO_MEMORY}"
+        "|temporarily unavailable",
         "a limit on open files, processes or memory is reached",
         f"systemctl status {paths.ENGINE_UNIT} {CONTAINERD_UNIT}",
     ),
-    KnownError(
+    StartFault(
         r"cgroup|\.slice|\.scope",
         "its cgroup cannot be set up",
         "findmnt -t cgroup,cgroup2",
     ),
-    KnownError(
+    StartFault(
         r"unknown or invalid runtime",
         "the Engine does not know its default runtime",
         f"grep -A5 runtime {paths.DAEMON_JSON}",
     ),
-    KnownError(
+    StartFault(
         r"overlay|snapshot|btrfs|zfs|/vfs/|layerdb",
         "the storage driver cannot set up its file system",
         "dmesg --level=err,warn | tail",
     ),
-    KnownError(r"read-only file system", "a file system is read-only", "findmnt -O ro"),
-    KnownError(
+    StartFault(error_texts.READ_ONLY, "a file system is read-only", "findmnt -O ro"),
+    StartFault(
         r"containerd\.sock|code = Unavailable",
         "the Engine does not reach containerd",
         f"systemctl status {CONTAINERD_UNIT}",
@@ -113,7 +115,8 @@ def _check_start(facts: Facts) -> Iterator[Finding]:
         )
     else:
         return
-    engine_error = (f"the Engine says: {_without_ids(start['error'])}",) if start["error"] else ()
+    error = innermost_error(start["error"])
+    engine_error = (f"the Engine says: {error}",) if error else ()
     yield replace(finding, evidence=(*finding.evidence, *engine_error), explains=CONSEQUENCES)
 
 
@@ -147,7 +150,7 @@ def _engine_error_finding(facts: Facts, error: str, status: int) -> Finding:
             cause=f"{NO_START}: AppArmor is on, and apparmor_parser is missing",
             fix=("apt-get install --reinstall --yes apparmor",),
         )
-    for known in KNOWN_ERRORS:
+    for known in START_FAULTS:
         if re.search(known.pattern, error, re.IGNORECASE):
             return failure(
                 cause=f"{NO_START}: {known.reason}",
@@ -159,12 +162,7 @@ def _engine_error_finding(facts: Facts, error: str, status: int) -> Finding:
     is_refused = status in (403, 404) or "invalid reference format" in error
     if is_refused or _PROBE_UNSUITABLE.search(error):
         return note(cause="whether containers start is not known: the test container is refused")
-    last_words = " ".join(_without_ids(error).removesuffix(": unknown").split()[-25:])
-    return failure(cause=f"{NO_START}: {last_words}", look=(READ_LOGS,))
-
-
-def _without_ids(error: str) -> str:
-    return " ".join(re.sub(r"[0-9a-f]{64}", "ID", error).split())
+    return failure(cause=f"{NO_START}: {innermost_error(error)}", look=(READ_LOGS,))
 
 
 CHECKS = (

@@ -11,12 +11,14 @@ import contextlib
 import http.client
 import logging
 import os
+import re
 import time
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from nodeagent.core import error_texts
 from nodeagent.core.errors import HostError, NoAnswer
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.json_text import nested_object
@@ -35,7 +37,6 @@ QUIET_S = 10.0  # the Engine lists a container only some time after it has creat
 REMOVAL_RETRY_S = 600.0  # for an image that the Engine has refused to remove
 TASK_LABEL = "com.docker.swarm.task.id"
 
-_NO_SPACE = "no space left on device"
 _PID_FILE = "run/docker.pid"
 # Exists while dockerd runs its own containerd: as a child, or in its own process with the feature
 # `embedded-containerd` (docs.docker.com/engine/daemon/embedded-containerd).
@@ -99,7 +100,7 @@ class DockerImages:
                     self._remove_name(name)
                 self._remove_name(image.id)
             except ApiError as error:
-                if _NO_SPACE in str(error):
+                if re.search(error_texts.NO_SPACE, str(error), re.IGNORECASE):
                     raise  # the Engine has dropped the name, and the next try needs no space
                 if error.status != http.client.NOT_FOUND:
                     log.warning("the image %s stays: %s", image.name, error)

@@ -1,7 +1,7 @@
 """Facts about running containers that do not reach a peer, the Docker socket or their own files.
 
 A recent log line is only a hint; what it names is then tried, or looked up in the Swarm's specs.
-The other files are imported only once a log has a word of trouble.
+The other files are imported only once a container has logged something.
 
 | file | contents |
 |---|---|
@@ -30,14 +30,6 @@ from nodeagent.diagnose.use.workloads_facts import read_containers
 RECENT_S = 120.0
 TAIL_LINES = 30
 MAX_REMOTE_LOGS = 10  # services
-# A log is examined only if it has one of these words, which takes far less than the patterns.
-KEYWORDS = (
-    *("refused", "timed out", "timeout", "timedout", "no route", "unreach", "resol", "no such"),
-    *("bad address", "not found", "notfound", "unknown", "not known", "eai_", "translate host"),
-    *("misbehaving", "gateway", "upstream", "502", "503", "504", "fail", "connect", "denied"),
-    *("swarm manager", "eacces", "enoent", "not permitted", "read-only", "wrongpass", "noauth"),
-    *("x509", "certificate", "no space", "open files", "memory", "locked", "too old", "writ"),
-)
 
 
 class Log(NamedTuple):
@@ -85,17 +77,12 @@ def _find_trouble(context: Context) -> list[Trouble]:
         for container, text in context.cached(read_log_tails)
         if container["state"] == "running" and not container["is_told_to_stop"]
     ]
-    logs = [log for log in (*logs, *_remote_logs(context)) if _has_keyword(log.text)]
+    logs = [log for log in (*logs, *_remote_logs(context)) if log.text]
     if not logs:
         return []
     from nodeagent.diagnose.services.connections.examine import examine_logs
 
     return examine_logs(context, logs)
-
-
-def _has_keyword(text: str) -> bool:
-    lowered = text.lower()
-    return any(word in lowered for word in KEYWORDS)
 
 
 def _remote_logs(context: Context) -> list[Log]:

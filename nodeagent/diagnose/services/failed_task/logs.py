@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from string import Template
 from typing import NamedTuple
 
+from nodeagent.core import error_texts
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.redaction import REDACTED, redact
 
@@ -123,7 +124,7 @@ _PATTERNS = (
     ),
     LogPattern(
         "log-address-not-local",
-        r"(?i)cannot assign requested address|EADDRNOTAVAIL|address not available",
+        f"(?i){error_texts.ADDRESS_NOT_AVAILABLE}",
         "it wants to use $subject, which the container does not have",
         _ADDRESS,
         "an address",
@@ -165,7 +166,7 @@ _PATTERNS = (
     ),
     LogPattern(
         "log-read-only",
-        r"(?i)read-only file system|EROFS",
+        f"(?i){error_texts.READ_ONLY}|EROFS",
         "it may not write $subject, which is read-only",
         _PATH,
         "a path",
@@ -188,7 +189,7 @@ _PATTERNS = (
     ),
     LogPattern(
         "log-no-space",
-        r"(?i)no space left on device|ENOSPC|disk quota exceeded",
+        f"(?i){error_texts.DISK_FULL}",
         "there is no space left for $subject",
         _PATH,
         "what it writes",
@@ -196,14 +197,14 @@ _PATTERNS = (
     ),
     LogPattern(
         "log-limit-reached",
-        r"(?i)too many open files|EMFILE|can(no|')t fork|fork: .*unavailable|pthread_create"
-        r"|(create|start) (new )?(native |OS )?thread|max_map_count|max file descriptors",
+        f"(?i){error_texts.NO_OPEN_FILES}|{error_texts.NO_PROCESSES}"
+        r"|(create|start) (new )?thread|max_map_count|max file descriptors",
         "it has reached a limit on open files, processes or memory maps",
         advice="the limit is one of the service's ulimits, its pids limit, or the node's",
     ),
     LogPattern(
         "log-out-of-memory",
-        r"(?i)out ?of ?memory|cannot allocate memory|MemoryError",
+        f"(?i){error_texts.NO_MEMORY}|OutOfMemory|MemoryError",
         "it has run out of memory",
         advice="the limit is the program's own, such as its heap size, or the service's",
     ),

@@ -11,6 +11,7 @@ import shlex
 from pathlib import PurePosixPath
 
 from nodeagent.agent.features.service_failures.task_error_text import excerpt
+from nodeagent.core import error_texts
 from nodeagent.core.json_text import nested_object
 from nodeagent.diagnose.services.explanation import Explanation
 from nodeagent.diagnose.services.failed_task.context import DIAGNOSE, KnownError, TaskContext
@@ -89,7 +90,8 @@ _MOUNT_ERRORS = (
     ),
     KnownError(
         "mount-target",
-        r'mounting "(?P<source>[^"]+)" to rootfs.* at "(?P<target>[^"]+)".*read-only file system',
+        r'mounting "(?P<source>[^"]+)" to rootfs.* at "(?P<target>[^"]+)".*'
+        + error_texts.READ_ONLY,
         "the mount point $target cannot be made on $node, because it lies in a read-only mount",
         "create it in the source of the outer mount, or mount it elsewhere",
         settings=_FILES,

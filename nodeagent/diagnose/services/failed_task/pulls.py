@@ -12,6 +12,7 @@ import re
 import shlex
 
 from nodeagent.agent.features.service_failures.task_error_text import innermost_error, printable
+from nodeagent.core import error_texts
 from nodeagent.diagnose.services.explanation import Explanation, on_server, update_command
 from nodeagent.diagnose.services.failed_task.context import (
     DIAGNOSE,
@@ -41,7 +42,7 @@ _MAY_NOT_EXIST = "repository does not exist"
 _TRANSFER_ERRORS = (
     KnownError(
         "pull-no-space",
-        r"no space left on device|disk quota exceeded",
+        f"(?i){error_texts.DISK_FULL}",
         "$node has no disk space left for the image $image",
         look=(DIAGNOSE, "docker system df"),
     ),

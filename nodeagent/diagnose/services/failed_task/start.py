@@ -6,6 +6,7 @@ daemon/pkg/oci/caps/, swarmkit's template/, containerd's runtime, and runc's lib
 
 from __future__ import annotations
 
+from nodeagent.core import error_texts
 from nodeagent.diagnose.services.failed_task.context import DIAGNOSE, PROGRAM_SETTINGS, KnownError
 
 _PROGRAM = r'exec: "(?P<program>[^\s"]+)'
@@ -16,38 +17,38 @@ _SHOW_LOG_DRIVERS = ("docker info -f '{{.LoggingDriver}} {{.Plugins.Log}}'", "do
 NODE_LIMITS = (
     KnownError(
         "node-limit-keys",
-        r"session key.*quota exceeded",
+        f"(?i){error_texts.NO_KEYS}",
         "$node has reached the kernel's limit on keys, of which each container takes one",
         look=(DIAGNOSE,),
     ),
     KnownError(
         "node-limit-namespaces",
-        r"(unshare|namespace|clone|fork/exec).*no space left on device",
+        f"(?i){error_texts.NO_NAMESPACES}",
         "$node has reached the kernel's limit on namespaces",
         look=(DIAGNOSE,),
     ),
     KnownError(
         "node-limit-space",
-        r"no space left on device|disk quota exceeded",
+        f"(?i){error_texts.DISK_FULL}",
         "$node has run out of disk space or inodes, or of a kernel resource with the same error",
         look=(DIAGNOSE,),
     ),
     KnownError(
         "node-limit-files",
-        r"too many open files",
+        f"(?i){error_texts.NO_OPEN_FILES}",
         "$node has reached a limit on open files or inotify instances",
         look=(DIAGNOSE,),
     ),
     KnownError(
         "node-limit-processes",
-        r"[Rr]esource temporarily unavailable|failed to create new OS thread",
+        f"(?i){error_texts.NO_PROCESSES}|resource temporarily unavailable",
         "a limit on processes is reached on $node",
         look=(DIAGNOSE,),
         settings=("Resources", "Ulimits"),
     ),
     KnownError(
         "node-limit-memory",
-        r"cannot allocate memory",
+        f"(?i){error_texts.NO_MEMORY}",
         "$node has no memory left to start a container",
         look=(DIAGNOSE,),
     ),
@@ -245,7 +246,7 @@ SETTING_ERRORS = (
 NODE_ERRORS = (
     KnownError(
         "node-disk-failed",
-        r"read-only file system|input/output error|structure needs cleaning",
+        f"(?i){error_texts.READ_ONLY}|{error_texts.DISK_FAILED}",
         "a file system that the container needs is read-only or damaged on $node",
         look=(DIAGNOSE,),
     ),

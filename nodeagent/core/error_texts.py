@@ -1,0 +1,46 @@
+"""Patterns for the errors of system calls, as C libraries and language runtimes word them.
+
+The texts are those of errno(3) in glibc and musl, and what Go, libuv, Python and the JVM write in
+their place. Search for them without regard to case: Go writes in lower case what C does not.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+
+# ENOSPC, which the kernel also returns for its limits on mounts, namespaces and inotify watches.
+NO_SPACE = r"no space left on device|ENOSPC"
+NO_NAMESPACES = r"(unshare|clone|namespace|fork/exec).{0,120}no space left on device"
+# EDQUOT is "disk quota exceeded" also where runc may not create a container's session key.
+NO_KEYS = r"key.{0,80}quota exceeded"
+DISK_FULL = rf"{NO_SPACE}|(?<!key: )disk quota exceeded"
+READ_ONLY = r"read-only file system"
+DISK_FAILED = r"input/output error|structure needs cleaning"
+NO_OPEN_FILES = r"too many open files|no file descriptors available|\bEMFILE\b"
+NO_PROCESSES = (
+    r"(fork|thread|clone|spawn).{0,80}temporarily unavailable"
+    r"|(fork|thread|clone|spawn).{0,80}EAGAIN|can.?(no)?t fork|pthread_create"
+    r"|create new OS thread|create (new )?native thread|start new thread"
+)
+NO_MEMORY = r"cannot allocate memory|out of memory"
+ADDRESS_NOT_AVAILABLE = r"cannot assign requested address|address not available|EADDRNOTAVAIL"
+
+_GROUP = re.compile(r"\([^()]*\)")
+_NOT_LITERAL = re.compile(r"\\.|\[.*?\]|.[?*]|.\{.*?\}|[.+^$]")
+
+
+def keywords(patterns: Iterable[str]) -> set[str]:
+    """Return plain words in lower case, of which each match of one of the patterns has one.
+
+    Looking for them in a long log takes far less time than the patterns do. Each is the longest
+    literal text of one alternative: `can.?t fork|EAGAIN` gives `t fork` and `eagain`.
+    """
+    words = set()
+    for pattern in patterns:
+        without_groups = pattern
+        while _GROUP.search(without_groups):
+            without_groups = _GROUP.sub(".", without_groups)
+        for alternative in without_groups.split("|"):
+            words.add(max(_NOT_LITERAL.split(alternative), key=len).lower())
+    return words

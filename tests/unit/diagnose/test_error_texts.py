@@ -1,0 +1,69 @@
+"""All of diagnose's tables take an error of a system call for the same fault."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+
+from nodeagent.core import error_texts, paths
+from nodeagent.diagnose import log_patterns
+from nodeagent.diagnose.limits import log_errors
+from nodeagent.diagnose.services.failed_task import start
+from nodeagent.diagnose.services.failed_task.logs import trouble_in_log
+from nodeagent.diagnose.use import container_start_checks
+
+# For each fault: the kind of a task's error, the kind of a task's log line, and words of the causes
+# for a test container and for a daemon.
+DISK = ("node-limit-space", "log-no-space", "a disk is full", "its disk is full")
+FILES = ("node-limit-files", "log-limit-reached", "a limit on open files", "out of open files")
+PROCESSES = ("node-limit-processes", "log-limit-reached", "processes", "a limit on processes")
+MEMORY = ("node-limit-memory", "log-out-of-memory", "memory", "no memory left")
+
+
+@pytest.mark.parametrize(
+    ("text", "fault", "limit"),
+    [
+        ("write /data/x: no space left on device", DISK, "space"),
+        ("write /data/x: Disk quota exceeded", DISK, None),  # no limit in the table is a quota
+        ("runtime: failed to create new OS thread (have 5 already)", PROCESSES, "tasks"),
+        ("runtime/cgo: pthread_create failed", PROCESSES, "tasks"),
+        ("fork/exec /usr/sbin/runc: resource temporarily unavailable", PROCESSES, "tasks"),
+        ("accept: Too many open files", FILES, "open-files"),
+        ("open: No file descriptors available", FILES, "open-files"),
+        ("mmap: cannot allocate memory", MEMORY, "maps"),
+    ],
+)
+def test_every_table_recognises_the_error(
+    text: str, fault: tuple[str, str, str, str], limit: str | None
+) -> None:
+    task_kind, log_kind, container_cause, daemon_cause = fault
+    of_task = next(each for each in start.NODE_LIMITS if re.search(each.pattern, text))
+    assert of_task.kind == task_kind
+    in_log = trouble_in_log([text])
+    assert in_log is not None
+    assert in_log.kind == log_kind
+    faults = container_start_checks.START_FAULTS
+    of_container = next(each for each in faults if re.search(each.pattern, text, re.IGNORECASE))
+    assert container_cause in of_container.reason
+    assert daemon_cause in log_patterns.find_cause(paths.ENGINE_UNIT, [text])[0]
+    limits = [error.kind for error in log_errors._parse_errors(text, "", "")]
+    assert limit in limits if limit else limits == []
+
+
+@pytest.mark.parametrize(
+    "text", ["Could not locate Gemfile", "unable to create session key: disk quota exceeded"]
+)
+def test_a_similar_text_is_neither_a_full_disk_nor_a_lack_of_open_files(text: str) -> None:
+    assert trouble_in_log([text]) is None
+    assert log_patterns.find_cause(paths.ENGINE_UNIT, [text]) == ("", "")
+
+
+def test_a_keyword_is_the_longest_literal_text_of_an_alternative() -> None:
+    patterns = [r"can.?(no)?t fork|\bEMFILE\b", r"(a|(b|c)).{0,80}no spaces?"]
+    assert error_texts.keywords(patterns) == {"t fork", "emfile", "no space"}
+
+
+def test_no_keyword_of_the_limits_is_in_an_ordinary_line_of_a_go_stack() -> None:
+    line = "goroutine 17 [syscall, locked to thread]: mount.go fork.go clone key"
+    assert [word for word in log_errors.KEYWORDS if word in line] == []
