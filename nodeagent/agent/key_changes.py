@@ -25,7 +25,7 @@ class Readers:
     """The parts of the agent that depend on some keys."""
 
     steps: frozenset[str] = frozenset()  # by name
-    has_publisher: bool = False  # the thread of agent/features/services/publish_ingress_list.py
+    has_publisher: bool = False  # the thread of agent/features/service_failures/thread.py
 
 
 def find_readers(keys: KvKeys, changed_keys: Iterable[str]) -> Readers | None:

@@ -59,7 +59,9 @@ def make_file_server() -> FileListener:
     return FileServer(partial(artifact_server.artifact_paths, LocalFiles()))
 
 
-def _make_service_discovery(wake: Callable[[], None]) -> tuple[Registrar, IngressPublisher]:
+def _make_service_discovery(
+    wake: Callable[[], None], wake_failures: Callable[[], None]
+) -> tuple[Registrar, IngressPublisher]:
     """Return the registrar of this node's containers, and the publisher of ingress services.
 
     Each has its own connections, because they run in background threads.
@@ -80,7 +82,9 @@ def _make_service_discovery(wake: Callable[[], None]) -> tuple[Registrar, Ingres
         return healthy_container_ids() if is_up else None
 
     containers = ContainerWatcher(partial(native_or_classic.data_root, host), query_healthy)
-    return Registrar(host, containers), IngressPublisher(local_host(), containers, wake)
+    return Registrar(host, containers), IngressPublisher(
+        local_host(), containers, wake, wake_failures
+    )
 
 
 def _make_dns_relay(files: Files) -> Relay:
@@ -159,6 +163,7 @@ def run(arguments: argparse.Namespace) -> int:
     from nodeagent.agent.features.drain import on_shutdown
     from nodeagent.agent.features.overlay_fdb.timer import FdbRepairTimer
     from nodeagent.agent.features.ports.firewall_knocking import PortKnocker
+    from nodeagent.agent.features.service_failures.thread import FailuresThread
     from nodeagent.agent.features.services import external_dns
     from nodeagent.agent.reporting import timeline
     from nodeagent.machine.local_host import local_host
@@ -178,12 +183,13 @@ def run(arguments: argparse.Namespace) -> int:
         artifacts = artifact_server.ArtifactServer(host.files, make_file_server)
         port_knocker = PortKnocker(host)
         port_knocker.update_targets(node_spec)  # the first round needs the servers already
-        registrar, publisher = _make_service_discovery(loop.wakeups.wake)
+        failures = FailuresThread(local_host())
+        registrar, publisher = _make_service_discovery(loop.wakeups.wake, failures.on_swarm_event)
         shutdown_drain = on_shutdown.ShutdownDrain(local_host(), TerminationNoticePoller().poll)
         never = threading.Event()  # nothing sets it: the threads end with the process
 
         def start_background_threads() -> None:
-            for run_one in (registrar.run, publisher.run, shutdown_drain.run):
+            for run_one in (registrar.run, publisher.run, failures.run, shutdown_drain.run):
                 threading.Thread(target=run_one, args=(never,), daemon=True).start()
             watchers.watch(
                 host,
@@ -191,7 +197,7 @@ def run(arguments: argparse.Namespace) -> int:
                 never,
                 loop.wakeups,
                 wake_registrar=registrar.request_resync,
-                wake_publisher=publisher.on_consul_event,
+                wake_publisher=failures.on_consul_event,
             )
 
         dns_server = external_dns.ExternalDns(host.files, partial(_make_dns_relay, host.files))
@@ -200,6 +206,7 @@ def run(arguments: argparse.Namespace) -> int:
             port_knocker.after_round,
             registrar.after_round,
             publisher.after_round,
+            failures.after_round,
             shutdown_drain.after_round,
             dns_server.after_round,
             FdbRepairTimer(host).after_round,

@@ -13,7 +13,6 @@ import threading
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING
 
 from nodeagent.agent.converge.cycle import Cycle
 from nodeagent.agent.features.services import drained_nodes_for_diagnose
@@ -25,23 +24,17 @@ from nodeagent.machine.docker.published_ports_from_disk import (
     PublishedPort,
     RunningContainer,
 )
-from nodeagent.machine.model import ABSENT, Callback, JsonObject, Op, short_hostname
+from nodeagent.machine.model import ABSENT, Callback, JsonObject, Op
 from nodeagent.machine.process import background_thread
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.mounts import local_mounts
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.spec.spec import NodeSpec
 
-if TYPE_CHECKING:
-    from nodeagent.agent.features.service_failures.answer_requests import TaskReporter
-    from nodeagent.agent.features.service_failures.publish import FailurePublisher
-
 log = logging.getLogger(__name__)
 
 INTERVAL_S = 60.0  # between two runs if there is no event
-RETRY_S = 5.0  # after a failure to publish or answer, while a service may be failing
 MIN_NODES_INTERVAL_S = 2.0  # between two requests for the list of nodes, which may be long
-MIN_INTERVAL_S = 0.1  # between two runs: there are many events when many tasks start
 
 
 def dump(services: Iterable[RunningContainer]) -> str:
@@ -89,36 +82,25 @@ def _parse_service(item: JsonObject) -> RunningContainer:
 
 @dataclass
 class IngressPublisher:
-    """Keeps Consul's records of the Swarm up to date, in a background thread.
-
-    A manager writes the ingress services, the drained nodes and the failing services. Every node
-    answers the managers' requests about its failed tasks.
-    """
+    """On a manager, keeps Consul's lists of ingress services and drained nodes up to date."""
 
     host: Host
     containers: Containers
     wake: Callback = lambda: None  # wakes the agent's loop
+    wake_failures: Callback = lambda: None  # passes the Swarm's events on to `FailuresThread`
     _spec: NodeSpec | None = None
     _wake_event: threading.Event = field(default_factory=threading.Event)
     _swarm_event: threading.Event = field(default_factory=threading.Event)
-    _consul_event: threading.Event = field(default_factory=threading.Event)
     _seen_updates: set[tuple[str, int]] = field(default_factory=set)  # services' ids and versions
-    _failures: FailurePublisher | None = None  # only a manager needs it
-    _reporter: TaskReporter | None = None  # needed only once a service has failed
-    _has_unseen_event: bool = False  # since the nodes and the failures were last read
     # By the monotonic clock:
     _nodes_seen_at: float = -math.inf
     _nodes_due_at: float = math.inf
-    _failures_due_at: float = math.inf
-    _failures_seen_at: float = -math.inf
-    _answer_due_at: float = math.inf
 
     def after_round(self, spec: NodeSpec, _cycle: Cycle) -> None:
         """Use this spec from now on; any thread can call it."""
         is_first = self._spec is None
         self._spec = spec
         if is_first:
-            self.on_consul_event()
             self.on_swarm_event()
 
     def on_swarm_event(self) -> None:
@@ -128,105 +110,45 @@ class IngressPublisher:
         """
         self._swarm_event.set()
         self._wake_event.set()
-
-    def on_consul_event(self) -> None:
-        """Note that there may be a new request or report; any thread can call it."""
-        self._consul_event.set()
-        self._wake_event.set()
+        self.wake_failures()
 
     def run(self, stop: threading.Event) -> None:
         """Watch the Swarm and publish its changes, until `stop` is set."""
         background_thread.start(
             "swarm", partial(self.containers.watch_swarm, self.on_swarm_event), stop
         )
-        background_thread.run_with_restarts(self._reconcile_until_stopped, stop)
-
-    def _reconcile_until_stopped(self, stop: threading.Event) -> None:
-        while not stop.is_set():
-            self._wake_event.clear()
-            pause_s = self.reconcile()
-            stop.wait(MIN_INTERVAL_S)
-            self._wake_event.wait(pause_s)
+        background_thread.run_on_events(self.reconcile, self._wake_event, stop)
 
     def reconcile(self) -> float:
         """Do what is due; return the seconds until the next run, if no event comes."""
-        spec = self._spec
-        if spec is None:
+        if self._spec is None:
             return INTERVAL_S
-        keys = KvKeys(spec.key_prefix)
-        now = self.host.clock.monotonic()
-        if self._consul_event.is_set():
-            self._consul_event.clear()
-            self._answer_due_at = now
-            if self._failures_due_at < math.inf:  # something is suspect
-                self._schedule_failures()
-        if now >= self._answer_due_at:
-            self._answer(keys)
         try:
-            self._publish_what_is_due(spec, keys)
+            self._publish_what_is_due(self._spec)
         except HostError as error:
             log.debug("%s", error)
             self._nodes_due_at = math.inf
-            if self._failures_due_at < math.inf:
-                self._failures_due_at = now + RETRY_S
-        due_at = min(self._answer_due_at, self._nodes_due_at, self._failures_due_at)
-        return min(max(due_at - self.host.clock.monotonic(), 0), INTERVAL_S)
+        return min(max(self._nodes_due_at - self.host.clock.monotonic(), 0), INTERVAL_S)
 
-    def _answer(self, keys: KvKeys) -> None:
-        """Answer the requests, and look again while there are reports: a request may expire."""
-        try:
-            pause_s = INTERVAL_S if self._update_reports(keys) else math.inf
-        except HostError as error:
-            log.debug("%s", error)
-            pause_s = RETRY_S
-        self._answer_due_at = self.host.clock.monotonic() + pause_s
-
-    def _update_reports(self, keys: KvKeys) -> bool:
-        """Call `TaskReporter.answer`, which is imported only if Consul has a record for it."""
-        if self._reporter is None:
-            node = short_hostname(self.host.network.hostname())
-            if not self.host.consul.get(keys.service_failures, keys.task_reports(node)):
-                return False
-            from nodeagent.agent.features.service_failures.answer_requests import TaskReporter
-
-            self._reporter = TaskReporter(self.host)
-        return self._reporter.answer(keys)
-
-    def _schedule_failures(self) -> None:
-        self._has_unseen_event = True
-        self._failures_due_at = self._failures_seen_at + MIN_NODES_INTERVAL_S
-
-    def _publish_what_is_due(self, spec: NodeSpec, keys: KvKeys) -> None:
-        """Update the managers' three records; raises HostError."""
+    def _publish_what_is_due(self, spec: NodeSpec) -> None:
+        """Update the managers' two records; raises HostError."""
         has_changed = self._swarm_event.is_set()
         if has_changed:
             self._swarm_event.clear()
         now = self.host.clock.monotonic()
-        if not has_changed and now < min(self._nodes_due_at, self._failures_due_at):
+        if not has_changed and now < self._nodes_due_at:
             return
         # A call would start an Engine that somebody has stopped.
         if not spec.is_server or not self.host.systemd.unit(paths.ENGINE_UNIT).is_active:
-            self._nodes_due_at = self._failures_due_at = math.inf
+            self._nodes_due_at = math.inf
             return
         if has_changed:
             self.publish_services()
             self._wake_for_updates()
             self._nodes_due_at = self._nodes_seen_at + MIN_NODES_INTERVAL_S
-            self._schedule_failures()
         if now >= self._nodes_due_at:
             self._nodes_seen_at, self._nodes_due_at = now, math.inf
-            drained_nodes_for_diagnose.publish(self.host, keys)
-        if now >= self._failures_due_at:
-            self._publish_failures(keys)
-
-    def _publish_failures(self, keys: KvKeys) -> None:
-        from nodeagent.agent.features.service_failures.publish import FailurePublisher
-
-        self._failures = self._failures or FailurePublisher(self.host)
-        self._failures_seen_at = self.host.clock.monotonic()
-        pause_s = self._failures.publish(keys, is_after_event=self._has_unseen_event)
-        self._has_unseen_event = False
-        self._failures_due_at = self.host.clock.monotonic() + pause_s
+            drained_nodes_for_diagnose.publish(self.host, KvKeys(spec.key_prefix))
 
     def _wake_for_updates(self) -> None:
         """Wake the loop for the step `drain`: after a rollback, new ports, or new data."""
