@@ -16,10 +16,14 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop.machine_lists.machine_list import Target
 from nodeagent.laptop.ssh import node_state
 from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
-from nodeagent.machine.docker.responses import parse_swarm_node
-from nodeagent.machine.model import JsonObject, SwarmNode, short_hostname
+from nodeagent.machine.docker.responses import (
+    parse_swarm_node,
+    parse_swarm_service,
+    parse_swarm_task,
+)
+from nodeagent.machine.model import JsonObject, short_hostname
 from nodeagent.machine.swarm.mounts import SharedStorage
-from nodeagent.machine.swarm.services import SwarmService, SwarmTask
+from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.shared.disruption import answer, local_data
 from nodeagent.shared.disruption.answer import FORCE_ADVICE, ClusterView, Disruption
 
@@ -82,8 +86,8 @@ def check(
     report = _ask_servers(cluster)
     try:
         nodes = [parse_swarm_node(node) for node in report.nodes]
-        services = [SwarmService.from_api(service) for service in report.services]
-        tasks = [SwarmTask.from_api(task) for task in report.tasks]
+        services = [parse_swarm_service(service) for service in report.services]
+        tasks = [parse_swarm_task(task) for task in report.tasks]
     except (KeyError, TypeError) as error:
         raise HostError("list the services of", "the Swarm", "unclear answer") from error
     alive = dict(_ALIVE_MEMBER.findall(report.members))  # addresses by name

@@ -92,27 +92,6 @@ class SwarmInfo:
 
 
 @frozen_dataclass
-class SwarmNode:
-    """One node as the managers of its Swarm list it.
-
-    A node that has left stays listed as down until it is removed. If it joins again it is listed a
-    second time, with the same name and a different id.
-    """
-
-    id: str
-    name: str  # its host name, without a domain and in lower case
-    role: str  # manager | worker: the desired role, which it may not have yet
-    state: str  # ready | down | unknown | disconnected
-    availability: str = "active"  # active | pause | drain
-    address: str = ""
-    is_reachable: bool = False  # a manager that takes part in their quorum
-    is_leader: bool = False
-    labels: Mapping[str, str] = field(default_factory=dict)  # `docker node update --label-add`
-    # What its Engine says of it, by the keys of constraints: `node.hostname`, `engine.labels.NAME`
-    reported: Mapping[str, str] = field(default_factory=dict, compare=False)
-
-
-@frozen_dataclass
 class EngineInfo:
     """A running Engine (`GET /info`)."""
 

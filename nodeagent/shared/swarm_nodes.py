@@ -12,7 +12,8 @@ from __future__ import annotations
 import re
 from collections.abc import Collection, Iterable, Mapping
 
-from nodeagent.machine.model import Service, SwarmNode
+from nodeagent.machine.model import Service
+from nodeagent.machine.swarm.nodes import SwarmNode
 
 # A node's state according to the Swarm's leader (`docker node ls`, STATUS). The fourth state is
 # `disconnected`.

@@ -22,15 +22,9 @@ from nodeagent.core.errors import HostError, NoAnswer, Secret
 from nodeagent.machine.docker.engine import JOIN_TIMEOUT_S, TIMEOUT_S, DockerDaemon
 from nodeagent.machine.docker.protocols import ContainerEngine, SwarmEngine
 from nodeagent.machine.docker.published_ports_from_disk import PublishedPort, RunningContainer
-from nodeagent.machine.model import (
-    Container,
-    ContainerState,
-    JsonObject,
-    SwarmInfo,
-    SwarmNode,
-    Unit,
-)
-from nodeagent.machine.swarm.services import force_update_counter, with_force_update
+from nodeagent.machine.model import Container, ContainerState, JsonObject, SwarmInfo, Unit
+from nodeagent.machine.swarm.nodes import SwarmNode
+from nodeagent.machine.swarm.services import with_force_update
 from tests.contract.surroundings import needs_root
 from tests.lab.rig import images
 from tests.lab.rig.flavours import FLAVOURS
@@ -348,7 +342,7 @@ def test_updates_through_the_sdk_lose_no_field(machine: Machine, tmp_path: Path)
         def has_force_update(value: int, spec: JsonObject | None) -> bool:
             """An update is ignored if the Swarm has changed the service in the meantime."""
             [service] = engine.swarm_services()
-            if force_update_counter(service.spec) == value:
+            if service.template.force_update == value:
                 return True
             assert engine.swarm_update_service(service, spec) == ""
             return False

@@ -11,8 +11,9 @@ from collections.abc import Mapping
 from dataclasses import field
 
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.machine.model import JsonObject, Op, SwarmNode
+from nodeagent.machine.model import JsonObject, Op
 from nodeagent.machine.protocols import Host
+from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService
 
 log = logging.getLogger(__name__)

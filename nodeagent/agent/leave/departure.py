@@ -30,7 +30,7 @@ from nodeagent.agent.leave.departure_state import DepartureState
 from nodeagent.agent.steps.consul import consul_config
 from nodeagent.core import paths
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.machine.model import SwarmNode
+from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.shared.disruption import answer
 from nodeagent.shared.disruption.answer import Disruption, Objection
 from nodeagent.shared.records import kv_keys

@@ -26,8 +26,9 @@ from nodeagent.agent.steps.node.identity import former_name, recorded_role
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError, SpecError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.machine.model import ABSENT, Entries, Entry, SwarmInfo, SwarmNode, Unit
+from nodeagent.machine.model import ABSENT, Entries, Entry, SwarmInfo, Unit
 from nodeagent.machine.protocols import Host
+from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.shared import swarm_nodes
 from nodeagent.shared.disruption.local_data import LocalData
 from nodeagent.shared.records import swarm_record

@@ -8,11 +8,16 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from nodeagent.diagnose.services.explanation import on_server
-from nodeagent.diagnose.services.swarm_objects import Node, Obstacle, Service, Swarm
-from nodeagent.machine.model import SwarmNode, short_hostname
-from nodeagent.machine.swarm import constraints as swarm_constraints
-from nodeagent.machine.swarm.constraints import NODE_LABELS, Constraint, parse_constraints
+from nodeagent.diagnose.services.swarm_objects import Obstacle, Swarm
+from nodeagent.machine.model import short_hostname
+from nodeagent.machine.swarm.constraints import (
+    NODE_LABELS,
+    Constraint,
+    attributes,
+    parse_constraints,
+)
 from nodeagent.machine.swarm.mounts import local_mounts
+from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService
 
 MIN_SIMILARITY = 0.8  # of a misspelt word, by difflib: one wrong letter in five
@@ -20,36 +25,21 @@ MIN_SIMILARITY = 0.8  # of a misspelt word, by difflib: one wrong letter in five
 SYNONYMS = {"master": "manager", "server": "manager", "amd64": "x86_64", "arm64": "aarch64"}
 
 
-def meets_constraints(service: Service, node: Node) -> bool:
-    return swarm_constraints.meets_constraints(service.template, _swarm_node(node))
-
-
-def unmet_constraints(swarm: Swarm, service: Service, node: Node) -> Iterator[Obstacle]:
+def unmet_constraints(swarm: Swarm, service: SwarmService, node: SwarmNode) -> Iterator[Obstacle]:
     """Yield an obstacle for each constraint of a service that a node does not meet."""
     for constraint in parse_constraints(service.template):
-        if constraint.is_met_by(_swarm_node(node)):
+        if constraint.is_met_by(node):
             continue
         cause = f"no node meets its constraint {constraint.text}"
-        if any(constraint.is_met_by(_swarm_node(other)) for other in swarm.nodes):
+        if any(constraint.is_met_by(other) for other in swarm.nodes):
             cause = f"no node that meets its constraint {constraint.text} meets the others too"
         detail = f"does not meet {constraint.text}: {_describe_value(constraint, node)}"
         obstacle = Obstacle(kind="constraint", cause=cause, detail=detail)
-        yield _with_fix(obstacle, constraint, service, node)
+        yield _with_fix(obstacle, constraint, swarm, service, node)
 
 
-def _swarm_node(node: Node) -> SwarmNode:
-    reported = swarm_constraints.reported_attributes(node.data)
-    return SwarmNode(
-        node.id, node.name, node.role, node.state, labels=node.labels, reported=reported
-    )
-
-
-def _attributes(node: Node) -> dict[str, str]:
-    return swarm_constraints.attributes(_swarm_node(node))
-
-
-def _describe_value(constraint: Constraint, node: Node) -> str:
-    actual = _attributes(node).get(constraint.key)
+def _describe_value(constraint: Constraint, node: SwarmNode) -> str:
+    actual = attributes(node).get(constraint.key)
     if actual is not None:
         return f"its {constraint.key} is {actual or 'empty'}"
     if constraint.is_on_label:
@@ -57,10 +47,12 @@ def _describe_value(constraint: Constraint, node: Node) -> str:
     return f"the Swarm knows no attribute {constraint.key}"
 
 
-def _with_fix(obstacle: Obstacle, constraint: Constraint, service: Service, node: Node) -> Obstacle:
+def _with_fix(
+    obstacle: Obstacle, constraint: Constraint, swarm: Swarm, service: SwarmService, node: SwarmNode
+) -> Obstacle:
     """Add what lets the service run on this node, unless only its owner can decide that."""
     remove = ("--constraint-rm", constraint.text)
-    has_data = bool(local_mounts(SwarmService(service.id, 0, service.spec)))
+    has_data = bool(local_mounts(service))
     intended = _intended_constraint(constraint, node, has_data=has_data)
     if intended:
         return replace(
@@ -69,15 +61,17 @@ def _with_fix(obstacle: Obstacle, constraint: Constraint, service: Service, node
             flags=(*remove, "--constraint-add", intended),
             is_misspelling=True,
         )
-    is_label_missing = constraint.key not in _attributes(node) and constraint.wants_equal
+    is_label_missing = constraint.key not in attributes(node) and constraint.wants_equal
     needs_label = constraint.key.startswith(NODE_LABELS) and is_label_missing
-    has_run_only_here = {task.node_id for task in service.tasks if task.node_id} == {node.id}
+    has_run_only_here = {task.node_id for task in swarm.tasks_of(service) if task.node_id} == {
+        node.id
+    }
     if has_data and not (needs_label and has_run_only_here):
         advice = "choose its node yourself: its volumes and bind mounts do not move with it"
         return replace(obstacle, advice=advice)
     if needs_label:
         label = f"{constraint.key.removeprefix(NODE_LABELS)}={constraint.value}"
-        command = ["docker", "node", "update", "--label-add", label, node.hostname or node.id]
+        command = ["docker", "node", "update", "--label-add", label, node.hostname]
         return replace(
             obstacle,
             advice=f"the fix gives the label to {node.name}; name another node if that is meant",
@@ -86,12 +80,12 @@ def _with_fix(obstacle: Obstacle, constraint: Constraint, service: Service, node
     return replace(obstacle, advice="the fix removes the constraint", flags=remove)
 
 
-def _intended_constraint(constraint: Constraint, node: Node, *, has_data: bool) -> str:
+def _intended_constraint(constraint: Constraint, node: SwarmNode, *, has_data: bool) -> str:
     """Return a constraint that the node meets and that this one is a misspelling of; or ""."""
     if not constraint.wants_equal:
         return ""
     wanted = constraint.value.lower()
-    for key, value in _attributes(node).items():
+    for key, value in attributes(node).items():
         is_same_value = value.lower() in (wanted, SYNONYMS.get(wanted))
         if key != constraint.key:
             names = key.rpartition(".")[2], constraint.key.rpartition(".")[2]

@@ -10,7 +10,6 @@ from collections.abc import Iterable, Sequence
 from dataclasses import replace
 
 from nodeagent.core.durations import DAY_S, format_duration
-from nodeagent.core.json_text import nested_object
 from nodeagent.diagnose.services.explanation import (
     Explanation,
     FailedTask,
@@ -19,14 +18,8 @@ from nodeagent.diagnose.services.explanation import (
 )
 from nodeagent.diagnose.services.failed_task.explain import explain_failed_task
 from nodeagent.diagnose.services.scheduler_filters import usable_nodes
-from nodeagent.diagnose.services.swarm_objects import (
-    Service,
-    Swarm,
-    Task,
-    is_same_template,
-    join_names,
-    read_time,
-)
+from nodeagent.diagnose.services.swarm_objects import Swarm, join_names
+from nodeagent.machine.swarm.services import SwarmService, SwarmTask
 
 STABLE_S = 900.0  # a task that has lived so long was no part of a crash loop
 LOOP_MARGIN_S = (
@@ -35,11 +28,11 @@ LOOP_MARGIN_S = (
 LONG_DELAY_S = 60.0  # a restart delay from which on a service runs periodically, or is down
 
 
-def explain_restarts(swarm: Swarm, service: Service) -> list[ServiceFailure]:
+def explain_restarts(swarm: Swarm, service: SwarmService) -> list[ServiceFailure]:
     """Return the failures of the replicas whose tasks end and are restarted, one for each kind."""
-    looping: list[Task] = []
-    doubtful: list[Task] = []
-    for slot in service.slots:
+    looping: list[SwarmTask] = []
+    doubtful: list[SwarmTask] = []
+    for slot in swarm.slots_of(service):
         ended = _recent_failures(service, slot)
         if not ended or not any(task.is_wanted for task in slot):
             continue
@@ -49,67 +42,73 @@ def explain_restarts(swarm: Swarm, service: Service) -> list[ServiceFailure]:
         if successor is not None and successor.state == "running":
             is_loop = len(ended) > 2 and any(task.node_id == successor.node_id for task in ended)
         else:
-            is_loop = len(ended) > 1 or service.restart_delay_s >= LONG_DELAY_S
+            is_loop = len(ended) > 1 or service.template.restart_delay_s >= LONG_DELAY_S
         (looping if is_loop else doubtful).extend(ended)
     failures = explain_tasks(swarm, service, looping or doubtful, "has tasks that keep ending")
     if not looping:
         symptom = "has a task that has just ended"
         return [replace(each, symptom=symptom, is_transient=True) for each in failures]
-    if service.restart_delay_s >= LONG_DELAY_S:
-        delay = format_duration(service.restart_delay_s)
+    if service.template.restart_delay_s >= LONG_DELAY_S:
+        delay = format_duration(service.template.restart_delay_s)
         symptom = f"has a task that has ended, and a restart delay of {delay}"
         return [replace(each, symptom=symptom) for each in failures]
     return failures
 
 
-def _recent_failures(service: Service, slot: Sequence[Task]) -> list[Task]:
+def _recent_failures(service: SwarmService, slot: Sequence[SwarmTask]) -> list[SwarmTask]:
     """Return the last tasks of a replica that have ended one after the other, the newest first."""
     is_completion_meant = (
         service.is_job
-        or service.restart_condition != "any"
-        or service.restart_delay_s >= LONG_DELAY_S
+        or service.template.restart_condition != "any"
+        or service.template.restart_delay_s >= LONG_DELAY_S
     )
-    ended: list[Task] = []
+    ended: list[SwarmTask] = []
     for task in reversed(slot[:-1] if slot[-1].is_active else slot):
         if not task.has_ended or not service.is_current(task):
             break
         if task.state == "complete" and is_completion_meant:
             break
-        if ended and task.lifetime_s > STABLE_S + service.restart_delay_s:
+        if ended and task.lifetime_s > STABLE_S + service.template.restart_delay_s:
             break
         ended.append(task)
     return ended
 
 
-def _has_recovered(swarm: Swarm, service: Service, task: Task, ended: Sequence[Task]) -> bool:
+def _has_recovered(
+    swarm: Swarm, service: SwarmService, task: SwarmTask, ended: Sequence[SwarmTask]
+) -> bool:
     """Whether a task has got further than those before it, so that their ends say nothing of it."""
     age_s = swarm.now - task.created_at
     if task.state != "running":
-        return age_s > STABLE_S + service.restart_delay_s
+        return age_s > STABLE_S + service.template.restart_delay_s
     if not any(each.has_run for each in ended[:2]):
         return True
     if len(ended) == 1:
-        return age_s > LOOP_MARGIN_S + service.restart_delay_s
-    longest_s = min(max(each.lifetime_s for each in ended), STABLE_S + service.restart_delay_s)
+        return age_s > LOOP_MARGIN_S + service.template.restart_delay_s
+    longest_s = min(
+        max(each.lifetime_s for each in ended), STABLE_S + service.template.restart_delay_s
+    )
     return age_s > 2 * longest_s + LOOP_MARGIN_S
 
 
-def explain_abandoned_slots(swarm: Swarm, service: Service) -> list[ServiceFailure]:
+def explain_abandoned_slots(swarm: Swarm, service: SwarmService) -> list[ServiceFailure]:
     """Return the failures of the replicas that the restart policy leaves without a task."""
     last_tasks = _last_tasks_of_abandoned_slots(swarm, service)
     failed = [task for task in last_tasks if task.state in ("failed", "rejected")]
     completed = [task for task in last_tasks if task.state == "complete"]
     stopped = [task for task in last_tasks if not task.has_ended]
-    policy = f"its restart condition is {service.restart_condition}"
-    if service.restart_condition != "none":
-        policy = f"it has used up its restart policy's max attempts of {service.max_restarts}"
-    if service.restart_condition == "any":
+    policy = f"its restart condition is {service.template.restart_condition}"
+    if service.template.restart_condition != "none":
+        policy = (
+            f"it has used up its restart policy's max attempts of {service.template.max_restarts}"
+        )
+    if service.template.restart_condition == "any":
         failed += completed
     symptom = "is a failed job that is not restarted" if service.is_job else "is not restarted"
     failures = []
     for failure in explain_tasks(swarm, service, failed, f"{symptom}, since {policy}"):
         failures.append(_with_next_attempt(service, failure))
-    if completed and service.restart_condition == "on-failure":
+    if completed and service.template.restart_condition == "on-failure":
         failures.append(_explain_completed(swarm, service, completed))
     if stopped:
         nodes = sorted({swarm.node_of(task).name for task in stopped})
@@ -125,7 +124,7 @@ def explain_abandoned_slots(swarm: Swarm, service: Service) -> list[ServiceFailu
     return failures
 
 
-def _with_next_attempt(service: Service, failure: ServiceFailure) -> ServiceFailure:
+def _with_next_attempt(service: SwarmService, failure: ServiceFailure) -> ServiceFailure:
     """Say how to start a task again. Only its owner knows whether a job may run twice."""
     explanation = failure.explanation
     if not service.is_job:
@@ -135,15 +134,15 @@ def _with_next_attempt(service: Service, failure: ServiceFailure) -> ServiceFail
     return replace(failure, explanation=explanation, severity="warn")
 
 
-def _last_tasks_of_abandoned_slots(swarm: Swarm, service: Service) -> list[Task]:
+def _last_tasks_of_abandoned_slots(swarm: Swarm, service: SwarmService) -> list[SwarmTask]:
     """Leave out the history that stays of a replica after scaling down, or of a drained node."""
-    if service.restart_condition == "any" and not service.max_restarts:
+    if service.template.restart_condition == "any" and not service.template.max_restarts:
         return []
     last_tasks = []
     filled = 0
-    for slot in service.slots:
+    for slot in swarm.slots_of(service):
         is_done = slot[-1].state == "complete" and (
-            service.is_job or service.restart_condition == "none"
+            service.is_job or service.template.restart_condition == "none"
         )
         if is_done or any(task.is_wanted for task in slot):
             filled += 1
@@ -151,7 +150,7 @@ def _last_tasks_of_abandoned_slots(swarm: Swarm, service: Service) -> list[Task]
             last_tasks.append(slot[-1])
     if service.is_updating:
         last_tasks = list(filter(service.is_current, last_tasks))  # the others are yet to come
-    if service.restart_condition != "none" and not service.max_restarts:
+    if service.template.restart_condition != "none" and not service.template.max_restarts:
         last_tasks = [task for task in last_tasks if task.state == "complete"]
     if service.is_global:
         nodes = usable_nodes(swarm, service)
@@ -160,7 +159,9 @@ def _last_tasks_of_abandoned_slots(swarm: Swarm, service: Service) -> list[Task]
     return last_tasks[: max(service.replicas - filled, 0)]
 
 
-def _explain_completed(swarm: Swarm, service: Service, tasks: Sequence[Task]) -> ServiceFailure:
+def _explain_completed(
+    swarm: Swarm, service: SwarmService, tasks: Sequence[SwarmTask]
+) -> ServiceFailure:
     """A program that is meant to run once must not be advised into a loop."""
     nodes = sorted({swarm.node_of(task).name for task in tasks})
     has_run_long = any(task.lifetime_s > STABLE_S for task in tasks)
@@ -187,7 +188,7 @@ def _explain_completed(swarm: Swarm, service: Service, tasks: Sequence[Task]) ->
 
 
 def explain_tasks(
-    swarm: Swarm, service: Service, tasks: Iterable[Task], symptom: str
+    swarm: Swarm, service: SwarmService, tasks: Iterable[SwarmTask], symptom: str
 ) -> list[ServiceFailure]:
     """Return one failure for each kind of reason for which these tasks have ended.
 
@@ -203,13 +204,13 @@ def explain_tasks(
     failures = []
     for name, task in sorted(by_node.items()):
         failed = FailedTask(
-            service=service.data,
-            task=task.data,
-            node=swarm.node_of(task).data,
+            service=service,
+            task=task,
+            node=swarm.node_of(task),
             report=reports.get(task.id),
             log_lines=log_lines.get(task.id, ()),
             can_roll_back=may_roll_back,
-            services=swarm.state.services,
+            services=list(swarm.services.values()),
         )
         failure = ServiceFailure(
             service=service.name,
@@ -251,27 +252,27 @@ def updates_service(command: str) -> bool:
     return "docker service update " in command or "docker service rollback " in command
 
 
-def with_new_tasks(service: Service, explanation: Explanation, *flags: str) -> Explanation:
+def with_new_tasks(service: SwarmService, explanation: Explanation, *flags: str) -> Explanation:
     """Add the update without which the Swarm would not try again, unless the fix has one."""
     if any(map(updates_service, explanation.fix)):
         return explanation
     return replace(explanation, fix=(*explanation.fix, update_command(service.name, *flags)))
 
 
-def can_roll_back(swarm: Swarm, service: Service) -> bool:
+def can_roll_back(swarm: Swarm, service: SwarmService) -> bool:
     """Whether a recent update has brought the failure, and the spec before is not known to fail."""
-    previous = nested_object(service.data, "PreviousSpec", "TaskTemplate")
-    if not previous or service.update_state.startswith("rollback"):
+    previous = service.previous_template
+    if not previous or service.is_rolled_back:
         return False
-    if is_same_template(previous, service.template, but_for="ForceUpdate"):
+    if previous.is_same_as(service.template, but_for="ForceUpdate"):
         return False  # it was scaled, restarted, or moved by a drain
-    updated_at = read_time(service.update_status.get("StartedAt")) or service.updated_at
+    updated_at = service.update_started_at or service.updated_at
     if swarm.now - updated_at > DAY_S and not (service.is_paused or service.is_updating):
         return False
-    current = filter(service.is_current, service.tasks)
+    current = filter(service.is_current, swarm.tasks_of(service))
     if any(task.has_run and task.lifetime_s > STABLE_S for task in current):
         return False
-    earlier = [task for task in service.tasks if is_same_template(task.spec, previous)]
+    earlier = [task for task in swarm.tasks_of(service) if task.template.is_same_as(previous)]
     if any(map(swarm.is_running, earlier)):
         return True
     return not any(task.has_ended or not task.node_id for task in earlier[-2:])

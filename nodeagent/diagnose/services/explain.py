@@ -5,13 +5,13 @@ from __future__ import annotations
 from dataclasses import replace
 
 from nodeagent.agent.features.service_failures.model import SwarmState
-from nodeagent.core.json_text import nested_object
 from nodeagent.diagnose.services import ended_tasks, service_updates, unscheduled_tasks
 from nodeagent.diagnose.services.explanation import ServiceFailure
 from nodeagent.diagnose.services.scheduler_filters import usable_nodes
 from nodeagent.diagnose.services.stuck_tasks import explain_waiting_task
-from nodeagent.diagnose.services.swarm_objects import Service, Swarm, Task
+from nodeagent.diagnose.services.swarm_objects import Swarm
 from nodeagent.machine.model import JsonObject
+from nodeagent.machine.swarm.services import SwarmService, SwarmTask
 
 SEVERITIES = ("fail", "warn", "info")
 USUAL_START_S = 30.0  # a task that has been starting for longer is worth waiting for
@@ -22,15 +22,14 @@ def is_suspect(service: JsonObject) -> bool:
 
     A crash loop does not show in that status while a task runs: see `select_suspects`.
     """
-    listed = Service(service)
-    status = nested_object(service, "ServiceStatus")
+    listed = SwarmService(service)
     if listed.is_updating or listed.is_paused or listed.was_rolled_back_by_swarm:
         return True
     if listed.is_global:
         return True  # a node whose task has ended does not count among the desired ones
     if listed.is_job:
-        return bool((status.get("CompletedTasks") or 0) < listed.replicas)
-    return bool((status.get("RunningTasks") or 0) != listed.replicas)
+        return listed.completed_tasks < listed.replicas
+    return listed.running_tasks != listed.replicas
 
 
 def explain_services(state: SwarmState) -> list[ServiceFailure]:
@@ -50,7 +49,7 @@ def explain_services(state: SwarmState) -> list[ServiceFailure]:
     )
 
 
-def _explain_service(swarm: Swarm, service: Service) -> list[ServiceFailure]:
+def _explain_service(swarm: Swarm, service: SwarmService) -> list[ServiceFailure]:
     """Return the lasting failures of a service, or else one that is transient, if it has any."""
     failures = [
         *ended_tasks.explain_restarts(swarm, service),
@@ -65,12 +64,12 @@ def _explain_service(swarm: Swarm, service: Service) -> list[ServiceFailure]:
     return [failure for failure in failures if not failure.is_transient] or failures[:1]
 
 
-def _explain_tasks_not_running(swarm: Swarm, service: Service) -> list[ServiceFailure]:
+def _explain_tasks_not_running(swarm: Swarm, service: SwarmService) -> list[ServiceFailure]:
     """Return the failures of the tasks that are on their way to running."""
     lasting = []
     transient = []
     explained_pending = set()
-    for slot in service.slots:
+    for slot in swarm.slots_of(service):
         task = next((each for each in reversed(slot) if each.is_active), None)
         if task is None or swarm.is_running(task) or _waits_for_next_period(service, task):
             continue
@@ -98,14 +97,14 @@ def _explain_tasks_not_running(swarm: Swarm, service: Service) -> list[ServiceFa
     return ended_tasks.merge_nodes(lasting or transient)
 
 
-def _waits_for_next_period(service: Service, task: Task) -> bool:
+def _waits_for_next_period(service: SwarmService, task: SwarmTask) -> bool:
     """Whether it waits out a long restart delay, which is a fault only after a failure."""
     is_delayed = task.state == task.desired_state == "ready"
-    return is_delayed and service.restart_delay_s >= ended_tasks.LONG_DELAY_S
+    return is_delayed and service.template.restart_delay_s >= ended_tasks.LONG_DELAY_S
 
 
-def _explain_global_without_node(swarm: Swarm, service: Service) -> list[ServiceFailure]:
-    has_tasks = service.tasks if service.is_job else any(task.is_wanted for task in service.tasks)
+def _explain_global_without_node(swarm: Swarm, service: SwarmService) -> list[ServiceFailure]:
+    has_tasks = any(service.is_job or task.is_wanted for task in swarm.tasks_of(service))
     if not service.is_global or has_tasks or usable_nodes(swarm, service):
         return []
     explanation = unscheduled_tasks.explain_global_without_node(swarm, service)
@@ -123,11 +122,12 @@ def _explain_global_without_node(swarm: Swarm, service: Service) -> list[Service
     return [failure]
 
 
-def _symptom(swarm: Swarm, service: Service) -> str:
+def _symptom(swarm: Swarm, service: SwarmService) -> str:
     if service.is_job:
         return "is a job that does not start"
-    running = sum(any(map(swarm.is_running, slot)) for slot in service.slots)
-    wanted = service.replicas or sum(any(task.is_wanted for task in slot) for slot in service.slots)
+    slots = swarm.slots_of(service)
+    running = sum(any(map(swarm.is_running, slot)) for slot in slots)
+    wanted = service.replicas or sum(any(task.is_wanted for task in slot) for slot in slots)
     count = f"runs {running} of {wanted} tasks"
     if not service.is_updating:
         return count

@@ -8,20 +8,21 @@ from typing import Literal
 
 from nodeagent.agent.features.service_failures.model import TaskReport
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.machine.model import JsonObject
+from nodeagent.machine.swarm.nodes import SwarmNode
+from nodeagent.machine.swarm.services import SwarmService, SwarmTask
 
 
 @frozen_dataclass(kw_only=True)
 class FailedTask:
     """A task that was rejected, has failed or has ended, with what is known about it."""
 
-    service: JsonObject
-    task: JsonObject
-    node: JsonObject  # {} if it is no longer in the Swarm
+    service: SwarmService
+    task: SwarmTask
+    node: SwarmNode  # without a description if it is no longer in the Swarm
     report: TaskReport | None = None  # None until its node has answered
     log_lines: Sequence[str] = ()  # its last ones
     can_roll_back: bool = False  # the service has an earlier spec, which is not known to fail
-    services: Sequence[JsonObject] = ()  # all, each with its ServiceStatus; none on a worker
+    services: Sequence[SwarmService] = ()  # all, with their numbers of tasks; none on a worker
 
 
 @frozen_dataclass(kw_only=True)

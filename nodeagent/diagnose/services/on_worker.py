@@ -23,6 +23,8 @@ from nodeagent.diagnose.services.explanation import (
 )
 from nodeagent.diagnose.services.swarm_objects import join_names
 from nodeagent.machine.model import JsonObject
+from nodeagent.machine.swarm.nodes import SwarmNode
+from nodeagent.machine.swarm.services import SwarmService, SwarmTask
 
 _MISSING_IMAGE = re.compile(r"No such image: (\S+)")
 
@@ -119,8 +121,8 @@ def _possible_tasks(service: str, own: OwnTask) -> Iterator[FailedTask]:
         {"State": "complete"},
     ):
         yield FailedTask(
-            service={"Spec": {"Name": service, "TaskTemplate": spec}},
-            task={"Spec": spec, "Status": status, "NetworksAttachments": attachments},
-            node={"Description": {"Hostname": own.node}},
+            service=SwarmService.with_spec({"Name": service, "TaskTemplate": spec}),
+            task=SwarmTask({"Spec": spec, "Status": status, "NetworksAttachments": attachments}),
+            node=SwarmNode.from_api({"Description": {"Hostname": own.node}}),
             report=own.report,
         )

@@ -10,18 +10,13 @@ import shlex
 from collections import Counter
 from collections.abc import Iterator, Sequence
 
-from nodeagent.core.json_text import nested_object
-from nodeagent.diagnose.services.constraints import meets_constraints, unmet_constraints
+from nodeagent.diagnose.services.constraints import unmet_constraints
 from nodeagent.diagnose.services.explanation import on_node, on_server
-from nodeagent.diagnose.services.swarm_objects import (
-    Node,
-    Obstacle,
-    Service,
-    Swarm,
-    Task,
-    join_names,
-)
-from nodeagent.machine.model import JsonObject
+from nodeagent.diagnose.services.swarm_objects import Obstacle, Swarm, join_names
+from nodeagent.machine.swarm.constraints import meets_constraints
+from nodeagent.machine.swarm.nodes import SwarmNode
+from nodeagent.machine.swarm.services import Port, SwarmService, SwarmTask
+from nodeagent.machine.swarm.task_template import Platform, Resources
 from nodeagent.shared.records.drain_records import CORDON_LABEL
 
 MIB = 2**20
@@ -31,7 +26,7 @@ ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64"}  # all that the schedule
 
 
 def find_obstacles(
-    swarm: Swarm, service: Service, node: Node, neighbours: Sequence[Task]
+    swarm: Swarm, service: SwarmService, node: SwarmNode, neighbours: Sequence[SwarmTask]
 ) -> list[Obstacle]:
     """Return all that keeps a task of the service off a node which has the tasks `neighbours`."""
     return [
@@ -45,13 +40,13 @@ def find_obstacles(
     ]
 
 
-def usable_nodes(swarm: Swarm, service: Service) -> list[Node]:
+def usable_nodes(swarm: Swarm, service: SwarmService) -> list[SwarmNode]:
     """Return the nodes that take tasks and meet the service's constraints."""
     available = [node for node in swarm.nodes if not any(_check_readiness(node))]
-    return [node for node in available if meets_constraints(service, node)]
+    return [node for node in available if meets_constraints(service.template, node)]
 
 
-def _check_readiness(node: Node) -> Iterator[Obstacle]:
+def _check_readiness(node: SwarmNode) -> Iterator[Obstacle]:
     if node.state != "ready":
         detail = "is down" if node.state == "down" else "has not reported to the Swarm's leader"
         yield Obstacle(
@@ -62,7 +57,7 @@ def _check_readiness(node: Node) -> Iterator[Obstacle]:
         )
     if node.availability != "active":
         detail = "is drained" if node.availability == "drain" else "is paused"
-        command = ["docker", "node", "update", "--availability", "active", node.hostname or node.id]
+        command = ["docker", "node", "update", "--availability", "active", node.hostname]
         if CORDON_LABEL in node.labels:
             command = ["nodeagent", "drain", "--back", node.name]
         yield Obstacle(
@@ -73,10 +68,9 @@ def _check_readiness(node: Node) -> Iterator[Obstacle]:
         )
 
 
-def _check_platform(service: Service, node: Node) -> Iterator[Obstacle]:
-    platforms = nested_object(service.template, "Placement").get("Platforms") or ()
-    supported = [_read_platform(platform) for platform in platforms]
-    system, architecture = _read_platform(nested_object(node.description, "Platform"))
+def _check_platform(service: SwarmService, node: SwarmNode) -> Iterator[Obstacle]:
+    supported = [_read_platform(platform) for platform in service.template.platforms]
+    system, architecture = _read_platform(node.description.platform)
     matching = {(system, architecture), ("", architecture), (system, ""), ("", "")}
     if not supported or matching.intersection(supported):
         return
@@ -96,15 +90,13 @@ def _check_platform(service: Service, node: Node) -> Iterator[Obstacle]:
     )
 
 
-def _read_platform(platform: JsonObject) -> tuple[str, str]:
-    architecture = platform.get("Architecture") or ""
-    return platform.get("OS") or "", ARCHITECTURES.get(architecture, architecture)
+def _read_platform(platform: Platform) -> tuple[str, str]:
+    return platform.os, ARCHITECTURES.get(platform.architecture, platform.architecture)
 
 
-def _check_plugins(swarm: Swarm, service: Service, node: Node) -> Iterator[Obstacle]:
-    plugins = nested_object(node.description, "Engine").get("Plugins") or ()
+def _check_plugins(swarm: Swarm, service: SwarmService, node: SwarmNode) -> Iterator[Obstacle]:
     for kind, name in sorted(_required_plugins(swarm, service)):
-        installed = [each.get("Name") or "" for each in plugins if each.get("Type") == kind]
+        installed = [each.name for each in node.description.plugins if each.kind == kind]
         if name in installed or f"{name}:latest" in installed or not installed:
             continue
         detail = f"has no {kind.lower()} plugin {name}"
@@ -117,37 +109,36 @@ def _check_plugins(swarm: Swarm, service: Service, node: Node) -> Iterator[Obsta
         )
 
 
-def _required_plugins(swarm: Swarm, service: Service) -> set[tuple[str, str]]:
+def _required_plugins(swarm: Swarm, service: SwarmService) -> set[tuple[str, str]]:
     """Return the type and name of each driver that a service names."""
-    required = {("Log", nested_object(service.template, "LogDriver").get("Name"))}
-    for mount in service.mounts:
-        required.add(("Volume", nested_object(mount, "VolumeOptions", "DriverConfig").get("Name")))
-    targets = [each.get("Target") for each in service.template.get("Networks") or ()]
+    required = {("Log", service.template.log_driver)}
+    for mount in service.template.mounts:
+        required.add(("Volume", mount.driver))
+    targets = [each.network_id for each in service.template.networks]
     for network in swarm.state.networks:
         if network.get("Id") in targets:
-            required.add(("Network", network.get("Driver")))
+            required.add(("Network", network.get("Driver", "")))
     required -= {("Log", "none"), ("Volume", "local")}
     return {(kind, name) for kind, name in required if name}
 
 
-def _host_ports(ports: Sequence[JsonObject]) -> set[str]:
+def _host_ports(ports: Sequence[Port]) -> set[str]:
     """Return the fixed ports in host mode, each as `80/tcp`."""
     return {
-        f"{port['PublishedPort']}/{port.get('Protocol') or 'tcp'}"
+        f"{port.published}/{port.protocol}"
         for port in ports
-        if port.get("PublishMode") == "host" and port.get("PublishedPort")
+        if port.mode == "host" and port.published
     }
 
 
 def _check_host_ports(
-    swarm: Swarm, service: Service, node: Node, neighbours: Sequence[Task]
+    swarm: Swarm, service: SwarmService, node: SwarmNode, neighbours: Sequence[SwarmTask]
 ) -> Iterator[Obstacle]:
     wanted = _host_ports(service.ports)
     holders: dict[str, set[str]] = {}
     for task in neighbours:
         holder = swarm.service_of(task)
-        bound = nested_object(task.data, "Status", "PortStatus").get("Ports")
-        taken = wanted & _host_ports(bound or holder.ports)
+        taken = wanted & _host_ports(task.ports or holder.ports)
         if taken:
             holders[holder.name] = taken
     for name, taken in sorted(holders.items()):
@@ -175,9 +166,9 @@ def _count_nodes(count: int) -> str:
 
 
 def _check_max_replicas(
-    swarm: Swarm, service: Service, node: Node, neighbours: Sequence[Task]
+    swarm: Swarm, service: SwarmService, node: SwarmNode, neighbours: Sequence[SwarmTask]
 ) -> Iterator[Obstacle]:
-    limit = nested_object(service.template, "Placement").get("MaxReplicas")
+    limit = service.template.max_replicas_per_node
     own_tasks = [task for task in neighbours if task.service_id == service.id and task.is_wanted]
     if not limit or len(own_tasks) < limit:
         return
@@ -194,18 +185,9 @@ def _check_max_replicas(
     )
 
 
-def _read_resources(resources: JsonObject) -> Counter[str]:
+def _amounts(resources: Resources) -> Counter[str]:
     """Return the amounts of memory, of processors, and of each generic resource."""
-    amounts = Counter({key: resources.get(key) or 0 for key in (MEMORY, CPUS)})
-    for generic in resources.get("GenericResources") or ():
-        discrete = nested_object(generic, "DiscreteResourceSpec")
-        kind = (discrete or nested_object(generic, "NamedResourceSpec")).get("Kind") or ""
-        amounts[kind] += (discrete.get("Value") or 0) if discrete else 1
-    return amounts
-
-
-def _reservations(template: JsonObject) -> Counter[str]:
-    return _read_resources(nested_object(template, "Resources", "Reservations"))
+    return Counter({MEMORY: resources.memory_bytes, CPUS: resources.nano_cpus, **resources.generic})
 
 
 def _format_amount(resource: str, amount: int) -> str:
@@ -219,13 +201,13 @@ def _format_amount(resource: str, amount: int) -> str:
 
 
 def _check_resources(
-    swarm: Swarm, service: Service, node: Node, neighbours: Sequence[Task]
+    swarm: Swarm, service: SwarmService, node: SwarmNode, neighbours: Sequence[SwarmTask]
 ) -> Iterator[Obstacle]:
-    totals = _read_resources(nested_object(node.description, "Resources"))
-    for resource, wanted in (+_reservations(service.template)).items():
+    totals = _amounts(node.description.resources)
+    for resource, wanted in (+_amounts(service.template.reservations)).items():
         holders: Counter[str] = Counter()
         for task in neighbours:
-            holders[swarm.service_of(task).name] += _reservations(task.spec)[resource]
+            holders[swarm.service_of(task).name] += _amounts(task.template.reservations)[resource]
         free = max(totals[resource] - holders.total(), 0)
         if wanted <= free:
             continue

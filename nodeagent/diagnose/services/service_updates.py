@@ -13,21 +13,22 @@ from nodeagent.diagnose.services.explanation import (
     rollback_command,
     update_command,
 )
-from nodeagent.diagnose.services.swarm_objects import Service, Swarm, is_same_template, read_time
+from nodeagent.diagnose.services.swarm_objects import Swarm
+from nodeagent.machine.swarm.services import SwarmService
 
 ROLLBACK_SHOWN_S = HOUR_S  # the state stays until the next update, though the service runs
 _NO_HISTORY = "a new task ended, of which the Swarm has kept no record"
 
 
 def explain_paused_update(
-    swarm: Swarm, service: Service, failures: Sequence[ServiceFailure]
+    swarm: Swarm, service: SwarmService, failures: Sequence[ServiceFailure]
 ) -> list[ServiceFailure]:
     """Return the failures of a service whose update is paused, given those of its tasks."""
     action = "rollback" if service.update_state == "rollback_paused" else "update"
     symptom = f"has a paused {action}"
     has_old_tasks = any(
-        task.is_active and not is_same_template(task.spec, service.template, but_for="Placement")
-        for task in service.tasks
+        task.is_active and not task.template.is_same_as(service.template, but_for="Placement")
+        for task in swarm.tasks_of(service)
     )
     lasting = [failure for failure in failures if not failure.is_transient]
     if lasting:
@@ -41,12 +42,14 @@ def explain_paused_update(
         ]
     if not has_old_tasks:
         return list(failures)  # nothing is left to update
-    ended = [task for task in service.tasks if task.has_ended and service.is_current(task)]
+    ended = [
+        task for task in swarm.tasks_of(service) if task.has_ended and service.is_current(task)
+    ]
     found = ended_tasks.explain_tasks(swarm, service, ended, symptom) or [
         _without_history(service, "update-paused", symptom)
     ]
     has_recovered = not failures and any(
-        swarm.is_running(task) and service.is_current(task) for task in service.tasks
+        swarm.is_running(task) and service.is_current(task) for task in swarm.tasks_of(service)
     )
     explanation = _with_way_out(swarm, service, found[0].explanation, has_old_tasks)
     if has_recovered:
@@ -60,7 +63,7 @@ def explain_paused_update(
 
 
 def _with_way_out(
-    swarm: Swarm, service: Service, explanation: Explanation, has_old_tasks: bool
+    swarm: Swarm, service: SwarmService, explanation: Explanation, has_old_tasks: bool
 ) -> Explanation:
     """Have the fix end the pause: any update resumes, even one that changes nothing."""
     if not explanation.fix and ended_tasks.can_roll_back(swarm, service):
@@ -70,16 +73,16 @@ def _with_way_out(
     return explanation
 
 
-def explain_rollback(swarm: Swarm, service: Service) -> list[ServiceFailure]:
+def explain_rollback(swarm: Swarm, service: SwarmService) -> list[ServiceFailure]:
     """Return why the Swarm has recently rolled an update back, if it has."""
-    completed_at = read_time(service.update_status.get("CompletedAt"))
+    completed_at = service.update_completed_at
     is_over = service.update_state == "rollback_completed"
     if is_over and swarm.now - completed_at > ROLLBACK_SHOWN_S:
         return []
-    started_at = read_time(service.update_status.get("StartedAt"))
+    started_at = service.update_started_at
     ended = [
         task
-        for task in service.tasks
+        for task in swarm.tasks_of(service)
         if task.has_ended and task.created_at >= started_at and not service.is_current(task)
     ]
     symptom = "was rolled back to its previous spec, because its update failed"
@@ -102,7 +105,7 @@ def explain_rollback(swarm: Swarm, service: Service) -> list[ServiceFailure]:
     return failures
 
 
-def _without_history(service: Service, kind: str, symptom: str) -> ServiceFailure:
-    evidence = (f"the Swarm says: {service.update_status.get('Message')}",)
+def _without_history(service: SwarmService, kind: str, symptom: str) -> ServiceFailure:
+    evidence = (f"the Swarm says: {service.update_message}",)
     explanation = Explanation(kind=kind, cause=_NO_HISTORY, evidence=evidence)
     return ServiceFailure(service=service.name, symptom=symptom, explanation=explanation)

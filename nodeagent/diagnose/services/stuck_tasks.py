@@ -10,8 +10,9 @@ from collections import Counter
 from nodeagent.core.durations import format_duration
 from nodeagent.core.json_text import nested_object
 from nodeagent.diagnose.services.explanation import Explanation, on_node, on_server
-from nodeagent.diagnose.services.swarm_objects import NANOSECONDS, Service, Swarm, Task
+from nodeagent.diagnose.services.swarm_objects import Swarm
 from nodeagent.machine.model import JsonObject
+from nodeagent.machine.swarm.services import SwarmService, SwarmTask
 
 ALLOCATE_S = 20.0  # the allocator takes milliseconds, but needs a leader
 ACCEPT_S = 120.0  # for a step that takes a node no time, and for an old task to stop
@@ -23,7 +24,9 @@ DEFAULT_HEALTH_INTERVAL_S = DEFAULT_HEALTH_TIMEOUT_S = 30.0
 DEFAULT_HEALTH_RETRIES = 3
 
 
-def explain_waiting_task(swarm: Swarm, service: Service, task: Task) -> tuple[Explanation, float]:
+def explain_waiting_task(
+    swarm: Swarm, service: SwarmService, task: SwarmTask
+) -> tuple[Explanation, float]:
     """Return what a task waits for, and for how many seconds in its state that is no fault."""
     if task.state == "new":
         return _explain_new_task(swarm, service), ALLOCATE_S
@@ -36,17 +39,16 @@ def explain_waiting_task(swarm: Swarm, service: Service, task: Task) -> tuple[Ex
     elif task.state == "preparing":
         kind, limit_s = "task-preparing", PULL_S
         cause = f"{node.name} is still pulling its image, or setting up its volumes and networks"
-        image = nested_object(task.spec, "ContainerSpec").get("Image") or ""
-        evidence.append(f"its image is {image}")
+        evidence.append(f"its image is {task.template.image}")
         look = on_node(node.name, "journalctl -u docker.service -n 50 --no-pager")
     elif task.state == "starting":
         return _explain_starting_task(swarm, task)
     elif task.desired_state == "ready":
-        kind, limit_s = "task-delayed", service.restart_delay_s + ACCEPT_S
+        kind, limit_s = "task-delayed", service.template.restart_delay_s + ACCEPT_S
         cause = (
             f"its next task on {node.name} waits for the restart delay, or for the old one to stop"
         )
-        evidence.append(f"its restart delay is {format_duration(service.restart_delay_s)}")
+        evidence.append(f"its restart delay is {format_duration(service.template.restart_delay_s)}")
     else:
         kind, limit_s = "task-not-started", ACCEPT_S
         cause = f"the Engine on {node.name} has been given its task, and has not started it yet"
@@ -56,25 +58,24 @@ def explain_waiting_task(swarm: Swarm, service: Service, task: Task) -> tuple[Ex
     return explanation, limit_s
 
 
-def _explain_starting_task(swarm: Swarm, task: Task) -> tuple[Explanation, float]:
+def _explain_starting_task(swarm: Swarm, task: SwarmTask) -> tuple[Explanation, float]:
     """A task with a health check is `starting` until that has passed."""
     node = swarm.node_of(task).name
-    check = nested_object(task.spec, "ContainerSpec", "Healthcheck")
+    check = task.template.health_check
     cause = f"its container on {node} has not started yet, or has not yet passed its health check"
     evidence: tuple[str, ...] = ()
     limit_s = START_S
-    if check and check.get("Test") != ["NONE"]:
-        start_period_s = (check.get("StartPeriod") or 0) / NANOSECONDS
-        interval_s = (check.get("Interval") or 0) / NANOSECONDS or DEFAULT_HEALTH_INTERVAL_S
-        timeout_s = (check.get("Timeout") or 0) / NANOSECONDS or DEFAULT_HEALTH_TIMEOUT_S
-        retries = check.get("Retries") or DEFAULT_HEALTH_RETRIES
-        limit_s = max(START_S, start_period_s + (retries + 1) * (interval_s + timeout_s))
+    if check and check.test != ["NONE"]:
+        interval_s = check.interval_s or DEFAULT_HEALTH_INTERVAL_S
+        timeout_s = check.timeout_s or DEFAULT_HEALTH_TIMEOUT_S
+        retries = check.retries or DEFAULT_HEALTH_RETRIES
+        limit_s = max(START_S, check.start_period_s + (retries + 1) * (interval_s + timeout_s))
         cause = f"its container on {node} has not yet passed its health check"
         evidence = (
             f"the check runs every {format_duration(interval_s)}, "
-            f"with a start period of {format_duration(start_period_s)}",
+            f"with a start period of {format_duration(check.start_period_s)}",
         )
-    container = nested_object(task.data, "Status", "ContainerStatus").get("ContainerID")
+    container = task.container_id
     look = "nodeagent diagnose"
     if container:
         look = shlex.join(["docker", "inspect", "--format", "{{json .State}}", container[:12]])
@@ -88,7 +89,7 @@ def _explain_starting_task(swarm: Swarm, task: Task) -> tuple[Explanation, float
     return explanation, limit_s
 
 
-def _explain_new_task(swarm: Swarm, service: Service) -> Explanation:
+def _explain_new_task(swarm: Swarm, service: SwarmService) -> Explanation:
     """Name the fullest of a service's networks: the allocator writes its error only to its log."""
     look = on_server("journalctl -u docker.service -n 50 --no-pager --grep alloc")
     networks = [each for each in swarm.state.networks if _is_attached(service, each)]
@@ -121,11 +122,10 @@ def _explain_new_task(swarm: Swarm, service: Service) -> Explanation:
     )
 
 
-def _is_attached(service: Service, network: JsonObject) -> bool:
+def _is_attached(service: SwarmService, network: JsonObject) -> bool:
     if network.get("Ingress"):
-        return any(port.get("PublishMode") != "host" for port in service.ports)
-    attachments = service.template.get("Networks") or service.spec.get("Networks") or ()
-    return any(each.get("Target") == network.get("Id") for each in attachments)
+        return any(port.mode != "host" for port in service.ports)
+    return any(each.network_id == network.get("Id") for each in service.networks)
 
 
 def _subnets(network: JsonObject) -> list[str]:
@@ -150,9 +150,8 @@ def _holders(swarm: Swarm, network: JsonObject) -> Counter[str]:
     for service in swarm.services.values():
         if not _is_attached(service, network):
             continue
-        tasks = [task for task in service.tasks if task.is_active and task.state != "new"]
-        virtual_ips = nested_object(service.data, "Endpoint").get("VirtualIPs") or ()
-        has_virtual_ip = any(each.get("NetworkID") == network.get("Id") for each in virtual_ips)
+        tasks = [task for task in swarm.tasks_of(service) if task.is_active and task.state != "new"]
+        has_virtual_ip = any(each.network_id == network.get("Id") for each in service.virtual_ips)
         holders[f"service {service.name}"] = len(tasks) + has_virtual_ip
         node_ids |= {task.node_id for task in tasks if task.node_id}
     holders["nodes"] = len(swarm.nodes) if network.get("Ingress") else len(node_ids)

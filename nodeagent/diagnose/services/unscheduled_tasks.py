@@ -5,19 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
-from nodeagent.core.json_text import nested_object
 from nodeagent.diagnose.services.explanation import Explanation, on_node, on_server, update_command
 from nodeagent.diagnose.services.scheduler_filters import find_obstacles
-from nodeagent.diagnose.services.swarm_objects import (
-    MAX_NAMES,
-    NANOSECONDS,
-    Node,
-    Obstacle,
-    Service,
-    Swarm,
-    Task,
-    is_same_template,
-)
+from nodeagent.diagnose.services.swarm_objects import MAX_NAMES, Obstacle, Swarm
+from nodeagent.machine.swarm.nodes import SwarmNode
+from nodeagent.machine.swarm.services import SwarmService, SwarmTask
 from nodeagent.shared.records.drain_records import CORDON_LABEL
 
 RESCHEDULE_S = 10.0  # within which a task gets a node, if there is one
@@ -27,11 +19,11 @@ SAME_UPDATE_S = 2.0  # between an update of a service and the first task that it
 # Where several nodes are one obstacle away, the first of these is the least trouble to remove.
 PREFERRED_KINDS = ("node-unknown", "node-drained", "node-down")
 
-Refusals = dict[Node, list[Obstacle]]
+Refusals = dict[str, list[Obstacle]]  # by the node's id
 
 
 def explain_pending_task(
-    swarm: Swarm, service: Service, slot: Sequence[Task], task: Task
+    swarm: Swarm, service: SwarmService, slot: Sequence[SwarmTask], task: SwarmTask
 ) -> tuple[Explanation, float]:
     """Return why a task is pending, and for how many seconds of its life that is no fault."""
     nodes = [swarm.node_of(task)] if task.node_id else swarm.nodes
@@ -39,45 +31,52 @@ def explain_pending_task(
     if not all(refusals.values()) or not refusals:
         return _explain_without_obstacle(service, task)
 
-    node = _first_free_node(_apply_filters(swarm, service, nodes, lambda each: each.is_wanted))
+    node = _first_free_node(
+        swarm, _apply_filters(swarm, service, nodes, lambda each: each.is_wanted)
+    )
     if node is not None:
-        return _explain_stopping_task(swarm, node, refusals[node][0])
+        return _explain_stopping_task(swarm, node, refusals[node.id][0])
 
     predecessors = [each for each in slot if each is not task and each.is_active]
     others = _apply_filters(
         swarm, service, nodes, lambda each: each.is_wanted and each not in predecessors
     )
-    node = _first_free_node(others)
+    node = _first_free_node(swarm, others)
     if node is not None:
-        explanation = _explain_start_first(service, node, refusals[node][0])
+        explanation = _explain_start_first(service, node, refusals[node.id][0])
     else:
         # A pending task is dropped from the queue once its service has a newer spec (scheduler.go,
         # `noSuitableNode`).
         needs_new_task = service.updated_at > task.created_at + SAME_UPDATE_S
         flags = ("--force",) if needs_new_task else ()
-        explanation = _explain_refusals(service, others, flags)
+        explanation = _explain_refusals(swarm, service, others, flags)
     is_settling = explanation.kind == "node-unknown" or _is_drain_move(swarm, task, predecessors)
     evidence = (*explanation.evidence, f"the Swarm says: {task.error}")
     return replace(explanation, evidence=evidence), SETTLE_S if is_settling else RESCHEDULE_S
 
 
-def explain_global_without_node(swarm: Swarm, service: Service) -> Explanation | None:
+def explain_global_without_node(swarm: Swarm, service: SwarmService) -> Explanation | None:
     """Return why a global service has no task at all; None if it is about to get one."""
     refusals = _apply_filters(swarm, service, swarm.nodes, lambda _: False)
     if not refusals or not all(refusals.values()):
         return None
-    return _explain_refusals(service, refusals, ())
+    return _explain_refusals(swarm, service, refusals, ())
 
 
-def _explain_refusals(service: Service, refusals: Refusals, force: tuple[str, ...]) -> Explanation:
+def _explain_refusals(
+    swarm: Swarm, service: SwarmService, refusals: Refusals, force: tuple[str, ...]
+) -> Explanation:
     """Explain by the node that comes closest, and list what is wrong with each of the others.
 
     `force` has the flags that the service needs even if only a node is changed.
     """
-    nodes = sorted(refusals, key=lambda node: _distance(service, node, refusals[node]))
-    obstacles = refusals[nodes[0]]
+    nodes = sorted(
+        map(swarm.node, refusals),
+        key=lambda node: _distance(swarm, service, node, refusals[node.id]),
+    )
+    obstacles = refusals[nodes[0].id]
     evidence = [
-        f"{node.name} {'; '.join(obstacle.detail for obstacle in refusals[node])}"
+        f"{node.name} {'; '.join(obstacle.detail for obstacle in refusals[node.id])}"
         for node in nodes[:MAX_NAMES]
     ]
     if len(nodes) > MAX_NAMES:
@@ -103,20 +102,25 @@ def _explain_refusals(service: Service, refusals: Refusals, force: tuple[str, ..
 
 
 def _apply_filters(
-    swarm: Swarm, service: Service, nodes: Sequence[Node], counts: Callable[[Task], bool]
+    swarm: Swarm,
+    service: SwarmService,
+    nodes: Sequence[SwarmNode],
+    counts: Callable[[SwarmTask], bool],
 ) -> Refusals:
     """Return each node's obstacles, as they would be if it had only the tasks that `counts`."""
     return {
-        node: find_obstacles(swarm, service, node, list(filter(counts, swarm.tasks_on(node))))
+        node.id: find_obstacles(swarm, service, node, list(filter(counts, swarm.tasks_on(node))))
         for node in nodes
     }
 
 
-def _first_free_node(refusals: Refusals) -> Node | None:
-    return next((node for node, obstacles in refusals.items() if not obstacles), None)
+def _first_free_node(swarm: Swarm, refusals: Refusals) -> SwarmNode | None:
+    return next((swarm.node(id_) for id_, obstacles in refusals.items() if not obstacles), None)
 
 
-def _distance(service: Service, node: Node, obstacles: Sequence[Obstacle]) -> tuple[int, ...]:
+def _distance(
+    swarm: Swarm, service: SwarmService, node: SwarmNode, obstacles: Sequence[Obstacle]
+) -> tuple[int, ...]:
     """Return a key that sorts first the node on which the owner most likely wants the task."""
     unmet = [obstacle for obstacle in obstacles if obstacle.kind == "constraint"]
     kinds = (*PREFERRED_KINDS, obstacles[0].kind)
@@ -130,12 +134,12 @@ def _distance(service: Service, node: Node, obstacles: Sequence[Obstacle]) -> tu
         sum(
             bool(obstacle.flags) for obstacle in unmet
         ),  # rather add a label than drop a constraint
-        not any(task.node_id == node.id for task in service.tasks),
+        not any(task.node_id == node.id for task in swarm.tasks_of(service)),
         node.role == "manager",
     )
 
 
-def _explain_start_first(service: Service, node: Node, obstacle: Obstacle) -> Explanation:
+def _explain_start_first(service: SwarmService, node: SwarmNode, obstacle: Obstacle) -> Explanation:
     reason = {
         "host-port-replicas": "needs the old one's host-mode port",
         "max-replicas": "would exceed its max replicas per node",
@@ -157,13 +161,10 @@ def _explain_start_first(service: Service, node: Node, obstacle: Obstacle) -> Ex
 
 
 def _explain_stopping_task(
-    swarm: Swarm, node: Node, obstacle: Obstacle
+    swarm: Swarm, node: SwarmNode, obstacle: Obstacle
 ) -> tuple[Explanation, float]:
     stopping = [task for task in swarm.tasks_on(node) if not task.is_wanted]
-    periods = [
-        nested_object(task.spec, "ContainerSpec").get("StopGracePeriod") for task in stopping
-    ]
-    grace_s = max((period or 0) / NANOSECONDS for period in periods) or DEFAULT_STOP_GRACE_S
+    grace_s = max(task.template.stop_grace_period_s for task in stopping) or DEFAULT_STOP_GRACE_S
     explanation = Explanation(
         kind="old-task-stopping",
         cause=f"it waits for a task on {node.name} that was told to stop and has not stopped",
@@ -174,10 +175,10 @@ def _explain_stopping_task(
     return explanation, grace_s + SETTLE_S
 
 
-def _explain_without_obstacle(service: Service, task: Task) -> tuple[Explanation, float]:
+def _explain_without_obstacle(service: SwarmService, task: SwarmTask) -> tuple[Explanation, float]:
     """Explain a pending task that passes every filter which can be applied here."""
     evidence = (f"the Swarm says: {task.error}",) if task.error else ()
-    volumes = [each.get("Source") or "" for each in service.mounts if each.get("Type") == "cluster"]
+    volumes = [each.source for each in service.template.mounts if each.kind == "cluster"]
     if volumes:
         explanation = Explanation(
             kind="cluster-volume",
@@ -199,10 +200,10 @@ def _explain_without_obstacle(service: Service, task: Task) -> tuple[Explanation
     return explanation, SETTLE_S
 
 
-def _is_drain_move(swarm: Swarm, task: Task, predecessors: Sequence[Task]) -> bool:
+def _is_drain_move(swarm: Swarm, task: SwarmTask, predecessors: Sequence[SwarmTask]) -> bool:
     """Whether a drain has created the task: it undoes its update if no node suits."""
     return any(
         CORDON_LABEL in swarm.node_of(old).labels
-        and is_same_template(old.spec, task.spec, but_for="ForceUpdate")
+        and old.template.is_same_as(task.template, but_for="ForceUpdate")
         for old in predecessors
     )

@@ -17,7 +17,7 @@ from nodeagent.laptop.adoption.inspect_machine import SwarmMachineFacts
 from nodeagent.laptop.bootstrap.preflight import MIN_PYTHON
 from nodeagent.laptop.machine_lists.machine_list import Target
 from nodeagent.machine.docker.dockerd_command_line import major_minor
-from nodeagent.machine.model import SwarmNode
+from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.spec import daemon_json_merge
 from nodeagent.spec.spec import NEW_CONSUL_IMAGE, Cluster, Consul, Swarm
 

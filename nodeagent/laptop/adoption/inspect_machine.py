@@ -10,7 +10,8 @@ from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.sanitize_output import one_line
 from nodeagent.machine.docker.responses import parse_swarm_node
-from nodeagent.machine.model import JsonObject, SwarmNode, short_hostname
+from nodeagent.machine.model import JsonObject, short_hostname
+from nodeagent.machine.swarm.nodes import SwarmNode
 
 # Runs on the machine as `python3 -`, and needs nothing but Python.
 INSPECT_SCRIPT = r"""

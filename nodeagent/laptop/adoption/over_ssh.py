@@ -25,7 +25,7 @@ from nodeagent.laptop.machine_lists.machine_list import Target
 from nodeagent.laptop.ssh.ssh_installer import COMMAND_TIMEOUT_S
 from nodeagent.laptop.user_data import cloud_config
 from nodeagent.laptop.user_data.cloud_config import StagedFile
-from nodeagent.machine.model import SwarmNode
+from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.shared import swarm_nodes
 from nodeagent.spec import spec
 from nodeagent.spec.spec import Cluster, Spec

@@ -22,7 +22,13 @@ from nodeagent.machine.clock import SystemClock
 from nodeagent.machine.docker.client_factory import EngineSocket
 from nodeagent.machine.docker.dockerd_command_line import CONSUL_TOKEN_VARIABLE
 from nodeagent.machine.docker.published_ports_from_disk import RunningContainer, parse_service
-from nodeagent.machine.docker.responses import parse_swarm_info, parse_swarm_node, stream_error
+from nodeagent.machine.docker.responses import (
+    parse_swarm_info,
+    parse_swarm_node,
+    parse_swarm_service,
+    parse_swarm_task,
+    stream_error,
+)
 from nodeagent.machine.linux.files import replacing
 from nodeagent.machine.model import (
     Container,
@@ -30,7 +36,6 @@ from nodeagent.machine.model import (
     EngineInfo,
     JsonObject,
     LogSettings,
-    SwarmNode,
     effective_options,
     short_hostname,
 )
@@ -41,7 +46,8 @@ from nodeagent.machine.network.api_error_types import (
     error_status,
 )
 from nodeagent.machine.polling import attempts
-from nodeagent.machine.swarm.services import SwarmService, SwarmTask
+from nodeagent.machine.swarm.nodes import SwarmNode
+from nodeagent.machine.swarm.services import ON_NODE_STATES, SwarmService, SwarmTask
 
 if TYPE_CHECKING:
     from nodeagent.machine.docker.sdk import EngineClient
@@ -62,9 +68,6 @@ OVERLAY_PREFIX_LENGTH = 24  # of each overlay network that is allocated from the
 
 # The label that shows whether a container matches the definition that this program would use.
 DEFINITION_LABEL = "nodeagent.definition"
-
-# https://docs.docker.com/engine/swarm/how-swarm-mode-works/swarm-task-states/
-UNFINISHED_TASK_STATES = ("assigned", "accepted", "preparing", "ready", "starting", "running")
 
 # Held by `swarm_demote_self`. Each thread has its own `DockerDaemon`, so all of them share it.
 _DEMOTION_LOCK = threading.RLock()
@@ -236,8 +239,7 @@ class DockerDaemon:
     def swarm_active_task_count(self, node_id: str) -> int:
         with self._call("list the tasks of the Swarm of") as client:
             tasks = client.tasks(filters={"node": [node_id]})
-            states = [task["Status"]["State"] for task in tasks]
-            return sum(state in UNFINISHED_TASK_STATES for state in states)
+            return sum(task.state in ON_NODE_STATES for task in map(parse_swarm_task, tasks))
 
     def swarm_missing_task_count(self) -> int:
         with self._call("list the services of the Swarm of") as client:
@@ -251,11 +253,11 @@ class DockerDaemon:
 
     def swarm_services(self) -> tuple[SwarmService, ...]:
         with self._call("list the services of the Swarm of", newest_api=True) as client:
-            return tuple(map(SwarmService.from_api, client.services()))
+            return tuple(map(parse_swarm_service, client.services()))
 
     def swarm_service_tasks(self) -> tuple[SwarmTask, ...]:
         with self._call("list the tasks of the Swarm of", newest_api=True) as client:
-            return tuple(map(SwarmTask.from_api, client.tasks()))
+            return tuple(map(parse_swarm_task, client.tasks()))
 
     def swarm_attached_nodes(self) -> frozenset[str]:
         filters = {"runtime": ["attachment"], "desired-state": ["running"]}
@@ -577,11 +579,9 @@ def _missing_tasks(client: EngineClient) -> dict[str, int]:
     completed tasks as missing.
     """
     missing = {}
-    for service in client.services(status=True):
-        status = service.get("ServiceStatus") or {}
-        count = status.get("DesiredTasks", 0) - status.get("RunningTasks", 0)
-        if count > 0 and not service["Spec"]["Mode"].keys() & {"ReplicatedJob", "GlobalJob"}:
-            missing[service["Spec"]["Name"]] = count
+    for service in map(parse_swarm_service, client.services(status=True)):
+        if service.running_tasks < service.desired_tasks and not service.is_job:
+            missing[service.name] = service.desired_tasks - service.running_tasks
     return missing
 
 

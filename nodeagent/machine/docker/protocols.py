@@ -26,8 +26,8 @@ from nodeagent.machine.model import (
     JsonObject,
     LogSettings,
     ManagerInfo,
-    SwarmNode,
 )
+from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask
 
 

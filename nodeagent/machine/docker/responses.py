@@ -1,4 +1,4 @@
-"""Parses responses of the Engine API into the dataclasses of `machine.model`.
+"""Parses responses of the Engine API into the types of `machine.model` and `machine.swarm`.
 
 A field that the Engine leaves out has its empty value. Workers, and Engines that are in no Swarm,
 leave out most fields.
@@ -9,8 +9,9 @@ from __future__ import annotations
 import binascii
 from pathlib import Path
 
-from nodeagent.machine.model import JsonObject, SwarmInfo, SwarmNode, short_hostname
-from nodeagent.machine.swarm.constraints import reported_attributes
+from nodeagent.machine.model import JsonObject, SwarmInfo
+from nodeagent.machine.swarm.nodes import SwarmNode
+from nodeagent.machine.swarm.services import SwarmService, SwarmTask
 
 _ORGANIZATION_OID = b"\x06\x03\x55\x04\x0a"  # the OID of O in an X.509 name, 2.5.4.10, in DER
 
@@ -62,25 +63,24 @@ def _cluster_id_in_certificate(data_root: Path) -> str:
     return value[2 : 2 + value[1]].decode("utf-8", "replace") if value else ""
 
 
-def parse_swarm_node(node: JsonObject) -> SwarmNode:
-    """Parse an entry of `GET /nodes`. Raises KeyError or TypeError if it has another shape."""
-    spec = node["Spec"]
-    status = node["Status"]
-    manager = node.get("ManagerStatus") or {}  # only managers have it
-    description = node.get("Description") or {}
-    address, _, _ = _text_field(manager, "Addr").rpartition(":")
-    return SwarmNode(
-        id=node["ID"],
-        name=short_hostname(_text_field(description, "Hostname")),
-        role=spec["Role"],
-        state=status["State"],
-        availability=spec["Availability"],
-        address=address or status.get("Addr", ""),
-        is_reachable=manager.get("Reachability") == "reachable",
-        is_leader=bool(manager.get("Leader")),
-        labels=spec.get("Labels") or {},
-        reported=reported_attributes(node),
-    )
+def parse_swarm_node(entry: JsonObject) -> SwarmNode:
+    return SwarmNode.from_api(_with_keys(entry, "ID", "Spec", "Status"))
+
+
+def parse_swarm_service(entry: JsonObject) -> SwarmService:
+    return SwarmService(_with_keys(entry, "ID", "Version", "Spec"))
+
+
+def parse_swarm_task(entry: JsonObject) -> SwarmTask:
+    return SwarmTask(_with_keys(entry, "DesiredState", "Status"))
+
+
+def _with_keys(entry: JsonObject, *keys: str) -> JsonObject:
+    """Return the entry, or raise KeyError or TypeError: no change may rest on an unclear answer."""
+    for key in keys:
+        if not entry[key]:
+            raise KeyError(key)
+    return entry
 
 
 def stream_error(message: JsonObject) -> str:

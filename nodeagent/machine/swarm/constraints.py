@@ -9,8 +9,8 @@ import ipaddress
 import re
 
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.core.json_text import nested_object
-from nodeagent.machine.model import JsonObject, SwarmNode
+from nodeagent.machine.swarm.nodes import SwarmNode
+from nodeagent.machine.swarm.task_template import TaskTemplate
 
 NODE_LABELS = "node.labels."
 ENGINE_LABELS = "engine.labels."
@@ -42,10 +42,10 @@ class Constraint:
             return False
 
 
-def parse_constraints(template: JsonObject) -> list[Constraint]:
+def parse_constraints(template: TaskTemplate) -> list[Constraint]:
     """Return the constraints in a task's spec."""
     constraints = []
-    for text in nested_object(template, "Placement").get("Constraints") or ():
+    for text in template.constraints:
         key, operator, value = text.partition("==" if "==" in text else "!=")
         prefix, label = re.findall(r"(?is)^(\w+\.labels\.|.*)(.*)", key.strip())[0]
         constraints.append(
@@ -54,30 +54,20 @@ def parse_constraints(template: JsonObject) -> list[Constraint]:
     return constraints
 
 
-def meets_constraints(template: JsonObject, node: SwarmNode) -> bool:
+def meets_constraints(template: TaskTemplate, node: SwarmNode) -> bool:
     return all(constraint.is_met_by(node) for constraint in parse_constraints(template))
 
 
 def attributes(node: SwarmNode) -> dict[str, str]:
     """Return a node's value for each key that a constraint can have."""
+    description = node.description
     return {
         "node.id": node.id,
-        "node.hostname": node.name,
+        "node.hostname": node.hostname,
         "node.role": node.role,
         **{NODE_LABELS + name: value for name, value in node.labels.items()},
-        **node.reported,
-    }
-
-
-def reported_attributes(entry: JsonObject) -> dict[str, str]:
-    """Return `SwarmNode.reported` for an entry of `GET /nodes`."""
-    description = nested_object(entry, "Description")
-    platform = nested_object(description, "Platform")
-    engine_labels = nested_object(description, "Engine", "Labels")
-    return {
-        "node.hostname": description.get("Hostname") or "",
-        "node.ip": nested_object(entry, "Status").get("Addr") or "",
-        "node.platform.os": platform.get("OS") or "",
-        "node.platform.arch": platform.get("Architecture") or "",
-        **{ENGINE_LABELS + name: value for name, value in engine_labels.items()},
+        "node.ip": node.seen_address,
+        "node.platform.os": description.platform.os,
+        "node.platform.arch": description.platform.architecture,
+        **{ENGINE_LABELS + name: value for name, value in description.engine_labels.items()},
     }

@@ -5,12 +5,12 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Mapping
 from pathlib import PurePosixPath
-from typing import Literal
 
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.json_text import nested_object
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.swarm.services import SwarmService
+from nodeagent.machine.swarm.task_template import Mount
 
 #: A label of a service or of a volume: the owner can do without its data.
 DISPOSABLE_LABEL = "nodeagent.disposable"
@@ -25,14 +25,6 @@ _SHARED_FILE_SYSTEM = re.compile(
     r"nfs4?|cifs|smb3|ceph|glusterfs|lustre|beegfs|ocfs2|gfs2|virtiofs|9p|efs"
     r"|fuse\.(glusterfs|ceph(-fuse)?|sshfs|s3fs|rclone|gcsfuse|juicefs|seaweedfs|mfs)"
 )
-
-
-@frozen_dataclass
-class LocalMount:
-    """A mount whose data stays behind when its task starts on another node."""
-
-    kind: Literal["volume", "bind"]
-    source: str  # the volume's name, or the path on the node
 
 
 @frozen_dataclass
@@ -60,32 +52,25 @@ class SharedStorage:
 NOTHING_SHARED = SharedStorage()
 
 
-def local_mounts(service: SwarmService, shared: SharedStorage = NOTHING_SHARED) -> list[LocalMount]:
+def local_mounts(service: SwarmService, shared: SharedStorage = NOTHING_SHARED) -> list[Mount]:
     """Return the named volumes and writable bind mounts that have the owner's data on one node.
 
     A volume without a name is left out, since every new task gets an empty one.
     """
-    container = nested_object(service.spec, "TaskTemplate", "ContainerSpec")
-    if _is_disposable(service.spec) or _is_disposable(container):
+    if _is_disposable(service.labels) or _is_disposable(service.template.labels):
         return []
-    found = []
-    for mount in container.get("Mounts") or ():
-        kind, source = mount.get("Type") or "bind", mount.get("Source")
-        if not source:
-            continue
-        if kind == "bind" and not mount.get("ReadOnly") and _is_local_path(source, shared.paths):
-            found.append(LocalMount("bind", source))
-        if kind == "volume" and _has_local_volume(mount, shared):
-            found.append(LocalMount("volume", source))
-    return found
+    return [mount for mount in service.template.mounts if _has_local_data(mount, shared)]
 
 
-def _has_local_volume(mount: JsonObject, shared: SharedStorage) -> bool:
-    volume = nested_object(mount, "VolumeOptions")
-    if _is_disposable(volume) or mount["Source"] in shared.volumes:
+def _has_local_data(mount: Mount, shared: SharedStorage) -> bool:
+    if not mount.source:
         return False
-    driver = nested_object(volume, "DriverConfig")
-    return _is_local_volume(driver.get("Name"), nested_object(driver, "Options"), shared.paths)
+    if mount.kind == "bind":
+        return not mount.is_read_only and _is_local_path(mount.source, shared.paths)
+    if _is_disposable(mount.volume_labels) or mount.source in shared.volumes:
+        return False
+    is_local = _is_local_volume(mount.driver, mount.driver_options, shared.paths)
+    return mount.kind == "volume" and is_local
 
 
 def _is_local_volume(
@@ -104,5 +89,5 @@ def _is_local_path(path: str, shared_paths: Iterable[str]) -> bool:
     return not any(map(PurePosixPath(path).is_relative_to, (*_SYSTEM_PATHS, *shared_paths)))
 
 
-def _is_disposable(labelled: JsonObject) -> bool:
-    return str(nested_object(labelled, "Labels").get(DISPOSABLE_LABEL)).lower() == "true"
+def _is_disposable(labels: Mapping[str, str]) -> bool:
+    return str(labels.get(DISPOSABLE_LABEL)).lower() == "true"

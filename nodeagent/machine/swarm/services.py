@@ -1,119 +1,226 @@
 """The services of a native Swarm and their tasks, as a manager reports them.
 
-A service's spec stays in the Engine's own JSON: an update has to send every field that was read,
-including those that later Engines add.
+A service's spec is also kept in the Engine's own JSON: an update has to send every field that was
+read, including those that later Engines add.
 """
 
 from __future__ import annotations
 
-from dataclasses import field
+import re
 
-from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.json_text import nested_object
+from nodeagent.core.json_view import (
+    JsonView,
+    attribute,
+    flag,
+    is_present,
+    mapping,
+    number,
+    text,
+    texts,
+    views,
+)
+from nodeagent.machine.docker.stored_containers import parse_timestamp
 from nodeagent.machine.model import JsonObject
+from nodeagent.machine.swarm.task_template import NetworkReference, TaskTemplate
+
+STACK_LABEL = "com.docker.stack.namespace"
+#: The states in which a task holds its node's ports and reservations.
+ON_NODE_STATES = ("assigned", "accepted", "preparing", "ready", "starting", "running")
 
 
-@frozen_dataclass
-class SwarmService:
-    """One entry of `GET /services`. Its specs may have passwords among their variables."""
+def read_time(timestamp: object) -> float:
+    """Return a timestamp of the Engine in s since 1970, with its fraction; 0 if it is none."""
+    try:
+        seconds = parse_timestamp(str(timestamp))
+    except ValueError:
+        return 0.0
+    fraction = re.search(r"\.\d+", str(timestamp))
+    return seconds + float(fraction[0]) if fraction else seconds
 
-    id: str
-    version: int  # an update sends it, and is rejected if the service has changed since
-    spec: JsonObject = field(repr=False)
-    previous: JsonObject | None = field(default=None, repr=False)  # the Swarm's `PreviousSpec`
-    update: str = ""  # updating | paused | completed | rollback_started | …; "": none since
+
+class Port(JsonView):
+    published = number("PublishedPort")  # in a spec, 0 lets the Swarm choose
+    target = number("TargetPort")
+    protocol = text("Protocol", "tcp")
+    mode = text("PublishMode", "ingress")  # ingress | host
+
+
+class VirtualIp(JsonView):
+    network_id = text("NetworkID")
+    address = attribute("Addr", lambda address: str(address or "").partition("/")[0])
+
+
+class SwarmService(JsonView):
+    """One entry of `GET /services`."""
+
+    id = text("ID")
+    version = number("Version.Index")  # an update is rejected if the service has changed since
+    updated_at = attribute("UpdatedAt", read_time)
+    spec = mapping("Spec")
+    name = text("Spec.Name")
+    labels = mapping("Spec.Labels")
+    template = attribute("Spec.TaskTemplate", TaskTemplate)
+    previous_template = attribute("PreviousSpec.TaskTemplate", TaskTemplate)
+    update_order = text("Spec.UpdateConfig.Order", "stop-first")
+    endpoint_mode = text("Spec.EndpointSpec.Mode", "vip")  # vip | dnsrr
+    ports = views("Spec.EndpointSpec.Ports", Port)
+    allocated_ports = views("Endpoint.Ports", Port)  # with the numbers that the Swarm has chosen
+    virtual_ips = views("Endpoint.VirtualIPs", VirtualIp)
+    _networks_of_old_clients = views("Spec.Networks", NetworkReference)  # before API 1.25
+
+    is_replicated = is_present("Spec.Mode.Replicated")  # and no job
+    _is_global_service = is_present("Spec.Mode.Global")
+    _is_global_job = is_present("Spec.Mode.GlobalJob")
+    _is_replicated_job = is_present("Spec.Mode.ReplicatedJob")
+    _replicas = number("Spec.Mode.Replicated.Replicas")
+    job_iteration = number("JobStatus.JobIteration.Index")
+
+    # updating | paused | completed | rollback_started | …; "": none since the spec was written
+    update_state = text("UpdateStatus.State")
+    update_message = text("UpdateStatus.Message")
+    update_started_at = attribute("UpdateStatus.StartedAt", read_time)
+    update_completed_at = attribute("UpdateStatus.CompletedAt", read_time)
+
+    # The Engine counts tasks only for `GET /services?status=true`.
+    has_task_counts = flag("ServiceStatus")
+    running_tasks = number("ServiceStatus.RunningTasks")
+    desired_tasks = number("ServiceStatus.DesiredTasks")
+    completed_tasks = number("ServiceStatus.CompletedTasks")
 
     @classmethod
-    def from_api(cls, entry: JsonObject) -> SwarmService:
-        return cls(
-            id=entry["ID"],
-            version=entry["Version"]["Index"],
-            spec=entry["Spec"],
-            previous=entry.get("PreviousSpec"),
-            update=nested_object(entry, "UpdateStatus").get("State", ""),
-        )
+    def with_spec(cls, spec: JsonObject | None) -> SwarmService:
+        """Return a service that has nothing but this spec, in order to read the spec."""
+        return cls({"Spec": spec})
 
     @property
-    def name(self) -> str:
-        return str(self.spec["Name"])
+    def previous(self) -> JsonObject | None:
+        """The spec that a rollback would restore."""
+        return self.data.get("PreviousSpec")
+
+    @property
+    def stack(self) -> str:
+        return str(self.labels.get(STACK_LABEL, ""))
+
+    @property
+    def networks(self) -> list[NetworkReference]:
+        return self.template.networks or self._networks_of_old_clients
+
+    @property
+    def is_job(self) -> bool:
+        return self._is_replicated_job or self._is_global_job
+
+    @property
+    def is_global(self) -> bool:
+        return self._is_global_service or self._is_global_job
+
+    @property
+    def replicas(self) -> int:
+        """How many tasks it wants, or for a job how many completions; 0 if it is global."""
+        if not self._is_replicated_job:
+            return self._replicas
+        job = nested_object(self.spec, "Mode", "ReplicatedJob")
+        return int(job.get("TotalCompletions", job.get("MaxConcurrent", 1)) or 0)
 
     @property
     def is_updating(self) -> bool:
-        return self.update in ("updating", "rollback_started")
+        return self.update_state in ("updating", "rollback_started")
 
     @property
     def is_paused(self) -> bool:
-        return self.update in ("paused", "rollback_paused")
+        return self.update_state in ("paused", "rollback_paused")
 
     @property
     def is_rolled_back(self) -> bool:
         """Whether the last change of its spec was a rollback."""
-        return self.update.startswith("rollback")
+        return self.update_state.startswith("rollback")
+
+    @property
+    def was_rolled_back_by_swarm(self) -> bool:
+        """The updater then drops the previous spec, which `docker service rollback` does not."""
+        return self.is_rolled_back and not self.previous
 
     @property
     def has_new_endpoint(self) -> bool:
         """Whether the last change of its spec has changed its ports or its endpoint mode."""
-        return self.previous is not None and endpoint_settings(self.previous) != endpoint_settings(
-            self.spec
-        )
+        if self.previous is None:
+            return False
+        before = self.with_spec(self.previous)
+        return (before.endpoint_mode, before.ports) != (self.endpoint_mode, self.ports)
 
-
-def endpoint_settings(spec: JsonObject) -> tuple[str, list[JsonObject]]:
-    """Return a service's endpoint mode and its ports."""
-    endpoint = nested_object(spec, "EndpointSpec")
-    return endpoint.get("Mode") or "vip", endpoint.get("Ports") or []
-
-
-def force_update_counter(spec: JsonObject) -> int:
-    """Return the counter that `docker service update --force` increments."""
-    return int(nested_object(spec, "TaskTemplate").get("ForceUpdate", 0))
+    def is_current(self, task: SwarmTask) -> bool:
+        """Whether a task has the template that the service has now."""
+        return task.template.is_same_as(self.template)
 
 
 def with_force_update(spec: JsonObject, value: int) -> JsonObject:
     return {**spec, "TaskTemplate": {**nested_object(spec, "TaskTemplate"), "ForceUpdate": value}}
 
 
-@frozen_dataclass
-class SwarmTask:
-    """One entry of `GET /tasks`.
+class NetworkAttachment(JsonView):
+    """A network of a task."""
+
+    network_id = text("Network.ID")
+    network_name = text("Network.Spec.Name")
+    subnets = views("Network.IPAMOptions.Configs", lambda pool: str(pool.get("Subnet") or ""))
+    addresses = texts("Addresses")  # each with its prefix length
+
+
+class SwarmTask(JsonView):
+    """One entry of `GET /tasks`. Its times are in s since 1970.
 
     https://docs.docker.com/engine/swarm/how-swarm-mode-works/swarm-task-states/
     """
 
-    service_id: str
-    slot: int  # which replica it is; the task that replaces it has the same slot
-    node_id: str  # "" while it is not scheduled
-    state: str  # pending | preparing | starting | running | failed | rejected | …
-    is_wanted: bool  # its desired state is ready or running
-    error: str = ""  # why it is not scheduled, or has failed
-    changed_at: str = ""  # RFC 3339, in UTC
-    spec: JsonObject = field(default_factory=dict, repr=False)  # the `TaskTemplate` it came from
-    ports: tuple[JsonObject, ...] = ()  # those that it publishes in host mode
-
-    @classmethod
-    def from_api(cls, entry: JsonObject) -> SwarmTask:
-        status = entry["Status"]
-        return cls(
-            service_id=entry.get("ServiceID", ""),
-            slot=entry.get("Slot", 0),
-            node_id=entry.get("NodeID", ""),
-            state=status["State"],
-            is_wanted=entry["DesiredState"] in ("ready", "running"),
-            error=status.get("Err", ""),
-            changed_at=entry.get("UpdatedAt", ""),
-            spec=entry.get("Spec") or {},
-            ports=tuple(nested_object(status, "PortStatus").get("Ports") or ()),
-        )
+    id = text("ID")
+    service_id = text("ServiceID")
+    slot = number("Slot")  # which replica it is; the task that replaces it has the same slot
+    job_iteration = number("JobIteration.Index")
+    node_id = text("NodeID")  # "" while it is not scheduled
+    template = attribute("Spec", TaskTemplate)
+    attachments = views("NetworksAttachments", NetworkAttachment)
+    created_at = attribute("CreatedAt", read_time)  # by a manager's clock
+    updated_at = attribute("UpdatedAt", read_time)  # likewise
+    desired_state = text("DesiredState")  # ready | running | complete | shutdown | remove
+    state = text("Status.State", "new")  # pending | preparing | starting | running | failed | …
+    state_since = attribute("Status.Timestamp", read_time)  # by its node's clock
+    message = text("Status.Message")
+    error = text("Status.Err")  # why it is not scheduled, or has failed
+    container_id = text("Status.ContainerStatus.ContainerID")
+    exit_code = number("Status.ContainerStatus.ExitCode")
+    ports = views("Status.PortStatus.Ports", Port)  # those that it publishes in host mode
 
     @property
-    def force_update(self) -> int:
-        return int(self.spec.get("ForceUpdate", 0))
+    def is_wanted(self) -> bool:
+        """Whether the Swarm has not given it up."""
+        return self.desired_state in ("ready", "running") or self.is_wanted_by_job
 
     @property
-    def constraints(self) -> list[str]:
-        return list(nested_object(self.spec, "Placement").get("Constraints") or ())
+    def is_wanted_by_job(self) -> bool:
+        """A job's task is desired to be `complete` from its creation on, also while it runs."""
+        return self.desired_state == "complete"
 
     @property
     def is_running(self) -> bool:
         """Whether it runs and is desired to; if it has a health check, that has passed."""
         return self.is_wanted and self.state == "running"
+
+    @property
+    def is_active(self) -> bool:
+        """Whether it runs, or is on its way there."""
+        return self.is_wanted and self.state in ("new", "pending", *ON_NODE_STATES)
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether it has ended by itself, and was not shut down."""
+        return self.state in ("complete", "failed", "rejected")
+
+    @property
+    def has_run(self) -> bool:
+        """A task that fails keeps its last state's message (swarmkit agent/exec/controller.go)."""
+        return self.state == "complete" or self.message == "started"
+
+    @property
+    def lifetime_s(self) -> float:
+        """From its creation to its last change, so with the delay before a restart."""
+        return self.updated_at - self.created_at

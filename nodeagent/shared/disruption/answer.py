@@ -14,8 +14,8 @@ from typing import Literal
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.sanitize_output import one_line
 from nodeagent.machine.consul.responses import majority
-from nodeagent.machine.model import SwarmNode
 from nodeagent.machine.swarm.mounts import DISPOSABLE_LABEL
+from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.shared import swarm_nodes
 from nodeagent.shared.disruption.local_data import LocalData
 

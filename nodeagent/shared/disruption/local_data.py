@@ -11,11 +11,10 @@ from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.core.json_text import nested_object
 from nodeagent.core.sanitize_output import one_line
-from nodeagent.machine.model import SwarmNode
-from nodeagent.machine.swarm.constraints import attributes, meets_constraints
+from nodeagent.machine.swarm.constraints import meets_constraints
 from nodeagent.machine.swarm.mounts import NOTHING_SHARED, SharedStorage, local_mounts
+from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask
 from nodeagent.shared.records.worker_records import Name
 
@@ -69,8 +68,8 @@ def _placement(constraint: str, more_keys: str = "") -> str:
 
 def may_leave_data(service: SwarmService, nodes: Sequence[SwarmNode]) -> bool:
     """Whether `find` can name this service; if it can name none, no tasks have to be listed."""
-    is_replicated = "Replicated" in nested_object(service.spec, "Mode")
-    return is_replicated and bool(local_mounts(service)) and len(_suitable(service, nodes)) > 1
+    has_data = service.is_replicated and bool(local_mounts(service))
+    return has_data and len(_suitable(service, nodes)) > 1
 
 
 def find(
@@ -95,11 +94,11 @@ def find(
             continue
         own_nodes = task_nodes.get(service.id, [])
         tasks_by_name = Counter(node.name for node in own_nodes)
-        limit = nested_object(service.spec, "TaskTemplate", "Placement").get("MaxReplicas")
+        limit = service.template.max_replicas_per_node
         with_room = {
             name for name in _suitable(service, nodes) if not limit or tasks_by_name[name] < limit
         }
-        hostnames = tuple(sorted(attributes(node)["node.hostname"] for node in own_nodes))
+        hostnames = tuple(sorted(node.hostname for node in own_nodes))
         for name in sorted(tasks_by_name):
             shared = shared_by_node.get(name, NOTHING_SHARED)
             could_move = (service.id, name) in started and with_room - {name}
@@ -113,5 +112,4 @@ def _suitable(service: SwarmService, nodes: Sequence[SwarmNode]) -> set[str]:
 
     Those that are down, drained or full count too, since that can change at any moment.
     """
-    template = nested_object(service.spec, "TaskTemplate")
-    return {node.name for node in nodes if meets_constraints(template, node)}
+    return {node.name for node in nodes if meets_constraints(service.template, node)}

@@ -17,7 +17,8 @@ from typing import Annotated
 from nodeagent.core import json_records, json_text
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.sanitize_output import one_line
-from nodeagent.machine.model import Service, SwarmNode
+from nodeagent.machine.model import Service
+from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.shared.disruption.local_data import LocalData
 
 CORDON_LABEL = "nodeagent.drain"

@@ -8,10 +8,14 @@ from typing import Any
 
 import pytest
 
-from nodeagent.machine.docker.responses import parse_swarm_node
-from nodeagent.machine.model import SwarmNode
+from nodeagent.machine.docker.responses import (
+    parse_swarm_node,
+    parse_swarm_service,
+    parse_swarm_task,
+)
 from nodeagent.machine.swarm.constraints import meets_constraints
 from nodeagent.machine.swarm.mounts import SharedStorage
+from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask
 from nodeagent.shared.disruption import local_data
 from tests.lab.clusters import cluster
@@ -71,16 +75,14 @@ def nodes(manager: Machine) -> list[SwarmNode]:
 
 
 def services(manager: Machine) -> list[SwarmService]:
-    return [SwarmService.from_api(entry) for entry in api(manager, "/services")]
+    return [parse_swarm_service(entry) for entry in api(manager, "/services")]
 
 
 def tasks(manager: Machine) -> list[SwarmTask]:
     """Return the wanted tasks once the scheduler has placed or refused each."""
 
     def settled() -> list[SwarmTask] | Waiting:
-        wanted = [
-            task for task in map(SwarmTask.from_api, api(manager, "/tasks")) if task.is_wanted
-        ]
+        wanted = [task for task in map(parse_swarm_task, api(manager, "/tasks")) if task.is_wanted]
         is_settled = all(task.is_running or "no suitable node" in task.error for task in wanted)
         return wanted if wanted and is_settled else Waiting([task.state for task in wanted])
 
@@ -101,9 +103,11 @@ def test_a_global_service_runs_where_the_model_says(machines: list[Machine]) -> 
     create(manager, "last", "--mode global")  # the orchestrator takes them in their order
     placed, swarm = tasks(manager), nodes(manager)
     for service in services(manager):
-        template = service.spec["TaskTemplate"]
+        template = service.template
         real = {task.node_id for task in placed if task.service_id == service.id}
-        assert real == {node.id for node in swarm if meets_constraints(template, node)}, template
+        assert real == {node.id for node in swarm if meets_constraints(template, node)}, (
+            service.spec
+        )
     manager.sh("docker service rm $(docker service ls -q)")
 
 

@@ -16,7 +16,8 @@ from nodeagent.agent.converge.cluster_changes import DeleteKeys
 from nodeagent.core import paths
 from nodeagent.machine.consul import responses as consul_responses
 from nodeagent.machine.consul.services import CHECK_META_KEY, services_by_node
-from nodeagent.machine.model import ABSENT, Entry, JsonObject, Member, Service, SwarmNode
+from nodeagent.machine.model import ABSENT, Entry, JsonObject, Member, Service
+from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.spec.credential_requests import TokenRequest
 from tests.unit.clusters.classic import ready_classic_cluster

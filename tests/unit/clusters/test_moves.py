@@ -14,11 +14,11 @@ from nodeagent.agent.features.disk import image_ref_hashes
 from nodeagent.agent.features.drain import service_with_tasks
 from nodeagent.agent.features.drain.legacy_move_label import MOVE_LABEL
 from nodeagent.machine.protocols import Host
-from nodeagent.machine.swarm.services import endpoint_settings
 from nodeagent.shared.records import drain_records
 from nodeagent.shared.records.kv_keys import KvKeys
 from tests.unit.branches import Apply, killed_at_each_change
 from tests.unit.clusters.shop import START_FIRST, Shop, template
+from tests.unit.simulation.orchestrator import endpoint_settings
 from tests.unit.variants import full
 
 KEYS = KvKeys("nodeagent/demo/")

@@ -14,14 +14,8 @@ from nodeagent.core import paths
 from nodeagent.core.errors import HostError, Secret
 from nodeagent.machine.docker import dockerd_command_line
 from nodeagent.machine.docker.published_ports_from_disk import RunningContainer
-from nodeagent.machine.model import (
-    CommandWord,
-    EngineInfo,
-    JsonObject,
-    LogSettings,
-    SwarmInfo,
-    SwarmNode,
-)
+from nodeagent.machine.model import CommandWord, EngineInfo, JsonObject, LogSettings, SwarmInfo
+from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask
 from nodeagent.spec import daemon_json_merge
 from tests.unit.simulation.certificates import trust_each_other
@@ -393,7 +387,7 @@ class FakeEngine:
         return tuple(self._require_manager().orchestrator.services.values())
 
     def swarm_service_tasks(self) -> tuple[SwarmTask, ...]:
-        return tuple(self._require_manager().orchestrator.tasks)
+        return tuple(task.listed for task in self._require_manager().orchestrator.tasks)
 
     def swarm_attached_nodes(self) -> frozenset[str]:
         return frozenset(self._require_manager().orchestrator.attached_nodes)

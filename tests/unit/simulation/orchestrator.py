@@ -11,24 +11,67 @@ import copy
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
+from datetime import datetime, timezone
+from functools import cached_property
 from typing import Any
 
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.json_text import nested_object
-from nodeagent.machine.model import JsonObject, SwarmNode
-from nodeagent.machine.swarm.services import SwarmService, SwarmTask, endpoint_settings
+from nodeagent.machine.model import JsonObject
+from nodeagent.machine.swarm.nodes import SwarmNode
+from nodeagent.machine.swarm.services import SwarmService, SwarmTask
 
 Nodes = Sequence[SwarmNode]
 
 
-@frozen_dataclass
-class Task(SwarmTask):
-    """A task, with what the API does not show of it."""
+def listed_service(spec: JsonObject, previous: JsonObject | None = None) -> SwarmService:
+    """Return a service as a manager lists it; its name is its id."""
+    entry = {"ID": spec["Name"], "Version": {"Index": 1}, "Spec": spec, "PreviousSpec": previous}
+    return SwarmService(entry)
 
+
+def endpoint_settings(spec: JsonObject) -> tuple[str, list[JsonObject]]:
+    """Return a service's endpoint mode and its ports."""
+    endpoint = nested_object(spec, "EndpointSpec")
+    return endpoint.get("Mode") or "vip", endpoint.get("Ports") or []
+
+
+@frozen_dataclass
+class Task:
+    """A task, also with what the API does not show of it."""
+
+    service_id: str
+    slot: int
+    node_id: str
+    state: str
+    is_wanted: bool
+    error: str = ""
+    spec: JsonObject = field(default_factory=dict)
+    ports: tuple[JsonObject, ...] = ()
     id: int = 0
     endpoint: object = None  # of its service, when it was created
     update_number: int = 0  # how many updates its service had had by then
     is_forgotten: bool = False  # by the scheduler
+
+    @property
+    def is_running(self) -> bool:
+        return self.is_wanted and self.state == "running"
+
+    @cached_property
+    def listed(self) -> SwarmTask:
+        """The task as a manager lists it."""
+        status = {"State": self.state, "Err": self.error, "PortStatus": {"Ports": [*self.ports]}}
+        return SwarmTask(
+            {
+                "ServiceID": self.service_id,
+                "Slot": self.slot,
+                "NodeID": self.node_id,
+                "DesiredState": "running" if self.is_wanted else "shutdown",
+                "UpdatedAt": datetime.fromtimestamp(self.id, timezone.utc).isoformat(),
+                "Spec": self.spec,
+                "Status": status,
+            }
+        )
 
 
 @dataclass
@@ -65,7 +108,7 @@ class Orchestrator:
             "Mode": {"Replicated": {"Replicas": len(node_ids)}},
             **fields,
         }
-        self.services[name] = SwarmService(name, 1, spec)
+        self.services[name] = listed_service(spec)
         for slot, node_id in enumerate(node_ids, 1):
             self._change(self._start(name, slot), node_id=node_id, state="running")
         self._count()
@@ -94,7 +137,7 @@ class Orchestrator:
         if new_spec is None:
             return "service does not have a previous spec"
         state = "" if spec else "rollback_started"
-        self._set(service.id, spec=new_spec, previous=service.spec, update=state)
+        self._set(service.id, Spec=new_spec, PreviousSpec=service.spec, update=state)
         self._begin_update(service.id, nodes)
         return ""
 
@@ -124,9 +167,10 @@ class Orchestrator:
             self.fewest[name] = min(self.fewest.get(name, running), running)
             self.most[name] = max(self.most.get(name, 0), begun)
 
-    def _set(self, name: str, **fields: Any) -> None:
+    def _set(self, name: str, update: str, **keys: Any) -> None:
         service = self.services[name]
-        self.services[name] = replace(service, version=service.version + 1, **fields)
+        keys |= {"Version": {"Index": service.version + 1}, "UpdateStatus": {"State": update}}
+        self.services[name] = SwarmService(service.data | keys)
 
     def _change(self, task: Task, **fields: Any) -> None:
         self.tasks[task.id] = replace(self.tasks[task.id], **fields)
@@ -145,7 +189,6 @@ class Orchestrator:
             node_id="",
             state="pending",
             is_wanted=True,
-            changed_at=f"{id_:06}",
             spec=spec["TaskTemplate"],
             ports=tuple(port for port in ports if port.get("PublishMode") == "host"),
             id=id_,
@@ -165,7 +208,7 @@ class Orchestrator:
                 dirty.append([task.id for task in tasks])
         if not dirty and not service.is_updating:
             return
-        if not service.update:
+        if not service.update_state:
             self._set(name, update="updating")
         key = "RollbackConfig" if service.is_rolled_back else "UpdateConfig"
         self.updaters[name] = Updater(service.spec.get(key) or {"Parallelism": 1}, dirty)
@@ -231,7 +274,7 @@ class Orchestrator:
             return
         del self.updaters[name]
         if action == "rollback" and not service.is_rolled_back:
-            self._set(name, spec=service.previous, previous=None, update="rollback_started")
+            self._set(name, Spec=service.previous, PreviousSpec=None, update="rollback_started")
             self._begin_update(name, nodes)
         else:
             self._set(name, update="rollback_paused" if service.is_rolled_back else "paused")

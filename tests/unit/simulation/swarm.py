@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from nodeagent.machine.docker.published_ports_from_disk import RunningContainer
-from nodeagent.machine.model import SwarmNode
+from nodeagent.machine.swarm.nodes import SwarmNode
 from tests.unit.simulation.orchestrator import Orchestrator
 
 

@@ -140,7 +140,7 @@ def describe(backup: Backup) -> Iterator[str]:
 
 def describe_volumes(services: Iterable[JsonObject]) -> Iterator[str]:
     """Yield a line that says what a restore of these services of a backup lacks, if anything."""
-    volumes = missing_volumes.of_services(map(SwarmService.from_api, services))
+    volumes = missing_volumes.of_services(map(SwarmService, services))
     if volumes:
         consequence = "on new machines, these services start with empty volumes"
         yield f"{missing_volumes.sentence(volumes)}; {consequence}"

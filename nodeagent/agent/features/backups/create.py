@@ -15,8 +15,9 @@ from nodeagent.agent.steps.swarm.saved_labels import SavedLabels
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError, RefusedError
 from nodeagent.machine.backup.protocol import BackupTools
-from nodeagent.machine.model import ABSENT, JsonObject, Member, SwarmNode
+from nodeagent.machine.model import ABSENT, JsonObject, Member
 from nodeagent.machine.protocols import Host
+from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.raft_store import SwarmStore
 from nodeagent.shared import swarm_nodes
 from nodeagent.shared.records.backup_records import FormerNode, StoredBackup

@@ -39,8 +39,9 @@ from nodeagent.core import json_records, paths
 from nodeagent.core.errors import HostError, RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.backup.protocol import BackupTools
-from nodeagent.machine.model import ABSENT, Entries, Entry, Member, SwarmInfo, SwarmNode, Token
+from nodeagent.machine.model import ABSENT, Entries, Entry, Member, SwarmInfo, Token
 from nodeagent.machine.protocols import Host
+from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.shared import swarm_nodes
 from nodeagent.shared.records.backup_records import (
     BackupClaim,

@@ -12,8 +12,8 @@ import re
 from collections.abc import Iterable
 
 from nodeagent.agent.features.drain.service_with_tasks import Workload
-from nodeagent.core.json_text import nested_object
 from nodeagent.machine.docker.images_protocol import StoredImage
+from nodeagent.machine.swarm.services import SwarmService
 
 RefHashes = frozenset[str]
 
@@ -51,6 +51,6 @@ def hash_service_images(workloads: Iterable[Workload]) -> RefHashes:
     """Return the hashes of the images that services use, or would use after a rollback."""
     names = []
     for workload in workloads:
-        for spec in (workload.service.spec, workload.previous_spec or {}):
-            names.append(nested_object(spec, "TaskTemplate", "ContainerSpec").get("Image", ""))
+        for service in (workload.service, SwarmService.with_spec(workload.previous_spec)):
+            names.append(service.template.image)
     return frozenset(map(hash_reference, filter(None, names)))

@@ -16,7 +16,7 @@ from nodeagent.agent.features.drain.saved_rollback_specs import PORTS
 from nodeagent.agent.features.drain.service_with_tasks import Workload
 from nodeagent.core import json_text
 from nodeagent.machine.model import JsonObject
-from nodeagent.machine.swarm.services import SwarmTask, endpoint_settings
+from nodeagent.machine.swarm.services import Port, SwarmTask
 from nodeagent.shared.records.drain_records import MOVE_TIMEOUT_S
 from nodeagent.shared.records.kv_keys import KvKeys
 
@@ -46,7 +46,7 @@ def moved_tasks(workload: Workload) -> list[SwarmTask]:
     """Return the tasks that have a constraint `node.id != X` which their service lacks."""
     moved = []
     for task in workload.wanted_tasks:
-        added = set(task.constraints) - set(workload.constraints)
+        added = set(task.template.constraints) - set(workload.as_owner_wrote.template.constraints)
         if any(constraint.startswith("node.id != ") for constraint in added):
             moved.append(task)
     return moved
@@ -61,7 +61,7 @@ def _remove_label(keys: KvKeys, workload: Workload, now: float) -> list[Change]:
         return [service_updates.update(keys, workload, workload.previous_spec, reason)]
     if workload.is_being_deployed:  # any update would resume that deployment
         return []
-    running_slots = {task.slot for task in workload.wanted_tasks if task.is_running}
+    running_slots = {task.slot for task in workload.running_tasks}
     for task in workload.wanted_tasks:
         if task.slot not in running_slots and not task.node_id:  # see `Workload.may_be_updated`
             return []
@@ -90,12 +90,11 @@ def _has_outdated_ports(workload: Workload) -> bool:
         return False
     if service.has_new_endpoint:
         return True
-    _, ports = endpoint_settings(service.spec)
-    host_ports = [port for port in ports if port.get("PublishMode") == "host"]
+    host_ports = [port for port in service.ports if port.mode == "host"]
     return not all(_are_same_ports(host_ports, task.ports) for task in tasks)
 
 
-def _are_same_ports(wanted: Iterable[JsonObject], published: Iterable[JsonObject]) -> bool:
+def _are_same_ports(wanted: Iterable[Port], published: Iterable[Port]) -> bool:
     """Compare a spec's ports with a task's; the Engine chooses those that the spec leaves open."""
     wanted_keys = {_port_key(port) for port in wanted}
     published_keys = set()
@@ -105,6 +104,6 @@ def _are_same_ports(wanted: Iterable[JsonObject], published: Iterable[JsonObject
     return published_keys == wanted_keys
 
 
-def _port_key(port: JsonObject) -> tuple[str, int, int]:
+def _port_key(port: Port) -> tuple[str, int, int]:
     """Return a port's protocol, target port and published port."""
-    return port.get("Protocol", "tcp"), port.get("TargetPort", 0), port.get("PublishedPort", 0)
+    return port.protocol, port.target, port.published

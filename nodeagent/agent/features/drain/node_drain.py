@@ -16,7 +16,7 @@ from nodeagent.agent.features.drain import legacy_moves
 from nodeagent.agent.features.drain.service_with_tasks import Workload
 from nodeagent.core.durations import format_duration
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.machine.model import SwarmNode
+from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.shared import swarm_nodes
 from nodeagent.shared.disruption import answer
 from nodeagent.shared.disruption.local_data import LocalData
@@ -151,7 +151,7 @@ class Drain:
         """
         if not self.has_moved(workload) or workload.valid_record or not workload.service.is_paused:
             return False
-        running = [task for task in workload.tasks if task.is_running]
+        running = workload.running_tasks
         moved = {task.slot for task in running if task.node_id != self.node.id}
         return any(task.slot not in moved for task in running)
 
@@ -331,7 +331,7 @@ def drain_status(drain: Drain, updated: Sequence[Workload]) -> DrainStatus | Non
 def _has_task_stopping_on(workload: Workload, node: SwarmNode) -> bool:
     """Whether a task of the service still runs on the node, although it is to stop."""
     for task in workload.tasks:
-        is_to_end = node.availability == "drain" or not task.is_wanted
+        is_to_end = node.availability == "drain" or task.is_wanted_by_job or not task.is_wanted
         if task.node_id == node.id and task.state == "running" and is_to_end:
             return True
     return False

@@ -20,7 +20,8 @@ from nodeagent.agent.features.drain.saved_rollback_specs import BALANCE
 from nodeagent.agent.features.drain.service_with_tasks import Workload
 from nodeagent.core import json_records
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.machine.model import Entry, SwarmNode
+from nodeagent.machine.model import Entry
+from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.shared.disruption.local_data import LocalData
 from nodeagent.shared.records.kv_keys import KvKeys
 

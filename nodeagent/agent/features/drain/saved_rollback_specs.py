@@ -13,7 +13,7 @@ from dataclasses import field
 from nodeagent.core import json_records
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import JsonObject
-from nodeagent.machine.swarm.services import SwarmService, force_update_counter, with_force_update
+from nodeagent.machine.swarm.services import SwarmService, with_force_update
 
 # The causes of an update, other than a node's drain.
 BALANCE = "balance"
@@ -64,7 +64,7 @@ class MoveRecord:
         """
         if service.previous is not None or service.version == self.version or self.is_repeated:
             return False
-        is_earlier_spec = force_update_counter(service.spec) == self.counters[1]
+        is_earlier_spec = service.template.force_update == self.counters[1]
         return is_earlier_spec and spec_digest(service.spec) == self.digest
 
     def _force_update_counters(self, service: SwarmService) -> tuple[int, int] | None:
@@ -73,7 +73,7 @@ class MoveRecord:
             return None
         if {spec_digest(service.spec), spec_digest(service.previous)} != {self.digest}:
             return None
-        return force_update_counter(service.spec), force_update_counter(service.previous)
+        return service.template.force_update, service.previous_template.force_update
 
 
 def spec_digest(spec: JsonObject) -> str:

@@ -16,7 +16,7 @@ from nodeagent.agent.converge.service_and_node_updates import UpdateService
 from nodeagent.agent.features.drain.saved_rollback_specs import MoveRecord, spec_digest
 from nodeagent.agent.features.drain.service_with_tasks import Workload
 from nodeagent.machine.model import JsonObject
-from nodeagent.machine.swarm.services import force_update_counter, with_force_update
+from nodeagent.machine.swarm.services import with_force_update
 from nodeagent.shared.records.kv_keys import KvKeys
 
 
@@ -25,8 +25,8 @@ def replace_tasks(
 ) -> list[Change]:
     """Have the Swarm replace all tasks of a service."""
     service = workload.service
-    used = [force_update_counter(service.spec), force_update_counter(service.previous or {})]
-    used += [task.force_update for task in workload.tasks]
+    used = [service.template.force_update, service.previous_template.force_update]
+    used += [task.template.force_update for task in workload.tasks]
     force = max(used) + 1  # so that the new tasks differ from all earlier ones
     record = MoveRecord(
         causes=tuple(causes),
@@ -34,7 +34,7 @@ def replace_tasks(
         force=force,
         digest=spec_digest(service.spec),
         version=service.version,
-        counters=(force, force_update_counter(service.spec)),
+        counters=(force, service.template.force_update),
         previous=workload.previous_spec,
     )
     spec = with_force_update(service.spec, force)
@@ -51,11 +51,11 @@ def follow_up(keys: KvKeys, workload: Workload, *, is_move_wanted: bool) -> list
             return []
         spec = with_force_update(record.previous, record.counters[0])  # that of the running tasks
         return [update(keys, workload, spec, f"roll {workload.name} back, as its owner asks")]
-    force = force_update_counter(service.spec)
+    force = service.template.force_update
     if not is_move_wanted and _has_only_old_tasks_running(workload, record):
         # Only a rollback restores the exact spec of the old tasks: an Engine adds its defaults to
         # one that is written again, and then replaces them all.
-        counters = (force_update_counter(service.previous or {}), force)
+        counters = (service.previous_template.force_update, force)
         undone = replace(record, version=service.version, counters=counters)
         reason = f"end the new tasks of {workload.name}; its old ones stay"
         return [_write_record(keys, workload, undone), update(keys, workload, None, reason)]
@@ -73,10 +73,10 @@ def update(keys: KvKeys, workload: Workload, spec: JsonObject | None, reason: st
 
 def _has_only_old_tasks_running(workload: Workload, record: MoveRecord) -> bool:
     """Whether the recorded update is under way, and undoing it would end no task that runs."""
-    if force_update_counter(workload.service.spec) != record.force or record.is_repeated:
+    if workload.service.template.force_update != record.force or record.is_repeated:
         return False
-    running = {task.force_update for task in workload.tasks if task.is_running}
-    return running == {force_update_counter(workload.service.previous or {})}
+    running = {task.template.force_update for task in workload.running_tasks}
+    return running == {workload.service.previous_template.force_update}
 
 
 def _reason_to_repeat_update(workload: Workload, record: MoveRecord) -> str:
@@ -88,7 +88,7 @@ def _reason_to_repeat_update(workload: Workload, record: MoveRecord) -> str:
         return f"let the owner of {workload.name} roll it back again"
     # A new task has failed, and the one after it runs: a paused update keeps the old one, too.
     is_resumed = record.is_repeated and record.version != service.version
-    if service.update and workload.has_surplus_tasks and not is_resumed:
+    if service.update_state and workload.has_surplus_tasks and not is_resumed:
         return f"resume the update of {workload.name}"
     return ""
 

@@ -8,10 +8,11 @@ from collections.abc import Iterable
 from nodeagent.agent.features.drain import legacy_move_label
 from nodeagent.agent.features.drain.saved_rollback_specs import MoveRecord
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.core.json_text import nested_object
-from nodeagent.machine.model import ABSENT, Entries, Entry, JsonObject, SwarmNode
+from nodeagent.machine.model import ABSENT, Entries, Entry, JsonObject
 from nodeagent.machine.swarm.constraints import meets_constraints
-from nodeagent.machine.swarm.services import SwarmService, SwarmTask, force_update_counter
+from nodeagent.machine.swarm.nodes import SwarmNode
+from nodeagent.machine.swarm.services import SwarmService, SwarmTask
+from nodeagent.machine.swarm.task_template import TaskTemplate
 from nodeagent.shared.records.kv_keys import KvKeys
 
 _MAX_ERROR_LENGTH = 160
@@ -44,16 +45,9 @@ class Workload:
         return record.previous if record else legacy_move_label.previous_spec(self.service)
 
     @property
-    def template(self) -> JsonObject:
-        return nested_object(legacy_move_label.owners_spec(self.service.spec), "TaskTemplate")
-
-    @property
-    def constraints(self) -> list[str]:
-        return list(nested_object(self.template, "Placement").get("Constraints") or ())
-
-    @property
-    def is_replicated(self) -> bool:
-        return "Replicated" in nested_object(self.service.spec, "Mode")
+    def as_owner_wrote(self) -> SwarmService:
+        """The service's spec, without what release 0.2.0 has changed in it for a move."""
+        return SwarmService.with_spec(legacy_move_label.owners_spec(self.service.spec))
 
     @property
     def is_start_first(self) -> bool:
@@ -62,21 +56,24 @@ class Workload:
         A task that the Swarm would not restart is a job: it must not be repeated, and does not
         count.
         """
-        if nested_object(self.template, "RestartPolicy").get("Condition") == "none":
+        service = self.as_owner_wrote
+        if service.template.restart_condition == "none":
             return False
-        update_config = nested_object(
-            legacy_move_label.owners_spec(self.service.spec), "UpdateConfig"
-        )
-        return self.is_replicated and update_config.get("Order") == "start-first"
+        return service.is_replicated and service.update_order == "start-first"
 
     @property
     def wanted_tasks(self) -> list[SwarmTask]:
-        return [task for task in self.tasks if task.is_wanted]
+        """Without those of a job, which are never moved."""
+        return [task for task in self.tasks if task.is_wanted and not task.is_wanted_by_job]
+
+    @property
+    def running_tasks(self) -> list[SwarmTask]:
+        return [task for task in self.wanted_tasks if task.is_running]
 
     @property
     def running_by_node(self) -> Counter[str]:
         """How many of its tasks run, by the node's id."""
-        return Counter(task.node_id for task in self.tasks if task.is_running)
+        return Counter(task.node_id for task in self.running_tasks)
 
     @property
     def is_all_running(self) -> bool:
@@ -90,8 +87,8 @@ class Workload:
     @property
     def is_being_deployed(self) -> bool:
         """Whether it has tasks of two versions, or of another one than its spec."""
-        version = _task_version(self.template)
-        return any(_task_version(task.spec) != version for task in self.wanted_tasks)
+        version = _task_version(self.as_owner_wrote.template)
+        return any(_task_version(task.template) != version for task in self.wanted_tasks)
 
     @property
     def is_converged(self) -> bool:
@@ -128,18 +125,15 @@ class Workload:
         if record is None:
             return False
         for task in self.tasks:
-            has_ended = task.state in ("failed", "rejected", "complete")
-            if has_ended and task.force_update == record.force:
+            if task.has_ended and task.template.force_update == record.force:
                 return True
         # The Swarm may keep no history of tasks.
-        is_paused = (
-            self.service.is_paused and force_update_counter(self.service.spec) == record.force
-        )
+        is_paused = self.service.is_paused and self.service.template.force_update == record.force
         return is_paused or record.is_rolled_back_by_swarm(self.service)
 
     def may_run_on(self, node: SwarmNode) -> bool:
         """Whether the node meets its constraints; the Swarm judges all else."""
-        return meets_constraints(self.template, node)
+        return meets_constraints(self.as_owner_wrote.template, node)
 
 
 def collect(
@@ -165,6 +159,6 @@ def collect(
     return workloads
 
 
-def _task_version(template: JsonObject) -> tuple[object, object]:
+def _task_version(template: TaskTemplate) -> tuple[object, object]:
     """Return the parts of a task's spec that differ between two versions of a service."""
-    return template.get("ContainerSpec"), template.get("ForceUpdate", 0)
+    return template.container, template.force_update

@@ -36,9 +36,10 @@ from nodeagent.agent.steps.swarm.members_state import MembersState, is_disposabl
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.machine.model import ABSENT, Entries, Entry, SwarmNode
+from nodeagent.machine.model import ABSENT, Entries, Entry
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.mounts import SharedStorage
+from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService
 from nodeagent.shared import swarm_nodes
 from nodeagent.shared.disruption.local_data import LocalData
@@ -114,7 +115,8 @@ def _may_need_update(
     if record is None:
         return False
     return (
-        service.update != "completed" or abs(now - record.since) < drain_records.MAX_MOVE_TIMEOUT_S
+        service.update_state != "completed"
+        or abs(now - record.since) < drain_records.MAX_MOVE_TIMEOUT_S
     )
 
 

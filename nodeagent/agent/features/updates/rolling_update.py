@@ -28,8 +28,9 @@ from nodeagent.agent.steps.swarm import manage_members, native_or_classic
 from nodeagent.agent.steps.swarm.members_state import MembersState, node_names
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.versions import version_numbers
-from nodeagent.machine.model import ABSENT, Entry, SwarmNode
+from nodeagent.machine.model import ABSENT, Entry
 from nodeagent.machine.protocols import Host
+from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.shared import swarm_nodes
 from nodeagent.shared.disruption import answer
 from nodeagent.shared.disruption.local_data import LocalData

@@ -20,15 +20,9 @@ from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine import polling
 from nodeagent.machine.consul import log as consul_log
-from nodeagent.machine.model import (
-    MANAGER_SERVICE,
-    Member,
-    Raft,
-    RaftPeer,
-    SwarmInfo,
-    SwarmNode,
-)
+from nodeagent.machine.model import MANAGER_SERVICE, Member, Raft, RaftPeer, SwarmInfo
 from nodeagent.machine.protocols import Host
+from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.shared.records import kv_keys, swarm_record
 from nodeagent.spec.address import node_address
 from nodeagent.spec.spec import NodeSpec

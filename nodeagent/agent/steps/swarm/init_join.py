@@ -42,7 +42,8 @@ from nodeagent.agent.steps.swarm.init_join_state import NativeState
 from nodeagent.core import paths
 from nodeagent.core.errors import Secret
 from nodeagent.machine.consul.responses import majority
-from nodeagent.machine.model import SwarmInfo, SwarmNode
+from nodeagent.machine.model import SwarmInfo
+from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.shared.reason_codes import ReasonCode
 from nodeagent.shared.records import kv_keys
 from nodeagent.shared.records.swarm_record import SwarmKeys, SwarmRecord, record_text

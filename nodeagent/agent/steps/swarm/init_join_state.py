@@ -24,9 +24,9 @@ from nodeagent.machine.model import (
     Entry,
     Interface,
     SwarmInfo,
-    SwarmNode,
 )
 from nodeagent.machine.protocols import Host
+from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.shared import swarm_nodes
 from nodeagent.shared.records import kv_keys
 from nodeagent.shared.records.backup_records import RestoreRecord

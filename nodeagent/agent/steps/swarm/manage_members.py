@@ -61,8 +61,9 @@ from nodeagent.agent.steps.swarm.members_state import (
 )
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError, Secret
-from nodeagent.machine.model import NODE_SERVICE, SwarmNode
+from nodeagent.machine.model import NODE_SERVICE
 from nodeagent.machine.protocols import Host
+from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.shared import swarm_nodes
 from nodeagent.shared.records import swarm_record
 from nodeagent.shared.records.drain_records import supports_drains

@@ -17,7 +17,8 @@ from nodeagent.core import paths
 from nodeagent.core.errors import Secret
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.consul.responses import majority
-from nodeagent.machine.model import ABSENT, Entries, Entry, Member, SwarmNode, Token
+from nodeagent.machine.model import ABSENT, Entries, Entry, Member, Token
+from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.shared import swarm_nodes
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.records.node_traits import Traits

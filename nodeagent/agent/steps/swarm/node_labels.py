@@ -24,8 +24,9 @@ from nodeagent.agent.steps.swarm import manage_members
 from nodeagent.agent.steps.swarm.members_state import MembersState
 from nodeagent.core import json_text, paths
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.machine.model import ABSENT, Entries, SwarmNode
+from nodeagent.machine.model import ABSENT, Entries
 from nodeagent.machine.protocols import Host
+from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.records.node_traits import DEFAULT_TRAITS, Traits
 from nodeagent.spec import worker_labels

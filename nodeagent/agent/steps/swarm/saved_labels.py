@@ -24,7 +24,8 @@ from nodeagent.agent.converge.changes import Change
 from nodeagent.agent.converge.cluster_changes import ChangeSwarmNode, UpdateRecord
 from nodeagent.core import json_records
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.machine.model import ABSENT, Entries, Entry, SwarmNode
+from nodeagent.machine.model import ABSENT, Entries, Entry
+from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.shared import swarm_nodes
 from nodeagent.shared.records import kv_keys
 from nodeagent.shared.records.drain_records import CORDON_LABEL, availability_without_cordon

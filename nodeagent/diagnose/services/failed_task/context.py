@@ -64,18 +64,20 @@ class TaskContext:
         self._failed = failed
         self.services = failed.services
         self.service_data = failed.service
-        self.service_spec = nested_object(failed.service, "Spec")
+        self.service_spec = nested_object(failed.service.data, "Spec")
         self.service = printable(self.service_spec.get("Name") or "")
-        self.spec = nested_object(failed.task, "Spec")
+        self.spec = nested_object(failed.task.data, "Spec")
         self.container_spec = nested_object(self.spec, "ContainerSpec")
         self.mounts: Sequence[JsonObject] = self.container_spec.get("Mounts") or ()
         self.limits = nested_object(self.spec, "Resources", "Limits")
-        self.attachments: Sequence[JsonObject] = failed.task.get("NetworksAttachments") or ()
-        self.status = nested_object(failed.task, "Status")
+        self.attachments: Sequence[JsonObject] = failed.task.data.get("NetworksAttachments") or ()
+        self.status = nested_object(failed.task.data, "Status")
         self.error = excerpt(printable(self.status.get("Err") or ""), MAX_ERROR_LENGTH)
-        self.update_state = nested_object(failed.service, "UpdateStatus").get("State") or ""
-        self.running_tasks = nested_object(failed.service, "ServiceStatus").get("RunningTasks") or 0
-        self.node_description = nested_object(failed.node, "Description")
+        self.update_state = nested_object(failed.service.data, "UpdateStatus").get("State") or ""
+        self.running_tasks = (
+            nested_object(failed.service.data, "ServiceStatus").get("RunningTasks") or 0
+        )
+        self.node_description = failed.node.description.data
         self._hostname = excerpt(printable(self.node_description.get("Hostname") or ""))
         self.node = self._hostname or "a node that has left the Swarm"
         self.report = failed.report or TaskReport(task_id="")
@@ -140,7 +142,7 @@ class TaskContext:
 
     def changed_settings(self) -> list[str]:
         """Return the keys of the task's settings that the service's last update has changed."""
-        previous_spec = nested_object(self._failed.service, "PreviousSpec")
+        previous_spec = nested_object(self._failed.service.data, "PreviousSpec")
         if not previous_spec:
             return []
         before = _task_settings(previous_spec)

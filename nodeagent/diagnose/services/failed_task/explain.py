@@ -5,7 +5,6 @@ from __future__ import annotations
 from dataclasses import replace
 
 from nodeagent.agent.features.service_failures.task_error_text import excerpt, innermost_error
-from nodeagent.core.json_text import nested_object
 from nodeagent.diagnose.services.explanation import Explanation, FailedTask
 from nodeagent.diagnose.services.failed_task import start as failed_task_start
 from nodeagent.diagnose.services.failed_task.context import DIAGNOSE, KnownError, TaskContext
@@ -25,7 +24,7 @@ def explain_failed_task(failed: FailedTask) -> Explanation:
     """Return the explanation of a task, which is a general one if its error is not known."""
     task = TaskContext(failed)
     found = with_peer_details(task, with_file_details(task, _explain(task)))
-    if nested_object(failed.node, "Spec").get("Role") != "worker":
+    if failed.node.role != "worker":
         return found
     source = f"how the task has ended is what the worker {task.node} reports"
     return replace(found, evidence=(*found.evidence, source))

@@ -22,8 +22,9 @@ from nodeagent.agent.step_order import STEPS
 from nodeagent.agent.steps.node import identity
 from nodeagent.agent.steps.node.identity import former_name
 from nodeagent.core import paths
-from nodeagent.machine.model import Entry, SwarmInfo, SwarmNode, Unit
+from nodeagent.machine.model import Entry, SwarmInfo, Unit
 from nodeagent.machine.protocols import Host
+from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.spec import cluster_secrets
 from tests.unit.branches import Killed, killer
 from tests.unit.clusters.classic import classic_cluster, converge_classic

@@ -20,6 +20,7 @@ from nodeagent.agent.features.service_failures.shared_records import NodeReports
 from nodeagent.core import json_records
 from nodeagent.machine.linux.files import LocalFiles
 from nodeagent.machine.model import FileStatus, JsonObject
+from nodeagent.machine.swarm.services import SwarmService
 from tests.unit.diagnose.services.failed_task.test_explain import (
     EXIT_1,
     NFS,
@@ -133,7 +134,10 @@ def test_a_name_is_looked_up_in_the_specs(
 ) -> None:
     template = {"Networks": [{"Target": network, "Aliases": ["store"]}]}
     spec = {"Name": "a_store", "TaskTemplate": template, "Mode": {"Replicated": {"Replicas": 1}}}
-    known: dict[str, Any] = {"log_lines": [line], "services": [{"ID": "s", "Spec": spec}]}
+    known: dict[str, Any] = {
+        "log_lines": [line],
+        "services": [SwarmService({"ID": "s", "Spec": spec})],
+    }
     found = explain(error, task_spec={"Networks": [{"Target": "n"}]}, **known)
     assert words in found.cause
     assert found.waits_for == waits_for

@@ -12,11 +12,12 @@ import pytest
 from nodeagent.agent.features.service_failures import read_swarm
 from nodeagent.agent.features.service_failures.model import SwarmState
 from nodeagent.diagnose.services import ended_tasks
-from nodeagent.diagnose.services.constraints import meets_constraints
 from nodeagent.diagnose.services.explain import explain_services, is_suspect
 from nodeagent.diagnose.services.explanation import Explanation, FailedTask, ServiceFailure, on_node
-from nodeagent.diagnose.services.swarm_objects import Node, Service
 from nodeagent.machine.model import JsonObject
+from nodeagent.machine.swarm.constraints import meets_constraints
+from nodeagent.machine.swarm.nodes import SwarmNode
+from nodeagent.machine.swarm.services import SwarmService
 
 NOW = 1_798_539_371.0
 GIB = 2**30
@@ -34,10 +35,8 @@ _ids = itertools.count()
 @pytest.fixture(autouse=True)
 def _explain_by_node(monkeypatch: pytest.MonkeyPatch) -> None:
     def explain(failed: FailedTask) -> Explanation:
-        name = failed.node["Description"]["Hostname"]
-        fix = (
-            (on_node(name, "mkdir /data"),) if failed.task["Status"]["State"] == "rejected" else ()
-        )
+        name = failed.node.hostname
+        fix = (on_node(name, "mkdir /data"),) if failed.task.state == "rejected" else ()
         return Explanation(kind="ended", cause=f"it ends on {name}", fix=fix)
 
     monkeypatch.setattr(ended_tasks, "explain_failed_task", explain)
@@ -487,8 +486,8 @@ def test_a_paused_update_is_rolled_back_only_to_a_spec_that_worked(
     ],
 )
 def test_constraints_are_read_as_swarmkit_reads_them(text: str, is_met: bool) -> None:
-    labelled = Node(node("worker", Labels={"Zone": "A"}))
-    assert meets_constraints(Service(service(text)), labelled) == is_met
+    labelled = SwarmNode.from_api(node("worker", Labels={"Zone": "A"}))
+    assert meets_constraints(SwarmService(service(text)).template, labelled) == is_met
 
 
 @pytest.mark.parametrize(

@@ -14,7 +14,7 @@ from nodeagent.laptop.adoption import inspect_machine
 from nodeagent.laptop.adoption.assess_swarm import AdoptionCandidate, SwarmSurvey
 from nodeagent.laptop.adoption.over_ssh import Adopter
 from nodeagent.laptop.machine_lists.machine_list import Target
-from nodeagent.machine.model import SwarmNode
+from nodeagent.machine.swarm.nodes import SwarmNode
 
 ENTRY = SwarmNode("id", "alder", "manager", "ready", address="10.0.0.1", is_reachable=True)
 FOUND = inspect_machine.SwarmMachineFacts(

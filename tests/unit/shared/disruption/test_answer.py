@@ -6,12 +6,12 @@ from typing import Any
 
 import pytest
 
-from nodeagent.machine.model import SwarmNode
 from nodeagent.machine.swarm.mounts import SharedStorage
-from nodeagent.machine.swarm.services import SwarmService, SwarmTask
+from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.shared.disruption import answer, local_data
 from nodeagent.shared.disruption.answer import ClusterView, Disruption
 from nodeagent.shared.disruption.local_data import LocalData
+from tests.unit.simulation.orchestrator import Task, listed_service
 
 NODES = [
     SwarmNode("1", "a", "manager", "ready", labels={"db": "yes"}),
@@ -44,9 +44,13 @@ def find(
     """Judge the service `db`, which has a task on each node whose id is in `on`."""
     template = {"ContainerSpec": {"Mounts": [mount]}, "Placement": placement}
     spec = {"Name": "db", "Mode": {"Replicated": {}}, "TaskTemplate": template, **spec}
-    tasks = [SwarmTask("db", 1, node_id, state, is_wanted=True) for node_id in on]
-    tasks.append(SwarmTask("db", 1, "2", "shutdown", is_wanted=False))
-    return list(local_data.find([SwarmService("db", 1, spec)], tasks, NODES, {"a": SHARED}))
+    tasks = [Task("db", 1, node_id, state, is_wanted=True) for node_id in on]
+    tasks.append(Task("db", 1, "2", "shutdown", is_wanted=False))
+    return list(
+        local_data.find(
+            [listed_service(spec)], [task.listed for task in tasks], NODES, {"a": SHARED}
+        )
+    )
 
 
 @pytest.mark.parametrize(

@@ -26,6 +26,7 @@ from tests.unit.clusters.native import ready_cluster
 from tests.unit.expect import plan_lines
 from tests.unit.fakes import NOW, Machine, make_spec
 from tests.unit.simulation.engine_images import GB
+from tests.unit.simulation.orchestrator import listed_service
 
 ALONE = (replace(image_gc.STEP, requires=()),)
 
@@ -51,7 +52,7 @@ def spec_with(name: str) -> JsonObject:
 
 
 def service(name: str, previous: str = "") -> SwarmService:
-    return SwarmService("app", 1, spec_with(name), spec_with(previous) if previous else None)
+    return listed_service(spec_with(name), spec_with(previous) if previous else None)
 
 
 ONE, TWO, THREE = IMAGES = (image("app:1"), image("app:2"), image("app:3"))
@@ -66,7 +67,7 @@ MOVED = {**spec_with("app:2"), "Labels": {MOVE_LABEL: json.dumps({"previous": sp
         pytest.param(service("app:2"), ONE, False, id="another tag"),
         pytest.param(service("app:2", "app:1"), ONE, True, id="the version before"),
         pytest.param(
-            SwarmService("app", 1, spec_with("app:2"), MOVED),
+            listed_service(spec_with("app:2"), MOVED),
             ONE,
             True,
             id="before a move of 0.2.0",
@@ -79,7 +80,7 @@ MOVED = {**spec_with("app:2"), "Labels": {MOVE_LABEL: json.dumps({"previous": sp
         pytest.param(service("docker.io/library/app:1"), ONE, True, id="the long spelling"),
         pytest.param(service(ONE.id), ONE, True, id="its id"),
         pytest.param(service(ONE.id[7:19]), ONE, True, id="its short id"),
-        pytest.param(SwarmService("p", 1, {"TaskTemplate": {}}), ONE, False, id="a plugin"),
+        pytest.param(listed_service({"Name": "p", "TaskTemplate": {}}), ONE, False, id="a plugin"),
     ],
 )
 def test_what_a_service_needs(

@@ -20,7 +20,8 @@ from nodeagent.agent.converge.cluster_changes import (
 from nodeagent.agent.converge.plan import Plan
 from nodeagent.agent.steps.swarm import init_join, init_join_state
 from nodeagent.agent.steps.swarm.init_join_state import NativeState
-from nodeagent.machine.model import Entry, Interface, SwarmInfo, SwarmNode
+from nodeagent.machine.model import Entry, Interface, SwarmInfo
+from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.shared.records.swarm_record import SwarmKeys
 from nodeagent.spec.spec import NodeSpec
 from tests.unit.expect import assert_golden, plan_lines

@@ -19,8 +19,9 @@ from nodeagent.agent.steps.swarm.absent_nodes import Absence
 from nodeagent.agent.steps.swarm.members_state import MembersState
 from nodeagent.core import durations
 from nodeagent.core.errors import HostError
-from nodeagent.machine.model import Entry, Member, Op, Service, SwarmNode
+from nodeagent.machine.model import Entry, Member, Op, Service
 from nodeagent.machine.protocols import Host
+from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.shared.records import kv_keys, swarm_record
 from nodeagent.spec.spec import NodeSpec
 from tests.unit.branches import Apply, Killed, killed_at_each_change

@@ -10,7 +10,8 @@ import pytest
 
 from nodeagent.agent.steps.swarm import saved_labels
 from nodeagent.agent.steps.swarm.saved_labels import SavedLabels
-from nodeagent.machine.model import ABSENT, Entry, SwarmNode
+from nodeagent.machine.model import ABSENT, Entry
+from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.shared.records import kv_keys
 from tests.unit.fakes import make_spec
 

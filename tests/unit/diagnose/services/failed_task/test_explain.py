@@ -18,6 +18,8 @@ from nodeagent.diagnose.services.explanation import Explanation, FailedTask
 from nodeagent.diagnose.services.failed_task.explain import explain_failed_task
 from nodeagent.diagnose.services.failed_task.logs import trouble_in_log
 from nodeagent.machine.model import JsonObject
+from nodeagent.machine.swarm.nodes import SwarmNode
+from nodeagent.machine.swarm.services import SwarmService, SwarmTask
 
 ID = "23654f11ddf091d539b7b66cd6f2ef1a76891be39d9fb59336f9cb67b7220b70"
 START = "starting container failed: "
@@ -56,7 +58,14 @@ def explain(
         service["PreviousSpec"] = {"TaskTemplate": {**spec, "ContainerSpec": container | before}}
         known.setdefault("can_roll_back", True)
     task = {"Spec": spec, "Status": {"State": state, "Message": "starting", "Err": error}}
-    return explain_failed_task(FailedTask(service=service, task=task, node=node, **known))
+    return explain_failed_task(
+        FailedTask(
+            service=SwarmService(service),
+            task=SwarmTask(task),
+            node=SwarmNode.from_api(node),
+            **known,
+        )
+    )
 
 
 def report(**fields: Any) -> TaskReport:
@@ -362,5 +371,10 @@ def test_an_image_without_a_registry_may_have_been_built_on_a_node(
 ) -> None:
     error = f"{GET}dial tcp: lookup registry on 127.0.0.53:53: no such host"
     task = {"Spec": {"ContainerSpec": {"Image": image}}, "Status": {"Err": "No such image"}}
-    failed = FailedTask(service={}, task=task, node={}, report=report(pull_error=error))
+    failed = FailedTask(
+        service=SwarmService(),
+        task=SwarmTask(task),
+        node=SwarmNode.from_api({}),
+        report=report(pull_error=error),
+    )
     assert ("never pushed" in " ".join(explain_failed_task(failed).evidence)) == may_be_local
