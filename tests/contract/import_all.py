@@ -17,7 +17,7 @@ from pathlib import Path
 import nodeagent
 
 # It needs `packaging`, which a release's file does not include: such a file builds no other.
-ONLY_FOR_A_BUILD = "release_wheels"
+ONLY_FOR_A_BUILD = "wheels"
 
 
 def import_statements(node: ast.AST) -> Iterator[ast.stmt]:

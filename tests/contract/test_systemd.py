@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import socket
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -320,12 +321,8 @@ def test_a_watch_wakes_when_the_main_process(
 ) -> None:
     machine, _ = machines
     source = Path(__file__).parents[2] / "nodeagent"
-    adapters = tuple(
-        f"adapters/{name}" for name in ("__init__", "subprocesses", "mtime_cache", "systemd")
-    )
-    parts = (f"machine/{name}" for name in ("__init__", "frozen_dataclass", "model", *adapters))
-    for part in ("__init__", "errors", "paths", *parts):
-        machine.write(f"/root/contract/nodeagent/{part}.py", (source / f"{part}.py").read_text())
+    copy = machine.root / "root/contract/nodeagent"
+    shutil.copytree(source, copy, dirs_exist_ok=True)
     machine.write("/etc/systemd/system/runs.service", unit)
     machine.write("/root/contract/watch.py", WATCH)
     machine.write("/root/contract/sdnotify.py", Path(sdnotify.__file__).read_text())

@@ -13,8 +13,7 @@ import sysconfig
 import time
 from pathlib import Path
 
-from nodeagent.core import paths
-
+PROGRAM = Path("/opt/nodeagent")  # not imported: earlier releases have `paths` in another place
 WARNINGS = 4  # the exit code of a `diagnose` that found something: it has done all its work
 
 
@@ -23,7 +22,7 @@ def forget_files() -> None:
 
     What was written less than half a minute ago may not be on the disk yet, and then stays, too.
     """
-    for top in (paths.PROGRAM, Path(sysconfig.get_path("stdlib")), Path(sys.executable)):
+    for top in (PROGRAM, Path(sysconfig.get_path("stdlib")), Path(sys.executable)):
         for path in (top, *top.rglob("*")):
             if path.is_file():
                 file = os.open(path, os.O_RDONLY)
