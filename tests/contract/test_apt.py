@@ -68,7 +68,7 @@ def publish(apt_root: Path, label: str, version: str, more: str = "") -> None:
         sources.write(f"deb [trusted=yes] file:{source} ./\n")
 
 
-def test_an_update_from_the_sources_of_security(apt_root: Path) -> None:
+def test_an_update_from_a_security_source_is_a_security_update(apt_root: Path) -> None:
     publish(apt_root, "Debian-Security", "2")
     assert Apt(SystemClock()).upgrades() == (Upgrade("tool", "1", "2", is_security=True),)
 
@@ -102,7 +102,7 @@ def sign(source: Path, keyring: Path, lifetime: str) -> None:
             keys.write(Path(home, "key").read_bytes())
 
 
-def test_an_index_whose_signature_has_expired(apt_root: Path) -> None:
+def test_an_index_whose_signature_has_expired_is_an_error(apt_root: Path) -> None:
     """By itself apt-get only warns where it has an older index, and would find nothing new."""
     programs.need("gpg", package="gpg")  # apt only verifies, and cannot sign
     programs.need("gpg-agent", package="gpg-agent")
@@ -119,7 +119,7 @@ def test_an_index_whose_signature_has_expired(apt_root: Path) -> None:
 
 
 @pytest.mark.parametrize("needs", ["", "Depends: nothing-has-this\n"])
-def test_what_apt_keeps_back_is_told(apt_root: Path, needs: str) -> None:
+def test_a_package_that_apt_keeps_back_is_reported(apt_root: Path, needs: str) -> None:
     """On its owner's word, or for want of something that the newer version needs."""
     publish(apt_root, "Debian-Security", "2", needs)
     if not needs:
@@ -188,7 +188,7 @@ class ProcessWaitingClock(SystemClock):
 
 
 @pytest.mark.parametrize("lock", ["var/lib/apt/lists/lock", "var/cache/apt/archives/lock"])
-def test_who_is_at_work_is_waited_for(apt_root: Path, lock: str) -> None:
+def test_another_user_of_apt_is_waited_for(apt_root: Path, lock: str) -> None:
     """Debian's apt-daily.service may have any of apt's locks at any time."""
     publish(apt_root, "Debian-Security", "2")
     upgrades = Apt(SystemClock()).upgrades()

@@ -144,7 +144,7 @@ def test_a_release_that_is_not_right_is_never_run(
     assert list((tmp_path / "opt/release").glob("*.pyz")) == []
 
 
-def test_cloud_init_runs_it_at_every_boot_until_it_has_succeeded(tmp_path: Path) -> None:
+def test_cloud_init_runs_the_script_at_every_boot_until_it_has_succeeded(tmp_path: Path) -> None:
     release, script = tmp_path / "release.pyz", tmp_path / "per-boot"
     script.touch()
     config = {"url": str(release), "sha256": DIGEST, "script": str(script)}
@@ -305,7 +305,7 @@ def bake(tmp_path: Path, script: str) -> None:
     launcher.chmod(0o755)
 
 
-def test_the_agent_is_installed_while_apt_works_and_is_told_so(tmp_path: Path) -> None:
+def test_the_agent_is_installed_while_apt_works_and_is_told_that_it_does(tmp_path: Path) -> None:
     pending, installed = tmp_path / "opt" / paths.PACKAGES_PENDING.name, tmp_path / "installed"
     bake(tmp_path, f"! flock --shared --nonblock {pending} sleep 0 && : >{installed}")
     after_it = f"until [ -e {installed} ]; do sleep 0.05; done"
@@ -315,7 +315,7 @@ def test_the_agent_is_installed_while_apt_works_and_is_told_so(tmp_path: Path) -
     assert not pending.exists()
 
 
-def test_what_is_recommended_and_cannot_be_had_is_left_to_apt(tmp_path: Path) -> None:
+def test_a_recommended_package_that_cannot_be_had_is_left_to_apt(tmp_path: Path) -> None:
     bake(tmp_path, "")
     done, calls = bootstrap_with_apt(tmp_path, at_install="case $* in *--no-*) exit 100; esac")
     assert done.returncode == 0, done.stderr
@@ -382,7 +382,7 @@ def package_index(path: Path) -> str:
 
 
 @pytest.mark.full
-def test_who_else_installs_packages_at_boot_is_waited_for(tmp_path: Path) -> None:
+def test_another_installer_of_packages_at_boot_is_waited_for(tmp_path: Path) -> None:
     log, index = locked_apt(tmp_path / "bin"), package_index(tmp_path)
     config = {"program": str(tmp_path / "opt"), "spec": "node.yaml", "package": "nodeagent"}
     (tmp_path / "config.json").write_text(json.dumps({**config, "index": index}))

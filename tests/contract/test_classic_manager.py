@@ -401,7 +401,7 @@ def compare(rig: Rig, name: str, found: dict[str, Any], *, part: bool = False) -
 # -- what is in Consul
 
 
-def test_keys_and_sessions(rig: Rig, running: object) -> None:
+def test_managers_and_nodes_hold_their_keys_by_sessions(rig: Rig, running: object) -> None:
     kept = ("Name", "Behavior", "TTL", "LockDelay", "Checks")
     sessions = {each["ID"]: each for each in rig.ask("session/list")}
     found = rig.keys()
@@ -468,7 +468,7 @@ PASSING = ("KernelVersion", "Name", "SystemTime", "HttpProxy", "HttpsProxy", "No
 
 
 @pytest.mark.parametrize(("address", "name"), [(ONE, "primary"), (TWO, "replica")])
-def test_info(rig: Rig, running: object, address: str, name: str) -> None:
+def test_info_has_the_fields_of_classic_swarm(rig: Rig, running: object, address: str, name: str) -> None:
     found = json.loads(answer(rig, rig.server, address, "/info"))
     assert "SystemStatus" in found
     for key in PASSING:
@@ -487,7 +487,7 @@ def test_info(rig: Rig, running: object, address: str, name: str) -> None:
 
 @pytest.mark.parametrize("address", [ONE, TWO])
 @pytest.mark.parametrize("prefix", ["", "/v1.30"])
-def test_version_and_ping(rig: Rig, running: object, address: str, prefix: str) -> None:
+def test_a_manager_answers_version_and_ping(rig: Rig, running: object, address: str, prefix: str) -> None:
     found = json.loads(answer(rig, rig.server, address, f"{prefix}/version"))
     assert (found["Version"], found["ApiVersion"]) == ("swarm/1.2.9", "1.30")
     assert answer(rig, rig.server, address, f"{prefix}/_ping") == "OK"
@@ -505,7 +505,7 @@ def answer(rig: Rig, tls: Path, address: str, path: str) -> str:
 
 
 @pytest.mark.parametrize("who", ["nobody", "an Engine", "a stranger"])
-def test_its_port_opens_for_a_clients_certificate_alone(
+def test_a_managers_port_opens_for_a_clients_certificate_alone(
     rig: Rig, clean: None, tmp_path: Path, who: str
 ) -> None:
     tls = tmp_path
@@ -570,7 +570,7 @@ WORDS = {
 LINE = re.compile(r'level=(fatal|error) msg="((?:[^"\\]|\\.)*)"')
 
 
-def test_errors(rig: Rig, clean: None) -> None:
+def test_a_managers_errors_have_the_expected_words(rig: Rig, clean: None) -> None:
     found: dict[str, tuple[str, str]] = {}
     for name, words in WORDS.items():
         token = "" if "no token" in name else None

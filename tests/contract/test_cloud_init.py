@@ -23,7 +23,7 @@ from tests.unit.laptop.user_data.test_merge_user_data import SCRIPT, TEMPLATE, m
 @pytest.mark.lab
 @needs_root
 @pytest.mark.parametrize("name", FLAVOURS)
-def test_ids_that_it_gives_to_many_machines_name_none(name: str) -> None:
+def test_ids_that_cloud_init_gives_to_many_machines_name_none(name: str) -> None:
     """They are constants of its sources of data."""
     top = images.debian_rootfs(FLAVOURS[name]) / "usr/lib/python3/dist-packages/cloudinit/sources"
     text = "\n".join(path.read_text("utf-8") for path in top.glob("*.py"))
@@ -86,7 +86,7 @@ runcmd:
 OCTAL = OWN.replace("permissions: '0644'", "permissions: 0644")
 
 
-def test_it_finds_all_of_both_sides_in_merged_user_data(tmp_path: Path) -> None:
+def test_cloud_init_finds_all_of_both_sides_in_merged_user_data(tmp_path: Path) -> None:
     program = programs.need("cloud-init", package="cloud-init")
     python = program.read_text("utf-8").splitlines()[0].removeprefix("#!").split()
     own_texts = [OWN, OCTAL, TEMPLATE, SCRIPT]

@@ -288,12 +288,12 @@ def test_what_is_written_for_machines_is_utf_8_in_every_locale(spec: Path) -> No
     assert "site=Zürich" in result.stdout.decode("utf-8")
 
 
-def test_python_dash_m(spec: Path) -> None:
+def test_python_dash_m_runs_the_program(spec: Path) -> None:
     result = command("-m", "nodeagent", "validate", str(spec))
     assert (result.returncode, result.stdout) == (0, f"{spec}: valid\n")
 
 
-def test_a_bug_shows_its_traceback_and_is_1() -> None:
+def test_a_bug_shows_its_traceback_and_exits_with_1() -> None:
     script = (
         "from nodeagent import cli\n"
         "from nodeagent.spec import json_schema as schema\n"

@@ -66,7 +66,7 @@ def by_agent(url: str, path: Path, sha256: str) -> str:
         pytest.param(100, 5, True, id="never-reading-from-five"),
     ],
 )
-def test_a_new_machine_gets_the_program_at_its_first_try(
+def test_a_new_machine_gets_the_program_at_its_first_try_beside_other_clients(
     port: int,
     program: Path,
     tmp_path: Path,
@@ -93,7 +93,7 @@ def narrow(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("narrow", "port")
-def test_who_never_ends_his_request_is_cut_off(port: int) -> None:
+def test_a_client_that_never_ends_its_request_is_cut_off(port: int) -> None:
     with connect(port, "127.0.0.2", b"GET /") as connection:
         assert creep(connection, most=100) < 100
 
@@ -124,7 +124,7 @@ def download(port: int, address: str, name: str, tries: int = 1_000_000) -> tupl
 
 
 @pytest.mark.usefixtures("narrow", "port")
-def test_a_hundred_machines_that_boot_at_once_all_get_it(port: int, program: Path) -> None:
+def test_a_hundred_machines_that_boot_at_once_all_get_the_program(port: int, program: Path) -> None:
     """Whoever has begun is left alone, though there are more of them than the limit."""
     with ThreadPoolExecutor(100) as machines:
         ways = [
@@ -135,7 +135,7 @@ def test_a_hundred_machines_that_boot_at_once_all_get_it(port: int, program: Pat
     assert broken == 0
 
 
-def test_one_too_many_asks_again_and_interrupts_nobody(
+def test_a_client_too_many_asks_again_and_interrupts_nobody(
     port: int, program: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(connection_limits, "MAX_CREDIT_S", 60.0)

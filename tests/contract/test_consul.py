@@ -221,7 +221,7 @@ def session(rig: Rig) -> Iterator[str]:
 # -- the agent and its cluster
 
 
-def test_it_describes_itself(rig: Rig) -> None:
+def test_consul_describes_itself(rig: Rig) -> None:
     for agent, address, is_server in (
         (rig.agent, rig.address, True),
         (rig.other, rig.other_address, False),
@@ -334,7 +334,7 @@ def test_the_catalogue_has_every_node_with_its_address(rig: Rig) -> None:
     wait_until(synced, CONVERGE_S, "both nodes to be in the catalogue")
 
 
-def test_so_many_servers_are_kept_at_least(rig: Rig) -> None:
+def test_the_minimum_number_of_servers_can_be_set(rig: Rig) -> None:
     assert rig.agent.min_quorum() == 1, "as the configuration says"
     rig.agent.set_min_quorum(3)
     try:
@@ -361,7 +361,7 @@ def test_srv_names_every_server(rig: Rig) -> None:
 # -- the KV store
 
 
-def test_what_is_not_there_is_no_error(rig: Rig, prefix: str) -> None:
+def test_a_missing_key_is_no_error(rig: Rig, prefix: str) -> None:
     assert rig.agent.get(prefix) == {}
 
 
@@ -380,7 +380,7 @@ def test_a_transaction_takes_less_than_a_key_may_hold(rig: Rig, prefix: str) -> 
 
 
 @pytest.mark.parametrize("text", ["", "plain", "Zürich → 東京 \0 \n", "x" * 100_000])
-def test_text_comes_back_as_it_was(rig: Rig, prefix: str, text: str) -> None:
+def test_a_keys_text_comes_back_as_it_was(rig: Rig, prefix: str, text: str) -> None:
     key = f"{prefix.partition('[')[0]}{len(text)}/"
     assert rig.agent.transact(Op("set", f"{key}a", text))
     entry = rig.other.get(key)[f"{key}a"]
@@ -413,7 +413,7 @@ def test_an_index_moves_with_the_value_only(rig: Rig, prefix: str) -> None:
     assert indexes[0] == indexes[1] < indexes[2]
 
 
-def test_check_not_exists(rig: Rig, prefix: str) -> None:
+def test_check_not_exists_fails_once_the_key_is_there(rig: Rig, prefix: str) -> None:
     create = (Op("check-not-exists", f"{prefix}a"), Op("set", f"{prefix}a", "first"))
     assert rig.agent.transact(*create)
     assert not rig.other.transact(create[0], Op("set", f"{prefix}a", "second"))
@@ -662,7 +662,7 @@ class Nobody(LocalProbes):
 
 @pytest.mark.lab
 @needs_root
-def test_everybody_hears_at_once_how_each_node_stands(real_rig: Rig) -> None:
+def test_every_node_sees_a_change_of_a_nodes_health_at_once(real_rig: Rig) -> None:
     """Also when only the message differs, which Consul would keep to itself for minutes."""
     service = Service("nodeagent", 0, ("server",), {"version": "0.1.0"}, ttl_s=90)
     real_rig.agent.register(service)
@@ -722,7 +722,7 @@ def test_consul_takes_what_a_container_may_have_at_most(real_rig: Rig) -> None:
 
 @pytest.mark.lab
 @needs_root
-def test_a_name_that_is_none_hides_no_other(real_rig: Rig) -> None:
+def test_an_invalid_service_name_hides_no_other(real_rig: Rig) -> None:
     """Consul takes any name, from every node."""
     odd_names = ("shop//web", "/web", "..", "a\nb", "a b", "a?b#c%2f", "büro", "x" * 300)
     for number, name in enumerate((*odd_names, "Web", "web")):
@@ -845,7 +845,7 @@ def test_a_token_that_nobody_made_is_not_known_and_allows_nothing(rig: Rig) -> N
     assert denied(stranger.tokens)
 
 
-def test_a_program_that_shows_nothing_is_nobody(rig: Rig, prefix: str) -> None:
+def test_a_request_without_a_token_is_anonymous(rig: Rig, prefix: str) -> None:
     nobody = rig.showing(Secret(""))
     assert rig.agent.transact(Op("set", f"{prefix}a", "1"))
     assert not nobody.knows_token()
@@ -929,7 +929,7 @@ def test_a_deleted_token_is_known_no_more_and_is_not_missed(rig: Rig, policy: Po
     rig.agent.delete_token(accessor)
 
 
-def test_the_token_of_whoever_shows_none_can_be_given_policies(rig: Rig) -> None:
+def test_the_anonymous_token_can_be_given_policies(rig: Rig) -> None:
     before = rig.agent.tokens()[acl.ANONYMOUS_ACCESSOR]
     assert before == Token(acl.ANONYMOUS_ACCESSOR, (EVERYBODY.name,), "Anonymous Token")
     rig.agent.put_token(replace(before, policies=()))
@@ -1067,7 +1067,7 @@ def test_a_server_and_a_node_of_one_cluster_complete_a_tls_handshake(rig: Rig) -
         assert agent.probe_tls(rig.address, SERVER_NAME) == ""
 
 
-def test_where_nobody_is_there_is_nothing_to_complain_about(rig: Rig) -> None:
+def test_a_tls_check_of_an_address_without_a_listener_reports_nothing(rig: Rig) -> None:
     assert rig.agent.probe_tls("127.0.0.99", SERVER_NAME) == ""
     assert rig.agent.probe_tls(rig.other_address, SERVER_NAME) == "", "a worker listens to nobody"
 
@@ -1099,7 +1099,7 @@ def test_a_server_refuses_a_node_of_another_ca(rig: Rig) -> None:
     )
 
 
-def test_both_cas_are_accepted_while_one_reendpoints_the_other(rig: Rig) -> None:
+def test_both_cas_are_accepted_while_one_replaces_the_other(rig: Rig) -> None:
     both = other_ca()[0] + server_secrets().authorities[0]
     assert (
         rig.other_with({paths.CONSUL_AUTHORITIES: both}).probe_tls(rig.address, SERVER_NAME) == ""
@@ -1273,7 +1273,7 @@ def lonely(network: None, tmp_path_factory: pytest.TempPathFactory) -> ConsulNod
     return ConsulNode(images.consul_binary(), top, 4, expect=3, dns=-1)
 
 
-def test_without_a_quorum_the_fake_says_so() -> None:
+def test_without_a_quorum_the_fake_reports_an_error() -> None:
     agent = fake_node(World(), "server", "127.0.0.2", servers=3).consul
     assert agent.leader() == ""
     assert agent.self() is not None
@@ -1284,7 +1284,7 @@ def test_without_a_quorum_the_fake_says_so() -> None:
 
 @pytest.mark.lab
 @needs_root
-def test_without_a_quorum_consul_says_so(lonely: ConsulNode) -> None:
+def test_without_a_quorum_consul_reports_an_error(lonely: ConsulNode) -> None:
     with lonely.running(leader=False):
         assert lonely.agent.leader() == ""
         assert lonely.agent.self() is not None
@@ -1303,7 +1303,7 @@ def test_without_a_quorum_consul_says_so(lonely: ConsulNode) -> None:
 
 
 @pytest.mark.parametrize("kind", ["fake", REAL])
-def test_nobody_listens(kind: str, request: pytest.FixtureRequest) -> None:
+def test_requests_fail_where_no_consul_listens(kind: str, request: pytest.FixtureRequest) -> None:
     fake = World().machine(SPEC, "127.0.0.2").consul
     if kind == "real":
         request.getfixturevalue("network")

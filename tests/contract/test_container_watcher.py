@@ -99,7 +99,7 @@ def test_each_change_is_reported(root: Path, next_names: Next) -> None:
     assert next_names() == ["c"]
 
 
-def test_what_was_there_before_is_reported_at_once(root: Path, next_names: Next) -> None:
+def test_a_container_that_ran_before_is_reported_at_once(root: Path, next_names: Next) -> None:
     write(root / "containers/a", file("a"))
     while next_names() != ["a"]:  # it may have begun before
         pass
@@ -150,7 +150,7 @@ def test_health_comes_from_the_engine(root: Path) -> None:
     assert reported.empty()
 
 
-def test_what_is_read_in_a_file() -> None:
+def test_a_containers_settings_are_read_from_its_file() -> None:
     container = parse_container(json.dumps(file("web", Health={"Status": "healthy"})))
     assert container == RunningContainer(
         id=ID,

@@ -130,7 +130,7 @@ def test_good_options_are_not_refused_and_nothing_is_touched(
 
 
 @REALLY
-def test_it_is_the_build_that_its_flavour_names(make: Make, name: str, tmp_path: Path) -> None:
+def test_dockerd_is_the_build_that_its_flavour_names(make: Make, name: str, tmp_path: Path) -> None:
     said = make(name, tmp_path)()
     row = flavour(name)
     assert said.version.startswith(row.engine)
@@ -154,7 +154,7 @@ REFUSED: dict[str, tuple[Any, Sequence[str], str]] = {
 
 
 @REALLY
-def test_what_it_refuses_it_says_and_touches_nothing(make: Make, name: str, tmp_path: Path) -> None:
+def test_dockerd_says_why_it_refuses_options_and_touches_nothing(make: Make, name: str, tmp_path: Path) -> None:
     for case, (options, flags, message) in REFUSED.items():
         said = make(name, tmp_path / case)(json.dumps(options), flags=flags)
         assert message in said.refusals[0], case
@@ -164,7 +164,7 @@ def test_what_it_refuses_it_says_and_touches_nothing(make: Make, name: str, tmp_
 
 
 @REALLY
-def test_what_it_finds_only_when_it_starts_it_does_not_say(
+def test_validation_misses_what_dockerd_finds_only_at_its_start(
     make: Make, name: str, tmp_path: Path
 ) -> None:
     """Why the options have rules of our own, and the Engine a rollback."""
@@ -184,7 +184,7 @@ def test_a_program_that_could_not_be_asked_has_refused_nothing(tmp_path: Path) -
         program.validation_error(tmp_path / "daemon.json", ())
 
 
-def test_without_a_program() -> None:
+def test_a_missing_dockerd_has_no_version_and_says_so_when_asked_to_validate() -> None:
     program = Dockerd((Path("/none/dockerd"),))
     assert (program.version(), program.has_consul()) == ("", False)
     assert program.validation_error(Path("/none/file"), ()) == "there is no dockerd"

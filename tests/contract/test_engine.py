@@ -142,7 +142,7 @@ def rig(request: pytest.FixtureRequest) -> Iterator[Rig]:
 # -- Swarm
 
 
-def test_an_engine_in_no_swarm(rig: Rig) -> None:
+def test_an_engine_in_no_swarm_reports_an_empty_swarm_info(rig: Rig) -> None:
     info = rig.one.info()
     assert info is not None
     assert int(info.version.split(".")[0]) >= 20
@@ -164,14 +164,14 @@ def test_a_new_swarm_is_ours_and_bare(rig: Rig) -> None:
     assert not rig.one.swarm_is_empty()
 
 
-def test_managers_and_whether_they_are_reachable(rig: Rig) -> None:
+def test_a_manager_lists_whether_managers_are_reachable(rig: Rig) -> None:
     rig.one.swarm_init(rig.address, LABELS)
     assert [each.is_reachable for each in rig.one.swarm_nodes()] == [True]
     with pytest.raises(HostError):
         rig.two.swarm_nodes()
 
 
-def test_what_the_swarm_publishes_on_every_node(rig: Rig) -> None:
+def test_a_manager_lists_the_services_with_ingress_ports(rig: Rig) -> None:
     rig.one.swarm_init(rig.address, LABELS)
     assert rig.one.swarm_ingress_services() == ()
     rig.publish()
@@ -182,7 +182,7 @@ def test_what_the_swarm_publishes_on_every_node(rig: Rig) -> None:
 
 
 @pytest.mark.parametrize("rig", [REAL], indirect=True)
-def test_how_containers_logs_are_kept(rig: Rig, request: pytest.FixtureRequest) -> None:
+def test_the_log_settings_of_each_container_are_listed(rig: Rig, request: pytest.FixtureRequest) -> None:
     machine, _ = request.getfixturevalue("machines")
     machine.sh(
         "tar -c --files-from /dev/null | docker import - empty:1 > /dev/null;"
@@ -203,7 +203,7 @@ def test_how_containers_logs_are_kept(rig: Rig, request: pytest.FixtureRequest) 
 
 
 @pytest.mark.parametrize("rig", [REAL], indirect=True)
-def test_containers_that_could_not_start(rig: Rig, request: pytest.FixtureRequest) -> None:
+def test_containers_that_could_not_start_are_listed_with_the_reason(rig: Rig, request: pytest.FixtureRequest) -> None:
     machine, _ = request.getfixturevalue("machines")
     machine.sh(
         "tar -c --files-from /dev/null | docker import - empty:1 > /dev/null;"
@@ -442,7 +442,7 @@ def test_a_manager_goes_on_alone_with_the_swarm_as_it_was(rig: Rig) -> None:
     assert [each.id for each in rig.one.swarm_nodes()] == [before.node_id]
 
 
-def test_who_manages_nothing_cannot_go_on_alone(rig: Rig) -> None:
+def test_a_worker_cannot_go_on_alone(rig: Rig) -> None:
     with pytest.raises(HostError):
         rig.one.swarm_force_new_cluster(rig.address)
     joined(rig, 0)
@@ -451,7 +451,7 @@ def test_who_manages_nothing_cannot_go_on_alone(rig: Rig) -> None:
     assert swarm(rig.two).cluster_id == swarm(rig.one).cluster_id
 
 
-def test_who_left_is_still_listed_and_comes_back_as_another(rig: Rig) -> None:
+def test_a_node_that_left_is_still_listed_and_comes_back_as_another(rig: Rig) -> None:
     joined(rig, 0)
     before = swarm(rig.two)
     rig.two.swarm_leave()
@@ -529,7 +529,7 @@ def test_labels_are_added_and_none_is_changed(rig: Rig) -> None:
     assert (found.labels, found.role) == ({"tier": "db", "zone": "a"}, "worker")
 
 
-def test_who_was_removed_while_it_ran_is_not_notified(rig: Rig) -> None:
+def test_a_node_that_was_removed_while_it_ran_is_not_notified(rig: Rig) -> None:
     joined(rig, 0)
     before = swarm(rig.two)
     rig.one.swarm_remove_node(before.node_id)
@@ -539,7 +539,7 @@ def test_who_was_removed_while_it_ran_is_not_notified(rig: Rig) -> None:
     assert after.state in ("active", "pending")
 
 
-def test_who_left_is_removed_from_the_list(rig: Rig) -> None:
+def test_a_node_that_left_is_removed_from_the_list(rig: Rig) -> None:
     joined(rig, 0)
     id_ = swarm(rig.two).node_id
     rig.two.swarm_leave()
@@ -990,7 +990,7 @@ CONTAINER_CALLS = (
 
 
 @pytest.mark.parametrize("kind", ["fake", "no socket", "nobody listens"])
-def test_an_engine_that_is_down(kind: str, tmp_path: Path) -> None:
+def test_requests_to_an_engine_that_is_down_are_errors(kind: str, tmp_path: Path) -> None:
     path = tmp_path / "docker.sock"
     found: dict[str, HostError | None]
     if kind == "fake":

@@ -101,7 +101,7 @@ def test_consuls_names_are_answered_and_no_others(
     relay.listen("", (), "consul")
 
 
-def test_it_survives_what_is_no_question(consul: tuple[str, int], port: int) -> None:
+def test_the_relay_survives_a_packet_that_is_no_question(consul: tuple[str, int], port: int) -> None:
     relay = DnsRelay(lambda: consul, port)
     relay.listen(HERE, NETWORKS, "consul")
     with socket.socket(type=socket.SOCK_DGRAM) as client:
@@ -192,7 +192,7 @@ def no_questions() -> dict[str, bytes]:
 
 
 @pytest.mark.parametrize("kind", no_questions())
-def test_what_is_no_question_is_neither_answered_nor_passed_on(
+def test_a_packet_that_is_no_question_is_neither_answered_nor_passed_on(
     consul: tuple[str, int], heard: list[bytes], port: int, kind: str
 ) -> None:
     relay = DnsRelay(lambda: consul, port)

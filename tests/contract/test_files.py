@@ -92,7 +92,7 @@ def test_a_root_is_all_there_is_and_nothing_of_it_is_run(tmp_path: Path) -> None
     assert fake.texts == {Path("/etc/there"): "inside"}
 
 
-def test_what_is_not_there_is_no_error(rig: Rig) -> None:
+def test_a_missing_file_is_no_error(rig: Rig) -> None:
     path = rig.top / "none"
     assert rig.files.read(path) is None
     assert not rig.files.exists(path)
@@ -100,7 +100,7 @@ def test_what_is_not_there_is_no_error(rig: Rig) -> None:
 
 
 @pytest.mark.parametrize("text", ["", "a\n", "a\r\nb\rc\n", "Zürich → 東京", "no UTF-8: \udcff"])
-def test_text_comes_back_as_it_was(rig: Rig, text: str) -> None:
+def test_a_files_text_comes_back_as_it_was(rig: Rig, text: str) -> None:
     path = rig.top / "deep/er/file"
     rig.files.write(path, text, 0o600)
     assert rig.files.read(path) == text
@@ -120,7 +120,7 @@ def mode(rig: Rig, path: Path) -> int:
     return path.stat().st_mode & 0o7777
 
 
-def test_modes(rig: Rig) -> None:
+def test_a_file_has_the_mode_that_it_was_written_with(rig: Rig) -> None:
     path = rig.top / "file"
     rig.files.write(path, "1", None)
     assert mode(rig, path) == 0o644
@@ -137,7 +137,7 @@ def test_modes(rig: Rig) -> None:
     ids=["600-is", "400-is", "700-is", "640-is-not", "620-is-not", "604-is-not", "602-is-not",
          "644-is-not"],
 )  # fmt: skip
-def test_what_others_can_read_or_write_is_not_private(
+def test_a_file_that_others_can_read_or_write_is_not_private(
     rig: Rig, permissions: int, is_private: bool
 ) -> None:
     path = rig.top / "file"
@@ -218,7 +218,7 @@ def test_a_tree_is_copied(rig: Rig) -> None:
     assert not rig.files.exists(rig.top / "lib/2.0/to")
 
 
-def test_what_is_compiled_stays_as_it_is(rig: Rig) -> None:
+def test_compiled_files_stay_as_they_are(rig: Rig) -> None:
     texts = {"good.py": "X = 1\n", "wrong.py": "X = = 1\n", "data.txt": "X = = 1\n"}
     for name, text in texts.items():
         rig.files.write(rig.top / "from" / name, text, None)
@@ -369,7 +369,7 @@ def test_a_pipe_of_ones_own_is_private() -> None:
 
 
 @needs_root
-def test_what_belongs_to_another_user_is_not_private(tmp_path: Path) -> None:
+def test_a_file_that_belongs_to_another_user_is_not_private(tmp_path: Path) -> None:
     path = tmp_path / "file"
     LOCAL.write(path, "key", 0o600)
     os.chown(path, 12, 34)
@@ -379,7 +379,7 @@ def test_what_belongs_to_another_user_is_not_private(tmp_path: Path) -> None:
 
 
 @needs_root
-def test_under_sudo_a_file_of_who_typed_the_command_is_private(
+def test_under_sudo_a_file_of_the_user_who_typed_the_command_is_private(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path = tmp_path / "file"
@@ -615,14 +615,14 @@ def web_rig(request: pytest.FixtureRequest, tmp_path: Path) -> WebRig:
     return WebRig(WebFetcher(), LOCAL, tmp_path, request.getfixturevalue("http"))
 
 
-def test_what_has_the_right_digest_is_kept(web_rig: WebRig) -> None:
+def test_a_file_that_has_the_right_digest_is_kept(web_rig: WebRig) -> None:
     path = web_rig.top / "images/it"
     web_rig.web.fetch(f"{web_rig.url}/file", path, SHA256, ignore)
     assert web_rig.files.read(path) == CONTENT
     web_rig.web.fetch(f"{web_rig.url}/file", path, SHA256, ignore)
 
 
-def test_a_download_tells_that_it_goes_on(web_rig: WebRig) -> None:
+def test_a_download_reports_its_progress(web_rig: WebRig) -> None:
     told: list[None] = []
     web_rig.web.fetch(f"{web_rig.url}/file", web_rig.top / "it", SHA256, lambda: told.append(None))
     assert told
@@ -630,7 +630,7 @@ def test_a_download_tells_that_it_goes_on(web_rig: WebRig) -> None:
 
 @pytest.mark.parametrize("before", [None, "old"])
 @pytest.mark.parametrize(("name", "digest"), [("file", "0" * 64), ("none", SHA256)])
-def test_what_is_wrong_leaves_things_as_they_were(
+def test_a_wrong_download_leaves_the_old_file(
     web_rig: WebRig, name: str, digest: str, before: str | None
 ) -> None:
     path = web_rig.top / "it"
@@ -654,7 +654,7 @@ def test_a_download_that_breaks_off_leaves_nothing(http: str, tmp_path: Path) ->
 
 @pytest.mark.lab
 @needs_root
-def test_a_slow_download_tells_it_long_before_its_end(http: str, tmp_path: Path) -> None:
+def test_a_slow_download_reports_progress_long_before_its_end(http: str, tmp_path: Path) -> None:
     told: list[None] = []
     digest = hashlib.sha256(CONTENT.encode() * 20).hexdigest()
     WebFetcher().fetch(f"{http}/large", tmp_path / "it", digest, lambda: told.append(None))
@@ -678,7 +678,7 @@ def test_an_archive_is_kept_as_it_was_sent(http: str, tmp_path: Path) -> None:
 @pytest.mark.lab
 @needs_root
 @pytest.mark.usefixtures("http")
-def test_nobody_listens(tmp_path: Path) -> None:
+def test_a_refused_connection_is_an_error_and_leaves_no_file(tmp_path: Path) -> None:
     with socket.socket() as unused:
         unused.bind(("127.0.0.1", 0))
         url = f"http://127.0.0.1:{unused.getsockname()[1]}/file"

@@ -60,17 +60,17 @@ def test_certificates_are_the_same_as_in_this_process() -> None:
         pki.certificates("nonsense")
 
 
-def test_it_stays_the_same_process_while_it_is_asked() -> None:
+def test_the_helper_stays_the_same_process_while_it_is_asked() -> None:
     adapter = sample()
     assert [adapter.count() for _ in range(3)] == [1, 2, 3]
 
 
-def test_what_follows_from_the_arguments_is_asked_once() -> None:
+def test_a_cached_method_is_asked_once_for_the_same_arguments() -> None:
     adapter = sample("count")
     assert [adapter.count() for _ in range(3)] == [1, 1, 1]
 
 
-def test_two_can_share_a_process() -> None:
+def test_two_adapters_can_share_a_process() -> None:
     shared = helper_process.HelperProcess()
     adapters = [OutOfProcess(__name__, "Sample", process=shared) for _ in range(2)]
     assert [adapter.count() for adapter in adapters] == [1, 2], "each kind is there once"
@@ -82,7 +82,7 @@ def test_two_can_share_a_process() -> None:
     assert shared.running is process
 
 
-def test_it_can_begin_before_it_is_asked() -> None:
+def test_the_helper_can_start_before_it_is_asked() -> None:
     """The agent's own start and that of its helper process then take no longer than one."""
     process = helper_process.HelperProcess("wave")
     process.start()
@@ -98,7 +98,7 @@ def test_it_can_begin_before_it_is_asked() -> None:
     ("adapter", "unneeded"),
     [("seeds", "cryptography.x509"), ("keys_and_certificates", "nodeagent.machine.model")],
 )
-def test_it_imports_only_what_an_adapter_needs(adapter: str, unneeded: str) -> None:
+def test_the_helper_imports_only_what_an_adapter_needs(adapter: str, unneeded: str) -> None:
     script = (
         "import sys, nodeagent.machine.process.helper_process_main\n"
         f"import nodeagent.machine.pki.{adapter}\n"
@@ -108,13 +108,13 @@ def test_it_imports_only_what_an_adapter_needs(adapter: str, unneeded: str) -> N
     assert ran.stdout == "False\n"
 
 
-def test_an_error_comes_over_whole() -> None:
+def test_an_error_in_the_helper_is_raised_unchanged_in_the_caller() -> None:
     with pytest.raises(HostError) as caught:
         sample().refuse("no reason")
     assert str(caught.value) == "could not do it: no reason (try again)"
 
 
-def test_it_is_started_again_where_it_has_ended() -> None:
+def test_the_helper_is_started_again_after_it_has_ended() -> None:
     adapter = sample()
     assert adapter.count() == 1
     process = adapter._process.running
@@ -126,7 +126,7 @@ def test_it_is_started_again_where_it_has_ended() -> None:
     assert adapter.count() == 1
 
 
-def test_it_ends_when_it_has_nothing_to_do() -> None:
+def test_the_helper_ends_when_it_has_nothing_to_do() -> None:
     adapter = OutOfProcess("collections", "Counter")  # quick to import, so it does not stay long
     adapter.total()
     process = adapter._process.running
@@ -137,7 +137,7 @@ def test_it_ends_when_it_has_nothing_to_do() -> None:
 
 
 @pytest.mark.parametrize(("start_s", "idle_s"), [(0.1, 5.0), (2.0, 40.0), (60.0, 120.0)])
-def test_what_was_slow_to_start_stays_longer(
+def test_a_helper_that_was_slow_to_start_stays_longer(
     start_s: float, idle_s: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     waits = []
@@ -151,7 +151,7 @@ def test_what_was_slow_to_start_stays_longer(
     assert waits == [idle_s]
 
 
-def test_who_waits_is_alive() -> None:
+def test_a_caller_that_waits_for_the_helper_still_shows_that_it_is_alive() -> None:
     beats: list[None] = []
     sample().call("take", 2.5 * helper_process.ALIVE_INTERVAL_S, alive=lambda: beats.append(None))
     assert len(beats) >= 2

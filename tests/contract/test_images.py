@@ -110,7 +110,7 @@ def test_an_image_is_pulled_and_its_program_taken_out(adapter: Protocol, tmp_pat
         adapter.unpack_program(archive, "hashicorp/consul:2", program)
 
 
-def test_what_is_not_there_is_an_error(adapter: Protocol, tmp_path: Path) -> None:
+def test_a_missing_image_is_an_error(adapter: Protocol, tmp_path: Path) -> None:
     missing = f"{LOCAL_REGISTRY}/hashicorp/nothing:1"
     with pytest.raises(HostError, match="404"):
         adapter.pull(missing, tmp_path / "consul.tar", ignore)
@@ -156,7 +156,7 @@ def test_one_name_can_stand_for_several_kinds_of_machines(real: ImageArchives) -
 
 @pytest.mark.lab
 @needs_root
-def test_an_engine_takes_the_file(
+def test_an_engine_loads_the_pulled_archive(
     machines: tuple[Machine, Machine], real: ImageArchives, tmp_path: Path
 ) -> None:
     """So that a node can go back to a release that runs Consul in one."""
@@ -177,7 +177,7 @@ def pulls(real: ImageArchives, image: str, tmp_path: Path) -> bool:
 
 @pytest.mark.lab
 @needs_root
-def test_an_account_that_a_credential_helper_keeps(
+def test_a_pull_uses_the_account_that_a_credential_helper_keeps(
     real: ImageArchives, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     name, _, password = ACCOUNT.partition(":")
@@ -192,7 +192,7 @@ def test_an_account_that_a_credential_helper_keeps(
 
 @pytest.mark.lab
 @needs_root
-def test_an_image_named_by_its_digest(real: ImageArchives, tmp_path: Path) -> None:
+def test_an_image_named_by_its_digest_is_pulled(real: ImageArchives, tmp_path: Path) -> None:
     inspect = ("skopeo", "inspect", "--tls-verify=false", f"--creds={ACCOUNT}", f"docker://{IMAGE}")
     digest = json.loads(run(*inspect).stdout)["Digest"]
     assert pulls(real, f"{LOCAL_REGISTRY}/hashicorp/consul@{digest}", tmp_path)
@@ -201,7 +201,7 @@ def test_an_image_named_by_its_digest(real: ImageArchives, tmp_path: Path) -> No
 @pytest.mark.lab
 @needs_root
 @pytest.mark.parametrize("endpoint", [LOCAL_REGISTRY, ELSEWHERE])
-def test_a_registry_with_tls(
+def test_an_image_is_pulled_from_a_registry_with_tls(
     tmp_path: Path, account: None, monkeypatch: pytest.MonkeyPatch, endpoint: str
 ) -> None:
     """On this machine no certificate is asked for, and elsewhere the machine's authorities count.
@@ -225,7 +225,7 @@ def test_a_registry_with_tls(
 
 
 @pytest.mark.parametrize("packer", ["cat", "gzip", "zstd"])
-def test_a_program_where_the_images_path_says(tmp_path: Path, packer: str) -> None:
+def test_a_program_is_found_by_the_images_path(tmp_path: Path, packer: str) -> None:
     """As in Bitnami's; and however its layers are packed."""
 
     def tree(contents: dict[str, bytes]) -> bytes:

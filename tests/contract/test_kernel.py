@@ -61,7 +61,7 @@ def test_the_cgroup_version_is_the_one_of_the_file_system() -> None:
 
 
 @needs_root
-def test_what_is_said_to_be_on_limits_a_cgroup() -> None:
+def test_a_controller_that_is_reported_as_on_limits_a_cgroup() -> None:
     """A limit that is set is read back; where it cannot be set, it was said to be off."""
     found = seen(LocalFiles())
     if found.cgroup == "v2":
@@ -86,7 +86,7 @@ def test_what_is_said_to_be_on_limits_a_cgroup() -> None:
     assert [found.memory, found.swap] == limits
 
 
-def test_the_kernel_is_this_one() -> None:
+def test_the_reported_kernel_is_the_running_one() -> None:
     found = seen(ALL_OFF)
     with open("/proc/cmdline", encoding="utf-8") as file:
         assert found.command_line == file.read().strip()
@@ -105,7 +105,7 @@ def test_a_container_is_what_systemd_calls_one() -> None:
     assert seen(ALL_OFF).is_container == (told.stdout.strip() in by_mark)
 
 
-def test_grub_is_here_or_not() -> None:
+def test_grub_is_reported_where_its_files_exist() -> None:
     needed = (Path("/usr/sbin/update-grub"), Path("/boot/grub/grub.cfg"))
     found = seen(ALL_OFF)
     assert found.has_grub == all(path.exists() for path in needed)

@@ -71,7 +71,7 @@ def ended(agent: ConsulAgent) -> Callable[[], bool | Waiting]:
     return lambda: agent.self() is None or Waiting("it answers")
 
 
-def test_who_leaves_is_missed_by_nobody(three: Three) -> None:
+def test_a_node_that_leaves_is_not_reported_as_failed(three: Three) -> None:
     def all_there() -> bool | Waiting:
         found = len(three.stays.members()), len(three.stays.nodes()), len(three.stays.voters())
         return found == (3, 3, 2) or Waiting(str(found))

@@ -31,7 +31,7 @@ def port() -> int:
         (socket.AF_INET6, "::"),
     ],
 )
-def test_who_takes_packets_for_a_port(
+def test_a_udp_listener_is_listed_with_its_address_and_user(
     port: int, family: socket.AddressFamily, address: str
 ) -> None:
     network = LocalNetwork()
@@ -52,7 +52,7 @@ def test_a_kernel_without_ipv6_has_no_table_of_it(
         assert [each.address for each in LocalNetwork().listeners(port)] == ["127.0.0.1"]
 
 
-def test_who_only_asks_from_a_port_is_no_listener(port: int) -> None:
+def test_a_socket_that_only_sends_from_a_port_is_no_listener(port: int) -> None:
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as asker:
         asker.bind(("127.0.0.1", port))
         asker.connect(("127.0.0.1", 53))

@@ -90,7 +90,7 @@ def with_private(value: object) -> str:
         ),
     ],
 )
-def test_it_is_read(text: str, address: str) -> None:
+def test_the_region_and_the_private_address_are_read(text: str, address: str) -> None:
     """Never the anchor's address or a reserved one."""
     with service(text) as client:
         assert client.query() == Droplet("nyc3", address)

@@ -45,7 +45,7 @@ def setting(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Setting]
         yield Setting(probes, str(there), closed, opened)
 
 
-def test_files(setting: Setting) -> None:
+def test_a_files_text_and_status_are_read(setting: Setting) -> None:
     probes, there = setting.probes, setting.there
     assert probes.read(there) == "one\ntwo\n"
     assert probes.read(there, 3) == "one"
@@ -57,7 +57,7 @@ def test_files(setting: Setting) -> None:
 
 
 @pytest.mark.parametrize("path", ["absent", "there/below"])
-def test_what_is_absent_is_no_error(setting: Setting, path: str) -> None:
+def test_an_absent_file_is_no_error(setting: Setting, path: str) -> None:
     probes, absent = setting.probes, setting.there.replace("there", path)
     assert probes.read(absent) is None
     assert not probes.tail(absent)
@@ -66,12 +66,12 @@ def test_what_is_absent_is_no_error(setting: Setting, path: str) -> None:
     assert probes.glob(f"{absent}*") == ()
 
 
-def test_a_program_that_is_not_there(setting: Setting) -> None:
+def test_a_program_that_is_not_there_is_an_error(setting: Setting) -> None:
     with pytest.raises(HostError, match="No such file"):
         setting.probes.run("/no/such/program")
 
 
-def test_connections(setting: Setting) -> None:
+def test_connect_succeeds_or_says_that_it_was_refused(setting: Setting) -> None:
     probes = setting.probes
     assert probes.connect("127.0.0.1", setting.open) == "connected"
     assert probes.connect("127.0.0.1", setting.closed) == "refused"
@@ -81,7 +81,7 @@ def test_connections(setting: Setting) -> None:
         probes.served_certificate("127.0.0.1", setting.closed)
 
 
-def test_the_rest_has_the_same_shape(setting: Setting) -> None:
+def test_clock_hostname_and_other_probes_have_the_expected_types(setting: Setting) -> None:
     assert set(setting.probes.clock()) == {"now", "uptime_s", "up_s", "is_synced"}
     assert isinstance(setting.probes.hostname(), str)
     assert isinstance(setting.probes.is_root(), bool)
@@ -97,7 +97,7 @@ def test_systemds_times_leave_out_a_suspension(monkeypatch: pytest.MonkeyPatch) 
     assert clock["up_s"] >= 86400
 
 
-def test_who_takes_a_call_and_says_nothing_is_late(setting: Setting) -> None:
+def test_a_server_that_accepts_a_call_and_says_nothing_is_late(setting: Setting) -> None:
     if isinstance(setting.probes, FakeProbes):
         pytest.skip("a table is never late")
     for call in (

@@ -155,7 +155,7 @@ def test_a_missing_file_is_named(computer: Computer) -> None:
         ),
     ],
 )
-def test_a_machine_that_cannot_have_it(
+def test_the_installer_refuses_an_unsupported_machine(
     computer: Computer, tool: str, script: str, says: str
 ) -> None:
     computer.replace_tool(tool, script)
@@ -178,7 +178,7 @@ def test_the_address_has_to_be_named(computer: Computer, words: str) -> None:
     assert said.startswith("name the directory with the release's files")
 
 
-def test_a_directory_that_cannot_be_written(computer: Computer) -> None:
+def test_a_directory_that_cannot_be_written_is_named_with_sudo_as_the_fix(computer: Computer) -> None:
     said = computer.refusal(NODEAGENT_BIN=f"{computer.command}/below")
     assert "/below cannot be written (use sudo" in said
 

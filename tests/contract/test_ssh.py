@@ -124,7 +124,7 @@ def client(owner: Owner) -> SshClient:
     return SshClient(owner.cluster_hosts)
 
 
-def test_a_machine_by_a_name_of_the_owners(owner: Owner, client: SshClient) -> None:
+def test_a_machine_is_reached_by_its_name_in_the_owners_ssh_config(owner: Owner, client: SshClient) -> None:
     """`Host` in ssh_config(5); whether a firewall is before it is asked at its address."""
     with owner.machine(new_key(owner.home, "host")):
         owner.configure(f"Host web\nHostName {HERE}")
@@ -134,7 +134,7 @@ def test_a_machine_by_a_name_of_the_owners(owner: Owner, client: SshClient) -> N
     assert client.is_port_reachable("web", owner.port), "its refusal proves it, too"
 
 
-def test_a_reset_is_an_answer(client: SshClient, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_reset_connection_counts_as_an_answer(client: SshClient, monkeypatch: pytest.MonkeyPatch) -> None:
     def reset(*_arguments: object, **_options: object) -> None:
         raise ConnectionResetError
 
@@ -209,7 +209,7 @@ def test_hashed_names_are_read(owner: Owner, client: SshClient) -> None:
         pytest.param(True, True, id="both"),
     ],
 )
-def test_who_has_another_key_than_the_known_one_gets_no_word(
+def test_a_machine_with_another_host_key_than_the_known_one_gets_no_command(
     owner: Owner, client: SshClient, kind: str, *, in_own: bool, in_clusters: bool
 ) -> None:
     """And the command that is advised helps, typed as it stands there."""
@@ -249,7 +249,7 @@ def test_keys_can_be_given_beforehand(owner: Owner, client: SshClient, file: str
         assert client.run(HERE, "echo in", timeout_s=30) == "in\n"
 
 
-def test_a_key_under_an_alias_of_the_users(owner: Owner, client: SshClient) -> None:
+def test_a_host_key_is_found_under_the_users_alias(owner: Owner, client: SshClient) -> None:
     owner.configure(f"Host web\n  HostName {HERE}\n  HostKeyAlias the-web")
     key = new_key(owner.home, "host")
     kind, text, *_ = key.with_suffix(".pub").read_text().split()
@@ -260,7 +260,7 @@ def test_a_key_under_an_alias_of_the_users(owner: Owner, client: SshClient) -> N
     assert not owner.cluster_hosts.exists()
 
 
-def test_nobody_gets_the_owners_agent(owner: Owner, client: SshClient) -> None:
+def test_no_machine_gets_the_owners_ssh_agent(owner: Owner, client: SshClient) -> None:
     owner.configure("ForwardAgent yes")
     started = subprocess.run(["ssh-agent", "-s"], capture_output=True, text=True, check=True)
     variables = dict(line.split(";")[0].split("=") for line in started.stdout.splitlines()[:2])
@@ -310,7 +310,7 @@ def test_an_answer_without_end_is_cut_off(owner: Owner, client: SshClient, strea
         assert not Path(f"/proc/{log.read_text().strip()}").exists()
 
 
-def test_silence_has_an_end(owner: Owner, client: SshClient) -> None:
+def test_a_silent_machine_times_out(owner: Owner, client: SshClient) -> None:
     with (
         owner.machine(new_key(owner.home, "host"), "ForceCommand exec sleep 60"),
         pytest.raises(HostError, match="no end within 2 s"),
@@ -318,7 +318,7 @@ def test_silence_has_an_end(owner: Owner, client: SshClient) -> None:
         client.run(HERE, "id", timeout_s=2)
 
 
-def test_what_fails_there_is_told_in_one_line(owner: Owner, client: SshClient) -> None:
+def test_a_remote_failure_is_reported_in_one_line(owner: Owner, client: SshClient) -> None:
     with owner.machine(new_key(owner.home, "host")):
         with pytest.raises(HostError, match=r"could not set up 127.0.0.1: E+$") as caught:
             client.run(HERE, "echo no; printf 'x\\n%05000d' | tr 0 E >&2; exit 3", timeout_s=30)
@@ -338,7 +338,7 @@ def test_nobody_talks_the_program_into_an_error_of_its_own(owner: Owner, client:
         client.run(HERE, "id", timeout_s=30)
 
 
-def test_a_configuration_that_ssh_cannot_read(owner: Owner, client: SshClient) -> None:
+def test_a_configuration_that_ssh_cannot_read_is_named(owner: Owner, client: SshClient) -> None:
     owner.configure("Colour blue")
     with pytest.raises(HostError, match=r"could not run ssh: .*config: line 4: Bad"):
         client.known_host_key(HERE)
@@ -370,7 +370,7 @@ def bootstrap(owner: Owner) -> subprocess.CompletedProcess[str]:
     )
 
 
-def test_the_owner_hears_whom_he_trusts(owner: Owner) -> None:
+def test_a_newly_trusted_host_key_is_printed(owner: Owner) -> None:
     key = new_key(owner.home, "host")
     with owner.machine(key, f"ForceCommand echo '{json.dumps(STRANGER)}'"):
         first, second = bootstrap(owner), bootstrap(owner)
@@ -382,7 +382,7 @@ def test_the_owner_hears_whom_he_trusts(owner: Owner) -> None:
         assert (second.stdout, second.stderr) == ("", first.stderr)
 
 
-def test_one_message_for_all_addresses_that_were_given_out_again(owner: Owner) -> None:
+def test_addresses_that_were_given_out_again_get_one_message(owner: Owner) -> None:
     known = owner.name_of(new_key(owner.home, "known"))
     owner.own_hosts.write_text(known + known.replace(HERE, "localhost"))
     with owner.machine(new_key(owner.home, "host"), f"ForceCommand echo '{json.dumps(STRANGER)}'"):

@@ -22,7 +22,7 @@ def look(tell: StepCallback) -> None:
         tell(state)
 
 
-def test_all_steps_are_told_to_each_who_asks_and_to_root_alone(tmp_path: Path) -> None:
+def test_the_socket_reports_all_steps_to_each_client_and_to_root_alone(tmp_path: Path) -> None:
     path = tmp_path / "steps.sock"
     path.write_text("left by an agent that was killed")
     steps_socket.serve(path, look)
@@ -33,7 +33,7 @@ def test_all_steps_are_told_to_each_who_asks_and_to_root_alone(tmp_path: Path) -
         assert told == STEP_STATES
 
 
-def test_whoever_meets_an_error_looks_for_himself(tmp_path: Path) -> None:
+def test_after_an_error_on_the_socket_the_client_observes_the_steps_itself(tmp_path: Path) -> None:
     errors = [HostError("ask", "Consul", "timeout")]
 
     def fail_once(tell: StepCallback) -> None:

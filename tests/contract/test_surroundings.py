@@ -45,7 +45,7 @@ def test_a_wake_before_the_wait_is_not_lost_and_counts_once() -> None:
 
 @pytest.mark.lab
 @needs_root
-def test_interfaces_with_every_ipv4_address() -> None:
+def test_interfaces_are_listed_with_every_ipv4_address() -> None:
     with own_network():
         run("ip", "link", "add", "eth9", "type", "bridge")
         run("ip", "address", "add", "10.10.0.11/16", "dev", "eth9")
@@ -69,7 +69,7 @@ def test_the_host_name_is_short() -> None:
     assert "." not in name
 
 
-def test_a_name_in_etc_hosts(tmp_path: Path) -> None:
+def test_a_name_in_etc_hosts_resolves_without_dns(tmp_path: Path) -> None:
     """No DNS server is asked for it; there is none here."""
     (tmp_path / "resolv.conf").write_text("nameserver 127.0.0.2\n")
     found = DnsResolver(resolv_conf=str(tmp_path / "resolv.conf")).addresses("localhost")

@@ -92,7 +92,7 @@ def rig(
     )
 
 
-def test_a_unit_that_is_not_there(rig: Rig) -> None:
+def test_a_missing_unit_is_not_found_and_cannot_be_started(rig: Rig) -> None:
     found = rig.systemd.unit("none.service")
     assert (found.load, found.active) == ("not-found", "inactive")
     assert not found.exists
@@ -103,7 +103,7 @@ def test_a_unit_that_is_not_there(rig: Rig) -> None:
             act("none.service")
 
 
-def test_a_masked_unit(rig: Rig) -> None:
+def test_a_masked_unit_is_reported_as_masked_and_cannot_be_started(rig: Rig) -> None:
     found = rig.systemd.unit("masked.service")
     assert (found.load, found.exists, found.is_active) == ("masked", False, False)
     for act in (rig.systemd.start, rig.systemd.restart, rig.systemd.enable):
@@ -111,7 +111,7 @@ def test_a_masked_unit(rig: Rig) -> None:
             act("masked.service")
 
 
-def test_several_units_are_as_each_by_itself(rig: Rig) -> None:
+def test_several_units_queried_at_once_equal_each_queried_alone(rig: Rig) -> None:
     names = ("masked.service", "none.service", "runs.service", "docker.service")
     found = rig.systemd.show_units(*names)
     assert found == {name: rig.systemd.unit(name) for name in names}
@@ -204,7 +204,7 @@ def test_a_cached_service_is_seen_to_restart_and_to_fail(
     wait_until(lambda: not rig.systemd.unit(name).is_active, SETTLE_S, "the unit's end")
 
 
-def test_enabling(rig: Rig) -> None:
+def test_enabling_a_unit_does_not_start_it(rig: Rig) -> None:
     name = "runs.service"
     assert rig.systemd.unit(name).enabled == "disabled"
     rig.systemd.enable(name)
@@ -265,7 +265,7 @@ def test_a_program_that_is_not_there_is_an_error() -> None:
         SystemdManager().execute("no-such-program", "validate")
 
 
-def test_what_a_program_says_counts_only_when_it_fails(tmp_path: Path) -> None:
+def test_a_programs_output_is_reported_only_when_it_fails(tmp_path: Path) -> None:
     SystemdManager().execute("sh", "-c", 'echo wrong >&2; touch "$0"', str(tmp_path / "done"))
     assert (tmp_path / "done").exists()
     with pytest.raises(HostError) as caught:
@@ -316,7 +316,7 @@ ExecStart=sh -c 'until [ -e /run/go ]; do sleep 0.1; done; systemd-notify --read
         pytest.param(STARTS, "touch /run/go", id="has-started"),
     ],
 )
-def test_a_watch_wakes_when_the_main_process(
+def test_a_watch_wakes_when_the_main_process_ends_or_has_started(
     machines: tuple[Machine, Machine], unit: str, event: str
 ) -> None:
     machine, _ = machines
@@ -360,7 +360,7 @@ def test_notify_is_utf8_and_one_line_each(
         assert end.recv(4096).decode() == "READY=1\nSTATUS=waiting at engine: Zürich → two lines"
 
 
-def test_what_is_told_is_cut_before_it_is_too_long(
+def test_a_notification_is_cut_before_it_is_too_long(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Else the agent would end for it; part of a message can be another node's."""
@@ -392,7 +392,7 @@ def test_a_round_of_quick_steps_feeds_the_watchdog_once(
         assert [end.recv(100) for _ in range(3)] == [b"WATCHDOG=1", b"WATCHDOG=1", b"STATUS=ready"]
 
 
-def test_notify_without_anybody_to_tell(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_notify_without_a_listener_is_an_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("NOTIFY_SOCKET", raising=False)
     SystemdManager().notify(READY="1")
     monkeypatch.setenv("NOTIFY_SOCKET", str(tmp_path / "none"))
@@ -408,7 +408,7 @@ def test_notify_without_anybody_to_tell(tmp_path: Path, monkeypatch: pytest.Monk
         ("printf '\\377' >&2; exit 1", "\N{REPLACEMENT CHARACTER}"),
     ],
 )
-def test_a_systemctl_that_fails(
+def test_a_systemctl_that_fails_is_an_error_with_its_message(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, script: str, said: str
 ) -> None:
     (tmp_path / "systemctl").write_text(f"#!/bin/sh\n{script}\n")
@@ -419,14 +419,14 @@ def test_a_systemctl_that_fails(
     assert caught.value.cause == said
 
 
-def test_a_machine_without_systemd(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_machine_without_systemd_gives_an_error_that_names_the_unit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
     with pytest.raises(HostError, match=r"x\.service"):
         SystemdManager().unit("x.service")
 
 
 @pytest.mark.parametrize("rig", [REAL], indirect=True)
-def test_the_words_of_a_command_and_where_each_stands(
+def test_a_units_command_is_read_with_the_source_of_each_word(
     rig: Rig, request: pytest.FixtureRequest, tmp_path: Path
 ) -> None:
     """As systemd itself fills in the environment: the process's own command line says the same."""

@@ -109,7 +109,7 @@ WARM = TerminationNotice("it goes to its group's warm pool")
         pytest.param(azure("Freeze", "this"), NOTHING, id="azure-for-seconds"),
     ],
 )
-def test_a_notice(
+def test_each_providers_notice_is_read(
     notices: TerminationNoticePoller, pages: Pages, given: Pages, notice: TerminationNotice | None
 ) -> None:
     pages |= given
@@ -124,7 +124,7 @@ def test_a_notice(
         pytest.param({**TOKEN, SPOT: '{"action": "stop", "time": 1}'}, 0, id="aws-garbled"),
     ],
 )
-def test_a_notice_without_a_time(
+def test_a_notice_without_a_time_gets_the_providers_usual_deadline(
     notices: TerminationNoticePoller, pages: Pages, given: Pages, left_s: int
 ) -> None:
     pages |= given

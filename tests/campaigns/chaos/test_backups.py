@@ -37,7 +37,7 @@ def site(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
         yield made
 
 
-def test_restic_sends_them_away(site: Site) -> None:
+def test_restic_sends_backups_away(site: Site) -> None:
     backups.assert_the_pages_lines_send_them_away(site, "restic")
 
 
@@ -69,7 +69,7 @@ def test_a_full_disk_is_not_filled_further_and_another_server_takes_it(site: Sit
         full.sh(f"umount {paths.BACKUP_WORK}")
 
 
-def test_the_power_goes_in_the_middle_of_one(site: Site) -> None:
+def test_another_server_takes_a_backup_when_the_power_goes_in_the_middle_of_one(site: Site) -> None:
     victim, other, _ = site.servers
     ask_for(site, before="test ! -e /root/large || head -c 300000000 /dev/urandom >dump")
     victim.write("/root/large", "")
@@ -117,7 +117,7 @@ for number in itertools.count(1):
 """
 
 
-def test_one_taken_in_a_flood_of_services_is_whole_and_restored(site: Site) -> None:
+def test_a_backup_taken_in_a_flood_of_services_is_whole_and_restored(site: Site) -> None:
     """Last, for it ends the cluster. The Swarm makes a snapshot after every 100 entries."""
     ask_for(site)
     source = site["server-t1"]

@@ -221,7 +221,7 @@ def test_a_clock_hours_off_is_named_where_it_matters(
     assert (restarts(pair.both), pids(pair.both)) == before
 
 
-def test_what_hangs_for_good_and_is_ours_is_started_anew(
+def test_a_daemon_of_ours_that_hangs_for_good_is_started_anew(
     pair: Pair, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """Consul of the server, and the worker's System Engine, whose containers run on."""

@@ -75,7 +75,7 @@ def changes_of(machine: Machine) -> list[str]:
     return machine.read("/run/driver/changes").splitlines()
 
 
-def test_a_cluster_whose_agents_die_after_each_of_their_changes_comes_about(
+def test_a_cluster_forms_although_its_agents_die_after_each_of_their_changes(
     driven: list[Machine],
 ) -> None:
     """All of them, from the machine as it was installed to the ready member."""
@@ -129,7 +129,7 @@ def kill_at_random(machine: Machine, chance: random.Random, kills: int) -> list[
     return found
 
 
-def test_agents_killed_at_random_instants(crew: list[Machine]) -> None:
+def test_a_cluster_recovers_from_agents_killed_at_random_instants(crew: list[Machine]) -> None:
     event_log, before = five_nodes.EventLog(), five_nodes.wait_whole(crew)
     chances = {machine.name: random.Random(f"{SEED} {machine.name}") for machine in crew}
     pairs = [(crew[number % 3], crew[3]) for number in range(KILLS)]
@@ -156,7 +156,7 @@ def test_agents_killed_at_random_instants(crew: list[Machine]) -> None:
     assert at_work, "no kill met an agent at work: the test sees nothing"
 
 
-def test_machines_killed_at_random_instants(crew: list[Machine]) -> None:
+def test_a_cluster_recovers_from_machines_killed_at_random_instants(crew: list[Machine]) -> None:
     """A server and the worker lose power while their agents work, and once more on their way up."""
     event_log, before = five_nodes.EventLog(), five_nodes.wait_whole(crew)
     chance = random.Random(SEED)

@@ -72,7 +72,7 @@ def noted(server: Machine, name: str) -> bool | Waiting:
         return Waiting(message(server))
 
 
-def test_the_dead_are_reaped_the_new_replace_them_and_who_is_off_for_a_while_stays(
+def test_dead_nodes_are_removed_and_replaced_and_one_that_is_off_for_a_while_stays(
     lab: Lab, nodes: Nodes
 ) -> None:
     """All at once: meanwhile a server is made anew, under its name."""
@@ -118,7 +118,7 @@ def given(server: Machine, machine: Machine) -> dict[str, Any]:
     return {"Labels": found["Labels"], "Availability": found["Availability"]}
 
 
-def test_who_was_removed_joins_again_and_has_its_labels_there(nodes: Nodes) -> None:
+def test_a_node_that_was_removed_joins_again_and_has_its_labels_there(nodes: Nodes) -> None:
     """By `docker node rm --force`, and by an Engine that gets its older data back."""
     first, worker = nodes["server-m1"], nodes["worker-m1"]
     wanted = {"Labels": {"tier": "db"}, "Availability": "drain"}
@@ -247,7 +247,7 @@ def test_a_server_that_was_replaced_counts_no_more_until_it_is_back(lab: Lab, no
         cluster.retire(new)
 
 
-def test_a_fourth_and_a_fifth_server(lab: Lab, nodes: Nodes) -> None:
+def test_a_fourth_and_a_fifth_server_become_managers_without_a_restart_of_the_others(lab: Lab, nodes: Nodes) -> None:
     """Then the others' specs say so, too; nobody's Consul or Engine restarts for it."""
     servers = [machine for name, machine in nodes.items() if name.startswith("server")]
     pids = [cluster.consul_pid(machine) for machine in servers]

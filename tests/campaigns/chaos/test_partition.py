@@ -9,5 +9,5 @@ from tests.lab.scenarios.partitions import assert_partition_heals
 
 
 @pytest.mark.parametrize("who", ["two", "worker"])
-def test_a_partition_and_its_end(four: list[Machine], who: str) -> None:
+def test_a_cluster_recovers_when_a_partition_ends(four: list[Machine], who: str) -> None:
     assert_partition_heals(four, who)

@@ -158,7 +158,7 @@ def test_all_of_consuls_data_is_lost_and_the_swarm_goes_on(world: World) -> None
     cluster.ask_consul(servers[0], "kv/nodeagent/demo/owner", "-X", "PUT", "-d", "kept")
 
 
-def test_two_of_three_servers_are_gone_for_good_and_the_last_one_was_off(world: World) -> None:
+def test_recover_works_on_a_last_server_that_was_off_when_two_were_lost(world: World) -> None:
     first, worker = world["server-r1"], world["worker-r1"]
     swarm_id, ran = cluster.swarm(first)["Cluster"]["ID"], task(worker)
     lost = ("server-r2", "server-r3")
@@ -217,7 +217,7 @@ def test_two_of_three_servers_are_gone_for_good_and_the_last_one_was_off(world: 
     ]
 
 
-def test_one_that_survived_rejoins_and_another_is_destroyed(world: World) -> None:
+def test_after_recover_a_server_that_was_only_off_rejoins(world: World) -> None:
     """Their owner gives up a server that is only off, and boots it later."""
     first, back = world["server-r1"], world["server-r2"]
     swarm_id, old_id = cluster.swarm(first)["Cluster"]["ID"], cluster.swarm(back)["NodeID"]

@@ -59,11 +59,11 @@ def pair(lab: Lab, source: Path) -> Iterator[list[Machine]]:
     [each for each in BREAKING_CHANGES if each.name not in IN_THE_GATE],
     ids=lambda change: change.name,
 )
-def test_the_change_is_named_and_reverted(pair: list[Machine], change: BreakingChange) -> None:
+def test_the_change_that_broke_a_node_is_named_and_reverted(pair: list[Machine], change: BreakingChange) -> None:
     assert_named_and_reverted(pair[1], change)
 
 
-def test_moby_15757_a_log_driver_whose_listener_is_gone(pair: list[Machine]) -> None:
+def test_moby_15757_a_log_driver_whose_listener_is_gone_is_named(pair: list[Machine]) -> None:
     worker = pair[1]
     record_baseline(worker)
     worker.sh("systemd-run -q --unit=fluentd python3 -m http.server 24224")
@@ -80,7 +80,7 @@ def test_moby_15757_a_log_driver_whose_listener_is_gone(pair: list[Machine]) -> 
         worker.sh(f"cp -a /root/daemon.json {paths.DAEMON_JSON}; {RESTART_ENGINE}", timeout_s=90)
 
 
-def test_caprover_619_a_drained_node_is_said_on_both(pair: list[Machine]) -> None:
+def test_caprover_619_a_drained_node_is_named_on_both_nodes(pair: list[Machine]) -> None:
     server, worker = pair
     for machine in pair:
         record_baseline(machine)
@@ -130,7 +130,7 @@ def test_a_hook_is_tried_in_a_sandbox_and_is_not_blamed_for_that(pair: list[Mach
         worker.sh(f"rm {HOOK}")
 
 
-def test_pi_hole_1891_a_container_that_wants_port_53(pair: list[Machine]) -> None:
+def test_pi_hole_1891_a_container_that_wants_port_53_is_named(pair: list[Machine]) -> None:
     worker = pair[1]
     record_baseline(worker)
     start = "docker rm -f hole; docker run -d --name hole --restart always -p {} " + BOX_IMAGE
@@ -142,7 +142,7 @@ def test_pi_hole_1891_a_container_that_wants_port_53(pair: list[Machine]) -> Non
     worker.sh("docker rm -f hole")
 
 
-def test_moby_27343_a_log_that_was_deleted_and_is_still_open(pair: list[Machine]) -> None:
+def test_moby_27343_a_log_that_was_deleted_and_is_still_open_is_named(pair: list[Machine]) -> None:
     worker = pair[1]
     record_baseline(worker)
     talk = f"sh -c 'yes {'x' * 999} | head -c 30000000; sleep 9999'"
@@ -154,7 +154,7 @@ def test_moby_27343_a_log_that_was_deleted_and_is_still_open(pair: list[Machine]
     worker.sh("docker rm -f talker")
 
 
-def test_what_is_intended_is_a_note_that_is_always_shown(pair: list[Machine]) -> None:
+def test_an_intended_change_is_a_note_that_is_always_shown(pair: list[Machine]) -> None:
     worker = pair[1]
     record_baseline(worker)
     worker.sh("docker stop -t 0 web")
@@ -250,7 +250,7 @@ def sign_with_an_expired_key(source: Path) -> Path:
     return source / "expired.gpg"
 
 
-def test_nvidia_docker_833_a_key_that_has_expired(pair: list[Machine], source: Path) -> None:
+def test_nvidia_docker_833_a_key_that_has_expired_is_named(pair: list[Machine], source: Path) -> None:
     """Nothing has changed on the node, and nothing is said to have."""
     worker = pair[1]
     worker.sh(f"curl -sf {worker.lab.serve(sign_with_an_expired_key(source))} >>{KEYRING}")

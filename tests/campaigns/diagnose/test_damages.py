@@ -83,7 +83,7 @@ def renew(pair: list[Machine]) -> None:
 
 
 @pytest.mark.parametrize("role", ["server", "worker"])
-def test_it_names_what_was_damaged_and_its_advice_loses_nothing(
+def test_diagnose_names_what_was_damaged_and_its_advice_loses_nothing(
     pair: list[Machine], role: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     position = ("server", "worker").index(role)

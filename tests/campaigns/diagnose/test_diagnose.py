@@ -90,7 +90,7 @@ def test_a_node_on_its_way_up_is_not_blamed(nodes: Nodes) -> None:
 
 
 @pytest.mark.parametrize("name", ["docker-masked", "disk-full", "daemon-json-cut-off"])
-def test_what_is_certain_is_said_at_once_though_the_agent_was_just_started(
+def test_a_certain_fault_is_named_at_once_though_the_agent_was_just_started(
     nodes: Nodes, name: str
 ) -> None:
     """People restart the agent first, and then ask."""
@@ -150,7 +150,7 @@ UNFORESEEN = (
 
 
 @pytest.mark.parametrize("fault", UNFORESEEN, ids=lambda fault: fault.name)
-def test_what_nobody_foresaw_is_not_taken_for_something_else(
+def test_an_unforeseen_fault_is_not_taken_for_another(
     nodes: Nodes, fault: Unforeseen
 ) -> None:
     """Until the agent is stuck nothing is blamed, and then what it says itself is the evidence."""

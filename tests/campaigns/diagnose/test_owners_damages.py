@@ -73,7 +73,7 @@ def pair(lab: Lab) -> Iterator[list[Machine]]:
 
 
 @pytest.mark.parametrize("role", ROLES)
-def test_it_names_what_was_damaged_and_its_advice_loses_nothing(
+def test_diagnose_names_what_was_damaged_and_its_advice_loses_nothing(
     lab: Lab, pair: list[Machine], role: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     count = int(os.environ.get("NODEAGENT_OWNERS_DAMAGES", SAMPLE))

@@ -10,7 +10,7 @@ from tests.lab.clusters import cluster
 from tests.lab.rig import pages
 
 
-def test_the_one_file_program_from_a_checkout(tmp_path: Path) -> None:
+def test_a_checkout_builds_the_same_one_file_program_as_the_release(tmp_path: Path) -> None:
     release = cluster.release()  # in place of `make dist`, which builds for all processors
     lines = pages.printed("install.md", '"$release/install.sh"', {"make dist\n": ""})
     environment = {**os.environ, "NODEAGENT_BIN": str(tmp_path)}

@@ -93,7 +93,7 @@ def load(lab: Lab, machine: Machine, archive: Path, engine: str = "") -> None:
     machine.sh(f"curl -sSf {lab.serve(archive)} | docker {where} load", timeout_s=300)
 
 
-def test_machines_are_who_they_should_be(pair: tuple[Machine, Machine]) -> None:
+def test_machines_have_the_identity_that_they_were_given(pair: tuple[Machine, Machine]) -> None:
     for machine in pair:
         row = flavour(machine.flavour)
         assert machine.wait_cloud_init()["errors"] == []
@@ -318,7 +318,7 @@ def test_a_time_out_says_what_was_seen() -> None:
         wait_until(lambda: host.Waiting("clouds"), 0.1, "rain")
 
 
-def test_what_is_built_is_reused_until_its_recipe_changes(
+def test_a_stored_build_is_reused_until_its_recipe_changes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("NODEAGENT_LAB_DIR", str(tmp_path))
@@ -392,7 +392,7 @@ def left_behind(state_dir: Path) -> list[str]:
     return found + [str(process) for process in host.cgroup_processes(lab.slug)]
 
 
-def test_ctrl_c_leaves_nothing(state_dir: Path) -> None:
+def test_ctrl_c_ends_the_demo_and_leaves_nothing(state_dir: Path) -> None:
     demo = start(state_dir)
     assert demo.stdout is not None
     for line in demo.stdout:

@@ -5,6 +5,6 @@ from __future__ import annotations
 from tests.lab.rig import readme
 
 
-def test_on_a_bare_debian() -> None:
+def test_the_readmes_commands_work_on_a_bare_debian() -> None:
     """All but `make test`, which this test may be part of."""
     assert readme.CLEAN in readme.follow("trixie", "make (demo|enter)")

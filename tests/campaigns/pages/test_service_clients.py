@@ -109,7 +109,7 @@ def assert_follows(pair: list[Machine], ask: tuple[str, ...]) -> None:
     wait_served(ask, names)
 
 
-def test_haproxy_outside_the_cluster(lab: Lab, pair: list[Machine], tmp_path: Path) -> None:
+def test_haproxy_outside_the_cluster_follows_a_service(lab: Lab, pair: list[Machine], tmp_path: Path) -> None:
     changes = {"10.10.0.11": pair[0].address, "10.10.0.12": pair[1].address, ":80\n": ":8088\n"}
     file = tmp_path / "haproxy.cfg"
     file.write_text(printed(PAGE, "# /etc/haproxy/haproxy.cfg", changes))
@@ -118,7 +118,7 @@ def test_haproxy_outside_the_cluster(lab: Lab, pair: list[Machine], tmp_path: Pa
         assert_follows(pair, (*outside, "curl", "-sf", f"http://{GATEWAY}:8088/metrics"))
 
 
-def test_haproxy_on_a_node(pair: list[Machine], tmp_path: Path) -> None:
+def test_haproxy_on_a_node_follows_a_service(pair: list[Machine], tmp_path: Path) -> None:
     alone = {"10.10.0.11:8600\n    nameserver two 10.10.0.12:8600": f"{dns.ADDRESS}:53"}
     file = tmp_path / "haproxy.cfg"
     file.write_text(printed(PAGE, "# /etc/haproxy/haproxy.cfg", alone))
@@ -127,7 +127,7 @@ def test_haproxy_on_a_node(pair: list[Machine], tmp_path: Path) -> None:
         assert_follows(pair, (*here, "curl", "-sf", "http://127.0.0.1/metrics"))
 
 
-def test_nginx_with_consul_template(pair: list[Machine], tmp_path: Path) -> None:
+def test_nginx_with_consul_template_follows_a_service(pair: list[Machine], tmp_path: Path) -> None:
     program = versions.consul_template()
     if program is None:
         pytest.skip("no consul-template is named to the lab")
@@ -172,7 +172,7 @@ def prometheus(machine: Machine, directory: Path, more_jobs: str = "") -> Iterat
         yield query
 
 
-def test_prometheus_on_a_node(pair: list[Machine], tmp_path: Path) -> None:
+def test_prometheus_on_a_node_scrapes_all_nodes(pair: list[Machine], tmp_path: Path) -> None:
     with prometheus(pair[0], tmp_path) as query:
 
         def scraped() -> bool | Waiting:
@@ -182,7 +182,7 @@ def test_prometheus_on_a_node(pair: list[Machine], tmp_path: Path) -> None:
         wait_until(scraped, SETTLE_S, "both nodes to be scraped")
 
 
-def test_the_agents_metrics_by_debians_node_exporter(pair: list[Machine], tmp_path: Path) -> None:
+def test_debians_node_exporter_serves_the_agents_metrics(pair: list[Machine], tmp_path: Path) -> None:
     """With the two queries of docs/monitoring.md."""
     server = pair[0]
     job = f"  - job_name: node\n    {SOON}\n    static_configs: [{{targets: [127.0.0.1:9100]}}]\n"

@@ -58,7 +58,7 @@ def nodes(lab: Lab) -> Iterator[list[Machine]]:
         worker.run("systemctl", "stop", UNIT, timeout_s=60)
 
 
-def test_all_others_stay_ready(nodes: list[Machine]) -> None:
+def test_all_others_stay_ready_beside_a_hostile_worker(nodes: list[Machine]) -> None:
     """Each looks at everything anew, again and again, and finds nothing to do."""
     servers = nodes[:3]
     agents = {server.name: cluster.status(server)["pid"] for server in servers}
@@ -73,7 +73,7 @@ def test_all_others_stay_ready(nodes: list[Machine]) -> None:
         assert "a bug in nodeagent" not in server.journal("nodeagent")
 
 
-def test_nobody_installs_his_program(nodes: list[Machine]) -> None:
+def test_no_node_installs_a_hostile_workers_program(nodes: list[Machine]) -> None:
     """All look for releases anew, and the intruder claims everywhere to have one."""
     server = nodes[0]
 
@@ -102,7 +102,7 @@ def look(machine: Machine) -> dict[str, Any]:
     return dict(json.loads(machine.read(str(paths.UPDATES))))
 
 
-def test_a_new_machine_gets_the_program_and_joins(lab: Lab, nodes: list[Machine]) -> None:
+def test_a_new_machine_gets_the_program_and_joins_beside_a_hostile_worker(lab: Lab, nodes: list[Machine]) -> None:
     """From the port of the servers that he occupies."""
     [(name, address)] = LATE.items()
     command = ("nodeagent", "user-data", "--role", "worker")
@@ -112,7 +112,7 @@ def test_a_new_machine_gets_the_program_and_joins(lab: Lab, nodes: list[Machine]
         assert cluster.digest(cluster.release())[:12] in machine.read(str(paths.LAUNCHER))
 
 
-def test_clients_get_their_names(nodes: list[Machine]) -> None:
+def test_names_resolve_beside_a_hostile_worker(nodes: list[Machine]) -> None:
     """From the port that answers other machines, by UDP and by TCP."""
     client, *servers = nodes[:3]
     for server in servers:
@@ -122,7 +122,7 @@ def test_clients_get_their_names(nodes: list[Machine]) -> None:
             assert said.stdout == f"{server.address}\n"
 
 
-def test_his_containers_have_consul_ask_nobody_else(nodes: list[Machine]) -> None:
+def test_a_hostile_workers_containers_have_consul_ask_nobody_else(nodes: list[Machine]) -> None:
     worker = nodes[-1]
     check = f"--env=SERVICE_CHECK_HTTP=@{METADATA_ADDRESS}/metadata/v1/user-data"
     options = ("--detach", "--name=asker", "--publish=8088:80", "--env=SERVICE_NAME=asker", check)
@@ -136,7 +136,7 @@ def test_his_containers_have_consul_ask_nobody_else(nodes: list[Machine]) -> Non
     assert METADATA_ADDRESS not in checks
 
 
-def test_he_learns_no_secret(nodes: list[Machine], tmp_path: Path) -> None:
+def test_a_hostile_worker_learns_no_secret(nodes: list[Machine], tmp_path: Path) -> None:
     worker, token = nodes[-1], own_token(nodes[-1])
     answers = {path: ask(worker, "GET", path, token=token).body for path in API_PATHS}
     assert len(b"".join(answers.values())) > 1000

@@ -103,7 +103,7 @@ def go(machine: Machine) -> None:
         machine.power_off(timeout_s=200)
 
 
-def test_it_grows_to_twenty_and_shrinks_to_two_and_nothing_is_left(
+def test_a_group_grows_to_twenty_and_shrinks_to_two_and_leaves_nothing_behind(
     site: owners_machines.Site,
 ) -> None:
     server = site["server-g1"]

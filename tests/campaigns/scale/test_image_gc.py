@@ -155,7 +155,7 @@ def test_plan_names_an_image_while_there_is_free_space(pair: Pair) -> None:
 
 
 @pytest.mark.usefixtures("small")
-def test_the_disk_is_never_full(pair: Pair) -> None:
+def test_removing_images_keeps_the_disk_from_filling(pair: Pair) -> None:
     began = time.monotonic()
     with free_space_watched(pair) as samples:
         for number in range(MINUTES or DISK_BYTES // IMAGE_BYTES + 1):
@@ -179,7 +179,7 @@ def test_the_disk_is_never_full(pair: Pair) -> None:
     assert "no space left" not in pair.worker.journal("docker")
 
 
-def test_with_never_it_fills_and_the_agent_gets_it_free_again(pair: Pair) -> None:
+def test_with_never_the_disk_fills_and_the_agent_gets_it_free_again(pair: Pair) -> None:
     spec = pair.worker.read(str(paths.SPEC))
     pair.worker.write(str(paths.SPEC), f"{spec}disk:\n  keep_free: never\n")
     pair.wait_message("never")
@@ -208,7 +208,7 @@ def test_with_never_it_fills_and_the_agent_gets_it_free_again(pair: Pair) -> Non
     pair.worker.sh(f"rm {MOUNT_POINT}/log")
 
 
-def test_what_is_needed_or_came_by_hand_survives_all_else(
+def test_images_that_are_needed_or_were_pulled_by_hand_outlast_all_others(
     lab: Lab, pair: Pair, small: SmallImages
 ) -> None:
     """No container holds the image of the rollback here, and no registry has it."""

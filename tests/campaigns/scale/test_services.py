@@ -88,7 +88,7 @@ def test_a_name_comes_and_goes_with_its_container(three: list[Machine]) -> None:
 
 
 @pytest.mark.parametrize("victim", ["agent", "consul", "engine", "power"])
-def test_a_kill_leaves_nothing_over_and_nothing_missing(three: list[Machine], victim: str) -> None:
+def test_a_kill_leaves_no_service_over_and_none_missing(three: list[Machine], victim: str) -> None:
     """One container stays, one ends and one begins while somebody is away."""
     server, worker, _ = three
     stays = start(worker, "stays", 8081)
@@ -117,7 +117,7 @@ def test_a_kill_leaves_nothing_over_and_nothing_missing(three: list[Machine], vi
     wait_listed(server, {})
 
 
-def test_a_partition_leaves_nothing_over_and_nothing_missing(three: list[Machine]) -> None:
+def test_a_partition_leaves_no_service_over_and_none_missing(three: list[Machine]) -> None:
     """One container stays, one ends and one begins on a node that nobody reaches."""
     server, worker, _ = three
     stays = start(worker, "stays", 8081)
@@ -135,7 +135,7 @@ def test_a_partition_leaves_nothing_over_and_nothing_missing(three: list[Machine
     wait_listed(server, {})
 
 
-def test_a_service_that_moves_is_where_it_went(three: list[Machine]) -> None:
+def test_a_service_that_moves_is_listed_on_its_new_node(three: list[Machine]) -> None:
     """The node that its only task runs on is drained."""
     server, *workers = three
     server.run(
@@ -157,7 +157,7 @@ def test_a_service_that_moves_is_where_it_went(three: list[Machine]) -> None:
     wait_listed(server, {}, 60)
 
 
-def test_bursts_of_containers(three: list[Machine]) -> None:
+def test_consul_lists_just_what_runs_after_bursts_of_containers(three: list[Machine]) -> None:
     """Half of each burst ends while the next one starts; NODEAGENT_BURSTS says how many."""
     server, worker, _ = three
     bursts = int(os.environ.get("NODEAGENT_BURSTS", "3"))

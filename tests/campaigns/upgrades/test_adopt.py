@@ -29,7 +29,7 @@ WORKERS = {"daisy": "10.10.9.21", "elder": "10.10.9.22"}
 REPLICAS = {"one": 1, "five": 5}
 
 
-def test_one_manager_by_itself(lab: Lab, tmp_path: Path) -> None:
+def test_a_single_manager_is_adopted_and_gets_its_files_back(lab: Lab, tmp_path: Path) -> None:
     with handmade(lab, tmp_path) as made:
         made.add("juniper", "10.10.9.51", ssh=False)
         made.wait_engines()
@@ -116,7 +116,7 @@ def make_odd(made: Handmade) -> None:
     (made.laptop.home / "machines.txt").write_text(lines, "utf-8")
 
 
-def test_what_people_have_killed_at_every_point_and_given_up(lab: Lab, tmp_path: Path) -> None:
+def test_an_adoption_that_is_killed_at_any_point_leaves_containers_and_files_alone(lab: Lab, tmp_path: Path) -> None:
     with handmade(lab, tmp_path) as made:
         make_odd(made)
         name_consul(made)
@@ -199,7 +199,7 @@ def make_five(made: Handmade) -> None:
     traffic.start_client(made["asks"], *REPLICAS)
 
 
-def test_five_are_adopted_get_their_options_and_are_reset(lab: Lab, tmp_path: Path) -> None:
+def test_five_nodes_are_adopted_get_their_options_and_are_reset(lab: Lab, tmp_path: Path) -> None:
     with handmade(lab, tmp_path) as made:
         make_five(made)
         name_consul(made)

@@ -268,7 +268,7 @@ def test_an_engine_that_lies_about_its_version_becomes_native(one: Machine) -> N
 
 
 @pytest.mark.parametrize("one", [("bookworm", "classic")], indirect=True)
-def test_classic_in_words_is_refused_to_it_and_it_runs(one: Machine) -> None:
+def test_an_engine_that_cannot_be_classic_is_refused_that_mode_and_runs(one: Machine) -> None:
     message = wait_blocked(one)
     assert "this build of Docker Engine 20.10.24" in message
     assert "has no Consul in it" in message

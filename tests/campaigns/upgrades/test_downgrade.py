@@ -61,7 +61,7 @@ def print_costs(release: str, machines: list[Machine]) -> None:
         print(f"\n{release}, {machine.name}: {memory_mb:.1f} MB; a start {median(starts_s):.2f} s")
 
 
-def test_from_the_last_release_and_back(lab: Lab) -> None:
+def test_an_upgrade_from_the_last_release_and_a_downgrade_restart_no_daemon(lab: Lab) -> None:
     last = releases.of(releases.THIRD)
     with server_and_worker(lab, last, 3) as machines:
         server, worker = machines

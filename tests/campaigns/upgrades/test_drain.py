@@ -96,11 +96,11 @@ def test_a_plain_drain_loses_requests(six: Serving) -> None:
     assert any(line.startswith("one") for line in answers.failed)
 
 
-def test_the_leader_and_a_worker_are_shut_down(six: Serving) -> None:
+def test_no_request_is_lost_when_the_leader_and_a_worker_are_shut_down(six: Serving) -> None:
     leader_and_worker(six, shut_down)
 
 
-def test_the_leader_and_a_worker_are_taken_away(six: Serving) -> None:
+def test_no_request_is_lost_when_the_leader_and_a_worker_are_taken_away(six: Serving) -> None:
     leader_and_worker(six, take_away)
 
 
@@ -144,7 +144,7 @@ def test_services_whose_new_tasks_never_get_healthy_keep_their_old_ones(
     six.settle()
 
 
-def test_what_may_not_run_twice_or_elsewhere_ends_with_the_drain(six: Serving) -> None:
+def test_a_task_that_may_not_run_twice_or_elsewhere_ends_with_the_drain(six: Serving) -> None:
     server = six.server()
     traffic.create(server, "alone", options="")
     [(task, node)] = traffic.tasks(server, "alone").items()

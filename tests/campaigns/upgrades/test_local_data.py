@@ -75,7 +75,7 @@ def assert_has_its_data(server: Machine, worker: Machine) -> None:
     assert "shop_data" not in server.sh("docker volume ls -q")
 
 
-def test_diagnose_warns_before_anything_has_happened(pair: list[Machine]) -> None:
+def test_diagnose_warns_of_local_data_before_anything_has_happened(pair: list[Machine]) -> None:
     for machine in pair:
         finding = diagnosis.finding_with(machine, "swarm.data", "shop_db has data on worker1")
         assert "node.hostname==worker1 shop_db" in finding["fix"][0]
@@ -83,7 +83,7 @@ def test_diagnose_warns_before_anything_has_happened(pair: list[Machine]) -> Non
 
 
 @pytest.mark.parametrize("verb", ["drain", "leave"])
-def test_a_command_stops_before_its_first_change(pair: list[Machine], verb: str) -> None:
+def test_local_data_stops_a_command_before_its_first_change(pair: list[Machine], verb: str) -> None:
     server, worker = pair
     refused = worker.run("nodeagent", verb, check=False, timeout_s=120)
     print(refused.stdout)
@@ -126,7 +126,7 @@ def test_an_update_and_a_restart_wait_until_the_advice_is_followed(pair: list[Ma
     assert_has_its_data(server, worker)
 
 
-def test_a_forced_drain_goes_on_regardless(pair: list[Machine]) -> None:
+def test_a_forced_drain_goes_on_regardless_of_local_data(pair: list[Machine]) -> None:
     server, _ = pair
     deploy(server, "")
     refused = server.run("nodeagent", "drain", "worker1", check=False, timeout_s=120)

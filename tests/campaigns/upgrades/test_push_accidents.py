@@ -166,7 +166,7 @@ def test_a_push_beside_another_one_is_refused(site: Site) -> None:
     assert "shutdown-timeout" in site.worker.read(str(paths.DAEMON_JSON))
 
 
-def test_the_nodes_are_upgraded(site: Site) -> None:
+def test_push_upgrades_the_nodes(site: Site) -> None:
     site.laptop.must(f"nodeagent push demo --program {cluster.release()}")
 
 

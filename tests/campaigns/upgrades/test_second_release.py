@@ -44,7 +44,7 @@ def nodes(lab: Lab) -> Iterator[list[Machine]]:
         yield machines
 
 
-def test_one_server_gets_it_by_hand_and_all_others_follow(
+def test_one_server_gets_a_release_by_hand_and_all_others_follow(
     lab: Lab, nodes: list[Machine], tmp_path: Path
 ) -> None:
     """While a server of the old release assigns the update slots, and after it."""

@@ -139,7 +139,7 @@ def order(machines: list[Machine]) -> list[str]:
     return sorted(slots, key=lambda name: slots[name])
 
 
-def test_all_kinds_of_updates_one_node_at_a_time(
+def test_all_kinds_of_updates_reach_one_node_at_a_time(
     lab: Lab, nodes: list[Machine], source: Path, tmp_path: Path
 ) -> None:
     """Of the Engine, the kernel, Consul, and the nodeagent that one server has got by hand."""
@@ -224,7 +224,7 @@ def test_an_update_that_fails_is_named_on_all_nodes(
     cluster.on_all(others, f"apt-mark unhold {repositories.KERNEL}")
 
 
-def test_power_lost_in_the_middle(lab: Lab, nodes: list[Machine], source: Path) -> None:
+def test_the_others_wait_for_a_worker_that_loses_power_during_its_update(lab: Lab, nodes: list[Machine], source: Path) -> None:
     """Of a worker while its packages are installed; everybody else waits for it.
 
     Nobody asks for these updates: the window opens.

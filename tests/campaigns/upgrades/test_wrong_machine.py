@@ -158,7 +158,7 @@ def test_a_clone_knows_the_worker_after_a_rotation_of_the_ca(owner: Owner) -> No
 
 
 @pytest.mark.parametrize("verb", ["reset --force --drop-secrets", "secrets forget birch"])
-def test_a_node_asks_on_a_terminal(owner: Owner, verb: str) -> None:
+def test_a_node_asks_for_confirmation_on_a_terminal(owner: Owner, verb: str) -> None:
     said = owner.made["alder"].sh(f"! echo no | script -qec 'nodeagent {verb}' /dev/null")
     assert "[y/N]" in said
     assert "nothing was changed" in said

@@ -88,7 +88,7 @@ def test_names_resolve_everywhere(two: tuple[Machine, Machine]) -> None:
         assert_all_resolve(machine)
 
 
-def test_without_consul_names_outside_do(worker: Machine) -> None:
+def test_without_consul_names_outside_resolve(worker: Machine) -> None:
     assert_outside_resolves_without_consul(worker)
 
 
@@ -120,7 +120,7 @@ def test_after_a_reboot_names_resolve_as_before(worker: Machine) -> None:
     assert_all_resolve(worker)
 
 
-def test_what_was_done_can_be_undone(worker: Machine) -> None:
+def test_the_changes_to_dns_can_be_undone(worker: Machine) -> None:
     link = worker.sh("readlink /etc/resolv.conf")
     assert "names resolve as without nodeagent" in undo(worker)
     assert_nothing_is_left(worker)
@@ -191,7 +191,7 @@ def test_without_resolved_names_resolve_after_a_reboot(plain: Machine) -> None:
     assert_all_resolve(plain)
 
 
-def test_without_resolved_it_can_be_undone_to_the_byte(plain: Machine) -> None:
+def test_without_resolved_the_changes_can_be_undone_to_the_byte(plain: Machine) -> None:
     assert "names resolve as without nodeagent" in undo(plain)
     plain.run("systemctl", "stop", paths.CONSUL_UNIT)
     assert_nothing_is_left(plain)

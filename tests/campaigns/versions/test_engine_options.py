@@ -494,7 +494,7 @@ def played(request: pytest.FixtureRequest, engines: Engines) -> dict[Key, Run | 
     cells: list[Any] = [
         item.callspec.params
         for item in request.session.items
-        if isinstance(item, pytest.Function) and item.originalname == "test_a_row_of_the_table"
+        if isinstance(item, pytest.Function) and item.originalname == "test_engine_options_end_as_each_row_of_the_table_says"
     ]
     names = [name for name in FLAVOURS if any(cell["flavour"] == name for cell in cells)]
     runs: dict[Key, Run | LabError] = {}
@@ -518,7 +518,7 @@ def played(request: pytest.FixtureRequest, engines: Engines) -> dict[Key, Run | 
 
 
 @pytest.mark.parametrize(("flavour", "row"), CELLS)
-def test_a_row_of_the_table(played: dict[Key, Run | LabError], flavour: str, row: Row) -> None:
+def test_engine_options_end_as_each_row_of_the_table_says(played: dict[Key, Run | LabError], flavour: str, row: Row) -> None:
     run = played[flavour, row.name]
     if isinstance(run, LabError):
         raise run
@@ -549,7 +549,7 @@ def assert_goes_on(machine: Machine, before: int, made: object) -> None:
 
 
 @EACH
-def test_killed_after_every_change(engines: Engines, flavour: str) -> None:
+def test_the_engine_step_finishes_though_killed_after_every_change(engines: Engines, flavour: str) -> None:
     (machine,) = engines.on(flavour)
     for made in itertools.count(1):
         before = fresh(machine, CHANGING)
@@ -563,7 +563,7 @@ def test_killed_after_every_change(engines: Engines, flavour: str) -> None:
 
 
 @pytest.mark.parametrize("flavour", ["trixie", "classic"])
-def test_killed_at_any_time(engines: Engines, flavour: str) -> None:
+def test_the_engine_step_finishes_though_killed_at_any_time(engines: Engines, flavour: str) -> None:
     (machine,) = engines.on(flavour)
     fresh(machine, CHANGING)
     began = time.monotonic()
@@ -579,7 +579,7 @@ def test_killed_at_any_time(engines: Engines, flavour: str) -> None:
     assert deaths >= 10, "most of them are to come before its end"
 
 
-def test_power_lost_after_every_change(engines: Engines) -> None:
+def test_the_engine_step_finishes_though_power_is_lost_after_every_change(engines: Engines) -> None:
     """Of what was not synced nothing is lost here: the page cache is the box's."""
     (machine,) = engines.on("trixie")
     for made in itertools.count(1):
@@ -628,7 +628,7 @@ def runs_again(machine: Machine, name: str) -> None:
         *(("trixie", "no-such-storage-option"), ("bookworm", "no-such-range")),
     ],
 )
-def test_an_option_the_engine_dies_of(
+def test_an_option_the_engine_dies_of_is_rolled_back(
     lab: Lab, engines: Engines, flavour: str, option: str
 ) -> None:
     section, words = DEADLY[option]
@@ -667,7 +667,7 @@ QUICK = "/run/systemd/system/docker.service.d/quick.conf"  # or it is killed aft
 
 
 @EACH
-def test_an_option_the_engine_hangs_over(engines: Engines, flavour: str) -> None:
+def test_an_option_the_engine_hangs_over_is_rolled_back(engines: Engines, flavour: str) -> None:
     """It reads the profile at its start, before it answers on its socket."""
     (machine,) = engines.on(flavour)
     section = asked(seccomp_profile=HANG)
@@ -683,7 +683,7 @@ def test_an_option_the_engine_hangs_over(engines: Engines, flavour: str) -> None
         machine.sh(f"rm -f {HANG} {QUICK}; systemctl daemon-reload; {FRESH}{ANEW}", timeout_s=60)
 
 
-def test_an_engine_that_its_own_network_db_keeps_from_starting(engines: Engines) -> None:
+def test_an_engine_that_a_damaged_network_db_keeps_from_starting_is_repaired(engines: Engines) -> None:
     (machine,) = engines.on("trixie")
     fresh(machine, Row(name="stuck", file=STOCK, restarted=True, outcome=Done()))
     assert drive(machine)["state"] == "done"
@@ -705,7 +705,7 @@ def test_an_engine_that_its_own_network_db_keeps_from_starting(engines: Engines)
 
 
 @pytest.mark.parametrize("flavour", ["classic", "bookworm", "sid"])
-def test_the_other_engines_get_over_it(engines: Engines, flavour: str) -> None:
+def test_other_engines_start_with_a_damaged_network_db(engines: Engines, flavour: str) -> None:
     (machine,) = engines.on(flavour)
     fresh(machine, Row(name="stuck", file=STOCK, restarted=True, outcome=Done()))
     assert break_network_db(machine) == "active"

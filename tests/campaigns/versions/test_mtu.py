@@ -23,7 +23,7 @@ def narrow(
     return machine
 
 
-def test_1450_and_then_a_node_with_1400(lab: Lab) -> None:
+def test_overlays_work_with_an_mtu_of_1450_and_then_with_a_node_of_1400(lab: Lab) -> None:
     """The sender's interface has more: where it has not, Linux tells the container by ICMP."""
     file = cluster.cluster_file(lab, servers=1, join=["10.10.22.11"])
     server = narrow(lab, file, "server-m1", "10.10.22.11", 1500)

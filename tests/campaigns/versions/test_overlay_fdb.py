@@ -93,7 +93,7 @@ def test_a_restored_entry_that_the_engine_leaves_is_removed(pair: Pair) -> None:
     pair.wait_entries(entries)
 
 
-def test_a_node_fails_and_returns(pair: Pair) -> None:
+def test_connections_resume_soon_when_a_node_fails_and_returns(pair: Pair) -> None:
     """Its packets are here before the Engine hears of it, so the kernel learns the entry first."""
     pair.ensure_repair_runs()
     entries = pair.entries()

@@ -61,7 +61,7 @@ def pair(lab: Lab) -> Iterator[list[Machine]]:
         yield [server, worker]
 
 
-def test_all_are_open_without_it_and_two_with_it(lab: Lab, pair: list[Machine]) -> None:
+def test_all_ports_are_open_without_the_firewall_and_two_with_it(lab: Lab, pair: list[Machine]) -> None:
     server, worker = pair
     before = scan(lab, "all")
     assert {int(each.split()[1][:-4]) for each in before} >= set(PORTS) - {8011}
@@ -113,7 +113,7 @@ FIREWALLS = {
 
 
 @pytest.mark.parametrize("restarted", FIREWALLS)
-def test_it_holds_without_the_agent(
+def test_the_firewall_holds_without_the_agent(
     lab: Lab, pair: list[Machine], tmp_path: Path, restarted: str
 ) -> None:
     """Each firewall lets all in, and some remove the Engine's rules: docker-proxy answers then."""
@@ -129,7 +129,7 @@ def test_it_holds_without_the_agent(
             wait_containers(server)
 
 
-def test_it_holds_from_the_first_moment_of_a_boot(
+def test_the_firewall_holds_from_the_first_moment_of_a_boot(
     lab: Lab, pair: list[Machine], tmp_path: Path
 ) -> None:
     server = pair[0]
@@ -178,7 +178,7 @@ while True:
 """
 
 
-def test_it_costs_no_speed(
+def test_the_firewall_costs_no_speed(
     lab: Lab, pair: list[Machine], capsys: pytest.CaptureFixture[str]
 ) -> None:
     """With and without the tables alternately, so that what else the box does meets both alike."""
@@ -209,7 +209,7 @@ def test_it_costs_no_speed(
 
 
 @pytest.mark.parametrize("way", ["spec", "reset"])
-def test_it_is_reverted_whole(lab: Lab, pair: list[Machine], way: str) -> None:
+def test_the_firewall_is_reverted_whole(lab: Lab, pair: list[Machine], way: str) -> None:
     server = pair[0]
     as_the_page_says(server)
     if way == "spec":

@@ -121,7 +121,7 @@ def assert_a_check_does_not_reach_the_metadata_service(droplet: Droplet) -> None
     droplet.run("docker", "rm", "--force", "away")
 
 
-def test_a_worker_of_512_mb(lab: Lab, region: Region) -> None:
+def test_a_worker_of_512_mb_is_ready_with_memory_to_spare(lab: Lab, region: Region) -> None:
     """It is ready, nothing was killed for want of memory, and a third is left for containers."""
     server_address = "10.10.0.63"
     file = cluster.cluster_file(lab, cluster="small", servers=1, join=[server_address])

@@ -129,7 +129,7 @@ def run_the_application(
     assert set(answers) == {"Hello, world", "Hello again"}
 
 
-def test_the_readme(lab: Lab, region: Region, tmp_path: Path) -> None:
+def test_the_readmes_commands_work_on_droplets(lab: Lab, region: Region, tmp_path: Path) -> None:
     """Its machines have the README's addresses in addition to their own.
 
     The commands under "Manage the cluster" need no kernel, and are in the journey `laptop`.
@@ -169,7 +169,7 @@ def test_the_readme(lab: Lab, region: Region, tmp_path: Path) -> None:
         run_the_application(reader, nodes, server, addresses["server1"], "demo/cluster.yaml")
 
 
-def test_the_quick_start_at_digitalocean(
+def test_the_quick_start_at_digitalocean_works_and_leaves_nothing(
     lab: Lab, region: Region, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with owners_account.new_account(lab, tmp_path) as account:

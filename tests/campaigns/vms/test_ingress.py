@@ -35,7 +35,7 @@ def on_droplet(lab: Lab, file: dict[str, Any], role: Role) -> str:
     return f"{cluster.user_data(file, role)}bootcmd: {json.dumps(first)}\n"
 
 
-def test_with_encryption_and_through_ingress(lab: Lab, region: Region) -> None:
+def test_ingress_answers_over_an_encrypted_overlay(lab: Lab, region: Region) -> None:
     """Also who reaches the ports of ingress, and what a service sees of its client."""
     addresses: dict[Role, str] = {"server": "10.10.0.64", "worker": "10.10.0.65"}
     file = cluster.cluster_file(

@@ -42,7 +42,7 @@ def made(lab: Lab, tmp_path: Path) -> Iterator[Handmade]:
         yield made
 
 
-def test_it_is_adopted_gets_its_options_and_is_given_back(made: Handmade) -> None:
+def test_a_handmade_swarm_is_adopted_gets_its_options_and_is_given_back(made: Handmade) -> None:
     manager = made["alder"]
     swarm, containers, files = swarm_of(manager), made.containers(), made.files()
     said = " ".join(made.laptop.must(command("--plan", manager)).split())
@@ -65,7 +65,7 @@ def test_it_is_adopted_gets_its_options_and_is_given_back(made: Handmade) -> Non
     traffic.wait_running(manager, {"watcher": 2})
 
 
-def test_what_the_last_release_has_adopted_is_upgraded_and_given_back(
+def test_a_swarm_that_the_last_release_adopted_is_upgraded_and_given_back(
     made: Handmade,
 ) -> None:
     manager, program = made["alder"], made.laptop.home / "bin/nodeagent"

@@ -16,7 +16,7 @@ from tests.lab.standins.account import let_in, make_laptop
 from tests.lab.standins.laptop import Laptop
 
 
-def test_a_backup_of_each_format_by_bootstrap(lab: Lab, tmp_path: Path) -> None:
+def test_bootstrap_restores_a_backup_of_each_format(lab: Lab, tmp_path: Path) -> None:
     """The files in tests/data/backups stay as their releases wrote them. It had autolock."""
     command = pages.printed("backups.md", "nodeagent bootstrap").strip() + " --servers server-f1"
     key = make_laptop(tmp_path)

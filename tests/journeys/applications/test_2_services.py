@@ -25,7 +25,7 @@ def cleared(pair: list[Machine]) -> Iterator[None]:
         machine.sh("docker ps --quiet | xargs -r docker rm --force >/dev/null", timeout_s=300)
 
 
-def test_all_nodes_list_what_runs_on_any(pair: list[Machine]) -> None:
+def test_all_nodes_list_the_services_that_run_on_any(pair: list[Machine]) -> None:
     endpoints = [start(machine, "web", 8080) for machine in pair]
     for machine in pair:
         wait_listed(machine, passing("web", *endpoints))
@@ -49,7 +49,7 @@ def consul_says(machine: Machine, service: str) -> dict[str, Any]:
     return instance
 
 
-def test_names_tags_and_metadata_by_variables_and_labels(pair: list[Machine]) -> None:
+def test_variables_and_labels_set_names_tags_and_metadata(pair: list[Machine]) -> None:
     server, worker = pair
     worker.sh(f"docker tag {cluster.BOX_IMAGE} example.com/team/my_shop:1")
     for options in (
@@ -99,7 +99,7 @@ asyncio.run(main())
 """
 
 
-def test_each_kind_of_check(pair: list[Machine]) -> None:
+def test_each_kind_of_check_passes_or_fails_as_its_service_answers(pair: list[Machine]) -> None:
     """Of each, one that is answered and one that is not."""
     server, worker = pair
     keys = "-newkey ed25519 -nodes -keyout /root/keys.pem -out /root/keys.pem"
@@ -134,7 +134,7 @@ def test_each_kind_of_check(pair: list[Machine]) -> None:
     assert "root" not in json.dumps(consul_says(server, "http")["Checks"]), "a word of its answer"
 
 
-def test_a_killed_engine_leaves_nothing_over_and_nothing_missing(pair: list[Machine]) -> None:
+def test_a_killed_engine_leaves_no_service_over_and_none_missing(pair: list[Machine]) -> None:
     """One container stays, one ends and one begins."""
     server, worker = pair
     stays, ends = start(worker, "stays", 8081), start(worker, "ends", 8082)
@@ -146,7 +146,7 @@ def test_a_killed_engine_leaves_nothing_over_and_nothing_missing(pair: list[Mach
     wait_listed(server, {**passing("begins", begins), **passing("stays", stays)}, 60)
 
 
-def test_a_compose_file_by_compose_and_by_the_swarm(pair: list[Machine], tmp_path: Path) -> None:
+def test_a_compose_files_services_are_listed_under_compose_and_the_swarm(pair: list[Machine], tmp_path: Path) -> None:
     server, worker = pair
     engine = f"unix:///proc/{worker.leader}/root/run/docker.sock"
     with compose.up(worker.lab, tmp_path, {"DOCKER_HOST": engine}):
@@ -196,7 +196,7 @@ def test_a_client_that_asks_first_meets_no_dead_task(pair: list[Machine]) -> Non
     wait_listed(server, {}, 60)
 
 
-def test_a_name_that_is_none_is_left_out_and_said(pair: list[Machine]) -> None:
+def test_an_invalid_service_name_is_left_out_and_reported(pair: list[Machine]) -> None:
     """On the container's own node; all nodes list the others."""
     worker = pair[1]
     endpoint = start(worker, "web", 8080)
@@ -212,7 +212,7 @@ def test_a_name_that_is_none_is_left_out_and_said(pair: list[Machine]) -> None:
     remove(worker, "web", "shop")
 
 
-def test_off_keeps_it_away(pair: list[Machine]) -> None:
+def test_with_services_off_no_container_is_registered(pair: list[Machine]) -> None:
     worker = pair[1]
     endpoint = start(worker, "web", 8080)
     wait_listed(worker, passing("web", endpoint))

@@ -32,7 +32,7 @@ def test_names_resolve_everywhere(node: Machine) -> None:
     names.assert_all_resolve(node)
 
 
-def test_without_consul_names_outside_do(node: Machine) -> None:
+def test_without_consul_names_outside_resolve(node: Machine) -> None:
     names.assert_outside_resolves_without_consul(node)
 
 

@@ -37,7 +37,7 @@ def node(lab: Lab, pair: list[Machine]) -> Iterator[Machine]:
     server.sh("docker service rm s8016; docker ps -aq | xargs -r docker rm --force", check=False)
 
 
-def test_all_are_open_without_the_key_and_two_with_it(
+def test_all_ports_are_open_without_the_key_and_two_with_it(
     lab: Lab, node: Machine, worker: Machine
 ) -> None:
     assert {int(each.split()[1][:-4]) for each in scan(lab)} == set(PORTS)
@@ -49,7 +49,7 @@ def test_all_are_open_without_the_key_and_two_with_it(
     assert fetches(worker, closed)
 
 
-def test_they_stay_closed_through_a_flush_and_a_boot_without_the_agent(
+def test_ports_stay_closed_through_a_flush_and_a_boot_without_the_agent(
     lab: Lab, node: Machine, tmp_path: Path
 ) -> None:
     as_the_page_says(node)
@@ -79,7 +79,7 @@ def test_the_clusters_own_ports_answer_only_its_nodes(
     cluster.wait_ready([node, worker])
 
 
-def test_without_the_key_all_is_reverted(lab: Lab, node: Machine) -> None:
+def test_without_the_key_the_firewall_is_reverted(lab: Lab, node: Machine) -> None:
     as_the_page_says(node)
     published_ports.give(node, {}, "published ports are open to all")
     assert "nodeagent" not in node.sh("nft list tables")

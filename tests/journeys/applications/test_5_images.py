@@ -11,7 +11,7 @@ from tests.lab.scenarios import image_disk
 from tests.lab.standins import registry
 
 
-def test_an_old_version_goes_and_the_one_for_a_rollback_stays(
+def test_an_old_image_is_removed_and_the_one_for_a_rollback_stays(
     server: Machine, worker: Machine, authority: Path
 ) -> None:
     pair = image_disk.Pair(server, worker, authority.parent)

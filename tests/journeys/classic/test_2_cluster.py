@@ -146,7 +146,7 @@ def test_containers_of_an_overlay_reach_each_other_also_after_a_power_cut(
     assert max(int(machine.sh(STARTS)) for machine in (server, worker)) <= 2
 
 
-def test_it_is_restored_on_new_machines(site: Site) -> None:
+def test_a_classic_cluster_is_restored_on_new_machines(site: Site) -> None:
     """All that it has is in Consul."""
     network = site["worker1"].sh("docker network create -d overlay inner")
     backup = site.take_away(site["server1"])

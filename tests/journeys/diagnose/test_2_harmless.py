@@ -37,7 +37,7 @@ def ask(machine: Machine, *around: str) -> dict[str, Any]:
     return said
 
 
-def test_with_everything_hung(node: Machine) -> None:
+def test_diagnose_answers_with_everything_hung(node: Machine) -> None:
     pids = f"{cluster.consul_pid(node)} {engine_pid(node)}"
     node.sh(f"kill -STOP {pids}")
     try:
@@ -46,7 +46,7 @@ def test_with_everything_hung(node: Machine) -> None:
         node.sh(f"kill -CONT {pids}")
 
 
-def test_with_every_socket_black_holed(node: Machine) -> None:
+def test_diagnose_answers_with_every_socket_black_holed(node: Machine) -> None:
     rule = "-p tcp -j DROP"
     node.sh(f"iptables -I INPUT {rule}; iptables -I INPUT -p udp -j DROP")
     try:
@@ -55,12 +55,12 @@ def test_with_every_socket_black_holed(node: Machine) -> None:
         node.sh(f"iptables -D INPUT {rule}; iptables -D INPUT -p udp -j DROP")
 
 
-def test_with_a_root_that_cannot_be_written_to(node: Machine) -> None:
+def test_diagnose_answers_on_a_read_only_root(node: Machine) -> None:
     said = ask(node, "unshare", "-m", "sh", "-c", 'mount -o remount,bind,ro / && exec "$@"', "-")
     assert said["checks"]
 
 
-def test_without_root(node: Machine) -> None:
+def test_diagnose_answers_without_root(node: Machine) -> None:
     said = ask(node, "setpriv", "--reuid=65534", "--regid=65534", "--clear-groups", "--")
     assert said["verdict"]["outcome"] in ("incomplete", "ok")
     assert "run.root" in {row["id"] for row in said["checks"] if row["status"] == "info"}
@@ -75,7 +75,7 @@ def all_stopped(machine: Machine) -> Iterator[None]:
         machine.run("systemctl", "start", *reversed(UNITS.split()), timeout_s=120)
 
 
-def test_with_everything_stopped_it_changes_nothing(node: Machine) -> None:
+def test_with_everything_stopped_diagnose_changes_nothing(node: Machine) -> None:
     """No file, no process, and no unit that a socket would have started."""
     with all_stopped(node):
         stamp = "/run/before-diagnose"
@@ -98,7 +98,7 @@ def test_with_everything_stopped_it_changes_nothing(node: Machine) -> None:
             assert state in ("inactive", "failed"), unit
 
 
-def test_its_system_calls_change_nothing(node: Machine) -> None:
+def test_the_system_calls_of_diagnose_change_nothing(node: Machine) -> None:
     """Traced from outside: no file is opened for writing but pipes and /dev/null, none made."""
     calls = "openat,open,creat,unlink,unlinkat,rename,renameat2,mkdir,mkdirat,chmod,fchmodat,bind"
     trace = node.directory / "trace"

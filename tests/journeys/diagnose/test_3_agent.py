@@ -26,7 +26,7 @@ def test_a_node_that_does_not_get_on_names_the_cause_by_itself(worker: Machine) 
             fault.repair(worker)
 
 
-def test_it_has_a_snapshot_taken_of_a_healthy_node(server: Machine) -> None:
+def test_the_agent_has_a_snapshot_taken_of_a_healthy_node(server: Machine) -> None:
     wait_healthy(server, 150)
     server.sh(f"rm -f {paths.SNAPSHOTS}")
     with cluster.shorter_waits([server], {"agent.baseline_timer.READY_S": 1}):

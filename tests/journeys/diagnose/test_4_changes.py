@@ -23,7 +23,7 @@ def furnished(pair: list[Machine], tmp_path_factory: pytest.TempPathFactory) -> 
 
 
 @pytest.mark.parametrize("name", IN_THE_GATE)
-def test_the_change_is_named_and_reverted(worker: Machine, name: str) -> None:
+def test_the_change_that_broke_a_node_is_named_and_reverted(worker: Machine, name: str) -> None:
     [change] = [each for each in BREAKING_CHANGES if each.name == name]
     assert_named_and_reverted(worker, change)
 

@@ -38,7 +38,7 @@ def owned_files(machine: Machine) -> str:
     return machine.sh(f"find {OWNED} {prune} -printf '%p %i %T@ %s\\n' | sort")
 
 
-def test_the_timeline_tells_how_each_node_became_ready(four: list[Machine]) -> None:
+def test_the_timeline_shows_how_each_node_became_ready(four: list[Machine]) -> None:
     server, worker = four[0], four[-1]
     (own,) = json.loads(server.run("nodeagent", "timeline", "--json").stdout)["boots"]
     assert [*own["steps"]] == [step.name for step in STEPS]
@@ -66,7 +66,7 @@ def test_the_timeline_tells_how_each_node_became_ready(four: list[Machine]) -> N
     assert (refused.returncode, refused.stdout) == (Exit.USAGE, "")
 
 
-def test_any_node_tells_how_all_stand(four: list[Machine]) -> None:
+def test_any_node_shows_the_status_of_all(four: list[Machine]) -> None:
     """Also somebody who is not root there, of whom Consul knows nothing."""
 
     def stand(machine: Machine) -> tuple[str, ...]:
@@ -130,7 +130,7 @@ def test_consuls_own_command_is_at_hand_on_every_node(four: list[Machine]) -> No
     four[0].run("nodeagent", "consul", "kv", "delete", "mine")
 
 
-def test_compose_tells_what_runs(four: list[Machine], tmp_path: Path) -> None:
+def test_compose_lists_the_containers_that_run(four: list[Machine], tmp_path: Path) -> None:
     for machine in (four[0], four[-1]):
         text = machine.run("nodeagent", "compose").stdout
         [service] = yaml.safe_load(text)["services"].values()

@@ -69,7 +69,7 @@ def from_image(lab: Lab, image: Path, data: Mapping[str, Any]) -> list[Machine]:
     return machines
 
 
-def test_machines_from_an_image_are_one_cluster(
+def test_machines_from_an_image_form_one_cluster(
     lab: Lab, image: Path, data: dict[str, Any]
 ) -> None:
     log = lab.logs_dir / "http.log"

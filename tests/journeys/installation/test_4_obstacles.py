@@ -125,7 +125,7 @@ def alone(booted: Alone) -> Alone:
     return booted
 
 
-def test_a_wrong_spec(alone: Alone) -> None:
+def test_a_wrong_spec_is_refused_and_changes_nothing(alone: Alone) -> None:
     machine, message = alone.machine, "did you mean datacenter?"
     alone.spec(alone.good.replace("datacenter", "datacentre"))
     before = machine.sh(KEPT)
@@ -152,7 +152,7 @@ def blocked(alone: Alone, *messages: str) -> None:
         assert message in text
 
 
-def test_a_consul_of_another_datacenter_is_here_already(alone: Alone, lab: Lab) -> None:
+def test_a_running_consul_of_another_datacenter_blocks_and_is_left_alone(alone: Alone, lab: Lab) -> None:
     machine = alone.machine
     url = lab.serve(images.consul_binary(), "consul")
     machine.sh(f"curl -sf -o /tmp/consul {url} && chmod 755 /tmp/consul")
@@ -180,7 +180,7 @@ def test_a_consul_of_another_datacenter_is_here_already(alone: Alone, lab: Lab) 
         machine.run("systemctl", "stop", "theirs")
 
 
-def test_an_engine_that_is_masked(alone: Alone) -> None:
+def test_a_masked_engine_blocks_and_the_fix_is_named(alone: Alone) -> None:
     machine = alone.machine
     machine.sh("systemctl stop docker.socket docker; systemctl mask docker.service")
     try:
@@ -189,7 +189,7 @@ def test_an_engine_that_is_masked(alone: Alone) -> None:
         machine.run("systemctl", "unmask", "docker.service")
 
 
-def test_an_engine_in_another_swarm(alone: Alone) -> None:
+def test_an_engine_in_another_swarm_blocks_and_stays_in_it(alone: Alone) -> None:
     machine = alone.machine
     machine.run("docker", "swarm", "init", "--advertise-addr", "10.10.0.31", timeout_s=60)
     theirs = cluster.swarm(machine)["Cluster"]["ID"]

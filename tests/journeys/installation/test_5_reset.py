@@ -84,7 +84,7 @@ def differences(before: str, after: str) -> list[str]:
     return [line for line in lines if not line.startswith(("---", "+++", "@@"))]
 
 
-def test_nothing_is_left(lab: Lab, owned: Machine) -> None:
+def test_reset_leaves_nothing_behind(lab: Lab, owned: Machine) -> None:
     before = owned.sh(TREE, timeout_s=120)
     install(lab, owned)
     assert owned.read(str(paths.DAEMON_JSON)) != OWNERS

@@ -33,7 +33,7 @@ def roles(server: Machine) -> dict[str, bool]:
     return {name: bool(n["ManagerStatus"]) for name, n in nodes.items() if n["Status"] == "Ready"}
 
 
-def test_bootstrap_from_an_inventory(owner: Owner) -> None:
+def test_bootstrap_makes_a_cluster_from_an_inventory(owner: Owner) -> None:
     for said in (owner.plan, owner.bootstrap):
         rows = [line.split() for line in said.splitlines()]
         assert ["birch", "root@192.0.2.21:2222", "192.0.2.21", "worker"] in rows
@@ -198,7 +198,7 @@ def test_one_server_becomes_three_and_one_is_removed(owner: Owner, second_server
     assert "2 of 2 nodes" in owner.laptop.must("nodeagent status demo --wait --timeout 120")
 
 
-def test_nodeagent_is_taken_off_all(owner: Owner) -> None:
+def test_uninstall_takes_nodeagent_off_all_nodes(owner: Owner) -> None:
     keys = owner.read("secrets.json")
     (owner.laptop.home / "demo/secrets.json").unlink()
     advice = owner.refused("nodeagent uninstall demo").rpartition("To do it: ")[2]

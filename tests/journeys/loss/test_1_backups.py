@@ -13,7 +13,7 @@ from tests.lab.scenarios import backups
 from tests.lab.scenarios.backups import ask_for, listed, opened, wait_on_all_nodes, wait_said
 
 
-def test_they_are_taken_and_copied_by_themselves(site: Site) -> None:
+def test_backups_are_taken_and_copied_automatically(site: Site) -> None:
     engines = "systemctl show -P InvocationID docker.service nodeagent-consul.service"
     before = cluster.on_all(site.servers, engines)
     worker = site["worker1"]
@@ -30,11 +30,11 @@ def test_they_are_taken_and_copied_by_themselves(site: Site) -> None:
     assert "1 secret: shop_word" in site["server3"].sh(f"nodeagent backup {copy.name}")
 
 
-def test_rclone_sends_them_away(site: Site) -> None:
+def test_rclone_sends_backups_away(site: Site) -> None:
     backups.assert_the_pages_lines_send_them_away(site, "rclone")
 
 
-def test_commands_that_fail_are_told_of_and_cost_no_backup(site: Site) -> None:
+def test_failing_backup_commands_are_reported_and_cost_no_backup(site: Site) -> None:
     server = site["server1"]
     before = "echo half >shop.sql; test -e /root/well || { echo no database; exit 3; }"
     ask_for(site, before=before, send="test -e /root/well")
@@ -65,7 +65,7 @@ def test_commands_that_fail_are_told_of_and_cost_no_backup(site: Site) -> None:
     assert server.sh(f"cd /root; {unpack.strip()} >/dev/null; cat dumps/shop.sql") == "half"
 
 
-def test_what_was_removed_is_brought_back(site: Site) -> None:
+def test_a_removed_object_is_restored_from_a_backup(site: Site) -> None:
     ask_for(site)
     server = site["server2"]
     server.sh("docker network create -d overlay --subnet 10.77.0.0/24 --attachable own")

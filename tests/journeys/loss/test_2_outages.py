@@ -15,7 +15,7 @@ from tests.lab.scenarios import backups
 from tests.lab.scenarios.partitions import assert_partition_heals, leader, wait_led_by
 
 
-def test_the_leader_is_cut_off_and_let_back(site: Site) -> None:
+def test_the_cluster_recovers_after_its_leader_was_cut_off(site: Site) -> None:
     assert_partition_heals(site.all, "leader")
 
 
@@ -32,7 +32,7 @@ def test_an_election_is_no_fault(site: Site) -> None:
     assert [message for message in looks.blamed if "BROKEN" in message] == []
 
 
-def test_two_servers_lose_power(site: Site) -> None:
+def test_the_cluster_recovers_after_two_servers_lose_power(site: Site) -> None:
     swarm_id = assert_one_swarm(site.all)
     last, *others = site.servers
     for server in others:

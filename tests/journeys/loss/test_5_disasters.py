@@ -21,7 +21,7 @@ def test_recover_refuses_while_there_is_a_quorum(site: Site) -> None:
     assert len(voters(first)) == 3
 
 
-def test_two_of_three_servers_are_gone_for_good(site: Site) -> None:
+def test_recover_keeps_the_swarm_when_two_of_three_servers_are_gone_for_good(site: Site) -> None:
     first, *lost = site.servers
     swarm_id = cluster.swarm(first)["Cluster"]["ID"]
     cluster.ask_consul(first, "kv/owner", "-X", "PUT", "-d", "kept")

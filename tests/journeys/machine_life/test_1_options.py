@@ -60,7 +60,7 @@ def test_logs_are_rotated_and_packed(worker: Machine) -> None:
     worker.sh("docker rm talker")
 
 
-def test_other_options_by_validate_plan_and_apply(worker: Machine) -> None:
+def test_other_engine_options_are_validated_planned_and_applied(worker: Machine) -> None:
     """Those of the page, the two that can only mean one thing, and docker-machine's label."""
     engine = yaml.safe_load(printed("engine.md", "max_size: 20m"))["engine"]
     for words in ("dns: 1.1.1.1", 'mtu: "1450"'):
@@ -84,7 +84,7 @@ def test_other_options_by_validate_plan_and_apply(worker: Machine) -> None:
     worker.sh("docker rm older")
 
 
-def test_a_tool_that_writes_the_whole_file_at_each_run(worker: Machine) -> None:
+def test_a_tool_that_rewrites_daemon_json_keeps_its_dns_servers(worker: Machine) -> None:
     """Its own DNS servers stay, and containers know what these know."""
     before = worker.read(OPTIONS)
     find = "nslookup consul.service.consul"
@@ -103,7 +103,7 @@ def test_a_tool_that_writes_the_whole_file_at_each_run(worker: Machine) -> None:
     apply(worker)
 
 
-def test_a_flag_of_docker_machines_against_the_spec(worker: Machine) -> None:
+def test_a_docker_machine_flag_against_the_spec_is_named_and_restarts_nothing(worker: Machine) -> None:
     drop_in = printed("moving.md", "10-machine.conf")
     command = "/usr/sbin/dockerd -H fd:// --containerd=/run/containerd/containerd.sock"
     worker.write(drop_in, f"[Service]\nExecStart=\nExecStart={command} --shutdown-timeout 9\n")

@@ -62,7 +62,7 @@ def test_a_clone_joins_as_itself_while_the_original_runs(lab: Lab, pair: list[Ma
         cluster.retire(copy)
 
 
-def test_an_address_that_comes_after_the_engine(server: Machine) -> None:
+def test_the_engine_is_restarted_when_its_address_comes_late(server: Machine) -> None:
     """As where a provider's own script brings up the private network."""
     server.sh(
         "systemctl stop docker.socket docker.service; networkctl down host0;"

@@ -55,7 +55,7 @@ def restarted_by_needrestart(machine: Machine) -> str:
     return said.partition("Services to be restarted:")[2].partition("\n\n")[0]
 
 
-def test_without_updates_in_the_spec_nothing_is_done(pair: list[Machine]) -> None:
+def test_without_updates_in_the_spec_nothing_is_updated(pair: list[Machine]) -> None:
     worker = pair[1]
     refused = worker.run("nodeagent", "update", check=False)
     assert (refused.returncode, "asks for no updates" in refused.stderr) == (Exit.BLOCKED, True)
@@ -105,7 +105,7 @@ def test_in_the_window_the_worker_is_updated_and_the_only_server_is_not(
     server.sh(f"docker node update --availability active {worker.name}")
 
 
-def test_both_get_a_newer_engine_and_a_newer_consul(
+def test_both_nodes_get_a_newer_engine_and_a_newer_consul(
     lab: Lab, pair: list[Machine], tmp_path: Path
 ) -> None:
     """The newer Consul is a stand-in: the same program in another image."""

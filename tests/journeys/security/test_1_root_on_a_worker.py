@@ -267,7 +267,7 @@ def test_a_worker_has_nothing_of_what_is_the_servers(
     assert "managers' join token" in by_file["raft.db"]
 
 
-def test_the_search_sees_through_disguises(tmp_path: Path) -> None:
+def test_the_search_finds_secrets_that_are_encoded(tmp_path: Path) -> None:
     secret = os.urandom(32)
     for shift in range(3):
         text = base64.b64encode(b"x" * shift + secret + b"y" * 30)

@@ -120,7 +120,7 @@ def test_a_container_with_the_hosts_network_is_told_names_only(
     assert written.status == 403
 
 
-def test_root_alone_writes_what_a_node_goes_by(four: list[Machine]) -> None:
+def test_only_root_can_write_a_nodes_configuration(four: list[Machine]) -> None:
     directories = "/etc/nodeagent /var/lib/nodeagent /opt/nodeagent"
     for machine in (four[0], four[-1]):
         assert int(machine.sh(f"find {directories} | wc -l")) > 100

@@ -221,7 +221,7 @@ def test_a_workers_certificate_opens_no_raft_stream(
         assert b"Granted" not in member.recv(4096)
 
 
-def test_nothing_listens_but_what_is_in_this_table(four: list[Machine]) -> None:
+def test_only_the_ports_in_the_table_have_listeners(four: list[Machine]) -> None:
     for machine in four:
         assert listeners(machine) == LISTENERS[machine.name.rstrip("123")], machine.name
 

@@ -74,11 +74,11 @@ def repairs(machine: Machine) -> int:
     )
 
 
-def test_the_machine_reaches_it_and_no_container_does(machine: Machine) -> None:
+def test_the_machine_reaches_the_metadata_service_and_no_container_does(machine: Machine) -> None:
     assert_blocked(machine)
 
 
-def test_nor_that_of_another_provider(lab: Lab, machine: Machine) -> None:
+def test_no_container_reaches_another_providers_metadata_service(lab: Lab, machine: Machine) -> None:
     """Nothing listens there, which the machine is told, and no container."""
     for address in paths.METADATA_ADDRESSES[1:]:
         lab.run("ip", "address", "add", f"{address}/32", "dev", BRIDGE)
@@ -91,7 +91,7 @@ def test_nor_that_of_another_provider(lab: Lab, machine: Machine) -> None:
             lab.run("ip", "address", "delete", f"{address}/32", "dev", BRIDGE)
 
 
-def test_it_is_the_rules_that_keep_containers_away(machine: Machine) -> None:
+def test_without_the_rules_a_container_reaches_the_metadata_service(machine: Machine) -> None:
     machine.run("systemctl", "stop", "nodeagent")
     try:
         remove_rules(machine)

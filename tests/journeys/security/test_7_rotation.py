@@ -41,7 +41,7 @@ def secrets_of(machine: Machine) -> dict[str, Any]:
     return dict(json.loads(machine.read(SECRETS)))
 
 
-def test_gossip_key(four: list[Machine]) -> None:
+def test_a_rotation_replaces_the_gossip_key(four: list[Machine]) -> None:
     old = four[0].read(KEYRING)
     with undisturbed(four):
         rotate(four[0], "gossip")
@@ -53,7 +53,7 @@ def test_gossip_key(four: list[Machine]) -> None:
     assert secrets_of(four[-1])["gossip_key"] == new[0]
 
 
-def test_tokens(four: list[Machine]) -> None:
+def test_a_rotation_replaces_the_tokens_and_revokes_the_old_ones(four: list[Machine]) -> None:
     kv_path = "kv/nodeagent/demo/worker/swarm"
     old = {machine.name: token(machine) for machine in four}
     assert {ask(machine, kv_path, old[machine.name])[0] for machine in four} == {200}
@@ -88,7 +88,7 @@ def test_after_new_tokens_the_servers_still_hear_how_a_node_stands(four: list[Ma
     wait_until(lambda: has_status("passing"), 60, "the servers to hear that it is ready")
 
 
-def test_certificate_authority_with_both_trusted_on_the_way(four: list[Machine]) -> None:
+def test_a_rotation_replaces_the_ca_and_trusts_both_meanwhile(four: list[Machine]) -> None:
     server, worker = four[0], four[-1]
     worker.sh("cp /var/lib/nodeagent/consul/config/node.pem /root/old.pem")
     worker.write("/root/show.py", SHOW_CERTIFICATE)
@@ -107,7 +107,7 @@ def test_certificate_authority_with_both_trusted_on_the_way(four: list[Machine])
     assert len(next(iter(authorities))) == 1
 
 
-def test_join_tokens_of_the_swarm(four: list[Machine]) -> None:
+def test_a_rotation_replaces_the_swarms_join_tokens(four: list[Machine]) -> None:
     server = four[0]
     before = cluster.consul_kv(server, "swarm/manager-token")
     with undisturbed(four):

@@ -46,7 +46,7 @@ def test_a_drain_moves_only_that_nodes_tasks_and_leaves_the_service_as_it_was(
     serving.settle()
 
 
-def test_the_leader_is_rebooted(serving: Serving) -> None:
+def test_a_reboot_of_the_leader_loses_no_request(serving: Serving) -> None:
     leader = serving.leader()
     serving.bring_tasks_to(leader)
     node_id = cluster.swarm(leader)["NodeID"]
@@ -56,7 +56,7 @@ def test_the_leader_is_rebooted(serving: Serving) -> None:
     assert cluster.swarm(leader)["NodeID"] == node_id
 
 
-def test_a_worker_gets_a_providers_notice(serving: Serving) -> None:
+def test_a_workers_tasks_end_within_a_providers_notice(serving: Serving) -> None:
     worker = serving.site["worker1"]
     serving.bring_tasks_to(worker)
     with no_request_lost(serving):
