@@ -468,7 +468,9 @@ PASSING = ("KernelVersion", "Name", "SystemTime", "HttpProxy", "HttpsProxy", "No
 
 
 @pytest.mark.parametrize(("address", "name"), [(ONE, "primary"), (TWO, "replica")])
-def test_info_has_the_fields_of_classic_swarm(rig: Rig, running: object, address: str, name: str) -> None:
+def test_info_has_the_fields_of_classic_swarm(
+    rig: Rig, running: object, address: str, name: str
+) -> None:
     found = json.loads(answer(rig, rig.server, address, "/info"))
     assert "SystemStatus" in found
     for key in PASSING:
@@ -487,7 +489,9 @@ def test_info_has_the_fields_of_classic_swarm(rig: Rig, running: object, address
 
 @pytest.mark.parametrize("address", [ONE, TWO])
 @pytest.mark.parametrize("prefix", ["", "/v1.30"])
-def test_a_manager_answers_version_and_ping(rig: Rig, running: object, address: str, prefix: str) -> None:
+def test_a_manager_answers_version_and_ping(
+    rig: Rig, running: object, address: str, prefix: str
+) -> None:
     found = json.loads(answer(rig, rig.server, address, f"{prefix}/version"))
     assert (found["Version"], found["ApiVersion"]) == ("swarm/1.2.9", "1.30")
     assert answer(rig, rig.server, address, f"{prefix}/_ping") == "OK"

@@ -154,7 +154,9 @@ REFUSED: dict[str, tuple[Any, Sequence[str], str]] = {
 
 
 @REALLY
-def test_dockerd_says_why_it_refuses_options_and_touches_nothing(make: Make, name: str, tmp_path: Path) -> None:
+def test_dockerd_says_why_it_refuses_options_and_touches_nothing(
+    make: Make, name: str, tmp_path: Path
+) -> None:
     for case, (options, flags, message) in REFUSED.items():
         said = make(name, tmp_path / case)(json.dumps(options), flags=flags)
         assert message in said.refusals[0], case

@@ -182,7 +182,9 @@ def test_a_manager_lists_the_services_with_ingress_ports(rig: Rig) -> None:
 
 
 @pytest.mark.parametrize("rig", [REAL], indirect=True)
-def test_the_log_settings_of_each_container_are_listed(rig: Rig, request: pytest.FixtureRequest) -> None:
+def test_the_log_settings_of_each_container_are_listed(
+    rig: Rig, request: pytest.FixtureRequest
+) -> None:
     machine, _ = request.getfixturevalue("machines")
     machine.sh(
         "tar -c --files-from /dev/null | docker import - empty:1 > /dev/null;"
@@ -203,7 +205,9 @@ def test_the_log_settings_of_each_container_are_listed(rig: Rig, request: pytest
 
 
 @pytest.mark.parametrize("rig", [REAL], indirect=True)
-def test_containers_that_could_not_start_are_listed_with_the_reason(rig: Rig, request: pytest.FixtureRequest) -> None:
+def test_containers_that_could_not_start_are_listed_with_the_reason(
+    rig: Rig, request: pytest.FixtureRequest
+) -> None:
     machine, _ = request.getfixturevalue("machines")
     machine.sh(
         "tar -c --files-from /dev/null | docker import - empty:1 > /dev/null;"

@@ -101,7 +101,9 @@ def test_consuls_names_are_answered_and_no_others(
     relay.listen("", (), "consul")
 
 
-def test_the_relay_survives_a_packet_that_is_no_question(consul: tuple[str, int], port: int) -> None:
+def test_the_relay_survives_a_packet_that_is_no_question(
+    consul: tuple[str, int], port: int
+) -> None:
     relay = DnsRelay(lambda: consul, port)
     relay.listen(HERE, NETWORKS, "consul")
     with socket.socket(type=socket.SOCK_DGRAM) as client:

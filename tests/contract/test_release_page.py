@@ -178,7 +178,9 @@ def test_the_address_has_to_be_named(computer: Computer, words: str) -> None:
     assert said.startswith("name the directory with the release's files")
 
 
-def test_a_directory_that_cannot_be_written_is_named_with_sudo_as_the_fix(computer: Computer) -> None:
+def test_a_directory_that_cannot_be_written_is_named_with_sudo_as_the_fix(
+    computer: Computer,
+) -> None:
     said = computer.refusal(NODEAGENT_BIN=f"{computer.command}/below")
     assert "/below cannot be written (use sudo" in said
 

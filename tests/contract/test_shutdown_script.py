@@ -21,7 +21,9 @@ from nodeagent.core import paths
         pytest.param("poweroff", "true", "going-down", id="a shutdown without tasks"),
     ],
 )
-def test_the_shutdown_script_starts_the_program_only_when_it_is_needed(tmp_path: Path, target: str, docker: str, verb: str) -> None:
+def test_the_shutdown_script_starts_the_program_only_when_it_is_needed(
+    tmp_path: Path, target: str, docker: str, verb: str
+) -> None:
     systemctl = (
         f"case $1 in is-system-running) echo stopping;; list-jobs) echo {target}.target; esac"
     )

@@ -124,7 +124,9 @@ def client(owner: Owner) -> SshClient:
     return SshClient(owner.cluster_hosts)
 
 
-def test_a_machine_is_reached_by_its_name_in_the_owners_ssh_config(owner: Owner, client: SshClient) -> None:
+def test_a_machine_is_reached_by_its_name_in_the_owners_ssh_config(
+    owner: Owner, client: SshClient
+) -> None:
     """`Host` in ssh_config(5); whether a firewall is before it is asked at its address."""
     with owner.machine(new_key(owner.home, "host")):
         owner.configure(f"Host web\nHostName {HERE}")
@@ -134,7 +136,9 @@ def test_a_machine_is_reached_by_its_name_in_the_owners_ssh_config(owner: Owner,
     assert client.is_port_reachable("web", owner.port), "its refusal proves it, too"
 
 
-def test_a_reset_connection_counts_as_an_answer(client: SshClient, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_reset_connection_counts_as_an_answer(
+    client: SshClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def reset(*_arguments: object, **_options: object) -> None:
         raise ConnectionResetError
 

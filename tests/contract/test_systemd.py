@@ -392,7 +392,9 @@ def test_a_round_of_quick_steps_feeds_the_watchdog_once(
         assert [end.recv(100) for _ in range(3)] == [b"WATCHDOG=1", b"WATCHDOG=1", b"STATUS=ready"]
 
 
-def test_notify_without_a_listener_is_an_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_notify_without_a_listener_is_an_error(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.delenv("NOTIFY_SOCKET", raising=False)
     SystemdManager().notify(READY="1")
     monkeypatch.setenv("NOTIFY_SOCKET", str(tmp_path / "none"))
@@ -419,7 +421,9 @@ def test_a_systemctl_that_fails_is_an_error_with_its_message(
     assert caught.value.cause == said
 
 
-def test_a_machine_without_systemd_gives_an_error_that_names_the_unit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_machine_without_systemd_gives_an_error_that_names_the_unit(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
     with pytest.raises(HostError, match=r"x\.service"):
         SystemdManager().unit("x.service")

@@ -18,10 +18,14 @@ def assert_named_on_healthy_machines(pair: Pair, report: Trial) -> None:
 
 
 @pytest.mark.parametrize("report", first.REPORTS, ids=lambda report: report.name)
-def test_diagnose_names_the_cause_in_each_of_the_first_thirty_reports(pair: Pair, report: Trial) -> None:
+def test_diagnose_names_the_cause_in_each_of_the_first_thirty_reports(
+    pair: Pair, report: Trial
+) -> None:
     assert_named_on_healthy_machines(pair, report)
 
 
 @pytest.mark.parametrize("report", second.REPORTS, ids=lambda report: report.name)
-def test_diagnose_names_the_cause_in_each_of_fifteen_more_reports(pair: Pair, report: Trial) -> None:
+def test_diagnose_names_the_cause_in_each_of_fifteen_more_reports(
+    pair: Pair, report: Trial
+) -> None:
     assert_named_on_healthy_machines(pair, report)

@@ -30,12 +30,15 @@ def started(pair: Pair, request: pytest.FixtureRequest) -> Iterator[dict[str, Fu
         yield {
             trial.name: pool.submit(assert_named, pair, trial)
             for trial in TOGETHER
-            if f"{test_diagnose_names_what_is_wrong_with_a_service.__name__}[{trial.name}]" in selected
+            if f"{test_diagnose_names_what_is_wrong_with_a_service.__name__}[{trial.name}]"
+            in selected
         }
 
 
 @pytest.mark.parametrize("name", [trial.name for trial in TOGETHER])
-def test_diagnose_names_what_is_wrong_with_a_service(started: dict[str, Future[None]], name: str) -> None:
+def test_diagnose_names_what_is_wrong_with_a_service(
+    started: dict[str, Future[None]], name: str
+) -> None:
     started[name].result()
 
 

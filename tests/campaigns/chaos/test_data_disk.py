@@ -42,7 +42,9 @@ def nodes(lab: Lab, request: pytest.FixtureRequest) -> Iterator[tuple[str, list[
         yield kind, machines
 
 
-def test_a_node_waits_for_a_data_disk_that_is_away_at_boot(nodes: tuple[str, list[Machine]]) -> None:
+def test_a_node_waits_for_a_data_disk_that_is_away_at_boot(
+    nodes: tuple[str, list[Machine]],
+) -> None:
     kind, (server, *workers) = nodes
     ids = {}
     for worker in workers:

@@ -247,7 +247,9 @@ def test_a_server_that_was_replaced_counts_no_more_until_it_is_back(lab: Lab, no
         cluster.retire(new)
 
 
-def test_a_fourth_and_a_fifth_server_become_managers_without_a_restart_of_the_others(lab: Lab, nodes: Nodes) -> None:
+def test_a_fourth_and_a_fifth_server_become_managers_without_a_restart_of_the_others(
+    lab: Lab, nodes: Nodes
+) -> None:
     """Then the others' specs say so, too; nobody's Consul or Engine restarts for it."""
     servers = [machine for name, machine in nodes.items() if name.startswith("server")]
     pids = [cluster.consul_pid(machine) for machine in servers]

@@ -99,7 +99,9 @@ def wait_stopped(machine: Machine) -> None:
     wait_until(is_stopped, 180, "the change after which the power goes")
 
 
-def test_a_restore_under_the_old_names_finishes_though_killed_after_every_change(lab: Lab, tmp_path: Path) -> None:
+def test_a_restore_under_the_old_names_finishes_though_killed_after_every_change(
+    lab: Lab, tmp_path: Path
+) -> None:
     """One worker survives, and one is replaced. The backup is older than the last service."""
     with owners_machines.site(lab, tmp_path) as site:
         site.begin(address_plan("k", 10, 1, 2))
@@ -141,7 +143,9 @@ def test_a_restore_under_the_old_names_finishes_though_killed_after_every_change
         assert "restore" not in server.sh("nodeagent user-data --role server").split("node.yaml")[1]
 
 
-def test_another_server_finishes_a_restore_whose_server_is_away_half_way(lab: Lab, tmp_path: Path) -> None:
+def test_another_server_finishes_a_restore_whose_server_is_away_half_way(
+    lab: Lab, tmp_path: Path
+) -> None:
     """It comes back with a Swarm of the same id and a log of its own, and has to give that up."""
     with owners_machines.site(lab, tmp_path) as site:
         backup = KEPT / "format-1.backup"
@@ -188,7 +192,9 @@ def as_if_older(path: Path, days: int) -> None:
     tools.write_backup(path, "demo", key, replace(backup, manifest=manifest).parts(), path / "none")
 
 
-def test_an_old_backup_is_restored_although_the_owner_lacks_its_keys(lab: Lab, tmp_path: Path) -> None:
+def test_an_old_backup_is_restored_although_the_owner_lacks_its_keys(
+    lab: Lab, tmp_path: Path
+) -> None:
     """And the old server is still alive at first; and a worker has come since."""
     with owners_machines.site(lab, tmp_path) as site:
         site.begin(address_plan("p", 17, 1, 1))

@@ -59,7 +59,9 @@ def pair(lab: Lab, source: Path) -> Iterator[list[Machine]]:
     [each for each in BREAKING_CHANGES if each.name not in IN_THE_GATE],
     ids=lambda change: change.name,
 )
-def test_the_change_that_broke_a_node_is_named_and_reverted(pair: list[Machine], change: BreakingChange) -> None:
+def test_the_change_that_broke_a_node_is_named_and_reverted(
+    pair: list[Machine], change: BreakingChange
+) -> None:
     assert_named_and_reverted(pair[1], change)
 
 
@@ -250,7 +252,9 @@ def sign_with_an_expired_key(source: Path) -> Path:
     return source / "expired.gpg"
 
 
-def test_nvidia_docker_833_a_key_that_has_expired_is_named(pair: list[Machine], source: Path) -> None:
+def test_nvidia_docker_833_a_key_that_has_expired_is_named(
+    pair: list[Machine], source: Path
+) -> None:
     """Nothing has changed on the node, and nothing is said to have."""
     worker = pair[1]
     worker.sh(f"curl -sf {worker.lab.serve(sign_with_an_expired_key(source))} >>{KEYRING}")

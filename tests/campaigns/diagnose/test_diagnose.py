@@ -150,9 +150,7 @@ UNFORESEEN = (
 
 
 @pytest.mark.parametrize("fault", UNFORESEEN, ids=lambda fault: fault.name)
-def test_an_unforeseen_fault_is_not_taken_for_another(
-    nodes: Nodes, fault: Unforeseen
-) -> None:
+def test_an_unforeseen_fault_is_not_taken_for_another(nodes: Nodes, fault: Unforeseen) -> None:
     """Until the agent is stuck nothing is blamed, and then what it says itself is the evidence."""
     machine = nodes.healthy("server")
 

@@ -52,7 +52,9 @@ def laptop(account: Account, tmp_path: Path) -> Laptop:
     return Laptop(account.lab, tmp_path, account.environment, VARIABLES)
 
 
-def test_the_quick_start_copes_with_commands_that_are_left_out_or_typed_twice(account: Account, laptop: Laptop) -> None:
+def test_the_quick_start_copes_with_commands_that_are_left_out_or_typed_twice(
+    account: Account, laptop: Laptop
+) -> None:
     assert "the list of machines is empty" in laptop.type(NODES)
     assert laptop.type(f"size=\n{DROPLETS}").endswith("exit 1")
     laptop.must(DROPLETS)

@@ -109,7 +109,9 @@ def assert_follows(pair: list[Machine], ask: tuple[str, ...]) -> None:
     wait_served(ask, names)
 
 
-def test_haproxy_outside_the_cluster_follows_a_service(lab: Lab, pair: list[Machine], tmp_path: Path) -> None:
+def test_haproxy_outside_the_cluster_follows_a_service(
+    lab: Lab, pair: list[Machine], tmp_path: Path
+) -> None:
     changes = {"10.10.0.11": pair[0].address, "10.10.0.12": pair[1].address, ":80\n": ":8088\n"}
     file = tmp_path / "haproxy.cfg"
     file.write_text(printed(PAGE, "# /etc/haproxy/haproxy.cfg", changes))
@@ -182,7 +184,9 @@ def test_prometheus_on_a_node_scrapes_all_nodes(pair: list[Machine], tmp_path: P
         wait_until(scraped, SETTLE_S, "both nodes to be scraped")
 
 
-def test_debians_node_exporter_serves_the_agents_metrics(pair: list[Machine], tmp_path: Path) -> None:
+def test_debians_node_exporter_serves_the_agents_metrics(
+    pair: list[Machine], tmp_path: Path
+) -> None:
     """With the two queries of docs/monitoring.md."""
     server = pair[0]
     job = f"  - job_name: node\n    {SOON}\n    static_configs: [{{targets: [127.0.0.1:9100]}}]\n"

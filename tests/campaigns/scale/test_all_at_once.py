@@ -102,7 +102,9 @@ def look(machine: Machine) -> dict[str, Any]:
     return dict(json.loads(machine.read(str(paths.UPDATES))))
 
 
-def test_a_new_machine_gets_the_program_and_joins_beside_a_hostile_worker(lab: Lab, nodes: list[Machine]) -> None:
+def test_a_new_machine_gets_the_program_and_joins_beside_a_hostile_worker(
+    lab: Lab, nodes: list[Machine]
+) -> None:
     """From the port of the servers that he occupies."""
     [(name, address)] = LATE.items()
     command = ("nodeagent", "user-data", "--role", "worker")

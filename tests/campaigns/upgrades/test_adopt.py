@@ -116,7 +116,9 @@ def make_odd(made: Handmade) -> None:
     (made.laptop.home / "machines.txt").write_text(lines, "utf-8")
 
 
-def test_an_adoption_that_is_killed_at_any_point_leaves_containers_and_files_alone(lab: Lab, tmp_path: Path) -> None:
+def test_an_adoption_that_is_killed_at_any_point_leaves_containers_and_files_alone(
+    lab: Lab, tmp_path: Path
+) -> None:
     with handmade(lab, tmp_path) as made:
         make_odd(made)
         name_consul(made)

@@ -224,7 +224,9 @@ def test_an_update_that_fails_is_named_on_all_nodes(
     cluster.on_all(others, f"apt-mark unhold {repositories.KERNEL}")
 
 
-def test_the_others_wait_for_a_worker_that_loses_power_during_its_update(lab: Lab, nodes: list[Machine], source: Path) -> None:
+def test_the_others_wait_for_a_worker_that_loses_power_during_its_update(
+    lab: Lab, nodes: list[Machine], source: Path
+) -> None:
     """Of a worker while its packages are installed; everybody else waits for it.
 
     Nobody asks for these updates: the window opens.

@@ -494,7 +494,8 @@ def played(request: pytest.FixtureRequest, engines: Engines) -> dict[Key, Run | 
     cells: list[Any] = [
         item.callspec.params
         for item in request.session.items
-        if isinstance(item, pytest.Function) and item.originalname == "test_engine_options_end_as_each_row_of_the_table_says"
+        if isinstance(item, pytest.Function)
+        and item.originalname == "test_engine_options_end_as_each_row_of_the_table_says"
     ]
     names = [name for name in FLAVOURS if any(cell["flavour"] == name for cell in cells)]
     runs: dict[Key, Run | LabError] = {}
@@ -518,7 +519,9 @@ def played(request: pytest.FixtureRequest, engines: Engines) -> dict[Key, Run | 
 
 
 @pytest.mark.parametrize(("flavour", "row"), CELLS)
-def test_engine_options_end_as_each_row_of_the_table_says(played: dict[Key, Run | LabError], flavour: str, row: Row) -> None:
+def test_engine_options_end_as_each_row_of_the_table_says(
+    played: dict[Key, Run | LabError], flavour: str, row: Row
+) -> None:
     run = played[flavour, row.name]
     if isinstance(run, LabError):
         raise run
@@ -549,7 +552,9 @@ def assert_goes_on(machine: Machine, before: int, made: object) -> None:
 
 
 @EACH
-def test_the_engine_step_finishes_though_killed_after_every_change(engines: Engines, flavour: str) -> None:
+def test_the_engine_step_finishes_though_killed_after_every_change(
+    engines: Engines, flavour: str
+) -> None:
     (machine,) = engines.on(flavour)
     for made in itertools.count(1):
         before = fresh(machine, CHANGING)
@@ -683,7 +688,9 @@ def test_an_option_the_engine_hangs_over_is_rolled_back(engines: Engines, flavou
         machine.sh(f"rm -f {HANG} {QUICK}; systemctl daemon-reload; {FRESH}{ANEW}", timeout_s=60)
 
 
-def test_an_engine_that_a_damaged_network_db_keeps_from_starting_is_repaired(engines: Engines) -> None:
+def test_an_engine_that_a_damaged_network_db_keeps_from_starting_is_repaired(
+    engines: Engines,
+) -> None:
     (machine,) = engines.on("trixie")
     fresh(machine, Row(name="stuck", file=STOCK, restarted=True, outcome=Done()))
     assert drive(machine)["state"] == "done"

@@ -112,7 +112,9 @@ def held(lab: Lab, data: dict[str, Any]) -> Iterator[Machine]:
         yield machine
 
 
-def test_a_first_boot_finishes_after_power_is_lost_while_apt_installs_the_engine(held: Machine) -> None:
+def test_a_first_boot_finishes_after_power_is_lost_while_apt_installs_the_engine(
+    held: Machine,
+) -> None:
     held.kill()
     held.write(GO_ON, "")
     held.boot()
@@ -206,7 +208,9 @@ def baked_layer(machine: Machine, layer: Path) -> Path:
     return layer
 
 
-def test_a_program_that_is_baked_into_an_image_is_not_downloaded(lab: Lab, data: dict[str, Any], tmp_path: Path) -> None:
+def test_a_program_that_is_baked_into_an_image_is_not_downloaded(
+    lab: Lab, data: dict[str, Any], tmp_path: Path
+) -> None:
     with booted(lab, "ways-bake", "10.10.0.44") as machine:
         machine.wait_booted()
         machine.sh(f"curl -sf -o /tmp/nodeagent.pyz {data['agent']['url']}")
@@ -234,7 +238,9 @@ def test_a_program_that_is_baked_into_an_image_is_not_downloaded(lab: Lab, data:
     host.remove_tree(layer)
 
 
-def test_install_enables_the_units_in_a_tree_that_is_not_running(lab: Lab, data: dict[str, Any]) -> None:
+def test_install_enables_the_units_in_a_tree_that_is_not_running(
+    lab: Lab, data: dict[str, Any]
+) -> None:
     machine = lab.machine("ways-chroot", address="10.10.0.46")
     try:
         shutil.copy(lab.http_root / Path(data["agent"]["url"]).name, machine.root / "opt")

@@ -61,7 +61,9 @@ def pair(lab: Lab) -> Iterator[list[Machine]]:
         yield [server, worker]
 
 
-def test_all_ports_are_open_without_the_firewall_and_two_with_it(lab: Lab, pair: list[Machine]) -> None:
+def test_all_ports_are_open_without_the_firewall_and_two_with_it(
+    lab: Lab, pair: list[Machine]
+) -> None:
     server, worker = pair
     before = scan(lab, "all")
     assert {int(each.split()[1][:-4]) for each in before} >= set(PORTS) - {8011}

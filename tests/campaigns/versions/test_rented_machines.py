@@ -228,7 +228,9 @@ def set_ports(machine: Machine, value: str, words: str) -> None:
     cluster.wait_ready([machine], READY_S)
 
 
-def test_machines_in_three_routed_subnets_form_a_cluster_that_a_fourth_joins(provider: Provider) -> None:
+def test_machines_in_three_routed_subnets_form_a_cluster_that_a_fourth_joins(
+    provider: Provider,
+) -> None:
     servers = {"server1": "192.0.2.11", "server2": "198.51.100.12", "server3": "203.0.113.13"}
     for name, address in servers.items():
         provider.rent(name, address)
@@ -267,7 +269,9 @@ def test_machines_in_three_routed_subnets_form_a_cluster_that_a_fourth_joins(pro
     assert reached_ports(provider, worker) == CLOSED
 
 
-def test_machines_without_a_subnet_behind_ufw_form_a_cluster_that_a_fourth_joins(provider: Provider) -> None:
+def test_machines_without_a_subnet_behind_ufw_form_a_cluster_that_a_fourth_joins(
+    provider: Provider,
+) -> None:
     provider.bits = 32
     provider.has_ufw = True
     addresses = {"server1": "192.0.2.11", "worker1": "192.0.2.21", "worker2": "203.0.113.22"}

@@ -146,7 +146,9 @@ def test_a_killed_engine_leaves_no_service_over_and_none_missing(pair: list[Mach
     wait_listed(server, {**passing("begins", begins), **passing("stays", stays)}, 60)
 
 
-def test_a_compose_files_services_are_listed_under_compose_and_the_swarm(pair: list[Machine], tmp_path: Path) -> None:
+def test_a_compose_files_services_are_listed_under_compose_and_the_swarm(
+    pair: list[Machine], tmp_path: Path
+) -> None:
     server, worker = pair
     engine = f"unix:///proc/{worker.leader}/root/run/docker.sock"
     with compose.up(worker.lab, tmp_path, {"DOCKER_HOST": engine}):

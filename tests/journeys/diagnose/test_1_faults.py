@@ -28,7 +28,9 @@ def test_the_first_finding_is_the_cause(server: Machine, worker: Machine, name: 
 
 
 @pytest.mark.parametrize("name", trial_table.IN_THE_GATE)
-def test_the_advice_of_diagnose_mends_each_trial(server: Machine, worker: Machine, name: str) -> None:
+def test_the_advice_of_diagnose_mends_each_trial(
+    server: Machine, worker: Machine, name: str
+) -> None:
     trials.assert_named(trials.Pair(server, worker), trial_table.TRIALS[name])
     for machine in (server, worker):
         wait_healthy(machine, 180)

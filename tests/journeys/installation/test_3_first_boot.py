@@ -94,7 +94,9 @@ def test_consul_is_the_program_that_the_spec_names(unusual: Machine) -> None:
     assert running == cluster.digest(images.consul_binary())
 
 
-def test_a_server_runs_without_security_on_other_ports_and_with_another_domain(unusual: Machine) -> None:
+def test_a_server_runs_without_security_on_other_ports_and_with_another_domain(
+    unusual: Machine,
+) -> None:
     assert unusual.sh(f"stat -c %a {paths.STATE}") == "700"
     assert unusual.sh("curl -sSf -X PUT -d x http://127.0.0.1:9500/v1/kv/without-token") == "true"
     assert unusual.sh("ss -Hltn 'sport = :8500'") == ""

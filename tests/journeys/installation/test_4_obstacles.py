@@ -152,7 +152,9 @@ def blocked(alone: Alone, *messages: str) -> None:
         assert message in text
 
 
-def test_a_running_consul_of_another_datacenter_blocks_and_is_left_alone(alone: Alone, lab: Lab) -> None:
+def test_a_running_consul_of_another_datacenter_blocks_and_is_left_alone(
+    alone: Alone, lab: Lab
+) -> None:
     machine = alone.machine
     url = lab.serve(images.consul_binary(), "consul")
     machine.sh(f"curl -sf -o /tmp/consul {url} && chmod 755 /tmp/consul")

@@ -39,7 +39,9 @@ def follow(machine: Machine, step: str, command: str) -> None:
     machine.sh(found[1], timeout_s=120)
 
 
-def test_a_worker_that_was_off_while_keys_were_rotated_is_told_how_to_get_them(server: Machine, worker: Machine) -> None:
+def test_a_worker_that_was_off_while_keys_were_rotated_is_told_how_to_get_them(
+    server: Machine, worker: Machine
+) -> None:
     """Its last boot is still to be seen then."""
     [first_boot] = json.loads(worker.sh("nodeagent timeline --json"))["boots"]
     worker.kill()
@@ -63,7 +65,9 @@ def test_a_worker_that_was_off_while_keys_were_rotated_is_told_how_to_get_them(s
     assert json.loads(worker.sh("nodeagent timeline --json --boot 1"))["boots"] == [first_boot]
 
 
-def test_a_removed_machine_that_is_switched_on_joins_again(server: Machine, worker: Machine) -> None:
+def test_a_removed_machine_that_is_switched_on_joins_again(
+    server: Machine, worker: Machine
+) -> None:
     cluster.edit_spec(server, reaper={"after": "10s"})
     worker.kill()
     wait_until(lambda: no_trace(server, worker.name), 300, "it to be removed")
@@ -100,7 +104,9 @@ def stack(pair: list[Machine]) -> Iterator[None]:
 
 
 @pytest.mark.usefixtures("stack")
-def test_the_printed_commands_repair_the_only_servers_damaged_consul_database(server: Machine, worker: Machine) -> None:
+def test_the_printed_commands_repair_the_only_servers_damaged_consul_database(
+    server: Machine, worker: Machine
+) -> None:
     """Each command that is typed was printed."""
     swarm_id = cluster.swarm(server)["Cluster"]["ID"]
     tasks = [backups.container(machine, "web") for machine in (server, worker)]

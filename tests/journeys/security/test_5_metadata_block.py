@@ -78,7 +78,9 @@ def test_the_machine_reaches_the_metadata_service_and_no_container_does(machine:
     assert_blocked(machine)
 
 
-def test_no_container_reaches_another_providers_metadata_service(lab: Lab, machine: Machine) -> None:
+def test_no_container_reaches_another_providers_metadata_service(
+    lab: Lab, machine: Machine
+) -> None:
     """Nothing listens there, which the machine is told, and no container."""
     for address in paths.METADATA_ADDRESSES[1:]:
         lab.run("ip", "address", "add", f"{address}/32", "dev", BRIDGE)

@@ -53,7 +53,9 @@ def worker_secrets(now: float) -> str:
     return cluster_secrets.dump(made).reveal()
 
 
-def test_a_node_with_another_clusters_key_is_blocked_and_names_the_fix(lab: Lab, four: list[Machine]) -> None:
+def test_a_node_with_another_clusters_key_is_blocked_and_names_the_fix(
+    lab: Lab, four: list[Machine]
+) -> None:
     """It is new, so nothing but its key is wrong; the cluster does not notice it."""
     data = cluster.cluster_file(lab)
     stranger = lab.machine(
@@ -73,7 +75,9 @@ def test_a_node_with_another_clusters_key_is_blocked_and_names_the_fix(lab: Lab,
         stranger.destroy()
 
 
-def test_a_deleted_token_is_named_and_one_command_replaces_it(four: list[Machine], worker: Machine) -> None:
+def test_a_deleted_token_is_named_and_one_command_replaces_it(
+    four: list[Machine], worker: Machine
+) -> None:
     """Named, and asked for anew by the one command that the message gives."""
     own = worker.read(NODE_TOKEN)
     assert (

@@ -23,13 +23,13 @@ def minutes_of_snapshots(rounds: int, not_ready: range = range(0), mount_at: int
     return minutes
 
 
-def test_at_rest_one_an_hour() -> None:
+def test_at_rest_a_snapshot_is_taken_every_hour() -> None:
     assert minutes_of_snapshots(130) == [2, 62, 122]
 
 
-def test_sooner_after_a_watched_file_changed_but_not_at_once() -> None:
+def test_a_snapshot_is_taken_sooner_after_a_watched_file_changed_but_not_at_once() -> None:
     assert minutes_of_snapshots(70, mount_at=3) == [2, 7, 67]
 
 
-def test_none_until_the_node_has_been_ready_for_a_while() -> None:
+def test_no_snapshot_is_taken_until_the_node_has_been_ready_for_a_while() -> None:
     assert minutes_of_snapshots(80, not_ready=range(60, 70)) == [2, 72]

@@ -57,7 +57,7 @@ def written(machine: Machine) -> Machine:
 
 
 @pytest.mark.parametrize("path", SHOWN, ids=lambda path: path.name)
-def test_no_file_ends_who_shows_it(path: Path, written: Machine) -> None:
+def test_no_garbled_file_crashes_the_verb_that_shows_it(path: Path, written: Machine) -> None:
     show = SHOWN[path]
     text = written.files.texts[path]
     assert show(written.files)

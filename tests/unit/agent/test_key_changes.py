@@ -29,7 +29,9 @@ KEYS = KvKeys("nodeagent/demo/")
         pytest.param([KEYS.server("timeline")], None, id="node-named-like-a-key"),
     ],
 )
-def test_the_readers_of_keys(changed: list[str], readers: Readers | None) -> None:
+def test_a_changed_key_wakes_the_steps_that_read_it(
+    changed: list[str], readers: Readers | None
+) -> None:
     assert find_readers(KEYS, changed) == readers
 
 

@@ -635,7 +635,9 @@ class Watched:
         ),
     ],
 )
-def test_what_wakes_the_loop(role: str, version: str, keys: set[str]) -> None:
+def test_the_loop_watches_everything_that_should_wake_it(
+    role: str, version: str, keys: set[str]
+) -> None:
     machine = World().machine(make_spec(role=role), "10.10.0.11")
     machine.program.installed_version = version
     asked: set[str] = set()

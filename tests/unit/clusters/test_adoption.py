@@ -66,7 +66,7 @@ def test_whenever_an_agent_is_killed_the_swarm_stays_as_it_is(name: str) -> None
     assert killed_at_each_change(scenario) > 8
 
 
-def test_it_is_recorded_again_when_consul_has_lost_its_data() -> None:
+def test_an_adopted_swarm_is_recorded_again_when_consul_has_lost_its_data() -> None:
     world = by_hand()
     converge(world)
     before = owners(world)
@@ -131,7 +131,7 @@ def switch(world: World, name: str, *, is_as_found: bool) -> list[str]:
 
 
 @pytest.mark.parametrize("name", ["server12", "worker21"])
-def test_its_options_come_and_go_while_it_is_drained(name: str) -> None:
+def test_an_adopted_nodes_options_come_and_go_while_it_is_drained(name: str) -> None:
     world = by_hand()
     converge(world)
     machine = world.machines[name]

@@ -54,7 +54,7 @@ def test_a_second_apply_is_an_empty_plan() -> None:
     assert before == {name: machine.files.texts for name, machine in world.machines.items()}
 
 
-def test_the_engines_options_at_the_end() -> None:
+def test_the_engines_end_with_the_options_and_the_port_of_a_classic_swarm() -> None:
     world = ready_classic_cluster(workers=1)
     for machine in world.machines.values():
         assert json.loads(machine.engine.runs_with or "") == {
@@ -75,7 +75,7 @@ def test_the_engines_options_at_the_end() -> None:
         assert not port.is_plain
 
 
-def test_one_restart_and_the_store_by_a_reload() -> None:
+def test_an_engine_is_restarted_once_and_gets_its_store_by_a_reload() -> None:
     """A worker has its certificate only when there is a quorum, and restarts with all of it."""
     world = classic_cluster()
     store_changes: list[tuple[str, str]] = []  # the machine, and by which kind of change

@@ -165,7 +165,7 @@ def let_others_go_first(other_machines: list[Machine], branch: Branch) -> Apply:
 
 
 @pytest.mark.full
-def test_everybody_runs_between_any_two_changes_of_a_server() -> None:
+def test_one_swarm_forms_if_all_others_run_between_any_two_changes_of_a_server() -> None:
     """The others run whole cycles after a server has looked and before it acts."""
 
     def scenario(branch: Branch) -> None:

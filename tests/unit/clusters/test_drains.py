@@ -68,7 +68,7 @@ def test_nodes_that_go_together_do_not_get_each_others_tasks() -> None:
         '{"id": "1", "why": "asked", "machine": "earlier", "within_s": 1, "is_forced": true}',
     ],
 )
-def test_what_is_no_request_of_this_machine_drains_nothing(text: str) -> None:
+def test_a_key_that_is_no_request_of_this_machine_drains_nothing(text: str) -> None:
     shop = Shop()
     shop["worker21"].host.consul.transact(Op("set", KEYS.drain_request("worker21"), text))
     shop.rounds(2)
@@ -191,7 +191,7 @@ def test_a_drain_that_the_owner_asked_for_survives_a_reboot() -> None:
 
 
 @pytest.mark.parametrize("state", ["without tasks", "paused"])
-def test_a_machine_goes_down_at_once(state: str) -> None:
+def test_a_shutdown_that_needs_no_drain_requests_none(state: str) -> None:
     shop = Shop()
     if state == "paused":
         shop.create("web", "worker21", UpdateConfig=START_FIRST)

@@ -133,7 +133,7 @@ def assert_unharmed(before: Scene, world: World, caplog: pytest.LogCaptureFixtur
 
 @pytest.mark.parametrize("text", [pytest.param(text, id=name) for name, text in TEXTS.items()])
 @pytest.mark.parametrize("name", CLUSTER_NAMES)
-def test_no_text_in_its_keys_harms_others(
+def test_no_text_in_a_workers_keys_harms_others(
     name: str, text: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     before = scene(name)
@@ -146,7 +146,7 @@ def test_no_text_in_its_keys_harms_others(
 @pytest.mark.parametrize("wrong", [pytest.param(text, id=name) for name, text in FIELDS.items()])
 @pytest.mark.parametrize("name", CLUSTERS)
 @pytest.mark.full
-def test_no_wrong_field_in_its_records_harms_others(
+def test_no_wrong_field_in_a_workers_records_harms_others(
     name: str, wrong: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     before = scene(name)
@@ -233,7 +233,7 @@ def test_no_service_in_the_catalogue_harms_others(
 
 
 @pytest.mark.parametrize("word", [pytest.param(word, id=name) for name, word in WORDS.items()])
-def test_no_name_of_its_engine_harms_others(
+def test_no_name_of_a_workers_engine_harms_others(
     word: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     before = scene("native")

@@ -54,7 +54,7 @@ def test_a_demoted_server_has_not_lost_a_token() -> None:
 
 
 @pytest.mark.parametrize("servers", [1, 3])
-def test_the_way_back_that_the_servers_name(servers: int) -> None:
+def test_the_command_that_the_servers_name_brings_workers_back(servers: int) -> None:
     world = small_cluster(servers, workers=2)
     before = world.copy().swarms
     workers = lose_consuls_data(world)
@@ -78,7 +78,7 @@ def test_the_way_back_that_the_servers_name(servers: int) -> None:
     assert swarm.services == 1
 
 
-def test_who_is_only_in_the_swarm_is_not_missed_in_consul() -> None:
+def test_a_node_that_is_only_in_the_swarm_is_not_missed_in_consul() -> None:
     """Its owner may have machines in it that are no nodes of this cluster."""
     world = small_cluster(1)
     [swarm] = world.swarms.values()

@@ -258,7 +258,7 @@ def bundle_of(facts: Facts, directory: Path, *options: str) -> str:
 
 
 @pytest.mark.parametrize("failure", FAILURES.values(), ids=FAILURES)
-def test_a_failing_service(
+def test_a_failing_service_is_explained_without_its_password(
     failure: Failure, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     swarm = start_failing(failure, monkeypatch)
@@ -288,7 +288,9 @@ def test_a_bundle_has_logs_if_asked_and_says_to_read_it(
     assert "read it before you share it" in capfd.readouterr().err
 
 
-def test_what_an_earlier_release_has_written_is_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_password_that_an_earlier_release_has_written_is_replaced(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     swarm = start_failing(FAILURES["log"], monkeypatch)
     server = swarm.world.machines[SERVER]
     record = json.loads(swarm.world.kv[KEYS.service_failures].value)
@@ -302,7 +304,9 @@ def test_what_an_earlier_release_has_written_is_replaced(monkeypatch: pytest.Mon
     assert MARK not in readable_by(swarm.world.machines[OTHER_WORKER])
 
 
-def test_the_settings_of_a_published_service(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_published_service_shows_no_password_from_its_settings(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     swarm = FailingSwarm(ready_cluster(workers=2), FAILURES["log"])
     server, worker = swarm.world.machines[SERVER], swarm.world.machines[OTHER_WORKER]
     service = parse_service(swarm.service)
@@ -323,7 +327,7 @@ def test_the_settings_of_a_published_service(monkeypatch: pytest.MonkeyPatch) ->
     assert MARK not in json.dumps(server.consul.containers)
 
 
-def test_the_spec_of_a_server(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_worker_can_read_a_password_in_a_servers_spec(monkeypatch: pytest.MonkeyPatch) -> None:
     world = ready_cluster(workers=2)
     server = world.machines[SERVER]
     command = f"echo {MARK}; exit 3"
@@ -341,7 +345,7 @@ def test_the_spec_of_a_server(monkeypatch: pytest.MonkeyPatch) -> None:
     assert MARK not in readable_by(world.machines[OTHER_WORKER])
 
 
-def test_the_spec_that_a_worker_gets_by_a_push_or_in_its_user_data() -> None:
+def test_a_worker_gets_a_password_of_the_spec_only_if_it_needs_it() -> None:
     laptop = Laptop()
     laptop.write(f"backups: {{before: dump {MARK}, send: copy {MARK}}}\n")
     laptop.push()
@@ -354,7 +358,9 @@ def test_the_spec_that_a_worker_gets_by_a_push_or_in_its_user_data() -> None:
 
 
 @pytest.mark.parametrize("state", ["blocked", "failing", "waiting", "due"])
-def test_the_status_in_the_catalogue(state: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_status_in_the_catalogue_has_no_password(
+    state: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
     server = ready_cluster().machines[SERVER]
     update = Mock()
     monkeypatch.setattr(server.consul, "update_ttl_check", update)
@@ -364,7 +370,9 @@ def test_the_status_in_the_catalogue(state: Any, monkeypatch: pytest.MonkeyPatch
     assert MARK not in str(update.call_args_list)
 
 
-def test_a_drain_whose_new_task_fails(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_drain_whose_new_task_fails_shows_workers_no_password(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     shop = shop_with_web()
     shop.orchestrator.failing.add("web")
     restart = shop.orchestrator._restart
@@ -378,7 +386,7 @@ def test_a_drain_whose_new_task_fails(monkeypatch: pytest.MonkeyPatch) -> None:
     assert MARK not in readable_by(shop[OWN_WORKER])
 
 
-def test_an_update_that_fails() -> None:
+def test_an_update_that_fails_shows_workers_no_password() -> None:
     world = test_updates.updated_cluster()
     test_updates.make_due(world, test_updates.ENGINE)
     for machine in world.machines.values():
@@ -393,7 +401,7 @@ def test_an_update_that_fails() -> None:
     assert MARK not in catalogue_status.status_line(on_that_node)
 
 
-def test_the_digest_of_a_worker() -> None:
+def test_the_digest_of_a_worker_has_no_password() -> None:
     snapshot = {
         "iptables": {f"iptables -A INPUT -m comment --comment {MARK} -j DROP": Item()},
         "nft": {f'rule inet t c drop comment "a {MARK}"': Item()},

@@ -156,7 +156,7 @@ def test_an_engine_that_has_containers_outside_its_data_disk_is_left_to_its_owne
     assert worker.engine.node_id == node_id
 
 
-def test_a_disk_that_was_replaced_by_an_empty_one() -> None:
+def test_a_disk_that_was_replaced_by_an_empty_one_blocks_until_the_owner_accepts_it() -> None:
     """Its data may be on the other one yet. If not, the owner says so, and the node joins anew."""
     world = labelled_cluster()
     worker = world.machines["worker21"]

@@ -75,7 +75,7 @@ def test_a_server_leaves_and_joins_at_its_new_address(name: str, is_off: bool) -
     assert world.machines["worker21"].consul.nodes()[name] == "10.10.0.99"
 
 
-def test_servers_one_at_a_time() -> None:
+def test_servers_move_to_new_addresses_one_at_a_time() -> None:
     world = ready_cluster()
     for number, name in enumerate(["server11", "server12", "server13"]):
         move(world.machines[name], f"10.10.0.{90 + number}")

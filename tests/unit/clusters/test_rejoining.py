@@ -64,7 +64,7 @@ def round_with_an_earlier_release(world: World) -> None:
 
 
 @pytest.mark.parametrize("name", ["worker21", "server13", "server11"])
-def test_who_was_made_to_leave_joins_with_its_labels_and_stays_drained(name: str) -> None:
+def test_a_node_that_was_made_to_leave_joins_with_its_labels_and_stays_drained(name: str) -> None:
     world, swarm = ready_world_and_swarm()
     label_and_drain(world, name)
     world.machines[name].engine.swarm_leave()
@@ -74,7 +74,7 @@ def test_who_was_made_to_leave_joins_with_its_labels_and_stays_drained(name: str
     assert labels_and_is_drained(swarm, name) == (DB, True)
 
 
-def test_what_is_taken_away_later_stays_away() -> None:
+def test_a_label_that_is_removed_later_stays_removed() -> None:
     world, swarm = ready_world_and_swarm()
     label_and_drain(world, "worker21")
     world.machines["worker21"].engine.swarm_leave()
@@ -86,7 +86,7 @@ def test_what_is_taken_away_later_stays_away() -> None:
 
 
 @pytest.mark.parametrize("name", ["worker21", "server13"])
-def test_the_old_entry_was_removed_at_once(name: str) -> None:
+def test_labels_return_although_the_old_entry_was_removed_at_once(name: str) -> None:
     world, swarm = ready_world_and_swarm()
     label_and_drain(world, name)
     converge_and_restore_labels(world)
@@ -97,7 +97,7 @@ def test_the_old_entry_was_removed_at_once(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", ["worker21", "server13"])
-def test_an_earlier_release_removes_the_old_entry(name: str) -> None:
+def test_labels_return_although_an_earlier_release_removes_the_old_entry(name: str) -> None:
     world, swarm = ready_world_and_swarm()
     label_and_drain(world, name)
     round_with_an_earlier_release(world)
@@ -140,7 +140,7 @@ def removed_by_hand(worker: Machine) -> None:
 
 
 @pytest.mark.parametrize("remove", [with_an_older_data_root, removed_by_hand])
-def test_who_was_removed_from_the_swarm_joins_again(remove: object) -> None:
+def test_a_node_that_was_removed_from_the_swarm_joins_again(remove: object) -> None:
     assert callable(remove)
     world, _ = ready_world_and_swarm()
     worker = world.machines["worker21"]
@@ -155,7 +155,9 @@ def test_who_was_removed_from_the_swarm_joins_again(remove: object) -> None:
 
 
 @pytest.mark.parametrize("remove", [with_an_older_data_root, removed_by_hand])
-def test_an_earlier_release_together_with_one_that_reports_removals(remove: object) -> None:
+def test_a_node_rejoins_among_an_earlier_release_and_one_that_reports_removals(
+    remove: object,
+) -> None:
     assert callable(remove)
     world, _ = ready_world_and_swarm()
     remove(world.machines["worker21"])
@@ -164,7 +166,7 @@ def test_an_earlier_release_together_with_one_that_reports_removals(remove: obje
     assert_one_swarm(world)
 
 
-def test_without_anybody_who_reports_removals_it_waits_and_says_what_to_do() -> None:
+def test_without_anybody_who_reports_removals_a_node_waits_and_says_what_to_do() -> None:
     world, swarm = ready_world_and_swarm()
     worker = world.machines["worker21"]
     with_an_older_data_root(worker)

@@ -152,7 +152,7 @@ def short_round(loop: Loop) -> Cycle:
     return result
 
 
-def test_who_waits_asks_only_for_what_is_missing(start_agent: StartAgent) -> None:
+def test_a_node_that_waits_asks_only_for_what_is_missing(start_agent: StartAgent) -> None:
     server = cluster().machines["server11"]
     short_round(start_agent(server))  # makes all that can be made without the other servers
     server.host, calls = counting_host(server.host)

@@ -122,7 +122,7 @@ def test_every_option_has_help() -> None:
             assert action.help or has_own, f"{verb} {action.option_strings or action.dest}"
 
 
-def test_version(capfd: Out, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_version_prints_the_version(capfd: Out, monkeypatch: pytest.MonkeyPatch) -> None:
     assert shown(capfd, "--version") == f"nodeagent {__version__}\n"
     monkeypatch.setattr(main_parser, "__build__", "1a2b3c4d")
     assert main(["version"]) == Exit.OK
@@ -147,7 +147,7 @@ def test_version(capfd: Out, monkeypatch: pytest.MonkeyPatch) -> None:
         pytest.param(["status", "--timeout", "inf"], id="time-out-without-end"),
     ],
 )
-def test_wrong_usage_is_2(argv: list[str], capfd: Out) -> None:
+def test_wrong_usage_exits_with_2(argv: list[str], capfd: Out) -> None:
     with pytest.raises(SystemExit) as ended:
         main(argv)
     assert ended.value.code == Exit.USAGE
@@ -168,7 +168,7 @@ def test_a_wrong_time_out_is_named(capfd: Out) -> None:
 @pytest.mark.parametrize(
     "verb", ["run", "apply", "plan", "install", "before-engine", "before-daemons"]
 )
-def test_without_root_is_77(
+def test_a_verb_that_needs_root_exits_with_77_without_it(
     verb: str, machine: Machine, spec: Path, capfd: Out, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def interrupt() -> None:
@@ -265,7 +265,9 @@ def test_before_an_engine_starts_what_cannot_be_read_is_reported(
     ],
 )
 @pytest.mark.usefixtures("machine")
-def test_a_wrong_spec_is_78_and_names_its_line(argv: list[str], spec: Path, capfd: Out) -> None:
+def test_a_wrong_spec_exits_with_78_and_names_its_line(
+    argv: list[str], spec: Path, capfd: Out
+) -> None:
     spec.write_text(SPEC.replace("servers: 1", "servers: many"))
     assert main([*argv, str(spec)]) == Exit.BAD_SPEC
     printed = capfd.readouterr()
@@ -287,7 +289,7 @@ def test_a_second_concurrent_run_is_refused(machine: Machine, spec: Path, capfd:
     assert "could not run alongside another nodeagent" in capfd.readouterr().err
 
 
-def test_apply_until_ready_is_0(machine: Machine, spec: Path, capfd: Out) -> None:
+def test_apply_until_ready_exits_with_0(machine: Machine, spec: Path, capfd: Out) -> None:
     assert main(["apply", "--spec", str(spec)]) == Exit.OK
     printed = capfd.readouterr().out
     assert "ok  consul    Consul 1.21.0 at 10.10.0.11" in printed
@@ -305,14 +307,14 @@ def test_apply_again_makes_no_change(spec: Path, capfd: Out) -> None:
     assert capfd.readouterr().out.splitlines()[-1].endswith("(0 changes made)")
 
 
-def test_apply_that_is_blocked_is_3(machine: Machine, spec: Path, capfd: Out) -> None:
+def test_apply_that_is_blocked_exits_with_3(machine: Machine, spec: Path, capfd: Out) -> None:
     machine.files.texts[paths.DAEMON_JSON] = "{"
     assert main(["apply", "--spec", str(spec)]) == Exit.BLOCKED
     assert "blocked at engine: /etc/docker/daemon.json cannot be read" in capfd.readouterr().out
 
 
 @pytest.mark.usefixtures("machine")
-def test_apply_that_waits_too_long_is_6(spec: Path, capfd: Out) -> None:
+def test_apply_that_waits_too_long_exits_with_6(spec: Path, capfd: Out) -> None:
     spec.write_text(
         SPEC.replace("servers: 1", "servers: 3").replace("[]", "[10.10.0.12, 10.10.0.13]")
     )
@@ -321,7 +323,7 @@ def test_apply_that_waits_too_long_is_6(spec: Path, capfd: Out) -> None:
 
 
 @pytest.mark.parametrize("words", ["plan", "apply --plan"])
-def test_plan_is_0_and_changes_nothing(
+def test_plan_exits_with_0_and_changes_nothing(
     words: str, machine: Machine, spec: Path, capfd: Out
 ) -> None:
     before = dict(machine.files.texts)
@@ -331,32 +333,36 @@ def test_plan_is_0_and_changes_nothing(
 
 
 @pytest.mark.usefixtures("machine")
-def test_plan_as_json(spec: Path, capfd: Out) -> None:
+def test_plan_can_print_json(spec: Path, capfd: Out) -> None:
     assert main(["plan", "--json", "--spec", str(spec)]) == Exit.OK
     plan = json.loads(capfd.readouterr().out)
     assert_fits(plan, "plan.schema.json")
     assert list(plan["steps"]) == [step.name for step in STEPS]
 
 
-def test_plan_that_is_blocked_is_3(machine: Machine, spec: Path) -> None:
+def test_plan_that_is_blocked_exits_with_3(machine: Machine, spec: Path) -> None:
     main(["apply", "--spec", str(spec)])
     machine.files.texts[paths.DAEMON_JSON] = "{"
     assert main(["plan", "--spec", str(spec)]) == Exit.BLOCKED
 
 
-def test_plan_of_a_change_of_role(machine: Machine, spec: Path, capfd: Out) -> None:
+def test_plan_shows_a_change_of_role(machine: Machine, spec: Path, capfd: Out) -> None:
     machine.files.write(paths.IDENTITY, '{"role": "worker"}', 0o600)
     assert main(["plan", "--spec", str(spec)]) == Exit.OK
     assert capfd.readouterr().out.split() == ["role", "write", str(paths.IDENTITY)]
 
 
-def test_leave_of_a_node_in_no_cluster(machine: Machine, spec: Path, capfd: Out) -> None:
+def test_leave_says_when_the_node_is_in_no_cluster(
+    machine: Machine, spec: Path, capfd: Out
+) -> None:
     assert main(["leave", "--spec", str(spec)]) == Exit.OK
     assert "this node is in no cluster" in capfd.readouterr().out
     assert machine.systemd.units[paths.AGENT_UNIT].is_active
 
 
-def test_leave_says_what_it_waits_for_and_is_6(machine: Machine, spec: Path, capfd: Out) -> None:
+def test_leave_says_what_it_waits_for_and_exits_with_6(
+    machine: Machine, spec: Path, capfd: Out
+) -> None:
     machine.files.write(paths.IDENTITY, '{"role": "server"}', 0o600)
     machine.systemd.units[paths.SYSTEM_ENGINE_UNIT] = Unit("loaded", "activating", "", "enabled")
     assert main(["leave", "--spec", str(spec), "--timeout", "2"]) == Exit.WAITING
@@ -379,7 +385,7 @@ def test_reset_refuses_with_a_message(machine: Machine, capfd: Out) -> None:
     assert not machine.files.exists(paths.STATE)
 
 
-def test_plan_that_could_not_observe_is_6(
+def test_plan_that_could_not_observe_exits_with_6(
     machine: Machine, spec: Path, capfd: Out, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def refuse(path: Path) -> str:
@@ -396,7 +402,7 @@ def test_plan_that_could_not_observe_is_6(
      ("blocked", Exit.BLOCKED)],
 )  # fmt: skip
 @pytest.mark.usefixtures("run_directory")
-def test_status_of_a_running_agent(scenario: str, code: Exit, capfd: Out) -> None:
+def test_status_shows_a_running_agent(scenario: str, code: Exit, capfd: Out) -> None:
     write_status(SCENARIOS[scenario])
     with alive():
         assert main(["status"]) == code
@@ -428,7 +434,7 @@ def test_a_fix_in_a_plan_is_one_line_in_a_pipe(spec: Path, capfd: Out) -> None:
 
 
 @pytest.mark.usefixtures("run_directory")
-def test_status_of_an_agent_that_has_ended_is_never_0(capfd: Out) -> None:
+def test_status_of_an_agent_that_has_ended_never_exits_with_0(capfd: Out) -> None:
     write_status(READY)
     with alive():
         assert main(["status"]) == Exit.OK
@@ -437,7 +443,7 @@ def test_status_of_an_agent_that_has_ended_is_never_0(capfd: Out) -> None:
 
 
 @pytest.mark.usefixtures("run_directory")
-def test_status_before_the_first_run(capfd: Out) -> None:
+def test_status_says_that_the_agent_has_not_run_yet(capfd: Out) -> None:
     assert main(["status"]) == Exit.WAITING
     assert capfd.readouterr().out.startswith("nodeagent has not run since this machine booted")
     assert main(["status", "--json"]) == Exit.WAITING
@@ -493,7 +499,7 @@ def test_status_watch_as_json_is_a_line_for_each_change(
     assert [line and line["state"] for line in lines] == [None, "waiting", "ready"]
 
 
-def test_validate(spec: Path, capfd: Out) -> None:
+def test_validate_accepts_a_valid_spec(spec: Path, capfd: Out) -> None:
     assert main(["validate", str(spec)]) == Exit.OK
     assert capfd.readouterr().out == f"{spec}: valid\n"
     assert main(["validate", "--json", str(spec)]) == Exit.OK
@@ -506,7 +512,7 @@ def test_schema_is_json(capfd: Out) -> None:
 
 
 @pytest.mark.parametrize("role", ["server", "worker"])
-def test_user_data(role: str, spec: Path, capfd: Out) -> None:
+def test_user_data_is_written_for_each_role(role: str, spec: Path, capfd: Out) -> None:
     spec.write_text(SPEC.replace("role: server\n", "").replace("[]", "[10.10.0.11]"))
     assert main(["user-data", "--role", role, str(spec)]) == Exit.OK
     assert f"role: {role}" in capfd.readouterr().out
@@ -582,7 +588,9 @@ def test_two_clusters_have_different_keys(keys: Path) -> None:
 
 
 @pytest.mark.parametrize("role", ["server", "worker"])
-def test_user_data_of_a_secured_cluster(role: str, spec: Path, keys: Path, capfd: Out) -> None:
+def test_user_data_of_a_secured_cluster_has_its_secrets(
+    role: str, spec: Path, keys: Path, capfd: Out
+) -> None:
     spec.write_text(SECURED)
     assert main(["user-data", "--role", role, "--secrets", str(keys), str(spec)]) == Exit.OK
     printed = capfd.readouterr()
@@ -712,7 +720,7 @@ BROKEN = {"outcome": "fail", "check": "host.disk.space", "sentence": "/ is full"
         pytest.param(HostError("run", "diagnose", "no answer in 30 s"), "", id="hung"),
     ],
 )
-def test_what_the_agent_makes_of_a_diagnosis(
+def test_the_agent_gets_the_cause_from_a_diagnosis(
     answer: str | HostError, cause: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def run(*_words: str, timeout_s: float) -> str:

@@ -77,7 +77,7 @@ def test_a_daemon_json_is_taken_as_it_is(
     assert caplog.messages == []
 
 
-def test_all_that_is_wrong_in_it_is_said_at_once_with_the_line_of_its_key() -> None:
+def test_all_mistakes_in_a_daemon_json_are_reported_at_once_with_their_lines() -> None:
     options = {
         "hosts": "tcp://0.0.0.0:2375",
         "bip": "172.17.0.1",
@@ -113,7 +113,7 @@ def test_all_that_is_wrong_in_it_is_said_at_once_with_the_line_of_its_key() -> N
         (" [debug]", "allowed: a mapping of daemon.json's keys"),
     ],
 )
-def test_a_mistake_in_it_has_its_cause(pasted: str, cause: str) -> None:
+def test_a_mistake_in_a_daemon_json_has_its_cause(pasted: str, cause: str) -> None:
     [problem] = problems(OPTIONS + pasted)
     assert cause in problem
 

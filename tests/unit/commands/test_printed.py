@@ -41,7 +41,9 @@ def assert_harmless(text: str) -> None:
 
 
 @pytest.mark.parametrize("options", [["--all"], ["--all", "--json"]], ids=["text", "json"])
-def test_an_untrusted_bundle(options: list[str], tmp_path: Path, capfd: Out) -> None:
+def test_an_untrusted_bundle_cannot_control_the_terminal(
+    options: list[str], tmp_path: Path, capfd: Out
+) -> None:
     file = tmp_path / "bundle.json"
     facts = Facts(spoiled(json.loads(json.dumps(healthy().sources))), {"units": BAD})
     file.write_text(bundle.pack(facts, {}))
@@ -57,7 +59,7 @@ def test_an_untrusted_bundle(options: list[str], tmp_path: Path, capfd: Out) -> 
     [["status", "--cluster"], ["status", "--cluster", "--json"], ["services"]],
     ids=" ".join,
 )
-def test_what_a_worker_writes_into_consul(
+def test_what_a_worker_writes_into_consul_cannot_control_the_terminal(
     argv: list[str], monkeypatch: pytest.MonkeyPatch, capfd: Out
 ) -> None:
     def get(_probes: LocalProbes, url: str, **_: object) -> HttpResponse:
@@ -81,7 +83,9 @@ def test_what_a_worker_writes_into_consul(
     assert_harmless(printed)
 
 
-def test_the_text_of_an_error(monkeypatch: pytest.MonkeyPatch, capfd: Out) -> None:
+def test_the_text_of_an_error_is_printed_as_one_plain_line(
+    monkeypatch: pytest.MonkeyPatch, capfd: Out
+) -> None:
     def fail() -> None:
         raise HostError(f"look{BAD}", f"there{BAD}", f"why{BAD}", f"do that{BAD}")
 

@@ -65,6 +65,6 @@ def outcome(decorator: Any, expression: str) -> object:
         "(Node.seen, [each.name for each in fields(Server)])",
     ],
 )
-def test_it_does_what_the_standard_decorator_does(expression: str) -> None:
+def test_frozen_dataclass_does_what_the_standard_decorator_does(expression: str) -> None:
     expected = outcome(partial(dataclass, frozen=True), expression)
     assert outcome(frozen_dataclass, expression) == expected

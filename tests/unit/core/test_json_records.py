@@ -43,7 +43,7 @@ def test_what_another_release_has_left_out_or_added_does_no_harm() -> None:
 
 
 @pytest.mark.parametrize("text", [None, "", "{", "[]", "7", "{}", '{"name": null}', "[" * 9999])
-def test_what_is_no_record(text: str | None) -> None:
+def test_a_text_that_is_no_record_is_parsed_as_none(text: str | None) -> None:
     assert json_records.parse(Whole, text) is None
 
 

@@ -36,7 +36,7 @@ def test_what_programs_write_is_read() -> None:
         assert json.dumps(json_text.parse(text)) == json.dumps(json.loads(text))
 
 
-def test_a_level_more_is_refused() -> None:
+def test_json_nested_one_level_too_deep_is_refused() -> None:
     levels = json_text.MAX_LEVELS + 1
     with pytest.raises(ValueError, match="more than 50 levels"):
         json_text.parse("[" * levels + "]" * levels)

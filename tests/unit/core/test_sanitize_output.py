@@ -39,11 +39,11 @@ def test_text_stays_as_it_is(text: str) -> None:
         pytest.param("a\u2028b\u2029c\x85d\x0be", "abcde", id="lines"),
     ],
 )
-def test_what_a_terminal_would_obey_goes(text: str, rest: str) -> None:
+def test_control_sequences_are_removed(text: str, rest: str) -> None:
     assert sanitize(text) == rest
 
 
-def test_nothing_is_forgotten() -> None:
+def test_no_control_character_is_missed() -> None:
     """By Unicode's own tables."""
     for character in map(chr, range(sys.maxunicode + 1)):
         is_control = unicodedata.category(character) in ("Cc", "Zl", "Zp")

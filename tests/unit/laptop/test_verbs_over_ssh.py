@@ -250,7 +250,9 @@ def test_one_nodes_steps_say_where_to_run_the_fix(machines: Machines, capfd: Out
         ("--node worker1 --revert /etc/hosts", "worker1", "changes --take-back=/etc/hosts"),
     ],
 )
-def test_changes(typed: str, machine: str, sent: str, machines: Machines, capfd: Out) -> None:
+def test_changes_shows_what_has_changed_on_a_node(
+    typed: str, machine: str, sent: str, machines: Machines, capfd: Out
+) -> None:
     digest = BaselineDigest("worker2", 1.7e9, {}, ()).dump()
     Path("digest").write_text(digest)
     machines.answers[sent] = CHANGES

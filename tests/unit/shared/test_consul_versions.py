@@ -126,7 +126,7 @@ def test_a_server_that_runs_its_image_is_not_blocked_by_a_tag_of_the_owners_own(
     assert not consul.diff(requesting("hashicorp/consul:7.0"), state).blocked
 
 
-def test_the_same_goes_for_a_program_under_systemd() -> None:
+def test_the_same_version_rules_hold_for_a_consul_under_systemd() -> None:
     archive = "https://releases.example.com/consul_1.20.0_linux_amd64.zip"
     spec = make_spec(consul=f"{{runtime: binary, archive: '{archive}', sha256: {'cd' * 32}}}")
     old = ConsulSelf(NAME, "dc1", server=True, address=ADDRESS, version="1.8.7")
@@ -144,7 +144,9 @@ def test_the_same_goes_for_a_program_under_systemd() -> None:
         ("consul:latest", None),
     ],
 )
-def test_the_version_by_the_images_tag(image: str, version: tuple[int, int] | None) -> None:
+def test_consuls_version_is_read_from_the_images_tag(
+    image: str, version: tuple[int, int] | None
+) -> None:
     assert consul_versions.requested_version(requesting(image).consul) == version
 
 

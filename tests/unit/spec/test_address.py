@@ -51,7 +51,9 @@ TUNNEL = Interface("wg0", "10.8.0.1/24")
         ),
     ],
 )
-def test_found(spec_address: str, interfaces: tuple[Interface, ...], address: str) -> None:
+def test_the_cluster_address_is_found_among_the_interfaces(
+    spec_address: str, interfaces: tuple[Interface, ...], address: str
+) -> None:
     assert cluster_address(spec_address, interfaces) == address
 
 
@@ -104,7 +106,9 @@ ANYCAST = "10.10.0.11 (eth1), 10.10.0.12 (eth1)"
         ),
     ],
 )
-def test_refused(spec_address: str, interfaces: tuple[Interface, ...], message: str) -> None:
+def test_an_address_that_fits_no_single_interface_is_refused(
+    spec_address: str, interfaces: tuple[Interface, ...], message: str
+) -> None:
     with pytest.raises(NoAddress) as refused:
         cluster_address(spec_address, interfaces)
     assert refused.value.cause == message

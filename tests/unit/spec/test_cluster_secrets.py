@@ -104,7 +104,9 @@ def test_a_new_cluster_has_one_key_for_everything() -> None:
         pytest.param("switched", ["new", "old"], "new", "new", id="the-old-one-is-still-accepted"),
     ],
 )
-def test_keys_in_each_phase(phase: str, gossip: list[str], token: str, newest: str) -> None:
+def test_each_phase_of_a_rotation_has_its_keys(
+    phase: str, gossip: list[str], token: str, newest: str
+) -> None:
     seeds = {"old": SERVER.cluster_key, "new": NEW}
     gossip_keys = cluster_secrets.derive_keys(rotating("gossip", phase), PKI).gossip
     assert list(gossip_keys) == [
@@ -565,7 +567,7 @@ def test_a_request_is_read_back(answer: str) -> None:
         pytest.param(lambda data: data.update(sealed=["x"]), id="a-list"),
     ],
 )
-def test_what_is_no_request_is_ignored(damage: Callable[[Data], object]) -> None:
+def test_a_text_that_is_no_request_is_ignored(damage: Callable[[Data], object]) -> None:
     data = json.loads(REQUEST.dump())
     damage(data)
     assert TokenRequest.parse(json.dumps(data)) is None
@@ -600,6 +602,6 @@ def test_secrets_show_themselves_nowhere() -> None:
         assert "PRIVATE KEY" not in shown
 
 
-def test_the_types_are_distinguished() -> None:
+def test_servers_and_workers_secrets_are_distinguished() -> None:
     assert isinstance(SERVER, ServerSecrets)
     assert isinstance(WORKER, WorkerSecrets)

@@ -25,7 +25,7 @@ from nodeagent.spec import daemon_json_rules
         ({"default-address-pools": [{"base": "10.0.0.0/16", "size": 24}]}, ""),
     ],
 )
-def test_networks_that_are_none_are_named(options: dict[str, Any], expected: str) -> None:
+def test_invalid_networks_are_named(options: dict[str, Any], expected: str) -> None:
     reason, _ = daemon_json_rules.problem_and_fix(
         options, "26.1.5", has_consul=False, is_classic=False
     )

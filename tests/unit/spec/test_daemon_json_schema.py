@@ -99,7 +99,7 @@ def test_a_mistake_is_named_where_there_is_no_engine_to_ask(
     assert expected in str(error.value)
 
 
-def test_the_tables_agree() -> None:
+def test_the_tables_of_daemon_json_options_agree() -> None:
     known = {*TYPE_BY_KEY, *KEYS_OF_SEVERAL_TYPES}
     assert {*ADDED_IN, *REMOVED_IN, *KEY_BY_FLAG.values()} <= known
     assert not {*KEY_BY_FLAG} & known

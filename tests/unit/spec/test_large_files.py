@@ -84,7 +84,7 @@ def seconds(read: Read, text: str) -> float:
 
 @pytest.mark.parametrize("name", FILES)
 @pytest.mark.full
-def test_the_time_grows_with_the_size_alone(name: str) -> None:
+def test_the_time_to_read_a_spec_grows_with_its_size_alone(name: str) -> None:
     read, size, text_of = FILES[name]
     small, large = text_of(size), text_of(LARGER * size)
     assert len(read(large)) <= MAX_LENGTH

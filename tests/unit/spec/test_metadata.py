@@ -21,14 +21,16 @@ DROPLET = Droplet("nyc3", "10.10.0.11")
 OPEN = SPEC.replace("10.10.0.0/16", "metadata:private") + "datacenter: metadata:region\n"
 
 
-def test_a_spec_that_does_not_name_it_never_has_it_asked(machine: Machine, spec: Path) -> None:
+def test_metadata_is_not_asked_unless_the_spec_names_it(machine: Machine, spec: Path) -> None:
     assert main(["apply", "--spec", str(spec)]) == Exit.OK
     assert main(["plan", "--spec", str(spec)]) == Exit.OK
     assert machine.metadata.asked == 0
     assert not machine.files.exists(paths.METADATA)
 
 
-def test_a_node_at_its_private_address_in_its_region(machine: Machine, spec: Path) -> None:
+def test_a_node_gets_its_private_address_and_region_from_metadata(
+    machine: Machine, spec: Path
+) -> None:
     spec.write_text(OPEN)
     machine.metadata.answer = DROPLET
     machine.spec = replace(machine.spec, datacenter="nyc3")  # as Consul is to say of itself
@@ -40,7 +42,9 @@ def test_a_node_at_its_private_address_in_its_region(machine: Machine, spec: Pat
     assert machine.metadata.asked == 1
 
 
-def test_in_the_next_boot_it_is_asked_again_before_any_daemon(machine: Machine, spec: Path) -> None:
+def test_in_the_next_boot_metadata_is_asked_again_before_any_daemon(
+    machine: Machine, spec: Path
+) -> None:
     spec.write_text(OPEN)
     machine.metadata.answer = DROPLET
     main(["apply", "--spec", str(spec)])
@@ -83,7 +87,7 @@ def test_an_address_that_no_interface_has_is_none(machine: Machine, spec: Path, 
 
 
 @pytest.mark.parametrize("text", ["", "{", "[]", '{"region": 1}'])
-def test_what_was_kept_and_cannot_be_read_is_asked_for_again(text: str) -> None:
+def test_cached_metadata_that_cannot_be_read_is_asked_for_again(text: str) -> None:
     spec = make_spec(address="metadata:private")
     host = World().machine(spec, "10.10.0.11")
     host.files.write(paths.METADATA, text, 0o644)
@@ -109,7 +113,7 @@ def test_a_workers_certificate_names_a_host_all_the_same() -> None:
 
 
 @pytest.mark.parametrize("line", ["address: metadata:public", "datacenter: metadata:private"])
-def test_nothing_else_is_taken_from_there(line: str) -> None:
+def test_nothing_else_is_taken_from_metadata(line: str) -> None:
     key, _, value = line.partition(": ")
     with pytest.raises(SpecError, match="metadata:"):
         make_spec(**{key: value})

@@ -479,7 +479,7 @@ def test_an_encoding_that_the_file_declares_is_no_mistake(encoding: str, tmp_pat
     assert spec.load(path, Spec).cluster == "demo"
 
 
-def test_what_is_left_out_has_its_default() -> None:
+def test_a_key_that_is_left_out_has_its_default() -> None:
     node = spec.parse(GOOD, "node.yaml", Spec)
     assert (node.join, node.domain, node.consul) == (
         ("10.10.0.11", "10.10.0.12"),
@@ -507,7 +507,9 @@ def test_what_is_left_out_has_its_default() -> None:
         ),
     ],
 )
-def test_which_consul_a_file_means_that_names_none(consul: str, as_: type, image: str) -> None:
+def test_a_file_that_names_no_consul_image_gets_the_default_of_its_kind(
+    consul: str, as_: type, image: str
+) -> None:
     """Another one in `node.yaml` would restart every Consul when the agent is upgraded."""
     text = GOOD if as_ is Spec else GOOD.replace("role: server\n", "")
     assert spec.parse(text + consul, "", as_).consul.image == image
@@ -541,7 +543,7 @@ def test_a_section_with_everything_commented_out_is_its_default() -> None:
         ),
     ],
 )
-def test_what_is_written_is_read_back(node: Spec) -> None:
+def test_a_spec_is_read_back_as_it_was_written(node: Spec) -> None:
     text = yaml.safe_dump(spec.dump(node))
     assert spec.parse(text, "node.yaml", Spec) == node
 
@@ -678,7 +680,7 @@ def test_schema_and_parser_refuse_the_same() -> None:
     assert [text for text in WRONG if parser_takes(text) or schema_takes(text)] == []
 
 
-def test_where_the_schema_is_milder_is_known() -> None:
+def test_the_schema_is_milder_than_the_parser_only_in_known_cases() -> None:
     verdicts = {(parser_takes(text), schema_takes(text)) for text in ONLY_OURS}
     assert verdicts == {(False, True)}
 
@@ -692,6 +694,6 @@ def test_the_committed_schema_is_current() -> None:
     ("text", "after_s"),
     [("90s", 90), ("15m", 900), ("24h", 86400), ("2d", 172800), ("never", None)],
 )
-def test_a_grace_period_is_so_long_or_never_ends(text: str, after_s: int | None) -> None:
+def test_a_grace_period_is_parsed_as_seconds_or_as_never(text: str, after_s: int | None) -> None:
     node = spec.parse(GOOD + f"reaper: {{after: {text}}}\n", "node.yaml", Spec)
     assert node.reaper.after_s == after_s

@@ -94,7 +94,7 @@ def recorded(state: BootState, text: str | None) -> BootState:
         ),
     ],
 )  # fmt: skip
-def test_plan(state: BootState, plan: list[str]) -> None:
+def test_each_state_of_a_cloned_disk_has_its_plan(state: BootState, plan: list[str]) -> None:
     assert plan_lines(cloned_disk.diff(make_spec("worker"), state)) == plan
 
 

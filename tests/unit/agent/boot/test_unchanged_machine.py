@@ -38,7 +38,9 @@ def boot(machine: Machine, record: str) -> bool:
         pytest.param("", False, id="an empty file"),
     ],
 )
-def test_which_boots_are_ordinary(machine: Machine, record: str, is_unchanged: bool) -> None:
+def test_a_boot_is_ordinary_only_if_the_machine_is_as_recorded(
+    machine: Machine, record: str, is_unchanged: bool
+) -> None:
     assert boot(machine, record) == is_unchanged
 
 

@@ -73,7 +73,7 @@ def file_of(machine: Machine) -> Any:
         pytest.param({**STORE, **CLASSIC}, STORE, CLASSIC, id="what-else-is-ours-harms-nothing"),
     ],
 )  # fmt: skip
-def test_what_the_engine_cannot_have_is_taken_out_if_it_is_ours(
+def test_our_options_that_the_engine_cannot_have_are_removed(
     file: object, ours: dict[str, str], left: object, version: str, has_consul: bool
 ) -> None:
     machine = machine_with(file, ours, version)
@@ -92,7 +92,7 @@ def test_a_file_of_the_owners_alone_stays_as_it_is_to_the_byte() -> None:
     assert machine.files.texts[paths.DAEMON_JSON] == text
 
 
-def test_what_was_taken_out_is_logged(caplog: pytest.LogCaptureFixture) -> None:
+def test_removed_options_are_logged(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.WARNING, "nodeagent")
     prepare(
         machine_with({**STORE, "registry-mirrors": ["https://me:secret@r"]}, version="26.1.5").host
@@ -132,7 +132,7 @@ def test_an_engine_without_our_store_is_not_held(file: object | None, version: s
         pytest.param(json.dumps(STORE), '{"options": [1]}', id="record-with-a-list"),
     ],
 )
-def test_what_cannot_be_read_is_an_error_and_stays_as_it_is(file: str, record: str) -> None:
+def test_an_unreadable_file_is_an_error_and_stays_as_it_is(file: str, record: str) -> None:
     """The unit goes on all the same: what the Engine says of it is worth more."""
     machine = machine_with(file)
     machine.files.texts[paths.ENGINE_RECORD] = record
@@ -157,7 +157,7 @@ def alone() -> Machine:
     return machine
 
 
-def test_with_a_quorum_it_is_not_held() -> None:
+def test_with_a_quorum_the_engine_is_not_held() -> None:
     machine = alone()
     before, began_s = dict(machine.files.texts), machine.clock.t
     prepare(machine.host)
@@ -165,7 +165,7 @@ def test_with_a_quorum_it_is_not_held() -> None:
 
 
 @pytest.mark.parametrize("after", [1, 3, 50])
-def test_it_is_held_until_there_is_a_quorum_and_no_longer(after: int) -> None:
+def test_the_engine_is_held_until_there_is_a_quorum_and_no_longer(after: int) -> None:
     machine = alone()
     down(machine)
     waits: list[float] = []
@@ -186,7 +186,7 @@ def test_it_is_held_until_there_is_a_quorum_and_no_longer(after: int) -> None:
     )
 
 
-def test_it_is_let_go_at_last_and_that_is_marked() -> None:
+def test_the_engine_is_started_at_last_without_its_store_and_that_is_marked() -> None:
     machine = alone()
     down(machine)
     began_s, file = machine.clock.t, machine.files.texts[paths.DAEMON_JSON]
@@ -208,7 +208,7 @@ def test_a_start_that_has_its_store_needs_no_other() -> None:
     assert not machine.files.exists(paths.CLUSTER_STORE_MISSED)
 
 
-def test_it_never_takes_the_agents_lock() -> None:
+def test_waiting_for_the_store_never_takes_the_agents_lock() -> None:
     """The agent holds it while it waits for this very start."""
     machine = alone()
     with machine.files.try_lock(paths.LOCK):

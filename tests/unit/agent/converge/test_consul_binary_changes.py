@@ -20,7 +20,9 @@ SECOND = ExtractConsulBinary(paths.IMAGES / "bb", "consul:1")
         pytest.param(SECOND, "unpacked now", id="another archive is"),
     ],
 )
-def test_after_a_timeout(machine: Machine, retry: ExtractConsulBinary, installed: str) -> None:
+def test_the_installed_consul_binary_stays_after_a_timeout(
+    machine: Machine, retry: ExtractConsulBinary, installed: str
+) -> None:
     machine.files.texts[FIRST.archive] = "unpacked before"
     machine.is_slow = True
     with pytest.raises(HostError):

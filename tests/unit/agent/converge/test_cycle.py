@@ -78,7 +78,7 @@ def test_each_step_is_brought_as_far_as_it_goes_in_one_cycle() -> None:
         pytest.param(block("no disk", fix="buy one"), id="blocked"),
     ],
 )
-def test_what_requires_a_step_that_is_not_done_is_held_and_not_even_observed(plan: Plan) -> None:
+def test_a_step_that_requires_an_unfinished_one_is_held_and_not_observed(plan: Plan) -> None:
     applied_names: list[str] = []
     steps = (
         fixed("first", plan),
@@ -208,7 +208,7 @@ def result(name: str, state: State, message: str = "so", fix: str = "") -> StepR
         pytest.param([result("a", "done")], "ready", id="ready-without-those-steps"),
     ],
 )
-def test_the_message(results: list[StepResult], message: str) -> None:
+def test_a_cycles_message_follows_from_its_results(results: list[StepResult], message: str) -> None:
     assert Cycle(tuple(results)).message == message
 
 
@@ -224,7 +224,7 @@ def test_progress_reports_every_change_before_it_is_made() -> None:
     assert heard == [("changing", "append first", 0), ("done", "first is right", 1)]
 
 
-def test_one_log_line_for_each_change(caplog: pytest.LogCaptureFixture) -> None:
+def test_each_change_gets_one_log_line(caplog: pytest.LogCaptureFixture) -> None:
     applied_names: list[str] = []
     with caplog.at_level(logging.INFO, "nodeagent.agent.converge.cycle"):
         run_cycle(SPEC, host(), (until_applied("first", applied_names),), lambda _: None)
@@ -301,7 +301,7 @@ def test_a_step_that_is_not_vital_may_fail_and_is_run_soon_again() -> None:
     assert not calm.is_pending
 
 
-def test_what_is_pending_with_others_makes_nobody_unready() -> None:
+def test_a_step_that_is_pending_on_other_nodes_makes_no_node_unready() -> None:
     step = fixed("helper", done("they are still busy", is_pending=True))
     cycle = run_cycle(SPEC, host(), (step,), lambda _: None)
     assert (cycle.is_ready, cycle.is_pending) == (True, True)

@@ -70,7 +70,7 @@ def test_a_paused_node_that_is_right_says_so_and_is_left_alone(tmp_path: Path) -
     }
 
 
-def test_what_is_due_is_reported_and_not_done(tmp_path: Path) -> None:
+def test_a_due_change_is_reported_and_not_made_while_paused(tmp_path: Path) -> None:
     machine = ready()
     pause.begin(machine.host, "alice", "")
     machine.files.texts[paths.DAEMON_JSON] = "{}"
@@ -117,14 +117,14 @@ def test_a_file_that_says_nothing_pauses_all_the_same(text: str) -> None:
     assert str(paused).endswith("(/var/lib/nodeagent/paused cannot be read)")
 
 
-def test_who_paused_first_is_kept() -> None:
+def test_the_first_pause_is_kept_when_another_follows() -> None:
     machine = ready()
     first = pause.begin(machine.host, "alice", WHY)
     machine.clock.t += 1000
     assert pause.begin(machine.host, "bob", "lunch") == first == pause.read(machine.files)
 
 
-def test_it_survives_a_power_cut(tmp_path: Path) -> None:
+def test_a_pause_survives_a_power_cut(tmp_path: Path) -> None:
     machine = ready()
     pause.begin(machine.host, "alice", WHY)
     machine.lose_power()
@@ -134,7 +134,7 @@ def test_it_survives_a_power_cut(tmp_path: Path) -> None:
     assert machine.files.texts[paths.DAEMON_JSON] == "{}"
 
 
-def test_it_waits_for_the_round_that_has_begun() -> None:
+def test_pause_waits_for_the_round_that_has_begun() -> None:
     machine = ready()
     machine.files.held.add(paths.LOCK)
     waits: list[float] = []

@@ -66,7 +66,9 @@ def test_rules_for_the_swarm_alone_leave_consuls_ports_to_be_opened() -> None:
         pytest.param(ON, DOCKER_IMAGE, True, id="a-node-that-works"),
     ],
 )
-def test_what_needs_nothing_is_left_alone(switch: str, rules: str, is_node: bool) -> None:
+def test_a_firewall_that_needs_no_rule_is_left_alone(
+    switch: str, rules: str, is_node: bool
+) -> None:
     machine = a_machine(switch, rules)
     if is_node:
         machine.files.write(paths.IDENTITY, "{}", 0o600)

@@ -269,7 +269,7 @@ def test_shells_that_are_there_learn_the_verbs() -> None:
         ),
     ],
 )
-def test_only_what_is_left_is_done(
+def test_a_second_install_does_only_what_is_left(
     before: list[dict[str, Any]], again: dict[str, Any], expected: list[str]
 ) -> None:
     node = Node()
@@ -459,7 +459,7 @@ def test_secrets_are_of_the_role(
         ),
     ],
 )
-def test_what_is_wrong_changes_nothing(
+def test_a_wrong_input_changes_nothing(
     sources: dict[str, Any], message: str, installation: Installation
 ) -> None:
     for is_installed in (False, True):
@@ -546,7 +546,9 @@ def test_installing_again_does_not_undo_a_rotation(
     assert KEY not in caplog.text
 
 
-def test_who_has_left_as_a_server_brings_no_keys_to_a_worker(installation: Installation) -> None:
+def test_a_node_that_has_left_as_a_server_brings_no_keys_to_a_worker(
+    installation: Installation,
+) -> None:
     installation.install(SECURED, SERVER)
     as_worker = SECURED.replace("server\n", "worker\n")
     before = copy.deepcopy(installation.node.content)

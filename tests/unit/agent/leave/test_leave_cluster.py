@@ -217,7 +217,7 @@ def word(node: str, text: str) -> dict[str, Entry]:
         ),
     ],
 )  # fmt: skip
-def test_leave(state: DepartureState, plan: list[str]) -> None:
+def test_each_state_of_a_leaving_node_has_its_plan(state: DepartureState, plan: list[str]) -> None:
     assert plan_lines(diff(SERVER, state)) == plan
 
 
@@ -255,7 +255,9 @@ def test_leave(state: DepartureState, plan: list[str]) -> None:
         ),
     ],
 )  # fmt: skip
-def test_leave_without_quorum(state: DepartureState, plan: list[str]) -> None:
+def test_each_state_of_a_node_that_leaves_without_quorum_has_its_plan(
+    state: DepartureState, plan: list[str]
+) -> None:
     assert plan_lines(diff(SERVER, state, without_quorum=True)) == plan
 
 
@@ -456,7 +458,7 @@ def test_a_manager_waits_for_its_own_demotion(monkeypatch: pytest.MonkeyPatch) -
     assert demoted == [NODES[0].id]
 
 
-def test_who_left_can_come_back() -> None:
+def test_a_node_that_left_can_come_back() -> None:
     world = busy_cluster()
     worker = world.machines["worker21"]
     assert leave_cluster(world, worker).is_ready
@@ -504,7 +506,7 @@ def test_of_three_servers_one_may_go_and_the_next_one_only_if_forced() -> None:
     assert world.leader()
 
 
-def test_without_a_quorum_it_waits_unless_forced() -> None:
+def test_without_a_quorum_leave_waits_unless_forced() -> None:
     world = busy_cluster()
     first, second, third = (world.machines[name] for name in NAMES)
     for server in (second, third):
@@ -613,7 +615,9 @@ def test_a_server_that_is_needed_stays_one(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("death", [full("agent"), "power"])
-def test_killed_after_every_change_of_role_it_goes_on(death: str, tmp_path: Path) -> None:
+def test_a_change_of_role_finishes_though_killed_after_every_change(
+    death: str, tmp_path: Path
+) -> None:
     for after in range(14):
         world = busy_cluster()
         server, apply = world.machines["server13"], killer(after)
@@ -700,7 +704,7 @@ def test_a_worker_that_is_renamed_goes_on_and_its_old_name_ends(tmp_path: Path) 
     assert json.loads(worker.files.texts[paths.IDENTITY])["hostname"] == "web1"
 
 
-def test_killed_after_every_change_it_goes_on_under_its_new_name(tmp_path: Path) -> None:
+def test_a_rename_finishes_though_killed_after_every_change(tmp_path: Path) -> None:
     for after in range(14):
         world = busy_cluster()
         worker = world.machines["worker21"]

@@ -126,7 +126,9 @@ def test_the_newest_version_is_by_number_and_not_by_letters() -> None:
     ],
 )
 @pytest.mark.parametrize("answer", ["timeout", HttpResponse(500, {}, "No known Consul servers")])
-def test_a_consul_that_does_not_say(url: str, answer: HttpResponse | str) -> None:
+def test_a_consul_that_does_not_answer_gives_no_nodes_and_says_why(
+    url: str, answer: HttpResponse | str
+) -> None:
     asked = probes(agent("server1", READY))
     asked.answers[url] = answer
     cluster = cluster_status.read(asked)

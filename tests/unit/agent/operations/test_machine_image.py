@@ -88,7 +88,7 @@ def test_killed_after_every_change_a_second_seal_finishes() -> None:
     assert after > 20, "the run has become so short that this test says nothing"
 
 
-def test_what_is_the_owners_stays() -> None:
+def test_sealing_keeps_what_is_the_owners() -> None:
     machine = member()
     machine_image.seal(machine.host, force=True)
     owners = {path for path, text in OF_THE_SYSTEM.items() if text == "owner's"}
@@ -217,7 +217,9 @@ def test_what_a_human_must_fix_ends_the_baking(machine: Machine, spec: Path, cap
     assert "apt-get install docker.io" in capfd.readouterr().err
 
 
-def test_what_fails_is_tried_again_for_a_while(machine: Machine, spec: Path, capfd: Out) -> None:
+def test_a_step_that_fails_is_tried_again_for_a_while(
+    machine: Machine, spec: Path, capfd: Out
+) -> None:
     spec.write_text(SPEC.replace("role: server\n", ""))
     machine.images.registry.clear()
     began = machine.clock.t
@@ -253,7 +255,7 @@ def test_clones_of_a_sealed_machine_join_as_themselves() -> None:
         pytest.param(paths.RECOVERY_COPIES / "1/raft.db", "", "move it away", id="recovered"),
     ],
 )
-def test_it_refuses_to_lose_what_nobody_gave_up(path: Path, text: str, fix: str) -> None:
+def test_seal_refuses_to_lose_what_nobody_gave_up(path: Path, text: str, fix: str) -> None:
     machine = World().machine(member().spec, "10.10.0.11")
     machine.files.remove(paths.SECRETS)
     machine.files.write(path, text, 0o600)
@@ -304,7 +306,7 @@ def test_every_leftover_is_named_with_its_reason_and_its_fix(
     assert len(report["leftovers"]) == len(text.splitlines()) - 1
 
 
-def test_of_a_sealed_machine_there_is_nothing_to_say(machine: Machine, capfd: Out) -> None:
+def test_a_sealed_machine_has_no_leftovers(machine: Machine, capfd: Out) -> None:
     assert main(["seal"]) == Exit.OK
     capfd.readouterr()
     before = dict(machine.files.texts)

@@ -158,7 +158,7 @@ def test_the_swarm_of_an_owner_is_theirs() -> None:
     assert machine.engine.swarm_id == own
 
 
-def test_so_is_one_that_they_put_the_engine_into_later() -> None:
+def test_a_swarm_that_the_owner_joined_later_stays_theirs() -> None:
     machine, _ = installed()
     works(machine)
     machine.engine.swarm_leave()
@@ -184,7 +184,7 @@ def test_a_container_that_an_older_release_has_left_behind_goes_too() -> None:
     assert_as_before(machine, before)
 
 
-def test_without_consul_it_works_as_well() -> None:
+def test_reset_works_without_consul() -> None:
     machine, before = installed()
     works(machine)
     machine.system_engine.end("consul")
@@ -204,7 +204,7 @@ def test_a_part_that_fails_keeps_the_rest() -> None:
     assert machine.files.exists(paths.STATE), "the owner's file is kept there"
 
 
-def test_it_requires_options_for_what_would_be_lost() -> None:
+def test_reset_requires_options_for_what_would_be_lost() -> None:
     machine, _ = installed()
     refuse_losses(machine.host, force=False, drop_secrets=True)
     with pytest.raises(RefusedError, match="reset --drop-secrets"):

@@ -120,7 +120,7 @@ def test_a_key_is_rotated_without_a_restart(purpose: Purpose) -> None:
     ]
 
 
-def test_one_after_another_and_again() -> None:
+def test_keys_can_be_rotated_one_after_another_and_again() -> None:
     world = cluster()
     for purpose in (*PURPOSES, "tokens", "ca"):
         old = kept(world.machines["server11"])
@@ -161,7 +161,7 @@ def killed_after(world: World, calls: int) -> Callable[..., bool]:
 
 
 @pytest.mark.parametrize("purpose", [each if each == "ca" else full(each) for each in PURPOSES])
-def test_killed_after_each_of_its_writes_and_run_again(purpose: Purpose) -> None:
+def test_a_rotation_finishes_though_killed_after_each_of_its_writes(purpose: Purpose) -> None:
     most = 6 if purpose == "gossip" else 3
     for calls in range(most):
         world = cluster()
@@ -262,7 +262,7 @@ def test_a_node_that_goes_away_after_its_word_is_waited_for_before_the_next_step
     assert old not in world.gossip_keys
 
 
-def test_who_goes_away_when_the_new_key_is_in_use_forgets_the_old_one_later() -> None:
+def test_a_node_that_goes_away_once_the_new_key_is_in_use_forgets_the_old_one_later() -> None:
     """Else who says --without begins another rotation, without that node."""
     world = cluster()
     worker = world.machines["worker21"]
@@ -363,7 +363,9 @@ def test_a_node_that_was_forgotten_is_admitted_anew() -> None:
         command.forget("nobody")
 
 
-def test_who_began_from_older_secrets_writes_over_none(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_server_that_began_from_older_secrets_writes_over_none(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """Two who begin together: what the faster one has written is there at the other's next read."""
     world = cluster()
     command, _ = rotation(world)

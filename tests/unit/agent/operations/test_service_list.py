@@ -53,7 +53,7 @@ def probes(**services: list[dict[str, Any]]) -> FakeProbes:
     )
 
 
-def test_services_of_all_nodes_in_one_table() -> None:
+def test_services_of_all_nodes_are_listed_in_one_table() -> None:
     listed = service_list.read(
         probes(
             **{
@@ -84,7 +84,7 @@ def test_services_of_all_nodes_in_one_table() -> None:
     assert_golden("services.json", json.dumps(listed, indent=2) + "\n")
 
 
-def test_a_cluster_without_any_says_so() -> None:
+def test_a_cluster_without_services_says_so() -> None:
     listed = service_list.read(probes())
     assert_fits(listed, "services.schema.json")
     assert service_list.format_table(listed, 80).startswith("no container publishes a port")

@@ -107,7 +107,7 @@ def test_an_address_that_leaves_machines_out_is_made_wider(
         pytest.param(paths.release(DIGEST), "no file of its release", id="removed"),
     ],
 )
-def test_who_has_nothing_to_give_says_so(missing: Path, expected: str) -> None:
+def test_a_node_that_has_nothing_to_give_says_so(missing: Path, expected: str) -> None:
     machine = a_server()
     machine.files.remove(missing)
     with pytest.raises(UsageError, match=expected):

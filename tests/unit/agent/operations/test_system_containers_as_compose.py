@@ -69,7 +69,7 @@ def probes(*containers: dict[str, Any]) -> FakeProbes:
     return FakeProbes(answers=answers)
 
 
-def test_the_file() -> None:
+def test_the_compose_file_is_as_expected_and_has_no_secret() -> None:
     text = system_containers_as_compose.render(
         system_containers_as_compose.inspect_containers(probes(CONSUL, JOIN))
     )

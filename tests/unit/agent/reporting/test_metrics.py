@@ -36,7 +36,7 @@ def samples(text: str) -> dict[tuple[str, ...], float]:
     }
 
 
-def test_the_file() -> None:
+def test_the_metrics_file_equals_the_golden_one() -> None:
     assert_golden("nodeagent.prom", rendered("ready"))
 
 
@@ -63,7 +63,7 @@ def test_promtool_has_no_objections(scenario: str) -> None:
     assert promtool(rendered(scenario)) == (0, "")
 
 
-def test_the_loop_keeps_it_new_where_somebody_reads_it(rig: Build) -> None:
+def test_the_loop_keeps_the_metrics_current_where_somebody_reads_them(rig: Build) -> None:
     agent = rig(*STEPS)
     texts = agent.machine.files.texts
     agent.run(2)

@@ -118,26 +118,26 @@ def status_after(*rounds: Iterable[StepResult], running: bool = True) -> dict[st
 
 
 @pytest.mark.parametrize("scenario", SCENARIOS)
-def test_status_for_people(scenario: str) -> None:
+def test_status_for_people_equals_the_golden_text(scenario: str) -> None:
     before = [READY] if scenario in ("spec-wrong", "locked", "blocked") else []
     assert_golden(
         f"status.{scenario}.txt", status_text(status_after(*before, SCENARIOS[scenario]), 80)
     )
 
 
-def test_status_of_an_agent_that_is_not_running() -> None:
+def test_status_says_that_the_agent_is_not_running() -> None:
     status = status_after(SCENARIOS["waiting"], running=False)
     assert_golden("status.not-running.txt", status_text(status, 80))
     assert status_line(status) == "nodeagent is not running"
 
 
-def test_status_of_an_agent_that_never_ran() -> None:
+def test_status_says_that_the_agent_never_ran() -> None:
     assert read_status(FakeFiles()) is None
     assert_golden("status.never-ran.txt", status_text(None, 80))
     assert status_line(None) == "nodeagent has not run since this machine booted"
 
 
-def test_status_while_the_first_change_is_made() -> None:
+def test_status_names_the_first_change_while_it_is_made() -> None:
     files = FakeFiles({Path("/proc/4711"): ""})
     files.held.add(paths.AGENT_LOCK)
     status = StatusFile(files, FakeClock(), 4711, "server11", NAMES, ABOUT)
@@ -182,9 +182,7 @@ def test_the_time_of_a_step_is_shown_only_while_it_is_done() -> None:
 
 @pytest.mark.parametrize("is_there", [True, False], ids=["runs", "another-one-has-begun"])
 @pytest.mark.parametrize("may_read_lock", [True, False], ids=["root", "not-root"])
-def test_a_status_is_worth_something_while_its_writer_runs(
-    may_read_lock: bool, is_there: bool
-) -> None:
+def test_a_status_is_valid_only_while_its_writer_runs(may_read_lock: bool, is_there: bool) -> None:
     class LockedFiles(FakeFiles):
         def is_locked(self, path: Path) -> bool:
             if not may_read_lock:
@@ -236,12 +234,12 @@ def test_a_status_that_never_was_fits_its_schema() -> None:
         pytest.param({"schema_version": 2}, id="another-version"),
     ],
 )
-def test_the_schema_of_the_status_refuses(spoil: dict[str, object]) -> None:
+def test_the_schema_of_the_status_refuses_an_invalid_status(spoil: dict[str, object]) -> None:
     with pytest.raises(jsonschema.ValidationError):
         assert_fits({**status_after(READY), **spoil}, "status.schema.json")
 
 
-def test_status_for_programs() -> None:
+def test_status_as_json_equals_the_golden_file() -> None:
     status = {**status_after(READY, SCENARIOS["blocked"]), "agent_version": "(the version)"}
     assert_golden("status.blocked.json", json.dumps(status, indent=2) + "\n")
 
@@ -264,7 +262,7 @@ def prepare(machine: Machine) -> None:
 
 
 @pytest.mark.parametrize("scenario", ["fresh", "blocked"])
-def test_plan(scenario: str) -> None:
+def test_a_plan_is_shown_as_in_the_golden_file(scenario: str) -> None:
     machine = plans()[scenario]
     rows = [plan_row(step) for step in preview(machine.spec, machine.host, STEPS)]
     text = plan_text(rows, 80)
@@ -274,7 +272,7 @@ def test_plan(scenario: str) -> None:
     assert_fits(plan_json(rows), "plan.schema.json")
 
 
-def test_plan_of_steps_that_wait_fail_or_are_long() -> None:
+def test_a_plan_shows_steps_that_wait_fail_or_are_long() -> None:
     def fixed(name: str, plan: Plan) -> AnyStep:
         return Step(name, (), lambda _spec, _host: None, lambda _spec, _seen: plan)
 
@@ -312,7 +310,7 @@ def test_plan_of_steps_that_wait_fail_or_are_long() -> None:
         pytest.param({"schema_version": 2}, id="another-version"),
     ],
 )
-def test_the_schema_of_the_plan_refuses(spoil: dict[str, object]) -> None:
+def test_the_schema_of_the_plan_refuses_an_invalid_plan(spoil: dict[str, object]) -> None:
     with pytest.raises(jsonschema.ValidationError):
         assert_fits({**plan_json([]), **spoil}, "plan.schema.json")
 
@@ -353,7 +351,7 @@ def test_the_file_is_written_only_after_a_change() -> None:
     assert files.writes == len(READY) + 1
 
 
-def test_it_says_who_wrote_it() -> None:
+def test_the_status_file_names_its_writer() -> None:
     status = status_after(READY)
     assert (status["node"], status["pid"]) == ("server11", 4711)
     assert status["agent_version"] == __version__

@@ -211,7 +211,7 @@ def test_a_wall_clock_that_jumps_moves_the_date_alone(machine: Machine) -> None:
     assert boot == replace(straight, began=straight.began + 3600)
 
 
-def test_what_goes_back_and_forth_for_days_stays_small(machine: Machine) -> None:
+def test_a_timeline_that_goes_back_and_forth_for_days_stays_small(machine: Machine) -> None:
     recorder = start_agent(machine, "b1")
     for number in range(MAX_PHASES + 5):
         failure = f"could not {number} " + "x" * 500
@@ -279,7 +279,7 @@ def test_the_summary_is_published_once(machine: Machine) -> None:
     assert world.kv[KEY].value == entry.value
 
 
-def test_every_node_may_publish_it_by_its_own_token() -> None:
+def test_every_node_may_publish_its_summary_by_its_own_token() -> None:
     """A worker of a secured cluster can write below its own name alone; a server reads them all."""
     world = World()
     machines = [world.machine(make_spec(servers=1, join="[]"), "10.10.0.11")]
@@ -327,14 +327,14 @@ SCENARIOS: dict[str, Callable[[Machine], list[Boot]]] = {
 
 
 @pytest.mark.parametrize("scenario", SCENARIOS)
-def test_bars(machine: Machine, scenario: str) -> None:
+def test_the_bars_fit_into_80_columns(machine: Machine, scenario: str) -> None:
     drawn = text(SCENARIOS[scenario](machine), 80, PLAIN)
     assert_golden(f"timeline.{scenario}.txt", drawn)
     assert max(map(len, drawn.splitlines())) <= 80
 
 
 @pytest.mark.parametrize("scenario", SCENARIOS)
-def test_svg(machine: Machine, scenario: str) -> None:
+def test_the_svg_is_valid_and_equals_the_golden_file(machine: Machine, scenario: str) -> None:
     drawn = svg(SCENARIOS[scenario](machine))
     assert_golden(f"timeline.{scenario}.svg", drawn)
     ElementTree.fromstring(drawn)
@@ -383,7 +383,7 @@ def test_a_wait_for_days_fits_into_80_columns(machine: Machine) -> None:
         pytest.param({"steps": {"consul": [{"state": "fine"}]}}, id="phase-of-another-shape"),
     ],
 )
-def test_the_schema_refuses(machine: Machine, spoil: dict[str, object]) -> None:
+def test_the_schema_refuses_an_invalid_timeline(machine: Machine, spoil: dict[str, object]) -> None:
     data = timeline.as_json([booted(machine)])
     data["boots"][0] |= spoil
     with pytest.raises(jsonschema.ValidationError):
@@ -438,7 +438,7 @@ def test_a_node_that_still_waits_has_waited_until_now(
 
 
 @pytest.mark.usefixtures("local_paths")
-def test_a_node_without_any_timeline_is_6(capfd: pytest.CaptureFixture[str]) -> None:
+def test_a_node_without_any_timeline_exits_with_6(capfd: pytest.CaptureFixture[str]) -> None:
     assert main(["timeline"]) == Exit.WAITING
     assert capfd.readouterr().out == ""
 

@@ -41,7 +41,7 @@ def test_a_list_is_shown_with_its_warning(capfd: Out) -> None:
 
 
 @pytest.mark.parametrize("encoding", ["utf-16", "cp1252"])
-def test_a_list_as_json(encoding: str, capfd: Out) -> None:
+def test_a_list_can_be_shown_as_json(encoding: str, capfd: Out) -> None:
     Path("list").write_text("name,ip,note\na,192.0.2.1,Zürich", encoding)
     assert main(["validate", "--machines", "list", "--servers", "a", "--json"]) == Exit.OK
     machine = {"name": "a", "login": "192.0.2.1", "address": "192.0.2.1", "role": "server"}
@@ -57,7 +57,7 @@ def test_a_list_as_json(encoding: str, capfd: Out) -> None:
         ("list --servers a", "--machines FILE"),
     ],
 )
-def test_what_bootstrap_would_refuse_is_2(arguments: str, cause: str, capfd: Out) -> None:
+def test_what_bootstrap_would_refuse_exits_with_2(arguments: str, cause: str, capfd: Out) -> None:
     write({"list": "webserver 192.0.2.1"})
     assert main(["validate", *arguments.split()]) == Exit.USAGE
     assert cause in capfd.readouterr().err
@@ -80,7 +80,7 @@ def test_what_bootstrap_would_refuse_is_2(arguments: str, cause: str, capfd: Out
     ],
     ids=["valid", "a-mistake", "a-wrong-role", "a-spec", "piped", "partial"],
 )
-def test_a_file_without_a_role(
+def test_a_file_without_a_role_is_judged_by_its_name(
     name: str,
     text: str,
     exit_code: int,

@@ -13,7 +13,7 @@ LONG_S = 30.0  # for what takes a moment
 
 
 @pytest.mark.parametrize("state", ["done", "blocked"])
-def test_it_begins_once_the_node_gets_no_further(
+def test_background_work_begins_once_the_node_gets_no_further(
     state: State, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(run, "HEAD_START_S", 2 * LONG_S)
@@ -25,7 +25,7 @@ def test_it_begins_once_the_node_gets_no_further(
     assert begun.wait(LONG_S)
 
 
-def test_it_does_not_wait_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_background_work_does_not_wait_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(run, "HEAD_START_S", 0.01)
     begun = threading.Event()
     run._start_when_ready(begun.set)

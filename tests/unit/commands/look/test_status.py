@@ -110,7 +110,7 @@ def test_what_others_have_written_does_not_draw(terminal: Terminal) -> None:
 
 
 @pytest.mark.parametrize(("scenario", "code"), [("ready", Exit.OK), ("mixed", Exit.BLOCKED)])
-def test_the_whole_cluster(
+def test_status_of_the_cluster_has_the_same_exit_code_as_text_and_as_json(
     scenario: str, code: Exit, capfd: Out, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def get(_self: LocalProbes, url: str, timeout_s: float) -> HttpResponse:

@@ -61,7 +61,7 @@ def survey(left_out: SwarmNode | None = None, **changes: Any) -> SwarmSurvey:
         ({"left_out": replace(ENTRY, id="2", name="birch")}, "the manager birch is not reached"),
     ],
 )
-def test_what_keeps_a_swarm_from_being_adopted(changes: dict[str, Any], expected: str) -> None:
+def test_each_obstacle_to_an_adoption_is_named(changes: dict[str, Any], expected: str) -> None:
     survey().check()
     with pytest.raises(RefusedError, match=expected):
         survey(**changes).check()
@@ -107,6 +107,6 @@ def test_a_worker_is_either_reached_or_named_as_left_out(state: str, is_member: 
 
 
 @pytest.mark.parametrize("output", ["", "Welcome!", "[]", '{"addresses": ["x"]}'])
-def test_an_answer_that_is_none(output: str) -> None:
+def test_an_unclear_answer_is_an_error(output: str) -> None:
     with pytest.raises(HostError, match="unclear answer"):
         inspect_machine.parse_facts("alder", output)

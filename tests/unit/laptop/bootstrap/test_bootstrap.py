@@ -47,7 +47,7 @@ def test_machines_become_a_cluster() -> None:
     assert "worker1: ready" in lab.said
 
 
-def test_again_it_adds_what_is_new_as_the_cluster_says() -> None:
+def test_a_second_bootstrap_adds_new_machines_as_the_cluster_says() -> None:
     lab = rig()
     lab.run()
     lab.shell.remotes["203.0.113.3"] = a_machine()
@@ -58,7 +58,7 @@ def test_again_it_adds_what_is_new_as_the_cluster_says() -> None:
     assert "mkdir" not in [word for _, word in lab.shell.commands]
 
 
-def test_again_it_finishes_where_apt_has_failed() -> None:
+def test_a_second_bootstrap_finishes_where_apt_has_failed() -> None:
     lab = rig()
     lab.run()
     lab.shell.remotes["203.0.113.2"].about["lacks_packages"] = True
@@ -166,7 +166,7 @@ def test_a_new_host_key_is_reported_once() -> None:
 
 
 @pytest.mark.parametrize("text", ["\n", "Welcome!", "- 1", "a: [", "write_files: [{path: /x}]"])
-def test_a_server_that_sends_no_user_data(text: str) -> None:
+def test_a_server_that_sends_no_user_data_is_an_error(text: str) -> None:
     lab = rig()
     lab.shell.user_data = text
     with pytest.raises(HostError, match="could not read the user-data of server1"):
@@ -198,7 +198,7 @@ def test_what_cannot_become_a_node_is_reported_before_anything_is_done(
     assert not lab.shell.remotes["203.0.113.1"].installed
 
 
-def test_who_can_be_reached_past_a_firewall_is_left_alone() -> None:
+def test_a_machine_that_can_be_reached_past_a_firewall_is_left_alone() -> None:
     lab = rig()
     lab.shell.is_behind_firewall = False
     with pytest.raises(RefusedError, match="first create a firewall"):
@@ -221,7 +221,7 @@ def a_file_of(text: str) -> Callable[[Rig], None]:
         pytest.param("enginee: {}\n", NodeagentError, id="a-typing-error"),
     ],
 )
-def test_a_file_that_does_not_fit_the_list(text: str, kind: type[Exception]) -> None:
+def test_a_file_that_does_not_fit_the_list_is_refused(text: str, kind: type[Exception]) -> None:
     lab = rig()
     a_file_of(text)(lab)
     with pytest.raises(kind, match="demo/cluster"):
@@ -239,7 +239,7 @@ def test_a_program_that_did_not_arrive_whole_is_not_kept(tmp_path: Path, *, is_w
     assert (done.returncode == 0, file.exists()) == (is_whole, is_whole)
 
 
-def test_the_processor_of_a_program_that_is_installed_as_nodeagent(tmp_path: Path) -> None:
+def test_a_program_for_another_processor_is_refused_whatever_its_name(tmp_path: Path) -> None:
     """Its name does not give the processor then."""
     with zipfile.ZipFile(tmp_path / "nodeagent", "w") as archive:
         archive.writestr("__main__.py", "def main(machine): ...\n\nmain('aarch64')\n")
@@ -280,7 +280,7 @@ RENAME_WORKER = "ssh root@203.0.113.2 hostnamectl set-hostname worker1"
         ),
     ],
 )
-def test_host_names_that_cannot_name_the_nodes(
+def test_host_names_that_cannot_name_the_nodes_are_refused_with_commands_to_rename(
     server: Remote, worker: Remote, commands: str
 ) -> None:
     lab = rig(server1=server, worker2=worker)
@@ -291,7 +291,7 @@ def test_host_names_that_cannot_name_the_nodes(
     assert not worker.installed
 
 
-def test_who_logs_in_as_a_user_renames_with_sudo() -> None:
+def test_an_owner_who_logs_in_as_a_user_renames_with_sudo() -> None:
     lab = rig()
     lab.shell.remotes["me@203.0.113.2"] = a_machine(hostname="server1")
     with pytest.raises(RefusedError, match=r"ssh me@203\.0\.113\.2 sudo hostnamectl set-hostname"):

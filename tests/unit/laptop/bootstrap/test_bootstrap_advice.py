@@ -311,7 +311,7 @@ def refusal(fault: Fault) -> tuple[Rig, NodeagentError]:
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_who_follows_the_advice_gets_a_cluster(case: str) -> None:
+def test_following_the_advice_of_a_refusal_gives_a_cluster(case: str) -> None:
     fault, advice, follow = CASES[case]
     lab, error = refusal(fault)
     assert advice in str(error)

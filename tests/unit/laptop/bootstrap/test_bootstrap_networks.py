@@ -159,7 +159,7 @@ def test_with_a_list_of_two_columns_the_firewall_is_checked(address: str, text: 
     assert lab.shell.probed == ["192.0.2.1"]
 
 
-def test_at_home_it_goes_on_and_says_who_reaches_the_ports() -> None:
+def test_at_home_bootstrap_goes_on_and_says_who_reaches_the_ports() -> None:
     lab = three("eth0 192.168.1.5/24")
     lab.shell.is_behind_firewall = False
     lab.run()

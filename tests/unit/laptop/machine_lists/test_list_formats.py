@@ -208,7 +208,7 @@ RESULTS = {
 
 
 @pytest.mark.parametrize("case", RESULTS)
-def test_the_machines_in_a_list(case: str) -> None:
+def test_the_machines_in_each_kind_of_list_are_read(case: str) -> None:
     text, expected = RESULTS[case]
     assert read(text) == expected
 
@@ -294,7 +294,7 @@ CAUSES = {
 
 
 @pytest.mark.parametrize("case", CAUSES)
-def test_the_cause_is_named(case: str) -> None:
+def test_a_list_that_cannot_be_read_has_its_cause_named(case: str) -> None:
     text, cause = CAUSES[case]
     with pytest.raises(UsageError, match=cause):
         machine_list.check_roles(machine_list.parse_lines(text))
@@ -309,7 +309,7 @@ def test_the_cause_is_named(case: str) -> None:
         (outputs(lb_ip="192.0.2.9", ips={"a": "192.0.2.1"}), "'lb_ip' is left out"),
     ],
 )
-def test_what_is_not_used_gets_one_warning(
+def test_unused_parts_of_a_list_get_one_warning(
     text: str, advice: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     machine_list.parse_lines(text)

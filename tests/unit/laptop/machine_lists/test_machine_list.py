@@ -23,7 +23,7 @@ from nodeagent.laptop.machine_lists.machine_list import Target
 from nodeagent.machine.model import Interface
 
 
-def test_a_list_as_doctl_prints_it() -> None:
+def test_a_list_as_doctl_prints_it_is_read() -> None:
     text = "server1    203.0.113.5    10.116.0.5\nworker1    203.0.113.2    10.116.0.2\n"
     assert machine_list.parse(text) == (
         Target("server1", "203.0.113.5", "10.116.0.5", "server"),
@@ -43,7 +43,7 @@ def test_a_list_as_doctl_prints_it() -> None:
         pytest.param("server1, 203.0.113.5, 10.116.0.5,\n", id="commas-by-hand"),
     ],
 )
-def test_a_list_out_of_a_table(text: str) -> None:
+def test_a_list_copied_from_a_table_is_read(text: str) -> None:
     assert machine_list.parse(text) == (Target("server1", "203.0.113.5", "10.116.0.5", "server"),)
 
 
@@ -52,7 +52,7 @@ def test_a_machine_can_have_the_name_of_a_column() -> None:
     assert host.name == "host"
 
 
-def test_a_list_by_hand() -> None:
+def test_a_list_written_by_hand_is_read() -> None:
     text = "# mine\n\nserver-1 admin@192.0.2.1 # the old one\nbig 192.0.2.2\n"
     assert machine_list.parse(text) == (
         Target("server-1", "admin@192.0.2.1", "192.0.2.1", "server"),
@@ -75,13 +75,15 @@ def test_a_list_by_hand() -> None:
         pytest.param("one a\n", ("two",), "the list has no 'two'", id="not-in-the-list"),
     ],
 )
-def test_what_is_wrong_with_a_list(text: str, servers: tuple[str, ...], expected: str) -> None:
+def test_each_mistake_in_a_list_has_its_message(
+    text: str, servers: tuple[str, ...], expected: str
+) -> None:
     with pytest.raises(UsageError, match=expected):
         machine_list.parse(text, servers)
 
 
 @pytest.mark.parametrize("address", ["192.0.2.1", "a-b.example.com", "me@web_1", "2001:db8::1"])
-def test_addresses(address: str) -> None:
+def test_each_form_of_ssh_address_is_read(address: str) -> None:
     assert machine_list.parse(f"server1 {address}")[0].ssh == address
 
 
@@ -100,7 +102,7 @@ def test_addresses(address: str) -> None:
         "é",
     ],
 )
-def test_what_is_no_address(address: str) -> None:
+def test_an_invalid_address_is_refused(address: str) -> None:
     """Neither to log in nor in the cluster's network."""
     for line in (f"server1 {address}", f"server1 192.0.2.1 {address}"):
         with pytest.raises(UsageError, match=r"line 2 of the list: .* is not an address") as caught:

@@ -341,7 +341,7 @@ def interrupt_at(laptop: Laptop, last_script: str, error: type[BaseException]) -
     laptop.shell.before_change = interrupt
 
 
-def test_ctrl_c_says_what_is_left() -> None:
+def test_ctrl_c_during_a_push_says_what_is_left() -> None:
     laptop = Laptop()
     laptop.write(OPTION)
     interrupt_at(laptop, one_node.INSTALL_SCRIPT, KeyboardInterrupt)

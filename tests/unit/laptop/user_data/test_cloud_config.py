@@ -56,7 +56,7 @@ def files_of(document: str) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("role", ["server", "worker"])
-def test_it_carries_the_spec_of_its_role_for_root_alone(role: Role) -> None:
+def test_user_data_carries_the_spec_of_its_role_for_root_alone(role: Role) -> None:
     document = cloud_config.render(
         cluster(Agent(url="https://example.com/x", sha256="0" * 64)), role, None
     )
@@ -75,7 +75,7 @@ def test_the_example_of_machines_from_an_image_expects_the_program_there() -> No
     assert "address: metadata:private\n" in staged[f"{STAGE}/node.yaml"]["content"]
 
 
-def test_it_runs_the_bootstrap_script_as_committed() -> None:
+def test_user_data_runs_the_bootstrap_script_as_committed() -> None:
     document = cloud_config.render(cluster(), "server", None)
     assert files_of(document)[f"{STAGE}/bootstrap.py"]["content"] == BOOTSTRAP.read_text("utf-8")
     at_every_boot = files_of(document)["/var/lib/cloud/scripts/per-boot/nodeagent"]
@@ -141,7 +141,7 @@ def cluster_secrets(request: pytest.FixtureRequest) -> ServerSecrets:
 
 
 @pytest.mark.parametrize("role", ["server", "worker"])
-def test_it_carries_the_secrets_of_its_role_for_root_alone(
+def test_user_data_carries_the_secrets_of_its_role_for_root_alone(
     role: Role, cluster_secrets: ServerSecrets
 ) -> None:
     shared = cluster(security=None)
@@ -207,7 +207,9 @@ def only_for_servers(cluster_secrets: ServerSecrets) -> dict[str, bytes]:
     return texts
 
 
-def test_a_workers_has_nothing_that_is_only_for_servers(cluster_secrets: ServerSecrets) -> None:
+def test_a_workers_user_data_has_nothing_that_is_only_for_servers(
+    cluster_secrets: ServerSecrets,
+) -> None:
     shared = cluster(security=None)
 
     def carried(role: Role) -> set[str]:
@@ -251,7 +253,7 @@ def test_the_examples_hold_no_keys_and_no_machine_takes_them(role: Role) -> None
 
 
 @pytest.mark.parametrize("role", ["server", "worker"])
-def test_cloud_init_itself_finds_it_valid(role: Role, tmp_path: Path) -> None:
+def test_cloud_init_itself_finds_the_user_data_valid(role: Role, tmp_path: Path) -> None:
     programs.need("cloud-init", package="cloud-init")
     path = tmp_path / "user-data"
     shared = cluster(Agent(package="nodeagent"), security=None)

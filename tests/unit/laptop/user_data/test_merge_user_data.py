@@ -93,7 +93,7 @@ def test_what_cannot_be_merged_has_its_cause(own: str, cause: str) -> None:
         pytest.param("per-boot last own last", "installed own", id="called-by-the-owner"),
     ],
 )
-def test_it_installs_once_and_after_the_owners_commands(
+def test_merged_user_data_installs_once_and_after_the_owners_commands(
     events: str, output: str, tmp_path: Path
 ) -> None:
     """So `install` finds the ufw that they enable, and opens it."""

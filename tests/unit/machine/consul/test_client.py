@@ -121,7 +121,9 @@ def test_a_service_without_its_check_is_not_the_one_that_was_registered(
     assert consul.services()[SERVICE].ttl_s == (90 if has_check else 0)
 
 
-def test_what_is_gone_already_can_be_deleted(servers: list[Server], tmp_path: Path) -> None:
+def test_an_object_that_is_gone_already_can_be_deleted(
+    servers: list[Server], tmp_path: Path
+) -> None:
     gone = (404, "not found")
     answers = {
         "/v1/acl/token/x": gone,

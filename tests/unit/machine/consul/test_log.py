@@ -44,7 +44,9 @@ def test_messages_that_differ_in_port_and_time_are_one() -> None:
         pytest.param(("one", "two"), "two", id="the-last-line-else"),
     ],
 )
-def test_the_reason_why_consul_ended(lines: tuple[str, ...], reason: str) -> None:
+def test_the_reason_why_consul_ended_is_found_in_its_log(
+    lines: tuple[str, ...], reason: str
+) -> None:
     assert consul_log.exit_reason(lines) == reason
 
 

@@ -93,7 +93,7 @@ LOADED = {"stream": "Loaded image: hashicorp/consul:1.21\n"}
         ),
     ],
 )
-def test_what_fails_after_the_engine_said_200_is_an_error(
+def test_a_failure_after_the_engine_said_200_is_an_error(
     transfer: Callable[[DockerDaemon, Path], object],
     message: object,
     error_text: str,

@@ -127,7 +127,9 @@ def test_a_token_is_requested_anonymously_or_with_this_machines_credentials(
     assert (tmp_path / "consul").read_bytes() == PROGRAM, "of the last layer that has it"
 
 
-def test_what_is_not_what_the_manifest_says_is_not_kept(registry: Registry, tmp_path: Path) -> None:
+def test_a_download_that_differs_from_the_manifest_is_not_kept(
+    registry: Registry, tmp_path: Path
+) -> None:
     last = digest(LAYERS[-1])
     registry.blobs[last] = bytes(len(LAYERS[-1]))
     with pytest.raises(HostError, match="is something else"):
@@ -162,7 +164,9 @@ def test_what_is_not_what_the_manifest_says_is_not_kept(registry: Registry, tmp_
         ),
     ],
 )
-def test_a_file_with_something_else(content: bytes, problem: str, tmp_path: Path) -> None:
+def test_an_archive_without_the_program_is_an_error(
+    content: bytes, problem: str, tmp_path: Path
+) -> None:
     archive = tmp_path / "consul.tar"
     archive.write_bytes(content)
     with pytest.raises(HostError, match=problem):

@@ -43,7 +43,7 @@ PULL = {"Pull": [{"Repository": "registry.test/app"}]}
         ),
     ],
 )
-def test_what_came_from_a_registry(
+def test_an_image_from_a_registry_is_recognised_as_pulled(
     is_containerd: bool, details: JsonObject, expected: bool
 ) -> None:
     assert is_pulled(details, is_containerd=is_containerd) == expected
@@ -139,7 +139,9 @@ def test_containerds_disk_is_measured(engine: Engine, files: list[str], director
         pytest.param([], [DIGEST, f"copy@{ID}"], [f"copy@{ID}", ID], id="two repositories"),
     ],
 )
-def test_removal(engine: Engine, tags: list[str], digests: list[str], deleted: list[str]) -> None:
+def test_removing_an_image_sends_the_expected_requests(
+    engine: Engine, tags: list[str], digests: list[str], deleted: list[str]
+) -> None:
     engine.image = {**engine.image, "RepoTags": tags, "RepoDigests": digests}
     engine.adapter.remove(engine.store().images[0])
     assert [call.split()[1] for call in engine.calls if "DELETE" in call] == deleted

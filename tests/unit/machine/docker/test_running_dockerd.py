@@ -25,7 +25,7 @@ from nodeagent.machine.systemd.systemctl import SystemdManager
         pytest.param(60, "active", "other", "29.0.0", id="runs-another-program"),
     ],
 )
-def test_the_engine(
+def test_the_running_engines_version_is_found(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     started_after_s: int,

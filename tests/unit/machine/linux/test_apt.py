@@ -35,7 +35,7 @@ from nodeagent.machine.linux.apt_protocol import Upgrade
         ),
     ],
 )
-def test_an_upgrade(line: str, upgrade: Upgrade) -> None:
+def test_an_upgrade_is_parsed_from_apts_output(line: str, upgrade: Upgrade) -> None:
     assert parse_upgrades(f"Reading package lists...\n{line}\nConf x (1 y [amd64])\n") == (upgrade,)
 
 
@@ -61,7 +61,7 @@ docker-ce:
 """
 
 
-def test_versions_that_are_newer_than_the_installed_one() -> None:
+def test_versions_that_are_newer_than_the_installed_one_are_parsed() -> None:
     newer = ("5:29.1.3-1~debian.13~trixie", "5:28.5.2-1~debian.13~trixie")
     assert parse_newer_versions(POLICY) == newer
     assert parse_newer_versions("docker-ce:\n  Installed: (none)\n  Version table:\n") == ()

@@ -41,7 +41,7 @@ def test_a_value_is_cached_until_a_path_changes(tmp_path: Path) -> None:
     assert [counter.get(), counter.get()] == [2, 2]
 
 
-def test_after_a_change_it_is_read_until_all_is_quiet(tmp_path: Path) -> None:
+def test_after_a_change_a_value_is_read_until_all_is_quiet(tmp_path: Path) -> None:
     """Two changes in one tick of the file system's clock leave one and the same time."""
     counter = Counter(tmp_path)
     counter.age(0)

@@ -53,7 +53,7 @@ def test_a_file_is_given_whole_and_nothing_else(server: FileServer, port: int) -
         assert get("127.0.0.1", port, path)[0] == 404, path
 
 
-def test_it_follows_the_nodes_address(server: FileServer, port: int) -> None:
+def test_the_file_server_follows_the_nodes_address(server: FileServer, port: int) -> None:
     server.listen("127.0.0.1", port)
     server.listen("127.0.0.1", port)  # again: nothing changes
     server.listen("127.0.0.2", port)
@@ -88,7 +88,7 @@ class Listens:
     ("role", "address"),
     [pytest.param("server", "10.10.0.11", id="server"), pytest.param("worker", "", id="worker")],
 )
-def test_servers_alone_give_files(role: str, address: str) -> None:
+def test_servers_alone_serve_files(role: str, address: str) -> None:
     record = IdentityRecord("demo", "machine", role=role, address="10.10.0.11")
     files = FakeFiles({paths.IDENTITY: record.dump()})
     share = artifact_server.ArtifactServer(files, Listens)
@@ -101,7 +101,7 @@ def test_servers_alone_give_files(role: str, address: str) -> None:
 
 
 @pytest.mark.parametrize("text", [None, "", "{"], ids=["none", "empty", "damaged"])
-def test_without_an_identity_nobody_does(text: str | None) -> None:
+def test_a_node_without_an_identity_serves_no_files(text: str | None) -> None:
     share = artifact_server.ArtifactServer(
         FakeFiles({} if text is None else {paths.IDENTITY: text}), Listens
     )

@@ -56,7 +56,7 @@ def test_derivation_is_that_of_rfc_5869(purpose: str, size_bytes: int) -> None:
     assert derived == PKI.derive(SEED, purpose, size_bytes)
 
 
-def test_what_is_for_one_purpose_says_nothing_about_another() -> None:
+def test_a_key_for_one_purpose_says_nothing_about_another() -> None:
     purposes = ("gossip", "ca", "server token", "enrolment token", "generation", "gossip ", "")
     derived = [PKI.derive(seed, purpose) for seed in (SEED, OTHER) for purpose in purposes]
     assert len(set(derived)) == len(derived)
@@ -292,7 +292,7 @@ LONGER = Certificate(names=(), not_before=0.0, not_after=20 * DAY)
         pytest.param(11 * DAY, 10 * DAY, TEN_DAYS, "expired", id="its-ca-has-ended-too"),
     ],
 )
-def test_when_a_certificate_is_valid_and_when_it_is_renewed(
+def test_a_certificates_validity_follows_from_its_lifetime_and_its_ca(
     now: float, lifetime_s: float, authority: Certificate | None, validity: str
 ) -> None:
     assert TEN_DAYS.validity(now, lifetime_s, authority) == validity
@@ -371,7 +371,7 @@ def issue_once() -> str:
 
 
 @pytest.mark.parametrize("text", ["", "token", "Zürich → 東京 \0", "x" * 10_000])
-def test_who_has_the_cas_seed_reads_what_is_sealed_for_it(text: str) -> None:
+def test_only_the_holder_of_the_cas_seed_reads_what_is_sealed_for_it(text: str) -> None:
     first, second = (PKI.seal(AUTHORITY, Secret(text)) for _ in range(2))
     assert first != second, "nobody sees that two are the same"
     for sealed in (first, second):
@@ -379,7 +379,7 @@ def test_who_has_the_cas_seed_reads_what_is_sealed_for_it(text: str) -> None:
         assert PKI.unseal(OTHER, sealed) is None
 
 
-def test_what_was_altered_anywhere_is_refused() -> None:
+def test_a_sealed_text_that_was_altered_anywhere_is_refused() -> None:
     raw = base64.b64decode(PKI.seal(AUTHORITY, Secret("token")))
     for position in range(len(raw)):
         for bit in (0, 7):
@@ -394,11 +394,11 @@ def test_what_was_altered_anywhere_is_refused() -> None:
 @pytest.mark.parametrize(
     "sealed", ["", "====", "A", "Zürich", "\0", "not base64!", "A" * 100_000, "BA" * 60]
 )
-def test_junk_is_refused(sealed: str) -> None:
+def test_junk_is_refused_as_a_sealed_text(sealed: str) -> None:
     assert PKI.unseal(SEED, sealed) is None
 
 
-def test_bytes_of_any_kind_are_refused() -> None:
+def test_bytes_of_any_kind_are_refused_as_a_sealed_text() -> None:
     chance = random.Random(2016)
     for _ in range(300):
         raw = b"\x04" * chance.randint(0, 1) + chance.randbytes(chance.randint(0, 150))
@@ -458,7 +458,7 @@ def test_the_ca_for_engines_is_none_of_the_clusters() -> None:
     assert not accepted_as_client(port)
 
 
-def test_one_with_addresses_is_for_both_sides_and_a_requested_one_is_for_servers() -> None:
+def test_a_certificate_with_addresses_is_for_both_sides_and_a_requested_one_for_servers() -> None:
     mine = PKI.issue(ENGINE_SEED, ENGINE_AUTHORITY, ("server11",), DAY, NOW, ADDRESSES).reveal()
     assert uses(mine) == {"clientAuth", "serverAuth"}
     assert PKI.certificates(mine)[0].addresses == ADDRESSES
@@ -512,7 +512,7 @@ def of_another_kind(key: Any) -> str:
     ],
     ids=["empty", "junk", "no-text", "a-frame", "a-certificate", "rsa", "another-curve"],
 )
-def test_what_is_no_request_of_ours_is_none(text: str) -> None:
+def test_a_foreign_signing_request_is_refused(text: str) -> None:
     assert not PKI.is_request(text)
 
 

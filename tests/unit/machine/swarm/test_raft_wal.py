@@ -51,7 +51,7 @@ class Manager:
         return "".join(id_ for id_ in "abc" if store.data("secret", id_))
 
 
-def test_what_is_written_is_read(tmp_path: Path) -> None:
+def test_a_raft_log_is_read_as_it_was_written(tmp_path: Path) -> None:
     Manager(tmp_path)
     manager = Manager(tmp_path)  # over what a killed one has left
     written, saved = manager.read().objects, manager.store.objects
@@ -72,7 +72,9 @@ def test_what_is_written_is_read(tmp_path: Path) -> None:
         pytest.param([(0, "a"), (1, "b"), (0, "c")], "", id="and one from before the snapshot"),
     ],
 )
-def test_entries(tmp_path: Path, entries: list[tuple[int, str]], expected: str) -> None:
+def test_the_entries_of_a_raft_log_give_the_managers_state(
+    tmp_path: Path, entries: list[tuple[int, str]], expected: str
+) -> None:
     manager = Manager(tmp_path)
     for entry in entries:
         manager.append(*entry)

@@ -49,7 +49,9 @@ def mounts(path: Path) -> tuple[Mount, ...]:
     return SystemdManager([Path("/nonexistent")]).mounts(path)[path]
 
 
-def test_a_disk_that_is_missing_and_one_that_systemd_waits_for(shown: dict[str, str]) -> None:
+def test_a_disk_that_is_missing_and_one_that_systemd_waits_for_are_reported(
+    shown: dict[str, str],
+) -> None:
     shown["/data"] = FROM_FSTAB.format(disk="/dev/sdb", state="inactive", job="")
     shown["/data/docker"] = FROM_FSTAB.format(disk="/dev/sdc", state="inactive", job="123")
     assert mounts(Path("/data/docker/x")) == (

@@ -132,7 +132,7 @@ def test_a_file_of_environment_is_read_each_time(
         assert words[-1] == option
 
 
-def test_words_of_a_command_that_stand_in_drop_ins() -> None:
+def test_each_word_of_a_command_is_traced_to_its_drop_in() -> None:
     """docker-machine's has the whole command; in the lab, systemd reads one."""
     drop_ins = {
         "/10-machine.conf": "[Service]\nExecStart=\nExecStart=/bin/dockerd $ONE $TWO\n",

@@ -19,7 +19,7 @@ from nodeagent.machine.terminal import screen
         pytest.param(False, {"TERM": "xterm"}, False, False, id="a-pipe"),
     ],
 )
-def test_what_a_terminal_can_show(
+def test_escape_sequences_and_colours_are_used_where_the_terminal_supports_them(
     is_terminal: bool,
     environment: dict[str, str],
     is_drawn_on: bool,

@@ -39,7 +39,7 @@ def sample_backup(name: str = "format-1.backup") -> contents.Backup:
 
 
 @pytest.mark.parametrize("size", [0, 100, 3 * file_format.CHUNK_BYTES])
-def test_what_is_written_is_read(tmp_path: Path, size: int) -> None:
+def test_a_backup_is_read_as_it_was_written(tmp_path: Path, size: int) -> None:
     path, parts = written(tmp_path, size)
     assert file_format.read(path, KEY, tmp_path / "out") == (parts, ["sub/dump.sql"])
     assert (tmp_path / "out/sub/dump.sql").read_text() == "select 1"
@@ -75,7 +75,9 @@ def test_whole_pieces_cannot_be_cut_off(tmp_path: Path) -> None:
         (b"nodeagent", b"<html>", KEY, "is no backup of nodeagent's"),
     ],
 )
-def test_another_file(tmp_path: Path, old: bytes, new: bytes, key: bytes, message: str) -> None:
+def test_a_file_that_is_no_backup_is_refused(
+    tmp_path: Path, old: bytes, new: bytes, key: bytes, message: str
+) -> None:
     path, _ = written(tmp_path)
     path.write_bytes(path.read_bytes().replace(old, new, 1))
     with pytest.raises(RefusedError, match=message):
@@ -92,7 +94,7 @@ def test_nothing_is_unpacked_over_a_file_or_outside(tmp_path: Path) -> None:
     assert not (tmp_path / "out").exists()
 
 
-def test_it_leaves_free_space_on_the_disk(tmp_path: Path) -> None:
+def test_a_backup_leaves_free_space_on_the_disk(tmp_path: Path) -> None:
     spare_bytes = 2 * shutil.disk_usage(tmp_path).total
     with pytest.raises(OSError, match="of its disk would be left"):
         file_format.write(tmp_path / "new", "demo", KEY, {}, tmp_path / "none", spare_bytes)
@@ -116,7 +118,7 @@ def test_each_format_has_a_file_that_stays() -> None:
         ]
 
 
-def test_a_snapshot_of_consul_that_broke_off_is_none() -> None:
+def test_a_snapshot_of_consul_that_broke_off_is_refused() -> None:
     snapshot = sample_backup().consul
     assert is_whole_snapshot(snapshot)
     assert not any(is_whole_snapshot(snapshot[:size]) for size in range(0, len(snapshot) - 200, 97))
@@ -129,6 +131,8 @@ def test_a_snapshot_of_consul_that_broke_off_is_none() -> None:
         ("sleep 60 & echo $! >pid; wait", "it has not ended in 1 s"),
     ],
 )
-def test_an_owners_command_that_fails(tmp_path: Path, command: str, message: str) -> None:
+def test_an_owners_command_that_fails_is_an_error(
+    tmp_path: Path, command: str, message: str
+) -> None:
     with pytest.raises(HostError, match=message):
         LocalBackupTools().run_user_command(command, tmp_path, 1)

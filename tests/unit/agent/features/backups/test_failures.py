@@ -45,7 +45,7 @@ def for_workers(server: Machine) -> str:
 
 
 @pytest.mark.parametrize("failing", ["backups.before", "backups.send", "server11"])
-def test_only_servers_learn_why_it_has_failed(
+def test_only_servers_learn_why_a_backup_has_failed(
     failing: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     machines = ready_cluster().machines

@@ -35,7 +35,7 @@ def list_on(machine: Machine) -> listing.BackupListing:
     return listing.read(BackupJob(machine.spec, machine.host, Mock()))
 
 
-def test_a_server_lists_them_and_a_worker_says_it_without_names() -> None:
+def test_a_server_lists_missing_volumes_and_a_worker_gives_no_names() -> None:
     machines = with_database()
     on_server, on_worker = list_on(machines["server11"]), list_on(machines["worker21"])
     assert SENTENCE in listing.lines(on_server)
@@ -45,7 +45,7 @@ def test_a_server_lists_them_and_a_worker_says_it_without_names() -> None:
     assert "volumes are in no backup" in listing.lines(on_worker)
 
 
-def test_diagnose_names_them_as_no_fault() -> None:
+def test_diagnose_names_missing_volumes_as_no_fault() -> None:
     server = with_database()["server11"]
     BackupTimer(server.host).after_round(server.spec, Cycle(()))
     sources = {
@@ -60,7 +60,7 @@ def test_diagnose_names_them_as_no_fault() -> None:
     assert check.id in report.ALWAYS_SHOWN_NOTES
 
 
-def test_the_summary_of_a_restore_says_that_they_start_empty() -> None:
+def test_the_summary_of_a_restore_says_that_volumes_start_empty() -> None:
     backup = sample_backup()
     assert "volumes" not in " ".join(contents.describe(backup))
     service = {"ID": "a", "Version": {"Index": 1}, "Spec": {"Name": "db", "TaskTemplate": TEMPLATE}}

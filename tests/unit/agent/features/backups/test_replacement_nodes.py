@@ -36,7 +36,7 @@ def new(name: str) -> Member:
         pytest.param("s1 s2 s3 w1", "sa", "s1>sa s2>- s3>-", id="fewer servers"),
     ],
 )
-def test_match_replacements(lost: str, come: str, expected: str) -> None:
+def test_old_nodes_are_matched_with_their_replacements(lost: str, come: str, expected: str) -> None:
     pairs = replacement_nodes.match_replacements(
         [*map(former, lost.split())], [*map(new, come.split())]
     )

@@ -45,7 +45,7 @@ def after_a_year(max_bytes: int) -> list[str]:
     return [each[9:16] for each in sorted(here, reverse=True)]
 
 
-def test_the_last_ones_and_those_of_days_weeks_and_months_stay() -> None:
+def test_the_last_backups_and_those_of_days_weeks_and_months_stay() -> None:
     assert after_a_year(100) == [
         *("1226T12", "1226T11", "1226T10", "1226T09", "1226T08", "1226T07"),
         *("1225T23", "1224T23", "1223T12", "1222T12", "1221T12", "1220T12"),
@@ -125,7 +125,7 @@ def starts(machine: Machine, index: BackupIndex, minutes: int, **keys: str) -> l
     return started
 
 
-def test_when_one_is_taken() -> None:
+def test_a_backup_is_taken_when_it_is_due() -> None:
     def of_server(minutes: int, age_s: float | None = None, **keys: str) -> list[int]:
         server = ready_cluster().machines["server12"]
         taken_at = 0.0 if age_s is None else server.host.clock.now() - age_s
@@ -168,7 +168,7 @@ def test_a_server_that_has_failed_lets_the_others_try_first() -> None:
         pytest.param(("worker22",), False, False, [], id="no replica holder"),
     ],
 )
-def test_when_one_is_copied(
+def test_a_backup_is_copied_when_it_is_due(
     replica_holders: tuple[str, ...], has_it: bool, is_paused: bool, expected: list[int]
 ) -> None:
     worker = ready_cluster().machines["worker21"]
@@ -215,5 +215,7 @@ def test_a_garbled_record_is_none(text: str) -> None:
         ),
     ],
 )
-def test_status_message(summary: BackupSummary, expected: str) -> None:
+def test_the_status_message_follows_from_the_backup_summary(
+    summary: BackupSummary, expected: str
+) -> None:
     assert status_text.message(summary, NOW) == expected

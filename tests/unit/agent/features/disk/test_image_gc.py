@@ -83,7 +83,7 @@ MOVED = {**spec_with("app:2"), "Labels": {MOVE_LABEL: json.dumps({"previous": sp
         pytest.param(listed_service({"Name": "p", "TaskTemplate": {}}), ONE, False, id="a plugin"),
     ],
 )
-def test_what_a_service_needs(
+def test_the_images_that_a_service_needs_are_recognised(
     swarm_service: SwarmService, stored: StoredImage, is_needed: bool
 ) -> None:
     needed = image_ref_hashes.hash_service_images([Workload(swarm_service, ())])
@@ -110,7 +110,7 @@ TASK = {"task_names": ("app:1",)}
         pytest.param({**TASK, "tags": ("app:1", "app:my")}, [], "by hand", id="a second tag"),
     ],
 )
-def test_whose_a_new_image_is(
+def test_a_new_image_counts_as_pulled_by_the_swarm_or_as_added_by_hand(
     fields: dict[str, Any], services: list[SwarmService] | None, origin: str
 ) -> None:
     new = image("app:1", **fields)
@@ -148,7 +148,7 @@ BY_HAND = ImageOrigins(added_manually=frozenset({ONE.id}))
         pytest.param(BY_HAND, [], ImageOrigins(), id="what has gone is forgotten"),
     ],
 )
-def test_what_becomes_of_an_origin(
+def test_recorded_origins_follow_the_stored_images(
     before: ImageOrigins, images: list[StoredImage], after: ImageOrigins
 ) -> None:
     assert before.updated(images) == after
@@ -231,7 +231,9 @@ CASES = {
 
 
 @pytest.mark.parametrize(("observed", "lines"), CASES.values(), ids=CASES)
-def test_plan(observed: image_gc.ImageGcState | None, lines: list[str]) -> None:
+def test_each_state_of_the_images_has_its_plan(
+    observed: image_gc.ImageGcState | None, lines: list[str]
+) -> None:
     assert plan_lines(image_gc.diff(make_spec("worker"), observed)) == lines
 
 
@@ -309,7 +311,9 @@ def test_a_paused_node_only_names_the_image() -> None:
     assert server.engine_images.images == [TWO, THREE]
 
 
-def test_nothing_goes_while_the_swarm_does_not_answer(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_image_is_removed_while_the_swarm_does_not_answer(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     server, worker = short_of_space("worker21")
 
     def fail() -> None:

@@ -51,7 +51,9 @@ CASES = {
 
 
 @pytest.mark.parametrize(("found", "expected"), CASES.values(), ids=list(CASES))
-def test_what_is_missing(found: OverlayTables, expected: set[FdbEntry]) -> None:
+def test_missing_forwarding_entries_are_found(
+    found: OverlayTables, expected: set[FdbEntry]
+) -> None:
     assert missing_entries(found, ON_A) == expected
 
 
@@ -190,7 +192,7 @@ def test_nothing_is_written_until_the_engine_answers() -> None:
     assert overlay.now == RIGHT
 
 
-def test_on_a_paused_node_it_writes_nothing_and_ends() -> None:
+def test_on_a_paused_node_the_repair_writes_nothing_and_ends() -> None:
     overlay = OneOverlay(tables(TASK))
     repairer = make_repairer(overlay)
     run_checks(repairer, 1)

@@ -28,16 +28,16 @@ def starts(machine: Machine, timer: FdbRepairTimer, after_s: float = RESTART_S) 
 
 
 @pytest.mark.parametrize("version", ["25.0.13", "25.0.16", "29.0.0", "29.0.0-rc.1", "29.8.3+dfsg1"])
-def test_with_an_engine_that_loses_fdb_entries(version: str) -> None:
+def test_the_repair_runs_with_an_engine_that_loses_fdb_entries(version: str) -> None:
     assert starts(*node(version))
 
 
 @pytest.mark.parametrize("version", ["20.10.5", "25.0.12", "26.1.5", "28.5.2", "29.9.0", "30.0.0"])
-def test_with_no_other(version: str) -> None:
+def test_the_repair_runs_with_no_other_engine(version: str) -> None:
     assert not starts(*node(version))
 
 
-def test_again_when_it_has_ended_but_not_at_once() -> None:
+def test_the_repair_is_started_again_after_its_end_but_not_at_once() -> None:
     machine, timer = node("29.7.2")
     assert starts(machine, timer)
     assert not starts(machine, timer, after_s=1)
@@ -46,7 +46,7 @@ def test_again_when_it_has_ended_but_not_at_once() -> None:
     assert not starts(machine, timer)
 
 
-def test_not_on_a_paused_node_nor_with_an_engine_that_was_stopped() -> None:
+def test_the_repair_does_not_run_on_a_paused_node_or_with_a_stopped_engine() -> None:
     machine, timer = node("29.7.2")
     machine.files.write(paths.PAUSED, "{}", None)
     assert not starts(machine, timer)
@@ -55,7 +55,7 @@ def test_not_on_a_paused_node_nor_with_an_engine_that_was_stopped() -> None:
     assert not starts(machine, timer)
 
 
-def test_it_is_stopped_after_an_upgrade_of_the_engine() -> None:
+def test_the_repair_is_stopped_after_an_upgrade_of_the_engine() -> None:
     machine, timer = node("29.7.2")
     assert starts(machine, timer)
     machine.systemd.units[REPAIR_FDB.unit] = RUNS

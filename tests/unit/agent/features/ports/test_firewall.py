@@ -67,7 +67,7 @@ def parsed(section: object) -> Ports:
     return spec.parse(json.dumps(keys), "cluster.yaml", spec.Cluster).ports
 
 
-def test_ports_as_people_write_them() -> None:
+def test_ports_are_read_as_people_write_them() -> None:
     assert parsed({"public": 80}) == Ports(public=("80",))
     assert parsed({"public": []}) == Ports(public=())
     section = parsed({"public": [443, "53/udp", "8000-8100/tcp"], "networks": "2001:db8::/32"})

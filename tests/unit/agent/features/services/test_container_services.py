@@ -42,7 +42,7 @@ def with_settings(container: RunningContainer, **variables: str) -> RunningConta
     return replace(container, variables=tuple(variables.items()))
 
 
-def test_the_examples_of_the_manual() -> None:
+def test_the_examples_of_the_manual_give_the_services_that_it_names() -> None:
     [redis] = found(REDIS)
     assert (redis.id, redis.endpoint) == ("nodeagent:container:redis.0:6379", "10.10.0.21:10000")
     assert redis.definition["Tags"] == []
@@ -84,7 +84,7 @@ def test_no_container_takes_a_name_of_the_clusters_own(name: str) -> None:
     assert found(replace(REDIS, image=f"hashicorp/{name}:1")) == []
 
 
-def test_variables_stay_at_home() -> None:
+def test_other_environment_variables_are_not_published() -> None:
     """Everybody can read Consul's catalogue, and a variable can have any name."""
     variables = {"SERVICE_PASSWORD": "4f5a", "SERVICE_80_KEY": "4f5a", "PATH": "/bin"}
     assert "4f5a" not in str(found(with_settings(NGINX, **variables)))
@@ -148,7 +148,7 @@ def warnings(container: RunningContainer) -> str:
     "name",
     ["shop//web", "shop/web", "..", ".", "a b", "a\nb", "\x1b[2J", "büro", "\ud800", "x" * 64],
 )
-def test_a_name_that_nobody_can_ask_for_is_left_out_and_said(name: str) -> None:
+def test_an_invalid_name_is_left_out_and_reported(name: str) -> None:
     named = with_settings(NGINX, SERVICE_443_NAME=name, SERVICE_80_NAME="web")
     assert names_and_ports(named) == {"web": 8000}
     [warning] = warnings(named).splitlines()
@@ -184,7 +184,7 @@ def test_a_name_is_as_long_as_dns_takes_it_with_its_port() -> None:
         ({"CHECK_TCP": "yes", "CHECK_INITIAL_STATUS": "fine"}, "CHECK_INITIAL_STATUS"),
     ],
 )
-def test_a_check_that_is_none_is_left_out_and_said(settings: dict[str, str], wrong: str) -> None:
+def test_an_invalid_check_is_left_out_and_reported(settings: dict[str, str], wrong: str) -> None:
     """The service stays, with the check that its port is open."""
     variables = {f"SERVICE_{name}": value for name, value in settings.items()}
     asking = with_settings(REDIS, **variables)

@@ -130,7 +130,7 @@ def test_each_node_that_answers_is_there_once(world: World) -> None:
     assert definition["Meta"]["team"] == "shop"
 
 
-def test_a_service_that_is_gone_goes(world: World) -> None:
+def test_a_service_that_is_gone_leaves_the_list(world: World) -> None:
     worker = world.machines["worker21"]
     worker.network.open_endpoints.add(f"{worker.address}:8080")
     manager = publisher(world.machines["server11"])
@@ -156,7 +156,7 @@ def test_nothing_is_written_without_need(world: World) -> None:
     assert json.loads(published(world))[0]["name"] == "shop_web"
 
 
-def test_a_cluster_without_any_gets_no_record() -> None:
+def test_a_cluster_without_ingress_ports_gets_no_record() -> None:
     world = ready_cluster()
     publisher(world.machines["server11"]).publish_services()
     assert published(world) == ""
@@ -208,7 +208,7 @@ def recorded_drains(server: Machine) -> drained_nodes_for_diagnose.DrainedNodes:
     return drained_nodes_for_diagnose.parse(entry.value if entry else "")
 
 
-def test_who_is_drained_is_recorded_with_the_time_at_which_it_was_first_seen(world: World) -> None:
+def test_a_drained_node_is_recorded_with_the_time_at_which_it_was_first_seen(world: World) -> None:
     server, name = drain(world)
     record = {name: ("drain", server.host.clock.now())}
     assert recorded_drains(server) == record
@@ -219,7 +219,7 @@ def test_who_is_drained_is_recorded_with_the_time_at_which_it_was_first_seen(wor
 
 
 @pytest.mark.parametrize("reason", ["updated", "leaves"])
-def test_who_is_drained_by_the_servers_is_not(world: World, reason: str) -> None:
+def test_a_node_that_the_servers_have_drained_is_not_recorded(world: World, reason: str) -> None:
     server, name = drain(world)
     update_slot = UpdateSlot(node=name, phase="drain", availability="active").dump()
     operations = {

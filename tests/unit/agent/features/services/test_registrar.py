@@ -68,7 +68,7 @@ def statuses(machine: Machine) -> dict[str, list[str]]:
     }
 
 
-def test_a_container_is_there_from_its_start_to_its_end(worker: Machine) -> None:
+def test_a_container_is_registered_from_its_start_to_its_end(worker: Machine) -> None:
     registrar = make(worker)
     registrar.set_containers((WEB,))
     assert registrar.reconcile() == RESYNC_S
@@ -106,7 +106,7 @@ def test_a_port_is_waited_for(worker: Machine) -> None:
     assert statuses(worker) == {ID: ["passing"]}
 
 
-def test_one_that_is_not_healthy_gets_no_clients(worker: Machine) -> None:
+def test_a_container_that_is_not_healthy_gets_no_clients(worker: Machine) -> None:
     registrar = make(worker)
     for health, expected in (
         ("starting", "critical"),
@@ -118,7 +118,7 @@ def test_one_that_is_not_healthy_gets_no_clients(worker: Machine) -> None:
         assert statuses(worker)[ID][0] == expected
 
 
-def test_after_its_restart_consul_calls_them_passing_again(worker: Machine) -> None:
+def test_after_its_restart_consul_calls_the_services_passing_again(worker: Machine) -> None:
     """It begins with critical, and takes up to half a minute until its own check runs."""
     registrar = make(worker)
     healthy = replace(WEB, name="api", health="healthy")
@@ -135,7 +135,7 @@ def test_after_its_restart_consul_calls_them_passing_again(worker: Machine) -> N
     assert statuses(worker) == before
 
 
-def test_what_is_lost_comes_back_and_what_is_too_much_goes(worker: Machine) -> None:
+def test_lost_services_are_registered_again_and_stale_ones_removed(worker: Machine) -> None:
     registrar = make(worker)
     registrar.set_containers((WEB,))
     registrar.reconcile()
@@ -146,7 +146,7 @@ def test_what_is_lost_comes_back_and_what_is_too_much_goes(worker: Machine) -> N
     assert statuses(worker) == {ID: ["passing"]}
 
 
-def test_with_another_token_it_registers_anew(worker: Machine) -> None:
+def test_with_another_token_the_registrar_registers_anew(worker: Machine) -> None:
     """Consul would keep the old one, and could report no check results once that is deleted."""
     registrar = make(worker)
     registrar.set_containers((WEB,))
@@ -197,7 +197,7 @@ def test_a_setting_that_is_not_followed_is_said_once(
     assert said[0].startswith("port 80 of shop is not in Consul")
 
 
-def test_off_takes_all_of_them_out(worker: Machine) -> None:
+def test_off_deregisters_all_containers(worker: Machine) -> None:
     registrar = make(worker)
     registrar.set_containers((WEB,))
     registrar.reconcile()
@@ -225,7 +225,7 @@ def test_without_a_record_of_the_node_nothing_changes(worker: Machine, record: s
     assert statuses(worker) == {ID: ["passing"]}
 
 
-def test_the_step_services_leaves_them_alone(worker: Machine) -> None:
+def test_the_step_services_leaves_the_containers_services_alone(worker: Machine) -> None:
     registrar = make(worker)
     registrar.set_containers((WEB,))
     registrar.reconcile()
@@ -251,7 +251,7 @@ def test_a_token_of_an_older_server_gets_the_right(worker: Machine) -> None:
 
 
 @pytest.mark.parametrize("failure", [HostError("ask", "Consul", "refused"), TypeError("a mistake")])
-def test_it_goes_on_by_itself(
+def test_the_registrar_runs_by_itself(
     worker: Machine, failure: Exception, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """In its threads: it hears of containers, registers them, and gets over a failure."""

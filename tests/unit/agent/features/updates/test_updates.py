@@ -63,7 +63,7 @@ MAX_ROUNDS = 60
         pytest.param("never", "Wed 13:00", False, id="never"),
     ],
 )
-def test_a_window(text: str, at: str, *, is_open: bool) -> None:
+def test_a_maintenance_window_is_open_at_its_times(text: str, at: str, *, is_open: bool) -> None:
     day, _, time = at.partition(" ")
     days_since_thursday = ("Thu", "Fri", "Sat", "Sun", "Mon", "Tue", "Wed").index(day)  # 1970
     hours, _, minutes = time.partition(":")
@@ -161,7 +161,7 @@ def job_state(machine: Machine) -> UpdateJobState:
 
 
 @pytest.mark.parametrize("name", ["server11", "worker21"])
-def test_what_is_due_as_json(
+def test_update_lists_what_is_due_as_json(
     name: str, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     world = updated_cluster(CLOSED)
@@ -178,7 +178,7 @@ def test_what_is_due_as_json(
     assert not machine.files.exists(paths.UPDATE_REQUESTED)
 
 
-def test_one_node_at_a_time_and_the_leader_last() -> None:
+def test_nodes_are_updated_one_at_a_time_and_the_leader_last() -> None:
     world = updated_cluster()
     make_due(world, ENGINE, KERNEL, EDITOR)
     for machine in world.machines.values():
@@ -199,7 +199,7 @@ def test_one_node_at_a_time_and_the_leader_last() -> None:
 
 
 @pytest.mark.parametrize(("update", "reboots"), [(KERNEL, 1), (BUS, 1), (ENGINE, 0)])
-def test_what_takes_a_reboot(update: Upgrade, reboots: int) -> None:
+def test_a_node_reboots_only_for_an_update_that_needs_it(update: Upgrade, reboots: int) -> None:
     """A new kernel, whether or not its package says so, and what asks for it."""
     world = updated_cluster()
     make_due(world, update)
@@ -295,7 +295,7 @@ def test_an_engine_that_apt_keeps_back_is_reported() -> None:
     assert job_state(worker).held == (message,)
 
 
-def test_nothing_of_it_runs_where_it_was_not_asked_for() -> None:
+def test_no_update_runs_where_it_was_not_asked_for() -> None:
     world = updated_cluster(hours="")
     make_due_without_unit = [ENGINE, KERNEL]
     for machine in world.machines.values():
@@ -308,7 +308,7 @@ def test_nothing_of_it_runs_where_it_was_not_asked_for() -> None:
     assert not [key for key in world.kv if "updates" in key]
 
 
-def test_a_window_that_ends_in_the_middle() -> None:
+def test_a_window_that_ends_lets_the_current_node_finish_and_the_next_wait() -> None:
     """The node that has the slot continues, and the next one gets it the next day."""
     world = updated_cluster()
     make_due(world, ENGINE)
@@ -337,7 +337,7 @@ def test_a_node_whose_clock_is_wrong_waits_for_its_own() -> None:
     assert left == ["worker21"]
 
 
-def test_the_next_step_waits_for_the_tasks() -> None:
+def test_the_next_phase_of_an_update_waits_for_the_tasks() -> None:
     """For those of the drained node to end, and for the services to have all theirs again."""
     world = updated_cluster()
     make_due(world, ENGINE)
@@ -391,7 +391,7 @@ def test_no_engine_is_restarted_for_its_options_while_another_node_is_updated() 
     assert other.systemd.restarts > restarts
 
 
-def test_an_update_that_fails_stops_it_for_everybody_until_somebody_asks() -> None:
+def test_an_update_that_fails_stops_updates_for_everybody_until_somebody_asks() -> None:
     world = updated_cluster()
     make_due(world, ENGINE)
     victim = world.machines["worker21"]
@@ -461,7 +461,7 @@ def test_an_engine_that_was_updated_and_never_restarted_gets_a_slot() -> None:
     assert (len(job_state(worker).history), slot(world).node, job_state(worker).due) == (1, "", ())
 
 
-def test_an_engine_that_does_not_start_any_more_stops_it_for_everybody() -> None:
+def test_an_engine_that_does_not_start_any_more_stops_updates_for_everybody() -> None:
     world = updated_cluster()
     make_due(world, ENGINE)
     victim = world.machines["worker21"]
@@ -498,7 +498,7 @@ def test_a_node_that_does_not_come_back_is_named_on_all_nodes() -> None:
     assert victim.updater.installed == ["docker.io"]
 
 
-def test_nobody_goes_while_another_node_is_away() -> None:
+def test_no_node_is_updated_while_another_node_is_away() -> None:
     world = updated_cluster()
     make_due(world, ENGINE)
     world.machines["worker22"].lose_power()
@@ -515,7 +515,9 @@ def test_nobody_goes_while_another_node_is_away() -> None:
 @pytest.mark.parametrize("name", ["worker21", "server11"])
 @pytest.mark.parametrize("after", range(1, 12))
 @pytest.mark.full
-def test_killed_after_every_change(name: str, after: int, death: str) -> None:
+def test_an_update_finishes_though_killed_after_every_change(
+    name: str, after: int, death: str
+) -> None:
     """On a worker and on the acting server, which leads the Swarm, too."""
     world = updated_cluster()
     make_due(world, ENGINE, KERNEL)
@@ -579,7 +581,7 @@ def test_a_clock_that_is_ahead_silences_nobody() -> None:
     assert run_until_updated(world) == ORDER
 
 
-def test_what_came_out_since_the_last_check_is_updated_too() -> None:
+def test_a_package_that_came_out_since_the_last_check_is_updated_too() -> None:
     """Nobody who types `update --now` for a new vulnerability wants yesterday's updates."""
     world = updated_cluster(hours=CLOSED)
     for machine in world.machines.values():
@@ -601,7 +603,7 @@ def test_a_node_that_cannot_check_holds_up_nobody() -> None:
     assert [machine.updater.available for machine in others] == [[]] * len(others)
 
 
-def test_what_an_owner_has_drained_stays_so() -> None:
+def test_a_node_that_its_owner_has_drained_stays_so() -> None:
     world = updated_cluster()
     make_due(world, ENGINE)
     drained(world).add("worker21")

@@ -126,7 +126,7 @@ def assert_kept(machine: Machine, copies: Path = COPIES) -> None:
     assert machine.files.texts[copies / "swarm" / WHOSE.name] == machine.name
 
 
-def test_one_of_three_survives_and_two_new_ones_come() -> None:
+def test_recover_keeps_one_of_three_servers_and_two_new_ones_join() -> None:
     world = cluster()
     swarm, survivor = the_swarm(world).id, world.machines["server11"]
     waiting = (
@@ -292,7 +292,7 @@ leave
                      ("10.10.0.13", "server12"), id="a-name-that-is-none"),
     ],
 )  # fmt: skip
-def test_a_survivor_that_was_off_names_the_others_by(
+def test_a_survivor_that_was_off_names_the_others_by_id_or_address(
     record: str | None, gossip: str, names: tuple[str, ...]
 ) -> None:
     """Consul knows them by id and address only until it hears from a leader, which never comes."""
@@ -363,7 +363,7 @@ HEALTHY = "nothing is done: Consul has a leader, 10.10.0.11: its quorum is not l
                      id="nobody-has-recovered"),
     ],
 )  # fmt: skip
-def test_it_refuses(
+def test_recover_refuses_and_changes_nothing(
     lost: tuple[str, ...], request_: RecoveryRequest, message: str, is_shown: bool
 ) -> None:
     world = cluster(lost=lost)
@@ -403,7 +403,7 @@ def test_a_leader_that_comes_after_all_is_waited_for() -> None:
     assert not survivor.files.exists(COPIES)
 
 
-def test_what_is_shown_changes_nothing_and_names_whom_it_takes_for_gone() -> None:
+def test_a_preview_changes_nothing_and_names_the_servers_that_count_as_gone() -> None:
     world = cluster()
     survivor = world.machines["server11"]
     before = dict(survivor.files.texts)
@@ -418,7 +418,7 @@ def test_what_is_shown_changes_nothing_and_names_whom_it_takes_for_gone() -> Non
     )
 
 
-def test_the_agent_does_nothing_meanwhile() -> None:
+def test_the_agent_does_nothing_during_recover() -> None:
     world = cluster()
     survivor = world.machines["server11"]
 
@@ -429,7 +429,7 @@ def test_the_agent_does_nothing_meanwhile() -> None:
     run(survivor, asked(*BOTH), apply)
 
 
-def test_consul_that_does_not_take_the_lead_ends_it_with_a_message() -> None:
+def test_consul_that_does_not_take_the_lead_ends_recover_with_a_message() -> None:
     world = cluster()
     survivor = world.machines["server11"]
 

@@ -157,7 +157,7 @@ def test_every_engine_has_its_token_and_its_certificate() -> None:
     assert shown(server(world))[1] == shown(worker(world))[1]
 
 
-def test_what_an_engines_token_allows() -> None:
+def test_an_engines_token_allows_only_what_an_engine_needs() -> None:
     world = cluster()
     assert set(world.policies["nodeagent-demo-engine-worker21"].rules) == {
         ("node_prefix", "", "read"),
@@ -504,7 +504,9 @@ REFUSED = [
         *REFUSED,
     ],
 )
-def test_a_server(change: Callable[[World], object], expected: list[str]) -> None:
+def test_each_state_of_a_servers_engine_credentials_has_its_plan(
+    change: Callable[[World], object], expected: list[str]
+) -> None:
     world = cluster()
     change(world)
     assert plan(server(world)) == expected
@@ -708,13 +710,15 @@ def answered_for_another_key(world: World) -> None:
         ),
     ],
 )
-def test_a_worker(change: Callable[[World], object], expected: list[str]) -> None:
+def test_each_state_of_a_workers_engine_credentials_has_its_plan(
+    change: Callable[[World], object], expected: list[str]
+) -> None:
     world = cluster()
     change(world)
     assert plan(worker(world)) == expected
 
 
-def test_a_workers_first_boot_in_order() -> None:
+def test_a_workers_first_boot_gets_its_credentials_in_order() -> None:
     world = World()
     add(world, "server", 11)
     machine, steps = add(world, "worker", 21), []
@@ -737,7 +741,9 @@ def test_a_workers_first_boot_in_order() -> None:
 @pytest.mark.parametrize("name_of_killed", ["server11", "worker21"])
 @pytest.mark.parametrize("loses_power", [False, True])
 @pytest.mark.full
-def test_killed_after_any_change(name_of_killed: str, loses_power: bool) -> None:
+def test_engines_get_their_credentials_though_killed_after_any_change(
+    name_of_killed: str, loses_power: bool
+) -> None:
     """From two machines that are on for the first time to two whose Engines have their ports."""
 
     def scenario(apply: Apply) -> None:

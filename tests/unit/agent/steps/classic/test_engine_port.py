@@ -139,7 +139,7 @@ def issue(reason: str, name: str = "server11", address: str = "10.10.0.11") -> s
 # -- the first boot
 
 
-def test_a_servers_first_boot() -> None:
+def test_a_servers_first_boot_opens_the_engines_port_with_tls() -> None:
     machine = node()
     run_cycle(machine.spec, machine.host, STEPS[:1], lambda _: None)
     steps = []
@@ -162,7 +162,7 @@ def test_a_servers_first_boot() -> None:
     assert (shown.address, shown.is_plain) == ("10.10.0.11:2376", False)
 
 
-def test_a_workers_first_boot() -> None:
+def test_a_workers_first_boot_opens_the_engines_port_with_tls() -> None:
     machine = node("worker")
     run_cycle(machine.spec, machine.host, STEPS[:1], lambda _: None)
     assert plan(machine) == ["wait this node to be admitted to Consul"]
@@ -180,7 +180,7 @@ def test_a_workers_first_boot() -> None:
     assert machine.systemd.port is not None
 
 
-def test_what_the_engine_is_given() -> None:
+def test_the_engine_is_given_the_files_for_its_port() -> None:
     machine = converged()
     shown = machine.systemd.port
     assert shown is not None
@@ -386,7 +386,9 @@ def closed(active: str) -> list[str]:
         pytest.param(daemon_json("{"), done(), id="a-damaged-file-is-the-next-steps-business"),
     ],
 )
-def test_a_server_that_was_all_right(change: Alteration, expected: list[str]) -> None:
+def test_a_change_to_a_servers_engine_port_has_its_plan(
+    change: Alteration, expected: list[str]
+) -> None:
     machine = converged()
     change(machine)
     assert plan(machine) == expected
@@ -437,7 +439,9 @@ SIGN = ["wait this node to be admitted to Consul"]
         ),
     ],
 )
-def test_a_worker_that_was_all_right(change: Alteration, expected: list[str]) -> None:
+def test_a_change_to_a_workers_engine_port_has_its_plan(
+    change: Alteration, expected: list[str]
+) -> None:
     machine = converged("worker")
     change(machine)
     assert plan(machine) == expected
@@ -501,7 +505,9 @@ def waiting_for_a_restart(machine: Machine) -> None:
         ),
     ],
 )
-def test_whether_the_port_shows_the_cas_of_the_secrets(change: Alteration, expected: bool) -> None:
+def test_the_port_is_up_to_date_only_if_it_shows_the_cas_of_the_secrets(
+    change: Alteration, expected: bool
+) -> None:
     machine = converged()
     change(machine)
     loaded, _ = secret_files.read_node_secrets(machine.spec, machine.host)
@@ -542,7 +548,7 @@ BEFORE: dict[str, tuple[Callable[[], Machine], Alteration]] = {
 @pytest.mark.parametrize("rude", ["goes-on", "engine-restarts", "power-is-lost"])
 @pytest.mark.parametrize("start", BEFORE)
 @pytest.mark.full
-def test_killed_after_any_change(start: str, rude: str) -> None:
+def test_the_port_is_opened_though_killed_after_any_change(start: str, rude: str) -> None:
     """An Engine started then starts, is never open without TLS, and has all of it in the end."""
     make_machine, change = BEFORE[start]
 
@@ -584,13 +590,13 @@ def test_killed_after_any_change(start: str, rude: str) -> None:
 # -- away again
 
 
-def test_a_native_node_has_nothing_of_it() -> None:
+def test_a_native_node_has_no_engine_port() -> None:
     machine = node(version="26.1.5")
     run_cycle(machine.spec, machine.host, STEPS[:1], lambda _: None)
     assert plan(machine) == ["done native Swarm: the Engine needs no port"]
 
 
-def test_security_off_has_nothing_of_it() -> None:
+def test_with_security_off_the_step_does_nothing() -> None:
     machine = node(security="off")
     assert plan(machine) == ["done native Swarm: the Engine needs no port"]
 
@@ -607,7 +613,7 @@ OURS = (
 
 
 @pytest.mark.parametrize("role", ["server", "worker"])
-def test_in_a_native_swarm_it_takes_itself_away(role: str) -> None:
+def test_in_a_native_swarm_the_engine_port_is_removed(role: str) -> None:
     machine = converged(role)
     before = machine.systemd.restarts
     to_native(machine)

@@ -251,7 +251,9 @@ def changed(state: MembershipState, name: str, **fields: Any) -> MembershipState
         ),
     ],
 )  # fmt: skip
-def test_plan(spec: NodeSpec, state: MembershipState, plan: list[str]) -> None:
+def test_each_state_of_a_classic_membership_has_its_plan(
+    spec: NodeSpec, state: MembershipState, plan: list[str]
+) -> None:
     assert plan_lines(membership.diff(spec, state)) == plan
 
 
@@ -387,7 +389,7 @@ def definitions(
     )
 
 
-def test_the_containers_of_a_server() -> None:
+def test_a_servers_containers_have_the_expected_commands_and_token() -> None:
     join, manager = container_definitions(SERVER, "10.10.0.11", "tls", Secret(TOKEN))
     assert join.command == (
         *("join", "--advertise=10.10.0.11:2376", "--heartbeat=5s", "--ttl=20s", "--delay=0s"),

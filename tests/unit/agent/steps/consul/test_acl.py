@@ -298,7 +298,9 @@ REFUSED = [
         ),
     ],
 )
-def test_a_server(change: Callable[[World], object], expected: list[str]) -> None:
+def test_each_state_of_a_servers_acls_has_its_plan(
+    change: Callable[[World], object], expected: list[str]
+) -> None:
     world = cluster()
     change(world)
     assert plan(server(world)) == expected
@@ -326,7 +328,7 @@ def test_two_that_ask_at_once_are_both_answered() -> None:
     ]
 
 
-def test_who_is_admitted_is_itself_and_nobody_else() -> None:
+def test_an_admitted_node_can_act_only_as_itself() -> None:
     world = cluster()
     a_living_member(world)
     cycle(server(world))
@@ -461,7 +463,7 @@ def test_an_owners_token_stays_whatever_it_is_called() -> None:
     assert list(acl.stale_tokens(SPEC, server_secrets(), PKI, tokens)) == []
 
 
-def test_what_is_new_is_used_before_it_is_published_and_reported() -> None:
+def test_new_secrets_are_used_before_they_are_published_and_reported() -> None:
     world = cluster()
     machine = with_newer(world)
     assert plan(machine) == ["wait Consul to use this node's new keys"]
@@ -557,7 +559,9 @@ FIRST, FOLLOWING = KEYS.first_token_request("worker21"), KEYS.next_token_request
         pytest.param(ROTATING, {FOLLOWING: request(answer=ADMITTED)}, [WRITE], id="next-admitted"),
     ],
 )
-def test_a_worker(own: NodeTokens, entries: dict[str, str], expected: list[str]) -> None:
+def test_each_state_of_a_workers_token_has_its_plan(
+    own: NodeTokens, entries: dict[str, str], expected: list[str]
+) -> None:
     assert worker(own, entries) == expected
 
 
@@ -589,7 +593,7 @@ def test_only_the_token_in_use_is_kept_once_it_is_admitted() -> None:
     assert kept == NodeTokens(Secret("recovery"), {GENERATION: TOKEN}, GENERATION)
 
 
-def test_what_is_asked_is_read_by_servers_alone() -> None:
+def test_requests_for_tokens_are_read_by_servers_alone() -> None:
     world = cluster()
     machine = newcomer(world)
     cycle(machine)
@@ -792,7 +796,7 @@ def test_nothing_that_is_asked_keeps_servers_from_their_work(attack: Attack) -> 
     assert [token for token in world.tokens.values() if " node worker22 " in token.description]
 
 
-def test_killed_after_every_change_of_an_admission() -> None:
+def test_an_admission_finishes_though_killed_after_every_change() -> None:
     """The server dies after each of the changes with which it admits a node."""
     for after in range(4):
         world = cluster()

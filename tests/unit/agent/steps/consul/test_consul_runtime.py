@@ -102,7 +102,7 @@ def test_consul_leaves_the_system_engine_with_the_next_boot() -> None:
     ],
 )
 @pytest.mark.parametrize("death", [full("agent"), "power"])
-def test_killed_while_it_prepares_that_the_node_goes_on(
+def test_the_move_out_of_the_system_engine_finishes_though_killed(
     adapter: str, method: str, death: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     world = made_by_an_older_release()
@@ -125,7 +125,7 @@ def test_killed_while_it_prepares_that_the_node_goes_on(
     assert worker.spec.consul.runtime == "unit"
 
 
-def test_an_older_release_has_it_in_the_system_engine_again() -> None:
+def test_an_older_release_has_consul_in_the_system_engine_again() -> None:
     world = cluster(workers=1)
     converge(world)
     machine = world.machines["server12"]
@@ -164,7 +164,7 @@ def test_a_program_that_needs_its_image_stays_with_it() -> None:
     assert world.machines["server11"].spec.consul.runtime == "unit"
 
 
-def test_where_it_cannot_be_prepared_all_stays_as_it_is(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_where_the_move_cannot_be_prepared_nothing_changes(monkeypatch: pytest.MonkeyPatch) -> None:
     world = made_by_an_older_release()
     machine = world.machines["server11"]
 

@@ -33,7 +33,7 @@ def joining(entry: str) -> NodeSpec:
     return make_spec(join=f"['{entry}']")
 
 
-def test_the_unit_denies_it() -> None:
+def test_consuls_unit_denies_the_metadata_addresses() -> None:
     unit = configparser.ConfigParser(strict=False, interpolation=None)
     unit.read_string(UNIT.read_text("utf-8").replace("\\\n", " "))
     denied = unit["Service"]["IPAddressDeny"].split()
@@ -53,20 +53,22 @@ def test_the_unit_denies_it() -> None:
         pytest.param(make_spec(), "#nameserver 169.254.169.254\n", False, id="no-names"),
     ],
 )
-def test_who_needs_it_gets_it(spec: NodeSpec, resolv_conf: str, is_allowed: bool) -> None:
+def test_a_consul_that_needs_metadata_gets_access(
+    spec: NodeSpec, resolv_conf: str, is_allowed: bool
+) -> None:
     state = metadata_access.observe(machine(spec, resolv_conf).host)
     plan = metadata_access.update_drop_in(spec, state)
     assert (plan is not None and plan_lines(plan)) == (ALLOW if is_allowed else False)
 
 
-def test_who_needs_it_no_more_loses_it() -> None:
+def test_a_consul_that_no_longer_needs_metadata_loses_access() -> None:
     plan = metadata_access.update_drop_in(make_spec(), MetadataAccessState(drop_in=DROP_IN))
     assert plan is not None
     assert plan_lines(plan) == [ALLOW[0], ALLOW[1].replace("write", "remove")]
 
 
 @pytest.mark.parametrize("kill_after", range(5))
-def test_systemd_has_read_it_in_the_end_whenever_the_agent_is_killed(kill_after: int) -> None:
+def test_systemd_has_read_the_drop_in_whenever_the_agent_is_killed(kill_after: int) -> None:
     """Its first life makes so many changes."""
     spec = joining("provider=aws tag_key=a tag_value=b")
     node = machine(spec)

@@ -268,11 +268,13 @@ def alone_at(now_s: float) -> GracePeriod:
         ),
     ],
 )
-def test_plan(spec: NodeSpec, state: QuorumState, plan: list[str]) -> None:
+def test_each_state_of_the_quorum_has_its_plan(
+    spec: NodeSpec, state: QuorumState, plan: list[str]
+) -> None:
     assert plan_lines(quorum.diff(spec, state)) == plan
 
 
-def test_who_is_alone_by_a_clouds_list() -> None:
+def test_a_clouds_list_decides_whether_a_node_is_alone() -> None:
     world = World()
     machine = world.machine(CLOUD, "10.10.0.11")
     run_cycle(CLOUD, machine.host, STEPS, lambda _: None)

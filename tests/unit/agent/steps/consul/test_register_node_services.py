@@ -121,7 +121,9 @@ DOCKER = "do register service docker-engine in Consul"
         ),
     ],
 )  # fmt: skip
-def test_plan(spec: NodeSpec, state: ServicesState, plan: list[str]) -> None:
+def test_each_state_of_the_nodes_services_has_its_plan(
+    spec: NodeSpec, state: ServicesState, plan: list[str]
+) -> None:
     assert plan_lines(register_node_services.diff(spec, state)) == plan
 
 
@@ -153,7 +155,7 @@ def test_the_loop_updates_the_ttl_checks_of_what_has_no_port() -> None:
     assert by_ttl == set(register_node_services.TTL_CHECKED_SERVICES)
 
 
-def test_what_the_catalogue_reveals_of_a_token() -> None:
+def test_the_catalogue_has_only_a_short_digest_of_a_token() -> None:
     """Another token is another text, and 32 of its bits lead to none."""
     machine = World().machine(make_spec("worker"), "10.10.0.21")
     digests = set()

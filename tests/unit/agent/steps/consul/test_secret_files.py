@@ -96,7 +96,7 @@ def file(machine: Machine, path: Path) -> dict[str, object]:
 # -- the first boot
 
 
-def test_a_servers_first_boot() -> None:
+def test_a_servers_first_boot_writes_its_certificate_keys_and_tokens() -> None:
     machine = node()
     assert plan(machine) == [MAKE]
     secret_files.diff(machine.spec, secret_files.observe(machine.spec, machine.host)).changes[
@@ -106,7 +106,7 @@ def test_a_servers_first_boot() -> None:
     assert converge(machine) == ["done certificate valid for 30 more days"]
 
 
-def test_a_workers_first_boot() -> None:
+def test_a_workers_first_boot_writes_its_secret_files() -> None:
     machine = node("worker")
     assert plan(machine) == [MAKE]
     machine.files.write(paths.NODE_TOKEN, own_tokens(machine).dump().reveal(), 0o600)
@@ -430,7 +430,9 @@ KEYRING = (
         ),
     ],
 )
-def test_a_server_that_was_all_right(change: Alteration, expected: list[str]) -> None:
+def test_a_change_to_a_servers_secret_files_has_its_plan(
+    change: Alteration, expected: list[str]
+) -> None:
     assert altered(change) == expected
 
 
@@ -519,7 +521,9 @@ def test_a_foreign_keyring_on_the_only_server_is_to_be_moved_away() -> None:
         ),
     ],
 )
-def test_a_worker_that_was_all_right(change: Alteration, expected: list[str]) -> None:
+def test_a_change_to_a_workers_secret_files_has_its_plan(
+    change: Alteration, expected: list[str]
+) -> None:
     assert altered(change, "worker") == expected
 
 
@@ -546,7 +550,9 @@ def test_security_off_needs_nothing() -> None:
         ("5m", 0.0, "5 more minutes"),
     ],
 )
-def test_how_long_a_certificate_is_valid(lifetime: str, after: float, time_left: str) -> None:
+def test_the_status_says_how_long_a_certificate_is_valid(
+    lifetime: str, after: float, time_left: str
+) -> None:
     machine = converged(consul=f"{{certificate_lifetime: {lifetime}}}")
     machine.clock.t += after
     assert plan(machine) == [f"done certificate valid for {time_left}"]

@@ -299,7 +299,9 @@ CREATE = "do run container consul (hashicorp/consul:1.21) in the System Engine"
         ),
     ],
 )  # fmt: skip
-def test_container(spec: NodeSpec, state: ConsulState, plan: list[str]) -> None:
+def test_each_state_of_consuls_container_has_its_plan(
+    spec: NodeSpec, state: ConsulState, plan: list[str]
+) -> None:
     assert plan_lines(consul.diff(spec, state)) == plan
 
 
@@ -394,7 +396,9 @@ RECORD_SOURCE = "do write /var/lib/nodeagent/consul/bin/consul.sha256"
                      id="foreign-consul-answers-while-ours-starts"),
     ],
 )  # fmt: skip
-def test_binary(spec: NodeSpec, state: ConsulState, plan: list[str]) -> None:
+def test_each_state_of_consuls_binary_has_its_plan(
+    spec: NodeSpec, state: ConsulState, plan: list[str]
+) -> None:
     assert plan_lines(consul.diff(spec, state)) == plan
 
 
@@ -406,7 +410,9 @@ def test_binary(spec: NodeSpec, state: ConsulState, plan: list[str]) -> None:
         ("binary", BINARY, ADDRESS),
     ],
 )
-def test_rendered_configuration(name: str, spec: NodeSpec, address: str) -> None:
+def test_the_rendered_configuration_equals_the_golden_file(
+    name: str, spec: NodeSpec, address: str
+) -> None:
     assert_golden(f"consul.{name}.json", render(spec, address, f"{name}1"))
 
 
@@ -427,7 +433,7 @@ def test_rendered_configuration(name: str, spec: NodeSpec, address: str) -> None
         ),
     ],
 )
-def test_retry_join(join: list[str], retry_join: list[str]) -> None:
+def test_retry_join_follows_from_the_spec(join: list[str], retry_join: list[str]) -> None:
     config = json.loads(render(make_spec(join=json.dumps(join)), ADDRESS, NAME))
     assert config["retry_join"] == retry_join
 
@@ -505,7 +511,7 @@ def cycle(machine: Machine) -> Cycle:
     return run_cycle(machine.spec, machine.host, steps, lambda _: None)
 
 
-def test_image_from_an_archive() -> None:
+def test_consuls_image_is_taken_from_an_archive() -> None:
     machine = machine_with(
         f"{{image: 'from/archive:1', archive: /media/consul.tar, sha256: {IMAGE_DIGEST}}}",
         {"/media/consul.tar": IMAGE_TAR},
@@ -529,7 +535,7 @@ def test_archive_with_a_wrong_digest_is_not_kept() -> None:
     assert not machine.files.exists(paths.CONSUL_BINARY)
 
 
-def test_archive_that_holds_another_image() -> None:
+def test_an_archive_that_holds_another_image_is_refused() -> None:
     machine = machine_with(
         f"{{archive: /media/consul.tar, sha256: {IMAGE_DIGEST}}}", {"/media/consul.tar": IMAGE_TAR}
     )
@@ -538,7 +544,7 @@ def test_archive_that_holds_another_image() -> None:
     assert not machine.files.exists(paths.CONSUL_BINARY)
 
 
-def test_image_that_no_registry_has() -> None:
+def test_an_image_that_no_registry_has_is_named() -> None:
     machine = machine_with("{image: 'hashicorp/consul:0.0'}", {})
     assert "could not pull hashicorp/consul:0.0: 404 Not Found" in cycle(machine).message
 
@@ -610,7 +616,9 @@ def grace(marker_text: str, now_s: float = 0.0) -> GracePeriod:
         ),
     ],
 )  # fmt: skip
-def test_what_runs_and_does_not_work(state: ConsulState, plan: list[str]) -> None:
+def test_a_consul_that_runs_and_does_not_work_has_its_plan(
+    state: ConsulState, plan: list[str]
+) -> None:
     assert plan_lines(consul.diff(SPEC, state)) == plan
 
 
@@ -628,7 +636,7 @@ def test_a_program_that_hangs_too_long_is_restarted() -> None:
         pytest.param(SYSTEM_ENGINE, machine_in_engine, (1, 1), id="the-system-engine"),
     ],
 )
-def test_who_hangs_for_good_is_started_anew_once_and_the_node_goes_on(
+def test_a_consul_that_hangs_for_good_is_started_anew_once_and_the_node_goes_on(
     program: str, make: Callable[[], Machine], counts: tuple[int, int]
 ) -> None:
     machine = make()
@@ -667,7 +675,7 @@ def becomes_ready(machine: Machine) -> bool:
 
 
 @pytest.mark.parametrize("program", ["Consul", SYSTEM_ENGINE])
-def test_who_hangs_again_and_again_and_comes_back_is_left_alone(program: str) -> None:
+def test_a_consul_that_hangs_again_and_again_and_comes_back_is_left_alone(program: str) -> None:
     machine = machine_in_engine()
     cycle(machine)
     for _ in range(5):
@@ -733,7 +741,7 @@ def test_consul_asks_others_only_where_it_refuses_no_reverse_names(
     assert plan_lines(consul.diff(SPEC, state)) == (done if plan == ["done"] else plan)
 
 
-def test_a_foreign_consul_and_nothing_is_changed() -> None:
+def test_a_foreign_consul_blocks_and_nothing_is_changed() -> None:
     machine = machine_with("{}", {})
     cycle(machine)
     fresh = World().machine(SPEC, ADDRESS)

@@ -103,7 +103,7 @@ DO = ["do restart docker.service: /etc/docker/daemon.json changed"]
         ),
     ],
 )  # fmt: skip
-def test_plan(state: RestartState, plan: list[str]) -> None:
+def test_each_state_of_a_rolling_restart_has_its_plan(state: RestartState, plan: list[str]) -> None:
     assert plan_lines(rolling_restart.diff(SERVER, state)) == plan
 
 

@@ -57,7 +57,7 @@ TWENTY = make_spec(engine="{log: {max_size: 20m}}")
 LOCAL = make_spec(engine="{log: {driver: local}}")
 
 
-def test_log_options_of_a_spec_that_says_nothing() -> None:
+def test_a_spec_without_log_options_gets_the_default_ones() -> None:
     assert file_after(FRESH, DEFAULT) == STOCK
 
 
@@ -150,7 +150,9 @@ def file_after(state: EngineState, spec: NodeSpec) -> Any:
         ),
     ],
 )  # fmt: skip
-def test_merge(daemon_json: str | None, record: str | None, spec: NodeSpec, expected: Any) -> None:
+def test_the_specs_options_are_merged_into_daemon_json(
+    daemon_json: str | None, record: str | None, spec: NodeSpec, expected: Any
+) -> None:
     state = replace(RIGHT, info=None, daemon_json=daemon_json, record=record)
     assert file_after(state, spec) == expected
 
@@ -235,7 +237,9 @@ def json_fault(text: str) -> str:
         ),
     ],
 )  # fmt: skip
-def test_blocked_by_the_owners_file(daemon_json: str, spec: NodeSpec, plan: list[str]) -> None:
+def test_a_conflict_with_the_owners_file_blocks(
+    daemon_json: str, spec: NodeSpec, plan: list[str]
+) -> None:
     state = replace(RIGHT, daemon_json=daemon_json, record=None)
     assert plan_lines(engine.diff(spec, state)) == plan
 
@@ -441,7 +445,7 @@ def started(state: EngineState) -> EngineState:
         ),
     ],
 )  # fmt: skip
-def test_plan(state: EngineState, plan: list[str]) -> None:
+def test_each_state_of_the_engine_has_its_plan(state: EngineState, plan: list[str]) -> None:
     assert plan_lines(engine.diff(DEFAULT, started(shown_to_the_engine(state, DEFAULT)))) == plan
 
 
@@ -594,7 +598,7 @@ def test_a_tool_that_keeps_restoring_its_own_file_has_no_engine_restarted() -> N
     ],
 )
 @pytest.mark.parametrize("death", ["agent", full("power")])
-def test_killed_after_every_change_it_is_restarted_once(
+def test_killed_after_every_change_the_engine_is_restarted_once(
     owners: object, merged: object, death: str
 ) -> None:
     changes = 0
@@ -628,7 +632,9 @@ TO_TWENTY: Section = {"engine": "{log: {max_size: 20m}}"}
         pytest.param({}, "10m", id="then-back-to-the-first"),
     ],
 )
-def test_killed_after_every_change_of_a_second_spec(third: Section, size: str) -> None:
+def test_a_second_spec_is_applied_though_killed_after_every_change(
+    third: Section, size: str
+) -> None:
     ready = alone({"log-opts": {"labels": "team"}})
     until_ready(ready)
     changes = 0
@@ -681,7 +687,7 @@ def test_the_files_mode_stays_its_owners() -> None:
 
 
 @pytest.mark.parametrize("file", ['{"live-restore": true}', "{", '{"log-driver": 5}'])
-def test_what_blocks_changes_nothing(file: str) -> None:
+def test_a_blocked_step_changes_nothing(file: str) -> None:
     machine = alone(None)
     machine.files.texts[paths.DAEMON_JSON] = file
     spec = one_server({"engine": "{log: {driver: local}}"})
@@ -719,7 +725,7 @@ def test_options_that_the_engine_dies_of_are_rolled_back_and_not_tried_again() -
 
 
 @pytest.mark.parametrize("changed", ["the-spec", "the-file", "the-version"])
-def test_they_are_tried_again_when_something_is_new(changed: str) -> None:
+def test_rolled_back_options_are_tried_again_when_something_is_new(changed: str) -> None:
     machine, section = dying(), BULKY
     for _ in range(6):
         cycle(machine, section)
@@ -737,7 +743,7 @@ def test_they_are_tried_again_when_something_is_new(changed: str) -> None:
 
 
 @pytest.mark.parametrize("death", [full("agent"), "power"])
-def test_killed_after_every_change_of_a_rollback(death: str) -> None:
+def test_a_rollback_finishes_though_killed_after_every_change(death: str) -> None:
     ready = dying()
     changes = 0
     while True:
@@ -827,7 +833,7 @@ def test_a_validation_error_is_reported_before_anything_is_written() -> None:
     assert machine.systemd.restarts == 0
 
 
-def test_an_engine_that_takes_the_options_and_does_not_show_them() -> None:
+def test_an_engine_that_takes_the_options_and_does_not_show_them_blocks() -> None:
     machine = alone(OWNERS)
     until_ready(machine)
     before = machine.files.texts[paths.DAEMON_JSON]
@@ -877,7 +883,7 @@ def test_why_the_engine_ended_is_found_among_what_it_says(
     assert reason == f"block docker.service fails to start{suffix}"
 
 
-def test_what_can_be_reloaded_needs_no_restart() -> None:
+def test_an_option_that_can_be_reloaded_needs_no_restart() -> None:
     machine = alone(OWNERS)
     until_ready(machine)
     restarts = machine.systemd.restarts
@@ -908,7 +914,7 @@ def test_an_engine_that_loses_its_dns_servers_in_a_reload_is_restarted(
     assert (machine.systemd.reloads, machine.systemd.restarts - restarts) == (reloads, 1 - reloads)
 
 
-def test_such_an_engine_is_left_alone_when_a_tool_has_restored_its_own_file() -> None:
+def test_an_engine_that_loses_dns_servers_is_left_alone_when_a_tool_restores_its_file() -> None:
     machine = alone(OWNERS)
     machine.program.installed_version = "29.1.3"
     until_ready(machine)
@@ -944,7 +950,7 @@ def test_an_engine_that_cannot_start_with_its_network_database_gets_a_new_one() 
     assert NETWORK_DB not in machine.files.texts
 
 
-def test_killed_before_the_restart_it_goes_on_without_the_database() -> None:
+def test_killed_before_the_restart_the_step_goes_on_without_the_database() -> None:
     machine = alone(None)
     until_ready(machine)
     machine.files.texts[NETWORK_DB.with_name("local-kv.db.set-aside")] = "bolt"
@@ -1010,7 +1016,7 @@ BIP = make_spec(engine="{options: {bip: 10.99.0.1/16}}")
         pytest.param(("--bip=10.99.0.1/16",), BIP, STOCK, id="the-same-value"),
     ],
 )
-def test_what_a_flag_says_is_not_said_again(
+def test_an_option_that_a_flag_sets_is_not_repeated_in_daemon_json(
     words: tuple[str, ...], spec: NodeSpec, expected: object
 ) -> None:
     assert file_after(flagged(*words), spec) == expected
@@ -1137,7 +1143,9 @@ def owned(state: EngineState, file: object, *words: str) -> EngineState:
         ),
     ],
 )  # fmt: skip
-def test_options_of_an_engine_in_a_classic_swarm(state: EngineState, expected: object) -> None:
+def test_an_engine_in_a_classic_swarm_gets_the_options_for_it(
+    state: EngineState, expected: object
+) -> None:
     assert file_after(state, DEFAULT) == expected
 
 
@@ -1240,7 +1248,7 @@ EMPTY: dict[str, object] = {}
         pytest.param(STOCK, STOCK, True, True, id="nothing"),
     ],
 )  # fmt: skip
-def test_what_a_running_engine_takes_over(
+def test_only_some_changes_of_options_can_be_reloaded(
     old: Options, new: Options, has_store: bool, reloadable: bool
 ) -> None:
     assert daemon_json_merge.is_reloadable(old, new, has_store=has_store) == reloadable
@@ -1268,7 +1276,7 @@ def test_what_a_running_engine_takes_over(
         ),
     ],
 )  # fmt: skip
-def test_what_a_build_refuses(
+def test_options_that_a_build_refuses_are_given_a_reason(
     build: str, has_consul: bool, is_classic: bool, expected: str
 ) -> None:
     options = {**NO_STORE, **STORE_OPTIONS}

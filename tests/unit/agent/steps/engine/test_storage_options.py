@@ -62,7 +62,7 @@ def join_swarm(machine: Machine) -> None:
 
 
 @pytest.mark.parametrize("is_running", [True, False], ids=["running", "never-started"])
-def test_an_empty_engine_gets_them_and_keeps_them_for_good(*, is_running: bool) -> None:
+def test_an_empty_engine_gets_storage_options_and_keeps_them_for_good(*, is_running: bool) -> None:
     machine = alone(None)
     if is_running:
         machine.files.write(Path("/var/lib/docker/volumes/metadata.db"), "", 0o600)

@@ -301,7 +301,7 @@ def port_taken(holders: str) -> list[str]:
         ),
     ],
 )
-def test_plan(dns_state: DnsState, plan: list[str]) -> None:
+def test_each_state_of_dns_has_its_plan(dns_state: DnsState, plan: list[str]) -> None:
     assert plan_lines(dns.diff(SPEC, dns_state)) == plan
 
 
@@ -403,7 +403,7 @@ def state(machine: Machine) -> tuple[object, ...]:
 
 
 @pytest.mark.parametrize("make", MACHINES)
-def test_what_was_done_is_undone_to_the_byte(make: Callable[[], Machine]) -> None:
+def test_the_changes_to_dns_are_undone_to_the_byte(make: Callable[[], Machine]) -> None:
     machine = make()
     before = state(machine)
     assert converge(machine)[-1] in (*DONE, *DONE_PLAIN)
@@ -497,7 +497,7 @@ def test_a_machine_without_resolved_is_not_asked_about_it() -> None:
         ),
     ],
 )  # fmt: skip
-def test_who_is_asked_for_names(
+def test_containers_get_our_dns_server_only_where_resolved_is_used(
     has_stub: bool, nsswitch: str | None, resolv_conf: str | None, is_asked: bool
 ) -> None:
     machine = with_resolved()

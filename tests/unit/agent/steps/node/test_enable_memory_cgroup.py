@@ -310,7 +310,9 @@ V2_ALONE = "kernel 6.12.107+deb13-cloud-amd64 has it for cgroup v2 alone"
         ),
     ],
 )
-def test_plan(spec: NodeSpec, state: KernelState, plan: list[str]) -> None:
+def test_each_state_of_the_memory_cgroup_has_its_plan(
+    spec: NodeSpec, state: KernelState, plan: list[str]
+) -> None:
     assert plan_lines(enable_memory_cgroup.diff(spec, state)) == plan
 
 
@@ -326,7 +328,9 @@ def test_plan(spec: NodeSpec, state: KernelState, plan: list[str]) -> None:
         pytest.param("{memory_accounting: off, reboot: never}", False, "never", id="yaml-1.1"),
     ],
 )
-def test_the_spec(text: str, memory_accounting: bool, reboot: str) -> None:
+def test_the_kernel_section_of_the_spec_is_read_and_written_back(
+    text: str, memory_accounting: bool, reboot: str
+) -> None:
     spec = make_spec(kernel=text)
     assert spec.kernel.memory_accounting is memory_accounting
     assert spec.kernel.reboot == reboot
@@ -354,7 +358,7 @@ def test_the_spec(text: str, memory_accounting: bool, reboot: str) -> None:
         pytest.param("{reboot: always}", "allowed: once or never", id="reboot-always"),
     ],
 )
-def test_a_mistake_in_the_spec(text: str, message: str) -> None:
+def test_a_mistake_in_the_kernel_section_has_its_message(text: str, message: str) -> None:
     with pytest.raises(SpecError, match=re.escape(message)):
         make_spec(kernel=text)
 
@@ -571,7 +575,7 @@ def test_four_changes_lead_to_the_reboot() -> None:
     assert applied == ["WriteFile", "StartUnit", "WriteFile", "Reboot"]
 
 
-def test_power_lost_while_update_grub_writes() -> None:
+def test_power_lost_while_update_grub_writes_costs_no_second_reboot() -> None:
     droplet = Droplet(debian_13)
     droplet.files.texts[paths.GRUB_DROP_IN] = DROP_IN
     droplet.files.texts[paths.GRUB_CONFIG] = ""  # whatever else boots it then
@@ -626,7 +630,7 @@ def test_cloud_init_is_not_cut_off() -> None:
     assert droplet.converge().message == ALL_ON
 
 
-def test_a_reboot_left_to_the_owner_turns_it_on() -> None:
+def test_a_reboot_left_to_the_owner_turns_accounting_on() -> None:
     droplet = Droplet(debian_13)
     assert droplet.converge(NEVER).message.endswith("which the spec leaves to you")
     assert not droplet.files.exists(paths.KERNEL_REBOOT)
@@ -748,7 +752,9 @@ def test_a_machine_that_grub_does_not_boot_is_left_alone(missing: Path) -> None:
         ),
     ],
 )
-def test_the_drop_in(linux: str, default: str, booted: str, tmp_path: Path) -> None:
+def test_the_grub_drop_in_enables_accounting(
+    linux: str, default: str, booted: str, tmp_path: Path
+) -> None:
     (tmp_path / "99-nodeagent.cfg").write_text(DROP_IN)
     read = subprocess.run(
         # As grub-mkconfig does (its lines 1 and 163), and 10_linux then.

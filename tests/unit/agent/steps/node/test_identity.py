@@ -231,7 +231,7 @@ UNREADABLE = [
         pytest.param(replace(BASE, recorded="{}"), UNREADABLE, id="record-without-keys"),
     ],
 )
-def test_plan(state: IdentityState, plan: list[str]) -> None:
+def test_each_state_of_the_identity_has_its_plan(state: IdentityState, plan: list[str]) -> None:
     assert plan_lines(identity.diff(make_spec(), state)) == plan
 
 

@@ -132,7 +132,9 @@ FAILS = [
         ),
     ],
 )
-def test_plan(state: MetadataBlockState, plan: list[str]) -> None:
+def test_each_state_of_the_metadata_block_has_its_plan(
+    state: MetadataBlockState, plan: list[str]
+) -> None:
     assert plan_lines(metadata_block.diff(SPEC, state)) == plan
 
 
@@ -161,7 +163,7 @@ def test_a_fresh_machine_blocks_the_metadata_service_for_good() -> None:
 
 
 @pytest.mark.parametrize("left", [(), (FOR_THE_HOST,), (FOR_CONTAINERS,)])
-def test_what_somebody_removed_is_restored(left: tuple[Rule, ...]) -> None:
+def test_a_rule_that_somebody_removed_is_restored(left: tuple[Rule, ...]) -> None:
     machine = World().machine(make_spec(), "10.10.0.11")
     converge(machine)
     machine.network.guard_rules = left

@@ -27,7 +27,9 @@ BLOCKS = "block apt has not finished installing this machine's packages"
         pytest.param((PENDING,), False, BLOCKS, id="ssh-was-cut-off"),
     ],
 )
-def test_a_step_after_packages(files: tuple[Path, ...], is_held: bool, plan: str) -> None:
+def test_a_step_waits_while_packages_are_installed(
+    files: tuple[Path, ...], is_held: bool, plan: str
+) -> None:
     machine = World().machine(make_spec(), "10.10.0.11")
     machine.files.texts.update(dict.fromkeys(files, ""))
     if is_held:
@@ -51,7 +53,7 @@ def half_there(*_: object) -> str:
         pytest.param(half_there, True, WAITS, id="apt-is-at-work"),
     ],
 )
-def test_it_is_undone_or_says_why_not(
+def test_a_step_that_waits_for_packages_is_undone_or_says_why_not(
     observe: Callable[..., str], is_held: bool, plan: str
 ) -> None:
     machine = World().machine(make_spec(), "10.10.0.11")

@@ -101,7 +101,7 @@ def every_case() -> Iterator[tuple[str, str, str, NativeState, Plan]]:
         yield spec.role, name, engine, state, init_join.diff(spec, state)
 
 
-def test_every_record_against_every_engine() -> None:
+def test_the_plans_for_all_records_and_engines_equal_the_golden_table() -> None:
     """The whole decision table; `plan_lines` asserts that each plan has exactly one kind."""
     lines = []
     for (role, name), cases in itertools.groupby(every_case(), lambda case: case[:2]):
@@ -405,7 +405,9 @@ def without(state: NativeState, key: str) -> NativeState:
         ),
     ],
 )  # fmt: skip
-def test_plan(spec: NodeSpec, state: NativeState, plan: list[str]) -> None:
+def test_each_state_of_init_and_join_has_its_plan(
+    spec: NodeSpec, state: NativeState, plan: list[str]
+) -> None:
     assert plan_lines(init_join.diff(spec, state)) == plan
 
 
@@ -467,7 +469,7 @@ def locked_by(node: str) -> dict[str, Entry]:
         ),
     ],
 )
-def test_an_engine_that_is_in_the_swarm_at_another_address(
+def test_an_engine_that_is_in_the_swarm_at_another_address_has_its_plan(
     spec: NodeSpec, changes: dict[str, Any], plan: list[str]
 ) -> None:
     both = {"10.10.0.12:2377": True, "10.10.0.13:2377": True}

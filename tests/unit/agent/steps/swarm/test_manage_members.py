@@ -408,7 +408,9 @@ FOURTH = listed("server14", role="manager", is_reachable=True)
         ),
     ],
 )  # fmt: skip
-def test_plan(spec: NodeSpec, state: MembersState | None, plan: list[str]) -> None:
+def test_each_state_of_the_members_has_its_plan(
+    spec: NodeSpec, state: MembersState | None, plan: list[str]
+) -> None:
     assert plan_lines(manage_members.diff(spec, state)) == plan
 
 
@@ -417,7 +419,7 @@ def test_plan(spec: NodeSpec, state: MembersState | None, plan: list[str]) -> No
     [(0, "0 s"), (59, "59 s"), (60, "1 min"), (59.9, "59 s"), (119.7, "1 min"), (7200, "2 h"),
      (3600, "1 h"), (86399, "23 h"), (DAY_S, "24 h"), (3 * DAY_S, "3 d")],
 )  # fmt: skip
-def test_a_time_as_people_say_it(for_s: float, text: str) -> None:
+def test_a_duration_is_written_as_people_say_it(for_s: float, text: str) -> None:
     assert durations.format_duration(for_s) == text
 
 
@@ -578,7 +580,7 @@ def test_agents_that_pause_for_days_reap_nobody_when_they_go_on() -> None:
     assert "min of 60 min" in summary(world) or "of 1 h" in summary(world)
 
 
-def test_it_is_written_down_about_a_hundred_times() -> None:
+def test_an_absence_is_written_down_about_a_hundred_times() -> None:
     world = cluster("1h")
     world.destroy("worker21")
     writes, last = 0, None
@@ -643,7 +645,7 @@ def test_a_node_that_has_left_and_is_not_gone_yet_is_checked_again_soon() -> Non
     assert (plan.is_done, plan.is_pending) == (True, True)
 
 
-def test_who_asks_about_many_feeds_the_watchdog() -> None:
+def test_a_server_that_asks_about_many_nodes_feeds_the_watchdog() -> None:
     workers = tuple(f"10.10.0.{number}" for number in range(21, 24))
     world = cluster("{after: 10m, evidence: /usr/bin/gone}", workers)
     first = world.machines["server11"]
@@ -774,7 +776,7 @@ def test_a_worker_that_leaves_is_drained_notified_and_removed() -> None:
     assert traces_of(world, "worker21") == []
 
 
-def test_who_gives_up_leaving_is_a_member_as_before() -> None:
+def test_a_node_that_gives_up_leaving_is_a_member_as_before() -> None:
     world = cluster()
     for name in ("worker21", "server13"):
         machine = world.machines[name]
@@ -846,7 +848,9 @@ def test_more_servers_join_and_the_settings_follow_without_a_restart_of_consul()
     assert {name: world.machines[name].system_engine.runs for name in runs} == runs
 
 
-def test_what_fails_here_makes_no_node_unready(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_failure_in_managing_members_makes_no_node_unready(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     world = cluster()
     world.destroy("worker21")
     later(world, 30)

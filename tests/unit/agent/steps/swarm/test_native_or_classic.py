@@ -58,7 +58,7 @@ def every_case() -> Iterator[Case]:
             yield Case(asked, was, engine, security, member)
 
 
-def test_every_case() -> None:
+def test_the_swarm_mode_is_as_expected_in_every_case() -> None:
     lines = []
     for title, cases in itertools.groupby(every_case(), lambda case: (case.asked, case.security)):
         lines.append(f"swarm.mode {title[0]}, security {title[1]}")
@@ -112,7 +112,9 @@ def kinds(**fixed: str) -> set[str]:
         ),
     ],
 )  # fmt: skip
-def test_what_decides(fixed: dict[str, str], found: set[str]) -> None:
+def test_some_inputs_decide_the_swarm_mode_by_themselves(
+    fixed: dict[str, str], found: set[str]
+) -> None:
     assert kinds(**fixed) == found
 
 
@@ -139,11 +141,11 @@ def test_no_engine_is_given_a_classic_swarms_options_that_cannot_have_them() -> 
         ),
     ],
 )  # fmt: skip
-def test_why_an_engine_cannot(engine: str, why: str) -> None:
+def test_an_engine_that_cannot_be_classic_is_given_the_reason(engine: str, why: str) -> None:
     assert Case("classic", engine=engine).decide().classic_obstacle == why
 
 
-def test_one_that_runs_no_more_is_judged_by_what_is_on_disk() -> None:
+def test_an_engine_that_runs_no_more_is_judged_by_what_is_on_disk() -> None:
     machine = World().machine(make_spec("server"), "10.10.0.11")
     machine.program.installed_version = ENGINES[OLD][0]
     assert native_or_classic.decide(machine.spec, machine.host, None) == Mode("classic")

@@ -34,7 +34,7 @@ def converged_mtus(world: World) -> list[Any]:
 
 
 @pytest.mark.parametrize(("value", "expected"), [(1450, "1450"), (1500, None), (9001, None)])
-def test_a_new_cluster_has_it_from_its_first_restart(value: int, expected: str | None) -> None:
+def test_a_new_cluster_has_the_mtu_from_its_first_restart(value: int, expected: str | None) -> None:
     world, usual = cluster(), ready_cluster()
     for machine in world.machines.values():
         set_mtu(machine, value)
@@ -43,7 +43,7 @@ def test_a_new_cluster_has_it_from_its_first_restart(value: int, expected: str |
         assert machine.systemd.restarts == usual.machines[name].systemd.restarts
 
 
-def test_the_smallest_counts_until_the_owner_says_that_it_is_gone() -> None:
+def test_the_smallest_mtu_counts_until_the_owner_says_that_it_is_gone() -> None:
     world = ready_cluster()
     set_mtu(world.machine(make_spec("worker"), "10.10.0.22"), 576)
     assert converged_mtus(world) == [str(overlay_mtu.MIN_MTU)] * 5
@@ -64,7 +64,7 @@ def test_another_mtu_of_an_interface_counts_once_it_has_lasted() -> None:
         worker.host.clock.wait(overlay_mtu.GRACE_PERIOD_S)
 
 
-def test_an_owners_own_value_counts() -> None:
+def test_an_owners_own_mtu_counts() -> None:
     world = cluster()
     owners = {"default-network-opts": {"overlay": {DRIVER_MTU: "1300"}}}
     world.machines["worker21"].files.write(paths.DAEMON_JSON, json.dumps(owners), 0o644)
@@ -74,5 +74,5 @@ def test_an_owners_own_value_counts() -> None:
 
 
 @pytest.mark.parametrize("text", [None, "", "-1", "1e3", "²", "9" * 5000])
-def test_what_is_no_number_changes_nothing(text: str | None) -> None:
+def test_an_mtu_that_is_no_number_changes_nothing(text: str | None) -> None:
     assert overlay_mtu.parse(text) == overlay_mtu.DEFAULT_MTU

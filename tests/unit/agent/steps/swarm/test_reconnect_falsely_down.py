@@ -62,11 +62,13 @@ MISTAKEN = called("server12", "worker21")
         pytest.param(called("worker21", "web1"), (), id="a-worker-is-being-renamed"),
     ],
 )
-def test_who_is_made_to_register_again(state: MembersState, changes: tuple[str, ...]) -> None:
+def test_only_nodes_that_are_falsely_down_are_made_to_register_again(
+    state: MembersState, changes: tuple[str, ...]
+) -> None:
     assert tuple(map(str, reconnect_falsely_down.reconnect(state))) == changes
 
 
-def test_a_cluster_heals_itself() -> None:
+def test_a_cluster_reconnects_nodes_that_are_falsely_down() -> None:
     world = cluster(workers=1)
     converge(world)
     [native_swarm] = [swarm for swarm in world.swarms.values() if swarm.managers]

@@ -43,7 +43,9 @@ def names(world: World) -> list[str]:
         pytest.param("server11", ["the Swarm calls this node worker21"], id="the-leader"),
     ],
 )
-def test_a_manager_that_was_taken_for_a_worker(manager: str, restarts: list[str]) -> None:
+def test_a_manager_with_a_workers_host_name_gets_its_own_back(
+    manager: str, restarts: list[str]
+) -> None:
     world = ready_cluster()
     [swarm] = [swarm for swarm in world.swarms.values() if swarm.managers]
     swarm.mistaken[manager] = "worker21"

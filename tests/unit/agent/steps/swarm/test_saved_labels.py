@@ -55,14 +55,14 @@ UNREADABLE = {KEY: Entry("[]", 5)}
         pytest.param(UNREADABLE, NEW, (), [], id="a-record-that-is-none"),
     ],
 )
-def test_restore_and_save(
+def test_labels_are_restored_and_saved(
     entries: dict[str, Entry], own: SwarmNode, former: tuple[SwarmNode, ...], messages: list[str]
 ) -> None:
     changes = saved_labels.restore_and_save(SPEC, entries, own, "m1", former)
     assert [str(change) for change in changes] == messages
 
 
-def test_what_the_new_entry_has_already_is_newer() -> None:
+def test_labels_that_the_new_entry_has_already_count_as_newer() -> None:
     own = replace(NEW, labels={"tier": "web"}, availability="pause")
     [save] = saved_labels.restore_and_save(SPEC, saved(), own, "m1", (OLD,))
     written = Entry(vars(save)["value"], 6)
@@ -83,7 +83,9 @@ def test_what_the_new_entry_has_already_is_newer() -> None:
         pytest.param("removed id5 id6", "id7", "removed id6 id7", id="the-last-two-will-do"),
     ],
 )
-def test_report_removal(removal_status: str, registered: str, value: str | None) -> None:
+def test_a_removal_is_reported_to_the_node_that_asks(
+    removal_status: str, registered: str, value: str | None
+) -> None:
     entries = {}
     if removal_status:
         key = saved_labels.removal_status_key(SPEC, "worker21")
@@ -97,7 +99,7 @@ def test_report_removal(removal_status: str, registered: str, value: str | None)
     assert saved_labels.is_removed(Entry(value, 5), last_id)
 
 
-def test_it_is_asked_once() -> None:
+def test_a_node_asks_about_its_removal_once() -> None:
     query = saved_labels.query_removal(SPEC, "worker21", ABSENT, "id7")
     assert query is not None
     asked = Entry("asked id7", 4)

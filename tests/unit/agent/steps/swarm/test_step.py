@@ -130,11 +130,13 @@ def state(kind: str, agreed: str | None, recorded: str = "", cannot: str = "") -
         ),
     ],
 )  # fmt: skip
-def test_plan(spec: NodeSpec, state: SwarmState, plan: list[str]) -> None:
+def test_each_state_of_the_swarm_step_has_its_plan(
+    spec: NodeSpec, state: SwarmState, plan: list[str]
+) -> None:
     assert plan_lines(swarm.diff(spec, state)) == plan
 
 
-def test_what_it_records_is_what_it_became() -> None:
+def test_the_recorded_swarm_mode_is_the_agreed_one() -> None:
     for kind, agreed in (("classic", "classic"), ("native", "native"), ("classic", "native")):
         [made] = swarm.diff(SERVER, state(kind, agreed)).changes
         machine = World().machine(SERVER, "10.10.0.11")
