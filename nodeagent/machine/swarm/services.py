@@ -74,6 +74,8 @@ class SwarmService(JsonView):
     _is_global_job = is_present("Spec.Mode.GlobalJob")
     _is_replicated_job = is_present("Spec.Mode.ReplicatedJob")
     _replicas = number("Spec.Mode.Replicated.Replicas")
+    _completions = number("Spec.Mode.ReplicatedJob.TotalCompletions", -1)
+    _max_concurrent = number("Spec.Mode.ReplicatedJob.MaxConcurrent", 1)
     job_iteration = number("JobStatus.JobIteration.Index")
 
     # updating | paused | completed | rollback_started | …; "": none since the spec was written
@@ -119,8 +121,7 @@ class SwarmService(JsonView):
         """How many tasks it wants, or for a job how many completions; 0 if it is global."""
         if not self._is_replicated_job:
             return self._replicas
-        job = nested_object(self.spec, "Mode", "ReplicatedJob")
-        return int(job.get("TotalCompletions", job.get("MaxConcurrent", 1)) or 0)
+        return self._max_concurrent if self._completions < 0 else self._completions
 
     @property
     def is_updating(self) -> bool:
@@ -162,6 +163,7 @@ class NetworkAttachment(JsonView):
 
     network_id = text("Network.ID")
     network_name = text("Network.Spec.Name")
+    is_ingress = flag("Network.Spec.Ingress")
     subnets = views("Network.IPAMOptions.Configs", lambda pool: str(pool.get("Subnet") or ""))
     addresses = texts("Addresses")  # each with its prefix length
 

@@ -26,6 +26,8 @@ from nodeagent.agent.step_order import STEPS
 from nodeagent.agent.steps.swarm import step as swarm
 from nodeagent.core.errors import Secret
 from nodeagent.machine.model import Container
+from nodeagent.machine.swarm.nodes import NodeDescription
+from nodeagent.machine.swarm.services import SwarmService
 from nodeagent.shared.reason_codes import ReasonCode
 from nodeagent.spec.cluster_secrets import NodeTokens, ServerSecrets
 from nodeagent.spec.credential_requests import EngineRequest
@@ -369,6 +371,8 @@ SAMPLES: dict[object, object] = {
     EngineRequest: EngineRequest("id", "10.10.0.21", 1, CANARY, CANARY, "", CANARY, CANARY),
     NodeTokens: NodeTokens(Secret(CANARY), {"generation": Secret(CANARY)}),
     ServerSecrets: ServerSecrets(Secret(CANARY), ("PEM",), {"ca": (Secret(CANARY),)}),
+    NodeDescription: NodeDescription(),
+    SwarmService: SwarmService.with_spec({"Name": "web", "Labels": {"password": CANARY}}),
     Spec: make_spec(),
     NodeSpec: make_spec(),
     Change: PullImage("image:1"),
