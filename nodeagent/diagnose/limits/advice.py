@@ -6,20 +6,14 @@ Commands name the new value, so that typing them twice does not raise it twice.
 from __future__ import annotations
 
 from shlex import quote
-from typing import NamedTuple
 
 from nodeagent.diagnose.limits.table import LIMITS, Usage
+from nodeagent.shared.findings import Advice
 
 ON_SERVER = "  # on a server"
 LAST_PORT = 65535
 DEFAULT_FIRST_PORT = 32768  # below it are the ports that the Swarm publishes by itself
 PORT_REUSE = "net.ipv4.tcp_tw_reuse=1"  # of ports in TIME_WAIT
-
-
-class Advice(NamedTuple):
-    fix: tuple[str, ...] = ()
-    remark: str = ""  # what the commands leave to the owner
-    look: tuple[str, ...] = ()
 
 
 def advise(usage: Usage) -> Advice:
@@ -33,7 +27,7 @@ def advise(usage: Usage) -> Advice:
     if usage.kind == "ports":
         return _for_ports(usage)
     if value <= usage.limit:
-        return Advice(remark="this limit cannot be raised: restart what holds most, which leaks")
+        return Advice(notes=("this limit cannot be raised: restart what holds most, which leaks",))
     if "." in limit.setting:
         return Advice(_sysctl_commands(usage.kind, limit.setting, value))
     if usage.service:
@@ -42,7 +36,7 @@ def advise(usage: Usage) -> Advice:
         return _for_container(usage, value)
     if usage.unit:
         return Advice(_unit_commands(usage, value))
-    return Advice(remark="no unit sets this limit: raise it where the cgroup or machine was made")
+    return Advice(notes=("no unit sets this limit: raise it where the cgroup or machine was made",))
 
 
 def _set_sysctl(assignment: str) -> str:
@@ -83,7 +77,7 @@ def _soft_and_hard(usage: Usage, value: int) -> str:
 
 def _update_service(usage: Usage, options: str) -> Advice:
     command = f"docker service update --detach {options} {quote(usage.service)}{ON_SERVER}"
-    return Advice((command,), "the update replaces its tasks; change its stack file too, if any")
+    return Advice((command,), ("the update replaces its tasks; change its stack file too, if any",))
 
 
 def _for_service(usage: Usage, value: int) -> Advice:
@@ -94,8 +88,8 @@ def _for_service(usage: Usage, value: int) -> Advice:
     return _update_service(usage, f"--limit-memory {value}")
 
 
-def _until_recreated(option: str) -> str:
-    return f"that lasts until it restarts: create it again with {option}"
+def _until_recreated(command: str, option: str) -> Advice:
+    return Advice((command,), (f"that lasts until it restarts: create it again with {option}",))
 
 
 def _for_container(usage: Usage, value: int) -> Advice:
@@ -105,11 +99,11 @@ def _for_container(usage: Usage, value: int) -> Advice:
         # By the time this is typed, the pid may be another program's.
         is_same = f"grep -qs {quote(usage.container_id)} /proc/{int(usage.pid)}/cgroup"
         command = f"{is_same} && prlimit --pid {int(usage.pid)} --nofile={limits}"
-        return Advice((command,), _until_recreated(f"--ulimit nofile={limits}"))
+        return _until_recreated(command, f"--ulimit nofile={limits}")
     if usage.kind == "tasks":
-        remark = "nothing waits for its processes: create it again with --init"
+        note = "nothing waits for its processes: create it again with --init"
         command = f"docker update --pids-limit {value} {name}"
-        return Advice((command,), remark if usage.has_zombies else "")
+        return Advice((command,), (note,) if usage.has_zombies else ())
     # The Engine refuses a limit above that for memory and swap, which is twice it by default.
     update = f"docker update --memory {value} --memory-swap {2 * value} {name}"
     return Advice((update, f"docker start {name}") if usage.is_down else (update,))
@@ -127,7 +121,7 @@ def _for_ports(usage: Usage) -> Advice:
     if usage.container:
         assignments = " ".join(map(quote, settings))
         command = f"nsenter --target {_container_pid(usage)} --net sysctl -w {assignments}"
-        return Advice((command,), _until_recreated("--sysctl for both"))
+        return _until_recreated(command, "--sysctl for both")
     return Advice(tuple(map(_set_sysctl, settings)), look=("ss -tanp",))
 
 
@@ -138,27 +132,27 @@ def _for_file_system(usage: Usage, value: int) -> Advice:
     measure = "--inodes" if is_inodes else "-h"
     look = (f"du -ax {measure} -d2 {quote(path)} | sort -h | tail",) if is_on_host else ()
     if not usage.is_tmpfs:
-        return Advice(remark="delete what is not needed there, or enlarge that disk", look=look)
+        return Advice(notes=("delete what is not needed there, or enlarge that disk",), look=look)
     option = f"nr_inodes={value}" if is_inodes else f"size={value}"
     if is_on_host:
         remount = f'mount -o remount,{option} "$(findmnt -fno TARGET -T {quote(path)})"'
-        remark = f"that lasts until the next boot: for longer, give it {option} in /etc/fstab"
-        return Advice((remount,), remark, look)
+        note = f"that lasts until the next boot: for longer, give it {option} in /etc/fstab"
+        return Advice((remount,), (note,), look)
     if usage.service and not is_inodes:
         mount = f"type=tmpfs,target={path},tmpfs-size={value}"
         return _update_service(usage, f"--mount-add {quote(mount)}")
     remount = f"mount --namespace {_container_pid(usage)} -o remount,{option} {quote(path)}"
     is_shm_size = path == "/dev/shm" and not is_inodes
     lasting = f"--shm-size {value}" if is_shm_size else f"--tmpfs {path}:{option}"
-    return Advice((remount,), _until_recreated(lasting))
+    return _until_recreated(remount, lasting)
 
 
 def _for_networks(usage: Usage) -> Advice:
     if usage.kind == "addresses":
-        remark = "a network cannot grow: create it again with a larger --subnet that is free"
-        return Advice(remark=remark, look=(f"docker network inspect {quote(usage.subject)}",))
-    remark = "for more, add a range that is free to default-address-pools in engine.options"
+        note = "a network cannot grow: create it again with a larger --subnet that is free"
+        return Advice(notes=(note,), look=(f"docker network inspect {quote(usage.subject)}",))
+    note = "for more, add a range that is free to default-address-pools in engine.options"
     if not usage.unused_networks:
-        return Advice(remark=remark, look=("ip route",))
+        return Advice(notes=(note,), look=("ip route",))
     names = " ".join(map(quote, usage.unused_networks))
-    return Advice((f"docker network rm {names}  # no container uses them",), remark)
+    return Advice((f"docker network rm {names}  # no container uses them",), (note,))

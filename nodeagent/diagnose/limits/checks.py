@@ -17,11 +17,11 @@ from nodeagent.diagnose.host.checks import (
     format_size,
 )
 from nodeagent.diagnose.host.facts import KERNEL_SETTINGS
-from nodeagent.diagnose.limits.advice import Advice, advise
+from nodeagent.diagnose.limits.advice import advise
 from nodeagent.diagnose.limits.facts import CONTAINER_LIMITS, CONTAINER_SPACES, NODE_LIMITS
 from nodeagent.diagnose.limits.table import LIMITS, RECENT_S, Usage, is_near
 from nodeagent.machine.model import JsonObject
-from nodeagent.shared.findings import Check, CheckPatterns, Facts, Finding, Severity
+from nodeagent.shared.findings import Advice, Check, CheckPatterns, Facts, Finding, Severity
 
 MAX_CAUSE_LENGTH = 160
 SEVERITIES: tuple[Severity, ...] = ("fail", "warn", "info")
@@ -110,7 +110,7 @@ def _make_finding(usage: Usage) -> Finding:
         usage.refusal,
         usage.error,
         f"its task here is container {usage.container}" if usage.service else "",
-        advice.remark,
+        *advice.notes,
     )
     return Finding(
         cause=_describe(usage, severity),
