@@ -2,7 +2,7 @@
 
 All checks but one ask the same about one unit each, in `_unit_failure`: is it installed, is it
 active, does its process do anything? Of a unit that is down, systemd's reason comes first
-(unit_dependencies.py, unit_own_reason.py), and then its program's (log_patterns.py).
+(dependencies.py, own_reason.py), and then its program's (log_patterns.py).
 
 A check names in `explains` the checks that fail because its unit is down. Checks of the unit's own
 configuration must not be among them, because they find the cause.
@@ -38,7 +38,6 @@ from nodeagent.diagnose.units.own_reason import (
     program_lines,
 )
 from nodeagent.diagnose.units.settings import (
-    Reason,
     Unit,
     as_evidence,
     describe,
@@ -98,7 +97,7 @@ def _unit_failure(facts: Facts, unit: str, name: str) -> Finding | None:
         )
     details = find_unit(facts, unit)
     if load != "loaded":
-        reason = start_reason(facts, details) or Reason(text=f"its unit is wrong ({load})")
+        reason = start_reason(facts, details) or Finding(cause=f"its unit is wrong ({load})")
         verb = "would not start again" if active == "active" else "does not start"
         return replace(_reason_finding(details, f"{name} {verb}", reason), is_persistent=True)
     # systemd calls a unit `activating`, too, while it waits to start a failed one again.
@@ -131,27 +130,22 @@ def _state_evidence(unit: Unit) -> str:
     return f"systemctl show {unit.name}: {state}"
 
 
-def _reason_finding(unit: Unit, subject: str, reason: Reason) -> Finding:
+def _reason_finding(unit: Unit, subject: str, reason: Finding) -> Finding:
     """Return the failure for a reason that systemd has. `subject` is how its cause begins."""
-    fix: tuple[str, ...] = ()
-    if reason.can_start:
-        reload = ("systemctl daemon-reload",) if reason.edits else ()
-        fix = (*reason.edits, *reload, *reason.fix, _start_again_command(unit))
     may_succeed_yet = unit.get("ActiveState") == "activating" and _restarts(unit) <= MAX_RESTARTS
-    cause = f"{subject}: {reason.text}"
+    cause = f"{subject}: {reason.cause}"
     evidence = (*reason.evidence, _state_evidence(unit))
     if len(cause) > MAX_CAUSE_LENGTH:
         cause = UNIT_DIRECTORY.sub("", cause)  # the evidence has the whole paths
     if len(cause) > MAX_CAUSE_LENGTH:
-        evidence = (reason.text, *evidence)
-    return failure(
+        evidence = (reason.cause, *evidence)
+    return replace(
+        reason,
         cause=shorten(cause, MAX_CAUSE_LENGTH),
         evidence=evidence,
-        fix=fix,
-        look=reason.look,
-        confidence=reason.confidence,
-        is_fix_complete=bool(reason.fix) and not reason.edits,
-        is_persistent=bool(reason.edits) and not may_succeed_yet,
+        fix=() if reason.is_persistent else (*reason.fix, _start_again_command(unit)),
+        is_fix_complete=bool(reason.fix) and not reason.is_persistent,
+        is_persistent=reason.is_persistent and not may_succeed_yet,
     )
 
 
@@ -196,11 +190,11 @@ def _running_unit_failure(facts: Facts, unit: Unit, name: str) -> Finding | None
     is_starting = unit.get("ActiveState") == "activating"
     running = control_settings(unit, "running") if is_starting else []
     if running and _seconds_since(facts, unit, "StateChange") > RECENT_CHANGE_S:
-        reason = Reason(
-            text=f"it waits for {describe(running[0])} to end",
+        reason = Finding(
+            cause=f"it waits for {describe(running[0])} to end",
             evidence=(as_evidence(running[0]),),
             look=(f"systemctl status {unit.name}",),
-            can_start=False,
+            is_persistent=True,
         )
         return _reason_finding(unit, f"{name} does not start", reason)
     # systemd keeps the count of restarts while a unit is healthy again.
@@ -329,14 +323,14 @@ def _check_consul(facts: Facts) -> Iterator[Finding]:
     yield from _check_unit(facts, paths.CONSUL_UNIT, "Consul", BROKEN_WITHOUT_CONSUL_UNIT)
 
 
-def _lacks_own_file(unit: Unit, reason: Reason | None) -> bool:
+def _lacks_own_file(unit: Unit, reason: Finding | None) -> bool:
     """Whether Consul's unit is skipped for one of its own conditions, which are two files."""
     if unit.get("ConditionResult") != "no" or unit.get("LoadState") != "loaded" or unit.get("Job"):
         return False
     own_files = (str(paths.CONSUL_BINARY), str(paths.CONSUL_CONFIG))
     if unit.unmet:
         return any(condition.endswith(own_files) for condition in unit.unmet)
-    return reason is None or not (reason.edits or reason.fix)
+    return reason is None or not (reason.is_persistent or reason.fix)
 
 
 def _check_consul_restarts(facts: Facts, unit: Unit) -> Iterator[Finding]:

@@ -1,7 +1,7 @@
 """Finds why systemd does not start a unit: follows its dependencies to the one that has a reason.
 
-The kinds are those of systemd.unit(5): requirements, ordering, and conflicts. No advice removes a
-dependency on a mount or a device, since the unit would then write to the wrong disk.
+The kinds are those of systemd.unit(5): requirements, ordering, and conflicts. own_reason.py says
+what a reason is.
 """
 
 from __future__ import annotations
@@ -29,17 +29,16 @@ from nodeagent.diagnose.units.own_reason import (
     load_reason,
     program_lines,
     run_reason,
+    show_files_command,
 )
 from nodeagent.diagnose.units.settings import (
-    Reason,
     Unit,
     as_evidence,
     describe,
     is_owners,
     location,
-    remove_word_commands,
 )
-from nodeagent.shared.findings import Facts
+from nodeagent.shared.findings import Facts, Finding
 
 # A socket has these results because its service has failed, and not the other way round.
 _CONSEQUENT_RESULTS = ("service-start-limit-hit", "trigger-limit-hit")
@@ -61,25 +60,25 @@ def find_unit(facts: Facts, name: str) -> Unit:
     )
 
 
-def start_reason(facts: Facts, unit: Unit, path: Sequence[str] = ()) -> Reason | None:
+def start_reason(facts: Facts, unit: Unit, path: Sequence[str] = ()) -> Finding | None:
     """Return why a unit does not start, in the order in which systemd finds out.
 
     Returns None if neither systemd nor the unit's files know. `path` has the units that led here.
     """
     if unit.get("LoadState") in ("bad-setting", "error"):
-        return load_reason(facts, unit)
+        return load_reason(unit)
     return (
         _cycle_reason(facts, unit)
         or _requirement_reason(facts, unit, (*path, unit.name))
-        or condition_reason(facts, unit, "Condition")
-        or condition_reason(facts, unit, "Assert")
+        or condition_reason(unit, "Condition")
+        or condition_reason(unit, "Assert")
         or _conflict_reason(facts, unit)
-        or run_reason(facts, unit)
+        or run_reason(unit)
     )
 
 
-def _naming(unit: Unit, other: Unit, *names: str) -> tuple[Setting, str] | None:
-    """Return a unit's setting of one of these names that names `other`, and the word that does."""
+def _setting_about(unit: Unit, other: Unit, *names: str) -> Setting | None:
+    """Return a unit's last setting of one of these names that refers to `other`."""
     aliases = (other.name, *listed(other.properties, "Names"))
     mount_point = other.get("Where")
     for setting in reversed(unit.settings):
@@ -88,18 +87,18 @@ def _naming(unit: Unit, other: Unit, *names: str) -> tuple[Setting, str] | None:
         for word in setting["value"].split():
             is_on_mount = bool(mount_point) and PurePath(word).is_relative_to(mount_point)
             if word in aliases or is_on_mount:
-                return setting, word
+                return setting
     return None
 
 
 def _dependency_evidence(unit: Unit, other: Unit, kind: str, *more_names: str) -> str:
-    naming = _naming(unit, other, kind, *more_names)
-    if naming:
-        return as_evidence(naming[0])
+    setting = _setting_about(unit, other, kind, *more_names)
+    if setting:
+        return as_evidence(setting)
     return f"systemctl show {unit.name}: {kind}={other.name}, which no line of its files says"
 
 
-def _requirement_reason(facts: Facts, unit: Unit, path: Sequence[str]) -> Reason | None:
+def _requirement_reason(facts: Facts, unit: Unit, path: Sequence[str]) -> Finding | None:
     """Return the first required unit that cannot be started, with its own reason."""
     for kind in REQUIREMENTS:
         for name in listed(unit.properties, kind):
@@ -109,14 +108,14 @@ def _requirement_reason(facts: Facts, unit: Unit, path: Sequence[str]) -> Reason
             reason = _required_unit_reason(facts, unit, other, kind, path)
             if reason is None:
                 continue
-            naming = _naming(unit, other, kind, "RequiresMountsFor")
+            setting = _setting_about(unit, other, kind, "RequiresMountsFor")
             place = ""  # of a unit that is loaded, its own reason needs the room
-            if naming and is_owners(naming[0]) and other.get("LoadState") != "loaded":
-                place = f" ({location(naming[0])})"
+            if setting and is_owners(setting) and other.get("LoadState") != "loaded":
+                place = f" ({location(setting)})"
             line = _dependency_evidence(unit, other, kind, "RequiresMountsFor")
             return replace(
                 reason,
-                text=f"it requires {name}{place}, which {reason.text}",
+                cause=f"it requires {name}{place}, which {reason.cause}",
                 evidence=(line, *reason.evidence),
             )
     return None
@@ -124,29 +123,31 @@ def _requirement_reason(facts: Facts, unit: Unit, path: Sequence[str]) -> Reason
 
 def _required_unit_reason(
     facts: Facts, unit: Unit, other: Unit, kind: str, path: Sequence[str]
-) -> Reason | None:
+) -> Finding | None:
     """Return how `other`, which is down, stops `unit`, to follow "which"; None if it does not."""
     name = shlex.quote(other.name)
     load = other.get("LoadState")
     start = (f"systemctl start {name}",) if kind == "Requisite" else ()
     if load == "masked":
         unmask = unmask_command(name, other.get("UnitFileState"))
-        return Reason(text="is masked", fix=(unmask, *start))
+        return Finding(cause="is masked", fix=(unmask, *start))
     if load == "not-found":
-        return _missing_unit_reason(facts, unit, other, kind)
+        return Finding(cause="does not exist", look=(show_files_command(unit),), is_persistent=True)
     is_ordered = other.name in listed(unit.properties, "After")
     if load == "loaded" and kind == "Requires" and not is_ordered:
         return None  # the two start side by side, and the other one's failure stops nothing
     if other.name.endswith(".device"):
-        return Reason(text="is a device that is not there", look=("lsblk --fs",), can_start=False)
-    is_skipped = condition_reason(facts, other, "Condition") is not None
+        return Finding(
+            cause="is a device that is not there", look=("lsblk --fs",), is_persistent=True
+        )
+    is_skipped = condition_reason(other, "Condition") is not None
     if (is_skipped and kind == "Requires") or other.get("Result") in _CONSEQUENT_RESULTS:
         return None
     reason = start_reason(facts, other, path)
     if reason is None and other.get("Result") not in ("", "success"):
         reason = _exit_reason(other)
     if reason is None:
-        return Reason(text="is stopped", fix=start) if start else None
+        return Finding(cause="is stopped", fix=start) if start else None
     fix = (*reason.fix, *start)
     if other.get("ActiveState") == "failed":
         fix = (*reason.fix, f"systemctl reset-failed {name}", *start)
@@ -154,23 +155,10 @@ def _required_unit_reason(
     if other.get("SourcePath"):
         source = f"{other.get('SourcePath')}: {other.get('What')} {other.get('Where')}"
         evidence = (source.strip(), *evidence)
-    return replace(reason, text=f"does not start: {reason.text}", evidence=evidence, fix=fix)
+    return replace(reason, cause=f"does not start: {reason.cause}", evidence=evidence, fix=fix)
 
 
-def _missing_unit_reason(facts: Facts, unit: Unit, other: Unit, kind: str) -> Reason:
-    naming = _naming(unit, other, kind)
-    edits: tuple[str, ...] = ()
-    if naming and not other.name.endswith(_STORAGE_UNITS):
-        edits = remove_word_commands(facts, unit, *naming)
-    return Reason(
-        text="does not exist",
-        evidence=() if edits else (f"restore {other.name}, or the package or mount that it is of",),
-        edits=edits,
-        can_start=bool(edits),
-    )
-
-
-def _exit_reason(unit: Unit) -> Reason:
+def _exit_reason(unit: Unit) -> Finding:
     """Return how another program's unit has failed, in that program's last words."""
     output = program_lines(unit.name, last_run(unit))[-3:]
     text = f"it has failed with result {unit.get('Result')}"
@@ -180,34 +168,32 @@ def _exit_reason(unit: Unit) -> Reason:
     messages = [line for line in output if not line.startswith((" ", "\t"))]
     if messages:
         text += f": {messages[-1].rstrip('.')}"
-    return Reason(
-        text=text,
+    return Finding(
+        cause=text,
         evidence=(*output, f"if {unit.name} fails again, its own cause has to be removed first"),
         look=(f"journalctl -b -n 50 -u {shlex.quote(unit.name)}",),
     )
 
 
-def _cycle_reason(facts: Facts, unit: Unit) -> Reason | None:
+def _cycle_reason(facts: Facts, unit: Unit) -> Finding | None:
     """Return the ordering cycle for which systemd has dropped the unit's start, with its lines."""
     members = [find_unit(facts, name) for name in cycle_members(list(unit.log))]
     if not members or not all(_is_after_any(member, members) for member in members):
         return None  # there was none, or it has been removed since
-    orderings = []
-    for member in members:
-        for other in members:
-            naming = _naming(member, other, "After", "Before")
-            if naming:
-                orderings.append((member, *naming))
-    orderings.sort(key=lambda each: (not is_owners(each[1]), each[0].name != unit.name))
+    orderings: list[Setting] = []
+    for member in sorted(members, key=lambda each: each.name != unit.name):
+        settings = (_setting_about(member, other, "After", "Before") for other in members)
+        orderings += filter(None, settings)
+    owners = [setting for setting in orderings if is_owners(setting)]
     text = f"it is in an ordering cycle of {', '.join(member.name for member in members)}"
-    edits: tuple[str, ...] = ()
-    if orderings and is_owners(orderings[0][1]):
-        member, setting, word = orderings[0]
-        text += f" ({describe(setting)})"
-        if not word.endswith(_STORAGE_UNITS):
-            edits = remove_word_commands(facts, member, setting, word)
-    evidence = dict.fromkeys(as_evidence(setting) for _, setting, _ in orderings)
-    return Reason(text=text, evidence=tuple(evidence), edits=edits)
+    if owners:
+        text += f" ({describe(owners[0])})"
+    return Finding(
+        cause=text,
+        evidence=tuple(dict.fromkeys(map(as_evidence, (*owners, *orderings)))),
+        look=(show_files_command(unit),),
+        is_persistent=bool(owners),
+    )
 
 
 def _is_after_any(unit: Unit, others: Sequence[Unit]) -> bool:
@@ -215,26 +201,26 @@ def _is_after_any(unit: Unit, others: Sequence[Unit]) -> bool:
     return any(other.name in after for other in others)
 
 
-def _conflict_reason(facts: Facts, unit: Unit) -> Reason | None:
+def _conflict_reason(facts: Facts, unit: Unit) -> Finding | None:
     """Return the running unit whose start has stopped this one."""
     for name in listed(unit.properties, *CONFLICTS):
         other = find_unit(facts, name)
         if other.get("ActiveState") not in ("active", "activating"):
             continue
-        own = _naming(unit, other, "Conflicts")
-        naming = own or _naming(other, unit, "Conflicts")
-        place = f" ({location(naming[0])})" if naming else ""
-        edits = remove_word_commands(facts, unit, *own) if own else ()
-        return Reason(
-            text=f"it conflicts with {name}{place}, which runs",
-            evidence=(as_evidence(naming[0]),) if naming else (),
-            edits=edits,
-            fix=() if edits else (f"systemctl stop {shlex.quote(name)}",),
+        own = _setting_about(unit, other, "Conflicts")
+        setting = own or _setting_about(other, unit, "Conflicts")
+        place = f" ({location(setting)})" if setting else ""
+        reason = Finding(
+            cause=f"it conflicts with {name}{place}, which runs",
+            evidence=(as_evidence(setting),) if setting else (),
         )
+        if own and is_owners(own):
+            return replace(reason, look=(show_files_command(unit),), is_persistent=True)
+        return replace(reason, fix=(f"systemctl stop {shlex.quote(name)}",))
     return None
 
 
-def waiting_reason(facts: Facts, unit: Unit) -> Reason | None:
+def waiting_reason(facts: Facts, unit: Unit) -> Finding | None:
     """Return the job that a unit's start waits for, at the end of the queue; None if not known."""
     chain = [unit]
     evidence = []
@@ -257,8 +243,8 @@ def waiting_reason(facts: Facts, unit: Unit) -> Reason | None:
     is_for_storage = any(each.name.endswith(_STORAGE_UNITS) for each in chain)
     start_now = f"systemctl start --job-mode=ignore-dependencies {shlex.quote(unit.name)}"
     names = ", which waits for ".join(each.name for each in chain[1:])
-    return Reason(
-        text=f"it waits for {names}, which {state}",
+    return Finding(
+        cause=f"it waits for {names}, which {state}",
         evidence=tuple(evidence),
         fix=(start_now,) if has_requirements and not is_for_storage else (),
         look=(f"systemctl status {shlex.quote(last.name)}",),

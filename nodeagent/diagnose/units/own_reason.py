@@ -1,6 +1,9 @@
 """Finds why systemd does not start a unit's program, in that unit's own files and journal.
 
-unit_dependencies.py has the reasons that lie in other units, and log_patterns.py those that only
+A reason is a `Finding` whose cause completes "the Docker Engine does not start: …". It is
+persistent if starting the unit is of no use until its owner has acted.
+
+dependencies.py has the reasons that lie in other units, and log_patterns.py those that only
 the program knows. Where no other source is named, the messages are of systemd's src/core/service.c,
 socket.c, unit.c and execute.c.
 """
@@ -15,17 +18,14 @@ from dataclasses import replace
 from nodeagent.diagnose.units.details_facts import LOAD_ERROR, Setting, has_unmet
 from nodeagent.diagnose.units.exit_statuses import STEP_BY_STATUS, SetupStep
 from nodeagent.diagnose.units.settings import (
-    Reason,
     Unit,
     as_evidence,
     describe,
     in_force,
     is_owners,
     location,
-    remove_commands,
-    remove_flag_commands,
 )
-from nodeagent.shared.findings import Facts
+from nodeagent.shared.findings import Finding
 
 _RUN_BEGINS = re.compile(r"^Starting .*\.\.\.$|^Mounting |^Stopped |: Scheduled restart job")
 _PROCESS_EXITED = re.compile(r": (Main|Control|Mount) process exited, code=\w+,? status=(\d+)")
@@ -54,16 +54,20 @@ _SYSTEMD_MESSAGES = (
 )  # fmt: skip
 
 
-def load_reason(facts: Facts, unit: Unit) -> Reason:
+def show_files_command(unit: Unit) -> str:
+    return f"systemctl cat {shlex.quote(unit.name)}"
+
+
+def load_reason(unit: Unit) -> Finding:
     """Return why systemd refuses a unit whose LoadState is `bad-setting` or `error`."""
     wrong = f"its unit is wrong ({unit.get('LoadState')})"
     errors = [match for match in map(LOAD_ERROR.search, unit.log) if match]
     if not errors:
-        return Reason(
-            text=wrong,
+        return Finding(
+            cause=wrong,
             evidence=(f"systemctl show {unit.name}: LoadError={unit.get('LoadError')}",),
             look=(f"systemd-analyze verify {shlex.quote(unit.name)}",),
-            can_start=False,
+            is_persistent=True,
         )
     place, message, settings = _locate_load_error(unit, errors[-1])
     if len(errors) > 1:  # the last error may only follow from a line that systemd has dropped
@@ -74,13 +78,11 @@ def load_reason(facts: Facts, unit: Unit) -> Reason:
     if "more than one ExecStart=" in message:
         message = "a second ExecStart="
         evidence.append("to replace the first command, write an empty ExecStart= above it")
-    edits = remove_commands(facts, unit, settings)
-    return Reason(
-        text=f"{wrong}: {place}: {message}",
+    return Finding(
+        cause=f"{wrong}: {place}: {message}",
         evidence=tuple(evidence),
-        edits=edits,
-        look=() if edits else (f"systemctl cat {shlex.quote(unit.name)}",),
-        can_start=bool(edits),
+        look=(show_files_command(unit),),
+        is_persistent=True,
     )
 
 
@@ -104,7 +106,7 @@ def _last_setting_named_in(unit: Unit, message: str) -> list[Setting]:
     return (owners or found)[:1]
 
 
-def condition_reason(facts: Facts, unit: Unit, kind: str) -> Reason | None:
+def condition_reason(unit: Unit, kind: str) -> Finding | None:
     """Return the `Condition` or `Assert` that was not met at the last start; None if all were."""
     if not has_unmet(unit.properties, kind):
         return None
@@ -117,12 +119,12 @@ def condition_reason(facts: Facts, unit: Unit, kind: str) -> Reason | None:
     mount_points = [each for each in named if each["name"].endswith("PathIsMountPoint")]
     if mount_points and mount_points[0]["value"].startswith("/"):
         # Without the disk, the unit would write to the directory below the mount point.
-        return Reason(
-            text=f"{text}: nothing is mounted for {describe(mount_points[0])}",
+        return Finding(
+            cause=f"{text}: nothing is mounted for {describe(mount_points[0])}",
             evidence=(as_evidence(mount_points[0]),),
             fix=(f"mount {shlex.quote(mount_points[0]['value'])}",),
         )
-    return _blame(facts, unit, text, settings, () if named else unit.unmet)
+    return _blame(unit, text, settings, () if named else unit.unmet)
 
 
 def last_run(unit: Unit) -> list[str]:
@@ -156,29 +158,29 @@ def program_lines(unit: str, lines: Sequence[str]) -> list[str]:
     return [line for line in lines if line.strip() and not line.startswith(systemd_prefixes)]
 
 
-def run_reason(facts: Facts, unit: Unit) -> Reason | None:
+def run_reason(unit: Unit) -> Finding | None:
     """Return why a unit's last run failed, if its files explain that; else None."""
     run = last_run(unit)
     is_retried = unit.get("ActiveState") != "inactive" and unit.get("NRestarts") not in ("", "0")
     if any(_SKIPPED in line for line in run):
-        return _control_command_reason(facts, unit, run, "fails", ("ExecCondition",))
+        return _control_command_reason(unit, run, "fails", ("ExecCondition",))
     if unit.get("Result") in ("", "success") and not is_retried:
         return None
     step = _failed_step(unit, run)
     has_control_failed = _find(r": Control process exited", run) is not None
     timeout = _find(r": (condition|start-pre|start-post) operation timed out", run)
     if step and not (step.name == "EXEC" and has_control_failed):
-        return _setup_reason(facts, unit, run, step)
+        return _setup_reason(unit, run, step)
     if timeout:
-        return _control_command_reason(facts, unit, run, "does not end in time")
+        return _control_command_reason(unit, run, "does not end in time")
     for pattern, meaning, names in _SYSTEMD_MESSAGES:
         match = _find(pattern, run)
         if match:
             settings = _narrow(in_force(unit.settings, *names), [match.string])
-            return _blame(facts, unit, meaning.format(*match.groups()), settings, [match.string])
+            return _blame(unit, meaning.format(*match.groups()), settings, [match.string])
     if has_control_failed and _has_failed_before_stop(run):
-        return _control_command_reason(facts, unit, run, "fails")
-    return _flag_reason(facts, unit, run)
+        return _control_command_reason(unit, run, "fails")
+    return _flag_reason(unit, run)
 
 
 def _find(pattern: str | re.Pattern[str], lines: Sequence[str]) -> re.Match[str] | None:
@@ -207,7 +209,7 @@ def _failed_step(unit: Unit, run: Sequence[str]) -> SetupStep | None:
     return STEP_BY_STATUS.get(int(status)) if status.isdecimal() else None
 
 
-def _setup_reason(facts: Facts, unit: Unit, run: Sequence[str], step: SetupStep) -> Reason:
+def _setup_reason(unit: Unit, run: Sequence[str], step: SetupStep) -> Finding:
     """Return the setting for which systemd could not set up the process."""
     errors = [
         line for line in run if re.search(r"(Failed|Unable) (to|at) (?!start |listen )", line)
@@ -221,16 +223,16 @@ def _setup_reason(facts: Facts, unit: Unit, run: Sequence[str], step: SetupStep)
     details = [line for line in errors if "Failed at step" not in line]
     settings = _narrow(in_force(unit.settings, *step.settings.split()), details)
     evidence = [*errors, f"systemd.exec(5): exit status {step.name}"]
-    reason = _blame(facts, unit, text, settings, evidence)
+    reason = _blame(unit, text, settings, evidence)
     if len(settings) != 1:
         return reason
     [setting] = settings
     if setting["name"] == "SocketGroup" and step.name == "GROUP" and not is_owners(setting):
         add_group = f"groupadd --force --system {shlex.quote(setting['value'])}"
-        return replace(reason, fix=(add_group,), look=(), can_start=True)
+        return replace(reason, fix=(add_group,), look=())
     if step.name == "EXEC" and _is_original_program(unit, setting):
         look = f"ls -lL {shlex.quote(_program(setting))}"
-        return replace(reason, edits=(), look=(look,), can_start=True)
+        return replace(reason, look=(look,), is_persistent=False)
     return reason
 
 
@@ -261,22 +263,17 @@ def _narrow(settings: list[Setting], errors: Sequence[str]) -> list[Setting]:
     return [each for each in candidates if is_owners(each)] or candidates
 
 
-def _blame(
-    facts: Facts, unit: Unit, text: str, settings: Sequence[Setting], evidence: Sequence[str]
-) -> Reason:
-    """Return a reason that names the settings which can cause it, and takes them out if it may."""
-    edits = remove_commands(facts, unit, settings)
+def _blame(unit: Unit, text: str, settings: Sequence[Setting], evidence: Sequence[str]) -> Finding:
+    """Return a reason that names the settings which can cause it."""
     if len(settings) == 1:
         text += f" ({describe(settings[0])})"
-    elif edits:
+    elif settings and all(map(is_owners, settings)):
         text += f" (one of {', '.join(map(location, settings))})"
-    return Reason(
-        text=text,
+    return Finding(
+        cause=text,
         evidence=(*map(as_evidence, settings[:5]), *evidence),
-        edits=edits,
-        look=() if edits else (f"systemctl cat {shlex.quote(unit.name)}",),
-        # Where the owner's setting has to stay, only the owner can provide what it asks for.
-        can_start=bool(edits) or not any(map(is_owners, settings)),
+        look=(show_files_command(unit),),
+        is_persistent=any(map(is_owners, settings)),
         confidence="proved" if len(settings) == 1 else "likely",
     )
 
@@ -292,12 +289,11 @@ def control_settings(unit: Unit, state: str) -> list[Setting]:
 
 
 def _control_command_reason(
-    facts: Facts,
     unit: Unit,
     run: Sequence[str],
     outcome: str,
     names: Sequence[str] = ("ExecCondition", "ExecStartPre", "ExecStartPost"),
-) -> Reason:
+) -> Finding:
     """Return the command beside the unit's program that has failed, with its last output."""
     settings = control_settings(unit, "failed")[:1]
     if not settings:  # systemd forgets their statuses at each reload and at each start
@@ -312,14 +308,12 @@ def _control_command_reason(
         if step:
             text = "a command of its unit cannot be executed"
     output = program_lines(unit.name, run)[-3:]
-    reason = _blame(facts, unit, text, settings, output)
     if any(re.search(r"\b(mountpoint|findmnt|mount)\b", each["value"]) for each in settings):
-        keep = "the command is about a mount, so do not remove it: mount the disk first"
-        return replace(reason, evidence=(*reason.evidence, keep), edits=(), can_start=False)
-    return reason
+        output.append("the command is about a mount, so do not remove it: mount the disk first")
+    return _blame(unit, text, settings, output)
 
 
-def _flag_reason(facts: Facts, unit: Unit, run: Sequence[str]) -> Reason | None:
+def _flag_reason(unit: Unit, run: Sequence[str]) -> Finding | None:
     """Return the flag that the program has refused, and where it is set; None if there is none."""
     match = _find(_REFUSED_FLAG, program_lines(unit.name, run))
     if match is None:
@@ -329,17 +323,16 @@ def _flag_reason(facts: Facts, unit: Unit, run: Sequence[str]) -> Reason | None:
         # Go's package flag reports one dash, however many were given.
         written = re.search(rf"(?<![\w-])--?{name}(?![\w-])", setting["value"])
         if written:
-            edits = remove_flag_commands(facts, unit, setting, written[0])
-            return Reason(
-                text=f"it refuses the flag {written[0]} in {location(setting)}",
+            return Finding(
+                cause=f"it refuses the flag {written[0]} in {location(setting)}",
                 evidence=(match.string.strip(),),
-                edits=edits,
-                can_start=bool(edits),
+                look=(show_files_command(unit),),
+                is_persistent=is_owners(setting),
             )
-    return Reason(
-        text=f"it refuses the flag {match[1]}",
+    return Finding(
+        cause=f"it refuses the flag {match[1]}",
         evidence=(match.string.strip(),),
-        look=(f"systemctl cat {shlex.quote(unit.name)}",),
+        look=(show_files_command(unit),),
     )
 
 

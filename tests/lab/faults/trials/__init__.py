@@ -57,6 +57,8 @@ class Trial:
     words: tuple[str, ...]
     #: Succeeds once the advice, followed to the letter, has helped. None: it is not followed.
     mended: Script | None = None
+    #: What the owner does where the finding has no fix. It takes the advice's place.
+    by_hand: tuple[Script, ...] = ()
     edit: str = ""  # for sed(1): what the owner changes where the advice opens an editor
     undo: tuple[Script, ...] = ()
 
@@ -153,6 +155,10 @@ def assert_named(pair: Pair, trial: Trial, timeout_s: float = DIAGNOSIS_TIMEOUT_
     """Make it go wrong; it has to be named first wherever one asks, and the advice has to help."""
     with gone_wrong(pair, trial):
         findings = [named_first(pair, trial, role, timeout_s) for role in trial.asked_on]
-        if trial.mended is not None:
+        if trial.mended is None:
+            return
+        if trial.by_hand:
+            pair.run(trial.by_hand)
+        else:
             follow(pair, findings[-1], trial.asked_on[-1], trial.edit)
-            pair.wait_for(trial.mended, f"the advice to mend {trial.name}")
+        pair.wait_for(trial.mended, f"the advice to mend {trial.name}")

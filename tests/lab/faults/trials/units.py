@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shlex
+from dataclasses import replace
 
 from nodeagent.core import paths
 from tests.lab.faults.trials import Trial, server
@@ -46,7 +47,7 @@ def trial(
         {after}
     """
     restore = f"""
-        rm -f {drop_in(unit)}* {OTHER_FILE}
+        rm -f {drop_in(unit)} {OTHER_FILE}
         {undo}
         systemctl daemon-reload
         systemctl stop {OTHER}
@@ -56,7 +57,7 @@ def trial(
     """
     return Trial(
         name=f"alone-unit-{name}",
-        answer=f"{unit} does not start with {text!r}; the advice removes the cause, and starts it",
+        answer=f"{unit} does not start with {text!r}; remove the cause, and start it",
         make=(server(make),),
         symptom=server(f"! systemctl is-active --quiet {unit}"),
         words=words,
@@ -65,40 +66,56 @@ def trial(
     )
 
 
+def wrong_line(name: str, text: str, *words: str, unit: str = DOCKER, before: str = ":") -> Trial:
+    """Return the trial of a drop-in whose line the finding names, and the owner removes."""
+    correct = f"""
+        rm {drop_in(unit)}
+        systemctl daemon-reload
+        systemctl reset-failed {unit}
+        systemctl start {unit}
+    """
+    return replace(trial(name, text, *words, unit=unit, before=before), by_hand=(server(correct),))
+
+
 NEEDS_OTHER = f"[Unit]\nRequires={OTHER}\nAfter={OTHER}"
 IDLE_OTHER = write(OTHER_FILE, "[Service]\nExecStart=/bin/sleep 600")
 
 TRIALS: tuple[Trial, ...] = (
-    trial("second-command", "[Service]\nExecStart=/bin/true", "second ExecStart", "trial.conf:2"),
-    trial("condition", "[Unit]\nConditionPathExists=/nowhere", "condition", "trial.conf:2"),
-    trial("user", "[Service]\nNice=1\nUser=nobody-here", "User=nobody-here", "trial.conf:3"),
-    trial("environment", "[Service]\nEnvironmentFile=/nowhere", "environment file", "trial.conf:2"),
-    trial(
+    wrong_line(
+        "second-command", "[Service]\nExecStart=/bin/true", "second ExecStart", "trial.conf:2"
+    ),
+    wrong_line("condition", "[Unit]\nConditionPathExists=/nowhere", "condition", "trial.conf:2"),
+    wrong_line("user", "[Service]\nNice=1\nUser=nobody-here", "User=nobody-here", "trial.conf:3"),
+    wrong_line(
+        "environment", "[Service]\nEnvironmentFile=/nowhere", "environment file", "trial.conf:2"
+    ),
+    wrong_line(
         "flag",
         "[Service]\nExecStart=",
         "refuses the flag --no-such",
         "trial.conf:3",
         before=f'echo "ExecStart={ENGINE_COMMAND} --no-such 1 --debug" >>{drop_in(DOCKER)}',
     ),
-    trial(
+    wrong_line(
         "command-before",
         "[Service]\nExecStartPre=/bin/true\nExecStartPre=/bin/false",
         "Consul does not start",
         "trial.conf:3",
         unit=CONSUL,
     ),
-    trial(
+    wrong_line(
         "namespace",
         "[Service]\nReadWritePaths=/nowhere\nProtectHome=yes",
         "namespaces",
         "ReadWritePaths=/nowhere in .*trial.conf:2",
         unit=CONSUL,
     ),
-    trial(
+    wrong_line(
         "missing-dependency",
         f"[Unit]\nRequires={OTHER} containerd.service",
         f"requires {OTHER}",
         "does not exist",
+        "trial.conf:2",
     ),
     trial(
         "masked-dependency",
@@ -136,7 +153,7 @@ TRIALS: tuple[Trial, ...] = (
         before=f"mkdir {MOUNT_POINT}; echo 'none {MOUNT_POINT} tmpfs noauto' >>/etc/fstab",
         undo=f"umount {MOUNT_POINT}; rmdir {MOUNT_POINT}; sed -i '\\,{MOUNT_POINT},d' /etc/fstab",
     ),
-    trial(
+    wrong_line(
         "cycle",
         NEEDS_OTHER,
         "ordering cycle",
