@@ -37,7 +37,6 @@ from nodeagent.diagnose.engine.helpers import (
     flag_value,
     is_engine_running,
     running_info,
-    running_options,
 )
 from nodeagent.diagnose.network.facts import BRIDGE_NAMES, INTERFACES
 from nodeagent.machine.docker.dockerd_command_line import NETWORK_DB
@@ -236,25 +235,16 @@ def _check_leaked_ports(facts: Facts) -> Iterator[Finding]:
     """Find ports that the Engine's network database keeps for a container that is gone.
 
     An Engine that is killed while it removes a container keeps the container's ports, even across
-    reboots. With the Engine stopped, the fix renames the leftover endpoints in the database, so
-    that the Engine does not find them. The file's format requires both names to have the same
-    length.
+    reboots.
     """
     database = f"{facts['engine.root']['path']}/{NETWORK_DB}"
-    fix: Commands = (
-        "systemctl stop docker.socket docker.service",
-        f"sed -i.kept s/bridge-endpoint/bridge-leftover/g {database}",
-        "systemctl start docker.service",
-    )
-    if running_options(facts).get("live-restore"):  # containers and their ports outlive the Engine
-        fix = ("IDS=$(docker ps -q); docker stop $IDS", *fix, "docker start $IDS")
     for port, age_s in facts[LEAKED_PORTS].items():
         if age_s > CONTAINER_START_S:
             evidence = f"docker-proxy has held {port} for {age_s} s, and `docker ps` lacks it"
             yield warning(
                 cause=f"the Engine keeps port {port} for a container that is gone",
-                evidence=(evidence,),
-                fix=fix,
+                evidence=(evidence, f"the Engine still has its endpoint in {database}"),
+                look=("ps -o args= -C docker-proxy",),
             )
 
 

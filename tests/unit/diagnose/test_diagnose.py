@@ -149,15 +149,6 @@ def test_the_named_command_lets_a_module_be_loaded_again(line: str, tmp_path: Pa
     assert file.read_text() == f"# {line}\ninstall other /bin/false\n"
 
 
-@pytest.mark.parametrize(("role", "first"), [("server", "systemctl stop"), ("classic", "IDS=")])
-def test_containers_that_outlive_the_engine_are_stopped_before_it(role: str, first: str) -> None:
-    facts = facts_of(Case("", "", "", {"engine.ports": {"8080/tcp": 90}}, role))
-    found = run_checks.diagnose(facts, only=["eng.ports"]).root_cause
-    assert found is not None
-    assert found.finding is not None
-    assert found.finding.fix[0].startswith(first)
-
-
 @pytest.mark.parametrize(("reloaded_s", "outcome"), [(50, "ok"), (200, "warn")])
 def test_an_engine_that_was_reloaded_has_read_its_file(reloaded_s: float, outcome: str) -> None:
     """A hundred seconds after it was changed, and long after that was in the log's last lines."""

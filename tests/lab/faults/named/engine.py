@@ -79,6 +79,9 @@ def unloop(machine: Machine) -> None:
     machine.sh("docker rm -f looper", check=False)
 
 
+NETWORK_DB = "/var/lib/docker/network/files/local-kv.db"
+
+
 def haunt(machine: Machine) -> None:
     """Leave what an Engine leaves that is killed between its two records of a container's end.
 
@@ -86,20 +89,25 @@ def haunt(machine: Machine) -> None:
     records is renamed.
     """
     load(machine)
-    store = "/var/lib/docker/network/files/local-kv.db"
     machine.sh(
         "id=$(docker network create haunted); "
         f"docker run -d --network haunted -p 8080:80 --name ghost {images.BOX_IMAGE} sleep 999; "
         "systemctl kill --kill-who=main --signal=KILL docker.service; "
         "systemctl stop docker.socket docker.service; "
-        f"sed -i s,/endpoint/$id/,/endpoint/$id-,g {store}; "
+        f"sed -i s,/endpoint/$id/,/endpoint/$id-,g {NETWORK_DB}; "
         "systemctl start docker.service; docker rm ghost",
         timeout_s=90,
     )
 
 
 def repair_port(machine: Machine) -> None:
-    follow_advice(machine, "eng.ports")
+    """Rename the other record too, so that the Engine does not find it. The networks stay."""
+    machine.sh(
+        "systemctl stop docker.socket docker.service; "
+        f"sed -i s/bridge-endpoint/bridge-leftover/g {NETWORK_DB}; "
+        "systemctl start docker.service",
+        timeout_s=90,
+    )
     machine.sh(f"docker run --rm --network haunted -p 8080:80 {images.BOX_IMAGE} true")
     machine.sh(f"docker network rm haunted; docker rmi {images.BOX_IMAGE}")
 
