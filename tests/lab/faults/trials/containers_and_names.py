@@ -44,16 +44,16 @@ TRIALS: tuple[Trial, ...] = (
         asked_on=("worker",),
         words=("damaged:1 is damaged", "overlay2"),
         mended=worker(IMAGE_RUNS),
+        by_hand=(worker(f"docker rmi -f {IMAGE}; docker pull -q {IMAGE}"),),
         undo=(REMOVE_IMAGE,),
     ),
     Trial(
         name="alone-layer-link-deleted",
-        answer="the link to a layer is missing; make it again",
+        answer="the link to a layer is missing; remove the image, and build it again",
         make=(worker(f'{MAKE_IMAGE}rm "$layer/../l/$(cat "$layer/link")"'),),
         symptom=worker(f"! {IMAGE_RUNS}"),
         asked_on=("worker",),
         words=("damaged:1 is damaged", "overlay2/l/"),
-        mended=worker(IMAGE_RUNS),
         undo=(REMOVE_IMAGE,),
     ),
     Trial(

@@ -18,16 +18,11 @@ def program(path: str, state: str) -> dict[str, Any]:
     return start(name, program=broken)
 
 
-def damage(link_target: str = "", digest: str = "web@sha256:4f", **user: Any) -> dict[str, Any]:
-    image = {"id": "sha256:0a1b", "tags": ["web:1"], "digests": [digest] if digest else []}
-    container = {"id": "4f5a", "name": "web.1.x", "service": "web", "is_running": False} | user
-    missing = {"path": "/var/lib/docker/overlay2/l/AB", "link_target": link_target}
-    found = {
-        "missing": [missing],
-        "images": [image],
-        "containers": [container],
-        "services": ["web"],
-    }
+def damage(*tags: str) -> dict[str, Any]:
+    """With the keys of a bundle from an earlier release, which has more than are read."""
+    image = {"id": "sha256:0a1b", "tags": tags, "digests": ["web@sha256:4f"]}
+    missing = {"path": "/var/lib/docker/overlay2/l/AB", "link_target": ""}
+    found = {"missing": [missing], "images": [image], "containers": [], "services": ["web"]}
     return {"engine.layers": [found]}
 
 
@@ -56,8 +51,8 @@ CASES = (
     Case("late", "use.start", "did not start a container within", start(is_late=True)),
     Case("killed", "use.start", "exits with 159", start(stage="end", exit_code=159)),
     Case("old-bundle", "use.start", "run runc", {"try.runtime": {"failed": {"runc": "none"}}}),
-    Case("layer", "use.images", "the image web:1 is damaged", damage()),
-    Case("link", "use.images", "the image web:1 is damaged", damage("../0a/diff")),
+    Case("layer", "use.images", "the image web:1 is damaged", damage("web:1")),
+    Case("no-tag", "use.images", "the image sha256:0a1b is damaged", damage()),
     Case("files", "use.names", "`hosts: files` in /etc/nsswitch.conf", wrong_name("files")),
     Case("return", "use.names", "never asks DNS", wrong_name("files [NOTFOUND=return] dns")),
     Case("resolved", "use.names", "systemd-resolved does not", wrong_name(MDNS)),

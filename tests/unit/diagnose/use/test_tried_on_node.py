@@ -27,6 +27,7 @@ from tests.unit.fakes import make_spec
 
 ROOT = "/var/lib/docker"
 NAME = "consul.service.consul"
+FAILED_MOUNT = f"open {ROOT}/overlay2/b/link: no such file or directory"
 NO_SHIM = 'runtime "io.containerd.runc.v2" binary not installed "containerd-shim-runc-v2"'
 
 
@@ -58,7 +59,7 @@ def test_a_late_container_is_not_known_on_a_busy_machine() -> None:
 
 
 @pytest.mark.parametrize("gone", ["", "l/B", "b/link", "b/lower", "a/link"])
-def test_an_image_with_two_layers_lacks_a_path(gone: str) -> None:
+def test_the_missing_path_of_a_layer_is_found_with_its_image(gone: str) -> None:
     top = hashlib.sha256(b"sha256:aa sha256:bb").hexdigest()
     store = f"{ROOT}/image/overlay2"
     config = {"rootfs": {"diff_ids": ["sha256:aa", "sha256:bb"]}}
@@ -80,22 +81,16 @@ def test_an_image_with_two_layers_lacks_a_path(gone: str) -> None:
     )
 
 
-@pytest.mark.parametrize(
-    ("changes", "has_fix"),
-    [
-        pytest.param(damage(), True, id="an-ended-task"),
-        pytest.param(damage(digest=""), False, id="built-here"),
-        pytest.param(damage(service=""), False, id="a-container-with-data"),
-        pytest.param(damage(is_running=True), False, id="a-running-task"),
-    ],
-)
-def test_an_image_is_removed_only_if_nothing_is_lost(
-    changes: dict[str, Any], has_fix: bool
+@pytest.mark.parametrize(("line", "status"), [("ready", "warn"), (FAILED_MOUNT, "fail")])
+def test_a_damaged_image_is_a_failure_once_the_engine_could_not_mount_it(
+    line: str, status: str
 ) -> None:
+    changes = damage() | {"engine.log": lambda log: {**log, "lines": [line]}}
     cause = run_checks.diagnose(facts_of(Case("", "", "", changes)), only=["use.images"]).root_cause
     assert cause is not None
     assert cause.finding is not None
-    assert bool(cause.finding.fix) == has_fix
+    assert cause.status == status
+    assert (line in cause.finding.evidence) == (status == "fail")
 
 
 @pytest.mark.parametrize(
@@ -154,7 +149,9 @@ def with_container(socket: str, health: str = "", label: str = "a") -> FakeProbe
         pytest.param("0100007F:0050", "starting", [], id="starting"),
     ],
 )
-def test_what_listens_behind_a_port(socket: str, health: str, expected: list[object]) -> None:
+def test_a_published_port_without_a_listener_is_found(
+    socket: str, health: str, expected: list[object]
+) -> None:
     found = listeners_facts.DEAD_PORTS.read(Context(with_container(socket, health)))
     assert [(port["loopback"], port["other_ports"]) for port in found] == expected
 
