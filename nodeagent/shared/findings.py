@@ -197,7 +197,7 @@ class Finding:
     explains: CheckPatterns = ()  # checks whose findings follow from it
     is_transient: bool = False  # it often ends by itself within seconds: `converging` at first
     is_persistent: bool = False  # it counts even while the node is coming up
-    is_fix_complete: bool = False  # it removes the cause; a reverted change would get in its way
+    is_fix_complete: bool = False  # it removes the cause, so correlate.py guesses no other
     keywords: str = ""  # more ports, paths and names for correlate.py to match changes with
     layer: str = ""  # one of LAYERS, if the fault is not in the layer of its check
 

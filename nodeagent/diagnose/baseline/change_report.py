@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import TypedDict
 
-from nodeagent.diagnose.baseline import change_topics, describe_change, revert_commands
+from nodeagent.diagnose.baseline import change_topics, describe_change
 from nodeagent.diagnose.baseline.snapshot_history import SnapshotHistory
 from nodeagent.diagnose.baseline.snapshots import Difference, Snapshot, compare, without_implied
 
@@ -22,7 +22,7 @@ class ReportedChange(TypedDict):
     sentence: str
     at: float  # in s since 1970: when it was made, or else first seen; 0: first seen now
     is_harmless: bool  # this kind of change breaks nothing, such as a rule that accepts more
-    take_back: list[str]  # the commands that revert it
+    take_back: list[str]  # always empty; earlier releases need the key to open a bundle
 
 
 def changes_since(history: SnapshotHistory, at: float, current: Snapshot) -> list[ReportedChange]:
@@ -36,7 +36,7 @@ def changes_since(history: SnapshotHistory, at: float, current: Snapshot) -> lis
         seen_at, seen = first_seen.get((difference.subject, difference.name), (0.0, None))
         after = difference.after
         is_the_same = (seen and seen.value) == (after and after.value)
-        changes.append(report_difference(difference, seen_at if is_the_same else 0.0, at))
+        changes.append(report_difference(difference, seen_at if is_the_same else 0.0))
     return sorted(changes, key=lambda change: change["at"] or float("inf"))
 
 
@@ -45,16 +45,13 @@ def recorded_changes(history: SnapshotHistory) -> list[ReportedChange]:
     changes = []
     for entry in history.entries:
         changes += [
-            report_difference(each, entry.at, entry.at - 1)
-            for each in without_implied(entry.differences)
+            report_difference(each, entry.at) for each in without_implied(entry.differences)
         ]
     return changes
 
 
-def report_difference(
-    difference: Difference, seen_at: float, unchanged_at: float
-) -> ReportedChange:
-    """Describe a difference that was first seen at `seen_at`, and absent at `unchanged_at`."""
+def report_difference(difference: Difference, seen_at: float) -> ReportedChange:
+    """Describe a difference that was first seen at `seen_at` (0: now)."""
     made_at = difference.after.at if difference.after else 0.0
     return {
         "subject": difference.subject,
@@ -63,7 +60,7 @@ def report_difference(
         "sentence": describe_change.message(difference),
         "at": made_at or seen_at,
         "is_harmless": _is_harmless(difference),
-        "take_back": revert_commands.commands(difference, unchanged_at),
+        "take_back": [],
     }
 
 

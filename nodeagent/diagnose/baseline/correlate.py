@@ -1,4 +1,4 @@
-"""Adds to each finding the changes since the baseline that explain it, and how to revert them.
+"""Adds to each finding the changes since the baseline that may have caused it.
 
 Changes are ranked by three criteria. Does the change name the same port, path, address or container
 as the finding? Is it of a topic that can break what was checked? How soon after the baseline, when
@@ -6,8 +6,6 @@ the node was last healthy, was it made?
 
 A change's message is searched only for data: paths, addresses, ports, host names and the names of
 programs. Its wording does not matter.
-
-A finding about a service keeps its own advice if it has any, or if the fault is on other nodes.
 """
 
 from __future__ import annotations
@@ -15,32 +13,33 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import NamedTuple
+from enum import IntEnum
 
 from nodeagent.core import paths
+from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.diagnose.baseline.change_report import ReportedChange
 from nodeagent.diagnose.baseline.describe_change import format_time
-from nodeagent.diagnose.baseline.facts import CHANGES, BaselineDiff
+from nodeagent.diagnose.baseline.facts import BaselineChanges, read_changes
 from nodeagent.machine.model import short_hostname
 from nodeagent.shared.findings import Facts, Finding, Result, Verdict, matches_any
 
 MAX_CHANGES = 3  # in the evidence of one finding
-_ONLY_IF_NAMED = "(none)"  # as the first topic: revert only a change that the finding names
-_DAEMON_TOPICS = (_ONLY_IF_NAMED, "units", "engine", "disks", "ports", "kernel", "network")
+_NO_LIKELY_TOPIC = "(none)"  # as the first topic: the topics after it are merely possible
+_DAEMON_TOPICS = (_NO_LIKELY_TOPIC, "units", "engine", "disks", "ports", "kernel", "network")
 #: The checks that see a symptom and not its cause, each with the topics that can cause it,
 #: likeliest first. The other checks name the cause and its fix, and only get changes to what they
 #: name.
 TOPICS_BY_CHECK: Sequence[tuple[tuple[str, ...], tuple[str, ...]]] = (
     (("use.names", "host.dns", "eng.dns", "unit.resolved"), ("names", "network", "units")),
     (("use.disks",), ("disks", "engine")),
-    (("host.disk.*",), (_ONLY_IF_NAMED, "disks")),
+    (("host.disk.*",), (_NO_LIKELY_TOPIC, "disks")),
     (("use.logs",), ("engine", "network", "names")),
     (("use.containers", "eng.containers"), ("containers", "disks", "engine", "network", "kernel")),
     (("use.start",), ("engine", "disks", "units", "kernel")),
     (("use.tasks",), ("swarm", "disks", "engine", "network", "kernel")),
     (("use.ports",), ("network", "containers", "kernel")),
     (("use.packages",), ("packages", "certificates", "network", "names", "time")),
-    (("host.net.firewall", "host.net.mtu"), (_ONLY_IF_NAMED,)),
+    (("host.net.firewall", "host.net.mtu"), (_NO_LIKELY_TOPIC,)),
     (("host.clock.*",), ("time", "network")),
     (("host.net.peers", "swarm.overlay", "swarm.managers", "swarm.nodes"), ("network",)),
     (("consul.members", "consul.quorum", "consul.http", "consul.dns"), ("network",)),
@@ -65,62 +64,67 @@ _HOST = r"\b[a-z][\w-]*(?:\.[a-z][\w-]+)+"
 _ADDRESS_PORT_OR_HOST = re.compile(f"{_ADDRESS}|{_PORT}|{_HOST}")
 
 
-class Suspect(NamedTuple):
-    """A change that can have caused a finding. They sort with the likeliest first."""
+class Likelihood(IntEnum):
+    """How likely a change is to have caused a finding. The likeliest sorts first."""
 
-    likelihood_rank: int  # NAMED_BY_FINDING, OF_LIKELIEST_TOPIC or POSSIBLE
-    topic_rank: int
-    is_irreversible: bool  # no command reverts it
-    negated_matches: int  # minus the number of keywords that it shares with the finding
-    position: int  # in chronological order
+    NAMED = 0  # the finding and the change name the same thing
+    OF_LIKELIEST_TOPIC = 1
+    POSSIBLE = 2  # of another topic, or of a kind that is mostly harmless or a side effect
+
+
+@frozen_dataclass
+class Suspect:
+    """A change that can have caused a finding."""
+
     change: ReportedChange
-
-
-NAMED_BY_FINDING = 0  # the finding and the change name the same thing
-OF_LIKELIEST_TOPIC = 1
-POSSIBLE = 2  # of another topic, or of a kind that is mostly harmless or a side effect
+    likelihood: Likelihood
+    topic_rank: int  # the position of its topic among those of the check
+    shared_keywords: int  # how many it has in common with the finding
 
 
 def with_changes(verdict: Verdict, facts: Facts) -> Verdict:
-    """Return the verdict, with the suspected changes and their revert commands in its faults."""
-    changes = facts.known(CHANGES)
-    if not changes or not changes["well_at"]:
+    """Return the verdict, with the suspected changes in the evidence of its faults.
+
+    One change makes one finding: a fault in the layer `use` counts as explained if an earlier
+    fault has the same likely cause.
+    """
+    changes = read_changes(facts)
+    if changes is None:
         return verdict
     results = []
-    check_by_commands: dict[tuple[str, ...], str] = {}  # the first check to advise them
+    check_by_cause: dict[str, str] = {}  # the first check that each change has made fail
     for result in verdict.results:
-        suspects = _find_suspects(result, changes)
-        if not suspects or result.finding is None:
+        finding = result.finding
+        if finding is None or not result.is_fault or result.check.id == "use.aside":
             results.append(result)
             continue
-        if _is_about_other_nodes(result.finding, facts):
-            suspects = [each for each in suspects if each.change["topic"] == "swarm"]
-        if _keeps_its_fix(result.finding) or _is_about_other_nodes(result.finding, facts):
-            named = [each for each in suspects if each.likelihood_rank == NAMED_BY_FINDING]
-            finding = _with_suspects(result.finding, named, changes, ())
-            results.append(replace(result, finding=finding))
+        suspects = _find_suspects(result, finding, changes)
+        cause = ""
+        if _is_about_other_nodes(finding, facts):
+            suspects = [each for each in _named(suspects) if each.change["topic"] == "swarm"]
+        elif _knows_its_cause(finding):
+            suspects = _named(suspects)
+        elif suspects and suspects[0].likelihood != Likelihood.POSSIBLE and _topics_for(result):
+            cause = suspects[0].change["sentence"]
+        if result.check.layer == "use" and cause in check_by_cause:
+            results.append(replace(result, status="explained", reason=check_by_cause[cause]))
             continue
-        commands = _revert_commands(result, suspects)
-        if result.check.layer == "use" and commands in check_by_commands:
-            results.append(replace(result, status="explained", reason=check_by_commands[commands]))
-            continue
-        if commands and (result.status == "fail" or result.check.layer == "use"):
-            check_by_commands.setdefault(commands, result.check.id)
-        finding = _with_suspects(result.finding, suspects, changes, commands)
-        results.append(replace(result, finding=finding))
+        if cause and (result.status == "fail" or result.check.layer == "use"):
+            check_by_cause.setdefault(cause, result.check.id)
+        results.append(replace(result, finding=_with_suspects(finding, suspects, changes)))
     return replace(verdict, results=tuple(results))
 
 
 def needs_changes(result: Result) -> bool:
     """Whether a finding needs the changes since the baseline in order to name a cause."""
-    if result.finding is not None and _keeps_its_fix(result.finding):
+    if result.finding is not None and _knows_its_cause(result.finding):
         return False
     topics = _topics_for(result)
-    sees_only_symptom = bool(topics) and topics[0] != _ONLY_IF_NAMED
+    sees_only_symptom = bool(topics) and topics[0] != _NO_LIKELY_TOPIC
     return sees_only_symptom or result.status == "warn" or result.check.layer == "use"
 
 
-def _keeps_its_fix(finding: Finding) -> bool:
+def _knows_its_cause(finding: Finding) -> bool:
     return finding.is_fix_complete or bool(finding.service and finding.fix)
 
 
@@ -132,115 +136,81 @@ def _is_about_other_nodes(finding: Finding, facts: Facts) -> bool:
     return bool(finding.service) and any(short_hostname(node) != own_name for node in finding.nodes)
 
 
-def _find_suspects(result: Result, changes: BaselineDiff) -> list[Suspect]:
-    """Return the changes that may have caused a fault, the likeliest first."""
-    finding = result.finding
-    if finding is None or not result.is_fault or result.check.id == "use.aside":
-        return []
+def _named(suspects: Sequence[Suspect]) -> list[Suspect]:
+    return [suspect for suspect in suspects if suspect.likelihood == Likelihood.NAMED]
+
+
+def _find_suspects(result: Result, finding: Finding, changes: BaselineChanges) -> list[Suspect]:
+    """Return the changes that may have caused a result's finding, the likeliest first."""
     names = (*finding.keywords.split(), finding.service, *finding.nodes)
     quoted_names = [f'"{name}"' for name in names]  # see _is_named_in
     finding_text = " ".join((finding.cause, *finding.evidence, *quoted_names))
     dependencies = _DEPENDENCIES_BY_CHECK.get(result.check.id, "")
-    suspects = _rank_changes(
-        changes["since"], f"{finding_text} {dependencies}", _topics_for(result)
-    )
-    is_any_named = any(suspect.likelihood_rank == NAMED_BY_FINDING for suspect in suspects)
-    if result.check.layer == "unit" and not is_any_named:
+    suspects = _rank_changes(changes.since, f"{finding_text} {dependencies}", _topics_for(result))
+    if result.check.layer == "unit" and not _named(suspects):
         # A daemon reads its files only at its start, so a change before the baseline may show now.
-        return _rank_changes(changes["earlier"][::-1], finding_text, ())[:1] + suspects
+        return _rank_changes(changes.earlier[::-1], finding_text, ())[:1] + suspects
     return suspects
 
 
-def _revert_commands(result: Result, suspects: Sequence[Suspect]) -> tuple[str, ...]:
-    """Return the commands that revert the likeliest suspects; () if these are too uncertain."""
-    topics = _topics_for(result)
-    if not topics:
-        return ()
-    named = [suspect.change for suspect in suspects if suspect.likelihood_rank == NAMED_BY_FINDING]
-    chosen = named[:MAX_CHANGES]
-    if not chosen and topics[0] != _ONLY_IF_NAMED:
-        first = suspects[0].change
-        same_subject = [
-            each.change for each in suspects if each.change["subject"] == first["subject"]
-        ]
-        if suspects[0].likelihood_rank == OF_LIKELIEST_TOPIC or len(same_subject) == len(suspects):
-            is_replaced = first["subject"] == "route" and len(same_subject) == 2
-            chosen = same_subject if is_replaced else [first]
-    commands = [command for change in chosen for command in change["take_back"]]
-    commands.sort(key=_revert_order)
-    return tuple(dict.fromkeys(commands))
-
-
-def _revert_order(command: str) -> tuple[bool, bool]:
-    """Sort files first and deletions second.
-
-    A file may say what is to be mounted, and a route can be added only when its replacement is
-    gone.
-    """
-    reverts_file = command.startswith("nodeagent changes ")
-    return not reverts_file, " del " not in command
-
-
 def _with_suspects(
-    finding: Finding,
-    suspects: Sequence[Suspect],
-    changes: BaselineDiff,
-    revert_commands: tuple[str, ...],
+    finding: Finding, suspects: Sequence[Suspect], changes: BaselineChanges
 ) -> Finding:
-    """Return the finding with the suspects as evidence, and `revert_commands` before its fix."""
+    """Return the finding with the suspects before its own evidence."""
     evidence = [_evidence_line(suspect.change, changes) for suspect in suspects[:MAX_CHANGES]]
     if len(suspects) > MAX_CHANGES:
         evidence.append(f"{len(suspects) - MAX_CHANGES} more changes may have caused it")
-        finding = replace(finding, look=(*finding.look, "nodeagent changes"))
-    finding = replace(finding, evidence=(*evidence, *finding.evidence))
-    if not revert_commands:
-        return finding
-    fix = tuple(dict.fromkeys((*revert_commands, *finding.fix)))
-    return replace(finding, fix=fix, confidence="likely")
+    look = finding.look
+    if any(suspect.change in changes.since for suspect in suspects):
+        look += ("nodeagent changes",)
+    return replace(finding, evidence=(*evidence, *finding.evidence), look=look)
 
 
 def _topics_for(result: Result) -> tuple[str, ...]:
     """Return the topics of the changes that can cause this result, the likeliest first."""
     if result.finding is None or result.finding.layer:
         return ()  # one of the agent's steps has named the cause
-    return next(
-        (topics for names, topics in TOPICS_BY_CHECK if matches_any(result.check, names)), ()
-    )
+    for checks, topics in TOPICS_BY_CHECK:
+        if matches_any(result.check, checks):
+            return topics
+    return ()
 
 
 def _rank_changes(
     changes: Sequence[ReportedChange], finding_text: str, topics: Sequence[str]
 ) -> list[Suspect]:
-    """Return the changes that may have caused what `finding_text` says, the likeliest first."""
+    """Return the changes that may have caused what `finding_text` says, the likeliest first.
+
+    Changes that are equally likely keep their order.
+    """
     suspects = []
-    for position, change in enumerate(changes):
-        topic = change["topic"]
-        matches = int(_is_named_in(change, finding_text))
-        if topic in topics or change["subject"] in _SUBJECTS_WITH_PORTS:
-            matches += len(_keywords(change["sentence"]) & _keywords(finding_text))
-        if change["is_harmless"] or _is_container_state(change) or not (matches or topic in topics):
+    for change in changes:
+        if change["is_harmless"] or _is_container_state(change):
             continue
-        topic_rank = topics.index(topic) if topic in topics else len(topics)
-        likelihood_rank = _likelihood_rank(
-            change, is_named=bool(matches), is_likeliest_topic=topic in topics[:1]
-        )
-        is_irreversible = not change["take_back"]
-        suspects.append(
-            Suspect(likelihood_rank, topic_rank, is_irreversible, -matches, position, change)
-        )
-    return sorted(suspects)
+        topic = change["topic"]
+        shared = int(_is_named_in(change, finding_text))
+        if topic in topics or change["subject"] in _SUBJECTS_WITH_PORTS:
+            shared += len(_keywords(change["sentence"]) & _keywords(finding_text))
+        if shared or topic in topics:
+            likelihood = _likelihood(change, topics, is_named=shared > 0)
+            topic_rank = topics.index(topic) if topic in topics else len(topics)
+            suspects.append(Suspect(change, likelihood, topic_rank, shared))
+    return sorted(
+        suspects, key=lambda each: (each.likelihood, each.topic_rank, -each.shared_keywords)
+    )
 
 
-def _likelihood_rank(change: ReportedChange, *, is_named: bool, is_likeliest_topic: bool) -> int:
-    """Return NAMED_BY_FINDING, OF_LIKELIEST_TOPIC or POSSIBLE for a change."""
+def _likelihood(change: ReportedChange, topics: Sequence[str], *, is_named: bool) -> Likelihood:
     subject = change["subject"]
     is_port_of_resolved = subject == "port" and _RESOLVED_PROCESS in change["sentence"]
     if subject == "resolver" or is_port_of_resolved:
-        return POSSIBLE  # it may be the effect of a changed configuration file
+        return Likelihood.POSSIBLE  # it may be the effect of a changed configuration file
     if is_named:
-        return NAMED_BY_FINDING
+        return Likelihood.NAMED
     is_mostly_harmless = subject in ("container", "service", "sysctl")
-    return OF_LIKELIEST_TOPIC if is_likeliest_topic and not is_mostly_harmless else POSSIBLE
+    if change["topic"] in topics[:1] and not is_mostly_harmless:
+        return Likelihood.OF_LIKELIEST_TOPIC
+    return Likelihood.POSSIBLE
 
 
 def _is_container_state(change: ReportedChange) -> bool:
@@ -276,12 +246,9 @@ def _is_named_in(change: ReportedChange, finding_text: str) -> bool:
     return bool(re.search(pattern, finding_text))
 
 
-def _evidence_line(change: ReportedChange, changes: BaselineDiff) -> str:
-    if changes["sibling"]:
-        return f"unlike on {changes['sibling']}, which is healthy: {change['sentence']}"
-    when = (
-        f"at {format_time(change['at'])}"
-        if change["at"]
-        else f"since {format_time(changes['well_at'])}"
-    )
-    return f"changed {when}: {change['sentence']}"
+def _evidence_line(change: ReportedChange, changes: BaselineChanges) -> str:
+    if changes.peer:
+        return f"unlike on {changes.peer}, which is healthy: {change['sentence']}"
+    if change["at"]:
+        return f"changed at {format_time(change['at'])}: {change['sentence']}"
+    return f"changed since {format_time(changes.baseline_at)}: {change['sentence']}"

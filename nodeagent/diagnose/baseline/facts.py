@@ -22,6 +22,7 @@ from nodeagent.diagnose.baseline.snapshots import CaptureContext, Snapshot, comp
 from nodeagent.diagnose.collect import Context, FactSource
 from nodeagent.diagnose.consul.cluster_facts import ConsulReader
 from nodeagent.diagnose.engine.config_facts import data_root
+from nodeagent.shared.findings import Facts
 from nodeagent.shared.records.kv_keys import KvKeys
 
 MAX_CHANGES = 200  # of each kind, in the facts
@@ -38,13 +39,23 @@ class Baseline:
     passed_probes: tuple[str, ...] = ()  # the names of active probes
 
 
-class BaselineDiff(TypedDict):
-    """How this node differs from the baseline. The keys are part of the format of bundles."""
+@frozen_dataclass
+class BaselineChanges:
+    """How this node differs from the baseline."""
 
-    well_at: float  # the baseline's time; 0 if there is none
-    sibling: str  # the peer whose baseline it is; "" for this node's own
+    baseline_at: float  # in s since 1970
+    peer: str  # the node whose baseline it is; "" for this node's own
     since: list[ReportedChange]
     earlier: list[ReportedChange]  # changes from before the baseline that are still in effect
+
+
+class BaselineDiff(TypedDict):
+    """`BaselineChanges` as JSON. The keys are part of the format of bundles."""
+
+    well_at: float  # 0 if there is no baseline
+    sibling: str
+    since: list[ReportedChange]
+    earlier: list[ReportedChange]
 
 
 NO_CHANGES: BaselineDiff = {"well_at": 0, "sibling": "", "since": [], "earlier": []}
@@ -122,9 +133,7 @@ def _diff_from_baseline(context: Context) -> BaselineDiff:
     if baseline.peer:
         differences = compare(baseline.snapshot, digest_for_peers.comparable_part(current))
         for difference in without_implied(differences):
-            diff["since"].append(
-                {**change_report.report_difference(difference, 0, 0), "take_back": []}
-            )
+            diff["since"].append(change_report.report_difference(difference, 0))
         return diff
     history = context.cached(load_history)
     diff["since"] = change_report.changes_since(history, baseline.at, current)[:MAX_CHANGES]
@@ -141,6 +150,14 @@ def _diff_from_baseline(context: Context) -> BaselineDiff:
     earlier = [change for change in earlier if change["topic"]]
     diff["earlier"] = sorted(earlier, key=lambda change: change["at"])[-MAX_CHANGES:]
     return diff
+
+
+def read_changes(facts: Facts) -> BaselineChanges | None:
+    """Return how the node differs from its baseline; None if it has none, or that is not known."""
+    diff = facts.known(CHANGES)
+    if not diff or not diff["well_at"]:
+        return None
+    return BaselineChanges(diff["well_at"], diff["sibling"], diff["since"], diff["earlier"])
 
 
 CHANGES = FactSource("changes", _diff_from_baseline, is_slow=True)

@@ -7,7 +7,6 @@ from pathlib import Path
 from nodeagent.core import paths
 from nodeagent.core.errors import RefusedError
 from nodeagent.diagnose.baseline.capture_files import EMPTY_TEXT
-from nodeagent.diagnose.baseline.revert_commands import can_revert_file
 from nodeagent.diagnose.baseline.snapshots import Snapshot
 from nodeagent.machine.protocols import Host
 
@@ -23,7 +22,8 @@ def revert_file(host: Host, path: Path, earlier: Snapshot, current: Snapshot) ->
         raise RefusedError(f"{path} is in no snapshot: only files below /etc can be reverted")
     if (before and before.value) == (present and present.value):
         return f"{path} is as it was"
-    if not can_revert_file(before) or (present and present.value.endswith("directory")):
+    is_restorable = before is None or before.detail or " -> " in before.value
+    if not is_restorable or (present and present.value.endswith("directory")):
         raise RefusedError(f"the text of {path} was not kept: restore it from a backup")
 
     copy = ""

@@ -1,6 +1,7 @@
-"""`diagnose` compares a node with its baseline, and its advice reverts the change.
+"""`diagnose` compares a node with its baseline, and names the change that has broken it.
 
-The faults are reproduced from public reports. Each advice is followed to the letter, twice.
+The faults are reproduced from public reports. The owner undoes the change, and then follows the
+fix, if there is one, to the letter and twice.
 A disk that is away at a boot is in test_data_disk.py, damages by a generator in
 test_owners_damages.py.
 """
@@ -11,7 +12,6 @@ import json
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -24,7 +24,7 @@ from tests.lab.faults.breaking_changes import (
     IN_THE_GATE,
     KEYRING,
     BreakingChange,
-    assert_named_and_reverted,
+    assert_named_and_undo,
     follow,
     furnish,
 )
@@ -59,10 +59,10 @@ def pair(lab: Lab, source: Path) -> Iterator[list[Machine]]:
     [each for each in BREAKING_CHANGES if each.name not in IN_THE_GATE],
     ids=lambda change: change.name,
 )
-def test_the_change_that_broke_a_node_is_named_and_reverted(
+def test_the_change_that_broke_the_node_is_named(
     pair: list[Machine], change: BreakingChange
 ) -> None:
-    assert_named_and_reverted(pair[1], change)
+    assert_named_and_undo(pair[1], change)
 
 
 def test_moby_15757_a_log_driver_whose_listener_is_gone_is_named(pair: list[Machine]) -> None:
@@ -76,8 +76,7 @@ def test_moby_15757_a_log_driver_whose_listener_is_gone_is_named(pair: list[Mach
     try:
         record_baseline(worker)
         worker.sh(f"systemctl stop fluentd; {RESTART_ENGINE}", timeout_s=90)
-        finding = finding_with(worker, "use.logs", "fluentd", "24224", "refused")
-        assert finding["fix"] == ["systemctl start fluentd.service"]
+        finding_with(worker, "use.logs", "fluentd.service", "24224", "refused")
     finally:
         worker.sh(f"cp -a /root/daemon.json {paths.DAEMON_JSON}; {RESTART_ENGINE}", timeout_s=90)
 
@@ -179,54 +178,103 @@ def test_a_node_that_was_never_healthy_is_compared_with_a_peer(pair: list[Machin
     new.write("/etc/apt/apt.conf.d/proxy", 'Acquire::http::Proxy "http://10.10.0.1:3128";\n')
     with cluster.ready([new]):
         words = ("3128", f"unlike on {worker.name}, which is healthy: /etc/apt/apt.conf.d/proxy")
-        finding = finding_with(new, "use.packages", *words)
-        assert finding["fix"] == [], "nothing of another node's is advised"
+        finding_with(new, "use.packages", *words)
         new.write("/root/digest", worker.sh("nodeagent changes --digest"))
         new.sh(f"systemctl stop {paths.AGENT_UNIT} {paths.CONSUL_UNIT}")
         assert "/etc/apt/apt.conf.d/proxy is new" in new.sh("nodeagent changes --like /root/digest")
         new.sh(f"systemctl start {paths.AGENT_UNIT}; nodeagent leave", timeout_s=240)
 
 
-KINDS = {
-    "rule": "iptables -I INPUT -p tcp --dport 9 -m comment --comment 'a $(reboot) b' -j DROP",
-    "rule-gone": "iptables -D INPUT -p udp --dport 9 -j ACCEPT",
-    "policy": "iptables -t mangle -P FORWARD DROP",
-    "route": "ip route add blackhole 192.0.2.0/24",
-    "route-gone": "ip route del default",
-    "routing-rule": "ip rule add to 192.0.2.1 prohibit",
-    "address": "ip address add 192.0.2.1/32 dev host0",
-    "neighbour": "ip neighbour add 10.10.9.9 lladdr 02:00:00:00:00:09 dev host0",
-    "link": "ip link set docker0 mtu 1300",
-    "sysctl": "sysctl -qw 'net.ipv4.ip_local_port_range=40000 50000'",
-    "mount": "mount -o remount,noexec,ro /srv/data",
-    "resolver": "resolvectl dns host0 10.10.9.9; resolvectl domain host0 example.org",
-    "unit": "systemctl stop systemd-logind",
-    "port": "systemd-run -q -u web python3 -m http.server 81; until curl -s 0:81; do :; done",
-    "limit": "docker update --pids-limit 99 web",
-    "file-edited": "echo '10.10.9.9 a' >>/etc/hosts",
-    "file-gone": "rm /etc/nsswitch.conf",
-    "file-mode": "chmod 600 /etc/hosts; chown nobody /etc/hosts",
-    "link-replaced": "cp --remove-destination $(readlink -f /etc/resolv.conf) /etc/resolv.conf",
-}
+RULE = "INPUT -p tcp --dport 9 -m comment --comment 'a b' -j DROP"
+REVERT = "nodeagent changes --revert"
+#: For each kind of change: what is said of it, the script that makes it, and one that undoes it.
+KINDS = (
+    ("-j DROP is new", f"iptables -I {RULE}", f"iptables -D {RULE}"),
+    (
+        "-j ACCEPT is gone",
+        "iptables -D INPUT -p udp --dport 9 -j ACCEPT",
+        "iptables -A INPUT -p udp --dport 9 -j ACCEPT",
+    ),
+    ("-P FORWARD", "iptables -t mangle -P FORWARD DROP", "iptables -t mangle -P FORWARD ACCEPT"),
+    ("192.0.2.0/24", "ip route add blackhole 192.0.2.0/24", "ip route del blackhole 192.0.2.0/24"),
+    (
+        "route default",
+        "ip route show default >/root/before; ip route del default",
+        "ip route add $(cat /root/before)",
+    ),
+    ("routing rule", "ip rule add to 192.0.2.1 prohibit", "ip rule del to 192.0.2.1 prohibit"),
+    (
+        "address 192.0.2.1",
+        "ip address add 192.0.2.1/32 dev host0",
+        "ip address del 192.0.2.1/32 dev host0",
+    ),
+    (
+        "neighbour 10.10.9.9",
+        "ip neighbour add 10.10.9.9 lladdr 02:00:00:00:00:09 dev host0",
+        "ip neighbour del 10.10.9.9 dev host0",
+    ),
+    (
+        "link docker0: mtu",
+        "ip link show docker0 | grep -o 'mtu [0-9]*' >/root/before; ip link set docker0 mtu 1300",
+        "ip link set docker0 $(cat /root/before)",
+    ),
+    (
+        "ip_local_port_range",
+        "sysctl -n net.ipv4.ip_local_port_range >/root/before; "
+        "sysctl -qw 'net.ipv4.ip_local_port_range=40000 50000'",
+        'sysctl -qw "net.ipv4.ip_local_port_range=$(cat /root/before)"',
+    ),
+    (
+        "mount /srv/data",
+        "mount -o remount,noexec,ro /srv/data",
+        "mount -o remount,exec,rw /srv/data",
+    ),
+    (
+        "resolver of host0",
+        "resolvectl dns host0 | cut -d: -f2- >/root/before; resolvectl dns host0 10.10.9.9",
+        "resolvectl dns host0 $(cat /root/before)",
+    ),
+    ("systemd-logind", "systemctl stop systemd-logind", "systemctl start systemd-logind"),
+    (
+        ":81 is new",
+        "systemd-run -q -u web python3 -m http.server 81; until curl -s 0:81; do :; done",
+        "systemctl stop web",
+    ),
+    (
+        "container web: pids",
+        "docker update --pids-limit 99 web",
+        "docker update --pids-limit 999 web",
+    ),
+    ("/etc/hosts was edited", "echo '10.10.9.9 a' >>/etc/hosts", f"{REVERT} /etc/hosts"),
+    ("/etc/nsswitch.conf is gone", "rm /etc/nsswitch.conf", f"{REVERT} /etc/nsswitch.conf"),
+    (
+        "/etc/hosts has mode 600",
+        "cp -a /etc/hosts /root/hosts; chmod 600 /etc/hosts; chown nobody /etc/hosts",
+        "chmod --reference /root/hosts /etc/hosts; chown --reference /root/hosts /etc/hosts",
+    ),
+    (
+        "/etc/resolv.conf is a file",
+        "cp --remove-destination $(readlink -f /etc/resolv.conf) /etc/resolv.conf",
+        f"{REVERT} /etc/resolv.conf; systemctl try-restart systemd-resolved",
+    ),
+)
 
 
-def test_each_kind_of_change_is_reverted_by_its_commands(pair: list[Machine]) -> None:
+def test_each_kind_of_change_is_listed_until_it_is_undone(pair: list[Machine]) -> None:
     worker = pair[1]
     worker.sh("iptables -A INPUT -p udp --dport 9 -j ACCEPT; docker update --pids-limit 999 web")
     record_baseline(worker)
 
-    def changes() -> list[dict[str, Any]]:
-        bundle = worker.sh("nodeagent diagnose --bundle - --only run", check=False, timeout_s=60)
-        return list(json.loads(bundle)["facts"]["sources"]["changes"]["since"])
+    def changes() -> list[str]:
+        [node] = json.loads(worker.sh("nodeagent changes --json", timeout_s=60))["nodes"]
+        return [change["sentence"] for change in node["changes"]]
 
     with paused(worker):
-        for kind, script in KINDS.items():
+        for words, script, undo in KINDS:
             worker.sh(script)
-            commands = [command for change in changes() for command in change["take_back"]]
-            assert commands, kind
-            for command in commands * 2:
-                worker.sh(command, check=False)
-            assert worker.sh("nodeagent changes").count("\n") == 0, (kind, changes())
+            assert words in "\n".join(changes())
+            worker.sh(undo)
+            assert changes() == [], words
     kept = worker.read(f"{paths.REVERTED_FILES}/etc/hosts.1")
     assert kept == f"{worker.read('/etc/hosts')}10.10.9.9 a\n"
 

@@ -1,4 +1,4 @@
-"""`diagnose` compares a node with its baseline, and its advice reverts the change."""
+"""`diagnose` compares a node with its baseline, and names the change that has broken it."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from nodeagent.core import paths
 from tests.lab.faults.breaking_changes import (
     BREAKING_CHANGES,
     IN_THE_GATE,
-    assert_named_and_reverted,
+    assert_named_and_undo,
     furnish,
 )
 from tests.lab.observers.diagnosis import record_baseline, wait_healthy
@@ -23,9 +23,9 @@ def furnished(pair: list[Machine], tmp_path_factory: pytest.TempPathFactory) -> 
 
 
 @pytest.mark.parametrize("name", IN_THE_GATE)
-def test_the_change_that_broke_a_node_is_named_and_reverted(worker: Machine, name: str) -> None:
+def test_the_change_that_broke_the_node_is_named(worker: Machine, name: str) -> None:
     [change] = [each for each in BREAKING_CHANGES if each.name == name]
-    assert_named_and_reverted(worker, change)
+    assert_named_and_undo(worker, change)
 
 
 def test_changes_are_listed_here_and_on_a_server(pair: list[Machine]) -> None:

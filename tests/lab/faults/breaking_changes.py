@@ -19,6 +19,9 @@ from tests.lab.standins import repositories
 NAME = "packages.example.org"
 KEYRING = "/usr/share/keyrings/owners.gpg"
 HOOK = "/etc/apt/apt.conf.d/80mine"
+RESOLVED_FILE = "/etc/systemd/resolved.conf.d/mine.conf"
+RESTART_RESOLVED = "systemctl reset-failed systemd-resolved; systemctl restart systemd-resolved"
+CONTAINERD_FILE = "/etc/containerd/config.toml"
 CONTAINERS = "/var/lib/docker/containers"
 SERVE = f"{BOX_IMAGE} httpd -f -h /www"
 FURNISH = f"""
@@ -48,13 +51,13 @@ class BreakingChange:
     make: str
     check: str
     words: tuple[str, ...]
+    undo: str = "true"  # what the owner does about the named change, before following the fix
     before_snapshot: str = "true"  # what does no harm until `make`
     while_healthy: str = "true"  # what the node has had before, and was healthy with
 
 
 def resolved_with(setting: str) -> str:
-    file = "/etc/systemd/resolved.conf.d/mine.conf"
-    return f"printf '[Resolve]\\n{setting}\\n' >{file}; systemctl restart systemd-resolved"
+    return f"printf '[Resolve]\\n{setting}\\n' >{RESOLVED_FILE}; {RESTART_RESOLVED}"
 
 
 OLD_CONTAINERD = """
@@ -65,10 +68,18 @@ END
 """
 BREAKING_CHANGES = (
     BreakingChange(
-        "systemd-20211", resolved_with("DNSOverTLS=yes"), "use.names", ("DNSOverTLS=yes",)
+        "systemd-20211",
+        resolved_with("DNSOverTLS=yes"),
+        "use.names",
+        ("DNSOverTLS=yes",),
+        undo=f"rm {RESOLVED_FILE}; {RESTART_RESOLVED}",
     ),
     BreakingChange(
-        "dnssec-alike", resolved_with("DNSSEC=yes"), "use.names", ("mine.conf", "DNSSEC=yes")
+        "dnssec-alike",
+        resolved_with("DNSSEC=yes"),
+        "use.names",
+        ("mine.conf", "DNSSEC=yes"),
+        undo=f"rm {RESOLVED_FILE}; {RESTART_RESOLVED}",
     ),
     BreakingChange(
         "consul-345", "nodeagent consul maint -enable", "use.aside", ("maintenance since 20",)
@@ -78,6 +89,7 @@ BREAKING_CHANGES = (
         f"mount -o remount,bind,noexec {paths.STATE}; systemctl restart {paths.CONSUL_UNIT} || :",
         "unit.consul",
         (f"mount {paths.STATE}", "noexec"),
+        undo=f"mount -o remount,bind,rw,exec {paths.STATE}",
         while_healthy=f"mount --rbind {paths.STATE} {paths.STATE}",
     ),
     BreakingChange(
@@ -85,55 +97,67 @@ BREAKING_CHANGES = (
         "systemctl restart containerd || :",
         "unit.containerd",
         ("/etc/containerd/config.toml", "disabled_plugins"),
+        undo=f"mv /root/config.toml {CONTAINERD_FILE} || rm {CONTAINERD_FILE}; "
+        "systemctl reset-failed containerd; systemctl restart containerd",
         before_snapshot=OLD_CONTAINERD,
+        while_healthy=f"cp -a {CONTAINERD_FILE} /root/config.toml || :",
     ),
     BreakingChange(
         "a-rule-that-only-others-meet",
         "iptables -I DOCKER-USER -i host0 -p tcp --dport 80 -j DROP",
         "use.ports",
         ("port 8080 of container web", "DOCKER-USER -i host0"),
+        undo="iptables -D DOCKER-USER -i host0 -p tcp --dport 80 -j DROP",
     ),
     BreakingChange(
         "a-routing-rule-that-only-others-meet",
         "ip rule add iif host0 to 172.17.0.0/16 prohibit",
         "use.ports",
         ("port 8080 of container web", "iif host0", "prohibit"),
+        undo="ip rule del iif host0 to 172.17.0.0/16 prohibit",
     ),
     BreakingChange(
         "a-disk-that-is-read-only",
         "mount -o remount,ro /srv/data",
         "use.disks",
         ("Read-only file system", "mount /srv/data"),
+        undo="mount -o remount,rw /srv/data",
     ),
     BreakingChange(
         "a-part-of-the-engines-data-that-is-read-only",
         "mount -o bind,ro /var/lib/docker/image /var/lib/docker/image",
         "use.disks",
         ("Read-only file system", "mount /var/lib/docker/image"),
+        undo="umount --lazy /var/lib/docker/image",
     ),
     BreakingChange(
         "no-port-to-connect-from",
         "sysctl -qw 'net.ipv4.ip_local_port_range=8301 8301'",
         "host.net.peers",
         ("ip_local_port_range",),
+        undo='sysctl -qw "net.ipv4.ip_local_port_range=$(cat /root/ports)"',
+        while_healthy="sysctl -n net.ipv4.ip_local_port_range >/root/ports",
     ),
     BreakingChange(
         "a-source-that-is-not-there",
         "sed -i s/:8000/:9/ /etc/apt/sources.list",
         "use.packages",
         ("Failed to fetch", "/etc/apt/sources.list was edited"),
+        undo="nodeagent changes --revert /etc/apt/sources.list",
     ),
     BreakingChange(
         "a-hook-that-fails",
         f"""echo 'APT::Update::Pre-Invoke {{"/usr/local/bin/gone";}};' >{HOOK}""",
         "use.packages",
         (f"a hook in {HOOK} fails", "/usr/local/bin/gone: not found"),
+        undo=f"rm {HOOK}",
     ),
     BreakingChange(
         "names-that-only-containers-miss",
         "iptables -t raw -I PREROUTING -i docker0 -p udp --dport 53 -j DROP",
         "use.names",
         (f"in container web, {NAME}", "PREROUTING -i docker0"),
+        undo="iptables -t raw -D PREROUTING -i docker0 -p udp --dport 53 -j DROP",
     ),
     BreakingChange(
         "stopped-by-hand", "docker stop -t 0 web", "use.aside", ("web was stopped by hand",)
@@ -167,7 +191,7 @@ def furnish(pair: list[Machine], source: Path) -> None:
     pair[0].sh(PINNED, timeout_s=120)
 
 
-def assert_named_and_reverted(worker: Machine, change: BreakingChange) -> None:
+def assert_named_and_undo(worker: Machine, change: BreakingChange) -> None:
     worker.sh(change.while_healthy)
     record_baseline(worker)
     worker.sh(change.before_snapshot)
@@ -175,4 +199,6 @@ def assert_named_and_reverted(worker: Machine, change: BreakingChange) -> None:
         "nodeagent record-baseline; sysctl -qw net.core.somaxconn=$(($(date +%s) % 999 + 4097))"
     )
     worker.sh(change.make, timeout_s=120)
-    follow(worker, finding_with(worker, change.check, *change.words))
+    finding = finding_with(worker, change.check, *change.words)
+    worker.sh(change.undo, timeout_s=120)
+    follow(worker, finding)

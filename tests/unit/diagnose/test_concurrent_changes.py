@@ -35,7 +35,9 @@ WRITING = ("changing", "write consul.json")
         ),
     ],
 )
-def test_attempts(attempts: list[tuple[str, tuple[str, str]]], expected: str) -> None:
+def test_diagnose_is_repeated_while_the_agent_makes_progress(
+    attempts: list[tuple[str, tuple[str, str]]], expected: str
+) -> None:
     files = FakeFiles()
     left = list(attempts)
 

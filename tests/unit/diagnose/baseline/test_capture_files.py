@@ -47,7 +47,9 @@ def capture_items(apt: Path, previous: Items | None = None) -> Items:
     ],
     ids=["plain", "private", "url", "named", "environment", "binary", "long"],
 )
-def test_which_text_is_kept(apt: Path, content: bytes, mode: int, is_kept: bool) -> None:
+def test_a_files_text_is_kept_only_if_it_holds_no_secret(
+    apt: Path, content: bytes, mode: int, is_kept: bool
+) -> None:
     file = apt / "a name\nwith all"
     file.write_bytes(content)
     file.chmod(mode)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -47,94 +46,69 @@ def first(changes: dict[str, Any]) -> Finding:
 
 
 @pytest.mark.parametrize(
-    ("fault", "others", "cause", "fix"),
+    ("fault", "others", "cause"),
     [
-        (NO_NAMES, (SOURCE, OTHER_PORT, UPGRADE), OVER_TLS, "tls.conf && systemctl restart"),
-        (
-            CLOSED | container(),
-            (OTHER_PORT, OVER_TLS),
-            THIS_PORT,
-            "-D INPUT -p tcp -m tcp --dport 8",
-        ),
+        (NO_NAMES, (SOURCE, OTHER_PORT, UPGRADE), OVER_TLS),
+        (CLOSED | container(), (OTHER_PORT, OVER_TLS), THIS_PORT),
         (
             {"try.disks": failed("write to /srv/www as container web", "Read-only file system")},
             (Difference("mount", "/mnt", None, Item("/dev/c ext4 rw")),),
             READ_ONLY,
-            "mount -o remount,rw /srv",
-        ),
-        (
-            {"try.disks": failed("write to /srv/www as container web", "Permission denied")},
-            (),
-            Difference("mount", "/srv", Item("/dev/b ext4 rw"), Item("/dev/b ext4 rw,noexec")),
-            "mount -o remount,bind,rw,exec /srv",
         ),
         (
             container(state="restarting", restarts=3, mounts={"/conf": "/etc/web"}),
             (OTHER_PORT, READ_ONLY),
             new_file("/etc/web/site.conf", "listen\n"),
-            "/etc/web/site.conf",
         ),
     ],
-    ids=["of-its-topic", "names-its-port", "above-its-path", "noexec", "in-its-mount"],
+    ids=["of-its-topic", "names-its-port", "above-its-path", "in-its-mount"],
 )
-def test_a_later_change_of_the_same_thing_goes_before_earlier_ones(
-    fault: dict[str, Any], others: tuple[Difference, ...], cause: Difference, fix: str
+def test_the_change_that_fits_the_fault_is_named_before_earlier_ones(
+    fault: dict[str, Any], others: tuple[Difference, ...], cause: Difference
 ) -> None:
     finding = first(fault | changed(*others, cause))
     assert cause.name in finding.evidence[0]
-    assert fix in finding.fix[0]
-    assert finding.confidence == "likely"
+    assert "nodeagent changes" in finding.look
 
 
-def test_of_two_alike_the_one_nearest_to_the_baseline() -> None:
+def test_of_two_equally_likely_changes_the_earlier_is_named_first() -> None:
     later = new_file("/etc/systemd/resolved.conf.d/try.conf", "[Resolve]\n")
-    assert "tls.conf" in first(NO_NAMES | changed(OVER_TLS, later)).fix[0]
+    assert "tls.conf" in first(NO_NAMES | changed(OVER_TLS, later)).evidence[0]
 
 
-def test_what_cannot_have_caused_it_is_neither_named_nor_reverted() -> None:
+def test_a_change_that_cannot_have_caused_the_fault_is_not_named() -> None:
     lets_in = new_rule("INPUT -p tcp -m tcp --dport 8080 -j ACCEPT")
     finding = first(CLOSED | container() | changed(lets_in, SOURCE, UPGRADE))
     assert not [line for line in finding.evidence if line.startswith("changed")]
-    assert finding.fix == ()
 
 
-def test_a_file_that_a_unit_read_only_at_its_next_start() -> None:
+def test_a_file_from_before_the_baseline_is_named_for_a_unit_that_has_read_it_since() -> None:
     file = new_file("/etc/containerd/config.toml", 'disabled_plugins = ["cri"]\n')
     down = failed_unit("containerd.service", "failed to load TOML from /etc/containerd/config.toml")
     facts = down | changed(OVER_TLS, file, earlier=True)
     facts["changes"]["since"] = changed(OTHER_PORT)["changes"]["since"]
     finding = first(facts)
-    assert "--revert /etc/containerd/config.toml && systemctl restart" in finding.fix[0]
+    assert "/etc/containerd/config.toml is new" in finding.evidence[0]
 
 
-def test_a_change_that_only_can_have_ended_a_daemon_is_reported_and_not_reverted() -> None:
+def test_a_change_that_may_have_ended_a_daemon_is_named() -> None:
     finding = first(failed_unit("containerd.service", "panic") | changed(OTHER_PORT))
     assert OTHER_PORT.name in finding.evidence[0]
-    assert "iptables" not in " ".join(finding.fix)
 
 
-def test_all_that_a_finding_names_is_reverted_and_files_first() -> None:
-    gone = Difference("mount", "/srv", Item("/dev/b ext4 rw"), None)
-    before = Item("644 0:0 0a", detail="/dev/a / ext4\n/dev/b /srv ext4\n")
-    fstab = Difference("file", "/etc/fstab", before, Item("644 0:0 0b", detail="/dev/a / ext4\n"))
-    fix = first({"try.disks": failed("mount /srv", "none")} | changed(gone, fstab)).fix
-    assert fix[0].endswith("--revert /etc/fstab")
-    assert fix[1] == "mountpoint -q /srv || mount /srv"
-
-
-def test_a_route_that_was_replaced_is_deleted_before_the_old_one_is_added() -> None:
-    old, new = "default via 10.0.0.1", "default via 10.0.0.9"
-    routes = (Difference("route", old, Item(), None), Difference("route", new, None, Item()))
-    assert first(NO_NAMES | changed(*routes)).fix == (f"ip route del {new}", f"ip route add {old}")
+def test_the_revert_commands_in_a_bundle_of_an_earlier_release_are_not_advised() -> None:
+    facts = CLOSED | container() | changed(THIS_PORT)
+    facts["changes"]["since"][0]["take_back"] = ["iptables -D INPUT 1"]
+    finding = first(facts)
+    assert THIS_PORT.name in finding.evidence[0]
+    assert finding.fix == ()
 
 
 def test_a_change_is_matched_by_its_data_and_not_by_its_wording() -> None:
     facts = CLOSED | container() | changed(OTHER_PORT, THIS_PORT)
-    fix = first(facts).fix
     for change in facts["changes"]["since"]:
         change["sentence"] = f"any wording about {change['name']}"
-    assert first(facts).fix == fix
-    assert "8080" in fix[0]
+    assert THIS_PORT.name in first(facts).evidence[0]
 
 
 def correlated(finding: Finding, change: Difference) -> Finding:
@@ -147,21 +121,21 @@ def correlated(finding: Finding, change: Difference) -> Finding:
 
 
 @pytest.mark.parametrize(
-    ("service", "fix", "nodes", "is_reverted"),
+    ("values", "path", "is_named"),
     [
-        pytest.param("web", ("docker service rollback web",), (), False, id="has-its-own-fix"),
-        pytest.param("web", (), ("worker1",), False, id="fails-on-another-node"),
-        pytest.param("web", (), ("server1.example.net",), True, id="fails-here-without-a-fix"),
-        pytest.param("", ("docker start web",), (), True, id="is-not-about-a-service"),
+        pytest.param({}, "/opt/www", True, id="no-fix"),
+        pytest.param({"fix": ("docker start web",)}, "/opt/www", False, id="a-fix"),
+        pytest.param({"fix": ("docker start web",)}, "/srv/www", True, id="a-fix-and-its-path"),
+        pytest.param({"is_fix_complete": True}, "/opt/www", False, id="a-complete-fix"),
+        pytest.param({"nodes": ("worker1",)}, "/srv/www", False, id="on-another-node"),
+        pytest.param({"nodes": ("server1.example.net",)}, "/opt/www", True, id="on-this-node"),
     ],
 )
-def test_a_service_keeps_its_advice(
-    service: str, fix: tuple[str, ...], nodes: tuple[str, ...], is_reverted: bool
+def test_a_change_is_guessed_only_for_a_service_that_fails_here_without_a_fix(
+    values: dict[str, Any], path: str, is_named: bool
 ) -> None:
-    own = Finding(cause="cannot write to /srv/www", service=service, fix=fix, nodes=nodes)
-    finding = correlated(own, READ_ONLY)
-    assert finding.fix == (("mount -o remount,rw /srv", *fix) if is_reverted else fix)
-    assert finding.confidence == ("likely" if is_reverted else "proved")
+    own = Finding(cause=f"cannot write to {path}", service="web", **values)
+    assert bool(correlated(own, READ_ONLY).evidence) == is_named
 
 
 @pytest.mark.parametrize(
@@ -202,7 +176,7 @@ def test_one_change_is_one_finding() -> None:
     ],
     ids=["changes-alone", "a-job-failed", "a-job-ended", "a-typo", "stopped-for-good", "one-crash"],
 )
-def test_nobody_is_bothered_by(changes: dict[str, Any]) -> None:
+def test_harmless_changes_and_container_states_are_ok(changes: dict[str, Any]) -> None:
     assert verdict_of(changes).outcome == "ok"
 
 
@@ -216,27 +190,12 @@ def test_nobody_is_bothered_by(changes: dict[str, Any]) -> None:
     ],
     ids=["docker-restart", "engine-restart", "does-not-listen-yet", "says-that-it-starts"],
 )
-def test_what_is_under_way_is_waited_for(changes: dict[str, Any]) -> None:
+def test_a_container_that_is_starting_is_waited_for(changes: dict[str, Any]) -> None:
     assert verdict_of(changes).outcome == "converging"
 
 
-def test_what_is_drained_on_purpose_is_ok_and_reported() -> None:
+def test_a_node_that_is_drained_on_purpose_is_ok_and_reported() -> None:
     verdict = verdict_of(out_of_service("node", "server2", "drain", is_new=False))
     text = report.as_text(verdict, 200, 0.5, is_all=False, paint=report.Paint(is_on=False))
     assert text.startswith("OK ")
     assert "node server2 gets no tasks: it is drained in the Swarm since 20" in text
-
-
-def test_the_line_that_requires_a_unit_is_not_reverted_if_the_fix_starts_that_unit() -> None:
-    drop_in = "/etc/systemd/system/docker.service.d/vpn.conf"
-    own = Finding(cause=f"it requires a.service ({drop_in})", fix=("systemctl start a.service",))
-    check = Check("unit.docker", "unit", "", lambda _: ())
-    facts = facts_of(Case("", "", "", changed(new_file(drop_in, "[Unit]\nRequires=a.service\n"))))
-
-    def fix_of(finding: Finding) -> tuple[str, ...]:
-        [result] = correlate.with_changes(Verdict((Result(check, "fail", finding),)), facts).results
-        assert result.finding is not None
-        return result.finding.fix
-
-    assert "--revert" in fix_of(own)[0]
-    assert fix_of(replace(own, is_fix_complete=True)) == own.fix

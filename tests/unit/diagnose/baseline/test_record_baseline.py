@@ -105,7 +105,9 @@ def test_the_checks_run_when_something_has_changed_and_once_a_day(worker: Node) 
         ("converging", "consul", False),
     ],
 )
-def test_what_counts_as_healthy(worker: Node, status: Status, layer: str, is_healthy: bool) -> None:
+def test_a_snapshot_becomes_the_baseline_only_without_open_findings(
+    worker: Node, status: Status, layer: str, is_healthy: bool
+) -> None:
     worker.record()
     first = worker.snapshot
     worker.add_rule(1)
@@ -136,7 +138,7 @@ def test_a_server_forwards_a_digest_under_the_name_of_the_worker_that_offered_it
     assert BaselineDigest.parse(world.kv[KEYS.peer_digest("server")].value)
 
 
-def test_the_lists_of_changes(server: Node, worker: Node) -> None:
+def test_changes_are_listed_on_their_node_and_on_a_server(server: Node, worker: Node) -> None:
     for port in range(15):
         worker.add_rule(port)
         worker.record("ok" if port < 13 else "fail")
@@ -170,7 +172,7 @@ def test_a_file_whose_text_was_not_kept_is_left_alone(worker: Node) -> None:
     assert worker.machine.files.read(path) == "now"
 
 
-def test_times_as_people_type_them() -> None:
+def test_since_takes_times_as_people_type_them() -> None:
     forms = ("@1798135200", "2026-12-24 18:00", "2026-12-24 18:00:00 UTC", "2026-12-24T19:00+01:00")
     assert set(map(parse_time, forms)) == {1798135200.0}
     assert parse_time("90m") - parse_time("3d") == pytest.approx(70.5 * 3600, abs=60)

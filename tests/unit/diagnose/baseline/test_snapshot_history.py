@@ -58,7 +58,7 @@ def test_a_subject_that_cannot_be_read_is_not_gone() -> None:
     assert daily_history(3).with_snapshot({}, 4 * DAY_S) == daily_history(3)
 
 
-def test_six_weeks_are_kept() -> None:
+def test_snapshots_are_kept_for_six_weeks() -> None:
     history = daily_history(100)
     assert (history.first_at, len(history.entries)) == (57 * DAY_S, 43)
     assert history.as_of(0) == snapshot(57)
@@ -87,7 +87,7 @@ def test_a_clock_that_was_set_back_keeps_the_order() -> None:
 
 
 @pytest.mark.parametrize("text", [*WORDS.values(), daily_history(2).dump()[:-9]])
-def test_what_cannot_be_read_counts_as_nothing(text: str) -> None:
+def test_an_unreadable_history_or_digest_counts_as_empty(text: str) -> None:
     assert SnapshotHistory.parse(text) == SnapshotHistory()
     assert BaselineDigest.parse(text) is None
     assert (
@@ -137,7 +137,7 @@ FILE = Item("644 0:0 0a", detail="a\n# b\nc\n")
         (Item("777 0:0 -> /dev/null"), "is a link to /dev/null, and was a file"),
     ],
 )
-def test_what_is_said_of_a_file(after: Item | None, message: str) -> None:
+def test_a_changed_file_is_described_by_what_differs(after: Item | None, message: str) -> None:
     assert describe_change.message(Difference("file", "/etc/f", FILE, after)) == f"/etc/f {message}"
 
 

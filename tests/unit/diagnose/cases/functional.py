@@ -49,9 +49,7 @@ def failing(node: str, *, is_elsewhere: bool = False) -> dict[str, Any]:
 
 
 def changed(*differences: Difference, earlier: bool = False, sibling: str = "") -> dict[str, Any]:
-    changes = [
-        change_report.report_difference(difference, 0, BASELINE_AT) for difference in differences
-    ]
+    changes = [change_report.report_difference(difference, 0) for difference in differences]
     lists = {"since": [], "earlier": changes} if earlier else {"since": changes, "earlier": []}
     return {"changes": {"well_at": BASELINE_AT, "sibling": sibling, **lists}}
 
@@ -61,7 +59,7 @@ def new_file(path: str, text: str) -> Difference:
 
 
 def new_rule(rule: str) -> Difference:
-    return Difference("iptables", f"iptables -t filter -A {rule}", None, Item(detail="1"))
+    return Difference("iptables", f"iptables -t filter -A {rule}", None, Item())
 
 
 NO_NAMES = {"try.names": failed("packages.example.net", "Temporary failure in name resolution")}

@@ -39,7 +39,7 @@ WAITS = "Consul's quorum: 1 of 3 servers are alive"
         pytest.param((1,), f"{WAITS}; … nodeagent recover", True, id="for-a-quarter-of-an-hour"),
     ],
 )
-def test_to_recover_is_no_advice_at_first(
+def test_recover_is_not_advised_as_soon_as_the_quorum_is_lost(
     alive: tuple[int, ...], message: str, *, is_offered: bool
 ) -> None:
     code = "quorum-lost-for-good" if "recover" in message else ""
