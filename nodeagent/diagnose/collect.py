@@ -5,9 +5,9 @@ subject's folder declares its own, all_checks.py lists them all, and `collect` r
 thread. A fact that is not available in time is unknown, which is not an error: the command must
 answer on a machine where half of everything hangs.
 
-Collecting must leave nothing changed; only container_start.py creates something, a container that
+Collecting must leave nothing changed; only use/container_start_facts.py creates a container, which
 ends at once and is removed. Above all, nothing may connect to the socket of a unit that is down,
-because systemd would start the unit: check `Context.is_active` first.
+because systemd would start the unit: ask the Engine with `query_engine`.
 """
 
 from __future__ import annotations
@@ -18,18 +18,21 @@ import queue
 import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from nodeagent.core import json_text, paths
 from nodeagent.core.errors import CommandFailed, HostError, NodeagentError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.diagnose.baseline.digest_for_peers import BaselineDigest
 from nodeagent.machine.model import Interface, JsonObject
 from nodeagent.machine.probes.protocol import Probes
+from nodeagent.machine.systemd.show_output import parse_show
 from nodeagent.shared.findings import Fact, Facts, Value
 from nodeagent.spec.address import pinned_address
 from nodeagent.spec.metadata import from_cache
 from nodeagent.spec.spec import Spec, load
+
+if TYPE_CHECKING:  # the baseline is captured with a Context
+    from nodeagent.diagnose.baseline.digest_for_peers import BaselineDigest
 
 UnitProperties = dict[str, str]  # of a unit, by their names in `systemctl show`
 Reading = tuple[str, Any, str]  # a source's name, its value, and an error or ""
@@ -109,15 +112,23 @@ class Context:
         self.is_deep = is_deep  # `diagnose --deep`: sources may take DEEP_TIMEOUT_S
         self.is_about_service = is_about_service  # `diagnose SERVICE`
         self.comparison = comparison or Comparison()
+        self.has_seen_consul = False  # its root page: see `query_consul`
         self._lock = threading.Lock()
         self._once: dict[object, tuple[threading.Lock, list[Any]]] = {}
 
     def cached(self, read: Callable[[Context], Value]) -> Value:
         """Return `read(self)`, which is called only once; other threads wait for its result."""
-        lock, values = self._once.setdefault(read, (threading.Lock(), []))
+        return self._read_once(read, lambda: read(self))
+
+    def output(self, *command: str) -> str:
+        """Return what a program prints, which is run only once for all sources."""
+        return self._read_once(command, lambda: self.probes.run(*command))
+
+    def _read_once(self, key: object, read: Callable[[], Value]) -> Value:
+        lock, values = self._once.setdefault(key, (threading.Lock(), []))
         with lock:
             if not values:
-                values.append(read(self))
+                values.append(read())
         value: Value = values[0]
         return value
 
@@ -204,15 +215,8 @@ class Context:
             output = self.probes.run(*command, timeout_s=SYSTEMD_TIMEOUT_S)
         except HostError as error:
             return error
-        units = {}
-        for paragraph in output.strip().split("\n\n"):  # one for each unit
-            unit: UnitProperties = {}
-            for line in paragraph.splitlines():
-                name, _, value = line.partition("=")
-                unit[name] = value
-            if unit.get("Id"):
-                units[unit["Id"]] = unit
-        return units
+        units = map(dict, parse_show(output))
+        return {unit["Id"]: unit for unit in units if unit.get("Id")}
 
     def unit(self, name: str) -> UnitProperties:
         """Return the properties of one of UNITS; {} if systemd did not list it."""

@@ -11,7 +11,9 @@ from __future__ import annotations
 from nodeagent.core import paths
 from nodeagent.core.redaction import redact
 from nodeagent.diagnose.baseline import capture_workloads, change_topics
-from nodeagent.diagnose.baseline.snapshots import CaptureContext, Item, Items
+from nodeagent.diagnose.baseline.snapshots import Item, Items
+from nodeagent.diagnose.collect import Context
+from nodeagent.diagnose.engine.config_facts import data_root
 
 TREES = (
     *("/etc", "/run/systemd/system", "/run/systemd/resolved.conf.d"),
@@ -33,12 +35,11 @@ _FILE_TYPES = {"d": "directory", "s": "socket"}
 _FIND_FORMAT = "%p\\0%y %m %U:%G %s %C@ %l\\0"
 
 
-def files(capture: CaptureContext) -> Items:
+def files(context: Context, previous: Items) -> Items:
     """Return the files by path; `at` is a file's status change time (ctime)."""
-    previous = capture.previous.get("file", {})
     items = {}
     unread = []
-    for path, fields in _list_files(capture):
+    for path, fields in _list_files(context):
         kind, mode, owner, size, changed_at, target = fields.split(" ", 5)
         item = Item(f"{mode} {owner}", float(changed_at))
         if kind == "l":
@@ -52,48 +53,48 @@ def files(capture: CaptureContext) -> Items:
         else:
             items[path] = item
             unread.append(path)
-    _add_contents(capture, items, unread)
+    _add_contents(context, items, unread)
     return items
 
 
-def _list_files(capture: CaptureContext) -> list[tuple[str, str]]:
+def _list_files(context: Context) -> list[tuple[str, str]]:
     """Return the path of each file, with the other fields of _FIND_FORMAT as one string."""
     exclusions = [
         argument for pattern in EXCLUDED for argument in ("-path", pattern, "-prune", "-o")
     ]
     mounted = sorted(
-        path for path in capture_workloads.mounted_paths(capture) if not path.startswith(TREES)
+        path for path in capture_workloads.mounted_paths(context) if not path.startswith(TREES)
     )
-    single_paths = (str(paths.ENGINE_SOCKET), capture.data_root, "/tmp", *mounted)
+    single_paths = (str(paths.ENGINE_SOCKET), data_root(context), "/tmp", *mounted)
     listed: list[str] = []
     for arguments in ((*TREES, *exclusions), (*single_paths, "-maxdepth", "0")):
         search = 'find "$@" 2>/dev/null; :'  # some paths do not exist
-        output = capture.probes.run("sh", "-c", search, "sh", *arguments, "-printf", _FIND_FORMAT)
+        output = context.probes.run("sh", "-c", search, "sh", *arguments, "-printf", _FIND_FORMAT)
         listed += output.split("\0")[:-1]
     return sorted(zip(listed[::2], listed[1::2], strict=True))[:MAX_FILES]
 
 
-def _add_contents(capture: CaptureContext, items: Items, unread: list[str]) -> None:
+def _add_contents(context: Context, items: Items, unread: list[str]) -> None:
     """Add the hash to the items of the `unread` paths, and the text where it may be stored."""
     if not unread:
         return
     hashing = 'sha256sum --zero -- "$@" 2>/dev/null; :'  # a file may be gone by now
-    output = capture.probes.run("sh", "-c", hashing, "sh", *unread, timeout_s=HASH_TIMEOUT_S)
+    output = context.probes.run("sh", "-c", hashing, "sh", *unread, timeout_s=HASH_TIMEOUT_S)
     remaining_bytes = MAX_TOTAL_TEXT_BYTES - sum(len(item.detail) for item in items.values())
     for line in output.split("\0")[:-1]:
         sha256, _, path = line.partition("  ")
         item = items[path]
-        text = _storable_text(capture, path, item) if remaining_bytes > 0 else ""
+        text = _storable_text(context, path, item) if remaining_bytes > 0 else ""
         remaining_bytes -= len(text)
         items[path] = Item(f"{item.value} {sha256[:HASH_DIGITS]}", item.at, text)
 
 
-def _storable_text(capture: CaptureContext, path: str, item: Item) -> str:
+def _storable_text(context: Context, path: str, item: Item) -> str:
     """Return a file's text if it may be stored, else ""."""
     is_world_readable = int(item.value.split()[0], 8) & 0o004
     if not is_world_readable or not change_topics.topic_of_name(path):
         return ""
-    text = capture.probes.read(path, MAX_TEXT_BYTES + 1)
+    text = context.probes.read(path, MAX_TEXT_BYTES + 1)
     if text is None or len(text.encode()) > MAX_TEXT_BYTES or "\ufffd" in text or "\0" in text:
         return ""
     # Any variable in a unit's environment may be a secret.

@@ -5,10 +5,10 @@ from __future__ import annotations
 import re
 from collections import Counter
 
-from nodeagent.core import paths
 from nodeagent.diagnose.baseline.capture_host import MAX_ITEMS
-from nodeagent.diagnose.baseline.snapshots import CaptureContext, Item, Items
-from nodeagent.machine.probes.protocol import Probes
+from nodeagent.diagnose.baseline.snapshots import Item, Items
+from nodeagent.diagnose.collect import Context
+from nodeagent.diagnose.network import firewall_rules
 
 # As Engines 20.10 to 29 write them: moby libnetwork/drivers/bridge, and its service_linux.go.
 _ENGINE_RULES = (
@@ -26,73 +26,54 @@ _ENGINE_RULES = (
     r"-A (IN|OUT)PUT .*--dport 4789 .*-m (u32|bpf|policy)",
     r"-A OUTPUT .*--comment nodeagent ",  # for the Engine, by agent/steps/swarm/manager_redirect.py
 )
-_IPTABLES_OR_ENGINE_TABLE = re.compile(r"ip6? (filter|nat|mangle|raw|security|docker-bridges)$")
-_LEGACY_TABLES = "/proc/net/ip_tables_names"
 
 
-def iptables_programs(probes: Probes) -> list[str]:
-    """Return the iptables program for each of the kernel's rule sets that is in use.
-
-    Listing the legacy rule set where it is not in use would load its kernel modules.
-    """
-    programs = ["iptables", "ip6tables"]
-    if probes.read(_LEGACY_TABLES) and "nf_tables" in probes.run("iptables", "--version"):
-        programs.append("iptables-legacy")
-    return programs
-
-
-def is_third_party_table(table: str) -> bool:
-    """Whether a table (`FAMILY NAME`) belongs to none of iptables, the Engine and nodeagent."""
-    return (
-        not _IPTABLES_OR_ENGINE_TABLE.match(table)
-        and table.removeprefix("inet ") not in paths.PORTS_TABLES
-    )
-
-
-def iptables(capture: CaptureContext) -> Items:
+def iptables(context: Context) -> Items:
     """Return each rule and chain, named by the command that creates it.
 
     A rule's `detail` is its position in the chain. A chain's policy is an item with a value; the
     default policy, ACCEPT, is left out.
     """
-    names = [path.split("/")[-2] for path in capture.probes.glob("/sys/class/net/*/bridge")]
+    names = [path.split("/")[-2] for path in context.probes.glob("/sys/class/net/*/bridge")]
     bridge = "|".join(("docker0", "docker_gwbridge", "br-[0-9a-f]{12}", *map(re.escape, names)))
     engine_rule = re.compile("|".join(_ENGINE_RULES).replace("BRIDGE", f"(?:{bridge})"))
     items: Items = {}
-    for program in iptables_programs(capture.probes):
-        command = program
-        positions: Counter[str] = Counter()
-        for line in capture.probes.run(f"{program}-save").splitlines():
-            chain, _, rest = line.removeprefix("-A ").partition(" ")
-            if line.startswith("*"):
-                command = f"{program} -t {line[1:]}"
-                positions.clear()
-            elif line.startswith("-A "):
-                positions[chain] += 1
-                if not engine_rule.match(line) and len(items) < MAX_ITEMS:
-                    items[f"{command} {line}"] = Item(detail=str(positions[chain]))
-            elif rest.startswith("DROP "):
-                items[f"{command} -P {chain[1:]}"] = Item("DROP")
-            elif rest.startswith("- ") and not engine_rule.match(f"-N {chain[1:]}"):
-                items[f"{command} -N {chain[1:]}"] = Item()
+    default, *legacy = firewall_rules.ipv4_programs(context)
+    for program in (default, "ip6tables", *legacy):
+        for table, lines in firewall_rules.iptables_tables(context, program).items():
+            _add_table(items, f"{program} -t {table}", lines, engine_rule)
     return items
 
 
-def nftables(capture: CaptureContext) -> Items:
+def _add_table(items: Items, command: str, lines: list[str], engine_rule: re.Pattern[str]) -> None:
+    positions: Counter[str] = Counter()
+    for line in lines:
+        chain, _, rest = line.removeprefix("-A ").partition(" ")
+        if line.startswith("-A "):
+            positions[chain] += 1
+            if not engine_rule.match(line) and len(items) < MAX_ITEMS:
+                items[f"{command} {line}"] = Item(detail=str(positions[chain]))
+        elif rest.startswith("DROP "):
+            items[f"{command} -P {chain[1:]}"] = Item("DROP")
+        elif rest.startswith("- ") and not engine_rule.match(f"-N {chain[1:]}"):
+            items[f"{command} -N {chain[1:]}"] = Item()
+
+
+def nftables(context: Context) -> Items:
     """Return `table …`, `chain …` and `rule …` of the tables that iptables does not show.
 
     A chain's value is its hook and policy; a rule's `detail` is the handle needed to delete it.
     """
-    has_nft = capture.probes.glob("/usr/*bin/nft")
+    has_nft = context.probes.glob("/usr/*bin/nft")
     listing = ("nft", "--handle", "--stateless", "--terse", "list", "ruleset")
-    rules = capture.probes.run(*listing) if has_nft else ""
+    rules = context.probes.run(*listing) if has_nft else ""
     items = {}
     table = chain = ""
     for line in rules.splitlines()[: MAX_ITEMS * 5]:
         text, _, handle = line.strip().partition(" # handle ")
         if line.startswith("table "):
             table = " ".join(text.split()[1:3])
-        if not is_third_party_table(table) or text.startswith("#"):
+        if not firewall_rules.is_third_party_table(table) or text.startswith("#"):
             continue
         if line.startswith("table "):
             items[f"table {table}"] = Item()

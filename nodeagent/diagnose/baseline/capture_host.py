@@ -11,7 +11,10 @@ import re
 
 from nodeagent.core import json_text
 from nodeagent.core.errors import HostError
-from nodeagent.diagnose.baseline.snapshots import ENGINE_BRIDGE, CaptureContext, Item, Items
+from nodeagent.diagnose.baseline.snapshots import ENGINE_BRIDGE, Item, Items
+from nodeagent.diagnose.collect import Context
+from nodeagent.diagnose.engine.config_facts import data_root
+from nodeagent.machine.linux import cgroups
 
 MAX_ITEMS = 2000  # of one subject: a router has a million routes
 _CONTAINER_INTERFACE = re.compile(r"\b(veth[0-9a-f]+|vx-\w+|ov-\w+)\b")
@@ -43,16 +46,20 @@ _CLUSTER_PROGRAMS = ("dockerd", "docker-proxy", "containerd", "consul")
 _FIRST_EPHEMERAL_PORT = 32768  # the start of ip_local_port_range in ip(7)
 
 
-def mounts(capture: CaptureContext) -> Items:
-    """Return `SOURCE TYPE OPTIONS` by mount point; of stacked mounts, the topmost."""
+def mounts(context: Context) -> Items:
+    """Return `SOURCE TYPE OPTIONS` by mount point; of stacked mounts, the topmost.
+
+    Baselines store the kernel's octal escapes as they are, except for a space in a mount point.
+    """
     items = {}
-    for line in (capture.probes.read("/proc/self/mountinfo", 4_194_304) or "").splitlines():
+    engine_root = data_root(context)
+    for line in (context.probes.read("/proc/self/mountinfo", 4_194_304) or "").splitlines():
         head, _, tail = line.partition(" - ")  # proc_pid_mountinfo(5)
         _, _, _, root, mount_point, options, *_ = head.split(" ")
         kind, source, super_options = tail.split(" ")
-        if _IGNORED_MOUNTS.match(mount_point) or _is_container_mount(
-            mount_point, kind, capture.data_root
-        ):
+        if _IGNORED_MOUNTS.match(mount_point):
+            continue
+        if _is_container_mount(mount_point, kind, engine_root):
             continue
         flags = options.split(",")
         if super_options.startswith("ro"):  # the file system itself, wherever it is mounted
@@ -65,16 +72,16 @@ def mounts(capture: CaptureContext) -> Items:
     return items
 
 
-def _is_container_mount(mount_point: str, kind: str, data_root: str) -> bool:
-    if not mount_point.startswith(f"{data_root}/"):
+def _is_container_mount(mount_point: str, kind: str, engine_root: str) -> bool:
+    if not mount_point.startswith(f"{engine_root}/"):
         return False
     return kind in ("overlay", "zfs") or "/mounts/" in mount_point
 
 
-def links(capture: CaptureContext) -> Items:
+def links(context: Context) -> Items:
     """Return whether each interface is administratively up, and its MTU."""
     items = {}
-    for link in json_text.parse(capture.probes.run("ip", "-j", "link")):
+    for link in json_text.parse(context.probes.run("ip", "-j", "link")):
         name = link["ifname"]
         if not _CONTAINER_INTERFACE.match(name):
             items[name] = Item("up" if "UP" in link["flags"] else "down")
@@ -82,43 +89,43 @@ def links(capture: CaptureContext) -> Items:
     return items
 
 
-def addresses(capture: CaptureContext) -> Items:
+def addresses(context: Context) -> Items:
     """Return the IP addresses as `ip address add` takes them, without IPv6's automatic ones."""
     items = {}
-    for link in json_text.parse(capture.probes.run("ip", "-j", "address")):
+    for link in json_text.parse(context.probes.run("ip", "-j", "address")):
         for address in link.get("addr_info", ()):
             if address["scope"] != "link" and not address.get("temporary"):
                 items[f"{address['local']}/{address['prefixlen']} dev {link['ifname']}"] = Item()
     return items
 
 
-def routes(capture: CaptureContext) -> Items:
+def routes(context: Context) -> Items:
     """Return the routes of all tables except `local`, as `ip route add` takes them."""
     items = {}
-    for line in _output_lines(capture, "ip", "route", "show", "table", "all"):
+    for line in _output_lines(context, "ip", "route", "show", "table", "all"):
         if "table local" not in line and not line.startswith("fe80::"):
             items[re.sub(r" (linkdown|expires \w+)", "", line)] = Item()
     return items
 
 
-def routing_rules(capture: CaptureContext) -> Items:
+def routing_rules(context: Context) -> Items:
     """Return the routing policy rules as `ip rule add` takes them."""
     return {
         f"priority {line.replace(':', '', 1)}": Item()
-        for line in _output_lines(capture, "ip", "rule")
+        for line in _output_lines(context, "ip", "rule")
     }
 
 
-def neighbours(capture: CaptureContext) -> Items:
+def neighbours(context: Context) -> Items:
     """Return the permanent neighbour entries: the hardware addresses that were set by hand."""
-    lines = _output_lines(capture, "ip", "neighbour", "show", "nud", "permanent")
+    lines = _output_lines(context, "ip", "neighbour", "show", "nud", "permanent")
     return {line.removesuffix(" PERMANENT"): Item() for line in lines}
 
 
-def queues(capture: CaptureContext) -> Items:
+def queues(context: Context) -> Items:
     """Return the qdiscs that delay or drop packets (tc(8)), by `dev NAME root`."""
     items = {}
-    for line in _output_lines(capture, "tc", "qdisc"):
+    for line in _output_lines(context, "tc", "qdisc"):
         queue = _QDISC.match(line)
         if queue:
             parent = "ingress" if queue[1] == "ingress" else "root"
@@ -126,18 +133,18 @@ def queues(capture: CaptureContext) -> Items:
     return items
 
 
-def _output_lines(capture: CaptureContext, *command: str) -> list[str]:
+def _output_lines(context: Context, *command: str) -> list[str]:
     """Return what a program prints, with single spaces, and without containers' interfaces."""
-    lines = capture.probes.run(*command).splitlines()[:MAX_ITEMS]
+    lines = context.probes.run(*command).splitlines()[:MAX_ITEMS]
     return [" ".join(line.split()) for line in lines if not _CONTAINER_INTERFACE.search(line)]
 
 
-def kernel_settings(capture: CaptureContext) -> Items:
+def kernel_settings(context: Context) -> Items:
     """Return the kernel's settings by their sysctl(8) names."""
     exclusions = [f"--exclude-dir={name}" for name in _IGNORED_SYSCTL_DIRECTORIES]
     exclusions += [f"--exclude={name}" for name in _IGNORED_SYSCTLS]
     search = 'cd /proc/sys; grep -rs -m1 "$@"; :'  # some cannot be read
-    output = capture.probes.run("sh", "-c", search, "sh", *exclusions, "", *_SYSCTL_TREES)
+    output = context.probes.run("sh", "-c", search, "sh", *exclusions, "", *_SYSCTL_TREES)
     items = {}
     for line in output.splitlines():
         path, _, value = line.partition(":")
@@ -147,53 +154,53 @@ def kernel_settings(capture: CaptureContext) -> Items:
     return items
 
 
-def packages(capture: CaptureContext) -> Items:
+def packages(context: Context) -> Items:
     """Return the version of each installed package."""
     fields = "${db:Status-Status} ${binary:Package} ${Version} ${db-fsys:Last-Modified}\n"
     items = {}
-    for line in capture.probes.run("dpkg-query", "--show", f"--showformat={fields}").splitlines():
+    for line in context.probes.run("dpkg-query", "--show", f"--showformat={fields}").splitlines():
         status, name, version, changed_at = line.split(" ")
         if status not in ("config-files", "not-installed"):
             items[name] = Item(version, float(changed_at or 0))
     return items
 
 
-def ports(capture: CaptureContext) -> Items:
+def ports(context: Context) -> Items:
     """Return the owner's programs by the port they listen on; `detail` is the unit or the pid."""
     items = {}
-    for line in _output_lines(capture, "ss", "-Hlntup"):
+    for line in _output_lines(context, "ss", "-Hlntup"):
         protocol, _, _, _, endpoint, *_ = line.split()
         process = re.search(r'users:\(\("([^"]+)",pid=(\d+)', line)
         if process is None or process[1] in _CLUSTER_PROGRAMS:
             continue
         if protocol == "udp" and int(endpoint.rpartition(":")[2]) >= _FIRST_EPHEMERAL_PORT:
             continue
-        cgroups = capture.probes.read(f"/proc/{process[2]}/cgroup") or ""
-        unit = re.search(r"/system\.slice/(?:\S*/)?([^/\s]+\.service)$", cgroups, re.MULTILINE)
-        holder = unit[1] if unit else process[2]
+        own_cgroups = context.read_text(f"/proc/{process[2]}/cgroup")
+        unit = cgroups.own_service(own_cgroups, below="/system.slice/")
+        holder = unit or process[2]
         if not holder.startswith("nodeagent"):
             program = f"{process[1]} of {holder}" if unit else process[1]
             items[f"{protocol} {endpoint}"] = Item(program, detail=holder)
     return items
 
 
-def units(capture: CaptureContext) -> Items:
+def units(context: Context) -> Items:
     """Return the services, sockets and timers that run or have failed."""
     listing = ("list-units", "--plain", "--no-legend", "--type=service,socket,timer")
     items = {}
-    for line in _output_lines(capture, "systemctl", *listing):
+    for line in _output_lines(context, "systemctl", *listing):
         name, _, state, *_ = line.split()
         if state in ("active", "failed") and not _IGNORED_UNITS.match(name):
             items[name] = Item(state)
     return items
 
 
-def resolver(capture: CaptureContext) -> Items:
+def resolver(context: Context) -> Items:
     """Return systemd-resolved's settings by `LINK: SETTING`; system-wide ones are `Global`."""
-    if "systemd-resolved.service" not in capture.running_units:
+    if not context.is_active("systemd-resolved.service"):
         raise HostError("ask", "systemd-resolved", "it does not run")
     items = {}
-    for paragraph in capture.probes.run("resolvectl", "status", "--no-pager").split("\n\n"):
+    for paragraph in context.probes.run("resolvectl", "status", "--no-pager").split("\n\n"):
         title, _, body = paragraph.strip().partition("\n")
         link = title.rpartition("(")[2].rstrip(")")  # `Link 2 (eth0)`
         if (

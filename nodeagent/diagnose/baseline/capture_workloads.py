@@ -5,24 +5,22 @@ Containers are read from the Engine's files, which are available even while it i
 
 from __future__ import annotations
 
-from typing import Any
-
 from nodeagent.core import json_text, paths
-from nodeagent.core.errors import HostError
 from nodeagent.core.json_text import nested_object
-from nodeagent.diagnose.baseline.snapshots import CaptureContext, Item, Items
-from nodeagent.machine.docker import stored_containers
+from nodeagent.diagnose.baseline.snapshots import Item, Items
+from nodeagent.diagnose.collect import Context
+from nodeagent.diagnose.engine.containers import read_containers
+from nodeagent.diagnose.engine.facts import query_engine
 from nodeagent.machine.model import JsonObject, short_hostname
 
-ENGINE_TIMEOUT_S = 0.6
 _NODE_MAINTENANCE = "_node_maintenance"
 _SERVICE_MAINTENANCE = "_service_maintenance:"
 
 
-def containers(capture: CaptureContext) -> Items:
+def containers(context: Context) -> Items:
     """Return each container's state and settings, except Swarm tasks and `--rm` containers."""
     items = {}
-    for container in stored_containers.read_all(capture.probes, capture.data_root):
+    for container in context.cached(read_containers):
         if container["service"] or container["is_passing"]:
             continue
         name = container["name"]
@@ -41,19 +39,19 @@ def containers(capture: CaptureContext) -> Items:
     return items
 
 
-def mounted_paths(capture: CaptureContext) -> set[str]:
+def mounted_paths(context: Context) -> set[str]:
     """Return the host paths that containers mount, except those of `--rm` containers."""
     host_paths: set[str] = set()
-    for container in stored_containers.read_all(capture.probes, capture.data_root):
+    for container in context.cached(read_containers):
         if not container["is_passing"]:
             host_paths.update(container["mounts"].values())
     return host_paths
 
 
-def nodes(capture: CaptureContext) -> Items:
+def nodes(context: Context) -> Items:
     """Return each Swarm node's availability and labels; works only on a manager."""
     items = {}
-    for node in _list_swarm_objects(capture, "/nodes"):
+    for node in query_engine(context, "/nodes"):
         name = short_hostname(node["Description"]["Hostname"])
         items[name] = Item(node["Spec"]["Availability"])
         for label, value in nested_object(node, "Spec", "Labels").items():
@@ -62,10 +60,10 @@ def nodes(capture: CaptureContext) -> Items:
     return items
 
 
-def services(capture: CaptureContext) -> Items:
+def services(context: Context) -> Items:
     """Return each service's desired replicas, and the settings that decide where tasks run."""
     items = {}
-    for service in _list_swarm_objects(capture, "/services"):
+    for service in query_engine(context, "/services"):
         spec = service["Spec"]
         name = spec["Name"]
         task = nested_object(spec, "TaskTemplate")
@@ -96,28 +94,17 @@ def _format_resources(resources: JsonObject) -> str:
     return " ".join(pairs)
 
 
-def _list_swarm_objects(capture: CaptureContext, path: str) -> list[Any]:
-    """Return a list from the Swarm's API; raises HostError unless on a manager with a leader."""
-    if paths.ENGINE_UNIT in capture.running_units:
-        answer = capture.probes.get(
-            f"unix:{paths.ENGINE_SOCKET}:{path}", timeout_s=ENGINE_TIMEOUT_S
-        )
-        if answer.status == 200 and isinstance(answer.body, list):
-            return answer.body
-    raise HostError("ask", "the Swarm", "this is no manager that runs")
-
-
-def maintenance(capture: CaptureContext) -> Items:
+def maintenance(context: Context) -> Items:
     """Return the reason for each `consul maint`, by `node` or `service ID`.
 
     Consul stores each as a check in a file, whose modification time says when it began.
     """
     items = {}
-    for path in capture.probes.glob(f"{paths.CONSUL_DATA}/checks/*"):
-        file = capture.probes.stat(path)
+    for path in context.probes.glob(f"{paths.CONSUL_DATA}/checks/*"):
+        file = context.probes.stat(path)
         if file is None or file.is_directory:
             continue
-        check = nested_object(json_text.parse(capture.probes.read(path) or "{}"), "Check")
+        check = nested_object(json_text.parse(context.probes.read(path) or "{}"), "Check")
         check_id = check.get("CheckID", "")
         item = Item(check.get("Notes", ""), file.mtime_s)
         if check_id == _NODE_MAINTENANCE:

@@ -18,10 +18,9 @@ from nodeagent.diagnose.baseline.capture import take_snapshot
 from nodeagent.diagnose.baseline.change_report import ReportedChange
 from nodeagent.diagnose.baseline.digest_for_peers import BaselineDigest
 from nodeagent.diagnose.baseline.snapshot_history import SnapshotHistory
-from nodeagent.diagnose.baseline.snapshots import CaptureContext, Snapshot, compare, without_implied
+from nodeagent.diagnose.baseline.snapshots import Snapshot, compare, without_implied
 from nodeagent.diagnose.collect import Context, FactSource
-from nodeagent.diagnose.consul.cluster_facts import ConsulReader
-from nodeagent.diagnose.engine.config_facts import data_root
+from nodeagent.diagnose.consul.query import query_consul
 from nodeagent.shared.findings import Facts
 from nodeagent.shared.records.kv_keys import KvKeys
 
@@ -72,22 +71,9 @@ def load_history(context: Context) -> SnapshotHistory:
     return SnapshotHistory()
 
 
-def capture_context(context: Context) -> CaptureContext:
-    """Return what is needed to capture a snapshot of this machine."""
-    running: frozenset[str] = frozenset()
-    with contextlib.suppress(HostError):
-        running = frozenset(filter(context.is_active, context.units))
-    return CaptureContext(
-        probes=context.probes,
-        data_root=data_root(context),
-        running_units=running,
-        previous=context.cached(load_history).latest,
-    )
-
-
 def current_snapshot(context: Context) -> Snapshot:
     """Take a snapshot of this node, without storing it."""
-    return take_snapshot(context.cached(capture_context))
+    return take_snapshot(context, context.cached(load_history).latest)
 
 
 def find_baseline(context: Context) -> Baseline:
@@ -120,7 +106,7 @@ def _read_peer_digest(context: Context) -> BaselineDigest | None:
 
 def read_consul_key(context: Context, key: str) -> str:
     """Return a value from Consul's KV store; "" if there is none, or no server answers."""
-    value, _ = ConsulReader(context.probes).get(f"kv/{key}?raw&stale")
+    value, _ = query_consul(context, f"kv/{key}?raw&stale")
     return value if isinstance(value, str) else ""
 
 

@@ -6,9 +6,6 @@ import re
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.machine.probes.protocol import Probes
-
 #: The interfaces that the Engine creates and removes with its networks.
 ENGINE_BRIDGE = re.compile(r"\bbr-[0-9a-f]{12}\b")
 
@@ -33,16 +30,6 @@ class Difference(NamedTuple):
     name: str
     before: Item | None
     after: Item | None
-
-
-@frozen_dataclass(kw_only=True)
-class CaptureContext:
-    """What the functions that capture a snapshot need to know about the machine."""
-
-    probes: Probes
-    data_root: str  # the Engine's
-    running_units: frozenset[str]  # a request to a unit that is not running would start it
-    previous: Snapshot  # files that have not changed since this snapshot are not read again
 
 
 def compare(before: Snapshot, after: Snapshot) -> list[Difference]:

@@ -16,7 +16,10 @@ from nodeagent.agent.steps.consul import saved_voter_names
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.core.json_text import nested_object
-from nodeagent.diagnose.collect import Context, FactSource, parse_json_object, parse_json_or_none
+from nodeagent.diagnose.collect import Context, FactSource, parse_json_object
+from nodeagent.diagnose.consul.query import HTTP, MAX_TEXT, query_consul
+from nodeagent.diagnose.engine.facts import query_engine
+from nodeagent.diagnose.network import firewall_rules
 from nodeagent.diagnose.units.facts import ProcessFacts, read_process
 from nodeagent.machine.consul import responses as consul_responses
 from nodeagent.machine.consul.responses import dns_endpoint
@@ -27,10 +30,7 @@ from nodeagent.machine.model import (
     is_node_service_id,
     service_id,
 )
-from nodeagent.machine.probes.protocol import Probes
 
-HTTP = f"http://127.0.0.1:{paths.CONSUL_HTTP_PORT}"
-_MAX_TEXT = 160  # characters of an error or of a check's output
 _LOCAL_ADDRESSES = ("127.0.0.1", "0.0.0.0", "::", "::1")  # a listener on these gets local requests
 
 
@@ -103,53 +103,6 @@ class ConsulQuorumFacts(TypedDict, total=False):
     nodes: list[dict[str, str]]  # of the catalog: `name`, `cluster`, and nodeagent's `version`
 
 
-class ConsulReader:
-    """Reads Consul's API through `Probes.get`, with the ACL tokens of this node's agent.
-
-    The token file is read only once Consul's root page has been seen. So a user who is not root
-    learns that Consul is down, and is not stopped by the file's permissions first.
-    """
-
-    def __init__(self, probes: Probes) -> None:
-        self._probes = probes
-        self._tokens: JsonObject | None = None  # until Consul has been seen
-
-    def _load_tokens(self) -> str:
-        """Read the tokens if Consul is listening, and return ""; otherwise return the error."""
-        try:
-            page = self._probes.get(f"{HTTP}/").body
-        except HostError as error:
-            return error.cause
-        if not consul_responses.is_consul_page(str(page)):
-            return "not Consul"
-        self._tokens = parse_json_object(self._probes.read(str(paths.CONSUL_TOKENS)))
-        return ""
-
-    def get(self, path: str, token: str = "token", timeout_s: float = 0.3) -> tuple[Any, str]:
-        """Return the body of `GET /v1/PATH` and "", sending the token of this name.
-
-        On failure, return None and the error: `timeout`, `refused`, `403 ACL not found`, ….
-        """
-        connection_error = self._load_tokens() if self._tokens is None else ""
-        if self._tokens is None:
-            return None, connection_error
-        secret = str(self._tokens.get(token) or "")
-        headers = {"X-Consul-Token": secret} if secret else {}
-        try:
-            response = self._probes.get(f"{HTTP}/v1/{path}", headers, timeout_s)
-        except HostError as error:
-            return None, error.cause
-        body = response.body
-        if response.status == 200:
-            return body, ""
-        if response.status == 429:  # autopilot reports unhealthy servers so, with JSON as text
-            if isinstance(body, str):
-                body = parse_json_or_none(body)
-            return body, ""
-        reason = str(body).strip()
-        return None, f"{response.status} {reason[:_MAX_TEXT]}"
-
-
 # -- consul.agent: what needs no leader
 
 
@@ -172,11 +125,10 @@ def _query_agent(context: Context) -> ConsulAgentFacts:
     failure = _connection_failure(context)
     if failure:
         return failure
-    reader = ConsulReader(context.probes)
     errors: dict[str, str] = {}
 
     def get(name: str, path: str, timeout_s: float = 0.3) -> Any:
-        body, error = reader.get(path, "recovery", timeout_s)
+        body, error = query_consul(context, path, "recovery", timeout_s)
         if error:
             errors[name] = error
         return body
@@ -281,25 +233,24 @@ def _parse_member(entry: JsonObject) -> MemberFacts:
 
 def _read_with_leader(context: Context) -> ConsulQuorumFacts:
     """Return nothing without a leader: Consul would hold these requests for 7 s."""
-    reader = ConsulReader(context.probes)
-    leader, _ = reader.get("status/leader")
+    leader, _ = query_consul(context, "status/leader")
     if not leader:
         return {}
-    _, reason = reader.get("acl/token/self")
+    _, reason = query_consul(context, "acl/token/self")
     facts: ConsulQuorumFacts = {"token": reason}
     if reason == "timeout":
         return facts
     if context.spec is not None and context.spec.is_server:
-        health, _ = reader.get("operator/autopilot/health")
+        health, _ = query_consul(context, "operator/autopilot/health")
         if isinstance(health, dict):
             servers = [_parse_server_health(server) for server in health.get("Servers") or ()]
             facts["autopilot"] = {"tolerance": health["FailureTolerance"], "servers": servers}
-    services, reason = reader.get("agent/services")
-    checks, _ = reader.get("agent/checks")
+    services, reason = query_consul(context, "agent/services")
+    checks, _ = query_consul(context, "agent/checks")
     if not reason:
         facts["services"] = _own_service_checks(services, checks or {})
         facts["containers"] = [id_ for id_ in services if id_.startswith(CONTAINER_ID_PREFIX)]
-    nodes, _ = reader.get(f"catalog/service/{NODE_SERVICE}")
+    nodes, _ = query_consul(context, f"catalog/service/{NODE_SERVICE}")
     if isinstance(nodes, list):
         own_id = service_id(NODE_SERVICE)  # any worker can register more of this name, anywhere
         own = [node for node in nodes if node["ServiceID"] == own_id]
@@ -318,7 +269,7 @@ def _own_service_checks(services: JsonObject, checks: JsonObject) -> dict[str, d
         output = check.get("Output", "")
         states[id_] = {
             "status": check.get("Status", ""),
-            "output": output[:_MAX_TEXT],
+            "output": output[:MAX_TEXT],
         }
     return states
 
@@ -365,10 +316,10 @@ def _read_ingress(context: Context) -> dict[str, str]:
     know the names.
     """
     try:
-        rules = context.probes.run("iptables", "-t", "nat", "-S", "DOCKER-INGRESS")
-    except HostError:  # no such chain, because there is no Swarm
+        rules = "\n".join(firewall_rules.iptables_tables(context).get("nat", ()))
+    except HostError:
         return {}
-    published_ports = re.findall(r"--dport (\d+) .*-j DNAT", rules)
+    published_ports = re.findall(r"(?m)^-A DOCKER-INGRESS .*--dport (\d+) .*-j DNAT", rules)
     names: dict[str, str] = {}
     for port in map(str, consul_responses.PORTS):
         if port in published_ports:
@@ -377,7 +328,7 @@ def _read_ingress(context: Context) -> dict[str, str]:
         return {}
     services: Any = None
     with contextlib.suppress(HostError):
-        services = context.probes.get(f"unix:{paths.ENGINE_SOCKET}:/services").body
+        services = query_engine(context, "/services")
     if not isinstance(services, list):  # this node is no manager
         return names
     for service in services:

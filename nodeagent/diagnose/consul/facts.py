@@ -1,22 +1,23 @@
 """Facts about Consul on this node: its container or unit, its files and its log.
 
-What Consul's API answers is in consul_cluster.py. The steps `secrets` and `consul` decide whether
+What Consul's API answers is in cluster_facts.py. The steps `secrets` and `consul` decide whether
 its files have the right content.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable
-from datetime import datetime
 from typing import TypedDict
 
 from nodeagent.core import json_text, paths
 from nodeagent.core.errors import HostError
-from nodeagent.core.json_text import nested_object
-from nodeagent.diagnose.collect import Context, FactSource, parse_json_object
+from nodeagent.diagnose.collect import Context, FactSource
 from nodeagent.diagnose.units.facts import ProcessFacts, read_process
 from nodeagent.machine.consul import log as consul_log
 from nodeagent.machine.consul import responses as consul_responses
+from nodeagent.machine.docker import stored_containers
+from nodeagent.machine.docker.json_file_log import parse_record
+from nodeagent.machine.docker.stored_containers import parse_timestamp
 from nodeagent.machine.probes.protocol import Probes
 
 MAX_ENTRIES = 60  # of the log
@@ -115,7 +116,7 @@ def _container_status(context: Context) -> ConsulStatus:
     container = answer.body
     state = container["State"]
     restarts = container.get("RestartCount", 0)
-    started_at = _parse_docker_time(state.get("StartedAt") or _NEVER)
+    started_at = parse_timestamp(state.get("StartedAt") or _NEVER)
     now = context.probes.clock()["now"]
     pid = int(state.get("Pid") or 0)
     status = state["Status"]
@@ -211,21 +212,14 @@ def _container_log(context: Context) -> ConsulLog:
 
     The file itself is read, so that there is a log when that Engine does not answer.
     """
-    for name in context.probes.glob(f"{paths.SYSTEM_CONTAINERS}/*/config.v2.json"):
-        container = parse_json_object(context.read_text(name))
-        if container.get("Name") != "/consul":
-            continue
-        directory = name.removesuffix("config.v2.json")
-        path = f"{directory}{container.get('ID', '')}-json.log"
-        tail = context.probes.tail(path) or ""
-        lines = []
-        for text in tail.splitlines():
-            record = parse_json_object(text)
-            if record:  # the first line may be cut off
-                logged_at = _parse_docker_time(record["time"])
-                lines.append((logged_at, record["log"]))
-        state = nested_object(container, "State")
-        return _summarise_log(lines, path, is_up=bool(state.get("Running")))
+    for container in stored_containers.read_all(
+        context.probes, str(paths.SYSTEM_CONTAINERS.parent)
+    ):
+        if container["name"] == "consul":
+            path = f"{paths.SYSTEM_CONTAINERS}/{container['id']}/{container['id']}-json.log"
+            records = map(parse_record, (context.probes.tail(path) or "").splitlines())
+            is_up = container["state"] in ("running", "paused", "restarting")
+            return _summarise_log(filter(None, records), path, is_up=is_up)
     return _summarise_log([], "", is_up=False)
 
 
@@ -247,11 +241,6 @@ def _summarise_log(lines: Iterable[LogLine], path: str, *, is_up: bool) -> Consu
         }
     latest = list(entries.values())[-MAX_ENTRIES:]
     return {"path": path, "is_up": is_up, "last": logged_at, "entries": latest}
-
-
-def _parse_docker_time(text: str) -> float:
-    """Convert Docker's `2026-11-24T02:32:40.075864602Z` to s since 1970."""
-    return datetime.fromisoformat(f"{text[:19]}+00:00").timestamp()
 
 
 CONSUL_STATUS = FactSource("consul.status", _consul_status)

@@ -24,6 +24,7 @@ from nodeagent.machine.docker import dockerd_command_line
 from nodeagent.machine.docker.dockerd import Dockerd
 from nodeagent.machine.docker.dockerd_command_line import VALIDATE_SINCE, major_minor
 from nodeagent.machine.docker.published_ports_from_disk import CONFIG_FILE
+from nodeagent.machine.linux.mount_table import mounted_at_boot, parse_mount_table
 from nodeagent.machine.model import CommandWord, JsonObject
 from nodeagent.machine.probes.protocol import PROBE_LABEL
 from nodeagent.machine.systemd import systemctl
@@ -84,6 +85,11 @@ def options_in(file: OptionsFile | None) -> Options:
     """Return the options in daemon.json, as far as they can be read."""
     options = file.get("options") if file else None
     return options if isinstance(options, dict) else {}
+
+
+def daemon_options(context: Context) -> Options:
+    """Read daemon.json, and return its options without secrets."""
+    return options_in(parse_daemon_json(context.read_text(paths.DAEMON_JSON)))
 
 
 def _missing_files(context: Context, options: Options) -> list[str]:
@@ -165,9 +171,7 @@ def _show_unit(context: Context) -> tuple[tuple[CommandWord, ...], list[str], li
     The variables of these files are put into the command.
     """
     properties = ",".join(systemctl.PROPERTIES)
-    output = context.probes.run(
-        "systemctl", "show", "--property", properties, "--", paths.ENGINE_UNIT
-    )
+    output = context.output("systemctl", "show", "--property", properties, "--", paths.ENGINE_UNIT)
     values, environment_files = systemctl.parse_properties(output)
     drop_ins = values["DropInPaths"].split()
     texts = {file: context.read_text(file) for file in (*drop_ins, *environment_files)}
@@ -373,22 +377,11 @@ def _count_images(context: Context, root: str) -> dict[str, int]:
 
 def _missing_mount(context: Context, root: str) -> str:
     """Return an fstab(5) mount point at or above `root` that is not mounted, or ""."""
-    mount_points: list[str] = []
-    for line in context.read_text("/proc/mounts").splitlines():
-        _, mount_point, *_ = line.split()
-        mount_points.append(mount_point)
-    for line in context.read_text("/etc/fstab").splitlines():
-        fields = line.split()
-        if len(fields) < 4:
-            continue
-        device, fstab_mount_point, _, options, *_ = fields
-        if device.startswith("#") or "noauto" in options:
-            continue
-        path = fstab_mount_point.rstrip("/")
-        if not path or path in mount_points:
-            continue
-        if f"{root}/".startswith(f"{path}/"):
-            return fstab_mount_point
+    mounted = {mount.mount_point for mount in parse_mount_table(context.read_text("/proc/mounts"))}
+    for mount_point in mounted_at_boot(context.read_text("/etc/fstab")):
+        path = mount_point.rstrip("/")
+        if path and path not in mounted and f"{root}/".startswith(f"{path}/"):
+            return mount_point
     return ""
 
 

@@ -2,12 +2,11 @@
 
 No source here touches the Engine's socket while its unit is inactive, because systemd would then
 start the Engine. Such a source returns an empty value instead. The Engine's configuration, which
-can be read while it is down, is in engine_config.py.
+can be read while it is down, is in config_facts.py.
 """
 
 from __future__ import annotations
 
-import datetime
 import ipaddress
 import re
 import urllib.parse
@@ -18,11 +17,15 @@ from nodeagent.agent.steps.engine.engine_state import ROUTINE_LOG_LINE, STARTUP_
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.core.short_text import shorten
-from nodeagent.diagnose.collect import Context, FactSource, parse_json_object, retry_on_timeout
-from nodeagent.diagnose.engine.config_facts import data_root, options_in, parse_daemon_json
-from nodeagent.machine.docker import stored_containers
+from nodeagent.diagnose.collect import Context, FactSource, retry_on_timeout
+from nodeagent.diagnose.engine.config_facts import (
+    daemon_options,
+    data_root,
+)
+from nodeagent.diagnose.engine.containers import read_containers
+from nodeagent.diagnose.network import firewall_rules
 from nodeagent.machine.docker.dockerd_command_line import CONSUL_TOKEN_VARIABLE
-from nodeagent.machine.docker.published_ports_from_disk import CONFIG_FILE as CONTAINER_FILE
+from nodeagent.machine.docker.stored_containers import parse_timestamp
 from nodeagent.machine.model import JsonObject, effective_options
 from nodeagent.machine.probes.protocol import PROBE_LABEL
 from nodeagent.spec.daemon_json_merge import Options
@@ -175,13 +178,8 @@ def _probe_proxies(context: Context, info: JsonObject) -> dict[str, str]:
 
 def log_line_time(line: str) -> float:
     """Return when dockerd wrote a line, in s since 1970; 0 if it does not say."""
-    match = re.match(r'time="(\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d)[.\d]*(Z|[+-]\d\d:\d\d)"', line)
-    if match is None:
-        return 0.0
-    time, zone = match.groups()
-    offset = zone.replace("Z", "+00:00")
-    written_at = datetime.datetime.fromisoformat(f"{time}{offset}")
-    return written_at.timestamp()
+    time = re.match(r'time="(\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d[.\d]*(?:Z|[+-]\d\d:\d\d))"', line)
+    return parse_timestamp(time[1]) if time else 0.0
 
 
 class EngineLog(TypedDict):
@@ -268,7 +266,7 @@ def _containers_without_restart(context: Context) -> list[str]:
     if not context.is_active(paths.ENGINE_UNIT):
         return []
     names = []
-    for container in stored_containers.read_all(context.probes, data_root(context)):
+    for container in context.cached(read_containers):
         is_restarted = container["service"] or container["policy"] != "no"
         is_up = container["state"] in ("running", "paused")
         if is_up and not is_restarted and not container["is_passing"]:
@@ -321,9 +319,8 @@ def _big_logs(context: Context) -> list[BigLog]:
     logs = []
     for size_bytes, path in sizes[:MAX_LOGS]:
         id_, _, _ = path.removeprefix(f"{folder}/").partition("/")
-        container = parse_json_object(context.read_text(f"{folder}/{id_}/{CONTAINER_FILE}"))
-        name = _text_field(container, "Name").lstrip("/") or id_[:12]
-        logs.append(BigLog(path=path, size_bytes=size_bytes, name=name))
+        names = {each["id"]: each["name"] for each in context.cached(read_containers)}
+        logs.append(BigLog(path=path, size_bytes=size_bytes, name=names.get(id_, id_[:12])))
     return logs
 
 
@@ -344,19 +341,12 @@ def _engine_chains(context: Context) -> Chains:
     chains: list[str] = []
     jumps: set[str] = set()
     masqueraded: list[str] = []
-    table = ""
-    for line in context.probes.run("iptables-save").splitlines():
-        chain = re.match(r":(DOCKER\S*)", line)
-        jump = re.match(r"-A (\S+) .*-j (DOCKER\S*)", line)
-        masquerade = re.match(r"-A POSTROUTING -s (\S+) .*-j MASQUERADE", line)
-        if line.startswith("*"):
-            table = line[1:]
-        elif chain:
-            chains.append(f"{table} {chain[1]}")
-        elif jump:
-            jumps.add(f"{table} {jump[1]} {jump[2]}")
-        elif masquerade:
-            masqueraded.append(masquerade[1])
+    for table, lines in firewall_rules.iptables_tables(context).items():
+        text = "\n".join(lines)
+        chains += [f"{table} {chain}" for chain in re.findall(r"(?m)^:(DOCKER\S*)", text)]
+        for chain, target in re.findall(r"(?m)^-A (\S+) .*-j (DOCKER\S*)", text):
+            jumps.add(f"{table} {chain} {target}")
+        masqueraded += re.findall(r"(?m)^-A POSTROUTING -s (\S+) .*-j MASQUERADE", text)
     return {
         "chains": sorted(chains),
         "jumps": sorted(jumps),
@@ -380,9 +370,9 @@ def _other_rule_set(context: Context) -> OtherChains:
     if not context.is_active(paths.ENGINE_UNIT):
         return {}
     try:
-        version = context.probes.run("iptables", "--version")
-        shown, other = ("nft", "legacy") if "nf_tables" in version else ("legacy", "nft")
-        rules = context.probes.run(f"iptables-{other}-save")
+        shown = firewall_rules.iptables_backend(context)
+        other = "legacy" if shown == "nft" else "nft"
+        rules = context.output(f"iptables-{other}-save")
     except HostError:  # a system with one of them
         return {}
     chains = re.findall(r"^:DOCKER", rules, re.MULTILINE)
@@ -421,7 +411,7 @@ def _probe_dns_servers(context: Context) -> dict[str, str]:
 
     A `loopback` server is not queried: in a container, that address is not this machine.
     """
-    servers = options_in(parse_daemon_json(context.read_text(paths.DAEMON_JSON))).get("dns")
+    servers = daemon_options(context).get("dns")
     if not isinstance(servers, list):
         return {}
     answers = {}

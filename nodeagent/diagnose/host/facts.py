@@ -22,6 +22,7 @@ from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.diagnose.collect import Context, FactSource
 from nodeagent.diagnose.engine.config_facts import data_root
+from nodeagent.machine.linux.mount_table import parse_mount_table
 from nodeagent.machine.probes.protocol import Probes
 from nodeagent.machine.systemd import systemctl
 
@@ -352,7 +353,7 @@ def _kernel_facts(context: Context) -> KernelFacts:
     modules_directory = f"{modules_root}/{release}"
     module_lines = context.read_text("/proc/modules").splitlines()
     loaded = {line.split()[0] for line in module_lines}
-    cgroups = re.findall(r"^\S+ \S+ cgroup2? ", context.read_text("/proc/mounts"), re.M)
+    mounts = parse_mount_table(context.read_text("/proc/mounts"))
     return {
         "release": release,
         "is_container": any(
@@ -362,7 +363,7 @@ def _kernel_facts(context: Context) -> KernelFacts:
         "has_modules": context.exists(modules_directory),
         "modules": _module_states(context, modules_directory, loaded),
         "refused": _blacklisted_modules(context),
-        "cgroups": len(cgroups),
+        "cgroups": sum(mount.file_system in ("cgroup", "cgroup2") for mount in mounts),
     }
 
 

@@ -6,7 +6,6 @@ Each such network has a route and a bridge, so the Engine is asked only if those
 from __future__ import annotations
 
 import contextlib
-import re
 from collections import Counter
 from collections.abc import Iterator
 from ipaddress import IPv4Network
@@ -14,12 +13,13 @@ from ipaddress import IPv4Network
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.diagnose.collect import Context
-from nodeagent.diagnose.engine.config_facts import options_in, parse_daemon_json
+from nodeagent.diagnose.engine.config_facts import daemon_options
+from nodeagent.diagnose.engine.containers import container_title, read_containers
 from nodeagent.diagnose.engine.facts import CALL_TIMEOUT_S, networks_with_driver
 from nodeagent.diagnose.limits import proc
 from nodeagent.diagnose.limits.log_errors import find_error
 from nodeagent.diagnose.limits.table import Usage, is_near
-from nodeagent.diagnose.use.workloads_facts import read_containers
+from nodeagent.machine.linux.routes import ROUTE_TABLE, Route, parse_routes
 from nodeagent.machine.model import JsonObject
 
 # The Engine's libnetwork/ipamutils/utils.go
@@ -31,7 +31,6 @@ OWN_NETWORKS = ("bridge", "docker_gwbridge")
 MAX_SUBNETS = 1 << 16  # of one pool; more do not run out
 MAX_BRIDGE_PORTS = 1023  # BR_MAX_PORTS of the kernel's net/bridge/br_private.h, without port 0
 RESERVED_ADDRESSES = 3  # the network's, the gateway's, and that for broadcasts
-Route = tuple[str, IPv4Network]  # with its interface
 
 
 def address_usages(context: Context) -> Iterator[Usage]:
@@ -42,12 +41,8 @@ def address_usages(context: Context) -> Iterator[Usage]:
 
 def _link_routes(context: Context) -> list[Route]:
     """Return the routes without a gateway. The Engine takes no subnet that overlaps one."""
-    row = r"^(\S+)\t([0-9A-F]{8})\t0{8}\t\w+\t\d+\t\d+\t\d+\t(?!0{8})([0-9A-F]{8})"
-    routes = []
-    for interface, address, mask in re.findall(row, proc.read(context, "/proc/net/route"), re.M):
-        network = (bytes.fromhex(address)[::-1], bin(int(mask, 16)).count("1"))
-        routes.append((interface, IPv4Network(network, strict=False)))
-    return routes
+    routes = parse_routes(proc.read(context, ROUTE_TABLE))
+    return [route for route in routes if route.network.prefixlen and not route.has_gateway]
 
 
 def _bridge_networks(context: Context) -> list[JsonObject]:
@@ -59,8 +54,7 @@ def _bridge_networks(context: Context) -> list[JsonObject]:
 
 
 def _subnets(context: Context, routes: list[Route]) -> Iterator[Usage]:
-    options = options_in(parse_daemon_json(proc.read(context, str(paths.DAEMON_JSON))))
-    given = options.get("default-address-pools")
+    given = daemon_options(context).get("default-address-pools")
     limit = 0
     takers: dict[int, str] = {}  # interfaces, by the first address of a subnet
     for pool in given if given and isinstance(given, list) else DEFAULT_POOLS:
@@ -70,12 +64,12 @@ def _subnets(context: Context, routes: list[Route]) -> Iterator[Usage]:
             if base.num_addresses // step > MAX_SUBNETS:
                 return
             limit += base.num_addresses // step
-            for interface, route in routes:
-                first = max(int(base.network_address), int(route.network_address))
-                last = min(int(base.broadcast_address), int(route.broadcast_address))
+            for route in routes:
+                first = max(int(base.network_address), int(route.network.network_address))
+                last = min(int(base.broadcast_address), int(route.network.broadcast_address))
                 if first <= last:
                     subnets = range(first - first % step, last + 1, step)
-                    takers.update(dict.fromkeys(subnets, interface))
+                    takers.update(dict.fromkeys(subnets, route.interface))
     if not is_near(len(takers), limit):
         return
     holders = Counter(
@@ -105,7 +99,8 @@ def _unused_networks(context: Context) -> list[str]:
 def _bridge_addresses(context: Context, routes: list[Route]) -> Iterator[Usage]:
     error = find_error(context, "addresses")
     containers = [each for each in context.cached(read_containers) if each["pid"]]
-    for interface, subnet in routes:
+    for route in routes:
+        interface, subnet = route.interface, route.network
         limit = min(subnet.num_addresses - RESERVED_ADDRESSES, MAX_BRIDGE_PORTS)
         if not error and not is_near(len(containers) + 1, limit):  # one is the ingress sandbox
             continue
@@ -124,7 +119,7 @@ def _bridge_addresses(context: Context, routes: list[Route]) -> Iterator[Usage]:
                 used=used,
                 source=f"{ip_range or subnet} on {interface}",
                 subject=name,
-                holders=proc.describe_biggest(Counter(map(proc.container_title, members))),
+                holders=proc.describe_biggest(Counter(map(container_title, members))),
                 error=error,
             )
 

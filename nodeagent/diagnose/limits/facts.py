@@ -23,11 +23,11 @@ from dataclasses import asdict, replace
 
 from nodeagent.core.errors import HostError
 from nodeagent.diagnose.collect import Context, FactSource, since_boot_s
+from nodeagent.diagnose.engine.containers import read_containers
 from nodeagent.diagnose.limits import addresses, file_systems, kernel, proc, processes
 from nodeagent.diagnose.limits.log_errors import daemon_units, find_error, has_failed, read_errors
 from nodeagent.diagnose.limits.processes import Program, with_owner
 from nodeagent.diagnose.limits.table import LIMITS, Owner, Usage
-from nodeagent.diagnose.use.workloads_facts import read_containers
 from nodeagent.machine.docker.stored_containers import StoredContainer
 from nodeagent.machine.model import JsonObject
 

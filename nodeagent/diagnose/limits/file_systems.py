@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import re
 from collections.abc import Iterator
 from dataclasses import replace
 
@@ -14,6 +13,7 @@ from nodeagent.diagnose.limits import proc
 from nodeagent.diagnose.limits.log_errors import find_error
 from nodeagent.diagnose.limits.table import MIB, Usage, is_near
 from nodeagent.machine.docker.stored_containers import StoredContainer
+from nodeagent.machine.linux.mount_table import parse_mount_table
 from nodeagent.machine.probes.protocol import Space
 
 SHM = "/dev/shm"
@@ -83,8 +83,12 @@ def _measure(context: Context, path: str, container_id: str) -> Iterator[Usage]:
 
 
 def _tmpfs_mount_points(context: Context, pid: int) -> list[str]:
-    mounts = proc.read(context, f"/proc/{pid}/mounts", MIB)
-    return re.findall(r"^\S+ (\S+) tmpfs rw", mounts, re.MULTILINE)
+    mounts = parse_mount_table(proc.read(context, f"/proc/{pid}/mounts", MIB))
+    return [
+        mount.mount_point
+        for mount in mounts
+        if mount.file_system == "tmpfs" and "rw" in mount.options
+    ]
 
 
 def _biggest_files(context: Context, root: str, directory: str) -> list[str]:

@@ -11,10 +11,12 @@ from ipaddress import IPv4Address
 
 from nodeagent.core.errors import HostError
 from nodeagent.diagnose.collect import Context
+from nodeagent.diagnose.engine.containers import read_containers
 from nodeagent.diagnose.limits import proc
 from nodeagent.diagnose.limits.log_errors import find_error
 from nodeagent.diagnose.limits.table import LIMITS, NAMESPACES, Usage, is_near
-from nodeagent.diagnose.use.workloads_facts import read_containers
+from nodeagent.machine.linux.mount_table import parse_mount_table
+from nodeagent.machine.linux.sockets import parse_sockets
 
 MAX_DESCRIPTORS = 5000  # of one process, whose links are read
 CONNTRACK_SAMPLE_BYTES = 1 << 20
@@ -156,18 +158,16 @@ def ephemeral_ports(context: Context, pid: int = 0) -> Iterator[Usage]:
     allocated = proc.find_number(r"^TCP:.* alloc (\d+)", sockets)
     if not is_near(allocated + proc.find_number(r"^TCP:.* tw (\d+)", sockets), limit):
         return
-    destinations: Counter[tuple[str, str]] = Counter()
-    # An IPv6 socket has an IPv4 destination in its last eight digits.
-    row = r"^ *\d+: \w+:([0-9A-F]{4}) (?:0{16}FFFF0000)?([0-9A-F]{8}):(?!0000)([0-9A-F]{4}) "
+    destinations: Counter[tuple[IPv4Address, int]] = Counter()
     for name in ("tcp", "tcp6"):
-        table = proc.read(context, f"{network}/{name}", proc.MAX_TABLE_BYTES)
-        for own_port, address, port in re.findall(row, table, re.MULTILINE):
-            destinations[address, port] += first <= int(own_port, 16) <= last
+        for socket in parse_sockets(proc.read(context, f"{network}/{name}", proc.MAX_TABLE_BYTES)):
+            if socket.peer_port and socket.peer_address.version == 4:
+                destinations[socket.peer_address, socket.peer_port] += first <= socket.port <= last
     for (address, port), used in destinations.most_common(1):
         if is_near(used, limit):
-            target = f"{IPv4Address(bytes.fromhex(address)[::-1])}:{int(port, 16)}"
+            holder = f"connections to {address}:{port} ({used})"
             usage = _make_usage(context, "ports", used, limit)
-            yield replace(usage, holders=[f"connections to {target} ({used})"], first_port=first)
+            yield replace(usage, holders=[holder], first_port=first)
 
 
 def _inotify(context: Context) -> Iterator[Usage]:
@@ -199,9 +199,9 @@ def _mounts(context: Context) -> Iterator[Usage]:
     """A mount that propagates back into itself doubles the table, so half of it is enough."""
     if not find_error(context, "mounts"):
         return
-    table = proc.read(context, "/proc/1/mounts", proc.MAX_TABLE_BYTES)
-    directories = Counter(re.findall(r"^\S+ ((?:/[^/ ]*){1,3})", table, re.MULTILINE))
-    used = sum(directories.values())
+    mounts = parse_mount_table(proc.read(context, "/proc/1/mounts", proc.MAX_TABLE_BYTES))
+    directories = Counter("/".join(mount.mount_point.split("/")[:4]) for mount in mounts)
+    used = len(mounts)
     limit = _read_limit(context, "mounts")
     if 0 < limit <= 2 * used:
         holders = [f"those below {each}" for each in proc.describe_biggest(directories)]

@@ -13,13 +13,16 @@ from typing import NamedTuple
 from nodeagent.core import error_texts, paths
 from nodeagent.core.errors import HostError
 from nodeagent.diagnose.collect import Context, UnitProperties
-from nodeagent.diagnose.engine.config_facts import data_root
-from nodeagent.diagnose.limits.proc import container_title
+from nodeagent.diagnose.engine.containers import (
+    container_directory,
+    container_title,
+    read_containers,
+)
 from nodeagent.diagnose.limits.table import LIMITS, RECENT_S
 from nodeagent.diagnose.use.container_logs import read_log_tails, written_at
-from nodeagent.diagnose.use.workloads_facts import read_containers
+from nodeagent.machine.docker.json_file_log import parse_record
 from nodeagent.machine.docker.published_ports_from_disk import CONFIG_FILE
-from nodeagent.machine.docker.stored_containers import StoredContainer, parse_timestamp
+from nodeagent.machine.docker.stored_containers import StoredContainer
 
 DAEMONS = (
     paths.ENGINE_UNIT,
@@ -104,22 +107,13 @@ def _daemon_lines(context: Context) -> Iterator[tuple[str, str]]:
 
 def _container_lines(context: Context) -> Iterator[tuple[StoredContainer, str]]:
     """Yield why containers have recently failed to start, and the last lines that they wrote."""
-    folder = f"{data_root(context)}/containers"
     since = context.probes.clock()["now"] - RECENT_S
     for container in context.cached(read_containers):
-        directory = f"{folder}/{container['id']}"
+        directory = container_directory(context, container["id"])
         if container["error"] and written_at(context, f"{directory}/{CONFIG_FILE}") > since:
             yield container, container["error"]
     for container, text in context.cached(read_log_tails):
         for line in text.split("\n") if _has_keyword(text) else ():
-            if not _is_older(line, since):
+            record = parse_record(line)  # only the driver json-file says when it was written
+            if record is None or record.at >= since:
                 yield container, line
-
-
-def _is_older(line: str, since: float) -> bool:
-    """Whether a line of the driver json-file was written before a time."""
-    time = re.search(r'"time":"([^"]+)"\}$', line)
-    try:
-        return time is not None and parse_timestamp(time[1]) < since
-    except ValueError:
-        return False

@@ -8,8 +8,8 @@ from collections.abc import Callable, Iterable, Mapping
 
 from nodeagent.core.errors import HostError
 from nodeagent.diagnose.collect import Context
-from nodeagent.diagnose.use.workloads_facts import read_containers
-from nodeagent.machine.docker.stored_containers import StoredContainer
+from nodeagent.diagnose.engine.containers import container_title, read_containers
+from nodeagent.machine.linux import cgroups
 
 MAX_TABLE_BYTES = 32 << 20  # of a list of mounts, maps, watches or sockets
 MAX_COUNTING_S = 0.3  # for one pass through all processes
@@ -81,22 +81,14 @@ def describe_holders(context: Context, counts: Mapping[int, int]) -> list[str]:
     totals: Counter[str] = Counter()
     for pid, held in Counter(counts).most_common(1000):
         program = read(context, f"/proc/{pid}/comm").strip() or f"process {pid}"
-        cgroups = read(context, f"/proc/{pid}/cgroup")
-        ids = [each for each in re.findall(r"[0-9a-f]{64}", cgroups) if each in containers]
-        units = re.findall(r"[^/\n]+\.(?:service|scope)\b", cgroups)
-        if ids:
-            program += f" in {container_title(containers[ids[0]])}"
-        elif units:
-            program += f" in {units[-1]}"
+        own_cgroups = read(context, f"/proc/{pid}/cgroup")
+        ids = [each for each in cgroups.container_ids(own_cgroups) if each in containers]
+        owner = container_title(containers[ids[0]]) if ids else cgroups.innermost_unit(own_cgroups)
+        if owner:
+            program += f" in {owner}"
         totals[program] += held
     return describe_biggest(totals)
 
 
 def describe_biggest(totals: Counter[str]) -> list[str]:
     return [f"{name} ({held})" for name, held in totals.most_common(MAX_HOLDERS)]
-
-
-def container_title(container: StoredContainer) -> str:
-    if container["service"]:
-        return f"service {container['service']}"
-    return f"container {container['name']}"

@@ -15,6 +15,7 @@ from nodeagent.diagnose.host.facts import read_oom_kills
 from nodeagent.diagnose.limits import proc
 from nodeagent.diagnose.limits.log_errors import find_error
 from nodeagent.diagnose.limits.table import LIMITS, Owner, Usage, is_near
+from nodeagent.machine.linux.cgroups import paths_by_controller
 
 CGROUPS = "/sys/fs/cgroup"
 UNLIMITED_BYTES = 1 << 60  # cgroup v1 writes a number near 2**63 for no limit
@@ -60,8 +61,7 @@ class Program:
 
 def read_cgroups(context: Context, pid: int) -> tuple[Cgroup, ...]:
     """Return a process's cgroups for the controllers pids and memory, as cgroups(7) lists them."""
-    rows = re.findall(r"^\d+:([^:]*):(/.*)$", proc.read(context, f"/proc/{pid}/cgroup"), re.M)
-    paths = dict(rows)
+    paths = paths_by_controller(proc.read(context, f"/proc/{pid}/cgroup"))
     cgroups = []
     for controller in ("pids", "memory"):
         if controller in paths:

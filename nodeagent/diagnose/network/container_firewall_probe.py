@@ -11,9 +11,9 @@ from collections.abc import Mapping
 from ipaddress import IPv4Address, IPv4Interface
 
 from nodeagent.core.errors import HostError
-from nodeagent.diagnose.baseline import capture_firewall
 from nodeagent.diagnose.collect import Context
-from nodeagent.diagnose.consul.cluster_facts import ConsulReader
+from nodeagent.diagnose.consul.query import query_consul
+from nodeagent.diagnose.network import firewall_rules
 from nodeagent.machine.model import Interface
 from nodeagent.machine.probes.protocol import NetworkPath, NetworkSetup
 
@@ -27,17 +27,16 @@ _DNAT_RULE = re.compile(
 
 def _firewall_rules(context: Context) -> dict[str, str]:
     """Return all rules for IPv4, by the command that loads them; {} where there is no iptables."""
-    run = context.probes.run
     rules = {}
     with contextlib.suppress(HostError):
-        for program in capture_firewall.iptables_programs(context.probes):
-            if program != "ip6tables":
-                rules[f"{program}-restore"] = run(f"{program}-save")
-        tables = re.findall(r"(?ms)^table (\S+ \S+) (\{.*?^\})", run("nft", "list", "ruleset"))
+        for program in firewall_rules.ipv4_programs(context):
+            rules[f"{program}-restore"] = context.output(f"{program}-save")
+        ruleset = context.output("nft", "list", "ruleset")
+        tables = re.findall(r"(?ms)^table (\S+ \S+) (\{.*?^\})", ruleset)
         third_party = [
             f"table {name} {body}"
             for name, body in tables
-            if capture_firewall.is_third_party_table(name)
+            if firewall_rules.is_third_party_table(name)
         ]
         rules |= {"nft -f -": "\n".join(third_party)} if third_party else {}
     return rules
@@ -131,6 +130,6 @@ def _describe_route(network: NetworkSetup, route: NetworkPath) -> str:
 
 def _remote_address(context: Context, own_address: str) -> str:
     """Return another node's address; if there is none, a neighbouring address in the subnet."""
-    members, _ = ConsulReader(context.probes).get("agent/members", "recovery")
+    members, _ = query_consul(context, "agent/members", "recovery")
     others = {str(member.get("Addr")) for member in members or ()} - {own_address}
     return min(others, default=str(IPv4Address(int(IPv4Address(own_address)) ^ 2)))

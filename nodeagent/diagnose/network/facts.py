@@ -1,16 +1,14 @@
 """Facts about the network: interfaces, routes, ports, firewall, other machines, name servers.
 
-Each source returns plain JSON, which the checks in network.py, node_reachability.py,
+Each source returns plain JSON, which checks.py, node_reachability.py,
 firewall_trace.py and host_dns.py judge. Bundles from other machines hold the same, so a key that is
 renamed here is missing there. tests/golden/facts.server.json has the facts of a healthy server.
 """
 
 from __future__ import annotations
 
-import ipaddress
 import itertools
 import re
-import struct
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -26,9 +24,12 @@ from nodeagent.agent.steps.node.parse_resolv_conf import (
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.diagnose.collect import Context, FactSource, parse_json_object, retry_on_timeout
-from nodeagent.diagnose.consul.cluster_facts import ConsulReader
+from nodeagent.diagnose.consul.query import query_consul
 from nodeagent.diagnose.engine.facts import networks_with_driver
+from nodeagent.diagnose.network import firewall_rules
 from nodeagent.machine.consul import responses as consul_responses
+from nodeagent.machine.linux import cgroups
+from nodeagent.machine.linux.routes import ROUTE_TABLE, parse_routes
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.probes.protocol import Probes
 from nodeagent.spec.address import NoAddress, cluster_address
@@ -58,9 +59,11 @@ BRIDGE_NAMES = ("docker", "br-")  # the prefixes of Docker's bridges
 MAX_PEERS = 12  # machines that are probed
 MAX_RULES = 200  # of a chain: some have thousands of addresses to shut out
 UPSTREAM_RESOLV_CONF = "/run/systemd/resolve/resolv.conf"  # systemd-resolved's upstream servers
-RTF_REJECT = 0x200  # linux/route.h, RTF_REJECT
 ATF_COM = 0x2  # linux/if_arp.h, ATF_COM: the machine has answered for its address
 IPV4 = re.compile(r"[\d.]+")  # as opposed to a name, in the spec's `join`
+# iptables-save leaves out a table that nothing has been added to.
+UNUSED_FILTER_TABLE = [f":{chain} ACCEPT [0:0]" for chain in ("INPUT", "FORWARD", "OUTPUT")]
+NOT_INSTALLED = "No such file"  # in the error of a program that cannot be run
 IPTABLES_TABLES = ("filter", "nat", "mangle")  # of nftables, which iptables-nft keeps there
 
 
@@ -121,30 +124,16 @@ class Routes(TypedDict):
 
 def _routes(context: Context) -> Routes:
     """Return the kernel's main routing table (proc_pid_net(5)) and the overlays' subnets."""
-    lines = context.read_text("/proc/net/route").splitlines()
-    routes = [_parse_route(line) for line in lines[1:]]  # after the heading
+    routes = [
+        Route(
+            card=route.interface,
+            network=str(route.network),
+            metric=route.metric,
+            is_refused=route.is_rejected,
+        )
+        for route in parse_routes(context.read_text(ROUTE_TABLE))
+    ]
     return {"routes": routes, "overlays": _overlay_subnets(context)}
-
-
-def _parse_route(line: str) -> Route:
-    """Read a line of Iface, Destination, Gateway, Flags, RefCnt, Use, Metric, Mask and others."""
-    columns = line.split()
-    interface, network, _, flags = columns[:4]
-    metric, mask = columns[6:8]
-    prefix_length = int(mask, 16).bit_count()
-    return {
-        "card": interface,
-        "network": f"{_dotted_address(network)}/{prefix_length}",
-        "metric": int(metric),
-        "is_refused": bool(int(flags, 16) & RTF_REJECT),
-    }
-
-
-def _dotted_address(hexadecimal: str) -> str:
-    """Convert an address from the kernel's hexadecimal, in host byte order, to dotted form."""
-    number = int(hexadecimal, 16)
-    packed = struct.pack("=I", number)
-    return str(ipaddress.IPv4Address(packed))
 
 
 def _overlay_subnets(context: Context) -> dict[str, str]:
@@ -170,22 +159,12 @@ class PortListener(TypedDict):
 
 def _port_listeners(context: Context) -> list[PortListener]:
     """Return the listeners on the ports that this node needs, each with its unit."""
-    probes = context.probes
     listeners = []
-    for listener in probes.listeners():
+    for listener in context.probes.listeners():
         if listener["port"] in PORTS:
-            unit = _unit_of_process(probes, listener["pid"])
+            unit = cgroups.own_service(context.read_text(f"/proc/{listener['pid']}/cgroup"))
             listeners.append(cast(PortListener, {**listener, "unit": unit}))
     return listeners
-
-
-def _unit_of_process(probes: Probes, pid: int) -> str:
-    """Return the service that a process belongs to by its cgroup; "" if it is in none."""
-    if not pid:
-        return ""
-    cgroups = probes.read(f"/proc/{pid}/cgroup") or ""
-    service = re.search(r"([^/\s]+\.service)$", cgroups, re.M)
-    return service[1] if service else ""
 
 
 class Firewall(TypedDict):
@@ -199,10 +178,10 @@ class Firewall(TypedDict):
 def _firewall(context: Context) -> Firewall:
     """Return the iptables and nftables rules that filter this machine's own traffic."""
     ufw_settings = context.read_text("/etc/ufw/ufw.conf")
-    has_legacy = "filter" in context.read_text("/proc/net/ip_tables_names").split()
+    has_legacy = "filter" in context.read_text(firewall_rules.LEGACY_TABLES).split()
     return {
-        "iptables": _iptables_rules(context, "iptables-save"),
-        "legacy": _iptables_rules(context, "iptables-legacy-save") if has_legacy else [],
+        "iptables": _iptables_rules(context, "iptables"),
+        "legacy": _iptables_rules(context, "iptables-legacy") if has_legacy else [],
         "nft": _limit_per_chain(_nft_objects(context), _nft_chain),
         "has_ufw": "ENABLED=yes" in ufw_settings,
         "has_firewalld": context.exists("/run/firewalld"),
@@ -211,28 +190,26 @@ def _firewall(context: Context) -> Firewall:
 
 def _iptables_rules(context: Context, program: str) -> list[str]:
     """Return the chains and rules for the machine's own traffic, as iptables-save prints them."""
-    lines = _output_if_installed(context.probes, f"{program} -t filter").splitlines()
-    return _limit_per_chain(filter(_filters_host_traffic, lines), _iptables_chain)
+    try:
+        lines = firewall_rules.iptables_tables(context, program).get("filter", UNUSED_FILTER_TABLE)
+    except HostError as error:
+        if NOT_INSTALLED in error.cause:
+            return []
+        raise
+    of_host = [line for line in lines if not line.startswith(("-A FORWARD", "-A DOCKER"))]
+    return _limit_per_chain(of_host, _iptables_chain)
 
 
 def _nft_objects(context: Context) -> list[JsonObject]:
     """Return the chains and rules that iptables-save does not print, as nft lists them."""
-    if not context.probes.glob("/usr/sbin/nft"):
-        return []
-    ruleset = _output_if_installed(context.probes, "nft -j list ruleset")
+    try:
+        ruleset = context.output("nft", "-j", "list", "ruleset")
+    except HostError as error:
+        if NOT_INSTALLED in error.cause:
+            return []
+        raise
     nft_objects = parse_json_object(ruleset).get("nftables", [])
     return [nft_object for nft_object in nft_objects if _is_only_in_nft(nft_object)]
-
-
-def _output_if_installed(probes: Probes, command: str) -> str:
-    """Return what a program prints; "" if it is not installed."""
-    arguments = command.split()
-    try:
-        return probes.run(*arguments)
-    except HostError as error:
-        if "No such file" in error.cause:
-            return ""
-        raise
 
 
 def _limit_per_chain(rules: Iterable[T], chain_of: Callable[[T], str]) -> list[T]:
@@ -244,13 +221,6 @@ def _limit_per_chain(rules: Iterable[T], chain_of: Callable[[T], str]) -> list[T
         if len(rules_of_chain) < MAX_RULES:
             rules_of_chain.append(rule)
     return list(itertools.chain.from_iterable(chains.values()))
-
-
-def _filters_host_traffic(line: str) -> bool:
-    """Whether a line is a chain or a rule, and not one that only containers' traffic passes."""
-    if line.startswith(("-A FORWARD", "-A DOCKER")):
-        return False
-    return line.startswith((":", "-"))
 
 
 def _iptables_chain(line: str) -> str:
@@ -349,7 +319,7 @@ def _member_addresses(context: Context) -> tuple[list[str], list[str]]:
     While Consul is down they come from its serf snapshot, which can be minutes old: the line that
     Consul appended last is buffered until the next one.
     """
-    members, _ = ConsulReader(context.probes).get("agent/members", "recovery")
+    members, _ = query_consul(context, "agent/members", "recovery")
     if members is None:
         return _members_in_serf_snapshot(context), []
     by_status: dict[str, list[str]] = {"alive": [], "failed": []}

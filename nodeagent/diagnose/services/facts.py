@@ -25,9 +25,10 @@ from nodeagent.core.errors import HostError
 from nodeagent.core.json_text import nested_object
 from nodeagent.diagnose.baseline.facts import read_consul_key
 from nodeagent.diagnose.collect import Context, FactSource, map_concurrently
+from nodeagent.diagnose.engine.containers import read_containers
 from nodeagent.diagnose.engine.facts import query_engine
 from nodeagent.diagnose.services.explanation import ServiceFailure
-from nodeagent.diagnose.use.workloads_facts import MAX_INSPECTED, last_log_lines, read_containers
+from nodeagent.diagnose.use.workloads_facts import MAX_INSPECTED, last_log_lines
 from nodeagent.machine.docker.stored_containers import parse_timestamp
 from nodeagent.machine.model import JsonObject, short_hostname
 from nodeagent.shared.records.kv_keys import KvKeys

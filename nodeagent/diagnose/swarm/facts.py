@@ -15,8 +15,9 @@ from nodeagent.core import json_text, paths
 from nodeagent.core.errors import HostError
 from nodeagent.core.short_text import shorten
 from nodeagent.diagnose.collect import Context, FactSource, parse_json_object
-from nodeagent.diagnose.consul.cluster_facts import ConsulReader
+from nodeagent.diagnose.consul.query import query_consul
 from nodeagent.diagnose.engine.config_facts import data_root
+from nodeagent.diagnose.engine.facts import query_engine
 from nodeagent.diagnose.units.facts import read_process
 from nodeagent.machine.docker.responses import parse_swarm_node
 from nodeagent.machine.model import JsonObject
@@ -24,7 +25,6 @@ from nodeagent.machine.probes.protocol import Probes
 from nodeagent.shared.records.drain_records import Cordon
 from nodeagent.shared.records.swarm_record import SwarmKeys
 
-ENGINE = f"unix:{paths.ENGINE_SOCKET}:"
 SYSTEM_ENGINE = f"unix:{paths.SYSTEM_ENGINE_SOCKET}:"
 MAX_MANAGERS = 5  # that are probed
 CONNECT_TIMEOUT_S = 0.25
@@ -114,9 +114,7 @@ def _swarm_files(context: Context) -> SwarmFiles:
 
 
 def _swarm_view(context: Context) -> SwarmView:
-    if not context.is_active(paths.ENGINE_UNIT):
-        raise HostError("ask", "the Docker Engine", "it does not run")
-    swarm = context.probes.get(f"{ENGINE}/info").body["Swarm"]
+    swarm = query_engine(context, "/info")["Swarm"]
     managers = swarm["RemoteManagers"] or []
     addresses = [manager["Addr"] for manager in managers]
     return {
@@ -157,8 +155,7 @@ def _list_nodes(context: Context) -> list[SwarmNodeFacts]:
     has_leader = engine["state"] == "active" and not engine["error"]
     if not engine["is_manager"] or not has_leader:
         return []
-    nodes = context.probes.get(f"{ENGINE}/nodes").body
-    return [_node_facts(node) for node in nodes]
+    return [_node_facts(node) for node in query_engine(context, "/nodes")]
 
 
 def _node_facts(entry: JsonObject) -> SwarmNodeFacts:
@@ -182,18 +179,17 @@ def _swarm_record(context: Context) -> SwarmRecord:
     spec = context.spec
     if spec is None:
         return {}
-    asker = ConsulReader(context.probes)
-    leader, _ = asker.get("status/leader")
+    leader, _ = query_consul(context, "status/leader")
     if not leader:
         return {}
     keys = SwarmKeys.from_spec(spec)
     record_key = keys.state if spec.is_server else keys.worker_entry
-    record, _ = asker.get(f"kv/{record_key}?raw")
+    record, _ = query_consul(context, f"kv/{record_key}?raw")
     swarm_id = parse_json_object(record).get("swarm_id", "")
     facts: SwarmRecord = {"swarm_id": str(swarm_id)}
     nodes_key = membership.NODES_PREFIX.rstrip("/")
-    node_keys, _ = asker.get(f"kv/{nodes_key}?keys")
-    primary, refusal = asker.get(f"kv/{membership.LEADER_KEY}?raw")
+    node_keys, _ = query_consul(context, f"kv/{nodes_key}?keys")
+    primary, refusal = query_consul(context, f"kv/{membership.LEADER_KEY}?raw")
     is_primary_known = not refusal or refusal.startswith("404")
     if node_keys is not None and is_primary_known:
         engines = [key.rpartition("/")[2] for key in node_keys]

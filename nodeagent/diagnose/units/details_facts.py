@@ -21,6 +21,7 @@ from nodeagent.diagnose.collect import (
     map_concurrently,
     since_boot_s,
 )
+from nodeagent.machine.systemd.show_output import parse_show
 
 RECENT_CHANGE_S = 60.0  # a unit that has run for longer has stopped failing
 MAX_UNITS = 40  # where the search along dependencies ends
@@ -168,12 +169,11 @@ def _show(context: Context, units: list[str]) -> dict[str, UnitDetails]:
     """Return the properties and control commands of units, with one call of systemctl."""
     output = context.probes.run("systemctl", "show", "-p", ",".join(PROPERTIES), "--", *units)
     details: dict[str, UnitDetails] = {}
-    for paragraph in output.strip().split("\n\n"):
+    for unit in parse_show(output):
         properties: UnitProperties = {}
         commands: list[ControlCommand] = []
         counts = dict.fromkeys(CONTROL_COMMANDS, 0)
-        for line in paragraph.splitlines():
-            name, _, value = line.partition("=")
+        for name, value in unit:
             if name in counts:
                 if "; ignore_errors=no ;" in value:
                     commands.append(

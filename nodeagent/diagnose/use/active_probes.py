@@ -23,12 +23,20 @@ from nodeagent.agent.steps.node.parse_resolv_conf import parse_nameservers
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.diagnose.baseline import capture_host
-from nodeagent.diagnose.baseline.facts import capture_context, find_baseline
+from nodeagent.diagnose.baseline.facts import find_baseline
 from nodeagent.diagnose.collect import Context, FactSource, map_concurrently
+from nodeagent.diagnose.engine.config_facts import data_root
+from nodeagent.diagnose.engine.containers import (
+    container_directory,
+    container_title,
+    read_containers,
+    running_containers,
+)
 from nodeagent.diagnose.host import apt_update_probe
 from nodeagent.diagnose.network import container_firewall_probe
-from nodeagent.diagnose.use.workloads_facts import read_containers
+from nodeagent.diagnose.network.container_dns import resolve_in_container
 from nodeagent.machine.docker.stored_containers import StoredContainer
+from nodeagent.machine.linux.mount_table import mounted_at_boot
 from nodeagent.machine.probes.protocol import WriteTarget
 from nodeagent.spec.address import NoAddress, cluster_address
 
@@ -44,15 +52,9 @@ NOBODY = 65534
 DIRECTORIES = ("/", "/tmp", "/var", "/var/log", str(paths.STATE))
 ENGINE_DIRECTORIES = ("containers", "image", "network", "overlay2", "swarm", "tmp", "volumes")
 SOURCE_LISTS = ("/etc/apt/sources.list", "/etc/apt/sources.list.d/*", "/etc/apt/mirrors/*")
-_FSTAB_MOUNT_POINT = re.compile(r"(?m)^\s*[^#\s]\S*\s+(/\S*)\s(?!.*noauto)")
 _PASSWD_ENTRY = re.compile(r"(?m)^([^:]+):[^:]*:(\d+):(\d+):")  # passwd(5)
 IN_CONTAINER_PREFIX = "in "  # the prefix of DNS probes that run in a container's network
 MAX_NETWORKS = 3  # in each of which one container looks up a name
-# $1 is a container's resolv.conf, $2 its process, $3 the name.
-_RESOLVE_IN_CONTAINER_SCRIPT = """
-mount --bind "$1" /etc/resolv.conf || exit 0
-RES_OPTIONS='timeout:1 attempts:3' exec nsenter --target "$2" --net getent -s dns ahostsv4 "$3"
-"""
 
 
 class ProbeResults(TypedDict):
@@ -128,7 +130,7 @@ def _one_container_per_network(context: Context, host: str) -> dict[str, StoredC
     """Return one container per network, by probe name; prefer those that passed in the baseline."""
     candidates = {
         f"{IN_CONTAINER_PREFIX}{container_title(each)}, {host}": each
-        for each in _running_containers(context)
+        for each in running_containers(context)
     }
     by_networks: dict[str, str] = {}
     for name in sorted(
@@ -142,33 +144,17 @@ def _one_container_per_network(context: Context, host: str) -> dict[str, StoredC
 
 def _resolve_in_container(context: Context, container: StoredContainer, host: str) -> str:
     """Resolve a name with a container's network and resolv.conf; return the error, or ""."""
-    file = f"{context.cached(capture_context).data_root}/containers/{container['id']}/resolv.conf"
-    script = ("sh", "-c", _RESOLVE_IN_CONTAINER_SCRIPT, "sh", file, str(container["pid"]), host)
+    file = f"{container_directory(context, container['id'])}/resolv.conf"
     try:
-        context.probes.run("unshare", "--mount", *script, timeout_s=PROBE_TIMEOUT_S)
+        resolve_in_container(
+            context, container["id"], container["pid"], host, services="dns", attempts=3
+        )
     except HostError:
         with contextlib.suppress(HostError):
             if context.read_text(f"/proc/{container['pid']}/cmdline"):  # or it has exited meanwhile
                 servers = parse_nameservers(context.read_text(file))
                 return f"no address from {', '.join(servers) or 'any server'}"
     return ""
-
-
-def _running_containers(context: Context) -> list[StoredContainer]:
-    """Return the running containers, except tasks that the Swarm is stopping."""
-    return [
-        container
-        for container in context.cached(read_containers)
-        if container["state"] == "running"
-        and not (container["service"] and container["is_told_to_stop"])
-    ]
-
-
-def container_title(container: StoredContainer) -> str:
-    """Return a container's name in probes; all tasks of a service have the same one."""
-    if container["service"]:
-        return f"service {container['service']}"
-    return f"container {container['name']}"
 
 
 def _probe_connections(context: Context, endpoints: Mapping[str, tuple[str, int]]) -> ProbeResults:
@@ -195,7 +181,7 @@ def _own_address(context: Context) -> str:
 def _probe_published_ports(context: Context) -> ProbeResults:
     """Connect to each TCP port that a container publishes, from this machine."""
     endpoints = {}
-    for container in _running_containers(context):
+    for container in running_containers(context):
         for published in container["ports"]:
             address, port, protocol = re.split("[:/]", published)
             if protocol == "tcp":
@@ -207,7 +193,7 @@ def _probe_published_ports(context: Context) -> ProbeResults:
 def _probe_from_outside(context: Context) -> ProbeResults:
     """Probe published ports as another machine would, and the containers' route to that machine."""
     titles: dict[str, str] = {}
-    for container in _running_containers(context):
+    for container in running_containers(context):
         titles |= {
             re.split("[:/]", port)[1]: container_title(container) for port in container["ports"]
         }
@@ -227,7 +213,7 @@ def _probe_from_outside(context: Context) -> ProbeResults:
 def _probe_log_listeners(context: Context) -> ProbeResults:
     """Connect to the log drivers' endpoints: a container cannot restart while its own is down."""
     endpoints = {}
-    for container in _running_containers(context):
+    for container in running_containers(context):
         driver, *addresses = container["logs"]
         for host, port in re.findall(r"^(.+):(\d+)$", "".join(addresses)):
             endpoints[f"{driver} at {host}:{port}, where {container_title(container)} logs"] = (
@@ -239,16 +225,16 @@ def _probe_log_listeners(context: Context) -> ProbeResults:
 
 def _probe_disks(context: Context) -> ProbeResults:
     """Write where the node and its containers write, as the same user, and check their mounts."""
-    capture = context.cached(capture_context)
-    engine_directories = (f"{capture.data_root}/{name}" for name in ENGINE_DIRECTORIES)
+    engine_root = data_root(context)
+    engine_directories = (f"{engine_root}/{name}" for name in ENGINE_DIRECTORIES)
     present = filter(context.exists, (*engine_directories, *apt_update_probe.DIRECTORIES))
-    directories = (*DIRECTORIES, capture.data_root, *present)
+    directories = (*DIRECTORIES, engine_root, *present)
     targets = {f"write to {path}": WriteTarget(path) for path in directories}
-    wanted = set(_FSTAB_MOUNT_POINT.findall(context.read_text("/etc/fstab")))
-    mounted = capture_host.mounts(capture)
+    wanted = set(mounted_at_boot(context.read_text("/etc/fstab")))
+    mounted = capture_host.mounts(context)
     targets |= {f"write to {path}": WriteTarget(path) for path in sorted(wanted & set(mounted))}
-    targets |= _engine_targets(context, capture.data_root)
-    for container in _running_containers(context):
+    targets |= _engine_targets(context, engine_root)
+    for container in running_containers(context):
         targets |= _container_targets(context, container)
         for source in container["mounts"].values():
             wanted.update(map(str, (source, *PurePosixPath(source).parents)))
@@ -274,13 +260,13 @@ def _probe_disks(context: Context) -> ProbeResults:
     return _run_due_probes(context, [*sorted(mounts), *targets], run_all)
 
 
-def _engine_targets(context: Context, data_root: str) -> dict[str, WriteTarget]:
+def _engine_targets(context: Context, engine_root: str) -> dict[str, WriteTarget]:
     """Return, by probe name, the data-root as each daemon's unit sees it, and the socket."""
     targets = {}
     with contextlib.suppress(HostError):
         for unit in filter(context.is_active, (paths.ENGINE_UNIT, CONTAINERD_UNIT)):
             root = f"/proc/{context.unit(unit)['MainPID']}/root"
-            targets[f"write to {data_root} as {unit}"] = WriteTarget(f"{root}{data_root}")
+            targets[f"write to {engine_root} as {unit}"] = WriteTarget(f"{root}{engine_root}")
         if context.is_active(paths.ENGINE_UNIT):
             targets |= _socket_targets(context)
     return targets

@@ -21,6 +21,7 @@ from nodeagent.core.short_text import shorten
 from nodeagent.diagnose.baseline.describe_change import format_time
 from nodeagent.diagnose.collect import FactSource
 from nodeagent.diagnose.common_facts import CLOCK
+from nodeagent.diagnose.engine.containers import container_title
 from nodeagent.diagnose.engine.helpers import REQUIRES_ENGINE
 from nodeagent.diagnose.services.checks import check_tasks
 from nodeagent.diagnose.use import active_probes, workloads_facts
@@ -152,8 +153,7 @@ def _check_ports(facts: Facts) -> Iterator[Finding]:
     """Report published ports that no longer answer, from this machine or from outside."""
     now = facts[CLOCK]["now"]
     running = {
-        active_probes.container_title(each): each
-        for each in facts.if_collected(workloads_facts.CONTAINERS, [])
+        container_title(each): each for each in facts.if_collected(workloads_facts.CONTAINERS, [])
     }
     failed = _failed_probes(facts, active_probes.PORTS)
     for name, error in failed.items():

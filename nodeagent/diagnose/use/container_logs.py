@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from nodeagent.diagnose.collect import Context
-from nodeagent.diagnose.engine.config_facts import data_root
-from nodeagent.diagnose.use.workloads_facts import read_containers
+from nodeagent.diagnose.engine.containers import container_directory, read_containers
 from nodeagent.machine.docker.stored_containers import StoredContainer
 
 MAX_AGE_S = 300.0  # of a log's last line
@@ -14,7 +13,6 @@ LOG_TAIL_BYTES = 8192
 
 def read_log_tails(context: Context) -> list[tuple[StoredContainer, str]]:
     """Return the end of each recently written log, in its driver's format, the newest first."""
-    folder = f"{data_root(context)}/containers"
     since = context.probes.clock()["now"] - MAX_AGE_S
     logs = []
     for container in context.cached(read_containers):
@@ -22,7 +20,7 @@ def read_log_tails(context: Context) -> list[tuple[StoredContainer, str]]:
             continue
         is_local = container["logs"][0] == "local"
         name = "local-logs/container.log" if is_local else f"{container['id']}-json.log"
-        path = f"{folder}/{container['id']}/{name}"
+        path = f"{container_directory(context, container['id'])}/{name}"
         modified_at = written_at(context, path)
         if modified_at > since:
             logs.append((modified_at, path, container))

@@ -7,10 +7,9 @@ import re
 from pathlib import PurePosixPath
 from typing import TypedDict
 
-from nodeagent.core import paths
 from nodeagent.core.errors import CommandTimeout, HostError
 from nodeagent.diagnose.collect import Context, FactSource
-from nodeagent.diagnose.engine.config_facts import options_in, parse_daemon_json
+from nodeagent.diagnose.engine.config_facts import daemon_options
 
 START_TIMEOUT_S = 8.0  # a start takes a few tenths of a second
 CONTAINERD_UNIT = "containerd.service"
@@ -58,7 +57,7 @@ def _start_container(context: Context) -> ContainerStart:
 
 def _find_broken_program(context: Context, error: str) -> BrokenProgram | None:
     """Return the first program that the Engine's error names, and that cannot be run."""
-    options = options_in(parse_daemon_json(context.read_text(paths.DAEMON_JSON)))
+    options = daemon_options(context)
     runtime = "runc"
     with contextlib.suppress(KeyError, TypeError):  # it is runc, or a shim
         runtime = str(options["runtimes"][options["default-runtime"]]["path"])

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-import ipaddress
 import re
-import struct
 from collections.abc import Iterator
 from typing import NamedTuple, TypedDict
 
@@ -13,11 +11,14 @@ from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.core.json_text import nested_object
 from nodeagent.diagnose.collect import Context, FactSource, parse_json_object
-from nodeagent.diagnose.engine.config_facts import data_root
+from nodeagent.diagnose.engine.containers import (
+    container_directory,
+    running_containers,
+)
 from nodeagent.diagnose.engine.facts import query_engine
-from nodeagent.diagnose.use.workloads_facts import read_containers
 from nodeagent.machine.docker.published_ports_from_disk import CONFIG_FILE
 from nodeagent.machine.docker.stored_containers import StoredContainer
+from nodeagent.machine.linux.sockets import LISTENING_STATES, parse_sockets
 from nodeagent.machine.model import JsonObject
 
 STARTUP_S = 30.0  # databases listen on loopback, or not at all, while they set themselves up
@@ -25,11 +26,6 @@ MAX_CONTAINERS = 100
 MAX_REPORTED = 10  # containers
 FIRST_EPHEMERAL_PORT = 32768  # ip_local_port_range; a UDP socket from there on is a client's
 EMBEDDED_DNS = "127.0.0.11"  # the Engine's own sockets in a container
-# A socket without a peer, in state LISTEN or, for UDP, CLOSE (docs.kernel.org, proc_net_tcp).
-_SOCKET_PATTERNS = {
-    protocol: re.compile(rf"(?m)^ *\d+: (\w{{8}}|\w{{32}}):([0-9A-F]{{4}}) 0+:0000 {state} ")
-    for protocol, state in (("tcp", "0A"), ("udp", "07"))
-}
 _INGRESS_PORT = re.compile(r"Target: (\d+), Publish: (\d+)")  # moby daemon/libnetwork/agent.go
 
 
@@ -67,11 +63,9 @@ def _find_dead_ports(context: Context) -> list[DeadPort]:
     started_before = context.probes.clock()["now"] - STARTUP_S
     containers = [
         container
-        for container in context.cached(read_containers)
-        if container["state"] == "running"
-        and container["began_at"] < started_before
+        for container in running_containers(context)
+        if container["began_at"] < started_before
         and (container["ports"] or "ingress" in container["networks"])
-        and not (container["service"] and container["is_told_to_stop"])
     ]
     by_owner: dict[str, list[DeadPort]] = {}  # one task stands for its service
     for container in containers[:MAX_CONTAINERS]:
@@ -86,7 +80,7 @@ def _find_dead_ports(context: Context) -> list[DeadPort]:
 def _dead_ports(context: Context, container: StoredContainer) -> Iterator[DeadPort]:
     targets = _host_mode_targets(context, container) | _ingress_targets(context, container)
     listeners: dict[str, list[Listener]] = {}
-    for protocol in _SOCKET_PATTERNS:
+    for protocol in LISTENING_STATES:
         if any(target.protocol in (protocol, "") for target in targets):
             listeners[protocol] = read_listeners(context, container["pid"], protocol)
     target_ports = {target.port for target in targets}
@@ -121,14 +115,14 @@ def _host_mode_targets(context: Context, container: StoredContainer) -> dict[Tar
     """Return the ports of this machine that lead to each port of a container."""
     if not container["ports"] or "host" in container["networks"]:
         return {}
-    directory = f"{context.cached(data_root)}/containers/{container['id']}"
+    directory = container_directory(context, container["id"])
     config = parse_json_object(context.read_text(f"{directory}/{CONFIG_FILE}"))
     host_config = parse_json_object(context.read_text(f"{directory}/hostconfig.json"))
     requested = nested_object(host_config, "PortBindings")
     targets = {}
     for name, bindings in nested_object(config, "NetworkSettings", "Ports").items():
         port, _, protocol = name.partition("/")
-        if bindings and protocol in _SOCKET_PATTERNS:
+        if bindings and protocol in LISTENING_STATES:
             numbers = [each["HostPort"] for each in requested.get(name) or bindings]
             published = {int(number) if number.isdecimal() else 0 for number in numbers}
             targets[Target(int(port), protocol, "host")] = sorted(published)
@@ -158,13 +152,11 @@ def read_listeners(context: Context, pid: int, protocol: str) -> list[Listener]:
         table = ""
         with contextlib.suppress(HostError):  # the process has just exited
             table = context.read_text(f"/proc/{pid}/net/{file}")
-        for digits, port in _SOCKET_PATTERNS[protocol].findall(table):
-            # Each word of 32 bits is printed as a number, in the machine's byte order.
-            words = [int(word, 16) for word in re.findall(".{8}", digits)]
-            address = ipaddress.ip_address(struct.pack(f"={len(words)}I", *words))
-            address = getattr(address, "ipv4_mapped", None) or address
-            if str(address) != EMBEDDED_DNS:
-                listeners.append(Listener(str(address), int(port, 16), address.is_loopback))
+        for socket in parse_sockets(table):
+            is_listening = socket.state == LISTENING_STATES[protocol] and not socket.peer_port
+            if is_listening and str(socket.address) != EMBEDDED_DNS:
+                address = socket.address
+                listeners.append(Listener(str(address), socket.port, address.is_loopback))
     return listeners
 
 

@@ -11,9 +11,9 @@ from typing import TypedDict
 
 from nodeagent.core.json_text import nested_object
 from nodeagent.diagnose.collect import Context, FactSource, map_concurrently
+from nodeagent.diagnose.engine.containers import read_containers
 from nodeagent.diagnose.engine.facts import query_engine
 from nodeagent.diagnose.services.facts import list_services
-from nodeagent.diagnose.use.workloads_facts import read_containers
 from nodeagent.machine.docker.stored_containers import parse_timestamp
 from nodeagent.machine.model import JsonObject
 

@@ -16,10 +16,11 @@ from nodeagent.core.redaction import redact
 from nodeagent.core.sanitize_output import sanitize
 from nodeagent.core.short_text import safe_line
 from nodeagent.diagnose.baseline import capture_workloads
-from nodeagent.diagnose.baseline.facts import capture_context, find_baseline, read_consul_key
+from nodeagent.diagnose.baseline.facts import find_baseline, read_consul_key
 from nodeagent.diagnose.baseline.snapshots import Item
 from nodeagent.diagnose.collect import Context, FactSource
-from nodeagent.diagnose.engine.config_facts import options_in, parse_daemon_json
+from nodeagent.diagnose.engine.config_facts import daemon_options
+from nodeagent.diagnose.engine.containers import read_containers
 from nodeagent.diagnose.engine.facts import query_engine
 from nodeagent.diagnose.units.facts import read_process
 from nodeagent.machine.docker import stored_containers
@@ -57,11 +58,6 @@ class OutOfService(TypedDict):
     how: str  # drain or pause; the reason for a maintenance; the replicas that a service had
     since: float  # in s since 1970
     is_new: bool  # it is this node's, and was in service in the baseline
-
-
-def read_containers(context: Context) -> list[StoredContainer]:
-    """Return all containers that the Engine has files of."""
-    return stored_containers.read_all(context.probes, context.cached(capture_context).data_root)
 
 
 def _try_engine_query(context: Context, path: str, **filters: list[str]) -> Any:
@@ -148,7 +144,7 @@ def _out_of_service(context: Context) -> list[OutOfService]:
         is_new = is_new and has_own_baseline
         found.append({"kind": kind, "name": name, "how": how, "since": since, "is_new": is_new})
 
-    for name, item in capture_workloads.maintenance(context.cached(capture_context)).items():
+    for name, item in capture_workloads.maintenance(context).items():
         is_in_baseline = name in baseline.snapshot.get("maintenance", {})
         add("maintenance", name, item.value, item.at, is_new=not is_in_baseline)
     if context.spec is not None:
@@ -169,7 +165,7 @@ def _out_of_service(context: Context) -> list[OutOfService]:
 
 def _default_log_error(context: Context) -> str:
     """Return why nobody takes the logs of new containers, which then do not start; or ""."""
-    options = options_in(parse_daemon_json(context.read_text(paths.DAEMON_JSON)))
+    options = daemon_options(context)
     given = options.get("log-opts")
     target = stored_containers.log_target(
         str(options.get("log-driver")), given if isinstance(given, dict) else {}

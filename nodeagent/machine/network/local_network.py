@@ -24,6 +24,7 @@ import psutil
 
 from nodeagent.core import json_text, paths
 from nodeagent.core.errors import HostError, Secret
+from nodeagent.machine.linux.routes import ROUTE_TABLE, parse_routes
 from nodeagent.machine.model import Interface, Listener, Rule, short_hostname
 from nodeagent.machine.process.subprocesses import run
 from nodeagent.machine.systemd import systemd_run
@@ -130,18 +131,12 @@ class LocalNetwork:
             firewall_knock.send(key.reveal(), addresses, paths.FILES_PORT)
 
     def uplinks(self) -> tuple[str, ...]:
-        """Find the default routes in the main table: Iface Destination Gateway … Mask …."""
+        """Find the default routes in the main table."""
         try:
-            table = Path("/proc/net/route").read_text("ascii")
+            table = Path(ROUTE_TABLE).read_text("ascii")
         except OSError as error:
             raise HostError("read", "the routes", error) from error
-        names = set()
-        for line in table.splitlines()[1:]:
-            columns = line.split()
-            destination = columns[1]
-            mask = columns[7]
-            if destination == mask == "00000000":
-                names.add(columns[0])
+        names = {route.interface for route in parse_routes(table) if route.network.prefixlen == 0}
         return tuple(sorted(names))
 
     def kill_connections(self, address: str, port: int) -> None:

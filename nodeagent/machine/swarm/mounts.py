@@ -8,6 +8,7 @@ from pathlib import PurePosixPath
 
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.json_text import nested_object
+from nodeagent.machine.linux.mount_table import parse_mount_table
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.swarm.services import SwarmService
 from nodeagent.machine.swarm.task_template import Mount
@@ -38,9 +39,9 @@ class SharedStorage:
     def find(cls, mount_table: str, volumes: Iterable[JsonObject]) -> SharedStorage:
         """Read a node's /proc/mounts, and the entries of its `GET /volumes`."""
         paths = []
-        for path, file_system in re.findall(r"(?m)^\S+ (\S+) (\S+) ", mount_table):
-            if _SHARED_FILE_SYSTEM.fullmatch(file_system) and path != "/":
-                paths.append(path.replace(r"\040", " "))
+        for mount in parse_mount_table(mount_table):
+            if _SHARED_FILE_SYSTEM.fullmatch(mount.file_system) and mount.mount_point != "/":
+                paths.append(mount.mount_point)
         names = [
             volume["Name"]
             for volume in volumes

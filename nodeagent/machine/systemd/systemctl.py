@@ -31,6 +31,7 @@ from nodeagent.machine.linux import mtime_cache
 from nodeagent.machine.linux.mtime_cache import MtimeCache
 from nodeagent.machine.model import CommandWord, Mount, Unit
 from nodeagent.machine.process.subprocesses import run
+from nodeagent.machine.systemd.show_output import parse_show, parse_shown_unit
 
 WATCH_PAUSE_S = 5  # before polling again for the main process of a unit that has none
 START_POLL_INTERVAL_S = 0.3  # between polls of a starting unit, for START_TIMEOUT_S at most
@@ -368,16 +369,12 @@ def show_mounts_command(directories: Sequence[Path]) -> Sequence[str]:
 
 def parse_mounts(directories: Sequence[Path], output: str) -> tuple[Mount, ...]:
     """Return the actual and the configured mounts in the output of `show_mounts_command`."""
-    paragraphs = output.split("\n\n")
-    if len(paragraphs) != len(directories):
-        cause = f"systemctl shows {len(paragraphs)} of {len(directories)}"
-        raise HostError("inspect", "mounts", cause)
+    units = parse_show(output)
+    if len(units) != len(directories):
+        raise HostError("inspect", "mounts", f"systemctl shows {len(units)} of {len(directories)}")
     mounts = []
-    for directory, paragraph in zip(directories, paragraphs, strict=True):
-        values = dict.fromkeys(MOUNT_PROPERTIES, "")
-        for line in paragraph.splitlines():
-            key, _, value = line.partition("=")
-            values[key] = value
+    for directory, unit in zip(directories, units, strict=True):
+        values = dict.fromkeys(MOUNT_PROPERTIES, "") | dict(unit)
         mount = _parse_mount(directory, values)
         is_known = mount.is_mounted or (values["LoadState"] == "loaded" and mount.source_file != "")
         if is_known and not _is_bound_to_itself(mount):
@@ -507,14 +504,9 @@ def parse_properties(shown: str) -> tuple[dict[str, str], list[str]]:
     The output has one line for each such file: `EnvironmentFiles=PATH (ignore_errors=yes)`. A
     property that systemd does not know is "".
     """
-    values = dict.fromkeys(PROPERTIES, "")
-    environment_files: list[str] = []
-    for line in shown.splitlines():
-        key, _, value = line.partition("=")
-        values[key] = value
-        if key == "EnvironmentFiles":
-            environment_files.append(value.rpartition(" (")[0])
-    return values, environment_files
+    unit = parse_shown_unit(shown)
+    files = [value.rpartition(" (")[0] for name, value in unit if name == "EnvironmentFiles"]
+    return dict.fromkeys(PROPERTIES, "") | dict(unit), files
 
 
 def parse_exec_start(

@@ -22,10 +22,10 @@ from typing import NamedTuple, TypedDict
 from nodeagent.core.errors import HostError
 from nodeagent.core.json_text import nested_object
 from nodeagent.diagnose.collect import Context, FactSource, map_concurrently
+from nodeagent.diagnose.engine.containers import read_containers
 from nodeagent.diagnose.engine.facts import query_engine
 from nodeagent.diagnose.services.facts import LOG_TIMEOUT_S, list_services
 from nodeagent.diagnose.use.container_logs import read_log_tails
-from nodeagent.diagnose.use.workloads_facts import read_containers
 
 RECENT_S = 120.0
 TAIL_LINES = 30

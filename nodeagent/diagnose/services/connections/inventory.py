@@ -13,9 +13,9 @@ from nodeagent.core.errors import HostError
 from nodeagent.core.json_text import nested_object
 from nodeagent.diagnose.collect import Context, parse_json_object
 from nodeagent.diagnose.engine.config_facts import data_root
+from nodeagent.diagnose.engine.containers import read_containers
 from nodeagent.diagnose.engine.facts import query_engine
 from nodeagent.diagnose.services.facts import list_services
-from nodeagent.diagnose.use.workloads_facts import read_containers
 from nodeagent.machine.docker.published_ports_from_disk import CONFIG_FILE
 from nodeagent.machine.docker.stored_containers import StoredContainer, parse_timestamp
 from nodeagent.machine.model import JsonObject, short_hostname

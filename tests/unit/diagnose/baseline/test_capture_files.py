@@ -6,8 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from nodeagent.diagnose.baseline import capture_files
-from nodeagent.diagnose.baseline.snapshots import CaptureContext, Items, compare
+from nodeagent.diagnose.baseline import capture_files, capture_workloads
+from nodeagent.diagnose.baseline.snapshots import Items, compare
+from nodeagent.diagnose.collect import Context
 from nodeagent.machine.probes.local_probes import LocalProbes
 
 
@@ -15,21 +16,17 @@ from nodeagent.machine.probes.local_probes import LocalProbes
 def apt(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.setattr(capture_files, "TREES", (str(tmp_path),))
     (tmp_path / "apt").mkdir()
+    monkeypatch.setattr(capture_files, "data_root", lambda _: str(tmp_path / "none"))
+    monkeypatch.setattr(capture_workloads, "mounted_paths", lambda _: set())
     return tmp_path / "apt"
 
 
 def capture_items(apt: Path, previous: Items | None = None) -> Items:
     probes = LocalProbes()
     probes.timeout_factor = 30
-    capture = CaptureContext(
-        probes=probes,
-        data_root=str(apt / "none"),
-        running_units=frozenset(),
-        previous={"file": previous or {}},
-    )
     return {
         path: item
-        for path, item in capture_files.files(capture).items()
+        for path, item in capture_files.files(Context(probes), previous or {}).items()
         if path.startswith(f"{apt}/")
     }
 

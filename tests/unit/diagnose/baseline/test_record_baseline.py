@@ -46,7 +46,7 @@ class Node:
         probes = FakeProbes(files={str(paths.SNAPSHOTS): kept}, machine_name=self.name)
         context = Context(probes, comparison=Comparison(**comparison))
         context.__dict__.update(spec=self.machine.spec, load_spec=lambda: self.machine.spec)
-        self.monkeypatch.setattr(baseline_facts, "take_snapshot", lambda _view: self.snapshot)
+        self.monkeypatch.setattr(baseline_facts, "take_snapshot", lambda *_: self.snapshot)
         return context
 
     def record(self, status: Status = "ok", layer: str = "use") -> bool:

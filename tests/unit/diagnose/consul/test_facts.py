@@ -15,6 +15,7 @@ from nodeagent.diagnose import run_checks
 from nodeagent.diagnose.collect import Context, FactSource
 from nodeagent.diagnose.consul import cluster_facts
 from nodeagent.diagnose.consul import facts as consul_facts
+from nodeagent.diagnose.consul.query import query_consul
 from nodeagent.diagnose.swarm import facts as swarm_facts
 from nodeagent.machine.probes.protocol import HttpResponse
 from nodeagent.spec.spec import Spec, parse
@@ -22,6 +23,7 @@ from tests.unit.diagnose.cases import Case
 from tests.unit.diagnose.cases.consul import CASES
 from tests.unit.diagnose.probes import FakeProbes
 from tests.unit.diagnose.test_diagnose import facts_of
+from tests.unit.diagnose.use.test_active_probes import stored
 from tests.unit.fakes import make_spec
 
 ALL_SOURCES = (*consul_facts.SOURCES, *cluster_facts.SOURCES, *swarm_facts.SOURCES)
@@ -30,7 +32,6 @@ UNITS = ("systemctl", "show")
 ENGINE_IS_UP = f"Id={paths.SYSTEM_ENGINE_UNIT}\nActiveState=active\n"
 INSPECT = f"unix:{paths.SYSTEM_ENGINE_SOCKET}:/containers/consul/json"
 BASE = "http://127.0.0.1:8500"
-CONTAINER = f"{paths.SYSTEM_CONTAINERS}/c1"
 STAT = "632 (con sul) {} 1 632 632 0 -1 4194560 1 0 0 0 40 2 0 0 20 0 13 0 99"
 TOKENS = json.dumps({"recovery": "r-token", "token": "t-token"})
 
@@ -111,13 +112,11 @@ def line(text: str, second: int) -> str:
 
 
 def log_of(*lines: tuple[str, int], running: bool = True) -> Any:
-    about = {"Name": "/consul", "ID": "c1", "State": {"Running": running}}
-    files = {
-        f"{CONTAINER}/config.v2.json": json.dumps(about),
-        f"{CONTAINER}/c1-json.log": '{"log": "torn\n'
-        + "\n".join(line(text, second) for text, second in lines),
-    }
-    return read("consul.log", FakeProbes(files=files))
+    probes = FakeProbes()
+    stored(probes, "consul", root=str(paths.SYSTEM_CONTAINERS.parent), Running=running)
+    records = "\n".join(line(text, second) for text, second in lines)
+    probes.files[f"{paths.SYSTEM_CONTAINERS}/consul/consul-json.log"] = '{"log": "torn\n' + records
+    return read("consul.log", probes)
 
 
 def test_the_log_keeps_what_is_wrong_once_with_when_it_was_said_last() -> None:
@@ -255,23 +254,35 @@ def test_what_is_not_consul_gets_no_token() -> None:
 
 
 INGRESS = """\
--N DOCKER-INGRESS
+*nat
+:DOCKER-INGRESS - [0:0]
+-A DOCKER -p tcp -m tcp --dport 8301 -j DNAT --to-destination 172.17.0.2:8301
 -A DOCKER-INGRESS -p tcp -m tcp --dport 8300 -j DNAT --to-destination 172.18.0.2:8300
 -A DOCKER-INGRESS -p tcp -m tcp --dport 9000 -j DNAT --to-destination 172.18.0.2:9000
 -A DOCKER-INGRESS -j RETURN
 """
-RULES: dict[tuple[str, ...], str] = {("iptables", "-t", "nat", "-S", "DOCKER-INGRESS"): INGRESS}
+RULES: dict[tuple[str, ...], str] = {("iptables-save",): INGRESS}
 WEB = {"Spec": {"Name": "web"}, "Endpoint": {"Ports": [{"PublishedPort": 8300}]}}
 
 
 @pytest.mark.parametrize(
-    ("answers", "name"),
-    [({f"unix:{paths.ENGINE_SOCKET}:/services": ok([WEB])}, "web"), ({}, "")],
-    ids=["a-manager", "a-worker"],
+    ("state", "answer", "name"),
+    [
+        pytest.param("active", ok([WEB]), "web", id="on-a-manager"),
+        pytest.param("active", HttpResponse(503, {}, "no manager"), "", id="on-a-worker"),
+        pytest.param("inactive", ok([WEB]), "", id="an-engine-that-is-down-is-not-asked"),
+    ],
 )
-def test_who_publishes_a_port_of_consuls(answers: dict[str, HttpResponse | str], name: str) -> None:
-    assert read("consul.ingress", FakeProbes(answers=answers, commands=RULES)) == {"8300": name}
-    assert read("consul.ingress", FakeProbes(answers=answers)) == {}
+def test_a_service_that_publishes_a_port_of_consul_is_named(
+    state: str, answer: HttpResponse, name: str
+) -> None:
+    probes = FakeProbes(
+        answers={f"unix:{paths.ENGINE_SOCKET}:/services": answer},
+        commands={UNITS: f"Id={paths.ENGINE_UNIT}\nActiveState={state}\n"},
+    )
+    assert read("consul.ingress", probes) == {}
+    probes.commands |= RULES
+    assert read("consul.ingress", probes) == {"8300": name}
 
 
 def test_a_hanging_process_is_inspected() -> None:
@@ -405,8 +416,8 @@ def test_unhealthy_servers_are_reported_as_text() -> None:
         f"{BASE}/": ok("Consul Agent"),
         f"{BASE}/v1/operator/autopilot/health": HttpResponse(429, {}, json.dumps(health)),
     }
-    asked = cluster_facts.ConsulReader(FakeProbes(answers=answers))
-    assert asked.get("operator/autopilot/health") == (health, "")
+    context = Context(FakeProbes(answers=answers))
+    assert query_consul(context, "operator/autopilot/health") == (health, "")
 
 
 def test_keys_and_tokens_are_not_shown() -> None:

@@ -299,12 +299,15 @@ def test_ports_that_are_kept_for_no_container() -> None:
 
 
 def test_big_logs_have_the_name_of_their_container() -> None:
-    directory = "/var/lib/docker/containers/a1"
-    probes = FakeProbes(files={f"{directory}/config.v2.json": '{"Name": "/web"}'})
-    probes.stats[f"{directory}/a1-json.log"] = Stat(0o640, 0, 2 << 30, 1.0)
+    directory = "/var/lib/docker/containers/web"
+    probes = FakeProbes()
+    stored(probes, "web")
+    config = probes.files[f"{directory}/config.v2.json"]
+    probes.files[f"{directory}/config.v2.json"] = config.replace('"/web"', '"/shop"')
+    probes.stats[f"{directory}/web-json.log"] = Stat(0o640, 0, 2 << 30, 1.0)
     probes.stats["/var/lib/docker/containers/b2/b2-json.log"] = Stat(0o640, 0, 5, 1.0)
     assert [(log["name"], log["size_bytes"]) for log in read("engine.logs", probes)] == [
-        ("web", 2 << 30)
+        ("shop", 2 << 30)
     ]
 
 

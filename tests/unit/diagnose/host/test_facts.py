@@ -45,7 +45,7 @@ IP address       HW type     Flags       HW address            Mask     Device
 10.10.0.1        0x1         0x2         5e:9e:16:bc:16:1a     *        host0
 10.10.6.21       0x1         0x0         00:00:00:00:00:00     *        host0
 """
-# iptables-save -t filter of an Ubuntu 22.04 machine with `ufw enable`, shortened
+# The table `filter` of an Ubuntu 22.04 machine with `ufw enable`, shortened
 UFW = """\
 :INPUT DROP [0:0]
 :FORWARD DROP [0:0]
@@ -312,7 +312,7 @@ def test_a_dangling_resolv_conf_is_distinguished_from_a_missing_one() -> None:
     ],
 )
 def test_a_packet_finds_its_way_through_ufw(packet: Packet, is_dropped: bool) -> None:
-    probes = FakeProbes(commands={("iptables-save", "-t", "filter"): UFW})
+    probes = FakeProbes(commands={("iptables-save",): f"*filter\n{UFW}"})
     assert (
         bool(find_dropping_rule(parse_firewall(read("net.firewall", probes)), packet)) is is_dropped
     )
@@ -323,7 +323,7 @@ def test_a_rule_about_connections_that_begin_is_distinguished_from_its_opposite(
     match: str, is_dropped: bool
 ) -> None:
     rules = f":INPUT ACCEPT [0:0]\n-A INPUT -p tcp {match} -j DROP\n"
-    probes = FakeProbes(commands={("iptables-save", "-t", "filter"): rules})
+    probes = FakeProbes(commands={("iptables-save",): f"*filter\n{rules}"})
     tables = parse_firewall(read("net.firewall", probes))
     assert bool(find_dropping_rule(tables, into("tcp", 8301))) is is_dropped
 
@@ -334,7 +334,7 @@ def test_addresses_that_are_banned_by_the_thousand_hide_no_rule(banned: int) -> 
     bans = [f"-A f2b-sshd -s 1.1.{n >> 8}.{n & 255}/32 -j REJECT" for n in range(banned)]
     jump = "-A INPUT -p tcp -m multiport --dports 22 -j f2b-sshd"
     said = "\n".join([":f2b-sshd - [0:0]", *bans, jump, UFW])
-    probes = FakeProbes(commands={("iptables-save", "-t", "filter"): said})
+    probes = FakeProbes(commands={("iptables-save",): f"*filter\n{said}"})
     tables = parse_firewall(read("net.firewall", probes))
     assert not find_dropping_rule(tables, into("tcp", 8301))
     assert find_dropping_rule(tables, into("udp", 8301))
@@ -346,7 +346,7 @@ def test_what_is_let_in_further_down_than_was_read_is_not_known(
 ) -> None:
     rules = [f"-A INPUT -s 1.1.{n >> 8}.{n & 255}/32 -j ACCEPT" for n in range(allowed)]
     said = "\n".join([":INPUT DROP [0:0]", *rules])
-    probes = FakeProbes(commands={("iptables-save", "-t", "filter"): said})
+    probes = FakeProbes(commands={("iptables-save",): f"*filter\n{said}"})
     assert (
         bool(find_dropping_rule(parse_firewall(read("net.firewall", probes)), into("tcp", 8301)))
         is is_dropped
@@ -366,8 +366,8 @@ def test_a_packet_has_to_pass_the_legacy_tables_too(
 ) -> None:
     probes = FakeProbes(
         commands={
-            ("iptables-save", "-t", "filter"): f":INPUT {policy} [0:0]",
-            ("iptables-legacy-save", "-t", "filter"): f":INPUT {legacy_policy} [0:0]",
+            ("iptables-save",): f"*filter\n:INPUT {policy} [0:0]",
+            ("iptables-legacy-save",): f"*filter\n:INPUT {legacy_policy} [0:0]",
         },
         files={"/proc/net/ip_tables_names": "nat\nfilter\n"},
     )
@@ -408,7 +408,7 @@ def test_firewalld_lets_the_cluster_in_by_its_zone_alone(source: str, is_dropped
         nft("filter_IN_trusted", ACCEPT),
     ]
     said = json.dumps({"nftables": [{"metainfo": {}}, *rules]})
-    probes = FakeProbes(files={"/usr/sbin/nft": ""}, commands={("nft",): said})
+    probes = FakeProbes(commands={("nft",): said})
     tables = parse_firewall(read("net.firewall", probes))
     assert bool(find_dropping_rule(tables, into("tcp", 8301, source))) is is_dropped
 

@@ -9,8 +9,8 @@ import pytest
 
 from nodeagent.core import paths
 from nodeagent.diagnose.collect import Context
+from nodeagent.diagnose.engine.facts import SOCKET
 from nodeagent.diagnose.swarm.dns_facts import _DESIRED_RUNNING, UNKNOWN_TASKS
-from nodeagent.diagnose.swarm.facts import ENGINE
 from nodeagent.machine.probes.protocol import HttpResponse
 from tests.unit.diagnose.probes import FakeProbes
 from tests.unit.diagnose.swarm.test_facts import INFO, NODE
@@ -50,7 +50,7 @@ def unknown(
         },
     }
     for path, body in bodies.items():
-        probes.answers[f"{ENGINE}{path}"] = HttpResponse(200, {}, body)
+        probes.answers[f"{SOCKET}{path}"] = HttpResponse(200, {}, body)
     return UNKNOWN_TASKS.read(Context(probes))
 
 

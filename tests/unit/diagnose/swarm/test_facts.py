@@ -6,7 +6,8 @@ import json
 from pathlib import Path
 
 from nodeagent.diagnose.collect import Context
-from nodeagent.diagnose.swarm.facts import ENGINE, SOURCES
+from nodeagent.diagnose.engine.facts import SOCKET
+from nodeagent.diagnose.swarm.facts import SOURCES
 from nodeagent.machine.probes.protocol import HttpResponse
 from tests.unit.diagnose.probes import FakeProbes
 
@@ -31,8 +32,8 @@ def test_a_manager_reports_the_node_fields_that_the_checks_are_tested_with() -> 
     probes = FakeProbes(
         commands={("systemctl", "show", "-p"): "Id=docker.service\nActiveState=active"}
     )
-    probes.answers[f"{ENGINE}/info"] = HttpResponse(200, {}, {"Swarm": INFO})
-    probes.answers[f"{ENGINE}/nodes"] = HttpResponse(200, {}, [NODE])
+    probes.answers[f"{SOCKET}/info"] = HttpResponse(200, {}, {"Swarm": INFO})
+    probes.answers[f"{SOCKET}/nodes"] = HttpResponse(200, {}, [NODE])
     [source] = [source for source in SOURCES if source.name == "swarm.nodes"]
     recorded = json.loads(FACTS.read_text("utf-8"))["sources"]["swarm.nodes"]
     [worker] = [node for node in recorded if node["role"] == "worker"]

@@ -80,7 +80,12 @@ def test_the_socket_is_tried_as_each_user_who_had_it(
 
 
 def stored(
-    probes: FakeProbes, name: str, service: str = "", policy: str = "", **state: Any
+    probes: FakeProbes,
+    name: str,
+    service: str = "",
+    policy: str = "",
+    root: str = "/var/lib/docker",
+    **state: Any,
 ) -> None:
     """Give the Engine the files of a container in its default network, which runs as process 7."""
     at = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(NOW - state.pop("age_s", 999)))
@@ -96,7 +101,7 @@ def stored(
         "RestartPolicy": {"Name": policy},
         "LogConfig": {"Type": "local"},
     }
-    directory = f"/var/lib/docker/containers/{name}"
+    directory = f"{root}/containers/{name}"
     probes.files[f"{directory}/config.v2.json"] = json.dumps(file)
     probes.files[f"{directory}/hostconfig.json"] = json.dumps(settings)
     probes.files[f"{directory}/resolv.conf"] = "nameserver 169.254.53.53\n"
@@ -151,7 +156,7 @@ def test_what_was_done_in_the_second_of_a_snapshot_is_part_of_it(
     )
     history = history.with_snapshot(snapshot, NOW)
     context = Context(FakeProbes(files={str(paths.SNAPSHOTS): history.dump()}))
-    monkeypatch.setattr(baseline_facts, "take_snapshot", lambda _view: snapshot)
+    monkeypatch.setattr(baseline_facts, "take_snapshot", lambda *_: snapshot)
     monkeypatch.setattr(capture_workloads, "maintenance", lambda _view: maintenance)
     earlier = [change["name"] for change in baseline_facts.CHANGES.read(context)["earlier"]]
     are_new = [entry["is_new"] for entry in workloads_facts.OUT_OF_SERVICE.read(context)]
