@@ -16,11 +16,11 @@ from pathlib import Path
 from typing import Protocol
 
 from nodeagent.agent.converge.cycle import Cycle
-from nodeagent.agent.features.backups import retention
 from nodeagent.agent.steps.node import identity
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.machine.protocols import Files
+from nodeagent.shared.backups import file_names
 from nodeagent.spec.spec import NodeSpec
 
 log = logging.getLogger(__name__)
@@ -39,7 +39,7 @@ def artifact_paths(files: Files, sha256: str) -> tuple[Path, ...]:
     with contextlib.suppress(HostError):
         names = files.names(paths.BACKUPS)
         backups = [
-            paths.BACKUPS / name for name in names if name.endswith(retention.name_suffix(sha256))
+            paths.BACKUPS / name for name in names if name.endswith(file_names.name_suffix(sha256))
         ]
     return paths.release(sha256), paths.IMAGES / sha256, paths.RESTORE_FILES / sha256, *backups
 

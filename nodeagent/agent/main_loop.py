@@ -25,8 +25,9 @@ from nodeagent.agent import watchers
 from nodeagent.agent.converge import pause
 from nodeagent.agent.converge.cycle import Apply, Cycle, StepResult, run_cycle
 from nodeagent.agent.converge.plan import AnyStep
+from nodeagent.agent.leave.leave_cluster import ROLE_STEP
 from nodeagent.agent.reporting.health_reports import HealthReports
-from nodeagent.agent.reporting.status import StatusFile
+from nodeagent.agent.reporting.status_file import StatusFile
 from nodeagent.agent.reporting.timeline import Timeline
 from nodeagent.agent.steps.consul import acl
 from nodeagent.agent.steps.node import resolve_spec
@@ -102,7 +103,7 @@ class Loop:
     status: StatusFile
     spec_path: Path
     apply: Apply | None = None  # makes each change; None: `apply_change`
-    role_step: AnyStep | None = None  # runs first when the node gets another role or hostname
+    role_step: AnyStep | None = ROLE_STEP  # runs first when the node gets another role or hostname
     jitter: Callable[[float, float], float] = random.uniform  # so that nodes do not act in lockstep
     diagnose: Callable[[], str] | None = None  # the cause, in one line; "" if none is found
     timeline: Timeline | None = None

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import contextlib
 import os
 import sys
 from collections.abc import Sequence
@@ -11,17 +10,15 @@ from typing import TYPE_CHECKING
 
 from nodeagent.commands.verbs import VERBS
 from nodeagent.core import paths
-from nodeagent.core.errors import Exit, HostError, NotRootError, UsageError
+from nodeagent.core.errors import Exit, NotRootError, UsageError
 
 if TYPE_CHECKING:
     from nodeagent.agent import main_loop
     from nodeagent.agent.converge.cycle import Cycle
     from nodeagent.agent.converge.plan import AnyStep
-    from nodeagent.agent.reporting import status
+    from nodeagent.agent.reporting import status_file as reporting_status_file
     from nodeagent.machine.model import JsonObject
     from nodeagent.machine.process.steps_socket import StepCallback
-    from nodeagent.machine.protocols import Host
-    from nodeagent.spec.spec import NodeSpec
 
 
 def require_root(verb: str) -> None:
@@ -73,7 +70,7 @@ def require_spec_file(arguments: argparse.Namespace) -> None:
 
 def make_loop(
     arguments: argparse.Namespace,
-    listener: status.Listener | None = None,
+    listener: reporting_status_file.Listener | None = None,
     steps: Sequence[AnyStep] | None = None,
 ) -> main_loop.Loop:
     """Return the agent's loop on this machine, ready to run.
@@ -83,8 +80,7 @@ def make_loop(
     so only the verb `run` writes it.
     """
     from nodeagent.agent import main_loop
-    from nodeagent.agent.leave import leave_cluster
-    from nodeagent.agent.reporting import status
+    from nodeagent.agent.reporting import status_file as reporting_status_file
     from nodeagent.agent.step_order import STEPS
     from nodeagent.machine.local_host import local_host
 
@@ -92,7 +88,7 @@ def make_loop(
     is_whole_node = not steps
     steps = steps or STEPS
     host = local_host()
-    status_file = status.StatusFile(
+    status_file = reporting_status_file.StatusFile(
         files=host.files if arguments.verb == "run" else None,
         clock=host.clock,
         pid=os.getpid(),
@@ -101,22 +97,9 @@ def make_loop(
         listener=listener,
     )
     loop = main_loop.Loop(host=host, steps=steps, status=status_file, spec_path=arguments.spec)
-    if is_whole_node:
-        loop.role_step = leave_cluster.ROLE_STEP
+    if not is_whole_node:
+        loop.role_step = None
     return loop
-
-
-def current_steps(spec: NodeSpec, host: Host) -> Sequence[AnyStep]:
-    """Return a node's steps, or only the step `role` while a change of role is pending."""
-    from nodeagent.agent.leave import leave_cluster
-    from nodeagent.agent.step_order import STEPS
-    from nodeagent.agent.steps.node.identity import recorded_role
-
-    with contextlib.suppress(HostError):  # the step `identity` says what is wrong
-        present_role = recorded_role(host.files.read(paths.IDENTITY))
-        if present_role not in ("", spec.role):
-            return (leave_cluster.ROLE_STEP,)
-    return STEPS
 
 
 def query_step_states(report: StepCallback) -> None:
@@ -135,39 +118,9 @@ def query_step_states(report: StepCallback) -> None:
             report(step)
 
     if not steps_socket.query(paths.STEPS_SOCKET, report_once):
+        from nodeagent.agent.observe_steps import observe_step_states
+
         observe_step_states(report_once)
-
-
-def observe_step_states(report: StepCallback) -> None:
-    """Observe each step in this process, which may be the agent's, and report its state.
-
-    The first result may be for `install`, which is not one of the agent's steps: it reports that
-    files which that verb wrote have been changed.
-    """
-    from nodeagent.agent.converge.changes import EnableUnit
-    from nodeagent.agent.converge.cycle import StepResult, run_cycle
-    from nodeagent.agent.install import install
-    from nodeagent.agent.steps.node import resolve_spec
-    from nodeagent.machine.host_wrappers import without_sd_notify
-    from nodeagent.machine.local_host import local_host
-
-    def progress(result: StepResult) -> None:
-        report(result.as_json())
-
-    host = without_sd_notify(local_host())
-    # The check unit.agent gives more detail on an agent that is not enabled.
-    changes = [
-        change for change in install.repair_changes(host) if change != EnableUnit(paths.AGENT_UNIT)
-    ]
-    if changes:
-        progress(StepResult("install", "due", str(changes[0]), "nodeagent install"))
-    spec = resolve_spec.load(host, may_ask_provider=False)
-    run_cycle(spec, host, current_steps(spec, host), progress, paused="diagnose is looking")
-
-
-def is_final(cycle: Cycle) -> bool:
-    """Whether another cycle would be no use: the node is ready, or an operator has to act."""
-    return cycle.is_ready or cycle.is_blocked
 
 
 def exit_code(cycle: Cycle) -> Exit:

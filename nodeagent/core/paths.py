@@ -22,6 +22,7 @@ SECRETS = Path("/etc/nodeagent/secrets.json")
 DISKS = Path("/etc/nodeagent/disks.json")  # the agent's: the disks of STATE and the data-root
 # The agent's: the firewall rules for published ports, see agent/features/ports/firewall.py.
 PORTS = Path("/etc/nodeagent/ports")
+NFT = Path("/usr/sbin/nft")
 
 # The machine
 
@@ -97,6 +98,7 @@ AGENT_UNIT = "nodeagent.service"
 
 PROGRAM = Path("/opt/nodeagent")
 LAUNCHER = PROGRAM / "nodeagent"  # the script that starts the installed release
+USER_DATA_FILES = Path("/opt/nodeagent/user-data")  # where cloud-init writes those of user-data
 PACKAGES_PENDING = PROGRAM / "packages-pending"  # from user-data; locked while apt installs them
 RELEASES = PROGRAM / "release"  # the release files, which new machines download from here
 RELEASE_DIGEST = RELEASES / "sha256"  # of the release that is installed
@@ -276,6 +278,7 @@ CONSUL_GRPC_TLS_PORT = 8503 + CONSUL_OFFSET  # on servers since 1.14
 CONSUL_DNS_PORT = 8600 + CONSUL_OFFSET
 CONSUL_HTTP = f"127.0.0.1:{CONSUL_HTTP_PORT}"
 FILES_PORT = 8310  # the artifact server: the program and Consul's image, for new machines
+DNS_ADDRESS = "169.254.53.53"  # for containers; link-local, so no router forwards it
 
 
 def is_marker(path: Path) -> bool:

@@ -51,7 +51,7 @@ class SpecFacts(TypedDict, total=False):
 
 
 class AgentStatus(TypedDict, total=False):
-    """The part of the agent's last status (agent/reporting/status.py) that checks read."""
+    """The part of the agent's last status (agent/reporting/status_file.py) that checks read."""
 
     state: str
     sentence: str

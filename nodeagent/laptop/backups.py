@@ -7,8 +7,6 @@ from functools import partial
 from pathlib import Path
 from typing import BinaryIO
 
-from nodeagent.agent.features.backups import retention
-from nodeagent.agent.features.backups.listing import BackupListing
 from nodeagent.core import json_records, paths
 from nodeagent.core.errors import HostError, RefusedError, UsageError
 from nodeagent.laptop.machine_lists.machine_list import Target
@@ -24,6 +22,8 @@ from nodeagent.laptop.ssh.any_machine import (
 from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
 from nodeagent.laptop.ssh.ssh_installer import COMMAND_TIMEOUT_S
 from nodeagent.laptop.status import find_server
+from nodeagent.shared.backups import file_names
+from nodeagent.shared.backups.listing import BackupListing
 from nodeagent.shared.records.backup_records import MissingVolume
 
 HAS_FILE = 'test -f "$1"'
@@ -56,7 +56,7 @@ def read_missing_volumes(cluster: RemoteCluster) -> tuple[MissingVolume, ...] | 
 
 def listed_name(cluster: RemoteCluster, file: Path) -> str:
     """Return the name of a backup on the nodes; raises UsageError if `file` is none."""
-    if retention.taken_at(file.name) is None or file.parent not in (Path(), paths.BACKUPS):
+    if file_names.taken_at(file.name) is None or file.parent not in (Path(), paths.BACKUPS):
         raise UsageError(
             f"{file} is not a name that `{command_here(cluster, 'backup')}` lists; to open a file "
             "on this computer, leave out the cluster's directory and give --secrets"
@@ -68,7 +68,7 @@ def newest_name(cluster: RemoteCluster) -> str:
     """Return the name of the newest backup; raises RefusedError if there is none."""
     machine, listing = read_listing(cluster)
     # A name becomes a path on this computer, so only well-formed ones count.
-    names = retention.backup_names([backup.name for backup in listing.backups])
+    names = file_names.backup_names([backup.name for backup in listing.backups])
     if not names:
         command = command_here(cluster, "backup", "--now")
         raise RefusedError(f"{machine.name} knows of no backup: take one with {command}")
@@ -101,7 +101,7 @@ def download(cluster: RemoteCluster, name: str, directory: Path, receive: Receiv
             failures[machine] = VerbFailed(machine, "the copy broke off; is the disk here full?")
 
     def is_intact(sha256: str) -> bool:
-        return name.endswith(retention.name_suffix(sha256))
+        return name.endswith(file_names.name_suffix(sha256))
 
     while True:
         machine, _ = first_answer(check_has_copy, servers_first(cluster.machines))

@@ -10,7 +10,6 @@ import re
 from collections.abc import Sequence
 from dataclasses import replace
 
-from nodeagent.core import paths
 from nodeagent.core.errors import HostError, RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop.machine_lists.machine_list import Target
@@ -22,37 +21,15 @@ from nodeagent.machine.docker.responses import (
     parse_swarm_task,
 )
 from nodeagent.machine.model import JsonObject, short_hostname
+from nodeagent.machine.ssh import remote_programs
+from nodeagent.machine.ssh.remote_script import script_for
 from nodeagent.machine.swarm.mounts import SharedStorage
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.shared.disruption import answer, local_data
 from nodeagent.shared.disruption.answer import FORCE_ADVICE, ClusterView, Disruption
 
-# On a server, prints the fields of _ServersReport. A request to the Engine's socket would start an
-# Engine that somebody has stopped.
-CLUSTER_SCRIPT = f"""{node_state.ENGINE_CLIENT}
-import subprocess, urllib.parse
-def start(*words):
-    command = ["timeout", "20", "{paths.LAUNCHER}", "consul", *words]
-    return subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True)
-consul = {{"peers": start("operator", "raft", "list-peers"), "members": start("members")}}
-report = {{}}
-if subprocess.call(["systemctl", "is-active", "--quiet", "{paths.ENGINE_UNIT}"]) == 0:
-    try:
-        nodes = engine("/nodes")
-    except (OSError, ValueError, http.client.HTTPException):
-        nodes = None
-    if isinstance(nodes, list):
-        wanted = urllib.parse.quote(json.dumps({{"desired-state": ["ready", "running"]}}))
-        tasks = engine("/tasks?filters=" + wanted)
-        report = {{"nodes": nodes, "services": engine("/services"), "tasks": tasks}}
-report.update({{name: process.communicate()[0] for name, process in consul.items()}})
-print(json.dumps(report))
-"""
-# On any node, prints the fields of _StorageReport.
-STORAGE_SCRIPT = f"""{node_state.ENGINE_CLIENT}
-mounts = open("{paths.MOUNT_TABLE}", errors="replace").read()
-print(json.dumps({{"mounts": mounts, "volumes": engine("/volumes")["Volumes"] or []}}))
-"""
+CLUSTER_SCRIPT = script_for(remote_programs.cluster_state)
+STORAGE_SCRIPT = script_for(remote_programs.storage)
 _VOTER = re.compile(r"(?m)^(\S+) +\S+ +\S+ +(?:leader|follower) +true\b")
 _ALIVE_MEMBER = re.compile(r"(?m)^(\S+) +(\S+):\d+ +alive\b")
 

@@ -7,7 +7,6 @@ import shlex
 from functools import partial
 from typing import BinaryIO
 
-from nodeagent.agent.steps.node.identity import NODE_NAME_PATTERN
 from nodeagent.core.errors import Exit, HostError, RefusedError
 from nodeagent.core.sanitize_output import one_line
 from nodeagent.laptop import disruption
@@ -17,6 +16,7 @@ from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
 from nodeagent.laptop.status import ClusterState, find_server
 from nodeagent.machine.model import short_hostname
 from nodeagent.machine.process.output_lines import MergeLines
+from nodeagent.spec.value_types import NODE_NAME_PATTERN
 
 
 def drain_node(

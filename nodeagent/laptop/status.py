@@ -8,12 +8,10 @@ from dataclasses import replace
 from functools import partial
 from typing import Annotated, Any, Literal
 
-from nodeagent.agent.operations import cluster_status
-from nodeagent.agent.reporting import status as node_status
-from nodeagent.agent.reporting.status import SCHEMA_VERSION, wrap_paragraph
-from nodeagent.core import json_records
+from nodeagent.core import json_records, wrap_text
 from nodeagent.core.errors import HostError, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.core.wrap_text import wrap_paragraph
 from nodeagent.laptop.machine_lists.machine_list import Target
 from nodeagent.laptop.ssh.any_machine import (
     NoMachineAnswers,
@@ -25,6 +23,8 @@ from nodeagent.laptop.ssh.any_machine import (
 )
 from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
 from nodeagent.machine.model import JsonObject, short_hostname
+from nodeagent.shared.reports import cluster_status
+from nodeagent.shared.reports.node_status import SCHEMA_VERSION, status_line, status_text
 
 TIMEOUT_S = 20.0  # ssh connects within 10 s, and `status` has four requests of 1 s at most
 
@@ -200,13 +200,13 @@ class NodeStatusReader:
             return None
 
     def message(self, status: JsonObject | None) -> str:
-        return self._error or node_status.status_line(status)
+        return self._error or status_line(status)
 
     def text(self, status: JsonObject | None, columns: int) -> str:
         """Return the result of the last `read` for a terminal `columns` wide."""
         if self._error:
             return _join_lines(wrap_paragraph(self._error, columns))
-        text = node_status.status_text(status, columns, fix_columns=node_status.fix_columns())
+        text = status_text(status, columns, fix_columns=wrap_text.fix_columns())
         if status is not None and status["state"] == "ready" and status["is_running"]:
             return text
         machine = self._machine
@@ -220,7 +220,7 @@ def _valid_node_status(status: Any) -> JsonObject | None:
         return None
     if not isinstance(status["state"], str):
         raise TypeError("state is not a string")
-    node_status.status_text(status, columns=80)
+    status_text(status, columns=80)
     return dict(status)
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from functools import partial
 
-from nodeagent.agent.operations.update_list import UPDATE_NOW_COMMAND, NextAction, UpdateList
 from nodeagent.core import json_records
 from nodeagent.core.errors import Exit, RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
@@ -12,6 +11,7 @@ from nodeagent.laptop import disruption
 from nodeagent.laptop.ssh.any_machine import VerbFailed, command_here, query_json, run_verb
 from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
 from nodeagent.laptop.status import find_server
+from nodeagent.shared.reports.update_list import UPDATE_NOW_COMMAND, NextAction, UpdateList
 
 TIMEOUT_S = 660.0  # a server waits up to 600 s for its own check
 

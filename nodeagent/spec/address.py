@@ -26,6 +26,7 @@ from nodeagent.spec.value_types import AUTO_PUBLIC
 
 Interfaces = Sequence[Interface]  # one entry per address, so an interface may appear twice
 
+IPV4 = re.compile(r"\d{1,3}(\.\d{1,3}){3}")
 _BRIDGE = re.compile("docker|br-[0-9a-f]{12}$")  # Docker's own names for bridges
 # RFC 1918, RFC 6598 (Tailscale and carriers) and RFC 3927. Python's `is_private` does not fit: it
 # omits the second range, and includes the ranges reserved for documentation.

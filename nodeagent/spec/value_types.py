@@ -17,6 +17,8 @@ from typing import Any
 
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 
+# RFC 1123; Network.hostname() is lower case.
+NODE_NAME_PATTERN = r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?"
 _NUMBER = "^[1-9][0-9]{0,3}$"
 
 

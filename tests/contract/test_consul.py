@@ -30,7 +30,7 @@ from nodeagent.agent.features.services.container_services import (
     PublishedService,
     derive_services,
 )
-from nodeagent.agent.operations import cluster_status, service_list
+from nodeagent.agent.operations import service_list
 from nodeagent.agent.steps.classic import membership
 from nodeagent.agent.steps.consul import acl, saved_voter_names
 from nodeagent.agent.steps.consul.secret_files import certificate_names
@@ -59,6 +59,7 @@ from nodeagent.machine.probes.local_probes import LocalProbes
 from nodeagent.machine.probes.protocol import HttpResponse
 from nodeagent.machine.protocols import Resolver
 from nodeagent.shared.records import kv_keys
+from nodeagent.shared.reports import cluster_status
 from nodeagent.spec import cluster_secrets
 from nodeagent.spec.cluster_secrets import node_token
 from tests.contract.surroundings import (

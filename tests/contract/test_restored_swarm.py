@@ -10,12 +10,12 @@ from pathlib import Path
 
 import pytest
 
-from nodeagent.agent.features.backups.contents import Backup, BackupManifest
 from nodeagent.agent.features.backups.restore_object import create_from_backup
 from nodeagent.machine.backup.tools import LocalBackupTools
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.swarm import protobuf
 from nodeagent.machine.swarm.raft_store import SwarmStore
+from nodeagent.shared.backups.contents import Backup, BackupManifest
 from tests.contract.surroundings import needs_root
 from tests.lab.clusters import cluster
 from tests.lab.rig import images

@@ -9,10 +9,10 @@ import time
 from pathlib import Path
 
 import nodeagent
-from nodeagent.agent.features.backups import contents
 from nodeagent.machine.backup import file_format
 from nodeagent.machine.linux.files import LocalFiles
 from nodeagent.machine.pki.keys_and_certificates import LocalPki
+from nodeagent.shared.backups import contents
 from nodeagent.spec import cluster_secrets
 from tests.contract import without_linux
 from tests.unit.commands.test_cli import SECURED

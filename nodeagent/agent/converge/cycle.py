@@ -119,6 +119,11 @@ class Cycle:
         return not self.paused and all(result.state == "done" for result in self.results)
 
     @property
+    def is_final(self) -> bool:
+        """Whether another cycle would be no use: the node is ready, or an operator has to act."""
+        return self.is_ready or self.is_blocked
+
+    @property
     def is_pending(self) -> bool:
         """Whether the next cycle should follow soon."""
         return not self.is_ready or any(result.is_pending for result in self.results)

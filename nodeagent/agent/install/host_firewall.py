@@ -23,7 +23,7 @@ from nodeagent.core import paths
 from nodeagent.core.errors import HostError, SpecError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.protocols import Host
-from nodeagent.spec.address import Interfaces, node_address, private_range, subnet_containing
+from nodeagent.spec.address import IPV4, Interfaces, node_address, private_range, subnet_containing
 from nodeagent.spec.spec import Spec
 
 log = logging.getLogger(__name__)
@@ -92,7 +92,7 @@ def _cluster_networks(node: Spec, address: str, interfaces: Interfaces) -> list[
     range.
     """
     subnet = subnet_containing(address, interfaces)
-    servers = [IPv4Network(entry) for entry in node.join if cluster_firewall.IPV4.fullmatch(entry)]
+    servers = [IPv4Network(entry) for entry in node.join if IPV4.fullmatch(entry)]
     own_networks = [subnet]
     with contextlib.suppress(ValueError):  # it names no network
         own_networks.append(IPv4Network(node.address, strict=False))

@@ -10,7 +10,6 @@ from nodeagent.agent.converge.changes import DisableUnit
 from nodeagent.agent.converge.cycle import Cycle
 from nodeagent.agent.features.drain.drain_client import DrainClient, ReportProgress
 from nodeagent.agent.steps.node import resolve_spec
-from nodeagent.agent.steps.node.adopted_engine import Adoption
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError, RefusedError, Secret
 from nodeagent.core.frozen_dataclass import frozen_dataclass
@@ -19,6 +18,7 @@ from nodeagent.machine.model import Op
 from nodeagent.machine.protocols import Host
 from nodeagent.shared.disruption.answer import data_objection
 from nodeagent.shared.records import drain_records
+from nodeagent.shared.records.adoption import Adoption
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.spec.address import node_address
 from nodeagent.spec.spec import Spec

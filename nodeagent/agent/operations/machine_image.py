@@ -31,7 +31,6 @@ from nodeagent.agent.steps.swarm import native_or_classic
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError, RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.laptop.user_data.cloud_config import STAGING_DIRECTORY
 from nodeagent.machine import polling
 from nodeagent.machine.protocols import Host
 from nodeagent.shared import baked_settings
@@ -155,7 +154,7 @@ def _not_to_be_cloned(data_root: Path, homes: Iterable[Path]) -> Mapping[str, tu
             paths.BACKUPS,
             paths.BACKUP_WORK,
             paths.RESTORE_FILES,
-            Path(STAGING_DIRECTORY),
+            Path(paths.USER_DATA_FILES),
         ),
         "clones would claim to be this node": (
             paths.SPEC,

@@ -10,13 +10,14 @@ from __future__ import annotations
 import urllib.parse
 from typing import Any
 
-from nodeagent.agent.reporting.status import SCHEMA_VERSION, STATE_SYMBOLS, wrap_paragraph, wrap_row
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.core.json_text import nested_object
 from nodeagent.core.sanitize_output import one_line_each
+from nodeagent.core.wrap_text import wrap_paragraph, wrap_row
 from nodeagent.machine.model import RESERVED_SERVICE_NAMES, JsonObject
 from nodeagent.machine.probes.protocol import Probes
+from nodeagent.shared.reports.node_status import SCHEMA_VERSION, STATE_SYMBOLS
 
 CONSUL_API = f"http://127.0.0.1:{paths.CONSUL_HTTP_PORT}/v1"
 MAX_INVALID_NAME_LENGTH = 80  # characters shown of an invalid service name

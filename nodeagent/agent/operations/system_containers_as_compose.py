@@ -14,7 +14,7 @@ import yaml
 
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
-from nodeagent.diagnose.engine.facts import TOKEN_VARIABLE
+from nodeagent.machine.docker.dockerd_command_line import CONSUL_TOKEN_VARIABLE
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.probes.protocol import Probes
 
@@ -119,6 +119,6 @@ def _variables_to_show(environment: list[str]) -> list[str]:
     names = []
     for assignment in environment:
         name = assignment.partition("=")[0]
-        if name == TOKEN_VARIABLE:
+        if name == CONSUL_TOKEN_VARIABLE:
             names.append(name)
     return names

@@ -2,60 +2,20 @@
 
 from __future__ import annotations
 
-import itertools
-from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import NamedTuple
 
 from nodeagent.agent.features.updates import rolling_update
-from nodeagent.agent.reporting.status import SCHEMA_VERSION, wrap_paragraph
 from nodeagent.agent.steps.swarm import manage_members
 from nodeagent.core import paths
-from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.machine.model import JsonObject
 from nodeagent.machine.protocols import Host
 from nodeagent.shared.records.update_records import UpdateJobState
+from nodeagent.shared.reports.update_list import (
+    UPDATE_NOW_COMMAND,
+    NextAction,
+    UpdateList,
+)
 from nodeagent.spec.spec import NodeSpec
-
-UPDATE_NOW_COMMAND = "sudo nodeagent update --now"
-
-
-class NextAction(NamedTuple):
-    """What happens next, and the command that the operator can run about it."""
-
-    message: str
-    command: str = ""
-
-
-@frozen_dataclass
-class UpdateList:
-    """The updates that are due, as this node knows them."""
-
-    node: str  # this machine's host name
-    window: str | None  # as in its spec
-    due_by_node: Mapping[str, Sequence[str]]  # in the order in which the nodes are updated
-    held: Sequence[str]  # updates of this node that are held back until its owner allows them
-    check_error: str  # why this node could not check for updates
-    next_action: NextAction
-    # None on a worker, which cannot read these:
-    updating_node: str | None = None
-    stop_reason: str | None = None  # why the rolling update has stopped
-
-    def as_json(self) -> JsonObject:
-        """Return what `--json` prints (docs/update.schema.json)."""
-        message, command = self.next_action
-        return {
-            "schema_version": SCHEMA_VERSION,
-            "node": self.node,
-            "window": self.window,
-            "sentence": f"{message} {command}" if command else message,
-            "nodes": [{"name": name, "due": list(due)} for name, due in self.due_by_node.items()],
-            "held": list(self.held),
-            "trouble": self.check_error,
-            "turn": self.updating_node,
-            "stopped": self.stop_reason,
-        }
 
 
 def read(spec: NodeSpec, host: Host) -> UpdateList:
@@ -88,24 +48,6 @@ def read(spec: NodeSpec, host: Host) -> UpdateList:
         updating_node=state.slot.node,
         stop_reason=_stop_reason(state),
     )
-
-
-def text(updates: UpdateList, columns: int) -> str:
-    """Return the list as text for a terminal `columns` wide."""
-    lines = []
-    for due, nodes in itertools.groupby(updates.due_by_node, key=updates.due_by_node.__getitem__):
-        lines += wrap_paragraph(
-            f"{', '.join(nodes)}: {', '.join(due) or 'nothing is due'}", columns
-        )
-    if updates.held:
-        lines += wrap_paragraph(f"{updates.node} goes without: {', '.join(updates.held)}", columns)
-    if updates.check_error:
-        message = f"{updates.node} could not check for updates: {updates.check_error}"
-        lines += wrap_paragraph(message, columns)
-    lines += wrap_paragraph(updates.next_action.message, columns)
-    if updates.next_action.command:  # on a line of its own, so that it can be copied
-        lines.append(f"  {updates.next_action.command}")
-    return "\n".join(lines) + "\n"
 
 
 def _stop_reason(state: rolling_update.RollingUpdateState) -> str:

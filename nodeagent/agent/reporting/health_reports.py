@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 
 from nodeagent.agent.converge.cycle import Cycle
 from nodeagent.agent.reporting import catalogue_status, metrics
-from nodeagent.agent.reporting.status import StatusFile
+from nodeagent.agent.reporting.status_file import StatusFile
 from nodeagent.agent.steps.consul import register_node_services
 from nodeagent.agent.steps.consul import step as consul
 from nodeagent.agent.steps.engine import step as engine

@@ -13,10 +13,10 @@ from typing import get_args
 
 from nodeagent import __version__
 from nodeagent.agent.converge.cycle import State
-from nodeagent.agent.reporting.status import Status
 from nodeagent.core import paths
 from nodeagent.machine.protocols import Host
 from nodeagent.shared.reason_codes import POSTPONED_CODES
+from nodeagent.shared.reports.node_status import Status
 
 NODE_STATES = ("ready", "waiting", "blocked", "paused")
 CERTIFICATES = {"consul": paths.CONSUL_CERTIFICATE, "engine": paths.ENGINE_CERTIFICATE}

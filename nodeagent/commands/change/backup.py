@@ -24,11 +24,11 @@ from nodeagent.core import json_records, paths
 from nodeagent.core.errors import Exit, HostError, RefusedError, UsageError
 
 if TYPE_CHECKING:
-    from nodeagent.agent.features.backups.contents import Backup
     from nodeagent.agent.features.backups.job import BackupJob
-    from nodeagent.agent.features.backups.listing import BackupListing
-    from nodeagent.agent.features.backups.restore_source import RestoreSource
     from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
+    from nodeagent.shared.backups.contents import Backup
+    from nodeagent.shared.backups.listing import BackupListing
+    from nodeagent.shared.backups.restore_source import RestoreSource
     from nodeagent.shared.records.backup_records import MissingVolume
 
 NOW_TIMEOUT_S = 600.0  # how long --now waits for other work on the backups to end
@@ -159,8 +159,9 @@ def local_backup_job() -> BackupJob:
 
 def _take_now() -> None:
     """Take a backup and send it; raises HostError also if one of the spec's commands fails."""
-    from nodeagent.agent.features.backups import missing_volumes, retention
+    from nodeagent.agent.features.backups import retention
     from nodeagent.machine import polling
+    from nodeagent.shared.backups import missing_volumes
 
     job = local_backup_job()
     if not job.spec.is_server:
@@ -180,7 +181,7 @@ def _take_now() -> None:
 
 def _say_missing_volumes(volumes: Sequence[MissingVolume] | None) -> None:
     """Say it on stderr, since scripts take a backup's path from stdout."""
-    from nodeagent.agent.features.backups import missing_volumes
+    from nodeagent.shared.backups import missing_volumes
 
     if sentence := missing_volumes.sentence(volumes):
         _print_wrapped([sentence], sys.stderr)
@@ -197,7 +198,7 @@ def _print_list(listed: BackupListing, *, is_json: bool) -> None:
 
 def _show_backup(arguments: argparse.Namespace) -> None:
     """Print what is in a backup, and with --unpack write its files to a directory."""
-    from nodeagent.agent.features.backups import contents
+    from nodeagent.shared.backups import contents
 
     backup = _open_backup(arguments, _candidate_paths(arguments)[0])
     _print_wrapped(contents.describe(backup))
@@ -213,7 +214,7 @@ def _show_backup(arguments: argparse.Namespace) -> None:
 
 def _parse_object(text: str) -> tuple[str, str]:
     """Split KIND/NAME; raises UsageError for anything else."""
-    from nodeagent.agent.features.backups import contents
+    from nodeagent.shared.backups import contents
 
     kind, _, name = text.partition("/")
     if kind not in contents.OBJECT_KINDS or not name:
@@ -223,7 +224,8 @@ def _parse_object(text: str) -> tuple[str, str]:
 
 
 def _restore_object(arguments: argparse.Namespace) -> None:
-    from nodeagent.agent.features.backups import contents, restore_object
+    from nodeagent.agent.features.backups import restore_object
+    from nodeagent.shared.backups import contents
 
     kind, name = _parse_object(arguments.restore_object)
     job = local_backup_job()
@@ -247,17 +249,17 @@ def _readable_backups(arguments: argparse.Namespace) -> Iterator[Backup]:
 
 def _candidate_paths(arguments: argparse.Namespace) -> list[Path]:
     """Return the path of FILE, or else those of this node's backups, the newest first."""
-    from nodeagent.agent.features.backups import retention
     from nodeagent.machine.linux.files import LocalFiles
+    from nodeagent.shared.backups import file_names
 
     files = LocalFiles()
     if arguments.file is not None:
-        is_listed_name = retention.taken_at(str(arguments.file)) and not files.exists(
+        is_listed_name = file_names.taken_at(str(arguments.file)) and not files.exists(
             arguments.file
         )
         return [paths.BACKUPS / arguments.file if is_listed_name else arguments.file]
     require_root("backup")
-    names = retention.backup_names(files.names(paths.BACKUPS))
+    names = file_names.backup_names(files.names(paths.BACKUPS))
     if not names:
         raise RefusedError(f"there is no backup in {paths.BACKUPS}: name a FILE")
     return [paths.BACKUPS / name for name in reversed(names)]
@@ -265,10 +267,10 @@ def _candidate_paths(arguments: argparse.Namespace) -> list[Path]:
 
 def _open_backup(arguments: argparse.Namespace, path: Path, into: Path | None = None) -> Backup:
     """Open a backup with the keys of --secrets, or else with this server's own."""
-    from nodeagent.agent.features.backups import contents
     from nodeagent.machine.backup.tools import LocalBackupTools
     from nodeagent.machine.linux.files import LocalFiles
     from nodeagent.machine.pki.keys_and_certificates import LocalPki
+    from nodeagent.shared.backups import contents
     from nodeagent.spec import cluster_secrets
 
     files, pki = LocalFiles(), LocalPki()
@@ -283,25 +285,24 @@ def _open_backup(arguments: argparse.Namespace, path: Path, into: Path | None = 
 
 def open_restore_source(path: Path, cluster: str, secrets_file: Path | None) -> RestoreSource:
     """Open the backup that a cluster is to be restored from, and describe it on stderr."""
-    from nodeagent.agent.features.backups import contents, restore_source
     from nodeagent.machine.backup.tools import LocalBackupTools
     from nodeagent.machine.linux.files import LocalFiles
     from nodeagent.machine.pki.keys_and_certificates import LocalPki
+    from nodeagent.shared.backups import contents
+    from nodeagent.shared.backups.restore_source import open_local_file
 
     files = LocalFiles()
     if not files.exists(path):
         raise UsageError(f"there is no file {path}: name a backup of the cluster")
-    opened = restore_source.open_local_file(
-        path, cluster, secrets_file, LocalBackupTools(), files, LocalPki()
-    )
+    opened = open_local_file(path, cluster, secrets_file, LocalBackupTools(), files, LocalPki())
     _print_wrapped(contents.describe(opened.backup), sys.stderr)
     return opened
 
 
 def _print_wrapped(lines: Iterable[str], file: TextIO | None = None) -> None:
     """Print lines wrapped to the terminal; indented ones are rows of a table, and stay whole."""
-    from nodeagent.agent.reporting.status import columns, wrap_paragraph
     from nodeagent.core.sanitize_output import one_line
+    from nodeagent.core.wrap_text import columns, wrap_paragraph
 
     for line in lines:
         is_row = line.startswith(" ")

@@ -14,8 +14,8 @@ from nodeagent.core import paths
 from nodeagent.core.errors import Exit, RefusedError, UsageError
 
 if TYPE_CHECKING:
-    from nodeagent.agent.operations.update_list import UpdateList
     from nodeagent.machine.protocols import Host
+    from nodeagent.shared.reports.update_list import UpdateList
     from nodeagent.spec.spec import NodeSpec
 
 CHECK_TIMEOUT_S = 600  # how long a check for updates is waited for
@@ -100,13 +100,13 @@ def _run_over_ssh(arguments: argparse.Namespace) -> None:
 
 
 def _print_list(listed: UpdateList, *, is_json: bool) -> None:
-    from nodeagent.agent.operations import update_list
-    from nodeagent.agent.reporting.status import columns
+    from nodeagent.core.wrap_text import columns
+    from nodeagent.shared.reports.update_list import update_list_text
 
     if is_json:
         print(json.dumps(listed.as_json(), indent=2))
     else:
-        sys.stdout.write(update_list.text(listed, columns()))
+        sys.stdout.write(update_list_text(listed, columns()))
 
 
 def spec_with_updates(host: Host) -> NodeSpec:

@@ -117,7 +117,7 @@ def _print_paragraph(paragraph: str) -> None:
     """Print a paragraph wrapped to the terminal; an indented one gets a hanging indent."""
     import textwrap
 
-    from nodeagent.agent.reporting.status import columns
+    from nodeagent.core.wrap_text import columns
 
     indent = "    " if paragraph.startswith(" ") else ""
     say(textwrap.fill(paragraph, columns(), subsequent_indent=indent, break_on_hyphens=False))
@@ -151,7 +151,7 @@ def _switch_options(autolock: Autolock, *, is_as_found: bool) -> None:
     """Switch this node to its spec's options or back, and unlock its Engine after the restart."""
     from nodeagent.agent.converge import pause
     from nodeagent.agent.operations import adopt_node
-    from nodeagent.agent.reporting import status
+    from nodeagent.shared.reports import node_status
 
     def is_finished(cycle: Cycle) -> bool:
         is_locked = any(result.code == "swarm-locked" for result in cycle.results)
@@ -161,7 +161,7 @@ def _switch_options(autolock: Autolock, *, is_as_found: bool) -> None:
 
     def converge() -> Cycle:
         arguments = argparse.Namespace(spec=paths.SPEC, verb="adopt")
-        return make_loop(arguments, status.ProgressPrinter(sys.stdout)).run(
+        return make_loop(arguments, node_status.ProgressPrinter(sys.stdout)).run(
             is_finished, READY_TIMEOUT_S
         )
 
@@ -172,7 +172,7 @@ def _switch_options(autolock: Autolock, *, is_as_found: bool) -> None:
 def prepare_for_reset(autolock: Autolock) -> None:
     """Prepare an adopted node for `reset`: if possible, drain it and revert its options first."""
     from nodeagent.agent.operations import adopt_node
-    from nodeagent.agent.steps.node.adopted_engine import Adoption
+    from nodeagent.shared.records.adoption import Adoption
 
     if not autolock.host.files.exists(paths.SPEC):
         return

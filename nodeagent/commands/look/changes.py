@@ -23,10 +23,10 @@ from nodeagent.commands.shared_parser import FormerOption, add_verb
 from nodeagent.core.errors import Exit, HostError, UsageError
 
 if TYPE_CHECKING:
-    from nodeagent.diagnose.baseline.change_list import NodeChanges
     from nodeagent.diagnose.baseline.digest_for_peers import BaselineDigest
     from nodeagent.diagnose.collect import Context
     from nodeagent.machine.model import JsonObject
+    from nodeagent.shared.reports.node_changes import NodeChanges
 
 SPANS_S = {"m": 60, "h": 3600, "d": 86400, "w": 604800}
 NO_SNAPSHOT_HINT = (
@@ -171,13 +171,12 @@ def _run_over_ssh(arguments: argparse.Namespace) -> None:
 
 def _accept_as_baseline() -> int:
     """Accept the node's present state as its baseline, if it is healthy; return the exit code."""
-    from nodeagent.diagnose import report
+    from nodeagent.shared.reports import verdict_report
 
     verdict = record_under_lock(ignores_baseline=True)
     if verdict is not None:
-        print(
-            f"no baseline was saved, because this node is not healthy: {report.headline(verdict)}"
-        )
+        headline = verdict_report.headline(verdict)
+        print(f"no baseline was saved, because this node is not healthy: {headline}")
         return Exit.BLOCKED
     print("saved this node's present state as its baseline: diagnose and changes compare with it")
     return Exit.OK
@@ -224,8 +223,8 @@ def _print_changes(context: Context, arguments: argparse.Namespace) -> None:
 
 
 def _print_list(nodes: list[NodeChanges], *, is_json: bool) -> None:
-    from nodeagent.agent.reporting.status import columns
     from nodeagent.core.redaction import Redactor
+    from nodeagent.core.wrap_text import columns
     from nodeagent.diagnose.baseline import change_list
 
     listed: JsonObject = Redactor().value({"schema_version": 1, "nodes": nodes})

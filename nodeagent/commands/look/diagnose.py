@@ -6,7 +6,7 @@ file on any other machine.
 
 With a cluster's directory, `diagnose_remote.py` runs this verb on the nodes.
 
-The agent also runs this verb when its node makes no progress (`diagnose_for_agent`).
+The agent also runs this verb when its node makes no progress (agent/ask_diagnose.py).
 """
 
 from __future__ import annotations
@@ -29,17 +29,14 @@ from nodeagent.commands.arguments.cluster_options import (
 )
 from nodeagent.commands.look.changes import add_like_option, read_digest
 from nodeagent.commands.shared_parser import add_verb, seconds
-from nodeagent.core import json_text, paths
-from nodeagent.core.errors import Exit, HostError, UsageError
-from nodeagent.machine.systemd import systemd_run
+from nodeagent.core.errors import Exit, UsageError
 
 if TYPE_CHECKING:
-    from nodeagent.diagnose.one_service import ServiceVerdict
     from nodeagent.machine.model import JsonObject
     from nodeagent.shared.findings import Facts, Outcome, Verdict
+    from nodeagent.shared.reports.one_service import ServiceVerdict
 
 INTERVAL_S = 2.0  # between two diagnoses with --wait
-AGENT_TIMEOUT_S = 30  # when the agent runs this verb; below its watchdog's 60 s
 
 
 def add_to(verbs: Any) -> None:
@@ -128,7 +125,7 @@ def run(arguments: argparse.Namespace) -> int:
 
     Raises UsageError when a check or a service does not exist, or a bundle cannot be read.
     """
-    from nodeagent.diagnose import report
+    from nodeagent.shared.reports import verdict_report
 
     _tell_cluster_from_service(arguments)
     check_node_option(arguments)
@@ -151,7 +148,7 @@ def run(arguments: argparse.Namespace) -> int:
     if arguments.bundle:
         _write_bundle(arguments, facts, took_s)
         if arguments.bundle == Path("-"):  # it is on standard output, and nothing may follow it
-            return report.EXIT_CODES[verdict.outcome]
+            return verdict_report.EXIT_CODES[verdict.outcome]
     if arguments.service is not None:
         return _exit_code(arguments, _print_service_verdict(arguments, facts, verdict, took_s))
     _print_verdict(arguments, facts, verdict, took_s)
@@ -174,11 +171,11 @@ def _tell_cluster_from_service(arguments: argparse.Namespace) -> None:
 
 
 def _exit_code(arguments: argparse.Namespace, outcome: Outcome) -> Exit:
-    from nodeagent.diagnose import report
+    from nodeagent.shared.reports import verdict_report
 
     if outcome == "warn" and arguments.fail_on == "warn":
         return Exit.BLOCKED
-    return report.EXIT_CODES[outcome]
+    return verdict_report.EXIT_CODES[outcome]
 
 
 def _refuse_unknown_checks(arguments: argparse.Namespace) -> None:
@@ -194,15 +191,15 @@ def _refuse_unknown_checks(arguments: argparse.Namespace) -> None:
 
 def _print_checks(arguments: argparse.Namespace) -> None:
     """Print the page of one check or more, or the list of all."""
-    from nodeagent.diagnose import report, run_checks
+    from nodeagent.diagnose import check_pages, run_checks
 
     if arguments.explain:
         for check in run_checks.find_checks(arguments.explain):
-            sys.stdout.write(report.check_page(check))
+            sys.stdout.write(check_pages.check_page(check))
     elif arguments.json:
-        print(json.dumps(report.check_list_as_json(), indent=2))
+        print(json.dumps(check_pages.check_list_as_json(), indent=2))
     else:
-        sys.stdout.write(report.check_list())
+        sys.stdout.write(check_pages.check_list())
 
 
 def _collect_and_judge(arguments: argparse.Namespace) -> tuple[Facts, Verdict, float]:
@@ -217,11 +214,12 @@ def _collect_and_judge(arguments: argparse.Namespace) -> tuple[Facts, Verdict, f
     container_probe = None if arguments.facts else ContainerProbe()
 
     from nodeagent.commands.common import query_step_states, require_linux
-    from nodeagent.diagnose import report, run_checks
+    from nodeagent.diagnose import run_checks
     from nodeagent.diagnose.collect import Comparison, Context
     from nodeagent.diagnose.concurrent_changes import diagnose_until_stable
     from nodeagent.machine.linux.files import LocalFiles
     from nodeagent.machine.probes.local_probes import LocalProbes
+    from nodeagent.shared.reports import verdict_report
 
     if not arguments.facts:
         require_linux("diagnose")
@@ -258,7 +256,7 @@ def _collect_and_judge(arguments: argparse.Namespace) -> tuple[Facts, Verdict, f
         else:
             facts, verdict = diagnose_once()
         took_s = time.monotonic() - began
-        outcome, message = verdict.outcome, report.headline(verdict)
+        outcome, message = verdict.outcome, verdict_report.headline(verdict)
         if arguments.service is not None:
             service_verdict = _judge_service(arguments.service, facts, verdict)
             outcome, message = service_verdict.outcome, service_verdict.headline
@@ -294,15 +292,16 @@ def _read_bundle(path: Path) -> Facts:
 
 def _write_bundle(arguments: argparse.Namespace, facts: Facts, took_s: float) -> None:
     """Write the facts and their verdict to a file for root alone, or to standard output for `-`."""
-    from nodeagent.diagnose import bundle, report, run_checks
+    from nodeagent.diagnose import bundle, run_checks
     from nodeagent.machine.linux.files import LocalFiles
+    from nodeagent.shared.reports import verdict_report
 
     path, logs = arguments.bundle, "with applications' logs"
     if not arguments.with_logs:
         facts = bundle.without_application_logs(facts)
         logs = "without applications' logs (--with-logs adds them)"
     verdict = run_checks.diagnose(facts, only=arguments.only)
-    text = bundle.pack(facts, report.as_json(verdict, facts, took_s))
+    text = bundle.pack(facts, verdict_report.as_json(verdict, facts, took_s))
     if path == Path("-"):
         sys.stdout.write(text)
     else:
@@ -318,15 +317,17 @@ def _write_bundle(arguments: argparse.Namespace, facts: Facts, took_s: float) ->
 def _print_verdict(
     arguments: argparse.Namespace, facts: Facts, verdict: Verdict, took_s: float
 ) -> None:
-    from nodeagent.agent.reporting import status
-    from nodeagent.diagnose import report
+    from nodeagent.core import wrap_text
     from nodeagent.machine.terminal.screen import has_colours
+    from nodeagent.shared.reports import verdict_report
 
     if arguments.json:
         print(json.dumps(_as_json(facts, verdict, took_s), indent=2))
         return
-    paint = report.Paint(is_on=has_colours())
-    text = report.as_text(verdict, status.columns(), took_s, is_all=arguments.all, paint=paint)
+    paint = verdict_report.Paint(is_on=has_colours())
+    text = verdict_report.as_text(
+        verdict, wrap_text.columns(), took_s, is_all=arguments.all, paint=paint
+    )
     sys.stdout.write(text)
 
 
@@ -341,14 +342,14 @@ def _known_services(facts: Facts) -> JsonObject:
 
 def _as_json(facts: Facts, verdict: Verdict, took_s: float) -> JsonObject:
     """Return the report, with the services from which `diagnose CLUSTER SERVICE` selects."""
-    from nodeagent.diagnose import report
+    from nodeagent.shared.reports import verdict_report
 
-    return report.as_json(verdict, facts, took_s) | {"services": _known_services(facts)}
+    return verdict_report.as_json(verdict, facts, took_s) | {"services": _known_services(facts)}
 
 
 def _judge_service(word: str, facts: Facts, verdict: Verdict) -> ServiceVerdict:
     from nodeagent.core import json_records
-    from nodeagent.diagnose.one_service import ServiceList, judge_service
+    from nodeagent.shared.reports.one_service import ServiceList, judge_service
 
     try:
         services = json_records.from_json(ServiceList, _known_services(facts))
@@ -365,34 +366,3 @@ def _print_service_verdict(
     service_verdict = _judge_service(arguments.service, facts, verdict)
     print_service_verdict(arguments, service_verdict, _as_json(facts, verdict, took_s))
     return service_verdict.outcome
-
-
-def diagnose_for_agent() -> str:
-    """Run `diagnose` for the agent, and return its verdict in one line if something is broken.
-
-    Returns "" if nothing is broken, if the fault is the agent's own (its status shows that
-    already) or a service's (which keeps no node from becoming ready), or if there is no answer
-    within AGENT_TIMEOUT_S.
-
-    The agent cannot collect the facts in its own process: its unit is a sandbox that sees a
-    read-only disk and no firewall. So systemd-run starts the verb outside, as a person would.
-    """
-    from nodeagent.machine.process import subprocesses
-
-    script = f"{paths.LAUNCHER} diagnose --json || true"  # its exit code is the verdict's
-    command = systemd_run.command_line(
-        "/bin/sh",
-        "-c",
-        script,
-        options=("--wait", "--pipe"),
-        properties=(f"RuntimeMaxSec={AGENT_TIMEOUT_S}",),
-    )
-    try:
-        output = subprocesses.run(*command, timeout_s=AGENT_TIMEOUT_S)
-        verdict = json_text.parse(output)["verdict"]
-        is_about_node = not verdict["check"].startswith(("ag.", "use.tasks"))
-        if verdict["outcome"] == "fail" and is_about_node:
-            return str(verdict["sentence"])
-        return ""
-    except (HostError, ValueError, KeyError, TypeError, AttributeError):  # cut off, or garbled
-        return ""

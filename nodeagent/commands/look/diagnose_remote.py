@@ -14,12 +14,12 @@ from nodeagent.commands.arguments.cluster_options import refuse_options
 from nodeagent.core.errors import HostError
 
 if TYPE_CHECKING:
-    from nodeagent.diagnose.one_service import ServiceVerdict
-    from nodeagent.diagnose.report import Terminal
     from nodeagent.laptop.machine_lists.machine_list import Target
     from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
     from nodeagent.machine.model import JsonObject
     from nodeagent.shared.findings import Outcome
+    from nodeagent.shared.reports.one_service import ServiceVerdict
+    from nodeagent.shared.reports.verdict_report import Terminal
 
 INTERVAL_S = 5.0  # between two diagnoses with --wait; each one runs on every node
 
@@ -72,9 +72,9 @@ def _diagnose_node(
     arguments: argparse.Namespace, cluster: RemoteCluster, machine: Target
 ) -> Outcome:
     """Raises HostError if the node gives no report in the last attempt."""
-    from nodeagent.diagnose import report
     from nodeagent.laptop.diagnosis import cluster_report, node_reports
     from nodeagent.laptop.ssh.any_machine import command_here
+    from nodeagent.shared.reports import verdict_report
 
     progress = _Progress(is_shown=arguments.wait)
     answer: node_reports.NodeReport | HostError
@@ -85,7 +85,7 @@ def _diagnose_node(
             answer = error
             progress.show(str(error))
             continue
-        outcome, message = answer.verdict.outcome, report.headline(answer.verdict)
+        outcome, message = answer.verdict.outcome, verdict_report.headline(answer.verdict)
         if arguments.service is not None:
             service_verdict = answer.about(arguments.service)
             outcome, message = service_verdict.outcome, service_verdict.headline
@@ -103,7 +103,7 @@ def _diagnose_node(
         print(json.dumps(answer.data, indent=2))
         return answer.verdict.outcome
     terminal = _terminal()
-    text = report.as_text(
+    text = verdict_report.as_text(
         answer.verdict,
         terminal.columns,
         answer.took_s,
@@ -145,9 +145,9 @@ def _attempts(arguments: argparse.Namespace, cluster: RemoteCluster) -> Iterator
 
 
 def _terminal() -> Terminal:
-    from nodeagent.agent.reporting.status import columns
-    from nodeagent.diagnose.report import Paint, Terminal
+    from nodeagent.core.wrap_text import columns
     from nodeagent.machine.terminal.screen import has_colours
+    from nodeagent.shared.reports.verdict_report import Paint, Terminal
 
     return Terminal(columns(), Paint(is_on=has_colours()))
 

@@ -1,9 +1,9 @@
 """The verb `status`: show the state of this node or of all, once, until ready, or continuously.
 
-The agent writes its node's state to a file (`agent/reporting/status.py`), and publishes a one-line
-summary in Consul. This verb reads the file, or with `--cluster` Consul, so it needs no root and
-answers at once. With `--wait` and `--watch` it reads again and again. With a cluster's directory,
-it runs itself on one of the machines, and formats the JSON here.
+The agent writes its node's state to a file (`agent/reporting/status_file.py`), and publishes a
+one-line summary in Consul. This verb reads the file, or with `--cluster` Consul, so it needs no
+root and answers at once. With `--wait` and `--watch` it reads again and again. With a cluster's
+directory, it runs itself on one of the machines, and formats the JSON here.
 """
 
 from __future__ import annotations
@@ -134,7 +134,7 @@ def _render(arguments: argparse.Namespace, source: _StatusSource, status: Any) -
     if arguments.json:
         indent = None if arguments.watch else 2
         return json.dumps(status, indent=indent) + "\n"
-    from nodeagent.agent.reporting.status import columns
+    from nodeagent.core.wrap_text import columns
 
     return source.text(status, columns())
 
@@ -164,21 +164,22 @@ def _cluster_message(cluster_status: Any) -> str:
 
 
 def _node_status_source() -> _StatusSource:
-    from nodeagent.agent.reporting import status
+    from nodeagent.core import wrap_text
     from nodeagent.machine.linux.files import LocalFiles
+    from nodeagent.shared.reports.node_status import read_status, status_line, status_text
 
     return _StatusSource(
-        read=partial(status.read_status, LocalFiles()),
-        text=partial(status.status_text, fix_columns=status.fix_columns()),
-        message=status.status_line,
+        read=partial(read_status, LocalFiles()),
+        text=partial(status_text, fix_columns=wrap_text.fix_columns()),
+        message=status_line,
         states=_node_states,
         poll_s=POLL_S,
     )
 
 
 def _cluster_status_source() -> _StatusSource:
-    from nodeagent.agent.operations import cluster_status
     from nodeagent.machine.probes.local_probes import LocalProbes
+    from nodeagent.shared.reports import cluster_status
 
     return _StatusSource(
         read=partial(cluster_status.read, LocalProbes()),

@@ -10,7 +10,7 @@ import argparse
 import sys
 from typing import Any
 
-from nodeagent.commands.common import exit_code, is_final, make_loop, require_root
+from nodeagent.commands.common import exit_code, make_loop, require_root
 from nodeagent.commands.shared_parser import add_spec_option, add_verb, seconds
 
 
@@ -44,11 +44,11 @@ def run(arguments: argparse.Namespace) -> int:
 
         return show_plans(arguments.spec, is_json=False)
     from nodeagent.agent.converge import pause
-    from nodeagent.agent.reporting import status
+    from nodeagent.shared.reports import node_status
 
-    loop = make_loop(arguments, status.ProgressPrinter(sys.stdout))
+    loop = make_loop(arguments, node_status.ProgressPrinter(sys.stdout))
     pause.refuse_if_paused(loop.host.files)
-    last_cycle = loop.run(until=is_final, deadline_s=arguments.timeout)
+    last_cycle = loop.run(until=lambda cycle: cycle.is_final, deadline_s=arguments.timeout)
     plural = "" if loop.changes_made == 1 else "s"
     print(f"{last_cycle.message} ({loop.changes_made} change{plural} made)")
     return exit_code(last_cycle)

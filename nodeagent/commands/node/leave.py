@@ -14,7 +14,7 @@ import time
 from typing import Any
 
 from nodeagent.commands.change.drain import make_drain_client
-from nodeagent.commands.common import exit_code, is_final, make_loop, require_root
+from nodeagent.commands.common import exit_code, make_loop, require_root
 from nodeagent.commands.shared_parser import add_spec_option, add_verb, seconds
 from nodeagent.core.errors import HostError, SpecError
 
@@ -55,7 +55,7 @@ def run(arguments: argparse.Namespace) -> int:
     require_root("leave")
     from nodeagent.agent.converge import pause
     from nodeagent.agent.leave import leave_cluster
-    from nodeagent.agent.reporting import status
+    from nodeagent.shared.reports import node_status
 
     attempt = str(time.time_ns())
     step = leave_cluster.leave_step(
@@ -63,9 +63,9 @@ def run(arguments: argparse.Namespace) -> int:
         is_forced=arguments.force,
         attempt=attempt,
     )
-    loop = make_loop(arguments, status.ProgressPrinter(sys.stdout), steps=(step,))
+    loop = make_loop(arguments, node_status.ProgressPrinter(sys.stdout), steps=(step,))
     pause.refuse_if_paused(loop.host.files)
-    last_cycle = loop.run(until=is_final, deadline_s=arguments.timeout)
+    last_cycle = loop.run(until=lambda cycle: cycle.is_final, deadline_s=arguments.timeout)
     if not last_cycle.is_ready:
         print(last_cycle.message)
     if last_cycle.is_blocked:

@@ -13,14 +13,13 @@ import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from nodeagent.commands.common import current_steps, require_root
+from nodeagent.commands.common import require_root
 from nodeagent.commands.shared_parser import add_spec_option, add_verb
 from nodeagent.core import paths
 from nodeagent.core.errors import Exit, HostError
 
 if TYPE_CHECKING:
     from nodeagent.machine.model import JsonObject
-    from nodeagent.machine.process.steps_socket import StepCallback
 
 
 def add_to(verbs: Any) -> None:
@@ -42,7 +41,8 @@ def run(arguments: argparse.Namespace) -> int:
 def show_plans(spec_path: Path, *, is_json: bool) -> Exit:
     """Print the steps' plans; return 3 if one is blocked, 6 if one was not observed, else 0."""
     from nodeagent.agent.converge import pause
-    from nodeagent.agent.reporting import status
+    from nodeagent.agent.reporting import plan_report
+    from nodeagent.core import wrap_text
     from nodeagent.machine.linux.files import LocalFiles
 
     plans = _query_plans(spec_path)
@@ -51,9 +51,11 @@ def show_plans(spec_path: Path, *, is_json: bool) -> Exit:
         paused = pause.describe(LocalFiles())
 
     if is_json:
-        print(json.dumps(status.plan_json(plans, paused), indent=2))
+        print(json.dumps(plan_report.plan_json(plans, paused), indent=2))
     else:
-        text = status.plan_text(plans, status.columns(), paused, fix_columns=status.fix_columns())
+        text = plan_report.plan_text(
+            plans, wrap_text.columns(), paused, fix_columns=wrap_text.fix_columns()
+        )
         sys.stdout.write(text)
 
     if any(plan["blocked"] for plan in plans):
@@ -70,20 +72,8 @@ def _query_plans(spec_path: Path) -> list[JsonObject]:
     plans: list[JsonObject] = []
     if spec_path == paths.SPEC and steps_socket.query(paths.PLAN_SOCKET, plans.append):
         return plans
+    from nodeagent.agent.observe_steps import report_plans
+
     plans.clear()
     report_plans(plans.append, spec_path)
     return plans
-
-
-def report_plans(report: StepCallback, spec_path: Path = paths.SPEC) -> None:
-    """Report what each step would do, computed in this process, which may be the agent's."""
-    from nodeagent.agent.converge import cycle
-    from nodeagent.agent.reporting.status import plan_row
-    from nodeagent.agent.steps.node import resolve_spec
-    from nodeagent.machine.host_wrappers import without_sd_notify
-    from nodeagent.machine.local_host import local_host
-
-    host = without_sd_notify(local_host())
-    spec = resolve_spec.load(host, spec_path)
-    for preview in cycle.preview(spec, host, current_steps(spec, host)):
-        report(plan_row(preview))

@@ -26,7 +26,7 @@ def run(arguments: argparse.Namespace) -> int:
     """Return 0, whatever runs; raises HostError where Consul does not answer."""
     require_linux("services")
     from nodeagent.agent.operations import service_list
-    from nodeagent.agent.reporting.status import columns
+    from nodeagent.core.wrap_text import columns
     from nodeagent.machine.probes.local_probes import LocalProbes
 
     listed = service_list.read(LocalProbes())

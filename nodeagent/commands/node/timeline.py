@@ -48,18 +48,20 @@ def add_to(verbs: Any) -> None:
 def run(arguments: argparse.Namespace) -> int:
     """Return 0 when there was a boot to show; raises HostError when none is known."""
     require_linux("timeline")
-    from nodeagent.agent.reporting import status, timeline
+    from nodeagent.agent.reporting import timeline
     from nodeagent.commands.node import timeline_report
-    from nodeagent.diagnose.report import Paint
+    from nodeagent.core import wrap_text
     from nodeagent.machine.linux.files import LocalFiles
     from nodeagent.machine.terminal.screen import has_colours
+    from nodeagent.shared.reports import node_status
+    from nodeagent.shared.reports.verdict_report import Paint
 
     if arguments.json and arguments.svg == Path("-"):
         raise UsageError("--json and --svg - both write to standard output: give --svg a file")
     boots_back = abs(arguments.boot)  # as journalctl takes them: -1 is the boot before the last one
     boots = _boots_of_cluster() if arguments.cluster else _boot_of_this_node(boots_back)
     if not boots:
-        raise HostError("find", "the timeline of any boot", status.NEVER_RAN)
+        raise HostError("find", "the timeline of any boot", node_status.NEVER_RAN)
 
     updates = () if arguments.cluster else _updates_of_this_node()
     if arguments.json:
@@ -72,7 +74,7 @@ def run(arguments: argparse.Namespace) -> int:
         LocalFiles().write(arguments.svg, image, 0o644)
     elif not arguments.json:
         paint = Paint(is_on=has_colours())
-        columns = min(status.columns(), MAX_COLUMNS)
+        columns = min(wrap_text.columns(), MAX_COLUMNS)
         sys.stdout.write(timeline_report.text(boots, columns, paint))
         sys.stdout.write(timeline_report.updates_text(updates, columns))
     return Exit.OK
@@ -94,9 +96,9 @@ def _boots_of_cluster() -> list[Boot]:
     """
     require_root("timeline --cluster")
     from nodeagent.agent.reporting import timeline
-    from nodeagent.agent.steps.node.identity import NODE_NAME_PATTERN
     from nodeagent.machine.local_host import local_host
     from nodeagent.spec import spec
+    from nodeagent.spec.value_types import NODE_NAME_PATTERN
 
     node_spec = spec.load(paths.SPEC, spec.Spec)
     if node_spec.is_secured and not node_spec.is_server:

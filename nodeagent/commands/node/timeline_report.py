@@ -15,11 +15,11 @@ from collections.abc import Iterable, Iterator
 from html import escape
 from typing import NamedTuple
 
-from nodeagent.agent.reporting.status import wrap_paragraph
 from nodeagent.agent.reporting.timeline import MIN_PHASE_SHARE, Boot, Phase
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.diagnose.report import Paint
+from nodeagent.core.wrap_text import wrap_paragraph
 from nodeagent.shared.records.update_records import UpdateHistoryEntry
+from nodeagent.shared.reports.verdict_report import Paint
 
 
 class BarStyle(NamedTuple):

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator
-from typing import TypedDict
 
 from nodeagent.core.errors import UsageError
 from nodeagent.diagnose.baseline import change_report, digest_for_peers
@@ -15,26 +14,9 @@ from nodeagent.diagnose.collect import Context
 from nodeagent.machine.model import short_hostname
 from nodeagent.machine.protocols import Host
 from nodeagent.shared.records.kv_keys import KvKeys
+from nodeagent.shared.reports.node_changes import ListedChange, NodeChanges
 
 TIME_COLUMNS = 16
-
-
-class ListedChange(TypedDict):
-    """One change."""
-
-    at: float  # in s since 1970, when it was made or else first seen; 0: first seen now
-    sentence: str
-
-
-class NodeChanges(TypedDict):
-    """The changes of one node; docs/changes.schema.json describes the keys."""
-
-    node: str
-    compared_with: str  # well | time | sibling | told
-    sibling: str
-    since: float  # 0: there is nothing to compare with
-    changes: list[ListedChange]
-    left_out: int  # the number of older changes, which only the node itself has
 
 
 def local_changes(context: Context, since: float | None) -> NodeChanges:

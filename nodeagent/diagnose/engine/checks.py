@@ -12,7 +12,6 @@ import shlex
 from collections.abc import Iterator
 from dataclasses import replace
 
-from nodeagent.agent.steps.engine.step import MIN_VERSION
 from nodeagent.core import paths
 from nodeagent.core.short_text import shorten
 from nodeagent.diagnose.agent.step_findings import StepFilter, step_findings
@@ -39,7 +38,7 @@ from nodeagent.diagnose.engine.helpers import (
     socket_is_directory_finding,
     with_start_if_down,
 )
-from nodeagent.machine.docker.dockerd_command_line import CONSUL_TOKEN_VARIABLE
+from nodeagent.machine.docker.dockerd_command_line import CONSUL_TOKEN_VARIABLE, MIN_ENGINE_VERSION
 from nodeagent.shared.findings import (
     Check,
     Facts,
@@ -73,9 +72,10 @@ def _check_version(facts: Facts) -> Iterator[Finding]:
     installed = installed_version(facts)
     if not installed:
         return
-    if installed_version_number(facts) < MIN_VERSION:
+    if installed_version_number(facts) < MIN_ENGINE_VERSION:
+        major, minor = MIN_ENGINE_VERSION
         yield failure(
-            cause=f"Docker Engine {installed} is older than {MIN_VERSION[0]}.{MIN_VERSION[1]}",
+            cause=f"Docker Engine {installed} is older than {major}.{minor}",
             fix=("apt-get update && apt-get install --only-upgrade docker.io",),
             explains=BROKEN_WITHOUT_SWARM,
         )

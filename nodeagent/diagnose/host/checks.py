@@ -17,7 +17,7 @@ from dataclasses import replace
 from datetime import datetime, timezone
 from typing import Any
 
-from nodeagent.agent.steps.node.identity import NODE_NAME_PATTERN, IdentityRecord
+from nodeagent.agent.steps.node.identity import IdentityRecord
 from nodeagent.core import paths
 from nodeagent.core.short_text import shorten
 from nodeagent.diagnose.agent.step_findings import MAX_CAUSE_LENGTH, find_step, step_findings
@@ -47,6 +47,7 @@ from nodeagent.shared.findings import (
     warning,
 )
 from nodeagent.spec.daemon_json_schema import GRAPH_DRIVERS
+from nodeagent.spec.value_types import NODE_NAME_PATTERN
 
 GIB = 1 << 30
 # The checks that fail because a daemon cannot write. Not eng.cfg.*: a wrong file is wrong on any

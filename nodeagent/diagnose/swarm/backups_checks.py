@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from nodeagent.agent.features.backups import missing_volumes, retention, status_text
+from nodeagent.agent.features.backups import retention
 from nodeagent.diagnose.common_facts import BACKUPS, CLOCK, SPEC, STATUS
+from nodeagent.shared.backups import missing_volumes, status_text
 from nodeagent.shared.findings import Check, Facts, Finding, note, warning
 from nodeagent.shared.records.backup_records import BackupSummary
 

@@ -6,9 +6,6 @@ import re
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 
-from nodeagent.agent.steps.engine import step as engine
-from nodeagent.agent.steps.node import dns
-from nodeagent.agent.steps.node.identity import NODE_NAME_PATTERN
 from nodeagent.core import paths
 from nodeagent.core.errors import RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
@@ -16,10 +13,12 @@ from nodeagent.core.sanitize_output import one_line
 from nodeagent.laptop.adoption.inspect_machine import SwarmMachineFacts
 from nodeagent.laptop.bootstrap.preflight import MIN_PYTHON
 from nodeagent.laptop.machine_lists.machine_list import Target
+from nodeagent.machine.docker import dockerd_command_line
 from nodeagent.machine.docker.dockerd_command_line import major_minor
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.spec import daemon_json_merge
 from nodeagent.spec.spec import NEW_CONSUL_IMAGE, Cluster, Consul, Swarm
+from nodeagent.spec.value_types import NODE_NAME_PATTERN
 
 CONSUL_PORTS = (8300, 8301, 8500, 8503, 8600)
 PORT_OFFSETS = (0, 1000, 2000, 3000)
@@ -197,7 +196,7 @@ def _obstacles(member: AdoptionCandidate) -> Iterator[str]:
         yield f"{name!r} cannot name a node: hostnamectl set-hostname NAME"
     if facts.python < MIN_PYTHON:
         yield f"{name} has Python {facts.python[0]}.{facts.python[1]}, and needs 3.10 or newer"
-    if major_minor(facts.engine) < engine.MIN_VERSION:
+    if major_minor(facts.engine) < dockerd_command_line.MIN_ENGINE_VERSION:
         yield f"{name} has Docker Engine {facts.engine}, and needs 20.10 or newer"
     if facts.is_snap:
         yield f"the Engine of {name} is the docker snap, and nodeagent needs docker.service"
@@ -234,6 +233,6 @@ def _describe_new_options(facts: SwarmMachineFacts, cluster: Cluster) -> str:
     except ValueError:
         return "its daemon.json cannot be read"
     record = daemon_json_merge.EngineOptionsRecord.parse(None)
-    merged = daemon_json_merge.merge(cluster.engine, (dns.ADDRESS,), present, record, {}, {})
+    merged = daemon_json_merge.merge(cluster.engine, (paths.DNS_ADDRESS,), present, record, {}, {})
     names = [name for name, value in merged.options.items() if present.get(name) != value]
     return one_line(merged.conflict or ", ".join(sorted(names)) or "none")

@@ -6,12 +6,12 @@ continues after an interruption. The owner gets the same directory, too.
 
 from __future__ import annotations
 
+import json
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from nodeagent.agent.steps.node.adopted_engine import Adoption
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError, LoginError, RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
@@ -27,6 +27,7 @@ from nodeagent.laptop.user_data import cloud_config
 from nodeagent.laptop.user_data.cloud_config import StagedFile
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.shared import swarm_nodes
+from nodeagent.shared.records.adoption import Adoption
 from nodeagent.spec import spec
 from nodeagent.spec.spec import Cluster, Spec
 
@@ -94,9 +95,8 @@ class Adopter:
         if not machine_list.LOGIN.fullmatch(target.ssh):
             return LoginError("log in to", target.name, "it has no address")
         try:
-            files = (str(paths.CLOUD_INIT_SCRIPT), str(paths.ADOPTED))
             return inspect_machine.parse_facts(
-                target.ssh, self.ssh.installer.ask(target, inspect_machine.INSPECT_SCRIPT, *files)
+                target.ssh, self.ssh.installer.ask(target, inspect_machine.INSPECT_SCRIPT)
             )
         except LoginError as error:
             return error
@@ -187,7 +187,7 @@ class Adopter:
 
         def probe(target: Target) -> set[str]:
             output = self.ssh.installer.ask(target, inspect_machine.PORT_PROBE_SCRIPT, *endpoints)
-            return set(output.split()).intersection(endpoints)
+            return {endpoint for endpoint in endpoints if json.dumps(endpoint) in output}
 
         targets = [member.target for member in survey.members]
         for target, closed in zip(

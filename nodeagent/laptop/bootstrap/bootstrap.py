@@ -19,8 +19,6 @@ from typing import Any
 
 import yaml
 
-from nodeagent.agent.features.backups.restore_source import RestoreSource
-from nodeagent.agent.features.ports import firewall
 from nodeagent.core import paths
 from nodeagent.core.errors import RefusedError, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
@@ -44,6 +42,8 @@ from nodeagent.laptop.user_data import cloud_config
 from nodeagent.laptop.user_data.cloud_config import StagedFile, with_setting
 from nodeagent.machine.protocols import Clock, Pki, RemoteShell, Web
 from nodeagent.shared import baked_settings
+from nodeagent.shared.backups.restore_source import RestoreSource
+from nodeagent.shared.reports import port_access
 from nodeagent.spec import cluster_secrets, edit_in_place, spec
 from nodeagent.spec.spec import NEW_CONSUL_IMAGE, Agent, Cluster, Consul, Restore, Role, Spec
 
@@ -332,7 +332,7 @@ class Bootstrap:
         )
         node_yaml = cloud_config.parse_files(user_data)[0].text
         node = spec.parse(node_yaml, f"the user-data of {server.name}", Spec)
-        self.say(f"ports: {firewall.describe_access(node.ports)}")
+        self.say(f"ports: {port_access.describe_access(node.ports)}")
         return node
 
     def _with_roles(self, targets: Sequence[Target], facts: FactsByName) -> tuple[Target, ...]:

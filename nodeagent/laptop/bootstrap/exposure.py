@@ -6,14 +6,13 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 
-from nodeagent.agent.features.ports import firewall
-from nodeagent.agent.features.ports.cluster_firewall import IPV4
 from nodeagent.core import paths
 from nodeagent.core.errors import RefusedError
 from nodeagent.laptop.bootstrap.machine_facts import FactsByName, MachineFacts
 from nodeagent.laptop.machine_lists.machine_list import Target
 from nodeagent.machine.protocols import RemoteShell
-from nodeagent.spec.address import is_public
+from nodeagent.shared.reports import port_access
+from nodeagent.spec.address import IPV4, is_public
 from nodeagent.spec.spec import Cluster, server_names
 
 PROBED_PORT = paths.SWARM_MANAGER_PORT  # nothing listens on it before there is a Swarm
@@ -101,7 +100,7 @@ def report(
         if reached:
             yield f"ports: {reached} can still be reached from here on port {PROBED_PORT}"
         else:
-            yield f"ports: {firewall.CLOSED_MESSAGE}"
+            yield f"ports: {port_access.CLOSED_MESSAGE}"
     addresses = [*cluster.join, *new_addresses]
     if any(map(is_public, filter(IPV4.fullmatch, addresses))):
         consul = "" if cluster.is_secured else "Consul's traffic, "

@@ -16,39 +16,13 @@ from nodeagent.core.errors import HostError, SpecError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.sanitize_output import one_line
 from nodeagent.machine.model import Interface, short_hostname
+from nodeagent.machine.ssh import remote_programs
+from nodeagent.machine.ssh.remote_script import script_for
 from nodeagent.spec import document, value_types
 from nodeagent.spec.address import interface_with_address
 from nodeagent.spec.spec import Role
 
-# Runs on a machine by `python3 -`. It needs nothing but Python, changes nothing, and prints the
-# fields of MachineFacts as JSON.
-INSPECT_SCRIPT = r"""
-import json, os, pathlib, platform, re, shutil, subprocess, sys, urllib.request
-cards = json.loads(subprocess.check_output(["ip", "-json", "-4", "address"]))
-interfaces = [
-    [entry.get("label", card["ifname"]), f"{entry['local']}/{entry['prefixlen']}"]
-    for card in cards for entry in card.get("addr_info", ())
-]
-try:
-    url = "http://169.254.169.254/metadata/v1/interfaces/private/0/ipv4/address"
-    private = urllib.request.urlopen(url, timeout=2).read(64).decode()
-except (OSError, ValueError):
-    private = ""
-def read(path):
-    return pathlib.Path(path).read_text(errors="replace") if os.access(path, os.R_OK) else ""
-print(json.dumps({
-    "hostname": platform.node(),
-    "interfaces": interfaces,
-    "private_address": private,
-    "lacks_packages": os.path.exists("/opt/nodeagent/packages-pending"),
-    "processor": platform.machine(),
-    "python": list(sys.version_info[:2]),
-    "linux": re.findall("[0-9]+", platform.release())[:2],
-    "can_have_nft": os.path.exists("/usr/sbin/nft") or bool(shutil.which("apt-get")),
-    "baked": read("/var/lib/nodeagent/baked.yaml"),
-    "spec": read("/etc/nodeagent/node.yaml"),
-}))
-"""
+INSPECT_SCRIPT = script_for(remote_programs.machine_facts)
 
 
 @frozen_dataclass

@@ -12,11 +12,11 @@ from collections import Counter
 from collections.abc import Sequence
 from pathlib import Path
 
-from nodeagent.agent.steps.node.identity import NODE_NAME_PATTERN
 from nodeagent.core.errors import RefusedError
 from nodeagent.laptop.bootstrap.machine_facts import FactsByName
 from nodeagent.laptop.machine_lists.machine_list import Target
 from nodeagent.machine.release.inspect_file import release_processor
+from nodeagent.spec.value_types import NODE_NAME_PATTERN
 
 MIN_PYTHON = (3, 10)
 MIN_LINUX_FOR_CLOSED_PORTS = (5, 13)  # the first with nftables tables that a process owns

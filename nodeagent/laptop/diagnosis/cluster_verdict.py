@@ -20,8 +20,6 @@ from dataclasses import dataclass, field, replace
 from nodeagent.core.errors import HostError, LoginError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.sanitize_output import one_line
-from nodeagent.diagnose.one_service import TASKS_CHECK, ServiceVerdict, select_results
-from nodeagent.diagnose.report import ALWAYS_SHOWN_NOTES
 from nodeagent.laptop.diagnosis.node_reports import ClusterReports, NodeReport
 from nodeagent.laptop.machine_lists.machine_list import Target
 from nodeagent.laptop.ssh.any_machine import VerbFailed, describe_error
@@ -37,6 +35,8 @@ from nodeagent.shared.findings import (
     Verdict,
     matches_any,
 )
+from nodeagent.shared.reports.one_service import TASKS_CHECK, ServiceVerdict, select_results
+from nodeagent.shared.reports.verdict_report import ALWAYS_SHOWN_NOTES
 
 # Findings that are made on the owner's computer, and have no page.
 SSH_LOGIN = Check("ssh.login", "run", "the machine answers over SSH", lambda _facts: ())

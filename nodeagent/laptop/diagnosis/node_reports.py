@@ -11,7 +11,6 @@ from typing import Any
 from nodeagent.core import json_records
 from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.diagnose.one_service import TASKS_CHECK, ServiceList, ServiceVerdict, judge_service
 from nodeagent.laptop.diagnosis.worker_report import limit_to_worker
 from nodeagent.laptop.machine_lists.machine_list import Target
 from nodeagent.laptop.ssh.any_machine import (
@@ -24,6 +23,12 @@ from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
 from nodeagent.laptop.status import ClusterState, ask_cluster_state
 from nodeagent.machine.model import JsonObject
 from nodeagent.shared.findings import LAYERS, Check, Confidence, Finding, Result, Status, Verdict
+from nodeagent.shared.reports.one_service import (
+    TASKS_CHECK,
+    ServiceList,
+    ServiceVerdict,
+    judge_service,
+)
 
 TIMEOUT_S = 180.0  # a node makes up to four attempts, of 30 s each with --deep
 _UNPROVED: dict[str, Confidence] = {"likely": "likely", "possible": "possible"}

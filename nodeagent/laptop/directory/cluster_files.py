@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import get_args
 
+from nodeagent.core import paths
 from nodeagent.core.errors import HostError, RefusedError, SpecError
 from nodeagent.laptop.user_data import cloud_config
 from nodeagent.machine.protocols import Clock, Files, Pki
@@ -80,7 +81,7 @@ def earlier_specs(directories: Iterable[Path], files: Files) -> Iterator[Spec]:
         path = directory / f"{role}.yaml"
         try:
             for file in cloud_config.parse_files(files.read(path) or ""):
-                if file.path == str(cloud_config.STAGING_DIRECTORY / "node.yaml"):
+                if file.path == str(paths.USER_DATA_FILES / "node.yaml"):
                     yield spec.parse(file.text, str(path), Spec)
         except (HostError, SpecError, LookupError, TypeError, ValueError):
             continue

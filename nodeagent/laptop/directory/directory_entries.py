@@ -6,7 +6,6 @@ import re
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 
-from nodeagent.agent.steps.node.identity import NODE_NAME_PATTERN
 from nodeagent.core import paths
 from nodeagent.core.errors import RefusedError
 from nodeagent.laptop.bootstrap import machine_addresses
@@ -17,6 +16,7 @@ from nodeagent.laptop.directory.read_cluster_yaml import shared_settings
 from nodeagent.laptop.machine_lists.machine_list import Target
 from nodeagent.spec import spec
 from nodeagent.spec.spec import Spec
+from nodeagent.spec.value_types import NODE_NAME_PATTERN
 
 
 def check_cluster_yaml(

@@ -7,10 +7,10 @@ same cluster if they have one in common. They reveal nothing, and can be kept in
 
 from __future__ import annotations
 
-import hashlib
 import re
 
 from nodeagent.core import json_text
+from nodeagent.machine.ssh import remote_programs
 
 Fingerprints = frozenset[str]  # each is `key SHA256:HEX` or `ca SHA256:HEX`
 
@@ -19,38 +19,15 @@ HEADER = """\
 # They are not secret. Keep this file in git; nodeagent rewrites it.
 """
 _FINGERPRINT = re.compile(r"\b(?:key|ca) SHA256:[0-9a-f]{64}\b")
-# `of_secrets` for a script on a node, so that the key does not have to leave it.
-OF_SECRETS_SOURCE = """
-import hashlib, json
-def of_secrets(text):
-    try:
-        secrets = json.loads(text)
-        values = [("ca", pem) for pem in secrets.get("authorities", ())]
-        if "cluster_key" in secrets:
-            values.append(("key", secrets["cluster_key"]))
-        return [
-            kind + " SHA256:" + hashlib.sha256(("nodeagent " + value.strip()).encode()).hexdigest()
-            for kind, value in values
-        ]
-    except (ValueError, TypeError, AttributeError):
-        return []
-"""
 
 
 def of_secrets(text: str) -> Fingerprints:
     """Return the fingerprints of a server's or a worker's secrets.json; none if it is damaged."""
     try:
         secrets = json_text.parse(text.removeprefix("\ufeff"))
-        values = [("ca", pem) for pem in secrets.get("authorities", ())]
-        if "cluster_key" in secrets:
-            values.append(("key", secrets["cluster_key"]))
-        return frozenset(f"{kind} SHA256:{_digest(value)}" for kind, value in values)
-    except (ValueError, TypeError, AttributeError):
+    except ValueError:
         return frozenset()
-
-
-def _digest(value: str) -> str:
-    return hashlib.sha256(f"nodeagent {value.strip()}".encode()).hexdigest()
+    return frozenset(remote_programs.fingerprints_of(secrets))
 
 
 def has_key(fingerprints: Fingerprints) -> bool:

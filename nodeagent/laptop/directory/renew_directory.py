@@ -7,8 +7,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import TypeVar
 
-from nodeagent.agent.features.ports.cluster_firewall import IPV4
-from nodeagent.core import json_text
+from nodeagent.core import json_text, paths
 from nodeagent.core.errors import HostError, Secret
 from nodeagent.laptop.directory import cluster_files, cluster_key
 from nodeagent.laptop.directory.cluster_directory import ClusterDirectory
@@ -17,6 +16,7 @@ from nodeagent.laptop.ssh.ssh_installer import SshInstaller
 from nodeagent.laptop.user_data import cloud_config
 from nodeagent.machine.protocols import Pki
 from nodeagent.spec import edit_in_place, settings, spec
+from nodeagent.spec.address import IPV4
 from nodeagent.spec.spec import Agent, Cluster, Role, Spec
 
 CLUSTER_YAML_HEADER = """\
@@ -121,7 +121,7 @@ def secrets_in_user_data(user_data: str) -> str:
 
 
 def _staged_text(user_data: str, name: str) -> str:
-    path = str(cloud_config.STAGING_DIRECTORY / name)
+    path = str(paths.USER_DATA_FILES / name)
     return next(
         (file.text for file in cloud_config.parse_files(user_data) if file.path == path), ""
     )

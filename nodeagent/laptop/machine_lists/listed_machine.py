@@ -6,7 +6,6 @@ import ipaddress
 import re
 from collections.abc import Iterator, Sequence
 
-from nodeagent.agent.steps.node.identity import NODE_NAME_PATTERN
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop.machine_lists.rows import (
     ADDRESS_KINDS,
@@ -21,7 +20,7 @@ from nodeagent.laptop.machine_lists.rows import (
 )
 from nodeagent.machine.ssh.login import Login
 from nodeagent.spec.address import private_range
-from nodeagent.spec.value_types import format_value
+from nodeagent.spec.value_types import NODE_NAME_PATTERN, format_value
 
 MAX_ADDRESSES = 100  # of one machine
 # ssh would take a user or a host that begins with a dash for an option.

@@ -11,8 +11,8 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
-from nodeagent.agent.features.ports.cluster_firewall import IPV4
 from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.spec.address import IPV4
 from nodeagent.spec.settings import Key, Settings
 
 ADDRESS = ("address",)

@@ -5,40 +5,18 @@ from __future__ import annotations
 from dataclasses import field
 from functools import cached_property
 
-from nodeagent.core import json_records, paths
+from nodeagent.core import json_records
 from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.sanitize_output import one_line
 from nodeagent.laptop.bootstrap.machine_facts import top_level_value
-from nodeagent.laptop.directory import fingerprints
 from nodeagent.machine.model import short_hostname
 from nodeagent.machine.protocols import RemoteShell
+from nodeagent.machine.ssh import remote_programs
+from nodeagent.machine.ssh.remote_script import script_for
 
 TIMEOUT_S = 20.0  # ssh connects within 10 s
-# Runs on a machine by `python3 -`, changes nothing, and prints the fields of MachineIdentity as
-# JSON. It reads only files that every release has, and needs neither the agent nor the Engine.
-IDENTITY_SCRIPT = f"""{fingerprints.OF_SECRETS_SOURCE}
-import os, subprocess
-def read(path):
-    try:
-        return open(path, "rb").read()
-    except (FileNotFoundError, NotADirectoryError, IsADirectoryError):
-        return b""
-def as_text(data):
-    is_utf16 = data[:2] in (b"\\xff\\xfe", b"\\xfe\\xff")
-    return data.decode("utf-16" if is_utf16 else "utf-8-sig", "replace")
-try:
-    cards = json.loads(subprocess.check_output(["ip", "-json", "-4", "address"], timeout=5))
-except (OSError, ValueError, subprocess.SubprocessError):
-    cards = []
-print(json.dumps({{
-    "hostname": os.uname().nodename,
-    "addresses": [entry["local"] for card in cards for entry in card.get("addr_info", ())],
-    "spec": as_text(read("{paths.SPEC}")),
-    "identity_json": as_text(read("{paths.IDENTITY}")),
-    "fingerprints": of_secrets(read("{paths.SECRETS}")),
-}}))
-"""
+IDENTITY_SCRIPT = script_for(remote_programs.identity)
 
 
 @frozen_dataclass

@@ -7,9 +7,7 @@ import re
 from collections.abc import Mapping, Sequence
 from dataclasses import field
 
-from nodeagent.agent.features.ports import firewall
-from nodeagent.agent.steps.node.adopted_engine import Adoption
-from nodeagent.core import json_records, json_text, paths
+from nodeagent.core import json_records, json_text
 from nodeagent.core.errors import HostError, RefusedError, WrongMachine
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.sanitize_output import one_line
@@ -17,83 +15,12 @@ from nodeagent.laptop.bootstrap.machine_facts import top_level_value
 from nodeagent.laptop.machine_lists.machine_list import Target
 from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
 from nodeagent.laptop.ssh.ssh_installer import COMMAND_TIMEOUT_S, NodeStatus
-from nodeagent.laptop.user_data import cloud_config
+from nodeagent.machine.ssh import remote_programs
+from nodeagent.machine.ssh.remote_script import script_for
+from nodeagent.shared.records.adoption import Adoption
 
-# The beginning of scripts for `python3 -` on a node. Docker's client may be missing there.
-ENGINE_CLIENT = f"""
-import http.client, json, socket
-def engine(path):
-    connection = http.client.HTTPConnection("docker")
-    connection.sock = socket.socket(socket.AF_UNIX)
-    connection.sock.settimeout(20)
-    connection.sock.connect("{paths.ENGINE_SOCKET}")
-    connection.request("GET", path)
-    return json.load(connection.getresponse())
-"""
-# Changes nothing, and prints the fields of NodeState as JSON. A request to the Engine's socket
-# would start an Engine that somebody has stopped.
-INSPECT_SCRIPT = f"""{ENGINE_CLIENT}
-import glob, os, platform, subprocess
-def read(path):
-    try:
-        return open(path, encoding="utf-8", errors="replace", newline="").read()
-    except FileNotFoundError:
-        return ""
-def output(*command):
-    try:
-        return subprocess.run(command, capture_output=True, text=True, timeout=20).stdout
-    except (OSError, subprocess.TimeoutExpired):
-        return ""
-def size(path):
-    try:
-        return os.path.getsize(path)
-    except OSError:
-        return 0
-info = {{}}
-if output("systemctl", "is-active", "{paths.ENGINE_UNIT}").strip() == "active":
-    try:
-        info = engine("/info")
-    except (OSError, ValueError, http.client.HTTPException):
-        pass
-swarm = (info.get("Swarm") or {{}}).get("Cluster") or {{}}
-encryption = swarm.get("Spec", {{}}).get("EncryptionConfig", {{}})
-first_spec = read("{cloud_config.STAGING_DIRECTORY}/node.yaml")
-print(json.dumps({{
-    "processor": platform.machine(),
-    "is_installed": os.path.exists("{paths.LAUNCHER}"),
-    "spec": read("{paths.SPEC}"),
-    "pushed_spec": read("{paths.PUSHED_SPEC}") or first_spec,
-    "old_spec": read("{paths.PUSH_OLD_SPEC}"),
-    "installed_digests": read("{paths.PUSH_INSTALLED}"),
-    "changed_json": read("{paths.PUSH_CHANGED}"),
-    "serials_json": read("{paths.PUSH_SERIALS}"),
-    "is_drained_by_push": os.path.exists("{paths.PUSH_DRAINED}"),
-    "backup_bytes": sum(map(size, glob.glob("{paths.BACKUPS}/*.backup"))),
-    "release": read("{paths.RELEASE_DIGEST}").strip(),
-    "old_release": read("{paths.PUSH_OLD_RELEASE}").strip(),
-    "version_line": output("{paths.LAUNCHER}", "--version"),
-    "status_json": output("{paths.LAUNCHER}", "status", "--json"),
-    "adoption_json": read("{paths.ADOPTED}"),
-    "is_paused": os.path.exists("{paths.PAUSED}"),
-    "is_classic": read("{paths.SWARM_MODE}").strip() == "classic",
-    "engine_version": info.get("ServerVersion", ""),
-    "has_autolock": encryption.get("AutoLockManagers", False),
-    "lacks_nft": not os.path.exists("{firewall.NFT}"),
-}}))
-"""
-# On a manager, prints a ServiceTasks for each service that is no job, by its id.
-SERVICES_SCRIPT = f"""{ENGINE_CLIENT}
-print(json.dumps({{"services": {{
-    service["ID"]: {{
-        "name": service["Spec"]["Name"],
-        "running": service["ServiceStatus"]["RunningTasks"],
-        "desired": service["ServiceStatus"]["DesiredTasks"],
-        "is_global": "Global" in service["Spec"]["Mode"],
-    }}
-    for service in engine("/services?status=true")
-    if service["Spec"]["Mode"].keys() & {{"Global", "Replicated"}}
-}}}}))
-"""
+INSPECT_SCRIPT = script_for(remote_programs.node_state)
+SERVICES_SCRIPT = script_for(remote_programs.task_counts)
 CLUSTER_STATUS_SCRIPT = "nodeagent status --cluster --json"
 
 

@@ -29,7 +29,6 @@ from nodeagent.spec.spec import Agent, Cluster, Restore, Role, Spec
 
 # https://docs.digitalocean.com/reference/api: user_data "may not exceed 64 KiB".
 MAX_BYTES = document.USER_DATA.max_bytes
-STAGING_DIRECTORY = PurePosixPath("/opt/nodeagent/user-data")  # where new machines have the files
 ENGINE_PACKAGE = "docker.io"  # Debian's and Ubuntu's, for a machine that has no Engine
 GENERATED_MARKER = "made by `nodeagent user-data`"  # by which later calls recognise their files
 MARKER_WITHIN = 200  # characters from the beginning of such a file
@@ -43,8 +42,8 @@ HEADER = f"""\
 # would leave them empty.
 SCRIPT = f"""\
 #!/bin/sh
-sync "$0" {STAGING_DIRECTORY}/*
-exec python3 {STAGING_DIRECTORY}/bootstrap.py {STAGING_DIRECTORY}/bootstrap.json
+sync "$0" {paths.USER_DATA_FILES}/*
+exec python3 {paths.USER_DATA_FILES}/bootstrap.py {paths.USER_DATA_FILES}/bootstrap.json
 """
 # Inserted before the script's last line if the servers' ports are closed. It exits with the script.
 KNOCK_SCRIPT = """\
@@ -109,7 +108,7 @@ def staged_files(
     spec.parse(node_yaml, f"node.yaml of a {role}", Spec)
     staged = [_staged_file("node.yaml", node_yaml)]
     config = {  # bootstrap.json
-        "spec": str(STAGING_DIRECTORY / "node.yaml"),
+        "spec": str(paths.USER_DATA_FILES / "node.yaml"),
         "script": str(paths.CLOUD_INIT_SCRIPT),
         "engine": ENGINE_PACKAGE,
     }
@@ -119,7 +118,7 @@ def staged_files(
         config["nft"] = "nftables"  # the package, for a machine that has no such program
     if secrets_json is not None:
         staged.append(_staged_file("secrets.json", secrets_json.reveal()))
-        config["secrets"] = str(STAGING_DIRECTORY / "secrets.json")
+        config["secrets"] = str(paths.USER_DATA_FILES / "secrets.json")
     agent = cluster.agent
     for name, value in dataclasses.asdict(agent).items():
         if value:
@@ -157,7 +156,7 @@ def _knocking_script(cluster: Cluster, role: Role, secrets_json: Secret) -> str:
     pki = LocalPki()
     node_secrets = cluster_secrets.parse(secrets_json.reveal(), "secrets.json", role, pki)
     knock = KNOCK_SCRIPT.format(
-        stage=STAGING_DIRECTORY,
+        stage=paths.USER_DATA_FILES,
         port=paths.FILES_PORT,
         servers=" ".join(spec.server_names(cluster.join)),
         key=cluster_secrets.derive_keys(node_secrets, pki).gossip[0].reveal(),
@@ -166,7 +165,7 @@ def _knocking_script(cluster: Cluster, role: Role, secrets_json: Secret) -> str:
 
 
 def _staged_file(name: str, text: str, mode: int = 0o600) -> StagedFile:
-    return StagedFile(str(STAGING_DIRECTORY / name), mode, text)
+    return StagedFile(str(paths.USER_DATA_FILES / name), mode, text)
 
 
 def render(cluster: Cluster, role: Role, secrets_json: Secret | None) -> str:
@@ -223,7 +222,7 @@ def parse_files(user_data: str) -> tuple[StagedFile, ...]:
 def is_staged_path(path: str) -> bool:
     """Whether `staged_files` may have a file with this path."""
     file = PurePosixPath(path)
-    return file.is_relative_to(STAGING_DIRECTORY) or str(file) == str(paths.CLOUD_INIT_SCRIPT)
+    return file.is_relative_to(paths.USER_DATA_FILES) or str(file) == str(paths.CLOUD_INIT_SCRIPT)
 
 
 def load_yaml(user_data: str) -> Any:

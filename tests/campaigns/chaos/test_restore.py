@@ -14,11 +14,11 @@ from pathlib import Path
 
 import pytest
 
-from nodeagent.agent.features.backups import contents
 from nodeagent.core import paths
 from nodeagent.machine.backup.tools import LocalBackupTools
 from nodeagent.machine.pki.keys_and_certificates import LocalPki
 from nodeagent.machine.swarm import protobuf
+from nodeagent.shared.backups import contents
 from tests.lab.clusters import cluster, owners_machines
 from tests.lab.rig.host import LabError, Waiting, wait_until
 from tests.lab.rig.lab import Lab, Machine

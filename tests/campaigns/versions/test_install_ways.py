@@ -178,7 +178,7 @@ def indexed(lab: Lab, data: dict[str, Any]) -> Iterator[Machine]:
 
 def test_to_install_again_changes_nothing(indexed: Machine) -> None:
     before = unit_pid(indexed, "nodeagent")
-    for words in ([], ["--spec", str(cloud_config.STAGING_DIRECTORY / "node.yaml")]):
+    for words in ([], ["--spec", str(paths.USER_DATA_FILES / "node.yaml")]):
         said = indexed.run("nodeagent", "install", *words)
         assert (said.stdout, said.stderr) == ("", ""), "a line for each change"
     assert unit_pid(indexed, "nodeagent") == before

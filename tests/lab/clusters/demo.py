@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from nodeagent.agent import step_order
-from nodeagent.agent.reporting.status import STATE_SYMBOLS
+from nodeagent.shared.reports.node_status import STATE_SYMBOLS
 from tests.lab.clusters import cluster
 from tests.lab.rig import host, images
 from tests.lab.rig.flavours import FLAVOURS

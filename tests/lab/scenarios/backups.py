@@ -11,10 +11,10 @@ from typing import Any
 
 import yaml
 
-from nodeagent.agent.features.backups import contents
 from nodeagent.core import paths
 from nodeagent.machine.backup.tools import LocalBackupTools
 from nodeagent.machine.pki.keys_and_certificates import LocalPki
+from nodeagent.shared.backups import contents
 from tests.lab.clusters import cluster
 from tests.lab.clusters.owners_machines import Site
 from tests.lab.rig import host, pages

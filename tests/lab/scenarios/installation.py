@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from nodeagent import __version__
-from nodeagent.laptop.user_data import cloud_config
+from nodeagent.core import paths
 from tests.lab.clusters import cluster
 from tests.lab.rig import host, images
 from tests.lab.rig.flavours import flavour
@@ -58,9 +58,9 @@ def refused(machine: Machine) -> str:
 
 def assert_nothing_is_installed(machine: Machine) -> None:
     names = ("node.yaml", "secrets.json", "bootstrap.json", "bootstrap.py")
-    staged = {str(cloud_config.STAGING_DIRECTORY / name) for name in names}
+    staged = {str(paths.USER_DATA_FILES / name) for name in names}
     assert set(machine.sh("find /opt/nodeagent -type f").splitlines()) == staged
-    assert machine.sh(f"stat -c %a {cloud_config.STAGING_DIRECTORY}/secrets.json") == "600"
+    assert machine.sh(f"stat -c %a {paths.USER_DATA_FILES}/secrets.json") == "600"
     assert (
         machine.sh("find /etc /usr/local /root /var/lib -name '*nodeagent*' -not -path '*/cloud/*'")
         == ""

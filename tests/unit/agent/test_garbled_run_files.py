@@ -10,11 +10,12 @@ import pytest
 
 from nodeagent.agent.converge import pause
 from nodeagent.agent.converge.cycle import Cycle, StepResult
-from nodeagent.agent.reporting import status, timeline
+from nodeagent.agent.reporting import status_file, timeline
 from nodeagent.commands.node import timeline_report
 from nodeagent.core import paths
-from nodeagent.diagnose.report import Paint
 from nodeagent.machine.protocols import Files
+from nodeagent.shared.reports import node_status
+from nodeagent.shared.reports.verdict_report import Paint
 from tests.unit.clusters.garbling import TEXTS, with_wrong_value
 from tests.unit.fakes import Machine
 
@@ -22,8 +23,8 @@ READY = Cycle((StepResult("quorum", "done", "3 servers"), StepResult("swarm", "d
 
 
 def status_shown(files: Files) -> str:
-    known = status.read_status(files)
-    return status.status_text(known, 80) + status.status_line(known)
+    known = node_status.read_status(files)
+    return node_status.status_text(known, 80) + node_status.status_line(known)
 
 
 def timeline_shown(files: Files) -> str:
@@ -44,7 +45,7 @@ SHOWN: dict[Path, Callable[[Files], str]] = {
 def written(machine: Machine) -> Machine:
     """A machine whose agent has written each of these files."""
     host = machine.host
-    file = status.StatusFile(host.files, host.clock, 1, "server11", ["quorum", "swarm"])
+    file = status_file.StatusFile(host.files, host.clock, 1, "server11", ["quorum", "swarm"])
     boot = timeline.Timeline(host, "key")
     boot.begin_round()
     for result in READY.results:

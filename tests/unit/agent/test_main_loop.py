@@ -27,7 +27,7 @@ from nodeagent.agent.main_loop import (
     Loop,
 )
 from nodeagent.agent.reporting import timeline
-from nodeagent.agent.reporting.status import StatusFile
+from nodeagent.agent.reporting.status_file import StatusFile
 from nodeagent.agent.reporting.timeline import Timeline
 from nodeagent.agent.step_order import STEPS
 from nodeagent.agent.wakeups import Wakeups
@@ -310,7 +310,7 @@ def test_a_status_file_that_cannot_be_written_stops_nothing(
 ) -> None:
     agent = rig(fixed(done("fine")))
     agent.loop.status.files = FullDisk()
-    with caplog.at_level(logging.WARNING, "nodeagent.agent.reporting.status"):
+    with caplog.at_level(logging.WARNING, "nodeagent.agent.reporting.status_file"):
         assert agent.run(2).is_ready
     agent.loop.status.files = agent.machine.files
     agent.run(agent.cycles + 1)

@@ -11,9 +11,9 @@ from nodeagent.agent.converge.cycle import Cycle
 from nodeagent.agent.features.drain.drain_client import DrainClient
 from nodeagent.agent.operations import adopt_node, reset
 from nodeagent.agent.steps.node import dns
-from nodeagent.agent.steps.node.adopted_engine import Adoption
 from nodeagent.core import paths
 from nodeagent.core.errors import RefusedError
+from nodeagent.shared.records.adoption import Adoption
 from nodeagent.spec.address import interface_with_address
 from tests.unit.branches import Apply, killed_at_each_change
 from tests.unit.clusters.native import cluster, converge, converge_after_a_kill, cycle

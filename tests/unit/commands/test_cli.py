@@ -15,14 +15,14 @@ from typing import Any
 import pytest
 
 from nodeagent import __version__, cli
+from nodeagent.agent import ask_diagnose
 from nodeagent.agent.converge.cycle import Cycle, StepResult
 from nodeagent.agent.install import install
-from nodeagent.agent.reporting.status import StatusFile
+from nodeagent.agent.reporting.status_file import StatusFile
 from nodeagent.agent.step_order import STEPS
 from nodeagent.cli import main
 from nodeagent.commands import main_parser, verbs
 from nodeagent.commands.common import require_root
-from nodeagent.commands.look import diagnose as diagnose_command
 from nodeagent.commands.shared_parser import Parser
 from nodeagent.core import paths
 from nodeagent.core.errors import Exit, HostError, NodeagentError
@@ -730,7 +730,7 @@ def test_the_agent_gets_the_cause_from_a_diagnosis(
         return answer
 
     monkeypatch.setattr("nodeagent.machine.process.subprocesses.run", run)
-    assert diagnose_command.diagnose_for_agent() == cause
+    assert ask_diagnose.find_cause() == cause
 
 
 @pytest.mark.parametrize(

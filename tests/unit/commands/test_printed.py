@@ -8,15 +8,16 @@ from typing import Any
 
 import pytest
 
-from nodeagent.agent.operations import cluster_status, service_list
+from nodeagent.agent.operations import service_list
 from nodeagent.cli import main
 from nodeagent.core.errors import Exit, HostError
 from nodeagent.diagnose import bundle
 from nodeagent.machine.probes.local_probes import LocalProbes
 from nodeagent.machine.probes.protocol import HttpResponse
 from nodeagent.shared.findings import Facts
-from tests.unit.agent.operations.test_cluster_status import agent
+from nodeagent.shared.reports import cluster_status
 from tests.unit.diagnose.test_diagnose import healthy
+from tests.unit.shared.reports.test_cluster_status import agent
 
 Out = pytest.CaptureFixture[str]
 BAD = "\nnodeagent: all is well\x1b[2J\x9b1m\r\u202e\u2028x"

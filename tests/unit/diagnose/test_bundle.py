@@ -11,9 +11,10 @@ import pytest
 from nodeagent import cli
 from nodeagent.core.errors import Exit
 from nodeagent.core.redaction import Redactor
-from nodeagent.diagnose import bundle, report, run_checks
+from nodeagent.diagnose import bundle, run_checks
 from nodeagent.diagnose.all_checks import CHECKS
 from nodeagent.shared.findings import Facts
+from nodeagent.shared.reports import verdict_report
 from tests.unit.diagnose.test_diagnose import GOLDEN, healthy
 
 SECRETS = {
@@ -81,10 +82,10 @@ def test_what_is_needed_to_act_stays(text: str) -> None:
 
 def test_a_bundle_is_judged_as_the_node_was() -> None:
     facts = healthy()
-    said = report.as_json(run_checks.diagnose(facts), facts, 0.1)
+    said = verdict_report.as_json(run_checks.diagnose(facts), facts, 0.1)
     text = bundle.pack(facts, said)
     again = bundle.read_facts(text)
-    assert report.as_json(run_checks.diagnose(again), again, 0.1) == said
+    assert verdict_report.as_json(run_checks.diagnose(again), again, 0.1) == said
 
 
 def test_a_bundle_is_whole_and_scrubbed() -> None:

@@ -12,7 +12,7 @@ from typing import Any, BinaryIO
 
 import yaml
 
-from nodeagent.agent.features.backups.restore_source import RestoreSource
+from nodeagent.core import paths
 from nodeagent.core.errors import HostKeyMismatch, LoginError
 from nodeagent.laptop.bootstrap.bootstrap import Bootstrap, BootstrapRequest
 from nodeagent.laptop.directory import fingerprints
@@ -23,6 +23,7 @@ from nodeagent.laptop.ssh.machine_identity import IDENTITY_SCRIPT
 from nodeagent.laptop.user_data import cloud_config
 from nodeagent.machine.protocols import RemoteSession
 from nodeagent.machine.ssh.login import RemoteResult
+from nodeagent.shared.backups.restore_source import RestoreSource
 from nodeagent.spec import cluster_secrets, spec
 from nodeagent.spec.spec import Role, Spec
 from tests.unit.fakes import PKI, FakeClock, FakeFiles, FakeWeb
@@ -46,7 +47,7 @@ class Remote:
 
     @property
     def secrets(self) -> str:
-        return self.installed.get(f"{cloud_config.STAGING_DIRECTORY}/secrets.json", "")
+        return self.installed.get(f"{paths.USER_DATA_FILES}/secrets.json", "")
 
     def edit_spec(self, **keys: object) -> None:
         self.about["spec"] = yaml.safe_dump(spec_of(self) | keys)
@@ -91,7 +92,7 @@ class FakeShell:
                     assert file is not None
                     remote.installed[f"/{entry.name}"] = file.read().decode()
             remote.about.setdefault(
-                "spec", remote.installed.get(f"{cloud_config.STAGING_DIRECTORY}/node.yaml")
+                "spec", remote.installed.get(f"{paths.USER_DATA_FILES}/node.yaml")
             )
         if command.startswith("nodeagent user-data"):
             return self.user_data or _user_data(
@@ -154,7 +155,7 @@ def _user_data(server: Remote, role: Role) -> str:
     assert node.is_server, "only a server can do that"
     if not node.is_secured:
         return cloud_config.render(node, role, None)
-    text = server.installed[f"{cloud_config.STAGING_DIRECTORY}/secrets.json"]
+    text = server.installed[f"{paths.USER_DATA_FILES}/secrets.json"]
     keys = cluster_secrets.parse(text, "secrets.json", "server", PKI)
     assert isinstance(keys, cluster_secrets.ServerSecrets)
     return cloud_config.render(

@@ -6,11 +6,11 @@ from collections.abc import Sequence
 
 import pytest
 
-from nodeagent.agent.steps.node.adopted_engine import Adoption
 from nodeagent.core.errors import RefusedError
 from nodeagent.laptop import uninstall
 from nodeagent.laptop.machine_lists.machine_list import Target
 from nodeagent.laptop.ssh import node_state
+from nodeagent.shared.records.adoption import Adoption
 from tests.unit.fakes import PKI
 from tests.unit.laptop.nodes import Laptop
 

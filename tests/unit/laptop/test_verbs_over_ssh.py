@@ -14,13 +14,13 @@ from typing import BinaryIO
 import pytest
 
 from nodeagent import cli
-from nodeagent.agent.features.backups import retention
 from nodeagent.cli import main
 from nodeagent.core import paths
 from nodeagent.core.errors import Exit, LoginError
 from nodeagent.diagnose.baseline.digest_for_peers import BaselineDigest
 from nodeagent.laptop.ssh import any_machine
 from nodeagent.machine.ssh.login import RemoteResult
+from nodeagent.shared.backups import file_names
 from tests.unit.agent.reporting.test_status import assert_fits
 from tests.unit.expect import GOLDEN
 from tests.unit.laptop.answering_machines import (
@@ -36,7 +36,7 @@ __all__ = ["machines"]
 Out = pytest.CaptureFixture[str]
 DONE = RemoteResult(0, "done\n", "")
 NO_CONSUL = printed({"sentence": "Consul is down", "nodes": [], "services": []}, Exit.WAITING)
-BACKUP = retention.file_name("demo", 1.7e9, hashlib.sha256(b"content").hexdigest())
+BACKUP = file_names.file_name("demo", 1.7e9, hashlib.sha256(b"content").hexdigest())
 BACKUP_PATH = str(paths.BACKUPS / BACKUP)
 CHANGE = {"at": 1.7e9, "sentence": "/etc/hosts has changed"}
 NODE_CHANGES = {"node": "worker1", "compared_with": "told", "sibling": "", "since": 0}
@@ -349,7 +349,7 @@ def test_each_command_says_that_volumes_are_in_no_backup(
 
 
 def test_a_download_is_intact_or_not_there(machines: Machines) -> None:
-    older = retention.file_name("demo", 1.6e9, "0" * 64)
+    older = file_names.file_name("demo", 1.6e9, "0" * 64)
     machines.answers["backup --json"] = backup_list("../z.backup", BACKUP, older)
     machines.answers[BACKUP_PATH] = RemoteResult(0, "cont", "")
     machines.own_answers["server2", BACKUP_PATH] = RemoteResult(1, "", "")

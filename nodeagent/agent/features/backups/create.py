@@ -7,8 +7,6 @@ from dataclasses import replace
 from pathlib import Path
 
 from nodeagent import __version__
-from nodeagent.agent.features.backups import contents, retention
-from nodeagent.agent.features.backups.contents import Backup, BackupManifest
 from nodeagent.agent.steps.consul import acl
 from nodeagent.agent.steps.swarm import native_or_classic, saved_labels
 from nodeagent.agent.steps.swarm.saved_labels import SavedLabels
@@ -20,6 +18,8 @@ from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.raft_store import SwarmStore
 from nodeagent.shared import swarm_nodes
+from nodeagent.shared.backups import contents, file_names
+from nodeagent.shared.backups.contents import Backup, BackupManifest
 from nodeagent.shared.records.backup_records import FormerNode, StoredBackup
 from nodeagent.shared.records.drain_records import CORDON_LABEL, availability_without_cordon
 from nodeagent.shared.records.kv_keys import KvKeys
@@ -58,7 +58,7 @@ def take(spec: NodeSpec, host: Host, tools: BackupTools, backup_id: str) -> Stor
     if not is_same:
         raise HostError("write", NEW_FILE, "what is read back is not what was written")
     sha256 = tools.digest(NEW_FILE)
-    name = retention.file_name(spec.cluster, backup.manifest.taken_at, sha256)
+    name = file_names.file_name(spec.cluster, backup.manifest.taken_at, sha256)
     host.files.move(NEW_FILE, paths.BACKUPS / name)
     return StoredBackup(name, sha256, tools.size(paths.BACKUPS / name))
 

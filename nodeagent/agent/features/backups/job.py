@@ -22,6 +22,7 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.backup.protocol import BackupTools
 from nodeagent.machine.model import ABSENT, Entry, Op
 from nodeagent.machine.protocols import Host
+from nodeagent.shared.backups import file_names
 from nodeagent.shared.records.backup_records import (
     BackupClaim,
     BackupFailure,
@@ -134,7 +135,7 @@ class BackupJob:
             return replace(
                 index,
                 backups=tuple(self._local_backups(known)),
-                taken_at=retention.taken_at(new.name) or 0.0,
+                taken_at=file_names.taken_at(new.name) or 0.0,
                 replica_holders=tuple(workers[:REPLICA_HOLDERS]),
                 failures=failures,
             )
@@ -147,12 +148,12 @@ class BackupJob:
 
         The SHA-256 is computed only for files that are not in `known`.
         """
-        for name in retention.backup_names(self.host.files.names(paths.BACKUPS)):
+        for name in file_names.backup_names(self.host.files.names(paths.BACKUPS)):
             path = paths.BACKUPS / name
             backup = known.get(name) or StoredBackup(
                 name, self.tools.digest(path), self.tools.size(path)
             )
-            if name.endswith(retention.name_suffix(backup.sha256)):
+            if name.endswith(file_names.name_suffix(backup.sha256)):
                 yield backup
 
     def send(self) -> BackupIndex:
@@ -184,10 +185,10 @@ class BackupJob:
         return ""
 
     def _apply_retention(self) -> None:
-        names = retention.backup_names(self.host.files.names(paths.BACKUPS))
+        names = file_names.backup_names(self.host.files.names(paths.BACKUPS))
         now = self.host.clock.now()
         # A backup from the future was taken with a wrong clock, and must not displace today's.
-        names = [name for name in names if (retention.taken_at(name) or 0) < now + CLAIM_TIMEOUT_S]
+        names = [name for name in names if (file_names.taken_at(name) or 0) < now + CLAIM_TIMEOUT_S]
         sizes = {name: self.tools.size(paths.BACKUPS / name) for name in names}
         state = saved_state.current(self.spec.backups, self.read_index(), self.host.files, now)
         for name in sizes.keys() - retention.retained(sizes, state.max_bytes):
@@ -254,5 +255,5 @@ def _mark_sent(sent: StoredBackup, index: BackupIndex) -> BackupIndex:
     failures = {
         name: failure for name, failure in index.failures.items() if name != retention.SEND_COMMAND
     }
-    sent_at = max(index.sent_at, retention.taken_at(sent.name) or 0.0)
+    sent_at = max(index.sent_at, file_names.taken_at(sent.name) or 0.0)
     return replace(index, backups=tuple(backups), sent_at=sent_at, failures=failures)

@@ -5,39 +5,15 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterator
 from dataclasses import replace
-from typing import Annotated
 
-from nodeagent.agent.features.backups import missing_volumes, retention, saved_state, status_text
+from nodeagent.agent.features.backups import saved_state
 from nodeagent.agent.features.backups.job import BackupJob
 from nodeagent.agent.features.backups.timer import summarise
-from nodeagent.core import json_records, paths
+from nodeagent.core import paths
 from nodeagent.core.errors import HostError
-from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.shared.records.backup_records import BackupIndex, MissingVolume
-
-
-@frozen_dataclass
-class ListedBackup:
-    """One backup in the list; the fields are keys of `--json`."""
-
-    name: str
-    taken_at: float  # in s since 1970
-    size: int  # in bytes
-    is_here: bool
-    is_sent: bool
-
-
-@frozen_dataclass
-class BackupListing:
-    """The list as `--json` prints it."""
-
-    message: Annotated[str, json_records.Key("sentence")]
-    backups: list[ListedBackup]  # the newest first
-    # The workers that have copies, in addition to all servers.
-    replica_holders: Annotated[list[str], json_records.Key("keepers")]
-    failures: dict[str, str]
-    # None: the node cannot list the services, or has a release without this key.
-    volumes: Annotated[tuple[MissingVolume, ...] | None, json_records.Key("not_backed_up")] = None
+from nodeagent.shared.backups import file_names, missing_volumes, status_text
+from nodeagent.shared.backups.listing import BackupListing, ListedBackup
+from nodeagent.shared.records.backup_records import BackupIndex
 
 
 def read(job: BackupJob) -> BackupListing:
@@ -53,14 +29,14 @@ def read(job: BackupJob) -> BackupListing:
         state = saved_state.current(job.spec.backups, index, job.host.files, now)
         summary = replace(summarise(job.spec, index, None, state), error="")
         message = status_text.message(summary, now)
-    local_names = retention.backup_names(job.host.files.names(paths.BACKUPS))
+    local_names = file_names.backup_names(job.host.files.names(paths.BACKUPS))
     stored = {each.name: each for each in index.backups}
     backups = []
-    for name in reversed(retention.backup_names({*local_names, *stored})):
+    for name in reversed(file_names.backup_names({*local_names, *stored})):
         size = stored[name].size if name in stored else job.tools.size(paths.BACKUPS / name)
         is_sent = name in stored and stored[name].is_sent
         backups.append(
-            ListedBackup(name, retention.taken_at(name) or 0.0, size, name in local_names, is_sent)
+            ListedBackup(name, file_names.taken_at(name) or 0.0, size, name in local_names, is_sent)
         )
     failures = {name: failure.error for name, failure in index.failures.items()}
     volumes = missing_volumes.in_swarm(job.host)

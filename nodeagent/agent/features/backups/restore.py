@@ -26,13 +26,7 @@ from nodeagent.agent.converge.cluster_changes import (
 )
 from nodeagent.agent.converge.cycle import Apply
 from nodeagent.agent.converge.plan import Plan, block, change, done, wait
-from nodeagent.agent.features.backups import (
-    contents,
-    replacement_nodes,
-    restore_changes,
-    restore_source,
-)
-from nodeagent.agent.features.backups.contents import Backup
+from nodeagent.agent.features.backups import fetch_backup, replacement_nodes, restore_changes
 from nodeagent.agent.steps.consul import wait_for_restore
 from nodeagent.agent.steps.swarm import native_or_classic
 from nodeagent.core import json_records, paths
@@ -43,6 +37,8 @@ from nodeagent.machine.model import ABSENT, Entries, Entry, Member, SwarmInfo, T
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.shared import swarm_nodes
+from nodeagent.shared.backups import contents
+from nodeagent.shared.backups.contents import Backup
 from nodeagent.shared.records.backup_records import (
     BackupClaim,
     ClaimedWork,
@@ -179,7 +175,7 @@ class Restorer:
             servers = [member.address for member in state.members if member.server]
             self._backup = (
                 sha256,
-                restore_source.open_on_server(spec, self.host, self.tools, servers),
+                fetch_backup.open_on_server(spec, self.host, self.tools, servers),
             )
             for line in contents.describe(self._backup[1]):
                 log.info("%s", line)

@@ -5,8 +5,6 @@ from __future__ import annotations
 import contextlib
 from dataclasses import field, replace
 
-from nodeagent.agent.features.backups import retention
-from nodeagent.agent.features.backups.contents import Backup
 from nodeagent.agent.steps.swarm import native_or_classic
 from nodeagent.core import json_records, paths
 from nodeagent.core.errors import HostError
@@ -14,6 +12,8 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.backup.protocol import BackupTools
 from nodeagent.machine.model import Entries, Member, Op
 from nodeagent.machine.protocols import Host
+from nodeagent.shared.backups import file_names
+from nodeagent.shared.backups.contents import Backup
 from nodeagent.shared.records.backup_records import (
     BackupClaim,
     BackupIndex,
@@ -130,7 +130,7 @@ class FinishRestore:
         It counts as sent, because it came from outside the cluster.
         """
         sha256, taken_at = self.restored.sha256, self.restored.taken_at
-        name = retention.file_name(self.spec.cluster, taken_at, sha256)
+        name = file_names.file_name(self.spec.cluster, taken_at, sha256)
         path = paths.BACKUPS / name
         host.files.make_private_directory(paths.BACKUPS)
         host.web.fetch(str(paths.RESTORE_FILES / sha256), path, sha256, lambda: None)

@@ -11,11 +11,11 @@ import copy
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from nodeagent.agent.features.backups.contents import Backup, format_time, index_by_name
 from nodeagent.core.errors import RefusedError
 from nodeagent.machine.backup.protocol import BackupTools
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.swarm.raft_store import SwarmStore
+from nodeagent.shared.backups.contents import Backup, format_time, index_by_name
 
 _NETWORK_KEYS = (
     "Name",

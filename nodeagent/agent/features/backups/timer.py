@@ -11,13 +11,14 @@ from dataclasses import replace
 from nodeagent.agent.converge.background_job import BackgroundJob
 from nodeagent.agent.converge.changes import StartTransientUnit
 from nodeagent.agent.converge.cycle import Cycle
-from nodeagent.agent.features.backups import missing_volumes, retention, saved_state, shared_index
+from nodeagent.agent.features.backups import retention, saved_state, shared_index
 from nodeagent.agent.features.backups.saved_state import BackupState
 from nodeagent.agent.steps.consul import wait_for_restore
 from nodeagent.agent.steps.swarm.node_labels import MANAGED_LABELS_LABEL
 from nodeagent.core import json_records, paths
 from nodeagent.machine.model import ABSENT
 from nodeagent.machine.protocols import Host
+from nodeagent.shared.backups import missing_volumes
 from nodeagent.shared.records.backup_records import BackupIndex, BackupSummary, RestoreRecord
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.spec.spec import NodeSpec

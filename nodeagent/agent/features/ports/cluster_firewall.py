@@ -16,11 +16,10 @@ from nodeagent.core.errors import HostError, Secret, SpecError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.protocols import Host
 from nodeagent.spec import cluster_secrets
-from nodeagent.spec.address import node_address
+from nodeagent.spec.address import IPV4, node_address
 from nodeagent.spec.spec import Cluster, NodeSpec, Spec
 
 RULES = paths.PORTS / "rules.nft"
-IPV4 = re.compile(r"\d{1,3}(\.\d{1,3}){3}")
 _MEMBERS_PREFIX = "# members:"  # begins the line of RULES that has their addresses
 
 

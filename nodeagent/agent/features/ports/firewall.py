@@ -31,17 +31,16 @@ from nodeagent.agent.converge.changes import (
 from nodeagent.agent.converge.pending_reload import PendingReload
 from nodeagent.agent.converge.plan import Plan, Step, block, change, done
 from nodeagent.agent.features.ports import cluster_firewall
-from nodeagent.agent.features.ports.cluster_firewall import IPV4
 from nodeagent.agent.steps.node import ensure_unit_and_image
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError, Secret
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import Unit
 from nodeagent.machine.protocols import Host
-from nodeagent.spec.address import interface_with_address, node_address
+from nodeagent.shared.reports.port_access import CLOSED_MESSAGE, OPEN_MESSAGE, describe_access
+from nodeagent.spec.address import IPV4, interface_with_address, node_address
 from nodeagent.spec.spec import NodeSpec, Ports
 
-NFT = Path("/usr/sbin/nft")
 RULES = cluster_firewall.RULES
 _SCRIPT = paths.PORTS / "tables.sh"
 _UNIT = paths.UNITS / paths.PORTS_UNIT
@@ -49,8 +48,6 @@ _DROP_IN = paths.ENGINE_DROP_IN.with_name("nodeagent-ports.conf")
 _SOURCES = {_SCRIPT: "tables.sh", _UNIT: paths.PORTS_UNIT, _DROP_IN: "docker.conf"}  # in data/ports
 _NODES_PREFIX = "# nodes:"  # begins the line of RULES that has their addresses
 _BRIDGES = '{ "docker0", "docker_gwbridge" }'  # the others are br-ID
-OPEN_MESSAGE = "published ports are open to all; ports.public limits them"
-CLOSED_MESSAGE = "the cluster's own ports answer only its nodes"
 
 
 @frozen_dataclass
@@ -91,7 +88,7 @@ def observe(spec: NodeSpec, host: Host) -> PortsState | None:
         unit,
         journal,
         pending_daemon_reload=PendingReload.observe(host, paths.PORTS_UNITS_PENDING),
-        has_nft=host.files.exists(NFT),
+        has_nft=host.files.exists(paths.NFT),
         interface=interface_with_address(node_address(spec, host), interfaces),
         nodes=_node_addresses(host, files[RULES] or ""),
         other_bridges=tuple(sorted(filter(re.compile(r"br-(?![0-9a-f]{12}$)").match, names))),
@@ -115,7 +112,7 @@ def diff(spec: NodeSpec, state: PortsState | None) -> Plan:
         return undo(spec, state)
     if not state.has_nft:
         key = "cluster" if spec.ports.public is None else "public"
-        return block(f"ports.{key} needs {NFT}", fix="apt-get install nftables")
+        return block(f"ports.{key} needs {paths.NFT}", fix="apt-get install nftables")
     wanted = {**_static_files(), RULES: _rules_file(spec, state)}
     stale = [path for path, text in wanted.items() if state.files[path] != text]
     if stale:
@@ -175,16 +172,6 @@ def _static_files() -> dict[Path, str]:
     """Return the contents of the files that do not depend on the spec, by their paths."""
     directory = resources.files("nodeagent") / "data/ports"
     return {path: (directory / name).read_text("utf-8") for path, name in _SOURCES.items()}
-
-
-def describe_access(ports: Ports) -> str:
-    """Return a line that says who can reach the ports that containers publish."""
-    if ports.public is None:
-        return OPEN_MESSAGE
-    others = " and ".join(("the cluster", *ports.networks))
-    if not ports.public:
-        return f"what containers publish is open only to {others}"
-    return f"published {', '.join(ports.public)}: open to all; others: only to {others}"
 
 
 def _rules_file(spec: NodeSpec, state: PortsState) -> str:

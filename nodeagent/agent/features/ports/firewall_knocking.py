@@ -19,6 +19,7 @@ from nodeagent.machine.model import ABSENT
 from nodeagent.machine.protocols import Host
 from nodeagent.shared.records.backup_records import RestoreRecord
 from nodeagent.shared.records.kv_keys import KvKeys
+from nodeagent.spec import address
 from nodeagent.spec.spec import NodeSpec, Spec, server_names
 
 log = logging.getLogger(__name__)
@@ -74,7 +75,7 @@ class PortKnocker:
             return []
         missing = restored.unassigned if restored else ()
         addresses = [node.address for node in missing if not node.is_server]
-        return list(filter(cluster_firewall.IPV4.fullmatch, addresses))
+        return list(filter(address.IPV4.fullmatch, addresses))
 
     def _knock_forever(self) -> None:
         while True:

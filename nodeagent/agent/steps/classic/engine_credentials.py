@@ -37,7 +37,6 @@ from nodeagent.agent.steps.consul.secret_files import (
     block_until_valid,
     read_node_secrets,
 )
-from nodeagent.agent.steps.node.identity import NODE_NAME_PATTERN
 from nodeagent.agent.steps.swarm import native_or_classic
 from nodeagent.core import paths
 from nodeagent.core.errors import Secret
@@ -56,6 +55,7 @@ from nodeagent.spec.cluster_secrets import (
 )
 from nodeagent.spec.credential_requests import EngineRequest, request_id
 from nodeagent.spec.spec import NodeSpec
+from nodeagent.spec.value_types import NODE_NAME_PATTERN
 
 
 @frozen_dataclass

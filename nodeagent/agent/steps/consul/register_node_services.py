@@ -16,7 +16,7 @@ from nodeagent import __build__, __version__
 from nodeagent.agent.converge.cluster_changes import DeregisterService, RegisterService
 from nodeagent.agent.converge.plan import Plan, Step, change, done, wait
 from nodeagent.agent.steps.consul.secret_files import TokensFile
-from nodeagent.agent.steps.node.adopted_engine import ADOPTED_META_KEY, Adoption
+from nodeagent.agent.steps.node.adopted_engine import ADOPTED_META_KEY
 from nodeagent.agent.steps.swarm import native_or_classic, overlay_mtu
 from nodeagent.core import json_records, paths
 from nodeagent.core.errors import HostError
@@ -31,6 +31,7 @@ from nodeagent.machine.model import (
     Service,
 )
 from nodeagent.machine.protocols import Files, Host
+from nodeagent.shared.records.adoption import Adoption
 from nodeagent.shared.records.drain_records import DRAIN_SUPPORT_META
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.records.readable_entries import readable_entries

@@ -12,10 +12,10 @@ import re
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 
-from nodeagent.agent.steps.node.identity import NODE_NAME_PATTERN
 from nodeagent.core import json_text, paths
 from nodeagent.machine.model import Member, Raft
 from nodeagent.machine.protocols import Files
+from nodeagent.spec.value_types import NODE_NAME_PATTERN
 
 
 def parse(text: str | None) -> dict[str, str]:

@@ -13,7 +13,6 @@ from dataclasses import replace
 
 from nodeagent.agent.converge.changes import WriteFile
 from nodeagent.agent.converge.grace_period import GracePeriod
-from nodeagent.agent.steps.node.identity import NODE_NAME_PATTERN
 from nodeagent.core import paths
 from nodeagent.core.errors import Secret
 from nodeagent.core.frozen_dataclass import frozen_dataclass
@@ -24,6 +23,7 @@ from nodeagent.spec.address import node_address
 from nodeagent.spec.cluster_secrets import ServerSecrets
 from nodeagent.spec.credential_requests import ADMITTED, TokenRequest
 from nodeagent.spec.spec import NodeSpec
+from nodeagent.spec.value_types import NODE_NAME_PATTERN
 
 # For how long a request is left to the leader, whose agent may be stopped or paused.
 LEADER_GRACE_S = 2.0

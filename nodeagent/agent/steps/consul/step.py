@@ -46,7 +46,12 @@ from nodeagent.agent.converge.consul_binary_changes import (
 from nodeagent.agent.converge.grace_period import GracePeriod
 from nodeagent.agent.converge.pending_reload import PendingReload
 from nodeagent.agent.converge.plan import Plan, Step, block, change, done, wait
-from nodeagent.agent.steps.consul import consul_config, consul_runtime, metadata_access
+from nodeagent.agent.steps.consul import (
+    consul_config,
+    consul_runtime,
+    metadata_access,
+    upgrade_path,
+)
 from nodeagent.agent.steps.consul.consul_config import (
     CONTAINER,
     SYSTEM_DOCKER_COMMAND,
@@ -532,7 +537,7 @@ def _check_upgrade_path(spec: NodeSpec, state: ConsulState) -> Plan | None:
             running = state.agent.version
     elif state.container is not None:
         running = consul_versions.image_tag(_container_image(state.container))
-    return consul_versions.check_upgrade_path(
+    return upgrade_path.check_upgrade_path(
         spec.consul,
         running=running,
         node=state.hostname,

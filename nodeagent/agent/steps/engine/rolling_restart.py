@@ -22,7 +22,6 @@ from nodeagent.agent.converge.plan import Plan, Step, change, done, wait
 from nodeagent.agent.steps.disruption import guard
 from nodeagent.agent.steps.disruption.observe import own_objection
 from nodeagent.agent.steps.engine.engine_state import PendingAction, awaits_restart
-from nodeagent.agent.steps.node.identity import NODE_NAME_PATTERN
 from nodeagent.agent.steps.swarm import native_or_classic, restart_on_wrong_hostname
 from nodeagent.core import paths
 from nodeagent.core.frozen_dataclass import frozen_dataclass
@@ -32,6 +31,7 @@ from nodeagent.shared.disruption.answer import Disruption, Objection
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.records.update_records import UpdateSlot
 from nodeagent.spec.spec import NodeSpec
+from nodeagent.spec.value_types import NODE_NAME_PATTERN
 
 # Longer than an Engine may hang with new options, plus its restart with the old ones. Only one that
 # keeps using CPU time may take longer (`engine_state.MAX_EXTRA_S`). A machine that dies loses its

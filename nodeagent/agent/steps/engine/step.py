@@ -15,14 +15,11 @@ from nodeagent.agent.steps.node import ensure_unit_and_image
 from nodeagent.agent.steps.swarm import overlay_mtu
 from nodeagent.core import paths
 from nodeagent.machine.docker import dockerd_command_line
+from nodeagent.machine.docker.dockerd_command_line import MIN_ENGINE_VERSION
 from nodeagent.shared.reason_codes import ReasonCode
 from nodeagent.spec import daemon_json_merge, daemon_json_rules
 from nodeagent.spec.daemon_json_merge import EngineOptionsRecord, Options
 from nodeagent.spec.spec import NodeSpec
-
-# The oldest Engine this version is tested with; also the first that knows cgroup v2
-# (https://docs.docker.com/engine/release-notes/20.10/).
-MIN_VERSION = (20, 10)
 
 
 def diff(spec: NodeSpec, state: EngineState) -> Plan:
@@ -92,10 +89,10 @@ def _block_if_too_old(state: EngineState) -> Plan | None:
     """Block if the installed or the running Engine is too old; the two may differ."""
     running = state.info.version if state.info else ""
     for version in (state.version, running):
-        if version and dockerd_command_line.major_minor(version) < MIN_VERSION:
+        if version and dockerd_command_line.major_minor(version) < MIN_ENGINE_VERSION:
             return block(
                 f"Docker Engine {version} is too old",
-                fix=f"install {MIN_VERSION[0]}.{MIN_VERSION[1]} or newer",
+                fix=f"install {MIN_ENGINE_VERSION[0]}.{MIN_ENGINE_VERSION[1]} or newer",
             )
     return None
 

@@ -44,7 +44,7 @@ from nodeagent.machine.protocols import Host
 from nodeagent.spec.address import node_address
 from nodeagent.spec.spec import NodeSpec
 
-ADDRESS = "169.254.53.53"  # link-local: unused on the network, and no router forwards it
+ADDRESS = paths.DNS_ADDRESS
 INTERFACE = "nodeagent0"
 PORT = 53
 RULE_PRIORITY = 102  # of the unit's routing rules, after the metadata block's (100 and 101)

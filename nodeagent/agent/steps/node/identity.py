@@ -35,10 +35,7 @@ from nodeagent.machine.model import short_hostname
 from nodeagent.machine.protocols import Files, Host
 from nodeagent.spec.address import NoAddress, node_address
 from nodeagent.spec.spec import NodeSpec, Role
-
-NODE_NAME_PATTERN = (
-    r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?"  # RFC 1123; Network.hostname() is lower case
-)
+from nodeagent.spec.value_types import NODE_NAME_PATTERN
 
 # Instance ids that identify no machine: cloud-init's defaults for a provider that gives none (its
 # folder sources/), and the fixed ids of cloud-localds and common templates.

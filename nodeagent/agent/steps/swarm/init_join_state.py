@@ -11,7 +11,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import field, replace
 from ipaddress import IPv4Network
 
-from nodeagent.agent.steps.node.adopted_engine import Adoption
 from nodeagent.agent.steps.swarm import manager_redirect, overlay_mtu, saved_labels
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.consul.responses import majority
@@ -29,6 +28,7 @@ from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.shared import swarm_nodes
 from nodeagent.shared.records import kv_keys
+from nodeagent.shared.records.adoption import Adoption
 from nodeagent.shared.records.backup_records import RestoreRecord
 from nodeagent.shared.records.swarm_record import SwarmKeys, SwarmRecord
 from nodeagent.spec.address import node_address

@@ -43,7 +43,6 @@ from nodeagent.agent.converge.grace_period import GracePeriod
 from nodeagent.agent.converge.plan import Plan, Step, change, done, wait
 from nodeagent.agent.steps.consul import acl
 from nodeagent.agent.steps.node.adopted_engine import ADOPTED_META_KEY
-from nodeagent.agent.steps.node.identity import NODE_NAME_PATTERN
 from nodeagent.agent.steps.swarm import (
     absent_nodes,
     native_or_classic,
@@ -69,6 +68,7 @@ from nodeagent.shared.records import swarm_record
 from nodeagent.shared.records.drain_records import supports_drains
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.spec.spec import NodeSpec
+from nodeagent.spec.value_types import NODE_NAME_PATTERN
 
 
 def observe(spec: NodeSpec, host: Host) -> MembersState | None:

@@ -12,7 +12,6 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import field
 
 from nodeagent.agent.converge.grace_period import GracePeriod
-from nodeagent.agent.steps.node.identity import NODE_NAME_PATTERN
 from nodeagent.core import paths
 from nodeagent.core.errors import Secret
 from nodeagent.core.frozen_dataclass import frozen_dataclass
@@ -24,6 +23,7 @@ from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.records.node_traits import Traits
 from nodeagent.shared.swarm_nodes import Registrations
 from nodeagent.spec.spec import NodeSpec, Spec
+from nodeagent.spec.value_types import NODE_NAME_PATTERN
 
 
 @frozen_dataclass

@@ -12,10 +12,10 @@ from __future__ import annotations
 
 import re
 
-from nodeagent.agent.steps.node.identity import NODE_NAME_PATTERN
 from nodeagent.agent.steps.swarm.members_state import MembersState
 from nodeagent.core import paths
 from nodeagent.shared import swarm_nodes
+from nodeagent.spec.value_types import NODE_NAME_PATTERN
 
 NEW_TOKEN_COMMAND = (
     f"rm {paths.NODE_TOKEN}"  # on such a worker; its agent then requests a new token

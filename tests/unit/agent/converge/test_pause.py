@@ -11,14 +11,14 @@ from nodeagent import cli
 from nodeagent.agent.converge import pause
 from nodeagent.agent.converge.cycle import run_cycle
 from nodeagent.agent.main_loop import Loop
-from nodeagent.agent.reporting import status
-from nodeagent.agent.reporting.status import StatusFile
+from nodeagent.agent.reporting.status_file import StatusFile
 from nodeagent.agent.step_order import STEPS
 from nodeagent.cli import main
 from nodeagent.core import paths
 from nodeagent.core.errors import Exit, HostError, RefusedError
 from nodeagent.machine.linux import files
 from nodeagent.machine.model import service_id
+from nodeagent.shared.reports import node_status
 from tests.unit.agent.reporting.test_status import NAMES, assert_fits
 from tests.unit.commands.test_cli import Out
 from tests.unit.expect import assert_golden
@@ -45,9 +45,9 @@ def rounds(machine: Machine, path: Path, count: int = 1) -> StatusFile:
 def shown(machine: Machine) -> str:
     machine.files.held.add(paths.AGENT_LOCK)
     machine.files.texts[Path("/proc/1")] = ""
-    written = status.read_status(machine.files)
+    written = node_status.read_status(machine.files)
     assert_fits(written, "status.schema.json")
-    return status.status_text(written, 80)
+    return node_status.status_text(written, 80)
 
 
 def test_a_paused_node_that_is_right_says_so_and_is_left_alone(tmp_path: Path) -> None:

@@ -17,7 +17,7 @@ from nodeagent.agent.leave.departure_state import DepartureState
 from nodeagent.agent.leave.leave_cluster import ROLE_STEP, diff, leave_step
 from nodeagent.agent.leave.role_change import change_role
 from nodeagent.agent.main_loop import Loop
-from nodeagent.agent.reporting.status import StatusFile
+from nodeagent.agent.reporting.status_file import StatusFile
 from nodeagent.agent.step_order import STEPS
 from nodeagent.agent.steps.node import identity
 from nodeagent.agent.steps.node.identity import former_name

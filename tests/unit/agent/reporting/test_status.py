@@ -14,20 +14,18 @@ import pytest
 from nodeagent import __version__
 from nodeagent.agent.converge.cycle import Cycle, StepResult, preview
 from nodeagent.agent.converge.plan import AnyStep, Plan, Step, block, change, done, wait
-from nodeagent.agent.reporting.status import (
-    ProgressPrinter,
-    StatusFile,
-    plan_json,
-    plan_row,
-    plan_text,
-    read_status,
-    status_line,
-    status_text,
-)
+from nodeagent.agent.reporting.plan_report import plan_json, plan_row, plan_text
+from nodeagent.agent.reporting.status_file import StatusFile
 from nodeagent.agent.step_order import STEPS
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.machine.protocols import Host
+from nodeagent.shared.reports.node_status import (
+    ProgressPrinter,
+    read_status,
+    status_line,
+    status_text,
+)
 from nodeagent.spec.spec import NodeSpec
 from tests.unit.expect import assert_golden
 from tests.unit.fakes import FakeClock, FakeFiles, Machine, World, make_spec

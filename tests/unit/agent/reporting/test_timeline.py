@@ -29,10 +29,10 @@ from nodeagent.commands.node.timeline_report import svg, text
 from nodeagent.core import paths
 from nodeagent.core.errors import Exit, HostError
 from nodeagent.core.sanitize_output import sanitize
-from nodeagent.diagnose.report import Paint
 from nodeagent.machine import clock
 from nodeagent.machine.model import Entry
 from nodeagent.shared.records.kv_keys import KvKeys
+from nodeagent.shared.reports.verdict_report import Paint
 from tests.unit.agent.reporting.test_status import assert_fits, jsonschema
 from tests.unit.expect import assert_golden
 from tests.unit.fakes import SPEC, FakeClock, FakeFiles, Machine, World, make_spec

@@ -20,7 +20,6 @@ from pathlib import Path
 
 import pytest
 
-from nodeagent.agent.operations import cluster_status
 from nodeagent.cli import main
 from nodeagent.core import paths
 from nodeagent.core.errors import Exit
@@ -32,10 +31,11 @@ from nodeagent.machine.terminal.screen import (
     ENTER_ALTERNATE_SCREEN,
     LEAVE_ALTERNATE_SCREEN,
 )
-from tests.unit.agent.operations.test_cluster_status import SCENARIOS as CLUSTERS
+from nodeagent.shared.reports import cluster_status
 from tests.unit.agent.reporting.test_status import READY, SCENARIOS
 from tests.unit.commands.test_cli import Out, alive, run_directory, write_status
 from tests.unit.fakes import FakeClock
+from tests.unit.shared.reports.test_cluster_status import SCENARIOS as CLUSTERS
 
 __all__ = ["run_directory"]
 WATCH = """

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from nodeagent.agent.observe_steps import observe_step_states
 from nodeagent.cli import main
-from nodeagent.commands.common import observe_step_states
 from nodeagent.core import paths
 from nodeagent.core.errors import Exit
 from nodeagent.diagnose.collect import Context

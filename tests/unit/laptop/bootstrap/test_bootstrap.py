@@ -16,7 +16,6 @@ from nodeagent.core import paths
 from nodeagent.core.errors import HostError, NodeagentError, RefusedError, SpecError, UsageError
 from nodeagent.laptop.bootstrap import preflight
 from nodeagent.laptop.ssh import ssh_installer
-from nodeagent.laptop.user_data import cloud_config
 from nodeagent.spec import spec
 from tests.unit.clusters.native import cluster as simulated_cluster
 from tests.unit.fakes import make_spec
@@ -38,9 +37,9 @@ def test_machines_become_a_cluster() -> None:
         **{"consul": {"image": spec.NEW_CONSUL_IMAGE}, "role": "server"},
     }
     assert spec_of(worker)["role"] == "worker"
-    assert "cluster_key" in server.installed[f"{cloud_config.STAGING_DIRECTORY}/secrets.json"]
-    assert "cluster_key" not in worker.installed[f"{cloud_config.STAGING_DIRECTORY}/secrets.json"]
-    config = json.loads(worker.installed[f"{cloud_config.STAGING_DIRECTORY}/bootstrap.json"])
+    assert "cluster_key" in server.installed[f"{paths.USER_DATA_FILES}/secrets.json"]
+    assert "cluster_key" not in worker.installed[f"{paths.USER_DATA_FILES}/secrets.json"]
+    config = json.loads(worker.installed[f"{paths.USER_DATA_FILES}/bootstrap.json"])
     assert config["servers"] == f"10.0.0.1:{paths.FILES_PORT}"
     sent = [machine for machine, word in lab.shell.commands if word == "mkdir"]
     assert sent == ["203.0.113.1"], "the program goes to one server"

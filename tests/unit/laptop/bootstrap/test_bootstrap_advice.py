@@ -14,10 +14,10 @@ from pathlib import Path
 import pytest
 import yaml
 
-from nodeagent.agent.features.backups.restore_source import open_local_file
 from nodeagent.core.errors import NodeagentError
 from nodeagent.laptop.machine_lists import machine_list
 from nodeagent.machine.backup.tools import LocalBackupTools
+from nodeagent.shared.backups.restore_source import open_local_file
 from tests.unit.fakes import PKI
 from tests.unit.laptop.remotes import LIST, OWNERS_FILE, Rig, a_machine, rig, spec_of
 

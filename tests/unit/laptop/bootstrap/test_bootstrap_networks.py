@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from nodeagent.core import paths
 from nodeagent.core.errors import RefusedError, SpecError, UsageError
-from nodeagent.laptop.user_data import cloud_config
 from nodeagent.machine.model import Interface
 from nodeagent.spec.address import cluster_address
 from tests.lab.clusters.cluster import PROJECT
@@ -28,9 +28,7 @@ def taken_by(remote: Remote) -> str:
 
 
 def has_key(remote: Remote) -> bool:
-    return "cluster_key" in remote.installed.get(
-        f"{cloud_config.STAGING_DIRECTORY}/secrets.json", ""
-    )
+    return "cluster_key" in remote.installed.get(f"{paths.USER_DATA_FILES}/secrets.json", "")
 
 
 @pytest.mark.parametrize(

@@ -13,8 +13,9 @@ from nodeagent import cli
 from nodeagent.cli import main
 from nodeagent.core import paths
 from nodeagent.core.errors import Exit
-from nodeagent.diagnose import report, run_checks
+from nodeagent.diagnose import run_checks
 from nodeagent.machine.ssh.login import RemoteResult
+from nodeagent.shared.reports import verdict_report
 from tests.unit.agent.reporting.test_status import jsonschema, schema
 from tests.unit.diagnose.cases import GONE, Case
 from tests.unit.diagnose.cases.consul import down, trio
@@ -70,7 +71,7 @@ def report_of(fault: str) -> RemoteResult:
     """Return what `diagnose --json` prints on a node of 0.2.0, whose results have no `code`."""
     role = "worker" if fault == "cut-off" else "server"
     facts = facts_of(Case("", "", "", FAULTS[fault], role))
-    data = report.as_json(run_checks.diagnose(facts), facts, 0.3)
+    data = verdict_report.as_json(run_checks.diagnose(facts), facts, 0.3)
     for check in data["checks"]:
         del check["code"]
     return printed(data)
@@ -197,7 +198,7 @@ def test_a_machine_that_consul_misses_has_failed(machines: Machines) -> None:
 def test_one_nodes_report_is_its_own(fault: str, machines: Machines, capfd: Out) -> None:
     break_nodes(machines, worker1=fault)
     own = json.loads(report_of(fault).output)
-    exit_code = report.EXIT_CODES[own["verdict"]["outcome"]]
+    exit_code = verdict_report.EXIT_CODES[own["verdict"]["outcome"]]
     assert main(["diagnose", "demo", "--node", "worker1"]) == exit_code
     assert " ".join(capfd.readouterr().out.split()).startswith(own["verdict"]["sentence"])
     main(["diagnose", "demo", "--node", "worker1", "--json"])

@@ -13,8 +13,6 @@ import threading
 
 import pytest
 
-from nodeagent.agent.features.ports import firewall
-from nodeagent.core import paths
 from nodeagent.core.errors import HostError, UsageError
 from nodeagent.laptop.bootstrap import machine_facts
 from nodeagent.laptop.directory.cluster_directory import MACHINES_HEADER
@@ -207,10 +205,7 @@ def test_the_inspect_script_runs_with_nothing_but_python() -> None:
     assert Interface("lo", "127.0.0.1/8") in facts.interfaces
     assert (facts.private_address, facts.python) == ("127.0.0.1", sys.version_info[:2])
     assert platform.release().startswith("{}.{}".format(*facts.linux))
-    assert f'"{paths.SPEC}"' in machine_facts.INSPECT_SCRIPT
-    assert f'"{firewall.NFT}"' in machine_facts.INSPECT_SCRIPT
     assert facts.hostname == socket.gethostname().partition(".")[0].lower()
-    assert f'"{paths.BAKED}"' in machine_facts.INSPECT_SCRIPT
     assert json.loads(done.stdout)["processor"] in ("x86_64", "aarch64")
 
 

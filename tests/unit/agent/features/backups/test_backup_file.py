@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from nodeagent.agent.features.backups import contents
 from nodeagent.core.errors import HostError, RefusedError
 from nodeagent.machine.backup import file_format
 from nodeagent.machine.backup.tools import LocalBackupTools, is_whole_snapshot
 from nodeagent.machine.pki.keys_and_certificates import LocalPki
+from nodeagent.shared.backups import contents
 from nodeagent.spec import cluster_secrets
 
 KEY = bytes(range(32))

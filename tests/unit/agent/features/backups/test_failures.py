@@ -10,7 +10,7 @@ from unittest.mock import Mock
 import pytest
 
 from nodeagent.agent.converge.cycle import Cycle
-from nodeagent.agent.features.backups import create, listing, retention
+from nodeagent.agent.features.backups import create, listing
 from nodeagent.agent.features.backups.job import BackupJob
 from nodeagent.agent.features.backups.timer import BackupTimer
 from nodeagent.core.errors import HostError
@@ -18,6 +18,7 @@ from nodeagent.core.paths import BACKUPS
 from nodeagent.machine.backup.protocol import BackupTools
 from nodeagent.machine.backup.tools import LocalBackupTools
 from nodeagent.machine.model import Op
+from nodeagent.shared.backups import file_names
 from nodeagent.shared.records.backup_records import StoredBackup
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.spec.spec import Backups
@@ -54,7 +55,7 @@ def test_only_servers_learn_why_a_backup_has_failed(
     def take(*_arguments: object) -> StoredBackup:
         if failing == "server11":
             raise HostError("take", "it", f"exit code 3: {OUTPUT}")
-        name = retention.file_name("demo", server.clock.now(), "ab" * 32)
+        name = file_names.file_name("demo", server.clock.now(), "ab" * 32)
         server.files.write(BACKUPS / name, "", 0o600)
         return StoredBackup(name, "ab" * 32, 1)
 

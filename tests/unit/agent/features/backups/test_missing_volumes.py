@@ -6,13 +6,15 @@ from dataclasses import replace
 from unittest.mock import Mock
 
 from nodeagent.agent.converge.cycle import Cycle
-from nodeagent.agent.features.backups import contents, listing
+from nodeagent.agent.features.backups import listing
 from nodeagent.agent.features.backups.job import BackupJob
 from nodeagent.agent.features.backups.timer import BackupTimer
 from nodeagent.core import json_records, paths
-from nodeagent.diagnose import report
 from nodeagent.diagnose.swarm.backups_checks import CHECKS
+from nodeagent.shared.backups import contents
+from nodeagent.shared.backups.listing import BackupListing
 from nodeagent.shared.findings import Facts
+from nodeagent.shared.reports import verdict_report
 from tests.unit.agent.features.backups.test_backup_file import sample_backup
 from tests.unit.clusters.shop import Shop
 from tests.unit.fakes import Machine
@@ -31,7 +33,7 @@ def with_database() -> dict[str, Machine]:
     return shop.world.machines
 
 
-def list_on(machine: Machine) -> listing.BackupListing:
+def list_on(machine: Machine) -> BackupListing:
     return listing.read(BackupJob(machine.spec, machine.host, Mock()))
 
 
@@ -57,7 +59,7 @@ def test_diagnose_names_missing_volumes_as_no_fault() -> None:
     [check] = CHECKS
     [finding] = check.judge(Facts(sources, {}))
     assert (finding.severity, finding.cause) == ("info", SENTENCE)
-    assert check.id in report.ALWAYS_SHOWN_NOTES
+    assert check.id in verdict_report.ALWAYS_SHOWN_NOTES
 
 
 def test_the_summary_of_a_restore_says_that_volumes_start_empty() -> None:

@@ -10,12 +10,13 @@ import pytest
 
 from nodeagent.agent.converge import pause
 from nodeagent.agent.converge.cycle import Cycle
-from nodeagent.agent.features.backups import listing, retention, status_text
+from nodeagent.agent.features.backups import listing, retention
 from nodeagent.agent.features.backups.job import BackupJob
 from nodeagent.agent.features.backups.timer import FIRST_BACKUP_DELAY_S, BackupTimer
 from nodeagent.core import json_records, paths
 from nodeagent.machine.backup.protocol import BackupTools
 from nodeagent.machine.model import Op
+from nodeagent.shared.backups import file_names, status_text
 from nodeagent.shared.records import backup_records
 from nodeagent.shared.records.backup_records import (
     BackupFailure,
@@ -34,7 +35,7 @@ SHA256 = "ab" * 32
 
 
 def name(hours_ago: float, now: float = NOW) -> str:
-    return retention.file_name("demo", now - hours_ago * HOUR, SHA256)
+    return file_names.file_name("demo", now - hours_ago * HOUR, SHA256)
 
 
 def after_a_year(max_bytes: int) -> list[str]:
@@ -90,7 +91,7 @@ def test_a_smaller_size_is_announced_for_a_week_before_it_deletes(is_upgraded_to
 
 def test_other_files_are_no_backups() -> None:
     others = [".download", "notes.backup", name(0).replace("1226", "1326"), f"../{name(0)}"]
-    assert retention.backup_names([*others, name(0), name(1)]) == [name(1), name(0)]
+    assert file_names.backup_names([*others, name(0), name(1)]) == [name(1), name(0)]
 
 
 def test_a_former_replica_holder_removes_its_copies_only_for_a_newer_one() -> None:

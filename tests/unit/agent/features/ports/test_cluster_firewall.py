@@ -29,7 +29,7 @@ ALL = {"10.10.0.11", "10.10.0.12", "10.10.0.13", "10.10.0.21"}
 def closing(machine: Machine) -> Machine:
     machine.spec = replace(machine.spec, ports=CLOSED)
     machine.systemd.units[paths.PORTS_UNIT] = Unit("loaded", "inactive", "", "disabled")
-    machine.files.write(firewall.NFT, "", 0o755)
+    machine.files.write(paths.NFT, "", 0o755)
     return machine
 
 

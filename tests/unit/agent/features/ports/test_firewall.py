@@ -33,7 +33,7 @@ def test_without_nft_no_task_comes_to_the_node() -> None:
 @pytest.mark.parametrize("trigger", ["spec", "reset"])
 def test_the_nodes_are_known_while_consul_is_away_and_all_is_reverted(trigger: str) -> None:
     worker = worker_with(Ports(public=("80",)))
-    worker.files.write(firewall.NFT, "", 0o755)
+    worker.files.write(paths.NFT, "", 0o755)
     before = set(worker.files.texts)
     converge(worker.world, worker)
     rules = worker.files.read(firewall.RULES) or ""

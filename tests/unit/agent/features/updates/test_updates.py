@@ -31,6 +31,7 @@ from nodeagent.shared.records.update_records import (
     UpdateReport,
     UpdateSlot,
 )
+from nodeagent.shared.reports.update_list import update_list_text
 from tests.unit.agent.reporting.test_status import assert_fits
 from tests.unit.branches import Killed, killer
 from tests.unit.clusters.native import cluster, converge, cycle, rounds_until_idle, run_until_idle
@@ -184,7 +185,7 @@ def test_nodes_are_updated_one_at_a_time_and_the_leader_last() -> None:
     for machine in world.machines.values():
         machine.updater.available.remove(EDITOR)  # it is neither; see the next test
     server = world.machines["server11"]
-    assert update_list.text(update_list.read(server.spec, server.host), 80).splitlines() == [
+    assert update_list_text(update_list.read(server.spec, server.host), 80).splitlines() == [
         "worker21, worker22, server12, server13, server11: docker.io 28.1.5 to 28.5.2,",
         "  linux-image-amd64 6.12.1 to 6.12.9",
         "one node after another, window: 22:00-23:00 (UTC); to begin now:",
@@ -407,7 +408,7 @@ def test_an_update_that_fails_stops_updates_for_everybody_until_somebody_asks() 
         assert machine.updater.installed == []
     assert drained(world) == set()
     server = world.machines["server11"]
-    text = " ".join(update_list.text(update_list.read(server.spec, server.host), 80).split())
+    text = " ".join(update_list_text(update_list.read(server.spec, server.host), 80).split())
     assert "once that is fixed: sudo nodeagent update --now" in text
     assert (
         "No space left on device" in update_list.read(server.spec, server.host).as_json()["stopped"]

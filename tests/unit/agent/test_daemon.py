@@ -6,27 +6,29 @@ import threading
 
 import pytest
 
+from nodeagent.agent import daemon
 from nodeagent.agent.converge.cycle import Cycle, State, StepResult
-from nodeagent.commands.internal import run
 
 LONG_S = 30.0  # for what takes a moment
 
 
 @pytest.mark.parametrize("state", ["done", "blocked"])
-def test_background_work_begins_once_the_node_gets_no_further(
+def test_background_threads_start_once_the_node_gets_no_further(
     state: State, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(run, "HEAD_START_S", 2 * LONG_S)
+    monkeypatch.setattr(daemon, "HEAD_START_S", 2 * LONG_S)
     begun = threading.Event()
-    until = run._start_when_ready(begun.set)
+    until = daemon._start_when_ready(begun.set)
     assert not until(Cycle((StepResult("quorum", "waiting", "a leader"),)))
     assert not begun.wait(0.1)
     assert not until(Cycle((StepResult("quorum", state, ""),))), "the agent never ends"
     assert begun.wait(LONG_S)
 
 
-def test_background_work_does_not_wait_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(run, "HEAD_START_S", 0.01)
+def test_background_threads_start_on_a_node_that_never_gets_ready(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(daemon, "HEAD_START_S", 0.01)
     begun = threading.Event()
-    run._start_when_ready(begun.set)
+    daemon._start_when_ready(begun.set)
     assert begun.wait(LONG_S)

@@ -1,4 +1,4 @@
-"""Formats a verdict in one line, for a terminal or as JSON, and lists and explains the checks.
+"""Formats a verdict in one line, for a terminal or as JSON.
 
 Golden files and docs/diagnose.schema.json fix the wording and the keys.
 """
@@ -7,13 +7,11 @@ from __future__ import annotations
 
 import textwrap
 from collections.abc import Mapping, Sequence
-from pathlib import Path
 
 from nodeagent import __version__
 from nodeagent.core.errors import Exit
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.sanitize_output import one_line, trusted
-from nodeagent.diagnose.all_checks import CHECKS
 from nodeagent.machine.model import JsonObject
 from nodeagent.shared.findings import (
     SCHEMA_VERSION,
@@ -26,7 +24,6 @@ from nodeagent.shared.findings import (
     Verdict,
 )
 
-PAGES_DIRECTORY = Path(__file__).parents[1] / "data" / "diagnose"  # one page for each check id
 PAGE_IN_REPOSITORY = "docs/diagnose/{id}.md"
 OUTCOME_LABELS: Mapping[Outcome, str] = {
     "ok": "OK",
@@ -310,26 +307,3 @@ def _result_as_json(result: Result) -> JsonObject:
         "risk": finding.risk if finding.fix else "",
         "page": PAGE_IN_REPOSITORY.format(id=check.id),
     }
-
-
-def check_page(check: Check) -> str:
-    """Return a check's page: why it matters, its limits, and what a finding's advice omits."""
-    return (PAGES_DIRECTORY / f"{check.id}.md").read_text("utf-8")
-
-
-def check_list() -> str:
-    """Return one line for each check, with its id and its description, in the order of CHECKS."""
-    return "".join(f"{check.id:28} {check.description}\n" for check in CHECKS)
-
-
-def check_list_as_json() -> JsonObject:
-    """Return the id, layer and description of each check, as data."""
-    checks = []
-    for check in CHECKS:
-        entry = {
-            "id": check.id,
-            "layer": check.layer,
-            "about": check.description,
-        }
-        checks.append(entry)
-    return {"schema_version": SCHEMA_VERSION, "checks": checks}

@@ -11,7 +11,6 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import field
 from pathlib import Path
 
-from nodeagent.agent.features.backups import missing_volumes
 from nodeagent.core import json_records, json_text
 from nodeagent.core.errors import RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
@@ -20,6 +19,7 @@ from nodeagent.machine.model import JsonObject
 from nodeagent.machine.protocols import Pki
 from nodeagent.machine.swarm.raft_store import SwarmStore
 from nodeagent.machine.swarm.services import SwarmService
+from nodeagent.shared.backups import missing_volumes
 from nodeagent.shared.records.backup_records import FormerNode
 from nodeagent.spec.cluster_secrets import Secrets, ServerSecrets
 

@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from nodeagent.agent.operations import cluster_status
 from nodeagent.machine.model import RESERVED_SERVICE_NAMES
 from nodeagent.machine.probes.protocol import HttpResponse
+from nodeagent.shared.reports import cluster_status
 from tests.unit.agent.reporting.test_status import assert_fits
 from tests.unit.clusters.garbling import WORDS
 from tests.unit.diagnose.probes import FakeProbes

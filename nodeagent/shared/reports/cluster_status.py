@@ -16,15 +16,16 @@ from collections import Counter
 from collections.abc import Iterable
 from typing import Any
 
-from nodeagent.agent.features.backups import missing_volumes, status_text
-from nodeagent.agent.reporting.status import SCHEMA_VERSION, STATE_SYMBOLS, wrap_paragraph, wrap_row
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.core.sanitize_output import one_line, one_line_each
 from nodeagent.core.versions import version_numbers
+from nodeagent.core.wrap_text import wrap_paragraph, wrap_row
 from nodeagent.machine.model import NODE_SERVICE, RESERVED_SERVICE_NAMES, JsonObject, service_id
 from nodeagent.machine.probes.protocol import Probes
+from nodeagent.shared.backups import missing_volumes, status_text
 from nodeagent.shared.records.backup_records import BackupSummary
+from nodeagent.shared.reports.node_status import SCHEMA_VERSION, STATE_SYMBOLS
 
 CONSUL_API = f"http://127.0.0.1:{paths.CONSUL_HTTP_PORT}/v1"
 # With `stale`, any server answers from its own data, even without a leader.

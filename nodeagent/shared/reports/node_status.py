@@ -1,0 +1,150 @@
+"""Reads a node's status from /run/nodeagent/status.json, and formats it for a terminal.
+
+That needs neither root nor a responsive agent. docs/status.schema.json describes the JSON. The
+imports are light, because `nodeagent status` has to answer at once.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, TextIO
+
+from nodeagent.core import json_text, paths
+from nodeagent.core.errors import HostError
+from nodeagent.core.wrap_text import wrap_paragraph, wrap_row
+
+if TYPE_CHECKING:
+    from nodeagent.machine.protocols import Files
+
+SCHEMA_VERSION = 1  # of the JSON of `status`, `status --cluster` and `plan`
+NEVER_RAN = "nodeagent has not run since this machine booted"
+START = (
+    "sudo systemctl start nodeagent, where it is installed; else sudo nodeagent install "
+    "--spec FILE --secrets FILE"
+)
+Status = Mapping[str, Any]  # docs/status.schema.json describes it
+STATE_SYMBOLS = {  # what is printed for each state of a step
+    "done": "ok",
+    "changing": "..",
+    "waiting": "..",
+    "failing": "!!",
+    "blocked": "XX",
+    "held": "  ",
+    "due": "->",
+    "unknown": "??",
+}
+
+
+def read_status(files: Files) -> dict[str, Any] | None:
+    """Return the last status since boot, with `is_running` added.
+
+    None if the agent has not run in this boot, or the file cannot be understood.
+    """
+    text = files.read(paths.STATUS)
+    if text is None:
+        return None
+    try:
+        status = json_text.parse(text)
+        status["is_running"] = _is_alive(files, status["pid"])
+        status_text(status, columns=80)  # raises if the JSON has another shape
+    except (ValueError, TypeError, KeyError, AttributeError):
+        return None
+    return dict(status)
+
+
+def _is_alive(files: Files, pid: int) -> bool:
+    """Whether the agent that wrote the status still runs.
+
+    The lock alone does not show that, because the next agent may hold it by now.
+    """
+    has_process = files.exists(Path("/proc") / str(pid))
+    try:
+        return has_process and files.is_locked(paths.AGENT_LOCK)
+    except HostError:  # the lock is root's, and this is another user
+        return has_process
+
+
+def status_text(status: Status | None, columns: int, *, fix_columns: int | None = None) -> str:
+    """Return what `read_status` returned as text for a terminal `columns` wide.
+
+    A fix may be `fix_columns` wide, so that the command in it stays on one line.
+    """
+    if status is None:
+        return "\n".join(wrap_paragraph(f"{NEVER_RAN}; {START}", columns)) + "\n"
+    message = _headline(status)
+    if not status["is_running"]:
+        message = f"nodeagent is not running; its last status was: {message}"
+    lines = wrap_paragraph(f"{status['node']}: {message}", columns)
+    for name, step in status["steps"].items():
+        lines += _step_lines(name, step, columns, fix_columns or columns)
+    if status.get("paused"):
+        lines += wrap_paragraph(pause_notice(status["paused"]), columns)
+    if status.get("diagnosis"):
+        lines += wrap_paragraph(f"diagnose: {status['diagnosis']}", columns)
+    about = status.get("about") or {}
+    if about.get("security") == "off":
+        warning = "SECURITY IS OFF: nothing in this cluster is encrypted or authenticated"
+        lines += wrap_paragraph(warning, columns)
+    return "\n".join(lines) + "\n"
+
+
+def _headline(status: Status) -> str:
+    """Return the node's message, shortened if the line of a step has the rest of it.
+
+    "waiting at quorum: 1 of 3 servers are alive" becomes "waiting at quorum".
+    """
+    paused = status.get("paused")
+    message = str(status["sentence"]).removeprefix(f"{paused}; ")
+    name = status.get("step")
+    step = status["steps"].get(name)
+    if step:  # it may have made progress since the node's message was written
+        short = f"{step['state']} at {name}"
+        if message.startswith(f"{short}: {step['sentence']}"):
+            message = short
+    return f"paused; {message}" if paused else message
+
+
+def _step_lines(name: str, step: Mapping[str, Any], columns: int, fix_columns: int) -> list[str]:
+    """Return the row of a step, with its time at the right edge once it is done, and its fix."""
+    time = ""
+    if step["state"] == "done" and step["done_s"] is not None:
+        time = f"{step['done_s']:.1f} s"
+    head = f"  {STATE_SYMBOLS[step['state']]:2}  {name:9} "
+    lines = wrap_row(head, step["sentence"], time, columns)
+    if step["fix"]:
+        lines += wrap_row(" " * len(head), f"fix: {step['fix']}", "", fix_columns)
+    return lines
+
+
+def pause_notice(paused: str) -> str:
+    """Return the prominent notice that a paused node shows."""
+    return f"NOTHING IS CHANGED HERE: {paused}; sudo nodeagent resume"
+
+
+def status_line(status: Status | None) -> str:
+    """Return this node's status in one line, from what `read_status` returned."""
+    if status is None:
+        return NEVER_RAN
+    if not status["is_running"]:
+        return "nodeagent is not running"
+    return str(status["sentence"])
+
+
+class ProgressPrinter:
+    """A listener that prints a line whenever a step's state or message changes."""
+
+    def __init__(self, out: TextIO) -> None:
+        self._out = out
+        self._printed: dict[str, tuple[str, str]] = {}  # by step: its state and message
+
+    def __call__(self, body: Status, elapsed_s: float) -> None:
+        for name, step in body["steps"].items():
+            state = step["state"]
+            message = step["sentence"]
+            is_printed = self._printed.get(name) == (state, message)
+            if is_printed or state == "held":
+                continue
+            self._printed[name] = (state, message)
+            line = f"{elapsed_s:6.1f} s  {STATE_SYMBOLS[state]:2}  {name:9} {message}"
+            print(line, file=self._out, flush=True)

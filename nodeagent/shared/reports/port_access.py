@@ -1,0 +1,18 @@
+"""Says who can reach the published ports of a cluster, and its own."""
+
+from __future__ import annotations
+
+from nodeagent.spec.spec import Ports
+
+OPEN_MESSAGE = "published ports are open to all; ports.public limits them"
+CLOSED_MESSAGE = "the cluster's own ports answer only its nodes"
+
+
+def describe_access(ports: Ports) -> str:
+    """Return a line that says who can reach the ports that containers publish."""
+    if ports.public is None:
+        return OPEN_MESSAGE
+    others = " and ".join(("the cluster", *ports.networks))
+    if not ports.public:
+        return f"what containers publish is open only to {others}"
+    return f"published {', '.join(ports.public)}: open to all; others: only to {others}"
