@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 import urllib.parse
-from functools import partial
+from functools import cache, partial
 from typing import TypedDict
 
 from nodeagent.core import paths
@@ -17,9 +17,8 @@ from nodeagent.diagnose.collect import Context, FactSource
 from nodeagent.diagnose.engine.facts import query_engine
 from nodeagent.diagnose.swarm.facts import SWARM_NODES
 from nodeagent.diagnose.swarm.overlay_ping import NAMESPACES
-from nodeagent.machine.docker.stored_containers import parse_timestamp
-from nodeagent.machine.model import JsonObject
 from nodeagent.machine.swarm.overlay_fdb import parse_endpoints
+from nodeagent.machine.swarm.services import SwarmService, SwarmTask
 
 KNOWN_AFTER_S = 60.0  # a new task's name takes time to spread; Engines sync every 30 s
 _DESIRED_RUNNING = urllib.parse.quote(json.dumps({"desired-state": ["running"]}))
@@ -42,44 +41,26 @@ def _unknown_tasks(context: Context) -> list[UnknownTask]:
     if not ready:  # this is a worker, or there is no leader
         return []
     began_before = context.probes.clock()["now"] - KNOWN_AFTER_S
-    tasks = []
-    for task in _query_engine(context, f"/tasks?filters={_DESIRED_RUNNING}"):
-        status = task["Status"]
-        has_run_long_enough = (
-            status["State"] == "running" and parse_timestamp(status["Timestamp"]) < began_before
-        )
-        if has_run_long_enough and task.get("ServiceID") and task.get("NodeID") in ready:
-            tasks.append(task)
-    unknown = _unlisted_tasks(context, tasks)
-    services = _query_engine(context, "/services") if unknown else []
-    names = {service["ID"]: service["Spec"]["Name"] for service in services}
-    return [
-        {"service": names[task["ServiceID"]], "node": ready[task["NodeID"]], "network": network}
-        for task, network in unknown
-        if task["ServiceID"] in names
-    ]
-
-
-def _unlisted_tasks(context: Context, tasks: list[JsonObject]) -> list[tuple[JsonObject, str]]:
-    """Return (task, network name) for each network on this node that lacks the task's address."""
-    namespaces = context.probes.glob(
-        f"{NAMESPACES}/*-*"
-    )  # each ends with the beginning of a network's id
-    ids_here = tuple(namespace.rpartition("-")[2] for namespace in namespaces)
-    known: dict[str, set[str]] = {}
-    found = []
-    for task in tasks:
-        for attachment in task.get("NetworksAttachments") or ():
-            network = attachment["Network"]
-            if network["Spec"].get("Ingress") or not network["ID"].startswith(ids_here):
+    names = {each.id: each.name for each in map(SwarmService, _query_engine(context, "/services"))}
+    # The name of each namespace ends with the beginning of a network's id.
+    ids_here = tuple(path.rpartition("-")[2] for path in context.probes.glob(f"{NAMESPACES}/*-*"))
+    known_addresses = cache(partial(_known_addresses, context))
+    unknown = []
+    for task in map(SwarmTask, _query_engine(context, f"/tasks?filters={_DESIRED_RUNNING}")):
+        has_run_long_enough = task.state == "running" and task.state_since < began_before
+        if not has_run_long_enough or task.service_id not in names or task.node_id not in ready:
+            continue
+        for attachment in task.attachments:
+            if attachment.is_ingress or not attachment.network_id.startswith(ids_here):
                 continue
-            if network["ID"] not in known:
-                known[network["ID"]] = _known_addresses(context, network["ID"])
-            listed = known[network["ID"]]
-            addresses = {each.partition("/")[0] for each in attachment.get("Addresses") or ()}
-            if listed and addresses and not addresses & listed:
-                found.append((task, network["Spec"]["Name"]))
-    return found
+            known = known_addresses(attachment.network_id)
+            addresses = {each.partition("/")[0] for each in attachment.addresses}
+            if known and addresses and known.isdisjoint(addresses):
+                service, node = names[task.service_id], ready[task.node_id]
+                unknown.append(
+                    UnknownTask(service=service, node=node, network=attachment.network_name)
+                )
+    return unknown
 
 
 def _known_addresses(context: Context, network_id: str) -> set[str]:
@@ -88,9 +69,8 @@ def _known_addresses(context: Context, network_id: str) -> set[str]:
     The set is empty only if the node has left the network; otherwise it has at least a load
     balancer.
     """
-    return set(
-        parse_endpoints(_query_engine(context, f"/networks/{network_id}?verbose=true")).nodes
-    )
+    network = _query_engine(context, f"/networks/{network_id}?verbose=true")
+    return set(parse_endpoints(network).nodes)
 
 
 UNKNOWN_TASKS = FactSource("swarm.names", _unknown_tasks, is_slow=True)

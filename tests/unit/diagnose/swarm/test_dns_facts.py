@@ -54,7 +54,7 @@ def unknown(
     return UNKNOWN_TASKS.read(Context(probes))
 
 
-def test_a_task_that_runs_and_is_not_listed() -> None:
+def test_a_running_task_that_the_network_does_not_list_is_reported() -> None:
     assert unknown() == LOST
 
 
@@ -71,5 +71,5 @@ def test_a_task_that_runs_and_is_not_listed() -> None:
     ],
     ids=str,
 )
-def test_no_other(other: dict[str, Any]) -> None:
+def test_no_task_is_reported_where_its_name_is_known_or_need_not_be(other: dict[str, Any]) -> None:
     assert unknown(**other) == []
