@@ -171,12 +171,12 @@ def _check_status(facts: Facts) -> Iterator[Finding]:
         if step["state"] == "blocked":
             if step["name"] == "secrets" and any(_check_secrets(facts)):
                 return  # ag.secrets reports the same, with a fix
-            fix, look = step_advice(step)
+            advice = step_advice(step)
             yield failure(
                 cause=shorten(f"blocked at {step['name']}: {step['sentence']}", MAX_LINE_LENGTH),
                 evidence=("nodeagent plan", *_role_evidence(facts, step["name"])),
-                fix=fix,
-                look=look,
+                fix=advice.fix,
+                look=advice.look,
                 # Before the agent has started, the step may only be missing the network.
                 is_persistent=_is_agent_active(facts),
                 layer=STEP_LAYERS.get(step["name"], ""),

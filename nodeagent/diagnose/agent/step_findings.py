@@ -14,7 +14,7 @@ from nodeagent.core.short_text import shorten
 from nodeagent.diagnose.agent.steps_facts import STEPS, StepFacts
 from nodeagent.diagnose.common_facts import STATUS
 from nodeagent.diagnose.units.facts import AGENT
-from nodeagent.shared.findings import LAYERS, CheckPatterns, Facts, Finding, failure, note
+from nodeagent.shared.findings import LAYERS, Advice, CheckPatterns, Facts, Finding, failure, note
 from nodeagent.shared.reason_codes import ReasonCode
 
 # The layer of a fault that each step reports. Within a layer, the finding of a check comes first.
@@ -103,13 +103,13 @@ def step_finding(
         return None
     evidence = (f"nodeagent plan: {name}: {step['sentence']}",)
     if step["state"] == "blocked":
-        fix, look = step_advice(step)
+        advice = step_advice(step)
         return failure(
             cause=shorten(step["sentence"], MAX_CAUSE_LENGTH),
             code=step.get("code", ""),
             evidence=evidence,
-            fix=fix,
-            look=look,
+            fix=advice.fix,
+            look=advice.look,
             explains=("ag.status", *explains),
             # Before the agent has started, the step may only be missing the network.
             is_persistent=_is_agent_working(facts),
@@ -127,12 +127,11 @@ def step_finding(
     )
 
 
-def step_advice(step: StepFacts) -> tuple[tuple[str, ...], tuple[str, ...]]:
-    """Return a blocked step's advice as `fix` and `look`: it may only show a daemon's log."""
-    advice = (step["fix"],) if step["fix"] else ()
+def step_advice(step: StepFacts) -> Advice:
+    """Return a blocked step's advice. If that only shows a daemon's log, it is a `look`."""
     if _SHOWS_LOG.fullmatch(step["fix"]):
-        return (), advice
-    return advice, ()
+        return Advice(look=(step["fix"],))
+    return Advice(fix=(step["fix"],) if step["fix"] else ())
 
 
 def _is_selected(step: StepFacts, step_filter: StepFilter) -> bool:

@@ -54,7 +54,15 @@ from nodeagent.diagnose.consul.helpers import (
     was_just_restarted,
 )
 from nodeagent.diagnose.units.facts import ProcessFacts
-from nodeagent.shared.findings import Check, Facts, Finding, failure, post_startup_check, warning
+from nodeagent.shared.findings import (
+    Advice,
+    Check,
+    Facts,
+    Finding,
+    failure,
+    post_startup_check,
+    warning,
+)
 
 DAY_S = 86400
 # Consul is in a crash loop after this many restarts in a row, if it has been up for less than this.
@@ -76,8 +84,7 @@ class _DataFault:
 
     pattern: str  # in Consul's log
     cause: str
-    fix: str = ""  # Consul is restarted after it
-    look: str = ""  # without either, replace_database_command() applies
+    advice: Advice | None = None  # None: replace_database_command() applies
     # Consul cannot run with this fault. If it does run, a matching line is an ACL error that sounds
     # the same, or is from an earlier run.
     is_fatal: bool = False
@@ -87,28 +94,32 @@ _DATA_FAULTS = (
     _DataFault(
         f"(?i){error_texts.DISK_FULL}",
         "the disk is full",
-        look=f"du -xh -d2 {paths.STATE} | sort -h | tail",
+        Advice(look=(f"du -xh -d2 {paths.STATE} | sort -h | tail",)),
     ),
     _DataFault(
         f"(?i){error_texts.READ_ONLY}",
         "its file system is read-only",
-        look=f"findmnt -T {paths.CONSUL_DATA}",
+        Advice(look=(f"findmnt -T {paths.CONSUL_DATA}",)),
     ),
-    _DataFault(f"(?i){error_texts.DISK_FAILED}", "the disk fails", look="dmesg --level=err,crit"),
+    _DataFault(
+        f"(?i){error_texts.DISK_FAILED}", "the disk fails", Advice(look=("dmesg --level=err,crit",))
+    ),
     _DataFault(
         "permission denied|not permitted",
         "it has no permission to write",
-        f"chown -R --reference={paths.CONSUL_DATA} {paths.CONSUL_DATA}",
+        Advice(fix=(f"chown -R --reference={paths.CONSUL_DATA} {paths.CONSUL_DATA}",)),
         is_fatal=True,
     ),
     _DataFault(
-        "NodeID in .* is invalid", "node-id is damaged", look=f"cat {paths.CONSUL_DATA}/node-id"
+        "NodeID in .* is invalid",
+        "node-id is damaged",
+        Advice(look=(f"cat {paths.CONSUL_DATA}/node-id",)),
     ),
     # Consul recreates it from the key in keys.json, as at its first start.
     _DataFault(
         "configure keyring",
         "local.keyring is damaged",
-        f"mv {paths.CONSUL_KEYRING} {paths.CONSUL_KEYRING}.damaged",
+        Advice(fix=(f"mv {paths.CONSUL_KEYRING} {paths.CONSUL_KEYRING}.damaged",)),
     ),
     _DataFault(
         r"start Raft|invalid database|checksum error|^panic: .*(page|bolt|freelist)|corrupt"
@@ -179,11 +190,12 @@ def _check_data_directory(facts: Facts) -> Iterator[Finding]:
         if message and not re.search(rf"bind: |{_TLS_ERROR}", message):
             cause = f"Consul cannot use its data in {paths.CONSUL_DATA}: {fault.cause}"
             explains = (*BROKEN_WITHOUT_CONSUL, "host.databases")  # Consul's log is more specific
+            advice = fault.advice or Advice(look=(replace_database_command(facts),))
             yield failure(
                 cause=shorten_cause(cause),
                 evidence=evidence_lines(log_evidence(facts, message)),
-                fix=(fault.fix, restart_consul_command(facts)) if fault.fix else (),
-                look=() if fault.fix else (fault.look or replace_database_command(facts),),
+                fix=(*advice.fix, restart_consul_command(facts)) if advice.fix else (),
+                look=advice.look,
                 explains=explains,
             )
             return

@@ -6,7 +6,6 @@ import re
 import shlex
 from collections.abc import Iterator
 from dataclasses import replace
-from typing import NamedTuple
 
 from nodeagent.agent.features.service_failures.task_error_text import innermost_error
 from nodeagent.core import error_texts, paths
@@ -26,65 +25,52 @@ READ_LOGS = f"journalctl -b -u {paths.ENGINE_UNIT} -u {CONTAINERD_UNIT} -n 30"
 CONSEQUENCES = ("use.containers", "use.tasks", "use.ports", "eng.containers")
 
 
-class StartFault(NamedTuple):
-    pattern: str
-    reason: str
-    look: str
-
-
 # The first that matches counts. The texts are those of errno(3), of moby's daemon/start.go,
 # daemon/apparmor_default.go, daemon/logger/factory.go and daemon/runtime_unix.go, and of runc's
 # libcontainer.
-START_FAULTS = (
-    StartFault(
-        r"logging driver|log driver|logging plugin",
-        "the Engine's default log driver does not work",
-        f"grep -A5 '\"log-' {paths.DAEMON_JSON}",
+START_FAULTS = {
+    r"logging driver|log driver|logging plugin": failure(
+        cause="the Engine's default log driver does not work",
+        look=(f"grep -A5 '\"log-' {paths.DAEMON_JSON}",),
     ),
-    StartFault(r"apparmor", "its AppArmor profile cannot be loaded or applied", "aa-status"),
-    StartFault(
-        r"seccomp",
-        "its seccomp profile cannot be applied",
-        "docker info --format '{{.SecurityOptions}}'",
+    r"apparmor": failure(
+        cause="its AppArmor profile cannot be loaded or applied", look=("aa-status",)
     ),
-    StartFault(
-        f"{error_texts.NO_KEYS}|session key|keyring",
-        "the kernel's quota of keys is used up",
-        "cat /proc/key-users /proc/sys/kernel/keys/root_maxkeys",
+    r"seccomp": failure(
+        cause="its seccomp profile cannot be applied",
+        look=("docker info --format '{{.SecurityOptions}}'",),
     ),
-    StartFault(
-        error_texts.DISK_FULL,
-        "a disk is full, or a limit on mounts, namespaces or cgroups is reached",
-        "df -h --output=target,pcent,ipcent",
+    f"{error_texts.NO_KEYS}|session key|keyring": failure(
+        cause="the kernel's quota of keys is used up",
+        look=("cat /proc/key-users /proc/sys/kernel/keys/root_maxkeys",),
     ),
-    StartFault(
+    error_texts.DISK_FULL: failure(
+        cause="a disk is full, or a limit on mounts, namespaces or cgroups is reached",
+        look=("df -h --output=target,pcent,ipcent",),
+    ),
+    (
         f"{error_texts.NO_OPEN_FILES}|{error_texts.NO_PROCESSES}|{error_texts.NO_MEMORY}"
-        "|temporarily unavailable",
-        "a limit on open files, processes or memory is reached",
-        f"systemctl status {paths.ENGINE_UNIT} {CONTAINERD_UNIT}",
+        "|temporarily unavailable"
+    ): failure(
+        cause="a limit on open files, processes or memory is reached",
+        look=(f"systemctl status {paths.ENGINE_UNIT} {CONTAINERD_UNIT}",),
     ),
-    StartFault(
-        r"cgroup|\.slice|\.scope",
-        "its cgroup cannot be set up",
-        "findmnt -t cgroup,cgroup2",
+    r"cgroup|\.slice|\.scope": failure(
+        cause="its cgroup cannot be set up", look=("findmnt -t cgroup,cgroup2",)
     ),
-    StartFault(
-        r"unknown or invalid runtime",
-        "the Engine does not know its default runtime",
-        f"grep -A5 runtime {paths.DAEMON_JSON}",
+    r"unknown or invalid runtime": failure(
+        cause="the Engine does not know its default runtime",
+        look=(f"grep -A5 runtime {paths.DAEMON_JSON}",),
     ),
-    StartFault(
-        r"overlay|snapshot|btrfs|zfs|/vfs/|layerdb",
-        "the storage driver cannot set up its file system",
-        "dmesg --level=err,warn | tail",
+    r"overlay|snapshot|btrfs|zfs|/vfs/|layerdb": failure(
+        cause="the storage driver cannot set up its file system",
+        look=("dmesg --level=err,warn | tail",),
     ),
-    StartFault(error_texts.READ_ONLY, "a file system is read-only", "findmnt -O ro"),
-    StartFault(
-        r"containerd\.sock|code = Unavailable",
-        "the Engine does not reach containerd",
-        f"systemctl status {CONTAINERD_UNIT}",
+    error_texts.READ_ONLY: failure(cause="a file system is read-only", look=("findmnt -O ro",)),
+    r"containerd\.sock|code = Unavailable": failure(
+        cause="the Engine does not reach containerd", look=(f"systemctl status {CONTAINERD_UNIT}",)
     ),
-)
+}
 # What runc says if the probe's own program or mounts are at fault (libcontainer/rootfs_linux.go).
 _PROBE_UNSUITABLE = re.compile(r'"/bin/true": |mounting \\?"/(usr|bin|lib|lib64)\\?" to rootfs')
 
@@ -150,11 +136,11 @@ def _engine_error_finding(facts: Facts, error: str, status: int) -> Finding:
             cause=f"{NO_START}: AppArmor is on, and apparmor_parser is missing",
             fix=("apt-get install --reinstall --yes apparmor",),
         )
-    for known in START_FAULTS:
-        if re.search(known.pattern, error, re.IGNORECASE):
-            return failure(
-                cause=f"{NO_START}: {known.reason}",
-                look=(known.look,),
+    for pattern, known in START_FAULTS.items():
+        if re.search(pattern, error, re.IGNORECASE):
+            return replace(
+                known,
+                cause=f"{NO_START}: {known.cause}",
                 confidence="likely",
                 keywords=str(paths.DAEMON_JSON),
             )

@@ -163,7 +163,7 @@ def test_an_engine_that_was_reloaded_has_read_its_file(reloaded_s: float, outcom
     assert run_checks.diagnose(facts, only=["eng.cfg.drift"]).outcome == outcome
 
 
-def test_options_that_newer_engines_have() -> None:
+def test_an_option_is_unknown_only_to_engines_from_before_it() -> None:
     new = {"engine.file": fresh(min_api_version="1.24", nri_opts={"enable": True})}
     for version, outcome in (("29.2.0", "ok"), ("29.1.0", "fail"), ("28.5.1", "fail")):
         new["engine.program"] = plus(version=version)

@@ -43,9 +43,9 @@ def test_every_table_recognises_the_error(
     in_log = trouble_in_log([text])
     assert in_log is not None
     assert in_log.kind == log_kind
-    faults = container_start_checks.START_FAULTS
-    of_container = next(each for each in faults if re.search(each.pattern, text, re.IGNORECASE))
-    assert container_cause in of_container.reason
+    faults = container_start_checks.START_FAULTS.items()
+    of_container = next(each for pattern, each in faults if re.search(pattern, text, re.IGNORECASE))
+    assert container_cause in of_container.cause
     assert daemon_cause in log_patterns.find_cause(paths.ENGINE_UNIT, [text])[0]
     limits = [error.kind for error in log_errors._parse_errors(text, "", "")]
     assert limit in limits if limit else limits == []
