@@ -15,7 +15,7 @@ class Item(NamedTuple):
 
     value: str = ""
     at: float = 0.0  # when it last changed, in s since 1970; 0 if unknown
-    detail: str = ""  # needed to describe or revert a change: a file's text, a rule's position
+    detail: str = ""  # a file's text; of a rule or port, what earlier releases need to revert it
 
 
 Items = dict[str, Item]  # by name
