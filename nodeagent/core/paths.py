@@ -75,6 +75,7 @@ CONSUL_DROP_IN = UNITS / "nodeagent-consul.service.d" / "nodeagent.conf"
 CONSUL_NO_RESTART_DROP_IN = Path("/run/systemd/system/nodeagent-consul.service.d/may-end.conf")
 
 ENGINE_UNIT = "docker.service"
+CONTAINERD_UNIT = "containerd.service"
 ENGINE_SOCKET_UNIT = "docker.socket"
 ENGINE_PORT_UNIT = ENGINE_PORT_SOCKET.name
 SYSTEM_ENGINE_UNIT = "nodeagent-engine.service"

@@ -55,7 +55,7 @@ UNITS = (
     paths.SYSTEM_ENGINE_UNIT,
     paths.ENGINE_UNIT,
     paths.ENGINE_SOCKET_UNIT,
-    "containerd.service",
+    paths.CONTAINERD_UNIT,
     "systemd-resolved.service",
     "systemd-timesyncd.service",
     "chrony.service",

@@ -28,6 +28,7 @@ from pathlib import Path
 from typing import Any, Literal, NamedTuple, get_args
 
 from nodeagent.core import json_records, paths
+from nodeagent.core.durations import DAY_S
 from nodeagent.core.errors import HostError, Problem, Secret, SpecError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import JsonObject
@@ -45,9 +46,9 @@ from nodeagent.spec.spec import Cluster, Role
 Purpose = Literal["gossip", "tokens", "ca"]
 PURPOSES: tuple[Purpose, ...] = get_args(Purpose)
 # The lifetime of the certificate on an Engine's port. Renewing it takes a restart of the Engine.
-ENGINE_CERTIFICATE_LIFETIME_S = 365 * 86400
+ENGINE_CERTIFICATE_LIFETIME_S = 365 * DAY_S
 # As long as the CA's lifetime: the workers' certificate only proves membership of the cluster.
-WORKER_CERTIFICATE_LIFETIME_S = 20 * 365 * 86400.0
+WORKER_CERTIFICATE_LIFETIME_S = 20 * 365 * DAY_S
 
 # For each purpose, the seed in use and, during a rotation, the other one that is accepted.
 SeedsByPurpose = Mapping[str, tuple[Secret, ...]]

@@ -21,6 +21,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Literal, NewType, TypeVar
 
+from nodeagent.core.durations import DAY_S
 from nodeagent.core.errors import SpecError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.consul.responses import majority
@@ -53,7 +54,7 @@ _SECONDS_BY_UNIT = {
     "s": 1,
     "m": 60,
     "h": 3600,
-    "d": 86400,
+    "d": DAY_S,
 }
 
 

@@ -20,6 +20,7 @@ from nodeagent.commands.arguments.cluster_options import (
 from nodeagent.commands.common import require_root
 from nodeagent.commands.internal.record_baseline import make_context, record_under_lock
 from nodeagent.commands.shared_parser import FormerOption, add_verb
+from nodeagent.core.durations import DAY_S, HOUR_S, MINUTE_S
 from nodeagent.core.errors import Exit, HostError, UsageError
 
 if TYPE_CHECKING:
@@ -28,7 +29,7 @@ if TYPE_CHECKING:
     from nodeagent.machine.model import JsonObject
     from nodeagent.shared.reports.node_changes import NodeChanges
 
-SPANS_S = {"m": 60, "h": 3600, "d": 86400, "w": 604800}
+SPANS_S = {"m": MINUTE_S, "h": HOUR_S, "d": DAY_S, "w": 7 * DAY_S}
 NO_SNAPSHOT_HINT = (
     "the agent takes the first snapshot when the node has been ready for two minutes; "
     "`nodeagent changes --record-baseline` takes one now"

@@ -6,6 +6,7 @@ import contextlib
 from dataclasses import replace
 
 from nodeagent.core import paths
+from nodeagent.core.durations import DAY_S
 from nodeagent.core.errors import HostError
 from nodeagent.diagnose.baseline import change_report, digest_for_peers
 from nodeagent.diagnose.baseline import facts as baseline_facts
@@ -19,7 +20,7 @@ from nodeagent.shared.findings import Verdict
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.spec.spec import Spec
 
-DAY_S = 86400.0  # after which the active probes run again, and a digest is replaced
+MAX_AGE_S = DAY_S  # after which the active probes run again, and a digest is replaced
 OFFERING_WORKERS = 3  # the first ones by name offer their digests
 
 
@@ -35,7 +36,7 @@ def record_snapshot(context: Context, host: Host) -> Verdict | None:
     matches_baseline = history.healthy_at and not compare(
         history.as_of(history.healthy_at), snapshot
     )
-    is_up_to_date = now - history.healthy_at < DAY_S and not compare(history.latest, snapshot)
+    is_up_to_date = now - history.healthy_at < MAX_AGE_S and not compare(history.latest, snapshot)
     verdict = None
     if context.comparison.ignores_baseline or not (matches_baseline and is_up_to_date):
         verdict, passed_probes = _run_checks(context)
@@ -92,7 +93,7 @@ def _publish(spec: Spec, host: Host, history: SnapshotHistory, *, is_healthy: bo
     role_key = keys.peer_digest(spec.role)
     digest = BaselineDigest.parse(host.consul.get(role_key).get(role_key, ABSENT).value)
     now = host.clock.now()
-    if not is_healthy or (digest is not None and abs(now - digest.at) < DAY_S):
+    if not is_healthy or (digest is not None and abs(now - digest.at) < MAX_AGE_S):
         return
     own_digest = BaselineDigest(node, now, history.latest, history.passed_probes).dump()
     if spec.is_server:

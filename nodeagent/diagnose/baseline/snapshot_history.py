@@ -10,11 +10,12 @@ from dataclasses import field, replace
 from typing import Any, NamedTuple
 
 from nodeagent.core import json_text
+from nodeagent.core.durations import DAY_S
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.diagnose.baseline.snapshots import Difference, Item, Snapshot, compare
 
 FORMAT = 1
-RETENTION_S = 42 * 86400.0
+RETENTION_S = 42 * DAY_S
 MAX_BYTES = 4_194_304  # of the file
 MAX_HISTORY_BYTES = 1_048_576  # of the differences in it
 

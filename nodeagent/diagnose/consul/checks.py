@@ -18,6 +18,7 @@ from dataclasses import replace
 from nodeagent.agent.steps.consul.consul_config import SYSTEM_DOCKER_COMMAND
 from nodeagent.agent.steps.swarm.report_lost_acl_tokens import NEW_TOKEN_COMMAND
 from nodeagent.core import error_texts, paths
+from nodeagent.core.durations import DAY_S
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.diagnose.agent.step_findings import (
     find_step,
@@ -64,7 +65,6 @@ from nodeagent.shared.findings import (
     warning,
 )
 
-DAY_S = 86400
 # Consul is in a crash loop after this many restarts in a row, if it has been up for less than this.
 CRASH_LOOP_RESTARTS = 3
 CRASH_LOOP_UPTIME_S = 60

@@ -17,7 +17,7 @@ from nodeagent.machine.consul import log as consul_log
 from nodeagent.machine.consul import responses as consul_responses
 from nodeagent.machine.docker import stored_containers
 from nodeagent.machine.docker.json_file_log import parse_record
-from nodeagent.machine.docker.stored_containers import parse_timestamp
+from nodeagent.machine.docker.timestamps import parse_timestamp
 from nodeagent.machine.probes.protocol import Probes
 
 MAX_ENTRIES = 60  # of the log

@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from nodeagent.core import paths
+from nodeagent.core.durations import DAY_S
 from nodeagent.core.short_text import shorten
 from nodeagent.diagnose.agent.step_findings import StepFilter, step_findings
 from nodeagent.diagnose.engine import config_checks, networking_and_logs_checks
@@ -52,7 +53,6 @@ from nodeagent.spec import daemon_json_rules
 from nodeagent.spec.daemon_json_merge import CLUSTER_STORE_REMOVED_IN, DEFAULT_DATA_ROOT
 from nodeagent.spec.daemon_json_schema import GRAPH_DRIVERS
 
-CONTAINERD = "containerd.service"
 MAX_CLIENT_API = (1, 45)  # the newest that our client of the Engine speaks (docker-py 7.2)
 RECENT_STORE_FAILURE_S = 60.0  # an older failure of the cluster store may be over
 FIND_OTHER_BUILD = ("apt-cache policy docker.io docker-ce",)
@@ -213,14 +213,14 @@ def _check_containerd(facts: Facts) -> Iterator[Finding]:
     """
     unit = facts[ENGINE_SERVICE]
     socket = unit["containerd"]
-    if socket and facts.is_active(CONTAINERD) and not unit["has_containerd"]:
+    if socket and facts.is_active(paths.CONTAINERD_UNIT) and not unit["has_containerd"]:
         path = shlex.quote(socket)
         yield failure(
-            cause=f"{socket} is gone, although {CONTAINERD} runs",
+            cause=f"{socket} is gone, although {paths.CONTAINERD_UNIT} runs",
             evidence=(f"dockerd --containerd={socket}",),
             # Containers keep running, and the Engine finds the new socket by itself. Docker creates
             # a directory at that path if a container mounts the socket while it is gone.
-            fix=(f"[ ! -d {path} ] || rmdir {path} && systemctl restart {CONTAINERD}",),
+            fix=(f"[ ! -d {path} ] || rmdir {path} && systemctl restart {paths.CONTAINERD_UNIT}",),
             explains=(*BROKEN_WITHOUT_ENGINE, "consul.*"),
         )
 
@@ -427,7 +427,7 @@ def _check_tls_port(facts: Facts) -> Iterator[Finding]:
         return
     path = paths.ENGINE_CERTIFICATE
     now = facts["clock"]["now"]
-    days_over = (now - classic["certificate"].get("not_after", now)) / 86400
+    days_over = (now - classic["certificate"].get("not_after", now)) / DAY_S
     if days_over > 0:  # a worker's step keeps using it until a server signs a new one
         cause = f"the Engine's certificate expired {days_over:.1f} days ago ({path})"
         yield failure(

@@ -25,7 +25,7 @@ from nodeagent.diagnose.engine.config_facts import (
 from nodeagent.diagnose.engine.containers import read_containers
 from nodeagent.diagnose.network import firewall_rules
 from nodeagent.machine.docker.dockerd_command_line import CONSUL_TOKEN_VARIABLE
-from nodeagent.machine.docker.stored_containers import parse_timestamp
+from nodeagent.machine.docker.timestamps import parse_timestamp
 from nodeagent.machine.model import JsonObject, effective_options
 from nodeagent.machine.probes.protocol import PROBE_LABEL
 from nodeagent.spec.daemon_json_merge import Options

@@ -56,7 +56,7 @@ def _new_database_commands(facts: Facts, path: str) -> Commands:
     if path.startswith(SYSTEM_ENGINE_ROOT):
         unit = paths.SYSTEM_ENGINE_UNIT
     elif path == CONTAINERD_DATABASE:
-        unit = "containerd.service"
+        unit = paths.CONTAINERD_UNIT
     return (
         f"systemctl stop {unit}",
         move_away_command(facts, path),

@@ -19,7 +19,9 @@ from typing import Any
 
 from nodeagent.agent.steps.node.identity import IdentityRecord
 from nodeagent.core import paths
+from nodeagent.core.durations import DAY_S
 from nodeagent.core.short_text import shorten
+from nodeagent.core.sizes import GIB
 from nodeagent.diagnose.agent.step_findings import MAX_CAUSE_LENGTH, find_step, step_findings
 from nodeagent.diagnose.engine.helpers import running_info
 from nodeagent.diagnose.host.facts import (
@@ -49,7 +51,6 @@ from nodeagent.shared.findings import (
 from nodeagent.spec.daemon_json_schema import GRAPH_DRIVERS
 from nodeagent.spec.value_types import NODE_NAME_PATTERN
 
-GIB = 1 << 30
 # The checks that fail because a daemon cannot write. Not eng.cfg.*: a wrong file is wrong on any
 # disk.
 BROKEN_WITHOUT_DISK = (
@@ -64,7 +65,7 @@ MAX_UNSYNCED_S = 900.0  # how long after boot a time service may take to reach i
 RECENT_OOM_KILL_S = 3600.0  # how long an OOM kill stays a warning after everything has recovered
 VACUUM_JOURNAL = "journalctl --vacuum-size=200M"
 TIME_UNITS = (  # each with its length in s
-    ("days", 86400),
+    ("days", DAY_S),
     ("hours", 3600),
     ("minutes", 60),
 )

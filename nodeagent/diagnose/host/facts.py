@@ -115,7 +115,7 @@ def _unmounted_disks(context: Context) -> list[AbsentDisk]:
     """Return the disks that belong at or above containerd's directory, and are not there."""
     mount_points = systemctl.possible_mount_points(Path(_containerd_root(context)))
     try:
-        if not context.is_active(check_data_mounts.CONTAINERD_UNIT):  # or systemd does not answer
+        if not context.is_active(paths.CONTAINERD_UNIT):  # or systemd does not answer
             return []
         output = context.probes.run(*systemctl.show_mounts_command(mount_points))
     except HostError:

@@ -35,7 +35,7 @@ BROKEN_ENGINE = (
 BROKEN_CONSUL = ("unit.consul", "unit.systemengine", "use.names", *BROKEN_WITHOUT_CLUSTER)
 BROKEN_BY_DAEMON = {
     paths.ENGINE_UNIT: BROKEN_ENGINE,
-    "containerd.service": BROKEN_ENGINE,
+    paths.CONTAINERD_UNIT: BROKEN_ENGINE,
     paths.CONSUL_UNIT: BROKEN_CONSUL,
     paths.SYSTEM_ENGINE_UNIT: BROKEN_CONSUL,
     paths.AGENT_UNIT: ("unit.agent", "ag.status", "ag.silent", "ag.watchdog", "consul.services"),

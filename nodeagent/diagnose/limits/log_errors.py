@@ -26,7 +26,7 @@ from nodeagent.machine.docker.stored_containers import StoredContainer
 
 DAEMONS = (
     paths.ENGINE_UNIT,
-    "containerd.service",
+    paths.CONTAINERD_UNIT,
     paths.CONSUL_UNIT,
     paths.SYSTEM_ENGINE_UNIT,
     paths.AGENT_UNIT,

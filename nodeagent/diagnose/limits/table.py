@@ -21,10 +21,10 @@ from nodeagent.core.error_texts import (
     NO_SPACE,
 )
 from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.core.sizes import MIB
 
 NEAR_SHARE = 0.9  # of a limit: a lower use is not recorded, unless something was refused
 RECENT_S = 300.0  # an error or a kill that is older says nothing of now
-MIB = 1 << 20
 
 # The Engine's libnetwork/ipamapi/contract.go (since 27) and network.go, and its endpoint.go.
 _NO_SUBNET = r"have been fully subnetted|non-overlapping IPv4 address pool"

@@ -29,7 +29,7 @@ from nodeagent.diagnose.engine.containers import read_containers
 from nodeagent.diagnose.engine.facts import query_engine
 from nodeagent.diagnose.services.explanation import ServiceFailure
 from nodeagent.diagnose.use.workloads_facts import MAX_INSPECTED, last_log_lines
-from nodeagent.machine.docker.stored_containers import parse_timestamp
+from nodeagent.machine.docker.timestamps import parse_timestamp
 from nodeagent.machine.model import JsonObject, short_hostname
 from nodeagent.shared.records.kv_keys import KvKeys
 

@@ -10,6 +10,7 @@ import shlex
 from collections import Counter
 from collections.abc import Iterator, Sequence
 
+from nodeagent.core.sizes import MIB
 from nodeagent.diagnose.services.constraints import unmet_constraints
 from nodeagent.diagnose.services.explanation import on_node, on_server
 from nodeagent.diagnose.services.swarm_objects import Obstacle, Swarm, join_names
@@ -19,7 +20,6 @@ from nodeagent.machine.swarm.services import Port, SwarmService, SwarmTask
 from nodeagent.machine.swarm.task_template import Platform, Resources
 from nodeagent.shared.records.drain_records import CORDON_LABEL
 
-MIB = 2**20
 MIN_MEMORY_MIB = 4  # swarmkit refuses a smaller reservation (controlapi/service.go)
 MEMORY, CPUS = "MemoryBytes", "NanoCPUs"
 ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64"}  # all that the scheduler translates

@@ -18,6 +18,7 @@ from dataclasses import replace
 from nodeagent.agent.steps.classic import membership
 from nodeagent.agent.steps.consul.consul_config import SYSTEM_DOCKER_COMMAND
 from nodeagent.core import paths
+from nodeagent.core.durations import DAY_S
 from nodeagent.core.short_text import shorten
 from nodeagent.diagnose.agent.step_findings import find_step, step_finding
 from nodeagent.diagnose.common_facts import CLOCK, MODE, SPEC, STATUS
@@ -49,7 +50,6 @@ from nodeagent.shared.findings import (
 )
 from nodeagent.shared.records.drain_records import LEAVE, MANUAL
 
-DAY_S = 86_400.0
 MAX_NAMES = 4  # of nodes that one finding lists
 OPEN_OVERLAY_PORTS = (
     "the provider's firewall has to let UDP 4789 and TCP and UDP 7946 through between all nodes"

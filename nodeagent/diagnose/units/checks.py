@@ -379,7 +379,7 @@ def _check_containerd(facts: Facts) -> Iterator[Finding]:
     command = engine.get("ExecStart", "")
     if "containerd.sock" in command:
         explains = ("unit.systemengine", "unit.docker", *BROKEN_WITHOUT_ENGINE_UNIT, "consul.*")
-        yield from _check_unit(facts, "containerd.service", "containerd", explains)
+        yield from _check_unit(facts, paths.CONTAINERD_UNIT, "containerd", explains)
 
 
 def _check_agent(facts: Facts) -> Iterator[Finding]:

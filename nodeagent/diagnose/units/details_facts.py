@@ -230,7 +230,7 @@ def _units_to_explain(context: Context) -> list[str]:
     consul_unit = paths.SYSTEM_ENGINE_UNIT if is_in_engine else paths.CONSUL_UNIT
     needed = {paths.AGENT_UNIT, paths.ENGINE_UNIT, consul_unit}
     if "containerd.sock" in context.unit(paths.ENGINE_UNIT).get("ExecStart", ""):
-        needed.add("containerd.service")
+        needed.add(paths.CONTAINERD_UNIT)
     if context.unit("systemd-resolved.service").get("UnitFileState") == "enabled":
         needed.add("systemd-resolved.service")
     uptime_s = context.probes.clock()["uptime_s"]

@@ -29,7 +29,7 @@ LOGGED_UNITS = (
     paths.CONSUL_UNIT,
     paths.SYSTEM_ENGINE_UNIT,
     paths.ENGINE_UNIT,
-    "containerd.service",
+    paths.CONTAINERD_UNIT,
     "systemd-resolved.service",
 )
 LOG_LINES = 120  # the call stack of a panic may have half of them

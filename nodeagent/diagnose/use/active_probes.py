@@ -2,7 +2,7 @@
 
 Nothing specifies which probes should pass: a machine may have no route to the internet, and a port
 may be closed on purpose. So a probe counts only if it passed in the baseline that this node is
-compared with (baseline_diff.py), and only those probes are run. All are run when a snapshot is
+compared with (baseline/facts.py), and only those probes are run. All are run when a snapshot is
 recorded.
 
 The probes' names are stored in baselines and exchanged between releases, so they must not change.
@@ -47,7 +47,6 @@ APT_PROBE = "apt-get update"
 ANY_NAME = "any name below "  # a random name is in no cache; "no such name" is an answer
 NO_SUCH_NAME = ("Name or service not known", "No address associated with hostname")
 DOCKER_HUB = "registry-1.docker.io"
-CONTAINERD_UNIT = "containerd.service"
 NOBODY = 65534
 DIRECTORIES = ("/", "/tmp", "/var", "/var/log", str(paths.STATE))
 ENGINE_DIRECTORIES = ("containers", "image", "network", "overlay2", "swarm", "tmp", "volumes")
@@ -264,7 +263,7 @@ def _engine_targets(context: Context, engine_root: str) -> dict[str, WriteTarget
     """Return, by probe name, the data-root as each daemon's unit sees it, and the socket."""
     targets = {}
     with contextlib.suppress(HostError):
-        for unit in filter(context.is_active, (paths.ENGINE_UNIT, CONTAINERD_UNIT)):
+        for unit in filter(context.is_active, (paths.ENGINE_UNIT, paths.CONTAINERD_UNIT)):
             root = f"/proc/{context.unit(unit)['MainPID']}/root"
             targets[f"write to {engine_root} as {unit}"] = WriteTarget(f"{root}{engine_root}")
         if context.is_active(paths.ENGINE_UNIT):

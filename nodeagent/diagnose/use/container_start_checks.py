@@ -13,7 +13,6 @@ from nodeagent.diagnose.engine.helpers import REQUIRES_ENGINE, Commands, running
 from nodeagent.diagnose.use.active_probes import NO_RESULTS
 from nodeagent.diagnose.use.container_start_facts import (
     CONTAINER_START,
-    CONTAINERD_UNIT,
     START_TIMEOUT_S,
     BrokenProgram,
     ContainerStart,
@@ -21,7 +20,7 @@ from nodeagent.diagnose.use.container_start_facts import (
 from nodeagent.shared.findings import Facts, Finding, failure, note, post_startup_check, warning
 
 NO_START = "no container starts on this node"
-READ_LOGS = f"journalctl -b -u {paths.ENGINE_UNIT} -u {CONTAINERD_UNIT} -n 30"
+READ_LOGS = f"journalctl -b -u {paths.ENGINE_UNIT} -u {paths.CONTAINERD_UNIT} -n 30"
 CONSEQUENCES = ("use.containers", "use.tasks", "use.ports", "eng.containers")
 
 
@@ -53,7 +52,7 @@ START_FAULTS = {
         "|temporarily unavailable"
     ): failure(
         cause="a limit on open files, processes or memory is reached",
-        look=(f"systemctl status {paths.ENGINE_UNIT} {CONTAINERD_UNIT}",),
+        look=(f"systemctl status {paths.ENGINE_UNIT} {paths.CONTAINERD_UNIT}",),
     ),
     r"cgroup|\.slice|\.scope": failure(
         cause="its cgroup cannot be set up", look=("findmnt -t cgroup,cgroup2",)
@@ -68,7 +67,8 @@ START_FAULTS = {
     ),
     error_texts.READ_ONLY: failure(cause="a file system is read-only", look=("findmnt -O ro",)),
     r"containerd\.sock|code = Unavailable": failure(
-        cause="the Engine does not reach containerd", look=(f"systemctl status {CONTAINERD_UNIT}",)
+        cause="the Engine does not reach containerd",
+        look=(f"systemctl status {paths.CONTAINERD_UNIT}",),
     ),
 }
 # What runc says if the probe's own program or mounts are at fault (libcontainer/rootfs_linux.go).
@@ -119,7 +119,7 @@ def _broken_program_finding(program: BrokenProgram) -> Finding:
         cause=f"{NO_START}: {path or name} {problem}",
         evidence=evidence,
         fix=fix,
-        keywords=f"{CONTAINERD_UNIT} /usr/local/sbin/{name} /usr/sbin/{name}",
+        keywords=f"{paths.CONTAINERD_UNIT} /usr/local/sbin/{name} /usr/sbin/{name}",
     )
 
 

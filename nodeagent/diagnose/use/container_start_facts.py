@@ -7,12 +7,12 @@ import re
 from pathlib import PurePosixPath
 from typing import TypedDict
 
+from nodeagent.core import paths
 from nodeagent.core.errors import CommandTimeout, HostError
 from nodeagent.diagnose.collect import Context, FactSource
 from nodeagent.diagnose.engine.config_facts import daemon_options
 
 START_TIMEOUT_S = 8.0  # a start takes a few tenths of a second
-CONTAINERD_UNIT = "containerd.service"
 SHIM = "containerd-shim-runc-v2"
 DEFAULT_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"  # systemd.exec(5)
 MAX_ERROR_LENGTH = 2000
@@ -102,7 +102,7 @@ def _examine_program(context: Context, program: str) -> BrokenProgram | None:
 
 def _search_path(context: Context) -> list[str]:
     """Return the directories in containerd's PATH."""
-    pid = context.unit(CONTAINERD_UNIT).get("MainPID", "0")
+    pid = context.unit(paths.CONTAINERD_UNIT).get("MainPID", "0")
     for variable in context.read_text(f"/proc/{pid}/environ").split("\0"):
         if variable.startswith("PATH="):
             return variable.removeprefix("PATH=").split(":")

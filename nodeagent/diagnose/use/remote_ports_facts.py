@@ -1,6 +1,6 @@
 """On a manager, connects to the ports that services publish with tasks on other nodes.
 
-container_listeners.py sees what a program listens on, but only on the task's own node.
+listeners_facts.py sees what a program listens on, but only on the task's own node.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from nodeagent.diagnose.collect import Context, FactSource, map_concurrently
 from nodeagent.diagnose.engine.containers import read_containers
 from nodeagent.diagnose.engine.facts import query_engine
 from nodeagent.diagnose.services.facts import list_services
-from nodeagent.machine.docker.stored_containers import parse_timestamp
+from nodeagent.machine.docker.timestamps import parse_timestamp
 from nodeagent.machine.model import JsonObject
 
 MAX_SERVICES = 20  # the most recently updated ones

@@ -24,7 +24,8 @@ from nodeagent.diagnose.engine.containers import read_containers
 from nodeagent.diagnose.engine.facts import query_engine
 from nodeagent.diagnose.units.facts import read_process
 from nodeagent.machine.docker import stored_containers
-from nodeagent.machine.docker.stored_containers import StoredContainer, parse_timestamp
+from nodeagent.machine.docker.stored_containers import StoredContainer
+from nodeagent.machine.docker.timestamps import parse_timestamp
 from nodeagent.machine.model import short_hostname
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.records.update_records import UpdateJobState

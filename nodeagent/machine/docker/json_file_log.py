@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from nodeagent.core import json_text
-from nodeagent.machine.docker.stored_containers import parse_timestamp
+from nodeagent.machine.docker.timestamps import parse_timestamp
 
 
 class LogRecord(NamedTuple):

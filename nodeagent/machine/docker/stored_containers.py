@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import contextlib
-import re
-from datetime import datetime
 from typing import TypedDict
 
 from nodeagent.core import json_text
 from nodeagent.core.json_text import nested_object
 from nodeagent.machine.docker.published_ports_from_disk import CONFIG_FILE
+from nodeagent.machine.docker.timestamps import parse_timestamp
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.probes.protocol import PROBE_LABEL, Probes
 
@@ -133,11 +132,3 @@ def log_target(driver: str, options: JsonObject) -> list[str]:
     if is_needed and not address.startswith(("udp", "unix")):
         return [driver, address.rpartition("//")[2]]
     return [driver]
-
-
-def parse_timestamp(text: str) -> float:
-    """Return a timestamp of the Engine in seconds since 1970; 0 for Go's zero time."""
-    if text.startswith("0001"):
-        return 0.0
-    whole_seconds = re.sub(r"\.\d+", "", text).replace("Z", "+00:00")
-    return datetime.fromisoformat(whole_seconds).timestamp()

@@ -6,8 +6,6 @@ read, including those that later Engines add.
 
 from __future__ import annotations
 
-import re
-
 from nodeagent.core.json_text import nested_object
 from nodeagent.core.json_view import (
     JsonView,
@@ -20,23 +18,13 @@ from nodeagent.core.json_view import (
     texts,
     views,
 )
-from nodeagent.machine.docker.stored_containers import parse_timestamp
+from nodeagent.machine.docker.timestamps import read_time
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.swarm.task_template import NetworkReference, TaskTemplate
 
 STACK_LABEL = "com.docker.stack.namespace"
 #: The states in which a task holds its node's ports and reservations.
 ON_NODE_STATES = ("assigned", "accepted", "preparing", "ready", "starting", "running")
-
-
-def read_time(timestamp: object) -> float:
-    """Return a timestamp of the Engine in s since 1970, with its fraction; 0 if it is none."""
-    try:
-        seconds = parse_timestamp(str(timestamp))
-    except ValueError:
-        return 0.0
-    fraction = re.search(r"\.\d+", str(timestamp))
-    return seconds + float(fraction[0]) if fraction else seconds
 
 
 class Port(JsonView):

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 
 from nodeagent.agent import baseline_timer
 from nodeagent.core import paths
-from nodeagent.diagnose.baseline.record_baseline import DAY_S
+from nodeagent.diagnose.baseline.record_baseline import MAX_AGE_S
 from tests.lab.clusters import cluster
 from tests.lab.in_machine.request_counter import ASKED
 from tests.lab.rig.lab import Machine
@@ -73,7 +73,11 @@ def snapshots_percent(machine: Machine) -> float:
 
     with_checks_s = processor_time_s("changes --record-baseline")
     without_s = processor_time_s("record-baseline")
-    return 100 * (with_checks_s + (DAY_S / baseline_timer.MAX_INTERVAL_S - 1) * without_s) / DAY_S
+    return (
+        100
+        * (with_checks_s + (MAX_AGE_S / baseline_timer.MAX_INTERVAL_S - 1) * without_s)
+        / MAX_AGE_S
+    )
 
 
 def memory_parts(machine: Machine) -> dict[str, float]:

@@ -270,9 +270,7 @@ def test_containerd_starts_again_with_its_engine_alone() -> None:
     """Without an Engine that is late, too, it would end containers that it does not find."""
     world = ready_classic_cluster(workers=1)
     worker = world.machines["worker21"]
-    worker.systemd.units[check_data_mounts.CONTAINERD_UNIT] = Unit(
-        "loaded", "active", "run-0", "enabled"
-    )
+    worker.systemd.units[paths.CONTAINERD_UNIT] = Unit("loaded", "active", "run-0", "enabled")
     worker.engine.logs = {"db": LogSettings("json-file", {}, 0.0)}
     late = Mount(
         check_data_mounts.CONTAINERD_ROOT, "UUID=1234", FSTAB, mounted_at_s=worker.clock.t + 1
@@ -283,5 +281,5 @@ def test_containerd_starts_again_with_its_engine_alone() -> None:
     worker.systemd.disks = (replace(late, mount_point=Path("/var/lib")),)
     state = check_data_mounts.observe(worker.host)
     first_unit, *_, last_unit = state.late_mounts
-    assert (first_unit, last_unit) == (check_data_mounts.CONTAINERD_UNIT, paths.ENGINE_UNIT)
+    assert (first_unit, last_unit) == (paths.CONTAINERD_UNIT, paths.ENGINE_UNIT)
     assert state.containers == ["db"]

@@ -22,12 +22,13 @@ from nodeagent.agent.features.backups.restore_changes import SetRecord
 from nodeagent.agent.steps.swarm import saved_labels
 from nodeagent.agent.steps.swarm.saved_labels import SavedLabels
 from nodeagent.core import json_records
+from nodeagent.core.durations import DAY_S
 from nodeagent.machine.model import Entries, Member, Token
 from nodeagent.shared.records.backup_records import FormerNode, RestoreRecord
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.spec.spec import NodeSpec
 
-MAX_UNASSIGNED_S = 86400.0  # after a restore; a machine that joins later replaces no node
+MAX_UNASSIGNED_S = DAY_S  # after a restore; a machine that joins later replaces no node
 
 
 def assign_replacements(

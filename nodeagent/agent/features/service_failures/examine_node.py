@@ -23,6 +23,7 @@ from nodeagent.agent.features.service_failures.shared_records import ReportReque
 from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.json_text import nested_object
+from nodeagent.machine.linux import cgroups
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.protocols import Host
 
@@ -31,7 +32,6 @@ Found = TypeVar("Found")
 
 MAX_PROGRAMS = 3
 _VOLUME_NAME = re.compile(r"[A-Za-z0-9][\w.-]{0,199}", re.ASCII)
-_CONTAINER_CGROUP = re.compile(r"docker[-/]([0-9a-f]{64})")  # with the driver systemd or cgroupfs
 _CGROUP_ROOTS = ("/sys/fs/cgroup", "/sys/fs/cgroup/unified")  # the second beside cgroup v1
 _DIFFERENT_IN_SANDBOX = ("/dev/", "/proc/", "/sys/")  # see nodeagent.service
 
@@ -81,13 +81,12 @@ class NodeExaminer:
                 return
         by_id = {container["Id"]: container for container in containers}
         for cgroup in self.host.network.listening_cgroups(port, protocol):
-            container_id = _CONTAINER_CGROUP.search(cgroup)
-            if container_id and container_id[1] in by_id:  # it is in the host's network
-                yield _container_as_holder(port, by_id[container_id[1]])
-                continue
-            units = [name for name in cgroup.split("/") if name.endswith((".service", ".scope"))]
-            unit = units[-1] if units else ""
-            yield PortHolder(port=port, unit=unit, programs=self._programs(cgroup))
+            ids = [each for each in cgroups.container_ids(cgroup) if each in by_id]
+            if ids:  # the container is in the host's network
+                yield _container_as_holder(port, by_id[ids[0]])
+            else:
+                unit = cgroups.innermost_unit(cgroup)
+                yield PortHolder(port=port, unit=unit, programs=self._programs(cgroup))
 
     def _programs(self, cgroup: str) -> str:
         """Which of them has the socket is hidden from a process without CAP_SYS_PTRACE."""

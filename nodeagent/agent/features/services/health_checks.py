@@ -15,6 +15,7 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 
+from nodeagent.core.durations import DAY_S
 from nodeagent.machine.model import JsonObject
 
 DEFAULT_INTERVAL = "10s"  # of a check whose settings name none
@@ -27,7 +28,7 @@ STATUSES = ("passing", "warning", "critical")
 DURATION = re.compile(r"(?:[0-9]{1,9}(?:\.[0-9]{1,9})?(?:ms|s|m|h))+")
 DURATION_PART = re.compile(r"([0-9.]+)(ms|s|m|h)")
 UNITS_S = {"ms": 0.001, "s": 1, "m": 60, "h": 3600}
-MAX_DURATION_S = 366 * 86400
+MAX_DURATION_S = 366 * DAY_S
 
 #: The settings that a check is made from. Registrator's `check_script` and `check_cmd` are not.
 SETTINGS = (

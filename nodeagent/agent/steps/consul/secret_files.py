@@ -26,6 +26,7 @@ from nodeagent.agent.converge.plan import Plan, Step, block, change, done
 from nodeagent.agent.steps.consul import consul_config
 from nodeagent.agent.steps.consul.consul_state import read_if_private
 from nodeagent.core import json_records, json_text, paths
+from nodeagent.core.durations import DAY_S
 from nodeagent.core.errors import HostError, Problem, Secret, SpecError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.pki.certificate import Certificate
@@ -399,7 +400,7 @@ def _block_on_invalid_certificate(subject: str, certificate: Certificate, now: f
     subject = f"{subject} in {paths.SECRETS}"
     if certificate.validity(now) == "not valid yet":
         return block_until_valid(subject, certificate, now)
-    days = (now - certificate.not_after) / 86400
+    days = (now - certificate.not_after) / DAY_S
     return block(
         f"{subject} expired {days:.0f} days ago, by this machine's clock",
         fix="date; if it is right, bring the secrets of a server that is in the cluster",
@@ -426,9 +427,9 @@ def _describe_time_left(state: SecretsState) -> str:
     left_s = state.certificate.not_after - state.now
     unit = "minutes"
     count = left_s // 60
-    if left_s >= 2 * 86400:
+    if left_s >= 2 * DAY_S:
         unit = "days"
-        count = left_s // 86400
+        count = left_s // DAY_S
     elif left_s >= 2 * 3600:
         unit = "hours"
         count = left_s // 3600

@@ -60,6 +60,7 @@ from nodeagent.agent.steps.consul.consul_config import (
 from nodeagent.agent.steps.consul.consul_state import MIN_FREE_BYTES, ConsulState, read_if_private
 from nodeagent.agent.steps.node import dns, ensure_unit_and_image
 from nodeagent.core import json_text, paths
+from nodeagent.core.durations import DAY_S
 from nodeagent.core.errors import AccessDenied, HostError, NoAnswer
 from nodeagent.core.versions import version_numbers
 from nodeagent.machine.consul import log as consul_log
@@ -89,7 +90,7 @@ OUTDATED_KEYS_GRACE_S = 20.0
 # start if a power cut has left the file empty. The file can safely be removed: a server that was
 # replaced meanwhile has lost its vote anyway.
 SERVER_METADATA = paths.CONSUL_DATA / "server_metadata.json"
-MAX_DOWNTIME_S = 6 * 86400  # a day less than the limit, server_rejoin_age_max
+MAX_DOWNTIME_S = 6 * DAY_S  # a day less than the limit, server_rejoin_age_max
 
 _LONG_DOWNTIME_REASON = "it was off for too long, and would wait before it exits"
 

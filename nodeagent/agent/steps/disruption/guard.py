@@ -32,7 +32,7 @@ from nodeagent.spec.spec import NodeSpec
 _DISRUPTION_BY_UNIT: dict[str, Disruption] = {
     paths.ENGINE_UNIT: "restart-engine",
     paths.ENGINE_SOCKET_UNIT: "restart-engine",  # docker.service requires it
-    "containerd.service": "restart-engine",
+    paths.CONTAINERD_UNIT: "restart-engine",
     paths.CONSUL_UNIT: "restart-consul",
 }
 _NAMES: dict[Disruption, str] = {

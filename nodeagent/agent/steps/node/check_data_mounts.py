@@ -30,7 +30,6 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import Mount
 from nodeagent.machine.protocols import Host
 
-CONTAINERD_UNIT = "containerd.service"
 CONTAINERD_CONFIG = Path("/etc/containerd/config.toml")
 CONTAINERD_ROOT = Path("/var/lib/containerd")  # where Engine 29 keeps images and layers
 _FIX_IF_DATA_IS_LOST = (
@@ -99,7 +98,7 @@ def observe(host: Host) -> DisksState:
         has_containers=bool(containers),
     )
     directories_by_unit = {
-        CONTAINERD_UNIT: containerd_root,
+        paths.CONTAINERD_UNIT: containerd_root,
         paths.SYSTEM_ENGINE_UNIT: paths.STATE,
         paths.CONSUL_UNIT: paths.CONSUL_DATA,
         paths.ENGINE_UNIT: data_root,
@@ -124,7 +123,7 @@ def _with_late_mounts(
         later = [each for each in mounted if unit.main_started_at_s < each.mounted_at_s]
         return later[-1] if later and unit.is_active else None
 
-    units_left_alone = {paths.ENGINE_UNIT, CONTAINERD_UNIT}
+    units_left_alone = {paths.ENGINE_UNIT, paths.CONTAINERD_UNIT}
     containers: Sequence[str] = ()
     if late_mount(paths.ENGINE_UNIT):
         engine = host.engine.info()

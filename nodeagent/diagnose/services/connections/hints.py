@@ -9,9 +9,9 @@ from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from nodeagent.core.redaction import is_secret_name
-from nodeagent.diagnose.collect import parse_json_object
 from nodeagent.diagnose.services.failed_task.logs import LogTrouble, trouble_in_log
-from nodeagent.machine.docker.stored_containers import parse_timestamp
+from nodeagent.machine.docker.json_file_log import parse_record
+from nodeagent.machine.docker.timestamps import parse_timestamp
 
 MAX_LINE_LENGTH = 1000
 MIN_REPEATS = 3
@@ -64,12 +64,14 @@ def parse_lines(text: str, since: float) -> list[Line]:
     """Return the lines after `since` of a json-file log or of the Engine's API, oldest first."""
     lines = []
     for raw in text.split("\n"):
-        entry = parse_json_object(raw) if raw.startswith('{"log"') else {}
-        match = None if entry else _API_LINE.search(raw)
-        time, task_id, message = match.groups("") if match else (entry.get("time"), "", "")
-        with contextlib.suppress(ValueError):
-            message = str(entry.get("log", message)).strip()[:MAX_LINE_LENGTH]
-            lines.append(Line(parse_timestamp(str(time)), message, task_id))
+        record = parse_record(raw)
+        if record:
+            lines.append(Line(record.at, record.text.strip()[:MAX_LINE_LENGTH]))
+        elif match := _API_LINE.search(raw):
+            time, task_id, message = match.groups("")
+            with contextlib.suppress(ValueError):
+                at = parse_timestamp(time)
+                lines.append(Line(at, message.strip()[:MAX_LINE_LENGTH], task_id))
     return sorted((line for line in lines if line.at > since), key=lambda line: line.at)
 
 

@@ -17,7 +17,8 @@ from nodeagent.diagnose.engine.containers import read_containers
 from nodeagent.diagnose.engine.facts import query_engine
 from nodeagent.diagnose.services.facts import list_services
 from nodeagent.machine.docker.published_ports_from_disk import CONFIG_FILE
-from nodeagent.machine.docker.stored_containers import StoredContainer, parse_timestamp
+from nodeagent.machine.docker.stored_containers import StoredContainer
+from nodeagent.machine.docker.timestamps import parse_timestamp
 from nodeagent.machine.model import JsonObject, short_hostname
 
 STACK_LABEL = "com.docker.stack.namespace"

@@ -8,13 +8,13 @@ import shlex
 
 from nodeagent.agent.features.service_failures.task_error_text import excerpt, printable
 from nodeagent.core.json_text import nested_object
+from nodeagent.core.sizes import MIB
 from nodeagent.diagnose.services.explanation import Explanation
 from nodeagent.diagnose.services.failed_task.context import DIAGNOSE, TaskContext
 from nodeagent.diagnose.services.failed_task.files import mount_with
 from nodeagent.diagnose.services.failed_task.logs import LogTrouble, trouble_in_log
 from nodeagent.machine.model import JsonObject
 
-MIB = 2**20
 MIN_PROPOSED_LIMIT_MIB = 64  # runc itself needs some while it starts the container
 KILLED = 137
 

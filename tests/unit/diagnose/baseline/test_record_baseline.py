@@ -89,7 +89,7 @@ def test_the_checks_run_when_something_has_changed_and_once_a_day(worker: Node) 
     assert [worker.record(), worker.record()] == [True, False]
     worker.add_rule(1)
     assert [worker.record(), worker.record()] == [True, False]
-    worker.machine.host.clock.wait(record_baseline.DAY_S)
+    worker.machine.host.clock.wait(record_baseline.MAX_AGE_S)
     assert worker.record()
 
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 from dataclasses import asdict
 from typing import Any
 
-from nodeagent.diagnose.limits.table import MIB, Usage
+from nodeagent.core.sizes import MIB
+from nodeagent.diagnose.limits.table import Usage
 from tests.unit.diagnose.cases import Case
 from tests.unit.diagnose.cases.units import FAILED, unit
 
