@@ -25,7 +25,6 @@ from nodeagent.agent import watchers
 from nodeagent.agent.converge import pause
 from nodeagent.agent.converge.cycle import Apply, Cycle, StepResult, run_cycle
 from nodeagent.agent.converge.plan import AnyStep
-from nodeagent.agent.leave.leave_cluster import ROLE_STEP
 from nodeagent.agent.reporting.health_reports import HealthReports
 from nodeagent.agent.reporting.status_file import StatusFile
 from nodeagent.agent.reporting.timeline import Timeline
@@ -103,7 +102,7 @@ class Loop:
     status: StatusFile
     spec_path: Path
     apply: Apply | None = None  # makes each change; None: `apply_change`
-    role_step: AnyStep | None = ROLE_STEP  # runs first when the node gets another role or hostname
+    may_change_role: bool = True  # before the steps, if the node has another role or host name
     jitter: Callable[[float, float], float] = random.uniform  # so that nodes do not act in lockstep
     diagnose: Callable[[], str] | None = None  # the cause, in one line; "" if none is found
     timeline: Timeline | None = None
@@ -274,20 +273,20 @@ class Loop:
         identity_record = self.host.files.read(paths.IDENTITY)
         role = recorded_role(identity_record) or spec.role
         has_new_role = role != spec.role
-        if self.role_step is not None and (has_new_role or former_name(spec, self.host)):
+        if self.may_change_role and (has_new_role or former_name(spec, self.host)):
             spec_in_old_role = replace(spec, role=role)
-            return self._cycle_with_role_change(self.role_step, spec, spec_in_old_role)
+            return self._cycle_with_role_change(spec, spec_in_old_role)
         return self._cycle_with_cache(spec)
 
-    def _cycle_with_role_change(
-        self, role_step: AnyStep, new_spec: NodeSpec, old_spec: NodeSpec
-    ) -> Cycle:
+    def _cycle_with_role_change(self, new_spec: NodeSpec, old_spec: NodeSpec) -> Cycle:
         """Change the role or the hostname, and then run the other steps.
 
         No other step runs while that waits or fails. If it is blocked, the node continues in its
         old role.
         """
-        role_cycle = self._run_steps(new_spec, (role_step,))
+        from nodeagent.agent.leave.leave_cluster import ROLE_STEP  # most agents never need it
+
+        role_cycle = self._run_steps(new_spec, (ROLE_STEP,))
         if not (role_cycle.is_ready or role_cycle.is_blocked):
             return role_cycle
         spec = new_spec if role_cycle.is_ready else old_spec

@@ -14,7 +14,6 @@ from nodeagent.agent.converge import cycle
 from nodeagent.agent.converge.changes import EnableUnit
 from nodeagent.agent.converge.cycle import StepResult, run_cycle
 from nodeagent.agent.converge.plan import AnyStep
-from nodeagent.agent.leave import leave_cluster
 from nodeagent.agent.reporting.plan_report import plan_row
 from nodeagent.agent.step_order import STEPS
 from nodeagent.agent.steps.node import resolve_spec
@@ -33,7 +32,9 @@ def current_steps(spec: NodeSpec, host: Host) -> Sequence[AnyStep]:
     with contextlib.suppress(HostError):  # the step `identity` says what is wrong
         present_role = recorded_role(host.files.read(paths.IDENTITY))
         if present_role not in ("", spec.role):
-            return (leave_cluster.ROLE_STEP,)
+            from nodeagent.agent.leave.leave_cluster import ROLE_STEP
+
+            return (ROLE_STEP,)
     return STEPS
 
 

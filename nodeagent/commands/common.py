@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from nodeagent.agent import main_loop
     from nodeagent.agent.converge.cycle import Cycle
     from nodeagent.agent.converge.plan import AnyStep
-    from nodeagent.agent.reporting import status_file as reporting_status_file
+    from nodeagent.agent.reporting.status_file import Listener
     from nodeagent.machine.model import JsonObject
     from nodeagent.machine.process.steps_socket import StepCallback
 
@@ -70,7 +70,7 @@ def require_spec_file(arguments: argparse.Namespace) -> None:
 
 def make_loop(
     arguments: argparse.Namespace,
-    listener: reporting_status_file.Listener | None = None,
+    listener: Listener | None = None,
     steps: Sequence[AnyStep] | None = None,
 ) -> main_loop.Loop:
     """Return the agent's loop on this machine, ready to run.
@@ -80,7 +80,7 @@ def make_loop(
     so only the verb `run` writes it.
     """
     from nodeagent.agent import main_loop
-    from nodeagent.agent.reporting import status_file as reporting_status_file
+    from nodeagent.agent.reporting.status_file import StatusFile
     from nodeagent.agent.step_order import STEPS
     from nodeagent.machine.local_host import local_host
 
@@ -88,7 +88,7 @@ def make_loop(
     is_whole_node = not steps
     steps = steps or STEPS
     host = local_host()
-    status_file = reporting_status_file.StatusFile(
+    status_file = StatusFile(
         files=host.files if arguments.verb == "run" else None,
         clock=host.clock,
         pid=os.getpid(),
@@ -96,10 +96,7 @@ def make_loop(
         steps=[step.name for step in steps],
         listener=listener,
     )
-    loop = main_loop.Loop(host=host, steps=steps, status=status_file, spec_path=arguments.spec)
-    if not is_whole_node:
-        loop.role_step = None
-    return loop
+    return main_loop.Loop(host, steps, status_file, arguments.spec, may_change_role=is_whole_node)
 
 
 def query_step_states(report: StepCallback) -> None:

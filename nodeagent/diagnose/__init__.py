@@ -11,7 +11,7 @@ the sources of its facts stand beside its checks. The subjects share these files
 | `root_cause.py` | separates the root cause from its consequences |
 | `safe_advice.py` | keeps fixes from taking a running Engine down |
 | `concurrent_changes.py` | repeats a diagnosis during which the agent changed the node |
-| `one_service.py` | reduces the verdict to one service or stack |
-| `report.py` | formats the verdict, as text and as JSON |
 | `bundle.py` | facts in a file, to be checked on another machine |
+
+The types of findings are in shared/findings.py, and shared/reports/ formats the verdict.
 """

@@ -1,7 +1,7 @@
 """Defines `Host`, and a protocol for each system outside the program.
 
 Steps, operations and changes get a `Host`, and reach the machine, the cluster and the network only
-through it. The adapters in `adapters/` implement the protocols, and `adapters/local_host.py` puts
+through it. The adapters in the folders here implement the protocols, and `local_host.py` puts
 them together. `tests/unit/fakes.py` simulates a cluster in memory behind the same protocols, and
 `tests/contract` checks that against the real systems. The methods return plain data, which is
 defined in `model.py`.
@@ -20,8 +20,8 @@ These rules apply to every method, and an adapter has to keep them:
 - **Watches.** A method called `watch…` blocks until `stop` is set, and runs in a background thread.
   It recovers from errors by itself and keeps watching.
 
-Consul's protocol is in `consul_protocol.py`, and those of Docker are in `docker_protocols.py` and
-`engine_images.py`.
+Consul's protocol is in `consul/protocol.py`, and those of Docker are in `docker/protocols.py` and
+`docker/images_protocol.py`.
 """
 
 from __future__ import annotations

@@ -5,7 +5,7 @@ and that before whether its port answers. A wrong file is only a warning while C
 Consul reads most files only at its start.
 
 The steps that write Consul's files know whether their content is right, so their messages are
-reported here. consul_common.py has what these checks share with those in consul_cluster.py.
+reported here. helpers.py has what these checks share with those in cluster_checks.py.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Helpers that the checks of Consul share: for its state, its log, and common findings.
 
-consul.py checks Consul on this node, and consul_cluster.py its cluster. Both quote Consul's own
+consul.py checks Consul on this node, and cluster_checks.py its cluster. Both quote Consul's own
 error messages where there are any. Only recent ones count: a log keeps errors that are long over,
 while an error that persists is logged again within RECENT_S.
 """

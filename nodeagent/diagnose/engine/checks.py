@@ -1,8 +1,8 @@
 """Checks that the Engine answers, and has its data, containerd, its port and its cluster store.
 
 CHECKS has all checks of the Engine, causes before consequences: those of its options come first
-(engine_config.py), and those of what its containers need come late
-(container_networking_and_logs.py).
+(config_checks.py), and those of what its containers need come late
+(networking_and_logs_checks.py).
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Explains tasks that keep ending, and those that are not replaced.
 
 The rules for restarts are those of swarmkit's manager/orchestrator/restart/restart.go. Why a single
-task has ended is left to failed_task.py.
+task has ended is left to failed_task/explain.py.
 """
 
 from __future__ import annotations

@@ -241,14 +241,25 @@ def _aligned_texts(header: _Header, line: str) -> list[str] | None:
 def _cells_by_heading(
     headings: Sequence[str], kinds: Sequence[Kind], texts: Sequence[str]
 ) -> list[Cell]:
-    has_role = any(text for kind, text in zip(kinds, texts, strict=True) if kind is Kind.ROLE)
+    """Return the cells of a line below a header; none if all are empty.
+
+    A heading says what its cell is, unless the text shows otherwise:
+
+    - `10.0.0.1` under an unknown heading is an address, unless the heading is one like `gateway`.
+    - In `web1,server` under `name,address,role`, the address is left out, so `server` is the role.
+    - `web1 203.0.113.1 10.0.0.1` has a login and a private address, as it would without a header.
+    """
+    role_texts = [text for kind, text in zip(kinds, texts, strict=True) if kind is Kind.ROLE]
+    is_role_missing = Kind.ROLE in kinds and not any(role_texts)
     cells = []
     for heading, kind, text in zip(headings, kinds, texts, strict=True):
-        if kind is Kind.OTHER and looks_like_address(text):
-            kind = Kind.OTHER if _NOT_OF_THE_MACHINE.search(heading) else Kind.ADDRESS
-        elif kind is Kind.ADDRESS and Kind.ROLE in kinds and not has_role and role_word(text):
-            kind = Kind.ROLE  # the line leaves out the address
-        cells.append(Cell(kind, text))
+        is_unnamed_address = kind is Kind.OTHER and looks_like_address(text)
+        if is_unnamed_address and not _NOT_OF_THE_MACHINE.search(heading):
+            cells.append(Cell(Kind.ADDRESS, text))
+        elif kind is Kind.ADDRESS and is_role_missing and role_word(text):
+            cells.append(Cell(Kind.ROLE, text))
+        else:
+            cells.append(Cell(kind, text))
     filled = [cell for cell in cells if cell.text]
     if _is_name_login_address(filled):
         name, login, address = filled

@@ -1,7 +1,7 @@
 """Brings the edits in a cluster's directory to its nodes, one node at a time (`nodeagent push`).
 
-This module reads the directory and the nodes, and goes through them. `push_plan.py` decides what
-each one gets, and `push_node.py` changes it. `add`, `remove` and `bootstrap` write specs in the
+This module reads the directory and the nodes, and goes through them. `plan.py` decides what
+each one gets, and `one_node.py` changes it. `add`, `remove` and `bootstrap` write specs in the
 same way, so they all pass the lock, the serial and the check of disruptions here.
 """
 

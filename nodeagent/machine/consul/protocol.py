@@ -1,6 +1,6 @@
 """The protocol of the local Consul agent: the requests that the program makes to Consul.
 
-The adapter is `adapters/consul.py`, and the tests' stand-in is `FakeConsul`. The rules for all
+The adapter is `client.py`, and the tests' stand-in is `FakeConsul`. The rules for all
 protocols (timeouts, errors, absent things) are in `protocols.py`.
 
 The calls differ in what they need from the cluster, and an adapter must preserve the difference:

@@ -1,6 +1,6 @@
 """Parses the responses of a Consul agent: its ports, index page, members and Raft state.
 
-The adapter (`adapters/consul.py`) and the facts of `diagnose` both read Consul's responses with
+The adapter (`client.py`) and the facts of `diagnose` both read Consul's responses with
 these functions. Nothing in this module makes a request.
 """
 

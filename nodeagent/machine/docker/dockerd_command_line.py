@@ -1,6 +1,6 @@
 """Where dockerd is installed, how to run it for its version or a validation, and its output.
 
-The adapter `adapters/dockerd.py` and the facts of `diagnose` both run dockerd, each with its own
+The adapter `dockerd.py` and the facts of `diagnose` both run dockerd, each with its own
 timeouts. This module has what they share.
 """
 

@@ -2,7 +2,7 @@
 
 One class implements `SwarmEngine` for the user's Engine and `ContainerEngine` for the System
 Engine; machine/docker/protocols.py documents their methods. Every request goes through
-`DockerDaemon._call`, which sets the timeout and converts errors to HostError. docker_sdk.py sets up
+`DockerDaemon._call`, which sets the timeout and converts errors to HostError. sdk.py sets up
 the SDK.
 """
 

@@ -1,7 +1,7 @@
 """The errors that a request to Consul or to a Docker Engine can raise.
 
-The libraries' own exceptions are converted to these (http_session.py, consul_sdk.py,
-docker_sdk.py), so an adapter can handle errors without importing a library.
+The libraries' own exceptions are converted to these (http_session.py, consul/sdk.py,
+docker/sdk.py), so an adapter can handle errors without importing a library.
 """
 
 from __future__ import annotations

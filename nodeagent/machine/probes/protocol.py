@@ -3,7 +3,7 @@
 It is separate from `protocols.py` because `diagnose` has to work where the rest need not: as any
 user, without a spec, on a machine that hangs. So each probe has a short timeout of its own, and can
 reach any program, port or socket, while steps get only the calls that they need.
-`adapters/probes.py` implements it for this machine; the tests of checks use a fake made of tables.
+`local_probes.py` implements it for this machine; the tests of checks use a fake made of tables.
 """
 
 from __future__ import annotations

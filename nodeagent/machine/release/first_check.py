@@ -1,6 +1,6 @@
 """What a self-contained file of a release runs first: it says why it cannot run here.
 
-release_build.py puts this text into the file as __main__.py, with a call of `main` below it.
+builder.py puts this text into the file as __main__.py, with a call of `main` below it.
 Every Python since 3.6 has to be able to read it, so it imports no `annotations`.
 """
 

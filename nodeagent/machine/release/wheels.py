@@ -4,7 +4,7 @@ pip evaluates environment markers for the computer that it runs on, whatever `--
 `--python-version` say. So it runs with `--no-deps`, and
 the wheels' requirements are followed here.
 
-Only release_build.py may import this module: a release's file does not include `packaging`.
+Only builder.py may import this module: a release's file does not include `packaging`.
 """
 
 from __future__ import annotations

@@ -10,7 +10,7 @@ A server that lost the race, or was interrupted, may have created a Swarm of its
 cluster's label, but with no other nodes and nothing in it. Such a Swarm is left. One that has other
 nodes or services is for an operator to leave, because a Swarm is gone once all its managers have
 left. If the record itself is lost, with all of Consul's data, the Swarm that the managers are in is
-recorded again. An adopted Swarm is recorded in the same way (`node/adoption.py`).
+recorded again. An adopted Swarm is recorded in the same way (`node/adopted_engine.py`).
 
 Managers join one at a time, under a lock in Consul, because each join changes the size of their
 quorum. The second and third may join together, since two managers cannot tolerate a failure either.

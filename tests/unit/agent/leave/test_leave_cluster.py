@@ -14,7 +14,7 @@ from nodeagent.agent.converge.changes import Change
 from nodeagent.agent.converge.cycle import Cycle, apply_change, run_cycle
 from nodeagent.agent.leave import departure
 from nodeagent.agent.leave.departure_state import DepartureState
-from nodeagent.agent.leave.leave_cluster import ROLE_STEP, diff, leave_step
+from nodeagent.agent.leave.leave_cluster import diff, leave_step
 from nodeagent.agent.leave.role_change import change_role
 from nodeagent.agent.main_loop import Loop
 from nodeagent.agent.reporting.status_file import StatusFile
@@ -539,7 +539,7 @@ def test_a_worker_that_is_forced_leaves_without_a_server_to_help_it() -> None:
 def loop(machine: Machine, spec_path: Path, apply: Callable[[Change, Host], None] | None) -> Loop:
     names = [step.name for step in STEPS]
     status = StatusFile(machine.files, machine.clock, 1, machine.name, names)
-    return Loop(machine.host, STEPS, status, spec_path, apply, ROLE_STEP)
+    return Loop(machine.host, STEPS, status, spec_path, apply)
 
 
 def one_round(
