@@ -138,6 +138,10 @@ INTERNAL_VERBS = {
         "internal.record_baseline",
         "record a snapshot of this node's configuration; the agent runs it",
     ),
+    "explain-failures": Verb(
+        "internal.explain_failures",
+        "print the reason codes of failing services; the agent runs it",
+    ),
     "going-down": Verb(
         "internal.drain_on_shutdown", "move this node's tasks at its shutdown; systemd runs it"
     ),

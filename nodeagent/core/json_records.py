@@ -14,7 +14,7 @@ import functools
 import json
 import types
 import typing
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Annotated, Any, Literal, NamedTuple, TypeVar, cast
 
 from nodeagent.core import json_text
@@ -121,8 +121,9 @@ def _convert_generic(annotation: Any, value: Any, key: str) -> Any:
         return value
     if origin in (typing.Union, types.UnionType):  # only `X | None`
         return None if value is None else _convert(arguments[0], value, key)
-    if origin in (tuple, list):  # only of items of one type
-        return origin(_convert(arguments[0], item, key) for item in _expect(list, value, key))
+    if origin in (tuple, list, Sequence):  # only of items of one type
+        converted = [_convert(arguments[0], item, key) for item in _expect(list, value, key)]
+        return tuple(converted) if origin is tuple else converted
     if origin in (dict, Mapping):
         items = _expect(dict, value, key).items()
         return {name: _convert(arguments[1], item, key) for name, item in items}

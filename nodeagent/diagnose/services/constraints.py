@@ -6,9 +6,11 @@ import re
 import shlex
 from collections.abc import Iterator
 from dataclasses import replace
+from difflib import SequenceMatcher
 
+from nodeagent.agent.features.service_failures.swarm_lookup import Swarm
 from nodeagent.diagnose.services.explanation import on_server
-from nodeagent.diagnose.services.swarm_objects import Obstacle, Swarm
+from nodeagent.diagnose.services.obstacle import Obstacle
 from nodeagent.machine.model import short_hostname
 from nodeagent.machine.swarm.constraints import (
     NODE_LABELS,
@@ -19,6 +21,7 @@ from nodeagent.machine.swarm.constraints import (
 from nodeagent.machine.swarm.mounts import local_mounts
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService
+from nodeagent.shared.findings import Advice
 
 MIN_SIMILARITY = 0.8  # of a misspelt word, by difflib: one wrong letter in five
 # What people write, and what nodes report.
@@ -57,7 +60,7 @@ def _with_fix(
     if intended:
         return replace(
             obstacle,
-            advice=f"{node.name} would meet {intended}",
+            advice=Advice(notes=(f"{node.name} would meet {intended}",)),
             flags=(*remove, "--constraint-add", intended),
             is_misspelling=True,
         )
@@ -67,17 +70,15 @@ def _with_fix(
         node.id
     }
     if has_data and not (needs_label and has_run_only_here):
-        advice = "choose its node yourself: its volumes and bind mounts do not move with it"
-        return replace(obstacle, advice=advice)
+        note = "choose its node yourself: its volumes and bind mounts do not move with it"
+        return replace(obstacle, advice=Advice(notes=(note,)))
     if needs_label:
         label = f"{constraint.key.removeprefix(NODE_LABELS)}={constraint.value}"
         command = ["docker", "node", "update", "--label-add", label, node.hostname]
-        return replace(
-            obstacle,
-            advice=f"the fix gives the label to {node.name}; name another node if that is meant",
-            commands=(on_server(shlex.join(command)),),
-        )
-    return replace(obstacle, advice="the fix removes the constraint", flags=remove)
+        note = f"the fix gives the label to {node.name}; name another node if that is meant"
+        advice = Advice(fix=(on_server(shlex.join(command)),), notes=(note,))
+        return replace(obstacle, advice=advice)
+    return replace(obstacle, advice=Advice(notes=("the fix removes the constraint",)), flags=remove)
 
 
 def _intended_constraint(constraint: Constraint, node: SwarmNode, *, has_data: bool) -> str:
@@ -101,8 +102,6 @@ def _intended_constraint(constraint: Constraint, node: SwarmNode, *, has_data: b
 
 def _is_similar(one: str, other: str) -> bool:
     """Whether two words differ as by a typing error. `worker1` and `worker2` do not."""
-    from difflib import SequenceMatcher  # only a service that fits no node needs it
-
     if re.findall(r"\d+", one) != re.findall(r"\d+", other):
         return False
     return SequenceMatcher(None, one.lower(), other.lower()).ratio() >= MIN_SIMILARITY

@@ -9,23 +9,23 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 
+from nodeagent.agent.features.service_failures.swarm_lookup import Swarm
+from nodeagent.agent.features.service_failures.task_history import (
+    LONG_DELAY_S,
+    STABLE_S,
+    unresolved_failures,
+)
 from nodeagent.core.durations import DAY_S, format_duration
 from nodeagent.diagnose.services.explanation import (
     Explanation,
     FailedTask,
     ServiceFailure,
+    join_names,
     update_command,
 )
 from nodeagent.diagnose.services.failed_task.explain import explain_failed_task
 from nodeagent.diagnose.services.scheduler_filters import usable_nodes
-from nodeagent.diagnose.services.swarm_objects import Swarm, join_names
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask
-
-STABLE_S = 900.0  # a task that has lived so long was no part of a crash loop
-LOOP_MARGIN_S = (
-    10.0  # added to twice the life of its predecessors, after which a task has recovered
-)
-LONG_DELAY_S = 60.0  # a restart delay from which on a service runs periodically, or is down
 
 
 def explain_restarts(swarm: Swarm, service: SwarmService) -> list[ServiceFailure]:
@@ -33,12 +33,10 @@ def explain_restarts(swarm: Swarm, service: SwarmService) -> list[ServiceFailure
     looping: list[SwarmTask] = []
     doubtful: list[SwarmTask] = []
     for slot in swarm.slots_of(service):
-        ended = _recent_failures(service, slot)
-        if not ended or not any(task.is_wanted for task in slot):
+        ended = unresolved_failures(service, slot, swarm.now)
+        if not ended:
             continue
         successor = slot[-1] if slot[-1].is_active else None
-        if successor is not None and _has_recovered(swarm, service, successor, ended):
-            continue
         if successor is not None and successor.state == "running":
             is_loop = len(ended) > 2 and any(task.node_id == successor.node_id for task in ended)
         else:
@@ -53,42 +51,6 @@ def explain_restarts(swarm: Swarm, service: SwarmService) -> list[ServiceFailure
         symptom = f"has a task that has ended, and a restart delay of {delay}"
         return [replace(each, symptom=symptom) for each in failures]
     return failures
-
-
-def _recent_failures(service: SwarmService, slot: Sequence[SwarmTask]) -> list[SwarmTask]:
-    """Return the last tasks of a replica that have ended one after the other, the newest first."""
-    is_completion_meant = (
-        service.is_job
-        or service.template.restart_condition != "any"
-        or service.template.restart_delay_s >= LONG_DELAY_S
-    )
-    ended: list[SwarmTask] = []
-    for task in reversed(slot[:-1] if slot[-1].is_active else slot):
-        if not task.has_ended or not service.is_current(task):
-            break
-        if task.state == "complete" and is_completion_meant:
-            break
-        if ended and task.lifetime_s > STABLE_S + service.template.restart_delay_s:
-            break
-        ended.append(task)
-    return ended
-
-
-def _has_recovered(
-    swarm: Swarm, service: SwarmService, task: SwarmTask, ended: Sequence[SwarmTask]
-) -> bool:
-    """Whether a task has got further than those before it, so that their ends say nothing of it."""
-    age_s = swarm.now - task.created_at
-    if task.state != "running":
-        return age_s > STABLE_S + service.template.restart_delay_s
-    if not any(each.has_run for each in ended[:2]):
-        return True
-    if len(ended) == 1:
-        return age_s > LOOP_MARGIN_S + service.template.restart_delay_s
-    longest_s = min(
-        max(each.lifetime_s for each in ended), STABLE_S + service.template.restart_delay_s
-    )
-    return age_s > 2 * longest_s + LOOP_MARGIN_S
 
 
 def explain_abandoned_slots(swarm: Swarm, service: SwarmService) -> list[ServiceFailure]:

@@ -2,42 +2,32 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from dataclasses import replace
 
 from nodeagent.agent.features.service_failures.model import SwarmState
+from nodeagent.agent.features.service_failures.swarm_lookup import Swarm
+from nodeagent.agent.features.service_failures.task_history import waits_for_next_period
 from nodeagent.diagnose.services import ended_tasks, service_updates, unscheduled_tasks
 from nodeagent.diagnose.services.explanation import ServiceFailure
 from nodeagent.diagnose.services.scheduler_filters import usable_nodes
 from nodeagent.diagnose.services.stuck_tasks import explain_waiting_task
-from nodeagent.diagnose.services.swarm_objects import Swarm
-from nodeagent.machine.model import JsonObject
-from nodeagent.machine.swarm.services import SwarmService, SwarmTask
+from nodeagent.machine.swarm.services import SwarmService
 
 SEVERITIES = ("fail", "warn", "info")
 USUAL_START_S = 30.0  # a task that has been starting for longer is worth waiting for
 
 
-def is_suspect(service: JsonObject) -> bool:
-    """Whether a service, as listed with its status, can be judged only with all of its tasks.
+def explain_services(state: SwarmState, names: Collection[str]) -> list[ServiceFailure]:
+    """Return the failures of the named services, of which the state has all tasks.
 
-    A crash loop does not show in that status while a task runs: see `select_suspects`.
+    The lasting ones come first, then by severity, and causes before their effects.
     """
-    listed = SwarmService(service)
-    if listed.is_updating or listed.is_paused or listed.was_rolled_back_by_swarm:
-        return True
-    if listed.is_global:
-        return True  # a node whose task has ended does not count among the desired ones
-    if listed.is_job:
-        return listed.completed_tasks < listed.replicas
-    return listed.running_tasks != listed.replicas
-
-
-def explain_services(state: SwarmState) -> list[ServiceFailure]:
-    """Return all failures: the lasting ones first, then by severity, causes before effects."""
     swarm = Swarm(state)
     failures = []
     for service in swarm.services.values():
-        failures += _explain_service(swarm, service)
+        if service.name in names:
+            failures += _explain_service(swarm, service)
     return sorted(
         failures,
         key=lambda each: (
@@ -71,7 +61,7 @@ def _explain_tasks_not_running(swarm: Swarm, service: SwarmService) -> list[Serv
     explained_pending = set()
     for slot in swarm.slots_of(service):
         task = next((each for each in reversed(slot) if each.is_active), None)
-        if task is None or swarm.is_running(task) or _waits_for_next_period(service, task):
+        if task is None or swarm.is_running(task) or waits_for_next_period(service, task):
             continue
         age_s = swarm.now - task.created_at
         if task.state != "pending":
@@ -95,12 +85,6 @@ def _explain_tasks_not_running(swarm: Swarm, service: SwarmService) -> list[Serv
         is_usual = age_s < USUAL_START_S and not task.error
         transient.append(replace(failure, severity="info" if is_usual else "warn"))
     return ended_tasks.merge_nodes(lasting or transient)
-
-
-def _waits_for_next_period(service: SwarmService, task: SwarmTask) -> bool:
-    """Whether it waits out a long restart delay, which is a fault only after a failure."""
-    is_delayed = task.state == task.desired_state == "ready"
-    return is_delayed and service.template.restart_delay_s >= ended_tasks.LONG_DELAY_S
 
 
 def _explain_global_without_node(swarm: Swarm, service: SwarmService) -> list[ServiceFailure]:

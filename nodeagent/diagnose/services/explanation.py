@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Literal
 
 from nodeagent.agent.features.service_failures.model import TaskReport
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask
+
+MAX_NAMES = 5  # in one sentence
 
 
 @frozen_dataclass(kw_only=True)
@@ -73,3 +75,13 @@ def on_node(node: str, command: str) -> str:
     A node chooses its own name, and an interactive zsh takes no comments: so that is quoted too.
     """
     return f"{command}  # on {shlex.quote(node)}"
+
+
+def join_names(names: Iterable[str]) -> str:
+    """Return distinct names in order, for a sentence: `a, b and c`."""
+    listed = sorted(set(names))
+    if len(listed) > MAX_NAMES:
+        listed[MAX_NAMES:] = [f"{len(listed) - MAX_NAMES} more"]
+    if len(listed) < 2:
+        return "".join(listed)
+    return f"{', '.join(listed[:-1])} and {listed[-1]}"

@@ -31,6 +31,7 @@ from nodeagent.diagnose.services.explanation import ServiceFailure
 from nodeagent.diagnose.use.workloads_facts import MAX_INSPECTED, last_log_lines
 from nodeagent.machine.docker.timestamps import parse_timestamp
 from nodeagent.machine.model import JsonObject, short_hostname
+from nodeagent.machine.swarm.services import SwarmService
 from nodeagent.shared.records.kv_keys import KvKeys
 
 if TYPE_CHECKING:
@@ -157,6 +158,7 @@ def _explain(
     if not suspects:
         return []
     from nodeagent.agent.features.service_failures import task_requests
+    from nodeagent.diagnose.services.explain import explain_services
 
     query, now = partial(query_engine, context), context.probes.clock()["now"]
     state = read_swarm.read_swarm_state(query, services, suspects, now)
@@ -171,16 +173,17 @@ def _explain(
     state = task_requests.with_reports(
         state, task_requests.accepted_reports(record.requests, texts)
     )
-    failures = read_swarm.explain_suspects(state, suspects)
-    names = {failure.service for failure in failures if failure.severity != "info"}
-    logs = _task_logs(context, state, [each for each in suspects if each["Spec"]["Name"] in names])
+    names = {service.name for service in suspects}
+    failures = explain_services(state, names)
+    failing = {failure.service for failure in failures if failure.severity != "info"}
+    logs = _task_logs(context, state, [each for each in suspects if each.name in failing])
     if not logs:
         return failures
-    return read_swarm.explain_suspects(replace(state, log_lines=logs), suspects)
+    return explain_services(replace(state, log_lines=logs), names)
 
 
 def _task_logs(
-    context: Context, state: SwarmState, failing: Sequence[JsonObject]
+    context: Context, state: SwarmState, failing: Sequence[SwarmService]
 ) -> dict[str, list[str]]:
     """Return the end of the log of each service's last task that has ended, by the task's id."""
     from nodeagent.agent.features.service_failures.task_requests import (
@@ -191,7 +194,7 @@ def _task_logs(
     local_ids = {container["id"] for container in context.cached(read_containers)}
     path_by_task = {}
     for service in failing[: read_swarm.SERVICES_PER_REQUEST]:
-        for task in ended_tasks(state, service["ID"])[:1]:
+        for task in ended_tasks(state, service.id)[:1]:
             container_id = container_status(task).get("ContainerID")
             if container_id in local_ids:
                 path_by_task[task["ID"]] = f"/containers/{container_id}"

@@ -18,10 +18,10 @@ from nodeagent.diagnose.services.explanation import (
     Explanation,
     FailedTask,
     ServiceFailure,
+    join_names,
     on_server,
     rollback_command,
 )
-from nodeagent.diagnose.services.swarm_objects import join_names
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask

@@ -10,14 +10,16 @@ import shlex
 from collections import Counter
 from collections.abc import Iterator, Sequence
 
+from nodeagent.agent.features.service_failures.swarm_lookup import Swarm
 from nodeagent.core.sizes import MIB
 from nodeagent.diagnose.services.constraints import unmet_constraints
-from nodeagent.diagnose.services.explanation import on_node, on_server
-from nodeagent.diagnose.services.swarm_objects import Obstacle, Swarm, join_names
+from nodeagent.diagnose.services.explanation import join_names, on_node, on_server
+from nodeagent.diagnose.services.obstacle import Obstacle
 from nodeagent.machine.swarm.constraints import meets_constraints
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import Port, SwarmService, SwarmTask
 from nodeagent.machine.swarm.task_template import Platform, Resources
+from nodeagent.shared.findings import Advice
 from nodeagent.shared.records.drain_records import CORDON_LABEL
 
 MIN_MEMORY_MIB = 4  # swarmkit refuses a smaller reservation (controlapi/service.go)
@@ -53,7 +55,7 @@ def _check_readiness(node: SwarmNode) -> Iterator[Obstacle]:
             kind="node-down" if node.state == "down" else "node-unknown",
             cause=f"it needs node {node.name}, which {detail}",
             detail=detail,
-            look=(on_node(node.name, "nodeagent diagnose"),),
+            advice=Advice(look=(on_node(node.name, "nodeagent diagnose"),)),
         )
     if node.availability != "active":
         detail = "is drained" if node.availability == "drain" else "is paused"
@@ -64,7 +66,7 @@ def _check_readiness(node: SwarmNode) -> Iterator[Obstacle]:
             kind="node-drained",
             cause=f"it needs node {node.name}, which {detail} and gets no tasks",
             detail=detail,
-            commands=(on_server(shlex.join(command)),),
+            advice=Advice(fix=(on_server(shlex.join(command)),)),
         )
 
 
@@ -75,9 +77,9 @@ def _check_platform(service: SwarmService, node: SwarmNode) -> Iterator[Obstacle
     if not supported or matching.intersection(supported):
         return
     names = join_names("/".join(each) for each in supported if "unknown" not in each)
-    advice = f"it needs an image that is built for {system}/{architecture}"
+    note = f"it needs an image that is built for {system}/{architecture}"
     if architecture.startswith("armv") and (system, "arm") in supported:
-        advice = (
+        note = (
             f"the Swarm does not know that {architecture} is arm: create the service again with "
             "--no-resolve-image, or deploy its stack with --resolve-image never"
         )
@@ -86,7 +88,7 @@ def _check_platform(service: SwarmService, node: SwarmNode) -> Iterator[Obstacle
         cause=f"its image is for {names or 'an unknown platform'}, "
         f"and {node.name} is {system}/{architecture}",
         detail=f"is {system}/{architecture}",
-        advice=advice,
+        advice=Advice(notes=(note,)),
     )
 
 
@@ -104,8 +106,12 @@ def _check_plugins(swarm: Swarm, service: SwarmService, node: SwarmNode) -> Iter
             kind="plugin-missing",
             cause=f"{node.name} {detail}",
             detail=f"{detail}, only {', '.join(sorted(installed))}",
-            advice="install or enable the plugin under that name, or correct the driver's name",
-            look=(on_node(node.name, "docker plugin ls"),),
+            advice=Advice(
+                notes=(
+                    "install or enable the plugin under that name, or correct the driver's name",
+                ),
+                look=(on_node(node.name, "docker plugin ls"),),
+            ),
         )
 
 
@@ -148,7 +154,9 @@ def _check_host_ports(
                 kind="host-port-taken",
                 cause=f"service {name} has its {port} on {node.name}",
                 detail=f"has given {port} to service {name}",
-                advice="give one of the two services another port, or another node",
+                advice=Advice(
+                    notes=("give one of the two services another port, or another node",)
+                ),
             )
             continue
         count = len(usable_nodes(swarm, service))
@@ -156,7 +164,9 @@ def _check_host_ports(
             kind="host-port-replicas",
             cause=f"only one task on a node can have {port}, and {_count_nodes(count)} can run it",
             detail=f"has given {port} to another of its tasks",
-            advice="for more replicas, add nodes or publish the port in ingress mode",
+            advice=Advice(
+                notes=("for more replicas, add nodes or publish the port in ingress mode",)
+            ),
             flags=("--replicas", str(count)) if 0 < count < service.replicas else (),
         )
 
@@ -180,7 +190,11 @@ def _check_max_replicas(
         kind="max-replicas",
         cause=f"its max replicas per node is {limit}, and only {_count_nodes(count)} can run it",
         detail=f"has reached its max replicas per node, {limit}",
-        advice=f"if {node.name} must not run more of them, add a node or scale it down instead",
+        advice=Advice(
+            notes=(
+                f"if {node.name} must not run more of them, add a node or scale it down instead",
+            )
+        ),
         flags=("--replicas-max-per-node", str(needed)),
     )
 
@@ -220,15 +234,15 @@ def _check_resources(
             f"service {name} reserves {_format_amount(resource, amount)}"
             for name, amount in sorted((+holders).items(), key=lambda item: (-item[1], item[0]))
         ]
-        advice = "the Swarm counts reservations, not what is in use; the fix lowers this one"
+        note = "the Swarm counts reservations, not what is in use; the fix lowers this one"
         if resource not in (MEMORY, CPUS):
-            advice = "a node offers it by `node-generic-resources` among its Engine's options"
+            note = "a node offers it by `node-generic-resources` among its Engine's options"
         share = min(free + holders[service.name], wanted * max(service.replicas, 1))
         yield Obstacle(
             kind="resources",
             cause=f"it reserves {_format_amount(resource, wanted)}, and {node.name} {detail}",
             detail="; ".join([detail, *shares[:3]]),
-            advice=advice,
+            advice=Advice(notes=(note,)),
             flags=_lower_reservation(resource, share // max(service.replicas, 1)),
         )
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
+from nodeagent.agent.features.service_failures.swarm_lookup import Swarm
 from nodeagent.core.durations import HOUR_S
 from nodeagent.diagnose.services import ended_tasks
 from nodeagent.diagnose.services.explanation import (
@@ -13,7 +14,6 @@ from nodeagent.diagnose.services.explanation import (
     rollback_command,
     update_command,
 )
-from nodeagent.diagnose.services.swarm_objects import Swarm
 from nodeagent.machine.swarm.services import SwarmService
 
 ROLLBACK_SHOWN_S = HOUR_S  # the state stays until the next update, though the service runs

@@ -5,9 +5,16 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
-from nodeagent.diagnose.services.explanation import Explanation, on_node, on_server, update_command
+from nodeagent.agent.features.service_failures.swarm_lookup import Swarm
+from nodeagent.diagnose.services.explanation import (
+    MAX_NAMES,
+    Explanation,
+    on_node,
+    on_server,
+    update_command,
+)
+from nodeagent.diagnose.services.obstacle import Obstacle
 from nodeagent.diagnose.services.scheduler_filters import find_obstacles
-from nodeagent.diagnose.services.swarm_objects import MAX_NAMES, Obstacle, Swarm
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask
 from nodeagent.shared.records.drain_records import CORDON_LABEL
@@ -85,10 +92,10 @@ def _explain_refusals(
     flags: list[str] = []
     look: list[str] = []
     for obstacle in obstacles:
-        evidence += filter(None, [obstacle.advice])
-        fix += obstacle.commands
+        evidence += obstacle.advice.notes
+        fix += obstacle.advice.fix
         flags += obstacle.flags
-        look += obstacle.look
+        look += obstacle.advice.look
     if flags or force:
         fix.append(update_command(service.name, *(flags or force)))
     return Explanation(

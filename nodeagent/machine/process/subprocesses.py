@@ -22,11 +22,11 @@ BESIDE_APT_TIMEOUT_S = 25
 _version_lock = threading.Lock()
 
 
-def run(*command: str, timeout_s: float = TIMEOUT_S) -> str:
+def run(*command: str, timeout_s: float = TIMEOUT_S, input_text: str = "") -> str:
     """Run a program and return what it wrote to standard output.
 
     Raises HostError if it is not installed, times out or fails; in the last case with the first
-    line of its error message. Standard input is empty, so a program that prompts does not wait.
+    line of its error message. Standard input has only `input_text`, so no prompt waits.
     """
     if os.path.exists(paths.PACKAGES_PENDING):
         timeout_s = max(timeout_s, BESIDE_APT_TIMEOUT_S)
@@ -39,7 +39,8 @@ def run(*command: str, timeout_s: float = TIMEOUT_S) -> str:
             text=True,
             timeout=timeout_s,
             check=False,
-            stdin=subprocess.DEVNULL,
+            input=input_text or None,
+            stdin=None if input_text else subprocess.DEVNULL,
             errors="replace",
         )
     except subprocess.TimeoutExpired as error:

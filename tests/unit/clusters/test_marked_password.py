@@ -42,6 +42,7 @@ from nodeagent.shared.records import worker_records
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.spec.spec import Backups
 from tests.unit.agent.features.backups.test_failures import job_of
+from tests.unit.agent.features.service_failures.explain_in_process import explain_in_process
 from tests.unit.agent.features.updates import test_updates
 from tests.unit.clusters.native import cycle, ready_cluster
 from tests.unit.clusters.test_moves import shop_with_web
@@ -206,6 +207,7 @@ def start_failing(failure: Failure, monkeypatch: pytest.MonkeyPatch) -> FailingS
     monkeypatch.setattr(server.engine, "query", swarm.query)
     monkeypatch.setattr(worker.engine, "query", swarm.query)
     monkeypatch.setattr(worker.systemd, "last_lines", lambda *_: swarm.journal)
+    explain_in_process(monkeypatch)
     publisher = FailurePublisher(server.host)
     publisher.publish(KEYS, is_after_event=True)
     assert TaskReporter(worker.host).answer(KEYS)

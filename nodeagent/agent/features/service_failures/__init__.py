@@ -1,1 +1,1 @@
-"""Says why a service is not as its spec wants it, on any node (docs/service-failures.md)."""
+"""Notices failing services, and passes on what nodes know of them (docs/service-failures.md)."""

@@ -98,6 +98,14 @@ class SwarmState:
     log_lines: Mapping[str, Sequence[str]] = field(default_factory=dict)  # the last, likewise
 
 
+@frozen_dataclass
+class ExplanationRequest:
+    """What the agent gives to the verb `explain-failures`, which answers with a `FailureRecord`."""
+
+    services: Sequence[str]  # the names of those to explain
+    state: SwarmState
+
+
 def options_text(options: JsonObject) -> str:
     """Return a volume's options without passwords, to be shown and compared."""
     pairs = []

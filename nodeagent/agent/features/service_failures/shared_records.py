@@ -3,26 +3,20 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import field, replace
 from typing import Annotated, Any, Literal
 
 from nodeagent.agent.features.service_failures.model import MAX_EXAMINED, TaskReport
 from nodeagent.core import json_records, json_text
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.core.json_text import nested_object
 from nodeagent.core.short_text import safe_line
-from nodeagent.diagnose.services.explanation import ServiceFailure, rollback_command
-from nodeagent.machine.model import JsonObject
 from nodeagent.shared.records import worker_records
 from nodeagent.shared.records.worker_records import Name
 
 REFRESH_S = 240.0  # after which servers write a record again that has failures
 EXPIRY_S = 600.0  # after which nobody believes it
 
-# Each node reads the servers' record in each round, so it has to be small.
-MAX_FAILURES = 100
-MAX_NODES = 20
 MAX_REPORTS_BYTES = 131_072
 MAX_NUMBER = 2**32 - 1  # in a report
 
@@ -127,38 +121,6 @@ def _bounded(value: Any) -> Any:
     if isinstance(value, int):
         return value if abs(value) <= MAX_NUMBER else 0
     return replace(value, **{name: _bounded(member) for name, member in vars(value).items()})
-
-
-def list_failures(
-    failures: Sequence[ServiceFailure], services: Sequence[JsonObject]
-) -> tuple[ListedFailure, ...]:
-    """Return the failures as they are stored, the worst first."""
-    by_name = {service["Spec"]["Name"]: service for service in services}
-    worst_first = sorted(
-        failures,
-        key=lambda each: (
-            each.is_transient,
-            each.severity != "fail",
-            bool(each.explanation.waits_for),
-            each.service,
-        ),
-    )
-    return tuple(_listed(each, by_name[each.service]) for each in worst_first[:MAX_FAILURES])
-
-
-def _listed(failure: ServiceFailure, service: JsonObject) -> ListedFailure:
-    why, status = failure.explanation, nested_object(service, "ServiceStatus")
-    nodes = tuple(filter(worker_records.is_name, why.nodes))[:MAX_NODES]
-    return ListedFailure(
-        service=failure.service,
-        service_id=service["ID"],
-        running_tasks=status.get("RunningTasks", 0),
-        desired_tasks=status.get("DesiredTasks", 0),
-        reason=FailureReason(kind=why.kind, nodes=nodes, waits_for=why.waits_for),
-        severity=failure.severity,
-        is_transient=failure.is_transient,
-        is_mended_by_rollback=why.fix == (rollback_command(failure.service),),
-    )
 
 
 def parse_legacy_record(text: str) -> tuple[list[tuple[str, str, str]], dict[str, str]]:

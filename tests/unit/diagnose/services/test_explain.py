@@ -11,8 +11,10 @@ import pytest
 
 from nodeagent.agent.features.service_failures import read_swarm
 from nodeagent.agent.features.service_failures.model import SwarmState
+from nodeagent.agent.features.service_failures.swarm_lookup import Swarm
+from nodeagent.agent.features.service_failures.symptoms import looks_healthy
 from nodeagent.diagnose.services import ended_tasks
-from nodeagent.diagnose.services.explain import explain_services, is_suspect
+from nodeagent.diagnose.services.explain import explain_services
 from nodeagent.diagnose.services.explanation import Explanation, FailedTask, ServiceFailure, on_node
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.swarm.constraints import meets_constraints
@@ -93,7 +95,7 @@ def service(
 def task(
     state: str, age_s: float = 600, on: str = "worker", *, lived_s: float = 1, **keys: Any
 ) -> JsonObject:
-    """Return a task of `web`. Unless it is given a `Spec`, `judge` gives it that of its service."""
+    """Return a task of `web`. Unless it is given a `Spec`, it gets that of its service."""
     has_ended = state in ("failed", "rejected", "complete", "shutdown")
     status = {"State": state, "Message": "started" if state in ("running", "failed") else state}
     if state == "pending":
@@ -111,8 +113,8 @@ def task(
     }
 
 
-def judge(*objects: JsonObject) -> list[ServiceFailure]:
-    """Explain services and tasks, on `server` and `worker` unless these are among the objects."""
+def state_of(*objects: JsonObject) -> SwarmState:
+    """Return a Swarm with these services and tasks, on `server` and `worker` or other nodes."""
     nodes = {name: node(name) for name in ("server", "worker")}
     nodes |= {each["ID"]: each for each in objects if "Description" in each}
     services = {each["ID"]: each for each in objects if "TaskTemplate" in each.get("Spec", {})}
@@ -122,14 +124,18 @@ def judge(*objects: JsonObject) -> list[ServiceFailure]:
             template = dict(services[each["ServiceID"]]["Spec"]["TaskTemplate"])
             del template["Runtime"]
             tasks.append({"Spec": template, **each})
-    state = SwarmState(
+    return SwarmState(
         now=NOW,
         services=list(services.values()),
         tasks=tasks,
         nodes=list(nodes.values()),
         networks=[NETWORK],
     )
-    return explain_services(state)
+
+
+def judge(*objects: JsonObject) -> list[ServiceFailure]:
+    state = state_of(*objects)
+    return explain_services(state, {SwarmService(each).name for each in state.services})
 
 
 def reserving(**amounts: Any) -> JsonObject:
@@ -454,8 +460,14 @@ def test_a_fault_is_named_with_its_fix(story: str) -> None:
     assert "secret" not in repr(failure)
 
 
+@pytest.mark.parametrize("story", FAULTS)
+def test_the_agent_notices_each_fault_that_diagnose_names(story: str) -> None:
+    swarm = Swarm(state_of(*FAULTS[story][0]))
+    assert not looks_healthy(swarm, swarm.services["web"])
+
+
 @pytest.mark.parametrize("story", HARMLESS)
-def test_nothing_is_blamed(story: str) -> None:
+def test_a_harmless_state_is_no_lasting_failure(story: str) -> None:
     assert [each for each in judge(*HARMLESS[story]) if not each.is_transient] == []
 
 
@@ -502,9 +514,11 @@ def test_constraints_are_read_as_swarmkit_reads_them(text: str, is_met: bool) ->
         (service(mode=JOB), 0, 0, True),
     ],
 )
-def test_suspects(listed: JsonObject, running: int, completed: int, expected: bool) -> None:
+def test_a_service_is_suspect_if_its_counts_may_hide_a_failure(
+    listed: JsonObject, running: int, completed: int, expected: bool
+) -> None:
     status = {"RunningTasks": running, "DesiredTasks": 1, "CompletedTasks": completed}
-    assert is_suspect({**listed, "ServiceStatus": status}) == expected
+    assert read_swarm.is_suspect(SwarmService({**listed, "ServiceStatus": status})) == expected
 
 
 @pytest.mark.parametrize(
@@ -518,7 +532,7 @@ def test_suspects(listed: JsonObject, running: int, completed: int, expected: bo
     ],
     ids=["for-the-agent", "for-diagnose", "reported-as-failing", "lacks-a-task", "runs-nowhere"],
 )
-def test_global_suspects(
+def test_only_diagnose_trusts_the_counts_of_a_global_service(
     running: int, desired: int, failing: tuple[str, ...], is_trusted: bool, expected: bool
 ) -> None:
     status = {"RunningTasks": running, "DesiredTasks": desired}
@@ -527,6 +541,6 @@ def test_global_suspects(
     assert bool(suspects) == expected
 
 
-def test_objects_without_any_key_are_no_error() -> None:
+def test_swarm_objects_without_any_key_raise_no_error() -> None:
     state = SwarmState(now=NOW, services=[{}], tasks=[{}], nodes=[{}], networks=[{}])
-    assert explain_services(state) == []
+    assert explain_services(state, {""}) == []

@@ -10,19 +10,23 @@ import pytest
 
 from nodeagent.agent.features.service_failures import task_report
 from nodeagent.agent.features.service_failures.answer_requests import TaskReporter
-from nodeagent.agent.features.service_failures.model import SwarmState, TaskReport
+from nodeagent.agent.features.service_failures.model import (
+    ExplanationRequest,
+    SwarmState,
+    TaskReport,
+)
 from nodeagent.agent.features.service_failures.publish import FailurePublisher
 from nodeagent.agent.features.service_failures.shared_records import (
     EXPIRY_S,
     FailureRecord,
     NodeReports,
-    list_failures,
 )
 from nodeagent.core import json_records
-from nodeagent.diagnose.services import explain
+from nodeagent.diagnose.services import reason_codes
 from nodeagent.diagnose.services.explanation import Explanation, ServiceFailure
 from nodeagent.machine.model import ABSENT, JsonObject, Op
 from nodeagent.shared.records.kv_keys import KvKeys
+from tests.unit.agent.features.service_failures.explain_in_process import explain_in_process
 from tests.unit.clusters.native import ready_cluster
 from tests.unit.fakes import World
 
@@ -73,7 +77,7 @@ class Cluster:
             clock.t += seconds
 
 
-def explain_last_task(state: SwarmState) -> list[ServiceFailure]:
+def explain_last_task(state: SwarmState, _names: object) -> list[ServiceFailure]:
     """Explain as the real function does, with a text that differs for each task."""
     failures = []
     for task in state.tasks:
@@ -88,7 +92,8 @@ def explain_last_task(state: SwarmState) -> list[ServiceFailure]:
 def cluster(monkeypatch: pytest.MonkeyPatch) -> Cluster:
     made = Cluster(ready_cluster(workers=2))
     report = TaskReport(task_id="t1", health_output="no curl, password=hunter22")
-    monkeypatch.setattr(explain, "explain_services", explain_last_task)
+    explain_in_process(monkeypatch)
+    monkeypatch.setattr(reason_codes, "explain_services", explain_last_task)
     monkeypatch.setattr(task_report, "make_task_report", lambda *_: report)
     for name in SERVERS:
         monkeypatch.setattr(made.world.machines[name].engine, "query", made.query)
@@ -161,15 +166,18 @@ def test_the_record_of_the_last_release_does_not_stay(cluster: Cluster) -> None:
     assert KEYS.unschedulable_tasks not in cluster.world.kv
 
 
-def test_the_record_is_bounded_and_earlier_releases_can_read_it() -> None:
+def test_the_record_is_bounded_and_earlier_releases_can_read_it(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     why = Explanation(kind="exit", cause="private", nodes=(WORKER,), evidence=("private",))
     failure = ServiceFailure(service="", symptom="", explanation=why, log_lines=("private",))
     names = [str(number) for number in range(120)]
-    failures = list_failures(
-        [replace(failure, service=name) for name in names],
-        [{"ID": name, "Spec": {"Name": name}} for name in names],
-    )
-    text = FailureRecord(failures=failures).dump()
+    failures = [replace(failure, service=name) for name in names]
+    monkeypatch.setattr(reason_codes, "explain_services", lambda *_: failures)
+    services = [{"ID": name, "Spec": {"Name": name}} for name in names]
+    state = SwarmState(now=0, services=services, tasks=[], nodes=[])
+    text = reason_codes.answer(json_records.dump(ExplanationRequest(names, state)))
+    assert len(json.loads(text)["failures"]) == reason_codes.MAX_FAILURES
     assert len(text) < 40_000
     assert "private" not in text
     as_earlier = json_records.from_json(ServiceFailure, json.loads(text)["failures"][0])

@@ -2,27 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 
 from nodeagent.agent.features.service_failures.model import SwarmState
-from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import ON_NODE_STATES, SwarmService, SwarmTask
 
-MAX_NAMES = 5  # in one sentence
 _REMOVED_NODE = SwarmNode("", "a node that was removed", role="", state="down")
 _REMOVED_SERVICE = SwarmService.with_spec({"Name": "that was removed"})
-
-
-def join_names(names: Iterable[str]) -> str:
-    """Return distinct names in order, for a sentence: `a, b and c`."""
-    listed = sorted(set(names))
-    if len(listed) > MAX_NAMES:
-        listed[MAX_NAMES:] = [f"{len(listed) - MAX_NAMES} more"]
-    if len(listed) < 2:
-        return "".join(listed)
-    return f"{', '.join(listed[:-1])} and {listed[-1]}"
 
 
 class Swarm:
@@ -74,21 +62,3 @@ class Swarm:
     def is_running(self, task: SwarmTask) -> bool:
         """The last state of a task stays `running` when its node goes down."""
         return task.is_running and self.node_of(task).state != "down"
-
-
-@frozen_dataclass(kw_only=True)
-class Obstacle:
-    """Why one filter of the scheduler refuses one node, and what would change that."""
-
-    kind: str
-    cause: str  # a sentence that can stand for the whole Swarm, if no node does better
-    detail: str  # to follow the node's name
-    advice: str = ""  # what the owner has to know or to decide
-    flags: tuple[str, ...] = ()  # of `docker service update`
-    commands: tuple[str, ...] = ()  # that change something else than the service
-    look: tuple[str, ...] = ()
-    is_misspelling: bool = False  # the owner has probably meant this node
-
-    @property
-    def has_fix(self) -> bool:
-        return bool(self.flags or self.commands)
