@@ -155,6 +155,11 @@ class NetworkAttachment(JsonView):
     subnets = views("Network.IPAMOptions.Configs", lambda pool: str(pool.get("Subnet") or ""))
     addresses = texts("Addresses")  # each with its prefix length
 
+    @property
+    def address(self) -> str:
+        """The task's first address, without its prefix length; "" if it has none."""
+        return self.addresses[0].partition("/")[0] if self.addresses else ""
+
 
 class SwarmTask(JsonView):
     """One entry of `GET /tasks`. Its times are in s since 1970.

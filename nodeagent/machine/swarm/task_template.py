@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import posixpath
 from collections import Counter
 
 from nodeagent.core.json_view import (
@@ -15,6 +16,8 @@ from nodeagent.core.json_view import (
     texts,
     views,
 )
+
+SECRETS_DIRECTORY = "/run/secrets"
 
 
 class Mount(JsonView):
@@ -40,6 +43,15 @@ class FileReference(JsonView):
     @property
     def name(self) -> str:
         return self._secret_name or self._config_name
+
+    @property
+    def kind(self) -> str:
+        return "secret" if self._secret_name else "config"
+
+    @property
+    def path(self) -> str:
+        """Where the container has it."""
+        return posixpath.join(SECRETS_DIRECTORY if self._secret_name else "/", self.target)
 
 
 class NetworkReference(JsonView):

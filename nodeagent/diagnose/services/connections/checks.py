@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from nodeagent.diagnose.engine.helpers import REQUIRES_ENGINE
 from nodeagent.diagnose.services.connections.facts import TROUBLE, Trouble
-from nodeagent.diagnose.services.explanation import on_server
+from nodeagent.diagnose.services.explanation import on_server, update_command
 from nodeagent.diagnose.services.facts import NO_SERVICES, SERVICES
 from nodeagent.shared.findings import Facts, Finding, Severity, join_first, post_startup_check
 
@@ -159,22 +159,18 @@ def _failure_of(facts: Facts, service: str) -> str:
     return ""
 
 
-def _update(service: str, *options: str) -> str:
-    return shlex.join(("docker", "service", "update", "--detach", *options, service))
-
-
 def _fix(trouble: Trouble) -> tuple[str, ...]:
     client = trouble["client"]
     if trouble["kind"] == "not-a-manager" and trouble["is_service"] and "constraints" in trouble:
         removals = [f"--constraint-rm={each}" for each in trouble["constraints"]]
-        return (on_server(_update(client, *removals, "--constraint-add", "node.role==manager")),)
+        return (update_command(client, *removals, "--constraint-add", "node.role==manager"),)
     if trouble["kind"] != "no-shared-network":
         return ()
     network, peer = trouble["detail"], trouble["peer"]
     if not trouble["is_service"]:
         return (shlex.join(("docker", "network", "connect", network, client)),) if network else ()
     if network:
-        return (on_server(_update(client, "--network-add", network)),)
+        return (update_command(client, "--network-add", network),)
     if not trouble["is_peer_service"]:
         return ()
     network = f"{peer[:55]}-network"
@@ -182,8 +178,8 @@ def _fix(trouble: Trouble) -> tuple[str, ...]:
     attachment = network if host == peer else f"name={network},alias={host}"
     return (
         on_server(f"docker network create --driver overlay {shlex.quote(network)}"),
-        on_server(_update(peer, "--network-add", attachment)),
-        on_server(_update(client, "--network-add", network)),
+        update_command(peer, "--network-add", attachment),
+        update_command(client, "--network-add", network),
     )
 
 

@@ -1,4 +1,4 @@
-"""Examines each log that has a word of trouble, concurrently."""
+"""Examines concurrently each log that shows trouble."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from nodeagent.diagnose.services.connections.facts import (
     is_thorough,
 )
 from nodeagent.diagnose.services.connections.hints import Endpoint, Line
-from nodeagent.diagnose.services.connections.inventory import read_inventory
+from nodeagent.diagnose.services.connections.inventory import Container, read_inventory
 from nodeagent.diagnose.services.connections.peers import Client
 from nodeagent.diagnose.services.failed_task.logs import trouble_in_log
 from nodeagent.diagnose.use.listeners_facts import STARTUP_S
@@ -40,28 +40,27 @@ def examine_logs(context: Context, logs: Sequence[Log]) -> list[Trouble]:
         for writer, lines in lines_by_writer.items()
         if writer and _has_hint(lines[-TAIL_LINES:])
     }
-    if not suspects:
-        return []
-    if not context.is_active(paths.ENGINE_UNIT):
+    if not suspects or not context.is_active(paths.ENGINE_UNIT):
         return []
     inventory = read_inventory(context)
-    clients = {}
-    for workload in inventory.workloads.values():
-        for instance in sorted(workload.instances, key=lambda each: not each.pid):
-            writer = instance.container_id if instance.pid else instance.task_id
-            if writer in suspects:
-                clients[writer] = Client(context, inventory, workload, instance)
-                break
+    by_name: dict[
+        str, Container
+    ] = {}  # one container of each service, on this node if there is one
+    for container in sorted(inventory.containers, key=lambda each: not each.pid):
+        if (container.container_id or container.task_id) in suspects:
+            by_name.setdefault(container.name, container)
 
-    def examine(writer: str) -> Trouble | None:
+    def examine(name: str) -> Trouble | None:
+        container = by_name[name]
+        lines = suspects[container.container_id or container.task_id]
         with contextlib.suppress(HostError, OSError):  # the container has just ended
-            return _examine(clients[writer], suspects[writer], now)
+            return _examine(Client(context, inventory, container), lines, now)
         return None
 
-    found = map_concurrently(examine, clients, TIMEOUT_S * context.probes.timeout_factor)
-    if len(found) < len(clients) and not any(found.values()):
+    found = map_concurrently(examine, by_name, TIMEOUT_S * context.probes.timeout_factor)
+    if len(found) < len(by_name) and not any(found.values()):
         raise HostError("try", "the connections that logs name", "no answer in time")
-    return [trouble for writer in clients if (trouble := found.get(writer))]
+    return [trouble for name in by_name if (trouble := found.get(name))]
 
 
 def _text_with_times(context: Context, log: Log) -> str:
@@ -81,33 +80,43 @@ def _has_hint(lines: Sequence[Line]) -> bool:
 
 
 def _examine(client: Client, lines: Sequence[Line], now: float) -> Trouble | None:
-    trouble = files.explain(client, lines, now) or _unreached_peer(client, lines, now)
-    is_new = now - client.instance.began_at < NEW_S
+    container = client.container
+    trouble = (
+        files.explain(client, lines, now)
+        or _unreached_peer(client, lines, now)
+        or _logged_trouble(client, lines, now)
+    )
     if trouble is None:
-        repeated = hints.repeated_trouble(lines, now) if client.workload.is_service else None
-        if repeated is None or not (repeated[1] or is_thorough(client.context)):
-            return None
-        logged, persists = repeated
-        # The peer may be starting, and has been tried if it is the cluster's own.
-        is_tried = client.instance.pid and client.find_peer(logged.subject.partition(":")[0])
-        kind = "repeated" if persists and not is_tried else "logged"
-        if kind == "logged" and not is_thorough(client.context):
-            return None
-        trouble = {"kind": kind, "detail": logged.text, "advice": logged.advice}
-        is_new = now - client.instance.began_at < STARTUP_S
+        return None
     return {
         **trouble,
-        "client": client.workload.name,
-        "is_service": client.workload.is_service,
-        "node": client.instance.node,
-        "is_elsewhere": not client.instance.pid,
-        "networks": client.workload.networks,
-        "is_new": is_new or trouble.get("is_new", False),
+        "client": container.name,
+        "is_service": container.is_task,
+        "node": container.node,
+        "is_elsewhere": not container.pid,
+        "networks": client.networks,
+        "is_new": now - container.began_at < NEW_S or trouble.get("is_new", False),
     }
 
 
+def _logged_trouble(client: Client, lines: Sequence[Line], now: float) -> Trouble | None:
+    """Return a task's own error, where no more is known about it."""
+    repeated = hints.repeated_trouble(lines, now) if client.container.is_task else None
+    if repeated is None:
+        return None
+    logged, persists = repeated
+    # The peer may be starting, and has been tried if it is the cluster's own.
+    host = logged.subject.partition(":")[0]
+    is_tried = client.container.pid and host and client.find_peer(host)
+    kind = "repeated" if persists and not is_tried else "logged"
+    if kind == "logged" and not is_thorough(client.context):
+        return None
+    is_new = now - client.container.began_at < STARTUP_S
+    return {"kind": kind, "detail": logged.text, "advice": logged.advice, "is_new": is_new}
+
+
 def _unreached_peer(client: Client, lines: Sequence[Line], now: float) -> Trouble | None:
-    configured = hints.endpoints_in_environment(client.instance.environment)
+    configured = hints.endpoints_in_environment(client.container.environment)
     lines_by_endpoint: dict[Endpoint, list[Line]] = {}
     logged_hosts: set[str] = set()
     for line in lines:
@@ -139,14 +148,11 @@ def _completed(
         yield from (each for each in configured if client.find_peer(each.host))
     for endpoint in logged:
         peer = client.find_peer(endpoint.host)
-        is_own = endpoint.host in (*peers.LOCALHOST, *client.inventory.node_addresses)
-        is_own = is_own or peer is not None
         same = [
             each
             for each in configured
-            if each.host == endpoint.host or (peer is not None and peer.is_called(each.host))
+            if each.host == endpoint.host or (peer and client.find_peer(each.host) == peer)
         ]
-        is_host = endpoint.is_surely_host or bool(same)
-        if is_own or (is_host and "." not in endpoint.host):
-            port = endpoint.port or next((each.port for each in same if each.port), 0)
+        port = endpoint.port or next((each.port for each in same if each.port), 0)
+        if client.may_try(Endpoint(endpoint.host, port, endpoint.is_surely_host or bool(same))):
             yield Endpoint(endpoint.host, port, is_surely_host=True)

@@ -6,7 +6,7 @@ The other files are imported only once a container has logged something.
 | file | contents |
 |---|---|
 | `hints.py` | what a log says: hosts, ports, paths, and what it repeats |
-| `inventory.py` | the cluster's services and containers, with their names and networks |
+| `inventory.py` | the running containers, with their addresses and mounts |
 | `tries.py` | resolves and connects from a container's network namespace |
 | `peers.py` | why a peer is not reached |
 | `files.py` | why the Docker socket or a mounted path cannot be used |
@@ -20,12 +20,12 @@ from collections import Counter
 from typing import NamedTuple, TypedDict
 
 from nodeagent.core.errors import HostError
-from nodeagent.core.json_text import nested_object
 from nodeagent.diagnose.collect import Context, FactSource, map_concurrently
 from nodeagent.diagnose.engine.containers import read_containers
 from nodeagent.diagnose.engine.facts import query_engine
 from nodeagent.diagnose.services.facts import LOG_TIMEOUT_S, list_services
 from nodeagent.diagnose.use.container_logs import read_log_tails
+from nodeagent.machine.swarm.services import SwarmService
 
 RECENT_S = 120.0
 TAIL_LINES = 30
@@ -37,7 +37,6 @@ class Log(NamedTuple):
 
     text: str
     container_id: str = ""
-    service_id: str = ""
 
 
 class Trouble(TypedDict, total=False):
@@ -91,11 +90,11 @@ def _remote_logs(context: Context) -> list[Log]:
     local = Counter(each["service_id"] for each in containers if each["state"] == "running")
     services = [
         service
-        for service in context.cached(list_services) or ()
-        if nested_object(service, "ServiceStatus").get("RunningTasks", 0) > local[service["ID"]]
+        for service in map(SwarmService, context.cached(list_services) or ())
+        if service.running_tasks > local[service.id]
     ]
-    services.sort(key=lambda service: service.get("UpdatedAt", ""), reverse=True)
-    ids = [service["ID"] for service in services]
+    services.sort(key=lambda service: service.updated_at, reverse=True)
+    ids = [service.id for service in services]
     since = context.probes.clock()["now"] - RECENT_S
     options = f"stdout=1&stderr=1&timestamps=1&details=1&tail={TAIL_LINES}&since={since:.0f}"
 
@@ -109,7 +108,7 @@ def _remote_logs(context: Context) -> list[Log]:
         ids if is_thorough(context) else ids[:MAX_REMOTE_LOGS],
         LOG_TIMEOUT_S * context.probes.timeout_factor * (4 if is_thorough(context) else 1),
     )
-    return [Log(texts[each], service_id=each) for each in ids if each in texts]
+    return [Log(texts[each]) for each in ids if each in texts]
 
 
 TROUBLE = FactSource("try.connections", _find_trouble, is_slow=True)

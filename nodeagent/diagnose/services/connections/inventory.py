@@ -1,16 +1,18 @@
-"""Lists the cluster's services and containers, with their names, networks and addresses.
+"""Lists the running containers that this node knows of, with their addresses and mounts.
 
-A manager knows all services. A worker knows its containers, and the services in their networks.
+A manager knows all tasks. A worker knows its own containers, and the tasks in their networks.
 """
 
 from __future__ import annotations
 
-import contextlib
 import urllib.parse
-from dataclasses import dataclass, field
+from collections.abc import Iterator, Sequence
+from dataclasses import field, replace
 
 from nodeagent.core.errors import HostError
+from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.json_text import nested_object
+from nodeagent.core.json_view import JsonView, flag, text
 from nodeagent.diagnose.collect import Context, parse_json_object
 from nodeagent.diagnose.engine.config_facts import data_root
 from nodeagent.diagnose.engine.containers import read_containers
@@ -18,182 +20,135 @@ from nodeagent.diagnose.engine.facts import query_engine
 from nodeagent.diagnose.services.facts import list_services
 from nodeagent.machine.docker.published_ports_from_disk import CONFIG_FILE
 from nodeagent.machine.docker.stored_containers import StoredContainer
-from nodeagent.machine.docker.timestamps import parse_timestamp
-from nodeagent.machine.model import JsonObject, short_hostname
+from nodeagent.machine.model import short_hostname
+from nodeagent.machine.swarm.nodes import SwarmNode
+from nodeagent.machine.swarm.services import STACK_LABEL, SwarmService, SwarmTask
 
-STACK_LABEL = "com.docker.stack.namespace"
 RUNNING = urllib.parse.quote('{"desired-state":["running"]}')
 
 
-@dataclass(kw_only=True, eq=False)
-class Instance:
-    """A running task or container."""
+class Network(JsonView):
+    """One entry of `GET /networks`."""
 
-    task_id: str = ""
+    id = text("Id")
+    name = text("Name")
+    driver = text("Driver")
+    is_attachable = flag("Attachable")
+    is_internal = flag("Internal")
+
+
+@frozen_dataclass(kw_only=True)
+class Container:
+    """A running container, on this node or on another."""
+
+    name: str  # of its service, if it is a task
+    is_task: bool = True
+    aliases: Sequence[str] = ()  # other names and addresses, where the Swarm's specs are not known
+    task_id: str = ""  # only on another node
     container_id: str = ""
     node: str
     is_on_manager: bool = False
     began_at: float = 0.0
     pid: int = 0  # 0 on another node
-    addresses: dict[str, str] = field(default_factory=dict)  # by network
-    environment: list[str] = field(default_factory=list, repr=False)
-    mounts: dict[str, str] = field(default_factory=dict)  # sources, by their paths inside
+    addresses: dict[str, str]  # by the network's name
+    environment: Sequence[str] = field(default=(), repr=False)
+    mounts: dict[str, str] = field(default_factory=dict)  # sources by their targets; "" if secret
 
 
-@dataclass(kw_only=True, eq=False)
-class Workload:
-    """A service, or a container that is no task."""
-
-    name: str
-    is_service: bool = True
-    stack: str = ""
-    desired: int | None = None  # tasks; None if that is not known
-    aliases: dict[str, list[str]] = field(default_factory=dict)  # by network; has all networks
-    virtual_addresses: list[str] = field(default_factory=list)
-    targets: dict[int, int] = field(default_factory=dict)  # by published TCP port
-    constraints: list[str] = field(default_factory=list)
-    has_own_names: bool = False  # it has extra hosts, or DNS settings
-    instances: list[Instance] = field(default_factory=list)
-
-    @property
-    def networks(self) -> list[str]:
-        """Those in which names resolve."""
-        return sorted(set(self.aliases) - {"ingress", "bridge", "host", "none"})
-
-    @property
-    def short_name(self) -> str:
-        return self.name.removeprefix(f"{self.stack}_")
-
-    def is_called(self, host: str) -> bool:
-        """Whether this is its name in any network, or one of its addresses."""
-        names = [self.name, self.short_name, *self.virtual_addresses]
-        for aliases in self.aliases.values():
-            names += aliases
-        for instance in self.instances:
-            names += instance.addresses.values()
-        return host.lower().removeprefix("tasks.") in map(str.lower, names)
-
-
-@dataclass(kw_only=True)
+@frozen_dataclass(kw_only=True)
 class Inventory:
-    is_complete: bool = False  # it has all services
-    workloads: dict[str, Workload] = field(default_factory=dict)
-    networks: dict[str, JsonObject] = field(default_factory=dict)  # by name
-    node_addresses: set[str] = field(default_factory=set)
+    containers: list[Container]
+    networks: list[Network]
+    services: Sequence[SwarmService] = ()  # all on a manager, else none
+    nodes: Sequence[SwarmNode] = ()  # likewise
 
 
 def read_inventory(context: Context) -> Inventory:
     """Raises HostError if the Engine does not answer."""
-    inventory = Inventory(networks={n["Name"]: n for n in query_engine(context, "/networks")})
-    services = context.cached(list_services)
-    if services is not None:
-        inventory.is_complete = True
-        _add_swarm(context, inventory, services)
-    swarm = {} if inventory.is_complete else nested_object(query_engine(context, "/info"), "Swarm")
-    is_manager = inventory.is_complete or bool(swarm.get("ControlAvailable"))
-    for container in context.cached(read_containers):
-        if container["state"] == "running":
-            _add_container(context, inventory, container).is_on_manager = is_manager
-    if not inventory.is_complete:
-        _add_neighbours(context, inventory)
-    return inventory
-
-
-def _add_swarm(context: Context, inventory: Inventory, services: list[JsonObject]) -> None:
-    network_names = {network["Id"]: name for name, network in inventory.networks.items()}
-    by_id = {service["ID"]: _parse_service(service, network_names) for service in services}
-    inventory.workloads = {workload.name: workload for workload in by_id.values()}
-    nodes = {node["ID"]: node for node in query_engine(context, "/nodes")}
-    inventory.node_addresses = {nested_object(n, "Status").get("Addr", "") for n in nodes.values()}
-    for task in query_engine(context, f"/tasks?filters={RUNNING}"):
-        status, node = task["Status"], nodes.get(task.get("NodeID"), {})
-        if status["State"] != "running" or task.get("ServiceID") not in by_id:
-            continue
-        spec = nested_object(task, "Spec", "ContainerSpec")
-        instance = Instance(
-            task_id=task["ID"],
-            container_id=nested_object(status, "ContainerStatus").get("ContainerID", ""),
-            node=short_hostname(nested_object(node, "Description").get("Hostname", "")),
-            is_on_manager=nested_object(node, "Spec").get("Role") == "manager",
-            began_at=parse_timestamp(status["Timestamp"]),
-            environment=spec.get("Env") or [],
-            mounts={each["Target"]: each.get("Source", "") for each in spec.get("Mounts") or ()},
-        )
-        for secret in spec.get("Secrets") or ():
-            name = nested_object(secret, "File").get("Name", "")
-            instance.mounts[name if name.startswith("/") else f"/run/secrets/{name}"] = ""
-        for attachment in task.get("NetworksAttachments") or ():
-            for address in (attachment.get("Addresses") or ())[:1]:
-                instance.addresses[attachment["Network"]["Spec"]["Name"]] = address.split("/")[0]
-        by_id[task["ServiceID"]].instances.append(instance)
-
-
-def _parse_service(service: JsonObject, network_names: dict[str, str]) -> Workload:
-    spec, endpoint = service["Spec"], nested_object(service, "Endpoint")
-    container = nested_object(spec, "TaskTemplate", "ContainerSpec")
-    attachments = nested_object(spec, "TaskTemplate").get("Networks") or spec.get("Networks") or ()
-    return Workload(
-        name=spec["Name"],
-        stack=nested_object(spec, "Labels").get(STACK_LABEL, ""),
-        desired=nested_object(service, "ServiceStatus").get("DesiredTasks"),
-        # The Swarm has its own id for the network `host`, which the Engine does not list.
-        aliases={
-            network_names.get(each["Target"], "host"): each.get("Aliases") or []
-            for each in attachments
-        },
-        virtual_addresses=[
-            each.get("Addr", "").split("/")[0] for each in endpoint.get("VirtualIPs") or ()
-        ],
-        targets={
-            each.get("PublishedPort", 0): each.get("TargetPort", 0)
-            for each in endpoint.get("Ports") or ()
-            if each.get("Protocol") == "tcp"
-        },
-        constraints=nested_object(spec, "TaskTemplate", "Placement").get("Constraints") or [],
-        has_own_names=bool(container.get("Hosts") or container.get("DNSConfig")),
+    networks = [Network(entry) for entry in query_engine(context, "/networks")]
+    entries = context.cached(list_services)
+    is_manager = entries is not None or bool(
+        nested_object(query_engine(context, "/info"), "Swarm").get("ControlAvailable")
+    )
+    local = {
+        each["id"]: _local_container(context, each, is_on_manager=is_manager)
+        for each in context.cached(read_containers)
+        if each["state"] == "running"
+    }
+    if entries is None:
+        containers = [*local.values(), *_tasks_from_gossip(context, networks)]
+        return Inventory(containers=containers, networks=networks)
+    nodes = {entry["ID"]: SwarmNode.from_api(entry) for entry in query_engine(context, "/nodes")}
+    services = [SwarmService(entry) for entry in entries]
+    names = {service.id: service.name for service in services}
+    # A task's container that the Swarm does not list as running is not yet healthy.
+    containers = [each for each in local.values() if not each.is_task]
+    for task in map(SwarmTask, query_engine(context, f"/tasks?filters={RUNNING}")):
+        if task.is_running and task.service_id in names and task.node_id in nodes:
+            listed = _task_container(task, names[task.service_id], nodes[task.node_id])
+            here = local.get(task.container_id)
+            containers.append(replace(here, mounts=listed.mounts | here.mounts) if here else listed)
+    return Inventory(
+        containers=containers, networks=networks, services=services, nodes=list(nodes.values())
     )
 
 
-def _add_container(context: Context, inventory: Inventory, container: StoredContainer) -> Instance:
-    path = f"{context.cached(data_root)}/containers/{container['id']}/{CONFIG_FILE}"
+def _task_container(task: SwarmTask, service_name: str, node: SwarmNode) -> Container:
+    mounts = {mount.target: mount.source for mount in task.template.mounts}
+    return Container(
+        name=service_name,
+        task_id=task.id,
+        node=node.name,
+        is_on_manager=node.role == "manager",
+        began_at=task.state_since,
+        addresses={each.network_name: each.address for each in task.attachments},
+        environment=task.template.environment,
+        mounts=mounts | {secret.path: "" for secret in task.template.secrets},
+    )
+
+
+def _local_container(
+    context: Context, stored: StoredContainer, *, is_on_manager: bool
+) -> Container:
+    """A `StoredContainer` lacks the environment, which may hold secrets, so its file is read."""
+    path = f"{context.cached(data_root)}/containers/{stored['id']}/{CONFIG_FILE}"
     file = parse_json_object(context.read_text(path))
-    name = container["service"] or container["name"]
+    networks = nested_object(file, "NetworkSettings", "Networks")
+    name = stored["service"] or stored["name"]
     stack = nested_object(file, "Config", "Labels").get(STACK_LABEL, "")
-    workload = inventory.workloads.setdefault(
-        name, Workload(name=name, is_service=bool(container["service"]), stack=stack)
+    aliases = [name.removeprefix(f"{stack}_")]
+    for settings in networks.values():
+        aliases += settings.get("Aliases") or ()
+    return Container(
+        name=name,
+        aliases=aliases,
+        is_task=bool(stored["service"]),
+        container_id=stored["id"],
+        node=short_hostname(context.probes.hostname()),
+        is_on_manager=is_on_manager,
+        began_at=stored["began_at"],
+        pid=stored["pid"],
+        addresses={network: networks[network].get("IPAddress", "") for network in networks},
+        environment=nested_object(file, "Config").get("Env") or (),
+        mounts=stored["mounts"],
     )
-    listed = [each for each in workload.instances if each.container_id == container["id"]]
-    node = short_hostname(context.probes.hostname())
-    instance = listed[0] if listed else Instance(container_id=container["id"], node=node)
-    is_swarm_listed = inventory.is_complete and workload.is_service
-    if not is_swarm_listed:  # else a task that the Swarm does not list is not yet healthy
-        workload.instances.append(instance)
-    instance.pid, instance.began_at = container["pid"], container["began_at"]
-    instance.environment = nested_object(file, "Config").get("Env") or []
-    instance.mounts |= container["mounts"]
-    for network, settings in nested_object(file, "NetworkSettings", "Networks").items():
-        if not is_swarm_listed:
-            workload.aliases.setdefault(network, settings.get("Aliases") or [])
-        if settings.get("IPAddress"):
-            instance.addresses[network] = settings["IPAddress"]
-    return instance
 
 
-def _add_neighbours(context: Context, inventory: Inventory) -> None:
-    """Add the tasks on other nodes that the gossip has made known in this node's networks."""
-    for name, network in inventory.networks.items():
-        if network.get("Driver") != "overlay" or name == "ingress":
+def _tasks_from_gossip(context: Context, networks: Sequence[Network]) -> Iterator[Container]:
+    """Yield the tasks that the gossip has made known in this node's overlay networks."""
+    for network in networks:
+        if network.driver != "overlay" or network.name == "ingress":
             continue
-        services: JsonObject = {}
-        with contextlib.suppress(HostError):
-            path = f"/networks/{network['Id']}?verbose=true"
-            services = nested_object(query_engine(context, path), "Services")
-        for service_name in filter(None, services):
-            workload = inventory.workloads.setdefault(service_name, Workload(name=service_name))
-            workload.aliases.setdefault(name, [])
-            workload.virtual_addresses.append(services[service_name].get("VIP", ""))
-            for task in services[service_name].get("Tasks") or ():
-                if not workload.is_called(task["EndpointIP"]):
-                    node = nested_object(task, "Info").get("Host IP", "another node")
-                    addresses = {name: task["EndpointIP"]}
-                    workload.instances.append(Instance(node=node, addresses=addresses))
+        try:
+            details = query_engine(context, f"/networks/{network.id}?verbose=true")
+        except HostError:
+            continue
+        services = nested_object(details, "Services")
+        for name in filter(None, services):  # under "" are the containers that are no tasks
+            for task in services[name].get("Tasks") or ():
+                yield Container(
+                    name=name,
+                    node=nested_object(task, "Info").get("Host IP", "another node"),
+                    addresses={network.name: task["EndpointIP"]},
+                    aliases=[services[name].get("VIP", "")],
+                )

@@ -1,47 +1,80 @@
-"""Finds out whether a container reaches a peer now, and why not.
+"""Tries whether a running container reaches a peer now, and finds out why not.
 
 Only names of the cluster and names without a dot are resolved, and only the addresses of the
-cluster's tasks, containers and nodes are connected to.
+cluster's tasks and containers are connected to.
 """
 
 from __future__ import annotations
 
-import difflib
 import re
 
-from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.diagnose.collect import Context
 from nodeagent.diagnose.services.connections import tries
 from nodeagent.diagnose.services.connections.facts import Trouble
 from nodeagent.diagnose.services.connections.hints import Endpoint
-from nodeagent.diagnose.services.connections.inventory import Instance, Inventory, Workload
+from nodeagent.diagnose.services.connections.inventory import Container, Inventory
+from nodeagent.diagnose.services.peer_resolver import PeerResolver
 from nodeagent.diagnose.use.listeners_facts import STARTUP_S, read_listeners
+from nodeagent.machine.swarm.services import SwarmService
 
 LOCALHOST = ("localhost", "127.0.0.1", "0.0.0.0")
-MAX_TARGETS = 3  # ports of a peer on another node that are tried
+NETWORKS_WITHOUT_NAMES = ("ingress", "bridge", "host", "none")
 
 
-@frozen_dataclass
 class Client:
-    """A running task or container whose log shows trouble."""
+    """A container whose log shows trouble, and its peers, which go by their names."""
 
-    context: Context
-    inventory: Inventory
-    workload: Workload
-    instance: Instance
+    def __init__(self, context: Context, inventory: Inventory, container: Container) -> None:
+        self.context = context
+        self.inventory = inventory
+        self.container = container
+        self.networks = self.networks_of(container.name)
+        self.resolver = PeerResolver(
+            services=inventory.services,
+            network_ids={each.id for each in inventory.networks if each.name in self.networks},
+            own=self.service(container.name),
+        )
 
-    @property
-    def others(self) -> list[Workload]:
-        return [each for each in self.inventory.workloads.values() if each is not self.workload]
+    def service(self, name: str) -> SwarmService:
+        """Return the service of this name; an empty one on a worker, or for a container's name."""
+        return next((each for each in self.inventory.services if each.name == name), SwarmService())
 
-    def shared_networks(self, peer: Workload) -> list[str]:
-        return [name for name in self.workload.networks if name in peer.networks]
+    def containers_of(self, name: str) -> list[Container]:
+        """Return the containers of a peer, those on this node first."""
+        named = [each for each in self.inventory.containers if each.name == name]
+        return sorted(named, key=lambda each: not each.pid)
 
-    def find_peer(self, host: str) -> Workload | None:
-        """Return what it most likely means: a peer in its networks, else one in its stack."""
-        peers = [each for each in self.inventory.workloads.values() if each.is_called(host)]
-        peers.sort(key=lambda p: (not self.shared_networks(p), p.stack != self.workload.stack))
-        return peers[0] if peers else None
+    def networks_of(self, name: str) -> list[str]:
+        """Return the names of a peer's networks in which names resolve."""
+        ids = {network.network_id for network in self.service(name).networks}
+        names = {network.name for network in self.inventory.networks if network.id in ids}
+        if not ids:
+            names = names.union(*(each.addresses for each in self.containers_of(name)))
+        return sorted(names.difference(NETWORKS_WITHOUT_NAMES))
+
+    def shares_network(self, peer: str) -> bool:
+        return not set(self.networks).isdisjoint(self.networks_of(peer))
+
+    def find_peer(self, host: str) -> str:
+        """Return the peer that a name or an address means; "" for none."""
+        if service := self.resolver.find(host):
+            return service.name
+        peers = []
+        for each in self.inventory.containers:
+            # Only in the client's own networks: the addresses of bridges repeat on each node.
+            addresses = [each.addresses.get(network) for network in self.container.addresses]
+            if host in (each.name, *each.aliases, *addresses):
+                peers.append(each.name)
+        return max(peers, key=self.shares_network, default="")
+
+    def is_node(self, host: str) -> bool:
+        return any(host == node.seen_address for node in self.inventory.nodes)
+
+    def may_try(self, endpoint: Endpoint) -> bool:
+        """Whether it is the cluster's own, or a name without a dot, which is meant to be."""
+        host = endpoint.host
+        is_known = host in LOCALHOST or self.is_node(host) or bool(self.find_peer(host))
+        return is_known or (endpoint.is_surely_host and "." not in host)
 
 
 def explain(client: Client, endpoint: Endpoint, *, is_refused_now: bool) -> Trouble | None:
@@ -50,172 +83,137 @@ def explain(client: Client, endpoint: Endpoint, *, is_refused_now: bool) -> Trou
     `is_refused_now`: the log keeps saying so. That stands in for a try on another node.
     """
     host, port = endpoint.host, endpoint.port
-    if host in LOCALHOST:
-        return _explain_localhost(client, port, is_refused_now=is_refused_now)
-    if host in client.inventory.node_addresses:
-        return _explain_node(client, host, port)
-    if client.find_peer(host) is None and ("." in host or not endpoint.is_surely_host):
+    if not client.may_try(endpoint):
         return None
-    return _explain_peer(client, host, port, is_refused_now=is_refused_now)
-
-
-def _explain_peer(client: Client, host: str, port: int, *, is_refused_now: bool) -> Trouble | None:
-    peer = client.find_peer(host)
+    if host in LOCALHOST:
+        return _explain_localhost(client, port) if client.container.pid or is_refused_now else None
+    if client.is_node(host):
+        return {"kind": "internal"} if _has_no_route_out(client) else None
     if not re.fullmatch(r"[\d.]+", host):
-        addresses = tries.resolve(client.context, client.instance, host)
+        addresses = tries.resolve(client.context, client.container, host)
         if addresses:
-            peer = client.find_peer(addresses[0])
-        elif addresses is None and not _are_names_known(client):
+            host = addresses[0]
+        elif addresses is None and not _do_specs_have_all_names(client):
             return None
-        elif peer is None:
-            return _explain_unknown_name(client, host)
-        elif trouble := _explain_name(client, peer, host, is_tried=addresses is not None):
+        elif trouble := _explain_name(client, host, is_tried=addresses is not None):
             return trouble
-    elif peer and not set(peer.aliases) & set(client.workload.aliases):
-        return None  # the addresses of bridge networks repeat on each node
-    if peer is None or not port:
+    peer = client.find_peer(host)
+    if not peer or not port:
         return None
     return _explain_port(client, peer, port, is_refused_now=is_refused_now)
 
 
-def _are_names_known(client: Client) -> bool:
-    has_own_names = client.workload.has_own_names or "host" in client.workload.aliases
-    return client.inventory.is_complete and not has_own_names
+def _do_specs_have_all_names(client: Client) -> bool:
+    own = client.resolver.own
+    has_own_names = own.template.extra_hosts or own.template.has_dns_settings
+    # The Swarm has its own id for the network `host`, which the Engine does not list.
+    is_in_host_network = own.networks and not client.networks
+    return bool(own) and not has_own_names and not is_in_host_network
 
 
-def _about(client: Client, peer: Workload, kind: str) -> Trouble:
+def _trouble(client: Client, kind: str, peer: str) -> Trouble:
+    containers = client.containers_of(peer)
     started_after = client.context.probes.clock()["now"] - STARTUP_S
     return {
         "kind": kind,
-        "peer": peer.name,
-        "is_peer_service": peer.is_service,
-        "peer_networks": peer.networks,
-        "peer_nodes": sorted({each.node for each in peer.instances}),
-        "is_new": any(each.began_at > started_after for each in peer.instances),
+        "peer": peer,
+        "is_peer_service": all(each.is_task for each in containers),
+        "peer_networks": client.networks_of(peer),
+        "peer_nodes": sorted({each.node for each in containers}),
+        "is_new": any(each.began_at > started_after for each in containers),
     }
 
 
-def _explain_unknown_name(client: Client, host: str) -> Trouble | None:
-    if not client.inventory.is_complete:
+def _explain_name(client: Client, host: str, *, is_tried: bool) -> Trouble | None:
+    """Return why a name does not resolve; None if, untried, it should."""
+    outcome, service, _ = client.resolver.look_up(host)
+    peer = client.find_peer(host)
+    if peer and peer != client.container.name and not client.shares_network(peer):
+        network = _network_to_join(client, peer)
+        return {**_trouble(client, "no-shared-network", peer), "is_new": False, "detail": network}
+    if not client.inventory.nodes:
         return {"kind": "unresolved"}
-    by_name = {each.short_name: each for each in client.others if client.shared_networks(each)}
-    by_name |= {each.name: each for each in client.others}
-    for peer in client.others:
-        for network in client.shared_networks(peer):
-            by_name |= dict.fromkeys(peer.aliases[network], peer)
-    nearest = difflib.get_close_matches(host, by_name, n=1, cutoff=0.7)
-    nearest += [name for name in by_name if name in re.split(r"[-_]", host)]
-    if nearest:
-        return {**_about(client, by_name[nearest[0]], "similar-name"), "is_new": False}
-    neighbours = [each.name for each in client.others if client.shared_networks(each)]
-    # A container that is no task may have this name on the client's node.
-    is_inferred = not client.instance.pid
-    return {"kind": "unknown-name", "detail": ", ".join(neighbours[:8]), "is_inferred": is_inferred}
+    if service is None:
+        others = [each.name for each in client.inventory.services if each != client.resolver.own]
+        neighbours = ", ".join(list(filter(client.shares_network, others))[:8])
+        # A container that is no task may have this name on the client's node.
+        return {"kind": outcome, "detail": neighbours, "is_inferred": not client.container.pid}
+    if outcome != "resolves":
+        return {**_trouble(client, outcome, service.name), "is_new": False}
+    is_remote = not any(each.pid for each in client.containers_of(peer))
+    return _trouble(client, "name-not-spread", peer) if is_tried and is_remote else None
 
 
-def _explain_name(client: Client, peer: Workload, host: str, *, is_tried: bool) -> Trouble | None:
-    """Return why a known peer's name does not resolve; None if, untried, it should."""
-    shared = client.shared_networks(peer)
-    names = [peer.name, *(alias for network in shared for alias in peer.aliases[network])]
-    if not shared:
-        if not client.inventory.is_complete and peer.short_name != host and peer.name != host:
-            return {"kind": "unresolved"}
-        networks = [client.inventory.networks.get(name, {}) for name in peer.networks]
-        usable = [
-            each["Name"]
-            for each in networks
-            if each.get("Driver") == "overlay"
-            and (client.workload.is_service or each.get("Attachable"))
-        ]
-        trouble = _about(client, peer, "no-shared-network")
-        return {**trouble, "is_new": False, "detail": "".join(usable[:1])}
-    if not client.inventory.is_complete:
-        return {"kind": "unresolved"}
-    if host.lower().removeprefix("tasks.") not in map(str.lower, names):
-        return {**_about(client, peer, "similar-name"), "is_new": False}
-    if not peer.instances:
-        return _without_tasks(client, peer)
-    is_remote = not any(each.pid for each in peer.instances)
-    return _about(client, peer, "name-not-spread") if is_tried and is_remote else None
+def _network_to_join(client: Client, peer: str) -> str:
+    """Return a network of the peer to which the client can be attached; "" for none."""
+    for network in sorted(client.inventory.networks, key=lambda each: each.name):
+        is_open = client.container.is_task or network.is_attachable
+        if network.name in client.networks_of(peer) and network.driver == "overlay" and is_open:
+            return network.name
+    return ""
 
 
-def _without_tasks(client: Client, peer: Workload) -> Trouble:
-    return _about(client, peer, "scaled-to-zero" if peer.desired == 0 else "no-task")
-
-
-def _explain_port(
-    client: Client, peer: Workload, port: int, *, is_refused_now: bool
-) -> Trouble | None:
-    if not peer.instances:
-        return _without_tasks(client, peer)
-    target = max(peer.instances, key=lambda each: each.pid)
-    networks = [name for name in client.instance.addresses if name in target.addresses]
-    network = min(networks, key=lambda name: name == "ingress", default="")
-    if not network:
+def _explain_port(client: Client, peer: str, port: int, *, is_refused_now: bool) -> Trouble | None:
+    own, targets = client.container, client.containers_of(peer)
+    if not targets:
+        kind = "no-task" if client.service(peer).desired_tasks else "scaled-to-zero"
+        return _trouble(client, kind, peer)
+    target = targets[0]
+    networks = [name for name in own.addresses if target.addresses.get(name) and name != "ingress"]
+    if not networks:
         return None
-    namespace, address = _namespace_in(client, network), target.addresses[network]
-    answer = tries.connect(client.context, namespace, address, port) if namespace else ""
+    network = networks[0]
+    answer = tries.connect(client.context, own, target.addresses[network], port)
     if answer == "connected":
         return None
-    published: Trouble = {"detail": "published" if port in peer.targets else ""}
     if target.pid:
-        listeners = read_listeners(client.context, target.pid, "tcp")
-        ports = sorted({each.port for each in listeners if not each.is_loopback})
-        if port not in ports:
-            is_loopback = any(each.port == port for each in listeners)
-            kind = "loopback" if is_loopback else "other-port"
-            return {**_about(client, peer, kind), **published, "ports": ports}
-    if answer == "unreachable" and not target.pid:
-        return {**_about(client, peer, "overlay"), "detail": network}
-    if target.pid or not (answer == "refused" or is_refused_now):
-        return None
-    ports = sorted(set(peer.targets.values()) - {port})[:MAX_TARGETS]
-    if namespace:
-        context = client.context
-        ports = [n for n in ports if tries.connect(context, namespace, address, n) == "connected"]
-    trouble = _about(client, peer, "other-port" if ports else "refused")
-    return {**trouble, **published, "ports": ports, "is_inferred": not answer}
-
-
-def _namespace_in(client: Client, network: str) -> str:
-    """Return the client's network namespace, or else one on this node in the same network."""
-    instances = [client.instance]
-    for workload in client.inventory.workloads.values():
-        instances += workload.instances
-    pids = [each.pid for each in instances if each.pid and network in each.addresses]
-    return f"/proc/{pids[0]}/ns/net" if pids else ""
-
-
-def _listens(client: Client, workload: Workload, port: int) -> bool:
-    for instance in [each for each in workload.instances if each.pid][:1]:
-        listeners = read_listeners(client.context, instance.pid, "tcp")
-        if any(each.port == port and not each.is_loopback for each in listeners):
-            return True
-    return port in workload.targets or port in workload.targets.values()
-
-
-def _explain_localhost(client: Client, port: int, *, is_refused_now: bool) -> Trouble | None:
-    pid = client.instance.pid
-    if pid and any(each.port == port for each in read_listeners(client.context, pid, "tcp")):
-        return None
-    if not port or not (pid or is_refused_now) or port in client.workload.targets.values():
-        return None
-    stack = client.workload.stack
-    for peer in sorted(client.others, key=lambda each: not client.shared_networks(each)):
-        is_related = client.shared_networks(peer) or (stack and peer.stack == stack)
-        if (is_related or port in peer.targets) and _listens(client, peer, port):
-            ports = [peer.targets.get(port, port)]
-            return {**_about(client, peer, "localhost"), "ports": ports, "is_inferred": not pid}
+        return _explain_listeners(client, target, port)
+    if answer == "unreachable":
+        return {**_trouble(client, "overlay", peer), "detail": network}
+    if answer == "refused" or is_refused_now:
+        return {**_trouble(client, "refused", peer), "is_inferred": not answer}
     return None
 
 
-def _explain_node(client: Client, address: str, port: int) -> Trouble | None:
-    """A container whose networks are all internal has no route to any node."""
-    networks = [client.inventory.networks.get(name, {}) for name in client.workload.aliases]
-    if not networks or client.workload.targets or not all(n.get("Internal") for n in networks):
+def _explain_listeners(client: Client, target: Container, port: int) -> Trouble | None:
+    """Return where a container on this node listens, unless it does so on this port."""
+    listeners = read_listeners(client.context, target.pid, "tcp")
+    ports = sorted({each.port for each in listeners if not each.is_loopback})
+    if port in ports:
         return None
-    if client.instance.pid and port:
-        namespace = f"/proc/{client.instance.pid}/ns/net"
-        if tries.connect(client.context, namespace, address, port) != "unreachable":
-            return None
-    return {"kind": "internal"}
+    kind = "loopback" if any(each.port == port for each in listeners) else "other-port"
+    detail = "published" if port in _target_ports(client.service(target.name)) else ""
+    return {**_trouble(client, kind, target.name), "ports": ports, "detail": detail}
+
+
+def _target_ports(service: SwarmService) -> dict[int, int]:
+    """Return the TCP ports of its containers, by their published ports."""
+    return {
+        each.published: each.target for each in service.allocated_ports if each.protocol == "tcp"
+    }
+
+
+def _explain_localhost(client: Client, port: int) -> Trouble | None:
+    """Return the peer that has the port which the client seeks in its own container."""
+    pid = client.container.pid
+    if pid and any(each.port == port for each in read_listeners(client.context, pid, "tcp")):
+        return None
+    if port in _target_ports(client.resolver.own).values():
+        return None
+    others = [each for each in client.inventory.containers if each.name != client.container.name]
+    for peer in sorted(others, key=lambda each: not client.shares_network(each.name)):
+        targets = _target_ports(client.service(peer.name))
+        listens = peer.pid and _explain_listeners(client, peer, port) is None
+        if port in targets or (
+            client.shares_network(peer.name) and (listens or port in targets.values())
+        ):
+            trouble = _trouble(client, "localhost", peer.name)
+            return {**trouble, "ports": [targets.get(port, port)], "is_inferred": not pid}
+    return None
+
+
+def _has_no_route_out(client: Client) -> bool:
+    """A container whose networks are all internal reaches no node, unless it publishes a port."""
+    own = [each for each in client.inventory.networks if each.name in client.container.addresses]
+    is_internal = bool(own) and all(network.is_internal for network in own)
+    return is_internal and not client.resolver.own.allocated_ports

@@ -8,7 +8,7 @@ import sys
 from nodeagent.core.errors import CommandFailed, HostError
 from nodeagent.diagnose.collect import Context
 from nodeagent.diagnose.network.container_dns import resolve_in_container
-from nodeagent.diagnose.services.connections.inventory import Instance
+from nodeagent.diagnose.services.connections.inventory import Container
 
 TIMEOUT_S = 3.0
 NOT_FOUND = 2  # getent(1)
@@ -27,13 +27,13 @@ except OSError:
 """
 
 
-def resolve(context: Context, instance: Instance, name: str) -> list[str] | None:
+def resolve(context: Context, container: Container, name: str) -> list[str] | None:
     """Return a name's addresses in a container on this node; None if that cannot be tried."""
-    if not instance.pid:
+    if not container.pid:
         return None
     try:
         addresses = resolve_in_container(
-            context, instance.container_id, instance.pid, name, services="files dns", attempts=1
+            context, container.container_id, container.pid, name, services="files dns", attempts=1
         )
     except CommandFailed as error:
         return [] if error.exit_status == NOT_FOUND else None
@@ -42,10 +42,12 @@ def resolve(context: Context, instance: Instance, name: str) -> list[str] | None
     return addresses or None
 
 
-def connect(context: Context, namespace: str, address: str, port: int) -> str:
+def connect(context: Context, container: Container, address: str, port: int) -> str:
     """Return connected, refused or unreachable; "" if it cannot be tried."""
+    if not container.pid:
+        return ""
     python = (sys.executable, "-I", "-S", "-c", _CONNECT_SCRIPT, address, str(port))
     with contextlib.suppress(HostError):
-        command = ("nsenter", f"--net={namespace}", *python)
+        command = ("nsenter", f"--net=/proc/{container.pid}/ns/net", *python)
         return context.probes.run(*command, timeout_s=TIMEOUT_S).strip()
     return ""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import shlex
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from string import Template
 from typing import Any
 
@@ -15,7 +15,6 @@ from nodeagent.agent.features.service_failures.task_error_text import (
     printable,
 )
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.core.json_text import nested_object
 from nodeagent.diagnose.services.explanation import (
     Explanation,
     FailedTask,
@@ -24,22 +23,16 @@ from nodeagent.diagnose.services.explanation import (
     update_command,
 )
 from nodeagent.machine.model import JsonObject
+from nodeagent.machine.swarm.services import SwarmService
+from nodeagent.machine.swarm.task_template import TaskTemplate
+from nodeagent.shared.findings import Advice
 
 DIAGNOSE = "nodeagent diagnose"
 MAX_ERROR_LENGTH = 1500  # a node can send any text, and many patterns are tried on it
-STACK_LABEL = "com.docker.stack.namespace"
 #: The settings that decide which program a container starts, by their keys in the Engine's API.
 PROGRAM_SETTINGS = ("Image", "Command", "Args", "Mounts", "Configs", "Dir", "User", "Env")
 # They replace tasks, or apply to them, but cannot make one fail.
 _HARMLESS_SETTINGS = ("ForceUpdate", "Placement", "RestartPolicy", "Labels", "StopGracePeriod")
-
-
-@frozen_dataclass
-class Remedy:
-    """Commands that mend a fault, and what the owner should know before pasting them."""
-
-    commands: tuple[str, ...] = ()
-    notes: tuple[str, ...] = ()
 
 
 @frozen_dataclass
@@ -63,30 +56,24 @@ class TaskContext:
     def __init__(self, failed: FailedTask) -> None:
         self._failed = failed
         self.services = failed.services
-        self.service_data = failed.service
-        self.service_spec = nested_object(failed.service.data, "Spec")
-        self.service = printable(self.service_spec.get("Name") or "")
-        self.spec = nested_object(failed.task.data, "Spec")
-        self.container_spec = nested_object(self.spec, "ContainerSpec")
-        self.mounts: Sequence[JsonObject] = self.container_spec.get("Mounts") or ()
-        self.limits = nested_object(self.spec, "Resources", "Limits")
-        self.attachments: Sequence[JsonObject] = failed.task.data.get("NetworksAttachments") or ()
-        self.status = nested_object(failed.task.data, "Status")
-        self.error = excerpt(printable(self.status.get("Err") or ""), MAX_ERROR_LENGTH)
-        self.update_state = nested_object(failed.service.data, "UpdateStatus").get("State") or ""
-        self.running_tasks = (
-            nested_object(failed.service.data, "ServiceStatus").get("RunningTasks") or 0
-        )
-        self.node_description = failed.node.description.data
-        self._hostname = excerpt(printable(self.node_description.get("Hostname") or ""))
+        self.service = failed.service
+        self.service_name = printable(failed.service.name)
+        self.template = failed.task.template  # after an update it is not the service's
+        self.attachments = failed.task.attachments
+        self.state = failed.task.state
+        self.message = failed.task.message
+        self.error = excerpt(printable(failed.task.error), MAX_ERROR_LENGTH)
+        self.node_description = failed.node.description
+        self._hostname = excerpt(printable(self.node_description.hostname))
         self.node = self._hostname or "a node that has left the Swarm"
         self.report = failed.report or TaskReport(task_id="")
+        self.user = self.report.user or self.template.user  # "" for root, or if it is not known
         self.log_lines = failed.log_lines
 
     @property
     def image(self) -> str:
         """The image's name without its digest."""
-        return printable(self.container_spec.get("Image") or "").partition("@")[0]
+        return printable(self.template.image).partition("@")[0]
 
     @property
     def quoted_error(self) -> str:
@@ -96,25 +83,25 @@ class TaskContext:
     @property
     def container_filter(self) -> str:
         """The filter for `docker ps` and `docker events` that selects the service's containers."""
-        return shlex.quote(f"label=com.docker.swarm.service.name={self.service}")
+        return shlex.quote(f"label=com.docker.swarm.service.name={self.service_name}")
 
     def explanation(
         self,
         kind: str,
         cause: str,
         *evidence: str,
-        remedy: Remedy | None = None,
+        remedy: Advice | None = None,
         look: Iterable[str] = (),
     ) -> Explanation:
         """Return an explanation. Empty evidence is left out, and `look` is for the task's node."""
-        remedy = remedy or Remedy()
+        remedy = remedy or Advice()
         nodes = (self._hostname,) if self._hostname else ()
         return Explanation(
             kind=kind,
             cause=cause,
             nodes=nodes,
             evidence=tuple(filter(None, (*evidence, *remedy.notes))),
-            fix=remedy.commands,
+            fix=remedy.fix,
             look=tuple(on_node(self.node, command) for command in look) if nodes else (),
         )
 
@@ -142,65 +129,62 @@ class TaskContext:
 
     def changed_settings(self) -> list[str]:
         """Return the keys of the task's settings that the service's last update has changed."""
-        previous_spec = nested_object(self._failed.service.data, "PreviousSpec")
-        if not previous_spec:
+        if not self.service.previous:
             return []
-        before = _task_settings(previous_spec)
-        after = _task_settings(self.service_spec)
+        previous = SwarmService.with_spec(self.service.previous)
+        before = {**_settings(previous.template), "Ports": previous.ports}
+        after = {**_settings(self.service.template), "Ports": self.service.ports}
         keys = {*before, *after}.difference(_HARMLESS_SETTINGS)
         return sorted(key for key in keys if before.get(key) != after.get(key))
 
-    def rollback(self, *settings: str) -> Remedy | None:
+    def rollback(self, *settings: str) -> Advice | None:
         """Return a rollback if it would change one of these settings; with none given, any."""
         changed = [key for key in self.changed_settings() if key in settings or not settings]
         if not self._failed.can_roll_back or not changed:
             return None
-        if self.update_state.startswith("rollback"):
+        if self.service.is_rolled_back:
             return None
         note = f"the service's last update has changed: {', '.join(changed)}"
-        return Remedy((rollback_command(self.service),), (note,))
+        return Advice((rollback_command(self.service_name),), (note,))
 
-    def update(self, *flags: str) -> Remedy | None:
+    def update(self, *flags: str) -> Advice | None:
         """Return a change of the service's spec, which also replaces tasks that were given up.
 
         Returns None if the task is of another spec, as it is after a rollback.
         """
-        of_task = _task_settings({"TaskTemplate": self.spec})
-        of_service = _task_settings(self.service_spec)
+        of_task = _settings(self.template)
+        of_service = _settings(self.service.template)
         for key in ("Image", "Command", "Args", "Healthcheck", "Resources"):
             if of_task.get(key) != of_service.get(key):
                 return None
         notes = []
-        if STACK_LABEL in nested_object(self.service_spec, "Labels"):
+        if self.service.stack:
             notes.append("change the stack's file too, or the next deployment undoes the fix")
-        if self.running_tasks:
+        if self.service.running_tasks:
             notes.append("the fix also replaces the tasks that run")
-        return Remedy((update_command(self.service, *flags),), tuple(notes))
+        return Advice((update_command(self.service_name, *flags),), tuple(notes))
 
-    def repair_node(self, command: str) -> Remedy | None:
+    def repair_node(self, command: str) -> Advice | None:
         """Return a command for the task's node, and what it takes to start tasks after that."""
         if not self._hostname:
             return None
         repair = on_node(self.node, command)
-        policy = nested_object(self.spec, "RestartPolicy")
-        if policy.get("Condition") == "none" or policy.get("MaxAttempts"):
+        if self.template.restart_condition == "none" or self.template.max_restarts:
             note = "its restart policy lets the Swarm give up, so the fix starts the tasks again"
-            if self.running_tasks:
+            if self.service.running_tasks:
                 note += ", also those that run"
-            return Remedy((repair, update_command(self.service, "--force")), (note,))
-        if self.update_state == "paused":
+            return Advice((repair, update_command(self.service_name, "--force")), (note,))
+        if self.service.update_state == "paused":
             # Any update resumes a paused one, and this one leaves up-to-date tasks alone.
-            return Remedy(
-                (repair, update_command(self.service)), ("the fix resumes the paused update",)
+            return Advice(
+                (repair, update_command(self.service_name)), ("the fix resumes the paused update",)
             )
-        return Remedy((repair,))
+        return Advice((repair,))
 
 
-def _task_settings(service_spec: JsonObject) -> JsonObject:
-    """Return all that a service's spec says about its tasks, as one flat object."""
-    settings = dict(nested_object(service_spec, "TaskTemplate"))
-    settings.update(settings.pop("ContainerSpec", None) or {})
-    settings["Ports"] = nested_object(service_spec, "EndpointSpec").get("Ports")
+def _settings(template: TaskTemplate) -> JsonObject:
+    """Return a template and its container's spec as one flat object, to be compared key by key."""
+    settings = {**template.data, **template.container, "ContainerSpec": None}
     return {key: _without_empty_values(value) for key, value in settings.items()}
 
 

@@ -7,13 +7,12 @@ import re
 import shlex
 
 from nodeagent.agent.features.service_failures.task_error_text import excerpt, printable
-from nodeagent.core.json_text import nested_object
 from nodeagent.core.sizes import MIB
 from nodeagent.diagnose.services.explanation import Explanation
 from nodeagent.diagnose.services.failed_task.context import DIAGNOSE, TaskContext
 from nodeagent.diagnose.services.failed_task.files import mount_with
 from nodeagent.diagnose.services.failed_task.logs import LogTrouble, trouble_in_log
-from nodeagent.machine.model import JsonObject
+from nodeagent.machine.swarm.task_template import Mount
 
 MIN_PROPOSED_LIMIT_MIB = 64  # runc itself needs some while it starts the container
 KILLED = 137
@@ -82,7 +81,7 @@ def explain_out_of_memory(task: TaskContext) -> Explanation | None:
             look=[DIAGNOSE, "docker stats --no-stream"],
         )
     proposed_mib = max(2 * limit_mib, MIN_PROPOSED_LIMIT_MIB)
-    node_bytes = nested_object(task.node_description, "Resources").get("MemoryBytes") or 0
+    node_bytes = task.node_description.resources.memory_bytes
     remedy = task.rollback("Resources")
     advice = ""
     if remedy is None and proposed_mib * MIB < node_bytes:
@@ -99,7 +98,7 @@ def explain_out_of_memory(task: TaskContext) -> Explanation | None:
 
 def explain_exit(task: TaskContext) -> Explanation | None:
     """Return why the program has ended; None if it was never started."""
-    if task.status.get("State") == "complete":
+    if task.state == "complete":
         return _ended_without_error(task)
     exited = _EXIT.search(task.error)
     if exited is None:
@@ -179,15 +178,15 @@ def _explain_trouble(task: TaskContext, code: int, trouble: LogTrouble) -> Expla
     if trouble.kind == "log-name-unresolved" and not task.attachments:
         evidence.append("the service is in no network, so it finds no other service by name")
     if trouble.kind == "program-wrong-format":
-        platform = nested_object(task.node_description, "Platform")
-        evidence.append(printable(f"the node's processor is {platform.get('Architecture', '?')}"))
+        processor = task.node_description.platform.architecture or "?"
+        evidence.append(printable(f"the node's processor is {processor}"))
         look.append(f"docker image inspect -f '{{{{.Architecture}}}}' {shlex.quote(task.image)}")
     if trouble.kind in ("log-permission-denied", "log-read-only", "log-file-missing"):
         mount = mount_with(task, trouble.subject)
         evidence.extend(_access_evidence(task, trouble, mount))
-        if mount.get("Type") == "bind" and not task.report.sources:
-            look.append(f"ls -ldn -- {shlex.quote(printable(mount.get('Source') or ''))}")
-    is_updating = task.update_state in ("updating", "paused")
+        if mount and mount.kind == "bind" and not task.report.sources:
+            look.append(f"ls -ldn -- {shlex.quote(printable(mount.source))}")
+    is_updating = task.service.update_state in ("updating", "paused")
     return task.explanation(
         trouble.kind,
         f"its program on {task.node} ends with exit code {code}, and its log shows that "
@@ -198,23 +197,24 @@ def _explain_trouble(task: TaskContext, code: int, trouble: LogTrouble) -> Expla
     )
 
 
-def _access_evidence(task: TaskContext, trouble: LogTrouble, mount: JsonObject) -> list[str]:
+def _access_evidence(task: TaskContext, trouble: LogTrouble, mount: Mount) -> list[str]:
     """Return where a path in the container comes from, and as whom the program runs."""
     lines = []
     if mount:
-        mode = "read-only " if mount.get("ReadOnly") else ""
-        source = mount.get("Source") or "without a name"
-        lines.append(f"{mount['Target']} is the {mode}{mount.get('Type')} mount {source}")
-    elif trouble.kind == "log-read-only" and task.container_spec.get("ReadOnly"):
+        mode = "read-only " if mount.is_read_only else ""
+        source = mount.source or "without a name"
+        lines.append(f"{mount.target} is the {mode}{mount.kind} mount {source}")
+    elif trouble.kind == "log-read-only" and task.template.is_read_only:
         lines.append("the service has a read-only root: mount a tmpfs or a volume at that path")
-    user = task.report.user or task.container_spec.get("User")
-    if user and trouble.kind == "log-permission-denied":
-        lines.append(f"it runs as user {user}: give the path to that user, or use its owner's id")
+    if task.user and trouble.kind == "log-permission-denied":
+        lines.append(
+            f"it runs as user {task.user}: give the path to that user, or use its owner's id"
+        )
     return [excerpt(printable(line)) for line in lines]
 
 
 def _memory_limit_mib(task: TaskContext) -> int:
-    return math.ceil(int(task.limits.get("MemoryBytes") or 0) / MIB)
+    return math.ceil(task.template.limits.memory_bytes / MIB)
 
 
 def _logs_command(task: TaskContext) -> str:

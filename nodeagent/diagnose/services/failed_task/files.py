@@ -5,18 +5,17 @@ from __future__ import annotations
 import posixpath
 import re
 import stat
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from pathlib import PurePosixPath
 
 from nodeagent.agent.features.service_failures.model import MountSource
 from nodeagent.agent.features.service_failures.task_error_text import printable
-from nodeagent.core.json_text import nested_object
 from nodeagent.diagnose.services.explanation import Explanation
 from nodeagent.diagnose.services.failed_task.context import TaskContext
 from nodeagent.diagnose.services.failed_task.logs import trouble_in_log
 from nodeagent.diagnose.services.failed_task.volumes import outdated_volumes
-from nodeagent.machine.model import JsonObject
+from nodeagent.machine.swarm.task_template import FileReference, Mount
 
 FULL_PERCENT = 98
 
@@ -26,7 +25,6 @@ _NO_SPACE = ("log-no-space", "node-limit-space")
 _UNEXPLAINED = ("exit-code", "exit-zero", "health-check-failed", "health-not-ready")
 _PROGRAM = re.compile(r'exec: "([^\s"]*/[^\s"]*)')  # runc; without a slash it is looked up in PATH
 _NUMERIC_USER = re.compile(r"([0-9]{1,10})(?::([0-9]{1,10}))?")
-_DEFAULT_DIRECTORIES = {"secret": "/run/secrets", "config": "/"}
 
 
 def with_file_details(task: TaskContext, found: Explanation) -> Explanation:
@@ -40,12 +38,12 @@ def with_file_details(task: TaskContext, found: Explanation) -> Explanation:
         evidence += [_describe_source(task, each) for each in task.report.sources]
     if found.kind in _UNEXPLAINED:
         evidence += [_describe_space(task, each) for each in _full_sources(task)]
-    for what, reference, target in _secrets_and_configs(task):
-        if found.kind in _DENIED and target == path:
-            reasons = [_describe_reference(task, what, reference)]
-            found = _with_new_owner(task, found, what, reference)
-        elif found.kind in (*_DENIED, *_UNEXPLAINED) and _is_unreadable(task, reference):
-            evidence.append(_describe_reference(task, what, reference))
+    for file in _secrets_and_configs(task):
+        if found.kind in _DENIED and file.path == path:
+            reasons = [_describe_file(task, file)]
+            found = _with_new_owner(task, found, file)
+        elif found.kind in (*_DENIED, *_UNEXPLAINED) and _is_unreadable(task, file):
+            evidence.append(_describe_file(task, file))
     return replace(
         found,
         cause=": ".join([found.cause, *map(printable, reasons[:1])]),
@@ -55,7 +53,7 @@ def with_file_details(task: TaskContext, found: Explanation) -> Explanation:
 
 def _reasons_in_mounts(task: TaskContext, kind: str, path: str) -> Iterator[str]:
     mount = mount_with(task, path)
-    sources = [each for each in task.report.sources if each.source == mount.get("Source")]
+    sources = [each for each in task.report.sources if mount and each.source == mount.source]
     if kind == "mount-wrong-type":
         named = [each for each in task.report.sources if f'"{each.path}"' in task.error]
         yield from (_describe_source(task, each) for each in named)
@@ -67,18 +65,20 @@ def _reasons_in_mounts(task: TaskContext, kind: str, path: str) -> Iterator[str]
         yield from (_describe_space(task, each) for each in sources or _full_sources(task))
 
 
-def mount_with(task: TaskContext, path: str) -> JsonObject:
-    """Return the innermost mount in which a path lies; {} if there is none."""
-    by_target = {PurePosixPath(mount.get("Target") or "?"): mount for mount in task.mounts}
-    for directory in (PurePosixPath(path), *PurePosixPath(path).parents):
-        if directory.is_absolute() and directory in by_target:
-            return by_target[directory]
-    return {}
+def mount_with(task: TaskContext, path: str) -> Mount:
+    """Return the innermost mount in which a path lies; an empty one if there is none."""
+    by_target = {mount.target: mount for mount in task.template.mounts if mount.target}
+    return by_target.get(innermost_target(path, by_target), Mount())
+
+
+def innermost_target(path: str, targets: Iterable[str]) -> str:
+    """Return the longest of the mounts' targets that is the path or has it in it; "" for none."""
+    return max(filter(PurePosixPath(path).is_relative_to, targets), key=len, default="")
 
 
 def _path_in_question(task: TaskContext, kind: str) -> str:
     """Return the absolute path in the container that the error or the log names; "" if none."""
-    directory = task.report.working_directory or task.container_spec.get("Dir") or "/"
+    directory = task.report.working_directory or task.template.working_directory or "/"
     if kind == "program-library-missing":
         return directory
     program = _PROGRAM.search(task.error)
@@ -87,11 +87,11 @@ def _path_in_question(task: TaskContext, kind: str) -> str:
     return posixpath.normpath(posixpath.join(directory, path)) if "/" in path else ""
 
 
-def _describe_hiding(mount: JsonObject, path: str, sources: list[MountSource]) -> str:
-    source = f"the {mount.get('Type')} mount {mount.get('Source') or 'without a name'}"
-    if path == mount["Target"] and any(stat.S_ISDIR(each.status.mode) for each in sources):
+def _describe_hiding(mount: Mount, path: str, sources: list[MountSource]) -> str:
+    source = f"the {mount.kind} mount {mount.source or 'without a name'}"
+    if path == mount.target and any(stat.S_ISDIR(each.status.mode) for each in sources):
         source += ", a directory,"
-    return f"{source} hides what the image has at {mount['Target']}"
+    return f"{source} hides what the image has at {mount.target}"
 
 
 def _describe_source(task: TaskContext, source: MountSource) -> str:
@@ -106,7 +106,7 @@ def _describe_source(task: TaskContext, source: MountSource) -> str:
 
 
 def _full_sources(task: TaskContext) -> list[MountSource]:
-    writable = [mount.get("Source") for mount in task.mounts if not mount.get("ReadOnly")]
+    writable = [mount.source for mount in task.template.mounts if not mount.is_read_only]
     return [
         each
         for each in task.report.sources
@@ -123,61 +123,42 @@ def _describe_space(task: TaskContext, source: MountSource) -> str:
     return text
 
 
-def _user(task: TaskContext) -> str:
-    return str(task.report.user or task.container_spec.get("User") or "")
-
-
 def _and_user(task: TaskContext) -> str:
-    return f", and the program runs as user {_user(task)}" if _user(task) else ""
+    return f", and the program runs as user {task.user}" if task.user else ""
 
 
-def _secrets_and_configs(task: TaskContext) -> Iterator[tuple[str, JsonObject, str]]:
-    """Yield `secret` or `config`, the spec's reference to it, and its path in the container."""
-    for what, directory in _DEFAULT_DIRECTORIES.items():
-        for reference in task.container_spec.get(f"{what.title()}s") or ():
-            target = nested_object(reference, "File").get("Name")
-            if target:
-                yield what, reference, posixpath.join(directory, target)
+def _secrets_and_configs(task: TaskContext) -> list[FileReference]:
+    return [each for each in (*task.template.secrets, *task.template.configs) if each.target]
 
 
-def _is_unreadable(task: TaskContext, reference: JsonObject) -> bool:
+def _is_unreadable(task: TaskContext, file: FileReference) -> bool:
     """Whether that is certain: only the image knows the ids of a name, and a user's own group."""
-    user = _NUMERIC_USER.fullmatch(_user(task))
-    file = reference["File"]
-    mode = file.get("Mode") or 0
-    if not user or int(user[1]) == 0 or user[1] == file.get("UID") or mode & stat.S_IROTH:
+    user = _NUMERIC_USER.fullmatch(task.user)
+    if not user or int(user[1]) == 0 or user[1] == file.uid or file.mode & stat.S_IROTH:
         return False
-    groups = (user[2], *(task.container_spec.get("Groups") or ()))
-    return not (mode & stat.S_IRGRP and (not user[2] or file.get("GID") in groups))
+    may_be_in_group = not user[2] or file.gid in (user[2], *task.template.groups)
+    return not (file.mode & stat.S_IRGRP and may_be_in_group)
 
 
-def _describe_reference(task: TaskContext, what: str, reference: JsonObject) -> str:
-    file = reference["File"]
-    text = (
-        f"the {what} {reference.get(f'{what.title()}Name')} has owner {file.get('UID') or 0}:"
-        f"{file.get('GID') or 0} and mode {file.get('Mode') or 0:04o}"
-    )
-    if _is_unreadable(task, reference):
-        return f"{text}, so the program's user {_user(task)} cannot read it"
+def _describe_file(task: TaskContext, file: FileReference) -> str:
+    text = f"the {file.kind} {file.name} has owner {file.uid}:{file.gid} and mode {file.mode:04o}"
+    if _is_unreadable(task, file):
+        return f"{text}, so the program's user {task.user} cannot read it"
     return text + _and_user(task)
 
 
-def _with_new_owner(
-    task: TaskContext, found: Explanation, what: str, reference: JsonObject
-) -> Explanation:
+def _with_new_owner(task: TaskContext, found: Explanation, file: FileReference) -> Explanation:
     """Add the fix that gives a secret or config to the program's user, unless there is one."""
-    file = reference["File"]
-    name = reference.get(f"{what.title()}Name") or ""
-    uses = [each for _, each, _ in _secrets_and_configs(task) if name in each.values()]
+    uses = [each for each in _secrets_and_configs(task) if each.name == file.name]
     # --secret-rm removes every use of a secret, and --secret-add takes a line of CSV.
-    is_expressible = len(uses) == 1 and re.fullmatch(r"[\w./-]+", name + file["Name"])
-    if found.fix or not is_expressible or not _is_unreadable(task, reference):
+    is_expressible = len(uses) == 1 and re.fullmatch(r"[\w./-]+", file.name + file.target)
+    if found.fix or not is_expressible or not _is_unreadable(task, file):
         return found
     options = (
-        f"source={name},target={file['Name']},uid={_user(task).partition(':')[0]},"
-        f"gid={file.get('GID') or 0},mode=0{(file.get('Mode') or 0) | stat.S_IRUSR:o}"
+        f"source={file.name},target={file.target},uid={task.user.partition(':')[0]},"
+        f"gid={file.gid},mode=0{file.mode | stat.S_IRUSR:o}"
     )
-    remedy = task.update(f"--{what}-rm", name, f"--{what}-add", options)
+    remedy = task.update(f"--{file.kind}-rm", file.name, f"--{file.kind}-add", options)
     if remedy is None:
         return found
-    return replace(found, fix=remedy.commands, evidence=(*found.evidence, *remedy.notes))
+    return replace(found, fix=remedy.fix, evidence=(*found.evidence, *remedy.notes))

@@ -41,7 +41,7 @@ def explain_health(task: TaskContext) -> Explanation | None:
         return None
     trouble = trouble_in_log(task.log_lines)
     # The message is that of the last state that the task has reached (swarmkit agent/exec).
-    was_never_healthy = task.status.get("Message") == "starting" or has_ended_quietly
+    was_never_healthy = task.message == "starting" or has_ended_quietly
     is_waiting = was_never_healthy and not task.report.has_passed_health_check
     is_check_broken = _PROGRAM_MISSING.search(task.report.health_output)
     if trouble and trouble.kind == UNRESOLVED and is_waiting and not is_check_broken:

@@ -12,7 +12,6 @@ from pathlib import PurePosixPath
 
 from nodeagent.agent.features.service_failures.task_error_text import excerpt
 from nodeagent.core import error_texts
-from nodeagent.core.json_text import nested_object
 from nodeagent.diagnose.services.explanation import Explanation
 from nodeagent.diagnose.services.failed_task.context import DIAGNOSE, KnownError, TaskContext
 
@@ -253,13 +252,12 @@ def _target_of(task: TaskContext, source: str) -> str | None:
 
     The error is the node's word. Only a path that the owner has written goes into a command.
     """
-    for mount in task.mounts:
-        options = nested_object(mount, "VolumeOptions", "DriverConfig", "Options")
-        written = (options.get("device") or mount.get("Source") or "").rstrip("/")
+    for mount in task.template.mounts:
+        written = (mount.driver_options.get("device") or mount.source).rstrip("/")
         literal_parts = re.split(r"\{\{.*?\}\}", written)  # between templates
         pattern = r"\w[\w.-]*".join(map(re.escape, literal_parts))
         if source.startswith("/") and re.fullmatch(pattern, source.rstrip("/")):
-            return str(mount.get("Target") or "")
+            return mount.target
     return None
 
 

@@ -12,7 +12,6 @@ from dataclasses import replace
 from nodeagent.agent.features.service_failures.model import PortHolder
 from nodeagent.agent.features.service_failures.task_error_text import printable
 from nodeagent.core import paths
-from nodeagent.core.json_text import nested_object
 from nodeagent.diagnose.services.explanation import Explanation, on_node
 from nodeagent.diagnose.services.failed_task.context import DIAGNOSE, KnownError, TaskContext
 
@@ -204,14 +203,11 @@ def _holder_name(holder: PortHolder) -> str:
 
 
 def _with_overlapping_network(task: TaskContext, found: Explanation) -> Explanation:
-    own = [nested_object(attachment, "Network") for attachment in task.attachments]
+    own_ids = {attachment.network_id for attachment in task.attachments}
     for other in task.report.networks:
-        if any(network.get("ID") == other.id for network in own):
-            continue
-        for network in own:
-            pools = nested_object(network, "IPAMOptions").get("Configs") or ()
-            if any(pool.get("Subnet") == other.overlaps for pool in pools):
-                name = printable(nested_object(network, "Spec").get("Name") or "?")
+        for attachment in task.attachments:
+            if other.id not in own_ids and other.overlaps in attachment.subnets:
+                name = printable(attachment.network_name)
                 cause = (
                     f"its network {name} ({other.overlaps}) overlaps the network {other.name} "
                     f"({other.subnet}) on {task.node}"
@@ -223,10 +219,5 @@ def _with_overlapping_network(task: TaskContext, found: Explanation) -> Explanat
 
 def _network_list(task: TaskContext) -> str:
     """Return the names of the task's networks, each with its subnets."""
-    networks = []
-    for attachment in task.attachments:
-        words = [nested_object(attachment, "Network", "Spec").get("Name") or "?"]
-        for pool in nested_object(attachment, "Network", "IPAMOptions").get("Configs") or ():
-            words.append(pool.get("Subnet") or "?")
-        networks.append(" ".join(words))
+    networks = [" ".join([each.network_name, *each.subnets]) for each in task.attachments]
     return printable(", ".join(networks))

@@ -17,9 +17,9 @@ from nodeagent.diagnose.services.explanation import Explanation, on_server, upda
 from nodeagent.diagnose.services.failed_task.context import (
     DIAGNOSE,
     KnownError,
-    Remedy,
     TaskContext,
 )
+from nodeagent.shared.findings import Advice
 
 DOCKER_HUB = "Docker Hub"
 _DOCKER_HUB_HOSTS = ("docker.io", "index.docker.io", "registry-1.docker.io")
@@ -157,7 +157,7 @@ def explain_pull(task: TaskContext) -> Explanation | None:
     error = printable(task.report.pull_error)
     if "No such image" not in task.error:
         is_pull_error = re.search(_PULL_ERROR, task.error) or (error and error == task.error)
-        if task.status.get("State") != "rejected" or not is_pull_error:
+        if task.state != "rejected" or not is_pull_error:
             return None
         error = task.error
     if task.image.startswith("sha256:"):
@@ -165,14 +165,14 @@ def explain_pull(task: TaskContext) -> Explanation | None:
     if not error:
         return _unknown_pull_error(task)
     quote = f"the pull's error: {innermost_error(error)}"
-    platform = task.node_description.get("Platform") or {}
+    platform = task.node_description.platform
     values = {
         "image": task.image,
         "registry": _registry(task.image),
-        "platform": printable(f"{platform.get('OS', '?')}/{platform.get('Architecture', '?')}"),
+        "platform": printable(f"{platform.os or '?'}/{platform.architecture or '?'}"),
     }
     # Nothing says whether the registry has it, and a name like this is what a local build gets.
-    if values["registry"] == DOCKER_HUB and "@" not in task.container_spec.get("Image", ""):
+    if values["registry"] == DOCKER_HUB and "@" not in task.template.image:
         may_be_local = (
             f"the image is not on {task.node}; if it was built on a node and never pushed, "
             "build it again, and keep it in a registry"
@@ -205,7 +205,7 @@ def _explain_login(task: TaskContext, error: str, quote: str) -> Explanation | N
         return None
     elif registry == DOCKER_HUB and "/" not in task.image:  # official images are never private
         return _local_image(task, quote)
-    elif _MAY_NOT_EXIST in error and "@" not in task.container_spec.get("Image", ""):
+    elif _MAY_NOT_EXIST in error and "@" not in task.template.image:
         kind = "pull-denied"
         reason = f"{registry} has no such repository, or it is private and the node has no login"
         note = "if the image was built on one node, push it: the Swarm does not copy images"
@@ -214,7 +214,7 @@ def _explain_login(task: TaskContext, error: str, quote: str) -> Explanation | N
         reason = f"it has no login that {registry} accepts: none was passed, or it has expired"
     login = "docker login" if registry == DOCKER_HUB else f"docker login {shlex.quote(registry)}"
     # A new login replaces only tasks that do not run (swarmkit orchestrator/task.go, IsTaskDirty).
-    commands = (on_server(login), update_command(task.service, "--with-registry-auth"))
+    commands = (on_server(login), update_command(task.service_name, "--with-registry-auth"))
     return task.explanation(
         kind,
         f"{task.node} cannot pull {task.image}: {reason}",
@@ -222,13 +222,13 @@ def _explain_login(task: TaskContext, error: str, quote: str) -> Explanation | N
         "a node pulls with the login that --with-registry-auth has stored in the service, and "
         "never with its own: give that option with every deployment",
         note,
-        remedy=Remedy(commands),
+        remedy=Advice(commands),
     )
 
 
 def _local_image(task: TaskContext, evidence: str) -> Explanation:
     cause = f"the image {task.image} is neither on {task.node} nor in a registry"
-    if task.running_tasks and "Image" not in task.changed_settings():
+    if task.service.running_tasks and "Image" not in task.changed_settings():
         cause = (
             f"the image {task.image} is only on other nodes: {task.node} finds it in no registry"
         )

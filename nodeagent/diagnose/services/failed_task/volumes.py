@@ -10,7 +10,6 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from nodeagent.agent.features.service_failures.model import LocalVolume, options_text
-from nodeagent.core.json_text import nested_object
 from nodeagent.diagnose.services.explanation import Explanation
 from nodeagent.diagnose.services.failed_task.context import TaskContext
 from nodeagent.machine.model import JsonObject
@@ -33,13 +32,11 @@ class OutdatedVolume(NamedTuple):
 def outdated_volumes(task: TaskContext) -> Iterator[OutdatedVolume]:
     """Yield the volumes that differ. A mount without options takes any volume of its name."""
     by_name = {volume.name: volume for volume in task.report.volumes}
-    container_spec = nested_object(task.service_spec, "TaskTemplate", "ContainerSpec")
-    for mount in container_spec.get("Mounts") or ():
-        wanted = nested_object(mount, "VolumeOptions", "DriverConfig", "Options")
-        local = by_name.get(mount.get("Source"))
-        text = options_text(wanted)
+    for mount in task.service.template.mounts:
+        local = by_name.get(mount.source)
+        text = options_text(mount.driver_options)
         if local and text and "{{" not in text and text != local.options:
-            yield OutdatedVolume(local, wanted)
+            yield OutdatedVolume(local, mount.driver_options)
 
 
 def explain_outdated_volume(task: TaskContext) -> Explanation | None:
