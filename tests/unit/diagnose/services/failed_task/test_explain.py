@@ -139,7 +139,9 @@ FROM_SOURCE = [
 
 
 @pytest.mark.parametrize(("kind", "error", "words"), [*RECORDED, *FROM_SOURCE])
-def test_an_error_is_named_with_its_node(kind: str, error: str, words: str) -> None:
+def test_a_tasks_error_gets_its_kind_and_a_cause_that_names_the_node(
+    kind: str, error: str, words: str
+) -> None:
     said = explain(error)
     assert (said.kind, said.nodes) == (kind, ("w1",))
     assert words in said.cause
@@ -168,7 +170,7 @@ def test_an_error_is_named_with_its_node(kind: str, error: str, words: str) -> N
         ("pull-failed", "something new"),
     ],
 )
-def test_a_pull_is_explained_by_the_engines_log(kind: str, error: str) -> None:
+def test_a_failed_pull_is_explained_by_the_engines_log(kind: str, error: str) -> None:
     escaped = error.replace('"', '\\"')
     log = [
         f'level=error msg="pulling image failed" error="{escaped}" node.id=n task.id=mine',
@@ -211,7 +213,9 @@ def test_a_failed_pull_does_not_hide_why_an_image_that_is_there_fails() -> None:
         ("/srv/data", "/etc/nologin", ()),
     ],
 )
-def test_only_a_directory_of_the_spec_is_made(written: str, missing: str, fix: object) -> None:
+def test_the_fix_creates_a_missing_bind_source_only_if_it_is_a_directory(
+    written: str, missing: str, fix: object
+) -> None:
     assert explain(NO_SOURCE + missing, container=bind(written)).fix == fix
 
 
@@ -223,7 +227,9 @@ def test_only_a_directory_of_the_spec_is_made(written: str, missing: str, fix: o
         ({"Condition": "any"}, "paused", "docker service update --detach web"),
     ],
 )
-def test_what_was_given_up_is_started(policy: JsonObject, update_state: str, then: str) -> None:
+def test_the_fix_restarts_tasks_that_the_swarm_has_given_up(
+    policy: JsonObject, update_state: str, then: str
+) -> None:
     said = explain(
         f"{NO_SOURCE}/srv/a",
         container=bind("/srv/a"),
@@ -273,7 +279,9 @@ def checked(*results: tuple[int, str], streak: int = 3) -> TaskReport:
         ("health-check-failed", [(1, "wget: server returned error: HTTP/1.1 404 Not Found")], ""),
     ],
 )
-def test_a_health_check_is_explained(kind: str, results: list[tuple[int, str]], flag: str) -> None:
+def test_a_failing_health_check_is_explained_by_its_output(
+    kind: str, results: list[tuple[int, str]], flag: str
+) -> None:
     said = explain(UNHEALTHY, report=checked(*results))
     assert said.kind == kind
     assert results[0][1].strip().replace("-f a", "…") in said.evidence[0]
@@ -291,7 +299,7 @@ def test_exit_0_is_put_down_to_the_health_check_only_if_that_has_stopped_the_tas
     assert explain("", state="complete", report=checked(failure, streak=1)).kind == "exit-zero"
 
 
-def test_a_lack_of_memory_is_the_services_or_the_nodes() -> None:
+def test_an_oom_kill_is_put_down_to_the_memory_limit_or_else_to_the_node() -> None:
     killed = make_task_report("t", {"State": {"OOMKilled": True}}, [])
     limit = {"Resources": {"Limits": {"MemoryBytes": 100 * 2**20}}}
     assert "--limit-memory 200M" in explain(UNHEALTHY, task_spec=limit, report=killed).fix[0]
@@ -313,7 +321,7 @@ def test_a_lack_of_memory_is_the_services_or_the_nodes() -> None:
         ("10:11:12 listen tcp :8080: bind: address already in use", "8080"),
     ],
 )
-def test_the_trouble_in_a_log_is_named(line: str, words: str) -> None:
+def test_the_cause_of_an_exit_names_the_trouble_in_the_log(line: str, words: str) -> None:
     assert words in explain(EXIT_1, log_lines=["starting", line, "bye"]).cause
 
 
@@ -346,7 +354,7 @@ def test_a_malformed_container_gives_an_empty_report(container: JsonObject) -> N
     assert make_task_report("t", container, []) == report()
 
 
-def test_the_engines_log_may_be_json() -> None:
+def test_a_pulls_error_is_found_in_an_engine_log_in_json() -> None:
     line = '{"error":"Get \\"x\\": denied","msg":"pulling image failed","task.id":"mine"}'
     assert make_task_report("mine", None, [line]).pull_error == 'Get "x": denied'
 

@@ -113,7 +113,9 @@ def test_no_text_of_a_workers_report_is_in_a_command_for_another_machine() -> No
         (EXIT_1, "cat: /run/secrets/k: Permission denied", "mode 0400, so the program's user 7"),
     ],
 )
-def test_the_cause_describes_the_file(error: str, line: str, words: str) -> None:
+def test_the_cause_of_a_file_error_describes_the_mount_or_the_secret(
+    error: str, line: str, words: str
+) -> None:
     secret = {"SecretName": "k", "File": {"Name": "k", "UID": "0", "GID": "0", "Mode": 0o400}}
     container = {**bind("/srv/a"), "User": "7", "Secrets": [secret]}
     found = explain(error, container=container, log_lines=[line], report=report(sources=(SOURCE,)))
@@ -129,7 +131,7 @@ def test_the_cause_describes_the_file(error: str, line: str, words: str) -> None
         (UNHEALTHY, "waiting for store: no such host", "n", "has no healthy task", "a_store"),
     ],
 )
-def test_a_name_is_looked_up_in_the_specs(
+def test_the_cause_of_an_unresolved_name_has_the_state_of_the_peer(
     error: str, line: str, network: str, words: str, waits_for: str
 ) -> None:
     template = {"Networks": [{"Target": network, "Aliases": ["store"]}]}
@@ -143,14 +145,14 @@ def test_a_name_is_looked_up_in_the_specs(
     assert found.waits_for == waits_for
 
 
-def test_what_a_node_has_examined_is_bounded() -> None:
+def test_a_task_report_is_parsed_with_bounded_lists_and_values() -> None:
     source = replace(SOURCE, path="a\nb", status=replace(STATUS, mode=2**40))
     text = json_records.dump(NodeReports({"s": report(sources=(source,) * 50)}))
     expected = replace(SOURCE, path="a b", status=replace(STATUS, mode=0))
     assert NodeReports.parse(text).by_signature["s"].sources == (expected,) * MAX_EXAMINED
 
 
-def test_the_status_of_a_real_directory(tmp_path: Path) -> None:
+def test_the_status_of_a_real_directory_has_its_mode_and_owner(tmp_path: Path) -> None:
     status = LocalFiles().status(tmp_path)
     assert status is not None
     assert (status.mode, status.uid) == (tmp_path.stat().st_mode, tmp_path.stat().st_uid)
