@@ -11,7 +11,9 @@ from nodeagent.diagnose.baseline.snapshots import Item, Items
 from nodeagent.diagnose.collect import Context
 from nodeagent.diagnose.engine.containers import read_containers
 from nodeagent.diagnose.engine.facts import query_engine
-from nodeagent.machine.model import JsonObject, short_hostname
+from nodeagent.machine.swarm.nodes import SwarmNode
+from nodeagent.machine.swarm.services import SwarmService
+from nodeagent.machine.swarm.task_template import TaskTemplate
 
 _NODE_MAINTENANCE = "_node_maintenance"
 _SERVICE_MAINTENANCE = "_service_maintenance:"
@@ -51,46 +53,39 @@ def mounted_paths(context: Context) -> set[str]:
 def nodes(context: Context) -> Items:
     """Return each Swarm node's availability and labels; works only on a manager."""
     items = {}
-    for node in query_engine(context, "/nodes"):
-        name = short_hostname(node["Description"]["Hostname"])
-        items[name] = Item(node["Spec"]["Availability"])
-        for label, value in nested_object(node, "Spec", "Labels").items():
+    for node in map(SwarmNode.from_api, query_engine(context, "/nodes")):
+        items[node.name] = Item(node.availability)
+        for label, value in node.labels.items():
             if not label.startswith("nodeagent."):  # the servers set these
-                items[f"{name}: {label}"] = Item(value)
+                items[f"{node.name}: {label}"] = Item(value)
     return items
 
 
 def services(context: Context) -> Items:
     """Return each service's desired replicas, and the settings that decide where tasks run."""
     items = {}
-    for service in query_engine(context, "/services"):
-        spec = service["Spec"]
-        name = spec["Name"]
-        task = nested_object(spec, "TaskTemplate")
-        container = nested_object(task, "ContainerSpec")
-        replicas = nested_object(spec, "Mode", "Replicated").get("Replicas")
-        ports = nested_object(spec, "EndpointSpec").get("Ports") or ()
+    for service in map(SwarmService, query_engine(context, "/services")):
+        template = service.template
         settings = {
-            "image": container.get("Image", ""),
-            "constraints": " ".join(nested_object(task, "Placement").get("Constraints") or ()),
-            "ports": " ".join(str(port.get("PublishedPort")) for port in ports),
-            "mounts": " ".join(mount.get("Source", "") for mount in container.get("Mounts") or ()),
-            "resources": _format_resources(nested_object(task, "Resources")),
-            "logs": nested_object(task, "LogDriver").get("Name", ""),
+            "image": template.image,
+            "constraints": " ".join(template.constraints),
+            # Stored baselines have `None` for a port that the Swarm chooses.
+            "ports": " ".join(str(port.published or None) for port in service.ports),
+            "mounts": " ".join(mount.source for mount in template.mounts),
+            "resources": _format_resources(template),
+            "logs": template.log_driver,
         }
-        items[name] = Item("" if replicas is None else f"{replicas} replicas")
+        items[service.name] = Item(f"{service.replicas} replicas" if service.is_replicated else "")
         for setting, value in settings.items():
-            items[f"{name}: {setting}"] = Item(value)
+            items[f"{service.name}: {setting}"] = Item(value)
     return items
 
 
-def _format_resources(resources: JsonObject) -> str:
+def _format_resources(template: TaskTemplate) -> str:
     """Return `Limits.MemoryBytes=1024 …`."""
     pairs = []
-    for kind in ("Limits", "Reservations"):
-        pairs += [
-            f"{kind}.{name}={value}" for name, value in nested_object(resources, kind).items()
-        ]
+    for kind, resources in (("Limits", template.limits), ("Reservations", template.reservations)):
+        pairs += [f"{kind}.{name}={value}" for name, value in resources.data.items()]
     return " ".join(pairs)
 
 

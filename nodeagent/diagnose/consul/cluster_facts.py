@@ -30,6 +30,7 @@ from nodeagent.machine.model import (
     is_node_service_id,
     service_id,
 )
+from nodeagent.machine.swarm.services import SwarmService
 
 _LOCAL_ADDRESSES = ("127.0.0.1", "0.0.0.0", "::", "::1")  # a listener on these gets local requests
 
@@ -331,12 +332,10 @@ def _read_ingress(context: Context) -> dict[str, str]:
         services = query_engine(context, "/services")
     if not isinstance(services, list):  # this node is no manager
         return names
-    for service in services:
-        endpoint = nested_object(service, "Endpoint")
-        for published in endpoint.get("Ports") or ():
-            port = str(published.get("PublishedPort"))
-            if port in names:
-                names[port] = service["Spec"]["Name"]
+    for service in map(SwarmService, services):
+        for allocated in service.allocated_ports:
+            if str(allocated.published) in names:
+                names[str(allocated.published)] = service.name
     return names
 
 

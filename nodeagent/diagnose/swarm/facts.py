@@ -22,6 +22,7 @@ from nodeagent.diagnose.units.facts import read_process
 from nodeagent.machine.docker.responses import parse_swarm_node
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.probes.protocol import Probes
+from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.shared.records.drain_records import Cordon
 from nodeagent.shared.records.swarm_record import SwarmKeys
 
@@ -155,16 +156,15 @@ def _list_nodes(context: Context) -> list[SwarmNodeFacts]:
     has_leader = engine["state"] == "active" and not engine["error"]
     if not engine["is_manager"] or not has_leader:
         return []
-    return [_node_facts(node) for node in query_engine(context, "/nodes")]
+    return [_node_facts(parse_swarm_node(node)) for node in query_engine(context, "/nodes")]
 
 
-def _node_facts(entry: JsonObject) -> SwarmNodeFacts:
-    node = parse_swarm_node(entry)
+def _node_facts(node: SwarmNode) -> SwarmNodeFacts:
     hold = Cordon.from_node(node)
     return {
         "id": node.id,
-        "name": entry["Description"]["Hostname"],
-        "address": entry["Status"].get("Addr", ""),
+        "name": node.hostname,
+        "address": node.seen_address,
         "role": node.role,
         "availability": node.availability,
         "state": node.state,

@@ -9,13 +9,12 @@ import json
 import urllib.parse
 from typing import TypedDict
 
-from nodeagent.core.json_text import nested_object
 from nodeagent.diagnose.collect import Context, FactSource, map_concurrently
 from nodeagent.diagnose.engine.containers import read_containers
 from nodeagent.diagnose.engine.facts import query_engine
 from nodeagent.diagnose.services.facts import list_services
-from nodeagent.machine.docker.timestamps import parse_timestamp
-from nodeagent.machine.model import JsonObject
+from nodeagent.machine.swarm.nodes import SwarmNode
+from nodeagent.machine.swarm.services import Port, SwarmService, SwarmTask
 
 MAX_SERVICES = 20  # the most recently updated ones
 MAX_PORTS = 4  # of one service
@@ -38,55 +37,49 @@ def _find_refusing_services(context: Context) -> list[RefusingService]:
     local_ids = {each["service_id"] for each in containers if each["state"] == "running"}
     services = [
         service
-        for service in context.cached(list_services) or ()
-        if service["ID"] not in local_ids and _tcp_ports(nested_object(service, "Endpoint"))
+        for service in map(SwarmService, context.cached(list_services) or ())
+        if service.id not in local_ids and _tcp_ports(service.allocated_ports)
     ]
-    services.sort(key=lambda service: service.get("UpdatedAt", ""), reverse=True)
-    by_id = {service["ID"]: service for service in services[:MAX_SERVICES]}
+    services.sort(key=lambda service: service.updated_at, reverse=True)
+    by_id = {service.id: service for service in services[:MAX_SERVICES]}
     if not by_id:
         return []
     filters = urllib.parse.quote(json.dumps({"service": [*by_id], "desired-state": ["running"]}))
-    tasks = query_engine(context, f"/tasks?filters={filters}")
-    running = {task["ServiceID"]: task for task in tasks if task["Status"]["State"] == "running"}
-    nodes = {node["ID"]: node for node in query_engine(context, "/nodes")}
+    tasks = map(SwarmTask, query_engine(context, f"/tasks?filters={filters}"))
+    running = {task.service_id: task for task in tasks if task.state == "running"}
+    nodes = {node.id: node for node in map(SwarmNode.from_api, query_engine(context, "/nodes"))}
 
     def try_service(service_id: str) -> RefusingService | None:
         task = running[service_id]
-        return _try_task(context, by_id[service_id], task, nodes.get(task["NodeID"], {}))
+        node = nodes.get(task.node_id)
+        return _try_task(context, by_id[service_id], task, node) if node else None
 
     results = map_concurrently(try_service, running, TIMEOUT_S * context.probes.timeout_factor)
     return [result for _, result in sorted(results.items()) if result is not None]
 
 
-def _tcp_ports(holder: JsonObject) -> list[JsonObject]:
-    return [port for port in holder.get("Ports") or () if port.get("Protocol") == "tcp"]
+def _tcp_ports(ports: list[Port]) -> list[Port]:
+    return [port for port in ports if port.protocol == "tcp"]
 
 
 def _try_task(
-    context: Context, service: JsonObject, task: JsonObject, node: JsonObject
+    context: Context, service: SwarmService, task: SwarmTask, node: SwarmNode
 ) -> RefusingService | None:
     """Only a refusal counts. A time-out may come from a firewall that is meant to be there."""
     # The task has the ports of host mode, whose numbers its node may have chosen.
-    ports = _tcp_ports(nested_object(task, "Status", "PortStatus"))
-    for port in _tcp_ports(service["Endpoint"]):
-        if port.get("PublishMode") != "host":
-            ports.append(port)
-    ports = [port for port in ports if port.get("PublishedPort")]
-    status = nested_object(node, "Status")
-    if not 0 < len(ports) <= MAX_PORTS or status.get("State") != "ready":
+    ingress_ports = [port for port in service.allocated_ports if port.mode != "host"]
+    ports = [port for port in _tcp_ports(task.ports + ingress_ports) if port.published]
+    if not 0 < len(ports) <= MAX_PORTS or node.state != "ready":
         return None
-    # The leader's own Status.Addr can be 0.0.0.0 or 127.0.0.1.
-    manager_address = nested_object(node, "ManagerStatus").get("Addr", "").rpartition(":")[0]
-    address = manager_address or status.get("Addr", "")
     for port in ports:
-        if context.probes.connect(address, port["PublishedPort"]) != "refused":
+        if context.probes.connect(node.address, port.published) != "refused":
             return None
     return {
-        "service": service["Spec"]["Name"],
-        "node": nested_object(node, "Description").get("Hostname", ""),
-        "published": ports[0]["PublishedPort"],
-        "target": ports[0].get("TargetPort", 0),
-        "age_s": context.probes.clock()["now"] - parse_timestamp(task["Status"]["Timestamp"]),
+        "service": service.name,
+        "node": node.hostname,
+        "published": ports[0].published,
+        "target": ports[0].target,
+        "age_s": context.probes.clock()["now"] - task.state_since,
     }
 
 

@@ -25,8 +25,8 @@ from nodeagent.diagnose.engine.facts import query_engine
 from nodeagent.diagnose.units.facts import read_process
 from nodeagent.machine.docker import stored_containers
 from nodeagent.machine.docker.stored_containers import StoredContainer
-from nodeagent.machine.docker.timestamps import parse_timestamp
 from nodeagent.machine.model import short_hostname
+from nodeagent.machine.swarm.services import SwarmService
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.records.update_records import UpdateJobState
 
@@ -153,14 +153,10 @@ def _out_of_service(context: Context) -> list[OutOfService]:
         own_name = short_hostname(context.probes.hostname())
         for node, (availability, since) in drained_nodes_for_diagnose.parse(record).items():
             add("node", node, availability, since, is_new=node == own_name and since > baseline.at)
-    for service in _try_engine_query(context, "/services") or ():
-        replicas, earlier = (
-            nested_object(service, spec, "Mode", "Replicated").get("Replicas")
-            for spec in ("Spec", "PreviousSpec")
-        )
-        if replicas == 0 and earlier:
-            since = parse_timestamp(service["UpdatedAt"])
-            add("service", service["Spec"]["Name"], str(earlier), since, is_new=False)
+    for service in map(SwarmService, _try_engine_query(context, "/services") or ()):
+        before = SwarmService.with_spec(service.previous)
+        if service.is_replicated and not service.replicas and before.replicas:
+            add("service", service.name, str(before.replicas), service.updated_at, is_new=False)
     return found
 
 

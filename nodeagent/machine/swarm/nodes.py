@@ -45,7 +45,8 @@ class SwarmNode:
     is_reachable: bool = False  # a manager that takes part in their quorum
     is_leader: bool = False
     labels: Mapping[str, str] = field(default_factory=dict)  # `docker node update --label-add`
-    seen_address: str = field(default="", compare=False)  # from which it connects to a manager
+    # From which it connects to a manager; the leader's own can be 0.0.0.0 or 127.0.0.1.
+    seen_address: str = field(default="", compare=False)
     description: NodeDescription = field(default_factory=NodeDescription, compare=False)
 
     @classmethod
