@@ -22,7 +22,6 @@ from nodeagent.agent.features.service_failures.shared_records import (
 )
 from nodeagent.core import json_records, paths
 from nodeagent.core.errors import HostError
-from nodeagent.core.json_text import nested_object
 from nodeagent.diagnose.baseline.facts import read_consul_key
 from nodeagent.diagnose.collect import Context, FactSource, map_concurrently
 from nodeagent.diagnose.engine.containers import read_containers
@@ -130,14 +129,13 @@ def _happens_here(context: Context, failure: ServiceFailure) -> bool:
     return short_hostname(context.probes.hostname()) in nodes
 
 
-def _known(service: JsonObject) -> KnownService:
-    spec, status = service["Spec"], nested_object(service, "ServiceStatus")
-    is_job = any(mode.endswith("Job") for mode in spec["Mode"])
+def _known(data: JsonObject) -> KnownService:
+    service = SwarmService(data)
     return {
-        "name": spec["Name"],
-        "stack": nested_object(spec, "Labels").get("com.docker.stack.namespace", ""),
-        "running": status.get("RunningTasks", 0),
-        "desired": None if is_job else status.get("DesiredTasks", 0),
+        "name": service.name,
+        "stack": service.stack,
+        "running": service.running_tasks,
+        "desired": None if service.is_job else service.desired_tasks,
     }
 
 
@@ -186,20 +184,16 @@ def _task_logs(
     context: Context, state: SwarmState, failing: Sequence[SwarmService]
 ) -> dict[str, list[str]]:
     """Return the end of the log of each service's last task that has ended, by the task's id."""
-    from nodeagent.agent.features.service_failures.task_requests import (
-        container_status,
-        ended_tasks,
-    )
+    from nodeagent.agent.features.service_failures.task_requests import ended_tasks
 
     local_ids = {container["id"] for container in context.cached(read_containers)}
     path_by_task = {}
     for service in failing[: read_swarm.SERVICES_PER_REQUEST]:
         for task in ended_tasks(state, service.id)[:1]:
-            container_id = container_status(task).get("ContainerID")
-            if container_id in local_ids:
-                path_by_task[task["ID"]] = f"/containers/{container_id}"
-            elif container_id:
-                path_by_task[task["ID"]] = f"/tasks/{task['ID']}"
+            if task.container_id in local_ids:
+                path_by_task[task.id] = f"/containers/{task.container_id}"
+            elif task.container_id:
+                path_by_task[task.id] = f"/tasks/{task.id}"
     return _read_logs(context, path_by_task)
 
 

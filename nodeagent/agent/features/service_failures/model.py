@@ -1,4 +1,4 @@
-"""What is known about a failing service.
+"""What a manager and a node know about a failing service.
 
 Only a manager knows services and tasks, and only the node that ran a task knows how its container
 ended. `SwarmState` has both.

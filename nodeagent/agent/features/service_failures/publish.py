@@ -179,7 +179,7 @@ class FailurePublisher:
         state = task_requests.with_reports(swarm.state, reports)
         failures = _explain(ExplanationRequest([service.name for service in unhealthy], state))
         failing = {failure.service for failure in failures}
-        requests = task_requests.choose_requests(state, failing, before.requests)
+        requests = task_requests.choose_requests(swarm, failing, before.requests)
         record = FailureRecord(failures=failures, requests=requests)
         return replace(record, published=_digests(record, before, unhealthy, reports))
 

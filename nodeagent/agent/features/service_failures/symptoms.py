@@ -45,7 +45,7 @@ def list_symptoms(swarm: Swarm, services: Sequence[SwarmService]) -> set[Hashabl
         symptoms.add((service.id, service.version, service.update_state))
         for slot in swarm.slots_of(service):
             symptoms.add(_replica_symptom(swarm, service, slot))
-            symptoms.update(task_requests.signature(task.data) for task in slot if task.has_ended)
+            symptoms.update(task_requests.signature(task) for task in slot if task.has_ended)
     return symptoms
 
 

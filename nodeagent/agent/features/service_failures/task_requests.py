@@ -14,8 +14,9 @@ from dataclasses import replace
 
 from nodeagent.agent.features.service_failures.model import MAX_EXAMINED, SwarmState, TaskReport
 from nodeagent.agent.features.service_failures.shared_records import NodeReports, ReportRequest
-from nodeagent.core.json_text import nested_object
-from nodeagent.machine.model import JsonObject, short_hostname
+from nodeagent.agent.features.service_failures.swarm_lookup import Swarm
+from nodeagent.machine.model import short_hostname
+from nodeagent.machine.swarm.services import SwarmService, SwarmTask
 from nodeagent.shared.records.worker_records import is_name
 
 MAX_REQUESTS = 40  # the answers are read in one transaction, for which Consul allows 64 keys
@@ -28,32 +29,26 @@ def digest(*values: object) -> str:
     return hashlib.sha256(json.dumps(values, sort_keys=True).encode()).hexdigest()[:12]
 
 
-def container_status(task: JsonObject) -> JsonObject:
-    return nested_object(task, "Status", "ContainerStatus")
+def signature(task: SwarmTask) -> str:
+    """Return what tasks have in common that failed in the same way on the same node.
 
-
-def signature(task: JsonObject) -> str:
-    """Return what tasks have in common that failed in the same way on the same node."""
-    words = re.findall(r"\w+", task["Status"].get("Err", "").replace(task["ID"], ""))
+    Managers of all releases have to compute the same.
+    """
+    words = re.findall(r"\w+", task.error.replace(task.id, ""))
     error = [word for word in words if word.isalpha() and len(word) < 20]  # no ids, times, ports
-    exit_code = container_status(task).get("ExitCode", 0)
-    return digest(task["ServiceID"], task.get("Spec"), task.get("NodeID"), exit_code, error)
+    return digest(task.service_id, task.template.data, task.node_id, task.exit_code, error)
 
 
-def ended_tasks(state: SwarmState, service_id: str = "") -> list[JsonObject]:
+def ended_tasks(state: SwarmState, service_id: str = "") -> list[SwarmTask]:
     """Return the tasks that have ended by themselves, of one service or all, the newest first."""
-    ended = [
-        task
-        for task in state.tasks
-        if task["Status"]["State"] in ("failed", "rejected", "complete")
-    ]
+    ended = [task for task in map(SwarmTask, state.tasks) if task.has_ended]
     if service_id:
-        ended = [task for task in ended if task["ServiceID"] == service_id]
-    return sorted(ended, key=lambda task: task["Status"]["Timestamp"], reverse=True)
+        ended = [task for task in ended if task.service_id == service_id]
+    return sorted(ended, key=lambda task: task.state_since, reverse=True)
 
 
 def choose_requests(
-    state: SwarmState, failing: Collection[str], earlier: Sequence[ReportRequest]
+    swarm: Swarm, failing: Collection[str], earlier: Sequence[ReportRequest]
 ) -> tuple[ReportRequest, ...]:
     """Return the requests about the services with these names; each service gets its turn.
 
@@ -61,9 +56,9 @@ def choose_requests(
     after another would change the record each time.
     """
     by_service = [
-        _service_requests(state, service, earlier)
-        for service in state.services
-        if service["Spec"]["Name"] in failing
+        _service_requests(swarm, service, earlier)
+        for service in swarm.services.values()
+        if service.name in failing
     ]
     by_service.sort(key=lambda requests: [request.service for request in requests])
     chosen: list[ReportRequest] = []
@@ -73,15 +68,12 @@ def choose_requests(
 
 
 def _service_requests(
-    state: SwarmState, service: JsonObject, earlier: Sequence[ReportRequest]
+    swarm: Swarm, service: SwarmService, earlier: Sequence[ReportRequest]
 ) -> list[ReportRequest]:
-    name, version = service["Spec"]["Name"], service["Version"]["Index"]
-    hostnames = {
-        node["ID"]: nested_object(node, "Description").get("Hostname", "") for node in state.nodes
-    }
+    name, version = service.name, service.version
     newest: dict[str, ReportRequest] = {}
-    for task in ended_tasks(state, service["ID"]):
-        node = short_hostname(hostnames.get(task.get("NodeID"), ""))
+    for task in ended_tasks(swarm.state, service.id):
+        node = short_hostname(swarm.node_of(task).description.hostname)
         if not _NODE_NAME.fullmatch(node):
             continue
         request = ReportRequest(
@@ -89,8 +81,8 @@ def _service_requests(
             version=version,
             node=node,
             signature=signature(task),
-            task_id=task["ID"],
-            container_id=container_status(task).get("ContainerID", ""),
+            task_id=task.id,
+            container_id=task.container_id,
             ports=_taken_ports(service, task),
             subnets=_overlapping_subnets(task),
             volumes=_volume_names(task),
@@ -107,32 +99,23 @@ def _service_requests(
     return requests
 
 
-def _taken_ports(service: JsonObject, task: JsonObject) -> tuple[str, ...]:
+def _taken_ports(service: SwarmService, task: SwarmTask) -> tuple[str, ...]:
     """Return the service's ports that the task's error names."""
-    numbers = re.findall(r":(\d+)", task["Status"].get("Err", ""))
-    ports = [
-        f"{port['PublishedPort']}/{port.get('Protocol') or 'tcp'}"
-        for port in nested_object(service, "Spec", "EndpointSpec").get("Ports") or ()
-        if str(port.get("PublishedPort")) in numbers
-    ]
-    return tuple(ports[:MAX_EXAMINED])
+    numbers = re.findall(r":(\d+)", task.error)
+    named = [port for port in service.ports if port.published and str(port.published) in numbers]
+    return tuple(f"{port.published}/{port.protocol}" for port in named[:MAX_EXAMINED])
 
 
-def _overlapping_subnets(task: JsonObject) -> tuple[str, ...]:
+def _overlapping_subnets(task: SwarmTask) -> tuple[str, ...]:
     """Return the subnets of the task's networks, if its error says that one overlaps."""
-    if "overlap" not in task["Status"].get("Err", ""):
+    if "overlap" not in task.error:
         return ()
-    subnets = [
-        pool.get("Subnet") or ""
-        for attachment in task.get("NetworksAttachments") or ()
-        for pool in nested_object(attachment, "Network", "IPAMOptions").get("Configs") or ()
-    ]
+    subnets = [subnet for attachment in task.attachments for subnet in attachment.subnets]
     return tuple(subnets[:MAX_EXAMINED])
 
 
-def _volume_names(task: JsonObject) -> tuple[str, ...]:
-    mounts = nested_object(task, "Spec", "ContainerSpec").get("Mounts") or ()
-    sources = [mount.get("Source") or "" for mount in mounts if mount.get("Type") == "volume"]
+def _volume_names(task: SwarmTask) -> tuple[str, ...]:
+    sources = [mount.source for mount in task.template.mounts if mount.kind == "volume"]
     return tuple(each for each in sources if each and is_name(each))[:MAX_EXAMINED]
 
 
@@ -155,5 +138,5 @@ def with_reports(state: SwarmState, reports: Mapping[str, TaskReport]) -> SwarmS
     for task in ended_tasks(state) if reports else ():
         report = reports.get(signature(task))
         if report is not None:
-            by_task[task["ID"]] = replace(report, task_id=task["ID"])
+            by_task[task.id] = replace(report, task_id=task.id)
     return replace(state, reports=by_task)

@@ -21,10 +21,12 @@ from nodeagent.agent.features.service_failures.shared_records import (
     FailureRecord,
     NodeReports,
 )
+from nodeagent.agent.features.service_failures.task_requests import signature
 from nodeagent.core import json_records
 from nodeagent.diagnose.services import reason_codes
 from nodeagent.diagnose.services.explanation import Explanation, ServiceFailure
 from nodeagent.machine.model import ABSENT, JsonObject, Op
+from nodeagent.machine.swarm.services import SwarmTask
 from nodeagent.shared.records.kv_keys import KvKeys
 from tests.unit.agent.features.service_failures.explain_in_process import explain_in_process
 from tests.unit.clusters.native import ready_cluster
@@ -182,3 +184,10 @@ def test_the_record_is_bounded_and_earlier_releases_can_read_it(
     assert "private" not in text
     as_earlier = json_records.from_json(ServiceFailure, json.loads(text)["failures"][0])
     assert as_earlier.explanation.nodes == (WORKER,)
+
+
+def test_a_tasks_signature_is_that_of_earlier_releases() -> None:
+    """Managers of two releases would otherwise replace each other's requests."""
+    status = {"Err": "task t1: non-zero exit (3)", "ContainerStatus": {"ExitCode": 3}}
+    task = {"ID": "t1", "ServiceID": "s1", "NodeID": "n1", "Spec": {"ForceUpdate": 0}}
+    assert signature(SwarmTask(task | {"Status": status})) == "93b234b87e9c"
