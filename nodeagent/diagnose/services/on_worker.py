@@ -84,7 +84,7 @@ def _explain_own(listed: ListedFailure, own: OwnTask) -> tuple[str, tuple[str, .
     A worker sees only a part of a task. So its explanation counts only if it has the servers'
     reason code, which they have found without the log. Otherwise it quotes the task's error.
     """
-    from nodeagent.agent.features.service_failures.task_error_text import innermost_error
+    from nodeagent.diagnose.engine.error_text import innermost_error
     from nodeagent.diagnose.services.failed_task.explain import explain_failed_task
 
     for task in _possible_tasks(listed.service, own):

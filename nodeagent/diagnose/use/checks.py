@@ -14,7 +14,6 @@ import shlex
 from collections.abc import Iterator
 from functools import partial
 
-from nodeagent.agent.features.service_failures.task_error_text import innermost_error
 from nodeagent.agent.steps.node.dns import ADDRESS
 from nodeagent.core import paths
 from nodeagent.core.short_text import shorten
@@ -22,6 +21,7 @@ from nodeagent.diagnose.baseline.describe_change import format_time
 from nodeagent.diagnose.collect import FactSource
 from nodeagent.diagnose.common_facts import CLOCK
 from nodeagent.diagnose.engine.containers import container_title
+from nodeagent.diagnose.engine.error_text import innermost_error
 from nodeagent.diagnose.engine.helpers import REQUIRES_ENGINE
 from nodeagent.diagnose.services.checks import check_tasks
 from nodeagent.diagnose.use import active_probes, workloads_facts

@@ -7,8 +7,8 @@ import shlex
 from collections.abc import Iterator
 from dataclasses import replace
 
-from nodeagent.agent.features.service_failures.task_error_text import innermost_error
 from nodeagent.core import error_texts, paths
+from nodeagent.diagnose.engine.error_text import innermost_error
 from nodeagent.diagnose.engine.helpers import REQUIRES_ENGINE, Commands, running_info
 from nodeagent.diagnose.use.active_probes import NO_RESULTS
 from nodeagent.diagnose.use.container_start_facts import (

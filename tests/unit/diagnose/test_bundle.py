@@ -54,7 +54,7 @@ BARE = ("0xk8z9y7cvb5", "7c37Cc8654", "pUqJrVyVRj5", "7f2c1a3e-5b6d", "MHcCAQ", 
 
 
 @pytest.mark.parametrize("text", SECRETS.values(), ids=SECRETS.keys())
-def test_whatever_looks_like_a_secret_is_taken_out(text: str) -> None:
+def test_the_redactor_removes_what_looks_like_a_secret(text: str) -> None:
     scrub = Redactor()
     said = scrub.text(f"before {text} after")
     assert not any(each in said for each in BARE)
@@ -76,7 +76,7 @@ def test_whatever_looks_like_a_secret_is_taken_out(text: str) -> None:
         "docker run -u 1000:1000 -p 80:80 web",
     ],
 )
-def test_what_is_needed_to_act_stays(text: str) -> None:
+def test_the_redactor_keeps_digests_ids_and_paths(text: str) -> None:
     assert Redactor().text(text) == text
 
 
@@ -88,7 +88,7 @@ def test_a_bundle_is_judged_as_the_node_was() -> None:
     assert verdict_report.as_json(run_checks.diagnose(again), again, 0.1) == said
 
 
-def test_a_bundle_is_whole_and_scrubbed() -> None:
+def test_a_bundle_keeps_every_line_and_counts_its_redactions() -> None:
     """A firewall's first rules are those that count."""
     facts = Facts({"log": [f"{at} {SECRETS['swarm-token']}" for at in range(1000)]}, {})
     packed = json.loads(bundle.pack(facts, {}))
@@ -98,7 +98,9 @@ def test_a_bundle_is_whole_and_scrubbed() -> None:
 
 
 @pytest.mark.parametrize("text", ["", "[]", "{}", '{"schema_version": 9}', "\x00"])
-def test_what_is_no_bundle_is_said_so(text: str, capfd: pytest.CaptureFixture[str]) -> None:
+def test_a_file_that_is_no_bundle_is_refused_by_name(
+    text: str, capfd: pytest.CaptureFixture[str]
+) -> None:
     with tempfile.TemporaryDirectory() as directory:
         file = Path(directory) / "facts"
         file.write_text(text)
@@ -106,7 +108,9 @@ def test_what_is_no_bundle_is_said_so(text: str, capfd: pytest.CaptureFixture[st
     assert str(file) in capfd.readouterr().err
 
 
-def test_facts_from_elsewhere_by_command(capfd: pytest.CaptureFixture[str]) -> None:
+def test_diagnose_judges_saved_facts_and_lists_its_checks_without_a_node(
+    capfd: pytest.CaptureFixture[str],
+) -> None:
     assert cli.main(["diagnose", "--facts", str(GOLDEN / "facts.server.json")]) == 0
     assert capfd.readouterr().out.startswith("OK ")
     assert cli.main(["diagnose", "--only", "host.dsn"]) == 2
@@ -137,7 +141,7 @@ def test_a_bundle_that_came_through_powershell_is_read(tmp_path: Path) -> None:
     assert cli.main(["diagnose", "--facts", str(file)]) == 0
 
 
-def test_one_check_is_one(capfd: pytest.CaptureFixture[str]) -> None:
+def test_a_single_check_is_counted_in_the_singular(capfd: pytest.CaptureFixture[str]) -> None:
     facts = str(GOLDEN / "facts.server.json")
     assert cli.main(["diagnose", "--facts", facts, "--only", "run.spec"]) == 0
     said = capfd.readouterr().out

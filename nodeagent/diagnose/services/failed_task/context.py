@@ -9,12 +9,9 @@ from string import Template
 from typing import Any
 
 from nodeagent.agent.features.service_failures.model import TaskReport
-from nodeagent.agent.features.service_failures.task_error_text import (
-    excerpt,
-    innermost_error,
-    printable,
-)
+from nodeagent.agent.features.service_failures.task_error_text import excerpt, printable
 from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.diagnose.engine.error_text import innermost_error
 from nodeagent.diagnose.services.explanation import (
     Explanation,
     FailedTask,

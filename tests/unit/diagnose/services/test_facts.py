@@ -52,7 +52,7 @@ def diagnose(changes: dict[str, Any], directory: Path, *words: str) -> int:
     ],
     ids=["fails", "not-by-this-node", "by-this-node", "healthy", "stack", "unknown", "worker"],
 )
-def test_one_service(
+def test_diagnose_with_a_name_judges_only_that_service_or_stack(
     changes: dict[str, Any],
     word: str,
     exit_code: int,
@@ -103,7 +103,7 @@ def test_diagnose_does_not_advise_itself(node: str, *, is_advised: bool) -> None
     ],
     ids=["once", "follows-from-its-node", "healthy"],
 )
-def test_a_whole_cluster(
+def test_a_clusters_verdict_names_a_failing_service_once(
     worker: dict[str, Any],
     word: str,
     start: str,
@@ -138,7 +138,7 @@ LEGACY_ROW = ["server1", "db", "no suitable node", "", NOW]
     ],
     ids=["reported", "expired", "just-ended", "servers-of-0.2.0", "damaged"],
 )
-def test_what_a_worker_believes(
+def test_a_worker_uses_its_journal_unless_the_servers_record_is_valid(
     record: object, legacy_record: object, named: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def read_key(_context: Context, key: str) -> str:

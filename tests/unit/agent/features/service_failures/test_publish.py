@@ -160,7 +160,7 @@ def test_a_node_removes_its_report_when_the_servers_fall_silent(cluster: Cluster
     assert not cluster.answer()
 
 
-def test_the_record_of_the_last_release_does_not_stay(cluster: Cluster) -> None:
+def test_the_record_of_release_0_2_0_is_deleted(cluster: Cluster) -> None:
     cluster.running = 1
     write = Op("set", KEYS.unschedulable_tasks, '[[["worker21", "db", "error", "", 1]], {}]')
     cluster.world.machines["server11"].host.consul.transact(write)
