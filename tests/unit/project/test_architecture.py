@@ -150,10 +150,10 @@ def imported_by(file: str, text: str) -> set[str]:
     [
         "import nodeagent.agent",
         "from nodeagent import agent",
-        "from nodeagent.agent import daemon",
+        "from nodeagent.agent import NAME",
         "from .. import agent",
-        "from ..agent import daemon",
-        "def later():\n    from nodeagent.agent import daemon",
+        "from ..agent import NAME",
+        "def later():\n    from nodeagent.agent import NAME",
     ],
 )
 def test_an_import_in_any_form_is_seen(line: str) -> None:
