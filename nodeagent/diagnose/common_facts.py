@@ -70,6 +70,7 @@ class ClockFacts(TypedDict):
     now: float
     up_s: float
     uptime_s: float
+    is_synced: bool | None
 
 
 class StartupProgress(TypedDict):

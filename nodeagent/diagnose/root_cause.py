@@ -23,6 +23,7 @@ from nodeagent.diagnose.agent.step_findings import (
     next_agent_change,
     pending_layers,
 )
+from nodeagent.diagnose.common_facts import PROGRESS
 from nodeagent.shared.findings import (
     LAYERS,
     Check,
@@ -53,7 +54,7 @@ def judge(
     """
     chosen_names = tuple(only)
     muted_names = tuple(muted)
-    progress = facts.known_object("progress")
+    progress = facts.known_object(PROGRESS)
 
     chosen_checks = checks
     if chosen_names:
@@ -75,7 +76,7 @@ def judge(
 
 
 def _is_coming_up(facts: Facts) -> bool:
-    return bool(facts.known_object("progress").get("is_coming_up")) and not is_agent_blocked(facts)
+    return bool(facts.known_object(PROGRESS).get("is_coming_up")) and not is_agent_blocked(facts)
 
 
 def _transient_fault(results: Iterable[Result]) -> str:

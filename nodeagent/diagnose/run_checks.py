@@ -16,6 +16,7 @@ from nodeagent.diagnose.all_checks import CHECKS, SOURCES
 from nodeagent.diagnose.baseline.correlate import needs_changes, with_changes
 from nodeagent.diagnose.baseline.facts import CHANGES
 from nodeagent.diagnose.collect import Context, collect
+from nodeagent.diagnose.common_facts import SPEC
 from nodeagent.diagnose.root_cause import judge
 from nodeagent.diagnose.safe_advice import ENGINE_CONFIG_CHECKS, protect_running_engine
 from nodeagent.diagnose.services.connections.facts import TROUBLE
@@ -75,7 +76,7 @@ def diagnose(facts: Facts, *, only: Iterable[str] = ()) -> Verdict:
 
     Checks that the node's spec mutes do not count.
     """
-    spec = facts.known_object("spec")
+    spec = facts.known_object(SPEC)
     muted = spec.get("muted", ())
     verdict = judge(CHECKS, facts, only=only, muted=muted)
     verdict = with_changes(verdict, facts)

@@ -12,6 +12,9 @@ import shlex
 from dataclasses import replace
 
 from nodeagent.core import paths
+from nodeagent.diagnose.common_facts import CLOCK
+from nodeagent.diagnose.engine.config_facts import OPTIONS_FILE
+from nodeagent.diagnose.engine.facts import INFO, UNRESTARTED
 from nodeagent.shared.findings import Facts, Finding, Verdict
 
 # A step's fix may be prose with several commands in it, so the list of units ends at punctuation.
@@ -35,7 +38,7 @@ def move_away_command(facts: Facts, path: object) -> str:
     The timestamp in the new name is fixed here and not by the shell. So a second run of the command
     finds the name taken, and leaves alone whatever has been created at the old path since.
     """
-    clock = facts.known_object("clock")
+    clock = facts.known_object(CLOCK)
     seconds = int(clock.get("now", 0))
     return f"mv -nT {path} {path}.{seconds}"
 
@@ -76,12 +79,12 @@ def protect_running_engine(verdict: Verdict, config_verdict: Verdict, facts: Fac
 
 def _containers_lost_in_restart(facts: Facts) -> list[str]:
     """Return the containers that stop with the Engine and are not started with it."""
-    options = facts.known_object("engine.info").get("options") or {}
+    options = facts.known_object(INFO).get("options") or {}
     if not options:
-        options = facts.known_object("engine.file").get("options") or {}
+        options = facts.known_object(OPTIONS_FILE).get("options") or {}
     if options.get("live-restore"):
         return []
-    return facts.get("engine.unrestarted") or []
+    return facts.known(UNRESTARTED) or []
 
 
 def _stops_engine(finding: Finding) -> bool:

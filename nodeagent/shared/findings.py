@@ -9,7 +9,7 @@ import fnmatch
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
-from typing import Any, Generic, Literal, TypeVar, overload
+from typing import Any, Generic, Literal, TypeVar, cast, overload
 
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import JsonObject
@@ -119,29 +119,22 @@ class Facts(Mapping[str, Any]):
         """Return a source's value, or None if it is not known."""
         return self.sources.get(source.name)
 
-    def known_object(self, name: str) -> JsonObject:
-        """Return the value of a source that is a JSON object, or {} if it is not known."""
-        value: JsonObject = self.sources.get(name) or {}
-        return value
+    def known_object(self, source: Fact[Value]) -> Value:
+        """Return a source's JSON object, or {} if it is not known: read its keys with `get`."""
+        return cast("Value", self.sources.get(source.name) or {})
 
     def is_active(self, unit: str) -> bool:
         """Whether a systemd unit is known to be active."""
-        return bool(self.known_object("units").get(unit, {}).get("ActiveState") == "active")
+        units = self.get("units") or {}
+        return bool(units.get(unit, {}).get("ActiveState") == "active")
 
-    @overload
-    def if_collected(self, source: Fact[Value], default: Value) -> Value: ...
-
-    @overload
-    def if_collected(self, source: str, default: Any) -> Any: ...
-
-    def if_collected(self, source: Fact[Any] | str, default: Any) -> Any:
+    def if_collected(self, source: Fact[Value], default: Value) -> Value:
         """Return a source's value, or `default` if the facts are from a release without it.
 
         Raises NotKnownError if the source could not be read.
         """
-        name = source if isinstance(source, str) else source.name
-        if name in self.sources or name in self.unknown:
-            return self[name]
+        if source.name in self.sources or source.name in self.unknown:
+            return self[source]
         return default
 
     def dump(self) -> JsonObject:

@@ -137,7 +137,7 @@ def _check_status_written(facts: Facts) -> Iterator[Finding]:
 
 def _check_installed_files(facts: Facts) -> Iterator[Finding]:
     """Find files of `install` that were changed, and those that other users could change."""
-    steps: list[StepFacts] = facts.if_collected(STEPS.name, [])
+    steps = facts.if_collected(STEPS, [])
     for step in steps:
         if step["name"] == "install":
             yield failure(
@@ -148,7 +148,7 @@ def _check_installed_files(facts: Facts) -> Iterator[Finding]:
                 is_persistent=True,
                 layer="host",  # for example, systemd treats an empty unit file as masked
             )
-    for path, (mode, owner) in facts.if_collected(WRITABLE_BY_OTHERS.name, {}).items():
+    for path, (mode, owner) in facts.if_collected(WRITABLE_BY_OTHERS, {}).items():
         fix = f"chown root:root {path}" if owner else f"chmod go-w {path}"
         # Only a warning: mode 0664 is common, and harmless if root is the group's only member.
         yield warning(

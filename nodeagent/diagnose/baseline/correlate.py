@@ -20,6 +20,7 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.diagnose.baseline.change_report import ReportedChange
 from nodeagent.diagnose.baseline.describe_change import format_time
 from nodeagent.diagnose.baseline.facts import BaselineChanges, read_changes
+from nodeagent.diagnose.common_facts import HOST_NAME
 from nodeagent.machine.model import short_hostname
 from nodeagent.shared.findings import Facts, Finding, Result, Verdict, matches_any
 
@@ -132,7 +133,7 @@ def _is_about_other_nodes(finding: Finding, facts: Facts) -> bool:
     """Whether a service fails on another node, where no change of this machine is the cause."""
     if finding.is_elsewhere:
         return True
-    own_name = short_hostname(str(facts.get("host.name", "")))
+    own_name = short_hostname(facts.known(HOST_NAME) or "")
     return bool(finding.service) and any(short_hostname(node) != own_name for node in finding.nodes)
 
 

@@ -50,6 +50,7 @@ from nodeagent.diagnose.consul.helpers import (
     shorten_cause,
     warning_if_leader,
 )
+from nodeagent.diagnose.network.facts import LISTENERS
 from nodeagent.machine.consul.responses import WRONG_GOSSIP_KEY, majority
 from nodeagent.machine.model import SERVICE_ID_PREFIX
 from nodeagent.shared.findings import (
@@ -731,7 +732,7 @@ def _is_port_open_again(facts: Facts, output: str) -> bool:
     Consul runs the check every 10 s, and keeps the last result until then.
     """
     ports = re.findall(r"dial tcp \S+:(\d+): connect: connection refused", output)
-    listeners = facts.get("net.ports") or ()
+    listeners = facts.known(LISTENERS) or ()
     return any(str(listener["port"]) in ports for listener in listeners)
 
 

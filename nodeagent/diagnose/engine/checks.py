@@ -16,6 +16,7 @@ from nodeagent.core import paths
 from nodeagent.core.durations import DAY_S
 from nodeagent.core.short_text import shorten
 from nodeagent.diagnose.agent.step_findings import StepFilter, step_findings
+from nodeagent.diagnose.common_facts import CLOCK, MODE, SPEC
 from nodeagent.diagnose.engine import config_checks, networking_and_logs_checks
 from nodeagent.diagnose.engine.config_facts import DATA_ROOT, ENGINE_SERVICE, PROGRAM, DataRoot
 from nodeagent.diagnose.engine.facts import CLASSIC_PORT, INFO, PING, log_line_time
@@ -80,8 +81,8 @@ def _check_version(facts: Facts) -> Iterator[Finding]:
             explains=BROKEN_WITHOUT_SWARM,
         )
         return
-    asked_mode = facts.known_object("spec").get("mode")
-    is_classic = "classic" in (asked_mode, facts.get("mode"))
+    asked_mode = facts.known_object(SPEC).get("mode")
+    is_classic = "classic" in (asked_mode, facts.known(MODE))
     if is_classic and installed_version_number(facts) >= CLUSTER_STORE_REMOVED_IN:
         yield _too_new_for_classic_finding(facts, installed)
         return  # the one that still runs must not be restarted
@@ -95,11 +96,11 @@ def _check_version(facts: Facts) -> Iterator[Finding]:
 
 def _too_new_for_classic_finding(facts: Facts, installed: str) -> Finding:
     cause = f"the spec wants a classic Swarm, which ended with Engine 23.0, and this is {installed}"
-    if facts.get("mode") == "classic":
+    if facts.known(MODE) == "classic":
         cause = f"this node is in a classic Swarm, and its Engine was upgraded to {installed}"
     return failure(
         cause=cause,
-        evidence=(f"{paths.SWARM_MODE}: {facts.get('mode')}", f"dockerd --version: {installed}"),
+        evidence=(f"{paths.SWARM_MODE}: {facts.known(MODE)}", f"dockerd --version: {installed}"),
         look=FIND_OTHER_BUILD,
         explains=(*BROKEN_WITHOUT_ENGINE, "eng.cfg.agent"),
     )
@@ -365,7 +366,7 @@ def _check_cluster_store(facts: Facts) -> Iterator[Finding]:
 
 def _check_recent_store_failure(facts: Facts) -> Iterator[Finding]:
     """Find a failure of the cluster store in the last minute of a running Engine's log."""
-    now = facts["clock"]["now"]
+    now = facts[CLOCK]["now"]
     if not is_engine_running(facts):
         return
     for line in engine_log(facts)["lines"]:
@@ -426,7 +427,7 @@ def _check_tls_port(facts: Facts) -> Iterator[Finding]:
     if not classic:
         return
     path = paths.ENGINE_CERTIFICATE
-    now = facts["clock"]["now"]
+    now = facts[CLOCK]["now"]
     days_over = (now - classic["certificate"].get("not_after", now)) / DAY_S
     if days_over > 0:  # a worker's step keeps using it until a server signs a new one
         cause = f"the Engine's certificate expired {days_over:.1f} days ago ({path})"
@@ -448,7 +449,7 @@ def _check_tls_port(facts: Facts) -> Iterator[Finding]:
 
 def _check_warnings(facts: Facts) -> Iterator[Finding]:
     """Report the Engine's own warnings about the kernel or its configuration."""
-    is_classic = facts.get("mode") == "classic"
+    is_classic = facts.known(MODE) == "classic"
     for warning_text in facts[INFO].get("warnings") or ():
         one_line = " ".join(warning_text.split())
         text = one_line.removeprefix("WARNING: ").rstrip(".")

@@ -16,6 +16,7 @@ from typing import Any
 from nodeagent.core import paths
 from nodeagent.core.short_text import shorten
 from nodeagent.diagnose.agent.step_findings import StepFilter, find_step, step_findings
+from nodeagent.diagnose.common_facts import CLOCK, MODE
 from nodeagent.diagnose.engine.config_facts import (
     APPLIED_OPTIONS,
     CLOCK_TOLERANCE_S,
@@ -373,7 +374,7 @@ def _check_swarm_conflicts(facts: Facts) -> Iterator[Finding]:
     A reload accepts `live-restore` without an error, and only the next start fails.
     """
     root = facts[DATA_ROOT]
-    if not root["has_swarm"] and facts.get("mode") != "native":
+    if not root["has_swarm"] and facts.known(MODE) != "native":
         return
     evidence = "native Swarm: the spec"
     if root["has_swarm"]:
@@ -479,7 +480,7 @@ def _check_drift(facts: Facts) -> Iterator[Finding]:
     causes = [*_differences_from_running(facts, is_newer=is_newer)]
     is_as_applied = _flatten_options(daemon_json_options(facts)) == record["options"]
     if is_newer and not causes and not is_as_applied:
-        minutes = (facts["clock"]["now"] - changed) / 60
+        minutes = (facts[CLOCK]["now"] - changed) / 60
         causes = [
             f"{DAEMON_JSON} was changed {minutes:.0f} min ago, and the Engine has not read it since"
         ]

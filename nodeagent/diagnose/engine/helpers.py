@@ -13,6 +13,7 @@ from typing import Any
 
 from nodeagent.core import paths
 from nodeagent.diagnose.collect import since_boot_s
+from nodeagent.diagnose.common_facts import CLOCK, UNITS
 from nodeagent.diagnose.engine.config_facts import (
     APPLIED_OPTIONS,
     CLOCK_TOLERANCE_S,
@@ -51,7 +52,7 @@ def is_engine_running(facts: Facts) -> bool:
 
 def _engine_unit(facts: Facts) -> dict[str, str]:
     """Return the systemd properties of docker.service; {} if systemd did not answer."""
-    units = facts.known_object("units")
+    units = facts.known_object(UNITS)
     return units.get(paths.ENGINE_UNIT) or {}
 
 
@@ -67,7 +68,7 @@ def unit_event_time(facts: Facts, event: str = "ExecMainStart") -> float:
     `event` is one for which systemd shows a timestamp: ExecMainStart, StateChange.
     """
     event_s = since_boot_s(_engine_unit(facts), event)
-    clock = facts["clock"]
+    clock = facts[CLOCK]
     if not event_s:
         return 0.0
     booted = clock["now"] - clock["uptime_s"]

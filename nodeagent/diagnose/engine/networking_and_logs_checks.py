@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from nodeagent.core import paths
 from nodeagent.core.short_text import shorten
 from nodeagent.diagnose.agent.step_findings import find_step
+from nodeagent.diagnose.engine.config_facts import DATA_ROOT
 from nodeagent.diagnose.engine.facts import (
     BIG_LOGS,
     BRIDGES,
@@ -237,7 +238,7 @@ def _check_leaked_ports(facts: Facts) -> Iterator[Finding]:
     An Engine that is killed while it removes a container keeps the container's ports, even across
     reboots.
     """
-    database = f"{facts['engine.root']['path']}/{NETWORK_DB}"
+    database = f"{facts[DATA_ROOT]['path']}/{NETWORK_DB}"
     for port, age_s in facts[LEAKED_PORTS].items():
         if age_s > CONTAINER_START_S:
             evidence = f"docker-proxy has held {port} for {age_s} s, and `docker ps` lacks it"

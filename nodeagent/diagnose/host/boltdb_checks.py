@@ -29,7 +29,7 @@ BROKEN_WITHOUT_DATABASE = ("unit.*", "eng.*", "consul.*", "swarm.*", "ag.status"
 
 
 def _check_databases(facts: Facts) -> Iterator[Finding]:
-    databases: Databases = facts.if_collected(DATABASES.name, {"troubles": {}})
+    databases = facts.if_collected(DATABASES, Databases(troubles={}, has_snapshots=False))
     for path, error in databases["troubles"].items():
         losses = [loss for end, loss in LOSSES.items() if path.endswith(end)]
         fix: Commands = ()

@@ -23,6 +23,7 @@ from nodeagent.core.durations import DAY_S
 from nodeagent.core.short_text import shorten
 from nodeagent.core.sizes import GIB
 from nodeagent.diagnose.agent.step_findings import MAX_CAUSE_LENGTH, find_step, step_findings
+from nodeagent.diagnose.common_facts import CLOCK, HOST_NAME, UNITS
 from nodeagent.diagnose.engine.helpers import running_info
 from nodeagent.diagnose.host.facts import (
     DELETED_FILES,
@@ -38,6 +39,7 @@ from nodeagent.diagnose.host.facts import (
     OomKill,
 )
 from nodeagent.diagnose.network.facts import INTERFACES, LISTENERS, PEERS
+from nodeagent.diagnose.units.facts import IDENTITY
 from nodeagent.machine.model import short_hostname
 from nodeagent.shared.findings import (
     Check,
@@ -229,7 +231,7 @@ def _check_memory(facts: Facts) -> Iterator[Finding]:
     Earlier kills are left out: they have the same cause.
     """
     memory = facts[MEMORY]
-    now = facts["clock"]["now"]
+    now = facts[CLOCK]["now"]
     for kill in reversed(memory["killed"]):
         finding = _oom_kill_finding(facts, kill, now)
         if finding is not None:
@@ -251,7 +253,7 @@ def _oom_kill_finding(facts: Facts, kill: OomKill, now: float) -> Finding | None
     for an hour.
     """
     unit = kill["unit"]
-    properties = facts["units"].get(unit)
+    properties = facts[UNITS].get(unit)
     if properties is None and not kill["is_machine"]:
         return None  # a container that wanted more than its limit
     is_down = properties is not None and properties.get("ActiveState") != "active"
@@ -293,7 +295,7 @@ def _check_clock_skew(facts: Facts) -> Iterator[Finding]:
     a certificate was issued, and a file was written, in the past. That shows only a clock that is
     behind. Modification times can be wrong too, so they do not count against a synchronised clock.
     """
-    clock = facts["clock"]
+    clock = facts[CLOCK]
     bounds = facts[TIME_BOUNDS]
     now = clock["now"]
     lead_s = bounds["their_lead_s"]
@@ -361,8 +363,8 @@ def _check_clock_sync(facts: Facts) -> Iterator[Finding]:
     because some time services, such as chrony, need not set it. Those are recognised by their unit
     or by port 123.
     """
-    clock = facts["clock"]
-    units = facts["units"]
+    clock = facts[CLOCK]
+    units = facts[UNITS]
     if facts[KERNEL]["is_container"] or clock["is_synced"] is not False:
         return
     has_ntp_port = any(port["port"] == 123 for port in facts[LISTENERS])
@@ -390,14 +392,14 @@ def is_copied_disk(facts: Facts, instance: str) -> bool:
     a copy, because Proxmox and LXD assign a new one when they rename a machine. Other facts may be
     missing; a disk then counts as a copy unless it is shown to be this machine's own.
     """
-    recorded = _identity_record(facts["identity"])
+    recorded = _identity_record(facts[IDENTITY])
     cards = facts.known(INTERFACES)
     kernel = facts.known(KERNEL)
     peers = facts.known(PEERS)
     this_machine = replace(
         _identity_record(facts.known(MACHINE_NAMES) or {}),
         instance=instance,
-        hostname=short_hostname(str(facts.get("host.name", ""))),
+        hostname=short_hostname(facts.known(HOST_NAME) or ""),
         address=cards["address"] if cards else "",
     )
     is_container = kernel is not None and kernel["is_container"]
@@ -428,7 +430,7 @@ def _check_machine_id(facts: Facts) -> Iterator[Finding]:
     ci.instance.
     """
     current = facts[MACHINE_NAMES]
-    recorded = _identity_record(facts["identity"])
+    recorded = _identity_record(facts[IDENTITY])
     machine_id = current["machine_id"]
     if machine_id in ("", "uninitialized"):
         yield failure(
@@ -478,8 +480,8 @@ def _check_hostname(facts: Facts) -> Iterator[Finding]:
 
     Consul and the Swarm know the node by the name with which it joined.
     """
-    hostname = str(facts["host.name"])
-    node_name = str(facts["identity"].get("hostname", ""))
+    hostname = facts[HOST_NAME]
+    node_name = str(facts[IDENTITY].get("hostname", ""))
     name = short_hostname(hostname)
     next_name = short_hostname(facts[MACHINE_NAMES]["hostname"])
     if not re.fullmatch(NODE_NAME_PATTERN, name) or name == "localhost":
@@ -583,7 +585,7 @@ def _check_sysctls(facts: Facts) -> Iterator[Finding]:
     """Find forwarding and filtering that somebody turned off."""
     settings = facts[KERNEL_SETTINGS]
     # The Engine turns these on when it starts. While it is down nothing needs them.
-    if not _is_active(facts["units"], paths.ENGINE_UNIT):
+    if not _is_active(facts[UNITS], paths.ENGINE_UNIT):
         return
     if settings.get("ip_forward") == 0:
         yield failure(

@@ -13,7 +13,7 @@ BROKEN_WITHOUT_PROGRAM = ("unit.*", "eng.*", "consul.*", "swarm.*", "ag.status",
 
 def _check_packages(facts: Facts) -> Iterator[Finding]:
     """Find missing files of packages, even if nothing has failed yet, and unfinished installs."""
-    packages: Packages = facts.if_collected(PACKAGES.name, NO_PROBLEMS)
+    packages = facts.if_collected(PACKAGES, NO_PROBLEMS)
     for package, files in packages["missing"].items():
         yield failure(
             cause=f"{files[0]} is not there: it belongs to the package {package}",

@@ -16,6 +16,7 @@ from typing import NamedTuple
 from nodeagent.agent.steps.node import dns
 from nodeagent.core import paths
 from nodeagent.core.short_text import shorten
+from nodeagent.diagnose.common_facts import MODE, SPEC
 from nodeagent.diagnose.engine.config_facts import OPTIONS_FILE, options_in
 from nodeagent.diagnose.engine.helpers import Commands, daemon_json_options
 from nodeagent.diagnose.host.checks import BROKEN_WITHOUT_CLUSTER
@@ -41,6 +42,7 @@ from nodeagent.diagnose.network.firewall_trace import (
     iptables_program_for,
     parse_firewall,
 )
+from nodeagent.diagnose.units.facts import IDENTITY
 from nodeagent.shared.findings import Check, Facts, Finding, failure, post_startup_check, warning
 from nodeagent.spec.daemon_json_merge import DRIVER_MTU
 
@@ -93,7 +95,7 @@ def _own_address(facts: Facts) -> str:
 
 def _recorded_address(facts: Facts) -> str:
     """Return the address with which this node joined its cluster; "" if it has not."""
-    return str(facts["identity"].get("address", ""))
+    return str(facts[IDENTITY].get("address", ""))
 
 
 def _cluster_interface(facts: Facts) -> tuple[str, InterfaceFacts | None]:
@@ -414,10 +416,10 @@ def _is_port_conflict(listener: PortListener, programs: Programs, own_address: s
 def _needed_ports(facts: Facts) -> dict[int, Programs]:
     """Return the programs of ours that need a port on a node of this role and Swarm, by port."""
     programs_by_port = dict(PROGRAMS_BY_PORT)
-    if facts.known_object("spec").get("role") != "server":
+    if facts.known_object(SPEC).get("role") != "server":
         for port in SERVER_PORTS:
             del programs_by_port[port]
-    if facts.get("mode") == "native":
+    if facts.known(MODE) == "native":
         del programs_by_port[2376]
     else:
         programs_by_port.pop(2377, None)
@@ -488,8 +490,8 @@ def _check_exposed_ports(facts: Facts) -> Iterator[Finding]:
 
 def _inbound_ports(facts: Facts) -> list[Port]:
     """Return the ports by which other machines of the cluster reach this one."""
-    is_native = facts.get("mode") == "native"
-    is_server = facts.known_object("spec").get("role") == "server"
+    is_native = facts.known(MODE) == "native"
+    is_server = facts.known_object(SPEC).get("role") == "server"
     ports = [*COMMON_INBOUND_PORTS]
     if is_server:
         ports.append(("tcp", paths.CONSUL_RPC_PORT))

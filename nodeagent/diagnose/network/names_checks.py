@@ -11,6 +11,7 @@ from nodeagent.agent.steps.node.dns import ADDRESS, NSSWITCH, RESOLV_CONF, RESOL
 from nodeagent.agent.steps.node.parse_resolv_conf import STUB_SERVERS
 from nodeagent.core import paths
 from nodeagent.diagnose.engine.helpers import RESUME_AND_APPLY
+from nodeagent.diagnose.network.facts import RESOLVER
 from nodeagent.diagnose.network.names_facts import CLUSTER_NAMES, HOSTS_FILE, ClusterNames
 from nodeagent.diagnose.use import active_probes
 from nodeagent.shared.findings import Facts, Finding, failure, post_startup_check, warning
@@ -30,7 +31,7 @@ def _check_names(facts: Facts) -> Iterator[Finding]:
 
 
 def _name_server_keywords(facts: Facts) -> str:
-    return f"53 {' '.join(facts.known_object('net.dns').get('answers', ()))}"
+    return f"53 {' '.join(facts.known_object(RESOLVER).get('answers', ()))}"
 
 
 def _lost_name_finding(facts: Facts, errors: dict[str, str]) -> Finding:
@@ -40,7 +41,7 @@ def _lost_name_finding(facts: Facts, errors: dict[str, str]) -> Finding:
     if name.startswith(active_probes.IN_CONTAINER_PREFIX):
         keywords = f"53 {ADDRESS} {paths.DAEMON_JSON}"
         return warning(cause=f"{name} does not resolve any more: {error}", keywords=keywords)
-    uses_resolved = facts.known_object("net.dns").get("is_resolved")
+    uses_resolved = facts.known_object(RESOLVER).get("is_resolved")
     return failure(
         cause=f"{name} does not resolve on this machine any more: {error}",
         evidence=(f"getaddrinfo fails for {', '.join(errors)}",),
@@ -83,7 +84,7 @@ def _cluster_name_finding(facts: Facts, names: ClusterNames, lost_names: list[st
             cause=f"{symptom}: {RESOLV_CONF} names {server} first, and not {ADDRESS}",
             fix=RESUME_AND_APPLY,
         )
-    if server == ADDRESS and not facts.known_object("net.dns").get("is_resolved"):
+    if server == ADDRESS and not facts.known_object(RESOLVER).get("is_resolved"):
         return finding(
             cause=f"{symptom}: queries to {ADDRESS} do not reach Consul",
             look=("ss -lnup 'sport = :53'", "iptables-save | grep -w 53"),

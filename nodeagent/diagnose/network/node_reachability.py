@@ -15,6 +15,7 @@ from nodeagent.core import paths
 from nodeagent.diagnose.common_facts import SPEC
 from nodeagent.diagnose.consul.cluster_facts import CONSUL_AGENT
 from nodeagent.diagnose.host.checks import BROKEN_WITHOUT_CLUSTER
+from nodeagent.diagnose.network.facts import PEERS
 from nodeagent.machine.model import JsonObject
 from nodeagent.shared.findings import Facts, Finding, failure, post_startup_check, warning
 
@@ -68,7 +69,7 @@ def _outdated_join_finding(facts: Facts) -> Finding | None:
 def _silent_machines(facts: Facts) -> list[str]:
     """Return the machines that answered on no port, not even by a refusal."""
     silent_machines = []
-    for machine, answers in facts["net.peers"]["asked"].items():
+    for machine, answers in facts[PEERS]["asked"].items():
         if {"connected", "refused"}.isdisjoint(answers.values()):
             silent_machines.append(machine)
     return silent_machines
@@ -80,7 +81,7 @@ def _cut_off_finding(facts: Facts) -> Finding | None:
     That is certain on a worker, and if some machine answers ARP. Otherwise the others may be off,
     so it is a warning. If there is only one other machine, the fault is then taken to be there.
     """
-    peers = facts["net.peers"]
+    peers = facts[PEERS]
     asked = peers["asked"]
     servers = peers["servers"]
     silent = _silent_machines(facts)
@@ -110,8 +111,8 @@ def _cut_off_finding(facts: Facts) -> Finding | None:
 
 def _filtered_port_finding(facts: Facts) -> Finding | None:
     """Return a failure for a port that times out on every server, while each answers on another."""
-    asked = facts["net.peers"]["asked"]
-    servers = facts["net.peers"]["servers"]
+    asked = facts[PEERS]["asked"]
+    servers = facts[PEERS]["servers"]
     silent_machines = _silent_machines(facts)
     if not servers or not set(servers).isdisjoint(silent_machines):
         return None
@@ -131,7 +132,7 @@ def _filtered_port_finding(facts: Facts) -> Finding | None:
 
 def _unreachable_server_finding(facts: Facts) -> Finding | None:
     """Return a warning for the first server with a port that accepts no connection."""
-    peers = facts["net.peers"]
+    peers = facts[PEERS]
     for server in peers["servers"]:
         answers = peers["asked"].get(server, {})
         closed = {}

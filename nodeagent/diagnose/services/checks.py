@@ -23,7 +23,7 @@ def check_tasks(facts: Facts) -> Iterator[Finding]:
     age_evidence: tuple[str, ...] = ()
     if found["reported_at"] and facts[CLOCK]["now"] - found["reported_at"] > OLD_REPORT_S:
         age_evidence = (f"a server reported this at {format_time(found['reported_at'])}",)
-    this_command = on_node(facts.get(HOST_NAME.name, ""), "nodeagent diagnose")
+    this_command = on_node(facts.known(HOST_NAME) or "", "nodeagent diagnose")
     for entry in sorted(found["failures"], key=lambda each: each["is_elsewhere"]):
         failed = json_records.from_json(ServiceFailure, entry["failure"])
         why = failed.explanation

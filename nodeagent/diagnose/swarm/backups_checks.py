@@ -16,7 +16,7 @@ def _check_backups(facts: Facts) -> Iterator[Finding]:
 
     Only a ready node learns of new backups, and only a server can do something about them.
     """
-    summary = BackupSummary.parse(facts.if_collected(BACKUPS.name, ""))
+    summary = BackupSummary.parse(facts.if_collected(BACKUPS, ""))
     if summary is None or facts[SPEC].get("role") != "server":
         return
     if facts[STATUS].get("state") != "ready":

@@ -26,7 +26,7 @@ from nodeagent.diagnose.consul.cluster_facts import CONSUL_AGENT
 from nodeagent.diagnose.consul.helpers import RECOVER_COMMAND
 from nodeagent.diagnose.engine.helpers import BROKEN_WITHOUT_SWARM, REQUIRES_ENGINE
 from nodeagent.diagnose.network.checks import VXLAN_OVERHEAD_BYTES, check_mtu, overlay_mtu_advice
-from nodeagent.diagnose.network.facts import INTERFACES, interface_addresses
+from nodeagent.diagnose.network.facts import INTERFACES, PEERS, Peers, interface_addresses
 from nodeagent.diagnose.swarm.facts import (
     SWARM_CONTAINERS,
     SWARM_ENGINE,
@@ -35,8 +35,8 @@ from nodeagent.diagnose.swarm.facts import (
     SWARM_NODES,
     SWARM_RECORD,
 )
+from nodeagent.diagnose.swarm.overlay_ping import OVERLAY
 from nodeagent.machine.consul.responses import majority
-from nodeagent.machine.model import JsonObject
 from nodeagent.shared import swarm_nodes
 from nodeagent.shared.findings import (
     Check,
@@ -317,12 +317,12 @@ def _check_zones(facts: Facts) -> Iterator[Finding]:
 
 def _check_overlay(facts: Facts) -> Iterator[Finding]:
     """Find blocked overlay traffic (ports 7946 and 4789), with which all nodes still look ready."""
-    blocked = _nodes_without_gossip(facts["net.peers"])
+    blocked = _nodes_without_gossip(facts[PEERS])
     if blocked:
         effect = "do not find each other: TCP 7946 is dropped on the way"
         yield _overlay_failure(facts, blocked, effect, OPEN_OVERLAY_PORTS)
         return
-    overlay = facts["swarm.overlay"]
+    overlay = facts[OVERLAY]
     if not overlay:
         yield note(
             cause="not checked: whether containers reach those on other nodes",
@@ -354,7 +354,7 @@ def _check_overlay(facts: Facts) -> Iterator[Finding]:
             yield _overlay_failure(facts, pings, effect, OPEN_OVERLAY_PORTS)
 
 
-def _nodes_without_gossip(peers: JsonObject) -> dict[str, str]:
+def _nodes_without_gossip(peers: Peers) -> dict[str, str]:
     """Return the nodes that answer on Consul's port and not on the overlay networks' (7946)."""
     blocked = {}
     engines = peers.get("engines", {})
@@ -372,7 +372,7 @@ def _overlay_failure(facts: Facts, evidence: dict[str, str], effect: str, advice
 
     `evidence` has a line for each one's address. `effect` completes "containers here and on NODES".
     """
-    members = facts.known_object(CONSUL_AGENT.name).get("members") or ()
+    members = facts.known_object(CONSUL_AGENT).get("members") or ()
     titles = {each["address"]: f"{each['name']} ({each['address']})" for each in members}
     names = join_first([titles.get(address, address) for address in evidence], 3)
     return failure(
@@ -409,7 +409,7 @@ def _check_containers(facts: Facts) -> Iterator[Finding]:
 def _check_registration(facts: Facts) -> Iterator[Finding]:
     """Find that a classic Swarm's keys in Consul lack this Engine, or a primary manager."""
     record = facts[SWARM_RECORD]
-    own_address = facts["net.cards"]["address"]
+    own_address = facts[INTERFACES]["address"]
     if facts[MODE] != "classic" or "registered" not in record:
         return
     engines = record["registered"].split()  # ip:port of each

@@ -179,4 +179,5 @@ def _is_ping_answered(probes: Probes, endpoint: RemoteEndpoint, size: int) -> bo
     return ", 0 received" not in report
 
 
-SOURCES = (FactSource("swarm.overlay", _probe_overlays, is_slow=True),)
+OVERLAY = FactSource("swarm.overlay", _probe_overlays, is_slow=True)
+SOURCES = (OVERLAY,)

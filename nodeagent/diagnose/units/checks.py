@@ -24,9 +24,11 @@ from nodeagent.diagnose.agent.step_findings import (
     wake_agent_command,
 )
 from nodeagent.diagnose.collect import since_boot_s
-from nodeagent.diagnose.common_facts import CLOCK, MODE, SPEC, STATUS, UNITS
+from nodeagent.diagnose.common_facts import CLOCK, MODE, PROGRESS, SPEC, STATUS, UNITS
 from nodeagent.diagnose.consul.facts import CONSUL_FILES
 from nodeagent.diagnose.consul.helpers import exit_reason
+from nodeagent.diagnose.engine.config_facts import DATA_ROOT
+from nodeagent.diagnose.engine.facts import PING
 from nodeagent.diagnose.engine.helpers import socket_is_directory_finding
 from nodeagent.diagnose.units.dependencies import find_unit, start_reason, waiting_reason
 from nodeagent.diagnose.units.details_facts import RECENT_CHANGE_S
@@ -234,7 +236,7 @@ def _log_finding(facts: Facts, unit: Unit, name: str) -> Finding | None:
     cause, line = log_patterns.find_cause(unit.name, last_run(unit))
     if not cause:
         return None
-    engine_root = facts.known_object("engine.root").get("path", "/var/lib/docker")
+    engine_root = facts.known_object(DATA_ROOT).get("path", "/var/lib/docker")
     remedy = log_patterns.remedy_commands(line, engine_root, facts[CLOCK]["now"])
     return failure(
         cause=f"{name} does not run: {cause}",
@@ -335,7 +337,7 @@ def _lacks_own_file(unit: Unit, reason: Finding | None) -> bool:
 
 def _check_consul_restarts(facts: Facts, unit: Unit) -> Iterator[Finding]:
     """Find a Consul that keeps exiting while the findings of consul.py count as `converging`."""
-    is_coming_up = facts.known_object("progress").get("is_coming_up")
+    is_coming_up = facts.known_object(PROGRESS).get("is_coming_up")
     is_excused = is_coming_up or "consul" in layers_to_repair(facts)
     if not is_excused or _restarts(unit) < PERSISTENT_RESTARTS:
         return
@@ -362,7 +364,7 @@ def _check_system_engine(facts: Facts) -> Iterator[Finding]:
 def _check_docker(facts: Facts) -> Iterator[Finding]:
     """Check the user's own Engine, which is the member of the Swarm."""
     unit = paths.ENGINE_UNIT
-    is_directory = facts.known_object("engine.socket").get("state") == "directory"
+    is_directory = facts.known_object(PING).get("state") == "directory"
     if is_directory and not facts.is_active(unit):
         yield replace(
             socket_is_directory_finding(facts),

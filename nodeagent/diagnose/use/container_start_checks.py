@@ -10,14 +10,22 @@ from dataclasses import replace
 from nodeagent.core import error_texts, paths
 from nodeagent.diagnose.engine.error_text import innermost_error
 from nodeagent.diagnose.engine.helpers import REQUIRES_ENGINE, Commands, running_info
-from nodeagent.diagnose.use.active_probes import NO_RESULTS
+from nodeagent.diagnose.use.active_probes import NO_RESULTS, ProbeResults
 from nodeagent.diagnose.use.container_start_facts import (
     CONTAINER_START,
     START_TIMEOUT_S,
     BrokenProgram,
     ContainerStart,
 )
-from nodeagent.shared.findings import Facts, Finding, failure, note, post_startup_check, warning
+from nodeagent.shared.findings import (
+    Fact,
+    Facts,
+    Finding,
+    failure,
+    note,
+    post_startup_check,
+    warning,
+)
 
 NO_START = "no container starts on this node"
 READ_LOGS = f"journalctl -b -u {paths.ENGINE_UNIT} -u {paths.CONTAINERD_UNIT} -n 30"
@@ -71,6 +79,8 @@ START_FAULTS = {
         look=(f"systemctl status {paths.CONTAINERD_UNIT}",),
     ),
 }
+# A bundle of 0.2.0 has the results of running the shim and the runtime.
+RUNTIME_PROBES: Fact[ProbeResults] = Fact("try.runtime")
 # What runc says if the probe's own program or mounts are at fault (libcontainer/rootfs_linux.go).
 _PROBE_UNSUITABLE = re.compile(r'"/bin/true": |mounting \\?"/(usr|bin|lib|lib64)\\?" to rootfs')
 
@@ -78,8 +88,7 @@ _PROBE_UNSUITABLE = re.compile(r'"/bin/true": |mounting \\?"/(usr|bin|lib|lib64)
 def _check_start(facts: Facts) -> Iterator[Finding]:
     start = facts.if_collected(CONTAINER_START, ContainerStart())
     if not start:
-        # A bundle of 0.2.0 has the results of running the shim and the runtime.
-        for name, error in facts.if_collected("try.runtime", NO_RESULTS)["failed"].items():
+        for name, error in facts.if_collected(RUNTIME_PROBES, NO_RESULTS)["failed"].items():
             yield failure(cause=f"{NO_START}: containerd cannot run {name}: {error}")
         return
     if start["is_late"]:

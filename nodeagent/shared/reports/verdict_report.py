@@ -262,7 +262,7 @@ def _other_status_lines(verdict: Verdict, terminal: Terminal, *, is_all: bool) -
 
 def as_json(verdict: Verdict, facts: Facts, took_s: float) -> JsonObject:
     """Return the verdict as data; docs/diagnose.schema.json describes it."""
-    spec = facts.known_object("spec")
+    spec = facts.get("spec") or {}
     first = verdict.root_cause
     check_id = ""
     cause = ""

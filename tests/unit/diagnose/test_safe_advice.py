@@ -180,7 +180,7 @@ def test_a_look_changes_nothing_and_shows_more_than_the_finding(given: list[Advi
 
 
 def is_engine_up(facts: Facts) -> bool:
-    engine = facts.known_object("units").get(paths.ENGINE_UNIT, {})
+    engine = facts.get("units", {}).get(paths.ENGINE_UNIT, {})
     return bool(engine.get("ActiveState") == "active")
 
 
