@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from nodeagent.diagnose.host.packages_facts import NO_PROBLEMS, PACKAGES, Packages
+from nodeagent.diagnose.host.packages_facts import NO_PROBLEMS, PACKAGES
 from nodeagent.shared.findings import Check, Facts, Finding, failure, warning
 
 # The checks that a missing program can break.

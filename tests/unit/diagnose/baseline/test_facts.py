@@ -60,7 +60,7 @@ def test_a_step_that_hangs_does_not_hide_what_others_said(monkeypatch: pytest.Mo
     assert results[1]["sentence"] == "no answer within 0.1 s from the step after kernel"
 
 
-def test_a_wrong_spec_is_the_business_of_another_source() -> None:
+def test_no_steps_are_reported_for_a_missing_or_invalid_spec() -> None:
     def query(_report: ReportStep) -> None:
         raise SpecError(())
 
@@ -68,7 +68,7 @@ def test_a_wrong_spec_is_the_business_of_another_source() -> None:
     assert read("steps", FakeProbes(), ask_steps=query) == [], "there is no spec"
 
 
-def test_an_error_of_the_machine_is_the_reason_why_nothing_is_known() -> None:
+def test_a_host_error_makes_the_steps_unknown() -> None:
     def query(_report: ReportStep) -> None:
         raise HostError("read", paths.METADATA, "nobody has asked yet")
 
@@ -80,7 +80,7 @@ def test_an_error_of_the_machine_is_the_reason_why_nothing_is_known() -> None:
         read("steps", with_spec(runs_as_root=False), ask_steps=query)
 
 
-def test_a_package_without_its_program_is_not_whole() -> None:
+def test_a_package_whose_program_is_missing_is_reported() -> None:
     files = {
         packages_facts.DPKG: "",
         "/var/lib/dpkg/info/runc.list": "/.\n/usr/sbin/runc\n/usr/share/doc/runc\n",
@@ -96,7 +96,7 @@ def test_a_package_without_its_program_is_not_whole() -> None:
     assert read("packages", FakeProbes()) == packages_facts.NO_PROBLEMS, "a machine without dpkg"
 
 
-def test_files_that_others_than_root_can_change() -> None:
+def test_files_that_others_than_root_can_change_are_listed() -> None:
     probes = FakeProbes(
         stats={
             "/etc/hosts": Stat(0o666, 0, 9, 0.0),
@@ -111,7 +111,7 @@ def test_files_that_others_than_root_can_change() -> None:
     }
 
 
-def test_databases_that_cannot_be_opened() -> None:
+def test_a_boltdb_file_that_cannot_be_opened_is_reported() -> None:
     volumes = "/var/lib/docker/volumes/metadata.db"
     probes = FakeProbes(files={volumes: "", "/var/lib/docker/buildkit/cache.db": ""})
     assert read("databases", probes) == {"troubles": {}, "has_snapshots": False}

@@ -45,18 +45,18 @@ def ok(body: Any) -> HttpResponse:
 
 
 @pytest.mark.parametrize("case", CASES, ids=lambda case: f"{case.check}-{case.name}")
-def test_no_check_stumbles_over_the_state_of_another(case: Case) -> None:
+def test_no_check_crashes_on_the_facts_of_another_checks_case(case: Case) -> None:
     for result in run_checks.diagnose(facts_of(case)).results:
         assert result.finding is None or "this check crashed" not in result.finding.cause
 
 
-def test_the_container_is_asked_for_only_where_its_engine_runs() -> None:
+def test_consuls_container_is_inspected_only_while_the_system_engine_runs() -> None:
     probes = FakeProbes(commands={UNITS: f"Id={paths.SYSTEM_ENGINE_UNIT}\nActiveState=inactive\n"})
     with pytest.raises(HostError, match="is not active"):
         read("consul.status", probes)
 
 
-def test_a_container_that_runs_and_its_process() -> None:
+def test_consuls_container_is_lost_if_its_process_is_gone() -> None:
     state = {"Status": "running", "Pid": 632, "ExitCode": 0, "OOMKilled": False, "Error": ""}
     probes = FakeProbes(
         commands={UNITS: ENGINE_IS_UP},
@@ -69,28 +69,19 @@ def test_a_container_that_runs_and_its_process() -> None:
     assert read("consul.status", probes)["status"] == "lost"
 
 
-def test_who_has_the_port_that_servers_have_since_1_14() -> None:
-    state = {"Status": "restarting", "Pid": 0, "ExitCode": 1}
-    other = {"protocol": "tcp", "address": "127.0.0.1", "port": 8503, "pid": 7, "program": "nc"}
-    probes = FakeProbes(
-        commands={UNITS: ENGINE_IS_UP},
-        answers={INSPECT: ok({"State": state, "RestartCount": 4})},
-        listening_ports=[other],
-    )
-    assert read("consul.status", probes)["holders"] == {"8503": {"program": "nc", "pid": 7}}
-
-
-def test_who_has_the_ports_is_looked_up_when_consul_does_not_start() -> None:
+def test_programs_on_consuls_ports_are_named_when_it_does_not_start() -> None:
     state = {"Status": "restarting", "Pid": 0, "ExitCode": 1}
     probes = FakeProbes(
         commands={UNITS: ENGINE_IS_UP},
         answers={INSPECT: ok({"State": state, "RestartCount": 4})},
         listening_ports=[
             {"protocol": "tcp", "address": "0.0.0.0", "port": 8300, "pid": 7, "program": "nc"},
+            {"protocol": "tcp", "address": "127.0.0.1", "port": 8503, "pid": 7, "program": "nc"},
             {"protocol": "tcp", "address": "0.0.0.0", "port": 22, "pid": 8, "program": "sshd"},
         ],
     )
-    assert read("consul.status", probes)["holders"] == {"8300": {"program": "nc", "pid": 7}}
+    holder = {"program": "nc", "pid": 7}
+    assert read("consul.status", probes)["holders"] == {"8300": holder, "8503": holder}
 
 
 @pytest.mark.parametrize(
@@ -102,7 +93,9 @@ def test_who_has_the_ports_is_looked_up_when_consul_does_not_start() -> None:
         ("timeout", {"kind": "container", "engine": "timeout"}),
     ],
 )
-def test_no_container_and_no_engine(answer: HttpResponse | str, expected: dict[str, str]) -> None:
+def test_an_absent_consul_container_is_distinguished_from_a_failing_engine(
+    answer: HttpResponse | str, expected: dict[str, str]
+) -> None:
     probes = FakeProbes(commands={UNITS: ENGINE_IS_UP}, answers={INSPECT: answer})
     assert read("consul.status", probes) == expected
 
@@ -119,7 +112,7 @@ def log_of(*lines: tuple[str, int], running: bool = True) -> Any:
     return read("consul.log", probes)
 
 
-def test_the_log_keeps_what_is_wrong_once_with_when_it_was_said_last() -> None:
+def test_consuls_log_has_each_problem_once_with_its_count_and_last_time() -> None:
     heard = (
         "[ERROR] agent.server.memberlist.lan: memberlist: failed to receive: No from=10.9.0.1:{}"
     )
@@ -143,7 +136,7 @@ def test_the_log_keeps_what_is_wrong_once_with_when_it_was_said_last() -> None:
     assert facts["is_up"]
 
 
-def test_what_consul_says_before_it_ends() -> None:
+def test_consuls_log_has_the_error_with_which_it_exited() -> None:
     facts = log_of(
         ("==> failed to parse /consul/config/consul.json: 1 error occurred:", 40),
         ("\t* invalid config key retry_joinn", 40),
@@ -156,7 +149,7 @@ def test_what_consul_says_before_it_ends() -> None:
     assert not facts["is_up"]
 
 
-def test_under_systemd_the_log_is_the_journal() -> None:
+def test_consuls_log_is_read_from_the_journal_under_systemd() -> None:
     cluster = {"cluster": "demo", "role": "server", "servers": 1, "address": "eth1"}
     cluster |= {"join": ["10.10.0.11"], "consul": {"runtime": "binary"}}
     said = (
@@ -195,7 +188,7 @@ SELF = {
 MEMBER = {"Name": "s2", "Addr": "10.10.0.12", "Status": 4, "Tags": {"role": "consul", "id": "a-2"}}
 
 
-def test_without_a_leader_only_what_needs_none_is_asked() -> None:
+def test_consul_without_a_leader_gets_only_requests_that_need_none() -> None:
     probes = FakeProbes(
         files={
             str(paths.CONSUL_TOKENS): TOKENS,
@@ -218,7 +211,7 @@ def test_without_a_leader_only_what_needs_none_is_asked() -> None:
     assert read("consul.led", probes) == {}
 
 
-def test_what_answers_instead_of_consul() -> None:
+def test_another_program_on_consuls_http_port_is_named() -> None:
     holder = {"protocol": "tcp", "address": "127.0.0.1", "port": 8500, "pid": 632, "program": "web"}
     probes = FakeProbes(
         answers={f"{BASE}/": ok("<html>It works!</html>")},
@@ -230,7 +223,7 @@ def test_what_answers_instead_of_consul() -> None:
     assert read("consul.agent", FakeProbes())["http"] == "refused"
 
 
-def test_what_is_not_consul_gets_no_token() -> None:
+def test_another_program_on_consuls_http_port_gets_no_token() -> None:
     @dataclass
     class Curious(FakeProbes):
         """A web server of somebody's, which keeps what it is sent."""
@@ -285,7 +278,7 @@ def test_a_service_that_publishes_a_port_of_consul_is_named(
     assert read("consul.ingress", probes) == {"8300": name}
 
 
-def test_a_hanging_process_is_inspected() -> None:
+def test_the_process_state_of_a_consul_that_hangs_is_read() -> None:
     holder = {
         "protocol": "tcp",
         "address": "127.0.0.1",
@@ -343,7 +336,7 @@ def test_a_consul_that_was_slow_is_not_asked_without_a_token(pages_until_late: i
     assert facts["leader"] == "10.10.0.11:8300"
 
 
-def test_a_node_without_tokens_is_refused() -> None:
+def test_consuls_refusal_of_a_node_without_tokens_is_reported() -> None:
     answers: dict[str, HttpResponse | str] = {
         f"{BASE}/": ok("Consul Agent"),
         f"{BASE}/v1/agent/self": ok(SELF),
@@ -360,7 +353,7 @@ def test_a_node_without_tokens_is_refused() -> None:
     assert "s3cr3t" not in json.dumps(facts)
 
 
-def test_registrations_with_their_checks() -> None:
+def test_the_agents_own_services_are_read_with_their_health_checks() -> None:
     checks = {
         "service:nodeagent:x": {"ServiceID": "nodeagent:x", "Status": "critical", "Output": "o"}
     }
@@ -386,7 +379,7 @@ def test_registrations_with_their_checks() -> None:
     assert facts["nodes"] == [{"name": "s1", "cluster": "demo", "version": "0.1.0"}]
 
 
-def test_the_record_of_the_clusters_swarm() -> None:
+def test_servers_and_workers_read_the_swarms_id_from_consul() -> None:
     answers: dict[str, HttpResponse | str] = {
         f"{BASE}/": ok("Consul Agent"),
         f"{BASE}/v1/status/leader": ok("10.10.0.11:8300"),
@@ -409,7 +402,7 @@ def test_the_record_of_the_clusters_swarm() -> None:
     assert SOURCES["swarm.record"].read(context) == {}
 
 
-def test_unhealthy_servers_are_reported_as_text() -> None:
+def test_autopilots_status_429_is_parsed_as_json() -> None:
     server = {"Name": "s2", "Healthy": False, "Voter": True, "SerfStatus": "failed"}
     health = {"Healthy": False, "FailureTolerance": 0, "Servers": [server]}
     answers: dict[str, HttpResponse | str] = {
@@ -420,7 +413,7 @@ def test_unhealthy_servers_are_reported_as_text() -> None:
     assert query_consul(context, "operator/autopilot/health") == (health, "")
 
 
-def test_keys_and_tokens_are_not_shown() -> None:
+def test_facts_about_consuls_files_hold_no_key_or_token() -> None:
     config = {"encrypt": "a-secret", "retry_join": ["provider=x y=a-secret"]}
     files = {
         str(paths.CONSUL_CONFIG): json.dumps(config),
@@ -440,12 +433,12 @@ def test_keys_and_tokens_are_not_shown() -> None:
         ("[]", "is not a JSON object"),
     ],
 )
-def test_files_that_are_not_as_they_should_be(text: str | None, problem: str) -> None:
+def test_a_missing_or_invalid_consul_json_is_reported(text: str | None, problem: str) -> None:
     files = {} if text is None else {str(paths.CONSUL_CONFIG): text}
     assert problem in read("consul.files", FakeProbes(files=files))["config"]["problem"]
 
 
-def test_dns_is_asked_where_the_configuration_has_it() -> None:
+def test_consuls_dns_is_queried_at_its_configured_address() -> None:
     config = {"addresses": {"dns": "169.254.53.53"}, "ports": {"dns": 53}}
     facts = read(
         "consul.dns",

@@ -77,13 +77,15 @@ def read(name: str, probes: FakeProbes, state: str = "active") -> Any:
         ("debug", "syntax", 1, 1),
     ],
 )
-def test_where_a_file_stops_being_json(text: str, kind: str, line: int, column: int) -> None:
+def test_a_syntax_error_in_daemon_json_has_its_kind_line_and_column(
+    text: str, kind: str, line: int, column: int
+) -> None:
     problem = parse_daemon_json(text)["problem"]
     assert problem is not None
     assert (problem["kind"], problem["line"], problem["column"]) == (kind, line, column)
 
 
-def test_a_file_shows_no_secrets() -> None:
+def test_secrets_in_daemon_json_are_redacted() -> None:
     logs, proxies = {"splunk-token": "abc", "tag": "x"}, {"http-proxy": "u:p@h"}
     text = "\ufeff" + json.dumps({"log-opts": logs, "proxies": proxies})
     found = parse_daemon_json(text)
@@ -95,7 +97,7 @@ def test_a_file_shows_no_secrets() -> None:
     assert parse_daemon_json('{"dns": [], "dns": []}')["twice"] == ["dns"]
 
 
-def test_daemon_json_in_every_state() -> None:
+def test_an_absent_or_unusable_daemon_json_is_reported_with_its_state() -> None:
     assert read("engine.file", FakeProbes()) == {"state": "absent"}
     directory = FakeProbes(stats={DAEMON_JSON: Stat(0o755, 0, 0, 1.0, is_directory=True)})
     assert read("engine.file", directory) == {"state": "directory"}
@@ -104,7 +106,7 @@ def test_daemon_json_in_every_state() -> None:
     assert read("engine.file", tls)["missing"] == ["tlscert /x/node.pem"]
 
 
-def test_the_unit_with_its_environment() -> None:
+def test_dockerds_flags_include_those_from_environment_files() -> None:
     probes = FakeProbes(commands={("systemctl", "show", "--property"): UNIT})
     probes.files["/etc/default/docker"] = 'DOCKER_OPTS="--dns 1.1.1.1"\n'
     unit = read("engine.unit", probes)
@@ -115,7 +117,7 @@ def test_the_unit_with_its_environment() -> None:
     assert not unit["has_containerd"]
 
 
-def test_the_program(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_dockerds_version_and_support_for_consul_are_read(monkeypatch: pytest.MonkeyPatch) -> None:
     assert read("engine.program", FakeProbes())["version"] == ""
     probes = FakeProbes(files={"/usr/sbin/dockerd": "ELF", DAEMON_JSON: '{"cluster-store": "x"}'})
     probes.commands["/usr/sbin/dockerd", "--version"] = "Docker version 20.10.5+dfsg1, build 363"
@@ -124,7 +126,7 @@ def test_the_program(monkeypatch: pytest.MonkeyPatch) -> None:
     assert (program["version"], program["has_consul"]) == ("20.10.5+dfsg1", False)
 
 
-def test_the_program_is_asked_about_its_file() -> None:
+def test_dockerd_is_asked_to_validate_daemon_json() -> None:
     unit = ("systemctl", "show", "--property")
     probes = FakeProbes(
         files={"/usr/sbin/dockerd": "ELF", DAEMON_JSON: "{}"}, commands={unit: UNIT}
@@ -143,7 +145,7 @@ def test_the_program_is_asked_about_its_file() -> None:
     assert read("engine.program", probes)["refusal"] is None, "which it cannot answer"
 
 
-def test_a_file_that_the_running_engine_has_taken_is_not_judged_again() -> None:
+def test_a_daemon_json_that_the_running_engine_has_read_is_not_validated_again() -> None:
     """To ask the program takes a tenth of a second of a processor."""
     shown = SHOWN.format(state="active")
     probes = FakeProbes(files={"/usr/sbin/dockerd": "ELF", DAEMON_JSON: "{}"})
@@ -164,7 +166,7 @@ def test_a_file_that_the_running_engine_has_taken_is_not_judged_again() -> None:
     assert refusal(started_s=0) == "", "the agent has seen it work"
 
 
-def test_the_record_of_the_agent() -> None:
+def test_the_options_that_the_agent_applied_are_read_from_its_record() -> None:
     path = "/var/lib/nodeagent/engine-options.json"
     record = {"options": {"dns": ["1.1.1.1"]}, "since": 5.0, "good": "{}"}
     probes = FakeProbes(files={path: json.dumps(record)})
@@ -175,7 +177,7 @@ def test_the_record_of_the_agent() -> None:
     assert read("engine.record", FakeProbes(files={path: "[]"}))["options"] == {}
 
 
-def test_the_data_root() -> None:
+def test_the_data_root_is_inspected_for_images_a_swarm_and_a_missing_mount() -> None:
     probes = FakeProbes(
         files={
             DAEMON_JSON: '{"data-root": "/data"}',
@@ -194,7 +196,7 @@ def test_the_data_root() -> None:
     assert root["default_containers"] == 1
 
 
-def test_the_swarm_is_where_the_engines_data_is_and_not_where_it_was() -> None:
+def test_the_swarms_files_are_read_from_the_configured_data_root() -> None:
     probes = FakeProbes(
         files={
             DAEMON_JSON: '{"data-root": "/data"}',
@@ -209,7 +211,7 @@ def test_the_swarm_is_where_the_engines_data_is_and_not_where_it_was() -> None:
     assert (swarm["place"], swarm["address"], swarm["problem"]) == ("/data/swarm", "10.10.6.11", "")
 
 
-def test_an_engine_that_is_not_active_is_not_touched() -> None:
+def test_no_source_connects_to_an_engine_that_is_not_active() -> None:
     class Untouched(FakeProbes):
         def get(self, url: str, *_: object, **__: object) -> HttpResponse:
             raise AssertionError(url)
@@ -220,7 +222,7 @@ def test_an_engine_that_is_not_active_is_not_touched() -> None:
     assert read("engine.socket", Untouched(), "inactive") == {"state": "inactive"}
 
 
-def test_the_socket() -> None:
+def test_a_ping_reports_how_the_engines_socket_answers() -> None:
     probes = FakeProbes()
     assert read("engine.socket", probes) == {"state": "refused"}
     probes.answers[f"{SOCKET}/_ping"] = "timeout"
@@ -229,7 +231,7 @@ def test_the_socket() -> None:
     assert read("engine.socket", probes)["by"] == "Docker/26.1.5 (linux)"
 
 
-def test_the_summary_of_info() -> None:
+def test_the_engines_info_has_its_version_warnings_and_api_versions() -> None:
     info = {"ServerVersion": "26.1.5", "Warnings": None}
     probes = FakeProbes()
     probes.answers[f"{SOCKET}/info"] = HttpResponse(200, {}, info)
@@ -241,7 +243,7 @@ def test_the_summary_of_info() -> None:
         read("engine.info", probes)
 
 
-def test_its_proxies_are_tried_and_no_passwords_kept() -> None:
+def test_the_engines_proxies_are_probed_and_their_passwords_left_out() -> None:
     info = {"HttpProxy": "http://me:secret@10.0.0.5:3128", "HttpsProxy": "https://proxy.test"}
     probes = FakeProbes(connections={("10.0.0.5", 3128): "connected"})
     probes.answers[f"{SOCKET}/info"] = HttpResponse(200, {}, info)
@@ -250,7 +252,7 @@ def test_its_proxies_are_tried_and_no_passwords_kept() -> None:
     assert proxies == {"10.0.0.5:3128": "connected", "proxy.test:443": "refused"}
 
 
-def test_its_log_since_its_last_start() -> None:
+def test_the_engines_log_has_only_problems_since_its_last_start() -> None:
     probes = FakeProbes()
     probes.commands[("journalctl",)] = "\n".join(
         (
@@ -267,14 +269,14 @@ def test_its_log_since_its_last_start() -> None:
     assert log["reloaded_s"] == log_line_time('time="2026-11-24T02:32:43Z"') == 1795487563.0
 
 
-def test_its_log_is_that_of_the_failed_run_although_the_next_has_begun() -> None:
+def test_the_engines_log_is_that_of_the_failed_run_although_the_next_has_begun() -> None:
     failed_run = ["failed to start daemon: no", "docker.service: Failed with result 'exit-code'."]
     journal = "\n".join([*failed_run, "Starting docker.service - Docker"])
     probes = FakeProbes(commands={("journalctl",): journal})
     assert read("engine.log", probes, "activating\nResult=exit-code")["lines"] == failed_run
 
 
-def test_containers_that_end_again_and_again() -> None:
+def test_a_container_in_a_restart_loop_is_reported_with_its_last_exit() -> None:
     listed = [
         {"Id": "a1", "State": "restarting", "Status": "Restarting (7) 3 seconds ago"},
         {"Id": "b2", "State": "running", "Status": "Up 3 days"},
@@ -288,7 +290,7 @@ def test_containers_that_end_again_and_again() -> None:
     ]
 
 
-def test_ports_that_are_kept_for_no_container() -> None:
+def test_a_docker_proxy_without_a_container_is_a_leaked_port() -> None:
     listed = [{"Ports": [{"PrivatePort": 80, "PublicPort": 80, "Type": "tcp"}]}, {"Ports": []}]
     line = " 90 /usr/sbin/docker-proxy -proto {} -host-ip {} -host-port {} -container-ip 172.18.0.3"
     proxies = [("tcp", "0.0.0.0", 80), ("tcp", "::", 80), ("udp", "::", 80), ("tcp", "::", 8080)]
@@ -311,7 +313,7 @@ def test_big_logs_have_the_name_of_their_container() -> None:
     ]
 
 
-def test_the_jumps_into_the_chains() -> None:
+def test_the_engines_chains_jumps_and_masquerading_are_read_from_iptables() -> None:
     probes = FakeProbes(commands={("iptables-save",): SAVED})
     assert read("engine.firewall", probes) == {
         "chains": ["filter DOCKER", "filter DOCKER-USER", "nat DOCKER"],
@@ -331,7 +333,9 @@ def test_the_jumps_into_the_chains() -> None:
         ("iptables v1.8.11 (nf_tables)", "iptables-legacy-save", "nft", "legacy"),
     ],
 )
-def test_rules_that_iptables_does_not_show(version: str, save: str, shown: str, name: str) -> None:
+def test_the_engines_chains_are_counted_in_the_other_iptables_backend(
+    version: str, save: str, shown: str, name: str
+) -> None:
     probes = FakeProbes(commands={("iptables", "--version"): version, (save,): SAVED})
     rules = {"shown": shown, "name": name, "chains": 3, "drops": True}
     assert read("engine.firewall.other", probes) == rules
@@ -340,7 +344,7 @@ def test_rules_that_iptables_does_not_show(version: str, save: str, shown: str, 
     assert read("engine.firewall.other", FakeProbes()) == {}
 
 
-def test_bridges_that_networks_need() -> None:
+def test_each_bridge_network_has_the_name_of_its_interface() -> None:
     named = {"com.docker.network.bridge.name": "docker0"}
     listed = [{"Name": "bridge", "Options": named}, {"Name": "app", "Id": "0123456789abcdef"}]
     probes = FakeProbes()
@@ -350,12 +354,12 @@ def test_bridges_that_networks_need() -> None:
     assert [network["bridge"] for network in bridges["networks"]] == ["docker0", "br-0123456789ab"]
 
 
-def test_dns_servers_are_asked_but_for_loopback() -> None:
+def test_dns_servers_of_daemon_json_are_queried_except_on_loopback() -> None:
     probes = FakeProbes(files={DAEMON_JSON: '{"dns": ["127.0.0.1", "10.0.0.2", "x"]}'})
     assert read("engine.dns", probes) == {"127.0.0.1": "loopback", "10.0.0.2": "NXDOMAIN"}
 
 
-def test_the_port_of_a_classic_swarm() -> None:
+def test_a_classic_engine_that_runs_with_an_old_token_is_noticed() -> None:
     assert read("engine.port", FakeProbes()) == {}
     probes = FakeProbes(
         files={
@@ -373,7 +377,7 @@ def test_the_port_of_a_classic_swarm() -> None:
     assert port["certificate"]["names"] == ["10.10.6.12"]
 
 
-def test_a_directory_in_place_of_a_socket() -> None:
+def test_a_directory_in_place_of_a_socket_is_reported_even_if_the_engine_is_down() -> None:
     """It is in the way of an Engine that is down, too, which is not asked."""
     for state in ("active", "inactive"):
         probes = FakeProbes(commands={("systemctl", "show", "--property"): UNIT})
@@ -383,7 +387,7 @@ def test_a_directory_in_place_of_a_socket() -> None:
         assert not read("engine.unit", probes, state)["has_containerd"]
 
 
-def test_containers_that_nobody_starts_again() -> None:
+def test_running_containers_without_a_restart_policy_are_listed() -> None:
     probes = FakeProbes()
     for name, policy, removed, service, is_running in (
         ("db", "no", False, "", True),

@@ -97,7 +97,7 @@ def overlay_facts(probes: FakeProbes, *, is_deep: bool = False) -> Any:
     ],
     ids=["healthy", "narrow", "narrower-than-any", "dropped", "a-container-is-gone", "one-network"],
 )
-def test_the_biggest_packet_that_comes_back_in_each_network(
+def test_pings_find_the_biggest_packet_that_each_network_carries(
     values: dict[str, Any], most: dict[str, int]
 ) -> None:
     nodes = [{"node": NODE, "address": end, "mtu": 1450, "most": most[end]} for end in most]
@@ -111,7 +111,7 @@ def test_a_node_that_is_off_is_not_judged() -> None:
 
 
 @pytest.mark.parametrize(("is_deep", "tried"), [(False, MAX_TARGETS), (True, 50)])
-def test_of_many_nodes_some_are_left_out(is_deep: bool, tried: int) -> None:
+def test_only_a_limited_number_of_nodes_is_pinged(is_deep: bool, tried: int) -> None:
     ends = {f"10.0.0.{number}": f"10.10.7.{number}" for number in range(10, 60)}
     found = overlay_facts(fake_network({"1-he2tvbjnac": ends}), is_deep=is_deep)
     assert (len(found["nodes"]), found["left_out"]) == (tried, 50 - tried)

@@ -38,12 +38,12 @@ def test_no_advice_starts_the_engine_without_its_disk(name: str) -> None:
     assert finding_of(name).fix == ()
 
 
-def test_a_consul_in_its_thirtieth_restart_is_not_coming_up() -> None:
+def test_a_consul_that_keeps_restarting_is_a_failure() -> None:
     [case] = [each for each in CASES if each.name == "thirty-restarts-while-coming-up"]
     assert judged(case)[1].outcome == "fail"
 
 
-def test_no_value_of_a_variable_is_kept() -> None:
+def test_values_of_a_units_environment_variables_are_left_out() -> None:
     settings = parse_settings("/a", 'Environment="PROXY=http://me:pass-word@b" "OPTS=-H tcp://c"')
     assert [(each["value"], each["text"]) for each in settings] == [("-H", "Environment")]
 

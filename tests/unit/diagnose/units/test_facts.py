@@ -80,7 +80,7 @@ def test_a_spec_shows_no_tokens_of_a_cloud(monkeypatch: pytest.MonkeyPatch, tmp_
         ("failing", "the agent, which is failing at consul: a leader"),
     ],
 )
-def test_what_a_node_on_its_way_waits_for(state: str, awaited: str) -> None:
+def test_a_node_that_is_coming_up_says_what_it_waits_for(state: str, awaited: str) -> None:
     status = status_of("starting" if state == "starting" else "waiting", began_s=5, said_s=1) | {
         "sentence": f"{state} at consul: a leader",
         "step": "consul",
@@ -143,7 +143,7 @@ def test_cloud_init_that_refuses_user_data_is_not_quoted() -> None:
         (status_of("paused", began_s=60, said_s=1), False, False),
     ],
 )
-def test_who_is_on_the_way_and_who_is_stuck(
+def test_a_node_that_is_coming_up_is_distinguished_from_one_that_is_stuck(
     status: dict[str, Any], is_coming_up: bool, waits: bool
 ) -> None:
     node = progress(status)
@@ -151,7 +151,7 @@ def test_who_is_on_the_way_and_who_is_stuck(
     assert bool(node["waits_for"]) is waits
 
 
-def test_a_restart_is_on_its_way_unless_it_fails_or_hangs() -> None:
+def test_a_restarting_unit_counts_as_coming_up_unless_it_fails_or_hangs() -> None:
     ready = status_of("ready", began_s=900, said_s=800, ready_s=9)
     starts = {
         **RUNS,
@@ -167,7 +167,7 @@ def test_a_restart_is_on_its_way_unless_it_fails_or_hangs() -> None:
     assert not progress(ready, is_restarted)["is_coming_up"]
 
 
-def test_before_cloud_init_is_through_an_agent_may_be_absent() -> None:
+def test_a_node_without_an_agent_is_coming_up_while_cloud_init_runs() -> None:
     absent = {"LoadState": "not-found", "ActiveState": "inactive", "Result": "success"}
     at_work = {str(paths.CLOUD_INIT_ENABLED): ""}
     probes = FakeProbes(commands=shown(nodeagent=absent), files=at_work)
@@ -180,7 +180,7 @@ def test_before_cloud_init_is_through_an_agent_may_be_absent() -> None:
     assert not read("progress", probes)["is_coming_up"]
 
 
-def test_a_boot_that_has_not_come_to_the_agent_yet_is_on_its_way() -> None:
+def test_a_node_is_coming_up_until_systemd_has_started_the_agent() -> None:
     due = {
         "ActiveState": "inactive",
         "UnitFileState": "enabled",
@@ -205,6 +205,6 @@ def test_a_boot_that_has_not_come_to_the_agent_yet_is_on_its_way() -> None:
 
 
 @pytest.mark.parametrize("path", [str(paths.CONSUL_BINARY), str(paths.CONSUL_ARCHIVE)])
-def test_consuls_program_and_its_archive_are_for_root_to_change(path: str) -> None:
+def test_consuls_program_or_archive_is_reported_if_others_can_change_it(path: str) -> None:
     probes = FakeProbes(stats={path: Stat(0o777, 0, 1, 0.0)})
     assert list(units_facts.WRITABLE_BY_OTHERS.read(Context(probes))) == [path]

@@ -35,7 +35,7 @@ def machine(*passed_probes: str, **values: Any) -> FakeProbes:
     ("passed_probes", "failed"),
     [(("runc", "consul.service.consul"), {}), ((HOST,), {HOST: TEMPORARY_FAILURE})],
 )
-def test_a_name_is_missed_only_where_it_resolved(
+def test_a_name_counts_as_failed_only_if_it_resolved_in_the_baseline(
     passed_probes: tuple[str, ...], failed: dict[str, str]
 ) -> None:
     context = Context(machine(*passed_probes, resolved={HOST: TEMPORARY_FAILURE}))
@@ -54,7 +54,7 @@ def test_no_probe_counts_as_failed_when_the_baseline_is_ignored() -> None:
     assert active_probes.NAMES.read(context)["failed"] == {}
 
 
-def test_a_disk_of_fstab_that_is_gone_and_one_that_takes_nothing() -> None:
+def test_an_unmounted_disk_of_fstab_and_an_unwritable_directory_fail_their_probes() -> None:
     passed_probes = ("mount /srv", "mount /mnt/old", "write to /var")
     probes = machine(*passed_probes, unwritable={"/var": "No space left on device", "/tmp": "No"})
     probes.files["/etc/fstab"] = "/dev/b /srv ext4 defaults 0 2\n#/dev/c /mnt/old ext4 defaults\n"
@@ -108,7 +108,7 @@ def stored(
     probes.files["/proc/7/cmdline"] = "httpd"
 
 
-def test_one_container_of_a_network_looks_up_a_name_and_it_stays_the_same_one() -> None:
+def test_the_container_that_resolved_a_name_in_the_baseline_is_probed_again() -> None:
     name = f"in container web, {HOST}"
     probes = machine(name)
     for container in ("a-newer-one", "web"):
@@ -121,7 +121,9 @@ def test_one_container_of_a_network_looks_up_a_name_and_it_stays_the_same_one() 
 
 
 @pytest.mark.parametrize(("first", "pid"), [("docker-init", 8), ("bash", 0)])
-def test_a_program_that_is_stopped_below_an_init(first: str, pid: int) -> None:
+def test_a_stopped_process_is_found_below_an_init_but_not_below_a_shell(
+    first: str, pid: int
+) -> None:
     files = {"/proc/7/comm": first, "/proc/7/task/7/children": "8 9", "/proc/8/stat": "8 (a) T"}
     assert workloads_facts._frozen_pid(Context(FakeProbes(files=files)), 7) == pid
 
@@ -144,7 +146,7 @@ def test_a_slow_source_is_waited_for_unless_enough_is_known(
     assert list(collected.unknown) == (["slow"] if is_enough else [])
 
 
-def test_what_was_done_in_the_second_of_a_snapshot_is_part_of_it(
+def test_a_change_in_the_same_second_as_the_baseline_is_not_new(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """A snapshot's time is in whole seconds, and a file's is not."""

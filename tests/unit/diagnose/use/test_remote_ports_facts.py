@@ -31,7 +31,7 @@ INGRESS_PORT = {**HOST_PORT, "PublishMode": "ingress", "PublishedPort": 443}
     ],
     ids=["all-refused", "one-answers", "filtered", "leader-without-address", "node-down"],
 )
-def test_only_a_refusal_on_all_ports_counts(
+def test_a_remote_task_is_reported_only_if_all_its_ports_refuse(
     node: dict[str, Any],
     answers: dict[tuple[str, int], str],
     monkeypatch: pytest.MonkeyPatch,

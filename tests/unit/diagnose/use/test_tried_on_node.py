@@ -103,7 +103,7 @@ def test_a_damaged_image_is_a_failure_once_the_engine_could_not_mount_it(
         pytest.param("10.0.0.1", "", False, False, id="adopted"),
     ],
 )
-def test_a_name_is_compared_with_consul(
+def test_a_name_that_resolves_differently_from_consuls_answer_is_reported(
     consul: str, found: str, is_set_up: bool, is_wrong: bool
 ) -> None:
     probes = FakeProbes(dns_answers={(NAME, "A"): consul})
