@@ -79,7 +79,7 @@ class MissingTasks(TypedDict):
 NO_SERVICES: ServiceFacts = {"is_manager": False, "known": [], "failures": [], "reported_at": 0}
 
 
-def list_services(context: Context) -> list[JsonObject] | None:
+def list_services(context: Context) -> list[SwarmService] | None:
     """Return all services; None unless this is a manager that answers."""
     with contextlib.suppress(HostError):
         return read_swarm.list_services(partial(query_engine, context))
@@ -129,8 +129,7 @@ def _happens_here(context: Context, failure: ServiceFailure) -> bool:
     return short_hostname(context.probes.hostname()) in nodes
 
 
-def _known(data: JsonObject) -> KnownService:
-    service = SwarmService(data)
+def _known(service: SwarmService) -> KnownService:
     return {
         "name": service.name,
         "stack": service.stack,
@@ -149,7 +148,7 @@ def _local_services(context: Context) -> list[KnownService]:
 
 
 def _explain(
-    context: Context, services: Sequence[JsonObject], record: FailureRecord
+    context: Context, services: Sequence[SwarmService], record: FailureRecord
 ) -> list[ServiceFailure]:
     """Explain the Swarm's failures, with the reports that the agents have asked for."""
     suspects = read_swarm.select_suspects(services, record.service_names, trusts_global_counts=True)

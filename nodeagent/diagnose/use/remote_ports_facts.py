@@ -37,7 +37,7 @@ def _find_refusing_services(context: Context) -> list[RefusingService]:
     local_ids = {each["service_id"] for each in containers if each["state"] == "running"}
     services = [
         service
-        for service in map(SwarmService, context.cached(list_services) or ())
+        for service in context.cached(list_services) or ()
         if service.id not in local_ids and _tcp_ports(service.allocated_ports)
     ]
     services.sort(key=lambda service: service.updated_at, reverse=True)

@@ -21,7 +21,7 @@ from nodeagent.core.errors import HostError, NoAnswer, Secret, without_tokens
 from nodeagent.machine.clock import SystemClock
 from nodeagent.machine.docker.client_factory import EngineSocket
 from nodeagent.machine.docker.dockerd_command_line import CONSUL_TOKEN_VARIABLE
-from nodeagent.machine.docker.published_ports_from_disk import RunningContainer, parse_service
+from nodeagent.machine.docker.published_ports_from_disk import RunningContainer, ingress_service
 from nodeagent.machine.docker.responses import (
     parse_swarm_info,
     parse_swarm_node,
@@ -332,9 +332,8 @@ class DockerDaemon:
 
     def swarm_ingress_services(self) -> tuple[RunningContainer, ...]:
         with self._call("list the Swarm's services on") as client:
-            entries = client.services()
-        services = map(parse_service, entries)
-        return tuple(service for service in services if service)
+            services = [parse_swarm_service(entry) for entry in client.services()]
+        return tuple(filter(None, map(ingress_service, services)))
 
     def swarm_remove_node(self, node_id: str) -> None:
         with self._call("remove a node of the Swarm of") as client, _ignore_not_found():

@@ -7,7 +7,7 @@ would delay its restart by five seconds.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from threading import Event
 from typing import Protocol
 
@@ -15,6 +15,7 @@ from nodeagent.core import json_text
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.json_text import nested_object
 from nodeagent.machine.model import JsonObject
+from nodeagent.machine.swarm.services import SwarmService
 
 CONFIG_FILE = "config.v2.json"  # in <data-root>/containers/<id>/
 _WILDCARD_ADDRESSES = ("", "0.0.0.0")  # how the Engine writes "all addresses of this machine"
@@ -91,7 +92,7 @@ def parse_container(text: str) -> RunningContainer | None:
         image=config["Image"],
         pid=state["Pid"],
         ports=ports,
-        variables=_settings_in_environment(config),
+        variables=_settings_in_environment(config.get("Env") or ()),
         labels=_filter_settings(labels),
         health="" if health == "none" else health,
         service=labels.get(f"{_SWARM_PREFIX}service.name", ""),
@@ -123,36 +124,33 @@ def _published_ports(file: JsonObject) -> Iterator[PublishedPort]:
             break
 
 
-def parse_service(entry: JsonObject) -> RunningContainer | None:
-    """Parse an entry of `GET /services`; None if it publishes no port on the routing mesh.
+def ingress_service(service: SwarmService) -> RunningContainer | None:
+    """Return a service as it is registered; None if it publishes no port on the routing mesh.
 
     Ports in host mode (`mode=host`) are found in the container files of the tasks' nodes.
     """
-    spec = entry["Spec"]
-    container = nested_object(spec, "TaskTemplate", "ContainerSpec")
     ports = [
-        PublishedPort(port["TargetPort"], port["Protocol"], "", port["PublishedPort"])
-        for port in nested_object(entry, "Endpoint").get("Ports") or ()
-        if port["PublishMode"] == "ingress" and port.get("PublishedPort")
+        PublishedPort(port.target, port.protocol, "", port.published)
+        for port in service.allocated_ports
+        if port.mode == "ingress" and port.published
     ]
     if not ports:
         return None
-    labels = {**(container.get("Labels") or {}), **(spec.get("Labels") or {})}
     return RunningContainer(
-        id=entry["ID"],
-        name=spec["Name"],
-        image=container.get("Image", ""),
+        id=service.id,
+        name=service.name,
+        image=service.template.image,
         pid=0,
         ports=tuple(sorted(ports, key=lambda port: (port.container_port, port.protocol))),
-        variables=_settings_in_environment(container),
-        labels=_filter_settings(labels),
-        service=spec["Name"],
+        variables=_settings_in_environment(service.template.environment),
+        labels=_filter_settings(service.template.labels | service.labels),
+        service=service.name,
         is_ingress=True,
     )
 
 
-def _settings_in_environment(config: JsonObject) -> tuple[tuple[str, str], ...]:
-    pairs = [variable.partition("=") for variable in config.get("Env") or ()]
+def _settings_in_environment(environment: Iterable[str]) -> tuple[tuple[str, str], ...]:
+    pairs = [variable.partition("=") for variable in environment]
     return _filter_settings({name: value for name, _, value in pairs})
 
 

@@ -16,6 +16,7 @@ from nodeagent.core.json_view import (
     texts,
     views,
 )
+from nodeagent.machine.model import JsonObject
 
 SECRETS_DIRECTORY = "/run/secrets"
 
@@ -125,6 +126,11 @@ class TaskTemplate(JsonView):
     max_restarts = number("RestartPolicy.MaxAttempts")  # 0: no limit
     restart_delay_s = seconds("RestartPolicy.Delay", 5.0)  # swarmkit api/defaults/service.go
     force_update = number("ForceUpdate")  # `docker service update --force` increments it
+
+    @property
+    def settings(self) -> JsonObject:
+        """Its keys and those of its container's spec, as one flat object."""
+        return {**self.data, **self.container, "ContainerSpec": None}
 
     def is_same_as(self, other: TaskTemplate, *, but_for: str = "") -> bool:
         """Whether they are equal, apart from one key. Only a service's has the key `Runtime`."""

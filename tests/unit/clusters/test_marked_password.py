@@ -34,9 +34,10 @@ from nodeagent.diagnose.baseline.snapshots import Item
 from nodeagent.diagnose.collect import Context
 from nodeagent.diagnose.engine.facts import SOCKET
 from nodeagent.diagnose.services import facts as services_facts
-from nodeagent.machine.docker.published_ports_from_disk import parse_service
+from nodeagent.machine.docker.published_ports_from_disk import ingress_service
 from nodeagent.machine.model import JsonObject, Op
 from nodeagent.machine.probes.protocol import HttpResponse
+from nodeagent.machine.swarm.services import SwarmService
 from nodeagent.shared.findings import Facts
 from nodeagent.shared.records import worker_records
 from nodeagent.shared.records.kv_keys import KvKeys
@@ -311,7 +312,7 @@ def test_a_published_service_shows_no_password_from_its_settings(
 ) -> None:
     swarm = FailingSwarm(ready_cluster(workers=2), FAILURES["log"])
     server, worker = swarm.world.machines[SERVER], swarm.world.machines[OTHER_WORKER]
-    service = parse_service(swarm.service)
+    service = ingress_service(SwarmService(swarm.service))
     assert service is not None
     monkeypatch.setattr(server.engine, "swarm_ingress_services", lambda: (service,))
     publisher = IngressPublisher(server.host, Mock())

@@ -87,10 +87,10 @@ class TaskReport:
 
 @frozen_dataclass(kw_only=True)
 class SwarmState:
-    """The Swarm as a manager sees it. The objects are those of the Engine's API."""
+    """The Swarm as a manager sees it. It is in the Engine's JSON, to be passed to a process."""
 
     now: float  # in s since 1970
-    services: Sequence[JsonObject]  # all, each with its ServiceStatus
+    services: Sequence[JsonObject]  # all, with their numbers of tasks
     tasks: Sequence[JsonObject]  # all of the suspect services, and the running ones of all others
     nodes: Sequence[JsonObject]
     networks: Sequence[JsonObject] = ()  # those of the Swarm

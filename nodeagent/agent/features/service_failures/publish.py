@@ -28,7 +28,7 @@ from nodeagent.agent.features.service_failures.swarm_lookup import Swarm
 from nodeagent.agent.features.service_failures.symptoms import list_symptoms, looks_healthy
 from nodeagent.core import json_records, paths
 from nodeagent.core.errors import HostError
-from nodeagent.machine.model import ABSENT, JsonObject, Op
+from nodeagent.machine.model import ABSENT, Op
 from nodeagent.machine.process import subprocesses
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.services import SwarmService
@@ -155,7 +155,7 @@ class FailurePublisher:
 
     def _make_record(
         self,
-        services: Sequence[JsonObject],
+        services: Sequence[SwarmService],
         suspects: Sequence[SwarmService],
         before: FailureRecord,
         reports: Mapping[str, TaskReport],

@@ -18,13 +18,16 @@ Query = Callable[[str], Any]
 SERVICES_PER_REQUEST = 20  # limits the size of an answer
 
 
-def list_services(query: Query) -> list[JsonObject]:
+def list_services(query: Query) -> list[SwarmService]:
     """Return all services with their numbers of tasks. A healthy Swarm needs no other request."""
-    return _list(query, "/services?status=true")
+    return [SwarmService(entry) for entry in _list(query, "/services?status=true")]
 
 
 def select_suspects(
-    services: Sequence[JsonObject], failing: Collection[str], *, trusts_global_counts: bool = False
+    services: Sequence[SwarmService],
+    failing: Collection[str],
+    *,
+    trusts_global_counts: bool = False,
 ) -> list[SwarmService]:
     """Return the services whose tasks have to be read.
 
@@ -34,7 +37,7 @@ def select_suspects(
     """
     return [
         service
-        for service in map(SwarmService, services)
+        for service in services
         if service.name in failing or is_suspect(service, trusts_global_counts=trusts_global_counts)
     ]
 
@@ -57,7 +60,7 @@ def is_suspect(service: SwarmService, *, trusts_global_counts: bool = False) -> 
 
 
 def read_swarm_state(
-    query: Query, services: Sequence[JsonObject], suspects: Sequence[SwarmService], now: float
+    query: Query, services: Sequence[SwarmService], suspects: Sequence[SwarmService], now: float
 ) -> SwarmState:
     """Return the state that explains the suspects, without reports and logs; raises HostError.
 
@@ -73,7 +76,7 @@ def read_swarm_state(
         tasks += [task for task in running if SwarmTask(task).service_id not in suspect_ids]
     return SwarmState(
         now=now,
-        services=services,
+        services=[service.data for service in services],
         tasks=tasks,
         nodes=_list(query, "/nodes"),
         networks=_list(query, "/networks", {"scope": ["swarm"]}),

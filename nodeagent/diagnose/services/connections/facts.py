@@ -25,7 +25,6 @@ from nodeagent.diagnose.engine.containers import read_containers
 from nodeagent.diagnose.engine.facts import query_engine
 from nodeagent.diagnose.services.facts import LOG_TIMEOUT_S, list_services
 from nodeagent.diagnose.use.container_logs import read_log_tails
-from nodeagent.machine.swarm.services import SwarmService
 
 RECENT_S = 120.0
 TAIL_LINES = 30
@@ -90,7 +89,7 @@ def _remote_logs(context: Context) -> list[Log]:
     local = Counter(each["service_id"] for each in containers if each["state"] == "running")
     services = [
         service
-        for service in map(SwarmService, context.cached(list_services) or ())
+        for service in context.cached(list_services) or ()
         if service.running_tasks > local[service.id]
     ]
     services.sort(key=lambda service: service.updated_at, reverse=True)

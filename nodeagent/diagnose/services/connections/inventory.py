@@ -66,8 +66,8 @@ class Inventory:
 def read_inventory(context: Context) -> Inventory:
     """Raises HostError if the Engine does not answer."""
     networks = [Network(entry) for entry in query_engine(context, "/networks")]
-    entries = context.cached(list_services)
-    is_manager = entries is not None or bool(
+    services = context.cached(list_services)
+    is_manager = services is not None or bool(
         nested_object(query_engine(context, "/info"), "Swarm").get("ControlAvailable")
     )
     local = {
@@ -75,11 +75,10 @@ def read_inventory(context: Context) -> Inventory:
         for each in context.cached(read_containers)
         if each["state"] == "running"
     }
-    if entries is None:
+    if services is None:
         containers = [*local.values(), *_tasks_from_gossip(context, networks)]
         return Inventory(containers=containers, networks=networks)
     nodes = {entry["ID"]: SwarmNode.from_api(entry) for entry in query_engine(context, "/nodes")}
-    services = [SwarmService(entry) for entry in entries]
     names = {service.id: service.name for service in services}
     # A task's container that the Swarm does not list as running is not yet healthy.
     containers = [each for each in local.values() if not each.is_task]

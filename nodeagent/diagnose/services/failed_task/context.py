@@ -180,9 +180,8 @@ class TaskContext:
 
 
 def _settings(template: TaskTemplate) -> JsonObject:
-    """Return a template and its container's spec as one flat object, to be compared key by key."""
-    settings = {**template.data, **template.container, "ContainerSpec": None}
-    return {key: _without_empty_values(value) for key, value in settings.items()}
+    """Return a template's settings, to be compared key by key."""
+    return {key: _without_empty_values(value) for key, value in template.settings.items()}
 
 
 def _without_empty_values(value: Any) -> Any:

@@ -537,7 +537,9 @@ def test_only_diagnose_trusts_the_counts_of_a_global_service(
 ) -> None:
     status = {"RunningTasks": running, "DesiredTasks": desired}
     listed = {**service(mode=GLOBAL), "ServiceStatus": status}
-    suspects = read_swarm.select_suspects([listed], failing, trusts_global_counts=is_trusted)
+    suspects = read_swarm.select_suspects(
+        [SwarmService(listed)], failing, trusts_global_counts=is_trusted
+    )
     assert bool(suspects) == expected
 
 

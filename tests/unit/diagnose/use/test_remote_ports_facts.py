@@ -8,6 +8,7 @@ import pytest
 
 from nodeagent.diagnose.collect import Context
 from nodeagent.diagnose.use import remote_ports_facts
+from nodeagent.machine.swarm.services import SwarmService
 from tests.unit.diagnose.probes import FakeProbes
 
 WORKER = {"Status": {"State": "ready", "Addr": "10.0.0.2"}}
@@ -49,7 +50,7 @@ def test_a_remote_task_is_reported_only_if_all_its_ports_refuse(
         "/nodes": [{"ID": "n", **node}],
     }
     monkeypatch.setattr(remote_ports_facts, "read_containers", lambda _: [])
-    monkeypatch.setattr(remote_ports_facts, "list_services", lambda _: [service])
+    monkeypatch.setattr(remote_ports_facts, "list_services", lambda _: [SwarmService(service)])
     monkeypatch.setattr(
         remote_ports_facts, "query_engine", lambda _, path: objects[path.split("?")[0]]
     )

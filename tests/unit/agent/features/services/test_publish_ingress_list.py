@@ -23,9 +23,10 @@ from nodeagent.core.errors import HostError
 from nodeagent.machine.docker.published_ports_from_disk import (
     PublishedPort,
     RunningContainer,
-    parse_service,
+    ingress_service,
 )
 from nodeagent.machine.model import INGRESS_ID_PREFIX, JsonObject, Op
+from nodeagent.machine.swarm.services import SwarmService
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.records.update_records import UpdateSlot
 from tests.unit.agent.features.services.test_registrar import FakeContainers, make
@@ -57,7 +58,7 @@ ENTRY: JsonObject = {
 
 
 def web() -> RunningContainer:
-    service = parse_service(ENTRY)
+    service = ingress_service(SwarmService(ENTRY))
     assert service is not None
     return service
 
@@ -92,8 +93,8 @@ def endpoints(machine: Machine) -> dict[str, str]:
 def test_only_ports_that_every_node_passes_on_count() -> None:
     assert web().ports == (PublishedPort(80, "tcp", "", 8080),)
     only_host = {**ENTRY, "Endpoint": {"Ports": ENTRY["Endpoint"]["Ports"][1:]}}
-    assert parse_service(only_host) is None
-    assert parse_service({**ENTRY, "Endpoint": {}}) is None
+    assert ingress_service(SwarmService(only_host)) is None
+    assert ingress_service(SwarmService({**ENTRY, "Endpoint": {}})) is None
 
 
 def test_the_record_is_read_as_it_was_written_and_has_no_secrets() -> None:
