@@ -24,7 +24,7 @@ from nodeagent.core import json_text, paths
 from nodeagent.core.errors import CommandFailed, HostError, NodeagentError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import Interface, JsonObject
-from nodeagent.machine.probes.protocol import Probes
+from nodeagent.machine.probes.protocol import Probes, Stat
 from nodeagent.machine.systemd.show_output import parse_show
 from nodeagent.shared.findings import Fact, Facts, Value
 from nodeagent.spec.address import pinned_address
@@ -113,7 +113,6 @@ class Context:
         self.is_about_service = is_about_service  # `diagnose SERVICE`
         self.comparison = comparison or Comparison()
         self.has_seen_consul = False  # its root page: see `query_consul`
-        self._lock = threading.Lock()
         self._once: dict[object, tuple[threading.Lock, list[Any]]] = {}
 
     def cached(self, read: Callable[[Context], Value]) -> Value:
@@ -135,6 +134,16 @@ class Context:
     def read_text(self, path: object) -> str:
         """Return a file's content; "" if it does not exist."""
         return self.probes.read(str(path)) or ""
+
+    def files(self, *patterns: object, limit: int | None = None) -> dict[str, Stat]:
+        """Return the files that match shell patterns by path, at most `limit` for each pattern."""
+        files = {}
+        for pattern in patterns:
+            for path in self.probes.glob(str(pattern))[:limit]:
+                file = self.probes.stat(path)
+                if file is not None:
+                    files[path] = file
+        return files
 
     def certificates(self, path: object) -> list[JsonObject]:
         """Return the certificates in a file; [] if unreadable, which is reported elsewhere."""
@@ -198,16 +207,14 @@ class Context:
     def units(self) -> dict[str, UnitProperties]:
         """UNIT_PROPERTIES of each of UNITS, by the unit's name.
 
-        One call of systemctl serves all sources; the lock keeps the others from making their own.
+        One call of systemctl serves all sources.
         """
-        with self._lock:
-            units = self._units
+        units = self.cached(Context._read_units)
         if isinstance(units, HostError):
             raise units
         return units
 
-    @functools.cached_property
-    def _units(self) -> dict[str, UnitProperties] | HostError:
+    def _read_units(self) -> dict[str, UnitProperties] | HostError:
         """An error is cached too, or every other source would wait for its own timeout."""
         properties = ",".join(UNIT_PROPERTIES)
         try:

@@ -95,9 +95,8 @@ def maintenance(context: Context) -> Items:
     Consul stores each as a check in a file, whose modification time says when it began.
     """
     items = {}
-    for path in context.probes.glob(f"{paths.CONSUL_DATA}/checks/*"):
-        file = context.probes.stat(path)
-        if file is None or file.is_directory:
+    for path, file in context.files(f"{paths.CONSUL_DATA}/checks/*").items():
+        if file.is_directory:
             continue
         check = nested_object(json_text.parse(context.probes.read(path) or "{}"), "Check")
         check_id = check.get("CheckID", "")

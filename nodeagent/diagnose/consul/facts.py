@@ -16,15 +16,13 @@ from nodeagent.diagnose.units.facts import ProcessFacts, read_process
 from nodeagent.machine.consul import log as consul_log
 from nodeagent.machine.consul import responses as consul_responses
 from nodeagent.machine.docker import stored_containers
-from nodeagent.machine.docker.json_file_log import parse_record
+from nodeagent.machine.docker.json_file_log import LogRecord, parse_record
 from nodeagent.machine.docker.timestamps import parse_timestamp
 from nodeagent.machine.probes.protocol import Probes
 
 MAX_ENTRIES = 60  # of the log
 MAX_TIMESTAMPS = 5  # of each entry
 _NEVER = "0001-01-01T00:00:00Z"  # as Go and Docker write a time that is not set
-
-LogLine = tuple[float, str]  # when it was logged, in s since 1970, and the line
 
 
 class ConsulStatus(TypedDict, total=False):
@@ -203,7 +201,7 @@ def _unit_log(context: Context) -> ConsulLog:
         logged_at, _, rest = line.partition(" ")
         if logged_at.replace(".", "", 1).isdigit():
             message = rest.partition("]: ")[2]
-            lines.append((float(logged_at), message))
+            lines.append(LogRecord(float(logged_at), message))
     return _summarise_log(lines, "", is_up=context.is_active(paths.CONSUL_UNIT))
 
 
@@ -223,7 +221,7 @@ def _container_log(context: Context) -> ConsulLog:
     return _summarise_log([], "", is_up=False)
 
 
-def _summarise_log(lines: Iterable[LogLine], path: str, *, is_up: bool) -> ConsulLog:
+def _summarise_log(lines: Iterable[LogRecord], path: str, *, is_up: bool) -> ConsulLog:
     """Return each warning or error of these lines once, with how often and when it was logged."""
     entries: dict[str, LogEntry] = {}
     logged_at = 0.0

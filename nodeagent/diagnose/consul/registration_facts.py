@@ -30,14 +30,13 @@ def _expected_services(context: Context) -> ExpectedServices:
     probes = context.probes
     now = probes.clock()["now"]
     root = data_root(context)
-    containers_directory = f"{root}/containers"
     # The Engine writes this file when a container joins or leaves a network. The one that
     # `diagnose` starts has none, but it does change the time of the containers' directory.
     endpoints = probes.stat(f"{root}/network/files/local-kv.db")
     change_times = [endpoints.mtime_s] if endpoints else []
     services: dict[str, str] = {}
     complaints: list[str] = []
-    for path in probes.glob(f"{containers_directory}/*/{CONFIG_FILE}"):
+    for path in probes.glob(f"{root}/containers/*/{CONFIG_FILE}"):
         text = context.read_text(path)
         file = probes.stat(path)
         if file is None or PROBE_LABEL in text:

@@ -29,7 +29,7 @@ from nodeagent.machine.model import CommandWord, JsonObject
 from nodeagent.machine.probes.protocol import PROBE_LABEL
 from nodeagent.machine.systemd import systemctl
 from nodeagent.spec import daemon_json_merge, document
-from nodeagent.spec.daemon_json_merge import DEFAULT_DATA_ROOT, Options
+from nodeagent.spec.daemon_json_merge import DEFAULT_DATA_ROOT, EngineOptionsRecord, Options
 
 # Options whose value is a file that has to be there.
 FILE_OPTIONS = ("tlscacert", "tlscert", "tlskey", "init-path", "userland-proxy-path")
@@ -257,9 +257,7 @@ def _runs_with_current_file(context: Context) -> bool:
     try:
         unit = context.unit(paths.ENGINE_UNIT)
         running_program = context.probes.stat(f"/proc/{unit.get('MainPID')}/exe")
-        record = daemon_json_merge.EngineOptionsRecord.parse(
-            context.probes.read(str(paths.ENGINE_RECORD))
-        )
+        record = EngineOptionsRecord.parse(context.probes.read(str(paths.ENGINE_RECORD)))
     except (HostError, PermissionError, ValueError):
         return False
     if file is None or running_program is None or running_program.link.endswith(" (deleted)"):
@@ -281,9 +279,7 @@ class AppliedOptions(TypedDict):
 
 def _applied_options(context: Context) -> AppliedOptions:
     try:
-        record = daemon_json_merge.EngineOptionsRecord.parse(
-            context.probes.read(str(paths.ENGINE_RECORD))
-        )
+        record = EngineOptionsRecord.parse(context.probes.read(str(paths.ENGINE_RECORD)))
     except ValueError:  # the step `engine` reports it
         return {"options": {}, "since": 0.0, "is_busy": False}
     is_busy = bool(record.unconfirmed_digest) or context.exists(paths.ENGINE_RESTART_PENDING)

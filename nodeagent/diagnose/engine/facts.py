@@ -309,15 +309,12 @@ class BigLog(TypedDict):
 def _big_logs(context: Context) -> list[BigLog]:
     """Return the biggest logs of containers, above BIG_LOG_BYTES, with the containers' names."""
     folder = f"{data_root(context)}/containers"
-    sizes = []
-    for pattern in ("*/*-json.log", "*/local-logs/container.log"):
-        for path in context.probes.glob(f"{folder}/{pattern}"):
-            stat = context.probes.stat(path)
-            if stat and stat.size_bytes > BIG_LOG_BYTES:
-                sizes.append((stat.size_bytes, path))
-    sizes.sort(reverse=True)
+    files = context.files(f"{folder}/*/*-json.log", f"{folder}/*/local-logs/container.log")
+    big = [
+        (file.size_bytes, path) for path, file in files.items() if file.size_bytes > BIG_LOG_BYTES
+    ]
     logs = []
-    for size_bytes, path in sizes[:MAX_LOGS]:
+    for size_bytes, path in sorted(big, reverse=True)[:MAX_LOGS]:
         id_, _, _ = path.removeprefix(f"{folder}/").partition("/")
         names = {each["id"]: each["name"] for each in context.cached(read_containers)}
         logs.append(BigLog(path=path, size_bytes=size_bytes, name=names.get(id_, id_[:12])))

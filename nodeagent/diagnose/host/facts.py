@@ -23,7 +23,6 @@ from nodeagent.core.errors import HostError
 from nodeagent.diagnose.collect import Context, FactSource
 from nodeagent.diagnose.engine.config_facts import data_root
 from nodeagent.machine.linux.mount_table import parse_mount_table
-from nodeagent.machine.probes.protocol import Probes
 from nodeagent.machine.systemd import systemctl
 
 JOURNAL = "/var/log/journal"
@@ -92,7 +91,7 @@ def _disk_facts(context: Context) -> Disks:
     file_systems = _file_systems(context)
     biggest = []
     if any(map(_is_low_on_space, file_systems.values())):
-        biggest = _biggest_logs(context.probes, data_root(context))
+        biggest = _biggest_logs(context)
     return {"places": file_systems, "biggest": biggest, "not_mounted": _unmounted_disks(context)}
 
 
@@ -134,19 +133,11 @@ def _containerd_root(context: Context) -> str:
     return str(check_data_mounts.parse_containerd_root(config))
 
 
-def _biggest_logs(probes: Probes, engine_root: str) -> list[list[Any]]:
+def _biggest_logs(context: Context) -> list[list[Any]]:
     """Return path and size in bytes of the three biggest, of containers, journal and /var/log."""
-    logs = (
-        *probes.glob(f"{engine_root}/containers/*/*.log")[:MAX_FILES],
-        *probes.glob(f"{JOURNAL}/*/*.journal")[:MAX_FILES],
-        *probes.glob("/var/log/*")[:MAX_FILES],
-    )
-    sizes = []
-    for path in logs:
-        file = probes.stat(path)
-        if file is not None:
-            sizes.append((file.size_bytes, path))
-    sizes.sort(reverse=True)
+    patterns = (f"{data_root(context)}/containers/*/*.log", f"{JOURNAL}/*/*.journal", "/var/log/*")
+    logs = context.files(*patterns, limit=MAX_FILES)
+    sizes = sorted(((file.size_bytes, path) for path, file in logs.items()), reverse=True)
     return [[path, size_bytes] for size_bytes, path in sizes[:3]]
 
 
@@ -276,15 +267,8 @@ class TimeBounds(TypedDict):
 
 def _time_bounds(context: Context) -> TimeBounds:
     """Return evidence of the real time: the newest file, certificates, the metadata service."""
-    probes = context.probes
-    written = []
-    for pattern in OFTEN_WRITTEN_FILES:
-        for path in probes.glob(pattern):
-            file = probes.stat(path)
-            if file is not None:
-                written.append((file.mtime_s, path))
-    engine_root = data_root(context)
-    swarm_certificates = probes.glob(f"{engine_root}/{SWARM_CERTIFICATES}")
+    written = [(file.mtime_s, path) for path, file in context.files(*OFTEN_WRITTEN_FILES).items()]
+    swarm_certificates = context.probes.glob(f"{data_root(context)}/{SWARM_CERTIFICATES}")
     certificates = []
     for path in (*CERTIFICATES, *swarm_certificates):
         for certificate in context.certificates(path):

@@ -35,7 +35,6 @@ from nodeagent.machine.probes.protocol import Probes
 from nodeagent.spec.address import NoAddress, cluster_address
 
 T = TypeVar("T")
-TcpEndpoint = tuple[str, int]  # an address and a TCP port
 ResultsByPort = dict[str, str]  # of one machine, by the port: connected, refused, timeout, …
 
 # The ports whose listeners are reported; docs/security.md has more on the cluster's own ports.
@@ -285,7 +284,12 @@ def _probe_peers(context: Context) -> Peers:
         *itertools.product(probed_machines, GOSSIP_PORTS),
         *itertools.product(servers, server_ports),
     ]
-    results = _connect_to_all(context.probes, endpoints)
+    answers = _probe_concurrently(
+        lambda endpoint: retry_on_timeout(context.probes.connect, *endpoint), endpoints
+    )
+    results: dict[str, ResultsByPort] = {}
+    for (address, port), answer in answers.items():
+        results.setdefault(address, {})[str(port)] = answer
 
     engines = {}
     for address, answer_by_port in results.items():
@@ -298,19 +302,6 @@ def _probe_peers(context: Context) -> Peers:
         "joins_by_name": len(servers) < len(other_servers),
         "neighbours": _neighbours(context),
     }
-
-
-def _connect_to_all(probes: Probes, endpoints: Sequence[TcpEndpoint]) -> dict[str, ResultsByPort]:
-    """Connect to each endpoint; return the results by address and port."""
-
-    def connect(endpoint: TcpEndpoint) -> str:
-        return retry_on_timeout(probes.connect, *endpoint)
-
-    results: dict[str, ResultsByPort] = {}
-    for (address, port), answer in _probe_concurrently(connect, endpoints).items():
-        answer_by_port = results.setdefault(address, {})
-        answer_by_port[str(port)] = answer
-    return results
 
 
 def _member_addresses(context: Context) -> tuple[list[str], list[str]]:

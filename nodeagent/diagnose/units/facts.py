@@ -1,6 +1,6 @@
 """Facts about a node's systemd units, about cloud-init, and about the agent's files.
 
-The properties of all units are the source `units` in common.py. This module has what needs
+The properties of all units are the source `units` in common_facts.py. This module has what needs
 a separate read: the last lines of the journal, process states and file modes. The keys are part of
 the format of bundles (`diagnose --bundle`), which other releases read: add some, and rename none.
 """
@@ -195,15 +195,11 @@ def _private_file_modes(context: Context) -> dict[str, list[int]]:
 
 def _files_writable_by_others(context: Context) -> dict[str, list[int]]:
     """Return mode and owner's uid of each of our files that others than root can change."""
-    changeable = {}
-    for pattern in ROOT_OWNED_FILES:
-        for path in context.probes.glob(pattern):
-            file = context.probes.stat(path)
-            if file is None or file.is_directory:
-                continue
-            if file.uid != 0 or file.mode & WRITABLE_BITS:
-                changeable[path] = [file.mode, file.uid]
-    return changeable
+    return {
+        path: [file.mode, file.uid]
+        for path, file in context.files(*ROOT_OWNED_FILES).items()
+        if not file.is_directory and (file.uid != 0 or file.mode & WRITABLE_BITS)
+    }
 
 
 def _agent_files(context: Context) -> AgentFiles:

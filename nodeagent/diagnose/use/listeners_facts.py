@@ -18,7 +18,7 @@ from nodeagent.diagnose.engine.containers import (
 from nodeagent.diagnose.engine.facts import query_engine
 from nodeagent.machine.docker.published_ports_from_disk import CONFIG_FILE
 from nodeagent.machine.docker.stored_containers import StoredContainer
-from nodeagent.machine.linux.sockets import LISTENING_STATES, parse_sockets
+from nodeagent.machine.linux.sockets import LISTENING_STATES, Socket, parse_sockets
 from nodeagent.machine.model import JsonObject
 
 STARTUP_S = 30.0  # databases listen on loopback, or not at all, while they set themselves up
@@ -35,12 +35,6 @@ class Target(NamedTuple):
     port: int
     protocol: str  # tcp | udp; "" for ingress, where the Engine does not tell a worker
     mode: str  # host | ingress
-
-
-class Listener(NamedTuple):
-    address: str
-    port: int
-    is_loopback: bool
 
 
 class DeadPort(TypedDict):
@@ -79,23 +73,23 @@ def _find_dead_ports(context: Context) -> list[DeadPort]:
 
 def _dead_ports(context: Context, container: StoredContainer) -> Iterator[DeadPort]:
     targets = _host_mode_targets(context, container) | _ingress_targets(context, container)
-    listeners: dict[str, list[Listener]] = {}
+    listeners: dict[str, list[Socket]] = {}
     for protocol in LISTENING_STATES:
         if any(target.protocol in (protocol, "") for target in targets):
             listeners[protocol] = read_listeners(context, container["pid"], protocol)
     target_ports = {target.port for target in targets}
     reachable: set[int] = set()
     for sockets in listeners.values():
-        reachable.update(each.port for each in sockets if not each.is_loopback)
+        reachable.update(each.port for each in sockets if not each.address.is_loopback)
 
     for target, published in targets.items():
         protocols = [target.protocol] if target.protocol else list(listeners)
         sockets = [each for protocol in protocols for each in listeners[protocol]]
         on_target = [each for each in sockets if each.port == target.port]
-        if any(not each.is_loopback for each in on_target):
+        if any(not each.address.is_loopback for each in on_target):
             continue
         protocol = target.protocol or "tcp"
-        others = {each.port for each in listeners[protocol] if not each.is_loopback}
+        others = {each.port for each in listeners[protocol] if not each.address.is_loopback}
         if protocol == "udp":
             others = {port for port in others if port < FIRST_EPHEMERAL_PORT}
         yield {
@@ -105,7 +99,7 @@ def _dead_ports(context: Context, container: StoredContainer) -> Iterator[DeadPo
             "protocol": protocol,
             "mode": target.mode,
             "published": published,
-            "loopback": on_target[0].address if on_target else "",
+            "loopback": str(on_target[0].address) if on_target else "",
             "other_ports": sorted(others - target_ports),
             "has_live_port": bool(reachable & target_ports),
         }
@@ -146,7 +140,7 @@ def _read_ingress(context: Context) -> JsonObject:
     return {}
 
 
-def read_listeners(context: Context, pid: int, protocol: str) -> list[Listener]:
+def read_listeners(context: Context, pid: int, protocol: str) -> list[Socket]:
     listeners = []
     for file in (protocol, f"{protocol}6"):
         table = ""
@@ -155,8 +149,7 @@ def read_listeners(context: Context, pid: int, protocol: str) -> list[Listener]:
         for socket in parse_sockets(table):
             is_listening = socket.state == LISTENING_STATES[protocol] and not socket.peer_port
             if is_listening and str(socket.address) != EMBEDDED_DNS:
-                address = socket.address
-                listeners.append(Listener(str(address), socket.port, address.is_loopback))
+                listeners.append(socket)
     return listeners
 
 

@@ -178,7 +178,7 @@ def _explain_port(client: Client, peer: str, port: int, *, is_refused_now: bool)
 def _explain_listeners(client: Client, target: Container, port: int) -> Trouble | None:
     """Return where a container on this node listens, unless it does so on this port."""
     listeners = read_listeners(client.context, target.pid, "tcp")
-    ports = sorted({each.port for each in listeners if not each.is_loopback})
+    ports = sorted({each.port for each in listeners if not each.address.is_loopback})
     if port in ports:
         return None
     kind = "loopback" if any(each.port == port for each in listeners) else "other-port"
