@@ -33,9 +33,16 @@ class FullMachine(LocalProbes):
         return super().glob(pattern.replace("[0-9]*", str(os.getpid())))
 
 
+class WithoutSystemd(Context):
+    """The systemd of the machine that runs the tests is not asked."""
+
+    @property
+    def units(self) -> dict[str, dict[str, str]]:
+        return {}
+
+
 def seen(path: Path) -> list[DeletedFile]:
-    context = Context(FullMachine())
-    vars(context)["_units"] = {}  # the systemd of this machine is not asked
+    context = WithoutSystemd(FullMachine())
     return [file for file in DELETED_FILES.read(context) if file["path"] == str(path)]
 
 
