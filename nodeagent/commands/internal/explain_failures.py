@@ -9,6 +9,8 @@ from typing import Any
 from nodeagent.commands.shared_parser import add_verb
 from nodeagent.core.errors import Exit, HostError
 
+LIMIT_S = 25  # the agent waits for 30 s
+
 
 def add_to(verbs: Any) -> None:
     add_verb(verbs, "explain-failures", run, example="nodeagent explain-failures")
@@ -22,7 +24,7 @@ def run(_arguments: argparse.Namespace) -> int:
     from nodeagent.diagnose.services.reason_codes import answer
     from nodeagent.machine.process.privileges import become_nobody
 
-    become_nobody()
+    become_nobody(LIMIT_S)
     try:
         print(answer(sys.stdin.read()))
     except ValueError as error:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import signal
 import subprocess
 import sys
 from collections.abc import Callable
@@ -163,12 +164,21 @@ def test_the_verb_reads_its_input_as_nobody() -> None:
     assert json.loads(output) == [NOBODY] * 6
 
 
+def test_the_verb_ends_by_itself_if_it_hangs() -> None:
+    script = (
+        "from nodeagent import cli; from nodeagent.commands.internal import explain_failures; "
+        "explain_failures.LIMIT_S = 1; cli.main(['explain-failures'])"
+    )
+    with subprocess.Popen([sys.executable, "-c", script], stdin=subprocess.PIPE, cwd=ROOT) as verb:
+        assert verb.wait(60) == -signal.SIGALRM
+
+
 def test_the_agent_loads_no_module_of_diagnose_for_a_failing_service() -> None:
-    """The test of layers does not see what the verb `run` imports beside the agent."""
+    """The test of layers does not see what a module imports by name."""
     folder = Path(publish.__file__).parent
     modules = [f"{publish.__package__}.{file.stem}" for file in folder.glob("[!_]*.py")]
     script = (
-        f"import sys, nodeagent.commands.internal.run, {', '.join(modules)}; print(*sys.modules)"
+        f"import sys, nodeagent.agent.daemon, {', '.join(modules)}; print(*sys.modules)"
     )
     loaded = subprocess.check_output([sys.executable, "-c", script], text=True, cwd=ROOT).split()
     assert publish.__name__ in loaded
