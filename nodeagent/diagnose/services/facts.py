@@ -12,13 +12,13 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypedDict
 
+from nodeagent.agent.features.earlier_releases.legacy_failure_record import parse_legacy_record
 from nodeagent.agent.features.service_failures import read_swarm
 from nodeagent.agent.features.service_failures.model import SwarmState, TaskReport
 from nodeagent.agent.features.service_failures.shared_records import (
     FailureRecord,
     ListedFailure,
     NodeReports,
-    parse_legacy_record,
 )
 from nodeagent.core import json_records, paths
 from nodeagent.core.errors import HostError

@@ -12,7 +12,7 @@ from nodeagent.agent.converge.changes import Change
 from nodeagent.agent.converge.cycle import apply_change
 from nodeagent.agent.features.disk import image_ref_hashes
 from nodeagent.agent.features.drain import service_with_tasks
-from nodeagent.agent.features.drain.legacy_move_label import MOVE_LABEL
+from nodeagent.agent.features.earlier_releases.legacy_move_label import MOVE_LABEL
 from nodeagent.machine.protocols import Host
 from nodeagent.shared.records import drain_records
 from nodeagent.shared.records.kv_keys import KvKeys

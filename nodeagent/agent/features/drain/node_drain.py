@@ -12,8 +12,8 @@ from functools import cached_property
 
 from nodeagent.agent.converge.changes import Change
 from nodeagent.agent.converge.service_and_node_updates import SetSwarmNode
-from nodeagent.agent.features.drain import legacy_moves
 from nodeagent.agent.features.drain.service_with_tasks import Workload
+from nodeagent.agent.features.earlier_releases import legacy_moves
 from nodeagent.core.durations import format_duration
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.swarm.nodes import SwarmNode

@@ -6,9 +6,10 @@ from collections.abc import Iterator, Sequence
 
 from nodeagent.agent.converge.changes import Change
 from nodeagent.agent.converge.cluster_changes import DeleteKeys
-from nodeagent.agent.features.drain import legacy_moves, saved_rollback_specs, service_updates
+from nodeagent.agent.features.drain import saved_rollback_specs, service_updates
 from nodeagent.agent.features.drain.node_drain import NO_SUITABLE_NODE, Drain
 from nodeagent.agent.features.drain.service_with_tasks import Workload
+from nodeagent.agent.features.earlier_releases import legacy_moves
 from nodeagent.machine.model import Entries
 from nodeagent.shared.records.drain_records import MOVE_TIMEOUT_S
 from nodeagent.shared.records.kv_keys import KvKeys

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable
 
-from nodeagent.agent.features.drain import legacy_move_label
 from nodeagent.agent.features.drain.saved_rollback_specs import MoveRecord
+from nodeagent.agent.features.earlier_releases import legacy_move_label
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import ABSENT, Entries, Entry, JsonObject
 from nodeagent.machine.swarm.constraints import meets_constraints

@@ -20,8 +20,6 @@ from nodeagent.agent.converge.changes import Change, RemoveFile
 from nodeagent.agent.converge.cluster_changes import DeleteKeys, UpdateRecord
 from nodeagent.agent.converge.plan import Plan, Step, change, done
 from nodeagent.agent.features.drain import (
-    legacy_move_label,
-    legacy_moves,
     node_drain,
     rebalance,
     service_selection,
@@ -30,6 +28,7 @@ from nodeagent.agent.features.drain import (
 )
 from nodeagent.agent.features.drain.saved_rollback_specs import MoveRecord
 from nodeagent.agent.features.drain.service_with_tasks import Workload
+from nodeagent.agent.features.earlier_releases import legacy_move_label, legacy_moves
 from nodeagent.agent.steps.disruption.observe import own_shared_storage, swarm_local_data
 from nodeagent.agent.steps.swarm import manage_members
 from nodeagent.agent.steps.swarm.members_state import MembersState, is_disposable, node_names

@@ -16,13 +16,13 @@ import math
 from collections.abc import Hashable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
+from nodeagent.agent.features.earlier_releases.legacy_failure_record import parse_legacy_record
 from nodeagent.agent.features.service_failures import read_swarm, task_requests
 from nodeagent.agent.features.service_failures.model import ExplanationRequest, TaskReport
 from nodeagent.agent.features.service_failures.shared_records import (
     REFRESH_S,
     FailureRecord,
     ListedFailure,
-    parse_legacy_record,
 )
 from nodeagent.agent.features.service_failures.swarm_lookup import Swarm
 from nodeagent.agent.features.service_failures.symptoms import list_symptoms, looks_healthy

@@ -8,7 +8,7 @@ from dataclasses import field, replace
 from typing import Annotated, Any, Literal
 
 from nodeagent.agent.features.service_failures.model import MAX_EXAMINED, TaskReport
-from nodeagent.core import json_records, json_text
+from nodeagent.core import json_records
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.short_text import safe_line
 from nodeagent.shared.records import worker_records
@@ -121,17 +121,3 @@ def _bounded(value: Any) -> Any:
     if isinstance(value, int):
         return value if abs(value) <= MAX_NUMBER else 0
     return replace(value, **{name: _bounded(member) for name, member in vars(value).items()})
-
-
-def parse_legacy_record(text: str) -> tuple[list[tuple[str, str, str]], dict[str, str]]:
-    """Read `KvKeys.unschedulable_tasks`, which servers of 0.2.0 write; damaged counts as empty.
-
-    Returns the node, service and error of each task that has left a node and runs nowhere, and the
-    names of services with rejected tasks by their ids.
-    """
-    try:
-        rows, names = json_text.parse(text)
-        tasks = [(str(node), str(service), str(error)) for node, service, error, *_ in rows]
-        return tasks, {id_: str(name) for id_, name in names.items()}
-    except (ValueError, TypeError, AttributeError):
-        return [], {}

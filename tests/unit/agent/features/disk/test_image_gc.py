@@ -14,8 +14,8 @@ from nodeagent.agent.converge.cycle import StepResult, run_cycle
 from nodeagent.agent.features.disk import image_gc, image_origins, image_ref_hashes, in_use_query
 from nodeagent.agent.features.disk.image_origins import ImageOrigins
 from nodeagent.agent.features.disk.in_use_query import InUseQuery
-from nodeagent.agent.features.drain.legacy_move_label import MOVE_LABEL
 from nodeagent.agent.features.drain.service_with_tasks import Workload
+from nodeagent.agent.features.earlier_releases.legacy_move_label import MOVE_LABEL
 from nodeagent.core.errors import HostError
 from nodeagent.machine.docker.images_protocol import ImageStore, StoredImage
 from nodeagent.machine.model import ABSENT, Entry, JsonObject

@@ -177,9 +177,7 @@ def test_the_agent_loads_no_module_of_diagnose_for_a_failing_service() -> None:
     """The test of layers does not see what a module imports by name."""
     folder = Path(publish.__file__).parent
     modules = [f"{publish.__package__}.{file.stem}" for file in folder.glob("[!_]*.py")]
-    script = (
-        f"import sys, nodeagent.agent.daemon, {', '.join(modules)}; print(*sys.modules)"
-    )
+    script = f"import sys, nodeagent.agent.daemon, {', '.join(modules)}; print(*sys.modules)"
     loaded = subprocess.check_output([sys.executable, "-c", script], text=True, cwd=ROOT).split()
     assert publish.__name__ in loaded
     assert [name for name in loaded if name.startswith("nodeagent.diagnose")] == []

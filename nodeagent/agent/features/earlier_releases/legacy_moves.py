@@ -11,9 +11,10 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from nodeagent.agent.converge.changes import Change
-from nodeagent.agent.features.drain import legacy_move_label, service_updates
+from nodeagent.agent.features.drain import service_updates
 from nodeagent.agent.features.drain.saved_rollback_specs import PORTS
 from nodeagent.agent.features.drain.service_with_tasks import Workload
+from nodeagent.agent.features.earlier_releases import legacy_move_label
 from nodeagent.core import json_text
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.swarm.services import Port, SwarmTask
