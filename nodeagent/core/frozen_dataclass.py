@@ -45,26 +45,31 @@ def frozen_dataclass(cls: Any = None, /, *, kw_only: bool = False) -> Any:
 def _make_init(cls: Any) -> Callable[..., None]:
     all_fields = fields(cls)
     positional_names = [each.name for each in all_fields if not each.kw_only]
+    defaults = {each.name: each.default for each in all_fields}
+    without_default = [each for each in all_fields if each.default is MISSING]
     post_init = getattr(cls, "__post_init__", None)
 
     def init(self: object, /, *arguments: object, **keywords: object) -> None:
-        given = dict(zip(positional_names, arguments, strict=False), **keywords)
-        if len(given) != len(arguments) + len(keywords):
-            raise TypeError(f"{cls.__name__} got too many arguments, or one of them twice")
+        given = keywords
+        if arguments:
+            given = dict(zip(positional_names, arguments), **keywords)  # noqa: B905 - it is slower
+            if len(given) != len(arguments) + len(keywords):
+                raise TypeError(f"{cls.__name__} got too many arguments, or one of them twice")
         values = vars(self)
-        for each in all_fields:
-            values[each.name] = given.pop(each.name) if each.name in given else _default(cls, each)
-        if given:
-            raise TypeError(f"{cls.__name__} has no field {min(given)!r}")
+        values |= defaults
+        values |= given
+        if len(values) != len(defaults):
+            raise TypeError(f"{cls.__name__} has no field {min(given.keys() - defaults.keys())!r}")
+        for each in without_default:
+            if each.name not in given:
+                values[each.name] = _from_factory(cls, each)
         if post_init is not None:
             post_init(self)
 
     return init
 
 
-def _default(cls: type, missing: Field[Any]) -> object:
-    if missing.default is not MISSING:
-        return missing.default
+def _from_factory(cls: type, missing: Field[Any]) -> object:
     if missing.default_factory is not MISSING:
         return missing.default_factory()
     raise TypeError(f"{cls.__name__} needs the argument {missing.name!r}")
