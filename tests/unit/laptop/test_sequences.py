@@ -51,16 +51,16 @@ def nothing(*_arguments: object, **_options: object) -> str:
 WITHOUT_UNDRAIN = one_node.FINISH_SCRIPT.replace("nodeagent drain --back", "")
 #: The kind of harm, and what replaces the guards against it.
 UNGUARDED: dict[str, tuple[str, dict[str, object]]] = {
-    "data": ("data", {"remote.disruption.check": nothing}),
-    "quorum": ("quorum", {"remote.disruption.answer._quorums_of": lambda *_: {}}),
-    "keys": ("last key", {"provision.cluster_key.save_before_reset": lambda *_: []}),
-    "identity": ("wrong machine", {"provision.checked_shell.CheckedShell._check": nothing}),
-    "message": ("drained", {"remote.node_state.describe_drained": nothing}),
-    "undrain": ("drained", {"remote.push_node.FINISH_SCRIPT": WITHOUT_UNDRAIN}),
-    "serial": ("undone", {"remote.push_serial.check": nothing}),
+    "data": ("data", {"laptop.disruption.check": nothing}),
+    "quorum": ("quorum", {"shared.disruption.answer._quorums_of": lambda *_: {}}),
+    "keys": ("last key", {"laptop.directory.cluster_key.save_before_reset": lambda *_: []}),
+    "identity": ("wrong machine", {"laptop.ssh.checked_shell.CheckedShell._check": nothing}),
+    "message": ("drained", {"laptop.ssh.node_state.describe_drained": nothing}),
+    "undrain": ("drained", {"laptop.push.one_node.FINISH_SCRIPT": WITHOUT_UNDRAIN}),
+    "serial": ("undone", {"laptop.push.serial.check": nothing}),
     "lock": (
         "two at once",
-        {"remote.push_lock.PushLock.take": nothing, "remote.push_lock.PushLock.confirm": nothing},
+        {"laptop.push.lock.PushLock.take": nothing, "laptop.push.lock.PushLock.confirm": nothing},
     ),
 }
 
@@ -72,7 +72,7 @@ def test_without_its_guard_a_sequence_does_that_harm(
 ) -> None:
     kind, replacements = UNGUARDED[guard]
     for name, replacement in replacements.items():
-        monkeypatch.setattr(f"nodeagent.agent.operations.{name}", replacement)
+        monkeypatch.setattr(f"nodeagent.{name}", replacement)
     for seed in range(ALL_SEEDS):
         for harm in Sequencer(seed, monkeypatch).play():
             if harm.startswith(f"{kind}:"):
