@@ -23,7 +23,7 @@ from tests.unit.fakes import PKI, Machine, World, made_once, make_spec
 from tests.unit.variants import full
 
 ADDRESSES = ("10.10.0.11", "10.10.0.12", "10.10.0.13")
-MAX_ROUNDS = 40
+MAX_ROUNDS = 12
 
 
 @made_once
@@ -205,7 +205,7 @@ def test_a_long_wait_gets_a_hint() -> None:
     whole = clock.on_wait
 
     def on_wait() -> None:
-        clock.t += 1
+        clock.t += 2
         whole()
 
     clock.on_wait = on_wait

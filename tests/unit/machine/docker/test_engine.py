@@ -56,14 +56,8 @@ def engine_that_says(socket: Path, *messages: object) -> Iterator[DockerDaemon]:
         def address_string(self) -> str:
             return "local"
 
-    with _Server(str(socket), Handler) as server:
-        thread = threading.Thread(target=server.serve_forever, daemon=True)
-        thread.start()
-        try:
-            yield DockerDaemon(socket=socket, name="the Engine")
-        finally:
-            server.shutdown()
-            thread.join()
+    with serving(_Server(str(socket), Handler)):
+        yield DockerDaemon(socket=socket, name="the Engine")
 
 
 def load(engine: DockerDaemon, archive: Path) -> object:

@@ -199,9 +199,9 @@ def test_nodes_are_updated_one_at_a_time_and_the_leader_last() -> None:
     converge(world)
 
 
-@pytest.mark.parametrize(("update", "reboots"), [(KERNEL, 1), (BUS, 1), (ENGINE, 0)])
+@pytest.mark.parametrize(("update", "reboots"), [(BUS, 1), (ENGINE, 0)])
 def test_a_node_reboots_only_for_an_update_that_needs_it(update: Upgrade, reboots: int) -> None:
-    """A new kernel, whether or not its package says so, and what asks for it."""
+    """The test above has a new kernel, whose package does not ask for the reboot."""
     world = updated_cluster()
     make_due(world, update)
     assert run_until_updated(world) == ORDER

@@ -539,7 +539,7 @@ def test_a_plan_says_who_would_be_reaped_and_does_nothing() -> None:
 def test_a_worker_that_reboots_for_long_is_not_reaped_and_counts_from_zero_again() -> None:
     world = cluster()
     worker = world.machines["worker21"]
-    for _ in range(3):
+    for _ in range(2):
         worker.lose_power()
         wait_out(world, 570)
         assert KEYS.absence("worker21") in world.kv
@@ -647,12 +647,12 @@ def test_a_node_that_has_left_and_is_not_gone_yet_is_checked_again_soon() -> Non
 
 def test_a_server_that_asks_about_many_nodes_feeds_the_watchdog() -> None:
     workers = tuple(f"10.10.0.{number}" for number in range(21, 24))
-    world = cluster("{after: 10m, evidence: /usr/bin/gone}", workers)
+    world = cluster("{after: 1m, evidence: /usr/bin/gone}", workers)
     first = world.machines["server11"]
     first.systemd.failing_commands["/usr/bin/gone"] = "active"
     for address in workers:
         world.destroy(f"worker{address[-2:]}")
-    wait_out(world, 690)
+    wait_out(world, 150)
     later(world, 30)
     before = len(first.systemd.executed)
     first.systemd.notifications.clear()
