@@ -131,13 +131,11 @@ def staged_files(
             knock_file = resources.files("nodeagent") / "machine/network/firewall_knock.py"
             staged.append(_staged_file("firewall_knock.py", knock_file.read_text("utf-8")))
             script = StagedFile(script.path, 0o700, _knocking_script(cluster, role, secrets_json))
-    bootstrap_file = resources.files("nodeagent") / "data/cloud-init/bootstrap.py"
-    bootstrap_py = bootstrap_file.read_text("utf-8")
     bootstrap_json = json.dumps(config, indent=2) + "\n"
     return (
         *staged,
         _staged_file("bootstrap.json", bootstrap_json),
-        _staged_file("bootstrap.py", bootstrap_py, mode=0o644),
+        _staged_file("bootstrap.py", read_bootstrap_script(), mode=0o644),
         script,
     )
 
@@ -147,6 +145,10 @@ def with_setting(files: Sequence[StagedFile], key: str, value: object) -> tuple[
     node_yaml, *others = files
     node = {**document.load(node_yaml.text), key: value}
     return (dataclasses.replace(node_yaml, text=yaml.safe_dump(node, sort_keys=False)), *others)
+
+
+def read_bootstrap_script() -> str:
+    return (resources.files("nodeagent") / "data/cloud-init/bootstrap.py").read_text("utf-8")
 
 
 def _knocking_script(cluster: Cluster, role: Role, secrets_json: Secret) -> str:

@@ -31,17 +31,13 @@ from nodeagent.laptop.push import serial as push_serial
 from nodeagent.laptop.user_data import cloud_config
 from nodeagent.machine.protocols import Files
 from nodeagent.spec import edit_in_place, spec
+from tests.unit.cached_functions import cache_results
 from tests.unit.fakes import PKI, FakeClock, FakeFiles
 from tests.unit.laptop.cluster_model import BAD_OPTION, Node, Service, settings_of
 from tests.unit.laptop.nodes import Killed, Laptop, keys_of, secrets_for
 
 NAMES = ("alder", "birch", "cedar", "elm", "fir", "hazel")
 STEPS = 7  # of one sequence, before the cluster is repaired
-# Most of the time would go into these, with the same few texts.
-_PURE_FUNCTIONS = (
-    *((yaml, "compose"), (yaml, "safe_dump"), (spec, "parse"), (edit_in_place, "with_settings")),
-    *((machine_list, "parse_lines"), (cloud_config, "parse_files"), (cloud_config, "load_yaml")),
-)
 
 
 class _InTurn(Executor):
@@ -473,18 +469,7 @@ def use_simulated_adapters(monkeypatch: pytest.MonkeyPatch, directory: Path) -> 
     monkeypatch.setattr("nodeagent.laptop.ssh.any_machine.HEAD_START_S", 60)
     monkeypatch.setattr("nodeagent.laptop.ssh.remote_cluster.ThreadPoolExecutor", _InTurn)
     monkeypatch.setattr("concurrent.futures.ThreadPoolExecutor", _InTurn)
-    for module, name in _PURE_FUNCTIONS:
-        monkeypatch.setattr(module, name, _remembering(getattr(module, name)))
-
-
-@functools.cache
-def _remembering(function: Callable[..., Any]) -> Callable[..., Any]:
-    results: dict[str, Any] = {}
-
-    def remembered(*args: Any, **kwargs: Any) -> Any:
-        key = repr((args, kwargs))
-        if key not in results:
-            results[key] = function(*args, **kwargs)
-        return results[key]
-
-    return remembered
+    cache_results(monkeypatch, spec, "parse")
+    cache_results(monkeypatch, edit_in_place, "with_settings")
+    cache_results(monkeypatch, machine_list, "parse_lines")
+    cache_results(monkeypatch, cloud_config, "parse_files", "load_yaml")
