@@ -76,7 +76,7 @@ def cache(built: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path
 
 
-def test_it_has_what_the_nodes_need_whatever_computer_builds_it(
+def test_a_release_has_what_the_nodes_need_whatever_computer_builds_it(
     built: Path, tmp_path: Path
 ) -> None:
     with zipfile.ZipFile(built) as archive:
