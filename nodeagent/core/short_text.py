@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from nodeagent.core.control_characters import one_line
 from nodeagent.core.redaction import redact
-from nodeagent.core.sanitize_output import one_line
 
 MAX_LINE_LENGTH = 600
 _ELLIPSIS = " …"

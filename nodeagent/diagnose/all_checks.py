@@ -8,7 +8,7 @@ All sources are read concurrently.
 
 from typing import Any
 
-from nodeagent.diagnose import can_diagnose_checks, common_facts
+from nodeagent.diagnose import common_facts, prerequisite_checks
 from nodeagent.diagnose.agent import checks as agent_checks
 from nodeagent.diagnose.agent import steps_facts
 from nodeagent.diagnose.baseline import facts as baseline_facts
@@ -88,7 +88,7 @@ SOURCES: tuple[FactSource[Any], ...] = (
 )
 
 CHECKS: tuple[Check, ...] = (
-    *can_diagnose_checks.CHECKS,
+    *prerequisite_checks.CHECKS,
     *host_checks.CHECKS,
     *limits_checks.HOST_CHECKS,
     *packages_checks.CHECKS,

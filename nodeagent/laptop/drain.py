@@ -7,8 +7,8 @@ import shlex
 from functools import partial
 from typing import BinaryIO
 
+from nodeagent.core.control_characters import one_line
 from nodeagent.core.errors import Exit, HostError, RefusedError
-from nodeagent.core.sanitize_output import one_line
 from nodeagent.laptop import disruption
 from nodeagent.laptop.machine_lists.machine_list import Target
 from nodeagent.laptop.ssh.any_machine import RUN_NODEAGENT, command_here, may_have_begun

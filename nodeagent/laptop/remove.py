@@ -10,9 +10,9 @@ import contextlib
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 
+from nodeagent.core.control_characters import one_line
 from nodeagent.core.errors import HostError, NodeagentError, RefusedError, WrongMachine
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.core.sanitize_output import one_line
 from nodeagent.laptop import disruption
 from nodeagent.laptop.directory import renew_directory
 from nodeagent.laptop.machine_lists.machine_list import Target

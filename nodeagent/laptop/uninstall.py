@@ -10,8 +10,8 @@ import contextlib
 from collections.abc import Callable, Mapping, Sequence
 
 from nodeagent.core import paths
+from nodeagent.core.control_characters import one_line
 from nodeagent.core.errors import Exit, HostError, RefusedError
-from nodeagent.core.sanitize_output import one_line
 from nodeagent.laptop import disruption
 from nodeagent.laptop.directory import cluster_key
 from nodeagent.laptop.machine_lists.machine_list import Target

@@ -8,10 +8,10 @@ from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
+from nodeagent.core.control_characters import one_line, sanitize
 from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.redaction import redact
-from nodeagent.core.sanitize_output import one_line, sanitize
 from nodeagent.machine.process.output_lines import Event
 
 _TIMESTAMP = re.compile(r"([0-9]{1,11}\.[0-9]+) ")  # as --output=short-unix has it

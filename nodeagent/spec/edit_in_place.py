@@ -14,14 +14,14 @@ from typing import Any
 import yaml
 
 from nodeagent.core.errors import SpecError
-from nodeagent.spec import document, settings, spec
-from nodeagent.spec.settings import Key
+from nodeagent.spec import document, flat_settings, spec
+from nodeagent.spec.flat_settings import Key
 from nodeagent.spec.spec import Cluster
 
 
 def with_settings(text: str, desired: Cluster, keys: Sequence[Key]) -> str:
     """Return a text that reads as `desired`, made by setting or removing only these keys in it."""
-    values = settings.flatten(desired)
+    values = flat_settings.flatten(desired)
     with contextlib.suppress(SpecError):
         edited = text if text.endswith("\n") or not text else f"{text}\n"
         for key in sorted(keys, key=lambda key: key not in values):  # so that no section is emptied
@@ -37,7 +37,7 @@ def lines_by_key(text: str) -> dict[Key, int]:
 
 
 def _keys_below(node: yaml.Node | None, path: Key) -> Iterator[tuple[Key, int]]:
-    if isinstance(node, yaml.MappingNode) and len(path) < settings.MAX_DEPTH:
+    if isinstance(node, yaml.MappingNode) and len(path) < flat_settings.MAX_DEPTH:
         for name, value in node.value:
             key = (*path, str(name.value))
             yield key, name.start_mark.line + 1
@@ -54,7 +54,7 @@ def _overlay(node: Any, overrides: Any, depth: int = 0) -> Any:
     if overrides is None:
         return node
     are_sections = isinstance(node, yaml.MappingNode) and isinstance(overrides, yaml.MappingNode)
-    if not are_sections or depth == settings.MAX_DEPTH:
+    if not are_sections or depth == flat_settings.MAX_DEPTH:
         return overrides
     entries = {str(name.value): (name, value) for name, value in node.value}
     for name, value in overrides.value:
@@ -63,13 +63,13 @@ def _overlay(node: Any, overrides: Any, depth: int = 0) -> Any:
     return yaml.MappingNode(node.tag, list(entries.values()))
 
 
-def _set_key(text: str, key: Key, values: settings.Settings) -> str:
+def _set_key(text: str, key: Key, values: flat_settings.Settings) -> str:
     """Rewrite the innermost entry on the way to `key` that stands on lines of its own."""
     section = document.compose(text)
     if section is None:  # it is empty, or has only comments
         return text + _entry_text(key[:1], values, indent=0)
     if not _is_block_mapping(section):
-        return _dump(settings.nest(values))
+        return _dump(flat_settings.nest(values))
     depth = 1
     while True:
         path = key[:depth]
@@ -92,14 +92,14 @@ def _set_key(text: str, key: Key, values: settings.Settings) -> str:
     return text[:start] + new_text + text[end:]
 
 
-def _entry_text(path: Key, values: settings.Settings, indent: int) -> str:
+def _entry_text(path: Key, values: flat_settings.Settings, indent: int) -> str:
     """Return the lines of the entry at `path`; "" if all below it has its default."""
     below = {
         key[len(path) - 1 :]: value for key, value in values.items() if key[: len(path)] == path
     }
     if not below:
         return ""
-    return textwrap.indent(_dump(settings.nest(below)), " " * indent)
+    return textwrap.indent(_dump(flat_settings.nest(below)), " " * indent)
 
 
 def _is_block_mapping(node: yaml.Node) -> bool:

@@ -27,10 +27,10 @@ from nodeagent.agent.converge.changes import (
     leaves_daemons_alone,
 )
 from nodeagent.agent.converge.plan import AnyStep, Plan, Step
+from nodeagent.core.control_characters import one_line
 from nodeagent.core.errors import HostError, without_tokens
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.redaction import redact
-from nodeagent.core.sanitize_output import one_line
 from nodeagent.machine.host_wrappers import cached_consul, cached_host, with_markers_in_memory
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.protocols import Host

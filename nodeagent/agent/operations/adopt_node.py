@@ -16,6 +16,7 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine import polling
 from nodeagent.machine.model import Op
 from nodeagent.machine.protocols import Host
+from nodeagent.shared import drain_timeouts
 from nodeagent.shared.disruption.answer import data_objection
 from nodeagent.shared.records import drain_records
 from nodeagent.shared.records.adoption import Adoption
@@ -138,7 +139,7 @@ def _drain(drainer: DrainClient, say: ReportProgress) -> None:
     request = drainer.current_request()
     if request is None or request.reason != drain_records.MANUAL:
         request = drainer.request_drain(
-            drain_records.OPTIONS, drain_records.MOVE_TIMEOUT_S, is_forced=False
+            drain_records.OPTIONS, drain_timeouts.MOVE_TIMEOUT_S, is_forced=False
         )
     answer = drainer.wait_for_drain(request, say)
     if answer.state != "done":

@@ -11,9 +11,9 @@ import urllib.parse
 from typing import Any
 
 from nodeagent.core import paths
+from nodeagent.core.control_characters import one_line_each
 from nodeagent.core.errors import HostError
 from nodeagent.core.json_text import nested_object
-from nodeagent.core.sanitize_output import one_line_each
 from nodeagent.core.wrap_text import wrap_paragraph, wrap_row
 from nodeagent.machine.model import RESERVED_SERVICE_NAMES, JsonObject
 from nodeagent.machine.probes.protocol import Probes

@@ -19,10 +19,10 @@ from typing import Annotated, Any
 
 from nodeagent.agent.converge.cycle import Cycle, StepResult
 from nodeagent.core import json_records, paths
+from nodeagent.core.control_characters import one_line
 from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.json_records import Seconds
-from nodeagent.core.sanitize_output import one_line
 from nodeagent.machine.model import Op
 from nodeagent.machine.protocols import Files, Host
 

@@ -301,7 +301,7 @@ def open_restore_source(path: Path, cluster: str, secrets_file: Path | None) -> 
 
 def _print_wrapped(lines: Iterable[str], file: TextIO | None = None) -> None:
     """Print lines wrapped to the terminal; indented ones are rows of a table, and stay whole."""
-    from nodeagent.core.sanitize_output import one_line
+    from nodeagent.core.control_characters import one_line
     from nodeagent.core.wrap_text import columns, wrap_paragraph
 
     for line in lines:

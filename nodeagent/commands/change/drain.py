@@ -51,11 +51,12 @@ def run(arguments: argparse.Namespace) -> int:
     directory, node_name = _cluster_and_node(arguments)
     if directory is None:
         require_root("drain")
+    from nodeagent.shared import drain_timeouts
     from nodeagent.shared.disruption.answer import data_objection
     from nodeagent.shared.records import drain_records
 
-    if arguments.timeout > drain_records.MAX_MOVE_TIMEOUT_S:
-        raise RefusedError(f"--timeout is {drain_records.MAX_MOVE_TIMEOUT_S} at most")
+    if arguments.timeout > drain_timeouts.MAX_MOVE_TIMEOUT_S:
+        raise RefusedError(f"--timeout is {drain_timeouts.MAX_MOVE_TIMEOUT_S} at most")
     if directory is not None:
         return _drain_over_ssh(arguments, directory, node_name)
     drainer = make_drain_client(node_name)

@@ -27,6 +27,7 @@ def run(arguments: argparse.Namespace) -> int:
     require_root("going-down")
     from nodeagent.agent.features.drain import drain_client
     from nodeagent.machine.provider.termination_poller import TerminationNoticePoller
+    from nodeagent.shared import drain_timeouts
     from nodeagent.shared.records import drain_records
 
     drainer = make_drain_client()
@@ -35,7 +36,7 @@ def run(arguments: argparse.Namespace) -> int:
     if termination.reason:
         say(f"the provider takes this machine away: {termination.reason}")
         _exit_after(
-            termination.deadline - drainer.host.clock.now() - drain_client.STOP_CONTAINERS_S
+            termination.deadline - drainer.host.clock.now() - drain_timeouts.STOP_CONTAINERS_S
         )
     reason = drain_records.REBOOT if arguments.reboot else drain_records.SHUTDOWN
     request = drain_client.request_shutdown_drain(drainer, reason, termination.deadline)

@@ -13,9 +13,9 @@ import re
 import zlib
 
 from nodeagent.core import json_text
+from nodeagent.core.control_characters import one_line
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.redaction import redact
-from nodeagent.core.sanitize_output import one_line
 from nodeagent.core.short_text import shorten
 from nodeagent.diagnose.baseline import change_topics, describe_change
 from nodeagent.diagnose.baseline.change_report import ReportedChange

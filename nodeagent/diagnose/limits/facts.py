@@ -9,7 +9,7 @@ are gone through only where a counter is near its limit, or an error in a log po
 | `log_errors.py` | recent errors that point to a limit |
 | `kernel.py` | limits of the machine and of its users |
 | `processes.py` | limits of cgroups and of processes |
-| `file_systems.py` | tmpfs, /dev/shm and volumes |
+| `tmpfs_and_volumes.py` | tmpfs, /dev/shm and volumes |
 | `addresses.py` | the Engine's address pools and bridge networks |
 | `proc.py` | reads counters, and names holders |
 """
@@ -24,7 +24,7 @@ from dataclasses import asdict, replace
 from nodeagent.core.errors import HostError
 from nodeagent.diagnose.collect import Context, FactSource, since_boot_s
 from nodeagent.diagnose.engine.containers import read_containers
-from nodeagent.diagnose.limits import addresses, file_systems, kernel, proc, processes
+from nodeagent.diagnose.limits import addresses, kernel, proc, processes, tmpfs_and_volumes
 from nodeagent.diagnose.limits.log_errors import daemon_units, find_error, has_failed, read_errors
 from nodeagent.diagnose.limits.processes import Program, with_owner
 from nodeagent.diagnose.limits.table import LIMITS, Owner, Usage
@@ -36,7 +36,7 @@ MAX_CONTAINERS = 32  # whose counters are read, unless with --deep
 
 def _node_usages(context: Context) -> list[JsonObject]:
     daemons = list(_running_daemons(context))
-    usages = [*kernel.kernel_usages(context), *file_systems.host_tmpfs_usages(context)]
+    usages = [*kernel.kernel_usages(context), *tmpfs_and_volumes.host_tmpfs_usages(context)]
     usages += _shared_cgroups(context, (*daemons, *context.cached(_running_containers)))
     for daemon in daemons:
         usages += processes.program_usages(context, daemon)
@@ -165,7 +165,7 @@ def _container_spaces(context: Context) -> list[JsonObject]:
     """A source of its own, because a volume on a network may hang."""
     usages = []
     for container in context.cached(_examined_containers):
-        for usage in file_systems.container_space_usages(context, container):
+        for usage in tmpfs_and_volumes.container_space_usages(context, container):
             usages.append(asdict(with_owner(usage, _owner(container))))
     return usages
 

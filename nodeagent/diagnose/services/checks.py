@@ -10,7 +10,7 @@ from nodeagent.core.short_text import safe_line
 from nodeagent.diagnose.baseline.describe_change import format_time
 from nodeagent.diagnose.common_facts import CLOCK, HOST_NAME
 from nodeagent.diagnose.services import facts as services_facts
-from nodeagent.diagnose.services.explanation import ServiceFailure, on_node, on_server
+from nodeagent.diagnose.services.failure_types import ServiceFailure, on_node, on_server
 from nodeagent.machine.model import short_hostname
 from nodeagent.shared.findings import Facts, Finding, failure
 

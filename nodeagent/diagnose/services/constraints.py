@@ -9,8 +9,8 @@ from dataclasses import replace
 from difflib import SequenceMatcher
 
 from nodeagent.agent.features.service_failures.swarm_lookup import Swarm
-from nodeagent.diagnose.services.explanation import on_server
-from nodeagent.diagnose.services.obstacle import Obstacle
+from nodeagent.diagnose.services.failure_types import on_server
+from nodeagent.diagnose.services.scheduling_obstacle import Obstacle
 from nodeagent.machine.model import short_hostname
 from nodeagent.machine.swarm.constraints import (
     NODE_LABELS,

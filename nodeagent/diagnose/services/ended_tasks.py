@@ -16,14 +16,14 @@ from nodeagent.agent.features.service_failures.task_history import (
     unresolved_failures,
 )
 from nodeagent.core.durations import DAY_S, format_duration
-from nodeagent.diagnose.services.explanation import (
+from nodeagent.diagnose.services.failed_task.explain import explain_failed_task
+from nodeagent.diagnose.services.failure_types import (
     Explanation,
     FailedTask,
     ServiceFailure,
     join_names,
     update_command,
 )
-from nodeagent.diagnose.services.failed_task.explain import explain_failed_task
 from nodeagent.diagnose.services.scheduler_filters import usable_nodes
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask
 

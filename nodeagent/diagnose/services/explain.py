@@ -9,7 +9,7 @@ from nodeagent.agent.features.service_failures.model import SwarmState
 from nodeagent.agent.features.service_failures.swarm_lookup import Swarm
 from nodeagent.agent.features.service_failures.task_history import waits_for_next_period
 from nodeagent.diagnose.services import ended_tasks, service_updates, unscheduled_tasks
-from nodeagent.diagnose.services.explanation import ServiceFailure
+from nodeagent.diagnose.services.failure_types import ServiceFailure
 from nodeagent.diagnose.services.scheduler_filters import usable_nodes
 from nodeagent.diagnose.services.stuck_tasks import explain_waiting_task
 from nodeagent.machine.swarm.services import SwarmService

@@ -26,7 +26,7 @@ from nodeagent.diagnose.baseline.facts import read_consul_key
 from nodeagent.diagnose.collect import Context, FactSource, map_concurrently
 from nodeagent.diagnose.engine.containers import read_containers
 from nodeagent.diagnose.engine.facts import query_engine
-from nodeagent.diagnose.services.explanation import ServiceFailure
+from nodeagent.diagnose.services.failure_types import ServiceFailure
 from nodeagent.diagnose.use.workloads_facts import MAX_INSPECTED, last_log_lines
 from nodeagent.machine.docker.timestamps import parse_timestamp
 from nodeagent.machine.model import JsonObject, short_hostname

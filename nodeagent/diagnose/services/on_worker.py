@@ -14,7 +14,7 @@ from nodeagent.agent.features.service_failures.model import TaskReport
 from nodeagent.agent.features.service_failures.shared_records import ListedFailure
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.json_text import nested_object
-from nodeagent.diagnose.services.explanation import (
+from nodeagent.diagnose.services.failure_types import (
     Explanation,
     FailedTask,
     ServiceFailure,

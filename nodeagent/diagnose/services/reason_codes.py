@@ -13,7 +13,7 @@ from nodeagent.agent.features.service_failures.shared_records import (
 )
 from nodeagent.core import json_records
 from nodeagent.diagnose.services.explain import explain_services
-from nodeagent.diagnose.services.explanation import ServiceFailure, rollback_command
+from nodeagent.diagnose.services.failure_types import ServiceFailure, rollback_command
 from nodeagent.machine.swarm.services import SwarmService
 from nodeagent.shared.records.worker_records import is_name
 

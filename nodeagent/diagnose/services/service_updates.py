@@ -8,7 +8,7 @@ from dataclasses import replace
 from nodeagent.agent.features.service_failures.swarm_lookup import Swarm
 from nodeagent.core.durations import HOUR_S
 from nodeagent.diagnose.services import ended_tasks
-from nodeagent.diagnose.services.explanation import (
+from nodeagent.diagnose.services.failure_types import (
     Explanation,
     ServiceFailure,
     rollback_command,

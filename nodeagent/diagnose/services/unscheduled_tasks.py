@@ -6,15 +6,15 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 
 from nodeagent.agent.features.service_failures.swarm_lookup import Swarm
-from nodeagent.diagnose.services.explanation import (
+from nodeagent.diagnose.services.failure_types import (
     MAX_NAMES,
     Explanation,
     on_node,
     on_server,
     update_command,
 )
-from nodeagent.diagnose.services.obstacle import Obstacle
 from nodeagent.diagnose.services.scheduler_filters import find_obstacles
+from nodeagent.diagnose.services.scheduling_obstacle import Obstacle
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask
 from nodeagent.shared.records.drain_records import CORDON_LABEL

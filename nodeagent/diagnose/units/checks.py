@@ -2,7 +2,7 @@
 
 All checks but one ask the same about one unit each, in `_unit_failure`: is it installed, is it
 active, does its process do anything? Of a unit that is down, systemd's reason comes first
-(dependencies.py, own_reason.py), and then its program's (log_patterns.py).
+(dependencies.py, failed_start.py), and then its program's (log_patterns.py).
 
 A check names in `explains` the checks that fail because its unit is down. Checks of the unit's own
 configuration must not be among them, because they find the cause.
@@ -33,7 +33,7 @@ from nodeagent.diagnose.engine.helpers import socket_is_directory_finding
 from nodeagent.diagnose.units.dependencies import find_unit, start_reason, waiting_reason
 from nodeagent.diagnose.units.details_facts import RECENT_CHANGE_S
 from nodeagent.diagnose.units.facts import AGENT, PROCESS_STATES
-from nodeagent.diagnose.units.own_reason import (
+from nodeagent.diagnose.units.failed_start import (
     control_settings,
     has_hit_start_limit,
     last_run,

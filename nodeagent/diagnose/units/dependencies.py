@@ -1,6 +1,6 @@
 """Finds why systemd does not start a unit: follows its dependencies to the one that has a reason.
 
-The kinds are those of systemd.unit(5): requirements, ordering, and conflicts. own_reason.py says
+The kinds are those of systemd.unit(5): requirements, ordering, and conflicts. failed_start.py says
 what a reason is.
 """
 
@@ -22,7 +22,7 @@ from nodeagent.diagnose.units.details_facts import (
     listed,
 )
 from nodeagent.diagnose.units.facts import UNIT_LOGS
-from nodeagent.diagnose.units.own_reason import (
+from nodeagent.diagnose.units.failed_start import (
     condition_reason,
     control_settings,
     last_run,

@@ -10,10 +10,10 @@ from typing import Any, TypedDict
 
 from nodeagent.agent.features.services import drained_nodes_for_diagnose
 from nodeagent.core import paths
+from nodeagent.core.control_characters import sanitize
 from nodeagent.core.errors import HostError
 from nodeagent.core.json_text import nested_object
 from nodeagent.core.redaction import redact
-from nodeagent.core.sanitize_output import sanitize
 from nodeagent.core.short_text import safe_line
 from nodeagent.diagnose.baseline import capture_workloads
 from nodeagent.diagnose.baseline.facts import find_baseline, read_consul_key

@@ -6,9 +6,9 @@ import ipaddress
 from collections.abc import Mapping
 
 from nodeagent.core import json_text
+from nodeagent.core.control_characters import one_line
 from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.core.sanitize_output import one_line
 from nodeagent.machine.docker.responses import parse_swarm_node
 from nodeagent.machine.model import JsonObject, short_hostname
 from nodeagent.machine.ssh import remote_programs

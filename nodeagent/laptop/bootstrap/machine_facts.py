@@ -12,9 +12,9 @@ from typing import get_args
 import yaml
 
 from nodeagent.core import json_text
+from nodeagent.core.control_characters import one_line
 from nodeagent.core.errors import HostError, SpecError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.core.sanitize_output import one_line
 from nodeagent.machine.model import Interface, short_hostname
 from nodeagent.machine.ssh import remote_programs
 from nodeagent.machine.ssh.remote_script import script_for

@@ -17,9 +17,9 @@ import re
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 
+from nodeagent.core.control_characters import one_line
 from nodeagent.core.errors import HostError, LoginError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.core.sanitize_output import one_line
 from nodeagent.laptop.diagnosis.node_reports import ClusterReports, NodeReport
 from nodeagent.laptop.machine_lists.machine_list import Target
 from nodeagent.laptop.ssh.any_machine import VerbFailed, describe_error

@@ -11,7 +11,7 @@ import yaml
 
 from nodeagent.core.errors import SpecError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.spec import document, edit_in_place, settings, spec, value_types
+from nodeagent.spec import document, edit_in_place, flat_settings, spec, value_types
 from nodeagent.spec.spec import Cluster, Spec
 
 # These keys are not compared with a node's: they only matter when a cluster is created, or follow
@@ -99,7 +99,7 @@ class ClusterYaml:
     def lines(self) -> dict[str, int]:
         """The line of each key, by its path such as `ports.public`."""
         lines = edit_in_place.lines_by_key(self.text) if self.content else {}
-        return {settings.dotted(key): line for key, line in lines.items()}
+        return {flat_settings.dotted(key): line for key, line in lines.items()}
 
     @property
     def dotted_keys(self) -> list[str]:

@@ -15,7 +15,7 @@ from nodeagent.laptop.machine_lists.machine_list import Target
 from nodeagent.laptop.ssh.ssh_installer import SshInstaller
 from nodeagent.laptop.user_data import cloud_config
 from nodeagent.machine.protocols import Pki
-from nodeagent.spec import edit_in_place, settings, spec
+from nodeagent.spec import edit_in_place, flat_settings, spec
 from nodeagent.spec.address import IPV4
 from nodeagent.spec.spec import Agent, Cluster, Role, Spec
 
@@ -32,11 +32,11 @@ def complete_cluster_yaml(directory: ClusterDirectory, cluster: Cluster) -> None
     """Write all of `cluster` to cluster.yaml; what the owner has written there stays as it is."""
     cluster_yaml = directory.cluster_yaml()
     named_keys = edit_in_place.lines_by_key(cluster_yaml.text)
-    keys = [key for key in settings.flatten(cluster) if key not in named_keys]
+    keys = [key for key in flat_settings.flatten(cluster) if key not in named_keys]
     if cluster.worker_labels == spec.allowed_labels(cluster.labels):  # it follows `labels` then
         keys = [key for key in keys if key != ("worker_labels",)]
-    written = settings.flatten(cluster_yaml.parse(spec.dump(cluster)))
-    values = settings.flatten(cluster)
+    written = flat_settings.flatten(cluster_yaml.parse(spec.dump(cluster)))
+    values = flat_settings.flatten(cluster)
     keys += [key for key in (*SERVER_KEYS, ("address",)) if written.get(key) != values.get(key)]
     text = edit_in_place.with_settings(cluster_yaml.text or CLUSTER_YAML_HEADER, cluster, keys)
     directory.write_cluster_yaml(text)
@@ -65,7 +65,7 @@ def with_servers(
 
 def write_servers(directory: ClusterDirectory, before: Cluster, after: Cluster) -> None:
     """Write `servers` and `join` to cluster.yaml, which reads as `before`, if they have changed."""
-    old, new = settings.flatten(before), settings.flatten(after)
+    old, new = flat_settings.flatten(before), flat_settings.flatten(after)
     keys = [key for key in SERVER_KEYS if old.get(key) != new.get(key)]
     if keys:
         text = directory.cluster_yaml().text

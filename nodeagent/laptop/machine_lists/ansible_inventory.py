@@ -13,6 +13,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from nodeagent.laptop.machine_lists.column_headings import kind_of, says_address
 from nodeagent.laptop.machine_lists.rows import (
     Cell,
     Kind,
@@ -20,10 +21,8 @@ from nodeagent.laptop.machine_lists.rows import (
     check_count,
     check_line_length,
     ip_version,
-    kind_of,
     looks_like_address,
     refusal,
-    says_address,
 )
 from nodeagent.machine.ssh.login import Login
 from nodeagent.spec.document import ValueCounter

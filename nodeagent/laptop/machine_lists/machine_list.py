@@ -11,7 +11,13 @@ from dataclasses import replace
 
 from nodeagent.core.errors import UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.laptop.machine_lists import detect_format, listed_machine, roles, rows
+from nodeagent.laptop.machine_lists import (
+    column_headings,
+    detect_format,
+    listed_machine,
+    roles,
+    rows,
+)
 from nodeagent.laptop.machine_lists.listed_machine import ListedMachine
 from nodeagent.machine.ssh.login import Login
 from nodeagent.spec.spec import Role
@@ -204,7 +210,7 @@ def _check_each_is_listed_once(machines: Sequence[ListedMachine]) -> None:
 
 def dump(targets: Sequence[Target]) -> str:
     """Return a table of these machines, which `parse_lines` reads back to the same ones."""
-    table = [rows.TABLE_HEADINGS]
+    table = [column_headings.TABLE_HEADINGS]
     for target in targets:
         role = "unclear" if target.is_role_unclear else target.role
         table.append((target.name, target.ssh, target.address, role))

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
+from nodeagent.laptop.machine_lists.column_headings import kind_of, says_address
 from nodeagent.laptop.machine_lists.roles import role_word
 from nodeagent.laptop.machine_lists.rows import (
     ADDRESS_KINDS,
@@ -20,9 +21,7 @@ from nodeagent.laptop.machine_lists.rows import (
     Kind,
     Row,
     check_count,
-    kind_of,
     looks_like_address,
-    says_address,
 )
 from nodeagent.spec.value_types import format_value
 

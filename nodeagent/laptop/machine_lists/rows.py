@@ -1,9 +1,8 @@
-"""Rows and cells, to which every format is reduced, and what a column's heading says of a cell."""
+"""Rows and cells, to which every format is reduced."""
 
 from __future__ import annotations
 
 import enum
-import functools
 import ipaddress
 import re
 from collections.abc import Sequence
@@ -16,8 +15,6 @@ from nodeagent.machine.ssh.login import Login
 MAX_MACHINES = 2000
 MAX_LINE_LENGTH = 10_000  # in a table or an INI file
 LINE_FORMAT = "NAME [USER@]HOST[:PORT] [ADDRESS] [ROLE]"
-# Of the list in a cluster's directory.
-TABLE_HEADINGS: tuple[str, ...] = ("NAME", "LOGIN", "ADDRESS", "ROLE")
 
 
 class Kind(enum.Enum):
@@ -58,43 +55,6 @@ class Row:
 
     def texts(self, kind: Kind) -> list[str]:
         return [cell.text for cell in self.cells if cell.kind is kind and cell.text]
-
-
-# Headings are compared in lower case and without separators, so that `Public IPv4`, `PublicIPv4`
-# and `public_net.ipv4.ip` are alike. One with any further word, as `gateway_ip`, is Kind.OTHER.
-_MACHINE = "(node|server|machine|droplet|instance|vm|vps)"
-_ADDRESS = "(ip|add?ress?e?|addr)"
-_FILLER = f"({_MACHINE}|{_ADDRESS}|host|v[46]|net|network|swarm|docker|main|primary|s|[0-9])*"
-_HEADINGS = {
-    Kind.NAME: f"{_MACHINE}?names?|inventoryhostname",
-    Kind.MACHINE: _MACHINE,
-    Kind.HOST: "host|hostnames?|fqdn|dns(name)?",
-    Kind.LOGIN: f"(ssh|login|sshlogin)({_ADDRESS}|host|alias|target)?|alias|ansible(ssh)?host",
-    Kind.PUBLIC: f"{_FILLER}(public|extern(al)?|wan){_FILLER}",
-    Kind.PRIVATE: f"{_FILLER}(private?|intern(al)?|cluster|advertise|lan|vpc){_FILLER}",
-    Kind.ADDRESS: f"{_FILLER}{_ADDRESS}{_FILLER}",
-    Kind.USER: "(ansible)?(ssh|login)?user(name)?",
-    Kind.PORT: "(ansible)?(ssh)?port",
-    Kind.ROLE: "(swarm|node|cluster|nodeagent)?role",
-    Kind.TAGS: "(tags?|labels?|groups?)|(tags|labels)?(swarm|node)?(roles?|type)",
-}
-_MAX_HEADING_LENGTH = 50
-
-
-@functools.lru_cache(maxsize=1024)
-def kind_of(heading: str) -> Kind:
-    """Return what a column, a key or a variable of this name holds."""
-    letters = re.sub(r"[\W_]+", "", heading.lower())
-    if len(letters) <= _MAX_HEADING_LENGTH:
-        for kind, pattern in _HEADINGS.items():
-            if re.fullmatch(pattern, letters):
-                return kind
-    return Kind.OTHER
-
-
-def says_address(heading: str) -> bool:
-    """Whether a heading has a word for an address, which `Cluster` or `private_net` has not."""
-    return re.search(_ADDRESS, heading.lower()) is not None
 
 
 def ip_version(host: str) -> int | None:

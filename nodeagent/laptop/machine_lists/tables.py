@@ -12,20 +12,18 @@ import re
 from collections.abc import Iterator, Sequence
 
 from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.laptop.machine_lists.column_headings import TABLE_HEADINGS, kind_of, says_address
 from nodeagent.laptop.machine_lists.roles import RoleWord, role_word
 from nodeagent.laptop.machine_lists.rows import (
     ADDRESS_KINDS,
     NAME_KINDS,
-    TABLE_HEADINGS,
     Cell,
     Kind,
     Row,
     check_count,
     check_line_length,
     ip_version,
-    kind_of,
     looks_like_address,
-    says_address,
 )
 from nodeagent.machine.ssh.login import Login
 

@@ -16,8 +16,8 @@ import time
 from collections.abc import Iterator, Sequence
 
 from nodeagent.core import paths
+from nodeagent.core.control_characters import one_line
 from nodeagent.core.errors import HostError, RefusedError
-from nodeagent.core.sanitize_output import one_line
 from nodeagent.laptop.machine_lists.machine_list import Target
 from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
 from nodeagent.machine.protocols import RemoteSession

@@ -15,8 +15,8 @@ from pathlib import Path
 from typing import NoReturn
 
 from nodeagent.core import paths
+from nodeagent.core.control_characters import one_line
 from nodeagent.core.errors import Exit, HostError, RefusedError, Secret
-from nodeagent.core.sanitize_output import one_line
 from nodeagent.laptop import disruption
 from nodeagent.laptop.directory import renew_directory
 from nodeagent.laptop.machine_lists.machine_list import Target

@@ -10,9 +10,9 @@ from pathlib import Path
 import yaml
 
 from nodeagent.core import paths
+from nodeagent.core.control_characters import one_line
 from nodeagent.core.errors import RefusedError, SpecError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.core.sanitize_output import one_line
 from nodeagent.laptop.directory.cluster_directory import ClusterDirectory
 from nodeagent.laptop.machine_lists.machine_list import Target
 from nodeagent.laptop.push import spec_merge
@@ -21,8 +21,8 @@ from nodeagent.laptop.ssh.node_state import NodeState
 from nodeagent.machine.consul.responses import majority
 from nodeagent.shared import consul_versions
 from nodeagent.shared.disruption.answer import Disruption
-from nodeagent.spec import daemon_json_merge, edit_in_place, settings, spec, worker_labels
-from nodeagent.spec.settings import Key
+from nodeagent.spec import daemon_json_merge, edit_in_place, flat_settings, spec, worker_labels
+from nodeagent.spec.flat_settings import Key
 from nodeagent.spec.spec import Cluster, Spec
 
 # A running cluster cannot change these.
@@ -79,7 +79,7 @@ class NodePlan:
     @property
     def base_text(self) -> str:
         """The text for paths.PUSHED_SPEC."""
-        return yaml.safe_dump(settings.nest(self.merge.base), sort_keys=False)
+        return yaml.safe_dump(flat_settings.nest(self.merge.base), sort_keys=False)
 
     @property
     def needs_nftables(self) -> bool:
@@ -178,13 +178,15 @@ def plan_node(
         old_text = state.pushed_spec if base else yaml.safe_dump(spec.dump(desired))
     old = spec.parse(old_text, f"{machine.name}:{paths.SPEC}", Spec)
     merge = spec_merge.merge(
-        settings.flatten(base or desired),  # without a base, every difference is the node's own
-        settings.flatten(old),
-        settings.flatten(desired),
+        flat_settings.flatten(
+            base or desired
+        ),  # without a base, every difference is the node's own
+        flat_settings.flatten(old),
+        flat_settings.flatten(desired),
         overwrite=overwrite,
         is_in_scope=lambda key: not only or key in only,
     )
-    merged_text = yaml.safe_dump(settings.nest(merge.merged))
+    merged_text = yaml.safe_dump(flat_settings.nest(merge.merged))
     try:
         new = spec.parse(merged_text, f"the new spec of {machine.name}", Spec)
     except SpecError as error:
@@ -287,11 +289,11 @@ def _check_node(plan: NodePlan, directory: ClusterDirectory) -> None:
     for change in plan.merge.changes:
         if change.key in FIXED_KEYS:
             raise RefusedError(
-                f"a running cluster cannot change {settings.dotted(change.key)}: write "
+                f"a running cluster cannot change {flat_settings.dotted(change.key)}: write "
                 f"{_format(change.on_node)} again in {directory.cluster_yaml().path}"
             )
     if plan.merge.conflicts:
-        keys = ", ".join(one_line(settings.dotted(each.key)) for each in plan.merge.conflicts)
+        keys = ", ".join(one_line(flat_settings.dotted(each.key)) for each in plan.merge.conflicts)
         file = directory.node_yaml(name).path
         if [each.key for each in plan.merge.conflicts] == [spec_merge.ROLE]:
             file = directory.machines_file
@@ -377,8 +379,8 @@ def with_release(plan: NodePlan, releases: Mapping[str, Release]) -> NodePlan:
 
 
 def _name(difference: Difference) -> str:
-    return one_line(settings.dotted(difference.key))
+    return one_line(flat_settings.dotted(difference.key))
 
 
 def _format(value: object) -> str:
-    return one_line(settings.format_value(value))
+    return one_line(flat_settings.format_value(value))

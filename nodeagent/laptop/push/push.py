@@ -11,9 +11,9 @@ import contextlib
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 
+from nodeagent.core.control_characters import one_line
 from nodeagent.core.errors import NodeagentError, RefusedError, SpecError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.core.sanitize_output import one_line
 from nodeagent.core.versions import version_numbers
 from nodeagent.laptop import disruption
 from nodeagent.laptop.bootstrap import preflight

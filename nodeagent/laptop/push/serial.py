@@ -17,15 +17,15 @@ from dataclasses import field
 from pathlib import Path
 
 from nodeagent.core import json_records, paths
+from nodeagent.core.control_characters import one_line
 from nodeagent.core.errors import RefusedError, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.core.sanitize_output import one_line
 from nodeagent.laptop.directory.cluster_directory import ClusterDirectory
 from nodeagent.laptop.push.lock import PushLock
 from nodeagent.laptop.push.plan import NodePlan, describe_change
 from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
 from nodeagent.laptop.ssh.ssh_installer import COMMAND_TIMEOUT_S
-from nodeagent.spec import settings
+from nodeagent.spec import flat_settings
 
 FILE_HEADER = "# The last push that this directory has seen. nodeagent writes this; commit it.\n"
 MAX_SERIAL = 10**9  # a node that reports a higher one is not believed
@@ -97,7 +97,7 @@ def _affected(cluster: RemoteCluster, plans: Sequence[NodePlan]) -> Iterator[tup
     for plan in plans:
         last_pushes = _parse(plan.state.changed_json)
         for change in (*plan.merge.changes, *plan.merge.postponed):
-            push = last_pushes.get(settings.dotted(change.key))
+            push = last_pushes.get(flat_settings.dotted(change.key))
             if push is not None:
                 yield push, plan.machine.name, describe_change(change)
     planned = [plan.machine for plan in plans]
@@ -139,13 +139,13 @@ def pushed_keys(directory: ClusterDirectory, plan: NodePlan) -> list[str]:
     A new machine was installed with those in its own file, so the first push takes them over.
     """
     merge = plan.merge
-    keys = [settings.dotted(key) for key in merge.pushed_keys]
+    keys = [flat_settings.dotted(key) for key in merge.pushed_keys]
     own_keys = directory.node_yaml(plan.machine.name).dotted_keys
     own_sections = tuple(f"{key}." for key in own_keys)
     differing = {each.key for each in (*merge.local_edits, *merge.postponed)}
     recorded = _parse(plan.state.changed_json)
     for key in merge.merged:
-        name = settings.dotted(key)
+        name = flat_settings.dotted(key)
         if f"{name}.".startswith(own_sections) and key not in differing and name not in recorded:
             keys.append(name)
     return keys

@@ -14,8 +14,8 @@ from concurrent.futures import FIRST_COMPLETED, Future, wait
 from typing import Any, TypeVar
 
 from nodeagent.core import json_text, paths
+from nodeagent.core.control_characters import one_line, one_line_each
 from nodeagent.core.errors import Exit, HostError, WrongMachine
-from nodeagent.core.sanitize_output import one_line, one_line_each
 from nodeagent.laptop.machine_lists.machine_list import Target
 from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
 from nodeagent.laptop.ssh.ssh_installer import COMMAND_TIMEOUT_S

@@ -6,9 +6,9 @@ from dataclasses import field
 from functools import cached_property
 
 from nodeagent.core import json_records
+from nodeagent.core.control_characters import one_line
 from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.core.sanitize_output import one_line
 from nodeagent.laptop.bootstrap.machine_facts import top_level_value
 from nodeagent.machine.model import short_hostname
 from nodeagent.machine.protocols import RemoteShell

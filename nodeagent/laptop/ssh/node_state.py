@@ -8,9 +8,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import field
 
 from nodeagent.core import json_records, json_text
+from nodeagent.core.control_characters import one_line
 from nodeagent.core.errors import HostError, RefusedError, WrongMachine
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.core.sanitize_output import one_line
 from nodeagent.laptop.bootstrap.machine_facts import top_level_value
 from nodeagent.laptop.machine_lists.machine_list import Target
 from nodeagent.laptop.ssh.remote_cluster import RemoteCluster

@@ -12,9 +12,9 @@ from pathlib import Path
 from typing import Annotated, TypeVar
 
 from nodeagent.core import json_records, paths
+from nodeagent.core.control_characters import one_line
 from nodeagent.core.errors import Exit, HostError, HostKeyMismatch, LoginError, Secret, SpecError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.core.sanitize_output import one_line
 from nodeagent.laptop.bootstrap import machine_facts
 from nodeagent.laptop.bootstrap.machine_facts import MachineFacts
 from nodeagent.laptop.machine_lists.machine_list import Target

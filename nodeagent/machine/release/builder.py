@@ -27,7 +27,7 @@ from pathlib import Path
 from nodeagent.core.errors import HostError, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.linux.files import replacing
-from nodeagent.machine.release import first_check, inspect_file, pip_and_shiv
+from nodeagent.machine.release import check_before_start, inspect_file, pip_and_shiv
 from nodeagent.machine.release.pip_and_shiv import WITHOUT_A_BUILD
 
 PROCESSORS = ("x86_64", "aarch64")
@@ -210,7 +210,7 @@ def pack(site: Path, file: Path, processor: str) -> None:
     options += ["--entry-point=nodeagent.cli:main", "--uncompressed", "--reproducible"]
     hint = f"try again, {WITHOUT_A_BUILD}"
     pip_and_shiv.run_tool("shiv", options, site.parent, target=file.name, hint=hint)
-    main = f"{Path(first_check.__file__).read_text('utf-8')}\n\nmain({processor!r})\n"
+    main = f"{Path(check_before_start.__file__).read_text('utf-8')}\n\nmain({processor!r})\n"
     with replacing(file) as (temporary, _), temporary.open("wb") as output:
         output.write(b"#!/usr/bin/env python3\n")
         with zipfile.ZipFile(uncompressed) as old, zipfile.ZipFile(output, "w") as new:

@@ -14,7 +14,7 @@ import termios
 import tty
 from typing import Any
 
-from nodeagent.core.sanitize_output import trusted
+from nodeagent.core.control_characters import trusted
 
 # https://invisible-island.net/xterm/ctlseqs/ctlseqs.html
 ENTER_ALTERNATE_SCREEN = "\x1b[?1049h\x1b[?25l"  # and hide the cursor

@@ -15,7 +15,7 @@ import sys
 from collections.abc import Iterable
 from typing import Any, TextIO
 
-from nodeagent.core.sanitize_output import sanitize
+from nodeagent.core.control_characters import sanitize
 
 # How each stream is opened if it was closed. Output then fails only when it is written, so
 # `nodeagent apply >&-` can do its work.

@@ -11,8 +11,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import field
 from typing import Literal
 
+from nodeagent.core.control_characters import one_line
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.core.sanitize_output import one_line
 from nodeagent.machine.consul.responses import majority
 from nodeagent.machine.swarm.mounts import DISPOSABLE_LABEL
 from nodeagent.machine.swarm.nodes import SwarmNode

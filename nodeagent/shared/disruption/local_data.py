@@ -10,8 +10,8 @@ import shlex
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 
+from nodeagent.core.control_characters import one_line
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.core.sanitize_output import one_line
 from nodeagent.machine.swarm.constraints import meets_constraints
 from nodeagent.machine.swarm.mounts import NOTHING_SHARED, SharedStorage, local_mounts
 from nodeagent.machine.swarm.nodes import SwarmNode

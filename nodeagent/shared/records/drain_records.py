@@ -15,15 +15,14 @@ from dataclasses import field, replace
 from typing import Annotated
 
 from nodeagent.core import json_records, json_text
+from nodeagent.core.control_characters import one_line
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.core.sanitize_output import one_line
 from nodeagent.machine.model import Service
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.shared.disruption.local_data import LocalData
+from nodeagent.shared.drain_timeouts import MAX_MOVE_TIMEOUT_S, MOVE_TIMEOUT_S
 
 CORDON_LABEL = "nodeagent.drain"
-MOVE_TIMEOUT_S = 300  # by default, new tasks that are not running by then are given up
-MAX_MOVE_TIMEOUT_S = 3600
 #: In the service metadata of a server that handles drain requests. Release 0.1.0 does not.
 DRAIN_SUPPORT_META = {"drains": "yes"}
 _MAX_MESSAGE_LENGTH = 600

@@ -16,8 +16,8 @@ from dataclasses import field, replace
 from typing import Annotated
 
 from nodeagent.core import json_records
+from nodeagent.core.control_characters import one_line
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.core.sanitize_output import one_line
 
 MAX_HISTORY_ENTRIES = 10
 FORCED_SUFFIX = " force"  # ends a request of `nodeagent update --now --force`

@@ -17,8 +17,8 @@ from collections.abc import Iterable
 from typing import Any
 
 from nodeagent.core import paths
+from nodeagent.core.control_characters import one_line, one_line_each
 from nodeagent.core.errors import HostError
-from nodeagent.core.sanitize_output import one_line, one_line_each
 from nodeagent.core.versions import version_numbers
 from nodeagent.core.wrap_text import wrap_paragraph, wrap_row
 from nodeagent.machine.model import NODE_SERVICE, RESERVED_SERVICE_NAMES, JsonObject, service_id

@@ -9,9 +9,9 @@ import textwrap
 from collections.abc import Mapping, Sequence
 
 from nodeagent import __version__
+from nodeagent.core.control_characters import one_line, trusted
 from nodeagent.core.errors import Exit
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.core.sanitize_output import one_line, trusted
 from nodeagent.machine.model import JsonObject
 from nodeagent.shared.findings import (
     SCHEMA_VERSION,

@@ -14,6 +14,7 @@ from nodeagent.agent.leave import leave_cluster
 from nodeagent.core import paths
 from nodeagent.machine.model import NODE_SERVICE, Op, Service, Unit, service_id
 from nodeagent.machine.provider.termination_notice import TerminationNotice
+from nodeagent.shared import drain_timeouts
 from nodeagent.shared.records import drain_records
 from nodeagent.shared.records.kv_keys import KvKeys
 from tests.unit.clusters.shop import START_FIRST, Shop, template
@@ -208,7 +209,7 @@ def test_without_a_server_that_answers_nobody_waits_for_long() -> None:
         drainer.request_drain("shutdown", 60, is_forced=True), lambda _: None
     )
     assert answer.state == "silent"
-    assert shop["worker21"].clock.t - began < drain_client.NO_RESPONSE_TIMEOUT_S + 1
+    assert shop["worker21"].clock.t - began < drain_timeouts.NO_RESPONSE_TIMEOUT_S + 1
 
 
 @pytest.mark.parametrize(

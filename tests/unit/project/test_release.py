@@ -13,7 +13,7 @@ import pytest
 
 from nodeagent.core.errors import Exit
 from nodeagent.machine.release import builder as release_builder
-from nodeagent.machine.release import first_check
+from nodeagent.machine.release import check_before_start
 
 HERE = platform.machine()
 PYTHON_3_10 = (3, 10, 0, "final", 0)
@@ -44,7 +44,7 @@ def test_what_keeps_the_file_from_running_is_named(
     monkeypatch.setattr(os, "uname", lambda: SimpleNamespace(sysname=system, machine=machine))
     monkeypatch.setattr(os, "confstr_names", names)
     monkeypatch.setattr(sys, "version_info", version)
-    found = first_check.obstacle("x86_64")
+    found = check_before_start.obstacle("x86_64")
     assert says in found
     assert bool(found) == bool(says)
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from nodeagent.spec import edit_in_place, settings, spec
+from nodeagent.spec import edit_in_place, flat_settings, spec
 
 HEAD = "# Ours.\ncluster: demo\nservers: 1  # for now\naddress: eth0\n"
 
@@ -32,7 +32,7 @@ HEAD = "# Ours.\ncluster: demo\nservers: 1  # for now\naddress: eth0\n"
 )
 def test_only_the_changed_lines_differ(before: str, after: str) -> None:
     old, new = (spec.parse(HEAD + text, "", spec.Cluster) for text in (before, after))
-    old_values, new_values = settings.flatten(old), settings.flatten(new)
+    old_values, new_values = flat_settings.flatten(old), flat_settings.flatten(new)
     keys = [
         key for key in {**old_values, **new_values} if old_values.get(key) != new_values.get(key)
     ]

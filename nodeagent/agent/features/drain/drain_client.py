@@ -15,22 +15,20 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine import polling
 from nodeagent.machine.model import ABSENT, NODE_SERVICE, Op
 from nodeagent.machine.protocols import Host
+from nodeagent.shared.drain_timeouts import (
+    GIVE_UP_S,
+    NO_RESPONSE_TIMEOUT_S,
+    SHUTDOWN_MOVE_TIMEOUT_S,
+    STOP_CONTAINERS_S,
+    STOP_OLD_TASKS_S,
+    UNDRAIN_TIMEOUT_S,
+)
 from nodeagent.shared.records import drain_records
 from nodeagent.shared.records.drain_records import DrainRequest, DrainStatus
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.spec.spec import Spec
 
 POLL_INTERVAL_S = 0.2
-# For a server's first response, or an election; a machine that shuts down waits no longer.
-NO_RESPONSE_TIMEOUT_S = 30
-UNDRAIN_TIMEOUT_S = 90  # for a server to end a drain
-STOP_OLD_TASKS_S = 30  # on top of the time for new tasks: by default, old ones have 10 s to stop
-SHUTDOWN_MOVE_TIMEOUT_S = 60  # for new tasks, when the machine is shutting down
-# Reserved before a provider's deadline for the remaining containers: by default they have 10 s
-# between SIGTERM and SIGKILL, and the Engine leaves its Swarm first.
-STOP_CONTAINERS_S = 15
-# Reserved before that, for the servers to give up new tasks and drain the node.
-GIVE_UP_S = 5
 
 ReportProgress = Callable[[str], None]
 

@@ -14,6 +14,7 @@ from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.provider.termination_notice import TerminationNotice
+from nodeagent.shared import drain_timeouts
 from nodeagent.shared.records import drain_records
 from nodeagent.spec.spec import NodeSpec
 
@@ -39,7 +40,7 @@ _EXEC_STOP_SCRIPT = (
     f"{_MAY_HAVE_TASKS} || exit 0; "
     f"exec {paths.LAUNCHER} going-down --reboot"
 )
-_STOP_TIMEOUT_S = drain_client.SHUTDOWN_MOVE_TIMEOUT_S + drain_client.STOP_OLD_TASKS_S + 10
+_STOP_TIMEOUT_S = drain_timeouts.SHUTDOWN_MOVE_TIMEOUT_S + drain_timeouts.STOP_OLD_TASKS_S + 10
 #: This unit has no process. systemd stops it before the units in its `After=`, and waits for it.
 SHUTDOWN_UNIT = StartTransientUnit(
     paths.SHUTDOWN_DRAIN_UNIT,

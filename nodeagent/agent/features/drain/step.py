@@ -40,7 +40,7 @@ from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.mounts import SharedStorage
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService
-from nodeagent.shared import swarm_nodes
+from nodeagent.shared import drain_timeouts, swarm_nodes
 from nodeagent.shared.disruption.local_data import LocalData
 from nodeagent.shared.records import drain_records
 from nodeagent.shared.records.drain_records import CORDON_LABEL, Cordon, DrainRequest, DrainStatus
@@ -115,7 +115,7 @@ def _may_need_update(
         return False
     return (
         service.update_state != "completed"
-        or abs(now - record.since) < drain_records.MAX_MOVE_TIMEOUT_S
+        or abs(now - record.since) < drain_timeouts.MAX_MOVE_TIMEOUT_S
     )
 
 

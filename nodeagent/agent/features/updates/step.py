@@ -193,7 +193,10 @@ def _withdraw_from_updates(spec: NodeSpec, state: UpdatesState) -> list[Change]:
 
 
 def _publish_report(spec: NodeSpec, state: UpdatesState) -> list[Change]:
-    """Publish what is due here, how the last slot ended, and which release this server offers."""
+    """Publish what is due here, how the last slot ended, and which release this server offers.
+
+    A request for an update that the servers have taken is removed first.
+    """
     if state.request and state.slot.requests.get(state.node) == state.request:
         return [RemoveFile(paths.UPDATE_REQUESTED)]
     keys = KvKeys(spec.key_prefix)

@@ -8,8 +8,8 @@ from typing import NamedTuple
 
 from nodeagent.diagnose.engine.helpers import REQUIRES_ENGINE
 from nodeagent.diagnose.services.connections.facts import TROUBLE, Trouble
-from nodeagent.diagnose.services.explanation import on_server, update_command
 from nodeagent.diagnose.services.facts import NO_SERVICES, SERVICES
+from nodeagent.diagnose.services.failure_types import on_server, update_command
 from nodeagent.shared.findings import Facts, Finding, Severity, join_first, post_startup_check
 
 

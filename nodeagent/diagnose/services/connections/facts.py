@@ -7,7 +7,7 @@ The other files are imported only once a container has logged something.
 |---|---|
 | `hints.py` | what a log says: hosts, ports, paths, and what it repeats |
 | `inventory.py` | the running containers, with their addresses and mounts |
-| `tries.py` | resolves and connects from a container's network namespace |
+| `connect_as_container.py` | resolves and connects from a container's network namespace |
 | `peers.py` | why a peer is not reached |
 | `files.py` | why the Docker socket or a mounted path cannot be used |
 | `examine.py` | puts these together for each log |

@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 
 from nodeagent.diagnose.collect import Context
-from nodeagent.diagnose.services.connections import tries
+from nodeagent.diagnose.services.connections import connect_as_container
 from nodeagent.diagnose.services.connections.facts import Trouble
 from nodeagent.diagnose.services.connections.hints import Endpoint
 from nodeagent.diagnose.services.connections.inventory import Container, Inventory
@@ -90,7 +90,7 @@ def explain(client: Client, endpoint: Endpoint, *, is_refused_now: bool) -> Trou
     if client.is_node(host):
         return {"kind": "internal"} if _has_no_route_out(client) else None
     if not re.fullmatch(r"[\d.]+", host):
-        addresses = tries.resolve(client.context, client.container, host)
+        addresses = connect_as_container.resolve(client.context, client.container, host)
         if addresses:
             host = addresses[0]
         elif addresses is None and not _do_specs_have_all_names(client):
@@ -163,7 +163,7 @@ def _explain_port(client: Client, peer: str, port: int, *, is_refused_now: bool)
     if not networks:
         return None
     network = networks[0]
-    answer = tries.connect(client.context, own, target.addresses[network], port)
+    answer = connect_as_container.connect(client.context, own, target.addresses[network], port)
     if answer == "connected":
         return None
     if target.pid:

@@ -12,7 +12,7 @@ from nodeagent.agent.features.service_failures.model import TaskReport
 from nodeagent.agent.features.service_failures.task_error_text import excerpt, printable
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.diagnose.engine.error_text import innermost_error
-from nodeagent.diagnose.services.explanation import (
+from nodeagent.diagnose.services.failure_types import (
     Explanation,
     FailedTask,
     on_node,

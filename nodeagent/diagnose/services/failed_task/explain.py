@@ -6,7 +6,6 @@ from dataclasses import replace
 
 from nodeagent.agent.features.service_failures.task_error_text import excerpt
 from nodeagent.diagnose.engine.error_text import innermost_error
-from nodeagent.diagnose.services.explanation import Explanation, FailedTask
 from nodeagent.diagnose.services.failed_task import start as failed_task_start
 from nodeagent.diagnose.services.failed_task.context import DIAGNOSE, KnownError, TaskContext
 from nodeagent.diagnose.services.failed_task.exits import explain_exit, explain_out_of_memory
@@ -17,6 +16,7 @@ from nodeagent.diagnose.services.failed_task.networks import explain_network
 from nodeagent.diagnose.services.failed_task.peers import with_peer_details
 from nodeagent.diagnose.services.failed_task.pulls import explain_pull
 from nodeagent.diagnose.services.failed_task.volumes import explain_outdated_volume
+from nodeagent.diagnose.services.failure_types import Explanation, FailedTask
 
 MAX_ERROR_IN_CAUSE = 160
 

@@ -11,10 +11,10 @@ from pathlib import PurePosixPath
 
 from nodeagent.agent.features.service_failures.model import MountSource
 from nodeagent.agent.features.service_failures.task_error_text import printable
-from nodeagent.diagnose.services.explanation import Explanation
 from nodeagent.diagnose.services.failed_task.context import TaskContext
 from nodeagent.diagnose.services.failed_task.logs import trouble_in_log
 from nodeagent.diagnose.services.failed_task.volumes import outdated_volumes
+from nodeagent.diagnose.services.failure_types import Explanation
 from nodeagent.machine.swarm.task_template import FileReference, Mount
 
 FULL_PERCENT = 98

@@ -9,10 +9,10 @@ import re
 
 from nodeagent.agent.features.service_failures.task_error_text import excerpt, printable
 from nodeagent.diagnose.engine.error_text import innermost_error
-from nodeagent.diagnose.services.explanation import Explanation
 from nodeagent.diagnose.services.failed_task.context import TaskContext
 from nodeagent.diagnose.services.failed_task.logs import LogTrouble, trouble_in_log
 from nodeagent.diagnose.services.failed_task.peers import UNRESOLVED
+from nodeagent.diagnose.services.failure_types import Explanation
 
 # A task counts as running at its first good check, so a long start period delays nothing.
 LONG_START_PERIOD_S = 300

@@ -12,8 +12,8 @@ from pathlib import PurePosixPath
 
 from nodeagent.agent.features.service_failures.task_error_text import excerpt
 from nodeagent.core import error_texts
-from nodeagent.diagnose.services.explanation import Explanation
 from nodeagent.diagnose.services.failed_task.context import DIAGNOSE, KnownError, TaskContext
+from nodeagent.diagnose.services.failure_types import Explanation
 
 _SOURCE_MISSING = re.compile(
     r"(?:bind source path does not exist|source path not found): (?P<path>.+)"

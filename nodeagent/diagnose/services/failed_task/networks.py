@@ -12,8 +12,8 @@ from dataclasses import replace
 from nodeagent.agent.features.service_failures.model import PortHolder
 from nodeagent.agent.features.service_failures.task_error_text import printable
 from nodeagent.core import paths
-from nodeagent.diagnose.services.explanation import Explanation, on_node
 from nodeagent.diagnose.services.failed_task.context import DIAGNOSE, KnownError, TaskContext
+from nodeagent.diagnose.services.failure_types import Explanation, on_node
 
 # The Engine moves a VXLAN interface into its network's namespace as soon as it has made it. One
 # with such a name in the host's namespace is left over (drivers/overlay/ov_network.go).

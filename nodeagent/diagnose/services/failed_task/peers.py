@@ -6,9 +6,9 @@ import re
 from dataclasses import replace
 
 from nodeagent.agent.features.service_failures.task_error_text import printable
-from nodeagent.diagnose.services.explanation import Explanation
 from nodeagent.diagnose.services.failed_task.context import TaskContext
 from nodeagent.diagnose.services.failed_task.logs import MAX_LINE_LENGTH, MAX_LINES, trouble_in_log
+from nodeagent.diagnose.services.failure_types import Explanation
 from nodeagent.diagnose.services.peer_resolver import PeerResolver, names_of
 
 UNRESOLVED = "log-name-unresolved"

@@ -14,12 +14,12 @@ import shlex
 from nodeagent.agent.features.service_failures.task_error_text import printable
 from nodeagent.core import error_texts
 from nodeagent.diagnose.engine.error_text import innermost_error
-from nodeagent.diagnose.services.explanation import Explanation, on_server, update_command
 from nodeagent.diagnose.services.failed_task.context import (
     DIAGNOSE,
     KnownError,
     TaskContext,
 )
+from nodeagent.diagnose.services.failure_types import Explanation, on_server, update_command
 from nodeagent.shared.findings import Advice
 
 DOCKER_HUB = "Docker Hub"

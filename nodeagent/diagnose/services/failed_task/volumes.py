@@ -10,8 +10,8 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from nodeagent.agent.features.service_failures.model import LocalVolume, options_text
-from nodeagent.diagnose.services.explanation import Explanation
 from nodeagent.diagnose.services.failed_task.context import TaskContext
+from nodeagent.diagnose.services.failure_types import Explanation
 from nodeagent.machine.model import JsonObject
 
 

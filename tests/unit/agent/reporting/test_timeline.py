@@ -27,8 +27,8 @@ from nodeagent.agent.step_order import STEPS
 from nodeagent.cli import main
 from nodeagent.commands.node.timeline_report import svg, text
 from nodeagent.core import paths
+from nodeagent.core.control_characters import sanitize
 from nodeagent.core.errors import Exit, HostError
-from nodeagent.core.sanitize_output import sanitize
 from nodeagent.machine import clock
 from nodeagent.machine.model import Entry
 from nodeagent.shared.records.kv_keys import KvKeys

@@ -15,7 +15,12 @@ from nodeagent.agent.features.service_failures.swarm_lookup import Swarm
 from nodeagent.agent.features.service_failures.symptoms import looks_healthy
 from nodeagent.diagnose.services import ended_tasks
 from nodeagent.diagnose.services.explain import explain_services
-from nodeagent.diagnose.services.explanation import Explanation, FailedTask, ServiceFailure, on_node
+from nodeagent.diagnose.services.failure_types import (
+    Explanation,
+    FailedTask,
+    ServiceFailure,
+    on_node,
+)
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.swarm.constraints import meets_constraints
 from nodeagent.machine.swarm.nodes import SwarmNode

@@ -24,7 +24,7 @@ from nodeagent.agent.features.service_failures.shared_records import (
 from nodeagent.agent.features.service_failures.task_requests import signature
 from nodeagent.core import json_records
 from nodeagent.diagnose.services import reason_codes
-from nodeagent.diagnose.services.explanation import Explanation, ServiceFailure
+from nodeagent.diagnose.services.failure_types import Explanation, ServiceFailure
 from nodeagent.machine.model import ABSENT, JsonObject, Op
 from nodeagent.machine.swarm.services import SwarmTask
 from nodeagent.shared.records.kv_keys import KvKeys

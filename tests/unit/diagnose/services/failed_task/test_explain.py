@@ -14,9 +14,9 @@ import pytest
 
 from nodeagent.agent.features.service_failures.model import TaskReport
 from nodeagent.agent.features.service_failures.task_report import make_task_report
-from nodeagent.diagnose.services.explanation import Explanation, FailedTask
 from nodeagent.diagnose.services.failed_task.explain import explain_failed_task
 from nodeagent.diagnose.services.failed_task.logs import trouble_in_log
+from nodeagent.diagnose.services.failure_types import Explanation, FailedTask
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask

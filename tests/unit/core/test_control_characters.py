@@ -8,7 +8,7 @@ import unicodedata
 
 import pytest
 
-from nodeagent.core.sanitize_output import sanitize, trusted
+from nodeagent.core.control_characters import sanitize, trusted
 from nodeagent.machine.terminal import standard_streams
 
 
