@@ -35,7 +35,7 @@ from nodeagent.machine.docker.container_watcher import ContainerWatcher, healthy
 from nodeagent.machine.linux.files import LocalFiles
 from nodeagent.machine.process import steps_socket
 from nodeagent.machine.protocols import Files
-from nodeagent.machine.provider.termination_poller import TerminationNoticePoller
+from nodeagent.machine.provider.termination_notices import TerminationNoticePoller
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.spec.spec import Spec
 

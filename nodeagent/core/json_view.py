@@ -23,6 +23,8 @@ class JsonView:
     """A JSON object. `data` has all of it, to be compared or sent back; it may hold passwords."""
 
     def __init__(self, data: object = None) -> None:
+        if isinstance(data, JsonView):
+            data = data.data
         self.data: dict[str, Any] = data if isinstance(data, dict) else {}
 
     def __bool__(self) -> bool:

@@ -11,6 +11,7 @@ secret are left out of `repr`, because these objects appear in logs and in test 
 from __future__ import annotations
 
 import hashlib
+import math
 from collections.abc import Callable, Mapping
 from dataclasses import field
 from pathlib import Path
@@ -401,3 +402,11 @@ Callback = Callable[[], None]
 # A new gossip key is installed on all members first, then used, and the old one removed last.
 KeyringAction = Literal["install", "use", "remove"]
 Health = Literal["passing", "warning", "critical"]  # the state of a check in Consul
+
+
+@frozen_dataclass
+class TerminationNotice:
+    """An empty `reason` means that the provider has announced nothing."""
+
+    reason: str = ""
+    deadline: float = math.inf  # when the machine may be powered off, in s since 1970

@@ -17,7 +17,7 @@ from typing import Any
 import yaml
 
 from nodeagent.core.errors import Problem
-from nodeagent.spec import document, engine_options, value_types, yaml_mistakes, yaml_nodes
+from nodeagent.spec import document, validate_engine_options, value_types, yaml_mistakes, yaml_nodes
 
 KeyField = dataclasses.Field[Any]  # describes one key of the spec, with its kind and its doc
 
@@ -121,11 +121,11 @@ class Reader:
         for repeated in yaml_nodes.repeated_keys(node):
             hint = f"first on line {repeated.first_line}; keep one"
             self.add_problem(f"{path}.{repeated.name}", "given twice", hint, repeated.line)
-        options = engine_options.normalize(document.construct(node, self.file))
+        options = validate_engine_options.normalize(document.construct(node, self.file))
         for key_node, _ in node.value:
             self.lines[f"{path}.{key_node.value}"] = key_node.start_mark.line + 1
         for key, value in options.items():
-            message, hint = engine_options.problem_and_hint(key, value)
+            message, hint = validate_engine_options.problem_and_hint(key, value)
             if not message:
                 self.engine_options[key] = value
                 continue

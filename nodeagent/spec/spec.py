@@ -26,7 +26,7 @@ from nodeagent.core.errors import SpecError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.consul.responses import majority
 from nodeagent.machine.terminal import input_file
-from nodeagent.spec import document, engine_options, value_types
+from nodeagent.spec import document, validate_engine_options, value_types
 from nodeagent.spec.reader import Reader
 
 Role = Literal["server", "worker"]
@@ -166,7 +166,7 @@ class Engine:
         "further keys of daemon.json, as YAML or pasted as JSON. data-root and storage-driver are "
         "set only on an Engine that holds no data or has these values, and are never removed. "
         "These are refused, unless they have the Engine's default value: "
-        f"{', '.join(engine_options.FORBIDDEN_OPTIONS)}",
+        f"{', '.join(validate_engine_options.FORBIDDEN_OPTIONS)}",
         None,
     )
 
@@ -537,7 +537,7 @@ def _check_log_options(reader: Reader) -> None:
     if "engine.log" not in reader.sections:
         return
     hint = f"keep one of the two; engine.log is on line {reader.lines['engine.log']}"
-    for key in engine_options.LOG_OPTIONS:
+    for key in validate_engine_options.LOG_OPTIONS:
         if key in reader.engine_options:
             line = reader.lines[f"engine.options.{key}"]
             reader.add_problem("engine.options", f"{key} contradicts engine.log", hint, line)

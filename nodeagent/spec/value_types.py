@@ -294,7 +294,7 @@ MUTE = ValueType(
     partial(_list_hint, CHECK),
     normalize=_as_list,
 )
-# The reader has each of the keys validated by engine_options.py.
+# The reader has each of the keys validated by validate_engine_options.py.
 OPTIONS = ValueType(
     "a mapping of daemon.json's keys to values",
     {"type": "object"},

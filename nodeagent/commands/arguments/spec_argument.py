@@ -18,7 +18,7 @@ from nodeagent.core import paths
 from nodeagent.core.errors import Problem, SpecError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.terminal import input_file
-from nodeagent.spec import daemon_json_rules, document, engine_options, spec
+from nodeagent.spec import daemon_json_rules, document, spec, validate_engine_options
 from nodeagent.spec.reader import Reader
 
 log = logging.getLogger(__name__)
@@ -112,7 +112,7 @@ def _option_warnings(options: dict[str, Any]) -> Iterator[tuple[str, str, str]]:
     if options.get("dns") and paths.DNS_ADDRESS not in options["dns"]:
         message = "dns replaces the node's resolver, so containers do not find Consul's names"
         yield "dns", message, f"remove it, or put {paths.DNS_ADDRESS} first"
-    log_keys = [key for key in engine_options.LOG_OPTIONS if key in options]
+    log_keys = [key for key in validate_engine_options.LOG_OPTIONS if key in options]
     is_json_file = options.get("log-driver", "json-file") == "json-file"
     if log_keys and is_json_file and "max-size" not in options.get("log-opts", {}):
         message = f"{log_keys[-1]} replaces nodeagent's log rotation, so logs grow without limit"

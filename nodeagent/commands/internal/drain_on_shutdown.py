@@ -26,7 +26,7 @@ def run(arguments: argparse.Namespace) -> int:
     """Return 0 when the tasks have moved, or the machine cannot wait any longer."""
     require_root("going-down")
     from nodeagent.agent.features.drain import drain_client
-    from nodeagent.machine.provider.termination_poller import TerminationNoticePoller
+    from nodeagent.machine.provider.termination_notices import TerminationNoticePoller
     from nodeagent.shared import drain_timeouts
     from nodeagent.shared.records import drain_records
 

@@ -17,8 +17,8 @@ from nodeagent.diagnose.engine.config_facts import daemon_options
 from nodeagent.diagnose.engine.containers import container_title, read_containers
 from nodeagent.diagnose.engine.facts import CALL_TIMEOUT_S, networks_with_driver
 from nodeagent.diagnose.limits import proc
+from nodeagent.diagnose.limits.known_limits import Usage, is_near
 from nodeagent.diagnose.limits.log_errors import find_error
-from nodeagent.diagnose.limits.table import Usage, is_near
 from nodeagent.machine.linux.routes import ROUTE_TABLE, Route, parse_routes
 from nodeagent.machine.model import JsonObject
 

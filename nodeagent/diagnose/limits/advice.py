@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from shlex import quote
 
-from nodeagent.diagnose.limits.table import LIMITS, Usage
+from nodeagent.diagnose.limits.known_limits import LIMITS, Usage
 from nodeagent.shared.findings import Advice
 
 ON_SERVER = "  # on a server"

@@ -19,7 +19,7 @@ from nodeagent.diagnose.host.checks import (
 from nodeagent.diagnose.host.facts import KERNEL_SETTINGS
 from nodeagent.diagnose.limits.advice import advise
 from nodeagent.diagnose.limits.facts import CONTAINER_LIMITS, CONTAINER_SPACES, NODE_LIMITS
-from nodeagent.diagnose.limits.table import LIMITS, RECENT_S, Usage, is_near
+from nodeagent.diagnose.limits.known_limits import LIMITS, RECENT_S, Usage, is_near
 from nodeagent.machine.model import JsonObject
 from nodeagent.shared.findings import Advice, Check, CheckPatterns, Facts, Finding, Severity
 

@@ -5,7 +5,7 @@ are gone through only where a counter is near its limit, or an error in a log po
 
 | file | contents |
 |---|---|
-| `table.py` | the kinds of limits, and the record of one's use |
+| `known_limits.py` | the kinds of limits, and the record of one's use |
 | `log_errors.py` | recent errors that point to a limit |
 | `kernel.py` | limits of the machine and of its users |
 | `processes.py` | limits of cgroups and of processes |
@@ -25,9 +25,9 @@ from nodeagent.core.errors import HostError
 from nodeagent.diagnose.collect import Context, FactSource, since_boot_s
 from nodeagent.diagnose.engine.containers import read_containers
 from nodeagent.diagnose.limits import addresses, kernel, proc, processes, tmpfs_and_volumes
+from nodeagent.diagnose.limits.known_limits import LIMITS, Owner, Usage
 from nodeagent.diagnose.limits.log_errors import daemon_units, find_error, has_failed, read_errors
 from nodeagent.diagnose.limits.processes import Program, with_owner
-from nodeagent.diagnose.limits.table import LIMITS, Owner, Usage
 from nodeagent.machine.docker.stored_containers import StoredContainer
 from nodeagent.machine.model import JsonObject
 

@@ -13,8 +13,8 @@ from nodeagent.core.errors import HostError
 from nodeagent.diagnose.collect import Context
 from nodeagent.diagnose.engine.containers import read_containers
 from nodeagent.diagnose.limits import proc
+from nodeagent.diagnose.limits.known_limits import LIMITS, NAMESPACES, Usage, is_near
 from nodeagent.diagnose.limits.log_errors import find_error
-from nodeagent.diagnose.limits.table import LIMITS, NAMESPACES, Usage, is_near
 from nodeagent.machine.linux.mount_table import parse_mount_table
 from nodeagent.machine.linux.sockets import parse_sockets
 

@@ -13,8 +13,8 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.diagnose.collect import Context
 from nodeagent.diagnose.host.facts import read_oom_kills
 from nodeagent.diagnose.limits import proc
+from nodeagent.diagnose.limits.known_limits import LIMITS, Owner, Usage, is_near
 from nodeagent.diagnose.limits.log_errors import find_error
-from nodeagent.diagnose.limits.table import LIMITS, Owner, Usage, is_near
 from nodeagent.machine.linux.cgroups import paths_by_controller
 
 CGROUPS = "/sys/fs/cgroup"

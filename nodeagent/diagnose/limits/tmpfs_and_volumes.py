@@ -11,8 +11,8 @@ from nodeagent.core.sizes import MIB
 from nodeagent.diagnose.collect import Context
 from nodeagent.diagnose.engine.config_facts import data_root
 from nodeagent.diagnose.limits import proc
+from nodeagent.diagnose.limits.known_limits import Usage, is_near
 from nodeagent.diagnose.limits.log_errors import find_error
-from nodeagent.diagnose.limits.table import Usage, is_near
 from nodeagent.machine.docker.stored_containers import StoredContainer
 from nodeagent.machine.linux.mount_table import parse_mount_table
 from nodeagent.machine.probes.protocol import Space

@@ -1,8 +1,9 @@
 """Checks that this machine reaches its cluster, and that its cluster reaches it.
 
 The checks here are about this machine: its cluster address, routes, ports and firewall.
-node_reachability.py checks what the other machines answer, and host_dns.py the name servers. The
-facts come from facts.py. CHECKS has the checks of all three, causes before consequences.
+node_reachability.py checks what the other machines answer, and dns_server_checks.py the name
+servers. The facts come from facts.py. CHECKS has the checks of all three, causes before
+consequences.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from nodeagent.diagnose.common_facts import MODE, SPEC
 from nodeagent.diagnose.engine.config_facts import OPTIONS_FILE, options_in
 from nodeagent.diagnose.engine.helpers import Commands, daemon_json_options
 from nodeagent.diagnose.host.checks import BROKEN_WITHOUT_CLUSTER
-from nodeagent.diagnose.network import host_dns, node_reachability
+from nodeagent.diagnose.network import dns_server_checks, node_reachability
 from nodeagent.diagnose.network.facts import (
     BRIDGE_NAMES,
     FIREWALL,
@@ -659,5 +660,5 @@ CHECKS = (
         "host.net.firewall", "host", "no local rule drops what the cluster needs", _check_firewall
     ),
     *node_reachability.CHECKS,
-    *host_dns.CHECKS,
+    *dns_server_checks.CHECKS,
 )

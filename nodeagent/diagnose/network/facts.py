@@ -1,8 +1,9 @@
 """Facts about the network: interfaces, routes, ports, firewall, other machines, name servers.
 
 Each source returns plain JSON, which checks.py, node_reachability.py,
-firewall_trace.py and host_dns.py judge. Bundles from other machines hold the same, so a key that is
-renamed here is missing there. tests/golden/facts.server.json has the facts of a healthy server.
+firewall_trace.py and dns_server_checks.py judge. Bundles from other machines hold the same, so a
+key that is renamed here is missing there. tests/golden/facts.server.json has the facts of a healthy
+server.
 """
 
 from __future__ import annotations

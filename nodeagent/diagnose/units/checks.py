@@ -2,7 +2,7 @@
 
 All checks but one ask the same about one unit each, in `_unit_failure`: is it installed, is it
 active, does its process do anything? Of a unit that is down, systemd's reason comes first
-(dependencies.py, failed_start.py), and then its program's (log_patterns.py).
+(dependencies.py, failed_start.py), and then its program's (daemon_exit_log_patterns.py).
 
 A check names in `explains` the checks that fail because its unit is down. Checks of the unit's own
 configuration must not be among them, because they find the cause.
@@ -17,7 +17,7 @@ from dataclasses import replace
 from nodeagent.agent.steps.node.ensure_unit_and_image import unmask_command
 from nodeagent.core import error_texts, paths
 from nodeagent.core.short_text import shorten
-from nodeagent.diagnose import log_patterns
+from nodeagent.diagnose import daemon_exit_log_patterns
 from nodeagent.diagnose.agent.step_findings import (
     MAX_CAUSE_LENGTH,
     layers_to_repair,
@@ -233,11 +233,11 @@ def _systemd_finding(facts: Facts, unit: Unit, name: str) -> Finding | None:
 
 def _log_finding(facts: Facts, unit: Unit, name: str) -> Finding | None:
     """Return the failure that a known message of the unit's program shows, or None."""
-    cause, line = log_patterns.find_cause(unit.name, last_run(unit))
+    cause, line = daemon_exit_log_patterns.find_cause(unit.name, last_run(unit))
     if not cause:
         return None
     engine_root = facts.known_object(DATA_ROOT).get("path", "/var/lib/docker")
-    remedy = log_patterns.remedy_commands(line, engine_root, facts[CLOCK]["now"])
+    remedy = daemon_exit_log_patterns.remedy_commands(line, engine_root, facts[CLOCK]["now"])
     return failure(
         cause=f"{name} does not run: {cause}",
         evidence=(line, *_owners_command(unit), _state_evidence(unit)),

@@ -3,9 +3,9 @@
 A reason is a `Finding` whose cause completes "the Docker Engine does not start: …". It is
 persistent if starting the unit is of no use until its owner has acted.
 
-dependencies.py has the reasons that lie in other units, and log_patterns.py those that only
-the program knows. Where no other source is named, the messages are of systemd's src/core/service.c,
-socket.c, unit.c and execute.c.
+dependencies.py has the reasons that lie in other units, and daemon_exit_log_patterns.py those that
+only the program knows. Where no other source is named, the messages are of systemd's
+src/core/service.c, socket.c, unit.c and execute.c.
 """
 
 from __future__ import annotations

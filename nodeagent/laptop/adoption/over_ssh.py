@@ -19,7 +19,7 @@ from nodeagent.laptop.adoption import inspect_machine
 from nodeagent.laptop.adoption.assess_swarm import CONSUL_PORTS, AdoptionCandidate, SwarmSurvey
 from nodeagent.laptop.adoption.inspect_machine import SwarmMachineFacts
 from nodeagent.laptop.bootstrap.bootstrap import Bootstrap, BootstrapRequest
-from nodeagent.laptop.directory import cluster_key, directory_entries
+from nodeagent.laptop.directory import add_nodes, cluster_key
 from nodeagent.laptop.machine_lists import machine_list
 from nodeagent.laptop.machine_lists.machine_list import Target
 from nodeagent.laptop.ssh.ssh_installer import COMMAND_TIMEOUT_S
@@ -149,7 +149,7 @@ class Adopter:
         script = f"cat {paths.SPEC}"
         text = self.ssh.shell.run(server.ssh, script, timeout_s=COMMAND_TIMEOUT_S)
         servers_spec = spec.parse(text, f"{server.name}:{paths.SPEC}", Spec)
-        directory_entries.complete_directory(self.ssh.directory, servers_spec, nodes)
+        add_nodes.complete_directory(self.ssh.directory, servers_spec, nodes)
         listed = self.ssh.directory.machines()
         names = {machine.name for machine in listed}
         new_nodes = [node for node in nodes if node.name not in names]

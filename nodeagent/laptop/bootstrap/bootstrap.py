@@ -26,13 +26,13 @@ from nodeagent.laptop.bootstrap import exposure, machine_addresses, preflight, s
 from nodeagent.laptop.bootstrap.machine_addresses import check_owners_address
 from nodeagent.laptop.bootstrap.machine_facts import FactsByName, MachineFacts
 from nodeagent.laptop.directory import (
-    cluster_files,
-    directory_entries,
+    add_nodes,
     fingerprints,
     renew_directory,
+    write_keys_and_user_data,
 )
+from nodeagent.laptop.directory.add_nodes import as_listed, not_among, servers_among
 from nodeagent.laptop.directory.cluster_directory import ClusterDirectory
-from nodeagent.laptop.directory.directory_entries import as_listed, not_among, servers_among
 from nodeagent.laptop.directory.read_cluster_yaml import ClusterYaml, StrictCheck
 from nodeagent.laptop.machine_lists import machine_list
 from nodeagent.laptop.machine_lists.machine_list import Target
@@ -114,7 +114,7 @@ class Bootstrap:
         if running_servers:
             if self.directory.has_other_key():
                 raise self.directory.other_key_error()
-            directory_entries.check_cluster_yaml(
+            add_nodes.check_cluster_yaml(
                 self.directory, running_servers[0], nodes, facts, is_plan=request.is_plan
             )
         new_nodes = []
@@ -125,9 +125,7 @@ class Bootstrap:
         if request.is_plan:
             return bool(running_servers)
         if running_servers:
-            directory_entries.add_nodes(
-                self.directory, [*nodes, *new_nodes], facts, running_servers[0]
-            )
+            add_nodes.add_nodes(self.directory, [*nodes, *new_nodes], facts, running_servers[0])
         unfinished = [node for node in nodes if facts[node.name].lacks_packages]
         self.installer.in_parallel(lambda target: self.installer.install(target, ()), unfinished)
         requested = [target for target in request.targets if target.name in requested_names]
@@ -396,7 +394,7 @@ class Bootstrap:
             self.installer.upload(server, request.source.path, paths.RESTORE_FILES / sha256, sha256)
         elif cluster.is_secured:
             file, files = self.directory.secrets_file, self.directory.files
-            keys = cluster_files.load_or_create_keys(file, files, self.pki, self.clock)
+            keys = write_keys_and_user_data.load_or_create_keys(file, files, self.pki, self.clock)
         keys_text = "" if keys is None else cluster_secrets.dump(keys).reveal()
         self.directory.record_fingerprints(fingerprints.of_secrets(keys_text))
         if program is not None:

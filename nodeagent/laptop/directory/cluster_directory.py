@@ -15,7 +15,7 @@ from pathlib import Path
 
 from nodeagent.core.errors import RefusedError, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.laptop.directory import cluster_files, fingerprints
+from nodeagent.laptop.directory import fingerprints, write_keys_and_user_data
 from nodeagent.laptop.directory.fingerprints import Fingerprints
 from nodeagent.laptop.directory.read_cluster_yaml import ClusterYaml, StrictCheck, shared_settings
 from nodeagent.laptop.machine_lists import machine_list
@@ -46,7 +46,7 @@ class ClusterDirectory:
 
     @property
     def secrets_file(self) -> Path:
-        return self.path / cluster_files.SECRETS_FILE_NAME
+        return self.path / write_keys_and_user_data.SECRETS_FILE_NAME
 
     @property
     def known_hosts_file(self) -> Path:

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from nodeagent.core import paths
 from nodeagent.core.errors import RefusedError, SpecError
-from nodeagent.laptop.directory import cluster_files, fingerprints
+from nodeagent.laptop.directory import fingerprints, write_keys_and_user_data
 from nodeagent.laptop.directory.cluster_directory import ClusterDirectory
 from nodeagent.laptop.machine_lists.machine_list import Target
 from nodeagent.laptop.ssh.ssh_installer import COMMAND_TIMEOUT_S
@@ -103,7 +103,9 @@ def describe_for_backup(directory: ClusterDirectory, pki: Pki) -> str:
 
 def _parse(text: str, pki: Pki) -> ServerSecrets | None:
     try:
-        keys = cluster_secrets.parse(text, cluster_files.SECRETS_FILE_NAME, "server", pki)
+        keys = cluster_secrets.parse(
+            text, write_keys_and_user_data.SECRETS_FILE_NAME, "server", pki
+        )
     except SpecError:
         return None
     assert isinstance(keys, ServerSecrets)

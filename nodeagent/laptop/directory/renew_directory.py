@@ -9,7 +9,7 @@ from typing import TypeVar
 
 from nodeagent.core import json_text, paths
 from nodeagent.core.errors import HostError, Secret
-from nodeagent.laptop.directory import cluster_files, cluster_key
+from nodeagent.laptop.directory import cluster_key, write_keys_and_user_data
 from nodeagent.laptop.directory.cluster_directory import ClusterDirectory
 from nodeagent.laptop.machine_lists.machine_list import Target
 from nodeagent.laptop.ssh.ssh_installer import SshInstaller
@@ -86,7 +86,7 @@ def renew_user_data(
     notice = cluster_key.renew(directory, secrets_in_user_data(for_servers), pki)
     if notice:
         installer.say(notice)
-    cluster_files.replace_user_data(texts, directory.files)
+    write_keys_and_user_data.replace_user_data(texts, directory.files)
     return for_workers
 
 
@@ -117,7 +117,7 @@ def fetch_user_data(
 
 def secrets_in_user_data(user_data: str) -> str:
     """Return the text of secrets.json; "" for a cluster without security."""
-    return _staged_text(user_data, cluster_files.SECRETS_FILE_NAME)
+    return _staged_text(user_data, write_keys_and_user_data.SECRETS_FILE_NAME)
 
 
 def _staged_text(user_data: str, name: str) -> str:

@@ -8,8 +8,13 @@ from collections.abc import Sequence
 from typing import Any
 
 from nodeagent.core.errors import UsageError
-from nodeagent.laptop.machine_lists import ansible_inventory, documents, nested_values, tables
-from nodeagent.laptop.machine_lists.rows import Row
+from nodeagent.laptop.machine_lists import (
+    ansible_inventory,
+    find_machines_in_json,
+    parse_csv_and_text,
+    parse_json_yaml_terraform,
+)
+from nodeagent.laptop.machine_lists.row_types import Row
 from nodeagent.spec.document import MACHINE_LIST, LimitError, ValueCounter, check_size
 
 _TABLE_VALUE = re.compile(r"[^\s,;|]+|[,;|\t](?= *[,;|\t])|\n")  # a word, an empty cell or a line
@@ -39,13 +44,15 @@ def _read_any_format(text: str) -> list[Row]:
     first = code[0].strip()
     if "Outputs:" in lines and any(map(_OUTPUT_LINE.match, code)):  # from `terraform apply`
         start = lines.index("Outputs:") + 1
-        return _document_rows(documents.parse_terraform("\n" * start + "\n".join(lines[start:])))
+        return _document_rows(
+            parse_json_yaml_terraform.parse_terraform("\n" * start + "\n".join(lines[start:]))
+        )
     if _OUTPUT_LINE.match(first):
-        return _document_rows(documents.parse_terraform("\n".join(lines)))
+        return _document_rows(parse_json_yaml_terraform.parse_terraform("\n".join(lines)))
     if _JSON_START.match(first):
-        return _document_rows(documents.parse_json("\n".join(lines)))
+        return _document_rows(parse_json_yaml_terraform.parse_json("\n".join(lines)))
     if _is_yaml(code):
-        return _document_rows(documents.parse_yaml("\n".join(lines)))
+        return _document_rows(parse_json_yaml_terraform.parse_yaml("\n".join(lines)))
     return _line_rows(text)
 
 
@@ -57,7 +64,7 @@ def _line_rows(text: str) -> list[Row]:
         counter.add(value[0])
     if any(map(_is_inventory_line, lines)):
         return ansible_inventory.read_ini(lines)
-    return list(tables.read_rows(lines))
+    return list(parse_csv_and_text.read_rows(lines))
 
 
 def _clean_lines(text: str) -> list[str]:
@@ -90,7 +97,7 @@ def _document_rows(document: Any) -> list[Row]:
             "the list configures one of Ansible's inventory plugins: give what "
             "`ansible-inventory -i FILE --list` prints for it"
         )
-    rows = nested_values.read_rows(document, _line_rows)
+    rows = find_machines_in_json.read_rows(document, _line_rows)
     if not rows:
         raise UsageError(
             "the list has no machine with an IP address: give a map from names to addresses, or "

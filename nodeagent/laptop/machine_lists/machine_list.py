@@ -14,17 +14,17 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop.machine_lists import (
     column_headings,
     detect_format,
-    listed_machine,
+    name_login_and_address,
     roles,
-    rows,
+    row_types,
 )
-from nodeagent.laptop.machine_lists.listed_machine import ListedMachine
+from nodeagent.laptop.machine_lists.name_login_and_address import ListedMachine
 from nodeagent.machine.ssh.login import Login
 from nodeagent.spec.spec import Role
 from nodeagent.spec.value_types import format_value
 
-LINE_FORMAT = rows.LINE_FORMAT
-LOGIN = listed_machine.LOGIN
+LINE_FORMAT = row_types.LINE_FORMAT
+LOGIN = name_login_and_address.LOGIN
 SERVER_NAME = roles.SERVER_NAME
 MAX_SERVERS = 9
 # Such a name does not make a server: in a list that also has a `server1`, it is a worker's.
@@ -113,7 +113,7 @@ def parse_lines(text: str, servers: Sequence[str] = ()) -> tuple[Target, ...]:
     gives this role, or else those called `server` with a number. Like host names, these names are
     the same in upper and lower case.
     """
-    machines = [listed_machine.read_machine(row) for row in detect_format.read_rows(text)]
+    machines = [name_login_and_address.read_machine(row) for row in detect_format.read_rows(text)]
     if not machines:
         raise UsageError(f"the list of machines is empty; each line has {LINE_FORMAT}")
     decisions = _roles_by_option(machines, servers) if servers else roles.decide_roles(machines)
@@ -138,11 +138,11 @@ def _roles_by_option(
     words_by_name = {_name_for(word.strip()): word for word in servers}
     names_by_machine = []
     for machine in machines:
-        ip_addresses = filter(rows.ip_version, (machine.login.host, machine.address))
+        ip_addresses = filter(row_types.ip_version, (machine.login.host, machine.address))
         names_by_machine.append({machine.name.lower(), *map(_name_for, ip_addresses)})
     for name, word in words_by_name.items():
         count = sum(name in names for names in names_by_machine)
-        is_shared_address = count > 1 and rows.ip_version(word.strip())
+        is_shared_address = count > 1 and row_types.ip_version(word.strip())
         if count == 0 or is_shared_address:
             problem = f"several machines at {word}" if count else f"no {format_value(word)}"
             raise UsageError(f"the list has {problem}: correct --servers, or the list")
@@ -154,7 +154,7 @@ def _roles_by_option(
 
 def _name_for(host: str) -> str:
     """Return the name in lower case that a machine has if it is listed as this host."""
-    if rows.ip_version(host):
+    if row_types.ip_version(host):
         return "ip-" + "-".join(re.findall("[0-9a-f]+", host.lower()))
     return host.partition(".")[0].replace("_", "-").lower()
 
@@ -164,8 +164,8 @@ def _with_name(machine: ListedMachine, decision: roles.Decision) -> ListedMachin
     if machine.name:
         return machine
     host = machine.login.host
-    if not decision.is_stated or not rows.ip_version(host):
-        raise rows.refusal(
+    if not decision.is_stated or not row_types.ip_version(host):
+        raise row_types.refusal(
             machine.row.line,
             f"{host} has no name, so its role is not clear: give each machine one, as in "
             f"`server1 {host}`, or name the servers with --servers ADDRESS,ADDRESS,…",
@@ -193,15 +193,15 @@ def _check_each_is_listed_once(machines: Sequence[ListedMachine]) -> None:
                 )
                 if not re.search("[.:]", login.host):
                     problem += ". If that is no SSH alias, head its column `user`, `role` or `note`"
-                raise rows.refusal(line, problem)
+                raise row_types.refusal(line, problem)
         if by_name.setdefault(machine.name.lower(), machine) is not machine:
             problem = f"two machines are called {machine.name}: delete one, or rename it"
-            raise rows.refusal(line, problem)
+            raise row_types.refusal(line, problem)
         if machine.address == login.host:
             continue  # the spec's `address` may select another one
         other = by_address.setdefault(machine.address, machine)
         if other is not machine:
-            raise rows.refusal(
+            raise row_types.refusal(
                 line,
                 f"{other.name} and {machine.name} both have {machine.address} in the cluster's "
                 "network: give each one that only it has",

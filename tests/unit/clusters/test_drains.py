@@ -12,8 +12,7 @@ from nodeagent.agent.features.drain import drain_client, rebalance
 from nodeagent.agent.features.drain.on_shutdown import SHUTDOWN_UNIT, ShutdownDrain
 from nodeagent.agent.leave import leave_cluster
 from nodeagent.core import paths
-from nodeagent.machine.model import NODE_SERVICE, Op, Service, Unit, service_id
-from nodeagent.machine.provider.termination_notice import TerminationNotice
+from nodeagent.machine.model import NODE_SERVICE, Op, Service, TerminationNotice, Unit, service_id
 from nodeagent.shared import drain_timeouts
 from nodeagent.shared.records import drain_records
 from nodeagent.shared.records.kv_keys import KvKeys

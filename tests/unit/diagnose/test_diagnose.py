@@ -16,7 +16,7 @@ import pytest
 from nodeagent.agent.leave import leave_cluster
 from nodeagent.agent.step_order import STEPS
 from nodeagent.core import paths
-from nodeagent.diagnose import check_pages, log_patterns, run_checks
+from nodeagent.diagnose import check_pages, daemon_exit_log_patterns, run_checks
 from nodeagent.diagnose.agent.step_findings import STEP_LAYERS
 from nodeagent.diagnose.all_checks import CHECKS, SOURCES
 from nodeagent.diagnose.collect import Context
@@ -467,7 +467,7 @@ def test_an_engines_old_pid_file_is_removed_where_its_number_is_another_programs
     def is_left(*program: str) -> bool:
         with subprocess.Popen(program, stdin=subprocess.PIPE) as process:
             file.write_text(str(process.pid))
-            for command in log_patterns.remedy_commands(refusal, ""):
+            for command in daemon_exit_log_patterns.remedy_commands(refusal, ""):
                 subprocess.run(["sh", "-c", command], check=False)
             process.communicate()
         return file.exists()

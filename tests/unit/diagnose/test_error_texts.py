@@ -7,7 +7,7 @@ import re
 import pytest
 
 from nodeagent.core import error_texts, paths
-from nodeagent.diagnose import log_patterns
+from nodeagent.diagnose import daemon_exit_log_patterns
 from nodeagent.diagnose.limits import log_errors
 from nodeagent.diagnose.services.failed_task import start
 from nodeagent.diagnose.services.failed_task.logs import trouble_in_log
@@ -46,7 +46,7 @@ def test_every_table_recognises_the_error(
     faults = container_start_checks.START_FAULTS.items()
     of_container = next(each for pattern, each in faults if re.search(pattern, text, re.IGNORECASE))
     assert container_cause in of_container.cause
-    assert daemon_cause in log_patterns.find_cause(paths.ENGINE_UNIT, [text])[0]
+    assert daemon_cause in daemon_exit_log_patterns.find_cause(paths.ENGINE_UNIT, [text])[0]
     limits = [error.kind for error in log_errors._parse_errors(text, "", "")]
     assert limit in limits if limit else limits == []
 
@@ -56,7 +56,7 @@ def test_every_table_recognises_the_error(
 )
 def test_a_similar_text_is_neither_a_full_disk_nor_a_lack_of_open_files(text: str) -> None:
     assert trouble_in_log([text]) is None
-    assert log_patterns.find_cause(paths.ENGINE_UNIT, [text]) == ("", "")
+    assert daemon_exit_log_patterns.find_cause(paths.ENGINE_UNIT, [text]) == ("", "")
 
 
 def test_a_keyword_is_the_longest_literal_text_of_an_alternative() -> None:

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from nodeagent.agent.steps.consul import acl
-from nodeagent.agent.steps.swarm import native_or_classic, saved_labels
+from nodeagent.agent.steps.swarm import native_or_classic, restore_labels_on_rejoin
 from nodeagent.laptop.directory.cluster_directory import FILES_WITH_KEYS
 from nodeagent.machine.model import RESERVED_SERVICE_NAMES
 from nodeagent.shared.records import kv_keys, swarm_record
@@ -33,8 +33,8 @@ def every_key() -> Iterator[str]:
         yield getattr(keys, name) if isinstance(member, property) else getattr(keys, name)(NODE)
     yield from vars(swarm_record.SwarmKeys.from_spec(SPEC)).values()
     yield from (
-        saved_labels.labels_key(SPEC, NODE),
-        saved_labels.removal_status_key(SPEC, NODE),
+        restore_labels_on_rejoin.labels_key(SPEC, NODE),
+        restore_labels_on_rejoin.removal_status_key(SPEC, NODE),
         native_or_classic.cluster_mode_key(SPEC),
     )
 

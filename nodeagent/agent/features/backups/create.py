@@ -8,8 +8,8 @@ from pathlib import Path
 
 from nodeagent import __version__
 from nodeagent.agent.steps.consul import acl
-from nodeagent.agent.steps.swarm import native_or_classic, saved_labels
-from nodeagent.agent.steps.swarm.saved_labels import SavedLabels
+from nodeagent.agent.steps.swarm import native_or_classic, restore_labels_on_rejoin
+from nodeagent.agent.steps.swarm.restore_labels_on_rejoin import SavedLabels
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError, RefusedError
 from nodeagent.machine.backup.protocol import BackupTools
@@ -162,7 +162,9 @@ def _cluster_nodes(
     members = {member.name: member for member in host.consul.members()}
     # Gossip forgets nodes that are down, but the servers have saved the labels of those with any.
     for entry in listed_nodes:
-        saved = SavedLabels.parse(entries.get(saved_labels.labels_key(spec, entry.name), ABSENT))
+        saved = SavedLabels.parse(
+            entries.get(restore_labels_on_rejoin.labels_key(spec, entry.name), ABSENT)
+        )
         if saved is not None and entry.name not in members:
             is_server = entry.role == "manager"
             members[entry.name] = Member(

@@ -19,8 +19,8 @@ from nodeagent.agent.converge.cluster_changes import (
     UpdateRecord,
 )
 from nodeagent.agent.features.backups.restore_changes import SetRecord
-from nodeagent.agent.steps.swarm import saved_labels
-from nodeagent.agent.steps.swarm.saved_labels import SavedLabels
+from nodeagent.agent.steps.swarm import restore_labels_on_rejoin
+from nodeagent.agent.steps.swarm.restore_labels_on_rejoin import SavedLabels
 from nodeagent.core import json_records
 from nodeagent.core.durations import DAY_S
 from nodeagent.machine.model import Entries, Member, Token
@@ -119,7 +119,9 @@ def _replacement_changes(
             # because the Swarm has them, too.
             name = replacement.name
             reason = f"give {name} the labels and the availability of the former {former.name}"
-            yield SetRecord(saved_labels.labels_key(spec, name), json_records.dump(saved), reason)
+            yield SetRecord(
+                restore_labels_on_rejoin.labels_key(spec, name), json_records.dump(saved), reason
+            )
     if former.swarm_node_id and not former.is_server:  # so that its tasks are rescheduled at once
         yield RemoveSwarmNode(former.swarm_node_id, f"the former {former.name}")
     if replacement is None or replacement.name != former.name:

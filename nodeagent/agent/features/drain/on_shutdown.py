@@ -12,8 +12,8 @@ from nodeagent.agent.converge.cycle import Cycle
 from nodeagent.agent.features.drain import drain_client
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
+from nodeagent.machine.model import TerminationNotice
 from nodeagent.machine.protocols import Host
-from nodeagent.machine.provider.termination_notice import TerminationNotice
 from nodeagent.shared import drain_timeouts
 from nodeagent.shared.records import drain_records
 from nodeagent.spec.spec import NodeSpec

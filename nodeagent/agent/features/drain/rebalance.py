@@ -15,7 +15,7 @@ from typing import Annotated
 from nodeagent.agent.converge.changes import Change
 from nodeagent.agent.converge.cluster_changes import UpdateRecord
 from nodeagent.agent.converge.plan import Plan, change, done
-from nodeagent.agent.features.drain import node_drain, service_updates
+from nodeagent.agent.features.drain import drain_phases, service_updates
 from nodeagent.agent.features.drain.saved_rollback_specs import BALANCE
 from nodeagent.agent.features.drain.service_with_tasks import Workload
 from nodeagent.core import json_records
@@ -55,7 +55,7 @@ class Rebalancer:
     now: float  # in s since 1970
 
     def plan(self) -> Plan:
-        usable = {node.id: node for node in self.swarm if node_drain.is_usable(node)}
+        usable = {node.id: node for node in self.swarm if drain_phases.is_usable(node)}
         digest = hashlib.sha256(" ".join([self.boot_id, *sorted(usable)]).encode()).hexdigest()[:16]
         record = json_records.parse(RebalanceRecord, self.entry.value)
         if (

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from nodeagent.agent.converge.changes import Change
 from nodeagent.agent.converge.cluster_changes import DeleteKeys
 from nodeagent.agent.features.drain import saved_rollback_specs, service_updates
-from nodeagent.agent.features.drain.node_drain import NO_SUITABLE_NODE, Drain
+from nodeagent.agent.features.drain.drain_phases import NO_SUITABLE_NODE, Drain
 from nodeagent.agent.features.drain.service_with_tasks import Workload
 from nodeagent.agent.features.earlier_releases import legacy_moves
 from nodeagent.machine.model import Entries

@@ -1,11 +1,12 @@
 """The step `drain`: one server moves tasks off the nodes that are to be drained.
 
-A node requests that (`DrainRequest`), or has the update slot. `node_drain.py` decides what happens
-to the node, and `service_selection.py` what happens to a service. `rebalance.py` spreads tasks at
-other times. All progress is kept in the node's labels and in Consul, so another server can
+A node requests that (`DrainRequest`), or has the update slot. `drain_phases.py` decides what
+happens to the node, and `service_selection.py` what happens to a service. `rebalance.py` spreads
+tasks at other times. All progress is kept in the node's labels and in Consul, so another server can
 continue.
 
-`agent/steps/disruption/` may object to a drain, and `storage_records.py` publishes what it needs.
+`agent/steps/disruption/` may object to a drain, and `publish_local_data.py` publishes what it
+needs.
 
 A node that requested a drain at its shutdown cancels the request once it has booted again.
 """
@@ -20,11 +21,11 @@ from nodeagent.agent.converge.changes import Change, RemoveFile
 from nodeagent.agent.converge.cluster_changes import DeleteKeys, UpdateRecord
 from nodeagent.agent.converge.plan import Plan, Step, change, done
 from nodeagent.agent.features.drain import (
-    node_drain,
+    drain_phases,
+    publish_local_data,
     rebalance,
     service_selection,
     service_with_tasks,
-    storage_records,
 )
 from nodeagent.agent.features.drain.saved_rollback_specs import MoveRecord
 from nodeagent.agent.features.drain.service_with_tasks import Workload
@@ -131,11 +132,13 @@ def diff(spec: NodeSpec, state: DrainState) -> Plan:
 
 def _publish_storage(keys: KvKeys, state: DrainState) -> Iterator[Change]:
     if state.shared_storage is not None:
-        yield from storage_records.publish_shared_storage(
+        yield from publish_local_data.publish_shared_storage(
             keys, state.own_entries, state.node, state.shared_storage
         )
     if state.cluster is not None:
-        yield from storage_records.publish_local_data(keys, state.cluster.entries, state.local_data)
+        yield from publish_local_data.publish_local_data(
+            keys, state.cluster.entries, state.local_data
+        )
 
 
 def _own_drain_notice(keys: KvKeys, state: DrainState) -> str:
@@ -160,7 +163,7 @@ def _plan_drains(spec: NodeSpec, state: DrainState, cluster: MembersState) -> Pl
             updated.append(workload)
     # Services come last, so that one whose update fails does not delay any node's status.
     changes = (
-        node_drain.plan(drains, updated)
+        drain_phases.plan(drains, updated)
         or list(_report_progress(spec, cluster, drains, updated))
         or updates
         or list(_update_records(keys, state, cluster, drains))
@@ -171,11 +174,11 @@ def _plan_drains(spec: NodeSpec, state: DrainState, cluster: MembersState) -> Pl
 
 
 def _plan_without_changes(
-    spec: NodeSpec, state: DrainState, cluster: MembersState, drains: Sequence[node_drain.Drain]
+    spec: NodeSpec, state: DrainState, cluster: MembersState, drains: Sequence[drain_phases.Drain]
 ) -> Plan:
     """Report what the drains wait for; if there is nothing, tasks may be rebalanced."""
     keys = KvKeys(spec.key_prefix)
-    statuses = [status for drain in drains if (status := node_drain.drain_status(drain, ()))]
+    statuses = [status for drain in drains if (status := drain_phases.drain_status(drain, ()))]
     moving = [status.message for status in statuses if status.state == "moving"]
     is_moving = any(
         service_selection.is_moving(workload, state.now) for workload in state.workloads
@@ -196,7 +199,7 @@ def _plan_without_changes(
 
 
 def _update_records(
-    keys: KvKeys, state: DrainState, cluster: MembersState, drains: Sequence[node_drain.Drain]
+    keys: KvKeys, state: DrainState, cluster: MembersState, drains: Sequence[drain_phases.Drain]
 ) -> Iterator[Change]:
     """Delete outdated move records, and record whether tasks moved by release 0.2.0 remain."""
     yield from service_selection.delete_outdated_records(
@@ -261,7 +264,7 @@ def _swarm_entry_for_request(
 
 def _collect_drains(
     spec: NodeSpec, state: DrainState, cluster: MembersState
-) -> list[node_drain.Drain]:
+) -> list[drain_phases.Drain]:
     """Return a `Drain` for each node that has a request or a cordon."""
     requests = _requests_by_swarm_id(spec, cluster)
     drains = []
@@ -271,7 +274,7 @@ def _collect_drains(
             is_attached = entry.id in state.attached_nodes
             local_data = [each for each in state.local_data if each.node == entry.name]
             drains.append(
-                node_drain.Drain(
+                drain_phases.Drain(
                     entry,
                     request,
                     cluster.swarm,
@@ -287,7 +290,7 @@ def _collect_drains(
 def _report_progress(
     spec: NodeSpec,
     cluster: MembersState,
-    drains: Sequence[node_drain.Drain],
+    drains: Sequence[drain_phases.Drain],
     updated: Sequence[Workload],
 ) -> Iterator[Change]:
     """Report the progress of each node's request, and delete the requests that have ended."""
@@ -309,7 +312,7 @@ def _report_progress(
             yield DeleteKeys((keys.drain_request(node),), f"{node} has gone down")
             continue
         for drain in own_drains:
-            status = node_drain.drain_status(drain, updated) if drain.request == request else None
+            status = drain_phases.drain_status(drain, updated) if drain.request == request else None
             if status is not None and status.dump() != stored.value:
                 yield _write_status(keys.drain_status(node), stored, status, node)
 

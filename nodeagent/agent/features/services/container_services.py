@@ -13,8 +13,8 @@ import json
 import re
 from collections.abc import Iterable, Iterator
 
-from nodeagent.agent.features.services import health_checks
-from nodeagent.agent.features.services.health_checks import Settings
+from nodeagent.agent.features.services import container_health_checks
+from nodeagent.agent.features.services.container_health_checks import Settings
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.redaction import redact
 from nodeagent.machine.docker.published_ports_from_disk import (
@@ -123,7 +123,7 @@ def derive_services(
         endpoint = f"{port.address or node_address}:{port.port}"
         check: JsonObject = {}
         try:
-            check = health_checks.from_settings(settings, endpoint)
+            check = container_health_checks.from_settings(settings, endpoint)
         except ValueError as error:
             warnings.append(f"{subject} in Consul without the check that it asks for: {error}")
         tags = _tags(settings)
@@ -174,7 +174,7 @@ def is_for_catalogue(key: str, value: str, *, is_label: bool) -> bool:
     """Whether a `SERVICE_` variable or label goes into a registration, which all nodes read."""
     name, _ = parse_setting_key(key)
     if is_known_setting(name):
-        return name in ("name", "tags", "ignore", *health_checks.SETTINGS)
+        return name in ("name", "tags", "ignore", *container_health_checks.SETTINGS)
     pair = f"{name}={value}"
     return is_label and redact(pair) == pair
 

@@ -1,7 +1,7 @@
 """Lets Consul reach the provider's metadata service only where it needs to.
 
-Containers can make Consul request a URL (agent/features/services/health_checks.py), and the
-metadata service holds the user-data with the cluster's keys. So nodeagent-consul.service denies
+Containers can make Consul request a URL (agent/features/services/container_health_checks.py), and
+the metadata service holds the user-data with the cluster's keys. So nodeagent-consul.service denies
 access to it, and a drop-in lifts that where Consul cannot work without it.
 
 This requires cgroup v2, and a Consul that systemd runs directly: a container of the System Engine

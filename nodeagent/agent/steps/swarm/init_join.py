@@ -37,7 +37,7 @@ from nodeagent.agent.converge.cluster_changes import (
 )
 from nodeagent.agent.converge.plan import Plan, block, change, done, wait
 from nodeagent.agent.steps.engine.config_rollback import mark_restart_pending
-from nodeagent.agent.steps.swarm import manager_redirect, saved_labels
+from nodeagent.agent.steps.swarm import manager_redirect, restore_labels_on_rejoin
 from nodeagent.agent.steps.swarm.init_join_state import NativeState
 from nodeagent.core import paths
 from nodeagent.core.errors import Secret
@@ -207,13 +207,15 @@ def _plan_membership(
         return _join(spec, state, record)
     if swarm.cluster_id and swarm.cluster_id != record.swarm_id:
         return _plan_for_other_swarm(spec, state, swarm, record)
-    is_removed = saved_labels.is_removed(state.removal_status, swarm.node_id)
+    is_removed = restore_labels_on_rejoin.is_removed(state.removal_status, swarm.node_id)
     if is_removed and not swarm.is_manager:
         return change(LeaveSwarm("its managers have removed this node"))
     if state.restore_with_old_keys is not None:
         return manager_redirect.plan_restart(state.restore_with_old_keys)
     if state.lost_managers is not None:  # a Swarm from before this node joined never answers it
-        query = saved_labels.query_removal(spec, state.node, state.removal_status, swarm.node_id)
+        query = restore_labels_on_rejoin.query_removal(
+            spec, state.node, state.removal_status, swarm.node_id
+        )
         return change(query) if query else manager_redirect.diff(spec, state.lost_managers)
     if swarm.state != "active":
         return _wait_for_managers(spec, state, swarm)
@@ -234,7 +236,9 @@ def _wait_for_managers(spec: NodeSpec, state: NativeState, swarm: SwarmInfo) -> 
     A manager does not ask: it leaves its Swarm only when the owner gives that up (`recover`).
     """
     if swarm.node_id and not swarm.is_manager:
-        query = saved_labels.query_removal(spec, state.node, state.removal_status, swarm.node_id)
+        query = restore_labels_on_rejoin.query_removal(
+            spec, state.node, state.removal_status, swarm.node_id
+        )
         if query is not None:
             return change(query)
     awaited = "the Engine to reach its Swarm's managers"
@@ -281,7 +285,7 @@ def _clean_up_after_join(spec: NodeSpec, state: NativeState, record: SwarmRecord
     if state.former_entries:  # before another one joins: a former manager counts in the quorum
         changes: list[Change] = []
         for entry in state.former_entries:
-            changes += saved_labels.save_before_removal(
+            changes += restore_labels_on_rejoin.save_before_removal(
                 spec, state.entries, entry, state.machine_id
             )
         changes += [_remove_former_entry(entry) for entry in state.former_entries]

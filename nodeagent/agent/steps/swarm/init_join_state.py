@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import field, replace
 from ipaddress import IPv4Network
 
-from nodeagent.agent.steps.swarm import manager_redirect, overlay_mtu, saved_labels
+from nodeagent.agent.steps.swarm import manager_redirect, overlay_mtu, restore_labels_on_rejoin
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.consul.responses import majority
 from nodeagent.machine.model import (
@@ -179,7 +179,7 @@ def _is_empty_swarm(host: Host, swarm: SwarmInfo) -> bool:
 
 def _with_removal_status(spec: NodeSpec, host: Host, state: NativeState) -> NativeState:
     """Add the servers' answer for an Engine that cannot query the managers itself."""
-    key = saved_labels.removal_status_key(spec, state.node)
+    key = restore_labels_on_rejoin.removal_status_key(spec, state.node)
     entries = host.consul.get(key)
     return replace(state, removal_status=entries.get(key, ABSENT))
 

@@ -10,8 +10,8 @@ is no lock, because every change here can be made twice without harm. The acting
 - removes nodes that left, or that were gone for the whole grace period.
 
 Every server, acting or not, restores the labels and availability of a node that joins the Swarm
-again (`saved_labels.py`), makes nodes register again that the Swarm wrongly lists as down
-(`reconnect_falsely_down.py`), and reports workers whose tokens Consul has lost
+again (`restore_labels_on_rejoin.py`), makes nodes register again that the Swarm wrongly lists as
+down (`reconnect_falsely_down.py`), and reports workers whose tokens Consul has lost
 (`report_lost_acl_tokens.py`).
 
 The problems that this step sees are other nodes', so after an error its own node stays ready, and
@@ -49,7 +49,7 @@ from nodeagent.agent.steps.swarm import (
     overlay_mtu,
     reconnect_falsely_down,
     report_lost_acl_tokens,
-    saved_labels,
+    restore_labels_on_rejoin,
 )
 from nodeagent.agent.steps.swarm.members_state import (
     MembersState,
@@ -337,7 +337,7 @@ def _remove_node(spec: NodeSpec, state: MembersState, node: str) -> list[Change]
         return [_demote(manager) for manager in managers]
     removals = [RemoveSwarmNode(entry.id, node) for entry in entries]
     changes: list[Change] = [*removals, RemoveFromConsul(node)]
-    labels_key = saved_labels.labels_key(spec, node)
+    labels_key = restore_labels_on_rejoin.labels_key(spec, node)
     if labels_key in state.entries:
         reason = f"forget the labels of {node}"
         changes.append(DeleteKeys((labels_key,), reason))
@@ -411,7 +411,9 @@ def _restore_labels_and_report_removals(spec: NodeSpec, state: MembersState) -> 
     for node, machine_id in machine_ids.items():
         service = state.registered.get(node)  # one that was removed has none until it has joined
         own_id = swarm_nodes.registered_id(service) if service else ""
-        removal_report = saved_labels.report_removal(spec, state.entries, node, own_id, listed_ids)
+        removal_report = restore_labels_on_rejoin.report_removal(
+            spec, state.entries, node, own_id, listed_ids
+        )
         if removal_report is not None:
             yield removal_report
         own_entry = state.own_entry(node) if service else None
@@ -422,7 +424,9 @@ def _restore_labels_and_report_removals(spec: NodeSpec, state: MembersState) -> 
             service and ADOPTED_META_KEY in service.meta
         ):  # what its owner has not set again is not restored
             former = []
-        yield from saved_labels.restore_and_save(spec, state.entries, own_entry, machine_id, former)
+        yield from restore_labels_on_rejoin.restore_and_save(
+            spec, state.entries, own_entry, machine_id, former
+        )
 
 
 def _remove_old_entries(state: MembersState) -> Iterator[Change]:

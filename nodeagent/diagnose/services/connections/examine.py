@@ -9,7 +9,7 @@ from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.diagnose.collect import Context, map_concurrently
 from nodeagent.diagnose.engine.facts import query_engine
-from nodeagent.diagnose.services.connections import files, hints, peers
+from nodeagent.diagnose.services.connections import files, parse_log_lines, peers
 from nodeagent.diagnose.services.connections.facts import (
     RECENT_S,
     TAIL_LINES,
@@ -17,8 +17,8 @@ from nodeagent.diagnose.services.connections.facts import (
     Trouble,
     is_thorough,
 )
-from nodeagent.diagnose.services.connections.hints import Endpoint, Line
 from nodeagent.diagnose.services.connections.inventory import Container, read_inventory
+from nodeagent.diagnose.services.connections.parse_log_lines import Endpoint, Line
 from nodeagent.diagnose.services.connections.peers import Client
 from nodeagent.diagnose.services.failed_task.logs import trouble_in_log
 from nodeagent.diagnose.use.listeners_facts import STARTUP_S
@@ -33,7 +33,7 @@ def examine_logs(context: Context, logs: Sequence[Log]) -> list[Trouble]:
     now = context.probes.clock()["now"]
     lines_by_writer: dict[str, list[Line]] = {}  # by the id of a container or a task
     for log in logs:
-        for line in hints.parse_lines(_text_with_times(context, log), now - RECENT_S):
+        for line in parse_log_lines.parse_lines(_text_with_times(context, log), now - RECENT_S):
             lines_by_writer.setdefault(log.container_id or line.task_id, []).append(line)
     suspects = {
         writer: lines[-TAIL_LINES:]
@@ -74,7 +74,7 @@ def _text_with_times(context: Context, log: Log) -> str:
 
 def _has_hint(lines: Sequence[Line]) -> bool:
     return any(
-        hints.failed_endpoints(text) is not None or trouble_in_log([text])
+        parse_log_lines.failed_endpoints(text) is not None or trouble_in_log([text])
         for text in {line.text for line in lines}
     )
 
@@ -101,7 +101,7 @@ def _examine(client: Client, lines: Sequence[Line], now: float) -> Trouble | Non
 
 def _logged_trouble(client: Client, lines: Sequence[Line], now: float) -> Trouble | None:
     """Return a task's own error, where no more is known about it."""
-    repeated = hints.repeated_trouble(lines, now) if client.container.is_task else None
+    repeated = parse_log_lines.repeated_trouble(lines, now) if client.container.is_task else None
     if repeated is None:
         return None
     logged, persists = repeated
@@ -116,11 +116,11 @@ def _logged_trouble(client: Client, lines: Sequence[Line], now: float) -> Troubl
 
 
 def _unreached_peer(client: Client, lines: Sequence[Line], now: float) -> Trouble | None:
-    configured = hints.endpoints_in_environment(client.container.environment)
+    configured = parse_log_lines.endpoints_in_environment(client.container.environment)
     lines_by_endpoint: dict[Endpoint, list[Line]] = {}
     logged_hosts: set[str] = set()
     for line in lines:
-        logged = hints.failed_endpoints(line.text)
+        logged = parse_log_lines.failed_endpoints(line.text)
         if logged is not None:
             logged_hosts.update(each.host for each in logged)
             for endpoint in set(_completed(client, logged, configured)):
@@ -132,7 +132,9 @@ def _unreached_peer(client: Client, lines: Sequence[Line], now: float) -> Troubl
 
     for endpoint in sorted(lines_by_endpoint, key=priority, reverse=True)[:MAX_ENDPOINTS]:
         refusals = [line for line in lines_by_endpoint[endpoint] if "refused" in line.text.lower()]
-        trouble = peers.explain(client, endpoint, is_refused_now=hints.is_ongoing(refusals, now))
+        trouble = peers.explain(
+            client, endpoint, is_refused_now=parse_log_lines.is_ongoing(refusals, now)
+        )
         if trouble:
             is_inferred = trouble.get("is_inferred") or endpoint.host not in logged_hosts
             trouble["is_inferred"] = is_inferred

@@ -5,7 +5,7 @@ The other files are imported only once a container has logged something.
 
 | file | contents |
 |---|---|
-| `hints.py` | what a log says: hosts, ports, paths, and what it repeats |
+| `parse_log_lines.py` | what a log says: hosts, ports, paths, and what it repeats |
 | `inventory.py` | the running containers, with their addresses and mounts |
 | `connect_as_container.py` | resolves and connects from a container's network namespace |
 | `peers.py` | why a peer is not reached |

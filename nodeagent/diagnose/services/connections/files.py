@@ -7,9 +7,13 @@ import re
 from collections.abc import Sequence
 
 from nodeagent.diagnose.services.connections.facts import Trouble
-from nodeagent.diagnose.services.connections.hints import Line, is_about_request, is_ongoing
+from nodeagent.diagnose.services.connections.parse_log_lines import (
+    Line,
+    is_about_request,
+    is_ongoing,
+)
 from nodeagent.diagnose.services.connections.peers import Client
-from nodeagent.diagnose.services.failed_task.files import innermost_target
+from nodeagent.diagnose.services.failed_task.add_mount_details import innermost_target
 from nodeagent.diagnose.services.failed_task.logs import trouble_in_log
 from nodeagent.machine.swarm.task_template import SECRETS_DIRECTORY
 

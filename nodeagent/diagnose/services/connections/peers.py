@@ -11,8 +11,8 @@ import re
 from nodeagent.diagnose.collect import Context
 from nodeagent.diagnose.services.connections import connect_as_container
 from nodeagent.diagnose.services.connections.facts import Trouble
-from nodeagent.diagnose.services.connections.hints import Endpoint
 from nodeagent.diagnose.services.connections.inventory import Container, Inventory
+from nodeagent.diagnose.services.connections.parse_log_lines import Endpoint
 from nodeagent.diagnose.services.peer_resolver import PeerResolver
 from nodeagent.diagnose.use.listeners_facts import STARTUP_S, read_listeners
 from nodeagent.machine.swarm.services import SwarmService

@@ -8,8 +8,8 @@ import shlex
 
 from nodeagent.agent.features.service_failures.task_error_text import excerpt, printable
 from nodeagent.core.sizes import MIB
+from nodeagent.diagnose.services.failed_task.add_mount_details import mount_with
 from nodeagent.diagnose.services.failed_task.context import DIAGNOSE, TaskContext
-from nodeagent.diagnose.services.failed_task.files import mount_with
 from nodeagent.diagnose.services.failed_task.logs import LogTrouble, trouble_in_log
 from nodeagent.diagnose.services.failure_types import Explanation
 from nodeagent.machine.swarm.task_template import Mount

@@ -7,9 +7,9 @@ from dataclasses import replace
 from nodeagent.agent.features.service_failures.task_error_text import excerpt
 from nodeagent.diagnose.engine.error_text import innermost_error
 from nodeagent.diagnose.services.failed_task import start as failed_task_start
+from nodeagent.diagnose.services.failed_task.add_mount_details import with_file_details
 from nodeagent.diagnose.services.failed_task.context import DIAGNOSE, KnownError, TaskContext
 from nodeagent.diagnose.services.failed_task.exits import explain_exit, explain_out_of_memory
-from nodeagent.diagnose.services.failed_task.files import with_file_details
 from nodeagent.diagnose.services.failed_task.health import explain_health
 from nodeagent.diagnose.services.failed_task.mounts import explain_mount
 from nodeagent.diagnose.services.failed_task.networks import explain_network

@@ -328,7 +328,7 @@ def test_every_refusal_has_a_case() -> None:
         frame = traceback.extract_tb(refusal(fault)[1].__traceback__)[-1]
         met.add((Path(frame.filename).name, frame.lineno))
     raised = set()
-    modules = ("bootstrap", "directory_entries", "exposure", "machine_addresses", "preflight")
+    modules = ("bootstrap", "add_nodes", "exposure", "machine_addresses", "preflight")
     for name in (*modules, "machine_list", "second_cluster"):
         [file] = Path(machine_list.__file__).parents[1].rglob(f"{name}.py")
         for node in ast.walk(ast.parse(file.read_text("utf-8"))):

@@ -12,7 +12,7 @@ from nodeagent.agent.converge.cycle import Cycle
 from nodeagent.agent.features.drain.drain_client import DrainClient
 from nodeagent.agent.features.drain.on_shutdown import ShutdownDrain
 from nodeagent.core import paths
-from nodeagent.machine.provider.termination_notice import TerminationNotice
+from nodeagent.machine.model import TerminationNotice
 from tests.unit.clusters.native import ready_cluster
 
 

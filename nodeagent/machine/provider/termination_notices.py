@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable, Mapping
 
 from nodeagent.core import json_text, paths
-from nodeagent.machine.provider.termination_notice import TerminationNotice
+from nodeagent.machine.model import TerminationNotice
 
 TIMEOUT_S = 2.0
 # Azure enables Scheduled Events at the first request, and may take two minutes to answer that
