@@ -6,13 +6,13 @@ outside the program fails.
 
 The agent can be killed before, after and between any two changes. So no change relies on another
 one of the same plan, and each is idempotent. Changes to Consul's data and to the Swarm are in
-`agent/converge/cluster_changes.py`.
+`agent/converge/consul_changes.py`.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import field
 from pathlib import Path
 from typing import ClassVar, Protocol
@@ -20,7 +20,7 @@ from typing import ClassVar, Protocol
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError, Secret
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.machine.model import Container
+from nodeagent.machine.model import Container, Op
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.systemd import systemd_run
 
@@ -563,3 +563,20 @@ def watchdog_feeder(host: Host) -> Callable[[], None]:
     not been fed for 60 s (`WatchdogSec=`).
     """
     return lambda: host.systemd.notify(WATCHDOG="1")
+
+
+def compare_and_set(host: Host, key: str, value: str, seen_index: int) -> None:
+    """Write a key, unless somebody else has written it since it was read."""
+    host.consul.transact(Op("cas", key, value, index=seen_index))
+
+
+def try_until_success(targets: Sequence[str], act: Callable[[str], None], host: Host) -> None:
+    """Call `act` for one target after another until it succeeds; else raise the last HostError."""
+    for position, target in enumerate(targets, start=1):
+        host.systemd.notify(WATCHDOG="1")  # each may take until its time-out
+        try:
+            act(target)
+            return
+        except HostError:
+            if position == len(targets):
+                raise

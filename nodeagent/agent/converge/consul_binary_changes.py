@@ -1,6 +1,6 @@
 """The changes that let systemd run Consul's binary from its image, without a container.
 
-agent/steps/consul/consul_runtime.py decides when that is done.
+agent/steps/consul/unit_or_container.py decides when that is done.
 """
 
 from __future__ import annotations

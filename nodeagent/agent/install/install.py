@@ -32,7 +32,7 @@ from nodeagent.agent.converge.changes import (
 )
 from nodeagent.agent.converge.pending_reload import PendingReload
 from nodeagent.agent.install import bytecode, host_firewall
-from nodeagent.agent.steps.consul import consul_runtime, metadata_access
+from nodeagent.agent.steps.consul import metadata_access, unit_or_container
 from nodeagent.agent.steps.node import identity
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError, RefusedError, Secret, SpecError, UsageError
@@ -321,7 +321,7 @@ def _consul_files(host: Host, desired_spec: str | None) -> Iterator[Change]:
         yield WriteFile(file, offset, 0o644) if offset else RemoveFile(file)
     drop_ins = [metadata_access.drop_in_change(node, metadata_access.observe(host))]
     with contextlib.suppress(HostError):  # the agent says what is wrong with the Engine's program
-        drop_ins.append(consul_runtime.drop_in_change(node, host))
+        drop_ins.append(unit_or_container.drop_in_change(node, host))
     yield from filter(None, drop_ins)
 
 

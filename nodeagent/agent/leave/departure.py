@@ -19,13 +19,9 @@ from nodeagent.agent.converge.changes import (
     StartUnit,
     WriteFile,
 )
-from nodeagent.agent.converge.cluster_changes import (
-    DemoteThisNode,
-    DeregisterService,
-    LeaveConsul,
-    UpdateRecord,
-)
+from nodeagent.agent.converge.consul_changes import DeregisterService, LeaveConsul, UpdateRecord
 from nodeagent.agent.converge.plan import Plan, change, wait
+from nodeagent.agent.converge.swarm_changes import DemoteThisNode
 from nodeagent.agent.leave.departure_state import DepartureState
 from nodeagent.agent.steps.consul import consul_config
 from nodeagent.core import paths

@@ -15,8 +15,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import field, replace
 from typing import Any
 
-from nodeagent.agent.converge.cluster_changes import CLUSTER_LABEL
 from nodeagent.agent.converge.plan import AnyStep
+from nodeagent.agent.converge.swarm_changes import CLUSTER_LABEL
 from nodeagent.agent.features.drain.drain_client import DrainClient
 from nodeagent.agent.steps.classic import engine_port, membership
 from nodeagent.agent.steps.consul import consul_config

@@ -26,8 +26,9 @@ from nodeagent.agent.converge.changes import (
     RemoveFile,
     RemoveTree,
 )
-from nodeagent.agent.converge.cluster_changes import ChangeSwarmNode, LeaveSwarm, UpdateRecord
+from nodeagent.agent.converge.consul_changes import UpdateRecord
 from nodeagent.agent.converge.plan import AnyStep, Plan, Step, block, change, done, wait
+from nodeagent.agent.converge.swarm_changes import ChangeSwarmNode, LeaveSwarm
 from nodeagent.agent.leave import departure, role_change
 from nodeagent.agent.leave.departure_state import CLUSTER_FILES, DepartureState, observe
 from nodeagent.agent.steps.consul import consul_config

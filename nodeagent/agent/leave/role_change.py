@@ -16,8 +16,9 @@ from __future__ import annotations
 import json
 
 from nodeagent.agent.converge.changes import Change, RemoveFile, RemoveTree, WriteFile
-from nodeagent.agent.converge.cluster_changes import DeleteKeys, ReduceSecrets, UpdateRecord
+from nodeagent.agent.converge.consul_changes import DeleteKeys, UpdateRecord
 from nodeagent.agent.converge.plan import Plan, block, change, done, wait
+from nodeagent.agent.converge.secret_changes import ReduceSecrets
 from nodeagent.agent.leave import departure
 from nodeagent.agent.leave.departure_state import DepartureState
 from nodeagent.agent.steps.node.identity import recorded_role

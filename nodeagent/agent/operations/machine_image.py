@@ -21,8 +21,8 @@ from nodeagent.agent.converge.cycle import Apply, apply_change, run_cycle
 from nodeagent.agent.converge.plan import AnyStep, Plan, Step, done
 from nodeagent.agent.operations import reset
 from nodeagent.agent.steps.classic import membership
-from nodeagent.agent.steps.consul import consul_runtime
 from nodeagent.agent.steps.consul import step as consul
+from nodeagent.agent.steps.consul import unit_or_container
 from nodeagent.agent.steps.consul.consul_state import ConsulState
 from nodeagent.agent.steps.engine import network_db
 from nodeagent.agent.steps.engine import step as engine
@@ -66,7 +66,7 @@ def bake(cluster: Cluster, host: Host, apply: Apply = apply_change) -> None:
     """
     written = for_role(cluster, "worker")  # a spec needs a role, and a cluster file has none
     resolved = NodeSpec(
-        consul_runtime.resolve_runtime(written, host)
+        unit_or_container.resolve_runtime(written, host)
     )  # an image has no address of its own
     swarm_mode = native_or_classic.decide(resolved, host)
     steps: tuple[AnyStep, ...] = _BAKE_STEPS
@@ -89,7 +89,7 @@ def bake(cluster: Cluster, host: Host, apply: Apply = apply_change) -> None:
         raise HostError("bake", "this machine", cycle.message)
     if node.consul.runtime != "unit":  # else clones give the archive to further machines
         apply(RemoveTree(paths.IMAGES), host)  # the archives have been loaded or unpacked
-    drop_in = consul_runtime.drop_in_change(node, host)
+    drop_in = unit_or_container.drop_in_change(node, host)
     if drop_in is not None:
         apply(drop_in, host)
         apply(DaemonReload(), host)

@@ -23,8 +23,8 @@ from nodeagent.agent.converge.changes import (
     RemoveTree,
     StartUnit,
 )
-from nodeagent.agent.converge.cluster_changes import LeaveSwarm
 from nodeagent.agent.converge.cycle import Apply, Cycle, ProgressCallback, apply_change, undo_steps
+from nodeagent.agent.converge.swarm_changes import LeaveSwarm
 from nodeagent.agent.install import host_firewall
 from nodeagent.agent.leave import departure_state
 from nodeagent.agent.step_order import STEPS

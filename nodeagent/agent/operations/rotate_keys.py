@@ -15,7 +15,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 from dataclasses import replace
 
-from nodeagent.agent.converge.cluster_changes import PublishSwarm
+from nodeagent.agent.converge.swarm_changes import PublishSwarm
 from nodeagent.agent.steps.consul import acl
 from nodeagent.agent.steps.swarm import members_state
 from nodeagent.core import paths

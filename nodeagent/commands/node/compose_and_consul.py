@@ -61,12 +61,12 @@ def run_compose(_arguments: argparse.Namespace) -> int:
 
 def _own_consul() -> Consul:
     """Return the spec's `consul` section, with the runtime that is used on this node."""
-    from nodeagent.agent.steps.consul import consul_runtime
+    from nodeagent.agent.steps.consul import unit_or_container
     from nodeagent.machine.local_host import local_host
     from nodeagent.spec import spec
 
     loaded_spec = spec.load(paths.SPEC, spec.Spec)
-    return consul_runtime.resolve_runtime(loaded_spec, local_host()).consul
+    return unit_or_container.resolve_runtime(loaded_spec, local_host()).consul
 
 
 def run_consul(arguments: argparse.Namespace) -> int:

@@ -10,12 +10,8 @@ from collections.abc import Iterable, Iterator
 from dataclasses import fields
 
 from nodeagent.core import paths
-from nodeagent.diagnose.host.checks import (
-    BROKEN_WITHOUT_CLUSTER,
-    BROKEN_WITHOUT_DISK,
-    RECENT_OOM_KILL_S,
-    format_size,
-)
+from nodeagent.diagnose.host.checks import BROKEN_WITHOUT_CLUSTER, RECENT_OOM_KILL_S
+from nodeagent.diagnose.host.disk_checks import BROKEN_WITHOUT_DISK, format_size
 from nodeagent.diagnose.host.facts import KERNEL_SETTINGS
 from nodeagent.diagnose.limits.advice import advise
 from nodeagent.diagnose.limits.facts import CONTAINER_LIMITS, CONTAINER_SPACES, NODE_LIMITS

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 
 from nodeagent.core.short_text import shorten
 from nodeagent.diagnose.common_facts import CLOCK
-from nodeagent.diagnose.host.checks import is_copied_disk
+from nodeagent.diagnose.host.identity_checks import is_copied_disk
 from nodeagent.diagnose.units.facts import CLOUD_INIT, IDENTITY, JOBS, CloudInit
 from nodeagent.shared.findings import Check, Facts, Finding, failure, note, warning
 

@@ -20,10 +20,10 @@ from nodeagent.core.errors import Exit, HostError, RefusedError, Secret
 from nodeagent.laptop import disruption
 from nodeagent.laptop.directory import renew_directory
 from nodeagent.laptop.machine_lists.machine_list import Target
-from nodeagent.laptop.push import serial as push_serial
+from nodeagent.laptop.push import outdated_copy
 from nodeagent.laptop.push.lock import PushLock
+from nodeagent.laptop.push.outdated_copy import Push
 from nodeagent.laptop.push.plan import NodePlan
-from nodeagent.laptop.push.serial import Push
 from nodeagent.laptop.ssh import node_state
 from nodeagent.laptop.ssh.node_state import ServiceTasks
 from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
@@ -176,7 +176,7 @@ class NodePush:
 
     def record_base(self) -> None:
         """End the push on the node, and record there what the directory has asked for."""
-        changed = push_serial.changed_text(self.cluster.directory, self.plan, self.push)
+        changed = outdated_copy.changed_text(self.cluster.directory, self.plan, self.push)
         files = {"pushed.yaml": self.plan.base_text, "changed.json": changed}
         self._finish(self.plan.new_text, files)
 

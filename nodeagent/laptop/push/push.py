@@ -21,8 +21,8 @@ from nodeagent.laptop.directory import renew_directory
 from nodeagent.laptop.directory.read_cluster_yaml import StrictCheck
 from nodeagent.laptop.machine_lists.machine_list import Target
 from nodeagent.laptop.push import lock as push_lock
+from nodeagent.laptop.push import outdated_copy
 from nodeagent.laptop.push import plan as push_plan
-from nodeagent.laptop.push import serial as push_serial
 from nodeagent.laptop.push.lock import PushLock
 from nodeagent.laptop.push.one_node import NodePush
 from nodeagent.laptop.push.plan import NodePlan, Release
@@ -148,7 +148,7 @@ class Pusher:
     def check(self, rollout: Rollout, *, is_forced: bool = False) -> None:
         """Raise RefusedError, with the fix, if a rollout could do harm. It changes nothing."""
         directory = self.cluster.directory
-        push_serial.check(self.cluster, rollout.plans)
+        outdated_copy.check(self.cluster, rollout.plans)
         push_plan.check(rollout.plans, directory, is_forced=is_forced)
         push_plan.check_server_count(rollout.plans, rollout.remaining_servers, directory)
         planned = [each for plan in rollout.changing for each in plan.disruptions]
@@ -164,7 +164,7 @@ class Pusher:
     ) -> None:
         """Write a rollout that has passed `check`, under the lock with which it was planned."""
         plans = rollout.plans
-        push = push_serial.begin(self.cluster, plans, lock)
+        push = outdated_copy.begin(self.cluster, plans, lock)
         renew_directory.write_servers(self.cluster.directory, rollout.written, rollout.cluster)
         servers = [plan.machine for plan in plans if plan.is_trusted_server]
         pushes = {
@@ -304,7 +304,7 @@ class Pusher:
 
     def _has_outdated_base(self, plan: NodePlan) -> bool:
         is_new = plan.base_text != plan.state.pushed_spec
-        has_new_keys = bool(push_serial.pushed_keys(self.cluster.directory, plan))
+        has_new_keys = bool(outdated_copy.pushed_keys(self.cluster.directory, plan))
         return not plan.has_work and (is_new or has_new_keys)
 
     def _change_nodes(self, rollout: Rollout, pushes: Sequence[NodePush]) -> None:

@@ -34,7 +34,7 @@ class NodeState:
     pushed_spec: str = field(default="", repr=False)  # before any push, that of its installation
     old_spec: str = field(default="", repr=False)  # these two are from a push that is under way
     installed_digests: str = ""
-    changed_json: str = ""  # these two are for `push/serial.py`
+    changed_json: str = ""  # these two are for `push/outdated_copy.py`
     serials_json: str = ""
     is_drained_by_push: bool = False
     backup_bytes: int = 0

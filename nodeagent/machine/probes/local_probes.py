@@ -33,6 +33,7 @@ from nodeagent.machine.network.api_error_types import REQUEST_ERRORS
 from nodeagent.machine.probes.probe_container import ContainerProbe
 from nodeagent.machine.probes.protocol import (
     COMMAND_TIMEOUT_S,
+    NETWORK_TIMEOUT_S,
     ContainerRun,
     HttpResponse,
     NetworkSetup,
@@ -187,7 +188,10 @@ class LocalProbes:
         return version_output(program)
 
     def get(
-        self, url: str, headers: Mapping[str, str] | None = None, timeout_s: float = 0.4
+        self,
+        url: str,
+        headers: Mapping[str, str] | None = None,
+        timeout_s: float = NETWORK_TIMEOUT_S,
     ) -> HttpResponse:
         request_headers = {"Host": "localhost", **(headers or {})}
         try:
@@ -233,7 +237,7 @@ class LocalProbes:
             with DirectSession() as session:
                 yield session, url
 
-    def connect(self, address: str, port: int, timeout_s: float = 0.4) -> str:
+    def connect(self, address: str, port: int, timeout_s: float = NETWORK_TIMEOUT_S) -> str:
         limit_s = timeout_s * self.timeout_factor
         try:
             connection = socket.create_connection((address, port), limit_s)
@@ -242,7 +246,9 @@ class LocalProbes:
         connection.close()
         return "connected"
 
-    def served_certificate(self, address: str, port: int, timeout_s: float = 0.4) -> str:
+    def served_certificate(
+        self, address: str, port: int, timeout_s: float = NETWORK_TIMEOUT_S
+    ) -> str:
         # Nothing is verified: the purpose is to inspect the certificate, even an invalid one.
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.check_hostname = False
@@ -260,7 +266,7 @@ class LocalProbes:
         return ssl.DER_cert_to_PEM_cert(certificate or b"")
 
     def query_dns(
-        self, server: str, port: int, name: str, kind: str, timeout_s: float = 0.4
+        self, server: str, port: int, name: str, kind: str, timeout_s: float = NETWORK_TIMEOUT_S
     ) -> str:
         import dns.exception
         import dns.message

@@ -14,6 +14,8 @@ from typing import Any, Protocol
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import JsonObject
 
+NETWORK_TIMEOUT_S = 0.4  # for a name server, a connection or a request, unless a source says more
+
 # Programs start slowly on a busy machine, and that is where `diagnose` is often run.
 COMMAND_TIMEOUT_S = 1.0
 # The label of the container that `run_container` starts. Its value is the caller's process id.
@@ -131,7 +133,10 @@ class Probes(Protocol):
         """Return what a program prints for --version; raises HostError as `run` does."""
 
     def get(
-        self, url: str, headers: Mapping[str, str] | None = None, timeout_s: float = 0.4
+        self,
+        url: str,
+        headers: Mapping[str, str] | None = None,
+        timeout_s: float = NETWORK_TIMEOUT_S,
     ) -> HttpResponse:
         """Send a GET request to `http://HOST:PORT/PATH`, or to `unix:SOCKET:/PATH`.
 
@@ -140,14 +145,16 @@ class Probes(Protocol):
         127.0.0.1 is sent only if the server has proved to be Consul. Redirects are not followed.
         """
 
-    def connect(self, address: str, port: int, timeout_s: float = 0.4) -> str:
+    def connect(self, address: str, port: int, timeout_s: float = NETWORK_TIMEOUT_S) -> str:
         """Try a TCP connection: connected | refused | timeout | unreachable | the error's text."""
 
-    def served_certificate(self, address: str, port: int, timeout_s: float = 0.4) -> str:
+    def served_certificate(
+        self, address: str, port: int, timeout_s: float = NETWORK_TIMEOUT_S
+    ) -> str:
         """Return the certificate that a TLS server presents, in PEM, whoever signed it."""
 
     def query_dns(
-        self, server: str, port: int, name: str, kind: str, timeout_s: float = 0.4
+        self, server: str, port: int, name: str, kind: str, timeout_s: float = NETWORK_TIMEOUT_S
     ) -> str:
         """Query a DNS server for records of this kind, such as A or SRV.
 

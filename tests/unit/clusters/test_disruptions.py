@@ -7,9 +7,9 @@ from dataclasses import replace
 import pytest
 
 from nodeagent.agent.converge.changes import Change, Reboot, RestartUnit
-from nodeagent.agent.converge.cluster_changes import ChangeSwarmNode
 from nodeagent.agent.converge.cycle import run_cycle
 from nodeagent.agent.converge.plan import Step, change
+from nodeagent.agent.converge.swarm_changes import ChangeSwarmNode
 from nodeagent.agent.leave import leave_cluster
 from nodeagent.agent.reporting import metrics
 from nodeagent.agent.steps.disruption.guard import guarded

@@ -22,8 +22,7 @@ from nodeagent.laptop.directory import cluster_key
 from nodeagent.laptop.directory.cluster_directory import ClusterDirectory
 from nodeagent.laptop.machine_lists.machine_list import Target
 from nodeagent.laptop.push import lock as push_lock
-from nodeagent.laptop.push import one_node
-from nodeagent.laptop.push import serial as push_serial
+from nodeagent.laptop.push import one_node, outdated_copy
 from nodeagent.laptop.push.plan import Release
 from nodeagent.laptop.push.push import Pusher, PushRequest
 from nodeagent.laptop.ssh import machine_identity, node_state, ssh_installer
@@ -203,7 +202,7 @@ class Shell:
                 node.is_member = node.is_running = node.is_installed = True
             case one_node.NFTABLES_SCRIPT:
                 node.reported["lacks_nft"] = False
-            case push_serial.RECORD_SCRIPT:
+            case outdated_copy.RECORD_SCRIPT:
                 node.serials_json = stdin.decode()
             case uninstall.STOP_SCRIPT:
                 node.is_running = False

@@ -26,8 +26,7 @@ from nodeagent.core.errors import Exit, NodeagentError
 from nodeagent.laptop import uninstall
 from nodeagent.laptop.machine_lists import machine_list
 from nodeagent.laptop.machine_lists.machine_list import Target
-from nodeagent.laptop.push import one_node
-from nodeagent.laptop.push import serial as push_serial
+from nodeagent.laptop.push import one_node, outdated_copy
 from nodeagent.laptop.user_data import cloud_config
 from nodeagent.machine.protocols import Files
 from nodeagent.spec import edit_in_place, spec
@@ -450,7 +449,7 @@ def _run(verb: str, words: Sequence[str]) -> tuple[str, int]:
 
 
 def _serial(copy: _Copy) -> int:
-    return push_serial.read(copy.laptop.directory).serial
+    return outdated_copy.read(copy.laptop.directory).serial
 
 
 def _reaper_after(spec_text: str) -> object:

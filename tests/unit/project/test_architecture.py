@@ -300,7 +300,6 @@ def test_only_the_loop_feeds_the_watchdog() -> None:
         "agent/main_loop.py",
         "agent/converge/cycle.py",
         "agent/converge/changes.py",
-        "agent/converge/cluster_changes.py",
         "agent/steps/swarm/manage_members.py",
     }
     assert "notify" not in SOURCES["agent/watchers.py"]

@@ -37,10 +37,10 @@ _LEAVE = "`departure.objection` is asked before each plan"
 _LOST = "the quorum is lost already"
 _NO_DAEMON = "the unit is none of Docker's or Consul's"
 ALLOWED = {
-    "agent/converge/cluster_changes.py DemoteThisNode": _LEAVE,
-    "agent/converge/cluster_changes.py LeaveConsul": _LEAVE,
-    "agent/converge/cluster_changes.py LeaveSwarm": "the node cannot work in that Swarm",
-    "agent/converge/cluster_changes.py RemoveSwarmNode": "the node is down, or has left",
+    "agent/converge/swarm_changes.py DemoteThisNode": _LEAVE,
+    "agent/converge/consul_changes.py LeaveConsul": _LEAVE,
+    "agent/converge/swarm_changes.py LeaveSwarm": "the node cannot work in that Swarm",
+    "agent/converge/swarm_changes.py RemoveSwarmNode": "the node is down, or has left",
     "agent/features/drain/on_shutdown.py ShutdownDrain": _NO_DAEMON,
     "agent/features/overlay_fdb/timer.py FdbRepairTimer": _NO_DAEMON,
     "agent/features/ports/firewall.py _RemoveTables": _NO_DAEMON,

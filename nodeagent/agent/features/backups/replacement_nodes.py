@@ -12,12 +12,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 
 from nodeagent.agent.converge.changes import Change
-from nodeagent.agent.converge.cluster_changes import (
-    DeleteKeys,
-    DeleteToken,
-    RemoveSwarmNode,
-    UpdateRecord,
-)
+from nodeagent.agent.converge.consul_changes import DeleteKeys, DeleteToken, UpdateRecord
+from nodeagent.agent.converge.swarm_changes import RemoveSwarmNode
 from nodeagent.agent.features.backups.restore_changes import SetRecord
 from nodeagent.agent.steps.swarm import restore_labels_on_rejoin
 from nodeagent.agent.steps.swarm.restore_labels_on_rejoin import SavedLabels

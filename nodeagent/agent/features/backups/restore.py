@@ -18,14 +18,10 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
 from nodeagent.agent.converge.changes import Change, RemoveFile, RemoveTree, WriteFile
-from nodeagent.agent.converge.cluster_changes import (
-    DeregisterFormerNode,
-    LeaveSwarm,
-    RemoveSwarmNode,
-    UpdateRecord,
-)
+from nodeagent.agent.converge.consul_changes import DeregisterFormerNode, UpdateRecord
 from nodeagent.agent.converge.cycle import Apply
 from nodeagent.agent.converge.plan import Plan, block, change, done, wait
+from nodeagent.agent.converge.swarm_changes import LeaveSwarm, RemoveSwarmNode
 from nodeagent.agent.features.backups import fetch_backup, replacement_nodes, restore_changes
 from nodeagent.agent.steps.consul import wait_for_restore
 from nodeagent.agent.steps.swarm import native_or_classic

@@ -14,7 +14,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import field, replace
 
 from nodeagent.agent.converge.changes import Change
-from nodeagent.agent.converge.cluster_changes import DeleteKeys, UpdateRecord
+from nodeagent.agent.converge.consul_changes import DeleteKeys, UpdateRecord
 from nodeagent.agent.converge.plan import Plan, Step, change, done
 from nodeagent.agent.features.disk import image_origins, image_ref_hashes, in_use_query
 from nodeagent.agent.features.disk.image_origins import ImageOrigins

@@ -13,7 +13,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from typing import Annotated
 
-from nodeagent.agent.converge.cluster_changes import UpdateRecord
+from nodeagent.agent.converge.consul_changes import UpdateRecord
 from nodeagent.agent.features.disk import image_ref_hashes
 from nodeagent.agent.features.disk.image_ref_hashes import RefHashes
 from nodeagent.core import json_records

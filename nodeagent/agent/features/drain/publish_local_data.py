@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from nodeagent.agent.converge.changes import Change
-from nodeagent.agent.converge.cluster_changes import DeleteKeys, UpdateRecord
+from nodeagent.agent.converge.consul_changes import DeleteKeys, UpdateRecord
 from nodeagent.agent.steps.disruption import observe
 from nodeagent.core import json_records
 from nodeagent.machine.model import ABSENT, Entries

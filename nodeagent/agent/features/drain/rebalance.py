@@ -13,7 +13,7 @@ from dataclasses import replace
 from typing import Annotated
 
 from nodeagent.agent.converge.changes import Change
-from nodeagent.agent.converge.cluster_changes import UpdateRecord
+from nodeagent.agent.converge.consul_changes import UpdateRecord
 from nodeagent.agent.converge.plan import Plan, change, done
 from nodeagent.agent.features.drain import drain_phases, service_updates
 from nodeagent.agent.features.drain.saved_rollback_specs import BALANCE

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from nodeagent.agent.converge.changes import Change
-from nodeagent.agent.converge.cluster_changes import DeleteKeys
+from nodeagent.agent.converge.consul_changes import DeleteKeys
 from nodeagent.agent.features.drain import saved_rollback_specs, service_updates
 from nodeagent.agent.features.drain.drain_phases import NO_SUITABLE_NODE, Drain
 from nodeagent.agent.features.drain.service_with_tasks import Workload

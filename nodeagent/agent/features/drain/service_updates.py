@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from dataclasses import replace
 
 from nodeagent.agent.converge.changes import Change
-from nodeagent.agent.converge.cluster_changes import UpdateRecord
+from nodeagent.agent.converge.consul_changes import UpdateRecord
 from nodeagent.agent.converge.service_and_node_updates import UpdateService
 from nodeagent.agent.features.drain.saved_rollback_specs import MoveRecord, spec_digest
 from nodeagent.agent.features.drain.service_with_tasks import Workload

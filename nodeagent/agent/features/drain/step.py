@@ -18,7 +18,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import field, replace
 
 from nodeagent.agent.converge.changes import Change, RemoveFile
-from nodeagent.agent.converge.cluster_changes import DeleteKeys, UpdateRecord
+from nodeagent.agent.converge.consul_changes import DeleteKeys, UpdateRecord
 from nodeagent.agent.converge.plan import Plan, Step, change, done
 from nodeagent.agent.features.drain import (
     drain_phases,

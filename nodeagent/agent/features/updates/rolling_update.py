@@ -21,7 +21,8 @@ from collections.abc import Collection, Iterator, Mapping
 from dataclasses import field, replace
 
 from nodeagent.agent.converge.changes import Change
-from nodeagent.agent.converge.cluster_changes import ChangeSwarmNode, UpdateRecord
+from nodeagent.agent.converge.consul_changes import UpdateRecord
+from nodeagent.agent.converge.swarm_changes import ChangeSwarmNode
 from nodeagent.agent.features.updates import maintenance_window
 from nodeagent.agent.steps.disruption.observe import swarm_local_data
 from nodeagent.agent.steps.swarm import manage_members, native_or_classic

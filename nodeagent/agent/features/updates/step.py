@@ -19,7 +19,7 @@ from pathlib import Path
 
 from nodeagent import __version__
 from nodeagent.agent.converge.changes import Change, Reboot, RemoveFile, StartUnitNoBlock, WriteFile
-from nodeagent.agent.converge.cluster_changes import DeleteKeys, UpdateRecord
+from nodeagent.agent.converge.consul_changes import DeleteKeys, UpdateRecord
 from nodeagent.agent.converge.plan import Plan, Step, change, done, wait
 from nodeagent.agent.features.updates import maintenance_window, rolling_update
 from nodeagent.agent.features.updates.rolling_update import RollingUpdateState

@@ -22,10 +22,10 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from nodeagent.agent.converge.changes import Change, RemoveContainer, StartUnit, StopUnit
-from nodeagent.agent.converge.cluster_changes import ChangeSwarmNode, RemoveSwarmNode
 from nodeagent.agent.converge.cycle import Apply, run_cycle
 from nodeagent.agent.converge.pause import between_rounds
 from nodeagent.agent.converge.plan import Plan, block, change, done, wait
+from nodeagent.agent.converge.swarm_changes import ChangeSwarmNode, RemoveSwarmNode
 from nodeagent.agent.operations.recover.recovery_changes import (
     CopyData,
     DisableConsulBootstrap,

@@ -18,16 +18,13 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import field, replace
 
 from nodeagent.agent.converge.changes import Change, WriteFile, WriteSecret
-from nodeagent.agent.converge.cluster_changes import (
+from nodeagent.agent.converge.consul_changes import DeleteToken, PutPolicy, PutToken, UpdateRecord
+from nodeagent.agent.converge.plan import Plan, Step, block, change, done, wait
+from nodeagent.agent.converge.secret_changes import (
     CreateEngineKey,
-    DeleteToken,
-    PutPolicy,
-    PutToken,
     SendWorkerRequest,
     SignCertificate,
-    UpdateRecord,
 )
-from nodeagent.agent.converge.plan import Plan, Step, block, change, done, wait
 from nodeagent.agent.steps.classic import engine_port
 from nodeagent.agent.steps.classic.engine_port import PortIdentity, SignedCertificate
 from nodeagent.agent.steps.consul import acl

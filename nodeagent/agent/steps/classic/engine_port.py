@@ -29,8 +29,8 @@ from nodeagent.agent.converge.changes import (
     WriteFile,
     WriteSecret,
 )
-from nodeagent.agent.converge.cluster_changes import IssueCertificate
 from nodeagent.agent.converge.plan import Plan, Step, block, change, done, wait
+from nodeagent.agent.converge.secret_changes import IssueCertificate
 from nodeagent.agent.steps.consul.secret_files import (
     LoadedSecrets,
     read_node_secrets,

@@ -27,7 +27,7 @@ from nodeagent.agent.converge.changes import (
     WriteFile,
 )
 from nodeagent.agent.converge.classic_gossip_changes import IntroduceEngine
-from nodeagent.agent.converge.cluster_changes import ReleaseLock
+from nodeagent.agent.converge.consul_changes import ReleaseLock
 from nodeagent.agent.converge.grace_period import GracePeriod
 from nodeagent.agent.converge.plan import Plan, block, change, done, wait
 from nodeagent.agent.steps.classic import engine_port

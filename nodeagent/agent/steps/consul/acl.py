@@ -21,18 +21,17 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import field, replace
 
 from nodeagent.agent.converge.changes import Change, WriteSecret
-from nodeagent.agent.converge.cluster_changes import (
+from nodeagent.agent.converge.consul_changes import (
     DeleteKeys,
     DeletePolicy,
     DeleteToken,
-    PublishWorkerSecrets,
     PutPolicy,
     PutToken,
-    SendWorkerRequest,
     UpdateRecord,
 )
 from nodeagent.agent.converge.pending_reload import PendingReload
 from nodeagent.agent.converge.plan import Plan, Step, block, change, done, wait
+from nodeagent.agent.converge.secret_changes import PublishWorkerSecrets, SendWorkerRequest
 from nodeagent.agent.steps.classic import engine_port, membership
 from nodeagent.agent.steps.consul import select_token_requests
 from nodeagent.agent.steps.consul.secret_files import LoadedSecrets, TokensFile, read_node_secrets

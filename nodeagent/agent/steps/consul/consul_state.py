@@ -77,3 +77,7 @@ def read_if_private(files: Files, path: Path) -> str | None:
     the capabilities that it needs. Such a file is therefore written again, like a missing one.
     """
     return files.read(path) if files.is_private(path) else None
+
+
+def is_running(container: ContainerState | None) -> bool:
+    return container is not None and container.status == "running"

@@ -21,7 +21,7 @@ from nodeagent.agent.converge.changes import (
     RestartUnit,
     WriteFile,
 )
-from nodeagent.agent.converge.cluster_changes import (
+from nodeagent.agent.converge.consul_changes import (
     DeleteKeys,
     DeleteToken,
     JoinConsul,

@@ -13,7 +13,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from nodeagent import __build__, __version__
-from nodeagent.agent.converge.cluster_changes import DeregisterService, RegisterService
+from nodeagent.agent.converge.consul_changes import DeregisterService, RegisterService
 from nodeagent.agent.converge.plan import Plan, Step, change, done, wait
 from nodeagent.agent.steps.consul.secret_files import TokensFile
 from nodeagent.agent.steps.node.adopted_engine import ADOPTED_META_KEY

@@ -20,9 +20,9 @@ from dataclasses import field
 from pathlib import Path
 
 from nodeagent.agent.converge.changes import WriteSecret
-from nodeagent.agent.converge.cluster_changes import CreateNodeToken, IssueCertificate
 from nodeagent.agent.converge.pending_reload import PendingReload
 from nodeagent.agent.converge.plan import Plan, Step, block, change, done
+from nodeagent.agent.converge.secret_changes import CreateNodeToken, IssueCertificate
 from nodeagent.agent.steps.consul import consul_config
 from nodeagent.agent.steps.consul.consul_state import read_if_private
 from nodeagent.core import json_records, json_text, paths

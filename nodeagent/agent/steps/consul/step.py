@@ -1,6 +1,6 @@
 """The step `consul`: runs Consul with the rendered configuration, in a container or under systemd.
 
-consul_runtime.py has already chosen what runs it: the System Engine for the runtime `container`,
+unit_or_container.py has already chosen what runs it: the System Engine for the runtime `container`,
 systemd for `binary`, and systemd with the binary from an image for `unit`.
 
 `observe` reads files and queries Consul, the System Engine and systemd. `diff` first handles a
@@ -35,7 +35,6 @@ from nodeagent.agent.converge.changes import (
     UseArchiveOrPull,
     WriteFile,
 )
-from nodeagent.agent.converge.cluster_changes import ReloadConsul
 from nodeagent.agent.converge.consul_binary_changes import (
     ExtractConsulBinary,
     LeaveSystemEngine,
@@ -43,13 +42,14 @@ from nodeagent.agent.converge.consul_binary_changes import (
     archive_record,
     recorded_archive,
 )
+from nodeagent.agent.converge.consul_changes import ReloadConsul
 from nodeagent.agent.converge.grace_period import GracePeriod
 from nodeagent.agent.converge.pending_reload import PendingReload
 from nodeagent.agent.converge.plan import Plan, Step, block, change, done, wait
 from nodeagent.agent.steps.consul import (
     consul_config,
-    consul_runtime,
     metadata_access,
+    unit_or_container,
     upgrade_path,
 )
 from nodeagent.agent.steps.consul.consul_config import (
@@ -57,7 +57,18 @@ from nodeagent.agent.steps.consul.consul_config import (
     SYSTEM_DOCKER_COMMAND,
     archive_path,
 )
-from nodeagent.agent.steps.consul.consul_state import MIN_FREE_BYTES, ConsulState, read_if_private
+from nodeagent.agent.steps.consul.consul_state import (
+    MIN_FREE_BYTES,
+    ConsulState,
+    is_running,
+    read_if_private,
+)
+from nodeagent.agent.steps.consul.restart_when_hung import (
+    CONSUL,
+    OUTDATED_KEYS,
+    SYSTEM_ENGINE,
+    restart_after_hang,
+)
 from nodeagent.agent.steps.node import dns, ensure_unit_and_image
 from nodeagent.core import json_text, paths
 from nodeagent.core.durations import DAY_S
@@ -73,17 +84,6 @@ from nodeagent.spec.spec import NodeSpec, server_names
 # So many restarts by the System Engine are a crash loop; one may be an accident.
 CRASH_LOOP_RESTARTS = 3
 
-# The values of `ConsulState.hang`. They are stored in the marker file, which other releases read.
-CONSUL = "Consul"
-SYSTEM_ENGINE = "the System Engine"
-# Consul has loaded another recovery token than the one in its files, because node-token.json was
-# replaced after its start. It then denies every request to reload them.
-OUTDATED_KEYS = "Consul's keys"
-
-# For how long Consul or the System Engine may hang before it is restarted. By then a request that
-# depends on no other node has failed ten times in a row, each after 10 s (docs/decisions/0018).
-HANG_GRACE_S = 180.0
-OUTDATED_KEYS_GRACE_S = 20.0
 
 # Since 1.15, a server does not start if this file says that it was down for a week, even if it is
 # the only server or all were down (https://github.com/hashicorp/consul/issues/20110). Nor does it
@@ -181,7 +181,7 @@ def _with_runtime_state(spec: NodeSpec, state: ConsulState, host: Host) -> Consu
     in_engine_marker = host.files.read(paths.CONSUL_IN_ENGINE)
     state = dataclasses.replace(
         state,
-        stays_in_system_engine=consul_runtime.stays_in_system_engine(spec, host),
+        stays_in_system_engine=unit_or_container.stays_in_system_engine(spec, host),
         is_leaving_system_engine=bool(in_engine_marker),
         has_conflicting_unit=in_engine_marker is not None
         and host.systemd.unit(paths.CONSUL_UNIT).is_active,
@@ -243,7 +243,7 @@ def _with_validation_result(spec: NodeSpec, state: ConsulState, host: Host) -> C
 def diff(spec: NodeSpec, state: ConsulState) -> Plan:
     """Make sure that Consul runs with the spec's configuration, and no other Consul runs here."""
     if state.hang:
-        return _restart_after_hang(spec, state)
+        return restart_after_hang(spec, state)
     if state.hang_grace.is_started:
         return change(state.hang_grace.clear())
     if state.free_bytes < MIN_FREE_BYTES:
@@ -257,30 +257,6 @@ def diff(spec: NodeSpec, state: ConsulState) -> Plan:
     if spec.consul.runtime == "container":
         return _run_in_container(spec, state, config)
     return _run_under_systemd(spec, state, config)
-
-
-def _restart_after_hang(spec: NodeSpec, state: ConsulState) -> Plan:
-    """Restart a daemon of ours that hangs or has outdated keys, after a grace period."""
-    minutes = f"{HANG_GRACE_S / 60:.0f} minutes"
-    reason = f"no answer for {minutes}"
-    awaited = f"{state.hang} to answer: it hangs, and is restarted after {minutes} of that"
-    grace_s = HANG_GRACE_S
-    if state.hang == OUTDATED_KEYS:
-        reason = "it has read other keys than this node has now"
-        awaited = f"Consul's restart after {OUTDATED_KEYS_GRACE_S:.0f} seconds: {reason}"
-        grace_s = OUTDATED_KEYS_GRACE_S
-    is_ours = state.unit.is_active
-    restart: Change
-    if state.hang == SYSTEM_ENGINE:
-        restart = RestartUnit(paths.SYSTEM_ENGINE_UNIT, reason)
-    elif spec.consul.runtime != "container":
-        restart = RestartUnit(paths.CONSUL_UNIT, reason)
-    else:
-        is_ours = _is_running(state.container)
-        restart = RestartContainer(CONTAINER, reason)
-    if not is_ours:
-        return wait(f"an answer from what listens on {paths.CONSUL_HTTP}")
-    return state.hang_grace.act_after(grace_s, fault=state.hang, awaited=awaited, remedy=restart)
 
 
 def _remove_server_metadata(spec: NodeSpec, state: ConsulState) -> Plan:
@@ -303,7 +279,7 @@ def _run_in_container(spec: NodeSpec, state: ConsulState, config: str) -> Plan:
         return change(DisableUnit(paths.CONSUL_UNIT))
     # Our own Consul keeps running while the System Engine is down (a restart, a crash).
     may_be_ours = state.config is not None and not state.system_engine_answers
-    if state.agent and not _is_running(state.container) and not may_be_ours:
+    if state.agent and not is_running(state.container) and not may_be_ours:
         return _block_on_other_consul(spec, state, state.agent)
     prerequisite = _check_upgrade_path(spec, state) or install_image_or_binary(spec, state)
     if prerequisite:
@@ -353,7 +329,7 @@ def _start_container(
         return wait("Consul to restart")
     if container.status in ("created", "exited"):
         return change(StartContainer(CONTAINER))
-    if not _is_running(container):  # paused, dead or lost: it cannot be started
+    if not is_running(container):  # paused, dead or lost: it cannot be started
         definition = consul_config.container_definition(spec, config, serves_dns=state.serves_dns)
         return change(RunContainer(definition))
     return None
@@ -415,7 +391,7 @@ def _update_downgrade_drop_in(spec: NodeSpec, state: ConsulState) -> Plan | None
     The daemon-reload takes half a second, so it comes after the start, while Consul is starting up.
     Returns None if the drop-in is right.
     """
-    drop_in = None if spec.consul.runtime == "binary" else consul_runtime.DROP_IN
+    drop_in = None if spec.consul.runtime == "binary" else unit_or_container.DROP_IN
     if state.system_engine_drop_in == drop_in:
         return None
     write: Change = RemoveFile(paths.SYSTEM_ENGINE_DROP_IN)
@@ -625,10 +601,6 @@ def _is_this_node(spec: NodeSpec, state: ConsulState, agent: ConsulSelf) -> bool
 
 def _running_version(state: ConsulState) -> str:
     return state.agent.version if state.agent else ""
-
-
-def _is_running(container: ContainerState | None) -> bool:
-    return container is not None and container.status == "running"
 
 
 STEP = Step("consul", requires=("kernel", "secrets"), observe=observe, diff=diff)

@@ -18,9 +18,9 @@ from nodeagent.agent.converge.changes import (
     RunContainer,
     StopUnit,
 )
-from nodeagent.agent.converge.cluster_changes import ChangeSwarmNode
 from nodeagent.agent.converge.plan import AnyStep, Plan, done, wait
 from nodeagent.agent.converge.service_and_node_updates import SetSwarmNode
+from nodeagent.agent.converge.swarm_changes import ChangeSwarmNode
 from nodeagent.agent.steps.consul.consul_config import CONTAINER
 from nodeagent.agent.steps.disruption import observe
 from nodeagent.core import paths

@@ -17,7 +17,7 @@ import re
 from dataclasses import replace
 
 from nodeagent.agent.converge.changes import Reboot, RestartUnit
-from nodeagent.agent.converge.cluster_changes import ReleaseLock, TakeLock
+from nodeagent.agent.converge.consul_changes import ReleaseLock, TakeLock
 from nodeagent.agent.converge.plan import Plan, Step, change, done, wait
 from nodeagent.agent.steps.disruption import guard
 from nodeagent.agent.steps.disruption.observe import own_objection

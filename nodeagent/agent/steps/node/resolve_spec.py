@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import replace
 from pathlib import Path
 
-from nodeagent.agent.steps.consul import consul_runtime
+from nodeagent.agent.steps.consul import unit_or_container
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.machine.protocols import Host
@@ -36,7 +36,7 @@ def resolve(spec: Spec, host: Host, *, may_ask_provider: bool = True) -> NodeSpe
         spec = metadata.from_cache(spec, host.files.read(paths.METADATA))
         if metadata.needs_metadata(spec):
             raise HostError("read", paths.METADATA, "the agent has not asked the provider yet")
-    return NodeSpec(consul_runtime.resolve_runtime(with_address(spec, host), host))
+    return NodeSpec(unit_or_container.resolve_runtime(with_address(spec, host), host))
 
 
 def with_address(spec: Spec, host: Host) -> Spec:

@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from typing import Annotated
 
 from nodeagent.agent.converge.changes import Change
-from nodeagent.agent.converge.cluster_changes import DeleteKeys, UpdateRecord
+from nodeagent.agent.converge.consul_changes import DeleteKeys, UpdateRecord
 from nodeagent.agent.steps.swarm.members_state import (
     MembersState,
     departures,

@@ -23,19 +23,17 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from nodeagent.agent.converge.changes import Change, RestartUnit
-from nodeagent.agent.converge.cluster_changes import (
+from nodeagent.agent.converge.consul_changes import ReleaseLock, TakeLock, UpdateRecord
+from nodeagent.agent.converge.plan import Plan, block, change, done, wait
+from nodeagent.agent.converge.swarm_changes import (
     CLUSTER_LABEL,
     ChangeSwarmNode,
     InitSwarm,
     JoinSwarm,
     LeaveSwarm,
     PublishSwarm,
-    ReleaseLock,
     RemoveSwarmNode,
-    TakeLock,
-    UpdateRecord,
 )
-from nodeagent.agent.converge.plan import Plan, block, change, done, wait
 from nodeagent.agent.steps.engine.config_rollback import mark_restart_pending
 from nodeagent.agent.steps.swarm import manager_redirect, restore_labels_on_rejoin
 from nodeagent.agent.steps.swarm.init_join_state import NativeState

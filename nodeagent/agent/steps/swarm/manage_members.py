@@ -29,18 +29,16 @@ from collections.abc import Collection, Iterator
 from dataclasses import replace
 
 from nodeagent.agent.converge.changes import Change
-from nodeagent.agent.converge.cluster_changes import (
-    ChangeSwarmNode,
+from nodeagent.agent.converge.consul_changes import (
     DeleteKeys,
     DeregisterFormerNode,
-    PublishSwarm,
     RemoveFromConsul,
-    RemoveSwarmNode,
     SetMinQuorum,
     UpdateRecord,
 )
 from nodeagent.agent.converge.grace_period import GracePeriod
 from nodeagent.agent.converge.plan import Plan, Step, change, done, wait
+from nodeagent.agent.converge.swarm_changes import ChangeSwarmNode, PublishSwarm, RemoveSwarmNode
 from nodeagent.agent.steps.consul import acl
 from nodeagent.agent.steps.node.adopted_engine import ADOPTED_META_KEY
 from nodeagent.agent.steps.swarm import (

@@ -17,7 +17,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import field
 
 from nodeagent.agent.converge.changes import Change, RemoveFile, WriteFile
-from nodeagent.agent.converge.cluster_changes import DeleteKeys, UpdateRecord
+from nodeagent.agent.converge.consul_changes import DeleteKeys, UpdateRecord
 from nodeagent.agent.converge.plan import Plan, Step, change, done
 from nodeagent.agent.converge.service_and_node_updates import SetSwarmNode
 from nodeagent.agent.steps.swarm import manage_members

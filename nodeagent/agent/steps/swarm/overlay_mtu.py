@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from nodeagent.agent.converge.changes import Change, RemoveFile, WriteFile
-from nodeagent.agent.converge.cluster_changes import UpdateRecord
+from nodeagent.agent.converge.consul_changes import UpdateRecord
 from nodeagent.agent.converge.grace_period import GracePeriod
 from nodeagent.core import paths
 from nodeagent.core.frozen_dataclass import frozen_dataclass

@@ -21,7 +21,8 @@ from dataclasses import replace
 from typing import Annotated
 
 from nodeagent.agent.converge.changes import Change
-from nodeagent.agent.converge.cluster_changes import ChangeSwarmNode, UpdateRecord
+from nodeagent.agent.converge.consul_changes import UpdateRecord
+from nodeagent.agent.converge.swarm_changes import ChangeSwarmNode
 from nodeagent.core import json_records
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import ABSENT, Entries, Entry

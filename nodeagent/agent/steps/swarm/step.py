@@ -10,7 +10,7 @@ cluster; one that became the other kind earlier, or does not support this one, i
 from __future__ import annotations
 
 from nodeagent.agent.converge.changes import RemoveContainer, WriteFile
-from nodeagent.agent.converge.cluster_changes import UpdateRecord
+from nodeagent.agent.converge.consul_changes import UpdateRecord
 from nodeagent.agent.converge.plan import Plan, Step, block, change, wait
 from nodeagent.agent.steps.classic import membership
 from nodeagent.agent.steps.classic.membership import MembershipState

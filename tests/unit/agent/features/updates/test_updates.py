@@ -13,7 +13,7 @@ import pytest
 
 from nodeagent import __version__, cli
 from nodeagent.agent.converge.changes import RemoveFile
-from nodeagent.agent.converge.cluster_changes import UpdateRecord
+from nodeagent.agent.converge.consul_changes import UpdateRecord
 from nodeagent.agent.converge.cycle import Cycle
 from nodeagent.agent.features.updates import maintenance_window, rolling_update
 from nodeagent.agent.features.updates import step as updates

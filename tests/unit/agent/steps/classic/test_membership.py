@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from nodeagent.agent.converge.changes import RunContainer, WriteFile
-from nodeagent.agent.converge.cluster_changes import ReleaseLock
+from nodeagent.agent.converge.consul_changes import ReleaseLock
 from nodeagent.agent.converge.grace_period import GracePeriod
 from nodeagent.agent.steps.classic import membership
 from nodeagent.agent.steps.classic.membership import (

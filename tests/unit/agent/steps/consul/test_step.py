@@ -19,12 +19,12 @@ from nodeagent.agent.steps.consul import consul_config, secret_files
 from nodeagent.agent.steps.consul import step as consul
 from nodeagent.agent.steps.consul.consul_config import render
 from nodeagent.agent.steps.consul.consul_state import MIN_FREE_BYTES, ConsulState
-from nodeagent.agent.steps.consul.step import (
+from nodeagent.agent.steps.consul.restart_when_hung import (
     HANG_GRACE_S,
     OUTDATED_KEYS,
-    SERVER_METADATA,
     SYSTEM_ENGINE,
 )
+from nodeagent.agent.steps.consul.step import SERVER_METADATA
 from nodeagent.agent.steps.node import enable_memory_cgroup, identity
 from nodeagent.core import paths
 from nodeagent.machine.model import ConsulSelf, ContainerState, Unit

@@ -10,14 +10,9 @@ from typing import Any
 
 import pytest
 
-from nodeagent.agent.converge.cluster_changes import (
-    CLUSTER_LABEL,
-    InitSwarm,
-    JoinSwarm,
-    LeaveSwarm,
-    TakeLock,
-)
+from nodeagent.agent.converge.consul_changes import TakeLock
 from nodeagent.agent.converge.plan import Plan
+from nodeagent.agent.converge.swarm_changes import CLUSTER_LABEL, InitSwarm, JoinSwarm, LeaveSwarm
 from nodeagent.agent.steps.swarm import init_join, init_join_state
 from nodeagent.agent.steps.swarm.init_join_state import NativeState
 from nodeagent.machine.model import Entry, Interface, SwarmInfo
