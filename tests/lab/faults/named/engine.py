@@ -101,15 +101,16 @@ def haunt(machine: Machine) -> None:
 
 
 def repair_port(machine: Machine) -> None:
-    """Rename the other record too, so that the Engine does not find it. The networks stay."""
+    """Do what docs/diagnose/eng.ports.md says."""
+    bridge = "br-" + machine.sh("docker network inspect -f {{.Id}} haunted")[:12]
     machine.sh(
         "systemctl stop docker.socket docker.service; "
-        f"sed -i s/bridge-endpoint/bridge-leftover/g {NETWORK_DB}; "
-        "systemctl start docker.service",
+        f"mv {NETWORK_DB} {NETWORK_DB}.kept; "
+        "systemctl start docker.service; docker network create haunted",
         timeout_s=90,
     )
     machine.sh(f"docker run --rm --network haunted -p 8080:80 {images.BOX_IMAGE} true")
-    machine.sh(f"docker network rm haunted; docker rmi {images.BOX_IMAGE}")
+    machine.sh(f"docker network rm haunted; ip link delete {bridge}; docker rmi {images.BOX_IMAGE}")
 
 
 PID_OF_BESIDE = "docker inspect -f '{{.State.Pid}}' beside"
