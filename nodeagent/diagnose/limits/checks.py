@@ -176,8 +176,11 @@ def _consequences(usage: Usage) -> CheckPatterns:
     if usage.unit in BROKEN_BY_DAEMON:
         return (*killed, *BROKEN_BY_DAEMON[usage.unit])
     if usage.subject == "/run":
-        disk_check = "host.disk.inodes" if usage.kind == "inodes" else "host.disk.space"
-        return (disk_check, *BROKEN_WITHOUT_DISK, *BROKEN_CONTAINERS)
+        consequences = (*BROKEN_WITHOUT_DISK, *BROKEN_CONTAINERS)
+        if usage.kind == "inodes":
+            return ("host.disk.inodes", *consequences)
+        # If no big file is to be seen, that check may find a deleted one that is still open.
+        return ("host.disk.space", *consequences) if usage.holders else consequences
     if usage.is_tmpfs:
         return ("use.disks", "use.packages", *BROKEN_CONTAINERS)
     if usage.kind in ("subnets", "addresses", "aio", "ptys"):

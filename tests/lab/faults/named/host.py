@@ -92,8 +92,8 @@ FAULTS = (
             "mount -o remount,nr_inodes=2000 /run; mkdir /run/many; "
             "cd /run/many && touch $(seq 1 2000) 2>/dev/null || :"
         ),
-        "host.disk.inodes",
-        "/run can hold no more files",
+        "host.limits",
+        "/run has reached its limit of files",
         sh("rm -r /run/many; mount -o remount,nr_inodes=819200 /run"),
         naive=("host.disk.space",),
     ),

@@ -8,6 +8,7 @@ from typing import Any
 from nodeagent.core.sizes import MIB
 from nodeagent.diagnose.limits.known_limits import Usage
 from tests.unit.diagnose.cases import Case
+from tests.unit.diagnose.cases.host import deleted
 from tests.unit.diagnose.cases.units import FAILED, unit
 
 ENGINE = "docker.service"
@@ -40,6 +41,12 @@ CASES = (
     ),
     Case(
         "run", "host.limits", "/run is full", reached("space", MIB, subject="/run", is_tmpfs=True)
+    ),
+    Case(
+        "deleted-in-run",
+        "host.disk.space",
+        "holds a deleted file",
+        {**reached("space", MIB, subject="/run", is_tmpfs=True), **deleted()},
     ),
     Case("pool", "host.limits", "31 of 31", reached("subnets", 31, unused_networks=["old"])),
     Case("tasks", "use.limits", "service web has reached", reached("tasks", 20, **TASK)),
