@@ -29,7 +29,6 @@ from tests.lab.standins.laptop import Laptop
 
 NODES = {"server-p1": "10.10.14.11", "worker-p1": "10.10.14.21"}
 LOGINS = {"server-p1": "192.0.2.41", "worker-p1": "192.0.2.42"}
-WITHOUT_SERIALS = "a60f0e9ef4b089eba141cb5a97395cd530a569e6"
 GIT = {f"GIT_{who}_{what}": "me" for who in ("AUTHOR", "COMMITTER") for what in ("NAME", "EMAIL")}
 MANUALS_EXAMPLE = "engine:\n  log: {max_size: 50m, max_file: 3}\n"
 ROWS = "/var/lib/docker/volumes/{}/_data/rows"
@@ -99,7 +98,7 @@ def site(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
     key = make_laptop(home)
     (home / "bin/nodeagent").symlink_to(Path(sys.executable).with_name("nodeagent"))
     (home / "list").write_text("".join(f"{name} {LOGINS[name]} {NODES[name]}\n" for name in NODES))
-    old = releases.source(lab, releases.of(WITHOUT_SERIALS))
+    old = releases.source(lab, releases.of(releases.FOURTH))
     file = cluster.cluster_file(lab, servers=1, join=cluster.servers_of(NODES), agent=old)
     machines = cluster.make(lab, file, NODES)
     for machine in machines:

@@ -13,6 +13,7 @@ import pytest
 
 from nodeagent.core import paths
 from tests.lab.clusters import cluster
+from tests.lab.observers.diagnosis import finding_with
 from tests.lab.observers.discovery import passing, wait_listed
 from tests.lab.observers.elections import undisturbed
 from tests.lab.observers.membership import assert_one_swarm, wait_listed_ready
@@ -21,6 +22,7 @@ from tests.lab.observers.units import engine_pid, restarts_of
 from tests.lab.rig import releases
 from tests.lab.rig.clones import clone
 from tests.lab.rig.host import run
+from tests.lab.rig.images import BOX_IMAGE
 from tests.lab.rig.lab import Lab, Machine
 from tests.lab.scenarios.soak import PORT, Client, serve
 
@@ -105,6 +107,29 @@ def test_a_cluster_takes_a_new_release_node_by_node(
         assert machine.run("nodeagent", "apply", timeout_s=60).stdout.endswith("(0 changes made)\n")
     endpoints = [f"{machine.address}:{PORT}" for machine in nodes]
     wait_listed(first, passing("edge", *endpoints), 90)
+
+
+def test_nodes_go_back_to_the_last_release_and_up_again_while_a_service_fails(
+    lab: Lab, nodes: list[Machine]
+) -> None:
+    """The worker changes first, so it reads the record of failures of the other release."""
+    *servers, worker = nodes
+    engines = [engine_pid(machine) for machine in nodes]
+    for number, release in enumerate((releases.of(releases.FOURTH), cluster.release())):
+        releases.install(lab, worker, release)
+        servers[0].sh(
+            f"docker service create -d --name lost{number} --no-resolve-image "
+            f"--constraint node.labels.disk==ssd {BOX_IMAGE}"
+        )
+        finding_with(worker, "use.tasks", f"service lost{number} ")
+        for server in servers:
+            releases.install(lab, server, release)
+        finding_with(worker, "use.tasks", f"service lost{number} ")
+        servers[0].sh(f"docker service rm lost{number}")
+        for machine in nodes:
+            assert machine.sh("nodeagent apply", timeout_s=60).endswith("(0 changes made)")
+        assert_one_swarm(nodes)
+    assert [engine_pid(machine) for machine in nodes] == engines
 
 
 def test_an_image_with_the_old_releases_state_boots_with_the_new_one(
