@@ -249,7 +249,6 @@ def test_the_advised_overlay_network_carries_answers_of_full_size(narrow: list[M
     server, _ = narrow
     for machine in narrow:
         engine_faults.load(machine)
-    server.sh("nodeagent changes --record-baseline", timeout_s=120)  # else it lists changes
     [row] = [row for row in diagnose(server)[1]["checks"] if row["id"] == "host.net.mtu"]
     assert f"{BELOW} bytes, and overlay networks send 1500" in row["cause"]
     option = row["evidence"][-1].split()[-1]
