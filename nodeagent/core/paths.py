@@ -116,9 +116,8 @@ SHELL_FILES = (  # completions and the manual page, where shells and man look fo
 # Persistent state: the node
 
 STATE = Path("/var/lib/nodeagent")
-IDENTITY = (
-    STATE / "identity.json"
-)  # the machine that STATE belongs to: agent/steps/node/identity.py
+# The machine that STATE belongs to: agent/steps/node/identity.py.
+IDENTITY = STATE / "identity.json"
 QUARANTINE = STATE / "aside"  # state from a cloned disk, or obsolete state, in numbered folders
 PAUSED = STATE / "paused"  # since when, by whom and why: see agent/converge/pause.py
 KERNEL_REBOOT = STATE / "kernel-reboot"  # the boot in which this node requested its one reboot
@@ -135,9 +134,8 @@ UPDATE_REQUESTED = STATE / "update-asked"  # when `nodeagent update --now` was r
 DRAINED_AT_SHUTDOWN = STATE / "went-down"  # the boot whose shutdown requested a drain
 # Exists if the servers may know labels of this node: agent/steps/swarm/node_labels.py.
 TRAITS_PUBLISHED = STATE / "traits-told"
-ADOPTED = (
-    STATE / "adopted.json"
-)  # its Engine was already in a Swarm: agent/steps/node/adopted_engine.py
+# Its Engine was already in a Swarm: agent/steps/node/adopted_engine.py.
+ADOPTED = STATE / "adopted.json"
 # The settings that this machine's image was baked with: shared/baked_settings.py.
 BAKED = STATE / "baked.yaml"
 RECOVERY_COPIES = STATE / "cold"  # what `recover` copied or moved away, by date
@@ -210,9 +208,8 @@ REBOOT_REQUESTED = RUN / "reboot-asked"
 # that takes effect only with a restart or reload, so that this still happens after a kill.
 
 ENGINE_RESTART_PENDING = RUN / "engine-restart-pending"
-ENGINE_PORT_PENDING = (
-    RUN / "engine-port-pending"
-)  # the port's files have changed, and are not loaded
+# The port's files have changed, and are not loaded.
+ENGINE_PORT_PENDING = RUN / "engine-port-pending"
 CONSUL_RELOAD_PENDING = RUN / "consul-reload-pending"
 CONSUL_DROP_IN_PENDING = RUN / "consul-drop-in-unread"  # systemd has not read the changed file
 CONSUL_RESTART_PENDING = RUN / "consul-restart-pending"

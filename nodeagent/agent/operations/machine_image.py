@@ -65,9 +65,8 @@ def bake(cluster: Cluster, host: Host, apply: Apply = apply_change) -> None:
     Raises RefusedError when an operator must act, and HostError after `BAKE_TIMEOUT_S`.
     """
     written = for_role(cluster, "worker")  # a spec needs a role, and a cluster file has none
-    resolved = NodeSpec(
-        unit_or_container.resolve_runtime(written, host)
-    )  # an image has no address of its own
+    # An image has no address of its own.
+    resolved = NodeSpec(unit_or_container.resolve_runtime(written, host))
     swarm_mode = native_or_classic.decide(resolved, host)
     steps: tuple[AnyStep, ...] = _BAKE_STEPS
     if swarm_mode.is_classic:

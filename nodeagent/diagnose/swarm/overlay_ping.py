@@ -49,9 +49,8 @@ def _probe_overlays(context: Context) -> JsonObject:
     That size is 0 if no ping is answered.
     """
     probes = context.probes
-    endpoints = (
-        _remote_endpoints(context) if probes.stat(NAMESPACES) else {}
-    )  # `stat` raises unless run as root
+    # `stat` raises unless run as root.
+    endpoints = _remote_endpoints(context) if probes.stat(NAMESPACES) else {}
     targets = sorted(endpoints)[: MAX_DEEP_TARGETS if context.is_deep else MAX_TARGETS]
     errors: list[HostError] = []
 

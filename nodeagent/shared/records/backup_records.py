@@ -30,9 +30,8 @@ class BackupFailure:
     """The last failed attempt at something that has not succeeded since."""
 
     at: Seconds
-    error: Annotated[
-        str, Key("words")
-    ]  # only servers have it: agent/features/backups/shared_index.py
+    # Only servers have it: agent/features/backups/shared_index.py.
+    error: Annotated[str, Key("words")]
 
 
 @frozen_dataclass

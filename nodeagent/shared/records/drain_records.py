@@ -103,9 +103,8 @@ class Cordon:
     id: str  # of the request
     reason: Annotated[str, json_records.Key("why")]
     original_availability: Annotated[str, json_records.Key("had")]  # restored when the drain ends
-    availability: Annotated[
-        str, json_records.Key("has")
-    ]  # set by the server; any other was set by the owner
+    # Set by the server; any other was set by the owner.
+    availability: Annotated[str, json_records.Key("has")]
     since: json_records.Seconds  # since 1970
     # The services that cannot move, by name, each with the reason.
     unmovable: Annotated[Mapping[str, str], json_records.Key("stay")] = field(default_factory=dict)

@@ -31,9 +31,8 @@ class UpdateHistoryEntry:
 
     slot_number: Annotated[int, json_records.Key("turn")]
     began_at: Annotated[float, json_records.Key("began")]
-    installed: Annotated[
-        tuple[str, ...], json_records.Key("made")
-    ]  # such as `docker.io 26.1.5 to 28.5.2`
+    # Such as `docker.io 26.1.5 to 28.5.2`.
+    installed: Annotated[tuple[str, ...], json_records.Key("made")]
     ended_at: Annotated[float, json_records.Key("ended")]  # 0: it is running, or was interrupted
     error: str
 
@@ -46,12 +45,10 @@ class UpdateJobState:
     due: tuple[str, ...]
     held: tuple[str, ...] = ()  # updates that are held back until the owner acts
     stops_containers: bool  # installing the due updates does
-    check_error: Annotated[
-        str, json_records.Key("trouble")
-    ]  # why the last check for updates failed
-    last_slot: Annotated[
-        int, json_records.Key("turn")
-    ]  # the number of the last slot that it has used
+    # Why the last check for updates failed.
+    check_error: Annotated[str, json_records.Key("trouble")]
+    # The number of the last slot that it has used.
+    last_slot: Annotated[int, json_records.Key("turn")]
     check_serial: Annotated[int, json_records.Key("look")] = 0  # of the slot, as of the last check
     # The id of the boot in which an update has made a reboot necessary; "" for none.
     boot_needing_reboot: Annotated[str, json_records.Key("reboot_in")]
@@ -100,12 +97,10 @@ class UpdateReport:
     stops_containers: bool
     is_window_open: Annotated[bool, json_records.Key("is_open")]  # by the node's own clock
     request: str  # set by `nodeagent update --now` on the node, to a new text each time
-    check_serial: Annotated[
-        int, json_records.Key("look")
-    ]  # of the slot, as of the node's last check
-    finished_slot: Annotated[
-        int, json_records.Key("ended")
-    ]  # the number of the last one that it ended
+    # Of the slot, as of the node's last check.
+    check_serial: Annotated[int, json_records.Key("look")]
+    # The number of the last one that it ended.
+    finished_slot: Annotated[int, json_records.Key("ended")]
     error: str  # why the update in that slot failed
 
     def dump(self) -> str:

@@ -36,9 +36,8 @@ class RebalanceRecord:
     """The progress of rebalancing, as the servers keep it in Consul."""
 
     nodes_digest: Annotated[str, json_records.Key("nodes")]  # identifies the set of usable nodes
-    next_move_at: Annotated[
-        json_records.Seconds, json_records.Key("at")
-    ]  # at the earliest, since 1970
+    # At the earliest, since 1970.
+    next_move_at: Annotated[json_records.Seconds, json_records.Key("at")]
     tried: Mapping[str, Unevenness]  # that of each service before its last move, by service id
 
 

@@ -49,9 +49,8 @@ def _is_in_system_engine(spec: Spec, host: Host) -> bool:
 
 def stays_in_system_engine(spec: Spec, host: Host) -> bool:
     """Whether Consul belongs in the System Engine, and not only until the next boot."""
-    can_be_classic = not native_or_classic.why_not_classic(
-        host
-    )  # checked first, because it is cheap
+    # Checked first, because it is cheap.
+    can_be_classic = not native_or_classic.why_not_classic(host)
     is_classic = can_be_classic and native_or_classic.decide(spec, host).is_classic
     return is_classic or needs_its_image(host, spec.consul.image)
 

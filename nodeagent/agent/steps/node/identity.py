@@ -226,9 +226,8 @@ def observe(spec: NodeSpec, host: Host) -> IdentityState:
     state = replace(observe_without_daemons(spec, host), disks=check_data_mounts.observe(host))
     unwanted: tuple[str, ...] = ()
     if check_data_mounts.check_missing_disks(state.disks):
-        unwanted = (
-            membership.JOIN_CONTAINER,
-        )  # it would offer a classic Swarm an Engine without its data
+        # It would offer a classic Swarm an Engine without its data.
+        unwanted = (membership.JOIN_CONTAINER,)
     if state.recorded is None:
         state = replace(state, namesake_address=_find_live_namesake(state, host))
     elif is_copied(spec, state):

@@ -40,9 +40,8 @@ class MembersState:
     entries: Entries = field(default_factory=dict)  # the cluster's keys in Consul's KV
     swarm: tuple[SwarmNode, ...] = ()  # none in a classic Swarm
     token_holders: frozenset[str] | None = None  # workers with a token; None without security
-    stale_status: GracePeriod = GracePeriod(
-        paths.STALE_NODE_STATUS
-    )  # see reconnect_falsely_down.py
+    # See reconnect_falsely_down.py.
+    stale_status: GracePeriod = GracePeriod(paths.STALE_NODE_STATUS)
 
     now: float = 0.0  # in s since 1970
     catalogue: Mapping[str, str] = field(default_factory=dict)  # the id each was registered under

@@ -38,9 +38,8 @@ class SavedLabels:
     """The labels and the availability that the owner has given a machine in the Swarm."""
 
     swarm_id: Annotated[str, json_records.Key("entry")]  # its node id in the Swarm
-    machine_id: Annotated[
-        str, json_records.Key("machine")
-    ]  # its node id in Consul; new after a rebuild
+    # Its node id in Consul; new after a rebuild.
+    machine_id: Annotated[str, json_records.Key("machine")]
     labels: Mapping[str, str]
     availability: str  # active | pause | drain
 
