@@ -10,6 +10,9 @@ from typing import Any
 
 import pytest
 
+# A failed assert shows its values also outside test files, but only in modules imported after this.
+pytest.register_assert_rewrite("tests.lab")
+
 from tests import time_limits
 from tests.journeys.budgets import BUDGETS_S, FIRST
 from tests.lab.rig import fixtures

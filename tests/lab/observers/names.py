@@ -113,7 +113,8 @@ def start_containers(machine: Machine) -> None:
 
 def assert_all_resolve(machine: Machine) -> None:
     heard = {origin: ask(machine, origin, *KNOWN) for origin in ORIGINS}
-    assert {origin: each.said for origin, each in heard.items()} == dict.fromkeys(ORIGINS, KNOWN)
+    wrong = [f"{origin}: {each}" for origin, each in heard.items() if each.said != KNOWN]
+    assert not wrong, "\n".join(wrong)
     records = {origin: srv(machine, origin) for origin in ORIGINS}
     wanted = "1 1 8300 server1.node.lab.consul."
     assert records == dict.fromkeys(ORIGINS, wanted)
