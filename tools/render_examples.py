@@ -8,6 +8,7 @@ from typing import get_args
 from nodeagent.core.errors import Secret
 from nodeagent.laptop.user_data import cloud_config
 from nodeagent.spec import spec
+from nodeagent.spec.keys_and_defaults.top_level import Cluster
 
 EXAMPLES = Path(__file__).resolve().parent.parent / "cloud-init"
 # What everybody can read is no key. A machine that is given this says that it is not JSON.
@@ -20,7 +21,7 @@ def path_of(role: spec.Role) -> Path:
 
 def example(role: spec.Role) -> str:
     """Return the user-data of the example's cluster."""
-    cluster = spec.load(EXAMPLES / "cluster.example.yaml", spec.Cluster)
+    cluster = spec.load(EXAMPLES / "cluster.example.yaml", Cluster)
     return cloud_config.render(cluster, role, NO_KEYS)
 
 

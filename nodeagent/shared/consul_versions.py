@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import re
 
-from nodeagent.spec import spec
+from nodeagent.spec.keys_and_defaults.consul import Consul
 
 Version = tuple[int, int]  # major and minor: all patch releases of a minor version are compatible
 
@@ -70,7 +70,7 @@ def image_tag(image: str) -> str:
     return name.partition(":")[2]
 
 
-def requested_version(consul: spec.Consul) -> Version | None:
+def requested_version(consul: Consul) -> Version | None:
     """Return the version that the spec asks for.
 
     It is taken from the image's tag or the archive's name; None if they contain no version.
@@ -87,7 +87,7 @@ def is_at_least(running: str, version: Version) -> bool:
     return own is not None and own >= version
 
 
-def is_upgrade(consul: spec.Consul, running: str) -> bool:
+def is_upgrade(consul: Consul, running: str) -> bool:
     """Whether the spec asks for a newer version than the one that runs."""
     target = requested_version(consul)
     own = parse(running)

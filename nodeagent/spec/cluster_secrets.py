@@ -28,11 +28,13 @@ from pathlib import Path
 from typing import Any, Literal, NamedTuple, get_args
 
 from nodeagent.core import json_records, paths
-from nodeagent.core.durations import DAY_S
 from nodeagent.core.errors import HostError, Problem, Secret, SpecError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.pki.certificate import Certificate
+from nodeagent.machine.pki.certificate_lifetimes import (
+    WORKER_CERTIFICATE_LIFETIME_S,
+)
 from nodeagent.machine.protocols import Files, Pki
 from nodeagent.machine.terminal.input_file import (
     STANDARD_INPUT,
@@ -41,14 +43,11 @@ from nodeagent.machine.terminal.input_file import (
     is_zero_filled,
 )
 from nodeagent.spec import document
-from nodeagent.spec.spec import Cluster, Role
+from nodeagent.spec.keys_and_defaults.top_level import Cluster
+from nodeagent.spec.spec import Role
 
 Purpose = Literal["gossip", "tokens", "ca"]
 PURPOSES: tuple[Purpose, ...] = get_args(Purpose)
-# The lifetime of the certificate on an Engine's port. Renewing it takes a restart of the Engine.
-ENGINE_CERTIFICATE_LIFETIME_S = 365 * DAY_S
-# As long as the CA's lifetime: the workers' certificate only proves membership of the cluster.
-WORKER_CERTIFICATE_LIFETIME_S = 20 * 365 * DAY_S
 
 # For each purpose, the seed in use and, during a rotation, the other one that is accepted.
 SeedsByPurpose = Mapping[str, tuple[Secret, ...]]

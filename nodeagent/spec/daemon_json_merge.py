@@ -27,7 +27,7 @@ from nodeagent.machine.docker.dockerd_command_line import major_minor
 from nodeagent.machine.model import CommandWord
 from nodeagent.spec import document
 from nodeagent.spec.daemon_json_schema import KEY_BY_FLAG
-from nodeagent.spec.spec import Engine, Log
+from nodeagent.spec.keys_and_defaults.engine import Engine, Log
 from nodeagent.spec.validate_engine_options import LOG_OPTIONS
 
 Options = dict[str, Any]  # by their keys in daemon.json

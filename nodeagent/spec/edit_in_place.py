@@ -16,7 +16,7 @@ import yaml
 from nodeagent.core.errors import SpecError
 from nodeagent.spec import document, flat_settings, spec
 from nodeagent.spec.flat_settings import Key
-from nodeagent.spec.spec import Cluster
+from nodeagent.spec.keys_and_defaults.top_level import Cluster
 
 
 def with_settings(text: str, desired: Cluster, keys: Sequence[Key]) -> str:

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from nodeagent.spec import spec
-from nodeagent.spec.spec import Cluster
+from nodeagent.spec.keys_and_defaults.top_level import Cluster
 
 Key = tuple[str, ...]  # the path to a setting, such as ("engine", "options", "debug")
 Settings = Mapping[Key, Any]  # without those that have their default; no value is None

@@ -1,8 +1,8 @@
 """Turns the YAML of a spec into dataclasses, and finds every mistake in it.
 
-The fields of the dataclass (`spec.py`) define the keys. The metadata of each field has a `kind`,
-the `ValueType` that validates its value, and a `doc`, which describes the key. A `kind` that is
-itself a dataclass stands for a section of keys.
+The fields of the dataclass (`keys_and_defaults/`) define the keys. The metadata of each field has a
+`kind`, the `ValueType` that validates its value, and a `doc`, which describes the key. A `kind`
+that is itself a dataclass stands for a section of keys.
 
 The reader works on YAML nodes instead of Python values, because only nodes have line numbers.
 """

@@ -223,7 +223,7 @@ def labels_error_hint(value: Any) -> str | None:
     return None
 
 
-# The types that spec.py uses
+# The types that keys_and_defaults/ uses
 
 _IPV4 = r"((25[0-5]|2[0-4][0-9]|1?[0-9]?[0-9])(\.(?!$)|$)){4}"
 _LABEL = r"[A-Za-z0-9_][A-Za-z0-9_-]{0,62}"

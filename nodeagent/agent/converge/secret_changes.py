@@ -9,9 +9,10 @@ from typing import ClassVar
 from nodeagent.agent.converge.changes import compare_and_set
 from nodeagent.core.errors import Secret
 from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.machine.pki.certificate_lifetimes import ENGINE_CERTIFICATE_LIFETIME_S
 from nodeagent.machine.protocols import Host
 from nodeagent.spec import cluster_secrets
-from nodeagent.spec.cluster_secrets import ENGINE_CERTIFICATE_LIFETIME_S, NodeTokens, ServerSecrets
+from nodeagent.spec.cluster_secrets import NodeTokens, ServerSecrets
 from nodeagent.spec.credential_requests import EngineRequest, TokenRequest
 from nodeagent.spec.spec import NodeSpec
 

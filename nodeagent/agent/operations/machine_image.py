@@ -34,7 +34,8 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine import polling
 from nodeagent.machine.protocols import Host
 from nodeagent.shared import baked_settings
-from nodeagent.spec.spec import Cluster, NodeSpec, for_role
+from nodeagent.spec.keys_and_defaults.top_level import Cluster
+from nodeagent.spec.spec import NodeSpec, for_role
 
 log = logging.getLogger(__name__)
 

@@ -38,6 +38,8 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.systemd import systemd_run
 from nodeagent.spec import cluster_secrets, spec
+from nodeagent.spec.keys_and_defaults.ports import Ports
+from nodeagent.spec.keys_and_defaults.updates import Updates
 from nodeagent.spec.spec import NodeSpec, Spec
 
 log = logging.getLogger(__name__)
@@ -128,7 +130,7 @@ def reset(host: Host, progress: ProgressCallback, apply: Apply = apply_change) -
         # Consul has been removed by now, so it does not matter what ran it.
         node = departure_state.as_native_spec(NodeSpec(resolve_spec.with_address(written, host)))
         # There may be no servers to assign update slots, or to list the nodes for closed ports.
-        node = replace(node, updates=spec.Updates(), ports=spec.Ports())
+        node = replace(node, updates=Updates(), ports=Ports())
         cycle = undo_steps(node, host, STEPS, progress, apply)
     if cycle.is_ready:
         for change in _own_file_removals(host):

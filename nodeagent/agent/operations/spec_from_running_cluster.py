@@ -27,7 +27,11 @@ from nodeagent.spec.address import (
     node_address,
     subnet_containing,
 )
-from nodeagent.spec.spec import Agent, Cluster, Consul, Restore, Spec
+from nodeagent.spec.keys_and_defaults.agent import Agent
+from nodeagent.spec.keys_and_defaults.consul import Consul
+from nodeagent.spec.keys_and_defaults.restore import Restore
+from nodeagent.spec.keys_and_defaults.top_level import Cluster
+from nodeagent.spec.spec import Spec
 
 
 def running_cluster(host: Host) -> Cluster:

@@ -19,10 +19,12 @@ from nodeagent.core.errors import Problem, SpecError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.terminal import input_file
 from nodeagent.spec import daemon_json_rules, document, spec, validate_engine_options
+from nodeagent.spec.keys_and_defaults.consul import NEW_CONSUL_IMAGE
+from nodeagent.spec.keys_and_defaults.top_level import Cluster
 from nodeagent.spec.reader import Reader
 
 log = logging.getLogger(__name__)
-SpecKind = TypeVar("SpecKind", bound=spec.Cluster)
+SpecKind = TypeVar("SpecKind", bound=Cluster)
 
 # RFC 2606 and RFC 6761: names that are reserved for documentation.
 EXAMPLE_NAME = re.compile(r"(.*\.)?(example\.(com|org|net)|example|invalid)\.?")
@@ -30,13 +32,13 @@ EXAMPLE_NAME = re.compile(r"(.*\.)?(example\.(com|org|net)|example|invalid)\.?")
 Lines = Mapping[str, int]  # the line of each key, by its path, such as `engine.options.bip`
 
 
-def load(file: Path, kind: type[SpecKind], default_image: str = spec.NEW_CONSUL_IMAGE) -> SpecKind:
+def load(file: Path, kind: type[SpecKind], default_image: str = NEW_CONSUL_IMAGE) -> SpecKind:
     """Read a `Spec` or `Cluster` from a file, as `parse` does; `-` is standard input."""
     return parse(document.read(file), input_file.display_name(file), kind, default_image)
 
 
 def parse(
-    text: str, file_name: str, kind: type[SpecKind], default_image: str = spec.NEW_CONSUL_IMAGE
+    text: str, file_name: str, kind: type[SpecKind], default_image: str = NEW_CONSUL_IMAGE
 ) -> SpecKind:
     """Parse a `Spec` or `Cluster` and `check_strictly`, with the line of each problem.
 
@@ -57,7 +59,7 @@ def parse(
     return parsed_spec
 
 
-def check_strictly(cluster: spec.Cluster, file_name: str, lines: Lines | None = None) -> None:
+def check_strictly(cluster: Cluster, file_name: str, lines: Lines | None = None) -> None:
     """Raise SpecError for placeholders and for what cannot work, and warn of what seldom does.
 
     An unknown check is only a warning, and must never block a node: a check may have another name
@@ -119,7 +121,7 @@ def _option_warnings(options: dict[str, Any]) -> Iterator[tuple[str, str, str]]:
         yield log_keys[-1], message, "add max-size to log-opts"
 
 
-def _warn_of_fixed_address(cluster: spec.Cluster, file_name: str, lines: Lines) -> None:
+def _warn_of_fixed_address(cluster: Cluster, file_name: str, lines: Lines) -> None:
     """Warn of one machine's address in a cluster file; it works with a file for each machine."""
     is_one_address = re.fullmatch(r"[0-9.]+(/32)?", cluster.address)
     if is_one_address and cluster.servers > 1 and not isinstance(cluster, spec.Spec):
@@ -150,7 +152,7 @@ class NamedFile:
     sha256: str | None
 
 
-def named_files(cluster: spec.Cluster) -> tuple[NamedFile, ...]:
+def named_files(cluster: Cluster) -> tuple[NamedFile, ...]:
     """Return the files of nodeagent, Consul and classic Swarm; values that are not set are None."""
     agent = cluster.agent
     consul = cluster.consul
@@ -162,7 +164,7 @@ def named_files(cluster: spec.Cluster) -> tuple[NamedFile, ...]:
     )
 
 
-def placeholders(cluster: spec.Cluster, file_name: str) -> Iterator[Problem]:
+def placeholders(cluster: Cluster, file_name: str) -> Iterator[Problem]:
     """Yield what was copied from an example and is yet to be filled in."""
     for server in cluster.join:
         if EXAMPLE_NAME.fullmatch(server):

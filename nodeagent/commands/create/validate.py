@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from nodeagent.laptop.directory.cluster_directory import ClusterDirectory
     from nodeagent.laptop.directory.read_cluster_yaml import ClusterYaml
     from nodeagent.laptop.machine_lists.machine_list import Target
-    from nodeagent.spec.spec import Cluster
+    from nodeagent.spec.keys_and_defaults.top_level import Cluster
 
 log = logging.getLogger(__name__)
 
@@ -171,10 +171,11 @@ def _load_cluster_file(file: Path) -> Cluster:
     """Read a cluster file. For a partial one, the error says who needs the missing keys."""
     from nodeagent.commands.arguments import spec_argument
     from nodeagent.laptop.directory.read_cluster_yaml import ClusterYaml
-    from nodeagent.spec import document, spec
+    from nodeagent.spec import document
+    from nodeagent.spec.keys_and_defaults.top_level import Cluster
 
     try:
-        return spec_argument.load(file, spec.Cluster)
+        return spec_argument.load(file, Cluster)
     except SpecError:
         if not _can_be_read_again(file):
             raise

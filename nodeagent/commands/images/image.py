@@ -62,9 +62,9 @@ def run_bake(arguments: argparse.Namespace) -> int:
     from nodeagent.agent.operations import machine_image
     from nodeagent.commands.arguments import spec_argument
     from nodeagent.machine.local_host import local_host
-    from nodeagent.spec import spec
+    from nodeagent.spec.keys_and_defaults.top_level import Cluster
 
-    cluster = spec_argument.load(arguments.cluster, spec.Cluster)
+    cluster = spec_argument.load(arguments.cluster, Cluster)
     machine_image.bake(cluster, local_host())
     return Exit.OK
 

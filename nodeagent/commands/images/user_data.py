@@ -25,7 +25,8 @@ from nodeagent.core.errors import Exit, UsageError
 
 if TYPE_CHECKING:
     from nodeagent.spec.cluster_secrets import ServerSecrets
-    from nodeagent.spec.spec import Cluster, Role
+    from nodeagent.spec.keys_and_defaults.top_level import Cluster
+    from nodeagent.spec.spec import Role
 
 log = logging.getLogger(__name__)
 
@@ -77,6 +78,7 @@ def run(arguments: argparse.Namespace) -> int:
     from nodeagent.laptop.directory import write_keys_and_user_data
     from nodeagent.machine.network.http_download import WebFetcher
     from nodeagent.spec import spec
+    from nodeagent.spec.keys_and_defaults.top_level import Cluster
 
     merge = merger_for(arguments.own_file)
     secrets_file: Path | None = arguments.secrets_file
@@ -94,7 +96,7 @@ def run(arguments: argparse.Namespace) -> int:
         if secrets_file is None and cluster.is_secured:
             secrets_file = paths.SECRETS
     else:
-        cluster_file = spec_argument.load(arguments.cluster, spec.Cluster, default_image="")
+        cluster_file = spec_argument.load(arguments.cluster, Cluster, default_image="")
         cluster = spec_from_running_cluster.with_agent_digest(cluster_file, WebFetcher())
         location = arguments.restore or cluster.restore.archive
         secrets_here = secrets_file or Path(write_keys_and_user_data.SECRETS_FILE_NAME)
@@ -149,7 +151,7 @@ def default_consul_image(name: str, secrets_file: Path, *, is_new: bool) -> tupl
     """
     from nodeagent.laptop.directory import write_keys_and_user_data
     from nodeagent.machine.linux.files import LocalFiles
-    from nodeagent.spec.spec import NEW_CONSUL_IMAGE
+    from nodeagent.spec.keys_and_defaults.consul import NEW_CONSUL_IMAGE
 
     for node in write_keys_and_user_data.earlier_specs((Path(), secrets_file.parent), LocalFiles()):
         if node.cluster != name or node.consul.archive:
@@ -175,7 +177,8 @@ def with_backup(
     """
     from nodeagent.machine.network.http_download import as_local_file
     from nodeagent.shared import consul_versions
-    from nodeagent.spec.spec import Restore, with_consul_image
+    from nodeagent.spec.keys_and_defaults.restore import Restore
+    from nodeagent.spec.spec import with_consul_image
 
     archive = location if "://" in location else cluster.restore.archive
     with as_local_file(location) as path:

@@ -17,7 +17,7 @@ from nodeagent.core import json_text, paths
 from nodeagent.core.errors import Exit, HostError
 
 if TYPE_CHECKING:
-    from nodeagent.spec.spec import Consul
+    from nodeagent.spec.keys_and_defaults.consul import Consul
 
 
 def add_to(verbs: Any) -> None:

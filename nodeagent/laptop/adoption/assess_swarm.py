@@ -17,7 +17,9 @@ from nodeagent.machine.docker import dockerd_command_line
 from nodeagent.machine.docker.dockerd_command_line import major_minor
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.spec import daemon_json_merge
-from nodeagent.spec.spec import NEW_CONSUL_IMAGE, Cluster, Consul, Swarm
+from nodeagent.spec.keys_and_defaults.consul import NEW_CONSUL_IMAGE, Consul
+from nodeagent.spec.keys_and_defaults.swarm import Swarm
+from nodeagent.spec.keys_and_defaults.top_level import Cluster
 from nodeagent.spec.value_types import NODE_NAME_PATTERN
 
 CONSUL_PORTS = (8300, 8301, 8500, 8503, 8600)

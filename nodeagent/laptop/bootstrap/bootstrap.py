@@ -45,7 +45,11 @@ from nodeagent.shared import baked_settings
 from nodeagent.shared.backups.restore_source import RestoreSource
 from nodeagent.shared.reports import port_access
 from nodeagent.spec import cluster_secrets, edit_in_place, spec
-from nodeagent.spec.spec import NEW_CONSUL_IMAGE, Agent, Cluster, Consul, Restore, Role, Spec
+from nodeagent.spec.keys_and_defaults.agent import Agent
+from nodeagent.spec.keys_and_defaults.consul import FIRST_CONSUL_IMAGE, NEW_CONSUL_IMAGE, Consul
+from nodeagent.spec.keys_and_defaults.restore import Restore
+from nodeagent.spec.keys_and_defaults.top_level import Cluster
+from nodeagent.spec.spec import Role, Spec
 
 Sections = Mapping[str, Any]  # of a cluster file
 FilesByRole = dict[Role, tuple[StagedFile, ...]]
@@ -527,5 +531,5 @@ def _settings_from_backup(source: RestoreSource, defaults: Mapping[str, Any]) ->
     for key in ("role", "restore"):
         saved.pop(key, None)
     # The default image of a node's spec differs from that of a cluster file.
-    saved["consul"] = {"image": spec.FIRST_CONSUL_IMAGE, **saved.get("consul", {})}
+    saved["consul"] = {"image": FIRST_CONSUL_IMAGE, **saved.get("consul", {})}
     return saved | {key: defaults[key] for key in ("servers", "address", "join")}

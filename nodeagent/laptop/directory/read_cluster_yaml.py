@@ -12,7 +12,10 @@ import yaml
 from nodeagent.core.errors import SpecError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.spec import document, edit_in_place, flat_settings, spec, value_types
-from nodeagent.spec.spec import Cluster, Spec
+from nodeagent.spec.keys_and_defaults.consul import NEW_CONSUL_IMAGE
+from nodeagent.spec.keys_and_defaults.restore import Restore
+from nodeagent.spec.keys_and_defaults.top_level import Cluster
+from nodeagent.spec.spec import Spec
 
 # These keys are not compared with a node's: they only matter when a cluster is created, or follow
 # from its machines.
@@ -52,7 +55,7 @@ class ClusterYaml:
 
     def parse(self, defaults: Mapping[str, Any]) -> Cluster:
         """Parse it, taking the keys that it lacks from `defaults`; raises SpecError."""
-        image = defaults.get("consul", {}).get("image", spec.NEW_CONSUL_IMAGE)
+        image = defaults.get("consul", {}).get("image", NEW_CONSUL_IMAGE)
         return spec.parse(self._text_with_defaults(defaults), str(self.path), Cluster, image)
 
     def _text_with_defaults(self, defaults: Mapping[str, Any]) -> str:
@@ -118,7 +121,7 @@ class ClusterYaml:
 def shared_settings(node: Cluster) -> Cluster:
     """Return the cluster file that a node's spec implies."""
     values = {field.name: getattr(node, field.name) for field in dataclasses.fields(Cluster)}
-    values["restore"] = spec.Restore()
+    values["restore"] = Restore()
     if not node.consul.archive:  # the digest is that of a copy of the image, made by a server
         values["consul"] = dataclasses.replace(node.consul, sha256=None)
     return Cluster(**values)

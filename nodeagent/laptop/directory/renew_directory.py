@@ -17,7 +17,9 @@ from nodeagent.laptop.user_data import cloud_config
 from nodeagent.machine.protocols import Pki
 from nodeagent.spec import edit_in_place, flat_settings, spec
 from nodeagent.spec.address import IPV4
-from nodeagent.spec.spec import Agent, Cluster, Role, Spec
+from nodeagent.spec.keys_and_defaults.agent import Agent
+from nodeagent.spec.keys_and_defaults.top_level import Cluster
+from nodeagent.spec.spec import Role, Spec
 
 CLUSTER_YAML_HEADER = """\
 # The settings of all nodes. After an edit, run `nodeagent push` for this directory.

@@ -17,7 +17,8 @@ from nodeagent.laptop.user_data import cloud_config
 from nodeagent.machine.protocols import Clock, Files, Pki
 from nodeagent.spec import cluster_secrets, spec
 from nodeagent.spec.cluster_secrets import ServerSecrets
-from nodeagent.spec.spec import Cluster, Role, Spec
+from nodeagent.spec.keys_and_defaults.top_level import Cluster
+from nodeagent.spec.spec import Role, Spec
 
 SECRETS_FILE_NAME = "secrets.json"
 

@@ -23,7 +23,8 @@ from nodeagent.shared import consul_versions
 from nodeagent.shared.disruption.answer import Disruption
 from nodeagent.spec import daemon_json_merge, edit_in_place, flat_settings, spec, worker_labels
 from nodeagent.spec.flat_settings import Key
-from nodeagent.spec.spec import Cluster, Spec
+from nodeagent.spec.keys_and_defaults.top_level import Cluster
+from nodeagent.spec.spec import Spec
 
 # A running cluster cannot change these.
 FIXED_KEYS = (("cluster",), ("security",), ("datacenter",), ("domain",), ("consul", "port_offset"))

@@ -30,7 +30,8 @@ from nodeagent.laptop.ssh import node_state
 from nodeagent.laptop.ssh.node_state import NodeState
 from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
 from nodeagent.machine.protocols import Pki
-from nodeagent.spec.spec import Cluster, Spec
+from nodeagent.spec.keys_and_defaults.top_level import Cluster
+from nodeagent.spec.spec import Spec
 
 DEFAULT_TIMEOUT_S = 600.0
 

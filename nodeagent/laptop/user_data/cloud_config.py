@@ -25,7 +25,10 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.protocols import Pki
 from nodeagent.spec import cluster_secrets, document, spec, yaml_nodes
 from nodeagent.spec.cluster_secrets import ServerSecrets
-from nodeagent.spec.spec import Agent, Cluster, Restore, Role, Spec
+from nodeagent.spec.keys_and_defaults.agent import Agent
+from nodeagent.spec.keys_and_defaults.restore import Restore
+from nodeagent.spec.keys_and_defaults.top_level import Cluster, server_names
+from nodeagent.spec.spec import Role, Spec
 
 # https://docs.digitalocean.com/reference/api: user_data "may not exceed 64 KiB".
 MAX_BYTES = document.USER_DATA.max_bytes
@@ -125,7 +128,7 @@ def staged_files(
             config[name] = value
     script = StagedFile(config["script"], 0o755, SCRIPT)
     if agent.sha256 and not agent.url:  # then the cluster's servers have the program
-        servers = [f"{name}:{paths.FILES_PORT}" for name in spec.server_names(cluster.join)]
+        servers = [f"{name}:{paths.FILES_PORT}" for name in server_names(cluster.join)]
         config["servers"] = " ".join(servers)
         if cluster.ports.is_cluster_closed and secrets_json is not None:
             knock_file = resources.files("nodeagent") / "machine/network/firewall_knock.py"
@@ -160,7 +163,7 @@ def _knocking_script(cluster: Cluster, role: Role, secrets_json: Secret) -> str:
     knock = KNOCK_SCRIPT.format(
         stage=paths.USER_DATA_FILES,
         port=paths.FILES_PORT,
-        servers=" ".join(spec.server_names(cluster.join)),
+        servers=" ".join(server_names(cluster.join)),
         key=cluster_secrets.derive_keys(node_secrets, pki).gossip[0].reveal(),
     )
     return SCRIPT.replace("exec python3", f"{knock}exec python3")

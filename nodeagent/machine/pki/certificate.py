@@ -8,6 +8,7 @@ from __future__ import annotations
 from typing import Literal
 
 from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.machine.pki.certificate_lifetimes import RENEWAL_SHARE
 
 
 @frozen_dataclass
@@ -35,6 +36,6 @@ class Certificate:
         if now < self.not_before:
             return "not valid yet"
         can_last_longer = authority is not None and self.not_after < authority.not_after
-        if can_last_longer and self.not_after - now < lifetime_s / 2:
+        if can_last_longer and self.not_after - now < lifetime_s * RENEWAL_SHARE:
             return "due for renewal"
         return "expired" if now > self.not_after else "in date"

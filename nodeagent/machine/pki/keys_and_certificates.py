@@ -24,6 +24,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from nodeagent.core.errors import HostError, Secret
 from nodeagent.machine.pki.certificate import Certificate
+from nodeagent.machine.pki.certificate_lifetimes import BACKDATE_S, CA_LIFETIME_S
 from nodeagent.machine.pki.seeds import CURVE, SEALING, SeedKeys
 
 MAX_COMMON_NAME_CHARACTERS = 64  # RFC 5280, appendix A.1: ub-common-name
@@ -35,10 +36,6 @@ _PARSE_ERRORS = (  # what the library raises for a certificate, a request or a k
     x509.InvalidVersion,
     x509.UnsupportedGeneralNameType,
 )
-# Clocks differ, so a new certificate is also valid on a machine that is an hour behind. This value
-# is SwarmKit's (ca/certificates.go, CertBackdate), as is the next (RootCAExpiration).
-BACKDATE = datetime.timedelta(hours=1)
-CA_LIFETIME = datetime.timedelta(days=20 * 365)
 
 
 class LocalPki(SeedKeys):
@@ -58,7 +55,7 @@ class LocalPki(SeedKeys):
         # Adding 1 keeps it positive, and 16 bytes are below the limit of 20 (RFC 5280, 4.1.2.2).
         serial_bytes = self.derive(seed, "serial", 16)
         serial = int.from_bytes(serial_bytes, "big") + 1
-        end = _utc_time(now) + CA_LIFETIME
+        end = _utc_time(now) + datetime.timedelta(seconds=CA_LIFETIME_S)
         constraints = x509.BasicConstraints(ca=True, path_length=0)
         # OpenSSL uses this to distinguish two CAs of the same name during a rotation.
         key_id = x509.SubjectKeyIdentifier.from_public_key(public_key)
@@ -267,7 +264,7 @@ def _base_builder(
         .subject_name(subject)
         .issuer_name(issuer)
         .public_key(key)
-        .not_valid_before(_utc_time(now) - BACKDATE)
+        .not_valid_before(_utc_time(now) - datetime.timedelta(seconds=BACKDATE_S))
         .not_valid_after(end)
     )
 

@@ -29,7 +29,7 @@ from nacl.exceptions import CryptoError
 from nacl.secret import SecretBox
 
 from nodeagent.machine.linux.files import replacing
-from nodeagent.machine.pki.keys_and_certificates import BACKDATE
+from nodeagent.machine.pki.certificate_lifetimes import BACKDATE_S
 from nodeagent.machine.pki.seeds import CURVE
 from nodeagent.machine.swarm import protobuf
 from nodeagent.machine.swarm.raft_store import SwarmStore
@@ -242,7 +242,7 @@ def _manager_certificate(store: SwarmStore, node_id: str) -> tuple[bytes, bytes]
         subject_name=x509.Name(subject),
         public_key=key.public_key(),
         serial_number=x509.random_serial_number(),
-        not_valid_before=now - BACKDATE,
+        not_valid_before=now - datetime.timedelta(seconds=BACKDATE_S),
         not_valid_after=now + _CERTIFICATE_LIFETIME,
     )
     builder = builder.add_extension(x509.SubjectAlternativeName(names), critical=False)

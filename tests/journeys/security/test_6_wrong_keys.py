@@ -11,6 +11,7 @@ import pytest
 from nodeagent.core import paths
 from nodeagent.machine.pki.keys_and_certificates import LocalPki
 from nodeagent.spec import cluster_secrets, spec
+from nodeagent.spec.keys_and_defaults.top_level import Cluster
 from tests.lab.clusters import cluster
 from tests.lab.observers.elections import undisturbed
 from tests.lab.observers.secret_searches import KEYRING, SECRETS
@@ -46,9 +47,7 @@ def blocked(machine: Machine, words: str) -> str:
 
 def worker_secrets(now: float) -> str:
     """What a worker of another cluster has, made at this time."""
-    data = spec.parse(
-        "{cluster: demo, servers: 1, address: eth1, datacenter: lab}", "x", spec.Cluster
-    )
+    data = spec.parse("{cluster: demo, servers: 1, address: eth1, datacenter: lab}", "x", Cluster)
     made = cluster_secrets.for_workers(cluster_secrets.new(PKI, now), data, PKI, now)
     return cluster_secrets.dump(made).reveal()
 

@@ -33,6 +33,7 @@ from nodeagent.core import paths
 from nodeagent.laptop.user_data import cloud_config
 from nodeagent.machine.pki.keys_and_certificates import LocalPki
 from nodeagent.spec import cluster_secrets, spec
+from nodeagent.spec.keys_and_defaults.top_level import Cluster
 from tests.lab.rig import images
 from tests.lab.rig.flavours import FLAVOURS
 from tests.lab.rig.host import LabError, Waiting, wait_until
@@ -116,7 +117,7 @@ def server_secrets() -> cluster_secrets.ServerSecrets:
 
 def user_data(cluster: Mapping[str, Any], role: spec.Role) -> str:
     """The user-data of a server or a worker, with its keys if the cluster is secured."""
-    parsed = spec.parse(json.dumps(cluster), "cluster.yaml", spec.Cluster)
+    parsed = spec.parse(json.dumps(cluster), "cluster.yaml", Cluster)
     keys = None
     if parsed.is_secured:
         keys = cloud_config.secrets_text(parsed, role, server_secrets(), LocalPki(), time.time())

@@ -13,6 +13,7 @@ from nodeagent.core.errors import SpecError
 from nodeagent.machine.model import Op
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.spec import metadata, spec, worker_labels
+from nodeagent.spec.keys_and_defaults.top_level import Cluster
 from tests.unit.clusters.shop import STEPS, Shop
 from tests.unit.fakes import make_spec
 
@@ -122,8 +123,8 @@ def test_a_label_stays_while_its_node_says_nothing_of_use(told: str | None) -> N
 
 def test_a_cluster_file_allows_the_labels_that_it_gives() -> None:
     text = CLUSTER + "labels: {zone: 'metadata:region', disk: ssd}\n"
-    assert spec.parse(text, "f", spec.Cluster).worker_labels == ("zone", "disk=ssd")
-    assert spec.parse(text + "worker_labels: []", "f", spec.Cluster).worker_labels == ()
+    assert spec.parse(text, "f", Cluster).worker_labels == ("zone", "disk=ssd")
+    assert spec.parse(text + "worker_labels: []", "f", Cluster).worker_labels == ()
     assert spec.parse(text + "role: server", "f", spec.Spec).worker_labels == ()
 
 
@@ -146,5 +147,5 @@ def test_a_label_can_be_the_machines_region() -> None:
 )
 def test_a_wrong_label_has_its_hint(labels: str, hint: str) -> None:
     with pytest.raises(SpecError) as raised:
-        spec.parse(f"{CLUSTER}labels: {labels}", "f", spec.Cluster)
+        spec.parse(f"{CLUSTER}labels: {labels}", "f", Cluster)
     assert hint in raised.value.message

@@ -10,7 +10,9 @@ import pytest
 from nodeagent.commands.arguments import spec_argument
 from nodeagent.core.errors import SpecError
 from nodeagent.spec import spec
-from nodeagent.spec.spec import Cluster, Spec
+from nodeagent.spec.keys_and_defaults.engine import Log
+from nodeagent.spec.keys_and_defaults.top_level import Cluster
+from nodeagent.spec.spec import Spec
 
 HEAD = "cluster: demo\nservers: 3\naddress: 10.10.0.0/16\njoin: [10.10.0.11]\n"
 OPTIONS = f"{HEAD}engine:\n  options:"
@@ -160,7 +162,7 @@ def test_what_seldom_works_is_a_warning(
 def test_sizes_are_written_for_nodes_in_one_form(written: str, size: str) -> None:
     text = f"{HEAD}engine:\n  log: {{max_size: {written}}}\nbackups: {{size: {written}}}\n"
     cluster = read(text)
-    assert (cluster.engine.log, cluster.backups.size) == (spec.Log(max_size=size), size)
+    assert (cluster.engine.log, cluster.backups.size) == (Log(max_size=size), size)
 
 
 def test_a_manager_is_a_server_and_a_node_has_its_own_address(

@@ -32,6 +32,7 @@ from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
 from nodeagent.laptop.user_data import cloud_config
 from nodeagent.machine.ssh.login import RemoteResult
 from nodeagent.spec import cluster_secrets, spec
+from nodeagent.spec.keys_and_defaults.top_level import Cluster
 from nodeagent.spec.spec import Role
 from tests.unit.fakes import PKI, FakeClock, FakeFiles
 from tests.unit.laptop.cluster_model import NEW_DIGEST, OLD_DIGEST, ClusterModel, Node
@@ -271,7 +272,7 @@ def secrets_for(role: Role, servers_text: str) -> str:
         return servers_text
     keys = cluster_secrets.parse(servers_text, "secrets.json", "server", PKI)
     assert isinstance(keys, cluster_secrets.ServerSecrets)
-    cluster = spec.parse(CLUSTER_YAML.replace("security: off\n", ""), "", spec.Cluster)
+    cluster = spec.parse(CLUSTER_YAML.replace("security: off\n", ""), "", Cluster)
     return cloud_config.secrets_text(cluster, role, keys, PKI, FakeClock().now()).reveal()
 
 

@@ -20,6 +20,7 @@ from markdown_it.token import Token
 
 from nodeagent import cli
 from nodeagent.spec import spec
+from nodeagent.spec.keys_and_defaults.top_level import Cluster
 from tests.lab.rig import pages
 from tools import reference
 
@@ -125,7 +126,7 @@ def test_every_example_of_a_spec_is_valid(page: str, example: str) -> None:
     """Also a part of one: it stands in an otherwise good file."""
     keys = yaml.safe_load(example)
     rest = [yaml.safe_dump({key: BASE[key]}) for key in BASE.keys() - keys]
-    spec.parse("".join((example, *rest)), page, spec.Spec if "role" in keys else spec.Cluster)
+    spec.parse("".join((example, *rest)), page, spec.Spec if "role" in keys else Cluster)
 
 
 LISTS = [

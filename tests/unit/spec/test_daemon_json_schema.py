@@ -16,7 +16,8 @@ from nodeagent.spec.daemon_json_schema import (
     REMOVED_IN,
     TYPE_BY_KEY,
 )
-from nodeagent.spec.spec import Cluster, dump, parse
+from nodeagent.spec.keys_and_defaults.top_level import Cluster
+from nodeagent.spec.spec import dump, parse
 
 CLUSTER = "cluster: demo\nservers: 1\naddress: 10.10.0.0/16\nengine:\n  options:\n"
 

@@ -3,6 +3,7 @@
 import pytest
 
 from nodeagent.spec import edit_in_place, flat_settings, spec
+from nodeagent.spec.keys_and_defaults.top_level import Cluster
 
 HEAD = "# Ours.\ncluster: demo\nservers: 1  # for now\naddress: eth0\n"
 
@@ -31,7 +32,7 @@ HEAD = "# Ours.\ncluster: demo\nservers: 1  # for now\naddress: eth0\n"
     ],
 )
 def test_only_the_changed_lines_differ(before: str, after: str) -> None:
-    old, new = (spec.parse(HEAD + text, "", spec.Cluster) for text in (before, after))
+    old, new = (spec.parse(HEAD + text, "", Cluster) for text in (before, after))
     old_values, new_values = flat_settings.flatten(old), flat_settings.flatten(new)
     keys = [
         key for key in {**old_values, **new_values} if old_values.get(key) != new_values.get(key)
@@ -41,6 +42,6 @@ def test_only_the_changed_lines_differ(before: str, after: str) -> None:
 
 def test_a_text_that_cannot_be_edited_in_place_is_written_anew() -> None:
     text = '{"cluster": "demo", "servers": 1, "address": "eth0"}'
-    desired = spec.parse(f"{HEAD}balance: true", "", spec.Cluster)
+    desired = spec.parse(f"{HEAD}balance: true", "", Cluster)
     edited = edit_in_place.with_settings(text, desired, [("balance",)])
-    assert spec.parse(edited, "", spec.Cluster) == desired
+    assert spec.parse(edited, "", Cluster) == desired

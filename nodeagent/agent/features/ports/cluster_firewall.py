@@ -17,7 +17,8 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.protocols import Host
 from nodeagent.spec import cluster_secrets
 from nodeagent.spec.address import IPV4, node_address
-from nodeagent.spec.spec import Cluster, NodeSpec, Spec
+from nodeagent.spec.keys_and_defaults.top_level import Cluster
+from nodeagent.spec.spec import NodeSpec, Spec
 
 RULES = paths.PORTS / "rules.nft"
 _MEMBERS_PREFIX = "# members:"  # begins the line of RULES that has their addresses

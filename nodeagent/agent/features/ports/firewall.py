@@ -39,7 +39,8 @@ from nodeagent.machine.model import Unit
 from nodeagent.machine.protocols import Host
 from nodeagent.shared.reports.port_access import CLOSED_MESSAGE, OPEN_MESSAGE, describe_access
 from nodeagent.spec.address import IPV4, interface_with_address, node_address
-from nodeagent.spec.spec import NodeSpec, Ports
+from nodeagent.spec.keys_and_defaults.ports import Ports
+from nodeagent.spec.spec import NodeSpec
 
 RULES = cluster_firewall.RULES
 _SCRIPT = paths.PORTS / "tables.sh"

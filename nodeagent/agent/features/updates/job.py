@@ -36,7 +36,8 @@ from nodeagent.shared.records.update_records import (
     UpdateJobState,
     UpdateSlot,
 )
-from nodeagent.spec.spec import NodeSpec, server_names
+from nodeagent.spec.keys_and_defaults.top_level import server_names
+from nodeagent.spec.spec import NodeSpec
 
 log = logging.getLogger(__name__)
 

@@ -12,7 +12,7 @@ from nodeagent.agent.features.updates.step import ENGINE_PACKAGES
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.versions import version_numbers
 from nodeagent.machine.linux.apt_protocol import PackageManager, Upgrade
-from nodeagent.spec.spec import Updates
+from nodeagent.spec.keys_and_defaults.updates import Updates
 
 
 @frozen_dataclass

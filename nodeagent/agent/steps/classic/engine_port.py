@@ -44,11 +44,11 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.docker.dockerd_command_line import CONSUL_TOKEN_VARIABLE
 from nodeagent.machine.model import Unit
 from nodeagent.machine.pki.certificate import Certificate
+from nodeagent.machine.pki.certificate_lifetimes import ENGINE_CERTIFICATE_LIFETIME_S
 from nodeagent.machine.protocols import Host
 from nodeagent.spec import daemon_json_merge
 from nodeagent.spec.address import node_address
 from nodeagent.spec.cluster_secrets import (
-    ENGINE_CERTIFICATE_LIFETIME_S,
     EngineAuthority,
     ServerSecrets,
     engine_authorities,

@@ -22,7 +22,8 @@ from nodeagent.agent.steps.node import dns
 from nodeagent.core import json_text, paths
 from nodeagent.machine.model import Container
 from nodeagent.shared import consul_versions
-from nodeagent.spec.spec import NodeSpec, server_names
+from nodeagent.spec.keys_and_defaults.top_level import server_names
+from nodeagent.spec.spec import NodeSpec
 from nodeagent.spec.value_types import AUTO_JOIN
 
 CONTAINER = "consul"

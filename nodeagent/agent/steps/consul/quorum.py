@@ -42,7 +42,8 @@ from nodeagent.shared.records import kv_keys
 from nodeagent.shared.records.readable_entries import readable_entries
 from nodeagent.spec.address import node_address
 from nodeagent.spec.cluster_secrets import ServerSecrets
-from nodeagent.spec.spec import NodeSpec, server_names
+from nodeagent.spec.keys_and_defaults.top_level import server_names
+from nodeagent.spec.spec import NodeSpec
 
 # Machines that reboot, or are started by hand, are back within this time. `nodeagent recover` gives
 # up the servers that are not, so it is not suggested any earlier.

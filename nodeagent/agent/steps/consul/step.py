@@ -79,7 +79,8 @@ from nodeagent.machine.model import ConsulSelf, ContainerState
 from nodeagent.machine.protocols import Host
 from nodeagent.shared import consul_versions
 from nodeagent.spec.address import node_address
-from nodeagent.spec.spec import NodeSpec, server_names
+from nodeagent.spec.keys_and_defaults.top_level import server_names
+from nodeagent.spec.spec import NodeSpec
 
 # So many restarts by the System Engine are a crash loop; one may be an accident.
 CRASH_LOOP_RESTARTS = 3

@@ -18,11 +18,11 @@ from nodeagent.shared.consul_versions import (
     requested_version,
     skips_too_many_versions,
 )
-from nodeagent.spec import spec
+from nodeagent.spec.keys_and_defaults.consul import Consul
 
 
 def check_upgrade_path(
-    consul: spec.Consul, running: str, node: str, members: Iterable[Member]
+    consul: Consul, running: str, node: str, members: Iterable[Member]
 ) -> Plan | None:
     """Return a wait or a block if a server cannot upgrade to the spec's version yet, or None.
 

@@ -22,7 +22,8 @@ from nodeagent.agent.converge.plan import Plan, block, change, wait
 from nodeagent.core import paths
 from nodeagent.machine.model import Unit
 from nodeagent.machine.protocols import Host
-from nodeagent.spec import spec
+from nodeagent.spec.keys_and_defaults.consul import Consul
+from nodeagent.spec.keys_and_defaults.swarm import Swarm
 
 
 def observe_unit(name: str, host: Host) -> tuple[Unit, tuple[str, ...]]:
@@ -82,7 +83,7 @@ def block_if_failed(name: str, unit: Unit, journal: tuple[str, ...]) -> Plan | N
 
 
 def load_or_fetch_image(
-    source: spec.Consul | spec.Swarm, *, has_archive: bool, servers: tuple[str, ...] = ()
+    source: Consul | Swarm, *, has_archive: bool, servers: tuple[str, ...] = ()
 ) -> Change:
     """Return the next change towards an image that the System Engine lacks.
 
@@ -96,9 +97,7 @@ def load_or_fetch_image(
     return fetch_archive_or_pull(source, servers, PullImage(source.image))
 
 
-def fetch_archive_or_pull(
-    source: spec.Consul | spec.Swarm, servers: tuple[str, ...], pull: Change
-) -> Change:
+def fetch_archive_or_pull(source: Consul | Swarm, servers: tuple[str, ...], pull: Change) -> Change:
     """Return the change that fetches an image's archive, whose digest the spec gives.
 
     It comes from the spec's location for it, or from one of these servers. Without either, or

@@ -17,6 +17,8 @@ from nodeagent.core.errors import HostError, NodeagentError, RefusedError, SpecE
 from nodeagent.laptop.bootstrap import preflight
 from nodeagent.laptop.ssh import ssh_installer
 from nodeagent.spec import spec
+from nodeagent.spec.keys_and_defaults.consul import NEW_CONSUL_IMAGE
+from nodeagent.spec.keys_and_defaults.top_level import Cluster
 from tests.unit.clusters.native import cluster as simulated_cluster
 from tests.unit.fakes import make_spec
 from tests.unit.laptop.remotes import LIST, PROGRAM, Remote, Rig, a_machine, rig, spec_of
@@ -34,7 +36,7 @@ def test_machines_become_a_cluster() -> None:
     server, worker = lab.shell.remotes.values()
     assert spec_of(server) == {
         **{"cluster": "demo", "servers": 1, "address": "metadata:private", "join": ["10.0.0.1"]},
-        **{"consul": {"image": spec.NEW_CONSUL_IMAGE}, "role": "server"},
+        **{"consul": {"image": NEW_CONSUL_IMAGE}, "role": "server"},
     }
     assert spec_of(worker)["role"] == "worker"
     assert "cluster_key" in server.installed[f"{paths.USER_DATA_FILES}/secrets.json"]
@@ -76,7 +78,7 @@ def test_the_owners_file_counts_and_is_completed(text: str) -> None:
     lab.run()
     server = lab.shell.remotes["203.0.113.1"]
     assert spec_of(server)["engine"] == {"log": {"max_file": 3}}
-    completed = spec.parse(lab.files.read(file) or "", "", spec.Cluster)
+    completed = spec.parse(lab.files.read(file) or "", "", Cluster)
     assert spec.dump(completed) | {"role": "server"} == spec_of(server)
 
 

@@ -22,7 +22,9 @@ from nodeagent.machine.pki.seeds import ORDER
 from nodeagent.spec import cluster_secrets as secrets
 from nodeagent.spec import spec
 from nodeagent.spec.cluster_secrets import ServerSecrets
-from nodeagent.spec.spec import Agent, Cluster, Role, Spec
+from nodeagent.spec.keys_and_defaults.agent import Agent
+from nodeagent.spec.keys_and_defaults.top_level import Cluster
+from nodeagent.spec.spec import Role, Spec
 from tests import programs
 from tools import render_examples
 

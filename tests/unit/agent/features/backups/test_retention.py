@@ -25,7 +25,7 @@ from nodeagent.shared.records.backup_records import (
     StoredBackup,
 )
 from nodeagent.shared.records.kv_keys import KvKeys
-from nodeagent.spec import spec
+from nodeagent.spec.keys_and_defaults.backups import Backups
 from tests.unit.clusters.native import ready_cluster
 from tests.unit.fakes import Machine
 
@@ -74,7 +74,7 @@ def test_a_smaller_size_is_announced_for_a_week_before_it_deletes(is_upgraded_to
     def left_with(size: str, *, after_days: int) -> tuple[int, str]:
         server.clock.wait(after_days * 24 * HOUR)
         starts(server, BackupIndex(stored, now), 1, size=size, every="never")
-        job = BackupJob(replace(server.spec, backups=spec.Backups(size=size)), server.host, tools)
+        job = BackupJob(replace(server.spec, backups=Backups(size=size)), server.host, tools)
         job.replicate()
         warning = listing.read(job).message.partition("; ")[2]
         return len(server.files.names(paths.BACKUPS)), warning.partition(",")[0]
@@ -111,7 +111,7 @@ def test_a_former_replica_holder_removes_its_copies_only_for_a_newer_one() -> No
 
 def starts(machine: Machine, index: BackupIndex, minutes: int, **keys: str) -> list[int]:
     """Return in which minutes the agent starts the unit, if that never gets anything done."""
-    node_spec = replace(machine.spec, backups=spec.Backups(**keys))
+    node_spec = replace(machine.spec, backups=Backups(**keys))
     key = KvKeys(node_spec.key_prefix).backup_index
     ready_cluster_server = machine.world.machines["server11"]
     ready_cluster_server.host.consul.transact(Op("set", key, json_records.dump(index)))

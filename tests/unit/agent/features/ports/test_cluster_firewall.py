@@ -17,7 +17,11 @@ from nodeagent.machine.network.firewall_knock import payload
 from nodeagent.shared.records.backup_records import FormerNode, RestoreRecord
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.spec import cluster_secrets, spec
-from nodeagent.spec.spec import Agent, Ports, Restore, Role
+from nodeagent.spec.keys_and_defaults.agent import Agent
+from nodeagent.spec.keys_and_defaults.ports import Ports
+from nodeagent.spec.keys_and_defaults.restore import Restore
+from nodeagent.spec.keys_and_defaults.top_level import Cluster
+from nodeagent.spec.spec import Role
 from tests.lab.rig.host import Waiting, wait_until
 from tests.unit.clusters.native import converge, ready_cluster
 from tests.unit.fakes import PKI, Machine, World, make_spec
@@ -130,4 +134,4 @@ def test_user_data_knocks_with_the_gossip_key_which_only_root_reads(role: Role) 
 def test_each_mistake_has_its_message(keys: dict[str, object], message: str) -> None:
     usual = {"cluster": "demo", "servers": 1, "address": "eth0", "ports": {"cluster": "closed"}}
     with pytest.raises(SpecError, match=message):
-        spec.parse(json.dumps(usual | keys), "cluster.yaml", spec.Cluster)
+        spec.parse(json.dumps(usual | keys), "cluster.yaml", Cluster)

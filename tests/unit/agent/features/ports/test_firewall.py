@@ -13,7 +13,8 @@ from nodeagent.core import paths
 from nodeagent.core.errors import SpecError
 from nodeagent.machine.model import Unit
 from nodeagent.spec import spec
-from nodeagent.spec.spec import Ports
+from nodeagent.spec.keys_and_defaults.ports import Ports
+from nodeagent.spec.keys_and_defaults.top_level import Cluster
 from tests.unit.clusters.native import converge, cycle, ready_cluster
 from tests.unit.fakes import Machine
 
@@ -64,7 +65,7 @@ def test_an_uplink_that_is_called_like_a_bridge_of_the_engines_is_not_trusted() 
 
 def parsed(section: object) -> Ports:
     keys = {"cluster": "demo", "servers": 1, "address": "eth0", "ports": section}
-    return spec.parse(json.dumps(keys), "cluster.yaml", spec.Cluster).ports
+    return spec.parse(json.dumps(keys), "cluster.yaml", Cluster).ports
 
 
 def test_ports_are_read_as_people_write_them() -> None:

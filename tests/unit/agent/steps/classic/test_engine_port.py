@@ -18,6 +18,7 @@ from nodeagent.agent.steps.engine.engine_state import PendingAction
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError, Secret
 from nodeagent.machine.model import CommandWord, Unit
+from nodeagent.machine.pki.certificate_lifetimes import ENGINE_CERTIFICATE_LIFETIME_S
 from nodeagent.machine.protocols import Host
 from nodeagent.spec import cluster_secrets
 from nodeagent.spec.cluster_secrets import NodeTokens, ServerSecrets, engine_authorities
@@ -76,7 +77,7 @@ def signed(machine: Machine, kept: ServerSecrets | None = None, address: str = "
         request,
         (machine.name,),
         (address or machine.address,),
-        cluster_secrets.ENGINE_CERTIFICATE_LIFETIME_S,
+        ENGINE_CERTIFICATE_LIFETIME_S,
         machine.clock.now(),
     )
     return "".join((certificate, key, *(pem for _, pem in authorities)))

@@ -1,0 +1,18 @@
+"""How long each kind of certificate is valid, and when it is renewed."""
+
+from nodeagent.core.durations import DAY_S, HOUR_S
+
+# A Consul server's, unless the spec has `consul.certificate_lifetime`; written as in the spec.
+DEFAULT_SERVER_CERTIFICATE_LIFETIME = "30d"
+# The lifetime of the certificate on an Engine's port. Renewing it takes a restart of the Engine.
+ENGINE_CERTIFICATE_LIFETIME_S = 365 * DAY_S
+# As in SwarmKit (ca/certificates.go, RootCAExpiration).
+CA_LIFETIME_S = 20 * 365 * DAY_S
+# The workers' certificate only proves membership of the cluster.
+WORKER_CERTIFICATE_LIFETIME_S = CA_LIFETIME_S
+
+# A certificate is renewed when less than this share of its lifetime is left.
+RENEWAL_SHARE = 0.5
+# Clocks differ, so a new certificate is also valid on a machine that is an hour behind. This value
+# is SwarmKit's (ca/certificates.go, CertBackdate).
+BACKDATE_S = HOUR_S
