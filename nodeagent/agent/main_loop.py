@@ -21,18 +21,18 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from nodeagent.agent import watchers
 from nodeagent.agent.converge import pause
 from nodeagent.agent.converge.cycle import Apply, Cycle, StepResult, run_cycle
 from nodeagent.agent.converge.plan import AnyStep
 from nodeagent.agent.reporting.health_reports import HealthReports
+from nodeagent.agent.reporting.record_timeline import Timeline
 from nodeagent.agent.reporting.status_file import StatusFile
-from nodeagent.agent.reporting.timeline import Timeline
-from nodeagent.agent.steps.consul import acl
 from nodeagent.agent.steps.node import resolve_spec
 from nodeagent.agent.steps.node.identity import former_name, recorded_role
-from nodeagent.agent.wakeup_rate_limit import RateLimit
-from nodeagent.agent.wakeups import Wakeups
+from nodeagent.agent.steps.secrets import admit_workers
+from nodeagent.agent.wakeups import watchers
+from nodeagent.agent.wakeups.pending_wakeups import Wakeups
+from nodeagent.agent.wakeups.wakeup_rate_limit import RateLimit
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError, SpecError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
@@ -81,7 +81,7 @@ class _CachedCycle:
             return {}
         # Workers cannot join before a server has run `access`, and a server that is still booting
         # does not watch for their requests yet.
-        due_steps = self.woken_steps | {acl.STEP.name}
+        due_steps = self.woken_steps | {admit_workers.STEP.name}
         cacheable_results = filter(_is_cacheable, self.cycle.results)
         return {each.name: each for each in cacheable_results if each.name not in due_steps}
 

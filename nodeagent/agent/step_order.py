@@ -5,21 +5,22 @@ to be listed above it. docs/how-it-works.md says in one line what each step ensu
 """
 
 from nodeagent.agent.converge.plan import AnyStep
-from nodeagent.agent.features.disk import image_gc
-from nodeagent.agent.features.drain import step as drain
+from nodeagent.agent.features.disk import remove_old_images
+from nodeagent.agent.features.drain import coordinate_drains as drain
 from nodeagent.agent.features.ports import firewall
 from nodeagent.agent.features.updates import step as updates
 from nodeagent.agent.steps.classic import engine_credentials, engine_port
-from nodeagent.agent.steps.consul import acl, quorum, register_node_services, secret_files
-from nodeagent.agent.steps.consul import step as consul
-from nodeagent.agent.steps.disruption.guard import guarded
+from nodeagent.agent.steps.consul import quorum, register_node_services
+from nodeagent.agent.steps.consul import run_consul as consul
+from nodeagent.agent.steps.disruption.postpone_disruptions import guarded
+from nodeagent.agent.steps.engine import apply_options as engine
 from nodeagent.agent.steps.engine import rolling_restart
-from nodeagent.agent.steps.engine import step as engine
+from nodeagent.agent.steps.members import manage_members, node_labels
 from nodeagent.agent.steps.node import dns, enable_memory_cgroup, identity, metadata_block
 from nodeagent.agent.steps.node.adopted_engine import defer_while_as_found
 from nodeagent.agent.steps.node.wait_for_packages import after_packages
-from nodeagent.agent.steps.swarm import manage_members, node_labels
-from nodeagent.agent.steps.swarm import step as swarm
+from nodeagent.agent.steps.secrets import admit_workers, secret_files
+from nodeagent.agent.steps.swarm import record_swarm_kind as swarm
 
 _LATER_STEPS: tuple[AnyStep, ...] = (
     defer_while_as_found(enable_memory_cgroup.STEP),
@@ -31,7 +32,7 @@ _LATER_STEPS: tuple[AnyStep, ...] = (
     quorum.STEP,
     defer_while_as_found(metadata_block.STEP, metadata_block.diff_as_found),
     after_packages(firewall.STEP),
-    acl.STEP,
+    admit_workers.STEP,
     engine_credentials.STEP,
     swarm.STEP,
     register_node_services.STEP,
@@ -40,7 +41,7 @@ _LATER_STEPS: tuple[AnyStep, ...] = (
     drain.STEP,
     defer_while_as_found(rolling_restart.STEP),
     after_packages(updates.STEP),
-    image_gc.STEP,
+    remove_old_images.STEP,
 )
 # `identity` stops only daemons that run on the wrong state, and that must not wait for anything.
 STEPS: tuple[AnyStep, ...] = (identity.STEP, *map(guarded, _LATER_STEPS))

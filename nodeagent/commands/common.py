@@ -115,7 +115,7 @@ def query_step_states(report: StepCallback) -> None:
             report(step)
 
     if not steps_socket.query(paths.STEPS_SOCKET, report_once):
-        from nodeagent.agent.observe_steps import observe_step_states
+        from nodeagent.agent.answer_plan_and_diagnose import observe_step_states
 
         observe_step_states(report_once)
 

@@ -9,7 +9,7 @@ program touches on a machine. Three directories determine how long a file lasts:
 
 `reset` removes all three. A new file in `STATE` that is valid only for this one machine has to be
 added to two lists: the files that are removed from machine images
-(`agent/operations/machine_image.py`), and those that are moved away when a disk was cloned
+(`agent/operations/seal_image.py`), and those that are moved away when a disk was cloned
 (`agent/boot/cloned_disk.py`).
 """
 
@@ -132,7 +132,7 @@ UPDATES = STATE / "updates.json"  # what nodeagent-update.service has found and 
 UPDATE_SLOT = STATE / "update-turn"  # the update slot that nodeagent-update.service is to use
 UPDATE_REQUESTED = STATE / "update-asked"  # when `nodeagent update --now` was run here
 DRAINED_AT_SHUTDOWN = STATE / "went-down"  # the boot whose shutdown requested a drain
-# Exists if the servers may know labels of this node: agent/steps/swarm/node_labels.py.
+# Exists if the servers may know labels of this node: agent/steps/members/node_labels.py.
 TRAITS_PUBLISHED = STATE / "traits-told"
 # Its Engine was already in a Swarm: agent/steps/node/adopted_engine.py.
 ADOPTED = STATE / "adopted.json"

@@ -36,7 +36,7 @@ Command = Sequence[CommandWord]  # the command line in the Engine's unit
 
 DEFAULT_DATA_ROOT = Path("/var/lib/docker")
 
-# These say where the Engine's data is: see agent/steps/engine/storage_options.py.
+# These say where the Engine's data is: see agent/steps/engine/data_root_and_storage_driver.py.
 STORAGE_OPTIONS = ("data-root", "storage-driver")
 
 SHORT_FLAGS = {

@@ -19,7 +19,8 @@ from types import TracebackType
 import pytest
 
 from nodeagent.agent.converge.cycle import run_cycle
-from nodeagent.agent.steps.consul import consul_config, secret_files
+from nodeagent.agent.steps.consul import consul_config
+from nodeagent.agent.steps.secrets import secret_files
 from nodeagent.core import paths
 from nodeagent.core.errors import Secret
 from nodeagent.machine.consul.client import LocalConsul

@@ -10,7 +10,7 @@ import pytest
 import yaml
 
 from nodeagent import cli
-from nodeagent.agent.reporting import metrics
+from nodeagent.agent.reporting import prometheus_metrics
 from nodeagent.core import paths
 from tests import programs
 from tests.unit.agent.reporting.test_status import ABOUT, SCENARIOS, status_after
@@ -26,7 +26,9 @@ FREE = 'node_filesystem_avail_bytes{fstype="ext4"}'
 
 def agents_series(scenario: str = "ready", days_valid: int = 30) -> dict[str, str]:
     """What the agent really writes, as series that stay the same for 200 minutes."""
-    text = metrics.render(ABOUT, status_after(SCENARIOS[scenario]), {"consul": days_valid * DAY_S})
+    text = prometheus_metrics.render(
+        ABOUT, status_after(SCENARIOS[scenario]), {"consul": days_valid * DAY_S}
+    )
     samples = [line.rpartition(" ") for line in text.splitlines() if not line.startswith("#")]
     return {name: f"{value}x200" for name, _, value in samples}
 

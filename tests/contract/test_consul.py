@@ -25,15 +25,16 @@ from typing import Any
 
 import pytest
 
-from nodeagent.agent.features.services.container_services import (
+from nodeagent.agent.features.services.names_and_tags import (
     ENDLESS_TTL,
     PublishedService,
     derive_services,
 )
-from nodeagent.agent.operations import service_list
-from nodeagent.agent.steps.classic import membership
-from nodeagent.agent.steps.consul import acl, saved_voter_names
-from nodeagent.agent.steps.consul.secret_files import certificate_names
+from nodeagent.agent.operations import list_services
+from nodeagent.agent.steps.classic import swarm_containers
+from nodeagent.agent.steps.consul import saved_voter_names
+from nodeagent.agent.steps.secrets import admit_workers
+from nodeagent.agent.steps.secrets.secret_files import certificate_names
 from nodeagent.core import paths
 from nodeagent.core.errors import AccessDenied, HostError, NoAnswer, Secret
 from nodeagent.machine.consul import client as adapter
@@ -95,7 +96,7 @@ OTHER = "worker3"  # the other node's name
 # A worker's own token, but with every right: what one with few may do is asked of another one.
 OWN = Secret(str(uuid.uuid4()))
 SHOWN = node_token(OWN, OTHER)  # what comes of it under this name
-EVERYBODY, ENROLMENT, CONTAINERS = acl.cluster_policies(SPEC)
+EVERYBODY, ENROLMENT, CONTAINERS = admit_workers.cluster_policies(SPEC)
 
 
 @dataclass
@@ -120,12 +121,14 @@ class Rig:
 
 def prepare(agent: ConsulAgent) -> None:
     """Make what the servers' program makes first: what everybody may see, and the tokens."""
-    for policy in acl.cluster_policies(SPEC):
+    for policy in admit_workers.cluster_policies(SPEC):
         agent.put_policy(policy)
-    for token in acl.shared_tokens(SPEC, server_secrets(), PKI):
+    for token in admit_workers.shared_tokens(SPEC, server_secrets(), PKI):
         agent.put_token(token)
-    agent.put_token(Token(str(uuid.uuid4()), (acl.MANAGEMENT_POLICY,), "the other node", SHOWN))
-    agent.put_token(Token(acl.ANONYMOUS_ACCESSOR, (EVERYBODY.name,), "Anonymous Token"))
+    agent.put_token(
+        Token(str(uuid.uuid4()), (admit_workers.MANAGEMENT_POLICY,), "the other node", SHOWN)
+    )
+    agent.put_token(Token(admit_workers.ANONYMOUS_ACCESSOR, (EVERYBODY.name,), "Anonymous Token"))
 
 
 def fake_rig() -> Rig:
@@ -291,7 +294,7 @@ def test_what_a_worker_registers_elsewhere_hides_nobody(real_rig: Rig) -> None:
     server, worker = real_rig.agent.self(), real_rig.other.self()
     assert server is not None
     assert worker is not None
-    policy = acl.node_policy(SPEC, worker.node_name)
+    policy = admit_workers.node_policy(SPEC, worker.node_name)
     secret = Secret(str(uuid.uuid4()))
     real_rig.agent.put_policy(policy)
     real_rig.agent.put_token(Token(str(uuid.uuid4()), (policy.name,), "a worker's own", secret))
@@ -583,7 +586,7 @@ def test_a_worker_may_register_any_name_but_the_clusters(rig: Rig) -> None:
     secret = Secret(str(uuid.uuid4()))
     node = rig.other.self()
     assert node is not None
-    own = acl.node_policy(SPEC, node.node_name)
+    own = admit_workers.node_policy(SPEC, node.node_name)
     rig.agent.put_policy(own)
     rig.agent.put_token(Token(str(uuid.uuid4()), (own.name, CONTAINERS.name), "few", secret))
     worker = rig.showing(secret)
@@ -731,7 +734,7 @@ def test_an_invalid_service_name_hides_no_other(real_rig: Rig) -> None:
         real_rig.agent.register_container(entry)
 
     def is_listed() -> bool | Waiting:
-        listed = service_list.read(Nobody())["services"]
+        listed = list_services.read(Nobody())["services"]
         endpoints = {
             each["name"]: [found["place"] for found in each["instances"]] for each in listed
         }
@@ -740,7 +743,7 @@ def test_an_invalid_service_name_hides_no_other(real_rig: Rig) -> None:
         return (is_complete and endpoints["web"] == [own_endpoint]) or Waiting(endpoints)
 
     wait_until(is_listed, CONVERGE_S, "a list of all services")
-    assert "shop//web: nobody finds" in service_list.format_table(service_list.read(Nobody()), 80)
+    assert "shop//web: nobody finds" in list_services.format_table(list_services.read(Nobody()), 80)
     for id_ in real_rig.agent.container_services():
         real_rig.agent.deregister(id_)
 
@@ -811,7 +814,7 @@ def test_a_page_with_a_certificate_for_another_name_is_healthy(
 @pytest.fixture
 def policy(rig: Rig, request: pytest.FixtureRequest) -> Policy:
     """What a worker named as the other node may do."""
-    found = replace(acl.node_policy(SPEC, OTHER), name=f"test-{uuid.uuid4()}")
+    found = replace(admit_workers.node_policy(SPEC, OTHER), name=f"test-{uuid.uuid4()}")
     rig.agent.put_policy(found)
     return found
 
@@ -897,7 +900,7 @@ def test_a_token_is_made_once_and_then_has_its_policies_changed(rig: Rig, policy
     agent = rig.showing(secret)
     assert agent.knows_token()
     assert denied(agent.tokens)
-    more = replace(token, policies=tuple(sorted((policy.name, acl.MANAGEMENT_POLICY))))
+    more = replace(token, policies=tuple(sorted((policy.name, admit_workers.MANAGEMENT_POLICY))))
     rig.agent.put_token(replace(more, secret=None))
     assert rig.agent.tokens()[accessor] == replace(more, secret=None)
     assert accessor in agent.tokens()
@@ -931,12 +934,12 @@ def test_a_deleted_token_is_known_no_more_and_is_not_missed(rig: Rig, policy: Po
 
 
 def test_the_anonymous_token_can_be_given_policies(rig: Rig) -> None:
-    before = rig.agent.tokens()[acl.ANONYMOUS_ACCESSOR]
-    assert before == Token(acl.ANONYMOUS_ACCESSOR, (EVERYBODY.name,), "Anonymous Token")
+    before = rig.agent.tokens()[admit_workers.ANONYMOUS_ACCESSOR]
+    assert before == Token(admit_workers.ANONYMOUS_ACCESSOR, (EVERYBODY.name,), "Anonymous Token")
     rig.agent.put_token(replace(before, policies=()))
     assert rig.resolver.consul_servers("consul") == ()
     rig.agent.put_token(before)
-    assert rig.agent.tokens()[acl.ANONYMOUS_ACCESSOR] == before
+    assert rig.agent.tokens()[admit_workers.ANONYMOUS_ACCESSOR] == before
     assert len(rig.resolver.consul_servers("consul")) == 1
 
 
@@ -944,9 +947,9 @@ def test_the_servers_first_token_is_the_one_that_consul_made(rig: Rig) -> None:
     [first] = [
         each
         for each in rig.agent.tokens().values()
-        if each.description in acl.MASTER_TOKEN_DESCRIPTIONS
+        if each.description in admit_workers.MASTER_TOKEN_DESCRIPTIONS
     ]
-    assert first.policies == (acl.MANAGEMENT_POLICY,)
+    assert first.policies == (admit_workers.MANAGEMENT_POLICY,)
 
 
 def test_a_worker_reads_what_is_for_workers_and_writes_what_is_its_own(
@@ -999,19 +1002,26 @@ def test_a_worker_is_no_other_node_and_no_server(rig: Rig, restricted: ConsulAge
     assert denied(restricted.policies)
     assert denied(lambda: restricted.put_policy(EVERYBODY))
     assert denied(
-        lambda: restricted.put_token(Token(acl.ANONYMOUS_ACCESSOR, (acl.MANAGEMENT_POLICY,)))
+        lambda: restricted.put_token(
+            Token(admit_workers.ANONYMOUS_ACCESSOR, (admit_workers.MANAGEMENT_POLICY,))
+        )
     )
-    assert denied(lambda: restricted.delete_token(acl.ANONYMOUS_ACCESSOR))
+    assert denied(lambda: restricted.delete_token(admit_workers.ANONYMOUS_ACCESSOR))
 
 
 def test_a_workers_engine_cannot_have_managers_follow_it(rig: Rig) -> None:
     """Of a policy's rules the one for this very key counts."""
-    policy, secret = acl.engine_policy(SPEC, OTHER, is_server=False), Secret(str(uuid.uuid4()))
+    policy, secret = (
+        admit_workers.engine_policy(SPEC, OTHER, is_server=False),
+        Secret(str(uuid.uuid4())),
+    )
     rig.agent.put_policy(policy)
     rig.agent.put_token(Token(str(uuid.uuid4()), (policy.name,), "an engine's", secret))
     engine = rig.showing(secret)
     assert engine.transact(Op("set", "docker/swarm/nodes/10.10.0.21:2376", "x"))
-    assert denied(lambda: engine.transact(Op("set", membership.LEADER_KEY, "10.10.0.21:2376")))
+    assert denied(
+        lambda: engine.transact(Op("set", swarm_containers.LEADER_KEY, "10.10.0.21:2376"))
+    )
 
 
 def test_a_new_worker_can_only_ask(rig: Rig) -> None:
@@ -1243,7 +1253,7 @@ def failures(agent: Callable[[], ConsulAgent], *names: str) -> dict[str, HostErr
         "policies": lambda a: a.policies(),
         "put_policy": lambda a: a.put_policy(EVERYBODY),
         "tokens": lambda a: a.tokens(),
-        "put_token": lambda a: a.put_token(Token(acl.ANONYMOUS_ACCESSOR, ())),
+        "put_token": lambda a: a.put_token(Token(admit_workers.ANONYMOUS_ACCESSOR, ())),
         "delete_token": lambda a: a.delete_token("5f1b4c1e-0000-4000-8000-000000000000"),
         "change_keyring": lambda a: a.change_keyring("install", PKI.seed()),
     }
@@ -1545,7 +1555,9 @@ def mortal(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Mortal]:
         life.enter_context(other.running(leader=False))
         again = other.running(leader=False)
         shown = node_token(OWN, other.name)
-        first.agent.put_token(Token(str(uuid.uuid4()), (acl.MANAGEMENT_POLICY,), "mortal", shown))
+        first.agent.put_token(
+            Token(str(uuid.uuid4()), (admit_workers.MANAGEMENT_POLICY,), "mortal", shown)
+        )
 
         def refused() -> bool | Waiting:
             log = (other.directory / "log").read_text("utf-8")

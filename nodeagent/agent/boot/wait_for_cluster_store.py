@@ -14,7 +14,7 @@ import logging
 
 from nodeagent.agent.converge import pause
 from nodeagent.agent.converge.changes import KEEP_MODE
-from nodeagent.agent.steps.classic import membership
+from nodeagent.agent.steps.classic import swarm_containers
 from nodeagent.agent.steps.swarm import native_or_classic
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
@@ -89,7 +89,9 @@ def _wait_for_quorum(host: Host) -> None:
 
 def _has_quorum(host: Host) -> bool:
     try:
-        host.consul.get(membership.LEADER_KEY)  # consistent: only a leader with a quorum answers
+        host.consul.get(
+            swarm_containers.LEADER_KEY
+        )  # consistent: only a leader with a quorum answers
     except HostError:
         return False
     return True

@@ -22,7 +22,7 @@ from nodeagent.agent.converge.changes import (
 from nodeagent.agent.converge.consul_changes import DeregisterService, LeaveConsul, UpdateRecord
 from nodeagent.agent.converge.plan import Plan, change, wait
 from nodeagent.agent.converge.swarm_changes import DemoteThisNode
-from nodeagent.agent.leave.departure_state import DepartureState
+from nodeagent.agent.leave.observe_before_leaving import DepartureState
 from nodeagent.agent.steps.consul import consul_config
 from nodeagent.core import paths
 from nodeagent.core.frozen_dataclass import frozen_dataclass

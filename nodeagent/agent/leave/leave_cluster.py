@@ -9,8 +9,8 @@ a worker asks the servers to drain it, and they confirm when no task is left on 
 itself and leaves the managers' quorum. `--without-quorum` is for a cluster that no longer answers,
 or that would lose its quorum without this node.
 
-`departure_state.py` observes the node. `departure.py` has the plans that are shared with a change
-of role or name (`role_change.py`, the step `role` of the agent's loop).
+`observe_before_leaving.py` observes the node. `departure.py` has the plans that are shared with a
+change of role or name (`change_role_or_hostname.py`, the step `role` of the agent's loop).
 """
 
 from __future__ import annotations
@@ -29,8 +29,8 @@ from nodeagent.agent.converge.changes import (
 from nodeagent.agent.converge.consul_changes import UpdateRecord
 from nodeagent.agent.converge.plan import AnyStep, Plan, Step, block, change, done, wait
 from nodeagent.agent.converge.swarm_changes import ChangeSwarmNode, LeaveSwarm
-from nodeagent.agent.leave import departure, role_change
-from nodeagent.agent.leave.departure_state import CLUSTER_FILES, DepartureState, observe
+from nodeagent.agent.leave import change_role_or_hostname, departure
+from nodeagent.agent.leave.observe_before_leaving import CLUSTER_FILES, DepartureState, observe
 from nodeagent.agent.steps.consul import consul_config
 from nodeagent.core import paths
 from nodeagent.shared.disruption.answer import Objection, data_objection
@@ -231,7 +231,7 @@ def _forget_cluster(state: DepartureState) -> Plan:
     return change(*changes)
 
 
-ROLE_STEP = Step("role", requires=(), observe=observe, diff=role_change.diff)
+ROLE_STEP = Step("role", requires=(), observe=observe, diff=change_role_or_hostname.diff)
 
 
 def leave_step(*, without_quorum: bool, is_forced: bool = False, attempt: str = "1") -> AnyStep:

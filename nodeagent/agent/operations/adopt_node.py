@@ -8,7 +8,7 @@ from dataclasses import replace
 
 from nodeagent.agent.converge.changes import DisableUnit
 from nodeagent.agent.converge.cycle import Cycle
-from nodeagent.agent.features.drain.drain_client import DrainClient, ReportProgress
+from nodeagent.agent.features.drain.request_drain import DrainClient, ReportProgress
 from nodeagent.agent.steps.node import resolve_spec
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError, RefusedError, Secret

@@ -26,9 +26,9 @@ from nodeagent.agent.converge.changes import (
 from nodeagent.agent.converge.cycle import Apply, Cycle, ProgressCallback, apply_change, undo_steps
 from nodeagent.agent.converge.swarm_changes import LeaveSwarm
 from nodeagent.agent.install import host_firewall
-from nodeagent.agent.leave import departure_state
+from nodeagent.agent.leave import observe_before_leaving
 from nodeagent.agent.step_order import STEPS
-from nodeagent.agent.steps.classic import membership
+from nodeagent.agent.steps.classic import swarm_containers
 from nodeagent.agent.steps.consul import consul_config
 from nodeagent.agent.steps.node import resolve_spec
 from nodeagent.agent.steps.swarm import native_or_classic
@@ -56,8 +56,8 @@ _DIRECTORIES_TO_PRUNE = (
 )
 # What the program runs in the System Engine.
 _CONTAINERS = (
-    membership.JOIN_CONTAINER,
-    membership.MANAGER_CONTAINER,
+    swarm_containers.JOIN_CONTAINER,
+    swarm_containers.MANAGER_CONTAINER,
     consul_config.CONTAINER,
 )
 # All that is below these is the program's.
@@ -128,7 +128,9 @@ def reset(host: Host, progress: ProgressCallback, apply: Apply = apply_change) -
     if spec_text is not None:
         written = spec.parse(spec_text, str(paths.SPEC), Spec)
         # Consul has been removed by now, so it does not matter what ran it.
-        node = departure_state.as_native_spec(NodeSpec(resolve_spec.with_address(written, host)))
+        node = observe_before_leaving.as_native_spec(
+            NodeSpec(resolve_spec.with_address(written, host))
+        )
         # There may be no servers to assign update slots, or to list the nodes for closed ports.
         node = replace(node, updates=Updates(), ports=Ports())
         cycle = undo_steps(node, host, STEPS, progress, apply)
@@ -162,7 +164,7 @@ def _is_in_the_clusters_swarm(host: Host) -> bool:
     info = host.engine.info()
     if info is None or info.swarm.state == "inactive" or is_adopted(host):
         return False
-    return departure_state.is_registered_in_consul(host, info.swarm)
+    return observe_before_leaving.is_registered_in_consul(host, info.swarm)
 
 
 def is_adopted(host: Host) -> bool:

@@ -16,8 +16,8 @@ from collections.abc import Callable, Collection
 from dataclasses import replace
 
 from nodeagent.agent.converge.swarm_changes import PublishSwarm
-from nodeagent.agent.steps.consul import acl
-from nodeagent.agent.steps.swarm import members_state
+from nodeagent.agent.steps.members import members_state
+from nodeagent.agent.steps.secrets import admit_workers
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError, Secret, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
@@ -115,7 +115,7 @@ class Rotation:
         entries = consul.get(self.spec.key_prefix)
         tokens = consul.tokens()
         policies = consul.policies()
-        changes = acl.forget_node(self.spec, node, entries, tokens, policies)
+        changes = admit_workers.forget_node(self.spec, node, entries, tokens, policies)
         if not changes:
             raise UsageError(f"no machine named {node} has a token")
         for change in changes:

@@ -6,11 +6,11 @@ import logging
 from dataclasses import dataclass, field
 
 from nodeagent.agent.converge.cycle import Cycle
-from nodeagent.agent.reporting import catalogue_status, metrics
+from nodeagent.agent.reporting import catalogue_status, prometheus_metrics
 from nodeagent.agent.reporting.status_file import StatusFile
 from nodeagent.agent.steps.consul import register_node_services
-from nodeagent.agent.steps.consul import step as consul
-from nodeagent.agent.steps.engine import step as engine
+from nodeagent.agent.steps.consul import run_consul as consul
+from nodeagent.agent.steps.engine import apply_options as engine
 from nodeagent.core.errors import HostError
 from nodeagent.machine.model import Health, service_id
 from nodeagent.machine.protocols import Host
@@ -92,7 +92,7 @@ class HealthReports:
             return
         self._to_prometheus = _LastReport(body["state"], now)
         try:
-            metrics.publish(self.host, status.about, body)
+            prometheus_metrics.publish(self.host, status.about, body)
         except HostError as error:
             log.debug("%s", error)
 

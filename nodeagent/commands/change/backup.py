@@ -24,7 +24,7 @@ from nodeagent.core import json_records, paths
 from nodeagent.core.errors import Exit, HostError, RefusedError, UsageError
 
 if TYPE_CHECKING:
-    from nodeagent.agent.features.backups.job import BackupJob
+    from nodeagent.agent.features.backups.replicate_and_send import BackupJob
     from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
     from nodeagent.shared.backups.contents import Backup
     from nodeagent.shared.backups.listing import BackupListing
@@ -82,9 +82,9 @@ def run(arguments: argparse.Namespace) -> int:
     elif arguments.now:
         _take_now()
     else:
-        from nodeagent.agent.features.backups import listing
+        from nodeagent.agent.features.backups import list_backups
 
-        _print_list(listing.read(local_backup_job()), is_json=arguments.json)
+        _print_list(list_backups.read(local_backup_job()), is_json=arguments.json)
     return Exit.OK
 
 
@@ -147,7 +147,7 @@ def _download(cluster: RemoteCluster, name: str, directory: Path) -> None:
 def local_backup_job() -> BackupJob:
     """Return this node's backup job, with the spec as the agent resolves it."""
     require_root("backup")
-    from nodeagent.agent.features.backups.job import BackupJob
+    from nodeagent.agent.features.backups.replicate_and_send import BackupJob
     from nodeagent.agent.steps.node import resolve_spec
     from nodeagent.machine.backup.tools import LocalBackupTools
     from nodeagent.machine.host_wrappers import without_sd_notify
@@ -188,12 +188,12 @@ def _say_missing_volumes(volumes: Sequence[MissingVolume] | None) -> None:
 
 
 def _print_list(listed: BackupListing, *, is_json: bool) -> None:
-    from nodeagent.agent.features.backups import listing
+    from nodeagent.agent.features.backups import list_backups
 
     if is_json:
         print(json.dumps({"schema_version": 1, **json_records.to_json(listed)}, indent=2))
     else:
-        _print_wrapped(listing.lines(listed))
+        _print_wrapped(list_backups.lines(listed))
 
 
 def _show_backup(arguments: argparse.Namespace) -> None:
@@ -224,7 +224,7 @@ def _parse_object(text: str) -> tuple[str, str]:
 
 
 def _restore_object(arguments: argparse.Namespace) -> None:
-    from nodeagent.agent.features.backups import restore_object
+    from nodeagent.agent.features.backups.restore import one_service_or_secret
     from nodeagent.shared.backups import contents
 
     kind, name = _parse_object(arguments.restore_object)
@@ -233,7 +233,7 @@ def _restore_object(arguments: argparse.Namespace) -> None:
         raise RefusedError("only a server can change the Swarm: run it on one")
     for backup in _readable_backups(arguments):
         if name in backup.objects_by_name(kind) or arguments.file is not None:
-            restore_object.create_from_backup(kind, name, backup, job.tools, print)
+            one_service_or_secret.create_from_backup(kind, name, backup, job.tools, print)
             if kind == "service":
                 _print_wrapped(contents.describe_volumes([backup.objects_by_name(kind)[name]]))
             return

@@ -18,7 +18,7 @@ from nodeagent.core import paths
 from nodeagent.core.errors import Exit, RefusedError, UsageError
 
 if TYPE_CHECKING:
-    from nodeagent.agent.features.drain.drain_client import DrainClient
+    from nodeagent.agent.features.drain.request_drain import DrainClient
 
 
 def add_to(verbs: Any) -> None:
@@ -116,7 +116,7 @@ def _drain_over_ssh(arguments: argparse.Namespace, directory: Path, node: str | 
 
 def make_drain_client(node: str | None = None) -> DrainClient:
     """Return the drain client for a node; by default, for this one."""
-    from nodeagent.agent.features.drain.drain_client import DrainClient
+    from nodeagent.agent.features.drain.request_drain import DrainClient
     from nodeagent.machine.local_host import local_host
     from nodeagent.machine.model import short_hostname
     from nodeagent.spec import spec

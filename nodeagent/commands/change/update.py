@@ -57,7 +57,7 @@ def run(arguments: argparse.Namespace) -> int:
         return Exit.OK
     require_root("update")
     from nodeagent.agent.converge import pause
-    from nodeagent.agent.operations import update_list
+    from nodeagent.agent.operations import list_due_updates
     from nodeagent.machine.local_host import local_host
     from nodeagent.shared.records.update_records import FORCED_SUFFIX
 
@@ -75,16 +75,18 @@ def run(arguments: argparse.Namespace) -> int:
         print(f"asked for the updates of {nodes}; see nodeagent status --cluster --watch")
         return Exit.OK
     _check_for_updates(host)
-    _print_list(update_list.read(spec, host), is_json=arguments.json)
+    _print_list(list_due_updates.read(spec, host), is_json=arguments.json)
     return Exit.OK
 
 
 def _refuse_if_data_at_risk(spec: NodeSpec, host: Host) -> None:
     """A server's view has the services of all nodes, and a worker's its own."""
-    from nodeagent.agent.steps.disruption import observe
+    from nodeagent.agent.steps.disruption import observe_quorums_and_data
     from nodeagent.shared.disruption import answer
 
-    objection = answer.data_objection(observe.own_swarm_view(spec, host).local_data)
+    objection = answer.data_objection(
+        observe_quorums_and_data.own_swarm_view(spec, host).local_data
+    )
     if objection is not None:
         raise RefusedError(objection.describe(answer.FORCE_ADVICE))
 

@@ -3,7 +3,7 @@
 A machine becomes an image in that order: `bake` installs what all nodes of a cluster share, `seal`
 removes what is specific to one machine, and `verify-image` checks whether any of that is left, even
 in an image that was made without the other two. The work is done in
-`agent/operations/machine_image.py`.
+`agent/operations/seal_image.py`.
 """
 
 from __future__ import annotations
@@ -59,13 +59,13 @@ def add_to(verbs: Any) -> None:
 def run_bake(arguments: argparse.Namespace) -> int:
     """Return 0 when all is in place; raises RefusedError or HostError when it cannot be."""
     require_root("bake")
-    from nodeagent.agent.operations import machine_image
+    from nodeagent.agent.operations import seal_image
     from nodeagent.commands.arguments import spec_argument
     from nodeagent.machine.local_host import local_host
     from nodeagent.spec.keys_and_defaults.top_level import Cluster
 
     cluster = spec_argument.load(arguments.cluster, Cluster)
-    machine_image.bake(cluster, local_host())
+    seal_image.bake(cluster, local_host())
     return Exit.OK
 
 
@@ -75,10 +75,10 @@ def run_seal(arguments: argparse.Namespace) -> int:
     Raises RefusedError where a node or the last copy of a key would be lost, unless `--force`.
     """
     require_root("seal")
-    from nodeagent.agent.operations import machine_image
+    from nodeagent.agent.operations import seal_image
     from nodeagent.machine.local_host import local_host
 
-    machine_image.seal(local_host(), force=arguments.force)
+    seal_image.seal(local_host(), force=arguments.force)
     print("sealed: power it off and make the image; if it boots before, seal it again")
     return Exit.OK
 
@@ -89,7 +89,7 @@ def run_verify(arguments: argparse.Namespace) -> int:
     An image that is mounted at `--root` is only read: none of its programs is run.
     """
     require_root("verify-image")
-    from nodeagent.agent.operations import machine_image
+    from nodeagent.agent.operations import seal_image
     from nodeagent.machine.local_host import local_host
 
     host = local_host()
@@ -100,7 +100,7 @@ def run_verify(arguments: argparse.Namespace) -> int:
         raise UsageError(f"{root} has no /etc: mount the image's root file system there")
     leftovers = [
         {"path": str(leftover.path), "why": leftover.reason, "fix": leftover.fix(root)}
-        for leftover in machine_image.leftovers(host)
+        for leftover in seal_image.leftovers(host)
     ]
     if arguments.json:
         print(json.dumps({"schema_version": 1, "leftovers": leftovers}, indent=2))

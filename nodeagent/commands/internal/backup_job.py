@@ -26,7 +26,7 @@ def run_backup_here(_arguments: argparse.Namespace) -> int:
 
 def run_restore_here(_arguments: argparse.Namespace) -> int:
     from nodeagent.agent.converge.cycle import apply_change
-    from nodeagent.agent.features.backups.restore import Restorer
+    from nodeagent.agent.features.backups.restore.whole_cluster import Restorer
 
     job = local_backup_job()
     if not job.spec.is_server:

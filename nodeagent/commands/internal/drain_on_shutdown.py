@@ -1,4 +1,4 @@
-"""The verb `going-down`, which systemd runs at shutdown (agent/features/drain/on_shutdown.py)."""
+"""The verb `going-down`, which systemd runs at shutdown (agent/features/drain/)."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def add_to(verbs: Any) -> None:
 def run(arguments: argparse.Namespace) -> int:
     """Return 0 when the tasks have moved, or the machine cannot wait any longer."""
     require_root("going-down")
-    from nodeagent.agent.features.drain import drain_client
+    from nodeagent.agent.features.drain import request_drain
     from nodeagent.machine.provider.termination_notices import TerminationNoticePoller
     from nodeagent.shared import drain_timeouts
     from nodeagent.shared.records import drain_records
@@ -39,7 +39,7 @@ def run(arguments: argparse.Namespace) -> int:
             termination.deadline - drainer.host.clock.now() - drain_timeouts.STOP_CONTAINERS_S
         )
     reason = drain_records.REBOOT if arguments.reboot else drain_records.SHUTDOWN
-    request = drain_client.request_shutdown_drain(drainer, reason, termination.deadline)
+    request = request_drain.request_shutdown_drain(drainer, reason, termination.deadline)
     if request is not None:
         say(drainer.wait_for_drain(request, say).message)
     return Exit.OK

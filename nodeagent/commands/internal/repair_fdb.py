@@ -1,4 +1,4 @@
-"""The internal verb `repair-fdb`, which the agent runs (agent/features/overlay_fdb/timer.py)."""
+"""The internal verb `repair-fdb`, which the agent runs (agent/features/overlay_fdb/)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The verb `run`: the agent itself, as its systemd unit starts it (agent/daemon.py)."""
+"""The verb `run`: the agent itself, as its systemd unit starts it (agent/start_agent.py)."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def run(arguments: argparse.Namespace) -> int:
 
     node_spec = _load_spec(arguments)  # first: an image may boot before cloud-init writes one
     startup_warmup.start()
-    from nodeagent.agent import daemon
+    from nodeagent.agent import start_agent
 
-    daemon.run(make_loop(arguments), node_spec)
+    start_agent.run(make_loop(arguments), node_spec)
     return Exit.OK

@@ -72,7 +72,7 @@ def _query_plans(spec_path: Path) -> list[JsonObject]:
     plans: list[JsonObject] = []
     if spec_path == paths.SPEC and steps_socket.query(paths.PLAN_SOCKET, plans.append):
         return plans
-    from nodeagent.agent.observe_steps import report_plans
+    from nodeagent.agent.answer_plan_and_diagnose import report_plans
 
     plans.clear()
     report_plans(plans.append, spec_path)

@@ -25,13 +25,13 @@ def add_to(verbs: Any) -> None:
 def run(arguments: argparse.Namespace) -> int:
     """Return 0, whatever runs; raises HostError where Consul does not answer."""
     require_linux("services")
-    from nodeagent.agent.operations import service_list
+    from nodeagent.agent.operations import list_services
     from nodeagent.core.wrap_text import columns
     from nodeagent.machine.probes.local_probes import LocalProbes
 
-    listed = service_list.read(LocalProbes())
+    listed = list_services.read(LocalProbes())
     if arguments.json:
         print(json.dumps(listed, indent=2))
     else:
-        sys.stdout.write(service_list.format_table(listed, columns()))
+        sys.stdout.write(list_services.format_table(listed, columns()))
     return Exit.OK

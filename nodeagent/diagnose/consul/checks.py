@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from nodeagent.agent.steps.consul.consul_config import SYSTEM_DOCKER_COMMAND
-from nodeagent.agent.steps.swarm.report_lost_acl_tokens import NEW_TOKEN_COMMAND
+from nodeagent.agent.steps.members.report_lost_acl_tokens import NEW_TOKEN_COMMAND
 from nodeagent.core import error_texts, paths
 from nodeagent.core.durations import DAY_S
 from nodeagent.core.frozen_dataclass import frozen_dataclass
@@ -467,7 +467,7 @@ def _check_acl(facts: Facts) -> Iterator[Finding]:
     if refusal:
         yield refusal
         return
-    # Workers whose tokens Consul has lost: see agent/steps/swarm/report_lost_acl_tokens.py.
+    # Workers whose tokens Consul has lost: see agent/steps/members/report_lost_acl_tokens.py.
     orphaned_workers = find_step(facts, "members").get("notice")
     if orphaned_workers:
         cause = orphaned_workers.partition("; ")[0]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TypedDict
 
-from nodeagent.agent.features.services.container_services import derive_services
+from nodeagent.agent.features.services.names_and_tags import derive_services
 from nodeagent.diagnose.collect import Context, FactSource
 from nodeagent.diagnose.engine.config_facts import data_root
 from nodeagent.machine.docker.published_ports_from_disk import CONFIG_FILE, parse_container

@@ -9,12 +9,12 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 
-from nodeagent.agent.features.service_failures.swarm_lookup import Swarm
-from nodeagent.agent.features.service_failures.task_history import (
+from nodeagent.agent.features.service_failures.crash_loops import (
     LONG_DELAY_S,
     STABLE_S,
     unresolved_failures,
 )
+from nodeagent.agent.features.service_failures.swarm_lookup import Swarm
 from nodeagent.core.durations import DAY_S, format_duration
 from nodeagent.diagnose.services.failed_task.explain import explain_failed_task
 from nodeagent.diagnose.services.failure_types import (

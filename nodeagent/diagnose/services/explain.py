@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Collection
 from dataclasses import replace
 
-from nodeagent.agent.features.service_failures.model import SwarmState
+from nodeagent.agent.features.service_failures.crash_loops import waits_for_next_period
+from nodeagent.agent.features.service_failures.explanation_input import SwarmState
 from nodeagent.agent.features.service_failures.swarm_lookup import Swarm
-from nodeagent.agent.features.service_failures.task_history import waits_for_next_period
 from nodeagent.diagnose.services import ended_tasks, service_updates, unscheduled_tasks
 from nodeagent.diagnose.services.failure_types import ServiceFailure
 from nodeagent.diagnose.services.scheduler_filters import usable_nodes

@@ -14,12 +14,12 @@ from typing import TYPE_CHECKING, Any, TypedDict
 
 from nodeagent.agent.features.earlier_releases.legacy_failure_record import parse_legacy_record
 from nodeagent.agent.features.service_failures import read_swarm
-from nodeagent.agent.features.service_failures.model import SwarmState, TaskReport
-from nodeagent.agent.features.service_failures.shared_records import (
+from nodeagent.agent.features.service_failures.consul_records import (
     FailureRecord,
     ListedFailure,
     NodeReports,
 )
+from nodeagent.agent.features.service_failures.explanation_input import SwarmState, TaskReport
 from nodeagent.core import json_records, paths
 from nodeagent.core.errors import HostError
 from nodeagent.diagnose.baseline.facts import read_consul_key

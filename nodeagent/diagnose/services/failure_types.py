@@ -6,7 +6,7 @@ import shlex
 from collections.abc import Iterable, Sequence
 from typing import Literal
 
-from nodeagent.agent.features.service_failures.model import TaskReport
+from nodeagent.agent.features.service_failures.explanation_input import TaskReport
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask

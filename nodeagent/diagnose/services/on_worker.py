@@ -10,8 +10,8 @@ import shlex
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
-from nodeagent.agent.features.service_failures.model import TaskReport
-from nodeagent.agent.features.service_failures.shared_records import ListedFailure
+from nodeagent.agent.features.service_failures.consul_records import ListedFailure
+from nodeagent.agent.features.service_failures.explanation_input import TaskReport
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.json_text import nested_object
 from nodeagent.diagnose.services.failure_types import (

@@ -5,12 +5,12 @@ A manager's agent gets them from the verb `explain-failures`, and writes them to
 
 from __future__ import annotations
 
-from nodeagent.agent.features.service_failures.model import ExplanationRequest
-from nodeagent.agent.features.service_failures.shared_records import (
+from nodeagent.agent.features.service_failures.consul_records import (
     FailureReason,
     FailureRecord,
     ListedFailure,
 )
+from nodeagent.agent.features.service_failures.explanation_input import ExplanationRequest
 from nodeagent.core import json_records
 from nodeagent.diagnose.services.explain import explain_services
 from nodeagent.diagnose.services.failure_types import ServiceFailure, rollback_command

@@ -15,7 +15,7 @@ import shlex
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 
-from nodeagent.agent.steps.classic import membership
+from nodeagent.agent.steps.classic import swarm_containers
 from nodeagent.agent.steps.consul.consul_config import SYSTEM_DOCKER_COMMAND
 from nodeagent.core import paths
 from nodeagent.core.durations import DAY_S
@@ -418,13 +418,13 @@ def _check_registration(facts: Facts) -> Iterator[Finding]:
         yield failure(
             cause="this Engine is not registered in Consul: no manager of the Swarm sees it",
             evidence=(f"docker/swarm/nodes: {', '.join(engines) or 'nothing'}",),
-            fix=(f"{SYSTEM_DOCKER_COMMAND} restart {membership.JOIN_CONTAINER}",),
+            fix=(f"{SYSTEM_DOCKER_COMMAND} restart {swarm_containers.JOIN_CONTAINER}",),
         )
     if not record.get("primary"):
         yield failure(
             cause="the Swarm has no primary manager: nobody has its lock in Consul",
             evidence=("docker/swarm/leader is empty",),
-            fix=(f"{SYSTEM_DOCKER_COMMAND} restart {membership.MANAGER_CONTAINER}",),
+            fix=(f"{SYSTEM_DOCKER_COMMAND} restart {swarm_containers.MANAGER_CONTAINER}",),
         )
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from nodeagent.agent.steps.disruption.observe import parse_local_data
+from nodeagent.agent.steps.disruption.observe_quorums_and_data import parse_local_data
 from nodeagent.core import json_records
 from nodeagent.diagnose.baseline.facts import read_consul_key
 from nodeagent.diagnose.collect import Context, FactSource

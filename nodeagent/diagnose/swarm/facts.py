@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import TypedDict
 
-from nodeagent.agent.steps.classic import membership
+from nodeagent.agent.steps.classic import swarm_containers
 from nodeagent.agent.steps.swarm.native_or_classic import SWARM_STATE
 from nodeagent.core import json_text, paths
 from nodeagent.core.errors import HostError
@@ -187,9 +187,9 @@ def _swarm_record(context: Context) -> SwarmRecord:
     record, _ = query_consul(context, f"kv/{record_key}?raw")
     swarm_id = parse_json_object(record).get("swarm_id", "")
     facts: SwarmRecord = {"swarm_id": str(swarm_id)}
-    nodes_key = membership.NODES_PREFIX.rstrip("/")
+    nodes_key = swarm_containers.NODES_PREFIX.rstrip("/")
     node_keys, _ = query_consul(context, f"kv/{nodes_key}?keys")
-    primary, refusal = query_consul(context, f"kv/{membership.LEADER_KEY}?raw")
+    primary, refusal = query_consul(context, f"kv/{swarm_containers.LEADER_KEY}?raw")
     is_primary_known = not refusal or refusal.startswith("404")
     if node_keys is not None and is_primary_known:
         engines = [key.rpartition("/")[2] for key in node_keys]
@@ -203,7 +203,7 @@ def _classic_containers(context: Context) -> dict[str, SwarmContainer]:
     if context.mode != "classic" or not context.is_active(paths.SYSTEM_ENGINE_UNIT):
         return {}
     containers: dict[str, SwarmContainer] = {}
-    for name in (membership.JOIN_CONTAINER, membership.MANAGER_CONTAINER):
+    for name in (swarm_containers.JOIN_CONTAINER, swarm_containers.MANAGER_CONTAINER):
         answer = context.probes.get(f"{SYSTEM_ENGINE}/containers/{name}/json")
         if answer.status != 404:
             pid = answer.body["State"]["Pid"]

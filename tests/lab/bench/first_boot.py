@@ -19,8 +19,8 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, TypeVar
 
-from nodeagent.agent.reporting import timeline
-from nodeagent.agent.reporting.timeline import Boot, Phase
+from nodeagent.agent.reporting import record_timeline
+from nodeagent.agent.reporting.record_timeline import Boot, Phase
 from nodeagent.commands.node import timeline_report
 from nodeagent.core import paths
 from tests.lab.clusters import baked_image, cluster
@@ -166,7 +166,7 @@ def of_cluster(kind: str, lab: Lab, release: Release) -> FirstBoot:
     power_on = time.time()
     with cluster.ready(machines, MAX_BOOT_S):
         outputs = cluster.on_all(machines, "nodeagent status --wait >&2; nodeagent timeline --json")
-    boots = [timeline.parse(output)[-1] for output in outputs]
+    boots = [record_timeline.parse(output)[-1] for output in outputs]
     return FirstBoot([replace(boot, began=boot.began - power_on) for boot in boots])
 
 
@@ -181,7 +181,7 @@ def _wait(droplet: Droplet, path: str, read: Callable[[str], T]) -> T:
 
 
 def _ready_boots(text: str) -> list[Boot]:
-    return [boot for boot in timeline.parse(text) if boot.ready_s]
+    return [boot for boot in record_timeline.parse(text) if boot.ready_s]
 
 
 def _spans(droplet: Droplet) -> dict[str, list[Phase]]:

@@ -14,8 +14,8 @@ from concurrent import futures
 from dataclasses import dataclass
 from pathlib import Path
 
-from nodeagent.agent.reporting import timeline
-from nodeagent.agent.steps.consul import acl
+from nodeagent.agent.reporting import record_timeline
+from nodeagent.agent.steps.secrets import admit_workers
 from tests.lab.bench import measurements, native_scripts
 from tests.lab.bench.measurements import BARE_SCRIPT, SECURED_SCRIPT, Table
 from tests.lab.bench.options import Options
@@ -253,8 +253,8 @@ def measure_ready(machines: Machines, options: Options) -> Iterator[Table]:
 
 def _admission_s(worker: Machine) -> float:
     """How long the step `access` has waited in this boot, by the worker's timeline."""
-    boot = timeline.parse(worker.sh("nodeagent timeline --json"))[-1]
-    waits = [phase for phase in boot.steps[acl.STEP.name] if phase.state == "waiting"]
+    boot = record_timeline.parse(worker.sh("nodeagent timeline --json"))[-1]
+    waits = [phase for phase in boot.steps[admit_workers.STEP.name] if phase.state == "waiting"]
     return sum((phase.ended_s or boot.last_s) - phase.began_s for phase in waits)
 
 

@@ -22,8 +22,8 @@ from pathlib import Path
 
 from nodeagent.agent.converge.changes import Change
 from nodeagent.agent.converge.cycle import apply_change, run_cycle
+from nodeagent.agent.steps.engine import apply_options as engine
 from nodeagent.agent.steps.engine import engine_state
-from nodeagent.agent.steps.engine import step as engine
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError, SpecError
 from nodeagent.machine.local_host import local_host

@@ -10,7 +10,7 @@ import pytest
 
 from nodeagent.agent.converge import pause
 from nodeagent.agent.converge.cycle import Cycle, StepResult
-from nodeagent.agent.reporting import status_file, timeline
+from nodeagent.agent.reporting import record_timeline, status_file
 from nodeagent.commands.node import timeline_report
 from nodeagent.core import paths
 from nodeagent.machine.protocols import Files
@@ -28,7 +28,7 @@ def status_shown(files: Files) -> str:
 
 
 def timeline_shown(files: Files) -> str:
-    boots = timeline.read(files)
+    boots = record_timeline.read(files)
     if not boots:
         return ""
     return timeline_report.text(boots, 80, Paint(is_on=False)) + timeline_report.svg(boots)
@@ -46,7 +46,7 @@ def written(machine: Machine) -> Machine:
     """A machine whose agent has written each of these files."""
     host = machine.host
     file = status_file.StatusFile(host.files, host.clock, 1, "server11", ["quorum", "swarm"])
-    boot = timeline.Timeline(host, "key")
+    boot = record_timeline.Timeline(host, "key")
     boot.begin_round()
     for result in READY.results:
         file.update_step(result)

@@ -26,12 +26,12 @@ from nodeagent.agent.main_loop import (
     WATCHDOG_INTERVAL_S,
     Loop,
 )
-from nodeagent.agent.reporting import timeline
+from nodeagent.agent.reporting import record_timeline
+from nodeagent.agent.reporting.record_timeline import Timeline
 from nodeagent.agent.reporting.status_file import StatusFile
-from nodeagent.agent.reporting.timeline import Timeline
 from nodeagent.agent.step_order import STEPS
-from nodeagent.agent.wakeups import Wakeups
-from nodeagent.agent.watchers import watch
+from nodeagent.agent.wakeups.pending_wakeups import Wakeups
+from nodeagent.agent.wakeups.watchers import watch
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError, SpecError
 from nodeagent.machine.model import Unit
@@ -143,9 +143,9 @@ def test_what_a_boot_takes_is_recorded_and_published_to_the_cluster(rig: Build) 
     key = "nodeagent/demo/nodes/server11/timeline"
     agent.loop.timeline = Timeline(machine.host, key)
     assert agent.run(3).is_ready
-    (boot,) = timeline.read(machine.files)
+    (boot,) = record_timeline.read(machine.files)
     assert [*boot.steps] == [step.name for step in STEPS]
-    (published_boot,) = timeline.parse(machine.world.kv[key].value)
+    (published_boot,) = record_timeline.parse(machine.world.kv[key].value)
     assert published_boot.ready_s == boot.ready_s is not None
 
 

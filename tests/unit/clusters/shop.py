@@ -8,9 +8,9 @@ from dataclasses import replace
 from typing import Any
 
 from nodeagent.agent.converge.cycle import run_cycle
-from nodeagent.agent.features.drain import step as drain
-from nodeagent.agent.features.drain.drain_client import DrainClient
-from nodeagent.agent.steps.swarm import manage_members, node_labels
+from nodeagent.agent.features.drain import coordinate_drains as drain
+from nodeagent.agent.features.drain.request_drain import DrainClient
+from nodeagent.agent.steps.members import manage_members, node_labels
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import with_force_update
 from nodeagent.shared.records.drain_records import MANUAL, DrainStatus

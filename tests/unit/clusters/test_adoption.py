@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from nodeagent.agent.converge.cycle import Cycle
-from nodeagent.agent.features.drain.drain_client import DrainClient
+from nodeagent.agent.features.drain.request_drain import DrainClient
 from nodeagent.agent.operations import adopt_node, reset
 from nodeagent.agent.steps.node import dns
 from nodeagent.core import paths

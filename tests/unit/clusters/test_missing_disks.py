@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from nodeagent.agent.steps.classic import membership
+from nodeagent.agent.steps.classic import swarm_containers
 from nodeagent.agent.steps.node import check_data_mounts
 from nodeagent.core import paths
 from nodeagent.machine.model import LogSettings, Mount, Unit
@@ -124,7 +124,7 @@ def test_a_classic_node_without_its_disk_takes_no_containers(
     for _ in range(3):
         message = cycle(machine).message
     assert "the disk with this node's data is not mounted" in message
-    assert not machine.system_engine.has_running(membership.JOIN_CONTAINER)
+    assert not machine.system_engine.has_running(swarm_containers.JOIN_CONTAINER)
 
     disk.is_mounted_again()
     converge_classic(world)

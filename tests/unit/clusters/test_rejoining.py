@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from nodeagent.agent.steps.swarm import manage_members, restore_labels_on_rejoin
+from nodeagent.agent.steps.members import manage_members, restore_labels_on_rejoin
 from nodeagent.core import paths
 from tests.unit.branches import Apply, killed_at_each_change
 from tests.unit.clusters.native import (

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from nodeagent import __version__, cli
-from nodeagent.agent import ask_diagnose
+from nodeagent.agent import diagnose_when_stuck
 from nodeagent.agent.converge.cycle import Cycle, StepResult
 from nodeagent.agent.install import install
 from nodeagent.agent.reporting.status_file import StatusFile
@@ -730,7 +730,7 @@ def test_the_agent_gets_the_cause_from_a_diagnosis(
         return answer
 
     monkeypatch.setattr("nodeagent.machine.process.subprocesses.run", run)
-    assert ask_diagnose.find_cause() == cause
+    assert diagnose_when_stuck.find_cause() == cause
 
 
 @pytest.mark.parametrize(

@@ -23,7 +23,7 @@ from nodeagent.agent.converge.changes import Change, PullImage
 from nodeagent.agent.converge.cycle import preview, run_cycle
 from nodeagent.agent.converge.plan import Step, change
 from nodeagent.agent.step_order import STEPS
-from nodeagent.agent.steps.swarm import step as swarm
+from nodeagent.agent.steps.swarm import record_swarm_kind as swarm
 from nodeagent.core.errors import Secret
 from nodeagent.machine.model import Container
 from nodeagent.machine.swarm.nodes import NodeDescription
@@ -300,9 +300,9 @@ def test_only_the_loop_feeds_the_watchdog() -> None:
         "agent/main_loop.py",
         "agent/converge/cycle.py",
         "agent/converge/changes.py",
-        "agent/steps/swarm/manage_members.py",
+        "agent/steps/members/manage_members.py",
     }
-    assert "notify" not in SOURCES["agent/watchers.py"]
+    assert "notify" not in SOURCES["agent/wakeups/watchers.py"]
 
 
 def test_every_module_says_what_it_is() -> None:

@@ -13,7 +13,7 @@ from collections.abc import Mapping
 import pytest
 
 from nodeagent.agent.step_order import STEPS
-from nodeagent.agent.steps.disruption import guard
+from nodeagent.agent.steps.disruption import postpone_disruptions
 from tests.unit.project.test_architecture import SOURCES, nodes_of
 
 #: The adapters' methods that can end a daemon, a task or a vote.
@@ -28,7 +28,9 @@ COMMAND = re.compile(
     r"|nodeagent (drain|leave)\b"
 )
 JUDGED_CHANGES = set(
-    re.findall(r"(?:case|\|) ([A-Z]\w+)\(", SOURCES["agent/steps/disruption/guard.py"])
+    re.findall(
+        r"(?:case|\|) ([A-Z]\w+)\(", SOURCES["agent/steps/disruption/postpone_disruptions.py"]
+    )
 )
 GUARDED_FOLDERS = ("agent/steps/", "agent/features/")
 OPERATIONS = ("agent/install/", "agent/leave/", "agent/operations/", "laptop/")
@@ -41,15 +43,15 @@ ALLOWED = {
     "agent/converge/consul_changes.py LeaveConsul": _LEAVE,
     "agent/converge/swarm_changes.py LeaveSwarm": "the node cannot work in that Swarm",
     "agent/converge/swarm_changes.py RemoveSwarmNode": "the node is down, or has left",
-    "agent/features/drain/on_shutdown.py ShutdownDrain": _NO_DAEMON,
-    "agent/features/overlay_fdb/timer.py FdbRepairTimer": _NO_DAEMON,
+    "agent/features/drain/on_shutdown_or_termination.py ShutdownDrain": _NO_DAEMON,
+    "agent/features/overlay_fdb/start_on_affected_engines.py FdbRepairTimer": _NO_DAEMON,
     "agent/features/ports/firewall.py _RemoveTables": _NO_DAEMON,
     "agent/features/updates/job.py UpdateJob": "a server has asked for its update slot",
     "agent/operations/adopt_node.py": _NO_DAEMON,
     "agent/leave/departure.py": _LEAVE,
     "agent/leave/leave_cluster.py": _LEAVE,
     "agent/install/install.py": _NO_DAEMON,
-    "agent/operations/machine_image.py": "the machine is in no cluster",
+    "agent/operations/seal_image.py": "the machine is in no cluster",
     "agent/operations/recover/lost_quorum.py": _LOST,
     "agent/operations/recover/recovery_changes.py": _LOST,
     "laptop/push/one_node.py": "`push` has asked, and the node's own verbs ask again",
@@ -116,5 +118,7 @@ def test_a_new_way_is_seen(file: str, text: str) -> None:
 
 
 def test_every_step_but_identity_has_the_guard() -> None:
-    unguarded = [step.name for step in STEPS if step.guard is not guard.guarded(step).guard]
+    unguarded = [
+        step.name for step in STEPS if step.guard is not postpone_disruptions.guarded(step).guard
+    ]
     assert unguarded == ["identity"]

@@ -9,8 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from nodeagent.agent.steps.consul import acl
-from nodeagent.agent.steps.swarm import native_or_classic, restore_labels_on_rejoin
+from nodeagent.agent.steps.members import restore_labels_on_rejoin
+from nodeagent.agent.steps.secrets import admit_workers
+from nodeagent.agent.steps.swarm import native_or_classic
 from nodeagent.laptop.directory.cluster_directory import FILES_WITH_KEYS
 from nodeagent.machine.model import RESERVED_SERVICE_NAMES
 from nodeagent.shared.records import kv_keys, swarm_record
@@ -42,10 +43,14 @@ def every_key() -> Iterator[str]:
 def writers(resource: str) -> str:
     """Who can write there other than the servers, by the rules of their tokens."""
     rules = {
-        "that node": acl.node_policy(SPEC, NODE).rules + acl.containers_policy(SPEC).rules,
-        "another": acl.node_policy(SPEC, OTHER).rules + acl.containers_policy(SPEC).rules,
-        "whoever has workers' user-data": acl.cluster_policies(SPEC)[1].rules,
-        "all Engines of a classic Swarm": acl.engine_policy(SPEC, NODE, is_server=False).rules,
+        "that node": admit_workers.node_policy(SPEC, NODE).rules
+        + admit_workers.containers_policy(SPEC).rules,
+        "another": admit_workers.node_policy(SPEC, OTHER).rules
+        + admit_workers.containers_policy(SPEC).rules,
+        "whoever has workers' user-data": admit_workers.cluster_policies(SPEC)[1].rules,
+        "all Engines of a classic Swarm": admit_workers.engine_policy(
+            SPEC, NODE, is_server=False
+        ).rules,
     }
     allowed = [who for who, granted in rules.items() if is_allowed(granted, resource, "write")]
     if "another" in allowed:

@@ -8,12 +8,12 @@ from pathlib import Path
 import pytest
 
 from nodeagent.agent.steps.consul import consul_config
-from nodeagent.agent.steps.consul import step as consul
+from nodeagent.agent.steps.consul import run_consul as consul
 from nodeagent.agent.steps.consul.consul_state import ConsulState
 from nodeagent.machine.model import ConsulSelf, ContainerState, Member
 from nodeagent.shared import consul_versions
 from nodeagent.spec.spec import NodeSpec
-from tests.unit.agent.steps.consul.test_step import ADDRESS, HAS, NAME, RIGHT
+from tests.unit.agent.steps.consul.test_run_consul import ADDRESS, HAS, NAME, RIGHT
 from tests.unit.expect import plan_lines
 from tests.unit.fakes import make_spec
 

@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from nodeagent.agent.operations.recover.recovery_changes import PEERS_JSON
-from nodeagent.agent.steps.classic import membership
-from nodeagent.agent.steps.consul.acl import MANAGEMENT_POLICY
+from nodeagent.agent.steps.classic import swarm_containers
+from nodeagent.agent.steps.secrets.admit_workers import MANAGEMENT_POLICY
 from nodeagent.core import paths
 from nodeagent.core.errors import AccessDenied, HostError, Secret
 from nodeagent.machine.consul.protocol import KeysCallback
@@ -459,7 +459,7 @@ class FakeConsul:
         if not service.tcp:
             return self.ttl_checks.get(service.id, "passing") == "passing"
         if service.port == paths.CLASSIC_MANAGER_PORT:
-            return self.machine.system_engine.has_running(membership.MANAGER_CONTAINER)
+            return self.machine.system_engine.has_running(swarm_containers.MANAGER_CONTAINER)
         return self.machine.engine_is_up
 
     def services(self) -> Mapping[str, Service]:

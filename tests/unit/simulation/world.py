@@ -9,7 +9,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import ParamSpec
 
-from nodeagent.agent.steps.consul.acl import (
+from nodeagent.agent.steps.secrets.admit_workers import (
     ANONYMOUS_ACCESSOR,
     MANAGEMENT_POLICY,
     MASTER_TOKEN_DESCRIPTIONS,

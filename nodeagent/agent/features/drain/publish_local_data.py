@@ -1,6 +1,6 @@
 """Publishes what others need in order to know whose data a drain or a restart would leave behind.
 
-`agent/steps/disruption/observe.py` reads these records.
+`agent/steps/disruption/observe_quorums_and_data.py` reads these records.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 
 from nodeagent.agent.converge.changes import Change
 from nodeagent.agent.converge.consul_changes import DeleteKeys, UpdateRecord
-from nodeagent.agent.steps.disruption import observe
+from nodeagent.agent.steps.disruption import observe_quorums_and_data
 from nodeagent.core import json_records
 from nodeagent.machine.model import ABSENT, Entries
 from nodeagent.machine.swarm.mounts import NOTHING_SHARED, SharedStorage
@@ -29,7 +29,9 @@ def publish_local_data(
     keys: KvKeys, entries: Entries, local_data: Sequence[LocalData]
 ) -> Iterator[Change]:
     reason = "publish which services could start away from their data"
-    return _publish(keys.local_data, entries, observe.dump_local_data(local_data), reason)
+    return _publish(
+        keys.local_data, entries, observe_quorums_and_data.dump_local_data(local_data), reason
+    )
 
 
 def _publish(key: str, entries: Entries, text: str, reason: str) -> Iterator[Change]:

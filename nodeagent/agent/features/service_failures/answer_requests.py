@@ -7,13 +7,13 @@ import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
-from nodeagent.agent.features.service_failures.model import TaskReport
-from nodeagent.agent.features.service_failures.shared_records import (
+from nodeagent.agent.features.service_failures.consul_records import (
     FailureRecord,
     NodeReports,
     ReportRequest,
     bounded_report,
 )
+from nodeagent.agent.features.service_failures.explanation_input import TaskReport
 from nodeagent.core import json_records, paths
 from nodeagent.core.errors import HostError
 from nodeagent.machine.model import ABSENT, Op, short_hostname

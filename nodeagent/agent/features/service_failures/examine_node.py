@@ -10,7 +10,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TypeVar
 
-from nodeagent.agent.features.service_failures.model import (
+from nodeagent.agent.features.service_failures.consul_records import ReportRequest
+from nodeagent.agent.features.service_failures.explanation_input import (
     MAX_EXAMINED,
     LocalNetwork,
     LocalVolume,
@@ -19,7 +20,6 @@ from nodeagent.agent.features.service_failures.model import (
     TaskReport,
     options_text,
 )
-from nodeagent.agent.features.service_failures.shared_records import ReportRequest
 from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.json_text import nested_object

@@ -1,7 +1,7 @@
 """On a manager, keeps the record of failing services in Consul up to date.
 
-The agent only notices failures (symptoms.py). Their reason codes rest on text from workers, so it
-gets them from a process without privileges: the verb `explain-failures`.
+The agent only notices failures (notice_failures.py). Their reason codes rest on text from workers,
+so it gets them from a process without privileges: the verb `explain-failures`.
 
 Every write makes all agents read the record. So only news is written at once: a service begins or
 stops to fail, fails in a way that is not in `FailureRecord.published`, or a node has answered.
@@ -18,14 +18,17 @@ from dataclasses import dataclass, field, replace
 
 from nodeagent.agent.features.earlier_releases.legacy_failure_record import parse_legacy_record
 from nodeagent.agent.features.service_failures import read_swarm, task_requests
-from nodeagent.agent.features.service_failures.model import ExplanationRequest, TaskReport
-from nodeagent.agent.features.service_failures.shared_records import (
+from nodeagent.agent.features.service_failures.consul_records import (
     REFRESH_S,
     FailureRecord,
     ListedFailure,
 )
+from nodeagent.agent.features.service_failures.explanation_input import (
+    ExplanationRequest,
+    TaskReport,
+)
+from nodeagent.agent.features.service_failures.notice_failures import list_symptoms, looks_healthy
 from nodeagent.agent.features.service_failures.swarm_lookup import Swarm
-from nodeagent.agent.features.service_failures.symptoms import list_symptoms, looks_healthy
 from nodeagent.core import json_records, paths
 from nodeagent.core.errors import HostError
 from nodeagent.machine.model import ABSENT, Op

@@ -7,7 +7,7 @@ import urllib.parse
 from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
-from nodeagent.agent.features.service_failures.model import SwarmState
+from nodeagent.agent.features.service_failures.explanation_input import SwarmState
 from nodeagent.core.errors import HostError
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
-from nodeagent.agent.features.service_failures.model import SwarmState
+from nodeagent.agent.features.service_failures.explanation_input import SwarmState
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import ON_NODE_STATES, SwarmService, SwarmTask
 

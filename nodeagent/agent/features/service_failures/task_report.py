@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
-from nodeagent.agent.features.service_failures.model import TaskReport
-from nodeagent.agent.features.service_failures.task_error_text import (
+from nodeagent.agent.features.service_failures.explanation_input import TaskReport
+from nodeagent.agent.features.service_failures.shorten_error_text import (
     MAX_INPUT_LENGTH,
     excerpt,
     printable,

@@ -12,8 +12,12 @@ import re
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 
-from nodeagent.agent.features.service_failures.model import MAX_EXAMINED, SwarmState, TaskReport
-from nodeagent.agent.features.service_failures.shared_records import NodeReports, ReportRequest
+from nodeagent.agent.features.service_failures.consul_records import NodeReports, ReportRequest
+from nodeagent.agent.features.service_failures.explanation_input import (
+    MAX_EXAMINED,
+    SwarmState,
+    TaskReport,
+)
 from nodeagent.agent.features.service_failures.swarm_lookup import Swarm
 from nodeagent.machine.model import short_hostname
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask

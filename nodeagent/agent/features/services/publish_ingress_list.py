@@ -1,7 +1,7 @@
 """Publishes the list of Swarm services with ingress ports, which the routing mesh serves.
 
 Every node answers on those ports, but only managers can list them. So managers write the list to
-Consul, and each node registers the services for which it answers (registrar.py).
+Consul, and each node registers the services for which it answers (register_containers.py).
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from functools import partial
 
 from nodeagent.agent.converge.cycle import Cycle
 from nodeagent.agent.features.services import drained_nodes_for_diagnose
-from nodeagent.agent.features.services.container_services import is_for_catalogue
+from nodeagent.agent.features.services.names_and_tags import is_for_catalogue
 from nodeagent.core import json_text, paths
 from nodeagent.core.errors import HostError
 from nodeagent.machine.docker.published_ports_from_disk import (

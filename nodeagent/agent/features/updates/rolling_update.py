@@ -24,9 +24,10 @@ from nodeagent.agent.converge.changes import Change
 from nodeagent.agent.converge.consul_changes import UpdateRecord
 from nodeagent.agent.converge.swarm_changes import ChangeSwarmNode
 from nodeagent.agent.features.updates import maintenance_window
-from nodeagent.agent.steps.disruption.observe import swarm_local_data
-from nodeagent.agent.steps.swarm import manage_members, native_or_classic
-from nodeagent.agent.steps.swarm.members_state import MembersState, node_names
+from nodeagent.agent.steps.disruption.observe_quorums_and_data import swarm_local_data
+from nodeagent.agent.steps.members import manage_members
+from nodeagent.agent.steps.members.members_state import MembersState, node_names
+from nodeagent.agent.steps.swarm import native_or_classic
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.versions import version_numbers
 from nodeagent.machine.model import ABSENT, Entry

@@ -23,7 +23,7 @@ from nodeagent.agent.converge.consul_changes import DeleteKeys, UpdateRecord
 from nodeagent.agent.converge.plan import Plan, Step, change, done, wait
 from nodeagent.agent.features.updates import maintenance_window, rolling_update
 from nodeagent.agent.features.updates.rolling_update import RollingUpdateState
-from nodeagent.agent.steps.disruption.observe import own_objection
+from nodeagent.agent.steps.disruption.observe_quorums_and_data import own_objection
 from nodeagent.agent.steps.node import ensure_unit_and_image
 from nodeagent.core import paths
 from nodeagent.core.frozen_dataclass import frozen_dataclass

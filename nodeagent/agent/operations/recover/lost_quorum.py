@@ -42,8 +42,8 @@ from nodeagent.agent.operations.recover.recovery_state import (
     observe,
 )
 from nodeagent.agent.steps.consul import consul_config
-from nodeagent.agent.steps.consul import step as consul
-from nodeagent.agent.steps.swarm.report_lost_acl_tokens import NEW_TOKEN_COMMAND
+from nodeagent.agent.steps.consul import run_consul as consul
+from nodeagent.agent.steps.members.report_lost_acl_tokens import NEW_TOKEN_COMMAND
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError, RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass

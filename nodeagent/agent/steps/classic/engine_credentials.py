@@ -27,9 +27,9 @@ from nodeagent.agent.converge.secret_changes import (
 )
 from nodeagent.agent.steps.classic import engine_port
 from nodeagent.agent.steps.classic.engine_port import PortIdentity, SignedCertificate
-from nodeagent.agent.steps.consul import acl
-from nodeagent.agent.steps.consul.acl import Tokens
-from nodeagent.agent.steps.consul.secret_files import (
+from nodeagent.agent.steps.secrets import admit_workers
+from nodeagent.agent.steps.secrets.admit_workers import Tokens
+from nodeagent.agent.steps.secrets.secret_files import (
     LoadedSecrets,
     block_until_valid,
     read_node_secrets,
@@ -196,7 +196,7 @@ def _observe_as_server(
         if content is None:
             continue
         node = match[1]
-        token_accessor = acl.engine_token(spec, node, content.id).accessor
+        token_accessor = admit_workers.engine_token(spec, node, content.id).accessor
         request = ReceivedEngineRequest(
             node,
             key,
@@ -319,7 +319,7 @@ def _submit_request(spec: NodeSpec, state: SigningState, worker: WorkerSigningSt
 def _diff_as_server(spec: NodeSpec, state: SigningState, server: ServerSigningState) -> Plan:
     """Keep Engines' policies and tokens in Consul up to date, and answer requests."""
     own_id = request_id(state.token)
-    own_token = acl.engine_token(spec, state.node, own_id, state.token)
+    own_token = admit_workers.engine_token(spec, state.node, own_id, state.token)
     changes = list(_policy_changes(spec, state, server))
     if own_token.accessor in server.tokens:
         changes += _mark_ready(state)
@@ -330,7 +330,9 @@ def _diff_as_server(spec: NodeSpec, state: SigningState, server: ServerSigningSt
         changes.append(DeleteToken(token.accessor, token.description))
     if changes:
         return change(*changes)
-    engine_tokens = [token for token in server.tokens.values() if acl.engine_token_holder(token)]
+    engine_tokens = [
+        token for token in server.tokens.values() if admit_workers.engine_token_holder(token)
+    ]
     return done(f"Engines with a token in Consul: {len(engine_tokens)}")
 
 
@@ -342,11 +344,11 @@ def _policy_changes(
     A policy changes with its node's role, and with a release of this program that has other rules.
     """
     keys = KvKeys(spec.key_prefix)
-    holders = {acl.engine_token_holder(token) for token in server.tokens.values()}
+    holders = {admit_workers.engine_token_holder(token) for token in server.tokens.values()}
     holders.discard("")  # other tokens than Engines'
     for node in sorted({state.node, *holders}):
         is_server = node == state.node or keys.server(node) in state.entries
-        policy = acl.engine_policy(spec, node, is_server=is_server)
+        policy = admit_workers.engine_policy(spec, node, is_server=is_server)
         if server.policies.get(policy.name) != policy.digest:
             yield PutPolicy(policy)
 
@@ -373,8 +375,8 @@ def _answer_requests(
             yield UpdateRecord(request.key, answer.dump(), request.index, reason)
             continue
         if not request.has_token:
-            yield PutPolicy(acl.engine_policy(spec, node, is_server=False))
-            yield PutToken(acl.engine_token(spec, node, content.id, request.token))
+            yield PutPolicy(admit_workers.engine_policy(spec, node, is_server=False))
+            yield PutToken(admit_workers.engine_token(spec, node, content.id, request.token))
         if not content.certificate:
             authorities = [authority.certificate for authority in server.authorities]
             yield SignCertificate(
@@ -401,7 +403,7 @@ def _reason_to_refuse(
     address = content.address
     if not content.certificate and content.serial != state.loaded.secrets.serial:
         return None  # the worker or this server does not have the newest secrets yet
-    member = acl.find_live_member(server.members, node)
+    member = admit_workers.find_live_member(server.members, node)
     if member is None:
         return None
     if member.server or KvKeys(spec.key_prefix).server(node) in state.entries:
@@ -443,7 +445,7 @@ def _stale_tokens(
     newest_accessors = {request.node: request.token_accessor for request in server.requests}
     newest_accessors[state.node] = own_token.accessor
     for token in server.tokens.values():
-        node = acl.engine_token_holder(token)
+        node = admit_workers.engine_token_holder(token)
         is_other_server = node != state.node and keys.server(node) in state.entries
         if not node or is_other_server:
             continue

@@ -31,12 +31,12 @@ from nodeagent.agent.converge.changes import (
 )
 from nodeagent.agent.converge.plan import Plan, Step, block, change, done, wait
 from nodeagent.agent.converge.secret_changes import IssueCertificate
-from nodeagent.agent.steps.consul.secret_files import (
+from nodeagent.agent.steps.engine.engine_state import PendingAction, awaits_restart
+from nodeagent.agent.steps.secrets.secret_files import (
     LoadedSecrets,
     read_node_secrets,
     reason_to_renew,
 )
-from nodeagent.agent.steps.engine.engine_state import PendingAction, awaits_restart
 from nodeagent.agent.steps.swarm import native_or_classic
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError, Secret

@@ -1,6 +1,6 @@
 """The state that the step `consul` observes of this node's Consul.
 
-It is a module of its own so that consul_config.py can read the state, and step.py can use both.
+It is a module of its own so that consul_config.py can read it, and run_consul.py can use both.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ class ConsulState:
     validation_error: str | None = None  # of the new configuration; "": valid; None: not validated
 
     # Faults
-    hang: str = ""  # one of step.py's CONSUL, SYSTEM_ENGINE and OUTDATED_KEYS; "" for none
+    hang: str = ""  # what hangs, as restart_when_hung.py names it; "" for none
     hang_grace: GracePeriod = GracePeriod(paths.CONSUL_HUNG)
     was_down_too_long: bool = False  # according to Consul's own server_metadata.json
 

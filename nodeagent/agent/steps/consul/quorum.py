@@ -30,8 +30,9 @@ from nodeagent.agent.converge.consul_changes import (
 )
 from nodeagent.agent.converge.grace_period import GracePeriod
 from nodeagent.agent.converge.plan import Plan, Step, block, change, done, wait
-from nodeagent.agent.steps.consul import acl, saved_voter_names, secret_files, wait_for_restore
+from nodeagent.agent.steps.consul import saved_voter_names, wait_for_restore
 from nodeagent.agent.steps.consul.consul_config import CONTAINER, is_dns_name, uses_cloud_auto_join
+from nodeagent.agent.steps.secrets import admit_workers, secret_files
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
@@ -202,8 +203,8 @@ def _observe_acls(spec: NodeSpec, host: Host) -> AclState:
     return AclState(
         policies=host.consul.policies(),
         tokens=tokens,
-        shared_tokens=acl.shared_tokens(spec, own_secrets, host.pki),
-        stale_tokens=tuple(acl.stale_tokens(spec, own_secrets, host.pki, tokens)),
+        shared_tokens=admit_workers.shared_tokens(spec, own_secrets, host.pki),
+        stale_tokens=tuple(admit_workers.stale_tokens(spec, own_secrets, host.pki, tokens)),
     )
 
 
@@ -406,8 +407,8 @@ def _non_voters_warning(state: QuorumState) -> str:
 def _acl_changes(spec: NodeSpec, acls: AclState) -> list[Change]:
     """Return the changes that update the cluster's ACLs. The anonymous token's rights come last."""
     changes: list[Change] = []
-    cluster_policies = acl.cluster_policies(spec)
-    node_policies = acl.current_node_policies(spec, acls.policies)
+    cluster_policies = admit_workers.cluster_policies(spec)
+    node_policies = admit_workers.current_node_policies(spec, acls.policies)
     for policy in cluster_policies + node_policies:
         if acls.policies.get(policy.name) != policy.digest:
             changes.append(PutPolicy(policy))
@@ -416,7 +417,7 @@ def _acl_changes(spec: NodeSpec, acls: AclState) -> list[Change]:
             changes.append(PutToken(token))
     for token in acls.stale_tokens:
         changes.append(DeleteToken(token.accessor, token.description))
-    anonymous = acls.tokens.get(acl.ANONYMOUS_ACCESSOR)
+    anonymous = acls.tokens.get(admit_workers.ANONYMOUS_ACCESSOR)
     everybody = cluster_policies[0].name
     if anonymous is not None and everybody not in anonymous.policies:
         names = sorted({*anonymous.policies, everybody})

@@ -15,8 +15,8 @@ from dataclasses import replace
 from nodeagent import __build__, __version__
 from nodeagent.agent.converge.consul_changes import DeregisterService, RegisterService
 from nodeagent.agent.converge.plan import Plan, Step, change, done, wait
-from nodeagent.agent.steps.consul.secret_files import TokensFile
 from nodeagent.agent.steps.node.adopted_engine import ADOPTED_META_KEY
+from nodeagent.agent.steps.secrets.secret_files import TokensFile
 from nodeagent.agent.steps.swarm import native_or_classic, overlay_mtu
 from nodeagent.core import json_records, paths
 from nodeagent.core.errors import HostError

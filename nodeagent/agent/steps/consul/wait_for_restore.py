@@ -1,8 +1,8 @@
 """Makes a new server whose spec has `restore` wait until the backup is restored.
 
 Until then it admits no node and creates no Swarm. The step `quorum` calls this once Consul has a
-leader. The restore runs in a transient unit (agent/features/backups/restore.py), because the
-agent's sandbox cannot write the Engine's data.
+leader. The restore runs in a transient unit (agent/features/backups/restore/whole_cluster.py),
+because the agent's sandbox cannot write the Engine's data.
 """
 
 from __future__ import annotations

@@ -32,7 +32,7 @@ from nodeagent.agent.converge.changes import (
     WriteFile,
 )
 from nodeagent.agent.converge.plan import Plan, block, change, done, wait
-from nodeagent.agent.steps.engine import network_db
+from nodeagent.agent.steps.engine import reset_network_database
 from nodeagent.agent.steps.engine.engine_state import (
     ROUTINE_LOG_LINE,
     EngineState,
@@ -254,7 +254,7 @@ def _handle_failed_start(state: EngineState, record: EngineOptionsRecord) -> Pla
     Returns None if the start has not failed, or nothing follows from it for the options.
     """
     if state.has_broken_network_db:
-        return network_db.plan_reset(
+        return reset_network_database.plan_reset(
             state.network_db_path, state.networks, is_moved_away=state.is_network_db_moved
         )
     is_unresponsive = state.info is None and state.is_start_overdue

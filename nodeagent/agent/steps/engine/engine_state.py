@@ -2,7 +2,7 @@
 
 `observe` reads everything into one `EngineState`, in an order that matters. The Engine itself is
 queried only while its unit is active, because socket activation would start it, and its journal is
-read only when it does not run. `step.py` and `config_rollback.py` decide from that state alone.
+read only when it does not run. The other modules here decide from that state alone.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import re
 from dataclasses import replace
 from pathlib import Path
 
-from nodeagent.agent.steps.engine import network_db
+from nodeagent.agent.steps.engine import reset_network_database
 from nodeagent.agent.steps.node import dns
 from nodeagent.agent.steps.swarm import native_or_classic as mode
 from nodeagent.agent.steps.swarm import overlay_mtu
@@ -171,7 +171,7 @@ class EngineState:
     @property
     def has_broken_network_db(self) -> bool:
         """Whether it cannot start because of its network database, which no retry will fix."""
-        return self.is_down and network_db.is_cause_of_failure(self.journal)
+        return self.is_down and reset_network_database.is_cause_of_failure(self.journal)
 
     @property
     def is_start_overdue(self) -> bool:
@@ -262,7 +262,7 @@ def _with_engine_info(state: EngineState, host: Host) -> EngineState:
 
 
 def _observe_storage(spec: NodeSpec, state: EngineState, host: Host) -> StorageState:
-    """Return what `storage_options.py` needs to know besides the Engine's `docker info`."""
+    """Return what `data_root_and_storage_driver.py` needs to know besides `docker info`."""
     options = spec.engine.options or {}
     if options.keys().isdisjoint(daemon_json_merge.STORAGE_OPTIONS):
         return StorageState()
@@ -303,8 +303,8 @@ def _with_journal(state: EngineState, host: Host) -> EngineState:
     if not state.has_broken_network_db:
         return state
     data_root = daemon_json_merge.data_root(state.daemon_json, state.unit.command)
-    db_path = data_root / network_db.DB_FILE
-    has_copy = host.files.exists(network_db.moved_path(db_path))
+    db_path = data_root / reset_network_database.DB_FILE
+    has_copy = host.files.exists(reset_network_database.moved_path(db_path))
     return replace(
         state,
         network_db_path=db_path,

@@ -19,8 +19,8 @@ from dataclasses import replace
 from nodeagent.agent.converge.changes import Reboot, RestartUnit
 from nodeagent.agent.converge.consul_changes import ReleaseLock, TakeLock
 from nodeagent.agent.converge.plan import Plan, Step, change, done, wait
-from nodeagent.agent.steps.disruption import guard
-from nodeagent.agent.steps.disruption.observe import own_objection
+from nodeagent.agent.steps.disruption import postpone_disruptions
+from nodeagent.agent.steps.disruption.observe_quorums_and_data import own_objection
 from nodeagent.agent.steps.engine.engine_state import PendingAction, awaits_restart
 from nodeagent.agent.steps.swarm import native_or_classic, restart_on_wrong_hostname
 from nodeagent.core import paths
@@ -155,7 +155,7 @@ def _restart_under_lock(state: RestartState, key: str, lock: Entry) -> Plan:
     if awaited:
         return wait(awaited)
     if state.objection:  # before the lock is taken, so that other nodes can have it
-        return guard.postponed(state.disruption, state.objection)
+        return postpone_disruptions.postponed(state.disruption, state.objection)
     if not session:
         reason = "take the lock for restarting the Engine"
         return change(TakeLock(key, state.node, lock.index, reason, LOCK_TTL_S))

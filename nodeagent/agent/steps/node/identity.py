@@ -24,7 +24,7 @@ from typing import Literal
 from nodeagent import __version__
 from nodeagent.agent.converge.changes import RemoveContainer, RestartUnit, StopUnit, WriteFile
 from nodeagent.agent.converge.plan import Plan, Step, block, change, done
-from nodeagent.agent.steps.classic import membership
+from nodeagent.agent.steps.classic import swarm_containers
 from nodeagent.agent.steps.consul import consul_config
 from nodeagent.agent.steps.node import check_data_mounts
 from nodeagent.agent.steps.node.check_data_mounts import DisksState
@@ -58,8 +58,8 @@ HOSTNAME_FILE = Path("/etc/hostname")  # the name for the next boot, hostname(5)
 # The units, and the containers in the System Engine, that use the state on a copied disk.
 STATEFUL_UNITS = (paths.ENGINE_UNIT, paths.CONSUL_UNIT, paths.SYSTEM_ENGINE_UNIT)
 _STATEFUL_CONTAINERS = (
-    membership.MANAGER_CONTAINER,
-    membership.JOIN_CONTAINER,
+    swarm_containers.MANAGER_CONTAINER,
+    swarm_containers.JOIN_CONTAINER,
     consul_config.CONTAINER,
 )
 
@@ -227,7 +227,7 @@ def observe(spec: NodeSpec, host: Host) -> IdentityState:
     unwanted: tuple[str, ...] = ()
     if check_data_mounts.check_missing_disks(state.disks):
         # It would offer a classic Swarm an Engine without its data.
-        unwanted = (membership.JOIN_CONTAINER,)
+        unwanted = (swarm_containers.JOIN_CONTAINER,)
     if state.recorded is None:
         state = replace(state, namesake_address=_find_live_namesake(state, host))
     elif is_copied(spec, state):

@@ -35,7 +35,8 @@ from nodeagent.agent.converge.swarm_changes import (
     RemoveSwarmNode,
 )
 from nodeagent.agent.steps.engine.config_rollback import mark_restart_pending
-from nodeagent.agent.steps.swarm import manager_redirect, restore_labels_on_rejoin
+from nodeagent.agent.steps.members import restore_labels_on_rejoin
+from nodeagent.agent.steps.swarm import manager_redirect
 from nodeagent.agent.steps.swarm.init_join_state import NativeState
 from nodeagent.core import paths
 from nodeagent.core.errors import Secret

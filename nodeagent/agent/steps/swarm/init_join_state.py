@@ -11,7 +11,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import field, replace
 from ipaddress import IPv4Network
 
-from nodeagent.agent.steps.swarm import manager_redirect, overlay_mtu, restore_labels_on_rejoin
+from nodeagent.agent.steps.members import restore_labels_on_rejoin
+from nodeagent.agent.steps.swarm import manager_redirect, overlay_mtu
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.consul.responses import majority
 from nodeagent.machine.model import (

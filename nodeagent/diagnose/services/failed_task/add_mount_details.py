@@ -9,8 +9,8 @@ from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from pathlib import PurePosixPath
 
-from nodeagent.agent.features.service_failures.model import MountSource
-from nodeagent.agent.features.service_failures.task_error_text import printable
+from nodeagent.agent.features.service_failures.explanation_input import MountSource
+from nodeagent.agent.features.service_failures.shorten_error_text import printable
 from nodeagent.diagnose.services.failed_task.context import TaskContext
 from nodeagent.diagnose.services.failed_task.logs import trouble_in_log
 from nodeagent.diagnose.services.failed_task.volumes import outdated_volumes

@@ -8,8 +8,8 @@ from collections.abc import Iterable
 from string import Template
 from typing import Any
 
-from nodeagent.agent.features.service_failures.model import TaskReport
-from nodeagent.agent.features.service_failures.task_error_text import excerpt, printable
+from nodeagent.agent.features.service_failures.explanation_input import TaskReport
+from nodeagent.agent.features.service_failures.shorten_error_text import excerpt, printable
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.diagnose.engine.error_text import innermost_error
 from nodeagent.diagnose.services.failure_types import (

@@ -6,7 +6,7 @@ import math
 import re
 import shlex
 
-from nodeagent.agent.features.service_failures.task_error_text import excerpt, printable
+from nodeagent.agent.features.service_failures.shorten_error_text import excerpt, printable
 from nodeagent.core.sizes import MIB
 from nodeagent.diagnose.services.failed_task.add_mount_details import mount_with
 from nodeagent.diagnose.services.failed_task.context import DIAGNOSE, TaskContext

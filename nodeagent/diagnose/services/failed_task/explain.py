@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from nodeagent.agent.features.service_failures.task_error_text import excerpt
+from nodeagent.agent.features.service_failures.shorten_error_text import excerpt
 from nodeagent.diagnose.engine.error_text import innermost_error
 from nodeagent.diagnose.services.failed_task import start as failed_task_start
 from nodeagent.diagnose.services.failed_task.add_mount_details import with_file_details

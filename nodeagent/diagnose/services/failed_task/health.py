@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 
-from nodeagent.agent.features.service_failures.task_error_text import excerpt, printable
+from nodeagent.agent.features.service_failures.shorten_error_text import excerpt, printable
 from nodeagent.diagnose.engine.error_text import innermost_error
 from nodeagent.diagnose.services.failed_task.context import TaskContext
 from nodeagent.diagnose.services.failed_task.logs import LogTrouble, trouble_in_log

@@ -10,7 +10,7 @@ import re
 import shlex
 from pathlib import PurePosixPath
 
-from nodeagent.agent.features.service_failures.task_error_text import excerpt
+from nodeagent.agent.features.service_failures.shorten_error_text import excerpt
 from nodeagent.core import error_texts
 from nodeagent.diagnose.services.failed_task.context import DIAGNOSE, KnownError, TaskContext
 from nodeagent.diagnose.services.failure_types import Explanation

@@ -9,8 +9,8 @@ from __future__ import annotations
 import shlex
 from dataclasses import replace
 
-from nodeagent.agent.features.service_failures.model import PortHolder
-from nodeagent.agent.features.service_failures.task_error_text import printable
+from nodeagent.agent.features.service_failures.explanation_input import PortHolder
+from nodeagent.agent.features.service_failures.shorten_error_text import printable
 from nodeagent.core import paths
 from nodeagent.diagnose.services.failed_task.context import DIAGNOSE, KnownError, TaskContext
 from nodeagent.diagnose.services.failure_types import Explanation, on_node

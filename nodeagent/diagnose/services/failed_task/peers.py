@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from dataclasses import replace
 
-from nodeagent.agent.features.service_failures.task_error_text import printable
+from nodeagent.agent.features.service_failures.shorten_error_text import printable
 from nodeagent.diagnose.services.failed_task.context import TaskContext
 from nodeagent.diagnose.services.failed_task.logs import MAX_LINE_LENGTH, MAX_LINES, trouble_in_log
 from nodeagent.diagnose.services.failure_types import Explanation

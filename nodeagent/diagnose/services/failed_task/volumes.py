@@ -9,7 +9,7 @@ import shlex
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from nodeagent.agent.features.service_failures.model import LocalVolume, options_text
+from nodeagent.agent.features.service_failures.explanation_input import LocalVolume, options_text
 from nodeagent.diagnose.services.failed_task.context import TaskContext
 from nodeagent.diagnose.services.failure_types import Explanation
 from nodeagent.machine.model import JsonObject

@@ -13,9 +13,9 @@ import pytest
 from nodeagent.agent.converge.changes import Change
 from nodeagent.agent.converge.cycle import Cycle, apply_change, run_cycle
 from nodeagent.agent.leave import departure
-from nodeagent.agent.leave.departure_state import DepartureState
+from nodeagent.agent.leave.change_role_or_hostname import change_role
 from nodeagent.agent.leave.leave_cluster import diff, leave_step
-from nodeagent.agent.leave.role_change import change_role
+from nodeagent.agent.leave.observe_before_leaving import DepartureState
 from nodeagent.agent.main_loop import Loop
 from nodeagent.agent.reporting.status_file import StatusFile
 from nodeagent.agent.step_order import STEPS

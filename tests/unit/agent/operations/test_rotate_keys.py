@@ -11,7 +11,8 @@ import pytest
 from nodeagent.agent.converge.cycle import run_cycle
 from nodeagent.agent.operations.rotate_keys import Rotation
 from nodeagent.agent.step_order import STEPS
-from nodeagent.agent.steps.consul import acl, quorum
+from nodeagent.agent.steps.consul import quorum
+from nodeagent.agent.steps.secrets import admit_workers
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError, UsageError
 from nodeagent.machine.model import Entry, Op
@@ -297,7 +298,9 @@ def test_servers_whose_consul_was_wiped_after_a_rotation_do_not_lock_themselves_
     converge(world)
     world.kv.clear()
     world.policies.clear()
-    world.tokens = {acl.ANONYMOUS_ACCESSOR: World().tokens[acl.ANONYMOUS_ACCESSOR]}
+    world.tokens = {
+        admit_workers.ANONYMOUS_ACCESSOR: World().tokens[admit_workers.ANONYMOUS_ACCESSOR]
+    }
     servers = [machine for machine in world.machines.values() if machine.spec.is_server]
     for machine in servers:
         machine.consul.load()  # it is started again
@@ -311,7 +314,7 @@ def test_secrets_that_go_away_in_the_middle_of_a_round_are_missed_and_not_died_o
     machine = world.machines["server11"]
     for path in (paths.SECRETS, paths.NODE_TOKEN):
         text = machine.files.texts.pop(path)
-        for step in (quorum.STEP, acl.STEP):
+        for step in (quorum.STEP, admit_workers.STEP):
             with pytest.raises(HostError, match=path.name):
                 step.observe(machine.spec, machine.host)
         machine.files.write(path, text, 0o600)

@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 
 from nodeagent.agent.features.service_failures import read_swarm
-from nodeagent.agent.features.service_failures.model import SwarmState
+from nodeagent.agent.features.service_failures.explanation_input import SwarmState
+from nodeagent.agent.features.service_failures.notice_failures import looks_healthy
 from nodeagent.agent.features.service_failures.swarm_lookup import Swarm
-from nodeagent.agent.features.service_failures.symptoms import looks_healthy
 from nodeagent.diagnose.services import ended_tasks
 from nodeagent.diagnose.services.explain import explain_services
 from nodeagent.diagnose.services.failure_types import (

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from nodeagent.agent import artifact_server
+from nodeagent.agent import serve_program_and_images
 from nodeagent.agent.converge.cycle import Cycle
 from nodeagent.agent.steps.node.identity import IdentityRecord
 from nodeagent.core import paths
@@ -91,7 +91,7 @@ class Listens:
 def test_servers_alone_serve_files(role: str, address: str) -> None:
     record = IdentityRecord("demo", "machine", role=role, address="10.10.0.11")
     files = FakeFiles({paths.IDENTITY: record.dump()})
-    share = artifact_server.ArtifactServer(files, Listens)
+    share = serve_program_and_images.ArtifactServer(files, Listens)
     share.after_round(make_spec(), Cycle(()))
     assert isinstance(share.server, Listens) == bool(address), "a worker needs none"
     if isinstance(share.server, Listens):
@@ -102,7 +102,7 @@ def test_servers_alone_serve_files(role: str, address: str) -> None:
 
 @pytest.mark.parametrize("text", [None, "", "{"], ids=["none", "empty", "damaged"])
 def test_a_node_without_an_identity_serves_no_files(text: str | None) -> None:
-    share = artifact_server.ArtifactServer(
+    share = serve_program_and_images.ArtifactServer(
         FakeFiles({} if text is None else {paths.IDENTITY: text}), Listens
     )
     share.after_round(make_spec(), Cycle(()))

@@ -6,9 +6,9 @@ from dataclasses import replace
 from unittest.mock import Mock
 
 from nodeagent.agent.converge.cycle import Cycle
-from nodeagent.agent.features.backups import listing
-from nodeagent.agent.features.backups.job import BackupJob
-from nodeagent.agent.features.backups.timer import BackupTimer
+from nodeagent.agent.features.backups import list_backups
+from nodeagent.agent.features.backups.replicate_and_send import BackupJob
+from nodeagent.agent.features.backups.schedule import BackupTimer
 from nodeagent.core import json_records, paths
 from nodeagent.diagnose.swarm.backups_checks import CHECKS
 from nodeagent.shared.backups import contents
@@ -34,17 +34,17 @@ def with_database() -> dict[str, Machine]:
 
 
 def list_on(machine: Machine) -> BackupListing:
-    return listing.read(BackupJob(machine.spec, machine.host, Mock()))
+    return list_backups.read(BackupJob(machine.spec, machine.host, Mock()))
 
 
 def test_a_server_lists_missing_volumes_and_a_worker_gives_no_names() -> None:
     machines = with_database()
     on_server, on_worker = list_on(machines["server11"]), list_on(machines["worker21"])
-    assert SENTENCE in listing.lines(on_server)
+    assert SENTENCE in list_backups.lines(on_server)
     assert json_records.to_json(on_server)["not_backed_up"] == [
         {"service": "db", "kind": "volume", "source": "shop_data"}
     ]
-    assert "volumes are in no backup" in listing.lines(on_worker)
+    assert "volumes are in no backup" in list_backups.lines(on_worker)
 
 
 def test_diagnose_names_missing_volumes_as_no_fault() -> None:

@@ -10,9 +10,9 @@ import pytest
 
 from nodeagent.agent.converge import pause
 from nodeagent.agent.converge.cycle import Cycle
-from nodeagent.agent.features.backups import listing, retention
-from nodeagent.agent.features.backups.job import BackupJob
-from nodeagent.agent.features.backups.timer import FIRST_BACKUP_DELAY_S, BackupTimer
+from nodeagent.agent.features.backups import list_backups, retention
+from nodeagent.agent.features.backups.replicate_and_send import BackupJob
+from nodeagent.agent.features.backups.schedule import FIRST_BACKUP_DELAY_S, BackupTimer
 from nodeagent.core import json_records, paths
 from nodeagent.machine.backup.protocol import BackupTools
 from nodeagent.machine.model import Op
@@ -76,7 +76,7 @@ def test_a_smaller_size_is_announced_for_a_week_before_it_deletes(is_upgraded_to
         starts(server, BackupIndex(stored, now), 1, size=size, every="never")
         job = BackupJob(replace(server.spec, backups=Backups(size=size)), server.host, tools)
         job.replicate()
-        warning = listing.read(job).message.partition("; ")[2]
+        warning = list_backups.read(job).message.partition("; ")[2]
         return len(server.files.names(paths.BACKUPS)), warning.partition(",")[0]
 
     if not is_upgraded_too:

@@ -10,17 +10,17 @@ import pytest
 
 from nodeagent.agent.features.service_failures import task_report
 from nodeagent.agent.features.service_failures.answer_requests import TaskReporter
-from nodeagent.agent.features.service_failures.model import (
+from nodeagent.agent.features.service_failures.consul_records import (
+    EXPIRY_S,
+    FailureRecord,
+    NodeReports,
+)
+from nodeagent.agent.features.service_failures.explanation_input import (
     ExplanationRequest,
     SwarmState,
     TaskReport,
 )
 from nodeagent.agent.features.service_failures.publish import FailurePublisher
-from nodeagent.agent.features.service_failures.shared_records import (
-    EXPIRY_S,
-    FailureRecord,
-    NodeReports,
-)
 from nodeagent.agent.features.service_failures.task_requests import signature
 from nodeagent.core import json_records
 from nodeagent.diagnose.services import reason_codes

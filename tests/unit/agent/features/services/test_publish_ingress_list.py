@@ -17,7 +17,7 @@ from nodeagent.agent.features.services.publish_ingress_list import (
     dump,
     parse,
 )
-from nodeagent.agent.features.services.registrar import GRACE_S
+from nodeagent.agent.features.services.register_containers import GRACE_S
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.machine.docker.published_ports_from_disk import (
@@ -29,7 +29,7 @@ from nodeagent.machine.model import INGRESS_ID_PREFIX, JsonObject, Op
 from nodeagent.machine.swarm.services import SwarmService
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.records.update_records import UpdateSlot
-from tests.unit.agent.features.services.test_registrar import FakeContainers, make
+from tests.unit.agent.features.services.test_register_containers import FakeContainers, make
 from tests.unit.clusters.native import ready_cluster
 from tests.unit.fakes import Machine, World
 

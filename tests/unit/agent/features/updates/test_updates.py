@@ -19,7 +19,7 @@ from nodeagent.agent.features.updates import maintenance_window, rolling_update
 from nodeagent.agent.features.updates import step as updates
 from nodeagent.agent.features.updates.rolling_update import OVERDUE_S
 from nodeagent.agent.features.updates.step import EXCLUSION_FILES, STEP, UpdatesState
-from nodeagent.agent.operations import update_list
+from nodeagent.agent.operations import list_due_updates
 from nodeagent.commands.change import update as update_verb
 from nodeagent.core import paths
 from nodeagent.core.errors import Exit
@@ -185,7 +185,7 @@ def test_nodes_are_updated_one_at_a_time_and_the_leader_last() -> None:
     for machine in world.machines.values():
         machine.updater.available.remove(EDITOR)  # it is neither; see the next test
     server = world.machines["server11"]
-    assert update_list_text(update_list.read(server.spec, server.host), 80).splitlines() == [
+    assert update_list_text(list_due_updates.read(server.spec, server.host), 80).splitlines() == [
         "worker21, worker22, server12, server13, server11: docker.io 28.1.5 to 28.5.2,",
         "  linux-image-amd64 6.12.1 to 6.12.9",
         "one node after another, window: 22:00-23:00 (UTC); to begin now:",
@@ -408,10 +408,11 @@ def test_an_update_that_fails_stops_updates_for_everybody_until_somebody_asks() 
         assert machine.updater.installed == []
     assert drained(world) == set()
     server = world.machines["server11"]
-    text = " ".join(update_list_text(update_list.read(server.spec, server.host), 80).split())
+    text = " ".join(update_list_text(list_due_updates.read(server.spec, server.host), 80).split())
     assert "once that is fixed: sudo nodeagent update --now" in text
     assert (
-        "No space left on device" in update_list.read(server.spec, server.host).as_json()["stopped"]
+        "No space left on device"
+        in list_due_updates.read(server.spec, server.host).as_json()["stopped"]
     )
     failed = slot(world)
     request_updates(world.machines["worker22"])  # it cannot speak for worker21

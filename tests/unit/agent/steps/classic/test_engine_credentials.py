@@ -18,9 +18,9 @@ from nodeagent.agent.converge.changes import Change
 from nodeagent.agent.converge.cycle import Cycle, run_cycle
 from nodeagent.agent.operations.rotate_keys import Rotation
 from nodeagent.agent.step_order import STEPS
-from nodeagent.agent.steps.classic import engine_credentials, engine_port, membership
-from nodeagent.agent.steps.consul import acl
+from nodeagent.agent.steps.classic import engine_credentials, engine_port, swarm_containers
 from nodeagent.agent.steps.engine.engine_state import PendingAction
+from nodeagent.agent.steps.secrets import admit_workers
 from nodeagent.core import paths
 from nodeagent.core.errors import Secret, UsageError
 from nodeagent.machine.model import Entry, Op, Service
@@ -30,7 +30,7 @@ from nodeagent.spec import cluster_secrets
 from nodeagent.spec.cluster_secrets import PURPOSES, NodeTokens, ServerSecrets
 from nodeagent.spec.credential_requests import EngineRequest, request_id
 from tests.unit.agent.steps.classic.test_engine_port import SPREAD
-from tests.unit.agent.steps.consul.test_acl import denied
+from tests.unit.agent.steps.secrets.test_admit_workers import denied
 from tests.unit.branches import Apply, Killed, killed_at_each_change
 from tests.unit.expect import plan_lines
 from tests.unit.fakes import (
@@ -175,7 +175,7 @@ def test_an_engines_token_allows_only_what_an_engine_needs() -> None:
         KEYS.server_secrets,
         KEYS.engine_request("worker21"),
         "elsewhere",
-        membership.LEADER_KEY,
+        swarm_containers.LEADER_KEY,
     ):
         assert denied(lambda key=key: machine.consul.transact(Op("set", key, "x")))  # type: ignore[misc]
     assert machine.consul.get("nodeagent/") == {}
@@ -889,11 +889,11 @@ def test_a_token_that_was_made_for_a_node_while_it_was_forgotten_goes() -> None:
 
 def test_a_worker_named_node_is_nobody_elses_engine() -> None:
     """The description of one kind of token is not mistaken for that of another."""
-    token = acl.engine_token(SPEC, "node", "0123456789abcdef")
-    assert acl.node_token_holder(token) == ""
-    assert acl.engine_token_holder(token) == "node"
+    token = admit_workers.engine_token(SPEC, "node", "0123456789abcdef")
+    assert admit_workers.node_token_holder(token) == ""
+    assert admit_workers.engine_token_holder(token) == "node"
     entry_ = {"x": replace(token, accessor="x")}
-    assert list(acl.stale_tokens(SPEC, server_secrets(), PKI, entry_)) == []
+    assert list(admit_workers.stale_tokens(SPEC, server_secrets(), PKI, entry_)) == []
 
 
 def test_requests_are_read_back_as_they_were_written() -> None:

@@ -12,9 +12,9 @@ from nodeagent.agent.converge.changes import Change
 from nodeagent.agent.converge.cycle import run_cycle, undo_steps
 from nodeagent.agent.converge.plan import AnyStep
 from nodeagent.agent.steps.classic import engine_port
-from nodeagent.agent.steps.consul import secret_files
-from nodeagent.agent.steps.engine import step as engine
+from nodeagent.agent.steps.engine import apply_options as engine
 from nodeagent.agent.steps.engine.engine_state import PendingAction
+from nodeagent.agent.steps.secrets import secret_files
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError, Secret
 from nodeagent.machine.model import CommandWord, Unit

@@ -9,7 +9,7 @@ import pytest
 from nodeagent.agent.converge.consul_binary_changes import recorded_archive
 from nodeagent.agent.converge.cycle import run_cycle
 from nodeagent.agent.step_order import STEPS
-from nodeagent.agent.steps.consul import step as consul
+from nodeagent.agent.steps.consul import run_consul as consul
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from tests.unit.branches import Killed

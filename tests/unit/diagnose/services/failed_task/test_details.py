@@ -9,14 +9,14 @@ from typing import Any
 
 import pytest
 
-from nodeagent.agent.features.service_failures.model import (
+from nodeagent.agent.features.service_failures.consul_records import NodeReports
+from nodeagent.agent.features.service_failures.explanation_input import (
     MAX_EXAMINED,
     LocalVolume,
     MountSource,
     PortHolder,
     options_text,
 )
-from nodeagent.agent.features.service_failures.shared_records import NodeReports
 from nodeagent.core import json_records
 from nodeagent.machine.linux.files import LocalFiles
 from nodeagent.machine.model import FileStatus, JsonObject

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from nodeagent.agent.features.service_failures.model import TaskReport
+from nodeagent.agent.features.service_failures.explanation_input import TaskReport
 from nodeagent.agent.features.service_failures.task_report import make_task_report
 from nodeagent.diagnose.services.failed_task.explain import explain_failed_task
 from nodeagent.diagnose.services.failed_task.logs import trouble_in_log

@@ -1,0 +1,60 @@
+"""The list that `nodeagent backup` prints: the backups of the cluster, and those on this node."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+from dataclasses import replace
+
+from nodeagent.agent.features.backups import saved_state
+from nodeagent.agent.features.backups.replicate_and_send import BackupJob
+from nodeagent.agent.features.backups.schedule import summarise
+from nodeagent.core import paths
+from nodeagent.core.errors import HostError
+from nodeagent.shared.backups import file_names, missing_volumes, status_text
+from nodeagent.shared.backups.listing import BackupListing, ListedBackup
+from nodeagent.shared.records.backup_records import BackupIndex
+
+
+def read(job: BackupJob) -> BackupListing:
+    """Return the list. If Consul does not answer, it still has this node's files.
+
+    That is when they are needed most.
+    """
+    now = job.host.clock.now()
+    index = BackupIndex()
+    message = "Consul does not answer, so these are only this node's"
+    with contextlib.suppress(HostError):
+        index = job.read_index()
+        state = saved_state.current(job.spec.backups, index, job.host.files, now)
+        summary = replace(summarise(job.spec, index, None, state), error="")
+        message = status_text.message(summary, now)
+    local_names = file_names.backup_names(job.host.files.names(paths.BACKUPS))
+    stored = {each.name: each for each in index.backups}
+    backups = []
+    for name in reversed(file_names.backup_names({*local_names, *stored})):
+        size = stored[name].size if name in stored else job.tools.size(paths.BACKUPS / name)
+        is_sent = name in stored and stored[name].is_sent
+        backups.append(
+            ListedBackup(name, file_names.taken_at(name) or 0.0, size, name in local_names, is_sent)
+        )
+    failures = {name: failure.error for name, failure in index.failures.items()}
+    volumes = missing_volumes.in_swarm(job.host)
+    return BackupListing(message, backups, list(index.replica_holders), failures, volumes)
+
+
+def lines(listing: BackupListing) -> Iterator[str]:
+    """Yield the list as text. The rows of its table are indented, and the messages are not."""
+    yield f"backups: {listing.message}"
+    for backup in listing.backups:
+        flags = [
+            flag for flag, is_set in (("here", backup.is_here), ("sent", backup.is_sent)) if is_set
+        ]
+        yield f"  {backup.name}  {-(-backup.size // 1024):7} KiB  {', '.join(flags)}".rstrip()
+    if listing.backups:
+        replica_holders = "".join(f", {name}" for name in listing.replica_holders)
+        yield f"kept in {paths.BACKUPS} on all servers{replica_holders}"
+    for name, failure in listing.failures.items():
+        yield f"{name}: {failure}"
+    if volumes := missing_volumes.sentence(listing.volumes):
+        yield volumes

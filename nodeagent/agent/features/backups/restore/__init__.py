@@ -1,0 +1,1 @@
+"""Restores a whole cluster from a backup, or one object into a running Swarm."""

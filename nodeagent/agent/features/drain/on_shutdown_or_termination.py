@@ -1,0 +1,133 @@
+"""Drains a node when its machine shuts down, and when its provider sends a termination notice."""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Callable
+from dataclasses import dataclass, field
+
+from nodeagent.agent.converge.changes import StartTransientUnit
+from nodeagent.agent.converge.cycle import Cycle
+from nodeagent.agent.features.drain import request_drain
+from nodeagent.core import paths
+from nodeagent.core.errors import HostError
+from nodeagent.machine.model import TerminationNotice
+from nodeagent.machine.protocols import Host
+from nodeagent.shared import drain_timeouts
+from nodeagent.shared.records import drain_records
+from nodeagent.spec.spec import NodeSpec
+
+log = logging.getLogger(__name__)
+
+NOTICE_POLL_S = 2.0  # between two queries; the shortest notice period is 30 s
+MAX_NOTICE_POLL_S = 300.0  # the limit of the back-off while no provider answers
+
+# Succeeds if the node has tasks, or if the Engine's client is missing, fails or hangs. Without
+# tasks a reboot needs no drain, so it waits neither for Python nor for the metadata service.
+_MAY_HAVE_TASKS = (
+    f"(timeout 2 docker --host unix://{paths.ENGINE_SOCKET} ps --quiet "
+    "--filter label=com.docker.swarm.task.id || echo unknown) | grep -q ."
+)
+# The unit is also stopped with the agent, when the machine stays up. The script must have no dollar
+# sign: systemd doubles each one in the file of a transient unit, and reads that file at a
+# `daemon-reload`.
+_EXEC_STOP_SCRIPT = (
+    "systemctl is-system-running | grep -qx stopping || exit 0; "
+    f"systemctl is-enabled --quiet {paths.AGENT_UNIT} || exit 0; "  # nothing would end the drain
+    "systemctl list-jobs | grep -Eq '(reboot|kexec).target' || "
+    f"exec {paths.LAUNCHER} going-down; "
+    f"{_MAY_HAVE_TASKS} || exit 0; "
+    f"exec {paths.LAUNCHER} going-down --reboot"
+)
+_STOP_TIMEOUT_S = drain_timeouts.SHUTDOWN_MOVE_TIMEOUT_S + drain_timeouts.STOP_OLD_TASKS_S + 10
+#: This unit has no process. systemd stops it before the units in its `After=`, and waits for it.
+SHUTDOWN_UNIT = StartTransientUnit(
+    paths.SHUTDOWN_DRAIN_UNIT,
+    "move this node's tasks when it goes down",
+    ("true",),
+    (
+        "RemainAfterExit=yes",
+        f"After={paths.ENGINE_UNIT} {paths.CONSUL_UNIT} {paths.DNS_UNIT} containerd.service",
+        f"After={paths.UPDATE_UNIT}",  # the agent would mistake its stop for a failure
+        f'ExecStop=-/bin/sh -c "{_EXEC_STOP_SCRIPT}"',
+        f"TimeoutStopSec={_STOP_TIMEOUT_S}",
+    ),
+)
+
+
+@dataclass
+class ShutdownDrain:
+    """Keeps the shutdown unit active in a native Swarm, and polls for termination notices."""
+
+    host: Host
+    # Returns what the provider has announced; None where no such provider answers.
+    ask_provider: Callable[[], TerminationNotice | None]
+    _spec: NodeSpec | None = None
+    _notice_reason: str | None = None  # of the last notice; None: an earlier agent may have had one
+    _has_created_unit: bool = False  # in this process; the unit outlives a restart of the agent
+    _is_polling_wanted: threading.Event = field(default_factory=threading.Event)
+
+    def after_round(self, spec: NodeSpec, _cycle: Cycle) -> None:
+        """Take the current spec after a round, and make sure that the shutdown unit is active."""
+        self._spec = spec
+        if spec.is_disposable:
+            self._is_polling_wanted.set()
+        else:
+            self._is_polling_wanted.clear()
+        try:
+            if (self.host.files.read(paths.SWARM_MODE) or "").strip() != "native":
+                return
+            self._ensure_unit()
+        except HostError as error:  # the next round retries
+            log.debug("%s", error)
+
+    def _ensure_unit(self) -> None:
+        """Create the unit if it is gone, or may have the script of another release."""
+        if self.host.systemd.unit(SHUTDOWN_UNIT.unit).is_active:
+            if self._has_created_unit:
+                return
+            self.host.systemd.stop(SHUTDOWN_UNIT.unit)
+        SHUTDOWN_UNIT.apply(self.host)
+        self._has_created_unit = True
+
+    def run(self, stop: threading.Event) -> None:
+        """Poll a disposable machine's provider until `stop`; back off while none answers."""
+        interval_s = NOTICE_POLL_S
+        while self._is_polling_wanted.wait() and not stop.is_set():
+            interval_s = (
+                NOTICE_POLL_S if self.poll_provider() else min(2 * interval_s, MAX_NOTICE_POLL_S)
+            )
+            stop.wait(interval_s)
+
+    def poll_provider(self) -> bool:
+        """Have the node drained while there is a notice; return False if no provider answers."""
+        notice = self.ask_provider()
+        if notice is None or self._spec is None:
+            return False
+        if not notice.reason and self._notice_reason == "":
+            return True
+        if notice.reason and notice.reason != self._notice_reason:
+            log.warning("the provider takes this machine away: %s", notice.reason)
+            self._notice_reason = notice.reason
+        client = request_drain.DrainClient(self._spec, self.host, self.host.network.hostname())
+        try:
+            request = client.current_request()
+            if notice.reason:
+                # At each poll: a machine for a warm pool gets its notice before it has joined.
+                is_own = request is not None and request.machine_id == client.machine_id()
+                if (
+                    request is None
+                    or not is_own
+                    or request.reason not in drain_records.SHUTDOWN_REASONS
+                ):
+                    request_drain.request_shutdown_drain(
+                        client, drain_records.TERMINATION_NOTICE, notice.deadline
+                    )
+            elif request and request.reason == drain_records.TERMINATION_NOTICE:
+                log.info("the provider has withdrawn its termination notice")
+                client.cancel_request()
+            self._notice_reason = notice.reason
+        except HostError as error:
+            log.debug("%s", error)
+        return True

@@ -1,0 +1,145 @@
+"""Requests a node's drain from the servers, and waits for the result.
+
+The verbs `drain` and `leave` use it, and so does a machine that shuts down. The servers do the
+work (`coordinate_drains.py`).
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+
+from nodeagent.core import paths
+from nodeagent.core.errors import HostError
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.machine import polling
+from nodeagent.machine.model import ABSENT, NODE_SERVICE, Op
+from nodeagent.machine.protocols import Host
+from nodeagent.shared.drain_timeouts import (
+    GIVE_UP_S,
+    NO_RESPONSE_TIMEOUT_S,
+    SHUTDOWN_MOVE_TIMEOUT_S,
+    STOP_CONTAINERS_S,
+    STOP_OLD_TASKS_S,
+    UNDRAIN_TIMEOUT_S,
+)
+from nodeagent.shared.records import drain_records
+from nodeagent.shared.records.drain_records import DrainRequest, DrainStatus
+from nodeagent.shared.records.kv_keys import KvKeys
+from nodeagent.spec.spec import Spec
+
+POLL_INTERVAL_S = 0.2
+
+ReportProgress = Callable[[str], None]
+
+
+@frozen_dataclass
+class DrainClient:
+    """Manages the drain request of one node. Methods raise HostError if Consul does not answer."""
+
+    spec: Spec
+    host: Host
+    node: str
+
+    @property
+    def _keys(self) -> KvKeys:
+        return KvKeys(self.spec.key_prefix)
+
+    def is_drain_supported(self) -> bool:
+        """Whether the Swarm is native, and a server that handles drain requests is alive."""
+        if (self.host.files.read(paths.SWARM_MODE) or "").strip() != "native":
+            return False
+        registered = self.host.consul.registrations(NODE_SERVICE)
+        servers = [member for member in self.host.consul.members() if member.server]
+        return any(
+            each.alive and drain_records.supports_drains(registered.get(each.name))
+            for each in servers
+        )
+
+    def machine_id(self) -> str:
+        """Return the node's id in Consul; "" if it is not alive in gossip."""
+        members = self.host.consul.members()
+        ids = [each.node_id for each in members if each.alive and each.name == self.node]
+        return ids[0] if ids else ""
+
+    def current_request(self) -> DrainRequest | None:
+        return DrainRequest.parse(self._read_key(self._keys.drain_request(self.node)))
+
+    def request_drain(self, reason: str, timeout_s: int, *, is_forced: bool) -> DrainRequest:
+        """Write a new request, in place of any earlier one, and return it."""
+        id_ = str(int(self.host.clock.now() * 1000))
+        request = DrainRequest(id_, reason, self.machine_id(), timeout_s, is_forced)
+        self.host.consul.transact(Op("set", self._keys.drain_request(self.node), request.dump()))
+        return request
+
+    def cancel_request(self) -> None:
+        self.host.consul.transact(Op("delete", self._keys.drain_request(self.node)))
+
+    def cancel_if_stopped(self, request_id: str) -> None:
+        """Delete a request that the servers have refused; others would take it for a drain."""
+        status = DrainStatus.parse(self._read_key(self._keys.drain_status(self.node)))
+        if status is not None and (status.id, status.state) == (request_id, "stopped"):
+            self.cancel_request()
+
+    def wait_for_drain(self, request: DrainRequest, report_progress: ReportProgress) -> DrainStatus:
+        """Wait for the drain, and return its last status.
+
+        That has the state `moving` after a timeout, and `silent` if no server has responded.
+        """
+        clock = self.host.clock
+        last_response_s = clock.monotonic()
+        is_shutting_down = request.reason in drain_records.SHUTDOWN_REASONS
+        last = DrainStatus(request.id, "silent", "no server answers")
+        timeout_s = request.timeout_s + STOP_OLD_TASKS_S
+        for _ in polling.attempts(clock, interval_s=POLL_INTERVAL_S, timeout_s=timeout_s):
+            try:
+                status = DrainStatus.parse(self._read_key(self._keys.drain_status(self.node)))
+            except HostError:
+                status = None
+            if status is not None and status.id == request.id:
+                if status.state != "moving":
+                    return status
+                if status != last:
+                    report_progress(status.message)
+                last, last_response_s = status, clock.monotonic()
+            elif is_shutting_down and clock.monotonic() - last_response_s > NO_RESPONSE_TIMEOUT_S:
+                return DrainStatus(request.id, "silent", "no server answers")
+        return last
+
+    def wait_until_undrained(self) -> bool:
+        """Return whether the servers have ended the drain in time, after it was cancelled."""
+        clock = self.host.clock
+        for _ in polling.attempts(clock, interval_s=POLL_INTERVAL_S, timeout_s=UNDRAIN_TIMEOUT_S):
+            if not self._read_key(self._keys.drain_status(self.node)):
+                return True
+        return False
+
+    def _read_key(self, key: str) -> str:
+        return self.host.consul.get(key).get(key, ABSENT).value
+
+
+def request_shutdown_drain(
+    client: DrainClient, reason: str, deadline: float = math.inf
+) -> DrainRequest | None:
+    """Request a drain because this machine shuts down; return the request to wait for, if any.
+
+    An earlier request stays in force: a node that its owner has drained is still drained after a
+    reboot. `deadline` is when the provider cuts the power, in s since 1970.
+    """
+    host = client.host
+    if host.files.exists(paths.PAUSED) or not host.systemd.unit(paths.ENGINE_UNIT).is_active:
+        return None
+    has_tasks = host.engine.has_tasks()
+    is_leaving_for_good = client.spec.is_disposable and reason != drain_records.REBOOT
+    if not (has_tasks or is_leaving_for_good) or not client.is_drain_supported():
+        return None
+    request = client.current_request()
+    has_own_request = request is not None and request.machine_id == client.machine_id()
+    if not has_own_request or (
+        is_leaving_for_good and request and request.reason not in drain_records.SHUTDOWN_REASONS
+    ):
+        host.files.write(paths.DRAINED_AT_SHUTDOWN, host.files.read(paths.BOOT_ID) or "", 0o600)
+        left_s = deadline - host.clock.now() - STOP_CONTAINERS_S - GIVE_UP_S
+        timeout_s = int(max(min(left_s, SHUTDOWN_MOVE_TIMEOUT_S), 0))
+        request = client.request_drain(reason, timeout_s, is_forced=True)
+    return request if has_tasks else None

@@ -1,0 +1,1 @@
+"""The steps by which servers look after the cluster's nodes: removal, promotion and labels."""

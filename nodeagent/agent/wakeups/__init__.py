@@ -1,0 +1,1 @@
+"""What wakes the agent between its regular rounds, how soon, and for which steps."""

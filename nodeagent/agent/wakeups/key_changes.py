@@ -1,0 +1,51 @@
+"""Decides what has to run when some of the cluster's keys in Consul have changed.
+
+A key that is not listed here causes a full round, and makes the background threads read Consul
+again. So a new key needs no entry, and an entry only saves work.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.shared.records.kv_keys import KvKeys
+
+# A new worker has to be admitted, and to get through the firewall for the cluster's own ports.
+STEPS_FOR_TOKEN_REQUEST = frozenset({"ports", "access"})
+# A node publishes its timeline once it is ready, and nothing else announces that it has joined or
+# has rebooted. These steps of a server depend on which nodes there are.
+STEPS_FOR_READY_NODE = frozenset(
+    {"quorum", "ports", "access", "swarm", "members", "labels", "drain", "updates"}
+)
+
+
+@frozen_dataclass
+class Readers:
+    """The parts of the agent that depend on some keys."""
+
+    steps: frozenset[str] = frozenset()  # by name
+    has_publisher: bool = False  # the thread of agent/features/service_failures/polling_thread.py
+
+
+def find_readers(keys: KvKeys, changed_keys: Iterable[str]) -> Readers | None:
+    """Return what depends on these keys; None if that may be anything."""
+    steps: set[str] = set()
+    has_publisher = False
+    for key in changed_keys:
+        node = keys.node_of(key)
+        if key == keys.first_token_request(node):
+            steps |= STEPS_FOR_TOKEN_REQUEST
+        elif key == keys.timeline(node):
+            steps |= STEPS_FOR_READY_NODE
+        elif key in (keys.service_failures, keys.task_reports(node)):
+            has_publisher = True
+        elif key not in _baseline_keys(keys, node):
+            return None
+    return Readers(frozenset(steps), has_publisher)
+
+
+def _baseline_keys(keys: KvKeys, node: str) -> tuple[str, ...]:
+    """Return the keys of diagnose/baseline/, which the agent never reads."""
+    peer_digests = (keys.peer_digest("server"), keys.peer_digest("worker"))
+    return (keys.changes(node), keys.offered_digest(node), *peer_digests)
