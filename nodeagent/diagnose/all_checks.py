@@ -13,14 +13,9 @@ from nodeagent.diagnose.agent import checks as agent_checks
 from nodeagent.diagnose.agent import steps_facts
 from nodeagent.diagnose.baseline import facts as baseline_facts
 from nodeagent.diagnose.collect import FactSource
-from nodeagent.diagnose.consul import checks as consul_checks
-from nodeagent.diagnose.consul import cluster_checks, registration_checks, registration_facts
-from nodeagent.diagnose.consul import cluster_facts as consul_cluster_facts
-from nodeagent.diagnose.consul import facts as consul_facts
-from nodeagent.diagnose.engine import checks as engine_checks
-from nodeagent.diagnose.engine import config_facts, image_layers_checks
-from nodeagent.diagnose.engine import facts as engine_facts
-from nodeagent.diagnose.engine import image_layers_facts as layers_facts
+from nodeagent.diagnose.consul import check_order as consul_checks
+from nodeagent.diagnose.engine import check_order as engine_checks
+from nodeagent.diagnose.engine import damaged_image_layers
 from nodeagent.diagnose.host import boltdb_checks, boltdb_facts, packages_checks, packages_facts
 from nodeagent.diagnose.host import checks as host_checks
 from nodeagent.diagnose.host import facts as host_facts
@@ -67,11 +62,8 @@ SOURCES: tuple[FactSource[Any], ...] = (
     *boltdb_facts.SOURCES,
     *network_facts.SOURCES,
     *units_facts.SOURCES,
-    *consul_facts.SOURCES,
-    *consul_cluster_facts.SOURCES,
-    *registration_facts.SOURCES,
-    *config_facts.SOURCES,
-    *engine_facts.SOURCES,
+    *consul_checks.SOURCES,
+    *engine_checks.SOURCES,
     *swarm_facts.SOURCES,
     *overlay_ping.SOURCES,
     *swarm_dns_facts.SOURCES,
@@ -79,7 +71,7 @@ SOURCES: tuple[FactSource[Any], ...] = (
     *baseline_facts.SOURCES,
     *active_probes.SOURCES,
     *names_facts.SOURCES,
-    *layers_facts.SOURCES,
+    *damaged_image_layers.SOURCES,
     *listeners_facts.SOURCES,
     *workloads_facts.SOURCES,
     *remote_ports_facts.SOURCES,
@@ -97,8 +89,6 @@ CHECKS: tuple[Check, ...] = (
     *cloudinit_checks.CHECKS,
     *units_checks.CHECKS,
     *consul_checks.CHECKS,
-    *cluster_checks.CHECKS,
-    *registration_checks.CHECKS,
     *engine_checks.CHECKS,
     *swarm_checks.CHECKS,
     *dns_checks.CHECKS,
@@ -107,7 +97,7 @@ CHECKS: tuple[Check, ...] = (
     *agent_checks.CHECKS,
     *names_checks.CHECKS,
     *container_start_checks.CHECKS,
-    *image_layers_checks.CHECKS,
+    *damaged_image_layers.CHECKS,
     *limits_checks.USE_CHECKS,
     *use_checks.CHECKS,
     *listeners_checks.CHECKS,

@@ -13,8 +13,9 @@ from dataclasses import replace
 
 from nodeagent.core import paths
 from nodeagent.diagnose.common_facts import CLOCK
-from nodeagent.diagnose.engine.config_facts import OPTIONS_FILE
-from nodeagent.diagnose.engine.facts import INFO, UNRESTARTED
+from nodeagent.diagnose.engine.containers_without_restart import UNRESTARTED
+from nodeagent.diagnose.engine.daemon_json.read_file import OPTIONS_FILE
+from nodeagent.diagnose.engine.docker_info import INFO
 from nodeagent.shared.findings import Facts, Finding, Verdict
 
 # A step's fix may be prose with several commands in it, so the list of units ends at punctuation.

@@ -13,7 +13,7 @@ from nodeagent.core.redaction import redact
 from nodeagent.diagnose.baseline import capture_workloads, change_topics
 from nodeagent.diagnose.baseline.snapshots import Item, Items
 from nodeagent.diagnose.collect import Context
-from nodeagent.diagnose.engine.config_facts import data_root
+from nodeagent.diagnose.engine.find_data_root import data_root
 
 TREES = (
     *("/etc", "/run/systemd/system", "/run/systemd/resolved.conf.d"),

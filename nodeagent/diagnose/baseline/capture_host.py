@@ -13,7 +13,7 @@ from nodeagent.core import json_text
 from nodeagent.core.errors import HostError
 from nodeagent.diagnose.baseline.snapshots import ENGINE_BRIDGE, Item, Items
 from nodeagent.diagnose.collect import Context
-from nodeagent.diagnose.engine.config_facts import data_root
+from nodeagent.diagnose.engine.find_data_root import data_root
 from nodeagent.machine.linux import cgroups
 
 MAX_ITEMS = 2000  # of one subject: a router has a million routes

@@ -10,7 +10,7 @@ from nodeagent.core.json_text import nested_object
 from nodeagent.diagnose.baseline.snapshots import Item, Items
 from nodeagent.diagnose.collect import Context
 from nodeagent.diagnose.engine.containers import read_containers
-from nodeagent.diagnose.engine.facts import query_engine
+from nodeagent.diagnose.engine.query import query_engine
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService
 from nodeagent.machine.swarm.task_template import TaskTemplate

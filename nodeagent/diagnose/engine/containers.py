@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from nodeagent.diagnose.collect import Context
-from nodeagent.diagnose.engine.config_facts import data_root
+from nodeagent.diagnose.engine.find_data_root import data_root
 from nodeagent.machine.docker import stored_containers
 from nodeagent.machine.docker.stored_containers import StoredContainer
 

@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from nodeagent.core import paths
-from nodeagent.diagnose.consul.helpers import replace_database_command
-from nodeagent.diagnose.engine.helpers import Commands
+from nodeagent.diagnose.consul.findings import replace_database_command
+from nodeagent.diagnose.engine.findings import Commands
 from nodeagent.diagnose.host.boltdb_facts import (
     CONSUL_DATABASES,
     CONTAINERD_DATABASE,

@@ -6,7 +6,7 @@ from typing import TypedDict
 
 from nodeagent.core import paths
 from nodeagent.diagnose.collect import Context, FactSource
-from nodeagent.diagnose.engine.config_facts import data_root
+from nodeagent.diagnose.engine.find_data_root import data_root
 from nodeagent.machine.linux.boltdb import EMPTY
 
 CONTAINERD_DATABASE = "/var/lib/containerd/io.containerd.metadata.v1.bolt/meta.db"

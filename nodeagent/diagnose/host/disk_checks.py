@@ -6,19 +6,9 @@ import shlex
 from collections.abc import Iterator
 
 from nodeagent.core.sizes import GIB
-from nodeagent.diagnose.engine.helpers import running_info
-from nodeagent.diagnose.host.facts import (
-    DELETED_FILES,
-    DISKS,
-    DeletedFile,
-    FileSystem,
-)
-from nodeagent.shared.findings import (
-    Facts,
-    Finding,
-    Severity,
-    failure,
-)
+from nodeagent.diagnose.engine.docker_info import running_info
+from nodeagent.diagnose.host.facts import DELETED_FILES, DISKS, DeletedFile, FileSystem
+from nodeagent.shared.findings import Facts, Finding, Severity, failure
 from nodeagent.spec.daemon_json_schema import GRAPH_DRIVERS
 
 # The checks that fail because a daemon cannot write. Not eng.cfg.*: a wrong file is wrong on any

@@ -21,7 +21,7 @@ from nodeagent.agent.steps.node import check_data_mounts, enable_memory_cgroup
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.diagnose.collect import Context, FactSource
-from nodeagent.diagnose.engine.config_facts import data_root
+from nodeagent.diagnose.engine.find_data_root import data_root
 from nodeagent.machine.linux.mount_table import parse_mount_table
 from nodeagent.machine.systemd import systemctl
 

@@ -13,9 +13,9 @@ from ipaddress import IPv4Network
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.diagnose.collect import Context
-from nodeagent.diagnose.engine.config_facts import daemon_options
 from nodeagent.diagnose.engine.containers import container_title, read_containers
-from nodeagent.diagnose.engine.facts import CALL_TIMEOUT_S, networks_with_driver
+from nodeagent.diagnose.engine.daemon_json.read_file import daemon_options
+from nodeagent.diagnose.engine.query import CALL_TIMEOUT_S, networks_with_driver
 from nodeagent.diagnose.limits import proc
 from nodeagent.diagnose.limits.known_limits import Usage, is_near
 from nodeagent.diagnose.limits.log_errors import find_error

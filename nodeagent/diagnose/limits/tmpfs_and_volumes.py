@@ -9,7 +9,7 @@ from dataclasses import replace
 from nodeagent.core.errors import HostError
 from nodeagent.core.sizes import MIB
 from nodeagent.diagnose.collect import Context
-from nodeagent.diagnose.engine.config_facts import data_root
+from nodeagent.diagnose.engine.find_data_root import data_root
 from nodeagent.diagnose.limits import proc
 from nodeagent.diagnose.limits.known_limits import Usage, is_near
 from nodeagent.diagnose.limits.log_errors import find_error

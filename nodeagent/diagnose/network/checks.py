@@ -18,8 +18,12 @@ from nodeagent.agent.steps.node import dns
 from nodeagent.core import paths
 from nodeagent.core.short_text import shorten
 from nodeagent.diagnose.common_facts import MODE, SPEC
-from nodeagent.diagnose.engine.config_facts import OPTIONS_FILE, options_in
-from nodeagent.diagnose.engine.helpers import Commands, daemon_json_options
+from nodeagent.diagnose.engine.daemon_json.read_file import (
+    OPTIONS_FILE,
+    daemon_json_options,
+    options_in,
+)
+from nodeagent.diagnose.engine.findings import Commands
 from nodeagent.diagnose.host.checks import BROKEN_WITHOUT_CLUSTER
 from nodeagent.diagnose.network import dns_server_checks, node_reachability
 from nodeagent.diagnose.network.facts import (

@@ -26,7 +26,7 @@ from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.diagnose.collect import Context, FactSource, parse_json_object, retry_on_timeout
 from nodeagent.diagnose.consul.query import query_consul
-from nodeagent.diagnose.engine.facts import networks_with_driver
+from nodeagent.diagnose.engine.query import networks_with_driver
 from nodeagent.diagnose.network import firewall_rules
 from nodeagent.machine.consul import responses as consul_responses
 from nodeagent.machine.linux import cgroups

@@ -10,7 +10,7 @@ from functools import partial
 from nodeagent.agent.steps.node.dns import ADDRESS, NSSWITCH, RESOLV_CONF, RESOLVED_UNIT
 from nodeagent.agent.steps.node.parse_resolv_conf import STUB_SERVERS
 from nodeagent.core import paths
-from nodeagent.diagnose.engine.helpers import RESUME_AND_APPLY
+from nodeagent.diagnose.engine.findings import RESUME_AND_APPLY
 from nodeagent.diagnose.network.facts import RESOLVER
 from nodeagent.diagnose.network.names_facts import CLUSTER_NAMES, HOSTS_FILE, ClusterNames
 from nodeagent.diagnose.use import active_probes

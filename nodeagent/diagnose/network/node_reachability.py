@@ -13,7 +13,7 @@ from collections.abc import Iterator, Sequence
 
 from nodeagent.core import paths
 from nodeagent.diagnose.common_facts import SPEC
-from nodeagent.diagnose.consul.cluster_facts import CONSUL_AGENT
+from nodeagent.diagnose.consul.read_api import CONSUL_AGENT
 from nodeagent.diagnose.host.checks import BROKEN_WITHOUT_CLUSTER
 from nodeagent.diagnose.network.facts import PEERS
 from nodeagent.machine.model import JsonObject

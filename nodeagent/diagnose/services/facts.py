@@ -25,7 +25,7 @@ from nodeagent.core.errors import HostError
 from nodeagent.diagnose.baseline.facts import read_consul_key
 from nodeagent.diagnose.collect import Context, FactSource, map_concurrently
 from nodeagent.diagnose.engine.containers import read_containers
-from nodeagent.diagnose.engine.facts import query_engine
+from nodeagent.diagnose.engine.query import query_engine
 from nodeagent.diagnose.services.failure_types import ServiceFailure
 from nodeagent.diagnose.use.workloads_facts import MAX_INSPECTED, last_log_lines
 from nodeagent.machine.docker.timestamps import parse_timestamp

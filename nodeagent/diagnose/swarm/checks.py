@@ -22,9 +22,9 @@ from nodeagent.core.durations import DAY_S
 from nodeagent.core.short_text import shorten
 from nodeagent.diagnose.agent.step_findings import find_step, step_finding
 from nodeagent.diagnose.common_facts import CLOCK, MODE, SPEC, STATUS
-from nodeagent.diagnose.consul.cluster_facts import CONSUL_AGENT
-from nodeagent.diagnose.consul.helpers import RECOVER_COMMAND
-from nodeagent.diagnose.engine.helpers import BROKEN_WITHOUT_SWARM, REQUIRES_ENGINE
+from nodeagent.diagnose.consul.findings import RECOVER_COMMAND
+from nodeagent.diagnose.consul.read_api import CONSUL_AGENT
+from nodeagent.diagnose.engine.findings import BROKEN_WITHOUT_SWARM, REQUIRES_ENGINE
 from nodeagent.diagnose.network.checks import VXLAN_OVERHEAD_BYTES, check_mtu, overlay_mtu_advice
 from nodeagent.diagnose.network.facts import INTERFACES, PEERS, Peers, interface_addresses
 from nodeagent.diagnose.swarm.facts import (

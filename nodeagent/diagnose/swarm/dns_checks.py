@@ -5,7 +5,7 @@ from __future__ import annotations
 import shlex
 from collections.abc import Iterator
 
-from nodeagent.diagnose.engine.helpers import REQUIRES_ENGINE
+from nodeagent.diagnose.engine.findings import REQUIRES_ENGINE
 from nodeagent.diagnose.swarm.dns_facts import UNKNOWN_TASKS
 from nodeagent.shared.findings import Facts, Finding, failure, join_first, post_startup_check
 

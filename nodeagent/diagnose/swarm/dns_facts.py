@@ -14,7 +14,7 @@ from typing import TypedDict
 from nodeagent.core import paths
 from nodeagent.core.versions import version_numbers
 from nodeagent.diagnose.collect import Context, FactSource
-from nodeagent.diagnose.engine.facts import query_engine
+from nodeagent.diagnose.engine.query import query_engine
 from nodeagent.diagnose.swarm.facts import SWARM_NODES
 from nodeagent.diagnose.swarm.overlay_ping import NAMESPACES
 from nodeagent.machine.swarm.overlay_fdb import parse_endpoints

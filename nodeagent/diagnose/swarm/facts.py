@@ -16,8 +16,8 @@ from nodeagent.core.errors import HostError
 from nodeagent.core.short_text import shorten
 from nodeagent.diagnose.collect import Context, FactSource, parse_json_object
 from nodeagent.diagnose.consul.query import query_consul
-from nodeagent.diagnose.engine.config_facts import data_root
-from nodeagent.diagnose.engine.facts import query_engine
+from nodeagent.diagnose.engine.find_data_root import data_root
+from nodeagent.diagnose.engine.query import query_engine
 from nodeagent.diagnose.units.facts import read_process
 from nodeagent.machine.docker.responses import parse_swarm_node
 from nodeagent.machine.model import JsonObject

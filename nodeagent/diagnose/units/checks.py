@@ -25,11 +25,10 @@ from nodeagent.diagnose.agent.step_findings import (
 )
 from nodeagent.diagnose.collect import since_boot_s
 from nodeagent.diagnose.common_facts import CLOCK, MODE, PROGRESS, SPEC, STATUS, UNITS
-from nodeagent.diagnose.consul.facts import CONSUL_FILES
-from nodeagent.diagnose.consul.helpers import exit_reason
-from nodeagent.diagnose.engine.config_facts import DATA_ROOT
-from nodeagent.diagnose.engine.facts import PING
-from nodeagent.diagnose.engine.helpers import socket_is_directory_finding
+from nodeagent.diagnose.consul.read_files import CONSUL_FILES
+from nodeagent.diagnose.consul.recent_log_messages import exit_reason
+from nodeagent.diagnose.engine.find_data_root import DATA_ROOT
+from nodeagent.diagnose.engine.socket_and_api_version import PING, socket_is_directory_finding
 from nodeagent.diagnose.units.dependencies import find_unit, start_reason, waiting_reason
 from nodeagent.diagnose.units.details_facts import RECENT_CHANGE_S
 from nodeagent.diagnose.units.facts import AGENT, PROCESS_STATES
@@ -39,13 +38,7 @@ from nodeagent.diagnose.units.failed_start import (
     last_run,
     program_lines,
 )
-from nodeagent.diagnose.units.settings import (
-    Unit,
-    as_evidence,
-    describe,
-    in_force,
-    is_owners,
-)
+from nodeagent.diagnose.units.settings import Unit, as_evidence, describe, in_force, is_owners
 from nodeagent.shared.findings import Check, Facts, Finding, failure, post_startup_check, warning
 
 MAX_RESTARTS = 3

@@ -25,13 +25,13 @@ from nodeagent.core.errors import HostError
 from nodeagent.diagnose.baseline import capture_host
 from nodeagent.diagnose.baseline.facts import find_baseline
 from nodeagent.diagnose.collect import Context, FactSource, map_concurrently
-from nodeagent.diagnose.engine.config_facts import data_root
 from nodeagent.diagnose.engine.containers import (
     container_directory,
     container_title,
     read_containers,
     running_containers,
 )
+from nodeagent.diagnose.engine.find_data_root import data_root
 from nodeagent.diagnose.host import apt_update_probe
 from nodeagent.diagnose.network import container_firewall_probe
 from nodeagent.diagnose.network.container_dns import resolve_in_container

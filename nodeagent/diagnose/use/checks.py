@@ -22,7 +22,7 @@ from nodeagent.diagnose.collect import FactSource
 from nodeagent.diagnose.common_facts import CLOCK
 from nodeagent.diagnose.engine.containers import container_title
 from nodeagent.diagnose.engine.error_text import innermost_error
-from nodeagent.diagnose.engine.helpers import REQUIRES_ENGINE
+from nodeagent.diagnose.engine.findings import REQUIRES_ENGINE
 from nodeagent.diagnose.services.checks import check_tasks
 from nodeagent.diagnose.use import active_probes, workloads_facts
 from nodeagent.diagnose.use.active_probes import NO_RESULTS, ProbeResults

@@ -8,8 +8,9 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from nodeagent.core import error_texts, paths
+from nodeagent.diagnose.engine.docker_info import running_info
 from nodeagent.diagnose.engine.error_text import innermost_error
-from nodeagent.diagnose.engine.helpers import REQUIRES_ENGINE, Commands, running_info
+from nodeagent.diagnose.engine.findings import REQUIRES_ENGINE, Commands
 from nodeagent.diagnose.use.active_probes import NO_RESULTS, ProbeResults
 from nodeagent.diagnose.use.container_start_facts import (
     CONTAINER_START,

@@ -10,7 +10,7 @@ from typing import TypedDict
 from nodeagent.core import paths
 from nodeagent.core.errors import CommandTimeout, HostError
 from nodeagent.diagnose.collect import Context, FactSource
-from nodeagent.diagnose.engine.config_facts import daemon_options
+from nodeagent.diagnose.engine.daemon_json.read_file import daemon_options
 
 START_TIMEOUT_S = 8.0  # a start takes a few tenths of a second
 SHIM = "containerd-shim-runc-v2"

@@ -5,7 +5,7 @@ from __future__ import annotations
 import shlex
 from collections.abc import Iterator
 
-from nodeagent.diagnose.engine.helpers import REQUIRES_ENGINE, Commands
+from nodeagent.diagnose.engine.findings import REQUIRES_ENGINE, Commands
 from nodeagent.diagnose.services.failure_types import on_node
 from nodeagent.diagnose.use.listeners_facts import DEAD_PORTS, DeadPort
 from nodeagent.diagnose.use.remote_ports_facts import REFUSING_SERVICES, RefusingService

@@ -11,11 +11,8 @@ from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.core.json_text import nested_object
 from nodeagent.diagnose.collect import Context, FactSource, parse_json_object
-from nodeagent.diagnose.engine.containers import (
-    container_directory,
-    running_containers,
-)
-from nodeagent.diagnose.engine.facts import query_engine
+from nodeagent.diagnose.engine.containers import container_directory, running_containers
+from nodeagent.diagnose.engine.query import query_engine
 from nodeagent.machine.docker.published_ports_from_disk import CONFIG_FILE
 from nodeagent.machine.docker.stored_containers import StoredContainer
 from nodeagent.machine.linux.sockets import LISTENING_STATES, Socket, parse_sockets

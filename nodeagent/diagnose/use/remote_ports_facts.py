@@ -11,7 +11,7 @@ from typing import TypedDict
 
 from nodeagent.diagnose.collect import Context, FactSource, map_concurrently
 from nodeagent.diagnose.engine.containers import read_containers
-from nodeagent.diagnose.engine.facts import query_engine
+from nodeagent.diagnose.engine.query import query_engine
 from nodeagent.diagnose.services.facts import list_services
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import Port, SwarmService, SwarmTask

@@ -19,9 +19,9 @@ from nodeagent.diagnose.baseline import capture_workloads
 from nodeagent.diagnose.baseline.facts import find_baseline, read_consul_key
 from nodeagent.diagnose.baseline.snapshots import Item
 from nodeagent.diagnose.collect import Context, FactSource
-from nodeagent.diagnose.engine.config_facts import daemon_options
 from nodeagent.diagnose.engine.containers import read_containers
-from nodeagent.diagnose.engine.facts import query_engine
+from nodeagent.diagnose.engine.daemon_json.read_file import daemon_options
+from nodeagent.diagnose.engine.query import query_engine
 from nodeagent.diagnose.units.facts import read_process
 from nodeagent.machine.docker import stored_containers
 from nodeagent.machine.docker.stored_containers import StoredContainer

@@ -32,7 +32,7 @@ from nodeagent.diagnose import run_checks
 from nodeagent.diagnose.baseline.digest_for_peers import BaselineDigest
 from nodeagent.diagnose.baseline.snapshots import Item
 from nodeagent.diagnose.collect import Context
-from nodeagent.diagnose.engine.facts import SOCKET
+from nodeagent.diagnose.engine.query import SOCKET
 from nodeagent.diagnose.services import facts as services_facts
 from nodeagent.machine.docker.published_ports_from_disk import ingress_service
 from nodeagent.machine.model import JsonObject, Op

@@ -21,7 +21,7 @@ import pytest
 import nodeagent
 from nodeagent.core import paths
 from nodeagent.diagnose import run_checks, safe_advice
-from nodeagent.diagnose.engine import helpers as engine_helpers
+from nodeagent.diagnose.engine.daemon_json import read_file, start_failure
 from nodeagent.shared.findings import Check, Facts, Finding, Result, Verdict
 from tests.unit.diagnose.cases import Case
 from tests.unit.diagnose.cases.engine import NO_RULES, fresh, plus
@@ -328,9 +328,9 @@ def test_what_is_moved_away_is_lost_by_no_second_command(tmp_path: Path) -> None
 def test_an_owners_options_are_kept_however_often_one_is_taken_out(tmp_path: Path) -> None:
     file = tmp_path / "daemon.json"
     file.write_text('{"debug": true, "log-drivr": "local"}')
-    script = "\n".join(engine_helpers.remove_option_commands("log-drivr"))
+    script = "\n".join(start_failure.remove_option_commands("log-drivr"))
     for _ in range(2):
-        here = script.replace(engine_helpers.DAEMON_JSON, str(file))
+        here = script.replace(read_file.DAEMON_JSON, str(file))
         subprocess.run(["sh", "-ec", here], check=True)
     assert "log-drivr" not in file.read_text()
     copies = [path.read_text() for path in tmp_path.glob("daemon.json.saved*")]

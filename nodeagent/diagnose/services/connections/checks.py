@@ -6,7 +6,7 @@ import shlex
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from nodeagent.diagnose.engine.helpers import REQUIRES_ENGINE
+from nodeagent.diagnose.engine.findings import REQUIRES_ENGINE
 from nodeagent.diagnose.services.connections.facts import TROUBLE, Trouble
 from nodeagent.diagnose.services.facts import NO_SERVICES, SERVICES
 from nodeagent.diagnose.services.failure_types import on_server, update_command

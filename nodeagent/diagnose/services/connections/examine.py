@@ -8,7 +8,7 @@ from collections.abc import Iterator, Sequence
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.diagnose.collect import Context, map_concurrently
-from nodeagent.diagnose.engine.facts import query_engine
+from nodeagent.diagnose.engine.query import query_engine
 from nodeagent.diagnose.services.connections import files, parse_log_lines, peers
 from nodeagent.diagnose.services.connections.facts import (
     RECENT_S,

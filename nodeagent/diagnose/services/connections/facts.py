@@ -22,7 +22,7 @@ from typing import NamedTuple, TypedDict
 from nodeagent.core.errors import HostError
 from nodeagent.diagnose.collect import Context, FactSource, map_concurrently
 from nodeagent.diagnose.engine.containers import read_containers
-from nodeagent.diagnose.engine.facts import query_engine
+from nodeagent.diagnose.engine.query import query_engine
 from nodeagent.diagnose.services.facts import LOG_TIMEOUT_S, list_services
 from nodeagent.diagnose.use.container_logs import read_log_tails
 

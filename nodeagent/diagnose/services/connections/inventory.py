@@ -14,9 +14,9 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.json_text import nested_object
 from nodeagent.core.json_view import JsonView, flag, text
 from nodeagent.diagnose.collect import Context, parse_json_object
-from nodeagent.diagnose.engine.config_facts import data_root
 from nodeagent.diagnose.engine.containers import read_containers
-from nodeagent.diagnose.engine.facts import query_engine
+from nodeagent.diagnose.engine.find_data_root import data_root
+from nodeagent.diagnose.engine.query import query_engine
 from nodeagent.diagnose.services.facts import list_services
 from nodeagent.machine.docker.published_ports_from_disk import CONFIG_FILE
 from nodeagent.machine.docker.stored_containers import StoredContainer

@@ -13,7 +13,7 @@ import yaml
 from nodeagent.agent.operations import system_containers_as_compose
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
-from nodeagent.diagnose.engine.facts import TOKEN_VARIABLE
+from nodeagent.machine.docker.dockerd_command_line import CONSUL_TOKEN_VARIABLE
 from nodeagent.machine.probes.protocol import HttpResponse
 from tests import programs
 from tests.unit.diagnose.probes import FakeProbes
@@ -52,7 +52,7 @@ JOIN = {
         "Image": "swarm:1.2.9",
         "Entrypoint": ["/swarm"],
         "Cmd": ["join", "--advertise=10.10.0.21:2376", "consul://127.0.0.1:8500"],
-        "Env": [f"{TOKEN_VARIABLE}={CANARY}", "PATH=/bin"],
+        "Env": [f"{CONSUL_TOKEN_VARIABLE}={CANARY}", "PATH=/bin"],
     },
     "HostConfig": {**HOST, "Binds": None, "CapAdd": None, "Dns": ["169.254.53.53"]},
 }
@@ -99,7 +99,7 @@ def read_by_compose(text: str, file: Path) -> Any:
         str(file),
         "config",
     ]
-    done = subprocess.run(argv, capture_output=True, text=True, env={TOKEN_VARIABLE: "abc"})
+    done = subprocess.run(argv, capture_output=True, text=True, env={CONSUL_TOKEN_VARIABLE: "abc"})
     assert done.returncode == 0, done.stderr
     return yaml.safe_load(done.stdout)["services"]
 
@@ -110,4 +110,4 @@ def test_docker_compose_reads_the_same(tmp_path: Path) -> None:
     )
     services = read_by_compose(text, tmp_path / "docker-compose.yml")
     assert services["consul"]["command"] == ["agent", "-config-dir=/consul/config"]
-    assert services["swarm-join"]["environment"] == {TOKEN_VARIABLE: "abc"}
+    assert services["swarm-join"]["environment"] == {CONSUL_TOKEN_VARIABLE: "abc"}

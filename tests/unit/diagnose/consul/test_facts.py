@@ -13,8 +13,7 @@ from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.diagnose import run_checks
 from nodeagent.diagnose.collect import Context, FactSource
-from nodeagent.diagnose.consul import cluster_facts
-from nodeagent.diagnose.consul import facts as consul_facts
+from nodeagent.diagnose.consul import check_order
 from nodeagent.diagnose.consul.query import query_consul
 from nodeagent.diagnose.swarm import facts as swarm_facts
 from nodeagent.machine.probes.protocol import HttpResponse
@@ -26,7 +25,10 @@ from tests.unit.diagnose.test_diagnose import facts_of
 from tests.unit.diagnose.use.test_active_probes import stored
 from tests.unit.fakes import make_spec
 
-ALL_SOURCES = (*consul_facts.SOURCES, *cluster_facts.SOURCES, *swarm_facts.SOURCES)
+ALL_SOURCES = (
+    *(source for source in check_order.SOURCES if source.name.startswith("consul.")),
+    *swarm_facts.SOURCES,
+)
 SOURCES: dict[str, FactSource[Any]] = {source.name: source for source in ALL_SOURCES}
 UNITS = ("systemctl", "show")
 ENGINE_IS_UP = f"Id={paths.SYSTEM_ENGINE_UNIT}\nActiveState=active\n"

@@ -8,7 +8,7 @@ import pytest
 
 from nodeagent.core.errors import HostError
 from nodeagent.diagnose.collect import Context, FactSource
-from nodeagent.diagnose.engine.config_facts import data_root
+from nodeagent.diagnose.engine.find_data_root import data_root
 from nodeagent.diagnose.host import facts as host_facts
 from nodeagent.machine.probes.protocol import HttpResponse, Space, Stat
 from tests.unit.diagnose.probes import FakeProbes

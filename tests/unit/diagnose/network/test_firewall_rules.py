@@ -5,8 +5,8 @@ from __future__ import annotations
 from nodeagent.diagnose.baseline import capture_firewall
 from nodeagent.diagnose.baseline.snapshots import Item
 from nodeagent.diagnose.collect import Context
-from nodeagent.diagnose.consul.cluster_facts import CONSUL_INGRESS
-from nodeagent.diagnose.engine.facts import CHAINS
+from nodeagent.diagnose.consul.ports_taken import CONSUL_INGRESS
+from nodeagent.diagnose.engine.iptables_chains import CHAINS
 from nodeagent.diagnose.network.facts import FIREWALL
 from tests.unit.diagnose.probes import FakeProbes
 

@@ -9,7 +9,7 @@ import pytest
 
 from nodeagent.core import paths
 from nodeagent.diagnose.collect import Context
-from nodeagent.diagnose.engine.facts import SOCKET
+from nodeagent.diagnose.engine.query import SOCKET
 from nodeagent.diagnose.swarm.dns_facts import _DESIRED_RUNNING, UNKNOWN_TASKS
 from nodeagent.machine.probes.protocol import HttpResponse
 from tests.unit.diagnose.probes import FakeProbes

@@ -6,7 +6,7 @@ import json
 from pathlib import Path
 
 from nodeagent.diagnose.collect import Context
-from nodeagent.diagnose.engine.facts import SOCKET
+from nodeagent.diagnose.engine.query import SOCKET
 from nodeagent.diagnose.swarm.facts import SOURCES
 from nodeagent.machine.probes.protocol import HttpResponse
 from tests.unit.diagnose.probes import FakeProbes

@@ -12,8 +12,8 @@ from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.diagnose import run_checks
 from nodeagent.diagnose.collect import Context
-from nodeagent.diagnose.engine.facts import SOCKET
-from nodeagent.diagnose.engine.image_layers_facts import DAMAGED_IMAGES
+from nodeagent.diagnose.engine.damaged_image_layers import DAMAGED_IMAGES
+from nodeagent.diagnose.engine.query import SOCKET
 from nodeagent.diagnose.network.names_facts import CLUSTER_NAMES
 from nodeagent.diagnose.use import listeners_facts
 from nodeagent.diagnose.use.container_start_facts import CONTAINER_START

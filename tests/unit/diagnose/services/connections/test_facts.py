@@ -10,7 +10,7 @@ import pytest
 
 from nodeagent.core.errors import CommandFailed, HostError
 from nodeagent.diagnose.collect import Context
-from nodeagent.diagnose.engine import facts as engine_facts
+from nodeagent.diagnose.engine import query
 from nodeagent.diagnose.services.connections.facts import TROUBLE, Trouble
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.probes.protocol import HttpResponse, Stat
@@ -58,7 +58,7 @@ class Node(FakeProbes):
         self.api |= {"/services": [], "/tasks": []}
 
     def get(self, url: str, *_: Any, **__: Any) -> HttpResponse:
-        path = url.removeprefix(engine_facts.SOCKET).partition("?")[0]
+        path = url.removeprefix(query.SOCKET).partition("?")[0]
         if path not in self.api or (path == "/services" and not self.is_manager):
             return HttpResponse(503, {}, "")
         return HttpResponse(200, {}, self.api[path])

@@ -1,24 +1,33 @@
-"""Finds values in daemon.json that make the Engine exit, although they have the right type.
+"""Checks for values in daemon.json that make the Engine exit, although they have the right type.
 
-The functions yield causes for the check `eng.cfg.value`, which adds the file's name. Values that
-`dockerd --validate` checks itself are skipped if it has accepted the file.
+Values that `dockerd --validate` checks itself are skipped if it has accepted the file.
 """
 
 from __future__ import annotations
 
 import ipaddress
+import re
 from collections.abc import Iterator, Sequence
 from typing import Any
 
 from nodeagent.core.short_text import shorten
-from nodeagent.diagnose.engine.helpers import (
+from nodeagent.diagnose.engine.daemon_json.read_file import (
+    DAEMON_JSON,
+    OPTIONS_FILE,
     daemon_json_options,
-    installed_version_number,
+    has_started_with_file,
     short_json,
+)
+from nodeagent.diagnose.engine.daemon_json.start_failure import start_failure_finding
+from nodeagent.diagnose.engine.installed_dockerd import (
+    installed_version,
+    installed_version_number,
     validation_error,
 )
+from nodeagent.diagnose.engine.journal import search_exit_log
+from nodeagent.diagnose.engine.unit_and_flags import flag_value
 from nodeagent.diagnose.network.facts import INTERFACES, interface_addresses
-from nodeagent.shared.findings import Facts
+from nodeagent.shared.findings import Check, Facts, Finding
 from nodeagent.spec import daemon_json_rules
 from nodeagent.spec.daemon_json_merge import Options
 from nodeagent.spec.daemon_json_schema import CHOICES, FLAT_OPTIONS
@@ -26,6 +35,12 @@ from nodeagent.spec.daemon_json_schema import CHOICES, FLAT_OPTIONS
 NETWORK_OPTIONS = ("bip", "default-address-pools", "registry-mirrors")
 ADDRESS_OPTIONS = ("dns", "host-gateway-ip", "ip", "default-gateway")
 CONTAINERD_STORE_SINCE = (29, 0)  # by default, for a new data-root
+
+
+INVALID_VALUE_ERROR = (
+    r"unable to configure the Docker daemon with file \S+: (?!the following|json:)(.*)"
+    r"|failed to start daemon: (.*(?:bip|[Cc][Ii][Dd][Rr]|address pool|invalid(?! database)).*)"
+)
 
 
 def impossible_values(facts: Facts) -> Iterator[str]:
@@ -169,3 +184,95 @@ def options_by_flag_name(options: Options) -> Iterator[tuple[str, Any]]:
             yield from options_by_flag_name(value)
         else:
             yield key, value
+
+
+def _check_log_options(facts: Facts) -> Iterator[Finding]:
+    """Find a log driver that does not exist, and `log-opts` that the driver does not know.
+
+    `dockerd --validate` does not check them.
+    """
+    if has_started_with_file(facts):
+        return
+    driver = (
+        flag_value(facts, "log-driver")
+        or daemon_json_options(facts).get("log-driver")
+        or "json-file"
+    )
+    log_opts = daemon_json_options(facts).get("log-opts") or {}
+    if not isinstance(log_opts, dict):  # eng.cfg.type reports that
+        return
+    if not all(isinstance(text, str) for text in log_opts.values()):
+        return
+    options = {"log-driver": driver, "log-opts": log_opts}
+    reason, _ = daemon_json_rules.problem_and_fix(
+        options, installed_version(facts), has_consul=True, is_classic=True
+    )
+    if not reason:
+        match = search_exit_log(
+            facts,
+            r"unknown log opt '[^']*' for [\w-]+|no log driver named '[^']*' is registered",
+        )
+        reason = match[0] if match else ""
+    if reason:
+        yield start_failure_finding(
+            facts, f"{reason} ({DAEMON_JSON})", f"{DAEMON_JSON}: {short_json(log_opts)}"
+        )
+
+
+def _check_values(facts: Facts) -> Iterator[Finding]:
+    """Find values that make the Engine exit.
+
+    They come from the first of these that names any: our tables, `dockerd --validate`, the Engine's
+    last log lines.
+    """
+    causes: list[str] = []
+    if not has_started_with_file(facts):
+        causes += impossible_values(facts)
+    causes += _missing_tls_files(facts)
+    if not causes and not facts[OPTIONS_FILE].get("problem"):
+        causes += _values_refused_by_engine(facts)
+    if not causes:
+        causes += _values_in_exit_message(facts)
+    for cause in causes:
+        yield start_failure_finding(facts, f"{cause} ({DAEMON_JSON})")
+
+
+def _missing_tls_files(facts: Facts) -> Iterator[str]:
+    """Yield a cause for each TLS file that daemon.json names and that is missing, if TLS is on."""
+    options = daemon_json_options(facts)
+    if not options.get("tls") and not options.get("tlsverify"):
+        return
+    for option_and_path in facts[OPTIONS_FILE].get("missing", ()):
+        option, _, path = option_and_path.partition(" ")
+        yield f"{option} names {path}, which is not there"
+
+
+def _values_refused_by_engine(facts: Facts) -> Iterator[str]:
+    """Yield a cause if `dockerd --validate` or the Engine's log calls a value invalid."""
+    error = ""
+    if not has_started_with_file(facts):
+        error = validation_error(facts) or ""
+    match = re.search(INVALID_VALUE_ERROR, error)
+    if match is None:
+        match = search_exit_log(facts, INVALID_VALUE_ERROR)
+    if match:
+        reason = match[1] or match[2]
+        yield f"the Engine refuses a value: {shorten(reason, 80)}"
+
+
+def _values_in_exit_message(facts: Facts) -> Iterator[str]:
+    """Yield a cause if the message with which the Engine exited contains an option's value."""
+    match = search_exit_log(facts, r"failed to start daemon: (.*)")
+    if match:
+        yield from values_named_in(match[1], daemon_json_options(facts))
+
+
+CHECKS = (
+    Check(
+        "eng.cfg.logopts",
+        "engine",
+        "the log driver is there and knows its options",
+        _check_log_options,
+    ),
+    Check("eng.cfg.value", "engine", "every value in daemon.json can work", _check_values),
+)

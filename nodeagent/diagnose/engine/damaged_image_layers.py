@@ -9,6 +9,8 @@ symbolic link to them in `link`, and the links of the layers below in `lower`
 from __future__ import annotations
 
 import hashlib
+import re
+import shlex
 from collections.abc import Iterator
 from pathlib import PurePosixPath
 from typing import TypedDict
@@ -16,10 +18,16 @@ from typing import TypedDict
 from nodeagent.core import paths
 from nodeagent.core.json_text import nested_object
 from nodeagent.diagnose.collect import Context, FactSource, parse_json_object
-from nodeagent.diagnose.engine.facts import read_engine_info
+from nodeagent.diagnose.engine.docker_info import read_engine_info
+from nodeagent.diagnose.engine.findings import REQUIRES_ENGINE
+from nodeagent.diagnose.engine.journal import engine_log
+from nodeagent.shared.findings import Facts, Finding, join_first, post_startup_check
 
 MAX_LAYERS = 2000
 MAX_IMAGES = 1000
+
+# As dockerd logs a container that it could not create (moby daemon/graphdriver/overlay2).
+_FAILED_MOUNT = re.compile(r"/overlay2/.*(no such file|invalid argument)")
 
 
 class MissingPath(TypedDict):
@@ -114,4 +122,29 @@ def _read_tags(context: Context, store: str) -> dict[str, list[str]]:
 
 
 DAMAGED_IMAGES = FactSource("engine.layers", _find_damage, is_slow=True)
+
+
+def _check_layers(facts: Facts) -> Iterator[Finding]:
+    """Report damaged images: a failure if the Engine has failed to mount one, else a warning."""
+    for damage in facts.if_collected(DAMAGED_IMAGES, []):
+        errors = [line for line in engine_log(facts)["lines"] if _FAILED_MOUNT.search(line)]
+        images = sorted(damage["images"], key=lambda image: not image["tags"])
+        names = [image["tags"][0] if image["tags"] else image["id"][:19] for image in images]
+        subject = f"the image {names[0]} is"
+        if len(names) > 1:
+            subject = f"the images {join_first(names, 2)} are"
+        yield Finding(
+            cause=f"{subject} damaged on this node's disk: files of a layer are missing",
+            evidence=(f"{damage['missing'][0]['path']} is missing", *errors[-1:]),
+            look=(f"docker ps -a --filter ancestor={shlex.quote(images[0]['id'])}",),
+            severity="fail" if errors else "warn",
+        )
+
+
 SOURCES = (DAMAGED_IMAGES,)
+
+CHECKS = (
+    post_startup_check(
+        "use.images", "use", "the layers of images are complete", _check_layers, REQUIRES_ENGINE
+    ),
+)

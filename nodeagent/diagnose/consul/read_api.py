@@ -1,28 +1,23 @@
-"""Collects facts about the Consul cluster from this node's Consul agent, over HTTP and DNS.
+"""Reads what this node's Consul agent says about itself and its cluster, over HTTP.
 
 Without a leader Consul holds many requests for 7 s, longer than `diagnose` may take. So there are
 two sources: `consul.agent` requests only what the agent answers by itself, and `consul.led` the
-rest, if there is a leader. `consul.dns` and `consul.ingress` show whether programs can reach this
-Consul at all.
+rest, if there is a leader.
 """
 
 from __future__ import annotations
 
 import contextlib
-import re
 from typing import Any, TypedDict
 
 from nodeagent.agent.steps.consul import saved_voter_names
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.core.json_text import nested_object
-from nodeagent.diagnose.collect import Context, FactSource, parse_json_object
+from nodeagent.diagnose.collect import Context, FactSource
 from nodeagent.diagnose.consul.query import HTTP, MAX_TEXT, query_consul
-from nodeagent.diagnose.engine.facts import query_engine
-from nodeagent.diagnose.network import firewall_rules
 from nodeagent.diagnose.units.facts import ProcessFacts, read_process
 from nodeagent.machine.consul import responses as consul_responses
-from nodeagent.machine.consul.responses import dns_endpoint
 from nodeagent.machine.model import (
     CONTAINER_ID_PREFIX,
     NODE_SERVICE,
@@ -30,7 +25,7 @@ from nodeagent.machine.model import (
     is_node_service_id,
     service_id,
 )
-from nodeagent.machine.swarm.services import SwarmService
+from nodeagent.shared.findings import Facts
 
 _LOCAL_ADDRESSES = ("127.0.0.1", "0.0.0.0", "::", "::1")  # a listener on these gets local requests
 
@@ -102,9 +97,6 @@ class ConsulQuorumFacts(TypedDict, total=False):
     services: dict[str, dict[str, str]]  # the agent's own, by id: `status` and `output` of checks
     containers: list[str]  # ids of the containers' services
     nodes: list[dict[str, str]]  # of the catalog: `name`, `cluster`, and nodeagent's `version`
-
-
-# -- consul.agent: what needs no leader
 
 
 def _read_agent(context: Context) -> ConsulAgentFacts:
@@ -229,9 +221,6 @@ def _parse_member(entry: JsonObject) -> MemberFacts:
     }
 
 
-# -- consul.led: what a leader answers
-
-
 def _read_with_leader(context: Context) -> ConsulQuorumFacts:
     """Return nothing without a leader: Consul would hold these requests for 7 s."""
     leader, _ = query_consul(context, "status/leader")
@@ -295,52 +284,35 @@ def _parse_server_health(server: JsonObject) -> ServerHealth:
     }
 
 
-# -- consul.dns and consul.ingress: what is reached at Consul's ports
-
-
-def _read_dns(context: Context) -> dict[str, str]:
-    """Query Consul's DNS for its servers; return `name`, `answer` and `place` (its ip:port)."""
-    config = parse_json_object(context.read_text(paths.CONSUL_CONFIG))
-    address, port = dns_endpoint(config)
-    domain = context.spec.domain if context.spec else "consul"
-    name = f"consul.service.{domain}."
-    answer = context.probes.query_dns(address, port, name, "SRV")
-    if answer in ("timeout", "SERVFAIL"):  # the server that a worker uses may just have failed
-        answer = context.probes.query_dns(address, port, name, "SRV")
-    return {"place": f"{address}:{port}", "name": name, "answer": answer}
-
-
-def _read_ingress(context: Context) -> dict[str, str]:
-    """Return those of Consul's ports that a Swarm service publishes, each with the service's name.
-
-    The kernel forwards connections for them to that service, whatever listens here. Only managers
-    know the names.
-    """
-    try:
-        rules = "\n".join(firewall_rules.iptables_tables(context).get("nat", ()))
-    except HostError:
-        return {}
-    published_ports = re.findall(r"(?m)^-A DOCKER-INGRESS .*--dport (\d+) .*-j DNAT", rules)
-    names: dict[str, str] = {}
-    for port in map(str, consul_responses.PORTS):
-        if port in published_ports:
-            names[port] = ""
-    if not names:
-        return {}
-    services: Any = None
-    with contextlib.suppress(HostError):
-        services = query_engine(context, "/services")
-    if not isinstance(services, list):  # this node is no manager
-        return names
-    for service in map(SwarmService, services):
-        for allocated in service.allocated_ports:
-            if str(allocated.published) in names:
-                names[str(allocated.published)] = service.name
-    return names
-
-
 CONSUL_AGENT = FactSource("consul.agent", _read_agent)
 CONSUL_QUORUM = FactSource("consul.led", _read_with_leader)
-CONSUL_DNS = FactSource("consul.dns", _read_dns)
-CONSUL_INGRESS = FactSource("consul.ingress", _read_ingress)
-SOURCES = (CONSUL_AGENT, CONSUL_QUORUM, CONSUL_DNS, CONSUL_INGRESS)
+
+
+def consul_agent(facts: Facts) -> ConsulAgentFacts:
+    """Return what the local Consul agent answers; {} if nothing.
+
+    Raises NotKnownError if it could not be queried.
+    """
+    return facts[CONSUL_AGENT] or {}
+
+
+def consul_self(facts: Facts) -> ConsulSelfFacts:
+    """Return the local Consul's name, address, datacenter and Raft state; {} if it gave none.
+
+    Raises NotKnownError if it could not be queried.
+    """
+    return consul_agent(facts).get("self") or {}
+
+
+def is_consul_down(facts: Facts) -> bool:
+    """Whether the local Consul does not answer on its HTTP port."""
+    agent = facts.known(CONSUL_AGENT) or {}
+    return agent.get("http") != "ok"
+
+
+def request_error(facts: Facts, request: str) -> str:
+    """Return the error of one request of the source `consul.agent`, such as `self`; or ""."""
+    return consul_agent(facts).get("errors", {}).get(request, "")
+
+
+SOURCES = (CONSUL_AGENT, CONSUL_QUORUM)

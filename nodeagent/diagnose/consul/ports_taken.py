@@ -1,0 +1,144 @@
+"""Checks for ports of Consul that another program holds, or that a Swarm service publishes."""
+
+from __future__ import annotations
+
+import contextlib
+import re
+import shlex
+from collections.abc import Iterator
+from typing import Any
+
+from nodeagent.core import paths
+from nodeagent.core.errors import HostError
+from nodeagent.diagnose.collect import Context, FactSource
+from nodeagent.diagnose.consul.findings import (
+    BROKEN_WITHOUT_CONSUL,
+    evidence_lines,
+    restart_consul_command,
+    shorten_cause,
+)
+from nodeagent.diagnose.consul.read_api import is_consul_down
+from nodeagent.diagnose.consul.read_container_or_unit import CONSUL_STATUS
+from nodeagent.diagnose.consul.recent_log_messages import log_evidence, recent_log_messages
+from nodeagent.diagnose.engine.query import query_engine
+from nodeagent.diagnose.network import firewall_rules
+from nodeagent.diagnose.units.facts import ProcessFacts
+from nodeagent.machine.consul import log as consul_log
+from nodeagent.machine.consul import responses as consul_responses
+from nodeagent.machine.swarm.services import SwarmService
+from nodeagent.shared.findings import Check, Facts, Finding, failure
+
+
+def _read_ingress(context: Context) -> dict[str, str]:
+    """Return those of Consul's ports that a Swarm service publishes, each with the service's name.
+
+    The kernel forwards connections for them to that service, whatever listens here. Only managers
+    know the names.
+    """
+    try:
+        rules = "\n".join(firewall_rules.iptables_tables(context).get("nat", ()))
+    except HostError:
+        return {}
+    published_ports = re.findall(r"(?m)^-A DOCKER-INGRESS .*--dport (\d+) .*-j DNAT", rules)
+    names: dict[str, str] = {}
+    for port in map(str, consul_responses.PORTS):
+        if port in published_ports:
+            names[port] = ""
+    if not names:
+        return {}
+    services: Any = None
+    with contextlib.suppress(HostError):
+        services = query_engine(context, "/services")
+    if not isinstance(services, list):  # this node is no manager
+        return names
+    for service in map(SwarmService, services):
+        for allocated in service.allocated_ports:
+            if str(allocated.published) in names:
+                names[str(allocated.published)] = service.name
+    return names
+
+
+CONSUL_INGRESS = FactSource("consul.ingress", _read_ingress)
+
+
+def conflicting_ports(facts: Facts) -> list[int]:
+    """Return the ports that Consul needs and another program holds, in ascending order."""
+    ports: set[int] = set()
+    for message in port_conflict_messages(facts):
+        numbers = re.findall(rf":(\d+): bind: {consul_log.ADDRESS_IN_USE}", message)
+        ports.update(map(int, numbers))
+    return sorted(ports)
+
+
+def port_conflict_finding(facts: Facts, port: int) -> Finding:
+    """Return the failure for one of the `conflicting_ports`, naming the program that holds it."""
+    status = facts.known(CONSUL_STATUS) or {}
+    holders = status.get("holders") or {}
+    holder = holders.get(str(port))
+    program = describe_process(holder, "another program")
+    last_message = port_conflict_messages(facts)[-1]
+    return failure(
+        cause=shorten_cause(f"port {port}, which Consul needs, is taken by {program}"),
+        evidence=evidence_lines(log_evidence(facts, last_message)),
+        fix=(f"{restart_consul_command(facts)}  # once that program has freed the port",),
+        look=(show_listener_command(holder, port),),
+        explains=BROKEN_WITHOUT_CONSUL,
+    )
+
+
+def port_conflict_messages(facts: Facts) -> list[str]:
+    """Return Consul's log messages about ports that are in use; [] if it is healthy by now."""
+    status = facts.known(CONSUL_STATUS) or {}
+    is_running = status.get("status") in ("running", None)
+    has_restarted = bool(status.get("restarts"))
+    if is_running and not has_restarted and not is_consul_down(facts):
+        return []
+    return recent_log_messages(facts, consul_log.ADDRESS_IN_USE)
+
+
+def describe_process(listener: ProcessFacts | None, default: str) -> str:
+    """Return `nginx (process 12)` for a port's listener; `default` if only root may see it."""
+    if not listener:
+        return default
+    return f"{listener['program']} (process {listener['pid']})"
+
+
+def show_listener_command(listener: ProcessFacts | None, port: int) -> str:
+    """Return the command that shows a listener's unit and command line, or else its process."""
+    if not listener:
+        return f"ss -lnp 'sport = :{port}'"
+    return f"systemctl status {int(listener['pid'])}"
+
+
+def _check_ports(facts: Facts) -> Iterator[Finding]:
+    """Find ports of Consul that another program holds, or that a Swarm service publishes.
+
+    Ports 8500 and 8600 have checks of their own: consul.http and consul.dns.
+    """
+    published_ports = facts.known(CONSUL_INGRESS) or {}
+    for port, name in published_ports.items():
+        service = f"the Swarm's service {name}" if name else "a service of the Swarm"
+        look = f"docker service ls | grep ':{port}->'"
+        if name:
+            look = f"docker service inspect --pretty {shlex.quote(name)}"
+        yield failure(
+            cause=shorten_cause(
+                f"{service} publishes port {port} and receives the traffic for Consul"
+            ),
+            evidence=(
+                f"iptables -t nat -S DOCKER-INGRESS: --dport {port}",
+                "the service has to publish another port",
+            ),
+            look=(f"{look}  # on a server",),
+            explains=BROKEN_WITHOUT_CONSUL,
+        )
+    for taken_port in conflicting_ports(facts):
+        if taken_port not in (paths.CONSUL_HTTP_PORT, paths.CONSUL_DNS_PORT):
+            yield port_conflict_finding(facts, taken_port)
+
+
+SOURCES = (CONSUL_INGRESS,)
+
+CHECKS = (
+    Check("consul.bind", "consul", "Consul has its ports", _check_ports, ("host.net.address",)),
+)
