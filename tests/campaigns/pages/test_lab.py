@@ -18,7 +18,7 @@ from tests.lab.clusters import cluster
 from tests.lab.rig import host, images
 from tests.lab.rig.flavours import FLAVOURS, debian_mirror, flavour
 from tests.lab.rig.host import LabError, Process, Waiting, wait_until
-from tests.lab.rig.lab import GATEWAY, Lab, Machine
+from tests.lab.rig.lab import BRIDGE, GATEWAY, Lab, Machine
 
 pytestmark = [
     pytest.mark.lab,
@@ -133,6 +133,19 @@ def test_a_cut_machine_keeps_its_link_but_nothing_passes(pair: tuple[Machine, Ma
     assert "LOWER_UP" in two.sh("ip link show host0")
     two.heal()
     wait_until(lambda: pings(one, two.address), 5, "a ping after the heal")
+
+
+def test_the_gateway_keeps_its_hardware_address_when_a_machine_comes(lab: Lab) -> None:
+    def hardware_address() -> str:
+        return lab.run("ip", "-brief", "link", "show", BRIDGE).stdout.split()[2]
+
+    before = hardware_address()
+    lowest = ("address", "02:00:00:00:00:01")
+    lab.run("ip", "link", "add", "comes", *lowest, "master", BRIDGE, "type", "veth")
+    try:
+        assert hardware_address() == before
+    finally:
+        lab.run("ip", "link", "delete", "comes")
 
 
 def test_names_resolve_as_the_lab_says(lab: Lab, pair: tuple[Machine, Machine]) -> None:

@@ -77,6 +77,7 @@ class Region:
             return
         add_bridge = ("ip", "link", "add", PUBLIC_BRIDGE, "type", "bridge")
         lab.run(*add_bridge, "stp_state", "0", "forward_delay", "0")
+        lab.run("ip", "link", "set", PUBLIC_BRIDGE, "address", "02:ff:00:00:00:02")  # see lab.py
         # A droplet without an address yet asks the metadata service from a link-local one.
         for address in (f"{PUBLIC}.1/24", f"{metadata.ADDRESS}/16"):
             lab.run("ip", "address", "add", address, "dev", PUBLIC_BRIDGE)

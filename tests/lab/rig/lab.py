@@ -701,6 +701,9 @@ class Lab:
             # Nothing leads out, and nothing is passed on if something ever does.
             ("sysctl", "-qw", "net.ipv4.ip_forward=0"),
             ("ip", "link", "add", BRIDGE, "type", "bridge", "stp_state", "0", "forward_delay", "0"),
+            # A bridge without an address of its own takes the lowest of its ports'. When that
+            # changes with a machine that comes or goes, the others lose the gateway for 8 s.
+            ("ip", "link", "set", BRIDGE, "address", "02:ff:00:00:00:01"),
             ("ip", "address", "add", f"{GATEWAY}/{PREFIX_BITS}", "dev", BRIDGE),
             ("ip", "address", "add", f"{METADATA_ADDRESS}/32", "dev", BRIDGE),
             ("ip", "link", "set", BRIDGE, "up"),
