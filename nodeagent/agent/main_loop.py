@@ -27,70 +27,34 @@ from nodeagent.agent.converge.plan import AnyStep
 from nodeagent.agent.reporting.health_reports import HealthReports
 from nodeagent.agent.reporting.record_timeline import Timeline
 from nodeagent.agent.reporting.status_file import StatusFile
+from nodeagent.agent.round_intervals import (
+    IDLE_INTERVAL_S,
+    CachedCycle,
+    is_at_rest,
+    is_cacheable,
+    poll_interval_s,
+    retry_interval_s,
+)
 from nodeagent.agent.steps.node import resolve_spec
 from nodeagent.agent.steps.node.identity import former_name, recorded_role
-from nodeagent.agent.steps.secrets import admit_workers
 from nodeagent.agent.wakeups import watchers
 from nodeagent.agent.wakeups.pending_wakeups import Wakeups
 from nodeagent.agent.wakeups.wakeup_rate_limit import RateLimit
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError, SpecError
-from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.protocols import Host
 from nodeagent.spec import spec as spec_module
 from nodeagent.spec.spec import NodeSpec, Spec
 
 log = logging.getLogger(__name__)
 
-IDLE_INTERVAL_S = 30.0  # between full rounds when nothing is pending
 STUCK_S = 120.0  # `diagnose` runs after so long with the same message, and then as often
 WATCHDOG_INTERVAL_S = 10.0  # the watchdog allows 60 s
 RESUME_POLL_S = 1.0  # how often a paused node checks whether it has been resumed
 
-# While the node waits for something, the interval between rounds is a twentieth of the time that it
-# has waited. So the end of the wait is noticed at most 5 % late, and a wait of hours costs little.
-BACKOFF_FACTOR = 0.05
-MIN_RETRY_S = 0.05
-MAX_RETRY_S = 5.0
-# The interval is at least three times as long as a round, because what the node waits for may need
-# the same processor.
-IDLE_FACTOR = 3
-
 
 #: Is called after each round, with the last valid spec. A HostError is logged, and stops nothing.
 AfterRound = Callable[[NodeSpec, Cycle], None]
-
-
-@frozen_dataclass
-class _CachedCycle:
-    """The last cycle, whose finished steps a partial round does not run again.
-
-    That keeps the rounds of a waiting node short, so it soon notices when the wait is over. Such a
-    node has a full round after MAX_RETRY_S. Times are by the monotonic clock.
-    """
-
-    spec: NodeSpec | None = None
-    cycle: Cycle = Cycle(())
-    full_round_ended: float = 0.0
-    full_round_due: float = 0.0  # if nothing is pending
-    woken_steps: frozenset[str] = frozenset()  # events since that cycle concern them
-
-    def results(self, spec: NodeSpec, now: float) -> dict[str, StepResult]:
-        """Return the results that still hold; none if the next round has to be a full one."""
-        if spec != self.spec or self._is_full_round_due(now):
-            return {}
-        # Workers cannot join before a server has run `access`, and a server that is still booting
-        # does not watch for their requests yet.
-        due_steps = self.woken_steps | {admit_workers.STEP.name}
-        cacheable_results = filter(_is_cacheable, self.cycle.results)
-        return {each.name: each for each in cacheable_results if each.name not in due_steps}
-
-    def _is_full_round_due(self, now: float) -> bool:
-        cycle = self.cycle
-        if _is_at_rest(cycle):
-            return now >= self.full_round_due or not (self.woken_steps or cycle.is_pending)
-        may_affect_others = any(result.changes and not result.poll_s for result in cycle.results)
-        return may_affect_others or now >= self.full_round_ended + MAX_RETRY_S
 
 
 @dataclass
@@ -112,7 +76,7 @@ class Loop:
     _diagnosed_at: float = field(default=float("-inf"), init=False)  # by the monotonic clock
     _reports: HealthReports = field(init=False)
     _spec: NodeSpec | None = field(default=None, init=False)  # of the last round that could read it
-    _cached: _CachedCycle = field(default=_CachedCycle(), init=False)
+    _cached: CachedCycle = field(default=CachedCycle(), init=False)
     _round_s: float = field(default=0.0, init=False)  # what the next round is likely to take
     _rate_limit: RateLimit = field(default_factory=RateLimit, init=False)
 
@@ -141,7 +105,7 @@ class Loop:
             round_began = clock.monotonic()
             cycle = self._run_round()
             if cycle is not self._cached.cycle:  # for example, the node is paused
-                self._cached = _CachedCycle()
+                self._cached = CachedCycle()
             self.changes_made += cycle.made_changes
             if cycle.made_changes and cycle.is_ready:  # the pending work has made progress
                 unchanged_since = clock.monotonic()
@@ -166,7 +130,7 @@ class Loop:
         """Have the next round run the steps that the events concern, even if they are done."""
         steps = self.wakeups.take_steps()
         if steps is None:
-            self._cached = _CachedCycle()
+            self._cached = CachedCycle()
         else:
             self._cached = replace(self._cached, woken_steps=steps)
 
@@ -209,9 +173,9 @@ class Loop:
         until_full_round_s = self._cached.full_round_due - now
         if cycle.paused or not cycle.is_pending:
             return until_full_round_s
-        if _is_at_rest(cycle):
-            return min(_poll_s(cycle), until_full_round_s)
-        return max(_retry_s(unchanged_s, self._round_s) * jitter, _poll_s(cycle))
+        if is_at_rest(cycle):
+            return min(poll_interval_s(cycle), until_full_round_s)
+        return max(retry_interval_s(unchanged_s, self._round_s) * jitter, poll_interval_s(cycle))
 
     def _diagnose_if_stuck(self, cycle: Cycle, unchanged_s: float) -> str:
         """Return the cause that `diagnose` finds on a node that makes no progress; else "".
@@ -303,10 +267,10 @@ class Loop:
         if cycle.is_partial:
             self._cached = replace(self._cached, cycle=cycle, woken_steps=frozenset())
         else:
-            self._cached = _CachedCycle(spec, cycle, full_round_ended=ended)
+            self._cached = CachedCycle(spec, cycle, full_round_ended=ended)
         # The next round takes as long, unless changes were made in this one, or the next is the
         # first that leaves steps out.
-        has_cacheable_steps = any(map(_is_cacheable, cycle.results))
+        has_cacheable_steps = any(map(is_cacheable, cycle.results))
         is_next_shorter = not cached and has_cacheable_steps
         is_like_next = not cycle.made_changes and not is_next_shorter
         self._round_s = ended - began if is_like_next else 0.0
@@ -347,30 +311,8 @@ class Loop:
                 now = clock.monotonic()
                 end = min(end, now + self._rate_limit.delay_s(now))
             elif left_s > max_wait_s and watchers.has_lost_leader(self.host, cycle):
-                self._cached = _CachedCycle()
+                self._cached = CachedCycle()
                 break
             if is_paused and not self.host.files.exists(paths.PAUSED):
                 break
         return was_woken
-
-
-def _is_cacheable(result: StepResult) -> bool:
-    return result.state == "done" and not result.is_pending
-
-
-def _is_at_rest(cycle: Cycle) -> bool:
-    """Whether the node is ready, and at most awaits another node's answer."""
-    return cycle.is_ready and all(result.poll_s for result in cycle.results if result.is_pending)
-
-
-def _poll_s(cycle: Cycle) -> float:
-    """Return the time before which none of the unfinished steps needs another round."""
-    not_held = [result for result in cycle.results if result.state != "held"]
-    unfinished = [result for result in not_held if not _is_cacheable(result)]
-    return min((result.poll_s for result in unfinished), default=0.0)
-
-
-def _retry_s(waited_s: float, round_s: float) -> float:
-    """Return the interval before the next round of a node that has waited for `waited_s`."""
-    interval_s = max(MIN_RETRY_S, BACKOFF_FACTOR * waited_s, IDLE_FACTOR * round_s)
-    return min(interval_s, MAX_RETRY_S)

@@ -14,7 +14,7 @@ from nodeagent.machine.clock import SystemClock
 from nodeagent.machine.consul.client import LocalConsul
 from nodeagent.machine.docker.dockerd import Dockerd
 from nodeagent.machine.docker.engine import DockerDaemon
-from nodeagent.machine.docker.images import DockerImages
+from nodeagent.machine.docker.image_list_remove import DockerImages
 from nodeagent.machine.docker.running_dockerd import version_if_running
 from nodeagent.machine.linux.files import LocalFiles
 from nodeagent.machine.network.download_in_helper import Downloads, ImageFiles

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from functools import partial
 
-from nodeagent.agent.features.updates import rolling_update
+from nodeagent.agent.features.updates import rolling_update, rolling_update_state
 from nodeagent.agent.steps.members import manage_members
 from nodeagent.core import paths
 from nodeagent.machine.protocols import Host
@@ -50,7 +50,7 @@ def read(spec: NodeSpec, host: Host) -> UpdateList:
     )
 
 
-def _stop_reason(state: rolling_update.RollingUpdateState) -> str:
+def _stop_reason(state: rolling_update_state.RollingUpdateState) -> str:
     """Return why the updates have stopped, with the node's own error; "" if they have not."""
     report = state.reports.get(state.slot.node)
     if state.slot.problem and report is not None and report.error:
@@ -58,7 +58,7 @@ def _stop_reason(state: rolling_update.RollingUpdateState) -> str:
     return state.slot.problem
 
 
-def _next_action(spec: NodeSpec, state: rolling_update.RollingUpdateState) -> NextAction:
+def _next_action(spec: NodeSpec, state: rolling_update_state.RollingUpdateState) -> NextAction:
     slot = state.slot
     if slot.problem:
         message = f"updates have stopped: {_stop_reason(state)}; once that is fixed:"

@@ -14,7 +14,7 @@ import re
 from collections.abc import Iterator
 from dataclasses import replace
 
-from nodeagent.agent.steps.node.ensure_unit_and_image import unmask_command
+from nodeagent.agent.steps.node.ensure_unit import unmask_command
 from nodeagent.core import error_texts, paths
 from nodeagent.core.short_text import shorten
 from nodeagent.diagnose import daemon_exit_log_patterns

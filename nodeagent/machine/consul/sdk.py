@@ -5,7 +5,7 @@ It changes these defaults of the library:
 - No token is sent over a connection before the other end has proved to be Consul. A Swarm service
   that publishes port 8500 receives what is sent to that port, and would get this node's tokens.
 - The token is a header of every request. Several of the library's calls send none.
-- The variables CONSUL_HTTP_* are ignored, and so are those of `requests` (http_session.py).
+- The variables CONSUL_HTTP_* and those of `requests` are ignored (http_session_for_sdks.py).
 - An error status raises ApiError. The library returns False for a 404, and drops the status of
   other errors. Only a GET of something that does not exist returns None.
 - JSON that is nested too deeply does not make the whole response unreadable.
@@ -30,7 +30,7 @@ from consul.callback import CB
 from nodeagent.core import json_text
 from nodeagent.machine.consul.responses import is_consul_page
 from nodeagent.machine.network.api_error_types import ApiError, NotConsulError
-from nodeagent.machine.network.http_session import PoolSession
+from nodeagent.machine.network.http_session_for_sdks import PoolSession
 
 _MAX_PAGE_BYTES = 1 << 16  # Consul's root page is one line
 _MAX_IDLE_CONNECTIONS = 10  # more than the agent has threads

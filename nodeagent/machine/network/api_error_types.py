@@ -1,6 +1,6 @@
 """The errors that a request to Consul or to a Docker Engine can raise.
 
-The libraries' own exceptions are converted to these (http_session.py, consul/sdk.py,
+The libraries' own exceptions are converted to these (http_session_for_sdks.py, consul/sdk.py,
 docker/sdk.py), so an adapter can handle errors without importing a library.
 """
 

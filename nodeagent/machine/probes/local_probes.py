@@ -44,7 +44,7 @@ from nodeagent.machine.probes.protocol import (
 from nodeagent.machine.process.subprocesses import version_output
 
 if TYPE_CHECKING:
-    from nodeagent.machine.network.http_session import DirectSession
+    from nodeagent.machine.network.http_session_for_sdks import DirectSession
 
 MAX_RESPONSE_BYTES = 4_194_304
 _CONSUL_API_URL = re.compile(r"http://127\.0\.0\.1:\d+/v1/")
@@ -232,7 +232,7 @@ class LocalProbes:
         elif _CONSUL_API_URL.match(url):
             yield self._consul_connections.new_session(url), url
         else:
-            from nodeagent.machine.network.http_session import DirectSession
+            from nodeagent.machine.network.http_session_for_sdks import DirectSession
 
             with DirectSession() as session:
                 yield session, url

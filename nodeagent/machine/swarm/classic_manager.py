@@ -51,7 +51,7 @@ class SwarmManager:
         The SDK's `info` would read a response of any size from another machine, so the request is
         sent on the session that the SDK's client is built on.
         """
-        from nodeagent.machine.network.http_session import DirectSession
+        from nodeagent.machine.network.http_session_for_sdks import DirectSession
 
         with DirectSession() as session:  # a new one each time, because certificates are renewed
             session.verify = str(self._authorities)

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from nodeagent.agent.main_loop import IDLE_INTERVAL_S
+from nodeagent.agent.round_intervals import IDLE_INTERVAL_S
 from nodeagent.core import paths
 from nodeagent.core.paths import METADATA_BLOCK_UNIT
 from tests.lab.clusters import cluster

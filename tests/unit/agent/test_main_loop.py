@@ -16,19 +16,16 @@ import pytest
 from nodeagent.agent.converge import pause
 from nodeagent.agent.converge.cycle import Cycle
 from nodeagent.agent.converge.plan import AnyStep, Plan, Step, block, change, done, wait
-from nodeagent.agent.main_loop import (
+from nodeagent.agent.main_loop import RESUME_POLL_S, STUCK_S, WATCHDOG_INTERVAL_S, Loop
+from nodeagent.agent.reporting import record_timeline
+from nodeagent.agent.reporting.record_timeline import Timeline
+from nodeagent.agent.reporting.status_file import StatusFile
+from nodeagent.agent.round_intervals import (
     BACKOFF_FACTOR,
     IDLE_INTERVAL_S,
     MAX_RETRY_S,
     MIN_RETRY_S,
-    RESUME_POLL_S,
-    STUCK_S,
-    WATCHDOG_INTERVAL_S,
-    Loop,
 )
-from nodeagent.agent.reporting import record_timeline
-from nodeagent.agent.reporting.record_timeline import Timeline
-from nodeagent.agent.reporting.status_file import StatusFile
 from nodeagent.agent.step_order import STEPS
 from nodeagent.agent.wakeups.pending_wakeups import Wakeups
 from nodeagent.agent.wakeups.watchers import watch

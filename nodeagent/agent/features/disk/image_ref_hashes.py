@@ -12,7 +12,7 @@ import re
 from collections.abc import Iterable
 
 from nodeagent.agent.features.drain.service_with_tasks import Workload
-from nodeagent.machine.docker.images_protocol import StoredImage
+from nodeagent.machine.docker.image_list_remove_protocol import StoredImage
 from nodeagent.machine.swarm.services import SwarmService
 
 RefHashes = frozenset[str]

@@ -31,7 +31,7 @@ from nodeagent.agent.converge.changes import (
 from nodeagent.agent.converge.pending_reload import PendingReload
 from nodeagent.agent.converge.plan import Plan, Step, block, change, done
 from nodeagent.agent.features.ports import cluster_firewall
-from nodeagent.agent.steps.node import ensure_unit_and_image
+from nodeagent.agent.steps.node import ensure_unit
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError, Secret
 from nodeagent.core.frozen_dataclass import frozen_dataclass
@@ -78,7 +78,7 @@ def observe(spec: NodeSpec, host: Host) -> PortsState | None:
     if not (needs_rules(spec.ports) or pending_restart.is_pending or host.files.exists(_SCRIPT)):
         return None
     files = {path: host.files.read(path) for path in (*_SOURCES, RULES)}
-    unit, journal = ensure_unit_and_image.observe_unit(paths.PORTS_UNIT, host)
+    unit, journal = ensure_unit.observe_unit(paths.PORTS_UNIT, host)
     if not needs_rules(spec.ports):
         return PortsState(files, pending_restart, unit)
     interfaces = host.network.interfaces()
@@ -132,9 +132,7 @@ def diff(spec: NodeSpec, state: PortsState | None) -> Plan:
     summary = describe_access(spec.ports)
     if state.senders is not None:
         summary += f"; {CLOSED_MESSAGE}"
-    return ensure_unit_and_image.ensure_running(
-        paths.PORTS_UNIT, state.unit, state.journal
-    ) or done(summary)
+    return ensure_unit.ensure_running(paths.PORTS_UNIT, state.unit, state.journal) or done(summary)
 
 
 def undo(_spec: NodeSpec, state: PortsState | None) -> Plan:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from nodeagent.agent.features.updates.step import ENGINE_PACKAGES
+from nodeagent.agent.features.updates.unattended_upgrades import ENGINE_PACKAGES
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.versions import version_numbers
 from nodeagent.machine.linux.apt_protocol import PackageManager, Upgrade

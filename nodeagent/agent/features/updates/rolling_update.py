@@ -1,14 +1,7 @@
 """The acting server gives the update slot to one node at a time, managers last.
 
 The step `members` says which server acts. All that it does follows from what is in Consul and in
-the Swarm, so another server can continue at any point. A slot goes through these phases:
-
-- `drain`: the step `drain` moves the node's tasks to others, unless the updates stop no container;
-- `update`: the node updates itself and reports when it has finished;
-- `return`: its availability is restored, and the Swarm's services get all tasks that they had;
-- `failed`, instead: no other node gets the slot until somebody requests updates again. It proves
-  nothing that the node is ready and has nothing due: apt counts a package that could not be
-  configured as up to date.
+the Swarm, so another server can continue at any point. `slot_phases.py` advances a slot.
 
 No node gets the slot while any node is away, so at most one node is missing for an update. A node
 whose services could lose their data is passed over, and says so in its own status.
@@ -16,61 +9,35 @@ whose services could lose their data is passed over, and says so in its own stat
 
 from __future__ import annotations
 
-import time
-from collections.abc import Collection, Iterator, Mapping
-from dataclasses import field, replace
+from collections.abc import Collection, Iterator
+from dataclasses import replace
 
 from nodeagent.agent.converge.changes import Change
-from nodeagent.agent.converge.consul_changes import UpdateRecord
-from nodeagent.agent.converge.swarm_changes import ChangeSwarmNode
 from nodeagent.agent.features.updates import maintenance_window
+from nodeagent.agent.features.updates.rolling_update_state import (
+    RollingUpdateState,
+    _is_forced,
+    objection_to_update,
+    open_requests,
+    write_slot,
+)
+from nodeagent.agent.features.updates.slot_phases import (
+    advance_slot,
+)
 from nodeagent.agent.steps.disruption.observe_quorums_and_data import swarm_local_data
 from nodeagent.agent.steps.members import manage_members
 from nodeagent.agent.steps.members.members_state import MembersState, node_names
 from nodeagent.agent.steps.swarm import native_or_classic
-from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.versions import version_numbers
-from nodeagent.machine.model import ABSENT, Entry
 from nodeagent.machine.protocols import Host
-from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.shared import swarm_nodes
 from nodeagent.shared.disruption import answer
-from nodeagent.shared.disruption.local_data import LocalData
-from nodeagent.shared.records.drain_records import UPDATE, Cordon, availability_without_cordon
+from nodeagent.shared.records.drain_records import availability_without_cordon
 from nodeagent.shared.records.kv_keys import KvKeys
-from nodeagent.shared.records.update_records import FORCED_SUFFIX, UpdateReport, UpdateSlot
+from nodeagent.shared.records.update_records import UpdateReport, UpdateSlot
 from nodeagent.spec.spec import NodeSpec
 
 WINDOW_DELAY_S = 90  # until all nodes have noticed the open window, so that workers go first
-OVERDUE_S = 1200  # for a node to come back: enough for a slow disk, updates and two reboots
-
-
-@frozen_dataclass
-class RollingUpdateState:
-    """The cluster as the acting server sees it."""
-
-    cluster: MembersState
-    now: float  # in s since 1970
-    slot: UpdateSlot
-    slot_index: int  # of its entry, for compare-and-set
-    reports: Mapping[str, UpdateReport] = field(default_factory=dict)  # by node
-    restart_lock: Entry = ABSENT
-    tasks: int = 0  # left on the node that has the slot
-    missing_tasks: int = 0  # of all the Swarm's services
-    local_data: tuple[LocalData, ...] = ()  # only while a node has the slot, or could get it
-
-    @property
-    def slot_node_entry(self) -> SwarmNode | None:
-        """The Swarm's entry of the node that has the slot; None in a classic Swarm."""
-        return self.swarm_entry(self.slot.node)
-
-    def swarm_entry(self, node: str) -> SwarmNode | None:
-        """Return the Swarm's entry with the id that a node has registered; None for none."""
-        service = self.cluster.registered.get(node)
-        if service is None:
-            return None
-        own_id = swarm_nodes.registered_id(service)
-        return swarm_nodes.by_id(self.cluster.swarm_entries(node), own_id)
 
 
 def observe(spec: NodeSpec, host: Host) -> RollingUpdateState | None:
@@ -118,18 +85,13 @@ def plan(spec: NodeSpec, state: RollingUpdateState) -> list[Change]:
     newest_release = _newest_release(spec, state.cluster, state.slot.release)
     if newest_release != state.slot.release:
         slot = replace(state.slot, release=newest_release)
-        return [_write_slot(spec, state, slot, "publish the servers' newest release of nodeagent")]
+        return [write_slot(spec, state, slot, "publish the servers' newest release of nodeagent")]
     new_requesters = _nodes_with_new_request(state)
     if new_requesters:
         return [_accept_requests(spec, state, new_requesters)]
     if state.slot.node:
-        return list(_advance_slot(spec, state))
+        return list(advance_slot(spec, state))
     return list(_begin_next_slot(spec, state))
-
-
-def _write_slot(spec: NodeSpec, state: RollingUpdateState, slot: UpdateSlot, reason: str) -> Change:
-    key = KvKeys(spec.key_prefix).update_slot
-    return UpdateRecord(key, slot.dump(), state.slot_index, reason)
 
 
 def _newest_release(spec: NodeSpec, cluster: MembersState, chosen: str) -> str:
@@ -176,36 +138,7 @@ def _accept_requests(
         check_serial=slot.check_serial + is_for_all,
     )
     reason = f"accept the request for updates from {', '.join(requesters)}"
-    return _write_slot(spec, state, slot, reason)
-
-
-def _open_requests(state: RollingUpdateState, node: str) -> list[str]:
-    """Return the requests for this node's updates, made on the node or on a server."""
-    slot = state.slot
-    requesters = [each for each in slot.requesting_nodes if each in (node, *state.cluster.voters)]
-    return [slot.requests.get(requester, "") for requester in requesters]
-
-
-def _is_forced(state: RollingUpdateState, node: str) -> bool:
-    return any(request.endswith(FORCED_SUFFIX) for request in _open_requests(state, node))
-
-
-def disruption_of_update(*, stops_containers: bool) -> answer.Disruption:
-    """Return the most that a node's updates can do to it."""
-    return "reboot" if stops_containers else "restart-consul"
-
-
-def _objection(spec: NodeSpec, state: RollingUpdateState, node: str) -> answer.Objection | None:
-    """Return why this node must not be updated now; None if it may."""
-    cluster = state.cluster
-    view = answer.ClusterView(
-        consul_servers={name: name in cluster.alive for name in cluster.voters},
-        managers=answer.reachable_managers(cluster.swarm),
-        local_data=state.local_data,
-        servers=spec.servers,
-    )
-    disruption = disruption_of_update(stops_containers=state.reports[node].stops_containers)
-    return answer.objection(view, node, disruption, is_forced=_is_forced(state, node))
+    return write_slot(spec, state, slot, reason)
 
 
 # -- the next slot
@@ -219,7 +152,7 @@ def _begin_next_slot(spec: NodeSpec, state: RollingUpdateState) -> Iterator[Chan
     if not due_nodes:
         if state.slot.requesting_nodes:
             slot = replace(state.slot, requesting_nodes=())
-            yield _write_slot(spec, state, slot, "record that all requested updates are installed")
+            yield write_slot(spec, state, slot, "record that all requested updates are installed")
         return
     if awaited_before_next_slot(spec, state):
         return
@@ -240,7 +173,7 @@ def _begin_next_slot(spec: NodeSpec, state: RollingUpdateState) -> Iterator[Chan
         problem="",
         is_forced=_is_forced(state, node),
     )
-    yield _write_slot(spec, state, slot, f"give {node} the update slot")
+    yield write_slot(spec, state, slot, f"give {node} the update slot")
 
 
 def _is_check_outstanding(state: RollingUpdateState) -> bool:
@@ -258,7 +191,7 @@ def _due_nodes(spec: NodeSpec, state: RollingUpdateState) -> list[str]:
     due = []
     for node in sorted(state.reports, key=lambda node: update_order(state, node)):
         if state.reports[node].due and _may_update_now(spec, state, node):
-            objection = _objection(spec, state, node)
+            objection = objection_to_update(spec, state, node)
             if objection is None or not objection.local_data:  # a missing server may come back
                 due.append(node)
     return due
@@ -276,7 +209,7 @@ def _may_update_now(spec: NodeSpec, state: RollingUpdateState, node: str) -> boo
 
     With one or two servers, any update loses the quorum, so they are updated only on request.
     """
-    if _open_requests(state, node):
+    if open_requests(state, node):
         return True
     voters = state.cluster.voters
     if node in voters and len(voters) < answer.MIN_REDUNDANT_SERVERS:
@@ -303,125 +236,5 @@ def awaited_before_next_slot(spec: NodeSpec, state: RollingUpdateState) -> str:
     first = _due_nodes(spec, state)[0]
     if first not in cluster.passing:
         return f"{first} to be ready"
-    objection = _objection(spec, state, first)
+    objection = objection_to_update(spec, state, first)
     return objection.message if objection else ""
-
-
-# -- the current slot
-
-
-def _advance_slot(spec: NodeSpec, state: RollingUpdateState) -> Iterator[Change]:
-    """Advance the current slot; yield nothing while it waits for the node or its tasks."""
-    slot = state.slot
-    report = state.reports.get(slot.node)
-    if report is None:  # the node has left, or its spec asks for no updates any more
-        yield from _undo_legacy_drain(state)
-        yield _end_slot(spec, state)
-    elif slot.phase == "drain":
-        yield from _advance_drain_phase(spec, state)
-    elif slot.phase == "update":
-        yield from _advance_update_phase(spec, state, report)
-    elif slot.phase == "return":
-        yield from _advance_return_phase(spec, state)
-    else:
-        yield from _undo_legacy_drain(state)
-        if _open_requests(state, slot.node):
-            yield _end_slot(spec, state)
-
-
-def _advance_drain_phase(spec: NodeSpec, state: RollingUpdateState) -> Iterator[Change]:
-    """Begin the phase `update` once the node is drained; fail if it cannot be drained."""
-    slot = state.slot
-    if _objection(spec, state, slot.node):  # it has arisen since the slot began
-        yield _end_slot(spec, state)
-        return
-    entry = state.slot_node_entry
-    if slot.availability and entry is not None:
-        cordon = Cordon.from_node(entry)
-        is_for_this_slot = cordon is not None and cordon.id == str(slot.number)
-        if (
-            cordon is not None
-            and is_for_this_slot
-            and cordon.problem
-            and cordon.availability == cordon.original_availability != "drain"
-        ):
-            yield _fail_slot(spec, state, cordon.problem)
-            return
-        if entry.availability != "drain" or state.tasks:
-            return
-    if state.restart_lock.session:
-        return
-    yield _write_slot(spec, state, replace(slot, phase="update"), f"have {slot.node} update itself")
-
-
-def _advance_update_phase(
-    spec: NodeSpec, state: RollingUpdateState, report: UpdateReport
-) -> Iterator[Change]:
-    """Begin the phase `return` once the node has finished its update; report if it is overdue."""
-    slot = state.slot
-    if report.finished_slot >= slot.number:
-        if report.error:
-            yield _fail_slot(spec, state, "its update has failed")
-            return
-        slot = replace(slot, phase="return", problem="")
-        yield _write_slot(spec, state, slot, f"record that the update of {slot.node} has ended")
-        return
-    yield from _report_if_overdue(spec, state, f"{slot.node} has not come back from its update")
-
-
-def _fail_slot(spec: NodeSpec, state: RollingUpdateState, cause: str) -> Change:
-    node = state.slot.node
-    # Only a new request resumes the updates.
-    slot = replace(state.slot, phase="failed", problem=f"{node}: {cause}", requesting_nodes=())
-    return _write_slot(spec, state, slot, f"record that the update of {node} has failed")
-
-
-def _advance_return_phase(spec: NodeSpec, state: RollingUpdateState) -> Iterator[Change]:
-    """Restore the node's availability, and end the slot once the services have their tasks."""
-    changes = list(_undo_legacy_drain(state))
-    if changes:
-        yield from changes
-        return
-    if _is_back(state) and state.missing_tasks <= state.slot.missing_tasks:
-        yield _end_slot(spec, state)
-        return
-    problem = (
-        f"{state.slot.node} is updated, and the Swarm's services lack {state.missing_tasks} tasks"
-    )
-    yield from _report_if_overdue(spec, state, problem)
-
-
-def _is_back(state: RollingUpdateState) -> bool:
-    """Whether the node is ready, by its own check and according to the Swarm."""
-    entry = state.slot_node_entry
-    cordon = Cordon.from_node(entry) if entry else None
-    if cordon is not None and cordon.reason == UPDATE:
-        return False
-    is_ready_in_swarm = entry is None or entry.state == swarm_nodes.READY
-    return is_ready_in_swarm and state.slot.node in state.cluster.passing
-
-
-def _report_if_overdue(spec: NodeSpec, state: RollingUpdateState, problem: str) -> Iterator[Change]:
-    """Publish the problem in the slot's record, once, when the slot has lasted for too long."""
-    slot = state.slot
-    if slot.problem or state.now - slot.since < OVERDUE_S:
-        return
-    began = time.strftime("%H:%M UTC", time.gmtime(slot.since))
-    slot = replace(slot, problem=f"{problem} (since {began})")
-    yield _write_slot(spec, state, slot, f"report to all nodes that {slot.node} is overdue")
-
-
-def _undo_legacy_drain(state: RollingUpdateState) -> Iterator[Change]:
-    """Restore the node's availability, if a server of release 0.1.0 has drained it."""
-    entry = state.slot_node_entry
-    availability = state.slot.availability
-    if entry is None or not availability or availability == "drain":
-        return
-    if entry.availability == "drain" and Cordon.from_node(entry) is None:
-        reason = f"give {state.slot.node} its tasks back"
-        yield ChangeSwarmNode(entry.id, reason, availability=availability)
-
-
-def _end_slot(spec: NodeSpec, state: RollingUpdateState) -> Change:
-    slot = replace(state.slot, node="", phase="", availability="", problem="")
-    return _write_slot(spec, state, slot, f"end the update slot of {state.slot.node}")

@@ -4,11 +4,6 @@ The package manager runs in nodeagent-update.service (`job.py`), outside the age
 step starts that unit every few hours to check for updates, and in the node's slot to install them.
 Then it reboots the machine if an update needs that, and reports the result to the servers.
 `rolling_update.py` is the acting server's part, which assigns the slot.
-
-An Engine must not be restarted outside its node's slot. So two configuration files keep
-unattended-upgrades and needrestart from doing that, as their manuals describe. needrestart is also
-kept from nodeagent-update.service, which it would restart in the middle of an update of libc or
-Python.
 """
 
 from __future__ import annotations
@@ -21,10 +16,17 @@ from nodeagent import __version__
 from nodeagent.agent.converge.changes import Change, Reboot, RemoveFile, StartUnitNoBlock, WriteFile
 from nodeagent.agent.converge.consul_changes import DeleteKeys, UpdateRecord
 from nodeagent.agent.converge.plan import Plan, Step, change, done, wait
-from nodeagent.agent.features.updates import maintenance_window, rolling_update
-from nodeagent.agent.features.updates.rolling_update import RollingUpdateState
+from nodeagent.agent.features.updates import (
+    maintenance_window,
+    rolling_update,
+    rolling_update_state,
+)
+from nodeagent.agent.features.updates.rolling_update_state import RollingUpdateState
+from nodeagent.agent.features.updates.unattended_upgrades import (
+    EXCLUSION_FILES,
+)
 from nodeagent.agent.steps.disruption.observe_quorums_and_data import own_objection
-from nodeagent.agent.steps.node import ensure_unit_and_image
+from nodeagent.agent.steps.node import ensure_unit
 from nodeagent.core import paths
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import ABSENT, Entry, Unit
@@ -42,36 +44,6 @@ from nodeagent.spec.spec import NodeSpec
 
 CHECK_INTERVAL_S = 6 * 3600  # between two checks for updates
 RETRY_S = 600  # after a check that has failed
-
-#: Packages whose update restarts an Engine, in Debian, Ubuntu and from Docker.
-ENGINE_PACKAGES = (
-    "docker.io",
-    "docker-ce",
-    "docker-ce-cli",
-    "docker-cli",
-    "containerd",
-    "containerd.io",
-    "containerd-stable",  # of newer Ubuntu, like runc-stable
-    "runc",
-    "runc-stable",
-)
-_REASON = f"Put here by nodeagent, for `updates` in {paths.SPEC}; `nodeagent reset` removes it."
-_PATTERNS = "".join(f'    "^{package.replace(".", "[.]")}$";\n' for package in ENGINE_PACKAGES)
-#: Each configuration file with its text, by the path that shows that its program is installed.
-EXCLUSION_FILES: Mapping[Path, tuple[Path, str]] = {
-    Path("/usr/bin/unattended-upgrade"): (
-        paths.UNATTENDED_UPGRADES,
-        f"// {_REASON}\n"
-        f"Unattended-Upgrade::Package-Blacklist {{\n{_PATTERNS}}};\n"
-        'Unattended-Upgrade::Automatic-Reboot "false";\n',
-    ),
-    paths.NEEDRESTART.parent: (
-        paths.NEEDRESTART,
-        f"# {_REASON}\n"
-        "$nrconf{override_rc}{qr(^(docker|containerd|nodeagent-engine)\\.service$)} = 0;\n"
-        "$nrconf{override_rc}{qr(^nodeagent-update\\.service$)} = 0;\n",
-    ),
-}
 
 
 @frozen_dataclass
@@ -111,8 +83,8 @@ def observe(spec: NodeSpec, host: Host) -> UpdatesState:
     if spec.updates.window is None:
         return UpdatesState(node, exclusion_files, has_job_state)
     keys = KvKeys(spec.key_prefix)
-    unit, journal = ensure_unit_and_image.observe_unit(paths.UPDATE_UNIT, host)
-    engine, engine_journal = ensure_unit_and_image.observe_unit(paths.ENGINE_UNIT, host)
+    unit, journal = ensure_unit.observe_unit(paths.UPDATE_UNIT, host)
+    engine, engine_journal = ensure_unit.observe_unit(paths.ENGINE_UNIT, host)
     slot_entry = host.consul.get(keys.update_slot).get(keys.update_slot, ABSENT)
     state = UpdatesState(
         node=node,
@@ -138,7 +110,7 @@ def observe(spec: NodeSpec, host: Host) -> UpdatesState:
     report = _build_report(spec, state)
     if not report.due or state.slot.node:
         return state
-    disruption = rolling_update.disruption_of_update(stops_containers=report.stops_containers)
+    disruption = rolling_update_state.disruption_of_update(stops_containers=report.stops_containers)
     return replace(state, objection=own_objection(spec, host, disruption))
 
 

@@ -33,7 +33,7 @@ from nodeagent.agent.steps.classic import engine_port
 from nodeagent.agent.steps.classic.introduce_engines import IntroduceEngine
 from nodeagent.agent.steps.consul import consul_config
 from nodeagent.agent.steps.engine.engine_state import PendingAction, awaits_restart
-from nodeagent.agent.steps.node import dns, ensure_unit_and_image
+from nodeagent.agent.steps.node import dns, fetch_or_pull_image
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError, Secret
 from nodeagent.core.frozen_dataclass import frozen_dataclass
@@ -293,7 +293,7 @@ def ensure_containers(
     if not state.system_engine_answers:
         return wait("the System Engine to answer on its socket")
     if not state.has_image:
-        get_image = ensure_unit_and_image.load_or_fetch_image(
+        get_image = fetch_or_pull_image.load_or_fetch_image(
             spec.swarm, has_archive=state.has_archive
         )
         return change(get_image)

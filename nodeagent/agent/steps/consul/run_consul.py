@@ -69,7 +69,7 @@ from nodeagent.agent.steps.consul.restart_when_hung import (
     SYSTEM_ENGINE,
     restart_after_hang,
 )
-from nodeagent.agent.steps.node import dns, ensure_unit_and_image
+from nodeagent.agent.steps.node import dns, ensure_unit, fetch_or_pull_image
 from nodeagent.core import json_text, paths
 from nodeagent.core.durations import DAY_S
 from nodeagent.core.errors import AccessDenied, HostError, NoAnswer
@@ -118,7 +118,7 @@ def _observe_for_any_runtime(spec: NodeSpec, host: Host) -> ConsulState:
     """Observe what does not depend on Consul's runtime; `_with_runtime_state` adds the rest."""
     in_container = spec.consul.runtime == "container"
     unit_name = paths.SYSTEM_ENGINE_UNIT if in_container else paths.CONSUL_UNIT
-    unit, journal = ensure_unit_and_image.observe_unit(unit_name, host)
+    unit, journal = ensure_unit.observe_unit(unit_name, host)
     agent: ConsulSelf | None = None
     hang = ""
     try:
@@ -365,7 +365,7 @@ def _run_under_systemd(spec: NodeSpec, state: ConsulState, config: str) -> Plan:
     # Only after a stop, with exit code 1; systemd restarts it otherwise.
     if unit.active == "failed":
         unit = dataclasses.replace(unit, active="inactive")
-    start = ensure_unit_and_image.ensure_running(paths.CONSUL_UNIT, unit, state.journal)
+    start = ensure_unit.ensure_running(paths.CONSUL_UNIT, unit, state.journal)
     return start or _update_downgrade_drop_in(spec, state) or _await_answer_and_reload(spec, state)
 
 
@@ -475,7 +475,7 @@ def _install_binary_from_image(spec: NodeSpec, state: ConsulState) -> Plan | Non
         return change(*_mark_for_restart(state), extract)
     servers = _other_servers(spec, state)
     return change(
-        ensure_unit_and_image.fetch_archive_or_pull(
+        fetch_or_pull_image.fetch_archive_or_pull(
             spec.consul, servers, PullArchive(spec.consul.image)
         )
     )
@@ -488,7 +488,7 @@ def _other_servers(spec: NodeSpec, state: ConsulState) -> tuple[str, ...]:
 
 def _install_image(spec: NodeSpec, state: ConsulState) -> Plan | None:
     """Return the next plan towards a System Engine that has Consul's image; None if it has."""
-    start = ensure_unit_and_image.ensure_running(
+    start = ensure_unit.ensure_running(
         paths.SYSTEM_ENGINE_UNIT, state.unit, state.journal, at_boot=state.stays_in_system_engine
     )
     if start:
@@ -497,7 +497,7 @@ def _install_image(spec: NodeSpec, state: ConsulState) -> Plan | None:
         return wait("the System Engine to answer on its socket")
     if state.has_image:
         return None
-    get_image = ensure_unit_and_image.load_or_fetch_image(
+    get_image = fetch_or_pull_image.load_or_fetch_image(
         spec.consul,
         has_archive=state.has_spec_archive,
         servers=_other_servers(spec, state),

@@ -11,7 +11,7 @@ from nodeagent.agent.converge.changes import KEEP_MODE, RemoveFile, RestartUnit,
 from nodeagent.agent.converge.plan import Plan, Step, block, change, done, wait
 from nodeagent.agent.steps.engine import config_rollback, data_root_and_storage_driver
 from nodeagent.agent.steps.engine.engine_state import EngineState, observe
-from nodeagent.agent.steps.node import ensure_unit_and_image
+from nodeagent.agent.steps.node import ensure_unit
 from nodeagent.agent.steps.swarm import overlay_mtu
 from nodeagent.core import paths
 from nodeagent.machine.docker import dockerd_command_line
@@ -70,7 +70,7 @@ def diff(spec: NodeSpec, state: EngineState) -> Plan:
 def _block_if_unusable(state: EngineState) -> Plan | None:
     """Block if this machine has no Engine that nodeagent can configure; else return None."""
     if state.unit.load == "masked":
-        fix = ensure_unit_and_image.unmask_command(paths.ENGINE_UNIT, state.unit.enabled)
+        fix = ensure_unit.unmask_command(paths.ENGINE_UNIT, state.unit.enabled)
         return block("docker.service is masked", fix=fix)
     if state.has_snap:
         return block(

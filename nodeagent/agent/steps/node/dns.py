@@ -29,7 +29,7 @@ from nodeagent.agent.converge.changes import (
     WriteFile,
 )
 from nodeagent.agent.converge.plan import Plan, Step, block, change, done, wait
-from nodeagent.agent.steps.node import ensure_unit_and_image
+from nodeagent.agent.steps.node import ensure_unit
 from nodeagent.agent.steps.node.parse_resolv_conf import (
     MAX_SERVERS,
     NAMESERVER,
@@ -98,7 +98,7 @@ class DnsState:
 
 
 def observe(spec: NodeSpec, host: Host) -> DnsState:
-    unit, journal = ensure_unit_and_image.observe_unit(paths.DNS_UNIT, host)
+    unit, journal = ensure_unit.observe_unit(paths.DNS_UNIT, host)
     is_resolved = uses_resolved(host)
     drop_in = host.files.read(RESOLVED_DROP_IN)
     listeners = host.network.listeners(PORT)
@@ -139,7 +139,7 @@ def diff(spec: NodeSpec, state: DnsState) -> Plan:
         environment += f"PORT={paths.CONSUL_DNS_PORT}\n"
     if state.environment != environment:
         return change(WriteFile(paths.DNS_ENVIRONMENT, environment, 0o600))
-    start = ensure_unit_and_image.ensure_running(paths.DNS_UNIT, state.unit, state.journal)
+    start = ensure_unit.ensure_running(paths.DNS_UNIT, state.unit, state.journal)
     if start is not None:
         return start
     if INTERFACE not in state.address_interfaces:
@@ -174,10 +174,10 @@ def _find_blocking_problem(state: DnsState) -> Plan | None:
             fix="have it listen only on the addresses where it is needed; "
             f"ss -lnup 'sport = {PORT}' names it",
         )
-    missing_unit = ensure_unit_and_image.block_if_unavailable(paths.DNS_UNIT, state.unit)
+    missing_unit = ensure_unit.block_if_unavailable(paths.DNS_UNIT, state.unit)
     if missing_unit is not None:
         return missing_unit
-    failed_unit = ensure_unit_and_image.block_if_failed(paths.DNS_UNIT, state.unit, state.journal)
+    failed_unit = ensure_unit.block_if_failed(paths.DNS_UNIT, state.unit, state.journal)
     if failed_unit is not None:
         return failed_unit
     if not state.uses_resolved and not _owners_servers(state.resolv_conf):

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from nodeagent.agent.converge.changes import DisableUnit, RestartUnit
 from nodeagent.agent.converge.plan import Plan, Step, change, done
-from nodeagent.agent.steps.node import ensure_unit_and_image
+from nodeagent.agent.steps.node import ensure_unit
 from nodeagent.core import paths
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import Rule, Unit
@@ -44,16 +44,14 @@ def observe(spec: NodeSpec, host: Host) -> MetadataBlockState | None:
     """Return None, and observe nothing, if the spec turns security off."""
     if spec.security == "off":
         return None
-    unit, journal = ensure_unit_and_image.observe_unit(paths.METADATA_BLOCK_UNIT, host)
+    unit, journal = ensure_unit.observe_unit(paths.METADATA_BLOCK_UNIT, host)
     return MetadataBlockState(unit, host.network.rules(), journal)
 
 
 def diff(spec: NodeSpec, state: MetadataBlockState | None) -> Plan:
     if spec.security == "off" or state is None:
         return done("security is off: containers can reach the metadata service")
-    start = ensure_unit_and_image.ensure_running(
-        paths.METADATA_BLOCK_UNIT, state.unit, state.journal
-    )
+    start = ensure_unit.ensure_running(paths.METADATA_BLOCK_UNIT, state.unit, state.journal)
     if start is not None:
         return start
     missing_rules = set(ROUTING_RULES) - set(state.rules)

@@ -1,4 +1,4 @@
-"""Plans that several steps share to get a unit running, or an image into the System Engine.
+"""Plans that several steps share to get a unit running.
 
 A step calls `observe_unit` in its `observe`, and begins its `diff` with `ensure_running`. That
 returns the plan for the first thing that is missing, or None when the unit runs and the step's own
@@ -9,21 +9,12 @@ or failing.
 from __future__ import annotations
 
 from nodeagent.agent.converge.changes import (
-    Change,
     EnableUnit,
-    Fetch,
-    FetchFromServers,
-    LoadImage,
-    PullImage,
     StartUnit,
-    UseArchiveOrPull,
 )
 from nodeagent.agent.converge.plan import Plan, block, change, wait
-from nodeagent.core import paths
 from nodeagent.machine.model import Unit
 from nodeagent.machine.protocols import Host
-from nodeagent.spec.keys_and_defaults.consul import Consul
-from nodeagent.spec.keys_and_defaults.swarm import Swarm
 
 
 def observe_unit(name: str, host: Host) -> tuple[Unit, tuple[str, ...]]:
@@ -80,32 +71,3 @@ def block_if_failed(name: str, unit: Unit, journal: tuple[str, ...]) -> Plan | N
         return None
     last_line = f": {journal[-1]}" if journal else ""
     return block(f"{name} fails{last_line}", fix=f"journalctl -u {name}")
-
-
-def load_or_fetch_image(
-    source: Consul | Swarm, *, has_archive: bool, servers: tuple[str, ...] = ()
-) -> Change:
-    """Return the next change towards an image that the System Engine lacks.
-
-    With `has_archive`, its archive below paths.IMAGES is loaded; otherwise `fetch_archive_or_pull`
-    decides.
-    """
-    if source.sha256 and has_archive:
-        archive = paths.IMAGES / source.sha256
-        load = LoadImage(archive, source.image)
-        return load if source.archive else UseArchiveOrPull(load, archive, PullImage(source.image))
-    return fetch_archive_or_pull(source, servers, PullImage(source.image))
-
-
-def fetch_archive_or_pull(source: Consul | Swarm, servers: tuple[str, ...], pull: Change) -> Change:
-    """Return the change that fetches an image's archive, whose digest the spec gives.
-
-    It comes from the spec's location for it, or from one of these servers. Without either, or
-    without a digest, `pull` gets the image from its registry.
-    """
-    if not source.sha256 or not (source.archive or servers):
-        return pull
-    archive = paths.IMAGES / source.sha256
-    if source.archive:
-        return Fetch(source.archive, archive, source.sha256)
-    return FetchFromServers(servers, archive, source.sha256, source.image, pull)

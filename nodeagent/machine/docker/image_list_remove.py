@@ -23,7 +23,7 @@ from nodeagent.core.errors import HostError, NoAnswer
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.json_text import nested_object
 from nodeagent.machine.docker.client_factory import EngineSocket
-from nodeagent.machine.docker.images_protocol import ImageStore, StoredImage
+from nodeagent.machine.docker.image_list_remove_protocol import ImageStore, StoredImage
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.network.api_error_types import REQUEST_ERRORS, SHAPE_ERRORS, ApiError
 

@@ -11,8 +11,8 @@ import pytest
 
 from nodeagent.core.errors import HostError
 from nodeagent.machine.docker.client_factory import EngineSocket
-from nodeagent.machine.docker.images import DockerImages, is_pulled
-from nodeagent.machine.docker.images_protocol import ImageStore
+from nodeagent.machine.docker.image_list_remove import DockerImages, is_pulled
+from nodeagent.machine.docker.image_list_remove_protocol import ImageStore
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.network.api_error_types import ApiError
 
