@@ -17,7 +17,7 @@ from nodeagent.laptop import disruption
 from nodeagent.laptop.directory import renew_directory
 from nodeagent.laptop.machine_lists.machine_list import Target
 from nodeagent.laptop.push import lock as push_lock
-from nodeagent.laptop.push import one_node
+from nodeagent.laptop.push import node_scripts, one_node
 from nodeagent.laptop.push import plan as push_plan
 from nodeagent.laptop.push.lock import PushLock
 from nodeagent.laptop.push.push import Pusher, Rollout
@@ -198,7 +198,7 @@ class _Removal:
         if self.request.is_forced and spec and state.status.is_running and not state.is_classic:
             self.cluster.say(f"{self.machine.name}: drain it, in spite of any data on it")
             key = KvKeys(spec.key_prefix).drain_request(self.machine.name)
-            result = self._call(one_node.DRAIN_SCRIPT, key, "--force")
+            result = self._call(node_scripts.DRAIN_SCRIPT, key, "--force")
             if result.exit_code != 0:  # it may have left half way; `leave` says what is missing
                 self.cluster.say(f"{self.machine.name}: {failure_cause(result)}")
         leave_and_reset(self.cluster, self.machine, self.pusher.pki)
@@ -209,7 +209,7 @@ class _Removal:
         try:
             self.lock.confirm()
             if self.request.is_forced:
-                self._call(one_node.UNDRAIN_SCRIPT)
+                self._call(node_scripts.UNDRAIN_SCRIPT)
             states = node_state.answered(node_state.read_states(cluster, cluster.machines))
             is_member = self.machine in states and states[self.machine].status.is_running
             if rollout is not None and is_member:

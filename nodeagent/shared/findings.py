@@ -13,11 +13,11 @@ from typing import Any, Generic, Literal, TypeVar, cast, overload
 
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import JsonObject
+from nodeagent.shared.command_risk import RISK_PATTERNS, Risk
 from nodeagent.shared.reason_codes import ReasonCode
 
 Severity = Literal["fail", "warn", "info"]
 Confidence = Literal["proved", "likely", "possible"]
-Risk = Literal["safe", "restarts", "stops", "loses-data"]
 Status = Literal[
     "ok",  # no finding
     "info",  # info, warn, fail: the severity of the finding
@@ -36,25 +36,6 @@ SCHEMA_VERSION = 1  # of facts and of the verdict as JSON (docs/diagnose.schema.
 # The order of cause and effect: a fault in an earlier layer causes faults in later ones.
 LAYERS = ("run", "host", "cloud-init", "unit", "consul", "engine", "swarm", "agent", "use")
 
-# How commands affect running programs, the worst first. `stops` is for a program or a port that
-# somebody else may need. A step's fix may be prose around a command, so a pattern may match
-# anywhere.
-RISK_PATTERNS: tuple[tuple[Risk, re.Pattern[str]], ...] = (
-    (
-        "stops",
-        re.compile(
-            r"systemctl stop (?!docker|nodeagent)|\bkill \d| -I .*DROP\b|swarm leave"
-            r"|xargs -r docker stop"
-        ),
-    ),
-    (
-        "restarts",
-        re.compile(
-            r"\b(restart|reboot)\b|systemctl stop|nodeagent apply|apt-get install|dpkg --co"
-            r"|service update --force"
-        ),
-    ),
-)
 
 # Matches a quoted string or an escaped character as group 1, or else a shell comment. An apostrophe
 # after a letter ("the provider's firewall") is prose, and opens no string.

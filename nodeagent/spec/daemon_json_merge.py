@@ -23,9 +23,8 @@ from typing import Annotated, Any
 
 from nodeagent.core import json_records, paths
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.machine.docker.dockerd_command_line import major_minor
 from nodeagent.machine.model import CommandWord
-from nodeagent.spec import document
+from nodeagent.spec import document, file_size_limits
 from nodeagent.spec.daemon_json_schema import KEY_BY_FLAG
 from nodeagent.spec.keys_and_defaults.engine import Engine, Log
 from nodeagent.spec.validate_engine_options import LOG_OPTIONS
@@ -51,14 +50,6 @@ SHORT_FLAGS = {
     "graph": "data-root",  # its name until 17.05, which Engines before 23.0 still accept
 }
 
-# The options that a running Engine reloads on SIGHUP and that GET /info shows afterwards (moby
-# daemon/reload.go, 20.10 to 28.5).
-RELOADABLE = frozenset(("labels", "debug", "registry-mirrors"))
-
-# From the first version up to, but not including, the second, containers that are started after a
-# SIGHUP have no DNS servers, and GET /info does not show it (moby daemon/reload.go, fixed in
-# 29.3.0).
-VERSIONS_LOSING_DNS_ON_RELOAD = ((29, 0), (29, 3))
 
 # An Engine that exits with this error has failed before it got to its options (moby
 # daemon/daemon.go, `NewDaemon`, and cmd/dockerd/daemon_unix.go, `initContainerd`).
@@ -192,7 +183,7 @@ def parse(text: str | None) -> Options:
     if not text.strip():
         return {}
     try:
-        options = document.load_json(text, document.JSON_FILE, _object_without_duplicates)
+        options = document.load_json(text, file_size_limits.JSON_FILE, _object_without_duplicates)
     except json.JSONDecodeError as error:
         raise ValueError(f"line {error.lineno}: {error.msg}") from None
     if not isinstance(options, dict):
@@ -561,26 +552,3 @@ def normalize_for_comparison(value: Any) -> Any:
 def is_same(one_file: Options, other_file: Options) -> bool:
     """Whether two files have the same options; empty `log-opts` count as none."""
     return flatten(one_file) == flatten(other_file)
-
-
-def loses_dns_in_reload(build: str) -> bool:
-    """Whether a SIGHUP leaves the containers that this Engine starts later without DNS servers."""
-    first, fixed = VERSIONS_LOSING_DNS_ON_RELOAD
-    return first <= major_minor(build) < fixed
-
-
-def is_reloadable(old_file: Options, new_file: Options, *, has_store: bool) -> bool:
-    """Whether a running Engine can go from one file to the other without a restart.
-
-    `has_store`: it already stores its networks in Consul, and cannot switch to another store.
-    """
-    old = flatten(old_file)
-    new = flatten(new_file)
-    changed: set[str] = set()
-    for key in old.keys() | new.keys():
-        if old.get(key) != new.get(key):
-            changed.add(key)
-    reloadable = set(RELOADABLE)
-    if not has_store and old.keys().isdisjoint(CLUSTER_STORE_OPTIONS):
-        reloadable |= set(CLUSTER_STORE_OPTIONS)
-    return changed <= reloadable & new.keys()  # SIGHUP does not reset a removed option

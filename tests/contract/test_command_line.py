@@ -14,7 +14,7 @@ import pytest
 from nodeagent.core.errors import Exit
 from nodeagent.machine.linux.files import LocalFiles
 from nodeagent.machine.pki.keys_and_certificates import LocalPki
-from nodeagent.spec import cluster_secrets
+from nodeagent.spec import cluster_secrets, secrets_file
 from tests.unit.commands.test_cli import SECURED
 from tests.unit.expect import GOLDEN
 from tests.unit.fakes import SPEC
@@ -34,7 +34,7 @@ def spec(tmp_path: Path) -> Path:
 def keys(tmp_path: Path) -> Path:
     path = tmp_path / "secrets.json"
     LocalFiles().write(
-        path, cluster_secrets.dump(cluster_secrets.new(LocalPki(), time.time())).reveal(), 0o600
+        path, secrets_file.dump(cluster_secrets.new(LocalPki(), time.time())).reveal(), 0o600
     )
     return path
 
@@ -162,11 +162,11 @@ def test_only_the_typed_verb_is_loaded(argv: list[str], modules: list[str]) -> N
 def test_where_the_agent_reports_its_steps_nothing_heavy_is_loaded(tmp_path: Path) -> None:
     script = (
         "import sys; from pathlib import Path; from nodeagent.core import paths\n"
-        "from nodeagent.commands import common\n"
+        "from nodeagent.commands import agent_loop\n"
         "from nodeagent.machine.process import steps_socket\n"
         f"paths.STEPS_SOCKET = Path({str(tmp_path / 'steps.sock')!r}); rows = []\n"
         "steps_socket.serve(paths.STEPS_SOCKET, lambda report: report({'name': 'dns'}))\n"
-        "common.query_step_states(rows.append)\n"
+        "agent_loop.query_step_states(rows.append)\n"
         f"print(rows, [name for name in {HEAVY!r} if name in sys.modules])"
     )
     assert command("-c", script).stdout.splitlines()[-1] == "[{'name': 'dns'}] []"

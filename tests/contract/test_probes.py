@@ -13,8 +13,9 @@ import pytest
 
 from nodeagent.core.errors import HostError
 from nodeagent.diagnose.collect import Context
-from nodeagent.machine.probes.local_probes import LocalProbes, timeout_factor_for_pressure
+from nodeagent.machine.probes.local_probes import LocalProbes
 from nodeagent.machine.probes.protocol import Probes
+from nodeagent.machine.probes.timeouts import timeout_factor_for_pressure
 from tests.contract.surroundings import needs_root, own_network
 from tests.lab.rig.host import run
 from tests.unit.diagnose.probes import FakeProbes

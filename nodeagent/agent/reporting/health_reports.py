@@ -12,7 +12,8 @@ from nodeagent.agent.steps.consul import register_node_services
 from nodeagent.agent.steps.consul import run_consul as consul
 from nodeagent.agent.steps.engine import apply_options as engine
 from nodeagent.core.errors import HostError
-from nodeagent.machine.model import Health, service_id
+from nodeagent.machine.consul.service_names import service_id
+from nodeagent.machine.model import Health
 from nodeagent.machine.protocols import Host
 
 log = logging.getLogger(__name__)

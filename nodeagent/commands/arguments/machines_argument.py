@@ -15,11 +15,11 @@ def read_machine_list(file: Path) -> str:
     have its notes in any code page.
     """
     from nodeagent.machine.terminal import input_file
-    from nodeagent.spec import document
+    from nodeagent.spec import document, file_size_limits
 
     file_name = input_file.display_name(file)
     try:
-        data = document.read_bytes(file, document.MACHINE_LIST)
+        data = document.read_bytes(file, file_size_limits.MACHINE_LIST)
     except OSError as error:
         raise UsageError(f"{file_name} cannot be read: {error.strerror}") from error
     except document.LimitError as error:

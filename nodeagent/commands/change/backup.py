@@ -271,15 +271,15 @@ def _open_backup(arguments: argparse.Namespace, path: Path, into: Path | None = 
     from nodeagent.machine.linux.files import LocalFiles
     from nodeagent.machine.pki.keys_and_certificates import LocalPki
     from nodeagent.shared.backups import contents
-    from nodeagent.spec import cluster_secrets
+    from nodeagent.spec.secrets_file import has_cluster_key, load
 
     files, pki = LocalFiles(), LocalPki()
     secrets_file = arguments.secrets_file
     if secrets_file is None and files.exists(paths.SECRETS):
         require_root("backup")
-        if cluster_secrets.has_cluster_key(files.read(paths.SECRETS) or ""):
+        if has_cluster_key(files.read(paths.SECRETS) or ""):
             secrets_file = paths.SECRETS
-    keys = cluster_secrets.load(secrets_file, "server", files, pki) if secrets_file else None
+    keys = load(secrets_file, "server", files, pki) if secrets_file else None
     return contents.read(LocalBackupTools(), path, contents.encryption_key(keys, pki), into)
 
 

@@ -11,11 +11,12 @@ import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from nodeagent.commands.agent_loop import make_loop
 from nodeagent.commands.arguments.cluster_argument import PLAN_ENDING, say
 from nodeagent.commands.arguments.machines_argument import read_machine_list
 from nodeagent.commands.arguments.release_argument import release_finder
 from nodeagent.commands.change.drain import make_drain_client
-from nodeagent.commands.common import make_loop, require_root
+from nodeagent.commands.common import require_root
 from nodeagent.commands.confirm import confirm
 from nodeagent.commands.create.bootstrap import check_cluster_name, make_bootstrap, print_next_steps
 from nodeagent.commands.shared_parser import add_verb

@@ -246,11 +246,10 @@ def print_for_role(
         from nodeagent.machine.linux.files import LocalFiles
         from nodeagent.machine.pki.keys_and_certificates import LocalPki
         from nodeagent.spec import cluster_secrets
+        from nodeagent.spec.secrets_file import load
 
         pki = LocalPki()
-        server_secrets = keys or cluster_secrets.load(
-            secrets_file or Path(), "server", LocalFiles(), pki
-        )
+        server_secrets = keys or load(secrets_file or Path(), "server", LocalFiles(), pki)
         assert isinstance(server_secrets, cluster_secrets.ServerSecrets)
         now = SystemClock().now()
         secrets_json = cloud_config.secrets_text(cluster, role, server_secrets, pki, now)

@@ -5,7 +5,8 @@ from __future__ import annotations
 import argparse
 from typing import TYPE_CHECKING, Any
 
-from nodeagent.commands.common import query_step_states, require_root
+from nodeagent.commands.agent_loop import query_step_states
+from nodeagent.commands.common import require_root
 from nodeagent.commands.shared_parser import add_verb
 from nodeagent.core import paths
 from nodeagent.core.errors import Exit, HostError

@@ -6,7 +6,8 @@ import argparse
 import gc
 from typing import TYPE_CHECKING, Any
 
-from nodeagent.commands.common import make_loop, require_root, require_spec_file
+from nodeagent.commands.agent_loop import make_loop, require_spec_file
+from nodeagent.commands.common import require_root
 from nodeagent.commands.shared_parser import add_spec_option, add_verb
 from nodeagent.core.errors import Exit, SpecError
 

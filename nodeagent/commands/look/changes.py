@@ -103,10 +103,12 @@ def read_digest(path: Path) -> BaselineDigest:
     """Read a file that `--digest` printed; raises UsageError if it is unreadable or invalid."""
     from nodeagent.diagnose.baseline.digest_for_peers import BaselineDigest
     from nodeagent.machine.terminal import input_file
-    from nodeagent.spec import document
+    from nodeagent.spec import document, file_size_limits
 
     try:
-        digest = BaselineDigest.parse(input_file.decode(document.read_bytes(path, document.REPORT)))
+        digest = BaselineDigest.parse(
+            input_file.decode(document.read_bytes(path, file_size_limits.REPORT))
+        )
     except (OSError, ValueError) as error:
         reason = getattr(error, "strerror", error)
         raise UsageError(f"{input_file.display_name(path)}: {reason}") from error

@@ -213,7 +213,8 @@ def _collect_and_judge(arguments: argparse.Namespace) -> tuple[Facts, Verdict, f
     # Before the other imports, which take about as long as the container.
     container_probe = None if arguments.facts else ContainerProbe()
 
-    from nodeagent.commands.common import query_step_states, require_linux
+    from nodeagent.commands.agent_loop import query_step_states
+    from nodeagent.commands.common import require_linux
     from nodeagent.diagnose import run_checks
     from nodeagent.diagnose.collect import Comparison, Context
     from nodeagent.diagnose.concurrent_changes import diagnose_until_stable
@@ -279,10 +280,10 @@ def _read_bundle(path: Path) -> Facts:
     """Return the facts that `--bundle` wrote; raises UsageError if the file is no bundle."""
     from nodeagent.diagnose import bundle
     from nodeagent.machine.terminal import input_file
-    from nodeagent.spec import document
+    from nodeagent.spec import document, file_size_limits
 
     try:
-        text = input_file.decode(document.read_bytes(path, document.REPORT))
+        text = input_file.decode(document.read_bytes(path, file_size_limits.REPORT))
         return bundle.read_facts(text)
     except (OSError, ValueError) as error:
         not_a_bundle = f"is not what diagnose --bundle writes ({error})"

@@ -10,7 +10,8 @@ import argparse
 import sys
 from typing import Any
 
-from nodeagent.commands.common import exit_code, make_loop, require_root
+from nodeagent.commands.agent_loop import exit_code, make_loop
+from nodeagent.commands.common import require_root
 from nodeagent.commands.shared_parser import add_spec_option, add_verb, seconds
 
 

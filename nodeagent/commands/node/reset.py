@@ -10,7 +10,8 @@ import argparse
 import sys
 from typing import Any
 
-from nodeagent.commands.common import exit_code, require_root
+from nodeagent.commands.agent_loop import exit_code
+from nodeagent.commands.common import require_root
 from nodeagent.commands.confirm import confirm
 from nodeagent.commands.create.adopt import prepare_for_reset
 from nodeagent.commands.shared_parser import add_verb

@@ -9,7 +9,11 @@ from nodeagent.core.redaction import redact_options
 from nodeagent.diagnose.collect import Context, FactSource, since_boot_s
 from nodeagent.diagnose.common_facts import CLOCK, UNITS
 from nodeagent.machine.model import CommandWord
-from nodeagent.machine.systemd import systemctl
+from nodeagent.machine.systemd.unit_command_line import (
+    PROPERTIES,
+    parse_exec_start,
+    parse_properties,
+)
 from nodeagent.shared.findings import Facts
 from nodeagent.spec import daemon_json_merge
 
@@ -36,12 +40,12 @@ def show_unit(context: Context) -> tuple[tuple[CommandWord, ...], list[str], lis
 
     The variables of these files are put into the command.
     """
-    properties = ",".join(systemctl.PROPERTIES)
+    properties = ",".join(PROPERTIES)
     output = context.output("systemctl", "show", "--property", properties, "--", paths.ENGINE_UNIT)
-    values, environment_files = systemctl.parse_properties(output)
+    values, environment_files = parse_properties(output)
     drop_ins = values["DropInPaths"].split()
     texts = {file: context.read_text(file) for file in (*drop_ins, *environment_files)}
-    return systemctl.parse_exec_start(values, texts), drop_ins, environment_files
+    return parse_exec_start(values, texts), drop_ins, environment_files
 
 
 def _engine_service(context: Context) -> EngineService:

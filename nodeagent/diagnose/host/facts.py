@@ -23,7 +23,11 @@ from nodeagent.core.errors import HostError
 from nodeagent.diagnose.collect import Context, FactSource
 from nodeagent.diagnose.engine.find_data_root import data_root
 from nodeagent.machine.linux.mount_table import parse_mount_table
-from nodeagent.machine.systemd import systemctl
+from nodeagent.machine.systemd.mount_units import (
+    parse_mounts,
+    possible_mount_points,
+    show_mounts_command,
+)
 
 JOURNAL = "/var/log/journal"
 LOW_SPACE_SHARE = 0.1  # with less free space than this, find out what takes the space
@@ -112,14 +116,14 @@ def _is_low_on_space(space: FileSystem) -> bool:
 
 def _unmounted_disks(context: Context) -> list[AbsentDisk]:
     """Return the disks that belong at or above containerd's directory, and are not there."""
-    mount_points = systemctl.possible_mount_points(Path(_containerd_root(context)))
+    mount_points = possible_mount_points(Path(_containerd_root(context)))
     try:
         if not context.is_active(paths.CONTAINERD_UNIT):  # or systemd does not answer
             return []
-        output = context.probes.run(*systemctl.show_mounts_command(mount_points))
+        output = context.probes.run(*show_mounts_command(mount_points))
     except HostError:
         return []
-    mounts = systemctl.parse_mounts(mount_points, output)
+    mounts = parse_mounts(mount_points, output)
     return [
         {"place": str(mount.mount_point), "disk": mount.disk}
         for mount in mounts

@@ -13,19 +13,18 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop.adoption.inspect_machine import SwarmMachineFacts
 from nodeagent.laptop.bootstrap.preflight import MIN_PYTHON
 from nodeagent.laptop.machine_lists.machine_list import Target
-from nodeagent.machine.docker import dockerd_command_line
 from nodeagent.machine.docker.dockerd_command_line import major_minor
+from nodeagent.machine.docker.oldest_supported_engine import MIN_ENGINE_VERSION
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.spec import daemon_json_merge
 from nodeagent.spec.keys_and_defaults.consul import NEW_CONSUL_IMAGE, Consul
 from nodeagent.spec.keys_and_defaults.swarm import Swarm
-from nodeagent.spec.keys_and_defaults.top_level import Cluster
+from nodeagent.spec.keys_and_defaults.top_level import MAX_SERVERS, Cluster
 from nodeagent.spec.value_types import NODE_NAME_PATTERN
 
 CONSUL_PORTS = (8300, 8301, 8500, 8503, 8600)
 PORT_OFFSETS = (0, 1000, 2000, 3000)
 ALTERNATIVE_DOMAIN = "nodeagent"  # used if the owner runs a Consul, which keeps its own domain
-MAX_SERVERS = 9
 
 
 @frozen_dataclass
@@ -198,7 +197,7 @@ def _obstacles(member: AdoptionCandidate) -> Iterator[str]:
         yield f"{name!r} cannot name a node: hostnamectl set-hostname NAME"
     if facts.python < MIN_PYTHON:
         yield f"{name} has Python {facts.python[0]}.{facts.python[1]}, and needs 3.10 or newer"
-    if major_minor(facts.engine) < dockerd_command_line.MIN_ENGINE_VERSION:
+    if major_minor(facts.engine) < MIN_ENGINE_VERSION:
         yield f"{name} has Docker Engine {facts.engine}, and needs 20.10 or newer"
     if facts.is_snap:
         yield f"the Engine of {name} is the docker snap, and nodeagent needs docker.service"

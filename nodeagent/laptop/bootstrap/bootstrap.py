@@ -44,7 +44,7 @@ from nodeagent.machine.protocols import Clock, Pki, RemoteShell, Web
 from nodeagent.shared import baked_settings
 from nodeagent.shared.backups.restore_source import RestoreSource
 from nodeagent.shared.reports import port_access
-from nodeagent.spec import cluster_secrets, edit_in_place, spec
+from nodeagent.spec import edit_in_place, secrets_file, spec
 from nodeagent.spec.keys_and_defaults.agent import Agent
 from nodeagent.spec.keys_and_defaults.consul import FIRST_CONSUL_IMAGE, NEW_CONSUL_IMAGE, Consul
 from nodeagent.spec.keys_and_defaults.restore import Restore
@@ -399,7 +399,7 @@ class Bootstrap:
         elif cluster.is_secured:
             file, files = self.directory.secrets_file, self.directory.files
             keys = write_keys_and_user_data.load_or_create_keys(file, files, self.pki, self.clock)
-        keys_text = "" if keys is None else cluster_secrets.dump(keys).reveal()
+        keys_text = "" if keys is None else secrets_file.dump(keys).reveal()
         self.directory.record_fingerprints(fingerprints.of_secrets(keys_text))
         if program is not None:
             digest = self.web.digest(str(program))

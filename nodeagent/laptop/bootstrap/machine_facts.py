@@ -18,7 +18,7 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import Interface, short_hostname
 from nodeagent.machine.ssh import remote_programs
 from nodeagent.machine.ssh.remote_script import script_for
-from nodeagent.spec import document, value_types
+from nodeagent.spec import document, file_size_limits, value_types
 from nodeagent.spec.address import interface_with_address
 from nodeagent.spec.spec import Role
 
@@ -70,7 +70,7 @@ def top_level_value(text: str, key: str) -> str:
     The spec is not validated, since it may be of a newer release. If it is not even YAML, each line
     that is not indented is read by itself.
     """
-    text = text[: document.SPEC.max_bytes]
+    text = text[: file_size_limits.SPEC.max_bytes]
     words = _top_level_words(text)
     if words is None:
         lines = [line for line in text.splitlines() if line.startswith(key)]

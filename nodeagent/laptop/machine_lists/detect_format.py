@@ -15,7 +15,8 @@ from nodeagent.laptop.machine_lists import (
     parse_json_yaml_terraform,
 )
 from nodeagent.laptop.machine_lists.row_types import Row
-from nodeagent.spec.document import MACHINE_LIST, LimitError, ValueCounter, check_size
+from nodeagent.spec.document import LimitError, ValueCounter, check_size
+from nodeagent.spec.file_size_limits import MACHINE_LIST
 
 _TABLE_VALUE = re.compile(r"[^\s,;|]+|[,;|\t](?= *[,;|\t])|\n")  # a word, an empty cell or a line
 _COLOUR = re.compile(r"\x1b\[[0-9;]{0,20}m")

@@ -20,13 +20,13 @@ from nodeagent.laptop.machine_lists import (
 )
 from nodeagent.laptop.machine_lists.name_login_and_address import ListedMachine
 from nodeagent.machine.ssh.login import Login
+from nodeagent.spec.keys_and_defaults.top_level import MAX_SERVERS
 from nodeagent.spec.spec import Role
 from nodeagent.spec.value_types import format_value
 
 LINE_FORMAT = row_types.LINE_FORMAT
 LOGIN = name_login_and_address.LOGIN
 SERVER_NAME = roles.SERVER_NAME
-MAX_SERVERS = 9
 # Such a name does not make a server: in a list that also has a `server1`, it is a worker's.
 _MANAGER_NAME = re.compile(r"(.*-)?(manager|master)-?[0-9]*", re.IGNORECASE)
 

@@ -16,7 +16,7 @@ import yaml
 
 from nodeagent.core.errors import SpecError, UsageError
 from nodeagent.laptop.machine_lists.row_types import refusal
-from nodeagent.spec import document
+from nodeagent.spec import document, file_size_limits
 from nodeagent.spec.value_types import format_value
 
 
@@ -32,7 +32,7 @@ def _to_dict(pairs: Iterable[tuple[str, Any]]) -> dict[str, Any]:
 def parse_json(text: str) -> Any:
     """Return the value in JSON, or in Terraform's similar notation; raises UsageError."""
     try:
-        return document.load_json(text, document.MACHINE_LIST, _to_dict)
+        return document.load_json(text, file_size_limits.MACHINE_LIST, _to_dict)
     except document.LimitError:
         raise
     except ValueError:
@@ -45,7 +45,7 @@ def parse_json(text: str) -> Any:
 def parse_yaml(text: str) -> Any:
     """Return the value in a YAML text, with every scalar as a string or None; raises UsageError."""
     try:
-        tree = document.compose(text, limit=document.ANY_YAML)
+        tree = document.compose(text, limit=file_size_limits.ANY_YAML)
     except SpecError as error:
         problem = error.problems[0]
         fix = problem.hint or "correct it"

@@ -21,8 +21,9 @@ from nodeagent.core.control_characters import one_line
 from nodeagent.core.errors import RefusedError, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop.directory.cluster_directory import ClusterDirectory
+from nodeagent.laptop.push.describe_plan import describe_change
 from nodeagent.laptop.push.lock import PushLock
-from nodeagent.laptop.push.plan import NodePlan, describe_change
+from nodeagent.laptop.push.plan import NodePlan
 from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
 from nodeagent.laptop.ssh.ssh_installer import COMMAND_TIMEOUT_S
 from nodeagent.spec import flat_settings

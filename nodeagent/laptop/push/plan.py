@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import cached_property
 from pathlib import Path
@@ -10,24 +10,24 @@ from pathlib import Path
 import yaml
 
 from nodeagent.core import paths
-from nodeagent.core.control_characters import one_line
-from nodeagent.core.errors import RefusedError, SpecError
+from nodeagent.core.errors import SpecError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop.directory.cluster_directory import ClusterDirectory
 from nodeagent.laptop.machine_lists.machine_list import Target
 from nodeagent.laptop.push import spec_merge
-from nodeagent.laptop.push.spec_merge import Difference, Merge
+from nodeagent.laptop.push.spec_merge import Merge
 from nodeagent.laptop.ssh.node_state import NodeState
-from nodeagent.machine.consul.responses import majority
-from nodeagent.shared import consul_versions
 from nodeagent.shared.disruption.answer import Disruption
-from nodeagent.spec import daemon_json_merge, edit_in_place, flat_settings, spec, worker_labels
+from nodeagent.spec import (
+    daemon_json_reload,
+    edit_in_place,
+    flat_settings,
+    spec,
+    worker_labels,
+)
 from nodeagent.spec.flat_settings import Key
 from nodeagent.spec.keys_and_defaults.top_level import Cluster
 from nodeagent.spec.spec import Spec
-
-# A running cluster cannot change these.
-FIXED_KEYS = (("cluster",), ("security",), ("datacenter",), ("domain",), ("consul", "port_offset"))
 
 
 @frozen_dataclass
@@ -101,8 +101,10 @@ class NodePlan:
         new_options = dict(self.new.engine.options or {})
         if options == new_options:
             return False
-        is_reloadable = daemon_json_merge.is_reloadable(options, new_options, has_store=True)
-        return not is_reloadable or daemon_json_merge.loses_dns_in_reload(self.state.engine_version)
+        is_reloadable = daemon_json_reload.is_reloadable(options, new_options, has_store=True)
+        return not is_reloadable or daemon_json_reload.loses_dns_in_reload(
+            self.state.engine_version
+        )
 
     @property
     def may_reboot(self) -> bool:
@@ -230,146 +232,6 @@ def in_order(plans: Sequence[NodePlan]) -> list[NodePlan]:
     return sorted(plans, key=rank)
 
 
-def check(plans: Sequence[NodePlan], directory: ClusterDirectory, *, is_forced: bool) -> None:
-    """Raise RefusedError, with the fix, if the new specs could do harm."""
-    old_count = sum(plan.old.is_server for plan in plans)
-    for plan in plans:
-        name = plan.machine.name
-        _check_node(plan, directory)
-        _check_consul_version(plan, directory)
-        if not is_forced:
-            _check_backups_stay(plan, directory)
-        present_count = max(old_count, plan.old.servers)
-        if plan.is_promotion and majority(plan.new.servers) > present_count + 1:
-            raise RefusedError(
-                f"{present_count} servers and {name} would be no majority of {plan.new.servers}: "
-                f"make at most {present_count + 1} more machines servers in "
-                f"{directory.machines_file}, push, and then change the others"
-            )
-
-
-def check_server_count(
-    plans: Sequence[NodePlan], servers: Sequence[str], directory: ClusterDirectory
-) -> None:
-    """Raise RefusedError if `servers` is lowered below the number of these, which remain."""
-    for plan in plans:
-        if plan.new.servers < min(plan.old.servers, len(servers)):
-            raise RefusedError(
-                f"{directory.path} has `servers: {plan.new.servers}`, and the cluster has "
-                f"{len(servers)} ({', '.join(servers)}). If this is an older copy, update it with "
-                f"git pull; otherwise write `servers: {len(servers)}` in "
-                f"{directory.cluster_yaml().path}"
-            )
-
-
-def _check_consul_version(plan: NodePlan, directory: ClusterDirectory) -> None:
-    old = consul_versions.requested_version(plan.old.consul)
-    new = consul_versions.requested_version(plan.new.consul)
-    if old is not None and new is not None and new < old:
-        key = "archive" if plan.old.consul.runtime == "binary" else "image"
-        raise RefusedError(
-            f"{plan.machine.name} has Consul {consul_versions.format_version(old)}, whose data "
-            f"{consul_versions.format_version(new)} may not be able to read. If {directory.path} "
-            f"is an older copy, update it with git pull; otherwise set consul.{key} to "
-            f"{_format(getattr(plan.old.consul, key))} again"
-        )
-
-
-def _check_backups_stay(plan: NodePlan, directory: ClusterDirectory) -> None:
-    old, new = plan.old.backups, plan.new.backups
-    if new.size_bytes < min(old.size_bytes, plan.state.backup_bytes):
-        raise RefusedError(
-            f"{plan.machine.name} has {plan.state.backup_bytes >> 20} MiB of backups, and would "
-            f"delete some for `backups.size: {new.size}`: write {old.size} again in "
-            f"{directory.cluster_yaml().path}; or, to delete them, add --force"
-        )
-
-
-def _check_node(plan: NodePlan, directory: ClusterDirectory) -> None:
-    name = plan.machine.name
-    for change in plan.merge.changes:
-        if change.key in FIXED_KEYS:
-            raise RefusedError(
-                f"a running cluster cannot change {flat_settings.dotted(change.key)}: write "
-                f"{_format(change.on_node)} again in {directory.cluster_yaml().path}"
-            )
-    if plan.merge.conflicts:
-        keys = ", ".join(one_line(flat_settings.dotted(each.key)) for each in plan.merge.conflicts)
-        file = directory.node_yaml(name).path
-        if [each.key for each in plan.merge.conflicts] == [spec_merge.ROLE]:
-            file = directory.machines_file
-        raise RefusedError(
-            f"{keys} was edited on {name}, and differently in {directory.path}: to keep the "
-            f"node's value, write it into {file}; to replace it, add --overwrite"
-        )
-    if plan.has_work and plan.state.is_paused:
-        resume = plan.machine.login.command_line("nodeagent resume")
-        raise RefusedError(f"{name} is paused: add --without {name}, or run {resume}")
-    if plan.state.has_autolock and plan.restarts_engine:
-        command = plan.machine.login.command_line("docker swarm update --autolock=false")
-        raise RefusedError(
-            f"the Engine of {name} has to restart, and would be locked then: turn autolock off "
-            f"until the push is done, with {command}"
-        )
-
-
-def describe(plans: Sequence[NodePlan]) -> Iterator[str]:
-    """Yield the lines that show the plans; nodes with the same plan are shown together."""
-    names_by_lines: dict[tuple[str, ...], list[str]] = {}
-    for plan in plans:
-        lines = tuple(_describe_node(plan)) or ("no change",)
-        names_by_lines.setdefault(lines, []).append(plan.machine.name)
-    for lines, names in names_by_lines.items():
-        yield f"{', '.join(names)}:"
-        yield from (f"  {line}" for line in lines)
-
-
-def _describe_node(plan: NodePlan) -> Iterator[str]:
-    if plan.state.is_push_unfinished:
-        yield "an interrupted push is continued"
-    if plan.release is not None:
-        old = format_release(*plan.state.version_and_build)
-        yield f"nodeagent: {old} -> {format_release(plan.release.version, plan.release.build)}"
-    if plan.old_text != plan.state.confirmed_spec:
-        yield "its spec is invalid, and is replaced"
-    for change in plan.merge.changes:
-        yield describe_change(change)
-    yield from _describe_consequences(plan)
-    for edit in plan.merge.local_edits:
-        yield (
-            f"{_name(edit)}: keeps its own {_format(edit.on_node)} "
-            f"(the directory has {_format(edit.in_directory)})"
-        )
-    for conflict in plan.merge.conflicts:
-        yield (
-            f"{_name(conflict)}: conflict, {_format(conflict.on_node)} on the node and "
-            f"{_format(conflict.in_directory)} in the directory"
-        )
-
-
-def describe_change(change: Difference) -> str:
-    return f"{_name(change)}: {_format(change.on_node)} -> {_format(change.in_directory)}"
-
-
-def _describe_consequences(plan: NodePlan) -> Iterator[str]:
-    if plan.is_promotion and plan.new.is_secured:
-        yield "it gets the cluster's key"
-    if plan.needs_nftables:
-        yield "it gets the package nftables"
-    if plan.is_drained_first:
-        yield "it is drained: its tasks move to other nodes"
-    elif plan.state.is_drained_by_push:
-        yield "its drain is ended"
-    if plan.restarts_engine:
-        yield "its Docker Engine restarts"
-    if plan.state.is_as_found and plan.new.engine != plan.old.engine:
-        yield "its Docker Engine stays as it was found, until `nodeagent adopt --options`"
-
-
-def format_release(version: str, build: str) -> str:
-    return f"{version} (build {build})" if build else version or "unknown"
-
-
 def with_release(plan: NodePlan, releases: Mapping[str, Release]) -> NodePlan:
     """Return the plan with the release for its processor, unless the node is known to run it."""
     release = releases[plan.state.processor]
@@ -377,11 +239,3 @@ def with_release(plan: NodePlan, releases: Mapping[str, Release]) -> NodePlan:
     if has_it and plan.state.confirmed_release == plan.state.release:
         return plan
     return replace(plan, release=release)
-
-
-def _name(difference: Difference) -> str:
-    return one_line(flat_settings.dotted(difference.key))
-
-
-def _format(value: object) -> str:
-    return one_line(flat_settings.format_value(value))

@@ -20,8 +20,8 @@ from nodeagent.laptop.bootstrap import preflight
 from nodeagent.laptop.directory import renew_directory
 from nodeagent.laptop.directory.read_cluster_yaml import StrictCheck
 from nodeagent.laptop.machine_lists.machine_list import Target
+from nodeagent.laptop.push import describe_plan, outdated_copy, refused_changes
 from nodeagent.laptop.push import lock as push_lock
-from nodeagent.laptop.push import outdated_copy
 from nodeagent.laptop.push import plan as push_plan
 from nodeagent.laptop.push.lock import PushLock
 from nodeagent.laptop.push.one_node import NodePush
@@ -150,8 +150,8 @@ class Pusher:
         """Raise RefusedError, with the fix, if a rollout could do harm. It changes nothing."""
         directory = self.cluster.directory
         outdated_copy.check(self.cluster, rollout.plans)
-        push_plan.check(rollout.plans, directory, is_forced=is_forced)
-        push_plan.check_server_count(rollout.plans, rollout.remaining_servers, directory)
+        refused_changes.check(rollout.plans, directory, is_forced=is_forced)
+        refused_changes.check_server_count(rollout.plans, rollout.remaining_servers, directory)
         planned = [each for plan in rollout.changing for each in plan.disruptions]
         disruption.check(self.cluster, planned, is_forced=is_forced)
 
@@ -234,7 +234,7 @@ class Pusher:
         return Rollout(written, cluster, plans, unlisted)
 
     def _show(self, plans: Sequence[NodePlan]) -> None:
-        for line in push_plan.describe(plans):
+        for line in describe_plan.describe(plans):
             self.cluster.say(line)
         if any(plan.new.servers == 2 < plan.old.servers for plan in plans):
             self.cluster.say(

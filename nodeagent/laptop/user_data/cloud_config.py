@@ -23,7 +23,14 @@ from nodeagent.core import paths
 from nodeagent.core.errors import Secret, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.protocols import Pki
-from nodeagent.spec import cluster_secrets, document, spec, yaml_nodes
+from nodeagent.spec import (
+    cluster_secrets,
+    document,
+    file_size_limits,
+    secrets_file,
+    spec,
+    yaml_nodes,
+)
 from nodeagent.spec.cluster_secrets import ServerSecrets
 from nodeagent.spec.keys_and_defaults.agent import Agent
 from nodeagent.spec.keys_and_defaults.restore import Restore
@@ -31,7 +38,7 @@ from nodeagent.spec.keys_and_defaults.top_level import Cluster, server_names
 from nodeagent.spec.spec import Role, Spec
 
 # https://docs.digitalocean.com/reference/api: user_data "may not exceed 64 KiB".
-MAX_BYTES = document.USER_DATA.max_bytes
+MAX_BYTES = file_size_limits.USER_DATA.max_bytes
 ENGINE_PACKAGE = "docker.io"  # Debian's and Ubuntu's, for a machine that has no Engine
 GENERATED_MARKER = "made by `nodeagent user-data`"  # by which later calls recognise their files
 MARKER_WITHIN = 200  # characters from the beginning of such a file
@@ -76,9 +83,9 @@ def secrets_text(
 ) -> Secret:
     """Return the text of secrets.json for this role; only servers get the cluster key."""
     if role == "server":
-        return cluster_secrets.dump(server_secrets)
+        return secrets_file.dump(server_secrets)
     worker_secrets = cluster_secrets.for_workers(server_secrets, cluster, pki, now)
-    return cluster_secrets.dump(worker_secrets)
+    return secrets_file.dump(worker_secrets)
 
 
 @frozen_dataclass
@@ -159,7 +166,7 @@ def _knocking_script(cluster: Cluster, role: Role, secrets_json: Secret) -> str:
     from nodeagent.machine.pki.keys_and_certificates import LocalPki
 
     pki = LocalPki()
-    node_secrets = cluster_secrets.parse(secrets_json.reveal(), "secrets.json", role, pki)
+    node_secrets = secrets_file.parse(secrets_json.reveal(), "secrets.json", role, pki)
     knock = KNOCK_SCRIPT.format(
         stage=paths.USER_DATA_FILES,
         port=paths.FILES_PORT,
@@ -232,7 +239,9 @@ def is_staged_path(path: str) -> bool:
 
 def load_yaml(user_data: str) -> Any:
     """Return the value in user-data as cloud-init reads it; raises SpecError."""
-    return document.load(user_data, "the user-data", document.ANY_YAML, document.StandardLoader)
+    return document.load(
+        user_data, "the user-data", file_size_limits.ANY_YAML, document.StandardLoader
+    )
 
 
 def dump_yaml(config: object) -> str:

@@ -25,6 +25,7 @@ from nodeagent.core import json_text, paths
 from nodeagent.core.errors import AccessDenied, HostError, NoAnswer, Secret
 from nodeagent.machine.consul import responses as consul_responses
 from nodeagent.machine.consul.protocol import KeysCallback
+from nodeagent.machine.consul.service_names import is_node_service_id
 from nodeagent.machine.consul.services import (
     nodes_with_service,
     parse_service,
@@ -48,7 +49,6 @@ from nodeagent.machine.model import (
     RegisteredContainer,
     Service,
     Token,
-    is_node_service_id,
 )
 from nodeagent.machine.network.api_error_types import (
     NOT_CONSUL,

@@ -11,14 +11,12 @@ import re
 from collections.abc import Iterable
 
 from nodeagent.core.json_text import nested_object
-from nodeagent.machine.model import (
+from nodeagent.machine.consul.service_names import (
     DEFINITION_DIGEST_KEY,
-    JsonObject,
-    RegisteredContainer,
-    Service,
     is_published_port_id,
     service_id,
 )
+from nodeagent.machine.model import JsonObject, RegisteredContainer, Service
 
 CHECK_META_KEY = "nodeagent-check"
 

@@ -12,9 +12,6 @@ from pathlib import Path
 
 from nodeagent.machine.model import CommandWord
 
-# The oldest Engine this version is tested with; also the first that knows cgroup v2
-# (https://docs.docker.com/engine/release-notes/20.10/).
-MIN_ENGINE_VERSION = (20, 10)
 PROGRAMS = (Path("/usr/sbin/dockerd"), Path("/usr/bin/dockerd"))  # Debian's package, Docker's own
 
 # The first version with `--validate`, which checks a file without starting the daemon: moby v23.0.0

@@ -32,14 +32,17 @@ from nodeagent.machine.linux import boltdb
 from nodeagent.machine.network.api_error_types import REQUEST_ERRORS
 from nodeagent.machine.probes.probe_container import ContainerProbe
 from nodeagent.machine.probes.protocol import (
-    COMMAND_TIMEOUT_S,
-    NETWORK_TIMEOUT_S,
     ContainerRun,
     HttpResponse,
     NetworkSetup,
     Space,
     Stat,
     WriteTarget,
+)
+from nodeagent.machine.probes.timeouts import (
+    COMMAND_TIMEOUT_S,
+    NETWORK_TIMEOUT_S,
+    timeout_factor_for_pressure,
 )
 from nodeagent.machine.process.subprocesses import version_output
 
@@ -55,11 +58,6 @@ TIME_ERROR = 5
 TIMEX_WORDS = 64  # more than struct timex takes on any architecture
 
 UNREACHABLE_ERRNOS = (errno.ENETUNREACH, errno.EHOSTUNREACH)
-
-# A daemon that is slow on a busy machine must not be reported as hung. Busy means that some process
-# waited for a CPU during half of the last 10 s.
-BUSY_PERCENT = 50.0
-BUSY_TIMEOUT_FACTOR = 3.0
 
 
 @contextlib.contextmanager
@@ -77,18 +75,6 @@ def _file_errors(operation: str, path: str) -> Iterator[None]:
     except OSError as error:
         cause = error.strerror or error
         raise HostError(operation, path, cause) from error
-
-
-def timeout_factor_for_pressure(pressure: str) -> float:
-    """Return the factor for all timeouts, which depends on how much processes wait for a CPU.
-
-    `pressure` is /proc/pressure/cpu, https://docs.kernel.org/accounting/psi.html; "" where the
-    kernel does not measure it.
-    """
-    waiting = re.match(r"some avg10=([0-9.]+)", pressure)
-    if waiting and float(waiting[1]) > BUSY_PERCENT:
-        return BUSY_TIMEOUT_FACTOR
-    return 1.0
 
 
 class LocalProbes:

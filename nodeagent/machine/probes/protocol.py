@@ -13,11 +13,8 @@ from typing import Any, Protocol
 
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import JsonObject
+from nodeagent.machine.probes.timeouts import COMMAND_TIMEOUT_S, NETWORK_TIMEOUT_S
 
-NETWORK_TIMEOUT_S = 0.4  # for a name server, a connection or a request, unless a source says more
-
-# Programs start slowly on a busy machine, and that is where `diagnose` is often run.
-COMMAND_TIMEOUT_S = 1.0
 # The label of the container that `run_container` starts. Its value is the caller's process id.
 PROBE_LABEL = "nodeagent.probe"
 

@@ -2,9 +2,6 @@
 
 The protocol `Systemd` in machine/protocols.py says what each method does. Those that only enable or
 disable units also work in a chroot, where no systemd runs.
-
-`diagnose` gets the same output from its own probes, and uses `parse_properties` and
-`parse_exec_start` too.
 """
 
 from __future__ import annotations
@@ -16,7 +13,6 @@ import math
 import os
 import re
 import select
-import shlex
 import threading
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -29,9 +25,18 @@ from nodeagent.core import paths
 from nodeagent.core.errors import HostError, without_tokens
 from nodeagent.machine.linux import mtime_cache
 from nodeagent.machine.linux.mtime_cache import MtimeCache
-from nodeagent.machine.model import CommandWord, Mount, Unit
+from nodeagent.machine.model import Mount, Unit
 from nodeagent.machine.process.subprocesses import run
-from nodeagent.machine.systemd.show_output import parse_show, parse_shown_unit
+from nodeagent.machine.systemd.mount_units import (
+    parse_mounts,
+    possible_mount_points,
+    show_mounts_command,
+)
+from nodeagent.machine.systemd.unit_command_line import (
+    PROPERTIES,
+    parse_exec_start,
+    parse_properties,
+)
 
 WATCH_PAUSE_S = 5  # before polling again for the main process of a unit that has none
 START_POLL_INTERVAL_S = 0.3  # between polls of a starting unit, for START_TIMEOUT_S at most
@@ -41,37 +46,9 @@ MAX_POLL_INTERVAL_S = 15.0
 START_TIMEOUT_S = 50  # below the watchdog's 60 s; a slower start is requested again
 MIN_WATCHDOG_INTERVAL_S = 0.5  # each step of a round feeds the watchdog, and that wakes systemd
 RELOAD_TIMEOUT_S = 180  # systemctl's own; for a process that has no watchdog
-PROPERTIES = (
-    "LoadState",
-    "ActiveState",
-    "InvocationID",
-    "UnitFileState",
-    "Result",
-    "NRestarts",
-    "InactiveExitTimestampMonotonic",
-    "ExecMainStartTimestampMonotonic",
-    "ExecStart",
-    "Environment",
-    "EnvironmentFiles",
-    "FragmentPath",
-    "DropInPaths",
-    "CPUUsageNSec",
-)
-MOUNT_PROPERTIES = (
-    "LoadState",
-    "ActiveState",
-    "What",
-    "SourcePath",
-    "FragmentPath",
-    "Job",
-    "ActiveEnterTimestampMonotonic",
-)
-MOUNTINFO = "/proc/self/mountinfo"  # the SourcePath of a mount that no file configures
 SYSTEMD_MOUNTINFO = "/proc/1/mountinfo"  # the agent has a mount namespace of its own
-UDEV = Path("/run/udev/data")  # what udev knows of each device, by its number
 MAX_NOTIFY_CHARACTERS = 2000  # of an sd_notify value; a message has some 200 KB at most
 CPU_NOT_COUNTED = "18446744073709551615"  # CPUUsageNSec without accounting; or "[not set]"
-BRACED_VARIABLE = r"\$\{(\w+)\}"
 
 _UNIT_CACHE: MtimeCache[str] = MtimeCache()  # what `systemctl show` prints of each
 _MOUNT_CACHE: MtimeCache[tuple[Mount, ...]] = MtimeCache()
@@ -344,88 +321,9 @@ def _is_unit_stable(output: str) -> bool:
     return re.search(r"^ActiveState=(active|inactive|failed)$", output, re.M) is not None
 
 
-def possible_mount_points(path: Path) -> Sequence[Path]:
-    """Return the directories at which a mount would affect access to a path, outermost first."""
-    target = Path(os.path.realpath(path))  # it may be a link to a disk
-    return _with_parents(path, target)
-
-
-@functools.lru_cache(maxsize=16)
-def _with_parents(path: Path, target: Path) -> tuple[Path, ...]:
-    directories = {path, *path.parents, target, *target.parents}
-    return tuple(sorted(directories - {Path("/")}))
-
-
 def _query_mounts(directories: Sequence[Path]) -> tuple[Mount, ...]:
     output = run(*show_mounts_command(directories))
     return parse_mounts(directories, output)
-
-
-def show_mounts_command(directories: Sequence[Path]) -> Sequence[str]:
-    """Return the command that shows each mount point's unit; systemctl accepts paths as names."""
-    shown_properties = ",".join(MOUNT_PROPERTIES)
-    return ("systemctl", "show", "--property", shown_properties, "--", *map(str, directories))
-
-
-def parse_mounts(directories: Sequence[Path], output: str) -> tuple[Mount, ...]:
-    """Return the actual and the configured mounts in the output of `show_mounts_command`."""
-    units = parse_show(output)
-    if len(units) != len(directories):
-        raise HostError("inspect", "mounts", f"systemctl shows {len(units)} of {len(directories)}")
-    mounts = []
-    for directory, unit in zip(directories, units, strict=True):
-        values = dict.fromkeys(MOUNT_PROPERTIES, "") | dict(unit)
-        mount = _parse_mount(directory, values)
-        is_known = mount.is_mounted or (values["LoadState"] == "loaded" and mount.source_file != "")
-        if is_known and not _is_bound_to_itself(mount):
-            mounts.append(mount)
-    return tuple(mounts)
-
-
-def _is_bound_to_itself(mount: Mount) -> bool:
-    """Whether a program has bind-mounted a directory on itself, which changes none of its files.
-
-    The Engine does that with its data-root if / is not a shared mount, as in some containers (moby
-    daemon/daemon_unix.go, `setupDaemonRootPropagation`).
-    """
-    if not mount.is_mounted or mount.source_file:
-        return False
-    try:
-        return mount.mount_point.stat().st_dev == mount.mount_point.parent.stat().st_dev
-    except OSError:
-        return False
-
-
-def _parse_mount(directory: Path, values: Mapping[str, str]) -> Mount:
-    is_mounted = values["ActiveState"] in ("active", "reloading")
-    disk = values["What"]
-    if is_mounted:
-        disk = _file_system_uuid(directory) or disk
-    since_us = int(values["ActiveEnterTimestampMonotonic"] or 0)
-    file = values["SourcePath"] or values["FragmentPath"]
-    return Mount(
-        directory,
-        disk,
-        source_file="" if file == MOUNTINFO else file,
-        is_mounted=is_mounted,
-        is_pending=values["Job"] != "",
-        mounted_at_s=since_us / 1e6,
-    )
-
-
-def _file_system_uuid(directory: Path) -> str:
-    """Return the file system that is mounted there as `UUID=…`; "" if udev does not know it.
-
-    That is the case for btrfs and ZFS, whose files have device numbers that udev has not seen.
-    """
-    try:
-        device = directory.stat().st_dev
-        file = UDEV / f"b{os.major(device)}:{os.minor(device)}"
-        known = file.read_text("utf-8", "replace")
-    except OSError:
-        return ""
-    uuid = re.search(r"^E:ID_FS_UUID=(\S+)$", known, re.M)
-    return f"UUID={uuid[1]}" if uuid else ""
 
 
 def _are_mounts_stable(mounts: Iterable[Mount]) -> bool:
@@ -496,86 +394,3 @@ def _build_unit(output: str, texts: tuple[tuple[str, str], ...]) -> Unit:
         cpu_s=cpu_s,
         command=parse_exec_start(values, dict(texts)),
     )
-
-
-def parse_properties(shown: str) -> tuple[dict[str, str], list[str]]:
-    """Return the PROPERTIES in the output of `systemctl show`, and the paths of EnvironmentFiles.
-
-    The output has one line for each such file: `EnvironmentFiles=PATH (ignore_errors=yes)`. A
-    property that systemd does not know is "".
-    """
-    unit = parse_shown_unit(shown)
-    files = [value.rpartition(" (")[0] for name, value in unit if name == "EnvironmentFiles"]
-    return dict.fromkeys(PROPERTIES, "") | dict(unit), files
-
-
-def parse_exec_start(
-    values: Mapping[str, str], files: Mapping[str, str]
-) -> tuple[CommandWord, ...]:
-    """Return the words of a unit's ExecStart, each with the file that it comes from.
-
-    `values` are the unit's properties, and `files` the texts of its drop-ins and environment files
-    by their paths, in their order. Variables are expanded as in systemd.service(5): `$NAME` as a
-    separate word becomes any number of words, and `${NAME}` stays one. Debian's docker.service
-    takes the Engine's options from such a variable, and docker-machine's from a drop-in, so
-    changing an option requires knowing its file.
-    """
-    arguments = re.search(r"argv\[\]=(.*?) ; ignore_errors=", values["ExecStart"])
-    if arguments is None:
-        return ()
-    drop_ins = values["DropInPaths"].split()
-
-    def file_with(setting: str) -> str:
-        """Return the last drop-in with a line that begins so, or else the unit's own file."""
-        found = [path for path in drop_ins if re.search(f"^{setting}", files.get(path, ""), re.M)]
-        return found[-1] if found else values["FragmentPath"]
-
-    variables: dict[str, CommandWord] = {}
-    for assignment in shlex.split(values["Environment"]):
-        name = re.escape(assignment.partition("=")[0])
-        variables |= _parse_assignments([assignment], file_with(rf"\s*Environment\s*=.*\b{name}="))
-    for path, text in files.items():
-        if path not in drop_ins:  # later files override earlier ones
-            variables |= _parse_assignments(text.splitlines(), path)
-
-    unit_file = file_with(r"\s*ExecStart\s*=")
-    words: list[CommandWord] = []
-    for argument in arguments[1].split():
-        words += _expand_argument(argument, variables, unit_file)
-    return tuple(words)
-
-
-def _expand_argument(
-    argument: str, variables: Mapping[str, CommandWord], unit_file: str
-) -> list[CommandWord]:
-    """Expand the variables in one argument of ExecStart, and return the resulting words."""
-    unset = CommandWord("", unit_file)
-    whole = re.fullmatch(r"\$(\w+)", argument)
-    if whole:
-        variable = variables.get(whole[1], unset)
-        return [CommandWord(text, variable.source_file) for text in variable.text.split()]
-
-    first = re.search(BRACED_VARIABLE, argument)
-    if first is None:
-        return [CommandWord(argument, unit_file)]
-
-    def substitute(match: re.Match[str]) -> str:
-        return variables.get(match[1], unset).text
-
-    text = re.sub(BRACED_VARIABLE, substitute, argument)
-    source_file = variables.get(first[1], unset).source_file
-    return [CommandWord(text, source_file)]
-
-
-def _parse_assignments(lines: Iterable[str], path: str) -> dict[str, CommandWord]:
-    """Parse the lines `NAME=value` of a file into a mapping by name.
-
-    A value may be quoted. Other lines are ignored.
-    """
-    variables = {}
-    for line in lines:
-        assignment = re.match(r"""\s*(\w+)=(["']?)(.*)\2\s*$""", line)
-        if assignment:
-            name, _quote, value = assignment.groups()
-            variables[name] = CommandWord(value, path)
-    return variables

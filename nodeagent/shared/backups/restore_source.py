@@ -10,8 +10,8 @@ from nodeagent.machine.backup.protocol import BackupTools
 from nodeagent.machine.protocols import Files, Pki
 from nodeagent.shared.backups import contents
 from nodeagent.shared.backups.contents import Backup
-from nodeagent.spec import cluster_secrets
 from nodeagent.spec.cluster_secrets import ServerSecrets
+from nodeagent.spec.secrets_file import load, parse
 
 
 @frozen_dataclass
@@ -31,7 +31,7 @@ def open_local_file(
     """Open a backup with the owner's keys; raises RefusedError, and HostError."""
     keys = None
     if secrets_file is not None and files.exists(secrets_file):
-        loaded = cluster_secrets.load(secrets_file, "server", files, pki)
+        loaded = load(secrets_file, "server", files, pki)
         assert isinstance(loaded, ServerSecrets)
         keys = loaded
     backup = contents.read(tools, path, contents.encryption_key(keys, pki))
@@ -52,6 +52,6 @@ def newer_keys(backup: Backup, keys: ServerSecrets | None, pki: Pki) -> ServerSe
     """Return the secrets in a backup if they were rotated after `keys`; else None."""
     if keys is None:
         return None
-    saved = cluster_secrets.parse(backup.secrets, "the backup's secrets.json", "server", pki)
+    saved = parse(backup.secrets, "the backup's secrets.json", "server", pki)
     assert isinstance(saved, ServerSecrets)
     return saved if saved.serial > keys.serial else None

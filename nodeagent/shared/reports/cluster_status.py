@@ -21,7 +21,8 @@ from nodeagent.core.control_characters import one_line, one_line_each
 from nodeagent.core.errors import HostError
 from nodeagent.core.versions import version_numbers
 from nodeagent.core.wrap_text import wrap_paragraph, wrap_row
-from nodeagent.machine.model import NODE_SERVICE, RESERVED_SERVICE_NAMES, JsonObject, service_id
+from nodeagent.machine.consul.service_names import NODE_SERVICE, RESERVED_SERVICE_NAMES, service_id
+from nodeagent.machine.model import JsonObject
 from nodeagent.machine.probes.protocol import Probes
 from nodeagent.shared.backups import missing_volumes, status_text
 from nodeagent.shared.records.backup_records import BackupSummary

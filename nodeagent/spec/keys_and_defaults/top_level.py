@@ -23,6 +23,8 @@ from nodeagent.spec.keys_and_defaults.restore import Restore
 from nodeagent.spec.keys_and_defaults.swarm import Swarm
 from nodeagent.spec.keys_and_defaults.updates import Updates
 
+MAX_SERVERS = 9
+
 
 @frozen_dataclass(kw_only=True)
 class Cluster:
@@ -30,7 +32,7 @@ class Cluster:
 
     cluster: str = spec_key(value_types.NAME, "the cluster's name")
     servers: int = spec_key(
-        value_types.integer(1, 9), "how many servers there are; a majority is the quorum"
+        value_types.integer(1, MAX_SERVERS), "how many servers there are; a majority is the quorum"
     )
     address: str = spec_key(value_types.ADDRESS, "this node's cluster address")
     join: tuple[str, ...] = spec_key(

@@ -12,7 +12,6 @@ from typing import Any
 
 from nodeagent.core.errors import HostError
 from nodeagent.machine.probes.protocol import (
-    COMMAND_TIMEOUT_S,
     ContainerRun,
     HttpResponse,
     NetworkSetup,
@@ -20,6 +19,7 @@ from nodeagent.machine.probes.protocol import (
     Stat,
     WriteTarget,
 )
+from nodeagent.machine.probes.timeouts import COMMAND_TIMEOUT_S
 
 _NOW = 1.7e9  # in seconds since 1970
 

@@ -22,7 +22,7 @@ from nodeagent.laptop.directory import cluster_key
 from nodeagent.laptop.directory.cluster_directory import ClusterDirectory
 from nodeagent.laptop.machine_lists.machine_list import Target
 from nodeagent.laptop.push import lock as push_lock
-from nodeagent.laptop.push import one_node, outdated_copy
+from nodeagent.laptop.push import node_scripts, outdated_copy
 from nodeagent.laptop.push.plan import Release
 from nodeagent.laptop.push.push import Pusher, PushRequest
 from nodeagent.laptop.ssh import machine_identity, node_state, ssh_installer
@@ -31,7 +31,7 @@ from nodeagent.laptop.ssh.node_state import spec_digest
 from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
 from nodeagent.laptop.user_data import cloud_config
 from nodeagent.machine.ssh.login import RemoteResult
-from nodeagent.spec import cluster_secrets, spec
+from nodeagent.spec import cluster_secrets, secrets_file, spec
 from nodeagent.spec.keys_and_defaults.top_level import Cluster
 from nodeagent.spec.spec import Role
 from tests.unit.fakes import PKI, FakeClock, FakeFiles
@@ -201,7 +201,7 @@ class Shell:
                 node.spec = node.pushed_spec = files["node.yaml"]
                 node.secrets = files.get("secrets.json", "")
                 node.is_member = node.is_running = node.is_installed = True
-            case one_node.NFTABLES_SCRIPT:
+            case node_scripts.NFTABLES_SCRIPT:
                 node.reported["lacks_nft"] = False
             case outdated_copy.RECORD_SCRIPT:
                 node.serials_json = stdin.decode()
@@ -227,17 +227,17 @@ class Shell:
         if is_checked and arguments[0] != spec_digest(node.spec):
             return Exit.BLOCKED
         match script:
-            case one_node.BEGIN_SCRIPT:
+            case node_scripts.BEGIN_SCRIPT:
                 if arguments[1] == "validate" and node.unknown_key in files["node.yaml"]:
                     return Exit.BAD_SPEC
                 node.old_spec, node.old_release = files["old.yaml"], files["old-release"]
-            case one_node.INSTALL_SCRIPT:
+            case node_scripts.INSTALL_SCRIPT:
                 self._install(node, arguments[1], files)
-            case one_node.DRAIN_SCRIPT:
+            case node_scripts.DRAIN_SCRIPT:
                 return self._drain(node, is_forced=arguments[1] == "--force")
-            case one_node.UNDRAIN_SCRIPT:
+            case node_scripts.UNDRAIN_SCRIPT:
                 pass
-            case one_node.FINISH_SCRIPT:
+            case node_scripts.FINISH_SCRIPT:
                 node.old_spec = node.old_release = node.installed_digests = ""
                 node.pushed_spec = files.get("pushed.yaml", node.pushed_spec)
                 node.changed_json = files.get("changed.json", node.changed_json)
@@ -270,7 +270,7 @@ def secrets_for(role: Role, servers_text: str) -> str:
     """Return the secrets.json that a server with this one gives to a node."""
     if role == "server" or "cluster_key" not in servers_text:
         return servers_text
-    keys = cluster_secrets.parse(servers_text, "secrets.json", "server", PKI)
+    keys = secrets_file.parse(servers_text, "secrets.json", "server", PKI)
     assert isinstance(keys, cluster_secrets.ServerSecrets)
     cluster = spec.parse(CLUSTER_YAML.replace("security: off\n", ""), "", Cluster)
     return cloud_config.secrets_text(cluster, role, keys, PKI, FakeClock().now()).reveal()
@@ -303,7 +303,7 @@ def _unpack(archive: bytes) -> dict[str, str]:
 def keys_of(cluster: str) -> str:
     """Return the secrets.json of a cluster's servers, which is the same for the same word."""
     assert cluster
-    return cluster_secrets.dump(cluster_secrets.new(PKI, FakeClock().now())).reveal()
+    return secrets_file.dump(cluster_secrets.new(PKI, FakeClock().now())).reveal()
 
 
 class Laptop:

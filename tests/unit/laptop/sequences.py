@@ -26,7 +26,7 @@ from nodeagent.core.errors import Exit, NodeagentError
 from nodeagent.laptop import uninstall
 from nodeagent.laptop.machine_lists import machine_list
 from nodeagent.laptop.machine_lists.machine_list import Target
-from nodeagent.laptop.push import one_node, outdated_copy
+from nodeagent.laptop.push import node_scripts, outdated_copy
 from nodeagent.laptop.user_data import cloud_config
 from nodeagent.machine.protocols import Files
 from nodeagent.spec import edit_in_place, spec
@@ -360,7 +360,7 @@ class Sequencer:
 
     def _have_accident(self, command: _Command, node: Node, script: str) -> None:
         """Nothing can guard against what happens between the last check and the change."""
-        is_between_turns = script == one_node.FINISH_SCRIPT
+        is_between_turns = script == node_scripts.FINISH_SCRIPT
         if command.accident in ("sleep", "failure") and not is_between_turns:
             return
         accident, command.accident = command.accident, ""
@@ -392,12 +392,12 @@ class Sequencer:
             others += [copy.laptop.read("secrets.json") for copy in self.copies]
             if keys_of("demo") not in others:
                 harms.append(f"last key: it goes with {name}")
-        if script == one_node.INSTALL_SCRIPT:
+        if script == node_scripts.INSTALL_SCRIPT:
             if command.is_overtaken:
                 harms.append(f"two at once: {command.words} goes on after another push")
             for outer in self.running[:-1]:
                 outer.is_overtaken = True
-        if script == one_node.FINISH_SCRIPT and node.old_spec:
+        if script == node_scripts.FINISH_SCRIPT and node.old_spec:
             before, after = (_reaper_after(text) for text in (node.old_spec, node.spec))
             copy = next(copy for copy in self.copies if copy.laptop is command.laptop)
             if before != after and before not in copy.seen_values:

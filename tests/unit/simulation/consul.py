@@ -18,9 +18,8 @@ from nodeagent.agent.steps.secrets.admit_workers import MANAGEMENT_POLICY
 from nodeagent.core import paths
 from nodeagent.core.errors import AccessDenied, HostError, Secret
 from nodeagent.machine.consul.protocol import KeysCallback
+from nodeagent.machine.consul.service_names import DEFINITION_DIGEST_KEY, SERVICE_ID_PREFIX
 from nodeagent.machine.model import (
-    DEFINITION_DIGEST_KEY,
-    SERVICE_ID_PREFIX,
     ConsulSelf,
     Entry,
     Health,

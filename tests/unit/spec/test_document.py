@@ -15,7 +15,7 @@ from nodeagent.laptop.machine_lists import machine_list
 from nodeagent.laptop.user_data import cloud_config, merge_user_data
 from nodeagent.machine.linux import files
 from nodeagent.machine.pki.keys_and_certificates import LocalPki
-from nodeagent.spec import cluster_secrets, daemon_json_merge, document, spec
+from nodeagent.spec import daemon_json_merge, document, secrets_file, spec
 
 Read = Callable[[str], object]
 
@@ -75,7 +75,7 @@ OTHER_TEXTS: dict[str, tuple[Read, str, str]] = {
     ),
     "daemon.json": (daemon_json_merge.parse, "{}" + " " * 1_000_000, "1000000 bytes"),
     "secrets.json": (
-        lambda text: cluster_secrets.parse(text, "secrets.json", "server", LocalPki()),
+        lambda text: secrets_file.parse(text, "secrets.json", "server", LocalPki()),
         "{}" + " " * 1_000_000,
         "1000000 bytes",
     ),

@@ -17,18 +17,18 @@ from nodeagent.agent.features.services import container_health_checks
 from nodeagent.agent.features.services.container_health_checks import Settings
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.redaction import redact
+from nodeagent.machine.consul.service_names import (
+    CONTAINER_ID_PREFIX,
+    DEFINITION_DIGEST_KEY,
+    INGRESS_ID_PREFIX,
+    RESERVED_SERVICE_NAMES,
+)
 from nodeagent.machine.docker.published_ports_from_disk import (
     SETTING_PREFIX,
     PublishedPort,
     RunningContainer,
 )
-from nodeagent.machine.model import (
-    CONTAINER_ID_PREFIX,
-    DEFINITION_DIGEST_KEY,
-    INGRESS_ID_PREFIX,
-    RESERVED_SERVICE_NAMES,
-    JsonObject,
-)
+from nodeagent.machine.model import JsonObject
 
 # The interval of the TCP check on a port. That a container has stopped is noticed without it,
 # unless no agent runs here.

@@ -15,7 +15,7 @@ from nodeagent.agent.steps.node import ensure_unit
 from nodeagent.agent.steps.swarm import overlay_mtu
 from nodeagent.core import paths
 from nodeagent.machine.docker import dockerd_command_line
-from nodeagent.machine.docker.dockerd_command_line import MIN_ENGINE_VERSION
+from nodeagent.machine.docker.oldest_supported_engine import MIN_ENGINE_VERSION
 from nodeagent.shared.reason_codes import ReasonCode
 from nodeagent.spec import daemon_json_merge, daemon_json_rules
 from nodeagent.spec.daemon_json_merge import EngineOptionsRecord, Options

@@ -43,7 +43,7 @@ from nodeagent.core import paths
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.docker import dockerd_command_line
 from nodeagent.machine.model import EngineInfo, SwarmInfo
-from nodeagent.spec import daemon_json_merge, daemon_json_rules
+from nodeagent.spec import daemon_json_merge, daemon_json_reload, daemon_json_rules
 from nodeagent.spec.daemon_json_merge import EngineOptionsRecord, Options
 
 # How long an Engine may take to show options that it has reloaded.
@@ -191,7 +191,7 @@ def _is_reload_enough(state: EngineState, merged: Options) -> bool:
     if has_started_with_it and not state.mode.is_classic:
         return True
     may_have_store = state.has_store or state.info is None
-    return daemon_json_merge.is_reloadable(state.file_options, merged, has_store=may_have_store)
+    return daemon_json_reload.is_reloadable(state.file_options, merged, has_store=may_have_store)
 
 
 def roll_back(state: EngineState, record: EngineOptionsRecord) -> Plan:
@@ -324,7 +324,7 @@ def _plan_reload(state: EngineState, record: EngineOptionsRecord) -> Plan:
         # Somebody has restarted it, with another file.
         return change(mark_pending("restart", state))
     info = state.info
-    if info is not None and daemon_json_merge.loses_dns_in_reload(info.version):
+    if info is not None and daemon_json_reload.loses_dns_in_reload(info.version):
         has_started_with_file = state.confirmed_run == run_digest(state, state.file_options)
         mismatch = _first_mismatch(state, record, info)
         if has_started_with_file and mismatch is None:

@@ -57,7 +57,7 @@ from nodeagent.agent.steps.secrets import admit_workers
 from nodeagent.agent.steps.swarm import native_or_classic, overlay_mtu
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError, Secret
-from nodeagent.machine.model import NODE_SERVICE
+from nodeagent.machine.consul.service_names import NODE_SERVICE
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.shared import swarm_nodes

@@ -39,19 +39,15 @@ from nodeagent.agent.steps.secrets.select_token_requests import ReceivedTokenReq
 from nodeagent.core import json_records, paths
 from nodeagent.core.errors import Secret, SpecError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.machine.model import (
-    ABSENT,
+from nodeagent.machine.consul.service_names import (
     ENGINE_SERVICE,
     NODE_SERVICE,
     RESERVED_SERVICE_NAMES,
-    Entries,
-    Member,
-    Policy,
-    Token,
 )
+from nodeagent.machine.model import ABSENT, Entries, Member, Policy, Token
 from nodeagent.machine.protocols import Host, Pki
 from nodeagent.shared.records.kv_keys import KvKeys
-from nodeagent.spec import cluster_secrets
+from nodeagent.spec import cluster_secrets, secrets_file
 from nodeagent.spec.cluster_secrets import NodeTokens, ServerSecrets, WorkerSecrets
 from nodeagent.spec.credential_requests import ADMITTED, TokenRequest, request_id
 from nodeagent.spec.spec import NodeSpec, Spec
@@ -341,11 +337,11 @@ def observe(spec: NodeSpec, host: Host) -> AccessState:
     if key in entries:
         text = entries[key].value
         try:
-            published = cluster_secrets.parse(text, f"Consul's {key}", spec.role, host.pki)
+            published = secrets_file.parse(text, f"Consul's {key}", spec.role, host.pki)
         except SpecError as error:
             return replace(state, problem=error.message)
         if published.serial > loaded.secrets.serial:
-            return replace(state, newer_secrets=cluster_secrets.dump(published))
+            return replace(state, newer_secrets=secrets_file.dump(published))
 
     if not isinstance(loaded.secrets, ServerSecrets):
         return state

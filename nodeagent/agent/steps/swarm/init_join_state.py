@@ -15,16 +15,8 @@ from nodeagent.agent.steps.members import restore_labels_on_rejoin
 from nodeagent.agent.steps.swarm import manager_redirect, overlay_mtu
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.consul.responses import majority
-from nodeagent.machine.model import (
-    ABSENT,
-    MANAGER_SERVICE,
-    NODE_SERVICE,
-    EngineInfo,
-    Entries,
-    Entry,
-    Interface,
-    SwarmInfo,
-)
+from nodeagent.machine.consul.service_names import MANAGER_SERVICE, NODE_SERVICE
+from nodeagent.machine.model import ABSENT, EngineInfo, Entries, Entry, Interface, SwarmInfo
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.shared import swarm_nodes

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from nodeagent.core.errors import NodeagentError, RefusedError
-from nodeagent.laptop.push import one_node
+from nodeagent.laptop.push import node_scripts
 from tests.unit.laptop.cluster_model import BAD_OPTION, NEW_DIGEST, OLD_DIGEST, Node, Service
 from tests.unit.laptop.nodes import NEW_RELEASE, Killed, Laptop
 
@@ -247,7 +247,7 @@ def test_a_server_that_fails_during_a_push_stops_it_before_the_next_restart() ->
     laptop.edit("cluster.yaml", "1.22", "2.0")
 
     def fail(_node: Node, script: str) -> None:
-        if script == one_node.FINISH_SCRIPT:
+        if script == node_scripts.FINISH_SCRIPT:
             laptop["cedar"].is_up = False
 
     laptop.shell.before_change = fail
@@ -344,7 +344,7 @@ def interrupt_at(laptop: Laptop, last_script: str, error: type[BaseException]) -
 def test_ctrl_c_during_a_push_says_what_is_left() -> None:
     laptop = Laptop()
     laptop.write(OPTION)
-    interrupt_at(laptop, one_node.INSTALL_SCRIPT, KeyboardInterrupt)
+    interrupt_at(laptop, node_scripts.INSTALL_SCRIPT, KeyboardInterrupt)
     with pytest.raises(KeyboardInterrupt):
         laptop.push()
     assert "Not done: birch, cedar, alder" in laptop.said[-2]
@@ -355,7 +355,7 @@ def test_ctrl_c_during_a_push_says_what_is_left() -> None:
 def test_the_next_verb_names_a_drained_node_and_ends_the_drain(next_verb: str) -> None:
     laptop = Laptop()
     laptop.write(OPTION)
-    interrupt_at(laptop, one_node.UNDRAIN_SCRIPT, Killed)
+    interrupt_at(laptop, node_scripts.UNDRAIN_SCRIPT, Killed)
     with pytest.raises(Killed):
         laptop.push()
     laptop.said.clear()

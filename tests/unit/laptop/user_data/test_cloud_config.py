@@ -20,7 +20,7 @@ from nodeagent.laptop.user_data import cloud_config
 from nodeagent.machine.pki.keys_and_certificates import LocalPki
 from nodeagent.machine.pki.seeds import ORDER
 from nodeagent.spec import cluster_secrets as secrets
-from nodeagent.spec import spec
+from nodeagent.spec import secrets_file, spec
 from nodeagent.spec.cluster_secrets import ServerSecrets
 from nodeagent.spec.keys_and_defaults.agent import Agent
 from nodeagent.spec.keys_and_defaults.top_level import Cluster
@@ -159,9 +159,9 @@ def test_user_data_carries_the_secrets_of_its_role_for_root_alone(
     assert entry["permissions"] == "0600"
     assert entry["content"] == text.reveal()
     if role == "server":
-        assert entry["content"] == secrets.dump(cluster_secrets).reveal()
+        assert entry["content"] == secrets_file.dump(cluster_secrets).reveal()
     else:
-        secrets.parse(entry["content"], "secrets.json", role, PKI)
+        secrets_file.parse(entry["content"], "secrets.json", role, PKI)
     for value in strings(json.loads(entry["content"])):
         assert value not in str(staged), "in that file alone"
 
@@ -251,7 +251,7 @@ def test_the_examples_hold_no_keys_and_no_machine_takes_them(role: Role) -> None
     content = staged[f"{STAGE}/secrets.json"]["content"]
     assert content.startswith("NO KEYS HERE")
     with pytest.raises(SpecError, match="is not JSON"):
-        secrets.parse(content, "secrets.json", role, PKI)
+        secrets_file.parse(content, "secrets.json", role, PKI)
 
 
 @pytest.mark.parametrize("role", ["server", "worker"])

@@ -9,7 +9,7 @@ import pytest
 
 from nodeagent.machine.linux import mtime_cache
 from nodeagent.machine.model import Mount
-from nodeagent.machine.systemd import systemctl
+from nodeagent.machine.systemd import mount_units, systemctl
 from nodeagent.machine.systemd.systemctl import SystemdManager
 
 FROM_FSTAB = """\
@@ -89,7 +89,7 @@ def test_a_link_leads_to_the_disk_that_it_needs(shown: dict[str, str], tmp_path:
 def test_a_mounted_disk_is_known_by_its_uuid(
     shown: dict[str, str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(systemctl, "UDEV", tmp_path)
+    monkeypatch.setattr(mount_units, "UDEV", tmp_path)
     shown[str(tmp_path)] = FROM_FSTAB.format(disk="/dev/sdb", state="active", job="")
     assert [mount.disk for mount in mounts(tmp_path)] == ["/dev/sdb"]
 

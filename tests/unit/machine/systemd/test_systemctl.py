@@ -13,6 +13,7 @@ import pytest
 from nodeagent.machine.linux import mtime_cache
 from nodeagent.machine.systemd import systemctl
 from nodeagent.machine.systemd.systemctl import SystemdManager
+from nodeagent.machine.systemd.unit_command_line import parse_exec_start
 
 INSTALL = "[Service]\nExecStart=true\n\n[Install]\nWantedBy=multi-user.target\n"
 
@@ -144,9 +145,7 @@ def test_each_word_of_a_command_is_traced_to_its_drop_in() -> None:
         "FragmentPath": "/docker.service",
         "DropInPaths": " ".join(drop_ins),
     }
-    assert {
-        word.text: word.source_file for word in systemctl.parse_exec_start(values, drop_ins)
-    } == {
+    assert {word.text: word.source_file for word in parse_exec_start(values, drop_ins)} == {
         "/bin/dockerd": "/10-machine.conf",
         "--one": "/docker.service",
         "--two": "/20-owner.conf",

@@ -13,7 +13,7 @@ from nodeagent.machine.backup import file_format
 from nodeagent.machine.backup.tools import LocalBackupTools, is_whole_snapshot
 from nodeagent.machine.pki.keys_and_certificates import LocalPki
 from nodeagent.shared.backups import contents
-from nodeagent.spec import cluster_secrets
+from nodeagent.spec import secrets_file
 
 KEY = bytes(range(32))
 SAMPLE_BACKUPS = Path(__file__).parents[4] / "data/backups"
@@ -30,7 +30,7 @@ def written(tmp_path: Path, size: int = 100) -> tuple[Path, dict[str, bytes]]:
 
 def sample_backup(name: str = "format-1.backup") -> contents.Backup:
     pki = LocalPki()
-    keys = cluster_secrets.parse(
+    keys = secrets_file.parse(
         (SAMPLE_BACKUPS / "secrets.json").read_text(), "secrets.json", "server", pki
     )
     return contents.read(

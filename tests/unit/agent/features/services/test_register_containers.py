@@ -14,12 +14,13 @@ from nodeagent.agent.features.services.register_containers import GRACE_S, RESYN
 from nodeagent.agent.steps.secrets import admit_workers
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
+from nodeagent.machine.consul.service_names import CONTAINER_ID_PREFIX
 from nodeagent.machine.docker.published_ports_from_disk import (
     ContainersCallback,
     PublishedPort,
     RunningContainer,
 )
-from nodeagent.machine.model import CONTAINER_ID_PREFIX, JsonObject
+from nodeagent.machine.model import JsonObject
 from nodeagent.machine.process import background_thread
 from tests.unit.clusters.native import converge, cycle, ready_cluster
 from tests.unit.fakes import Machine

@@ -24,7 +24,7 @@ from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.machine.model import CommandWord, EngineInfo, LogSettings, SwarmInfo, Unit
 from nodeagent.machine.protocols import Host
-from nodeagent.spec import daemon_json_merge, daemon_json_rules
+from nodeagent.spec import daemon_json_merge, daemon_json_reload, daemon_json_rules
 from nodeagent.spec.daemon_json_merge import Options
 from nodeagent.spec.spec import NodeSpec
 from tests.unit.branches import Killed
@@ -1251,7 +1251,7 @@ EMPTY: dict[str, object] = {}
 def test_only_some_changes_of_options_can_be_reloaded(
     old: Options, new: Options, has_store: bool, reloadable: bool
 ) -> None:
-    assert daemon_json_merge.is_reloadable(old, new, has_store=has_store) == reloadable
+    assert daemon_json_reload.is_reloadable(old, new, has_store=has_store) == reloadable
 
 
 @pytest.mark.parametrize(
