@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 
 from nodeagent.commands.main_parser import make_parser
-from nodeagent.commands.shared_parser import Parser
+from nodeagent.commands.verb_parser import Parser
 from nodeagent.commands.verbs import GROUPS, INTERNAL_VERBS
 from nodeagent.spec import spec
 

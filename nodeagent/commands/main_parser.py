@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from importlib import import_module
 
 from nodeagent import __build__, __version__
-from nodeagent.commands.shared_parser import Parser
+from nodeagent.commands.verb_parser import Parser
 from nodeagent.commands.verbs import FORMER_NAMES, GROUPS, PUBLIC_VERBS, VERBS
 
 USAGE = "nodeagent [-v] VERB ..."

@@ -20,7 +20,9 @@ GROUPS = {
     "create a cluster": {
         "bootstrap": Verb("create.bootstrap", "create a cluster from existing machines, over SSH"),
         "adopt": Verb("create.adopt", "turn a running Swarm into a cluster, without disturbing it"),
-        "validate": Verb("create.validate", "check a spec, a cluster file or a list of machines"),
+        "validate": Verb(
+            "create.validate_and_schema", "check a spec, a cluster file or a list of machines"
+        ),
     },
     "change a cluster": {
         "push": Verb(
@@ -93,18 +95,22 @@ GROUPS = {
     "user-data and images": {
         "user-data": Verb("images.user_data", "write cloud-init user-data for new machines"),
         "bake": Verb(
-            "images.image", "install what all nodes share on a machine that becomes an image"
+            "images.bake_seal_verify",
+            "install what all nodes share on a machine that becomes an image",
         ),
         "seal": Verb(
-            "images.image", "remove from a machine what must not be cloned with its image"
+            "images.bake_seal_verify",
+            "remove from a machine what must not be cloned with its image",
         ),
         "verify-image": Verb(
-            "images.image", "list what an image still has of the machine it was made on"
+            "images.bake_seal_verify", "list what an image still has of the machine it was made on"
         ),
     },
     "other": {
         "secrets": Verb("other.secrets", "create and change the keys that a cluster's nodes share"),
-        "schema": Verb("create.validate", "write the JSON Schema of node.yaml to stdout"),
+        "schema": Verb(
+            "create.validate_and_schema", "write the JSON Schema of node.yaml to stdout"
+        ),
         "completion": Verb("other.completion", "print the script for tab completion in a shell"),
         "version": Verb("other.help_and_version", "show the version of nodeagent"),
         "help": Verb("other.help_and_version", "list the verbs, or show the options of one"),

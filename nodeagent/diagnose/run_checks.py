@@ -1,7 +1,7 @@
 """Diagnoses this node, and leaves it as it was: collects its facts, and runs the checks on them.
 
 `nodeagent diagnose` calls this module, and so does the job that records the baseline.
-shared/reports/verdict_report.py formats the verdict.
+shared/reports/diagnose_report.py formats the verdict.
 """
 
 from __future__ import annotations

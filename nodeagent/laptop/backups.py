@@ -10,7 +10,9 @@ from typing import BinaryIO
 from nodeagent.core import json_records, paths
 from nodeagent.core.errors import HostError, RefusedError, UsageError
 from nodeagent.laptop.machine_lists.machine_list import Target
-from nodeagent.laptop.ssh.any_machine import (
+from nodeagent.laptop.ssh.install_and_wait import COMMAND_TIMEOUT_S
+from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
+from nodeagent.laptop.ssh.remote_verbs import (
     NoMachineAnswers,
     VerbFailed,
     command_here,
@@ -19,8 +21,6 @@ from nodeagent.laptop.ssh.any_machine import (
     query_json,
     servers_first,
 )
-from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
-from nodeagent.laptop.ssh.ssh_installer import COMMAND_TIMEOUT_S
 from nodeagent.laptop.status import find_server
 from nodeagent.shared.backups import file_names
 from nodeagent.shared.backups.listing import BackupListing

@@ -16,15 +16,15 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop import disruption
 from nodeagent.laptop.directory import renew_directory
 from nodeagent.laptop.machine_lists.machine_list import Target
+from nodeagent.laptop.push import install_and_roll_back, node_scripts
 from nodeagent.laptop.push import lock as push_lock
-from nodeagent.laptop.push import node_scripts, one_node
 from nodeagent.laptop.push import plan as push_plan
 from nodeagent.laptop.push.lock import PushLock
 from nodeagent.laptop.push.push import Pusher, Rollout
 from nodeagent.laptop.ssh import node_state
+from nodeagent.laptop.ssh.install_and_wait import failure_cause
 from nodeagent.laptop.ssh.node_state import NodeState
 from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
-from nodeagent.laptop.ssh.ssh_installer import failure_cause
 from nodeagent.laptop.status import listed_servers
 from nodeagent.laptop.uninstall import leave_and_reset, save_keys
 from nodeagent.machine.ssh.login import RemoteResult
@@ -222,4 +222,4 @@ class _Removal:
             cluster.say(f"{error}; if {self.machine.name} is to stay in the cluster, run: {push}")
 
     def _call(self, script: str, *arguments: str) -> RemoteResult:
-        return one_node.call_script(self.cluster, self.machine, script, *arguments)
+        return install_and_roll_back.call_script(self.cluster, self.machine, script, *arguments)

@@ -13,7 +13,8 @@ from nodeagent.core.errors import HostError, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.wrap_text import wrap_paragraph
 from nodeagent.laptop.machine_lists.machine_list import Target
-from nodeagent.laptop.ssh.any_machine import (
+from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
+from nodeagent.laptop.ssh.remote_verbs import (
     NoMachineAnswers,
     VerbFailed,
     command_here,
@@ -21,7 +22,6 @@ from nodeagent.laptop.ssh.any_machine import (
     query_json,
     servers_first,
 )
-from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
 from nodeagent.machine.model import JsonObject, short_hostname
 from nodeagent.shared.reports import cluster_status
 from nodeagent.shared.reports.node_status import SCHEMA_VERSION, status_line, status_text

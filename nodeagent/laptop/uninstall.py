@@ -16,9 +16,9 @@ from nodeagent.laptop import disruption
 from nodeagent.laptop.directory import cluster_key
 from nodeagent.laptop.machine_lists.machine_list import Target
 from nodeagent.laptop.ssh import node_state
+from nodeagent.laptop.ssh.install_and_wait import failure_cause
 from nodeagent.laptop.ssh.node_state import NodeState
 from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
-from nodeagent.laptop.ssh.ssh_installer import failure_cause
 from nodeagent.machine.protocols import Pki
 from nodeagent.shared.disruption.answer import Disruption
 

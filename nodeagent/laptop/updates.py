@@ -8,8 +8,8 @@ from nodeagent.core import json_records
 from nodeagent.core.errors import Exit, RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop import disruption
-from nodeagent.laptop.ssh.any_machine import VerbFailed, command_here, query_json, run_verb
 from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
+from nodeagent.laptop.ssh.remote_verbs import VerbFailed, command_here, query_json, run_verb
 from nodeagent.laptop.status import find_server
 from nodeagent.shared.reports.update_list import UPDATE_NOW_COMMAND, NextAction, UpdateList
 

@@ -19,7 +19,7 @@ import yaml
 from nodeagent.core import json_text
 from nodeagent.core.errors import Problem, SpecError
 from nodeagent.machine.terminal import input_file
-from nodeagent.spec import yaml_mistakes
+from nodeagent.spec import yaml_syntax_errors
 from nodeagent.spec.file_size_limits import (
     ANY_YAML,
     MACHINE_LIST,
@@ -258,7 +258,7 @@ def _as_spec_error(text: str, file: str, example: str) -> Iterator[None]:
     except SpecError as error:
         raise SpecError(tuple(each._replace(file=file) for each in error.problems)) from None
     except (yaml.reader.ReaderError, yaml.MarkedYAMLError) as error:
-        raise SpecError(tuple(yaml_mistakes.syntax_problems(error, text, file))) from None
+        raise SpecError(tuple(yaml_syntax_errors.syntax_problems(error, text, file))) from None
     except (ValueError, OverflowError, LookupError, AttributeError, TypeError):  # from PyYAML
         message = f"has a value that YAML cannot read, such as {example}"
         raise SpecError((Problem(file, None, "", message, "put it in single quotes"),)) from None

@@ -24,11 +24,11 @@ from nodeagent.spec import document, value_types
 from nodeagent.spec.key_definition import spec_key
 from nodeagent.spec.keys_and_defaults.consul import NEW_CONSUL_IMAGE
 from nodeagent.spec.keys_and_defaults.top_level import Cluster
-from nodeagent.spec.reader import Reader
 from nodeagent.spec.validate_key_combinations import (
     check_combinations,
     check_log_options,
 )
+from nodeagent.spec.yaml_to_dataclasses import Reader
 
 Role = Literal["server", "worker"]
 T = TypeVar("T")

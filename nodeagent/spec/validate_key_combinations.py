@@ -11,7 +11,7 @@ from nodeagent.spec.keys_and_defaults.restore import Restore
 from nodeagent.spec.keys_and_defaults.swarm import Swarm
 from nodeagent.spec.keys_and_defaults.top_level import Cluster, server_names
 from nodeagent.spec.keys_and_defaults.updates import Updates
-from nodeagent.spec.reader import Reader
+from nodeagent.spec.yaml_to_dataclasses import Reader
 
 
 def check_log_options(reader: Reader) -> None:

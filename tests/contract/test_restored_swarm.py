@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from nodeagent.agent.features.backups.restore.one_service_or_secret import create_from_backup
-from nodeagent.machine.backup.tools import LocalBackupTools
+from nodeagent.machine.backup.snapshot_and_send import LocalBackupTools
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.swarm import protobuf
 from nodeagent.machine.swarm.raft_store import SwarmStore

@@ -34,12 +34,12 @@ COMMAND_LINES = (
 )
 #: The adapters that use what only Linux has, in functions that are called only on a node.
 LINUX_ADAPTERS = {
-    "tools.py",  # to write a backup, not to read one
     "clock.py",  # for the uptime
     "firewall_netns_test.py",
     "image_registry.py",
     "local_network.py",
     "overlay_netlink.py",
+    "snapshot_and_send.py",  # to write a backup, not to read one
     "systemctl.py",
     "write_probe.py",
 }

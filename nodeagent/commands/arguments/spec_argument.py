@@ -21,7 +21,7 @@ from nodeagent.machine.terminal import input_file
 from nodeagent.spec import daemon_json_rules, document, spec, validate_engine_options
 from nodeagent.spec.keys_and_defaults.consul import NEW_CONSUL_IMAGE
 from nodeagent.spec.keys_and_defaults.top_level import Cluster
-from nodeagent.spec.reader import Reader
+from nodeagent.spec.yaml_to_dataclasses import Reader
 
 log = logging.getLogger(__name__)
 SpecKind = TypeVar("SpecKind", bound=Cluster)

@@ -14,7 +14,7 @@ from nodeagent.commands.arguments.cluster_argument import (
 )
 from nodeagent.commands.arguments.release_argument import release_finder
 from nodeagent.commands.create.bootstrap import make_nodes
-from nodeagent.commands.shared_parser import add_verb
+from nodeagent.commands.verb_parser import add_verb
 from nodeagent.core.errors import Exit, UsageError
 
 if TYPE_CHECKING:

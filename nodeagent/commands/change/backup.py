@@ -12,14 +12,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, TextIO
 
 from nodeagent.commands.arguments.cluster_argument import add_cluster_argument, open_cluster
-from nodeagent.commands.arguments.cluster_options import (
+from nodeagent.commands.arguments.node_or_cluster import (
     is_cluster_directory,
     is_node,
     not_a_cluster_error,
     refuse_options,
 )
-from nodeagent.commands.common import require_root
-from nodeagent.commands.shared_parser import FormerOption, add_verb
+from nodeagent.commands.root_check import require_root
+from nodeagent.commands.verb_parser import FormerOption, add_verb
 from nodeagent.core import json_records, paths
 from nodeagent.core.errors import Exit, HostError, RefusedError, UsageError
 
@@ -102,7 +102,7 @@ def _assign_single_word(arguments: argparse.Namespace) -> None:
 
 def _run_over_ssh(arguments: argparse.Namespace) -> None:
     from nodeagent.laptop import backups
-    from nodeagent.laptop.ssh.any_machine import run_verb, say_output
+    from nodeagent.laptop.ssh.remote_verbs import run_verb, say_output
     from nodeagent.laptop.status import find_server
 
     refuse_options(
@@ -149,7 +149,7 @@ def local_backup_job() -> BackupJob:
     require_root("backup")
     from nodeagent.agent.features.backups.replicate_and_send import BackupJob
     from nodeagent.agent.steps.node import resolve_spec
-    from nodeagent.machine.backup.tools import LocalBackupTools
+    from nodeagent.machine.backup.snapshot_and_send import LocalBackupTools
     from nodeagent.machine.host_wrappers import without_sd_notify
     from nodeagent.machine.local_host import local_host
 
@@ -267,7 +267,7 @@ def _candidate_paths(arguments: argparse.Namespace) -> list[Path]:
 
 def _open_backup(arguments: argparse.Namespace, path: Path, into: Path | None = None) -> Backup:
     """Open a backup with the keys of --secrets, or else with this server's own."""
-    from nodeagent.machine.backup.tools import LocalBackupTools
+    from nodeagent.machine.backup.snapshot_and_send import LocalBackupTools
     from nodeagent.machine.linux.files import LocalFiles
     from nodeagent.machine.pki.keys_and_certificates import LocalPki
     from nodeagent.shared.backups import contents
@@ -285,7 +285,7 @@ def _open_backup(arguments: argparse.Namespace, path: Path, into: Path | None = 
 
 def open_restore_source(path: Path, cluster: str, secrets_file: Path | None) -> RestoreSource:
     """Open the backup that a cluster is to be restored from, and describe it on stderr."""
-    from nodeagent.machine.backup.tools import LocalBackupTools
+    from nodeagent.machine.backup.snapshot_and_send import LocalBackupTools
     from nodeagent.machine.linux.files import LocalFiles
     from nodeagent.machine.pki.keys_and_certificates import LocalPki
     from nodeagent.shared.backups import contents

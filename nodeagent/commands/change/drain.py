@@ -7,13 +7,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from nodeagent.commands.arguments.cluster_argument import add_cluster_argument, open_cluster, say
-from nodeagent.commands.arguments.cluster_options import (
+from nodeagent.commands.arguments.node_or_cluster import (
     is_cluster_directory,
     is_node,
     not_a_cluster_error,
 )
-from nodeagent.commands.common import require_root
-from nodeagent.commands.shared_parser import add_verb, seconds
+from nodeagent.commands.root_check import require_root
+from nodeagent.commands.verb_parser import add_verb, seconds
 from nodeagent.core import paths
 from nodeagent.core.errors import Exit, RefusedError, UsageError
 
@@ -97,7 +97,7 @@ def _cluster_and_node(arguments: argparse.Namespace) -> tuple[Path | None, str |
 
 def _drain_over_ssh(arguments: argparse.Namespace, directory: Path, node: str | None) -> int:
     from nodeagent.laptop.drain import drain_node
-    from nodeagent.laptop.ssh.any_machine import command_here
+    from nodeagent.laptop.ssh.remote_verbs import command_here
     from nodeagent.machine.process.command_output import merge_lines
 
     cluster = open_cluster(directory)

@@ -14,7 +14,7 @@ from nodeagent.commands.arguments.cluster_argument import (
     say,
 )
 from nodeagent.commands.arguments.release_argument import release_finder
-from nodeagent.commands.shared_parser import add_verb, seconds
+from nodeagent.commands.verb_parser import add_verb, seconds
 from nodeagent.core.errors import Exit
 
 if TYPE_CHECKING:

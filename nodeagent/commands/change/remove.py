@@ -15,7 +15,7 @@ from nodeagent.commands.arguments.cluster_argument import (
 )
 from nodeagent.commands.change.push import make_pusher
 from nodeagent.commands.confirm import confirm
-from nodeagent.commands.shared_parser import add_verb
+from nodeagent.commands.verb_parser import add_verb
 from nodeagent.core.errors import Exit
 
 

@@ -16,7 +16,7 @@ from nodeagent.commands.arguments.cluster_argument import (
 from nodeagent.commands.change.push import make_pusher
 from nodeagent.commands.confirm import can_ask, confirm
 from nodeagent.commands.create.bootstrap import make_bootstrap
-from nodeagent.commands.shared_parser import add_verb
+from nodeagent.commands.verb_parser import add_verb
 from nodeagent.core.errors import Exit
 
 if TYPE_CHECKING:
@@ -89,7 +89,7 @@ def _uninstall(
     cluster: RemoteCluster, nodes: Mapping[Target, NodeState], lock: PushLock, *, is_forced: bool
 ) -> None:
     from nodeagent.laptop import remove, uninstall
-    from nodeagent.laptop.adoption.over_ssh import Adopter
+    from nodeagent.laptop.adoption.adopt_swarm import Adopter
     from nodeagent.laptop.directory import cluster_key
     from nodeagent.machine.pki.keys_and_certificates import LocalPki
 

@@ -16,10 +16,10 @@ from nodeagent.commands.arguments.cluster_argument import PLAN_ENDING, say
 from nodeagent.commands.arguments.machines_argument import read_machine_list
 from nodeagent.commands.arguments.release_argument import release_finder
 from nodeagent.commands.change.drain import make_drain_client
-from nodeagent.commands.common import require_root
 from nodeagent.commands.confirm import confirm
 from nodeagent.commands.create.bootstrap import check_cluster_name, make_bootstrap, print_next_steps
-from nodeagent.commands.shared_parser import add_verb
+from nodeagent.commands.root_check import require_root
+from nodeagent.commands.verb_parser import add_verb
 from nodeagent.core import paths
 from nodeagent.core.errors import Exit, UsageError
 from nodeagent.machine.ssh.login import Login
@@ -75,7 +75,7 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 def _run_over_ssh(arguments: argparse.Namespace) -> int:
-    from nodeagent.laptop.adoption.over_ssh import Adopter
+    from nodeagent.laptop.adoption.adopt_swarm import Adopter
 
     check_cluster_name(arguments.name)
     targets = _parse_targets(arguments.machines)

@@ -15,7 +15,7 @@ from nodeagent.commands.arguments.machines_argument import read_machine_list
 from nodeagent.commands.arguments.release_argument import release_finder
 from nodeagent.commands.change.backup import open_restore_source
 from nodeagent.commands.change.push import make_pusher
-from nodeagent.commands.shared_parser import add_verb
+from nodeagent.commands.verb_parser import add_verb
 from nodeagent.core.errors import Exit, UsageError
 from nodeagent.machine.ssh.login import DEFAULT_USER
 

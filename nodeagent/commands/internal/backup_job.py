@@ -6,7 +6,7 @@ import argparse
 from typing import Any
 
 from nodeagent.commands.change.backup import local_backup_job
-from nodeagent.commands.shared_parser import add_verb
+from nodeagent.commands.verb_parser import add_verb
 from nodeagent.core import paths
 from nodeagent.core.errors import Exit, RefusedError
 

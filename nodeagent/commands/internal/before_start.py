@@ -11,8 +11,8 @@ import argparse
 import logging
 from typing import Any
 
-from nodeagent.commands.common import require_root
-from nodeagent.commands.shared_parser import add_spec_option, add_verb
+from nodeagent.commands.root_check import require_root
+from nodeagent.commands.verb_parser import add_spec_option, add_verb
 from nodeagent.core.errors import Exit
 
 log = logging.getLogger(__name__)

@@ -9,8 +9,8 @@ from typing import Any, NoReturn
 
 from nodeagent.commands.arguments.cluster_argument import say
 from nodeagent.commands.change.drain import make_drain_client
-from nodeagent.commands.common import require_root
-from nodeagent.commands.shared_parser import add_verb
+from nodeagent.commands.root_check import require_root
+from nodeagent.commands.verb_parser import add_verb
 from nodeagent.core.errors import Exit
 
 MIN_WAIT_S = 2.0  # to notify the servers, however near a provider's deadline is

@@ -6,7 +6,7 @@ import argparse
 import sys
 from typing import Any
 
-from nodeagent.commands.shared_parser import add_verb
+from nodeagent.commands.verb_parser import add_verb
 from nodeagent.core.errors import Exit, HostError
 
 LIMIT_S = 25  # the agent waits for 30 s

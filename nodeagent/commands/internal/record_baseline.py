@@ -6,8 +6,8 @@ import argparse
 from typing import TYPE_CHECKING, Any
 
 from nodeagent.commands.agent_loop import query_step_states
-from nodeagent.commands.common import require_root
-from nodeagent.commands.shared_parser import add_verb
+from nodeagent.commands.root_check import require_root
+from nodeagent.commands.verb_parser import add_verb
 from nodeagent.core import paths
 from nodeagent.core.errors import Exit, HostError
 

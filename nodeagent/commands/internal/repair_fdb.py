@@ -5,8 +5,8 @@ from __future__ import annotations
 import argparse
 from typing import Any
 
-from nodeagent.commands.common import require_root
-from nodeagent.commands.shared_parser import add_verb
+from nodeagent.commands.root_check import require_root
+from nodeagent.commands.verb_parser import add_verb
 from nodeagent.core.errors import Exit
 
 

@@ -7,8 +7,8 @@ import gc
 from typing import TYPE_CHECKING, Any
 
 from nodeagent.commands.agent_loop import make_loop, require_spec_file
-from nodeagent.commands.common import require_root
-from nodeagent.commands.shared_parser import add_spec_option, add_verb
+from nodeagent.commands.root_check import require_root
+from nodeagent.commands.verb_parser import add_spec_option, add_verb
 from nodeagent.core.errors import Exit, SpecError
 
 if TYPE_CHECKING:

@@ -12,14 +12,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from nodeagent.commands.arguments.cluster_argument import add_cluster_argument, open_cluster
-from nodeagent.commands.arguments.cluster_options import (
+from nodeagent.commands.arguments.node_or_cluster import (
     add_node_option,
     check_node_option,
     refuse_options,
 )
-from nodeagent.commands.common import require_root
 from nodeagent.commands.internal.record_baseline import make_context, record_under_lock
-from nodeagent.commands.shared_parser import FormerOption, add_verb
+from nodeagent.commands.root_check import require_root
+from nodeagent.commands.verb_parser import FormerOption, add_verb
 from nodeagent.core.durations import DAY_S, HOUR_S, MINUTE_S
 from nodeagent.core.errors import Exit, HostError, UsageError
 
@@ -142,7 +142,7 @@ def run(arguments: argparse.Namespace) -> int:
 def _run_over_ssh(arguments: argparse.Namespace) -> None:
     """Options are sent under their former names, which nodes of all releases know."""
     from nodeagent.laptop.diagnosis import changes
-    from nodeagent.laptop.ssh.any_machine import run_verb, say_output
+    from nodeagent.laptop.ssh.remote_verbs import run_verb, say_output
 
     cluster = open_cluster(arguments.directory)
     if arguments.node is None:
@@ -174,11 +174,11 @@ def _run_over_ssh(arguments: argparse.Namespace) -> None:
 
 def _accept_as_baseline() -> int:
     """Accept the node's present state as its baseline, if it is healthy; return the exit code."""
-    from nodeagent.shared.reports import verdict_report
+    from nodeagent.shared.reports import diagnose_report
 
     verdict = record_under_lock(ignores_baseline=True)
     if verdict is not None:
-        headline = verdict_report.headline(verdict)
+        headline = diagnose_report.headline(verdict)
         print(f"no baseline was saved, because this node is not healthy: {headline}")
         return Exit.BLOCKED
     print("saved this node's present state as its baseline: diagnose and changes compare with it")

@@ -4,7 +4,7 @@ The work is done in `diagnose/`, in two parts: facts are collected, and checks j
 options follow that division: `--bundle` writes the facts to a file, and `--facts` judges such a
 file on any other machine.
 
-With a cluster's directory, `diagnose_remote.py` runs this verb on the nodes.
+With a cluster's directory, `diagnose_over_ssh.py` runs this verb on the nodes.
 
 The agent also runs this verb when its node makes no progress (agent/diagnose_when_stuck.py).
 """
@@ -20,7 +20,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from nodeagent.commands.arguments.cluster_options import (
+from nodeagent.commands.arguments.node_or_cluster import (
     add_node_option,
     check_node_option,
     is_cluster_directory,
@@ -28,13 +28,13 @@ from nodeagent.commands.arguments.cluster_options import (
     refuse_options,
 )
 from nodeagent.commands.look.changes import add_like_option, read_digest
-from nodeagent.commands.shared_parser import add_verb, seconds
+from nodeagent.commands.verb_parser import add_verb, seconds
 from nodeagent.core.errors import Exit, UsageError
 
 if TYPE_CHECKING:
     from nodeagent.machine.model import JsonObject
     from nodeagent.shared.findings import Facts, Outcome, Verdict
-    from nodeagent.shared.reports.one_service import ServiceVerdict
+    from nodeagent.shared.reports.diagnose_service_report import ServiceVerdict
 
 INTERVAL_S = 2.0  # between two diagnoses with --wait
 
@@ -125,7 +125,7 @@ def run(arguments: argparse.Namespace) -> int:
 
     Raises UsageError when a check or a service does not exist, or a bundle cannot be read.
     """
-    from nodeagent.shared.reports import verdict_report
+    from nodeagent.shared.reports import diagnose_report
 
     _tell_cluster_from_service(arguments)
     check_node_option(arguments)
@@ -140,7 +140,7 @@ def run(arguments: argparse.Namespace) -> int:
         _print_checks(arguments)
         return Exit.OK
     if arguments.directory is not None:
-        from nodeagent.commands.look.diagnose_remote import diagnose_over_ssh
+        from nodeagent.commands.look.diagnose_over_ssh import diagnose_over_ssh
 
         return _exit_code(arguments, diagnose_over_ssh(arguments))
 
@@ -148,7 +148,7 @@ def run(arguments: argparse.Namespace) -> int:
     if arguments.bundle:
         _write_bundle(arguments, facts, took_s)
         if arguments.bundle == Path("-"):  # it is on standard output, and nothing may follow it
-            return verdict_report.EXIT_CODES[verdict.outcome]
+            return diagnose_report.EXIT_CODES[verdict.outcome]
     if arguments.service is not None:
         return _exit_code(arguments, _print_service_verdict(arguments, facts, verdict, took_s))
     _print_verdict(arguments, facts, verdict, took_s)
@@ -171,11 +171,11 @@ def _tell_cluster_from_service(arguments: argparse.Namespace) -> None:
 
 
 def _exit_code(arguments: argparse.Namespace, outcome: Outcome) -> Exit:
-    from nodeagent.shared.reports import verdict_report
+    from nodeagent.shared.reports import diagnose_report
 
     if outcome == "warn" and arguments.fail_on == "warn":
         return Exit.BLOCKED
-    return verdict_report.EXIT_CODES[outcome]
+    return diagnose_report.EXIT_CODES[outcome]
 
 
 def _refuse_unknown_checks(arguments: argparse.Namespace) -> None:
@@ -214,13 +214,13 @@ def _collect_and_judge(arguments: argparse.Namespace) -> tuple[Facts, Verdict, f
     container_probe = None if arguments.facts else ContainerProbe()
 
     from nodeagent.commands.agent_loop import query_step_states
-    from nodeagent.commands.common import require_linux
+    from nodeagent.commands.root_check import require_linux
     from nodeagent.diagnose import run_checks
     from nodeagent.diagnose.collect import Comparison, Context
     from nodeagent.diagnose.concurrent_changes import diagnose_until_stable
     from nodeagent.machine.linux.files import LocalFiles
     from nodeagent.machine.probes.local_probes import LocalProbes
-    from nodeagent.shared.reports import verdict_report
+    from nodeagent.shared.reports import diagnose_report
 
     if not arguments.facts:
         require_linux("diagnose")
@@ -257,7 +257,7 @@ def _collect_and_judge(arguments: argparse.Namespace) -> tuple[Facts, Verdict, f
         else:
             facts, verdict = diagnose_once()
         took_s = time.monotonic() - began
-        outcome, message = verdict.outcome, verdict_report.headline(verdict)
+        outcome, message = verdict.outcome, diagnose_report.headline(verdict)
         if arguments.service is not None:
             service_verdict = _judge_service(arguments.service, facts, verdict)
             outcome, message = service_verdict.outcome, service_verdict.headline
@@ -295,14 +295,14 @@ def _write_bundle(arguments: argparse.Namespace, facts: Facts, took_s: float) ->
     """Write the facts and their verdict to a file for root alone, or to standard output for `-`."""
     from nodeagent.diagnose import bundle, run_checks
     from nodeagent.machine.linux.files import LocalFiles
-    from nodeagent.shared.reports import verdict_report
+    from nodeagent.shared.reports import diagnose_report
 
     path, logs = arguments.bundle, "with applications' logs"
     if not arguments.with_logs:
         facts = bundle.without_application_logs(facts)
         logs = "without applications' logs (--with-logs adds them)"
     verdict = run_checks.diagnose(facts, only=arguments.only)
-    text = bundle.pack(facts, verdict_report.as_json(verdict, facts, took_s))
+    text = bundle.pack(facts, diagnose_report.as_json(verdict, facts, took_s))
     if path == Path("-"):
         sys.stdout.write(text)
     else:
@@ -320,13 +320,13 @@ def _print_verdict(
 ) -> None:
     from nodeagent.core import wrap_text
     from nodeagent.machine.terminal.screen import has_colours
-    from nodeagent.shared.reports import verdict_report
+    from nodeagent.shared.reports import diagnose_report
 
     if arguments.json:
         print(json.dumps(_as_json(facts, verdict, took_s), indent=2))
         return
-    paint = verdict_report.Paint(is_on=has_colours())
-    text = verdict_report.as_text(
+    paint = diagnose_report.Paint(is_on=has_colours())
+    text = diagnose_report.as_text(
         verdict, wrap_text.columns(), took_s, is_all=arguments.all, paint=paint
     )
     sys.stdout.write(text)
@@ -343,14 +343,14 @@ def _known_services(facts: Facts) -> JsonObject:
 
 def _as_json(facts: Facts, verdict: Verdict, took_s: float) -> JsonObject:
     """Return the report, with the services from which `diagnose CLUSTER SERVICE` selects."""
-    from nodeagent.shared.reports import verdict_report
+    from nodeagent.shared.reports import diagnose_report
 
-    return verdict_report.as_json(verdict, facts, took_s) | {"services": _known_services(facts)}
+    return diagnose_report.as_json(verdict, facts, took_s) | {"services": _known_services(facts)}
 
 
 def _judge_service(word: str, facts: Facts, verdict: Verdict) -> ServiceVerdict:
     from nodeagent.core import json_records
-    from nodeagent.shared.reports.one_service import ServiceList, judge_service
+    from nodeagent.shared.reports.diagnose_service_report import ServiceList, judge_service
 
     try:
         services = json_records.from_json(ServiceList, _known_services(facts))
@@ -362,7 +362,7 @@ def _judge_service(word: str, facts: Facts, verdict: Verdict) -> ServiceVerdict:
 def _print_service_verdict(
     arguments: argparse.Namespace, facts: Facts, verdict: Verdict, took_s: float
 ) -> Outcome:
-    from nodeagent.commands.look.diagnose_remote import print_service_verdict
+    from nodeagent.commands.look.diagnose_over_ssh import print_service_verdict
 
     service_verdict = _judge_service(arguments.service, facts, verdict)
     print_service_verdict(arguments, service_verdict, _as_json(facts, verdict, took_s))

@@ -8,9 +8,9 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, BinaryIO
 
 from nodeagent.commands.arguments.cluster_argument import add_cluster_argument, open_cluster
-from nodeagent.commands.arguments.cluster_options import add_node_option, check_node_option, is_node
+from nodeagent.commands.arguments.node_or_cluster import add_node_option, check_node_option, is_node
 from nodeagent.commands.look.changes import parse_time
-from nodeagent.commands.shared_parser import add_verb
+from nodeagent.commands.verb_parser import add_verb
 from nodeagent.core import paths
 from nodeagent.core.errors import Exit
 
@@ -46,11 +46,11 @@ def _line_count(text: str) -> int:
 def run(arguments: argparse.Namespace) -> int:
     """Return 0, or 6 if the log of some node could not be read; the others are still shown."""
     from nodeagent.machine.process.command_output import merge_lines
-    from nodeagent.shared import journal
+    from nodeagent.shared import journal_logs
 
     check_node_option(arguments)
     default_lines = DEFAULT_LINES if arguments.since is None else MAX_LINES
-    query = journal.LogQuery(
+    query = journal_logs.LogQuery(
         unit=UNITS[arguments.unit],
         since=arguments.since,
         max_entries=default_lines if arguments.lines is None else arguments.lines,
@@ -59,7 +59,7 @@ def run(arguments: argparse.Namespace) -> int:
     producers = _producers(arguments, query.command())
     exit_code = Exit.OK
     is_empty = True
-    for item in journal.log_lines(merge_lines(producers), list(producers), query):
+    for item in journal_logs.log_lines(merge_lines(producers), list(producers), query):
         if isinstance(item, str):
             is_empty = False
             print(item, flush=arguments.follow)

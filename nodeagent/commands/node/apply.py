@@ -11,8 +11,8 @@ import sys
 from typing import Any
 
 from nodeagent.commands.agent_loop import exit_code, make_loop
-from nodeagent.commands.common import require_root
-from nodeagent.commands.shared_parser import add_spec_option, add_verb, seconds
+from nodeagent.commands.root_check import require_root
+from nodeagent.commands.verb_parser import add_spec_option, add_verb, seconds
 
 
 def add_to(verbs: Any) -> None:

@@ -11,8 +11,8 @@ import os
 import sys
 from typing import TYPE_CHECKING, Any
 
-from nodeagent.commands.common import require_root
-from nodeagent.commands.shared_parser import add_verb
+from nodeagent.commands.root_check import require_root
+from nodeagent.commands.verb_parser import add_verb
 from nodeagent.core import json_text, paths
 from nodeagent.core.errors import Exit, HostError
 

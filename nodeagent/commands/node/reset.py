@@ -11,10 +11,10 @@ import sys
 from typing import Any
 
 from nodeagent.commands.agent_loop import exit_code
-from nodeagent.commands.common import require_root
 from nodeagent.commands.confirm import confirm
 from nodeagent.commands.create.adopt import prepare_for_reset
-from nodeagent.commands.shared_parser import add_verb
+from nodeagent.commands.root_check import require_root
+from nodeagent.commands.verb_parser import add_verb
 from nodeagent.core import paths
 from nodeagent.core.errors import RefusedError
 

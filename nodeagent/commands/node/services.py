@@ -7,8 +7,8 @@ import json
 import sys
 from typing import Any
 
-from nodeagent.commands.common import require_linux
-from nodeagent.commands.shared_parser import add_verb
+from nodeagent.commands.root_check import require_linux
+from nodeagent.commands.verb_parser import add_verb
 from nodeagent.core.errors import Exit
 
 

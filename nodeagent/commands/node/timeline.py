@@ -1,6 +1,6 @@
 """The verb `timeline`: show where the time of a boot went, until the node was ready.
 
-`agent/reporting/record_timeline.py` has recorded it, here and in Consul; `timeline_report` draws
+`agent/reporting/record_timeline.py` has recorded it, here and in Consul; `timeline_chart` draws
 it, for a terminal or as an SVG image.
 """
 
@@ -15,8 +15,8 @@ from dataclasses import asdict, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from nodeagent.commands.common import require_linux, require_root
-from nodeagent.commands.shared_parser import add_verb
+from nodeagent.commands.root_check import require_linux, require_root
+from nodeagent.commands.verb_parser import add_verb
 from nodeagent.core import paths
 from nodeagent.core.errors import Exit, HostError, UsageError
 
@@ -49,12 +49,12 @@ def run(arguments: argparse.Namespace) -> int:
     """Return 0 when there was a boot to show; raises HostError when none is known."""
     require_linux("timeline")
     from nodeagent.agent.reporting import record_timeline
-    from nodeagent.commands.node import timeline_report
+    from nodeagent.commands.node import timeline_chart
     from nodeagent.core import wrap_text
     from nodeagent.machine.linux.files import LocalFiles
     from nodeagent.machine.terminal.screen import has_colours
     from nodeagent.shared.reports import node_status
-    from nodeagent.shared.reports.verdict_report import Paint
+    from nodeagent.shared.reports.diagnose_report import Paint
 
     if arguments.json and arguments.svg == Path("-"):
         raise UsageError("--json and --svg - both write to standard output: give --svg a file")
@@ -68,15 +68,15 @@ def run(arguments: argparse.Namespace) -> int:
         listed = [asdict(update) for update in updates]
         print(json.dumps({**record_timeline.as_json(boots), "updates": listed}, indent=2))
     if arguments.svg == Path("-"):
-        sys.stdout.write(timeline_report.svg(boots))
+        sys.stdout.write(timeline_chart.svg(boots))
     elif arguments.svg:
-        image = timeline_report.svg(boots)
+        image = timeline_chart.svg(boots)
         LocalFiles().write(arguments.svg, image, 0o644)
     elif not arguments.json:
         paint = Paint(is_on=has_colours())
         columns = min(wrap_text.columns(), MAX_COLUMNS)
-        sys.stdout.write(timeline_report.text(boots, columns, paint))
-        sys.stdout.write(timeline_report.updates_text(updates, columns))
+        sys.stdout.write(timeline_chart.text(boots, columns, paint))
+        sys.stdout.write(timeline_chart.updates_text(updates, columns))
     return Exit.OK
 
 

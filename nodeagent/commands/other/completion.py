@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from nodeagent.commands.main_parser import make_parser
-from nodeagent.commands.shared_parser import Parser, add_verb
+from nodeagent.commands.verb_parser import Parser, add_verb
 from nodeagent.commands.verbs import PUBLIC_VERBS
 from nodeagent.core.errors import Exit
 

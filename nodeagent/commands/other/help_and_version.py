@@ -6,7 +6,7 @@ import argparse
 from typing import Any
 
 from nodeagent.commands.main_parser import make_parser, version_line, with_current_verb
-from nodeagent.commands.shared_parser import add_verb
+from nodeagent.commands.verb_parser import add_verb
 from nodeagent.core.errors import Exit
 
 

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from nodeagent.agent.features.backups import retention
 from nodeagent.diagnose.common_facts import BACKUPS, CLOCK, SPEC, STATUS
-from nodeagent.shared.backups import missing_volumes, status_text
+from nodeagent.shared.backups import missing_volumes, status_and_overdue
 from nodeagent.shared.findings import Check, Facts, Finding, note, warning
 from nodeagent.shared.records.backup_records import BackupSummary
 
@@ -24,16 +24,16 @@ def _check_backups(facts: Facts) -> Iterator[Finding]:
     now = facts[CLOCK]["now"]
     yield from _check_last_backup(summary, now)
     if summary.expiring:
-        yield warning(cause=status_text.describe_expiring(summary, now), is_persistent=True)
+        yield warning(cause=status_and_overdue.describe_expiring(summary, now), is_persistent=True)
     if summary.volumes:
         yield note(cause=missing_volumes.sentence(summary.volumes))
 
 
 def _check_last_backup(summary: BackupSummary, now: float) -> Iterator[Finding]:
     is_unsent = summary.has_command and summary.sent_at < summary.taken_at
-    is_unsent &= status_text.is_overdue(summary, summary.sent_at, now)
-    if status_text.is_backup_overdue(summary, now) or (summary.error and is_unsent):
-        cause = f"backups: {status_text.message(summary, now)}"
+    is_unsent &= status_and_overdue.is_overdue(summary, summary.sent_at, now)
+    if status_and_overdue.is_backup_overdue(summary, now) or (summary.error and is_unsent):
+        cause = f"backups: {status_and_overdue.message(summary, now)}"
     elif retention.BEFORE_COMMAND in summary.error:  # the spec's key of the command that failed
         cause = "the last backup lacks your files, for backups.before has failed"
     else:

@@ -22,7 +22,12 @@ import yaml
 from nodeagent.core import paths
 from nodeagent.core.errors import RefusedError, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.laptop.bootstrap import exposure, machine_addresses, preflight, second_cluster
+from nodeagent.laptop.bootstrap import (
+    machine_addresses,
+    preflight,
+    publicly_reachable_ports,
+    refuse_other_cluster,
+)
 from nodeagent.laptop.bootstrap.machine_addresses import check_owners_address
 from nodeagent.laptop.bootstrap.machine_facts import FactsByName, MachineFacts
 from nodeagent.laptop.directory import (
@@ -37,7 +42,7 @@ from nodeagent.laptop.directory.read_cluster_yaml import ClusterYaml, StrictChec
 from nodeagent.laptop.machine_lists import machine_list
 from nodeagent.laptop.machine_lists.machine_list import Target
 from nodeagent.laptop.ssh.checked_shell import CheckedShell
-from nodeagent.laptop.ssh.ssh_installer import SshInstaller, parse_user_data
+from nodeagent.laptop.ssh.install_and_wait import SshInstaller, parse_user_data
 from nodeagent.laptop.user_data import cloud_config
 from nodeagent.laptop.user_data.cloud_config import StagedFile, with_setting
 from nodeagent.machine.protocols import Clock, Pki, RemoteShell, Web
@@ -136,7 +141,7 @@ class Bootstrap:
         self.installer.in_parallel(self.installer.wait_ready, requested)
         cluster = self.write_user_data(as_listed((running_servers or request.servers)[0], facts))
         addresses = [node.address for node in new_nodes]
-        for line in exposure.report(self.shell, cluster, requested, addresses):
+        for line in publicly_reachable_ports.report(self.shell, cluster, requested, addresses):
             self.say(line)
         return bool(running_servers)
 
@@ -145,9 +150,9 @@ class Bootstrap:
     ) -> None:
         """Raise RefusedError if new machines might join or duplicate a cluster by mistake."""
         if new and (running_servers or self.directory.machines()):
-            second_cluster.check_directory_name(self.directory, new)
+            refuse_other_cluster.check_directory_name(self.directory, new)
         if not running_servers:
-            second_cluster.check_listed_servers_are_gone(
+            refuse_other_cluster.check_listed_servers_are_gone(
                 self.directory, self.installer, request.targets, are_destroyed=request.are_destroyed
             )
 
@@ -248,7 +253,7 @@ class Bootstrap:
         if not any(is_selected):  # cluster.yaml has the network of an earlier cluster
             cluster = replace(cluster, address=detected.address)
         if request.source is None:  # a restore keeps it: surviving workers may not port-knock
-            cluster = exposure.with_closed_ports(cluster, targets)
+            cluster = publicly_reachable_ports.with_closed_ports(cluster, targets)
         return cluster
 
     def _with_new_server_count(
@@ -276,7 +281,9 @@ class Bootstrap:
         if cluster.ports.is_cluster_closed:
             preflight.check_nftables(targets, facts, spec_location)
         elif not request.may_be_open:
-            for line in exposure.check_firewall(self.shell, cluster, targets, facts, spec_location):
+            for line in publicly_reachable_ports.check_firewall(
+                self.shell, cluster, targets, facts, spec_location
+            ):
                 self.say(line)
 
     def _with_addresses(

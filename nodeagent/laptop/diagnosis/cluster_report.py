@@ -15,11 +15,11 @@ from nodeagent.laptop.diagnosis.cluster_verdict import (
 )
 from nodeagent.laptop.diagnosis.node_reports import NodeReport
 from nodeagent.laptop.machine_lists.machine_list import Target
-from nodeagent.laptop.ssh.any_machine import describe_error
+from nodeagent.laptop.ssh.remote_verbs import describe_error
 from nodeagent.machine.model import JsonObject
 from nodeagent.shared.findings import SCHEMA_VERSION, Result, join_first
-from nodeagent.shared.reports import verdict_report
-from nodeagent.shared.reports.verdict_report import MAX_SHOWN, OUTCOME_LABELS, Terminal, count_noun
+from nodeagent.shared.reports import diagnose_report
+from nodeagent.shared.reports.diagnose_report import MAX_SHOWN, OUTCOME_LABELS, Terminal, count_noun
 
 MAX_NAMES = 5  # of nodes in one list, without --all
 MAX_EFFECTS = 6  # of one cause, without --all
@@ -86,12 +86,12 @@ def _finding_lines(each: ClusterFinding, terminal: Terminal, max_names: int) -> 
     nodes = join_first(each.names, max_names)
     finding = each.finding
     if each.is_service_failure and each.is_from_server:  # each command says where to run it
-        return verdict_report.finding_lines(
+        return diagnose_report.finding_lines(
             Result(each.check, each.status, finding), terminal, nodes=nodes
         )
     if each.check in (SSH_LOGIN, SSH_REPORT):  # its fix is to be run here
         result = Result(each.check, each.status, finding)
-        return verdict_report.finding_lines(result, terminal, nodes=nodes, has_page=False)
+        return diagnose_report.finding_lines(result, terminal, nodes=nodes, has_page=False)
     if each.is_service_failure:
         source = f"this is what {each.names[0]} reports, and no server has confirmed it"
         finding = replace(finding, evidence=(source, *finding.evidence))
@@ -100,7 +100,7 @@ def _finding_lines(each: ClusterFinding, terminal: Terminal, max_names: int) -> 
         finding = replace(finding, evidence=evidence)
     result = Result(each.check, each.status, finding)
     location = fix_location(each.machines)
-    return verdict_report.finding_lines(result, terminal, nodes=nodes, fix_location=location)
+    return diagnose_report.finding_lines(result, terminal, nodes=nodes, fix_location=location)
 
 
 def _effect_lines(

@@ -22,7 +22,7 @@ from nodeagent.core.errors import HostError, LoginError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop.diagnosis.node_reports import ClusterReports, NodeReport
 from nodeagent.laptop.machine_lists.machine_list import Target
-from nodeagent.laptop.ssh.any_machine import VerbFailed, describe_error
+from nodeagent.laptop.ssh.remote_verbs import VerbFailed, describe_error
 from nodeagent.laptop.status import ClusterState, NodeState
 from nodeagent.shared.findings import (
     LAYERS,
@@ -35,8 +35,12 @@ from nodeagent.shared.findings import (
     Verdict,
     matches_any,
 )
-from nodeagent.shared.reports.one_service import TASKS_CHECK, ServiceVerdict, select_results
-from nodeagent.shared.reports.verdict_report import ALWAYS_SHOWN_NOTES
+from nodeagent.shared.reports.diagnose_report import ALWAYS_SHOWN_NOTES
+from nodeagent.shared.reports.diagnose_service_report import (
+    TASKS_CHECK,
+    ServiceVerdict,
+    select_results,
+)
 
 # Findings that are made on the owner's computer, and have no page.
 SSH_LOGIN = Check("ssh.login", "run", "the machine answers over SSH", lambda _facts: ())

@@ -13,17 +13,17 @@ from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop.diagnosis.worker_report import limit_to_worker
 from nodeagent.laptop.machine_lists.machine_list import Target
-from nodeagent.laptop.ssh.any_machine import (
+from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
+from nodeagent.laptop.ssh.remote_verbs import (
     NoMachineAnswers,
     first_answer,
     query_json,
     servers_first,
 )
-from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
 from nodeagent.laptop.status import ClusterState, ask_cluster_state
 from nodeagent.machine.model import JsonObject
 from nodeagent.shared.findings import LAYERS, Check, Confidence, Finding, Result, Status, Verdict
-from nodeagent.shared.reports.one_service import (
+from nodeagent.shared.reports.diagnose_service_report import (
     TASKS_CHECK,
     ServiceList,
     ServiceVerdict,

@@ -12,7 +12,7 @@ from nodeagent.core.errors import HostError, Secret
 from nodeagent.laptop.directory import cluster_key, write_keys_and_user_data
 from nodeagent.laptop.directory.cluster_directory import ClusterDirectory
 from nodeagent.laptop.machine_lists.machine_list import Target
-from nodeagent.laptop.ssh.ssh_installer import SshInstaller
+from nodeagent.laptop.ssh.install_and_wait import SshInstaller
 from nodeagent.laptop.user_data import cloud_config
 from nodeagent.machine.protocols import Pki
 from nodeagent.spec import edit_in_place, flat_settings, spec

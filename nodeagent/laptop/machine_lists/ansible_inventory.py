@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from nodeagent.laptop.machine_lists.column_headings import kind_of, says_address
-from nodeagent.laptop.machine_lists.row_types import (
+from nodeagent.laptop.machine_lists.rows_and_limits import (
     Cell,
     Kind,
     Row,

@@ -14,7 +14,7 @@ from nodeagent.laptop.machine_lists import (
     parse_csv_and_text,
     parse_json_yaml_terraform,
 )
-from nodeagent.laptop.machine_lists.row_types import Row
+from nodeagent.laptop.machine_lists.rows_and_limits import Row
 from nodeagent.spec.document import LimitError, ValueCounter, check_size
 from nodeagent.spec.file_size_limits import MACHINE_LIST
 

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 from nodeagent.laptop.machine_lists.column_headings import kind_of, says_address
 from nodeagent.laptop.machine_lists.roles import role_word
-from nodeagent.laptop.machine_lists.row_types import (
+from nodeagent.laptop.machine_lists.rows_and_limits import (
     ADDRESS_KINDS,
     NAME_KINDS,
     Cell,

@@ -7,7 +7,7 @@ import re
 from collections.abc import Iterator, Sequence
 
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.laptop.machine_lists.row_types import (
+from nodeagent.laptop.machine_lists.rows_and_limits import (
     ADDRESS_KINDS,
     LINE_FORMAT,
     NAME_KINDS,

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 import yaml
 
 from nodeagent.core.errors import SpecError, UsageError
-from nodeagent.laptop.machine_lists.row_types import refusal
+from nodeagent.laptop.machine_lists.rows_and_limits import refusal
 from nodeagent.spec import document, file_size_limits
 from nodeagent.spec.value_types import format_value
 

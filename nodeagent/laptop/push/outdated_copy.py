@@ -24,8 +24,8 @@ from nodeagent.laptop.directory.cluster_directory import ClusterDirectory
 from nodeagent.laptop.push.describe_plan import describe_change
 from nodeagent.laptop.push.lock import PushLock
 from nodeagent.laptop.push.plan import NodePlan
+from nodeagent.laptop.ssh.install_and_wait import COMMAND_TIMEOUT_S
 from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
-from nodeagent.laptop.ssh.ssh_installer import COMMAND_TIMEOUT_S
 from nodeagent.spec import flat_settings
 
 FILE_HEADER = "# The last push that this directory has seen. nodeagent writes this; commit it.\n"

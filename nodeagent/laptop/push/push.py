@@ -1,8 +1,8 @@
 """Brings the edits in a cluster's directory to its nodes, one node at a time (`nodeagent push`).
 
 This module reads the directory and the nodes, and goes through them. `plan.py` decides what
-each one gets, and `one_node.py` changes it. `add`, `remove` and `bootstrap` write specs in the
-same way, so they all pass the lock, the serial and the check of disruptions here.
+each one gets, and `install_and_roll_back.py` changes it. `add`, `remove` and `bootstrap` write
+specs in the same way, so they all pass the lock, the serial and the check of disruptions here.
 """
 
 from __future__ import annotations
@@ -23,8 +23,8 @@ from nodeagent.laptop.machine_lists.machine_list import Target
 from nodeagent.laptop.push import describe_plan, outdated_copy, refused_changes
 from nodeagent.laptop.push import lock as push_lock
 from nodeagent.laptop.push import plan as push_plan
+from nodeagent.laptop.push.install_and_roll_back import NodePush
 from nodeagent.laptop.push.lock import PushLock
-from nodeagent.laptop.push.one_node import NodePush
 from nodeagent.laptop.push.plan import NodePlan, Release
 from nodeagent.laptop.ssh import node_state
 from nodeagent.laptop.ssh.node_state import NodeState

@@ -12,7 +12,7 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop.directory.cluster_directory import ClusterDirectory
 from nodeagent.laptop.machine_lists.machine_list import Target
 from nodeagent.laptop.ssh.checked_shell import CheckedShell
-from nodeagent.laptop.ssh.ssh_installer import MAX_PARALLEL, SshInstaller
+from nodeagent.laptop.ssh.install_and_wait import MAX_PARALLEL, SshInstaller
 from nodeagent.machine.protocols import Clock, RemoteShell
 
 T = TypeVar("T")

@@ -32,11 +32,7 @@ from nodeagent.machine.systemd.mount_units import (
     possible_mount_points,
     show_mounts_command,
 )
-from nodeagent.machine.systemd.unit_command_line import (
-    PROPERTIES,
-    parse_exec_start,
-    parse_properties,
-)
+from nodeagent.machine.systemd.unit_properties import PROPERTIES, parse_exec_start, parse_properties
 
 WATCH_PAUSE_S = 5  # before polling again for the main process of a unit that has none
 START_POLL_INTERVAL_S = 0.3  # between polls of a starting unit, for START_TIMEOUT_S at most

@@ -21,7 +21,7 @@ from typing import Any, TypeVar
 
 from nodeagent.agent.reporting import record_timeline
 from nodeagent.agent.reporting.record_timeline import Boot, Phase
-from nodeagent.commands.node import timeline_report
+from nodeagent.commands.node import timeline_chart
 from nodeagent.core import paths
 from tests.lab.clusters import baked_image, cluster
 from tests.lab.rig import disk, images
@@ -211,4 +211,4 @@ def draw(first_boots: Mapping[tuple[str, str], FirstBoot]) -> None:
         for boot in first_boot.boots:
             name = f"{kind}, {release}: {boot.node}"
             boots.append(replace(boot, node=name, began=axis_s + boot.began))
-    write_atomically(PICTURE, timeline_report.svg(boots))
+    write_atomically(PICTURE, timeline_chart.svg(boots))

@@ -11,11 +11,11 @@ import pytest
 from nodeagent.agent.converge import pause
 from nodeagent.agent.converge.cycle import Cycle, StepResult
 from nodeagent.agent.reporting import record_timeline, status_file
-from nodeagent.commands.node import timeline_report
+from nodeagent.commands.node import timeline_chart
 from nodeagent.core import paths
 from nodeagent.machine.protocols import Files
 from nodeagent.shared.reports import node_status
-from nodeagent.shared.reports.verdict_report import Paint
+from nodeagent.shared.reports.diagnose_report import Paint
 from tests.unit.clusters.garbling import TEXTS, with_wrong_value
 from tests.unit.fakes import Machine
 
@@ -31,7 +31,7 @@ def timeline_shown(files: Files) -> str:
     boots = record_timeline.read(files)
     if not boots:
         return ""
-    return timeline_report.text(boots, 80, Paint(is_on=False)) + timeline_report.svg(boots)
+    return timeline_chart.text(boots, 80, Paint(is_on=False)) + timeline_chart.svg(boots)
 
 
 SHOWN: dict[Path, Callable[[Files], str]] = {

@@ -22,8 +22,8 @@ from nodeagent.agent.reporting.status_file import StatusFile
 from nodeagent.agent.step_order import STEPS
 from nodeagent.cli import main
 from nodeagent.commands import main_parser, verbs
-from nodeagent.commands.common import require_root
-from nodeagent.commands.shared_parser import Parser
+from nodeagent.commands.root_check import require_root
+from nodeagent.commands.verb_parser import Parser
 from nodeagent.core import paths
 from nodeagent.core.errors import Exit, HostError, NodeagentError
 from nodeagent.machine.linux.files import LocalFiles

@@ -14,7 +14,7 @@ from nodeagent.core.redaction import Redactor
 from nodeagent.diagnose import bundle, run_checks
 from nodeagent.diagnose.all_checks import CHECKS
 from nodeagent.shared.findings import Facts
-from nodeagent.shared.reports import verdict_report
+from nodeagent.shared.reports import diagnose_report
 from tests.unit.diagnose.test_diagnose import GOLDEN, healthy
 
 SECRETS = {
@@ -82,10 +82,10 @@ def test_the_redactor_keeps_digests_ids_and_paths(text: str) -> None:
 
 def test_a_bundle_is_judged_as_the_node_was() -> None:
     facts = healthy()
-    said = verdict_report.as_json(run_checks.diagnose(facts), facts, 0.1)
+    said = diagnose_report.as_json(run_checks.diagnose(facts), facts, 0.1)
     text = bundle.pack(facts, said)
     again = bundle.read_facts(text)
-    assert verdict_report.as_json(run_checks.diagnose(again), again, 0.1) == said
+    assert diagnose_report.as_json(run_checks.diagnose(again), again, 0.1) == said
 
 
 def test_a_bundle_keeps_every_line_and_counts_its_redactions() -> None:

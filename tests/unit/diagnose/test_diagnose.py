@@ -22,7 +22,7 @@ from nodeagent.diagnose.all_checks import CHECKS, SOURCES
 from nodeagent.diagnose.collect import Context
 from nodeagent.diagnose.root_cause import judge
 from nodeagent.shared.findings import LAYERS, Check, Facts, Finding, NotKnownError, Verdict
-from nodeagent.shared.reports import verdict_report
+from nodeagent.shared.reports import diagnose_report
 from tests.unit.diagnose import cases
 from tests.unit.diagnose.cases import GONE, NOW, Case
 from tests.unit.diagnose.cases.consul import (
@@ -77,7 +77,7 @@ def judged(case: Case) -> tuple[Facts, Verdict]:
 @pytest.mark.parametrize("role", ["server", "worker", "classic"])
 def test_a_healthy_node_has_no_findings(role: str) -> None:
     verdict = run_checks.diagnose(healthy(role))
-    assert verdict.root_cause is None, verdict_report.headline(verdict)
+    assert verdict.root_cause is None, diagnose_report.headline(verdict)
     assert verdict.outcome == "ok", [each for each in verdict.results if each.status == "unknown"]
 
 
@@ -109,11 +109,11 @@ def test_a_node_that_is_drained_for_its_updates_is_not_blamed() -> None:
 def test_the_first_finding_is_the_cause(case: Case) -> None:
     _, verdict = judged(case)
     found = [each for each in verdict.results if each.finding and each.check.id == case.check]
-    assert found, verdict_report.headline(verdict)
+    assert found, diagnose_report.headline(verdict)
     assert any(case.cause_text in each.finding.cause for each in found if each.finding), found
     if found[0].status not in ("info", "converging"):
         assert verdict.root_cause is not None
-        assert verdict.root_cause.check.id == case.check, verdict_report.headline(verdict)
+        assert verdict.root_cause.check.id == case.check, diagnose_report.headline(verdict)
 
 
 @pytest.mark.parametrize(
@@ -311,7 +311,7 @@ def valid_entries() -> set[str]:
 @pytest.mark.parametrize("case", ALL, ids=lambda case: f"{case.check}-{case.name}")
 def test_json_is_as_its_schema_says(case: Case, valid_entries: set[str]) -> None:
     facts, verdict = judged(case)
-    said = json.loads(json.dumps(verdict_report.as_json(verdict, facts, 0.1)))
+    said = json.loads(json.dumps(diagnose_report.as_json(verdict, facts, 0.1)))
     said["checks"] = [entry for entry in said["checks"] if repr(entry) not in valid_entries]
     jsonschema.Draft202012Validator(SCHEMA).validate(said)
     valid_entries.update(map(repr, said["checks"]))
@@ -321,12 +321,12 @@ def test_json_is_as_its_schema_says(case: Case, valid_entries: set[str]) -> None
 @pytest.mark.parametrize("is_all", [False, True])
 def test_text_fits_a_terminal(case: Case, is_all: bool) -> None:
     """But for commands, which are to be copied whole, and names that cannot be folded."""
-    plain = verdict_report.Paint(is_on=False)
+    plain = diagnose_report.Paint(is_on=False)
     _, verdict = judged(case)
-    said = verdict_report.as_text(verdict, 80, 0.1, is_all=is_all, paint=plain).splitlines()
+    said = diagnose_report.as_text(verdict, 80, 0.1, is_all=is_all, paint=plain).splitlines()
     wide = [line for line in said if len(line) > 80 and not re.match(" +(fix|look):", line)]
     assert [line for line in wide if max(map(len, line.split())) < 40] == []
-    assert said[0].startswith(verdict_report.OUTCOME_LABELS[verdict.outcome])
+    assert said[0].startswith(diagnose_report.OUTCOME_LABELS[verdict.outcome])
     assert said[-1].startswith(f"{len(verdict.results)} checks in 0.1 s")
 
 
@@ -413,7 +413,7 @@ def test_a_node_that_is_coming_up_may_fail_a_post_startup_check() -> None:
     full = Check("b.full", "host", "", yields(Finding(cause="full")))
     coming = {"progress": {"is_coming_up": True, "waits_for": "a leader"}}
     assert verdict_of(late, **coming).outcome == "converging"
-    assert verdict_report.headline(verdict_of(late, **coming)) == "WAITING for a leader"
+    assert diagnose_report.headline(verdict_of(late, **coming)) == "WAITING for a leader"
     assert verdict_of(late, full, **coming).outcome == "fail"
 
 
@@ -686,8 +686,8 @@ def test_a_transient_fault_is_the_cause_of_a_failure_that_follows_from_it() -> N
     down = Check("b.down", "consul", "", yields(Finding(cause="does not start")))
     assert verdict_of(file).outcome == "converging"
     waiting = "WAITING for a transient fault to end: another's file"
-    assert verdict_report.headline(verdict_of(file)) == waiting
-    assert verdict_report.headline(verdict_of(file, down)) == "BROKEN a.file: another's file"
+    assert diagnose_report.headline(verdict_of(file)) == waiting
+    assert diagnose_report.headline(verdict_of(file, down)) == "BROKEN a.file: another's file"
 
 
 @pytest.mark.parametrize(("engine", "outcome"), [("activating", "converging"), ("active", "warn")])

@@ -25,10 +25,10 @@ from nodeagent.laptop.push import lock as push_lock
 from nodeagent.laptop.push import node_scripts, outdated_copy
 from nodeagent.laptop.push.plan import Release
 from nodeagent.laptop.push.push import Pusher, PushRequest
-from nodeagent.laptop.ssh import machine_identity, node_state, ssh_installer
-from nodeagent.laptop.ssh.any_machine import RUN_NODEAGENT
+from nodeagent.laptop.ssh import install_and_wait, machine_identity, node_state
 from nodeagent.laptop.ssh.node_state import spec_digest
 from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
+from nodeagent.laptop.ssh.remote_verbs import RUN_NODEAGENT
 from nodeagent.laptop.user_data import cloud_config
 from nodeagent.machine.ssh.login import RemoteResult
 from nodeagent.spec import cluster_secrets, secrets_file, spec
@@ -182,7 +182,7 @@ class Shell:
             disruption.CLUSTER_SCRIPT: lambda: self.model.servers_report(node),
             disruption.STORAGE_SCRIPT: lambda: json.dumps({"mounts": "", "volumes": []}),
             cluster_key.READ_SCRIPT: lambda: node.secrets if "cluster_key" in node.secrets else "",
-            ssh_installer.STATUS_SCRIPT: lambda: node.status,
+            install_and_wait.STATUS_SCRIPT: lambda: node.status,
             f"cat {paths.SPEC}": lambda: node.spec,
         }
         return answers[script]() if script in answers else None
@@ -194,9 +194,9 @@ class Shell:
 
     def _change(self, node: Node, script: str, arguments: tuple[str, ...], stdin: bytes) -> int:
         match script:
-            case ssh_installer.UPLOAD_SCRIPT:
+            case install_and_wait.UPLOAD_SCRIPT:
                 pass
-            case ssh_installer.INSTALL_SCRIPT:
+            case install_and_wait.INSTALL_SCRIPT:
                 files = {Path(name).name: text for name, text in _unpack(stdin).items()}
                 node.spec = node.pushed_spec = files["node.yaml"]
                 node.secrets = files.get("secrets.json", "")

@@ -18,7 +18,7 @@ from nodeagent.laptop.bootstrap.bootstrap import Bootstrap, BootstrapRequest
 from nodeagent.laptop.directory import fingerprints
 from nodeagent.laptop.directory.cluster_directory import ClusterDirectory
 from nodeagent.laptop.machine_lists import machine_list
-from nodeagent.laptop.ssh import ssh_installer
+from nodeagent.laptop.ssh import install_and_wait
 from nodeagent.laptop.ssh.machine_identity import IDENTITY_SCRIPT
 from nodeagent.laptop.user_data import cloud_config
 from nodeagent.machine.protocols import RemoteSession
@@ -85,7 +85,7 @@ class FakeShell:
         self.commands.append((machine, word))
         if word == "python3":
             return json.dumps(_droplet(machine) | remote.about)
-        if command == ssh_installer.INSTALL_SCRIPT:
+        if command == install_and_wait.INSTALL_SCRIPT:
             with tarfile.TarFile(fileobj=io.BytesIO(stdin)) as archive:
                 for entry in archive:
                     file = archive.extractfile(entry)
@@ -106,7 +106,7 @@ class FakeShell:
         output = self.run(machine, command, *arguments, stdin=stdin, timeout_s=timeout_s)
         if stdin == IDENTITY_SCRIPT.encode():
             return RemoteResult(0, output, "")
-        assert command == ssh_installer.STATUS_SCRIPT
+        assert command == install_and_wait.STATUS_SCRIPT
         waits = self.remotes[machine].waits_for
         state, message = ("waiting", waits.pop(0)) if waits else ("ready", "ready")
         status = {"state": state, "sentence": message, "is_running": True}

@@ -465,7 +465,7 @@ def use_simulated_adapters(monkeypatch: pytest.MonkeyPatch, directory: Path) -> 
     monkeypatch.setattr(
         "nodeagent.commands.arguments.spec_argument.check_strictly", lambda *_: None
     )
-    monkeypatch.setattr("nodeagent.laptop.ssh.any_machine.HEAD_START_S", 60)
+    monkeypatch.setattr("nodeagent.laptop.ssh.remote_verbs.HEAD_START_S", 60)
     monkeypatch.setattr("nodeagent.laptop.ssh.remote_cluster.ThreadPoolExecutor", _InTurn)
     monkeypatch.setattr("concurrent.futures.ThreadPoolExecutor", _InTurn)
     cache_results(monkeypatch, spec, "parse")

@@ -18,7 +18,7 @@ from nodeagent.cli import main
 from nodeagent.core import paths
 from nodeagent.core.errors import Exit, LoginError
 from nodeagent.diagnose.baseline.digest_for_peers import BaselineDigest
-from nodeagent.laptop.ssh import any_machine
+from nodeagent.laptop.ssh import remote_verbs
 from nodeagent.machine.ssh.login import RemoteResult
 from nodeagent.shared.backups import file_names
 from tests.unit.agent.reporting.test_status import assert_fits
@@ -83,7 +83,7 @@ def test_machines_that_hang_are_not_waited_for(
         gave_up.append(not has_ended.wait(10))
         return NO_CONSUL
 
-    monkeypatch.setattr(any_machine, "HEAD_START_S", 0.01)
+    monkeypatch.setattr(remote_verbs, "HEAD_START_S", 0.01)
     machines.own_answers |= {("server1", STATUS): hang, ("server2", STATUS): hang}
     machines.own_answers["server3", STATUS] = NO_CONSUL
     assert main(["status", "demo"]) == Exit.OK

@@ -25,14 +25,14 @@ from nodeagent.agent.reporting.record_timeline import (
 )
 from nodeagent.agent.step_order import STEPS
 from nodeagent.cli import main
-from nodeagent.commands.node.timeline_report import svg, text
+from nodeagent.commands.node.timeline_chart import svg, text
 from nodeagent.core import paths
 from nodeagent.core.control_characters import sanitize
 from nodeagent.core.errors import Exit, HostError
 from nodeagent.machine import clock
 from nodeagent.machine.model import Entry
 from nodeagent.shared.records.kv_keys import KvKeys
-from nodeagent.shared.reports.verdict_report import Paint
+from nodeagent.shared.reports.diagnose_report import Paint
 from tests.unit.agent.reporting.test_status import assert_fits, jsonschema
 from tests.unit.expect import assert_golden
 from tests.unit.fakes import SPEC, FakeClock, FakeFiles, Machine, World, make_spec

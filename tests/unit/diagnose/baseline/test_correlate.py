@@ -10,7 +10,7 @@ from nodeagent.diagnose import run_checks
 from nodeagent.diagnose.baseline import correlate
 from nodeagent.diagnose.baseline.snapshots import Difference, Item
 from nodeagent.shared.findings import Check, Facts, Finding, Result, Verdict
-from nodeagent.shared.reports import verdict_report
+from nodeagent.shared.reports import diagnose_report
 from tests.unit.diagnose.cases import NOW, Case
 from tests.unit.diagnose.cases.functional import (
     CLOSED,
@@ -197,8 +197,8 @@ def test_a_container_that_is_starting_is_waited_for(changes: dict[str, Any]) -> 
 
 def test_a_node_that_is_drained_on_purpose_is_ok_and_reported() -> None:
     verdict = verdict_of(out_of_service("node", "server2", "drain", is_new=False))
-    text = verdict_report.as_text(
-        verdict, 200, 0.5, is_all=False, paint=verdict_report.Paint(is_on=False)
+    text = diagnose_report.as_text(
+        verdict, 200, 0.5, is_all=False, paint=diagnose_report.Paint(is_on=False)
     )
     assert text.startswith("OK ")
     assert "node server2 gets no tasks: it is drained in the Swarm since 20" in text

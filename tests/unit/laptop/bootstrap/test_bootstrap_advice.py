@@ -16,7 +16,7 @@ import yaml
 
 from nodeagent.core.errors import NodeagentError
 from nodeagent.laptop.machine_lists import machine_list
-from nodeagent.machine.backup.tools import LocalBackupTools
+from nodeagent.machine.backup.snapshot_and_send import LocalBackupTools
 from nodeagent.shared.backups.restore_source import open_local_file
 from tests.unit.fakes import PKI
 from tests.unit.laptop.remotes import LIST, OWNERS_FILE, Rig, a_machine, rig, spec_of
@@ -328,8 +328,8 @@ def test_every_refusal_has_a_case() -> None:
         frame = traceback.extract_tb(refusal(fault)[1].__traceback__)[-1]
         met.add((Path(frame.filename).name, frame.lineno))
     raised = set()
-    modules = ("bootstrap", "add_nodes", "exposure", "machine_addresses", "preflight")
-    for name in (*modules, "machine_list", "second_cluster"):
+    modules = ("bootstrap", "add_nodes", "machine_addresses", "preflight", "machine_list")
+    for name in (*modules, "publicly_reachable_ports", "refuse_other_cluster"):
         [file] = Path(machine_list.__file__).parents[1].rglob(f"{name}.py")
         for node in ast.walk(ast.parse(file.read_text("utf-8"))):
             if isinstance(node, ast.Raise) and re.match("raise (Refused|Usage)", ast.unparse(node)):

@@ -15,7 +15,7 @@ from nodeagent.core import paths
 from nodeagent.core.errors import Exit
 from nodeagent.diagnose import run_checks
 from nodeagent.machine.ssh.login import RemoteResult
-from nodeagent.shared.reports import verdict_report
+from nodeagent.shared.reports import diagnose_report
 from tests.unit.agent.reporting.test_status import jsonschema, schema
 from tests.unit.diagnose.cases import GONE, Case
 from tests.unit.diagnose.cases.consul import down, trio
@@ -71,7 +71,7 @@ def report_of(fault: str) -> RemoteResult:
     """Return what `diagnose --json` prints on a node of 0.2.0, whose results have no `code`."""
     role = "worker" if fault == "cut-off" else "server"
     facts = facts_of(Case("", "", "", FAULTS[fault], role))
-    data = verdict_report.as_json(run_checks.diagnose(facts), facts, 0.3)
+    data = diagnose_report.as_json(run_checks.diagnose(facts), facts, 0.3)
     for check in data["checks"]:
         del check["code"]
     return printed(data)
@@ -198,7 +198,7 @@ def test_a_machine_that_consul_misses_has_failed(machines: Machines) -> None:
 def test_one_nodes_report_is_its_own(fault: str, machines: Machines, capfd: Out) -> None:
     break_nodes(machines, worker1=fault)
     own = json.loads(report_of(fault).output)
-    exit_code = verdict_report.EXIT_CODES[own["verdict"]["outcome"]]
+    exit_code = diagnose_report.EXIT_CODES[own["verdict"]["outcome"]]
     assert main(["diagnose", "demo", "--node", "worker1"]) == exit_code
     assert " ".join(capfd.readouterr().out.split()).startswith(own["verdict"]["sentence"])
     main(["diagnose", "demo", "--node", "worker1", "--json"])

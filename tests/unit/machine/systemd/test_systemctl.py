@@ -13,7 +13,7 @@ import pytest
 from nodeagent.machine.linux import mtime_cache
 from nodeagent.machine.systemd import systemctl
 from nodeagent.machine.systemd.systemctl import SystemdManager
-from nodeagent.machine.systemd.unit_command_line import parse_exec_start
+from nodeagent.machine.systemd.unit_properties import parse_exec_start
 
 INSTALL = "[Service]\nExecStart=true\n\n[Install]\nWantedBy=multi-user.target\n"
 

@@ -10,7 +10,7 @@ import pytest
 
 from nodeagent.core.errors import HostError, RefusedError
 from nodeagent.machine.backup import file_format
-from nodeagent.machine.backup.tools import LocalBackupTools, is_whole_snapshot
+from nodeagent.machine.backup.snapshot_and_send import LocalBackupTools, is_whole_snapshot
 from nodeagent.machine.pki.keys_and_certificates import LocalPki
 from nodeagent.shared.backups import contents
 from nodeagent.spec import secrets_file

@@ -16,7 +16,7 @@ from nodeagent.agent.features.backups.schedule import BackupTimer
 from nodeagent.core.errors import HostError
 from nodeagent.core.paths import BACKUPS
 from nodeagent.machine.backup.protocol import BackupTools
-from nodeagent.machine.backup.tools import LocalBackupTools
+from nodeagent.machine.backup.snapshot_and_send import LocalBackupTools
 from nodeagent.machine.model import Op
 from nodeagent.shared.backups import file_names
 from nodeagent.shared.records.backup_records import StoredBackup

@@ -14,7 +14,7 @@ from nodeagent.diagnose.swarm.backups_checks import CHECKS
 from nodeagent.shared.backups import contents
 from nodeagent.shared.backups.listing import BackupListing
 from nodeagent.shared.findings import Facts
-from nodeagent.shared.reports import verdict_report
+from nodeagent.shared.reports import diagnose_report
 from tests.unit.agent.features.backups.test_backup_file import sample_backup
 from tests.unit.clusters.shop import Shop
 from tests.unit.fakes import Machine
@@ -59,7 +59,7 @@ def test_diagnose_names_missing_volumes_as_no_fault() -> None:
     [check] = CHECKS
     [finding] = check.judge(Facts(sources, {}))
     assert (finding.severity, finding.cause) == ("info", SENTENCE)
-    assert check.id in verdict_report.ALWAYS_SHOWN_NOTES
+    assert check.id in diagnose_report.ALWAYS_SHOWN_NOTES
 
 
 def test_the_summary_of_a_restore_says_that_volumes_start_empty() -> None:

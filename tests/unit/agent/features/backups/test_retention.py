@@ -16,7 +16,7 @@ from nodeagent.agent.features.backups.schedule import FIRST_BACKUP_DELAY_S, Back
 from nodeagent.core import json_records, paths
 from nodeagent.machine.backup.protocol import BackupTools
 from nodeagent.machine.model import Op
-from nodeagent.shared.backups import file_names, status_text
+from nodeagent.shared.backups import file_names, status_and_overdue
 from nodeagent.shared.records import backup_records
 from nodeagent.shared.records.backup_records import (
     BackupFailure,
@@ -148,7 +148,7 @@ def test_restarts_of_the_agent_neither_postpone_the_first_backup_nor_hide_its_la
         summary = BackupSummary.parse(server.files.read(paths.BACKUP_SUMMARY))
         server.files.remove(paths.BACKUP_SUMMARY)  # as a reboot does
         assert summary is not None
-        if status_text.is_backup_overdue(summary, server.clock.now()):
+        if status_and_overdue.is_backup_overdue(summary, server.clock.now()):
             overdue.append(minute)
     assert (started[:1], overdue[:1]) == ([8], [28])
 
@@ -219,4 +219,4 @@ def test_a_garbled_record_is_none(text: str) -> None:
 def test_the_status_message_follows_from_the_backup_summary(
     summary: BackupSummary, expected: str
 ) -> None:
-    assert status_text.message(summary, NOW) == expected
+    assert status_and_overdue.message(summary, NOW) == expected

@@ -32,9 +32,9 @@ from nodeagent.laptop.push.node_scripts import (
 from nodeagent.laptop.push.outdated_copy import Push
 from nodeagent.laptop.push.plan import NodePlan
 from nodeagent.laptop.ssh import node_state
+from nodeagent.laptop.ssh.install_and_wait import MAX_MESSAGE_LENGTH, failure_cause, tar_archive
 from nodeagent.laptop.ssh.node_state import ServiceTasks
 from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
-from nodeagent.laptop.ssh.ssh_installer import MAX_MESSAGE_LENGTH, failure_cause, tar_archive
 from nodeagent.laptop.user_data.cloud_config import StagedFile
 from nodeagent.machine import polling
 from nodeagent.machine.ssh.login import RemoteResult

@@ -8,7 +8,7 @@ from nodeagent.core.errors import RefusedError
 from nodeagent.laptop.directory.add_nodes import servers_among
 from nodeagent.laptop.directory.cluster_directory import ClusterDirectory
 from nodeagent.laptop.machine_lists.machine_list import Target
-from nodeagent.laptop.ssh.ssh_installer import SshInstaller
+from nodeagent.laptop.ssh.install_and_wait import SshInstaller
 
 
 def check_directory_name(directory: ClusterDirectory, new_machines: Sequence[Target]) -> None:

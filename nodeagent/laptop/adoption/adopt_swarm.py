@@ -22,7 +22,7 @@ from nodeagent.laptop.bootstrap.bootstrap import Bootstrap, BootstrapRequest
 from nodeagent.laptop.directory import add_nodes, cluster_key
 from nodeagent.laptop.machine_lists import machine_list
 from nodeagent.laptop.machine_lists.machine_list import Target
-from nodeagent.laptop.ssh.ssh_installer import COMMAND_TIMEOUT_S
+from nodeagent.laptop.ssh.install_and_wait import COMMAND_TIMEOUT_S
 from nodeagent.laptop.user_data import cloud_config
 from nodeagent.laptop.user_data.cloud_config import StagedFile
 from nodeagent.machine.swarm.nodes import SwarmNode

@@ -18,7 +18,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from nodeagent.commands.shared_parser import FormerOption, add_verb
+from nodeagent.commands.verb_parser import FormerOption, add_verb
 from nodeagent.core import paths
 from nodeagent.core.errors import Exit, Problem, SpecError, UsageError
 

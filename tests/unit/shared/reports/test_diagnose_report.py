@@ -10,7 +10,7 @@ from nodeagent.core import paths
 from nodeagent.diagnose import common_facts, run_checks
 from nodeagent.diagnose.collect import Context
 from nodeagent.shared.findings import Check, Finding, Result, Status, Verdict
-from nodeagent.shared.reports import verdict_report
+from nodeagent.shared.reports import diagnose_report
 from tests.unit.diagnose.cases import GONE, Case
 from tests.unit.diagnose.probes import FakeProbes
 from tests.unit.diagnose.test_diagnose import facts_of
@@ -37,7 +37,7 @@ def test_checks_that_could_not_be_made_give_0_only_on_a_node_that_is_starting(
 ) -> None:
     results = tuple(Result(CHECK, status) for status in statuses)
     assert (
-        verdict_report.EXIT_CODES[Verdict(results, is_coming_up=is_coming_up).outcome] == exit_code
+        diagnose_report.EXIT_CODES[Verdict(results, is_coming_up=is_coming_up).outcome] == exit_code
     )
 
 
@@ -58,8 +58,8 @@ def test_a_ready_node_is_not_coming_up_because_systemd_answers_late(
 
 
 def text_of(*results: Result) -> str:
-    return verdict_report.as_text(
-        Verdict(results), 80, 0.1, is_all=False, paint=verdict_report.Paint(is_on=False)
+    return diagnose_report.as_text(
+        Verdict(results), 80, 0.1, is_all=False, paint=diagnose_report.Paint(is_on=False)
     )
 
 

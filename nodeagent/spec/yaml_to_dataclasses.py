@@ -17,7 +17,13 @@ from typing import Any
 import yaml
 
 from nodeagent.core.errors import Problem
-from nodeagent.spec import document, validate_engine_options, value_types, yaml_mistakes, yaml_nodes
+from nodeagent.spec import (
+    document,
+    validate_engine_options,
+    value_types,
+    yaml_nodes,
+    yaml_syntax_errors,
+)
 
 KeyField = dataclasses.Field[Any]  # describes one key of the spec, with its kind and its doc
 
@@ -53,7 +59,7 @@ class Reader:
             content = f"holds {value_types.format_value(document.construct(tree, self.file))}"
         hint = ""
         if isinstance(tree, yaml.ScalarNode):
-            hint = yaml_mistakes.describe_typo(tree.value)
+            hint = yaml_syntax_errors.describe_typo(tree.value)
         self.add_problem("", f"{content}; a mapping of keys to values is needed", hint)
 
     def _read_mapping(self, cls: type, node: yaml.MappingNode, path: str) -> Any:
@@ -140,8 +146,8 @@ def _typo_hint(value: Any, kind: value_types.ValueType) -> str:
     if not isinstance(value, str):
         return ""
     if kind is value_types.SECTION:
-        return yaml_mistakes.describe_typo(value)
-    return yaml_mistakes.describe_lookalike(value)
+        return yaml_syntax_errors.describe_typo(value)
+    return yaml_syntax_errors.describe_lookalike(value)
 
 
 def _display_name(key: Any) -> str:
@@ -155,7 +161,7 @@ def _hint_for_unknown(name: str, key: Any, known: Mapping[str, Any]) -> str:
     """Return a hint for a key that its section does not have."""
     if name == "role":
         return "a cluster file has none: user-data --role says it"
-    typo = yaml_mistakes.describe_typo(str(key))
+    typo = yaml_syntax_errors.describe_typo(str(key))
     if typo:
         return typo
     known_keys = ", ".join(known)

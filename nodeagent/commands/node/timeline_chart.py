@@ -19,7 +19,7 @@ from nodeagent.agent.reporting.record_timeline import MIN_PHASE_SHARE, Boot, Pha
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.wrap_text import wrap_paragraph
 from nodeagent.shared.records.update_records import UpdateHistoryEntry
-from nodeagent.shared.reports.verdict_report import Paint
+from nodeagent.shared.reports.diagnose_report import Paint
 
 
 class BarStyle(NamedTuple):

@@ -14,7 +14,7 @@ from nodeagent.core.errors import UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import JsonObject
 from nodeagent.shared.findings import Facts, Outcome, Result, Verdict
-from nodeagent.shared.reports import verdict_report
+from nodeagent.shared.reports import diagnose_report
 
 TASKS_CHECK = "use.tasks"
 _NOT_JUDGED = ("unknown", "skipped", "crash")
@@ -54,12 +54,12 @@ class ServiceVerdict:
     @property
     def headline(self) -> str:
         if self.outcome not in ("ok", "incomplete"):
-            return verdict_report.headline(self.verdict)
-        return f"{verdict_report.OUTCOME_LABELS[self.outcome]} {self.summary}"
+            return diagnose_report.headline(self.verdict)
+        return f"{diagnose_report.OUTCOME_LABELS[self.outcome]} {self.summary}"
 
     def in_json(self, node_report: JsonObject) -> JsonObject:
         """Return the node's whole report, reduced to this verdict."""
-        own = verdict_report.as_json(self.verdict, Facts({}, {}), 0)
+        own = diagnose_report.as_json(self.verdict, Facts({}, {}), 0)
         whole_rows = {(row["id"], row["cause"]): row for row in node_report["checks"]}
         rows = []
         for row in own["checks"]:
@@ -68,7 +68,7 @@ class ServiceVerdict:
         verdict = own["verdict"] | {"sentence": self.headline}
         return node_report | {"verdict": verdict, "checks": rows}
 
-    def as_text(self, terminal: verdict_report.Terminal, fix_location: str) -> str:
+    def as_text(self, terminal: diagnose_report.Terminal, fix_location: str) -> str:
         """Return the headline and all findings, the cause first."""
         lines = terminal.wrap_heading(self.headline, self.outcome, "  ")
         cause = self.verdict.root_cause
@@ -81,7 +81,7 @@ class ServiceVerdict:
                 # A manager's commands for a service say themselves where they are to be run.
                 is_located = self.is_from_manager and result.check.id == TASKS_CHECK
                 location = "" if is_located else fix_location
-                lines += verdict_report.finding_lines(result, terminal, fix_location=location)
+                lines += diagnose_report.finding_lines(result, terminal, fix_location=location)
         return "\n".join(lines) + "\n"
 
 
@@ -161,7 +161,7 @@ def _without_excuse(result: Result, shown_ids: set[str]) -> Result:
 
 
 def _describe(service: ListedService, services: ServiceList) -> str:
-    tasks = verdict_report.count_noun(service.running, "task")
+    tasks = diagnose_report.count_noun(service.running, "task")
     if not services.is_manager:
         return f"service {service.name} runs {tasks} on this node, and no server reports a failure"
     if service.desired is None:

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from nodeagent.commands.arguments.cluster_argument import open_cluster
-from nodeagent.commands.arguments.cluster_options import refuse_options
+from nodeagent.commands.arguments.node_or_cluster import refuse_options
 from nodeagent.core.errors import HostError
 
 if TYPE_CHECKING:
@@ -18,8 +18,8 @@ if TYPE_CHECKING:
     from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
     from nodeagent.machine.model import JsonObject
     from nodeagent.shared.findings import Outcome
-    from nodeagent.shared.reports.one_service import ServiceVerdict
-    from nodeagent.shared.reports.verdict_report import Terminal
+    from nodeagent.shared.reports.diagnose_report import Terminal
+    from nodeagent.shared.reports.diagnose_service_report import ServiceVerdict
 
 INTERVAL_S = 5.0  # between two diagnoses with --wait; each one runs on every node
 
@@ -42,7 +42,7 @@ def diagnose_over_ssh(arguments: argparse.Namespace) -> Outcome:
 def _diagnose_cluster(arguments: argparse.Namespace, cluster: RemoteCluster) -> Outcome:
     from nodeagent.laptop.diagnosis import cluster_report, node_reports
     from nodeagent.laptop.diagnosis.cluster_verdict import judge_cluster, judge_cluster_service
-    from nodeagent.laptop.ssh.any_machine import command_here
+    from nodeagent.laptop.ssh.remote_verbs import command_here
 
     progress = _Progress(is_shown=arguments.wait)
     for _ in _attempts(arguments, cluster):
@@ -73,8 +73,8 @@ def _diagnose_node(
 ) -> Outcome:
     """Raises HostError if the node gives no report in the last attempt."""
     from nodeagent.laptop.diagnosis import cluster_report, node_reports
-    from nodeagent.laptop.ssh.any_machine import command_here
-    from nodeagent.shared.reports import verdict_report
+    from nodeagent.laptop.ssh.remote_verbs import command_here
+    from nodeagent.shared.reports import diagnose_report
 
     progress = _Progress(is_shown=arguments.wait)
     answer: node_reports.NodeReport | HostError
@@ -85,7 +85,7 @@ def _diagnose_node(
             answer = error
             progress.show(str(error))
             continue
-        outcome, message = answer.verdict.outcome, verdict_report.headline(answer.verdict)
+        outcome, message = answer.verdict.outcome, diagnose_report.headline(answer.verdict)
         if arguments.service is not None:
             service_verdict = answer.about(arguments.service)
             outcome, message = service_verdict.outcome, service_verdict.headline
@@ -103,7 +103,7 @@ def _diagnose_node(
         print(json.dumps(answer.data, indent=2))
         return answer.verdict.outcome
     terminal = _terminal()
-    text = verdict_report.as_text(
+    text = diagnose_report.as_text(
         answer.verdict,
         terminal.columns,
         answer.took_s,
@@ -147,7 +147,7 @@ def _attempts(arguments: argparse.Namespace, cluster: RemoteCluster) -> Iterator
 def _terminal() -> Terminal:
     from nodeagent.core.wrap_text import columns
     from nodeagent.machine.terminal.screen import has_colours
-    from nodeagent.shared.reports.verdict_report import Paint, Terminal
+    from nodeagent.shared.reports.diagnose_report import Paint, Terminal
 
     return Terminal(columns(), Paint(is_on=has_colours()))
 
