@@ -33,7 +33,7 @@ from nodeagent.agent.features.services.names_and_tags import (
 from nodeagent.agent.operations import list_services
 from nodeagent.agent.steps.classic import swarm_containers
 from nodeagent.agent.steps.consul import saved_voter_names
-from nodeagent.agent.steps.secrets import admit_workers
+from nodeagent.agent.steps.secrets import acl_policies, acl_tokens
 from nodeagent.agent.steps.secrets.secret_files import certificate_names
 from nodeagent.core import paths
 from nodeagent.core.errors import AccessDenied, HostError, NoAnswer, Secret
@@ -95,7 +95,7 @@ OTHER = "worker3"  # the other node's name
 # A worker's own token, but with every right: what one with few may do is asked of another one.
 OWN = Secret(str(uuid.uuid4()))
 SHOWN = node_token(OWN, OTHER)  # what comes of it under this name
-EVERYBODY, ENROLMENT, CONTAINERS = admit_workers.cluster_policies(SPEC)
+EVERYBODY, ENROLMENT, CONTAINERS = acl_policies.cluster_policies(SPEC)
 
 
 @dataclass
@@ -120,14 +120,14 @@ class Rig:
 
 def prepare(agent: ConsulAgent) -> None:
     """Make what the servers' program makes first: what everybody may see, and the tokens."""
-    for policy in admit_workers.cluster_policies(SPEC):
+    for policy in acl_policies.cluster_policies(SPEC):
         agent.put_policy(policy)
-    for token in admit_workers.shared_tokens(SPEC, server_secrets(), PKI):
+    for token in acl_tokens.shared_tokens(SPEC, server_secrets(), PKI):
         agent.put_token(token)
     agent.put_token(
-        Token(str(uuid.uuid4()), (admit_workers.MANAGEMENT_POLICY,), "the other node", SHOWN)
+        Token(str(uuid.uuid4()), (acl_policies.MANAGEMENT_POLICY,), "the other node", SHOWN)
     )
-    agent.put_token(Token(admit_workers.ANONYMOUS_ACCESSOR, (EVERYBODY.name,), "Anonymous Token"))
+    agent.put_token(Token(acl_tokens.ANONYMOUS_ACCESSOR, (EVERYBODY.name,), "Anonymous Token"))
 
 
 def fake_rig() -> Rig:
@@ -293,7 +293,7 @@ def test_what_a_worker_registers_elsewhere_hides_nobody(real_rig: Rig) -> None:
     server, worker = real_rig.agent.self(), real_rig.other.self()
     assert server is not None
     assert worker is not None
-    policy = admit_workers.node_policy(SPEC, worker.node_name)
+    policy = acl_policies.node_policy(SPEC, worker.node_name)
     secret = Secret(str(uuid.uuid4()))
     real_rig.agent.put_policy(policy)
     real_rig.agent.put_token(Token(str(uuid.uuid4()), (policy.name,), "a worker's own", secret))
@@ -585,7 +585,7 @@ def test_a_worker_may_register_any_name_but_the_clusters(rig: Rig) -> None:
     secret = Secret(str(uuid.uuid4()))
     node = rig.other.self()
     assert node is not None
-    own = admit_workers.node_policy(SPEC, node.node_name)
+    own = acl_policies.node_policy(SPEC, node.node_name)
     rig.agent.put_policy(own)
     rig.agent.put_token(Token(str(uuid.uuid4()), (own.name, CONTAINERS.name), "few", secret))
     worker = rig.showing(secret)
@@ -813,7 +813,7 @@ def test_a_page_with_a_certificate_for_another_name_is_healthy(
 @pytest.fixture
 def policy(rig: Rig, request: pytest.FixtureRequest) -> Policy:
     """What a worker named as the other node may do."""
-    found = replace(admit_workers.node_policy(SPEC, OTHER), name=f"test-{uuid.uuid4()}")
+    found = replace(acl_policies.node_policy(SPEC, OTHER), name=f"test-{uuid.uuid4()}")
     rig.agent.put_policy(found)
     return found
 
@@ -899,7 +899,7 @@ def test_a_token_is_made_once_and_then_has_its_policies_changed(rig: Rig, policy
     agent = rig.showing(secret)
     assert agent.knows_token()
     assert denied(agent.tokens)
-    more = replace(token, policies=tuple(sorted((policy.name, admit_workers.MANAGEMENT_POLICY))))
+    more = replace(token, policies=tuple(sorted((policy.name, acl_policies.MANAGEMENT_POLICY))))
     rig.agent.put_token(replace(more, secret=None))
     assert rig.agent.tokens()[accessor] == replace(more, secret=None)
     assert accessor in agent.tokens()
@@ -933,12 +933,12 @@ def test_a_deleted_token_is_known_no_more_and_is_not_missed(rig: Rig, policy: Po
 
 
 def test_the_anonymous_token_can_be_given_policies(rig: Rig) -> None:
-    before = rig.agent.tokens()[admit_workers.ANONYMOUS_ACCESSOR]
-    assert before == Token(admit_workers.ANONYMOUS_ACCESSOR, (EVERYBODY.name,), "Anonymous Token")
+    before = rig.agent.tokens()[acl_tokens.ANONYMOUS_ACCESSOR]
+    assert before == Token(acl_tokens.ANONYMOUS_ACCESSOR, (EVERYBODY.name,), "Anonymous Token")
     rig.agent.put_token(replace(before, policies=()))
     assert rig.resolver.consul_servers("consul") == ()
     rig.agent.put_token(before)
-    assert rig.agent.tokens()[admit_workers.ANONYMOUS_ACCESSOR] == before
+    assert rig.agent.tokens()[acl_tokens.ANONYMOUS_ACCESSOR] == before
     assert len(rig.resolver.consul_servers("consul")) == 1
 
 
@@ -946,9 +946,9 @@ def test_the_servers_first_token_is_the_one_that_consul_made(rig: Rig) -> None:
     [first] = [
         each
         for each in rig.agent.tokens().values()
-        if each.description in admit_workers.MASTER_TOKEN_DESCRIPTIONS
+        if each.description in acl_tokens.MASTER_TOKEN_DESCRIPTIONS
     ]
-    assert first.policies == (admit_workers.MANAGEMENT_POLICY,)
+    assert first.policies == (acl_policies.MANAGEMENT_POLICY,)
 
 
 def test_a_worker_reads_what_is_for_workers_and_writes_what_is_its_own(
@@ -1002,16 +1002,16 @@ def test_a_worker_is_no_other_node_and_no_server(rig: Rig, restricted: ConsulAge
     assert denied(lambda: restricted.put_policy(EVERYBODY))
     assert denied(
         lambda: restricted.put_token(
-            Token(admit_workers.ANONYMOUS_ACCESSOR, (admit_workers.MANAGEMENT_POLICY,))
+            Token(acl_tokens.ANONYMOUS_ACCESSOR, (acl_policies.MANAGEMENT_POLICY,))
         )
     )
-    assert denied(lambda: restricted.delete_token(admit_workers.ANONYMOUS_ACCESSOR))
+    assert denied(lambda: restricted.delete_token(acl_tokens.ANONYMOUS_ACCESSOR))
 
 
 def test_a_workers_engine_cannot_have_managers_follow_it(rig: Rig) -> None:
     """Of a policy's rules the one for this very key counts."""
     policy, secret = (
-        admit_workers.engine_policy(SPEC, OTHER, is_server=False),
+        acl_policies.engine_policy(SPEC, OTHER, is_server=False),
         Secret(str(uuid.uuid4())),
     )
     rig.agent.put_policy(policy)
@@ -1252,7 +1252,7 @@ def failures(agent: Callable[[], ConsulAgent], *names: str) -> dict[str, HostErr
         "policies": lambda a: a.policies(),
         "put_policy": lambda a: a.put_policy(EVERYBODY),
         "tokens": lambda a: a.tokens(),
-        "put_token": lambda a: a.put_token(Token(admit_workers.ANONYMOUS_ACCESSOR, ())),
+        "put_token": lambda a: a.put_token(Token(acl_tokens.ANONYMOUS_ACCESSOR, ())),
         "delete_token": lambda a: a.delete_token("5f1b4c1e-0000-4000-8000-000000000000"),
         "change_keyring": lambda a: a.change_keyring("install", PKI.seed()),
     }
@@ -1555,7 +1555,7 @@ def mortal(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Mortal]:
         again = other.running(leader=False)
         shown = node_token(OWN, other.name)
         first.agent.put_token(
-            Token(str(uuid.uuid4()), (admit_workers.MANAGEMENT_POLICY,), "mortal", shown)
+            Token(str(uuid.uuid4()), (acl_policies.MANAGEMENT_POLICY,), "mortal", shown)
         )
 
         def refused() -> bool | Waiting:

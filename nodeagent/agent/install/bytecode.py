@@ -14,17 +14,14 @@ from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.machine.protocols import Host
 
-#: The packages in `nodeagent` that every agent loads. Most libraries are compiled when `install`
-#: imports them.
-AGENT_PACKAGES = ("agent", "converge", "features", "steps")
-#: The libraries that every agent loads and `install` does not.
+#: The libraries that every agent loads and `install` does not. The others are compiled when
+#: `install` imports them.
 AGENT_LIBRARIES = ("consul", "docker", "requests", "urllib3")
 
 
 def compile_agent(host: Host, packages: Path) -> None:
     """Compile what every agent loads; `packages` is the directory that has `nodeagent`."""
-    for folder in AGENT_PACKAGES:
-        host.files.compile(packages / "nodeagent" / folder)
+    host.files.compile(packages / "nodeagent" / "agent")
     for library in AGENT_LIBRARIES:
         host.files.compile(packages / library)
 

@@ -6,7 +6,7 @@ from dataclasses import replace
 from functools import partial
 
 from nodeagent.agent.features.updates import rolling_update, rolling_update_state
-from nodeagent.agent.steps.members import manage_members
+from nodeagent.agent.steps.members import choose_acting_server
 from nodeagent.core import paths
 from nodeagent.machine.protocols import Host
 from nodeagent.shared.records.update_records import UpdateJobState
@@ -37,7 +37,7 @@ def read(spec: NodeSpec, host: Host) -> UpdateList:
     if not spec.is_server:
         return own_list
 
-    state = rolling_update.observe_cluster(spec, host, manage_members.observe_servers(host))
+    state = rolling_update.observe_cluster(spec, host, choose_acting_server.observe_servers(host))
     due_by_node = {}
     for node in sorted({own_name, *state.reports}, key=partial(rolling_update.update_order, state)):
         due_by_node[node] = work.due if node == own_name else state.reports[node].due

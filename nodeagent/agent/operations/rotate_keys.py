@@ -17,7 +17,7 @@ from dataclasses import replace
 
 from nodeagent.agent.converge.swarm_changes import PublishSwarm
 from nodeagent.agent.steps.members import members_state
-from nodeagent.agent.steps.secrets import admit_workers
+from nodeagent.agent.steps.secrets import forget_node_name
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError, Secret, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
@@ -116,7 +116,7 @@ class Rotation:
         entries = consul.get(self.spec.key_prefix)
         tokens = consul.tokens()
         policies = consul.policies()
-        changes = admit_workers.forget_node(self.spec, node, entries, tokens, policies)
+        changes = forget_node_name.forget_node(self.spec, node, entries, tokens, policies)
         if not changes:
             raise UsageError(f"no machine named {node} has a token")
         for change in changes:

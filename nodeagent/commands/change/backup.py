@@ -159,7 +159,7 @@ def local_backup_job() -> BackupJob:
 
 def _take_now() -> None:
     """Take a backup and send it; raises HostError also if one of the spec's commands fails."""
-    from nodeagent.agent.features.backups import retention
+    from nodeagent.agent.features.backups.shared_index import BEFORE_COMMAND, SEND_COMMAND
     from nodeagent.machine import polling
     from nodeagent.shared.backups import missing_volumes
 
@@ -173,7 +173,7 @@ def _take_now() -> None:
                 print(paths.BACKUPS / taken.name, flush=True)
                 _say_missing_volumes(missing_volumes.in_swarm(job.host))
                 failures = job.send().failures
-                for command in failures.keys() & {retention.BEFORE_COMMAND, retention.SEND_COMMAND}:
+                for command in failures.keys() & {BEFORE_COMMAND, SEND_COMMAND}:
                     raise HostError("run", command, failures[command].error)
                 return
     raise HostError("take", "a backup", "a server is still at work on another one")

@@ -3,7 +3,7 @@
 A machine becomes an image in that order: `bake` installs what all nodes of a cluster share, `seal`
 removes what is specific to one machine, and `verify-image` checks whether any of that is left, even
 in an image that was made without the other two. The work is done in
-`agent/operations/seal_image.py`.
+`agent/operations/bake_image.py` and `agent/operations/seal_image.py`.
 """
 
 from __future__ import annotations
@@ -59,13 +59,13 @@ def add_to(verbs: Any) -> None:
 def run_bake(arguments: argparse.Namespace) -> int:
     """Return 0 when all is in place; raises RefusedError or HostError when it cannot be."""
     require_root("bake")
-    from nodeagent.agent.operations import seal_image
+    from nodeagent.agent.operations import bake_image
     from nodeagent.commands.arguments import spec_argument
     from nodeagent.machine.local_host import local_host
     from nodeagent.spec.keys_and_defaults.top_level import Cluster
 
     cluster = spec_argument.load(arguments.cluster, Cluster)
-    seal_image.bake(cluster, local_host())
+    bake_image.bake(cluster, local_host())
     return Exit.OK
 
 

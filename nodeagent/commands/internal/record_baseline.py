@@ -36,7 +36,7 @@ def _compile_missing_bytecode() -> None:
 
     That is needed after a power cut during the first boot, or with a newer Python.
     """
-    from nodeagent.agent.install.install import running_program
+    from nodeagent.agent.install.program_and_launcher import running_program
     from nodeagent.machine.local_host import local_host
 
     program = running_program()

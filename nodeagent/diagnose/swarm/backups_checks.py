@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from nodeagent.agent.features.backups import retention
+from nodeagent.agent.features.backups import shared_index
 from nodeagent.diagnose.common_facts import BACKUPS, CLOCK, SPEC, STATUS
 from nodeagent.shared.backups import missing_volumes, status_and_overdue
 from nodeagent.shared.findings import Check, Facts, Finding, note, warning
@@ -34,7 +34,7 @@ def _check_last_backup(summary: BackupSummary, now: float) -> Iterator[Finding]:
     is_unsent &= status_and_overdue.is_overdue(summary, summary.sent_at, now)
     if status_and_overdue.is_backup_overdue(summary, now) or (summary.error and is_unsent):
         cause = f"backups: {status_and_overdue.message(summary, now)}"
-    elif retention.BEFORE_COMMAND in summary.error:  # the spec's key of the command that failed
+    elif shared_index.BEFORE_COMMAND in summary.error:  # the spec's key of the command that failed
         cause = "the last backup lacks your files, for backups.before has failed"
     else:
         return

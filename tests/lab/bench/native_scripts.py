@@ -19,7 +19,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from nodeagent.agent.steps.consul import consul_config
-from nodeagent.agent.steps.secrets import admit_workers
+from nodeagent.agent.steps.secrets import acl_policies
 from nodeagent.core import paths
 from nodeagent.spec import spec
 from tests.lab.bench.measurements import BARE_SCRIPT, SECURED_SCRIPT
@@ -169,6 +169,6 @@ def _write_secured_config(machine: Machine, node: spec.Spec) -> None:
     keys = json.loads(machine.read(f"{copy}/keys.json"))
     del keys["acl"]["tokens"]["agent"]
     machine.write(f"{copy}/keys.json", json.dumps(keys))
-    rules = [*admit_workers.node_policy(node, machine.name).rules, ("key", "script/worker", "read")]
+    rules = [*acl_policies.node_policy(node, machine.name).rules, ("key", "script/worker", "read")]
     text = "".join(f'{kind} "{name}" {{ policy = "{level}" }}\n' for kind, name, level in rules)
     machine.write(f"{SCRIPT_DIR}/policy.json", json.dumps({"Name": machine.name, "Rules": text}))

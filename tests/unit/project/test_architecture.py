@@ -300,7 +300,7 @@ def test_only_the_loop_feeds_the_watchdog() -> None:
         "agent/main_loop.py",
         "agent/converge/cycle.py",
         "agent/converge/changes.py",
-        "agent/steps/members/manage_members.py",
+        "agent/steps/members/remove_nodes.py",
     }
     assert "notify" not in SOURCES["agent/wakeups/watchers.py"]
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from nodeagent.agent.steps.members import restore_labels_on_rejoin
-from nodeagent.agent.steps.secrets import admit_workers
+from nodeagent.agent.steps.secrets import acl_policies
 from nodeagent.agent.steps.swarm import native_or_classic
 from nodeagent.laptop.directory.cluster_directory import FILES_WITH_KEYS
 from nodeagent.machine.consul.service_names import RESERVED_SERVICE_NAMES
@@ -43,12 +43,12 @@ def every_key() -> Iterator[str]:
 def writers(resource: str) -> str:
     """Who can write there other than the servers, by the rules of their tokens."""
     rules = {
-        "that node": admit_workers.node_policy(SPEC, NODE).rules
-        + admit_workers.containers_policy(SPEC).rules,
-        "another": admit_workers.node_policy(SPEC, OTHER).rules
-        + admit_workers.containers_policy(SPEC).rules,
-        "whoever has workers' user-data": admit_workers.cluster_policies(SPEC)[1].rules,
-        "all Engines of a classic Swarm": admit_workers.engine_policy(
+        "that node": acl_policies.node_policy(SPEC, NODE).rules
+        + acl_policies.containers_policy(SPEC).rules,
+        "another": acl_policies.node_policy(SPEC, OTHER).rules
+        + acl_policies.containers_policy(SPEC).rules,
+        "whoever has workers' user-data": acl_policies.cluster_policies(SPEC)[1].rules,
+        "all Engines of a classic Swarm": acl_policies.engine_policy(
             SPEC, NODE, is_server=False
         ).rules,
     }

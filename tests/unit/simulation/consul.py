@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 from nodeagent.agent.operations.recover.recovery_changes import PEERS_JSON
 from nodeagent.agent.steps.classic import swarm_containers
-from nodeagent.agent.steps.secrets.admit_workers import MANAGEMENT_POLICY
+from nodeagent.agent.steps.secrets.acl_policies import MANAGEMENT_POLICY
 from nodeagent.core import paths
 from nodeagent.core.errors import AccessDenied, HostError, Secret
 from nodeagent.machine.consul.protocol import KeysCallback

@@ -8,7 +8,7 @@ from dataclasses import replace
 
 from nodeagent.agent.features.backups import saved_state
 from nodeagent.agent.features.backups.replicate_and_send import BackupJob
-from nodeagent.agent.features.backups.schedule import summarise
+from nodeagent.agent.features.backups.status_summary import summarise
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.shared.backups import file_names, missing_volumes, status_and_overdue

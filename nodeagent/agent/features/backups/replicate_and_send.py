@@ -15,7 +15,13 @@ from dataclasses import replace
 from pathlib import Path
 
 from nodeagent.agent.converge.changes import fetch_from_servers
-from nodeagent.agent.features.backups import retention, saved_state, shared_index, take_backup
+from nodeagent.agent.features.backups import (
+    retention,
+    saved_state,
+    schedule,
+    shared_index,
+    take_backup,
+)
 from nodeagent.core import json_records, paths
 from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
@@ -58,7 +64,7 @@ class BackupJob:
                 pass  # releasing the claim removes that job's claim and files
         self.replicate()
         index = self.read_index()
-        if retention.is_backup_due(self.spec, self._node, index, self.host.clock.now()):
+        if schedule.is_backup_due(self.spec, self._node, index, self.host.clock.now()):
             with contextlib.suppress(HostError):
                 self.take(unless_newer_than=index.taken_at)
         self.send()
@@ -126,7 +132,7 @@ class BackupJob:
             files.remove_tree(take_backup.USER_FILES)
         new = take_backup.take(self.spec, self.host, self.tools, backup_id)
         self._apply_retention()
-        failures = self._new_failure(retention.BEFORE_COMMAND, error_text) if error_text else {}
+        failures = self._new_failure(shared_index.BEFORE_COMMAND, error_text) if error_text else {}
         workers = self._permanent_workers()
 
         def with_new(index: BackupIndex) -> BackupIndex:
@@ -164,14 +170,14 @@ class BackupJob:
                     path = paths.BACKUPS / backup.name
                     error_text = self._run_command(self.spec.backups.send, path)
                     if error_text:
-                        self._record_failure(retention.SEND_COMMAND, error_text)
+                        self._record_failure(shared_index.SEND_COMMAND, error_text)
                         break
                     self._update_index(functools.partial(_mark_sent, backup))
         return self.read_index()
 
     def _unsent_backups(self) -> list[StoredBackup]:
         local_names = self.host.files.names(paths.BACKUPS)
-        return retention.backups_to_send(
+        return schedule.backups_to_send(
             self.spec, self.read_index(), local_names, self.host.clock.now()
         )
 
@@ -253,7 +259,9 @@ def _mark_sent(sent: StoredBackup, index: BackupIndex) -> BackupIndex:
     """Return the index after `backups.send` has succeeded for this backup."""
     backups = [replace(each, is_sent=True) if each == sent else each for each in index.backups]
     failures = {
-        name: failure for name, failure in index.failures.items() if name != retention.SEND_COMMAND
+        name: failure
+        for name, failure in index.failures.items()
+        if name != shared_index.SEND_COMMAND
     }
     sent_at = max(index.sent_at, file_names.taken_at(sent.name) or 0.0)
     return replace(index, backups=tuple(backups), sent_at=sent_at, failures=failures)

@@ -1,4 +1,4 @@
-"""The retention and the schedule of backups: which a node keeps, and when work is due.
+"""The retention of backups: which a node keeps, and which it copies or removes.
 
 Each node decides by the files that it has, never by what is missing in Consul. So no backup is
 deleted because Consul has lost its data or was restored to older data.
@@ -9,6 +9,7 @@ from __future__ import annotations
 import time
 from collections.abc import Collection, Mapping
 
+from nodeagent.core.durations import DAY_S
 from nodeagent.shared.backups.file_names import (
     backup_names,
     taken_at,
@@ -20,9 +21,8 @@ from nodeagent.spec.spec import NodeSpec
 #: days, 4 weeks and 12 months is kept, and so are the 6 newest of all. If the size limit does not
 #: allow all of them, they have priority in this order.
 PERIODS = (("%Y-%m-%d", 7), ("%G-%V", 4), ("%Y-%m", 12), ("%Y-%m-%d %T", 6))
-RETRY_S = 300.0  # after a failure
-SEND_COMMAND = "backups.send"  # this and the next are keys of `BackupIndex.failures`
-BEFORE_COMMAND = "backups.before"
+#: A smaller `backups.size` deletes backups only after so long, since it may be a typing mistake.
+SMALLER_SIZE_DELAY_S = 7 * DAY_S
 
 
 def retained(sizes: Mapping[str, int], max_bytes: int) -> set[str]:
@@ -67,28 +67,3 @@ def obsolete_copies(index: BackupIndex, local_names: Collection[str]) -> list[st
     if not names or not index.replica_holders or index.taken_at <= (taken_at(names[-1]) or 0.0):
         return []
     return names
-
-
-def is_backup_due(spec: NodeSpec, node: str, index: BackupIndex, now: float) -> bool:
-    """Whether this node is to take a backup.
-
-    A last backup far in the future was taken with a wrong clock, and counts as old.
-    """
-    every_s = spec.backups.every_s
-    if not spec.is_server or not every_s or _has_just_failed(index, node, now):
-        return False
-    return abs(now - index.taken_at) >= every_s
-
-
-def backups_to_send(
-    spec: NodeSpec, index: BackupIndex, local_names: Collection[str], now: float
-) -> list[StoredBackup]:
-    """Return the backups for which this node is to run `backups.send`, the oldest first."""
-    if not spec.is_server or not spec.backups.send or _has_just_failed(index, SEND_COMMAND, now):
-        return []
-    return [each for each in index.backups if not each.is_sent and each.name in local_names]
-
-
-def _has_just_failed(index: BackupIndex, name: str, now: float) -> bool:
-    failure = index.failures.get(name)
-    return failure is not None and abs(now - failure.at) < RETRY_S

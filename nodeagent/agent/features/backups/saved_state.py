@@ -5,16 +5,13 @@ Only the agent saves it. The backup job works out the same from what is saved.
 
 from __future__ import annotations
 
+from nodeagent.agent.features.backups.retention import SMALLER_SIZE_DELAY_S
 from nodeagent.core import json_records, paths
-from nodeagent.core.durations import DAY_S
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.json_records import Seconds
 from nodeagent.machine.protocols import Files
 from nodeagent.shared.records.backup_records import BackupIndex
 from nodeagent.spec.keys_and_defaults.backups import Backups
-
-#: A smaller `backups.size` deletes backups only after so long, since it may be a typing mistake.
-SMALLER_SIZE_DELAY_S = 7 * DAY_S
 
 
 @frozen_dataclass

@@ -1,4 +1,4 @@
-"""Starts the job that takes, copies and sends backups, in a transient unit, when work is due.
+"""When backups are due to be taken, copied and sent; starts the job for that in a transient unit.
 
 The agent itself only reads the backup index once in a full round, and writes a summary of it for
 `status` and `diagnose`.
@@ -6,25 +6,27 @@ The agent itself only reads the backup index once in a full round, and writes a 
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from dataclasses import replace
 
 from nodeagent.agent.converge.background_job import BackgroundJob
 from nodeagent.agent.converge.changes import StartTransientUnit
 from nodeagent.agent.converge.cycle import Cycle
 from nodeagent.agent.features.backups import retention, saved_state, shared_index
-from nodeagent.agent.features.backups.saved_state import BackupState
+from nodeagent.agent.features.backups.shared_index import SEND_COMMAND
+from nodeagent.agent.features.backups.status_summary import summarise
 from nodeagent.agent.steps.consul import wait_for_restore
-from nodeagent.agent.steps.members.node_labels import MANAGED_LABELS_LABEL
 from nodeagent.core import json_records, paths
 from nodeagent.machine.model import ABSENT
 from nodeagent.machine.protocols import Host
 from nodeagent.shared.backups import missing_volumes
-from nodeagent.shared.records.backup_records import BackupIndex, BackupSummary, RestoreRecord
+from nodeagent.shared.records.backup_records import BackupIndex, RestoreRecord, StoredBackup
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.spec.spec import NodeSpec
 
 # A new cluster is empty at first, so its first backup waits until it has been ready for so long.
 FIRST_BACKUP_DELAY_S = 600.0
+RETRY_S = 300.0  # after a failure
 BACKUP = StartTransientUnit(
     paths.BACKUP_UNIT,
     "take, copy and send backups",
@@ -38,7 +40,7 @@ class BackupTimer:
 
     def __init__(self, host: Host) -> None:
         self.host = host
-        self._backup_job = BackgroundJob(host, BACKUP, retention.RETRY_S)
+        self._backup_job = BackgroundJob(host, BACKUP, RETRY_S)
         self._restore_job = BackgroundJob(host, wait_for_restore.START_RESTORE)
         self._has_summary = False
         self._started_for: tuple[str, BackupIndex] | None = None  # the task and the index
@@ -85,7 +87,7 @@ class BackupTimer:
         is_too_early = not index.taken_at and waited_s < min(
             FIRST_BACKUP_DELAY_S, spec.backups.every_s
         )
-        if retention.is_backup_due(spec, node, index, now) and not is_too_early:
+        if is_backup_due(spec, node, index, now) and not is_too_early:
             return "take"
         files = self.host.files
         if files.exists(paths.BACKUP_WORK) and not files.is_locked(paths.BACKUP_LOCK):
@@ -93,53 +95,33 @@ class BackupTimer:
         if not index.backups:
             return ""
         local_names = files.names(paths.BACKUPS)
-        if retention.backups_to_send(spec, index, local_names, now):
+        if backups_to_send(spec, index, local_names, now):
             return "send"
         if not retention.is_replica_holder(spec, node, index):
             return "drop" if retention.obsolete_copies(index, local_names) else ""
         return "copy" if retention.backups_to_copy(spec, index, local_names) else ""
 
 
-def summarise(
-    spec: NodeSpec, index: BackupIndex, restored: RestoreRecord | None, state: BackupState
-) -> BackupSummary:
-    """Return what any user of this node may know about the backups."""
-    unassigned = []
-    for node in restored.unassigned if restored else ():
-        pairs = [
-            f"{name}={value}" for name, value in node.labels.items() if name != MANAGED_LABELS_LABEL
-        ]
-        if pairs:
-            unassigned.append(f"{node.name} ({', '.join(pairs)})")
-    sizes = {backup.name: backup.size for backup in index.backups}
-    kept_now = retention.retained(sizes, state.max_bytes)
-    expiring = kept_now - retention.retained(sizes, spec.backups.size_bytes)
-    return BackupSummary(
-        every_s=spec.backups.every_s,
-        since=index.taken_at or state.waiting_since,
-        taken_at=index.taken_at,
-        sent_at=index.sent_at,
-        tried_at=max([index.taken_at, *(failure.at for failure in index.failures.values())]),
-        has_command=_has_send_command(spec, index),
-        error=", ".join(map(_describe_failure, sorted(index.failures))),
-        unassigned=", ".join(unassigned),
-        expiring=len(expiring),
-        expires_at=state.lowered_at + saved_state.SMALLER_SIZE_DELAY_S if expiring else 0.0,
-    )
+def is_backup_due(spec: NodeSpec, node: str, index: BackupIndex, now: float) -> bool:
+    """Whether this node is to take a backup.
+
+    A last backup far in the future was taken with a wrong clock, and counts as old.
+    """
+    every_s = spec.backups.every_s
+    if not spec.is_server or not every_s or _has_just_failed(index, node, now):
+        return False
+    return abs(now - index.taken_at) >= every_s
 
 
-def _has_send_command(spec: NodeSpec, index: BackupIndex) -> bool:
-    """A worker's spec lacks `backups.send`, so it goes by what the servers have lately done."""
-    if spec.is_server:
-        return spec.backups.send is not None
-    has_sent = any(backup.is_sent for backup in index.backups[-2:])
-    return has_sent or retention.SEND_COMMAND in index.failures
+def backups_to_send(
+    spec: NodeSpec, index: BackupIndex, local_names: Collection[str], now: float
+) -> list[StoredBackup]:
+    """Return the backups for which this node is to run `backups.send`, the oldest first."""
+    if not spec.is_server or not spec.backups.send or _has_just_failed(index, SEND_COMMAND, now):
+        return []
+    return [each for each in index.backups if not each.is_sent and each.name in local_names]
 
 
-def _describe_failure(name: str) -> str:
-    """Say what has failed, but not why: a command's output may be confidential."""
-    return (
-        f"{name} has failed"
-        if name in (retention.BEFORE_COMMAND, retention.SEND_COMMAND)
-        else f"{name} could take none"
-    )
+def _has_just_failed(index: BackupIndex, name: str, now: float) -> bool:
+    failure = index.failures.get(name)
+    return failure is not None and abs(now - failure.at) < RETRY_S

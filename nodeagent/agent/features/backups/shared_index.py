@@ -19,6 +19,8 @@ from nodeagent.spec.spec import NodeSpec
 
 WITHHELD = "it has failed; to see why, run sudo nodeagent backup on a server"
 MAX_ERROR_LENGTH = 300  # characters
+SEND_COMMAND = "backups.send"  # this and the next are keys of `BackupIndex.failures`
+BEFORE_COMMAND = "backups.before"
 
 
 def read(spec: NodeSpec, host: Host) -> BackupIndex:

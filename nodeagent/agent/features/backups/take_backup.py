@@ -9,7 +9,7 @@ from pathlib import Path
 from nodeagent import __version__
 from nodeagent.agent.steps.members import restore_labels_on_rejoin
 from nodeagent.agent.steps.members.restore_labels_on_rejoin import SavedLabels
-from nodeagent.agent.steps.secrets import admit_workers
+from nodeagent.agent.steps.secrets import acl_tokens
 from nodeagent.agent.steps.swarm import native_or_classic
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError, RefusedError
@@ -178,7 +178,7 @@ def _cluster_nodes(
         if not member.alive and not own_entries:
             continue
         own_tokens = tuple(
-            each.description for each in tokens if admit_workers.node_token_holder(each) == name
+            each.description for each in tokens if acl_tokens.node_token_holder(each) == name
         )
         node = FormerNode(name, member.server, member.address, member.node_id, tokens=own_tokens)
         if own_entries:

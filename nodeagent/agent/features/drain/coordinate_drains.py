@@ -34,7 +34,7 @@ from nodeagent.agent.steps.disruption.observe_quorums_and_data import (
     own_shared_storage,
     swarm_local_data,
 )
-from nodeagent.agent.steps.members import manage_members
+from nodeagent.agent.steps.members import choose_acting_server
 from nodeagent.agent.steps.members.members_state import MembersState, is_disposable, node_names
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
@@ -84,7 +84,7 @@ def observe(spec: NodeSpec, host: Host) -> DrainState:
     state = replace(state, own_entries=host.consul.get(keys.node_prefix(node)))
     with contextlib.suppress(HostError):  # a volume plugin that hangs must not stop the drains
         state = replace(state, shared_storage=own_shared_storage(host))
-    cluster = manage_members.observe_on_drain_server(spec, host)
+    cluster = choose_acting_server.observe_on_drain_server(spec, host)
     if cluster is None:
         return state
     services = host.engine.swarm_services()

@@ -25,7 +25,7 @@ from nodeagent.agent.features.updates.slot_phases import (
     advance_slot,
 )
 from nodeagent.agent.steps.disruption.observe_quorums_and_data import swarm_local_data
-from nodeagent.agent.steps.members import manage_members
+from nodeagent.agent.steps.members import choose_acting_server
 from nodeagent.agent.steps.members.members_state import MembersState, node_names
 from nodeagent.agent.steps.swarm import native_or_classic
 from nodeagent.core.versions import version_numbers
@@ -44,7 +44,7 @@ def observe(spec: NodeSpec, host: Host) -> RollingUpdateState | None:
     """Return None on all nodes but the acting server."""
     if not spec.is_server:
         return None
-    cluster = manage_members.observe_servers(host)
+    cluster = choose_acting_server.observe_servers(host)
     if cluster.acting != cluster.node:
         return None
     return observe_cluster(spec, host, cluster)
@@ -53,7 +53,7 @@ def observe(spec: NodeSpec, host: Host) -> RollingUpdateState | None:
 def observe_cluster(spec: NodeSpec, host: Host, cluster: MembersState) -> RollingUpdateState:
     """Read the slot and the nodes' reports; `cluster` is what `observe_servers` returned."""
     is_classic = native_or_classic.decide(spec, host, host.engine.info()).is_classic
-    cluster = manage_members.observe_nodes(spec, host, cluster, is_classic=is_classic)
+    cluster = choose_acting_server.observe_nodes(spec, host, cluster, is_classic=is_classic)
     keys = KvKeys(spec.key_prefix)
     slot_entry = cluster.entry(keys.update_slot)
     reports = {}

@@ -27,8 +27,8 @@ from nodeagent.agent.converge.secret_changes import (
 )
 from nodeagent.agent.steps.classic import engine_port
 from nodeagent.agent.steps.classic.engine_port import PortIdentity, SignedCertificate
-from nodeagent.agent.steps.secrets import admit_workers
-from nodeagent.agent.steps.secrets.admit_workers import Tokens
+from nodeagent.agent.steps.secrets import acl_policies, acl_tokens, admit_workers
+from nodeagent.agent.steps.secrets.acl_tokens import Tokens
 from nodeagent.agent.steps.secrets.secret_files import (
     LoadedSecrets,
     block_until_valid,
@@ -196,7 +196,7 @@ def _observe_as_server(
         if content is None:
             continue
         node = match[1]
-        token_accessor = admit_workers.engine_token(spec, node, content.id).accessor
+        token_accessor = acl_tokens.engine_token(spec, node, content.id).accessor
         request = ReceivedEngineRequest(
             node,
             key,
@@ -319,7 +319,7 @@ def _submit_request(spec: NodeSpec, state: SigningState, worker: WorkerSigningSt
 def _diff_as_server(spec: NodeSpec, state: SigningState, server: ServerSigningState) -> Plan:
     """Keep Engines' policies and tokens in Consul up to date, and answer requests."""
     own_id = request_id(state.token)
-    own_token = admit_workers.engine_token(spec, state.node, own_id, state.token)
+    own_token = acl_tokens.engine_token(spec, state.node, own_id, state.token)
     changes = list(_policy_changes(spec, state, server))
     if own_token.accessor in server.tokens:
         changes += _mark_ready(state)
@@ -331,7 +331,7 @@ def _diff_as_server(spec: NodeSpec, state: SigningState, server: ServerSigningSt
     if changes:
         return change(*changes)
     engine_tokens = [
-        token for token in server.tokens.values() if admit_workers.engine_token_holder(token)
+        token for token in server.tokens.values() if acl_tokens.engine_token_holder(token)
     ]
     return done(f"Engines with a token in Consul: {len(engine_tokens)}")
 
@@ -344,11 +344,11 @@ def _policy_changes(
     A policy changes with its node's role, and with a release of this program that has other rules.
     """
     keys = KvKeys(spec.key_prefix)
-    holders = {admit_workers.engine_token_holder(token) for token in server.tokens.values()}
+    holders = {acl_tokens.engine_token_holder(token) for token in server.tokens.values()}
     holders.discard("")  # other tokens than Engines'
     for node in sorted({state.node, *holders}):
         is_server = node == state.node or keys.server(node) in state.entries
-        policy = admit_workers.engine_policy(spec, node, is_server=is_server)
+        policy = acl_policies.engine_policy(spec, node, is_server=is_server)
         if server.policies.get(policy.name) != policy.digest:
             yield PutPolicy(policy)
 
@@ -375,8 +375,8 @@ def _answer_requests(
             yield UpdateRecord(request.key, answer.dump(), request.index, reason)
             continue
         if not request.has_token:
-            yield PutPolicy(admit_workers.engine_policy(spec, node, is_server=False))
-            yield PutToken(admit_workers.engine_token(spec, node, content.id, request.token))
+            yield PutPolicy(acl_policies.engine_policy(spec, node, is_server=False))
+            yield PutToken(acl_tokens.engine_token(spec, node, content.id, request.token))
         if not content.certificate:
             authorities = [authority.certificate for authority in server.authorities]
             yield SignCertificate(
@@ -445,7 +445,7 @@ def _stale_tokens(
     newest_accessors = {request.node: request.token_accessor for request in server.requests}
     newest_accessors[state.node] = own_token.accessor
     for token in server.tokens.values():
-        node = admit_workers.engine_token_holder(token)
+        node = acl_tokens.engine_token_holder(token)
         is_other_server = node != state.node and keys.server(node) in state.entries
         if not node or is_other_server:
             continue

@@ -11,7 +11,6 @@ lost.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import replace
 
 from nodeagent.agent.converge.changes import (
@@ -23,26 +22,27 @@ from nodeagent.agent.converge.changes import (
 )
 from nodeagent.agent.converge.consul_changes import (
     DeleteKeys,
-    DeleteToken,
     JoinConsul,
-    PutPolicy,
-    PutToken,
 )
 from nodeagent.agent.converge.grace_period import GracePeriod
 from nodeagent.agent.converge.plan import Plan, Step, block, change, done, wait
 from nodeagent.agent.steps.consul import saved_voter_names, wait_for_restore
 from nodeagent.agent.steps.consul.consul_config import CONTAINER, is_dns_name, uses_cloud_auto_join
-from nodeagent.agent.steps.secrets import admit_workers, secret_files
+from nodeagent.agent.steps.secrets import secret_files
+from nodeagent.agent.steps.secrets.create_cluster_acls import (
+    AclState,
+    cluster_acl_changes,
+    observe_acls,
+)
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.machine.model import ABSENT, Member, Token
+from nodeagent.machine.model import ABSENT, Member
 from nodeagent.machine.protocols import Host
 from nodeagent.shared.reason_codes import ReasonCode
 from nodeagent.shared.records import kv_keys
 from nodeagent.shared.records.readable_entries import readable_entries
 from nodeagent.spec.address import node_address
-from nodeagent.spec.cluster_secrets import ServerSecrets
 from nodeagent.spec.keys_and_defaults.top_level import server_names
 from nodeagent.spec.spec import NodeSpec
 
@@ -61,16 +61,6 @@ _FIX_FOR_WRONG_KEYS = (
     "compare the date here and there; if it is right, bring secrets.json of a server that is in "
     "the cluster (to a worker: newer user-data): nodeagent install --secrets FILE"
 )
-
-
-@frozen_dataclass
-class AclState:
-    """A server's view of Consul's ACL system, and the tokens that have to change."""
-
-    policies: Mapping[str, str]  # the digest by name
-    tokens: Mapping[str, Token]  # by accessor
-    shared_tokens: tuple[Token, ...]  # they derive from the secrets, and have to exist
-    stale_tokens: tuple[Token, ...]  # they have to be deleted
 
 
 @frozen_dataclass
@@ -151,7 +141,7 @@ def _observe_with_leader(spec: NodeSpec, host: Host, state: QuorumState) -> Quor
         if len(state.live_servers) > spec.servers:
             voters = tuple(host.consul.voters().values())
             state = replace(state, voters=voters)
-        state = replace(state, acls=_observe_acls(spec, host))
+        state = replace(state, acls=observe_acls(spec, host))
     state = replace(state, restore=wait_for_restore.observe(spec, host))
     servers_by_srv = host.resolver.consul_servers(spec.domain)
     state = replace(state, servers_by_srv=servers_by_srv)
@@ -193,19 +183,6 @@ def _new_voter_names(host: Host, state: QuorumState) -> str | None:
     voters = host.consul.voters()
     new_names = saved_voter_names.dump(recorded, voters)
     return None if record == new_names else new_names
-
-
-def _observe_acls(spec: NodeSpec, host: Host) -> AclState:
-    loaded, _ = secret_files.read_node_secrets(spec, host)
-    own_secrets = loaded.secrets
-    assert isinstance(own_secrets, ServerSecrets)
-    tokens = host.consul.tokens()
-    return AclState(
-        policies=host.consul.policies(),
-        tokens=tokens,
-        shared_tokens=admit_workers.shared_tokens(spec, own_secrets, host.pki),
-        stale_tokens=tuple(admit_workers.stale_tokens(spec, own_secrets, host.pki, tokens)),
-    )
 
 
 def _observe_without_leader(spec: NodeSpec, host: Host, state: QuorumState) -> QuorumState:
@@ -319,7 +296,7 @@ def _diff_with_leader(spec: NodeSpec, state: QuorumState) -> Plan:
     if not state.is_token_known:
         return _handle_unknown_token(spec, state)
     if state.acls is not None:
-        acl_changes = _acl_changes(spec, state.acls)
+        acl_changes = cluster_acl_changes(spec, state.acls)
         if acl_changes:
             return change(*acl_changes)
     # Before DNS, which names the old servers halfway through a restore.
@@ -402,28 +379,6 @@ def _non_voters_warning(state: QuorumState) -> str:
     if not voteless:
         return ""
     return f"; claiming to be servers, but without a vote: {', '.join(voteless)}"
-
-
-def _acl_changes(spec: NodeSpec, acls: AclState) -> list[Change]:
-    """Return the changes that update the cluster's ACLs. The anonymous token's rights come last."""
-    changes: list[Change] = []
-    cluster_policies = admit_workers.cluster_policies(spec)
-    node_policies = admit_workers.current_node_policies(spec, acls.policies)
-    for policy in cluster_policies + node_policies:
-        if acls.policies.get(policy.name) != policy.digest:
-            changes.append(PutPolicy(policy))
-    for token in acls.shared_tokens:
-        if token.accessor not in acls.tokens:
-            changes.append(PutToken(token))
-    for token in acls.stale_tokens:
-        changes.append(DeleteToken(token.accessor, token.description))
-    anonymous = acls.tokens.get(admit_workers.ANONYMOUS_ACCESSOR)
-    everybody = cluster_policies[0].name
-    if anonymous is not None and everybody not in anonymous.policies:
-        names = sorted({*anonymous.policies, everybody})
-        token = replace(anonymous, policies=tuple(names))
-        changes.append(PutToken(token))
-    return changes
 
 
 def _handle_unknown_token(spec: NodeSpec, state: QuorumState) -> Plan:

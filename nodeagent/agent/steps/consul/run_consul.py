@@ -18,28 +18,21 @@ from __future__ import annotations
 
 import dataclasses
 import re
-from pathlib import Path
 
 from nodeagent.agent.converge.changes import (
     Change,
     DaemonReload,
     DisableUnit,
-    Fetch,
     RemoveFile,
     RestartContainer,
     RestartUnit,
     RunContainer,
     StartContainer,
     StopUnit,
-    UnpackProgram,
-    UseArchiveOrPull,
     WriteFile,
 )
 from nodeagent.agent.converge.consul_binary_changes import (
-    ExtractConsulBinary,
     LeaveSystemEngine,
-    PullArchive,
-    archive_record,
     recorded_archive,
 )
 from nodeagent.agent.converge.consul_changes import ReloadConsul
@@ -63,37 +56,35 @@ from nodeagent.agent.steps.consul.consul_state import (
     is_running,
     read_if_private,
 )
+from nodeagent.agent.steps.consul.install_consul import (
+    find_image_archive,
+    install_image_or_binary,
+    mark_for_restart,
+)
 from nodeagent.agent.steps.consul.restart_when_hung import (
     CONSUL,
     OUTDATED_KEYS,
     SYSTEM_ENGINE,
     restart_after_hang,
 )
-from nodeagent.agent.steps.node import dns, ensure_unit, fetch_or_pull_image
-from nodeagent.core import json_text, paths
-from nodeagent.core.durations import DAY_S
-from nodeagent.core.errors import AccessDenied, HostError, NoAnswer
+from nodeagent.agent.steps.consul.start_after_long_downtime import (
+    remove_server_metadata,
+    was_down_too_long,
+)
+from nodeagent.agent.steps.consul.validate_config import validate_new_config, with_validation_result
+from nodeagent.agent.steps.node import dns, ensure_unit
+from nodeagent.core import paths
+from nodeagent.core.errors import AccessDenied, NoAnswer
 from nodeagent.core.versions import version_numbers
 from nodeagent.machine.consul import log as consul_log
 from nodeagent.machine.model import ConsulSelf, ContainerState
 from nodeagent.machine.protocols import Host
 from nodeagent.shared import consul_versions
 from nodeagent.spec.address import node_address
-from nodeagent.spec.keys_and_defaults.top_level import server_names
 from nodeagent.spec.spec import NodeSpec
 
 # So many restarts by the System Engine are a crash loop; one may be an accident.
 CRASH_LOOP_RESTARTS = 3
-
-
-# Since 1.15, a server does not start if this file says that it was down for a week, even if it is
-# the only server or all were down (https://github.com/hashicorp/consul/issues/20110). Nor does it
-# start if a power cut has left the file empty. The file can safely be removed: a server that was
-# replaced meanwhile has lost its vote anyway.
-SERVER_METADATA = paths.CONSUL_DATA / "server_metadata.json"
-MAX_DOWNTIME_S = 6 * DAY_S  # a day less than the limit, server_rejoin_age_max
-
-_LONG_DOWNTIME_REASON = "it was off for too long, and would wait before it exits"
 
 
 # -- observing
@@ -111,7 +102,7 @@ def observe(spec: NodeSpec, host: Host) -> ConsulState:
         state = dataclasses.replace(state, members=host.consul.members())
     if state.agent and consul_config.differs_only_in_join(spec, state):
         state = dataclasses.replace(state, needs_no_join=bool(host.consul.leader()))
-    return _with_validation_result(spec, state, host)
+    return with_validation_result(spec, state, host)
 
 
 def _observe_for_any_runtime(spec: NodeSpec, host: Host) -> ConsulState:
@@ -149,27 +140,15 @@ def _observe_for_any_runtime(spec: NodeSpec, host: Host) -> ConsulState:
         free_bytes=host.files.free_bytes(paths.STATE),
         hang=hang,
         hang_grace=GracePeriod.observe(host, paths.CONSUL_HUNG),
-        was_down_too_long=agent is None and _was_down_too_long(host),
+        was_down_too_long=agent is None and was_down_too_long(host),
     )
-
-
-def _was_down_too_long(host: Host) -> bool:
-    """Whether a Consul server would refuse to start because of SERVER_METADATA."""
-    text = host.files.read(SERVER_METADATA)
-    if text is None:
-        return False
-    try:
-        last_seen = float(json_text.parse(text)["last_seen_unix"])
-    except (ValueError, TypeError, KeyError):
-        return True  # Consul cannot read that either
-    return host.clock.now() - last_seen > MAX_DOWNTIME_S
 
 
 def _with_runtime_state(spec: NodeSpec, state: ConsulState, host: Host) -> ConsulState:
     """Add the state of the installed binary, or of Consul's container in the System Engine."""
     if spec.consul.runtime != "binary":
         is_recorded = recorded_archive(host)[0] == spec.consul.image
-        archive = _find_image_archive(spec, host)
+        archive = find_image_archive(spec, host)
         state = dataclasses.replace(state, image_archive=archive, is_archive_recorded=is_recorded)
     if spec.consul.runtime != "container":
         return dataclasses.replace(
@@ -202,42 +181,6 @@ def _with_runtime_state(spec: NodeSpec, state: ConsulState, host: Host) -> Consu
         return dataclasses.replace(state, hang=SYSTEM_ENGINE)
 
 
-def _find_image_archive(spec: NodeSpec, host: Host) -> Path | None:
-    """Return the archive of the spec's image, whether the spec names it or this node pulled it."""
-    named = archive_path(spec)
-    if host.files.exists(named):
-        return named
-    image, digest = recorded_archive(host)
-    pulled = paths.IMAGES / digest
-    return pulled if image == spec.consul.image and host.files.exists(pulled) else None
-
-
-def _with_validation_result(spec: NodeSpec, state: ConsulState, host: Host) -> ConsulState:
-    """Add the result of `consul validate` for a new configuration, with which Consul might fail.
-
-    The command is run once `_validate_new_config` has written the candidate file.
-    """
-    config = consul_config.render_for_node(spec, state)
-    if state.agent is None or state.config in (None, config):
-        return state
-    if host.files.read(paths.CONSUL_CANDIDATE) != config:
-        return state
-    directory = consul_config.config_directory(spec)
-    files = [f"{directory}/candidate/consul.json"]
-    if spec.is_secured:
-        files.append(f"{directory}/{paths.CONSUL_KEYS.name}")
-    try:
-        if spec.consul.runtime == "container":
-            host.system_engine.execute(CONTAINER, "consul", "validate", *files)
-        else:
-            host.systemd.execute(str(paths.CONSUL_BINARY), "validate", *files)
-    except HostError as error:
-        if error.__cause__:  # the command could not be run
-            raise
-        return dataclasses.replace(state, validation_error=error.cause)
-    return dataclasses.replace(state, validation_error="")
-
-
 # -- planning
 
 
@@ -253,25 +196,11 @@ def diff(spec: NodeSpec, state: ConsulState) -> Plan:
             fix="df -h; then docker image prune, or journalctl --vacuum-size=100M",
         )
     if state.was_down_too_long:
-        return _remove_server_metadata(spec, state)
+        return remove_server_metadata(spec, state)
     config = consul_config.render_for_node(spec, state)
     if spec.consul.runtime == "container":
         return _run_in_container(spec, state, config)
     return _run_under_systemd(spec, state, config)
-
-
-def _remove_server_metadata(spec: NodeSpec, state: ConsulState) -> Plan:
-    """Remove the file that keeps a server from starting after a long downtime.
-
-    Consul reads it, waits a minute and then exits, so one that has already started is restarted.
-    """
-    changes: list[Change] = [RemoveFile(SERVER_METADATA)]
-    if spec.consul.runtime != "container":
-        if state.unit.active in ("active", "activating"):
-            changes.append(RestartUnit(paths.CONSUL_UNIT, _LONG_DOWNTIME_REASON))
-    elif state.container is not None and state.container.status in ("running", "restarting"):
-        changes.append(RestartContainer(CONTAINER, _LONG_DOWNTIME_REASON))
-    return change(*changes)
 
 
 def _run_in_container(spec: NodeSpec, state: ConsulState, config: str) -> Plan:
@@ -307,7 +236,7 @@ def _update_config_and_container(spec: NodeSpec, state: ConsulState, config: str
     is_current = present_definition in (container.definition, without_tmp.definition)
     changes: list[Change] = []
     if state.config != config:
-        validation = _validate_new_config(state, config)
+        validation = validate_new_config(state, config)
         if validation:
             return validation
         write = WriteFile(paths.CONSUL_CONFIG, config, 0o600)
@@ -355,7 +284,7 @@ def _run_under_systemd(spec: NodeSpec, state: ConsulState, config: str) -> Plan:
     if prerequisite:
         return prerequisite
     if state.config != config:
-        return _validate_new_config(state, config) or _replace_config(state, config)
+        return validate_new_config(state, config) or _replace_config(state, config)
     metadata_plan = metadata_access.update_drop_in(spec, state.metadata)
     if metadata_plan:
         return metadata_plan
@@ -379,7 +308,7 @@ def _replace_config(state: ConsulState, config: str) -> Plan:
     write = WriteFile(paths.CONSUL_CONFIG, config, 0o600)
     if state.needs_no_join:
         return change(write)
-    changes = [*_mark_for_restart(state), write]
+    changes = [*mark_for_restart(state), write]
     if state.agent is None and state.config is not None and state.unit.exists:
         reason = "it may have started with the old configuration"
         changes.append(StopUnit(paths.CONSUL_UNIT, reason))
@@ -401,108 +330,7 @@ def _update_downgrade_drop_in(spec: NodeSpec, state: ConsulState) -> Plan | None
     return change(write, DaemonReload())
 
 
-def _validate_new_config(state: ConsulState, config: str) -> Plan | None:
-    """Have the running Consul's binary validate a new configuration before it replaces the old one.
-
-    Returns None if it is valid or needs no validation: the very first configuration is tested by
-    starting Consul, and there is nothing to lose.
-    """
-    if state.agent is None or state.config is None:
-        return None
-    if state.validation_error == "":
-        return None
-    if state.validation_error is None:
-        return change(WriteFile(paths.CONSUL_CANDIDATE, config, 0o600))
-    return block(
-        f"Consul refuses its new configuration and keeps the old one: {state.validation_error}",
-        fix=f"edit {paths.SPEC}",
-    )
-
-
-def _mark_for_restart(state: ConsulState) -> list[Change]:
-    """Return the write that marks the unit's present invocation for a restart, if it is active.
-
-    It has to come before the change that needs the restart. Unlike a `PendingReload`, the marker
-    names the invocation, so a kill after the restart does not cause a second one.
-    """
-    if not state.unit.is_active:
-        return []
-    return [WriteFile(paths.CONSUL_RESTART_PENDING, state.unit.invocation, 0o600)]
-
-
-# -- the binary or image
-
-
-def install_image_or_binary(spec: NodeSpec, state: ConsulState) -> Plan | None:
-    """Return the next plan towards an installed Consul image or binary; None if it is installed.
-
-    All of this can be done on a machine that is to become a machine image.
-    """
-    if spec.consul.runtime == "container":
-        return _install_image(spec, state)
-    if spec.consul.runtime == "unit":
-        return _install_binary_from_image(spec, state)
-    archive = archive_path(spec)
-    source = spec.consul.archive
-    digest = spec.consul.sha256
-    if not source or not digest:
-        return block(
-            "runtime binary has no program to run",
-            fix=f"give consul.archive and consul.sha256 in {paths.SPEC}",
-        )
-    if state.binary_source == digest:
-        return None
-    if not state.has_spec_archive:
-        return change(Fetch(source, archive, digest))
-    return change(
-        *_mark_for_restart(state),
-        UnpackProgram(archive, paths.CONSUL_BINARY),
-        WriteFile(paths.CONSUL_BINARY_SOURCE, digest, 0o600),
-    )
-
-
-def _install_binary_from_image(spec: NodeSpec, state: ConsulState) -> Plan | None:
-    """Return the next plan towards the image's binary, for systemd to run; None if it is there."""
-    present_image = (state.binary_source or "").partition(" ")[0]
-    if present_image == spec.consul.image:
-        if state.image_archive is None or state.is_archive_recorded:
-            return None
-        return change(archive_record(spec.consul.image, state.image_archive.name))
-    if state.image_archive is not None:
-        extract: Change = ExtractConsulBinary(state.image_archive, spec.consul.image)
-        if not spec.consul.archive:
-            extract = UseArchiveOrPull(extract, state.image_archive, PullArchive(spec.consul.image))
-        return change(*_mark_for_restart(state), extract)
-    servers = _other_servers(spec, state)
-    return change(
-        fetch_or_pull_image.fetch_archive_or_pull(
-            spec.consul, servers, PullArchive(spec.consul.image)
-        )
-    )
-
-
-def _other_servers(spec: NodeSpec, state: ConsulState) -> tuple[str, ...]:
-    """Return the other servers in `join`, which may have the image's archive."""
-    return tuple(server for server in server_names(spec.join) if server != state.address)
-
-
-def _install_image(spec: NodeSpec, state: ConsulState) -> Plan | None:
-    """Return the next plan towards a System Engine that has Consul's image; None if it has."""
-    start = ensure_unit.ensure_running(
-        paths.SYSTEM_ENGINE_UNIT, state.unit, state.journal, at_boot=state.stays_in_system_engine
-    )
-    if start:
-        return start
-    if not state.system_engine_answers:
-        return wait("the System Engine to answer on its socket")
-    if state.has_image:
-        return None
-    get_image = fetch_or_pull_image.load_or_fetch_image(
-        spec.consul,
-        has_archive=state.has_spec_archive,
-        servers=_other_servers(spec, state),
-    )
-    return change(get_image)
+# -- upgrades
 
 
 def _check_upgrade_path(spec: NodeSpec, state: ConsulState) -> Plan | None:

@@ -31,19 +31,24 @@ from nodeagent.agent.converge.changes import (
     StartUnit,
     WriteFile,
 )
-from nodeagent.agent.converge.plan import Plan, block, change, done, wait
+from nodeagent.agent.converge.plan import Plan, block, change, wait
 from nodeagent.agent.steps.engine import reset_network_database
+from nodeagent.agent.steps.engine.compare_running_options import (
+    first_mismatch,
+)
 from nodeagent.agent.steps.engine.engine_state import (
     ROUTINE_LOG_LINE,
     EngineState,
     PendingAction,
     awaits_restart,
 )
+from nodeagent.agent.steps.engine.older_log_settings import (
+    done_with_summary,
+)
 from nodeagent.core import paths
-from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.docker import dockerd_command_line
-from nodeagent.machine.model import EngineInfo, SwarmInfo
-from nodeagent.spec import daemon_json_merge, daemon_json_reload, daemon_json_rules
+from nodeagent.machine.model import SwarmInfo
+from nodeagent.spec import daemon_json_merge, daemon_json_reload
 from nodeagent.spec.daemon_json_merge import EngineOptionsRecord, Options
 
 # How long an Engine may take to show options that it has reloaded.
@@ -228,7 +233,7 @@ def activate_file(state: EngineState, record: EngineOptionsRecord) -> Plan:
         or _wait_for_answer(state)
         or _verify_options(state, record)
         or _confirm_options(state, record)
-        or _done_with_summary(state, record)
+        or done_with_summary(state, record)
     )
 
 
@@ -314,7 +319,7 @@ def _reload_or_restart(state: EngineState, record: EngineOptionsRecord) -> Plan 
     if state.info is None:
         return wait("docker.service to answer on its socket")
     if _is_swarm_member(state, state.info.swarm):
-        return _done_with_summary(state, record, "; new options wait for a restart")
+        return done_with_summary(state, record, "; new options wait for a restart")
     return change(_restart_engine())
 
 
@@ -326,7 +331,7 @@ def _plan_reload(state: EngineState, record: EngineOptionsRecord) -> Plan:
     info = state.info
     if info is not None and daemon_json_reload.loses_dns_in_reload(info.version):
         has_started_with_file = state.confirmed_run == run_digest(state, state.file_options)
-        mismatch = _first_mismatch(state, record, info)
+        mismatch = first_mismatch(state, record, info)
         if has_started_with_file and mismatch is None:
             return change(mark_pending("reloaded", state))  # there is nothing to reload
         return change(mark_pending("restart", state))
@@ -347,7 +352,7 @@ def _wait_for_answer(state: EngineState) -> Plan | None:
 def _verify_options(state: EngineState, record: EngineOptionsRecord) -> Plan | None:
     """Handle options that the running Engine shows differently from daemon.json; else None."""
     assert state.info is not None
-    mismatch = _first_mismatch(state, record, state.info)
+    mismatch = first_mismatch(state, record, state.info)
     if mismatch is None:
         return None
     if _has_just_reloaded(state):
@@ -452,108 +457,3 @@ def _exit_reason(journal: tuple[str, ...]) -> str:
         if not ROUTINE_LOG_LINE.search(line):
             return line
     return ""
-
-
-# -- comparing the running Engine with daemon.json
-
-
-@frozen_dataclass
-class _Mismatch:
-    """An option that the Engine runs with although daemon.json says otherwise."""
-
-    option: str
-    message: str
-
-    @property
-    def fix(self) -> str:
-        """The likely cause is a command-line flag, which applies on top of daemon.json."""
-        find_flag = f"systemctl cat docker.service; look for --{self.option}"
-        return f"{find_flag}; then systemctl restart docker.service"
-
-
-def _first_mismatch(
-    state: EngineState, record: EngineOptionsRecord, info: EngineInfo
-) -> _Mismatch | None:
-    """Return the first option that the Engine shows differently from daemon.json."""
-    mismatch = _swarm_mismatch(state, info)
-    if mismatch is not None:
-        return mismatch
-    return _option_mismatch(state, record, info)
-
-
-def _swarm_mismatch(state: EngineState, info: EngineInfo) -> _Mismatch | None:
-    """Return an option that is not from daemon.json and keeps the Engine out of Swarm mode."""
-    if state.mode.is_classic:
-        return None
-    file_options = state.file_options
-    if info.options.get("live-restore") and not file_options.get("live-restore"):
-        return _Mismatch(
-            "live-restore",
-            f"the Engine runs with live-restore although {paths.DAEMON_JSON} does not ask for it; "
-            "an Engine in Swarm mode cannot have that",
-        )
-    if info.swarm.state != "inactive":
-        return None
-    firewall = info.options.get("firewall-backend")
-    options = {**file_options, "firewall-backend": firewall}
-    flags = daemon_json_merge.parse_flags(state.unit.command)
-    flag_values = daemon_json_merge.flag_values(flags)
-    if not daemon_json_rules.has_swarm_incompatible_firewall(options, flag_values, info.version):
-        return None
-    return _Mismatch(
-        "firewall-backend",
-        f"the Engine runs with firewall-backend {firewall} although {paths.DAEMON_JSON} does "
-        "not ask for it; with that it cannot join a Swarm",
-    )
-
-
-def _option_mismatch(
-    state: EngineState, record: EngineOptionsRecord, info: EngineInfo
-) -> _Mismatch | None:
-    """Return the first of our options that the Engine has another value for."""
-    flat_file = daemon_json_merge.flatten(state.file_options)
-    for name, value in flat_file.items():
-        if not record.is_ours(name, value):
-            continue
-        shown = info.options.get(name, value)  # GET /info does not show them all
-        if daemon_json_merge.normalize_for_comparison(
-            shown
-        ) != daemon_json_merge.normalize_for_comparison(value):
-            return _Mismatch(
-                name,
-                f"the Engine runs with {name} {json.dumps(shown)} although {paths.DAEMON_JSON} "
-                f"asks for {json.dumps(value)}",
-            )
-    return None
-
-
-def _done_with_summary(state: EngineState, record: EngineOptionsRecord, suffix: str = "") -> Plan:
-    """Report the Engine's version and log driver, and containers that keep older log settings."""
-    driver = ""
-    if state.info is not None:
-        shown_options = state.info.options
-        driver = str(shown_options.get("log-driver", ""))
-    summary = f"Docker Engine {state.version}, logs {driver}{suffix}"
-    containers = _containers_with_older_log_settings(state, record, driver)
-    if not containers:
-        return done(summary)
-    names = ", ".join(containers[:3])
-    if len(containers) > 3:
-        names += ", …"
-    detail = f"{len(containers)} containers are older and keep their own log settings: {names}"
-    return done(summary, detail=detail, code="older-log-settings")
-
-
-def _containers_with_older_log_settings(
-    state: EngineState, record: EngineOptionsRecord, driver: str
-) -> list[str]:
-    """Return the containers that were created before our options, and have other log settings."""
-    our_opts = daemon_json_merge.log_opts(record.options)
-    containers: list[str] = []
-    for name, log in state.logs:
-        is_older = log.created_at < record.confirmed_at
-        has_our_opts = our_opts.items() <= log.opts.items()
-        has_our_settings = has_our_opts and log.driver == driver
-        if is_older and not has_our_settings:
-            containers.append(name)
-    return containers

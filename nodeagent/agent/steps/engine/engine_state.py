@@ -12,6 +12,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from nodeagent.agent.steps.engine import reset_network_database
+from nodeagent.agent.steps.engine.start_deadline import start_deadline_s
 from nodeagent.agent.steps.node import dns
 from nodeagent.agent.steps.swarm import native_or_classic as mode
 from nodeagent.agent.steps.swarm import overlay_mtu
@@ -25,18 +26,6 @@ from nodeagent.spec import daemon_json_merge
 from nodeagent.spec.address import node_address
 from nodeagent.spec.daemon_json_merge import Options
 from nodeagent.spec.spec import NodeSpec
-
-# How long an Engine may take to start with new options before they are rolled back. One with a
-# thousand containers needs most of a minute, and so does one whose log server is unreachable. One
-# that keeps its networks in a Consul without a leader takes 100 s (moby libnetwork, 14 calls of
-# 7 s), after agent/boot/wait_for_cluster_store.py has delayed it for up to a minute.
-START_DEADLINE_S = 90.0
-START_WITH_STORE_DEADLINE_S = 240.0
-
-# An Engine that hangs uses no CPU time. One that keeps using it is on a slow machine, so its
-# deadline is extended. (Under emulation, it takes two minutes to start.)
-EXTRA_S_PER_CPU_S = 5
-MAX_EXTRA_S = 900.0
 
 # Lines of the Engine's journal that are read after a failed start. 20.10 writes about sixty at each
 # start, and systemd starts it again and again.
@@ -183,11 +172,8 @@ class EngineState:
     @property
     def deadline_s(self) -> float:
         """How long this Engine may take to start."""
-        usual_s = START_DEADLINE_S
-        if daemon_json_merge.has_cluster_store(self.daemon_json):
-            usual_s = START_WITH_STORE_DEADLINE_S
-        extra_s = min(self.unit.cpu_s * EXTRA_S_PER_CPU_S, MAX_EXTRA_S)
-        return usual_s + extra_s
+        has_cluster_store = daemon_json_merge.has_cluster_store(self.daemon_json)
+        return start_deadline_s(self.unit, has_cluster_store=has_cluster_store)
 
 
 def observe(spec: NodeSpec, host: Host) -> EngineState:

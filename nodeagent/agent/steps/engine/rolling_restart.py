@@ -34,7 +34,7 @@ from nodeagent.spec.spec import NodeSpec
 from nodeagent.spec.value_types import NODE_NAME_PATTERN
 
 # Longer than an Engine may hang with new options, plus its restart with the old ones. Only one that
-# keeps using CPU time may take longer (`engine_state.MAX_EXTRA_S`). A machine that dies loses its
+# keeps using CPU time may take longer (`start_deadline.MAX_EXTRA_S`). A machine that dies loses its
 # sessions at once, when its health check fails.
 LOCK_TTL_S = 600
 

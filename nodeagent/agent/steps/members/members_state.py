@@ -2,7 +2,7 @@
 
 Four sources are compared, because each alone can be wrong about a node: Consul's gossip pool, the
 checks in Consul's catalogue, the Swarm's list of its nodes, and Consul's KV store. The functions
-here only read that state; `manage_members.py` collects it and decides.
+here only read that state; `manage_members.py` collects it.
 """
 
 from __future__ import annotations

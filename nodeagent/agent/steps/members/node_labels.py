@@ -20,7 +20,7 @@ from nodeagent.agent.converge.changes import Change, RemoveFile, WriteFile
 from nodeagent.agent.converge.consul_changes import DeleteKeys, UpdateRecord
 from nodeagent.agent.converge.plan import Plan, Step, change, done
 from nodeagent.agent.converge.service_and_node_updates import SetSwarmNode
-from nodeagent.agent.steps.members import manage_members
+from nodeagent.agent.steps.members import choose_acting_server
 from nodeagent.agent.steps.members.members_state import MembersState
 from nodeagent.core import json_text, paths
 from nodeagent.core.frozen_dataclass import frozen_dataclass
@@ -56,7 +56,7 @@ def observe(spec: NodeSpec, host: Host) -> LabelsState:
     if has_published or traits_from_spec(spec) != DEFAULT_TRAITS:
         keys = KvKeys(spec.key_prefix)
         entries = host.consul.get(keys.traits(node), keys.refused_labels(node))
-    cluster = manage_members.observe_on_drain_server(spec, host)
+    cluster = choose_acting_server.observe_on_drain_server(spec, host)
     return LabelsState(node, has_published, entries, cluster)
 
 

@@ -14,8 +14,9 @@ from typing import Any, cast
 import pytest
 
 from nodeagent import __version__
-from nodeagent.agent.install import install
-from nodeagent.agent.install.install import PENDING_MARKER, ProgramLocation
+from nodeagent.agent.install import install, program_and_launcher
+from nodeagent.agent.install.install import PENDING_MARKER
+from nodeagent.agent.install.program_and_launcher import ProgramLocation
 from nodeagent.core import paths
 from nodeagent.core.errors import Exit, HostError, RefusedError, Secret, SpecError, UsageError
 from nodeagent.machine.model import Unit
@@ -342,7 +343,10 @@ def test_killed_after_any_change_the_next_run_makes_up_for_it(is_upgrade: bool) 
 
 def release(number: int) -> ProgramLocation:
     directory = f"{number}.0.0-{number}"
-    source, target = Path(f"/root/.shiv/{directory}"), install.LIBRARY / directory / "site-packages"
+    source, target = (
+        Path(f"/root/.shiv/{directory}"),
+        program_and_launcher.LIBRARY / directory / "site-packages",
+    )
     return ProgramLocation("/usr/bin/python3", source, target, True)
 
 
@@ -350,14 +354,14 @@ def release(number: int) -> ProgramLocation:
 def test_of_the_old_releases_the_previous_one_stays(kill_after: int | None) -> None:
     node = Node()
     lock = ".nodeagent-0123456789ab.pyz_lock"  # shiv's, for a release that user-data has unpacked
-    node.files.write(install.LIBRARY / lock, "", 0o644)
+    node.files.write(program_and_launcher.LIBRARY / lock, "", 0o644)
     for number in (1, 2, 3, 4):
         node.files.write(release(number).source / "nodeagent/cli.py", str(number), 0o644)
         run(node, SPEC, program=release(number), kill_after=kill_after)
         run(node, SPEC, program=release(number))
         assert run(node, SPEC, program=release(number)) == []
         releases = [f"{kept}.0.0-{kept}" for kept in (number - 1, number) if kept]
-        assert node.files.names(install.LIBRARY) == (lock, *releases)
+        assert node.files.names(program_and_launcher.LIBRARY) == (lock, *releases)
 
 
 def test_a_newer_nodeagents_state_is_left_alone() -> None:
@@ -601,7 +605,7 @@ def install_release(node: Node, tmp_path: Path, *, start: bool = True) -> tuple[
 def test_a_new_machine_starts_its_agent_before_all_is_compiled(tmp_path: Path) -> None:
     node = Node(files=Compiled())
     compiled = install_release(node, tmp_path)
-    assert RELEASE.source / "nodeagent/steps" in compiled
+    assert RELEASE.source / "nodeagent/agent" in compiled
     assert RELEASE.source / "docker" in compiled
     assert RELEASE.source not in compiled
     [command] = node.executed
@@ -644,7 +648,7 @@ def test_the_launcher_runs_the_program_it_names(self_contained: bool, tmp_path: 
 
 
 def test_a_checkout_or_a_venv_is_referred_to_where_it_is() -> None:
-    program = install.running_program()
+    program = program_and_launcher.running_program()
     assert program == ProgramLocation(
         sys.executable, Path(install.__file__).parents[3], Path(install.__file__).parents[3], False
     )

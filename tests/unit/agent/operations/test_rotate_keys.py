@@ -12,7 +12,7 @@ from nodeagent.agent.converge.cycle import run_cycle
 from nodeagent.agent.operations.rotate_keys import Rotation
 from nodeagent.agent.step_order import STEPS
 from nodeagent.agent.steps.consul import quorum
-from nodeagent.agent.steps.secrets import admit_workers
+from nodeagent.agent.steps.secrets import acl_tokens, admit_workers
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError, UsageError
 from nodeagent.machine.model import Entry, Op
@@ -298,9 +298,7 @@ def test_servers_whose_consul_was_wiped_after_a_rotation_do_not_lock_themselves_
     converge(world)
     world.kv.clear()
     world.policies.clear()
-    world.tokens = {
-        admit_workers.ANONYMOUS_ACCESSOR: World().tokens[admit_workers.ANONYMOUS_ACCESSOR]
-    }
+    world.tokens = {acl_tokens.ANONYMOUS_ACCESSOR: World().tokens[acl_tokens.ANONYMOUS_ACCESSOR]}
     servers = [machine for machine in world.machines.values() if machine.spec.is_server]
     for machine in servers:
         machine.consul.load()  # it is started again

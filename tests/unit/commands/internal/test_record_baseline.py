@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from nodeagent import cli
-from nodeagent.agent.install import install
+from nodeagent.agent.install import program_and_launcher
 from nodeagent.commands.internal import record_baseline
 
 
@@ -18,10 +18,10 @@ def test_what_is_not_compiled_for_this_python_is_compiled(
     is_release: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "module.py").write_text("")
-    program = install.ProgramLocation(
+    program = program_and_launcher.ProgramLocation(
         sys.executable, tmp_path, tmp_path, is_self_contained=is_release
     )
-    monkeypatch.setattr(install, "running_program", lambda: program)
+    monkeypatch.setattr(program_and_launcher, "running_program", lambda: program)
     monkeypatch.setattr(record_baseline, "require_root", lambda _verb: None)
     monkeypatch.setattr(record_baseline, "record_under_lock", lambda **_: None)
     record_baseline.run(argparse.Namespace())

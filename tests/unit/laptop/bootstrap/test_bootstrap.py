@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from nodeagent.agent.operations import seal_image
+from nodeagent.agent.operations import bake_image, seal_image
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError, NodeagentError, RefusedError, SpecError, UsageError
 from nodeagent.laptop.bootstrap import preflight
@@ -316,7 +316,7 @@ def from_an_image(**keys: str) -> Remote:
     """A machine whose image was baked with these keys, and sealed."""
     machine = simulated_cluster(workers=0).machine(make_spec("worker"), "10.10.0.23")
     machine.files.remove(paths.SECRETS)
-    seal_image.bake(make_spec(**keys), machine.host)
+    bake_image.bake(make_spec(**keys), machine.host)
     seal_image.seal(machine.host)
     return a_machine(baked=machine.files.read(paths.BAKED) or "")
 

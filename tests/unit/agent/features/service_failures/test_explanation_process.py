@@ -18,7 +18,7 @@ import nodeagent
 from nodeagent.agent.features.service_failures import publish
 from nodeagent.agent.features.service_failures.consul_records import FailureRecord
 from nodeagent.agent.features.service_failures.publish import FailurePublisher
-from nodeagent.agent.install.install import running_program
+from nodeagent.agent.install.program_and_launcher import running_program
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.machine.model import ABSENT, JsonObject

@@ -29,7 +29,7 @@ from nodeagent.agent.operations.recover.recovery_changes import (
 )
 from nodeagent.agent.step_order import STEPS
 from nodeagent.agent.steps.consul.quorum import SUGGEST_RECOVER_AFTER_S
-from nodeagent.agent.steps.secrets import admit_workers
+from nodeagent.agent.steps.secrets import acl_tokens
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError, RefusedError
 from nodeagent.machine.model import EngineInfo, Op, Raft, RaftPeer
@@ -115,7 +115,7 @@ def assert_recovered(world: World) -> None:
     assert (swarm.managers, swarm.workers, swarm.services) == ({"server11"}, {"worker21"}, 1)
     assert swarm.departed == []
     assert set(survivor.consul.nodes()) == {"server11", "worker21"}
-    held = {admit_workers.node_token_holder(token) for token in world.tokens.values()}
+    held = {acl_tokens.node_token_holder(token) for token in world.tokens.values()}
     assert held == {"", "worker21"}
     keys = kv_keys.KvKeys(survivor.spec.key_prefix)
     assert not {keys.server(name) for name in BOTH} & set(world.kv)

@@ -20,7 +20,7 @@ from nodeagent.agent.operations.rotate_keys import Rotation
 from nodeagent.agent.step_order import STEPS
 from nodeagent.agent.steps.classic import engine_credentials, engine_port, swarm_containers
 from nodeagent.agent.steps.engine.engine_state import PendingAction
-from nodeagent.agent.steps.secrets import admit_workers
+from nodeagent.agent.steps.secrets import acl_tokens
 from nodeagent.core import paths
 from nodeagent.core.errors import Secret, UsageError
 from nodeagent.machine.model import Entry, Op, Service
@@ -889,11 +889,11 @@ def test_a_token_that_was_made_for_a_node_while_it_was_forgotten_goes() -> None:
 
 def test_a_worker_named_node_is_nobody_elses_engine() -> None:
     """The description of one kind of token is not mistaken for that of another."""
-    token = admit_workers.engine_token(SPEC, "node", "0123456789abcdef")
-    assert admit_workers.node_token_holder(token) == ""
-    assert admit_workers.engine_token_holder(token) == "node"
+    token = acl_tokens.engine_token(SPEC, "node", "0123456789abcdef")
+    assert acl_tokens.node_token_holder(token) == ""
+    assert acl_tokens.engine_token_holder(token) == "node"
     entry_ = {"x": replace(token, accessor="x")}
-    assert list(admit_workers.stale_tokens(SPEC, server_secrets(), PKI, entry_)) == []
+    assert list(acl_tokens.stale_tokens(SPEC, server_secrets(), PKI, entry_)) == []
 
 
 def test_requests_are_read_back_as_they_were_written() -> None:

@@ -24,7 +24,7 @@ from nodeagent.agent.steps.consul.restart_when_hung import (
     OUTDATED_KEYS,
     SYSTEM_ENGINE,
 )
-from nodeagent.agent.steps.consul.run_consul import SERVER_METADATA
+from nodeagent.agent.steps.consul.start_after_long_downtime import SERVER_METADATA
 from nodeagent.agent.steps.node import enable_memory_cgroup, identity
 from nodeagent.agent.steps.secrets import secret_files
 from nodeagent.core import paths

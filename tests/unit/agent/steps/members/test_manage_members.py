@@ -16,7 +16,7 @@ from nodeagent.agent.step_order import STEPS
 from nodeagent.agent.steps.members import manage_members
 from nodeagent.agent.steps.members.members_state import MembersState
 from nodeagent.agent.steps.members.reaper_grace_period import Absence
-from nodeagent.agent.steps.secrets import admit_workers
+from nodeagent.agent.steps.secrets import acl_tokens
 from nodeagent.core import durations
 from nodeagent.core.errors import HostError
 from nodeagent.machine.model import Entry, Member, Op, Service
@@ -483,8 +483,7 @@ def traces_of(world: World, name: str) -> list[str]:
     found += [
         "token"
         for token in tokens
-        if name
-        in (admit_workers.node_token_holder(token), admit_workers.engine_token_holder(token))
+        if name in (acl_tokens.node_token_holder(token), acl_tokens.engine_token_holder(token))
     ]
     found += [f"policy {policy}" for policy in consul.policies() if policy.endswith(f"-{name}")]
     return found + [key for key in world.kv if name in key.split("/")]

@@ -14,7 +14,12 @@ import pytest
 from nodeagent.agent.converge.changes import Change
 from nodeagent.agent.converge.cycle import Cycle, apply_change, run_cycle
 from nodeagent.agent.step_order import STEPS
-from nodeagent.agent.steps.secrets import admit_workers, select_token_requests
+from nodeagent.agent.steps.secrets import (
+    acl_policies,
+    acl_tokens,
+    admit_workers,
+    select_token_requests,
+)
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError, Secret
 from nodeagent.machine.consul.protocol import ConsulAgent
@@ -349,7 +354,7 @@ def test_an_admitted_node_can_act_only_as_itself() -> None:
 
 
 def test_services_can_have_any_name_but_the_clusters_own() -> None:
-    rules = admit_workers.containers_policy(make_spec("worker")).rules
+    rules = acl_policies.containers_policy(make_spec("worker")).rules
     for name, expected in (("web", True), ("consul", False), ("swarm-manager", False)):
         assert is_allowed(rules, f"service:{name}", "write") == expected
         assert is_allowed(rules, f"service:{name}", "read")
@@ -466,7 +471,7 @@ def with_newer(world: World) -> Machine:
 def test_an_owners_token_stays_whatever_it_is_called() -> None:
     owners = Token(str(uuid.uuid4()), (), "nodeagent metrics reader")
     tokens = {owners.accessor: owners}
-    assert list(admit_workers.stale_tokens(SPEC, server_secrets(), PKI, tokens)) == []
+    assert list(acl_tokens.stale_tokens(SPEC, server_secrets(), PKI, tokens)) == []
 
 
 def test_new_secrets_are_used_before_they_are_published_and_reported() -> None:
@@ -479,7 +484,7 @@ def test_new_secrets_are_used_before_they_are_published_and_reported() -> None:
     # What the secrets step writes; the reload has still to come.
     machine.files.write(paths.CONSUL_RELOAD_PENDING, "", 0o600)
     world.tokens["new"] = Token(
-        "new", (admit_workers.MANAGEMENT_POLICY,), admit_workers.MASTER_TOKEN_DESCRIPTIONS[0], token
+        "new", (acl_policies.MANAGEMENT_POLICY,), acl_tokens.MASTER_TOKEN_DESCRIPTIONS[0], token
     )
     text = json.dumps(shown | {"serial": 3, "token": token.reveal()})
     machine.files.write(paths.CONSUL_TOKENS, text, 0o600)
@@ -694,10 +699,10 @@ def test_a_worker_makes_no_tokens_and_no_rules() -> None:
     assert denied(lambda: thief.put_policy(mine))
     assert denied(
         lambda: thief.put_token(
-            Token(admit_workers.ANONYMOUS_ACCESSOR, (admit_workers.MANAGEMENT_POLICY,))
+            Token(acl_tokens.ANONYMOUS_ACCESSOR, (acl_policies.MANAGEMENT_POLICY,))
         )
     )
-    assert denied(lambda: thief.delete_token(admit_workers.ANONYMOUS_ACCESSOR))
+    assert denied(lambda: thief.delete_token(acl_tokens.ANONYMOUS_ACCESSOR))
     assert denied(lambda: thief.change_keyring("install", PKI.seed()))
 
 
