@@ -1,4 +1,4 @@
-"""The lab: whole machines to test on, booted in containers on one box.
+"""The lab: whole machines to test on, booted on one box.
 
     rig/         boots machines: their network, images and disks. Begin with rig/lab.py.
     clusters/    the clusters on which tests begin. Begin with clusters/cluster.py.

@@ -21,7 +21,8 @@ from tests.lab.rig.data_disks import (
     wait_identity,
 )
 from tests.lab.rig.host import Waiting, run, wait_until
-from tests.lab.rig.lab import STATE_VOLUME, Lab, Machine
+from tests.lab.rig.lab import Lab, Machine
+from tests.lab.rig.machine import STATE_VOLUME
 from tests.lab.rig.pages import printed
 
 NODES = {"server-d1": "10.10.3.61", "worker-d1": "10.10.3.71", "worker-d2": "10.10.3.72"}

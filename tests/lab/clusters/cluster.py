@@ -277,18 +277,12 @@ def inside(machine: Machine, path: str) -> Path:
 
 def status(machine: Machine) -> dict[str, Any]:
     """The agent's status.json; empty if the machine is off, or the agent has not written it yet."""
-    try:
-        return dict(json.loads(inside(machine, "/run/nodeagent/status.json").read_text("utf-8")))
-    except (LabError, OSError):
-        return {}
+    return dict(json.loads(machine.peek("/run/nodeagent/status.json") or "{}"))
 
 
 def is_alive(machine: Machine, pid: int) -> bool:
     """Whether a running machine has a process with this pid, as counted in the machine."""
-    try:
-        return inside(machine, f"/proc/{pid}").is_dir()
-    except (LabError, OSError):
-        return False
+    return machine.peek(f"/proc/{pid}/comm") is not None
 
 
 def wait_ready(machines: Iterable[Machine], timeout_s: float = READY_TIMEOUT_S) -> None:
@@ -354,7 +348,7 @@ def ask_consul(machine: Machine, path: str, *curl_options: str) -> str:
 
     `path` is relative to /v1/. Raises `LabError` for an HTTP status of 400 or more.
     """
-    token = json.loads(inside(machine, str(paths.CONSUL_TOKENS)).read_text("utf-8"))["token"]
+    token = json.loads(machine.peek(str(paths.CONSUL_TOKENS)) or "{}")["token"]
     url = f"http://127.0.0.1:8500/v1/{path}"
     header = f"X-Consul-Token: {token}\n"
     return machine.run("curl", "-sSf", "-H", "@-", *curl_options, url, input=header).stdout

@@ -34,7 +34,8 @@ from typing import Any, TypeVar
 from nodeagent.core import paths
 from tests.lab.rig import disk, host, metadata, qemu
 from tests.lab.rig.host import LabError, Process, Waiting, run, wait_until
-from tests.lab.rig.lab import BRIDGE, ENVIRONMENT, GATEWAY, Lab
+from tests.lab.rig.lab import BRIDGE, GATEWAY, Lab
+from tests.lab.rig.machine import ENVIRONMENT
 
 T = TypeVar("T")
 

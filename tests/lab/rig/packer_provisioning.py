@@ -11,7 +11,7 @@ from typing import Any
 from tests import programs
 from tests.lab.clusters import cluster
 from tests.lab.rig import host, packer
-from tests.lab.rig.lab import VOLUMES, Machine
+from tests.lab.rig.machine import VOLUMES, Machine
 
 
 def pack(machine: Machine, data: Mapping[str, Any], directory: Path) -> None:
