@@ -26,7 +26,7 @@ groups:
         annotations:
           summary: "nodeagent on {{ $labels.instance }} has stopped, or writes no metrics"
 
-      - alert: NodeCertificateExpires  # it is renewed 15 days before
+      - alert: NodeCertificateExpires  # it is renewed 45 days before
         expr: nodeagent_certificate_expiry_timestamp_seconds - time() < 7 * 86400
         annotations:
           summary: "The {{ $labels.certificate }} certificate of {{ $labels.instance }} is not renewed"

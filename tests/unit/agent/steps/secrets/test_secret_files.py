@@ -103,7 +103,7 @@ def test_a_servers_first_boot_writes_its_certificate_keys_and_tokens() -> None:
         0
     ].apply(machine.host)
     assert plan(machine) == [CA, issue("there is none"), KEYS, TOKENS]
-    assert converge(machine) == ["done certificate valid for 30 more days"]
+    assert converge(machine) == ["done certificate valid for 90 more days"]
 
 
 def test_a_workers_first_boot_writes_its_secret_files() -> None:
@@ -296,12 +296,12 @@ KEYRING = (
 @pytest.mark.parametrize(
     ("change", "expected"),
     [
-        pytest.param(at(0), ["done certificate valid for 30 more days"], id="nothing-happened"),
+        pytest.param(at(0), ["done certificate valid for 90 more days"], id="nothing-happened"),
         pytest.param(
-            at(14.9 * DAY), ["done certificate valid for 15 more days"], id="not-yet-half-its-time"
+            at(44.9 * DAY), ["done certificate valid for 45 more days"], id="not-yet-half-its-time"
         ),
         pytest.param(
-            at(15.1 * DAY),
+            at(45.1 * DAY),
             [PENDING, issue("half of the old one's lifetime is over")],
             id="half-of-its-time-is-over",
         ),
@@ -380,12 +380,12 @@ KEYRING = (
         ),
         pytest.param(
             with_keyring(gossip(server_secrets())),
-            ["done certificate valid for 30 more days"],
+            ["done certificate valid for 90 more days"],
             id="the-keyring-has-our-key",
         ),
         pytest.param(
             with_keyring(gossip(NEW), gossip(server_secrets())),
-            ["done certificate valid for 30 more days"],
+            ["done certificate valid for 90 more days"],
             id="the-keyring-has-ours-and-another",
         ),
         pytest.param(
@@ -402,7 +402,7 @@ KEYRING = (
         ),
         pytest.param(
             write(paths.CONSUL_KEYRING, "junk"),
-            ["done certificate valid for 30 more days"],
+            ["done certificate valid for 90 more days"],
             id="the-keyring-is-damaged-which-consul-says-itself",
         ),
         pytest.param(
@@ -566,6 +566,13 @@ def test_a_shorter_lifetime_in_the_spec_waits_and_a_longer_one_does_not() -> Non
     assert plan(machine) == [PENDING, issue("half of the old one's lifetime is over")]
 
 
+def test_a_certificate_is_renewed_before_consul_2_warns_of_it() -> None:
+    """Consul warns once 30 whole days or fewer are left (agent/consul/leader_metrics.go)."""
+    machine = converged()
+    at(machine.spec.consul.certificate_lifetime_s - 31 * DAY)(machine)
+    assert plan(machine) == [PENDING, issue("half of the old one's lifetime is over")]
+
+
 def test_near_the_end_of_its_ca_a_server_does_not_issue_again_and_again() -> None:
     """No certificate outlives its CA, so half of the lifetime may be more than there is."""
     machine = node()
@@ -582,7 +589,7 @@ def test_a_clock_that_was_ahead_is_set_right() -> None:
     converge(machine)
     machine.clock.t -= 3 * DAY
     assert plan(machine) == [PENDING, issue("the one here is not valid yet")]
-    assert converge(machine) == ["done certificate valid for 30 more days"]
+    assert converge(machine) == ["done certificate valid for 90 more days"]
 
 
 # -- kills
