@@ -5,10 +5,14 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
+import pytest
+
 from tests.contract.surroundings import offline
 from tests.lab.clusters.cluster import PROJECT
 from tests.lab.rig import conda
 from tests.lab.rig.host import run
+
+pytestmark = pytest.mark.full  # `make test` fetches nothing from conda-forge
 
 CADDYFILE = PROJECT / "examples/production/Caddyfile"
 

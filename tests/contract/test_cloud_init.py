@@ -18,11 +18,12 @@ from tests.contract.surroundings import needs_root
 from tests.lab.rig import images
 from tests.lab.rig.flavours import FLAVOURS
 from tests.unit.laptop.user_data.test_merge_user_data import SCRIPT, TEMPLATE, merge, ours
+from tests.unit.variants import full
 
 
 @pytest.mark.lab
 @needs_root
-@pytest.mark.parametrize("name", FLAVOURS)
+@pytest.mark.parametrize("name", [name if name == "trixie" else full(name) for name in FLAVOURS])
 def test_ids_that_cloud_init_gives_to_many_machines_name_none(name: str) -> None:
     """They are constants of its sources of data."""
     top = images.debian_rootfs(FLAVOURS[name]) / "usr/lib/python3/dist-packages/cloudinit/sources"

@@ -18,6 +18,8 @@ from tests.lab.clusters.cluster import PROJECT
 from tests.lab.rig import conda, packer
 from tests.lab.rig.host import run
 
+pytestmark = pytest.mark.full  # `make test` fetches nothing from conda-forge
+
 CLUSTER = PROJECT / "cloud-init/cluster.example.yaml"
 
 

@@ -20,6 +20,8 @@ from tests.lab.clusters.cluster import PROJECT
 from tests.lab.rig import conda
 from tests.lab.rig.host import run
 
+pytestmark = pytest.mark.full  # `make test` fetches nothing from conda-forge
+
 CLUSTER = "cluster: demo\nservers: 3\naddress: metadata:private\njoin: [10.10.0.11]\n"
 
 

@@ -7,10 +7,14 @@ import os
 from pathlib import Path
 from subprocess import CompletedProcess
 
+import pytest
+
 from tests.contract.surroundings import offline
 from tests.lab.clusters.cluster import PROJECT
 from tests.lab.rig import conda
 from tests.lab.rig.host import run
+
+pytestmark = pytest.mark.full  # `make test` fetches nothing from conda-forge
 
 EXAMPLE = PROJECT / "terraform/digitalocean.tf"
 #: The one thing in the example that the provider 1.20 does not know, and a value of its shape.
