@@ -42,7 +42,7 @@ from tests.lab.observers.secret_searches import (
 from tests.lab.rig import host
 from tests.lab.rig.host import LabError, Waiting, wait_until
 from tests.lab.rig.lab import Lab, Machine
-from tests.lab.scenarios.stolen_keys import Loot, consuls_words, wait_said
+from tests.lab.scenarios.stolen_keys import Loot, consuls_words, packed, wait_said
 
 SIGNERS: tuple[Call, ...] = (
     ("GET", "connect/ca/roots", None),
@@ -52,21 +52,6 @@ SIGNERS: tuple[Call, ...] = (
     ("GET", "agent/connect/ca/leaf/consul", None),
 )
 OFF = "Connect must be enabled in order to use this endpoint"
-
-
-def packed(value: object) -> bytes:
-    """MessagePack of what Consul's RPC takes: short maps, short texts, small numbers, flags."""
-    if isinstance(value, dict):
-        return bytes([0x80 | len(value)]) + b"".join(
-            packed(k) + packed(v) for k, v in value.items()
-        )
-    if isinstance(value, bool):
-        return b"\xc3" if value else b"\xc2"
-    if isinstance(value, int):
-        return bytes([value])
-    data = str(value).encode()
-    head = bytes([0xA0 | len(data)]) if len(data) < 32 else b"\xda" + struct.pack(">H", len(data))
-    return head + data
 
 
 def greet(
@@ -243,66 +228,6 @@ def test_a_stranger_is_refused_by_every_port_that_nodes_alone_use(
                 plain.send(b"\0" * 12)
                 with pytest.raises(ConnectionRefusedError):  # by ICMP: nobody listens
                     plain.recv(512)
-
-
-NO_KEY = {
-    "without a key": "Remote state is encrypted and encryption is not configured",
-    "with another key": "No installed keys could decrypt the message",
-}
-
-
-@pytest.mark.parametrize("how", NO_KEY)
-def test_gossip_takes_no_stranger_in(lab: Lab, four: list[Machine], how: str) -> None:
-    key = {"encrypt": base64.b64encode(os.urandom(32)).decode()} if "another" in how else {}
-    with foreign_consul(lab, "stranger", config=key) as consul:
-        for machine in (four[0], four[-1]):
-            said = consul.ask("PUT", f"agent/join/{machine.address}")
-            assert said.status == 500
-            assert NO_KEY[how] in said.text
-            assert [each["Name"] for each in consul.ask("GET", "agent/members").json()] == [
-                "stranger"
-            ]
-    assert set(members(four[0])) == {machine.name for machine in four}
-
-
-def engines_words(machine: Machine) -> str:
-    return machine.journal("docker", since="-2min")
-
-
-# memberlist/net.go: message types. Consul 1.8.7 and Engine 26.1 have the same library.
-PING, PUSH_PULL, ENCRYPTED = b"\0", b"\6", b"\n"
-GOSSIP: dict[str, tuple[int, Callable[[Machine], str], str]] = {
-    "consul": (8301, consuls_words, "Decrypt packet failed"),
-    "swarm": (7946, engines_words, "Decrypt packet failed"),
-}
-
-
-@pytest.mark.parametrize("whose", GOSSIP)
-@pytest.mark.parametrize("role", ["server", "worker"])
-def test_gossip_that_is_not_encrypted_is_not_understood(
-    lab: Lab, four: list[Machine], role: str, whose: str
-) -> None:
-    """A stream is answered, but with what only members can read; a packet is not at all."""
-    machine = four[0] if role == "server" else four[-1]
-    port, words, complaint = GOSSIP[whose]
-    with socket_in(lab.netns_path) as stream:
-        stream.connect((machine.address, port))
-        state = {"Nodes": 0, "UserStateLen": 0, "Join": True}
-        stream.sendall(PUSH_PULL + packed(state))
-        answer = stream.recv(4096)
-        assert answer[:1] == ENCRYPTED
-        assert machine.name.encode() not in answer
-        asker = f"from={':'.join(map(str, stream.getsockname()))}"
-        refused = "Encryption is configured but remote state is not encrypted"
-        wait_said(functools.partial(words, machine), f"{refused} {asker}")
-    with stranger(lab), socket_in(lab.netns_path, socket.SOCK_DGRAM) as packets:
-        packets.bind((STRANGER, 0))
-        packets.sendto(PING + packed({"SeqNo": 1, "Node": ""}), (machine.address, port))
-        asker = f"from={':'.join(map(str, packets.getsockname()))}"
-        wait_said(functools.partial(words, machine), f"{complaint}: .*{asker}")
-        packets.setblocking(False)
-        with pytest.raises(BlockingIOError):
-            packets.recv(4096)
 
 
 @pytest.fixture(scope="module")

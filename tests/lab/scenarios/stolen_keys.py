@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import json
 import re
+import struct
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
@@ -64,6 +65,21 @@ class Loot:
 def catalogued(server: Machine, service: str) -> list[tuple[str, str, int]]:
     found = as_server(server, f"catalog/service/{service}")
     return sorted((each["Node"], each["Address"], each["ServicePort"]) for each in found)
+
+
+def packed(value: object) -> bytes:
+    """MessagePack of what Consul's RPC takes: short maps, short texts, small numbers, flags."""
+    if isinstance(value, dict):
+        return bytes([0x80 | len(value)]) + b"".join(
+            packed(k) + packed(v) for k, v in value.items()
+        )
+    if isinstance(value, bool):
+        return b"\xc3" if value else b"\xc2"
+    if isinstance(value, int):
+        return bytes([value])
+    data = str(value).encode()
+    head = bytes([0xA0 | len(data)]) if len(data) < 32 else b"\xda" + struct.pack(">H", len(data))
+    return head + data
 
 
 def consuls_words(machine: Machine) -> str:
