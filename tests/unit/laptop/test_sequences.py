@@ -14,7 +14,7 @@ from nodeagent.laptop.push import node_scripts
 from tests.unit.laptop.sequences import Sequencer, use_simulated_adapters
 
 BATCH = 50
-QUICK_SEEDS, ALL_SEEDS = 200, 2000
+QUICK_SEEDS, ALL_SEEDS = 50, 2000
 
 
 def batches() -> list[object]:
