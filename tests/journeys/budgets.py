@@ -8,16 +8,16 @@ from collections.abc import Mapping
 FIRST = "first_cluster"
 #: In seconds of the clock, beside two other journeys on two processors. The longest begin first.
 BUDGETS_S: Mapping[str, int] = {
-    "loss": 1400,
-    "under_load": 1150,
-    "diagnose": 1000,
-    "security": 850,
-    "machine_life": 800,
-    "laptop": 900,
+    "loss": 1350,
+    "under_load": 750,
+    "security": 650,
+    "diagnose": 600,
+    "machine_life": 550,
+    "laptop": 550,
     "applications": 450,
     "classic": 400,
     "installation": 300,
-    "adoption": 350,
     "engines": 300,
+    "adoption": 250,
     FIRST: 280,
 }

@@ -3,7 +3,11 @@
 from __future__ import annotations
 
 import json
+import shutil
+from collections.abc import Iterator
 from pathlib import Path
+
+import pytest
 
 from nodeagent.core import paths
 from nodeagent.laptop.user_data import cloud_config
@@ -15,12 +19,13 @@ from tests.lab.clusters.handmade_swarm import (
     assert_without_nodeagent,
     command,
     handmade,
+    handmade_pair,
     name_consul,
     swarm_of,
     wait_swarm,
 )
 from tests.lab.observers import traffic
-from tests.lab.rig import images, pages
+from tests.lab.rig import images, pages, releases
 from tests.lab.rig.lab import Lab
 from tests.lab.scenarios import backups
 
@@ -245,3 +250,31 @@ def test_five_nodes_are_adopted_get_their_options_and_are_reset(lab: Lab, tmp_pa
         wait_swarm(first, swarm, moved=REPLICAS)
         assert made.files() == files
         assert_without_nodeagent(made)
+
+
+@pytest.fixture
+def pair(lab: Lab, tmp_path: Path) -> Iterator[Handmade]:
+    with handmade_pair(lab, tmp_path) as made:
+        yield made
+
+
+def test_a_swarm_that_the_last_release_adopted_is_upgraded_and_given_back(
+    pair: Handmade,
+) -> None:
+    manager, program = pair["alder"], pair.laptop.home / "bin/nodeagent"
+    swarm, containers, files = swarm_of(manager), pair.containers(), pair.files()
+    program.unlink()
+    shutil.copy(releases.of(releases.THIRD), program)
+    pair.laptop.must(command("", manager))
+
+    shutil.copy(cluster.release(), program)
+    pair.laptop.must(command("", manager))  # which completes the directory
+    said = pair.laptop.must("nodeagent push demo --upgrade")
+    assert said.count(" -> ") == 1, "only the release changes, on both alike"
+    assert "2 nodes are changed" in said
+    assert_healthy(pair["daisy"])
+    assert (pair.containers(), pair.files(), swarm_of(manager)) == (containers, files, swarm)
+
+    pair.laptop.must("nodeagent uninstall demo --yes")
+    assert_without_nodeagent(pair)
+    assert (pair.containers(), pair.files(), swarm_of(manager)) == (containers, files, swarm)

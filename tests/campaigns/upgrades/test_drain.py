@@ -14,7 +14,7 @@ import pytest
 from nodeagent.core import paths
 from tests.lab.clusters import cluster, owners_machines
 from tests.lab.observers import traffic
-from tests.lab.observers.updates import wait_due, wait_stopped
+from tests.lab.observers.updates import wait_due, wait_stopped, wait_updated
 from tests.lab.rig import metadata
 from tests.lab.rig.host import wait_until
 from tests.lab.rig.lab import Lab, Machine
@@ -102,6 +102,17 @@ def test_no_request_is_lost_when_the_leader_and_a_worker_are_shut_down(six: Serv
 
 def test_no_request_is_lost_when_the_leader_and_a_worker_are_taken_away(six: Serving) -> None:
     leader_and_worker(six, take_away)
+
+
+def test_no_request_is_lost_when_all_nodes_get_a_new_kernel(lab: Lab, six: Serving) -> None:
+    """The lab's kernel is a stand-in: an empty package with such a name."""
+    repositories.publish(lab, six.site.directory, repositories.SECURITY, "1.2")
+    wait_due(six.server(), six.nodes, repositories.KERNEL)
+    boots = {machine.read(str(paths.BOOT_ID)) for machine in six.nodes}
+    with no_request_lost(six):
+        six.server().run("nodeagent", "update", "--now")
+        wait_updated(six.nodes, "1.2")
+    assert boots.isdisjoint(machine.read(str(paths.BOOT_ID)) for machine in six.nodes)
 
 
 def test_services_whose_new_tasks_never_get_healthy_keep_their_old_ones(

@@ -23,9 +23,11 @@ from tests.lab.rig.lab import Lab, Machine
 from tests.lab.scenarios.network_db import NETWORK_DB, break_network_db
 
 SYSTEM_DOCKER = f"docker -H unix://{paths.SYSTEM_ENGINE_SOCKET}"
+#: The Engine that is left out has the journey classic, and `bookworm` has a later 20.10.
+IN_THE_GATE = [name for name in FLAVOURS if name != "classic"]
 
 
-@pytest.fixture(scope="module", params=FLAVOURS)
+@pytest.fixture(scope="module", params=FLAVOURS if tried_versions.IS_WRITING else IN_THE_GATE)
 def machine(lab: Lab, request: pytest.FixtureRequest) -> Iterator[Machine]:
     native = cluster.native_on(request.param)
     file = cluster.cluster_file(lab, cluster="single", servers=1, join=[], **native)

@@ -1,4 +1,4 @@
-"""Machines are cut off or lose power, and an agent is killed; nobody has to act."""
+"""The leader is cut off or restarted, and an agent is killed; nobody has to act."""
 
 from __future__ import annotations
 
@@ -8,10 +8,7 @@ from nodeagent.core import paths
 from tests.lab.clusters import cluster
 from tests.lab.clusters.owners_machines import Site
 from tests.lab.observers.diagnosis import wait_healthy
-from tests.lab.observers.membership import assert_one_swarm, wait_listed_ready
 from tests.lab.observers.repeated_diagnosis import looking
-from tests.lab.rig.host import wait_until
-from tests.lab.scenarios import backups
 from tests.lab.scenarios.partitions import assert_partition_heals, leader, wait_led_by
 
 
@@ -30,20 +27,6 @@ def test_an_election_is_no_fault(site: Site) -> None:
         cluster.wait_ready(site.all)
     assert looks.outcomes
     assert [message for message in looks.blamed if "BROKEN" in message] == []
-
-
-def test_the_cluster_recovers_after_two_servers_lose_power(site: Site) -> None:
-    swarm_id = assert_one_swarm(site.all)
-    last, *others = site.servers
-    for server in others:
-        server.kill()
-    wait_until(lambda: not leader(last), 60, "the last server to have no leader")
-    for server in others:
-        server.boot()
-    cluster.wait_ready(site.all)
-    wait_listed_ready(last, site.machines)
-    assert assert_one_swarm(site.all) == swarm_id
-    backups.wait_stack(site.all, "worker1")
 
 
 def test_an_agent_that_is_killed_after_each_change_goes_on(site: Site) -> None:

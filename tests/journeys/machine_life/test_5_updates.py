@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import time
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -13,12 +12,8 @@ from nodeagent.core import paths
 from nodeagent.core.errors import Exit
 from tests.lab.clusters import cluster
 from tests.lab.observers.updates import update_slot, version, wait_due, wait_slot_released
-from tests.lab.rig import images
-from tests.lab.rig.flavours import flavour
-from tests.lab.rig.host import Waiting, wait_until
-from tests.lab.rig.lab import Lab, Machine
+from tests.lab.rig.lab import Machine
 from tests.lab.rig.pages import printed
-from tests.lab.standins import registry
 from tests.lab.standins.repositories import LIBRARY
 
 
@@ -103,34 +98,6 @@ def test_in_the_window_the_worker_is_updated_and_the_only_server_is_not(
     assert "to begin now:" in server.sh("nodeagent update", timeout_s=120)
     assert update_slot(server)["node"] == ""
     server.sh(f"docker node update --availability active {worker.name}")
-
-
-def test_both_nodes_get_a_newer_engine_and_a_newer_consul(
-    lab: Lab, pair: list[Machine], tmp_path: Path
-) -> None:
-    """The newer Consul is a stand-in: the same program in another image."""
-    server, engine = pair[0], flavour("sid").debians_engine
-    registry.push(
-        lab, registry.rebuilt(images.consul_archive(), tmp_path / "consul.tar"), registry.CONSUL
-    )
-    major = int(engine.partition(".")[0])
-    set_updates(pair, {"window": "never", "packages": ["engine", "consul"], "engine": major})
-    programs = {machine.read(str(paths.CONSUL_BINARY_SOURCE)) for machine in pair}
-    wait_due(server, pair, "docker.io", registry.CONSUL)
-    server.run("nodeagent", "update", "--now")
-
-    def are_updated() -> bool | Waiting:
-        steps = [cluster.status(machine).get("steps", {}) for machine in pair]
-        said = [
-            each.get(name, {}).get("sentence", "")
-            for each in steps
-            for name in ("engine", "updates")
-        ]
-        expected = [f"Docker Engine {engine}", "none is due here"] * len(pair)
-        return all(map(str.startswith, said, expected)) or Waiting(said)
-
-    wait_until(are_updated, 400, "both update slots to be over")
-    assert programs.isdisjoint(machine.read(str(paths.CONSUL_BINARY_SOURCE)) for machine in pair)
 
 
 @pytest.mark.ends_cluster

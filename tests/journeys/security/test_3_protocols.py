@@ -8,15 +8,11 @@ from __future__ import annotations
 import base64
 import contextlib
 import datetime
-import functools
 import json
-import os
 import socket
 import ssl
-import struct
 import threading
 import time
-from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -30,19 +26,16 @@ from tests.lab.observers.listeners import LISTENERS, listeners
 from tests.lab.observers.secret_searches import (
     CONFIG,
     PREFIX,
-    STRANGER,
     Call,
     ask,
     foreign_consul,
-    members,
     socket_in,
     store,
-    stranger,
 )
 from tests.lab.rig import host
 from tests.lab.rig.host import LabError, Waiting, wait_until
 from tests.lab.rig.lab import Lab, Machine
-from tests.lab.scenarios.stolen_keys import Loot, consuls_words, packed, wait_said
+from tests.lab.scenarios.stolen_keys import Loot, packed
 
 SIGNERS: tuple[Call, ...] = (
     ("GET", "connect/ca/roots", None),

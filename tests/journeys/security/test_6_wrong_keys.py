@@ -22,7 +22,15 @@ from nodeagent.spec import cluster_secrets, secrets_file, spec
 from nodeagent.spec.keys_and_defaults.top_level import Cluster
 from tests.lab.clusters import cluster
 from tests.lab.observers.elections import undisturbed
-from tests.lab.observers.secret_searches import KEYRING, SECRETS, STRANGER, foreign_consul, members, socket_in, stranger
+from tests.lab.observers.secret_searches import (
+    KEYRING,
+    SECRETS,
+    STRANGER,
+    foreign_consul,
+    members,
+    socket_in,
+    stranger,
+)
 from tests.lab.rig.host import Waiting, wait_until
 from tests.lab.rig.lab import Lab, Machine
 from tests.lab.scenarios.stolen_keys import consuls_words, packed, wait_said

@@ -1,8 +1,7 @@
-"""All nodes get a new release, and then a new Engine option, while a service answers on each."""
+"""All nodes get a new release while a service answers on each."""
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -11,7 +10,6 @@ import pytest
 from nodeagent import __version__
 from tests.lab.clusters.owners_machines import Site
 from tests.lab.observers.discovery import passing, wait_listed
-from tests.lab.observers.elections import undisturbed
 from tests.lab.observers.membership import assert_one_swarm, wait_listed_ready
 from tests.lab.observers.repeated_diagnosis import looking
 from tests.lab.observers.units import engine_pid
@@ -19,12 +17,6 @@ from tests.lab.observers.updates import wait_due
 from tests.lab.rig import releases
 from tests.lab.rig.lab import Lab, Machine
 from tests.lab.scenarios.release_updates import MAX_ROLLOUT_S, install_by_the_line, wait_one_build
-from tests.lab.scenarios.rolling_restarts import (
-    TWENTY,
-    assert_one_at_a_time,
-    set_spec,
-    wait_applied,
-)
 from tests.lab.scenarios.soak import PORT, PUBLISHED, Client, serve
 
 
@@ -48,7 +40,7 @@ def test_one_server_gets_a_release_by_hand_and_all_others_follow(
     engines = [engine_pid(machine) for machine in nodes]
     with Client(lab, nodes, tmp_path / "end", MAX_ROLLOUT_S) as client:
         install_by_the_line(lab, by_hand)
-        with looking([by_hand]) as [looks]:
+        with looking([by_hand], pause_s=8) as [looks]:
             others = [machine for machine in nodes if machine is not by_hand]
             wait_due(first, others, f"nodeagent {releases.BEFORE_THIS_TREE} to {__version__}")
             first.run("nodeagent", "update", "--now")
@@ -60,16 +52,3 @@ def test_one_server_gets_a_release_by_hand_and_all_others_follow(
     assert_one_swarm(nodes)
     wait_listed(first, listed, 90)
     assert "1 service: edge" in first.sh(f"nodeagent backup {backup}")
-
-
-def test_an_option_for_all_restarts_one_engine_at_a_time(
-    lab: Lab, nodes: list[Machine], tmp_path: Path
-) -> None:
-    since = time.monotonic()
-    with undisturbed(nodes), Client(lab, nodes, tmp_path / "end", MAX_ROLLOUT_S) as client:
-        set_spec(nodes, TWENTY)
-        wait_applied(nodes, "20m")
-    restarted = [name for _, _, name in assert_one_at_a_time(nodes, since)]
-    assert sorted(restarted) == [machine.name for machine in nodes]
-    assert client.said["failed"] == 0
-    assert client.said["turned"] > 0, "nobody was ever away for the client: the test sees nothing"

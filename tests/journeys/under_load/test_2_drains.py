@@ -1,4 +1,4 @@
-"""Nodes are drained, rebooted, taken away and updated, and the client loses no request."""
+"""Nodes are drained, rebooted and updated, and the client loses no request."""
 
 from __future__ import annotations
 
@@ -6,11 +6,10 @@ from nodeagent.core import paths
 from tests.lab.clusters import cluster
 from tests.lab.observers import traffic
 from tests.lab.observers.updates import wait_due, wait_updated
-from tests.lab.rig import metadata
 from tests.lab.rig.host import Waiting, wait_until
 from tests.lab.rig.lab import Lab
 from tests.lab.scenarios import backups
-from tests.lab.scenarios.drains import Serving, come_back, no_request_lost
+from tests.lab.scenarios.drains import Serving, no_request_lost
 from tests.lab.standins import repositories
 
 
@@ -56,26 +55,17 @@ def test_a_reboot_of_the_leader_loses_no_request(serving: Serving) -> None:
     assert cluster.swarm(leader)["NodeID"] == node_id
 
 
-def test_a_workers_tasks_end_within_a_providers_notice(serving: Serving) -> None:
+def test_a_worker_is_rebooted_for_a_new_kernel(lab: Lab, serving: Serving) -> None:
+    """The lab's kernel is a stand-in: an empty package with such a name."""
     worker = serving.site["worker1"]
     serving.bring_tasks_to(worker)
-    with no_request_lost(serving):
-        metadata.give_notice(worker, "terminate")
-        wait_until(lambda: not worker.sh("docker ps -q"), 120, "its tasks to end within the notice")
-        worker.kill()
-        metadata.give_notice(worker, None)
-        come_back(serving, worker)
-
-
-def test_all_nodes_get_a_new_kernel(lab: Lab, serving: Serving) -> None:
-    """The lab's kernel is a stand-in: an empty package with such a name."""
     repositories.publish(lab, serving.site.directory, repositories.SECURITY, "2")
-    wait_due(serving.server(), serving.nodes, repositories.KERNEL)
-    boots = {machine.read(str(paths.BOOT_ID)) for machine in serving.nodes}
+    wait_due(serving.server(), [worker], repositories.KERNEL)
+    boot = worker.read(str(paths.BOOT_ID))
     with no_request_lost(serving):
-        serving.server().run("nodeagent", "update", "--now")
-        wait_updated(serving.nodes, "2")
-    assert boots.isdisjoint(machine.read(str(paths.BOOT_ID)) for machine in serving.nodes)
+        worker.run("nodeagent", "update", "--now", timeout_s=120)
+        wait_updated([worker], "2")
+    assert worker.read(str(paths.BOOT_ID)) != boot
 
 
 def test_with_balance_an_empty_node_gets_a_task(serving: Serving) -> None:

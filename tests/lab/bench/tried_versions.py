@@ -16,6 +16,7 @@ from tests.lab.rig.lab import Machine
 
 RESULTS = cluster.PROJECT / "docs/tried.json"
 PAGE = cluster.PROJECT / "docs/tried.md"
+IS_WRITING = os.environ.get("NODEAGENT_TRIED") == "write"  # as in `make tried`
 HEAD = (
     "# Tested versions\n\n"
     "The table shows with which distributions and which versions of Docker and Consul nodeagent "
@@ -36,7 +37,7 @@ def note(machine: Machine) -> None:
 
     Raises `LabError` if the program has changes that are in no commit.
     """
-    if os.environ.get("NODEAGENT_TRIED") != "write":
+    if not IS_WRITING:
         return
     git = ("git", "-C", cluster.PROJECT)
     if run(*git, "status", "--porcelain", "--", "nodeagent").stdout:

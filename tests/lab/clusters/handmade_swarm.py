@@ -11,6 +11,7 @@ from typing import Any
 
 from nodeagent.core import paths
 from tests.lab.clusters import cluster
+from tests.lab.observers import traffic
 from tests.lab.rig import images, pages
 from tests.lab.rig.host import LabError, wait_until
 from tests.lab.rig.lab import Lab, Machine
@@ -148,3 +149,18 @@ def assert_without_nodeagent(made: Handmade) -> None:
 def assert_healthy(machine: Machine) -> None:
     said = machine.run("nodeagent", "diagnose", "--wait=90", check=False, timeout_s=180)
     assert said.returncode == 0, said.stdout
+
+
+@contextlib.contextmanager
+def handmade_pair(lab: Lab, home: Path) -> Iterator[Handmade]:
+    """The manager alder and the worker daisy, with a task on each."""
+    with handmade(lab, home) as made:
+        made.add("alder", "10.10.9.11")
+        made.add("daisy", "10.10.9.21")
+        made.wait_engines()
+        manager = made["alder"]
+        manager.sh(f"docker swarm init --advertise-addr={manager.address}; {WATCHER}", timeout_s=60)
+        made.join("daisy", "alder", "worker")
+        traffic.wait_running(manager, {"watcher": 2})
+        name_consul(made)
+        yield made

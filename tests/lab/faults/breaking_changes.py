@@ -166,11 +166,7 @@ BREAKING_CHANGES = (
 
 
 #: Those that the gate tries. The campaign has all others.
-IN_THE_GATE = (
-    "a-rule-that-only-others-meet",
-    "a-disk-that-is-read-only",
-    "a-source-that-is-not-there",
-)
+IN_THE_GATE = ("a-rule-that-only-others-meet",)
 
 
 def furnish(pair: list[Machine], source: Path) -> None:

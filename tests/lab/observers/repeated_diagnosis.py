@@ -33,12 +33,12 @@ class Looks:
 
 
 @contextlib.contextmanager
-def looking(machines: Sequence[Machine]) -> Iterator[list[Looks]]:
+def looking(machines: Sequence[Machine], pause_s: float = PAUSE_S) -> Iterator[list[Looks]]:
     """Ask on all these machines until the block ends; a machine that is off is left out."""
     has_ended = threading.Event()
     all_looks = [Looks(machine.name) for machine in machines]
     threads = [
-        threading.Thread(target=_look, args=(machine, looks, has_ended))
+        threading.Thread(target=_look, args=(machine, looks, has_ended, pause_s))
         for machine, looks in zip(machines, all_looks, strict=True)
     ]
     for thread in threads:
@@ -58,7 +58,7 @@ def _was_only_late(said: dict[str, Any]) -> bool:
     return said["verdict"]["outcome"] == "incomplete" and are_timeouts
 
 
-def _look(machine: Machine, looks: Looks, has_ended: threading.Event) -> None:
+def _look(machine: Machine, looks: Looks, has_ended: threading.Event, pause_s: float) -> None:
     began = time.monotonic()
     while not has_ended.is_set():
         age_s = time.monotonic() - began
@@ -74,4 +74,4 @@ def _look(machine: Machine, looks: Looks, has_ended: threading.Event) -> None:
             looks.blamed.append(
                 f"{machine.name} after {age_s:.0f} s: {verdict['sentence']} {said['unknown'] or ''}"
             )
-        has_ended.wait(PAUSE_S)
+        has_ended.wait(pause_s)
