@@ -1458,7 +1458,7 @@ def test_a_watch_wakes_on_changes_below_its_prefix(real_rig: Rig, prefix: str) -
     wait_until(lambda: quiet(watching.woken), 5, "the watch to be quiet again")
     assert not woken_by("elsewhere/a")
     real_rig.agent.destroy_session(session)
-    assert watching.woken.wait(5), "a lock's end is a change too"
+    assert watching.woken.wait(CONVERGE_S), "a lock's end is a change too"
     watching.stop()
 
 

@@ -881,7 +881,8 @@ def test_a_watch_wakes_when_a_container_has_ended(machines: tuple[Machine, Machi
         assert not woken_by(
             "docker exec probe true; docker rename probe other; docker rename other probe"
         )
-        assert woken_by("docker kill probe")
+        machines[0].sh("docker kill probe")
+        assert woken.wait(CONVERGE_S)
         machines[0].sh("docker start probe; systemctl restart docker.service")
         wait_until(
             lambda: engine.container("probe") is not None, CONVERGE_S, "the Engine to be back"

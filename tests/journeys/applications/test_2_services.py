@@ -14,7 +14,7 @@ from tests.lab.clusters import cluster
 from tests.lab.observers.discovery import SERVER, SETTLE_S, passing, remove, start, wait_listed
 from tests.lab.rig.host import wait_until
 from tests.lab.rig.lab import Machine
-from tests.lab.scenarios import compose
+from tests.lab.scenarios import backups, compose
 
 
 @pytest.fixture(autouse=True)
@@ -210,7 +210,7 @@ def test_an_invalid_service_name_is_left_out_and_reported(pair: list[Machine]) -
     worker.sh(f"timeout {SETTLE_S} journalctl -fu nodeagent | grep -m 1 '{said}'", timeout_s=60)
     for machine in pair:
         wait_listed(machine, passing("web", endpoint))
-    assert said in worker.run("nodeagent", "diagnose", check=False).stdout
+    backups.wait_said(worker, "nodeagent diagnose", said)
     remove(worker, "web", "shop")
 
 

@@ -31,9 +31,13 @@ from tests.lab.standins import repositories
 def test_the_manager_has_both_nodes_and_is_found_by_its_srv_record(
     server: Machine, worker: Machine
 ) -> None:
-    said = info(server)
-    assert said is not None
-    assert (said["Role"], said["Nodes"], said["healthy"]) == ("primary", "2", "2")
+    def has_both() -> bool | Waiting:
+        """It finds a node in Consul only after that has registered, and then connects to it."""
+        said = info(server) or {}
+        found = [said.get(key) for key in ("Role", "Nodes", "healthy")]
+        return found == ["primary", "2", "2"] or Waiting(said)
+
+    wait_until(has_both, 60, "the manager to have both nodes")
     name = pages.printed("classic.md", "primary.swarm", {".consul": ".example.com"})
     record = wait_until(lambda: worker.sh(f"dig +short SRV {name}"), 60, "the primary's name")
     assert record.split()[2:] == [str(paths.CLASSIC_MANAGER_PORT), "server1.node.sfo1.example.com."]

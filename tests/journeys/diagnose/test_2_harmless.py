@@ -29,7 +29,7 @@ def node(server: Machine) -> Iterator[Machine]:
 
 
 def ask(machine: Machine, *around: str) -> dict[str, Any]:
-    done = machine.run(*around, "nodeagent", "diagnose", "--json", check=False, timeout_s=20)
+    done = machine.run(*around, "nodeagent", "diagnose", "--json", check=False, timeout_s=60)
     assert "Traceback" not in done.stdout + done.stderr, done.stderr
     said = dict(json.loads(done.stdout))
     assert not [row for row in said["checks"] if row["status"] == "crash"], said

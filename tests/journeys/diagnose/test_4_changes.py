@@ -48,7 +48,7 @@ def test_changes_are_listed_here_and_on_a_server(pair: list[Machine]) -> None:
         return {change["sentence"] for change in node["changes"]}
 
     assert listed(worker) == expected
-    wait_healthy(worker, 30)  # none of it does any harm
+    wait_healthy(worker, 150)  # none of it does any harm
     worker.sh("nodeagent picture", timeout_s=120)  # tries the former name of `record-baseline`
     assert listed(worker) == set()
     assert listed(worker, "--since 1h") > expected

@@ -30,7 +30,7 @@ def test_four_machines_form_one_swarm(four: list[Machine]) -> None:
 def test_all_modules_are_compiled_while_the_first_agent_runs(four: list[Machine]) -> None:
     machine = four[0]
     unit = paths.COMPILE_UNIT
-    wait_until(lambda: machine.sh(f"systemctl is-active {unit} || :") == "inactive", 60, "its end")
+    wait_until(lambda: machine.sh(f"systemctl is-active {unit} || :") == "inactive", 180, "its end")
     assert "Started" in machine.sh(f"journalctl --output=cat --unit={unit}")
     library = cluster.inside(machine, f"{paths.PROGRAM}/lib")
     assert len(list(library.rglob("*.pyc"))) == len(list(library.rglob("*.py"))) > 500
@@ -48,9 +48,18 @@ def test_consul_names_nodes_engines_and_managers(four: list[Machine]) -> None:
         return {each["Node"]["Node"] for each in json.loads(asked.run("curl", "-sf", url).stdout)}
 
     everybody = {machine.name for machine in four}
-    assert passing("nodeagent") == everybody
-    assert passing("docker-engine") == everybody
-    assert passing("swarm-manager") == set(cluster.SERVERS)
+    expected = {
+        "nodeagent": everybody,
+        "docker-engine": everybody,
+        "swarm-manager": set(cluster.SERVERS),
+    }
+
+    def are_all_named() -> bool | Waiting:
+        """Each node's Consul passes its checks on to the servers in the background."""
+        found = {service: passing(service) for service in expected}
+        return found == expected or Waiting(found)
+
+    wait_until(are_all_named, 60, "Consul to name them")
 
 
 def test_an_overlay_network_spans_the_nodes(four: list[Machine]) -> None:

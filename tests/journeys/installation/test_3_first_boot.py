@@ -11,6 +11,7 @@ from nodeagent import __version__
 from nodeagent.core import paths
 from tests.lab.clusters import cluster
 from tests.lab.rig import images
+from tests.lab.rig.host import Waiting, wait_until
 from tests.lab.rig.lab import Lab, Machine
 from tests.lab.scenarios.installation import (
     GO_ON,
@@ -53,9 +54,14 @@ def held(lab: Lab, data: dict[str, Any]) -> Iterator[Machine]:
 
 def test_a_machine_without_an_engine_gets_one_while_consul_elects(held: Machine) -> None:
     assert "apt" in wait_for(held, "engine", "waiting")["sentence"]
-    said = held.run("nodeagent", "diagnose", check=False, timeout_s=60).stdout
-    assert "apt to install" in " ".join(said.split()), said
-    assert "BROKEN" not in said, said
+
+    def names_apt() -> bool | Waiting:
+        """On a busy machine, the steps may answer too late for one diagnosis."""
+        said = held.run("nodeagent", "diagnose", check=False, timeout_s=60).stdout
+        assert "BROKEN" not in said, said
+        return "apt to install" in " ".join(said.split()) or Waiting(said)
+
+    wait_until(names_apt, 60, "diagnose to name apt")
     held.sh(f"touch {GO_ON}")
     cluster.wait_ready([held])
     assert held.wait_cloud_init()["errors"] == []

@@ -20,6 +20,7 @@ URL = f"http://{METADATA_ADDRESS}/"
 # At once, by the kernel's word to the sender (EHOSTUNREACH); after a drop it would be a time-out.
 REFUSED = f"nc: can't connect to remote host ({METADATA_ADDRESS}): No route to host"
 
+NOT_STARTED = 125  # the exit code of `docker run` for an error of the Engine's
 NETWORKS = {"bridge": "", "guarded": "bridge", "guarded-wide": "overlay --attachable"}  # drivers
 
 
@@ -42,7 +43,13 @@ def container_hears(machine: Machine, network: str, ask: str = ASK) -> str:
     # Else the kernel tells an address twice in a row, and then no more while it goes on asking.
     machine.sh("sysctl -qw net.ipv4.icmp_ratelimit=0")
     run = ("docker", "run", "--rm", "--network", network, cluster.BOX_IMAGE, "sh", "-c", ask)
-    return machine.run(*run, check=False, timeout_s=60).stdout.strip()
+
+    def answer() -> list[str] | Waiting:
+        """After a manager's restart, no container joins an overlay until there is a leader."""
+        done = machine.run(*run, check=False, timeout_s=60)
+        return Waiting(done.stderr) if done.returncode == NOT_STARTED else [done.stdout.strip()]
+
+    return wait_until(answer, 120, f"a container to start on {network}")[0]
 
 
 def host_hears(machine: Machine) -> str:

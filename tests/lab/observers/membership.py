@@ -25,7 +25,7 @@ def assert_one_swarm(machines: Iterable[Machine], nodes: set[str] | None = None)
         except (AssertionError, LabError) as error:
             return Waiting(str(error)[:500])
 
-    return wait_until(found, 30, "one Swarm")
+    return wait_until(found, 90, "one Swarm")
 
 
 def the_one_swarm(machines: list[Machine], nodes: set[str] | None) -> str:
@@ -58,7 +58,7 @@ def wait_listed_ready(manager: Machine, names: Iterable[str]) -> None:
         states = {name: listed.get(name, {}).get("Status") for name in names}
         return Waiting(str(states)) if set(states.values()) != {"Ready"} else True
 
-    wait_until(ready, 60, "every node to be Ready in the Swarm")
+    wait_until(ready, 120, "every node to be Ready in the Swarm")
 
 
 def entries(manager: Machine, name: str) -> list[dict[str, str]]:

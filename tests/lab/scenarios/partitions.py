@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 from collections.abc import Iterable
 
@@ -14,6 +15,7 @@ from tests.lab.rig.lab import Machine
 # A settled agent asks every 10 s who leads; what it asks then, of a Consul that waits for others,
 # may take 10 s, and so may the round after it. A busy box gets as much again.
 NOTICED_S = 60
+ELECTED_S = 90  # an election in the Swarm takes up to 20 s, and may end without a leader
 TELLS = ("at quorum", "at consul")
 
 
@@ -40,6 +42,17 @@ def can_change(machine: Machine, mark: str) -> tuple[bool, bool]:
     return stored, machine.run(*words, check=False, timeout_s=60).returncode == 0
 
 
+def wait_changeable(server: Machine, mark: str) -> None:
+    """Return when Consul and the Swarm take a change; each of them may have to elect first."""
+    attempts = itertools.count()  # one that has timed out may still have taken its name
+
+    def is_taken() -> bool | Waiting:
+        taken = can_change(server, f"{mark}-{next(attempts)}")
+        return all(taken) or Waiting(taken)
+
+    wait_until(is_taken, ELECTED_S, f"Consul and the Swarm to take a change on {server.name}")
+
+
 def raft_peers(server: Machine) -> set[str]:
     return {
         each["Node"]
@@ -54,13 +67,14 @@ def leader(server: Machine) -> str:
 
 
 def wait_led_by(rest: list[Machine]) -> None:
-    """Return when these follow one of themselves, and not one who is cut off."""
+    """Return when these all follow the same one of themselves, and not one who is cut off."""
 
     def led() -> bool | Waiting:
-        found = leader(rest[0])
-        return found in {machine.address for machine in rest} or Waiting(found)
+        found = {leader(machine) for machine in rest}
+        is_one_of_them = len(found) == 1 and found <= {machine.address for machine in rest}
+        return is_one_of_them or Waiting(found)
 
-    wait_until(led, 30, "a leader of those who are left")
+    wait_until(led, ELECTED_S, "a leader of those who are left")
 
 
 def assert_partition_heals(four: list[Machine], who: str) -> None:
@@ -88,7 +102,7 @@ def assert_partition_heals(four: list[Machine], who: str) -> None:
             assert can_change(rest[0], mark) == (False, False)
         else:
             cluster.wait_ready(rest)
-            assert can_change(next(each for each in rest if each in four[:3]), mark) == (True, True)
+            wait_changeable(next(each for each in rest if each in four[:3]), mark)
             wait_led_by(rest)
         for machine in cut:
             assert cluster.status(machine)["state"] != "ready", "its word changed again"
@@ -97,8 +111,7 @@ def assert_partition_heals(four: list[Machine], who: str) -> None:
             machine.heal()
     cluster.wait_ready(four)
     assert assert_one_swarm(four) == swarm
-    assert cluster.consul_kv(four[0], "swarm/state") == record
-    assert raft_peers(four[0]) == peers
     wait_led_by(four)
-    assert len({leader(machine) for machine in four[:3]}) == 1
+    assert cluster.consul_kv(four[0], "swarm/state") == record
+    wait_until(lambda: raft_peers(four[0]) == peers, ELECTED_S, f"the peers to be {peers}")
     assert (restarts(four), [cluster.consul_pid(machine) for machine in four]) == before
