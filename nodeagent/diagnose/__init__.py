@@ -1,13 +1,17 @@
 """The second program: finds out why a node misbehaves, when somebody asks.
 
-It collects facts, and runs checks on them, here or elsewhere. Each subject has a folder, in which
-the sources of its facts stand beside its checks. The subjects share these files:
+It collects facts, and runs checks on them, here or elsewhere. The sources of a subject's facts
+stand beside its checks, mostly in one file. A source reads this machine and returns plain JSON; if
+it raises HostError, it is unknown. Its keys are part of the format of bundles, which other releases
+read: add some, and rename none. A check sees only facts, which may be those of another machine, and
+is unknown if a fact that it needs is. The subjects share these files:
 
 | file | contents |
 |---|---|
 | `run_checks.py` | the entry point: collects facts, and turns them into a verdict |
 | `all_checks.py` | every source of facts and every check, causes before consequences |
 | `collect.py` | runs the sources, each of which reads one part of this machine as plain JSON |
+| `startup_grace_periods.py` | decides whether the node is still coming up |
 | `root_cause.py` | separates the root cause from its consequences |
 | `safe_advice.py` | keeps fixes from taking a running Engine down |
 | `concurrent_changes.py` | repeats a diagnosis during which the agent changed the node |

@@ -12,10 +12,10 @@ from typing import Any, cast
 
 from nodeagent.core import json_records, json_text
 from nodeagent.core.redaction import Redactor
-from nodeagent.diagnose.services.facts import SERVICES
-from nodeagent.diagnose.services.failure_types import ServiceFailure
-from nodeagent.diagnose.services.on_worker import describe_code
-from nodeagent.diagnose.use.workloads_facts import CONTAINERS
+from nodeagent.diagnose.service_failures.failure_types import ServiceFailure
+from nodeagent.diagnose.service_failures.on_worker import describe_code
+from nodeagent.diagnose.service_failures.read_services_and_logs import SERVICES
+from nodeagent.diagnose.use.stopped_containers import CONTAINERS
 from nodeagent.machine.model import JsonObject
 from nodeagent.shared.findings import Facts
 

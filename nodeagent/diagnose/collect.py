@@ -5,7 +5,7 @@ subject's folder declares its own, all_checks.py lists them all, and `collect` r
 thread. A fact that is not available in time is unknown, which is not an error: the command must
 answer on a machine where half of everything hangs.
 
-Collecting must leave nothing changed; only use/container_start_facts.py creates a container, which
+Collecting must leave nothing changed; only use/container_start.py creates a container, which
 ends at once and is removed. Above all, nothing may connect to the socket of a unit that is down,
 because systemd would start the unit: ask the Engine with `query_engine`.
 """

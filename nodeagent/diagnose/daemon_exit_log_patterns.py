@@ -4,7 +4,7 @@ Each entry is a regular expression for a line of the daemon's journal, and a cau
 "containerd does not run: …". `{0}` and `{1}` in the cause are the matched groups. The first entry
 that matches any of the lines wins, so specific entries come before general ones.
 
-If none matches, units/checks.py reports how the unit ended, and the daemon's last line as it is. So
+If none matches, units/down_or_restarting.py reports how the unit ended, and its last line. So
 an entry is needed only for a message that does not explain itself, or that is seldom the last line.
 """
 

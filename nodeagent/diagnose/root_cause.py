@@ -23,7 +23,7 @@ from nodeagent.diagnose.agent.step_findings import (
     next_agent_change,
     pending_layers,
 )
-from nodeagent.diagnose.common_facts import PROGRESS
+from nodeagent.diagnose.startup_grace_periods import PROGRESS
 from nodeagent.shared.findings import (
     LAYERS,
     Check,
@@ -37,6 +37,9 @@ from nodeagent.shared.findings import (
 )
 
 _FAILED_STATUSES = ("fail", "converging", "crash")  # a check that requires such a one is skipped
+
+# The checks that fail on a machine that cannot communicate with the rest of its cluster.
+BROKEN_WITHOUT_CLUSTER = ("consul.*", "swarm.*", "eng.port", "eng.clusterstore", "ag.status")
 
 
 def judge(

@@ -13,15 +13,15 @@ from collections.abc import Iterable
 from nodeagent.core.errors import HostError
 from nodeagent.core.redaction import Redactor
 from nodeagent.diagnose.all_checks import CHECKS, SOURCES
-from nodeagent.diagnose.baseline.correlate import needs_changes, with_changes
-from nodeagent.diagnose.baseline.facts import CHANGES
+from nodeagent.diagnose.baseline.choose_baseline import CHANGES
+from nodeagent.diagnose.baseline.link_changes_to_findings import needs_changes, with_changes
 from nodeagent.diagnose.collect import Context, collect
 from nodeagent.diagnose.common_facts import SPEC
 from nodeagent.diagnose.root_cause import judge
 from nodeagent.diagnose.safe_advice import ENGINE_CONFIG_CHECKS, protect_running_engine
-from nodeagent.diagnose.services.connections.facts import TROUBLE
-from nodeagent.diagnose.services.facts import SERVICES
-from nodeagent.diagnose.use.remote_ports_facts import REFUSING_SERVICES
+from nodeagent.diagnose.service_failures.connections.read_recent_logs import TROUBLE
+from nodeagent.diagnose.service_failures.read_services_and_logs import SERVICES
+from nodeagent.diagnose.use.ports_on_other_nodes import REFUSING_SERVICES
 from nodeagent.shared.findings import Check, Facts, Verdict, matches
 
 

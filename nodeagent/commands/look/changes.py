@@ -186,10 +186,10 @@ def _accept_as_baseline() -> int:
 
 
 def _own_digest(context: Context) -> str:
-    from nodeagent.diagnose.baseline import facts as baseline_facts
+    from nodeagent.diagnose.baseline import choose_baseline
     from nodeagent.diagnose.baseline.digest_for_peers import BaselineDigest
 
-    baseline = context.cached(baseline_facts.find_baseline)
+    baseline = context.cached(choose_baseline.find_baseline)
     if not baseline.at or baseline.peer:
         raise HostError("find", "a snapshot of this node while it was healthy", NO_SNAPSHOT_HINT)
     return BaselineDigest(
@@ -199,16 +199,16 @@ def _own_digest(context: Context) -> str:
 
 def _revert(context: Context, path: Path, since: float | None) -> str:
     """Revert a file to the baseline, or to the snapshot at `since`; return what was done."""
-    from nodeagent.diagnose.baseline import facts as baseline_facts
+    from nodeagent.diagnose.baseline import choose_baseline
     from nodeagent.diagnose.baseline.revert_file import revert_file
     from nodeagent.machine.local_host import local_host
 
-    history = context.cached(baseline_facts.load_history)
+    history = context.cached(choose_baseline.load_history)
     at = since or history.healthy_at
     if not at or not history.latest:
         raise HostError("find", "a snapshot of this node while it was healthy", NO_SNAPSHOT_HINT)
     return revert_file(
-        local_host(), path, history.as_of(at), context.cached(baseline_facts.current_snapshot)
+        local_host(), path, history.as_of(at), context.cached(choose_baseline.current_snapshot)
     )
 
 

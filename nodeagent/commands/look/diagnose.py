@@ -333,7 +333,7 @@ def _print_verdict(
 
 
 def _known_services(facts: Facts) -> JsonObject:
-    from nodeagent.diagnose.services.facts import NO_SERVICES, SERVICES
+    from nodeagent.diagnose.service_failures.read_services_and_logs import NO_SERVICES, SERVICES
 
     services = facts.sources.get(SERVICES.name)
     if not isinstance(services, dict):  # not known, or from a damaged bundle

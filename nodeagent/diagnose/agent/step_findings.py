@@ -11,9 +11,9 @@ from pathlib import Path
 
 from nodeagent.core import paths
 from nodeagent.core.short_text import shorten
+from nodeagent.diagnose.agent.files_and_permissions import AGENT
 from nodeagent.diagnose.agent.steps_facts import STEPS, StepFacts
 from nodeagent.diagnose.common_facts import STATUS
-from nodeagent.diagnose.units.facts import AGENT
 from nodeagent.shared.findings import LAYERS, Advice, CheckPatterns, Facts, Finding, failure, note
 from nodeagent.shared.reason_codes import ReasonCode
 

@@ -13,7 +13,7 @@ from nodeagent.diagnose.baseline import (
     capture_host,
     capture_workloads,
 )
-from nodeagent.diagnose.baseline.snapshots import Items, Snapshot
+from nodeagent.diagnose.baseline.compare_snapshots import Items, Snapshot
 from nodeagent.diagnose.collect import Context
 
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 from nodeagent.core import paths
 from nodeagent.core.redaction import redact
 from nodeagent.diagnose.baseline import capture_workloads, change_topics
-from nodeagent.diagnose.baseline.snapshots import Item, Items
+from nodeagent.diagnose.baseline.compare_snapshots import Item, Items
 from nodeagent.diagnose.collect import Context
 from nodeagent.diagnose.engine.find_data_root import data_root
 

@@ -6,9 +6,9 @@ import re
 from collections import Counter
 
 from nodeagent.diagnose.baseline.capture_host import MAX_ITEMS
-from nodeagent.diagnose.baseline.snapshots import Item, Items
+from nodeagent.diagnose.baseline.compare_snapshots import Item, Items
 from nodeagent.diagnose.collect import Context
-from nodeagent.diagnose.network import firewall_rules
+from nodeagent.diagnose.network.firewall import read_rules
 
 # As Engines 20.10 to 29 write them: moby libnetwork/drivers/bridge, and its service_linux.go.
 _ENGINE_RULES = (
@@ -38,9 +38,9 @@ def iptables(context: Context) -> Items:
     bridge = "|".join(("docker0", "docker_gwbridge", "br-[0-9a-f]{12}", *map(re.escape, names)))
     engine_rule = re.compile("|".join(_ENGINE_RULES).replace("BRIDGE", f"(?:{bridge})"))
     items: Items = {}
-    default, *legacy = firewall_rules.ipv4_programs(context)
+    default, *legacy = read_rules.ipv4_programs(context)
     for program in (default, "ip6tables", *legacy):
-        for table, lines in firewall_rules.iptables_tables(context, program).items():
+        for table, lines in read_rules.iptables_tables(context, program).items():
             _add_table(items, f"{program} -t {table}", lines, engine_rule)
     return items
 
@@ -73,7 +73,7 @@ def nftables(context: Context) -> Items:
         text, _, handle = line.strip().partition(" # handle ")
         if line.startswith("table "):
             table = " ".join(text.split()[1:3])
-        if not firewall_rules.is_third_party_table(table) or text.startswith("#"):
+        if not read_rules.is_third_party_table(table) or text.startswith("#"):
             continue
         if line.startswith("table "):
             items[f"table {table}"] = Item()

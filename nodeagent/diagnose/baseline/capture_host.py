@@ -11,7 +11,7 @@ import re
 
 from nodeagent.core import json_text
 from nodeagent.core.errors import HostError
-from nodeagent.diagnose.baseline.snapshots import ENGINE_BRIDGE, Item, Items
+from nodeagent.diagnose.baseline.compare_snapshots import ENGINE_BRIDGE, Item, Items
 from nodeagent.diagnose.collect import Context
 from nodeagent.diagnose.engine.find_data_root import data_root
 from nodeagent.machine.linux import cgroups

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from nodeagent.core import json_text, paths
 from nodeagent.core.json_text import nested_object
-from nodeagent.diagnose.baseline.snapshots import Item, Items
+from nodeagent.diagnose.baseline.compare_snapshots import Item, Items
 from nodeagent.diagnose.collect import Context
 from nodeagent.diagnose.engine.containers import read_containers
 from nodeagent.diagnose.engine.query import query_engine

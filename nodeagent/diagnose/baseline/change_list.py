@@ -6,9 +6,8 @@ import time
 from collections.abc import Iterator
 
 from nodeagent.core.errors import UsageError
-from nodeagent.diagnose.baseline import change_report, digest_for_peers
-from nodeagent.diagnose.baseline import facts as baseline_facts
-from nodeagent.diagnose.baseline.change_report import ReportedChange
+from nodeagent.diagnose.baseline import changes_as_json, choose_baseline, digest_for_peers
+from nodeagent.diagnose.baseline.changes_as_json import ReportedChange
 from nodeagent.diagnose.baseline.describe_change import format_time
 from nodeagent.diagnose.collect import Context
 from nodeagent.machine.model import short_hostname
@@ -21,8 +20,8 @@ TIME_COLUMNS = 16
 
 def local_changes(context: Context, since: float | None) -> NodeChanges:
     """Return how this node differs from its baseline or a peer's, or its changes since a time."""
-    history = context.cached(baseline_facts.load_history)
-    baseline = context.cached(baseline_facts.find_baseline)
+    history = context.cached(choose_baseline.load_history)
+    baseline = context.cached(choose_baseline.find_baseline)
     node = short_hostname(context.probes.hostname())
     result = NodeChanges(
         node=node, compared_with="well", sibling="", since=baseline.at, changes=[], left_out=0
@@ -30,20 +29,20 @@ def local_changes(context: Context, since: float | None) -> NodeChanges:
     listed: list[ReportedChange] = []
     if baseline.peer and (context.comparison.peer or not since):
         result.update({"compared_with": "sibling", "sibling": baseline.peer})
-        listed = baseline_facts.CHANGES.read(context)["since"]
+        listed = choose_baseline.CHANGES.read(context)["since"]
     elif history.latest:
-        current = context.cached(baseline_facts.current_snapshot)
+        current = context.cached(choose_baseline.current_snapshot)
         if since or not baseline.at:
             result.update({"compared_with": "time", "since": max(since or 0, history.first_at)})
         if result["compared_with"] == "well":
-            listed = change_report.changes_since(history, baseline.at, current)
+            listed = changes_as_json.changes_since(history, baseline.at, current)
         else:
             listed = [
                 each
-                for each in change_report.recorded_changes(history)
+                for each in changes_as_json.recorded_changes(history)
                 if each["at"] >= result["since"]
             ]
-            listed += change_report.changes_since(history, history.next_snapshot_time(0), current)
+            listed += changes_as_json.changes_since(history, history.next_snapshot_time(0), current)
     result["changes"] = [{"at": each["at"], "sentence": each["sentence"]} for each in listed]
     return result
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 
-from nodeagent.diagnose.baseline.snapshots import Difference
+from nodeagent.diagnose.baseline.compare_snapshots import Difference
 
 _TOPIC_BY_SUBJECT = {
     **dict.fromkeys(("link", "address", "route", "routing rule", "neighbour", "queue"), "network"),

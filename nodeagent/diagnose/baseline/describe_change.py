@@ -7,7 +7,7 @@ import time
 
 from nodeagent.core.short_text import shorten
 from nodeagent.diagnose.baseline.capture_files import EMPTY_TEXT
-from nodeagent.diagnose.baseline.snapshots import Difference, Item
+from nodeagent.diagnose.baseline.compare_snapshots import Difference, Item
 
 MAX_LINES = 4  # of a file, in the message about it
 MAX_CHARACTERS = 300

@@ -18,9 +18,9 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.redaction import redact
 from nodeagent.core.short_text import shorten
 from nodeagent.diagnose.baseline import change_topics, describe_change
-from nodeagent.diagnose.baseline.change_report import ReportedChange
+from nodeagent.diagnose.baseline.changes_as_json import ReportedChange
+from nodeagent.diagnose.baseline.compare_snapshots import ENGINE_BRIDGE, Difference, Item, Snapshot
 from nodeagent.diagnose.baseline.snapshot_history import parse_snapshot
-from nodeagent.diagnose.baseline.snapshots import ENGINE_BRIDGE, Difference, Item, Snapshot
 
 MAX_PACKED_BYTES = 32_768  # each worker reads it in each round
 MAX_UNPACKED_BYTES = 524_288

@@ -8,11 +8,10 @@ from dataclasses import replace
 from nodeagent.core import paths
 from nodeagent.core.durations import DAY_S
 from nodeagent.core.errors import HostError
-from nodeagent.diagnose.baseline import change_report, digest_for_peers
-from nodeagent.diagnose.baseline import facts as baseline_facts
+from nodeagent.diagnose.baseline import changes_as_json, choose_baseline, digest_for_peers
+from nodeagent.diagnose.baseline.compare_snapshots import compare
 from nodeagent.diagnose.baseline.digest_for_peers import BaselineDigest
 from nodeagent.diagnose.baseline.snapshot_history import SnapshotHistory
-from nodeagent.diagnose.baseline.snapshots import compare
 from nodeagent.diagnose.collect import Context
 from nodeagent.machine.model import ABSENT, Op, short_hostname
 from nodeagent.machine.protocols import Host
@@ -30,8 +29,8 @@ def record_snapshot(context: Context, host: Host) -> Verdict | None:
     Returns None if the checks were skipped, because the node still matches a baseline that is less
     than a day old. Raises HostError if the history cannot be written.
     """
-    history = context.cached(baseline_facts.load_history)
-    snapshot = context.cached(baseline_facts.current_snapshot)
+    history = context.cached(choose_baseline.load_history)
+    snapshot = context.cached(choose_baseline.current_snapshot)
     now = history.next_snapshot_time(host.clock.now())
     matches_baseline = history.healthy_at and not compare(
         history.as_of(history.healthy_at), snapshot
@@ -43,7 +42,7 @@ def record_snapshot(context: Context, host: Host) -> Verdict | None:
         if is_healthy_verdict(verdict):
             history = replace(history, healthy_at=now, passed_probes=passed_probes)
         history = history.with_snapshot(snapshot, now)
-        if history != context.cached(baseline_facts.load_history):
+        if history != context.cached(choose_baseline.load_history):
             host.files.write(paths.SNAPSHOTS, history.dump(), 0o600)
     if context.spec is not None:
         with contextlib.suppress(HostError):  # the next run tries again
@@ -61,13 +60,13 @@ def _run_checks(context: Context) -> tuple[Verdict, tuple[str, ...]]:
 
     The imports are local because most hourly runs do not need them.
     """
-    from nodeagent.diagnose import run_checks
-    from nodeagent.diagnose.use import active_probes
+    from nodeagent.diagnose import all_checks, run_checks
+    from nodeagent.diagnose.use import probes_since_baseline
 
     facts = run_checks.collect_facts(context)
     passed_probes: list[str] = []
-    for source in active_probes.SOURCES:
-        passed_probes += (facts.known(source) or active_probes.NO_RESULTS)["worked"]
+    for source in all_checks.BASELINE_PROBES:
+        passed_probes += (facts.known(source) or probes_since_baseline.NO_RESULTS)["worked"]
     own_facts = run_checks.without_failures_elsewhere(facts)
     return run_checks.diagnose(own_facts), tuple(passed_probes)
 
@@ -84,7 +83,7 @@ def _publish(spec: Spec, host: Host, history: SnapshotHistory, *, is_healthy: bo
     """Publish this node's latest changes in Consul, and renew its role's digest if that is due."""
     keys = KvKeys(spec.key_prefix)
     node = short_hostname(host.network.hostname())
-    last_changes = digest_for_peers.dump_changes(change_report.recorded_changes(history))
+    last_changes = digest_for_peers.dump_changes(changes_as_json.recorded_changes(history))
     if host.consul.get(keys.changes(node)).get(keys.changes(node), ABSENT).value != last_changes:
         host.consul.transact(Op("set", keys.changes(node), last_changes))
     if spec.is_server:

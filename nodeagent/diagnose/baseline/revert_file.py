@@ -7,7 +7,7 @@ from pathlib import Path
 from nodeagent.core import paths
 from nodeagent.core.errors import RefusedError
 from nodeagent.diagnose.baseline.capture_files import EMPTY_TEXT
-from nodeagent.diagnose.baseline.snapshots import Snapshot
+from nodeagent.diagnose.baseline.compare_snapshots import Snapshot
 from nodeagent.machine.protocols import Host
 
 

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 from nodeagent.core import json_text
 from nodeagent.core.durations import DAY_S
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.diagnose.baseline.snapshots import Difference, Item, Snapshot, compare
+from nodeagent.diagnose.baseline.compare_snapshots import Difference, Item, Snapshot, compare
 
 FORMAT = 1
 RETENTION_S = 42 * DAY_S

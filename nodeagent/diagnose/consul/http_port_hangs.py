@@ -19,7 +19,7 @@ from nodeagent.diagnose.consul.ports_taken import (
     show_listener_command,
 )
 from nodeagent.diagnose.consul.read_api import consul_agent
-from nodeagent.diagnose.units.facts import ProcessFacts
+from nodeagent.diagnose.units.journal_and_process_facts import ProcessFacts
 from nodeagent.shared.findings import Facts, Finding, failure, post_startup_check
 
 

@@ -10,7 +10,7 @@ from nodeagent.core import paths
 from nodeagent.diagnose.agent.step_findings import step_findings, wake_agent_command
 from nodeagent.diagnose.consul.findings import REQUIRES_LEADER, shorten_cause
 from nodeagent.diagnose.consul.read_api import CONSUL_QUORUM
-from nodeagent.diagnose.network.facts import LISTENERS
+from nodeagent.diagnose.network.ports_taken_or_exposed import LISTENERS
 from nodeagent.machine.consul.service_names import SERVICE_ID_PREFIX
 from nodeagent.shared.findings import Facts, Finding, post_startup_check, warning
 

@@ -21,8 +21,8 @@ from nodeagent.diagnose.consul.read_api import is_consul_down
 from nodeagent.diagnose.consul.read_container_or_unit import CONSUL_STATUS
 from nodeagent.diagnose.consul.recent_log_messages import log_evidence, recent_log_messages
 from nodeagent.diagnose.engine.query import query_engine
-from nodeagent.diagnose.network import firewall_rules
-from nodeagent.diagnose.units.facts import ProcessFacts
+from nodeagent.diagnose.network.firewall import read_rules
+from nodeagent.diagnose.units.journal_and_process_facts import ProcessFacts
 from nodeagent.machine.consul import log as consul_log
 from nodeagent.machine.consul import responses as consul_responses
 from nodeagent.machine.swarm.services import SwarmService
@@ -36,7 +36,7 @@ def _read_ingress(context: Context) -> dict[str, str]:
     know the names.
     """
     try:
-        rules = "\n".join(firewall_rules.iptables_tables(context).get("nat", ()))
+        rules = "\n".join(read_rules.iptables_tables(context).get("nat", ()))
     except HostError:
         return {}
     published_ports = re.findall(r"(?m)^-A DOCKER-INGRESS .*--dport (\d+) .*-j DNAT", rules)

@@ -16,7 +16,7 @@ from nodeagent.core.errors import HostError
 from nodeagent.core.json_text import nested_object
 from nodeagent.diagnose.collect import Context, FactSource
 from nodeagent.diagnose.consul.query import HTTP, MAX_TEXT, query_consul
-from nodeagent.diagnose.units.facts import ProcessFacts, read_process
+from nodeagent.diagnose.units.journal_and_process_facts import ProcessFacts, read_process
 from nodeagent.machine.consul import responses as consul_responses
 from nodeagent.machine.consul.service_names import (
     CONTAINER_ID_PREFIX,

@@ -7,7 +7,7 @@ from typing import TypedDict
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.diagnose.collect import Context, FactSource
-from nodeagent.diagnose.units.facts import ProcessFacts, read_process
+from nodeagent.diagnose.units.journal_and_process_facts import ProcessFacts, read_process
 from nodeagent.machine.consul import responses as consul_responses
 from nodeagent.machine.docker.timestamps import parse_timestamp
 from nodeagent.machine.probes.protocol import Probes

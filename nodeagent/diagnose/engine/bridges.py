@@ -16,7 +16,7 @@ from nodeagent.diagnose.engine.query import (
 )
 from nodeagent.diagnose.engine.socket_and_api_version import PING
 from nodeagent.diagnose.engine.unit_and_flags import flag_value, is_engine_running
-from nodeagent.diagnose.network.facts import BRIDGE_NAMES, INTERFACES
+from nodeagent.diagnose.network.cluster_address import BRIDGE_NAMES, INTERFACES
 from nodeagent.machine.model import JsonObject
 from nodeagent.shared.findings import Facts, Finding, failure, post_startup_check
 

@@ -21,7 +21,7 @@ from nodeagent.diagnose.engine.unit_and_flags import (
     flag_value,
     is_engine_running,
 )
-from nodeagent.diagnose.network import firewall_rules
+from nodeagent.diagnose.network.firewall import read_rules
 from nodeagent.shared.findings import Facts, Finding, failure, post_startup_check, warning
 
 MAX_RULES = 50
@@ -41,7 +41,7 @@ def _engine_chains(context: Context) -> Chains:
     chains: list[str] = []
     jumps: set[str] = set()
     masqueraded: list[str] = []
-    for table, lines in firewall_rules.iptables_tables(context).items():
+    for table, lines in read_rules.iptables_tables(context).items():
         text = "\n".join(lines)
         chains += [f"{table} {chain}" for chain in re.findall(r"(?m)^:(DOCKER\S*)", text)]
         for chain, target in re.findall(r"(?m)^-A (\S+) .*-j (DOCKER\S*)", text):
@@ -70,7 +70,7 @@ def _other_rule_set(context: Context) -> OtherChains:
     if not context.is_active(paths.ENGINE_UNIT):
         return {}
     try:
-        shown = firewall_rules.iptables_backend(context)
+        shown = read_rules.iptables_backend(context)
         other = "legacy" if shown == "nft" else "nft"
         rules = context.output(f"iptables-{other}-save")
     except HostError:  # a system with one of them

@@ -10,8 +10,8 @@ from nodeagent.core.errors import HostError
 from nodeagent.core.sizes import MIB
 from nodeagent.diagnose.collect import Context
 from nodeagent.diagnose.engine.find_data_root import data_root
-from nodeagent.diagnose.limits import proc
-from nodeagent.diagnose.limits.known_limits import Usage, is_near
+from nodeagent.diagnose.limits import proc_counters
+from nodeagent.diagnose.limits.kinds_and_thresholds import Usage, is_near
 from nodeagent.diagnose.limits.log_errors import find_error
 from nodeagent.machine.docker.stored_containers import StoredContainer
 from nodeagent.machine.linux.mount_table import parse_mount_table
@@ -84,7 +84,7 @@ def _measure(context: Context, path: str, container_id: str) -> Iterator[Usage]:
 
 
 def _tmpfs_mount_points(context: Context, pid: int) -> list[str]:
-    mounts = parse_mount_table(proc.read(context, f"/proc/{pid}/mounts", MIB))
+    mounts = parse_mount_table(proc_counters.read(context, f"/proc/{pid}/mounts", MIB))
     return [
         mount.mount_point
         for mount in mounts
@@ -101,4 +101,4 @@ def _biggest_files(context: Context, root: str, directory: str) -> list[str]:
                 if file and not file.link and file.size_bytes >= MIB:
                     sizes.append((file.size_bytes // MIB, path.removeprefix(root)))
     sizes.sort(reverse=True)
-    return [f"{path} ({size_mib} MiB)" for size_mib, path in sizes[: proc.MAX_HOLDERS]]
+    return [f"{path} ({size_mib} MiB)" for size_mib, path in sizes[: proc_counters.MAX_HOLDERS]]

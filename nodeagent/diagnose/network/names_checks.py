@@ -11,9 +11,9 @@ from nodeagent.agent.steps.node.dns import ADDRESS, NSSWITCH, RESOLV_CONF, RESOL
 from nodeagent.agent.steps.node.parse_resolv_conf import STUB_SERVERS
 from nodeagent.core import paths
 from nodeagent.diagnose.engine.findings import RESUME_AND_APPLY
-from nodeagent.diagnose.network.facts import RESOLVER
+from nodeagent.diagnose.network.dns_servers import RESOLVER
 from nodeagent.diagnose.network.names_facts import CLUSTER_NAMES, HOSTS_FILE, ClusterNames
-from nodeagent.diagnose.use import active_probes
+from nodeagent.diagnose.use import external_names_probe, probes_since_baseline
 from nodeagent.shared.findings import Facts, Finding, failure, post_startup_check, warning
 
 DNS_SOURCES = ("dns", "resolve")  # the sources in nsswitch.conf(5) that lead to Consul
@@ -21,11 +21,11 @@ DNS_SOURCES = ("dns", "resolve")  # the sources in nsswitch.conf(5) that lead to
 
 def _check_names(facts: Facts) -> Iterator[Finding]:
     names = facts.if_collected(CLUSTER_NAMES, ClusterNames())
-    failed = facts.known(active_probes.NAMES) or active_probes.NO_RESULTS
+    failed = facts.known(external_names_probe.NAMES) or probes_since_baseline.NO_RESULTS
     if names:
         yield _cluster_name_finding(facts, names, list(failed["failed"]))
         return
-    failed = facts.if_collected(active_probes.NAMES, active_probes.NO_RESULTS)
+    failed = facts.if_collected(external_names_probe.NAMES, probes_since_baseline.NO_RESULTS)
     if failed["failed"]:
         yield _lost_name_finding(facts, failed["failed"])
 
@@ -38,7 +38,7 @@ def _lost_name_finding(facts: Facts, errors: dict[str, str]) -> Finding:
     """Return the finding for the first name that resolved in the baseline, and does not now."""
     name, error = next(iter(errors.items()))
     # The machine's own probes come first, so they have all succeeded.
-    if name.startswith(active_probes.IN_CONTAINER_PREFIX):
+    if name.startswith(external_names_probe.IN_CONTAINER_PREFIX):
         keywords = f"53 {ADDRESS} {paths.DAEMON_JSON}"
         return warning(cause=f"{name} does not resolve any more: {error}", keywords=keywords)
     uses_resolved = facts.known_object(RESOLVER).get("is_resolved")

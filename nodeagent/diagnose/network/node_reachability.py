@@ -8,16 +8,35 @@ distinguishes these two.
 
 from __future__ import annotations
 
+import itertools
+import re
 import shlex
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from typing import TypedDict
 
 from nodeagent.core import paths
+from nodeagent.diagnose.collect import Context, FactSource, retry_on_timeout
 from nodeagent.diagnose.common_facts import SPEC
+from nodeagent.diagnose.consul.query import query_consul
 from nodeagent.diagnose.consul.read_api import CONSUL_AGENT
-from nodeagent.diagnose.host.checks import BROKEN_WITHOUT_CLUSTER
-from nodeagent.diagnose.network.facts import PEERS
+from nodeagent.diagnose.network.cluster_address import (
+    read_own_address,
+)
+from nodeagent.diagnose.network.firewall.read_rules import (
+    T,
+)
+from nodeagent.diagnose.root_cause import BROKEN_WITHOUT_CLUSTER
+from nodeagent.machine.consul import responses as consul_responses
 from nodeagent.machine.model import JsonObject
 from nodeagent.shared.findings import Facts, Finding, failure, post_startup_check, warning
+
+ResultsByPort = dict[str, str]  # of one machine, by the port: connected, refused, timeout, …
+SERF_SNAPSHOT = paths.CONSUL_DATA / "serf/local.snapshot"  # the members that Consul saw last
+GOSSIP_PORTS = (paths.CONSUL_GOSSIP_PORT, 7946)  # Consul's and the Engines'
+MAX_PEERS = 12  # machines that are probed
+ATF_COM = 0x2  # linux/if_arp.h, ATF_COM: the machine has answered for its address
+IPV4 = re.compile(r"[\d.]+")  # as opposed to a name, in the spec's `join`
 
 # The checks that fail if a port is filtered for every server, by port.
 BROKEN_WITHOUT_PORT = {
@@ -25,6 +44,110 @@ BROKEN_WITHOUT_PORT = {
     str(paths.CONSUL_GOSSIP_PORT): BROKEN_WITHOUT_CLUSTER,
     "2377": ("swarm.*",),
 }
+
+
+class Peers(TypedDict):
+    """What the other machines of the cluster answer: servers that the spec names, and members."""
+
+    servers: list[str]
+    asked: dict[str, ResultsByPort]  # on Consul's and Swarm's ports, by address
+    engines: dict[str, str]  # on the port of the Engines' gossip
+    failed: list[str]  # members that Consul reports as failed; they are not probed
+    joins_by_name: bool
+    neighbours: dict[str, bool]
+
+
+def _probe_peers(context: Context) -> Peers:
+    own_address, _ = read_own_address(context)
+    join = context.spec.join if context.spec else ()
+    other_servers = [server for server in join if server != own_address]
+    servers = [server for server in other_servers if IPV4.fullmatch(server)]
+    machines = [*servers]
+    alive_members, failed_members = _member_addresses(context)
+    for member in alive_members:
+        if member not in (own_address, *servers):
+            machines.append(member)
+
+    server_ports = [paths.CONSUL_RPC_PORT]
+    if context.mode == "native":
+        server_ports.append(2377)
+    probed_machines = machines[:MAX_PEERS]
+    endpoints = [
+        *itertools.product(probed_machines, GOSSIP_PORTS),
+        *itertools.product(servers, server_ports),
+    ]
+    answers = probe_concurrently(
+        lambda endpoint: retry_on_timeout(context.probes.connect, *endpoint), endpoints
+    )
+    results: dict[str, ResultsByPort] = {}
+    for (address, port), answer in answers.items():
+        results.setdefault(address, {})[str(port)] = answer
+
+    engines = {}
+    for address, answer_by_port in results.items():
+        engines[address] = answer_by_port.pop("7946", "")
+    return {
+        "servers": servers,
+        "engines": engines,
+        "asked": results,
+        "failed": [member for member in failed_members if member not in (own_address, *results)],
+        "joins_by_name": len(servers) < len(other_servers),
+        "neighbours": _neighbours(context),
+    }
+
+
+def _member_addresses(context: Context) -> tuple[list[str], list[str]]:
+    """Return the addresses of Consul's members that are alive, and of those that have failed.
+
+    While Consul is down they come from its serf snapshot, which can be minutes old: the line that
+    Consul appended last is buffered until the next one.
+    """
+    members, _ = query_consul(context, "agent/members", "recovery")
+    if members is None:
+        return _members_in_serf_snapshot(context), []
+    by_status: dict[str, list[str]] = {"alive": [], "failed": []}
+    for entry in members:
+        addresses = by_status.setdefault(consul_responses.member_status(entry), [])
+        addresses.append(entry["Addr"])
+    return by_status["alive"], by_status["failed"]
+
+
+def _members_in_serf_snapshot(context: Context) -> list[str]:
+    """Return those that were alive, by serf's lines `alive: NAME IP:PORT`, `not-alive: NAME`."""
+    addresses: dict[str, str] = {}
+    for line in context.read_text(SERF_SNAPSHOT).splitlines():
+        event, _, member = line.partition(": ")
+        name, _, endpoint = member.partition(" ")
+        address, _, _port = endpoint.rpartition(":")
+        if event == "alive":
+            addresses[name] = address
+        elif event == "not-alive":
+            addresses.pop(name, None)
+    different_addresses = dict.fromkeys(addresses.values())
+    return list(different_addresses)
+
+
+def probe_concurrently(probe: Callable[[T], str], targets: Sequence[T]) -> dict[T, str]:
+    """Call a probe for each target concurrently, and wait for all results."""
+    if not targets:
+        return {}
+    with ThreadPoolExecutor(len(targets)) as pool:
+        results = pool.map(probe, targets)
+        return dict(zip(targets, results, strict=True))
+
+
+def _neighbours(context: Context) -> dict[str, bool]:
+    """Return whether each address in the ARP table has been resolved, proc_pid_net(5)."""
+    neighbours = {}
+    lines = context.read_text("/proc/net/arp").splitlines()
+    for line in lines[1:]:  # after the heading
+        address, _, flags, *_ = line.split()
+        is_complete = int(flags, 16) & ATF_COM
+        neighbours[address] = bool(is_complete)
+    return neighbours
+
+
+PEERS = FactSource("net.peers", _probe_peers)
 
 
 def _check_peers(facts: Facts) -> Iterator[Finding]:
@@ -171,5 +294,13 @@ def _connection_evidence(
         lines.append(f"connect {machine}: {', '.join(answers)}")
     return tuple(lines)
 
+
+def peer_addresses(facts: Facts) -> list[str]:
+    """Return the other machines' addresses. One that failed in Consul may only be cut off."""
+    peers = facts[PEERS]
+    return [*peers["asked"], *peers.get("failed", ())]
+
+
+SOURCES = (PEERS,)
 
 CHECKS = (post_startup_check("host.net.peers", "host", "the other servers answer", _check_peers),)

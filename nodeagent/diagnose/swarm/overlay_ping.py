@@ -10,14 +10,29 @@ small for VXLAN's packets: in both cases all nodes stay ready.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from dataclasses import replace
 from ipaddress import IPv4Interface, IPv4Network, ip_address
 from typing import NamedTuple
 
 from nodeagent.core import json_text, paths
 from nodeagent.core.errors import HostError
 from nodeagent.diagnose.collect import DEEP_TIMEOUT_S, Context, FactSource, map_concurrently
+from nodeagent.diagnose.consul.read_api import CONSUL_AGENT
+from nodeagent.diagnose.engine.findings import REQUIRES_ENGINE
+from nodeagent.diagnose.network.mtu import VXLAN_OVERHEAD_BYTES, check_mtu, overlay_mtu_advice
+from nodeagent.diagnose.network.node_reachability import PEERS, Peers
+from nodeagent.diagnose.swarm.nodes_down import MAX_NAMES
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.probes.protocol import Probes
+from nodeagent.shared.findings import (
+    Facts,
+    Finding,
+    failure,
+    join_first,
+    note,
+    post_startup_check,
+)
 
 NAMESPACES = "/run/docker/netns"  # the Engine's; an overlay network's has a hyphen in its name
 MAX_TARGETS = 30  # that are probed: each is one node in one network
@@ -26,6 +41,9 @@ MAX_ENDPOINTS = 3  # that are tried for each target
 MIN_PACKET_BYTES = 500  # a size that every network carries
 PACKET_SIZES = (1410, 1400, 1350, 1230)  # common MTUs of clouds and tunnels, less VXLAN's overhead
 HEADER_BYTES = 28  # of IP and ICMP
+OPEN_OVERLAY_PORTS = (
+    "the provider's firewall has to let UDP 4789 and TCP and UDP 7946 through between all nodes"
+)
 
 
 class LocalAttachment(NamedTuple):
@@ -179,4 +197,82 @@ def _is_ping_answered(probes: Probes, endpoint: RemoteEndpoint, size: int) -> bo
 
 
 OVERLAY = FactSource("swarm.overlay", _probe_overlays, is_slow=True)
+
+
+# -- overlay networks
+
+
+def _check_overlay(facts: Facts) -> Iterator[Finding]:
+    """Find blocked overlay traffic (ports 7946 and 4789), with which all nodes still look ready."""
+    blocked = _nodes_without_gossip(facts[PEERS])
+    if blocked:
+        effect = "do not find each other: TCP 7946 is dropped on the way"
+        yield _overlay_failure(facts, blocked, effect, OPEN_OVERLAY_PORTS)
+        return
+    overlay = facts[OVERLAY]
+    if not overlay:
+        yield note(
+            cause="not checked: whether containers reach those on other nodes",
+            look=("nodeagent diagnose --deep",),
+        )
+        return
+    if overlay["left_out"]:
+        yield note(
+            cause=f"not checked: whether containers reach those on {overlay['left_out']} more "
+            "nodes",
+        )
+    pings_by_size: dict[int, dict[str, str]] = {}
+    for node in overlay.get("nodes", ()):
+        max_bytes = node["most"]  # of a packet that reaches it; 0: none does
+        if max_bytes < node["mtu"]:
+            name = node["node"]
+            pings = pings_by_size.setdefault(max_bytes, {})
+            pings[name] = f"ping {node['address']}, on {name}"
+    for max_bytes, pings in sorted(pings_by_size.items()):
+        if max_bytes:
+            effect = f"lose packets of more than {max_bytes} bytes"
+            finding = _overlay_failure(
+                facts, pings, effect, overlay_mtu_advice(max_bytes + VXLAN_OVERHEAD_BYTES)
+            )
+            is_known_mtu_problem = any(check_mtu(facts))  # host.net.mtu reports it
+            yield replace(finding, severity="warn") if is_known_mtu_problem else finding
+        else:
+            effect = "do not reach each other: VXLAN (UDP 4789) is dropped on the way"
+            yield _overlay_failure(facts, pings, effect, OPEN_OVERLAY_PORTS)
+
+
+def _nodes_without_gossip(peers: Peers) -> dict[str, str]:
+    """Return the nodes that answer on Consul's port and not on the overlay networks' (7946)."""
+    blocked = {}
+    engines = peers.get("engines", {})
+    for node, answer in engines.items():
+        if answer != "timeout":
+            continue
+        consul_answer = peers["asked"][node].get(str(paths.CONSUL_GOSSIP_PORT))
+        if consul_answer == "connected":
+            blocked[node] = f"connect {node}: 7946 timeout, {paths.CONSUL_GOSSIP_PORT} connected"
+    return blocked
+
+
+def _overlay_failure(facts: Facts, evidence: dict[str, str], effect: str, advice: str) -> Finding:
+    """Return the failure for containers that are cut off from those on other nodes.
+
+    `evidence` has a line for each one's address. `effect` completes "containers here and on NODES".
+    """
+    members = facts.known_object(CONSUL_AGENT).get("members") or ()
+    titles = {each["address"]: f"{each['name']} ({each['address']})" for each in members}
+    names = join_first([titles.get(address, address) for address in evidence], 3)
+    return failure(
+        cause=f"containers here and on {names} {effect}",
+        evidence=(*list(evidence.values())[:MAX_NAMES], advice),
+        confidence="likely",
+    )
+
+
 SOURCES = (OVERLAY,)
+
+CHECKS = (
+    post_startup_check(
+        "swarm.overlay", "swarm", "containers reach other nodes", _check_overlay, REQUIRES_ENGINE
+    ),
+)

@@ -21,7 +21,6 @@ from nodeagent.diagnose.units.details_facts import (
     cycle_members,
     listed,
 )
-from nodeagent.diagnose.units.facts import UNIT_LOGS
 from nodeagent.diagnose.units.failed_start import (
     condition_reason,
     control_settings,
@@ -31,7 +30,8 @@ from nodeagent.diagnose.units.failed_start import (
     run_reason,
     show_files_command,
 )
-from nodeagent.diagnose.units.settings import (
+from nodeagent.diagnose.units.journal_and_process_facts import UNIT_LOGS
+from nodeagent.diagnose.units.unit_file_settings import (
     Unit,
     as_evidence,
     describe,

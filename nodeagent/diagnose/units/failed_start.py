@@ -17,7 +17,7 @@ from dataclasses import replace
 
 from nodeagent.diagnose.units.details_facts import LOAD_ERROR, Setting, has_unmet
 from nodeagent.diagnose.units.exit_statuses import STEP_BY_STATUS, SetupStep
-from nodeagent.diagnose.units.settings import (
+from nodeagent.diagnose.units.unit_file_settings import (
     Unit,
     as_evidence,
     describe,

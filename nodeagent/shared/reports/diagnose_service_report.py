@@ -22,7 +22,7 @@ _NOT_JUDGED = ("unknown", "skipped", "crash")
 
 @frozen_dataclass
 class ListedService:
-    """A `KnownService` of services/facts.py."""
+    """A `KnownService` of diagnose/service_failures/read_services_and_logs.py."""
 
     name: str
     stack: str

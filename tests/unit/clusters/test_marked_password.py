@@ -29,11 +29,11 @@ from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.core.redaction import redact
 from nodeagent.diagnose import run_checks
+from nodeagent.diagnose.baseline.compare_snapshots import Item
 from nodeagent.diagnose.baseline.digest_for_peers import BaselineDigest
-from nodeagent.diagnose.baseline.snapshots import Item
 from nodeagent.diagnose.collect import Context
 from nodeagent.diagnose.engine.query import SOCKET
-from nodeagent.diagnose.services import facts as services_facts
+from nodeagent.diagnose.service_failures import read_services_and_logs
 from nodeagent.machine.docker.published_ports_from_disk import ingress_service
 from nodeagent.machine.model import JsonObject, Op
 from nodeagent.machine.probes.protocol import HttpResponse
@@ -48,7 +48,12 @@ from tests.unit.agent.features.updates import test_updates
 from tests.unit.clusters.native import cycle, ready_cluster
 from tests.unit.clusters.test_moves import shop_with_web
 from tests.unit.diagnose.probes import FakeProbes
-from tests.unit.diagnose.services.failed_task.test_explain import ID, NO_SOURCE, RUNC, VOLUME
+from tests.unit.diagnose.service_failures.failed_task.test_choose_explanation import (
+    ID,
+    NO_SOURCE,
+    RUNC,
+    VOLUME,
+)
 from tests.unit.fakes import Machine, World
 from tests.unit.laptop.nodes import Laptop
 
@@ -229,7 +234,7 @@ def collect_facts(swarm: FailingSwarm, node: str, monkeypatch: pytest.MonkeyPatc
     def read_key(_context: Context, key: str) -> str:
         return "".join(entry.value for entry in machine.host.consul.get(key).values())
 
-    monkeypatch.setattr(services_facts, "read_consul_key", read_key)
+    monkeypatch.setattr(read_services_and_logs, "read_consul_key", read_key)
     probes = NodeProbes(swarm=swarm, machine_name=node)
     probes.times["now"] = swarm.now
     probes.files[str(paths.DAEMON_JSON)] = json.dumps(DAEMON_JSON)
@@ -250,7 +255,7 @@ def collect_facts(swarm: FailingSwarm, node: str, monkeypatch: pytest.MonkeyPatc
 
 
 def explanation_in(facts: Facts) -> str:
-    return json.dumps(facts[services_facts.SERVICES]["failures"], ensure_ascii=False)
+    return json.dumps(facts[read_services_and_logs.SERVICES]["failures"], ensure_ascii=False)
 
 
 def bundle_of(facts: Facts, directory: Path, *options: str) -> str:

@@ -9,9 +9,9 @@ import pytest
 from nodeagent.core import error_texts, paths
 from nodeagent.diagnose import daemon_exit_log_patterns
 from nodeagent.diagnose.limits import log_errors
-from nodeagent.diagnose.services.failed_task import start
-from nodeagent.diagnose.services.failed_task.logs import trouble_in_log
-from nodeagent.diagnose.use import container_start_checks
+from nodeagent.diagnose.service_failures.failed_task import start_errors
+from nodeagent.diagnose.service_failures.failed_task.log_patterns import trouble_in_log
+from nodeagent.diagnose.use import container_start
 
 # For each fault: the kind of a task's error, the kind of a task's log line, and words of the causes
 # for a test container and for a daemon.
@@ -38,12 +38,12 @@ def test_every_table_recognises_the_error(
     text: str, fault: tuple[str, str, str, str], limit: str | None
 ) -> None:
     task_kind, log_kind, container_cause, daemon_cause = fault
-    of_task = next(each for each in start.NODE_LIMITS if re.search(each.pattern, text))
+    of_task = next(each for each in start_errors.NODE_LIMITS if re.search(each.pattern, text))
     assert of_task.kind == task_kind
     in_log = trouble_in_log([text])
     assert in_log is not None
     assert in_log.kind == log_kind
-    faults = container_start_checks.START_FAULTS.items()
+    faults = container_start.START_FAULTS.items()
     of_container = next(each for pattern, each in faults if re.search(pattern, text, re.IGNORECASE))
     assert container_cause in of_container.cause
     assert daemon_cause in daemon_exit_log_patterns.find_cause(paths.ENGINE_UNIT, [text])[0]

@@ -11,7 +11,7 @@ KEY = re.compile(r"""["'.](TaskTemplate|ContainerSpec|ServiceStatus|DesiredState
 EXCEPTIONS = {
     "agent/features/backups/restore/one_service_or_secret.py": "rewrites the ids in a whole spec",
     "agent/features/earlier_releases/legacy_move_label.py": "undoes what 0.2.0 wrote into a spec",
-    "diagnose/services/on_worker.py": "writes a task's JSON, which a worker cannot ask for",
+    "diagnose/service_failures/on_worker.py": "writes a task's JSON, which a worker cannot ask for",
 }
 
 

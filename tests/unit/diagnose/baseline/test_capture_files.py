@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from nodeagent.diagnose.baseline import capture_files, capture_workloads
-from nodeagent.diagnose.baseline.snapshots import Items, compare
+from nodeagent.diagnose.baseline.compare_snapshots import Items, compare
 from nodeagent.diagnose.collect import Context
 from nodeagent.machine.probes.local_probes import LocalProbes
 

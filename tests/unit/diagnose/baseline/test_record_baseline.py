@@ -14,12 +14,11 @@ import pytest
 from nodeagent.commands.look.changes import parse_time
 from nodeagent.core import paths
 from nodeagent.core.errors import RefusedError, UsageError
-from nodeagent.diagnose.baseline import change_list, record_baseline
-from nodeagent.diagnose.baseline import facts as baseline_facts
+from nodeagent.diagnose.baseline import change_list, choose_baseline, record_baseline
+from nodeagent.diagnose.baseline.compare_snapshots import Item, Snapshot
 from nodeagent.diagnose.baseline.digest_for_peers import BaselineDigest
 from nodeagent.diagnose.baseline.revert_file import revert_file
 from nodeagent.diagnose.baseline.snapshot_history import SnapshotHistory
-from nodeagent.diagnose.baseline.snapshots import Item, Snapshot
 from nodeagent.diagnose.collect import Comparison, Context
 from nodeagent.machine.model import Op
 from nodeagent.shared.findings import Check, Result, Status, Verdict
@@ -46,7 +45,7 @@ class Node:
         probes = FakeProbes(files={str(paths.SNAPSHOTS): kept}, machine_name=self.name)
         context = Context(probes, comparison=Comparison(**comparison))
         context.__dict__.update(spec=self.machine.spec, load_spec=lambda: self.machine.spec)
-        self.monkeypatch.setattr(baseline_facts, "take_snapshot", lambda *_: self.snapshot)
+        self.monkeypatch.setattr(choose_baseline, "take_snapshot", lambda *_: self.snapshot)
         return context
 
     def record(self, status: Status = "ok", layer: str = "use") -> bool:

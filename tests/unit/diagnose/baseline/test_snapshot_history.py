@@ -10,21 +10,21 @@ from dataclasses import replace
 import pytest
 
 from nodeagent.diagnose.baseline import (
-    change_report,
+    changes_as_json,
     describe_change,
     digest_for_peers,
     snapshot_history,
 )
 from nodeagent.diagnose.baseline.capture_files import EMPTY_TEXT
-from nodeagent.diagnose.baseline.digest_for_peers import BaselineDigest
-from nodeagent.diagnose.baseline.snapshot_history import SnapshotHistory
-from nodeagent.diagnose.baseline.snapshots import (
+from nodeagent.diagnose.baseline.compare_snapshots import (
     Difference,
     Item,
     Snapshot,
     compare,
     without_implied,
 )
+from nodeagent.diagnose.baseline.digest_for_peers import BaselineDigest
+from nodeagent.diagnose.baseline.snapshot_history import SnapshotHistory
 from tests.unit.clusters.garbling import WORDS
 
 DAY_S = 86400.0
@@ -101,7 +101,7 @@ def test_an_unreadable_history_or_digest_counts_as_empty(text: str) -> None:
 
 def test_a_change_has_the_time_at_which_it_was_first_seen() -> None:
     now = {"package": {"vim": Item("3"), "ed": Item("1"), "git": Item("1", at=9.0)}}
-    found = change_report.changes_since(daily_history(3), DAY_S, now)
+    found = changes_as_json.changes_since(daily_history(3), DAY_S, now)
     assert [(each["name"], each["at"]) for each in found] == [
         ("git", 9.0),
         ("vim", 3 * DAY_S),

@@ -15,19 +15,19 @@ from nodeagent.diagnose import run_checks
 from nodeagent.diagnose.collect import Context, FactSource
 from nodeagent.diagnose.consul import check_order
 from nodeagent.diagnose.consul.query import query_consul
-from nodeagent.diagnose.swarm import facts as swarm_facts
+from nodeagent.diagnose.swarm import membership
 from nodeagent.machine.probes.protocol import HttpResponse
 from nodeagent.spec.spec import Spec, parse
 from tests.unit.diagnose.cases import Case
 from tests.unit.diagnose.cases.consul import CASES
 from tests.unit.diagnose.probes import FakeProbes
 from tests.unit.diagnose.test_diagnose import facts_of
-from tests.unit.diagnose.use.test_active_probes import stored
+from tests.unit.diagnose.use.test_probes_since_baseline import stored
 from tests.unit.fakes import make_spec
 
 ALL_SOURCES = (
     *(source for source in check_order.SOURCES if source.name.startswith("consul.")),
-    *swarm_facts.SOURCES,
+    *membership.SOURCES,
 )
 SOURCES: dict[str, FactSource[Any]] = {source.name: source for source in ALL_SOURCES}
 UNITS = ("systemctl", "show")

@@ -15,7 +15,7 @@ from nodeagent.diagnose.engine.journal import log_line_time
 from nodeagent.machine.docker import dockerd
 from nodeagent.machine.probes.protocol import HttpResponse, Stat
 from tests.unit.diagnose.probes import FakeProbes
-from tests.unit.diagnose.use.test_active_probes import stored
+from tests.unit.diagnose.use.test_probes_since_baseline import stored
 
 SHOWN = """\
 Id=docker.service

@@ -11,7 +11,7 @@ import pytest
 
 from nodeagent.diagnose import run_checks
 from nodeagent.diagnose.collect import Context
-from nodeagent.diagnose.host.facts import DELETED_FILES, DeletedFile
+from nodeagent.diagnose.host.disks import DELETED_FILES, DeletedFile
 from nodeagent.machine.probes.local_probes import LocalProbes
 from nodeagent.machine.probes.protocol import Space
 from tests.unit.diagnose.cases import Case

@@ -15,8 +15,8 @@ from nodeagent.diagnose.collect import Context
 from nodeagent.diagnose.engine.damaged_image_layers import DAMAGED_IMAGES
 from nodeagent.diagnose.engine.query import SOCKET
 from nodeagent.diagnose.network.names_facts import CLUSTER_NAMES
-from nodeagent.diagnose.use import listeners_facts
-from nodeagent.diagnose.use.container_start_facts import CONTAINER_START
+from nodeagent.diagnose.use import ports_without_listener
+from nodeagent.diagnose.use.container_start import CONTAINER_START
 from nodeagent.machine.docker import stored_containers
 from nodeagent.machine.probes.protocol import PROBE_LABEL, ContainerRun, HttpResponse, Stat
 from tests.unit.diagnose.cases import Case
@@ -152,7 +152,7 @@ def with_container(socket: str, health: str = "", label: str = "a") -> FakeProbe
 def test_a_published_port_without_a_listener_is_found(
     socket: str, health: str, expected: list[object]
 ) -> None:
-    found = listeners_facts.DEAD_PORTS.read(Context(with_container(socket, health)))
+    found = ports_without_listener.DEAD_PORTS.read(Context(with_container(socket, health)))
     assert [(port["loopback"], port["other_ports"]) for port in found] == expected
 
 

@@ -10,7 +10,7 @@ from nodeagent.agent.features.backups import list_backups
 from nodeagent.agent.features.backups.replicate_and_send import BackupJob
 from nodeagent.agent.features.backups.schedule import BackupTimer
 from nodeagent.core import json_records, paths
-from nodeagent.diagnose.swarm.backups_checks import CHECKS
+from nodeagent.diagnose.swarm.missing_or_old_backups import CHECKS
 from nodeagent.shared.backups import contents
 from nodeagent.shared.backups.listing import BackupListing
 from nodeagent.shared.findings import Facts

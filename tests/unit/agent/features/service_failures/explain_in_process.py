@@ -7,7 +7,7 @@ from unittest.mock import Mock
 import pytest
 
 from nodeagent.agent.features.service_failures import publish
-from nodeagent.diagnose.services import reason_codes
+from nodeagent.diagnose.service_failures import reason_codes
 
 
 def explain_in_process(monkeypatch: pytest.MonkeyPatch) -> Mock:

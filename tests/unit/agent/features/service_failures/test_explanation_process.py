@@ -26,7 +26,13 @@ from nodeagent.machine.process.privileges import NOBODY
 from nodeagent.shared.records.kv_keys import KvKeys
 from tests.unit.agent.features.service_failures.explain_in_process import explain_in_process
 from tests.unit.clusters.native import ready_cluster
-from tests.unit.diagnose.services.test_explain import GLOBAL, NOW, node, service, task
+from tests.unit.diagnose.service_failures.test_select_failing_services import (
+    GLOBAL,
+    NOW,
+    node,
+    service,
+    task,
+)
 
 ROOT = Path(nodeagent.__file__).parents[1]
 KEYS = KvKeys("nodeagent/demo/")
@@ -156,7 +162,7 @@ def test_the_installed_verb_gives_the_reason_code(
 def test_the_verb_reads_its_input_as_nobody() -> None:
     script = (
         "import os; from nodeagent import cli; "
-        "from nodeagent.diagnose.services import reason_codes; "
+        "from nodeagent.diagnose.service_failures import reason_codes; "
         "reason_codes.answer = lambda _: [*os.getresuid(), *os.getresgid(), *os.getgroups()]; "
         "cli.main(['explain-failures'])"
     )

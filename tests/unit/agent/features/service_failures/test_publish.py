@@ -23,8 +23,8 @@ from nodeagent.agent.features.service_failures.explanation_input import (
 from nodeagent.agent.features.service_failures.publish import FailurePublisher
 from nodeagent.agent.features.service_failures.task_requests import signature
 from nodeagent.core import json_records
-from nodeagent.diagnose.services import reason_codes
-from nodeagent.diagnose.services.failure_types import Explanation, ServiceFailure
+from nodeagent.diagnose.service_failures import reason_codes
+from nodeagent.diagnose.service_failures.failure_types import Explanation, ServiceFailure
 from nodeagent.machine.model import ABSENT, JsonObject, Op
 from nodeagent.machine.swarm.services import SwarmTask
 from nodeagent.shared.records.kv_keys import KvKeys

@@ -1,0 +1,326 @@
+"""Checks for disks that are read-only, not mounted, or out of space or inodes."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import shlex
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any, TypedDict, cast
+
+from nodeagent.agent.steps.node import check_data_mounts
+from nodeagent.core import paths
+from nodeagent.core.errors import HostError
+from nodeagent.core.sizes import GIB
+from nodeagent.diagnose.collect import Context, FactSource
+from nodeagent.diagnose.engine.docker_info import running_info
+from nodeagent.diagnose.engine.find_data_root import data_root
+from nodeagent.machine.systemd.mount_units import (
+    parse_mounts,
+    possible_mount_points,
+    show_mounts_command,
+)
+from nodeagent.shared.findings import Check, Facts, Finding, Severity, failure
+from nodeagent.spec.daemon_json_schema import GRAPH_DRIVERS
+
+JOURNAL = "/var/log/journal"
+LOW_SPACE_SHARE = 0.1  # with less free space than this, find out what takes the space
+MAX_DESCRIPTORS = 20_000  # of open files that are looked at
+MAX_DELETED = 5
+MAX_FILES = 500  # that are looked at in each directory of logs
+
+# The checks that fail because a daemon cannot write. Not eng.cfg.*: a wrong file is wrong on any
+# disk.
+BROKEN_WITHOUT_DISK = (
+    *("unit.*", "consul.*", "swarm.*", "ag.status", "ag.silent", "use.disks"),
+    *("eng.socket", "eng.dataroot", "eng.storage", "eng.containers", "eng.containerd"),
+)
+VACUUM_JOURNAL = "journalctl --vacuum-size=200M"
+
+
+class FileSystem(TypedDict):
+    """The fields of `probes.Space`."""
+
+    size_bytes: int
+    free_bytes: int
+    files: int
+    free_files: int
+    is_read_only: bool
+
+
+class AbsentDisk(TypedDict):
+    place: str
+    disk: str
+
+
+class Disks(TypedDict):
+    places: dict[str, FileSystem]  # by each directory that a node writes to
+    biggest: list[list[Any]]  # logs, as path and size in bytes, if a disk is short of space
+    not_mounted: list[AbsentDisk]
+
+
+def _disk_facts(context: Context) -> Disks:
+    file_systems = _read_file_systems(context)
+    biggest = []
+    if any(map(_is_low_on_space, file_systems.values())):
+        biggest = _biggest_logs(context)
+    return {"places": file_systems, "biggest": biggest, "not_mounted": _unmounted_disks(context)}
+
+
+def _read_file_systems(context: Context) -> dict[str, FileSystem]:
+    roots = ("/", data_root(context), _containerd_root(context))
+    file_systems = {}
+    logs = (JOURNAL, f"{data_root(context)}/containers")
+    for directory in (*roots, str(paths.STATE), *logs, "/run", str(paths.RUN)):
+        space = context.probes.space(directory)
+        if space is not None:
+            file_systems[directory] = cast(FileSystem, vars(space))
+    return file_systems
+
+
+def _is_low_on_space(space: FileSystem) -> bool:
+    return space["free_bytes"] < LOW_SPACE_SHARE * space["size_bytes"]
+
+
+def _unmounted_disks(context: Context) -> list[AbsentDisk]:
+    """Return the disks that belong at or above containerd's directory, and are not there."""
+    mount_points = possible_mount_points(Path(_containerd_root(context)))
+    try:
+        if not context.is_active(paths.CONTAINERD_UNIT):  # or systemd does not answer
+            return []
+        output = context.probes.run(*show_mounts_command(mount_points))
+    except HostError:
+        return []
+    mounts = parse_mounts(mount_points, output)
+    return [
+        {"place": str(mount.mount_point), "disk": mount.disk}
+        for mount in mounts
+        if not mount.is_mounted
+    ]
+
+
+def _containerd_root(context: Context) -> str:
+    """Return the directory in which containerd keeps images."""
+    config = context.read_text(check_data_mounts.CONTAINERD_CONFIG)
+    return str(check_data_mounts.parse_containerd_root(config))
+
+
+def _biggest_logs(context: Context) -> list[list[Any]]:
+    """Return path and size in bytes of the three biggest, of containers, journal and /var/log."""
+    patterns = (f"{data_root(context)}/containers/*/*.log", f"{JOURNAL}/*/*.journal", "/var/log/*")
+    logs = context.files(*patterns, limit=MAX_FILES)
+    sizes = sorted(((file.size_bytes, path) for path, file in logs.items()), reverse=True)
+    return [[path, size_bytes] for size_bytes, path in sizes[:3]]
+
+
+class DeletedFile(TypedDict):
+    """A file without a name, which takes its space for as long as a process has it open."""
+
+    path: str  # before it was deleted
+    size_bytes: int
+    disk_bytes: int  # the size of its file system, which identifies it
+    inode: int
+    pid: int
+    program: str
+    descriptor: str  # /proc/PID/fd/NUMBER
+    is_log: bool  # the process writes to it, and cannot read it
+
+
+def _open_deleted_files(context: Context) -> list[DeletedFile]:
+    """Return the biggest deleted files that are still open, if a disk is short of space."""
+    if not any(map(_is_low_on_space, _read_file_systems(context).values())):
+        return []
+    sizes = []
+    for descriptor in context.probes.glob("/proc/[0-9]*/fd/*")[:MAX_DESCRIPTORS]:
+        with contextlib.suppress(HostError, PermissionError):  # we may not see it
+            file = context.probes.stat(descriptor)
+            if file and file.link.endswith(" (deleted)") and not file.link.startswith("/memfd:"):
+                sizes.append((file.size_bytes, descriptor, file.link.removesuffix(" (deleted)")))
+    sizes.sort(reverse=True)
+    files = [
+        _deleted_file(context, descriptor, path) for _, descriptor, path in sizes[:MAX_DELETED]
+    ]
+    return [file for file in files if file is not None]
+
+
+def _deleted_file(context: Context, descriptor: str, path: str) -> DeletedFile | None:
+    """Return None for a file that has another name, or was closed meanwhile."""
+    pid = int(descriptor.split("/")[2])
+    space = context.probes.space(descriptor)
+    flags = re.search(
+        r"^flags:\s+(\d+)", context.read_text(descriptor.replace("fd", "fdinfo")), re.M
+    )
+    if space is None or flags is None:
+        return None
+    output = context.probes.run("stat", "-L", "-c", "%h %i %b %B", descriptor)
+    link_count, inode, blocks, block_bytes = map(int, output.split())
+    if link_count:
+        return None
+    return {
+        "path": path,
+        "size_bytes": blocks * block_bytes,  # without its holes
+        "disk_bytes": space.size_bytes,
+        "inode": inode,
+        "pid": pid,
+        "program": context.read_text(f"/proc/{pid}/comm").strip(),
+        "descriptor": descriptor,
+        "is_log": int(flags[1], 8) & os.O_ACCMODE == os.O_WRONLY,
+    }
+
+
+DISKS = FactSource("host.disks", _disk_facts)
+DELETED_FILES = FactSource("host.deleted", _open_deleted_files)
+
+
+def _file_systems(facts: Facts) -> Iterator[tuple[str, FileSystem]]:
+    """Yield each file system once, with the first of our directories that is on it.
+
+    The facts are collected per directory. Two directories count as one file system if they agree in
+    size, and roughly in free space, which changes between two measurements.
+    """
+    known = set()
+    for directory, space in facts[DISKS]["places"].items():
+        fingerprint = (
+            space["size_bytes"],
+            space["files"],
+            space["is_read_only"],
+            space["free_bytes"] // (128 << 20),
+            space["free_files"] // 1024,
+        )
+        if fingerprint not in known:
+            known.add(fingerprint)
+            yield directory, space
+
+
+def _check_read_only(facts: Facts) -> Iterator[Finding]:
+    """Find read-only file systems. The kernel remounts one so after a disk error, and runs on."""
+    for directory, space in _file_systems(facts):
+        if space["is_read_only"]:
+            yield failure(
+                cause=f"{directory} is mounted read-only: nothing can be written there",
+                evidence=(f"statvfs {directory}: ST_RDONLY",),
+                fix=(f"mount -o remount,rw {directory}",),
+                look=("dmesg | grep -i -E 'error|remount'",),
+                explains=BROKEN_WITHOUT_DISK,
+            )
+
+
+def _check_space(facts: Facts) -> Iterator[Finding]:
+    """Find disks that are full, or will be soon.
+
+    Full means less than 5 % and less than 512 MiB free; the second limit is the lower one for disks
+    from 10 GiB. Likewise, nearly full means less than 10 % and less than 10 GiB.
+    """
+    for directory, space in _file_systems(facts):
+        size = space["size_bytes"]
+        free = space["free_bytes"]
+        is_full = free < min(size / 20, GIB / 2)
+        is_nearly_full = free < min(size / 10, 10 * GIB)
+        if space["is_read_only"] or not (is_full or is_nearly_full):
+            continue
+        severity: Severity = "fail" if is_full else "warn"
+        explains = BROKEN_WITHOUT_DISK if is_full else ()
+        state = "is full" if is_full else "is nearly full"
+        evidence = f"df {directory}: {100 * free / size:.1f} % free"
+        deleted = _big_deleted_file(facts, size)
+        if deleted is not None:
+            show_holder = f"ps -fp {int(deleted['pid'])}  # the space is free when it ends"
+            holder = f"{deleted['program']} (pid {deleted['pid']})"
+            held = f"{holder} holds a deleted file of {format_size(deleted['size_bytes'])} open"
+            yield Finding(
+                cause=f"the disk of {directory} {state}: {held}",
+                evidence=(f"{deleted['descriptor']}: {deleted['path']} (deleted)", evidence),
+                fix=(_truncate_command(deleted),) if deleted["is_log"] else (),
+                look=() if deleted["is_log"] else (show_holder,),
+                severity=severity,
+                explains=explains,
+            )
+            continue
+        biggest_logs = facts[DISKS]["biggest"]
+        logs = [f"{path}: {format_size(size_bytes)}" for path, size_bytes in biggest_logs]
+        yield Finding(
+            cause=f"the disk of {directory} {state}: "
+            f"{format_size(free)} of {format_size(size)} are free",
+            evidence=(evidence, *logs),
+            fix=(VACUUM_JOURNAL, "docker image prune"),
+            look=(f"du -xh -d2 {directory} | sort -h | tail",),
+            severity=severity,
+            explains=explains,
+        )
+
+
+def _big_deleted_file(facts: Facts, disk_bytes: int) -> DeletedFile | None:
+    """Return the biggest deleted file on the disk of this size, if it alone keeps the disk full."""
+    min_bytes = min(disk_bytes / 20, GIB / 2)
+    files = [file for file in facts.known(DELETED_FILES) or () if file["disk_bytes"] == disk_bytes]
+    big_files = [file for file in files if file["size_bytes"] >= min_bytes]
+    return max(big_files, key=lambda file: (file["size_bytes"], file["is_log"]), default=None)
+
+
+def _truncate_command(file: DeletedFile) -> str:
+    """Return the command that truncates a deleted log. Another kind of file may still be needed."""
+    # By the time this is typed, the descriptor may be another file's.
+    same_file = f"{shlex.quote(file['descriptor'])} -maxdepth 0 -links 0 -inum {int(file['inode'])}"
+    return f"find -L {same_file} -exec truncate -s 0 {{}} +"
+
+
+def _check_image_disk(facts: Facts) -> Iterator[Finding]:
+    """Find that the disk with containerd's images is not mounted (the default since Engine 29).
+
+    The step `identity` reports the same for the rest of a node's data.
+    """
+    driver = running_info(facts).get("driver")
+    if not driver or driver in GRAPH_DRIVERS:
+        return
+    restart = "systemctl restart containerd.service docker.service"
+    for mount in facts[DISKS].get("not_mounted", ()):
+        mount_point = mount["place"]
+        yield failure(
+            cause="the disk with images and containers is not mounted: "
+            f"{mount['disk']} at {mount_point}",
+            evidence=(f"systemctl status {mount_point}",),
+            fix=(f"systemctl start {shlex.quote(mount_point)} && {restart}",),
+            explains=("ag.status", "eng.*", "swarm.containers"),
+        )
+
+
+def _check_inodes(facts: Facts) -> Iterator[Finding]:
+    """Find disks that have space left and no inodes: the error is the same, ENOSPC."""
+    for directory, space in _file_systems(facts):
+        if not space["files"]:
+            continue  # it has no limit, as Btrfs
+        free_share = space["free_files"] / space["files"]
+        if free_share >= 0.05:
+            continue
+        is_full = free_share < 0.01
+        left = f"{space['free_files']} of {space['files']} are left"
+        percent = f"{100 * free_share:.1f} % free"
+        yield Finding(
+            cause=f"the disk of {directory} can hold no more files: {left}",
+            evidence=(f"df -i {directory}: {percent}, and space is not the problem",),
+            fix=("docker image prune",),
+            look=(f"du -x --inodes -d3 {directory} | sort -n | tail",),
+            severity="fail" if is_full else "warn",
+            explains=BROKEN_WITHOUT_DISK if is_full else (),
+        )
+
+
+def format_size(count: float) -> str:
+    """Return a number of bytes as `5.0 GiB` or `100 MiB`."""
+    for unit in ("B", "KiB", "MiB"):
+        if count < 1024:
+            return f"{count:.0f} {unit}"
+        count /= 1024
+    return f"{count:.1f} GiB"
+
+
+SOURCES = (DISKS, DELETED_FILES)
+
+CHECKS = (
+    Check("host.disk.readonly", "host", "disks can be written to", _check_read_only),
+    Check("host.disk.mounted", "host", "the disk with images is mounted", _check_image_disk),
+    Check("host.disk.space", "host", "disks have space left", _check_space),
+    Check("host.disk.inodes", "host", "disks can hold more files", _check_inodes),
+)

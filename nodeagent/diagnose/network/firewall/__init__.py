@@ -1,0 +1,1 @@
+"""Reads this machine's firewall, and finds the rules that drop what the cluster needs."""

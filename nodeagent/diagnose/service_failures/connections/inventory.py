@@ -1,0 +1,153 @@
+"""Lists the running containers that this node knows of, with their addresses and mounts.
+
+A manager knows all tasks. A worker knows its own containers, and the tasks in their networks.
+"""
+
+from __future__ import annotations
+
+import urllib.parse
+from collections.abc import Iterator, Sequence
+from dataclasses import field, replace
+
+from nodeagent.core.errors import HostError
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.core.json_text import nested_object
+from nodeagent.core.json_view import JsonView, flag, text
+from nodeagent.diagnose.collect import Context, parse_json_object
+from nodeagent.diagnose.engine.containers import read_containers
+from nodeagent.diagnose.engine.find_data_root import data_root
+from nodeagent.diagnose.engine.query import query_engine
+from nodeagent.diagnose.service_failures.read_services_and_logs import list_services
+from nodeagent.machine.docker.published_ports_from_disk import CONFIG_FILE
+from nodeagent.machine.docker.stored_containers import StoredContainer
+from nodeagent.machine.model import short_hostname
+from nodeagent.machine.swarm.nodes import SwarmNode
+from nodeagent.machine.swarm.services import STACK_LABEL, SwarmService, SwarmTask
+
+RUNNING = urllib.parse.quote('{"desired-state":["running"]}')
+
+
+class Network(JsonView):
+    """One entry of `GET /networks`."""
+
+    id = text("Id")
+    name = text("Name")
+    driver = text("Driver")
+    is_attachable = flag("Attachable")
+    is_internal = flag("Internal")
+
+
+@frozen_dataclass(kw_only=True)
+class Container:
+    """A running container, on this node or on another."""
+
+    name: str  # of its service, if it is a task
+    is_task: bool = True
+    aliases: Sequence[str] = ()  # other names and addresses, where the Swarm's specs are not known
+    task_id: str = ""  # only on another node
+    container_id: str = ""
+    node: str
+    is_on_manager: bool = False
+    began_at: float = 0.0
+    pid: int = 0  # 0 on another node
+    addresses: dict[str, str]  # by the network's name
+    environment: Sequence[str] = field(default=(), repr=False)
+    mounts: dict[str, str] = field(default_factory=dict)  # sources by their targets; "" if secret
+
+
+@frozen_dataclass(kw_only=True)
+class Inventory:
+    containers: list[Container]
+    networks: list[Network]
+    services: Sequence[SwarmService] = ()  # all on a manager, else none
+    nodes: Sequence[SwarmNode] = ()  # likewise
+
+
+def read_inventory(context: Context) -> Inventory:
+    """Raises HostError if the Engine does not answer."""
+    networks = [Network(entry) for entry in query_engine(context, "/networks")]
+    services = context.cached(list_services)
+    is_manager = services is not None or bool(
+        nested_object(query_engine(context, "/info"), "Swarm").get("ControlAvailable")
+    )
+    local = {
+        each["id"]: _local_container(context, each, is_on_manager=is_manager)
+        for each in context.cached(read_containers)
+        if each["state"] == "running"
+    }
+    if services is None:
+        containers = [*local.values(), *_tasks_from_gossip(context, networks)]
+        return Inventory(containers=containers, networks=networks)
+    nodes = {entry["ID"]: SwarmNode.from_api(entry) for entry in query_engine(context, "/nodes")}
+    names = {service.id: service.name for service in services}
+    # A task's container that the Swarm does not list as running is not yet healthy.
+    containers = [each for each in local.values() if not each.is_task]
+    for task in map(SwarmTask, query_engine(context, f"/tasks?filters={RUNNING}")):
+        if task.is_running and task.service_id in names and task.node_id in nodes:
+            listed = _task_container(task, names[task.service_id], nodes[task.node_id])
+            here = local.get(task.container_id)
+            containers.append(replace(here, mounts=listed.mounts | here.mounts) if here else listed)
+    return Inventory(
+        containers=containers, networks=networks, services=services, nodes=list(nodes.values())
+    )
+
+
+def _task_container(task: SwarmTask, service_name: str, node: SwarmNode) -> Container:
+    mounts = {mount.target: mount.source for mount in task.template.mounts}
+    return Container(
+        name=service_name,
+        task_id=task.id,
+        node=node.name,
+        is_on_manager=node.role == "manager",
+        began_at=task.state_since,
+        addresses={each.network_name: each.address for each in task.attachments},
+        environment=task.template.environment,
+        mounts=mounts | {secret.path: "" for secret in task.template.secrets},
+    )
+
+
+def _local_container(
+    context: Context, stored: StoredContainer, *, is_on_manager: bool
+) -> Container:
+    """A `StoredContainer` lacks the environment, which may hold secrets, so its file is read."""
+    path = f"{context.cached(data_root)}/containers/{stored['id']}/{CONFIG_FILE}"
+    file = parse_json_object(context.read_text(path))
+    networks = nested_object(file, "NetworkSettings", "Networks")
+    name = stored["service"] or stored["name"]
+    stack = nested_object(file, "Config", "Labels").get(STACK_LABEL, "")
+    aliases = [name.removeprefix(f"{stack}_")]
+    for settings in networks.values():
+        aliases += settings.get("Aliases") or ()
+    return Container(
+        name=name,
+        aliases=aliases,
+        is_task=bool(stored["service"]),
+        container_id=stored["id"],
+        node=short_hostname(context.probes.hostname()),
+        is_on_manager=is_on_manager,
+        began_at=stored["began_at"],
+        pid=stored["pid"],
+        addresses={network: networks[network].get("IPAddress", "") for network in networks},
+        environment=nested_object(file, "Config").get("Env") or (),
+        mounts=stored["mounts"],
+    )
+
+
+def _tasks_from_gossip(context: Context, networks: Sequence[Network]) -> Iterator[Container]:
+    """Yield the tasks that the gossip has made known in this node's overlay networks."""
+    for network in networks:
+        if network.driver != "overlay" or network.name == "ingress":
+            continue
+        try:
+            details = query_engine(context, f"/networks/{network.id}?verbose=true")
+        except HostError:
+            continue
+        services = nested_object(details, "Services")
+        for name in filter(None, services):  # under "" are the containers that are no tasks
+            for task in services[name].get("Tasks") or ():
+                yield Container(
+                    name=name,
+                    node=nested_object(task, "Info").get("Host IP", "another node"),
+                    addresses={network.name: task["EndpointIP"]},
+                    aliases=[services[name].get("VIP", "")],
+                )

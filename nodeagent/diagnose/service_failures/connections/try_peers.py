@@ -1,0 +1,219 @@
+"""Tries whether a running container reaches a peer now, and finds out why not.
+
+Only names of the cluster and names without a dot are resolved, and only the addresses of the
+cluster's tasks and containers are connected to.
+"""
+
+from __future__ import annotations
+
+import re
+
+from nodeagent.diagnose.collect import Context
+from nodeagent.diagnose.service_failures.connections import connect_as_container
+from nodeagent.diagnose.service_failures.connections.inventory import Container, Inventory
+from nodeagent.diagnose.service_failures.connections.parse_log_lines import Endpoint
+from nodeagent.diagnose.service_failures.connections.read_recent_logs import Trouble
+from nodeagent.diagnose.service_failures.peer_resolver import PeerResolver
+from nodeagent.diagnose.use.ports_without_listener import STARTUP_S, read_listeners
+from nodeagent.machine.swarm.services import SwarmService
+
+LOCALHOST = ("localhost", "127.0.0.1", "0.0.0.0")
+NETWORKS_WITHOUT_NAMES = ("ingress", "bridge", "host", "none")
+
+
+class Client:
+    """A container whose log shows trouble, and its peers, which go by their names."""
+
+    def __init__(self, context: Context, inventory: Inventory, container: Container) -> None:
+        self.context = context
+        self.inventory = inventory
+        self.container = container
+        self.networks = self.networks_of(container.name)
+        self.resolver = PeerResolver(
+            services=inventory.services,
+            network_ids={each.id for each in inventory.networks if each.name in self.networks},
+            own=self.service(container.name),
+        )
+
+    def service(self, name: str) -> SwarmService:
+        """Return the service of this name; an empty one on a worker, or for a container's name."""
+        return next((each for each in self.inventory.services if each.name == name), SwarmService())
+
+    def containers_of(self, name: str) -> list[Container]:
+        """Return the containers of a peer, those on this node first."""
+        named = [each for each in self.inventory.containers if each.name == name]
+        return sorted(named, key=lambda each: not each.pid)
+
+    def networks_of(self, name: str) -> list[str]:
+        """Return the names of a peer's networks in which names resolve."""
+        ids = {network.network_id for network in self.service(name).networks}
+        names = {network.name for network in self.inventory.networks if network.id in ids}
+        if not ids:
+            names = names.union(*(each.addresses for each in self.containers_of(name)))
+        return sorted(names.difference(NETWORKS_WITHOUT_NAMES))
+
+    def shares_network(self, peer: str) -> bool:
+        return not set(self.networks).isdisjoint(self.networks_of(peer))
+
+    def find_peer(self, host: str) -> str:
+        """Return the peer that a name or an address means; "" for none."""
+        if service := self.resolver.find(host):
+            return service.name
+        peers = []
+        for each in self.inventory.containers:
+            # Only in the client's own networks: the addresses of bridges repeat on each node.
+            addresses = [each.addresses.get(network) for network in self.container.addresses]
+            if host in (each.name, *each.aliases, *addresses):
+                peers.append(each.name)
+        return max(peers, key=self.shares_network, default="")
+
+    def is_node(self, host: str) -> bool:
+        return any(host == node.seen_address for node in self.inventory.nodes)
+
+    def may_try(self, endpoint: Endpoint) -> bool:
+        """Whether it is the cluster's own, or a name without a dot, which is meant to be."""
+        host = endpoint.host
+        is_known = host in LOCALHOST or self.is_node(host) or bool(self.find_peer(host))
+        return is_known or (endpoint.is_surely_host and "." not in host)
+
+
+def explain(client: Client, endpoint: Endpoint, *, is_refused_now: bool) -> Trouble | None:
+    """Return why the endpoint is not reached; None if it is, or if nothing is certain.
+
+    `is_refused_now`: the log keeps saying so. That stands in for a try on another node.
+    """
+    host, port = endpoint.host, endpoint.port
+    if not client.may_try(endpoint):
+        return None
+    if host in LOCALHOST:
+        return _explain_localhost(client, port) if client.container.pid or is_refused_now else None
+    if client.is_node(host):
+        return {"kind": "internal"} if _has_no_route_out(client) else None
+    if not re.fullmatch(r"[\d.]+", host):
+        addresses = connect_as_container.resolve(client.context, client.container, host)
+        if addresses:
+            host = addresses[0]
+        elif addresses is None and not _do_specs_have_all_names(client):
+            return None
+        elif trouble := _explain_name(client, host, is_tried=addresses is not None):
+            return trouble
+    peer = client.find_peer(host)
+    if not peer or not port:
+        return None
+    return _explain_port(client, peer, port, is_refused_now=is_refused_now)
+
+
+def _do_specs_have_all_names(client: Client) -> bool:
+    own = client.resolver.own
+    has_own_names = own.template.extra_hosts or own.template.has_dns_settings
+    # The Swarm has its own id for the network `host`, which the Engine does not list.
+    is_in_host_network = own.networks and not client.networks
+    return bool(own) and not has_own_names and not is_in_host_network
+
+
+def _trouble(client: Client, kind: str, peer: str) -> Trouble:
+    containers = client.containers_of(peer)
+    started_after = client.context.probes.clock()["now"] - STARTUP_S
+    return {
+        "kind": kind,
+        "peer": peer,
+        "is_peer_service": all(each.is_task for each in containers),
+        "peer_networks": client.networks_of(peer),
+        "peer_nodes": sorted({each.node for each in containers}),
+        "is_new": any(each.began_at > started_after for each in containers),
+    }
+
+
+def _explain_name(client: Client, host: str, *, is_tried: bool) -> Trouble | None:
+    """Return why a name does not resolve; None if, untried, it should."""
+    outcome, service, _ = client.resolver.look_up(host)
+    peer = client.find_peer(host)
+    if peer and peer != client.container.name and not client.shares_network(peer):
+        network = _network_to_join(client, peer)
+        return {**_trouble(client, "no-shared-network", peer), "is_new": False, "detail": network}
+    if not client.inventory.nodes:
+        return {"kind": "unresolved"}
+    if service is None:
+        others = [each.name for each in client.inventory.services if each != client.resolver.own]
+        neighbours = ", ".join(list(filter(client.shares_network, others))[:8])
+        # A container that is no task may have this name on the client's node.
+        return {"kind": outcome, "detail": neighbours, "is_inferred": not client.container.pid}
+    if outcome != "resolves":
+        return {**_trouble(client, outcome, service.name), "is_new": False}
+    is_remote = not any(each.pid for each in client.containers_of(peer))
+    return _trouble(client, "name-not-spread", peer) if is_tried and is_remote else None
+
+
+def _network_to_join(client: Client, peer: str) -> str:
+    """Return a network of the peer to which the client can be attached; "" for none."""
+    for network in sorted(client.inventory.networks, key=lambda each: each.name):
+        is_open = client.container.is_task or network.is_attachable
+        if network.name in client.networks_of(peer) and network.driver == "overlay" and is_open:
+            return network.name
+    return ""
+
+
+def _explain_port(client: Client, peer: str, port: int, *, is_refused_now: bool) -> Trouble | None:
+    own, targets = client.container, client.containers_of(peer)
+    if not targets:
+        kind = "no-task" if client.service(peer).desired_tasks else "scaled-to-zero"
+        return _trouble(client, kind, peer)
+    target = targets[0]
+    networks = [name for name in own.addresses if target.addresses.get(name) and name != "ingress"]
+    if not networks:
+        return None
+    network = networks[0]
+    answer = connect_as_container.connect(client.context, own, target.addresses[network], port)
+    if answer == "connected":
+        return None
+    if target.pid:
+        return _explain_listeners(client, target, port)
+    if answer == "unreachable":
+        return {**_trouble(client, "overlay", peer), "detail": network}
+    if answer == "refused" or is_refused_now:
+        return {**_trouble(client, "refused", peer), "is_inferred": not answer}
+    return None
+
+
+def _explain_listeners(client: Client, target: Container, port: int) -> Trouble | None:
+    """Return where a container on this node listens, unless it does so on this port."""
+    listeners = read_listeners(client.context, target.pid, "tcp")
+    ports = sorted({each.port for each in listeners if not each.address.is_loopback})
+    if port in ports:
+        return None
+    kind = "loopback" if any(each.port == port for each in listeners) else "other-port"
+    detail = "published" if port in _target_ports(client.service(target.name)) else ""
+    return {**_trouble(client, kind, target.name), "ports": ports, "detail": detail}
+
+
+def _target_ports(service: SwarmService) -> dict[int, int]:
+    """Return the TCP ports of its containers, by their published ports."""
+    return {
+        each.published: each.target for each in service.allocated_ports if each.protocol == "tcp"
+    }
+
+
+def _explain_localhost(client: Client, port: int) -> Trouble | None:
+    """Return the peer that has the port which the client seeks in its own container."""
+    pid = client.container.pid
+    if pid and any(each.port == port for each in read_listeners(client.context, pid, "tcp")):
+        return None
+    if port in _target_ports(client.resolver.own).values():
+        return None
+    others = [each for each in client.inventory.containers if each.name != client.container.name]
+    for peer in sorted(others, key=lambda each: not client.shares_network(each.name)):
+        targets = _target_ports(client.service(peer.name))
+        listens = peer.pid and _explain_listeners(client, peer, port) is None
+        if port in targets or (
+            client.shares_network(peer.name) and (listens or port in targets.values())
+        ):
+            trouble = _trouble(client, "localhost", peer.name)
+            return {**trouble, "ports": [targets.get(port, port)], "is_inferred": not pid}
+    return None
+
+
+def _has_no_route_out(client: Client) -> bool:
+    """A container whose networks are all internal reaches no node, unless it publishes a port."""
+    own = [each for each in client.inventory.networks if each.name in client.container.addresses]
+    is_internal = bool(own) and all(network.is_internal for network in own)
+    return is_internal and not client.resolver.own.allocated_ports

@@ -1,0 +1,79 @@
+"""Says why one task was rejected, has failed or has ended, and what mends it."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from nodeagent.agent.features.service_failures.shorten_error_text import excerpt
+from nodeagent.diagnose.engine.error_text import innermost_error
+from nodeagent.diagnose.service_failures.failed_task import start_errors
+from nodeagent.diagnose.service_failures.failed_task.add_mount_details import with_file_details
+from nodeagent.diagnose.service_failures.failed_task.exit_codes_and_oom import (
+    explain_exit,
+    explain_out_of_memory,
+)
+from nodeagent.diagnose.service_failures.failed_task.health_check import explain_health
+from nodeagent.diagnose.service_failures.failed_task.image_pull import explain_pull
+from nodeagent.diagnose.service_failures.failed_task.mounts_and_secrets import explain_mount
+from nodeagent.diagnose.service_failures.failed_task.networks_and_ports import explain_network
+from nodeagent.diagnose.service_failures.failed_task.settings_and_remedies import (
+    DIAGNOSE,
+    KnownError,
+    TaskContext,
+)
+from nodeagent.diagnose.service_failures.failed_task.unreachable_peer import with_peer_details
+from nodeagent.diagnose.service_failures.failed_task.volume_options import explain_outdated_volume
+from nodeagent.diagnose.service_failures.failure_types import Explanation, FailedTask
+
+MAX_ERROR_IN_CAUSE = 160
+
+
+def explain_failed_task(failed: FailedTask) -> Explanation:
+    """Return the explanation of a task, which is a general one if its error is not known."""
+    task = TaskContext(failed)
+    found = with_peer_details(task, with_file_details(task, _explain(task)))
+    if failed.node.role != "worker":
+        return found
+    source = f"how the task has ended is what the worker {task.node} reports"
+    return replace(found, evidence=(*found.evidence, source))
+
+
+def _explain(task: TaskContext) -> Explanation:
+    """The order matters, since an error may fit several patterns.
+
+    A lack of memory also makes health checks fail, and the Swarm gives an unhealthy container an
+    exit code.
+    """
+    return (
+        explain_pull(task)
+        or explain_out_of_memory(task)
+        or explain_health(task)
+        or explain_exit(task)
+        or _explain_by(task, start_errors.NODE_LIMITS)
+        or _explain_by(task, start_errors.PROGRAM_ERRORS)
+        or _explain_by(task, start_errors.LOG_DRIVER_ERRORS)
+        or explain_outdated_volume(task)
+        or explain_mount(task)
+        or explain_network(task)
+        or _explain_by(task, start_errors.SETTING_ERRORS)
+        or _explain_by(task, start_errors.NODE_ERRORS)
+        or _explain_unknown(task)
+    )
+
+
+def _explain_by(task: TaskContext, table: tuple[KnownError, ...]) -> Explanation | None:
+    return task.explain_known(table, task.error, task.quoted_error, image=task.image)
+
+
+def _explain_unknown(task: TaskContext) -> Explanation:
+    error = innermost_error(task.error)
+    if not error:
+        cause = f"its task on {task.node} has ended without an error"
+        return task.explanation("task-ended", cause, look=[DIAGNOSE])
+    return task.explanation(
+        "start-failed",
+        f"{task.node} cannot start its container: {excerpt(error, MAX_ERROR_IN_CAUSE)}",
+        task.quoted_error if len(error) > MAX_ERROR_IN_CAUSE else "",
+        remedy=task.rollback(),
+        look=[DIAGNOSE],
+    )

@@ -1,0 +1,49 @@
+"""Reduces the explanations of failing services to what workers may know: codes, names and counts.
+
+A manager's agent gets them from the verb `explain-failures`, and writes them to Consul.
+"""
+
+from __future__ import annotations
+
+from nodeagent.agent.features.service_failures.consul_records import (
+    FailureReason,
+    FailureRecord,
+    ListedFailure,
+)
+from nodeagent.agent.features.service_failures.explanation_input import ExplanationRequest
+from nodeagent.core import json_records
+from nodeagent.diagnose.service_failures.failure_types import ServiceFailure, rollback_command
+from nodeagent.diagnose.service_failures.select_failing_services import explain_services
+from nodeagent.machine.swarm.services import SwarmService
+from nodeagent.shared.records.worker_records import is_name
+
+# Each node reads the servers' record in each round, so it has to be small.
+MAX_FAILURES = 100
+MAX_NODES = 20
+
+
+def answer(request_text: str) -> str:
+    """Return the `FailureRecord` for an `ExplanationRequest`, both as JSON; raises ValueError."""
+    request = json_records.load(ExplanationRequest, request_text)
+    services = {service.name: service for service in map(SwarmService, request.state.services)}
+    listed = []
+    for failure in explain_services(request.state, set(request.services)):
+        is_usual_start = failure.is_transient and failure.severity == "info"
+        if not is_usual_start:  # that is not worth waking every agent
+            listed.append(_listed(failure, services[failure.service]))
+    return FailureRecord(failures=tuple(listed[:MAX_FAILURES])).dump()
+
+
+def _listed(failure: ServiceFailure, service: SwarmService) -> ListedFailure:
+    why = failure.explanation
+    nodes = tuple(filter(is_name, why.nodes))[:MAX_NODES]
+    return ListedFailure(
+        service=service.name,
+        service_id=service.id,
+        running_tasks=service.running_tasks,
+        desired_tasks=service.desired_tasks,
+        reason=FailureReason(kind=why.kind, nodes=nodes, waits_for=why.waits_for),
+        severity=failure.severity,
+        is_transient=failure.is_transient,
+        is_mended_by_rollback=why.fix == (rollback_command(service.name),),
+    )

@@ -1,0 +1,269 @@
+"""Checks that this node is in its cluster's native Swarm, with its address and its role.
+
+It also checks that the node is active there, and that the managers answer. None of the facts needs
+a leader.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping
+from typing import TypedDict
+
+from nodeagent.agent.steps.classic import swarm_containers
+from nodeagent.core import paths
+from nodeagent.core.errors import HostError
+from nodeagent.core.short_text import shorten
+from nodeagent.diagnose.collect import Context, FactSource, parse_json_object
+from nodeagent.diagnose.common_facts import SPEC, STATUS
+from nodeagent.diagnose.consul.findings import RECOVER_COMMAND
+from nodeagent.diagnose.consul.query import query_consul
+from nodeagent.diagnose.engine.findings import BROKEN_WITHOUT_SWARM, REQUIRES_ENGINE
+from nodeagent.diagnose.engine.query import query_engine
+from nodeagent.diagnose.network.cluster_address import INTERFACES, interface_addresses
+from nodeagent.diagnose.swarm.node_certificate import (
+    SWARM_FILES,
+    certificate_file,
+    certificate_subject,
+    is_native,
+)
+from nodeagent.machine.probes.protocol import Probes
+from nodeagent.shared.findings import Check, Facts, Finding, failure, post_startup_check, warning
+from nodeagent.shared.records.swarm_record import SwarmKeys
+
+MAX_MANAGERS = 5  # that are probed
+CONNECT_TIMEOUT_S = 0.25
+SWARM_ROLES = {"server": "manager", "worker": "worker"}  # by the role in the spec
+
+
+class SwarmView(TypedDict):
+    """The Engine's own view, which it has at once, whatever state the Swarm is in."""
+
+    state: str
+    error: str
+    node_id: str
+    is_manager: bool
+    managers: list[str]  # each ip:port
+
+
+class SwarmRecord(TypedDict, total=False):
+    """What Consul has of the cluster's Swarm; empty without a leader."""
+
+    swarm_id: str
+    registered: str  # a classic Swarm's Engines, each ip:port, with spaces between
+    primary: str  # its manager that has the lock
+
+
+def read_swarm_view(context: Context) -> SwarmView:
+    swarm = query_engine(context, "/info")["Swarm"]
+    managers = swarm["RemoteManagers"] or []
+    addresses = [manager["Addr"] for manager in managers]
+    return {
+        "state": swarm["LocalNodeState"],
+        "error": shorten(str(swarm["Error"]), 300),
+        "node_id": swarm["NodeID"],
+        "is_manager": swarm["ControlAvailable"],
+        "managers": sorted(addresses),
+    }
+
+
+def _probe_managers(context: Context) -> dict[str, list[str]]:
+    """Return, by each manager's ip:port, the connection's result and its certificate's subject."""
+    answers = {}
+    managers = read_swarm_view(context)["managers"]
+    for manager in managers[:MAX_MANAGERS]:
+        try:
+            subject = _served_subject(context.probes, manager)
+            answers[manager] = ["connected", subject]
+        except HostError as error:
+            answers[manager] = [error.cause, ""]
+    return answers
+
+
+def _served_subject(probes: Probes, manager: str) -> str:
+    address = manager.rpartition(":")[0]
+    served = probes.served_certificate(address, paths.SWARM_MANAGER_PORT, CONNECT_TIMEOUT_S)
+    certificate = probes.certificates(served)[0]
+    return str(certificate["subject"])
+
+
+def _swarm_record(context: Context) -> SwarmRecord:
+    spec = context.spec
+    if spec is None:
+        return {}
+    leader, _ = query_consul(context, "status/leader")
+    if not leader:
+        return {}
+    keys = SwarmKeys.from_spec(spec)
+    record_key = keys.state if spec.is_server else keys.worker_entry
+    record, _ = query_consul(context, f"kv/{record_key}?raw")
+    swarm_id = parse_json_object(record).get("swarm_id", "")
+    facts: SwarmRecord = {"swarm_id": str(swarm_id)}
+    nodes_key = swarm_containers.NODES_PREFIX.rstrip("/")
+    node_keys, _ = query_consul(context, f"kv/{nodes_key}?keys")
+    primary, refusal = query_consul(context, f"kv/{swarm_containers.LEADER_KEY}?raw")
+    is_primary_known = not refusal or refusal.startswith("404")
+    if node_keys is not None and is_primary_known:
+        engines = [key.rpartition("/")[2] for key in node_keys]
+        facts["registered"] = " ".join(engines)
+        facts["primary"] = str(primary or "").strip()
+    return facts
+
+
+SWARM_ENGINE = FactSource("swarm.engine", read_swarm_view)
+SWARM_MANAGERS = FactSource("swarm.managers", _probe_managers)
+SWARM_RECORD = FactSource("swarm.record", _swarm_record)
+
+
+def _check_address(facts: Facts) -> Iterator[Finding]:
+    """Find that the Swarm knows this node at an address which the machine no longer has."""
+    files = facts[SWARM_FILES]
+    address = files.get("address")
+    own_addresses = set(interface_addresses(facts[INTERFACES]))
+    if not is_native(facts) or not address or not own_addresses:
+        return
+    if address not in own_addresses:
+        yield failure(
+            cause=f"the Swarm knows this node at {address}, which is not one of its addresses",
+            evidence=(
+                f"{files['place']}/docker-state.json",
+                f"ip -4 address: {', '.join(sorted(own_addresses))}",
+            ),
+            fix=("systemctl restart nodeagent-identity.service nodeagent.service",),
+            explains=BROKEN_WITHOUT_SWARM,
+        )
+
+
+def _check_split(facts: Facts) -> Iterator[Finding]:
+    """Find that Consul's record, or a manager's certificate, names another Swarm than ours."""
+    own_id = certificate_subject(facts).get("O", "")
+    record = facts.known(SWARM_RECORD) or {}
+    recorded_id = record.get("swarm_id")
+    if not is_native(facts) or not own_id:
+        return
+    if recorded_id and recorded_id != own_id:
+        yield failure(
+            cause=f"this node is in Swarm {own_id}, but its cluster's is {recorded_id}",
+            evidence=(f"{certificate_file(facts)}: O={own_id}", "Consul's KV: swarm/state"),
+            look=("nodeagent plan",),
+            explains=BROKEN_WITHOUT_SWARM,
+        )
+        return
+    managers = facts.known(SWARM_MANAGERS) or {}
+    for manager, (_, subject) in sorted(managers.items()):
+        managers_swarm = re.search(r"O=([^,]+)", subject)
+        if managers_swarm and managers_swarm[1] != own_id:
+            yield failure(
+                cause=f"there are two Swarms: {own_id} here, and {managers_swarm[1]} at the "
+                f"manager {manager}",
+                evidence=(f"the certificate served at {manager}",),
+                explains=BROKEN_WITHOUT_SWARM,
+            )
+
+
+def _check_role(facts: Facts) -> Iterator[Finding]:
+    """Find that the role in the node's certificate is not the one that the spec gives it."""
+    subject = certificate_subject(facts)
+    role = subject.get("OU", "").removeprefix("swarm-")
+    nodes_role = facts[SPEC].get("role", "")
+    role_by_spec = SWARM_ROLES.get(nodes_role, "")
+    if not is_native(facts) or not role or not role_by_spec:
+        return
+    if role != role_by_spec:
+        yield warning(
+            cause=f"this node is a {role} of the Swarm, and the spec makes it a {role_by_spec}",
+            evidence=(f"{certificate_file(facts)}: OU=swarm-{role}",),
+            look=("journalctl -b -u nodeagent",),
+        )
+
+
+# -- from the Engine and the managers
+
+
+def _check_state(facts: Facts) -> Iterator[Finding]:
+    """Report the Swarm state that the Engine shows, which it can without Consul or a leader."""
+    if not is_native(facts):
+        return
+    engine = facts[SWARM_ENGINE]
+    state = engine["state"]
+    error = engine["error"]
+    evidence: tuple[str, ...] = (f"docker info: Swarm {state}",)
+    if error:
+        evidence = (*evidence, error)
+    if state == "inactive" and facts[STATUS].get("ready_s") is None:
+        return  # it has never joined, and ag.status reports why
+    if state == "locked":
+        yield failure(
+            cause="the Swarm is locked on this manager: it needs its unlock key after a restart",
+            evidence=evidence,
+            fix=("docker swarm unlock",),
+            explains=BROKEN_WITHOUT_SWARM,
+        )
+    elif state == "inactive":
+        yield failure(
+            cause="this node is in no Swarm any more: it was made to leave",
+            evidence=evidence,
+            fix=("nodeagent apply",),
+            explains=BROKEN_WITHOUT_SWARM,
+        )
+    elif state != "active" or error:
+        yield _not_active_finding(facts, state, error, evidence)
+
+
+def _not_active_finding(facts: Facts, state: str, error: str, evidence: tuple[str, ...]) -> Finding:
+    managers = facts.known(SWARM_MANAGERS) or {}
+    silent = _silent_managers(managers)
+    cause = "this node does not take part in its Swarm"
+    if managers:
+        cause += f" ({len(managers) - len(silent)} of {len(managers)} managers answer)"
+    description = error.rpartition("desc = ")[2]  # gRPC puts its status code before it
+    reason = description.partition(". ")[0] or f"its state is {state}"
+    return failure(
+        cause=shorten(f"{cause}: {reason}".rstrip(" ."), 150),
+        evidence=(*evidence, *silent),
+        look=(RECOVER_COMMAND,) if "leader" in error else (),
+        explains=BROKEN_WITHOUT_SWARM,
+    )
+
+
+def _silent_managers(managers: Mapping[str, list[str]]) -> list[str]:
+    """Return `10.10.0.11:2377 (refused)` for each manager to which a connection fails."""
+    answers = sorted(managers.items())
+    return [f"{manager} ({answer})" for manager, (answer, _) in answers if answer != "connected"]
+
+
+def _check_managers(facts: Facts) -> Iterator[Finding]:
+    """Find managers that accept no connection: a failure if none does, otherwise a warning."""
+    managers = facts[SWARM_MANAGERS]
+    silent = _silent_managers(managers)
+    if not is_native(facts) or not silent:
+        return
+    are_all_silent = len(silent) == len(managers)
+    count = f"{len(silent)} of {len(managers)}"
+    yield Finding(
+        cause=f"{count} of the Swarm's managers do not answer: {silent[0]}",
+        evidence=tuple(silent),
+        severity="fail" if are_all_silent else "warn",
+        explains=("ag.status", "swarm.nodes") if are_all_silent else ("swarm.nodes",),
+    )
+
+
+SOURCES = (SWARM_ENGINE, SWARM_MANAGERS, SWARM_RECORD)
+
+CHECKS = (
+    Check(
+        "swarm.address",
+        "swarm",
+        "the Swarm knows its address",
+        _check_address,
+        ("host.net.address",),
+    ),
+    Check("swarm.split", "swarm", "there is one Swarm", _check_split),
+    post_startup_check("swarm.role", "swarm", "this node has the role of its spec", _check_role),
+    post_startup_check(
+        "swarm.state", "swarm", "this node takes part in its Swarm", _check_state, REQUIRES_ENGINE
+    ),
+    post_startup_check(
+        "swarm.managers", "swarm", "the Swarm's managers answer", _check_managers, REQUIRES_ENGINE
+    ),
+)

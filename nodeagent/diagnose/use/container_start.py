@@ -1,0 +1,280 @@
+"""Checks that a container has started and ended on this node, and says why if it has not."""
+
+from __future__ import annotations
+
+import contextlib
+import re
+import shlex
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import PurePosixPath
+from typing import TypedDict
+
+from nodeagent.core import error_texts, paths
+from nodeagent.core.errors import CommandTimeout, HostError
+from nodeagent.diagnose.collect import Context, FactSource
+from nodeagent.diagnose.engine.daemon_json.read_file import daemon_options
+from nodeagent.diagnose.engine.docker_info import running_info
+from nodeagent.diagnose.engine.error_text import innermost_error
+from nodeagent.diagnose.engine.findings import REQUIRES_ENGINE, Commands
+from nodeagent.diagnose.use.probes_since_baseline import NO_RESULTS, ProbeResults
+from nodeagent.shared.findings import (
+    Fact,
+    Facts,
+    Finding,
+    failure,
+    note,
+    post_startup_check,
+    warning,
+)
+
+START_TIMEOUT_S = 8.0  # a start takes a few tenths of a second
+SHIM = "containerd-shim-runc-v2"
+DEFAULT_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"  # systemd.exec(5)
+MAX_ERROR_LENGTH = 2000
+
+NO_START = "no container starts on this node"
+READ_LOGS = f"journalctl -b -u {paths.ENGINE_UNIT} -u {paths.CONTAINERD_UNIT} -n 30"
+CONSEQUENCES = ("use.containers", "use.tasks", "use.ports", "eng.containers")
+
+
+# The first that matches counts. The texts are those of errno(3), of moby's daemon/start.go,
+# daemon/apparmor_default.go, daemon/logger/factory.go and daemon/runtime_unix.go, and of runc's
+# libcontainer.
+START_FAULTS = {
+    r"logging driver|log driver|logging plugin": failure(
+        cause="the Engine's default log driver does not work",
+        look=(f"grep -A5 '\"log-' {paths.DAEMON_JSON}",),
+    ),
+    r"apparmor": failure(
+        cause="its AppArmor profile cannot be loaded or applied", look=("aa-status",)
+    ),
+    r"seccomp": failure(
+        cause="its seccomp profile cannot be applied",
+        look=("docker info --format '{{.SecurityOptions}}'",),
+    ),
+    f"{error_texts.NO_KEYS}|session key|keyring": failure(
+        cause="the kernel's quota of keys is used up",
+        look=("cat /proc/key-users /proc/sys/kernel/keys/root_maxkeys",),
+    ),
+    error_texts.DISK_FULL: failure(
+        cause="a disk is full, or a limit on mounts, namespaces or cgroups is reached",
+        look=("df -h --output=target,pcent,ipcent",),
+    ),
+    (
+        f"{error_texts.NO_OPEN_FILES}|{error_texts.NO_PROCESSES}|{error_texts.NO_MEMORY}"
+        "|temporarily unavailable"
+    ): failure(
+        cause="a limit on open files, processes or memory is reached",
+        look=(f"systemctl status {paths.ENGINE_UNIT} {paths.CONTAINERD_UNIT}",),
+    ),
+    r"cgroup|\.slice|\.scope": failure(
+        cause="its cgroup cannot be set up", look=("findmnt -t cgroup,cgroup2",)
+    ),
+    r"unknown or invalid runtime": failure(
+        cause="the Engine does not know its default runtime",
+        look=(f"grep -A5 runtime {paths.DAEMON_JSON}",),
+    ),
+    r"overlay|snapshot|btrfs|zfs|/vfs/|layerdb": failure(
+        cause="the storage driver cannot set up its file system",
+        look=("dmesg --level=err,warn | tail",),
+    ),
+    error_texts.READ_ONLY: failure(cause="a file system is read-only", look=("findmnt -O ro",)),
+    r"containerd\.sock|code = Unavailable": failure(
+        cause="the Engine does not reach containerd",
+        look=(f"systemctl status {paths.CONTAINERD_UNIT}",),
+    ),
+}
+# A bundle of 0.2.0 has the results of running the shim and the runtime.
+RUNTIME_PROBES: Fact[ProbeResults] = Fact("try.runtime")
+# What runc says if the probe's own program or mounts are at fault (libcontainer/rootfs_linux.go).
+_PROBE_UNSUITABLE = re.compile(r'"/bin/true": |mounting \\?"/(usr|bin|lib|lib64)\\?" to rootfs')
+
+
+class BrokenProgram(TypedDict):
+    """A program that is needed to start a container, and cannot be run."""
+
+    name: str
+    path: str  # "" if it is missing, and no package says where it belongs
+    state: str  # missing | not executable | fails
+    error: str  # if it fails
+    package: str  # the Debian package that has the path; "" for none
+
+
+class ContainerStart(TypedDict, total=False):
+    """A `ContainerRun`; nothing without root, or while the Engine is down."""
+
+    stage: str
+    status: int
+    error: str
+    exit_code: int
+    is_late: bool
+    program: BrokenProgram | None
+
+
+def _start_container(context: Context) -> ContainerStart:
+    run = context.probes.run_container(START_TIMEOUT_S)
+    if run is None:
+        return {}
+    if run.is_late and context.probes.timeout_factor > 1:
+        raise HostError("start", "a container", "no answer in time, on a busy machine")
+    return {
+        "stage": run.stage,
+        "status": run.status,
+        "error": run.error[-MAX_ERROR_LENGTH:],
+        "exit_code": run.exit_code,
+        "is_late": run.is_late,
+        "program": _find_broken_program(context, run.error) if run.error else None,
+    }
+
+
+def _find_broken_program(context: Context, error: str) -> BrokenProgram | None:
+    """Return the first program that the Engine's error names, and that cannot be run."""
+    options = daemon_options(context)
+    runtime = "runc"
+    with contextlib.suppress(KeyError, TypeError):  # it is runc, or a shim
+        runtime = str(options["runtimes"][options["default-runtime"]]["path"])
+    shims = re.findall(r"containerd-shim-[\w-]+", error)
+    for program in (*shims[:1], runtime, "docker-init"):
+        name = PurePosixPath(program).name
+        # Not `runc` in `io.containerd.runc.v2`, or in the shim's name.
+        if re.search(rf"(?<![\w.-]){re.escape(name)}(?![\w.-])", error):
+            broken = _examine_program(context, program)
+            if broken is not None:
+                return broken
+    # A shim that crashes is not always named.
+    return _examine_program(context, SHIM) if "start shim" in error and not shims else None
+
+
+def _examine_program(context: Context, program: str) -> BrokenProgram | None:
+    """Find a program as containerd does, and run it; None if that works."""
+    name = PurePosixPath(program).name
+    candidates = [program]
+    if not program.startswith("/"):
+        candidates = [f"{directory}/{name}" for directory in _search_path(context)]
+    modes = {path: stat.mode for path in candidates if (stat := context.probes.stat(path))}
+    executables = [path for path, mode in modes.items() if mode & 0o111]
+    error = ""
+    if executables:
+        state, candidates = "fails", executables[:1]
+        try:
+            context.probes.run(executables[0], "-v")
+            return None
+        except CommandTimeout:  # the machine may be busy
+            return None
+        except HostError as failure:
+            error = failure.cause
+    elif modes:
+        state, candidates = "not executable", list(modes)[:1]
+    else:
+        state = "missing"
+    package, packaged_path = _find_package(context, candidates)
+    path = candidates[0] if len(candidates) == 1 else packaged_path
+    return {"name": name, "path": path, "state": state, "error": error, "package": package}
+
+
+def _search_path(context: Context) -> list[str]:
+    """Return the directories in containerd's PATH."""
+    pid = context.unit(paths.CONTAINERD_UNIT).get("MainPID", "0")
+    for variable in context.read_text(f"/proc/{pid}/environ").split("\0"):
+        if variable.startswith("PATH="):
+            return variable.removeprefix("PATH=").split(":")
+    return DEFAULT_PATH.split(":")
+
+
+def _find_package(context: Context, candidates: list[str]) -> tuple[str, str]:
+    """Return the package that has one of these paths of a program, and the path; or "" twice."""
+    pattern = f"*/{PurePosixPath(candidates[0]).name}"
+    with contextlib.suppress(HostError):
+        listing = context.probes.run("dpkg-query", "--search", pattern, timeout_s=2.0)
+        for package, path in re.findall(r"(?m)^([a-z0-9][\w.+:-]*): (/.*)$", listing):
+            if path in candidates or f"/usr{path}" in candidates:
+                return package, path
+    return "", ""
+
+
+CONTAINER_START = FactSource("try.container", _start_container, is_slow=True)
+
+
+def _check_start(facts: Facts) -> Iterator[Finding]:
+    start = facts.if_collected(CONTAINER_START, ContainerStart())
+    if not start:
+        for name, error in facts.if_collected(RUNTIME_PROBES, NO_RESULTS)["failed"].items():
+            yield failure(cause=f"{NO_START}: containerd cannot run {name}: {error}")
+        return
+    if start["is_late"]:
+        yield warning(
+            cause=f"the Engine did not {start['stage']} a container within {START_TIMEOUT_S:g} s",
+            look=(READ_LOGS,),
+        )
+        return
+    if start["program"]:
+        finding = _broken_program_finding(start["program"])
+    elif start["error"]:
+        finding = _engine_error_finding(facts, start["error"], start["status"])
+    elif start["exit_code"]:
+        finding = failure(
+            cause=f"no program runs in a container here: `true` exits with {start['exit_code']}",
+            evidence=("the Engine's default seccomp profile or ulimits may be too strict",),
+            look=(f"cat {paths.DAEMON_JSON}", "dmesg | tail"),
+            confidence="likely",
+        )
+    else:
+        return
+    error = innermost_error(start["error"])
+    engine_error = (f"the Engine says: {error}",) if error else ()
+    yield replace(finding, evidence=(*finding.evidence, *engine_error), explains=CONSEQUENCES)
+
+
+def _broken_program_finding(program: BrokenProgram) -> Finding:
+    name, path, package = program["name"], program["path"], program["package"]
+    fix: Commands = (f"apt-get install --reinstall {shlex.quote(package)}",) if package else ()
+    evidence = () if package else ("no package has it: restore it as it was installed",)
+    problem = f"is {program['state']}"
+    if program["state"] == "not executable":
+        fix, evidence = (f"chmod +x {shlex.quote(path)}",), ()
+    elif program["state"] == "fails":
+        problem = f"cannot be run ({' '.join(program['error'].split()[:20])})"
+    return failure(
+        cause=f"{NO_START}: {path or name} {problem}",
+        evidence=evidence,
+        fix=fix,
+        keywords=f"{paths.CONTAINERD_UNIT} /usr/local/sbin/{name} /usr/sbin/{name}",
+    )
+
+
+def _engine_error_finding(facts: Facts, error: str, status: int) -> Finding:
+    """Return the finding for an error of the Engine; a note if only this container is refused."""
+    links = f"{running_info(facts).get('root')}/overlay2/l"
+    if re.search(rf"{re.escape(links)}/\w+: no such file", error):
+        return failure(
+            cause=f"{NO_START}: the storage driver's directory {links} is missing",
+            fix=(f"mkdir -p -m 700 {shlex.quote(links)}",),
+        )
+    if re.search(r"apparmor_parser.*(not found|no such file)", error):
+        return failure(
+            cause=f"{NO_START}: AppArmor is on, and apparmor_parser is missing",
+            fix=("apt-get install --reinstall --yes apparmor",),
+        )
+    for pattern, known in START_FAULTS.items():
+        if re.search(pattern, error, re.IGNORECASE):
+            return replace(
+                known,
+                cause=f"{NO_START}: {known.cause}",
+                confidence="likely",
+                keywords=str(paths.DAEMON_JSON),
+            )
+    # An authorization plugin, or an Engine that wants an image.
+    is_refused = status in (403, 404) or "invalid reference format" in error
+    if is_refused or _PROBE_UNSUITABLE.search(error):
+        return note(cause="whether containers start is not known: the test container is refused")
+    return failure(cause=f"{NO_START}: {innermost_error(error)}", look=(READ_LOGS,))
+
+
+SOURCES = (CONTAINER_START,)
+
+CHECKS = (
+    post_startup_check(
+        "use.start", "use", "a container starts and ends", _check_start, REQUIRES_ENGINE
+    ),
+)

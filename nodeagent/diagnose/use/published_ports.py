@@ -1,0 +1,110 @@
+"""Checks that published ports still answer, and that containers still reach other machines."""
+
+from __future__ import annotations
+
+import contextlib
+import re
+import shlex
+from collections.abc import Iterator
+
+from nodeagent.diagnose.baseline.choose_baseline import find_baseline
+from nodeagent.diagnose.collect import Context, FactSource
+from nodeagent.diagnose.common_facts import CLOCK
+from nodeagent.diagnose.engine.containers import container_title, running_containers
+from nodeagent.diagnose.engine.findings import REQUIRES_ENGINE
+from nodeagent.diagnose.network.firewall import container_firewall_probe
+from nodeagent.diagnose.use.probes_since_baseline import (
+    IF_INTENDED,
+    NO_RESULTS,
+    ProbeResults,
+    failed_probes,
+    probe_connections,
+    run_due_probes,
+)
+from nodeagent.diagnose.use.stopped_containers import CONTAINERS
+from nodeagent.shared.findings import Facts, Finding, failure, post_startup_check, warning
+from nodeagent.spec.address import NoAddress, cluster_address
+
+JUST_STARTED_S = 20.0  # its program may not listen yet
+
+
+def _own_address(context: Context) -> str:
+    with contextlib.suppress(NoAddress):  # other checks say why there is none
+        return cluster_address(context.spec.address if context.spec else "", context.addresses)
+    return "127.0.0.1"
+
+
+def _probe_published_ports(context: Context) -> ProbeResults:
+    """Connect to each TCP port that a container publishes, from this machine."""
+    endpoints = {}
+    for container in running_containers(context):
+        for published in container["ports"]:
+            address, port, protocol = re.split("[:/]", published)
+            if protocol == "tcp":
+                name = f"port {port} of {container_title(container)}"
+                endpoints[name] = (address or _own_address(context), int(port))
+    return probe_connections(context, endpoints)
+
+
+def _probe_from_outside(context: Context) -> ProbeResults:
+    """Probe published ports as another machine would, and the containers' route to that machine."""
+    titles: dict[str, str] = {}
+    for container in running_containers(context):
+        titles |= {
+            re.split("[:/]", port)[1]: container_title(container) for port in container["ports"]
+        }
+    if not context.comparison.runs_all_probes and not context.cached(find_baseline).passed_probes:
+        return NO_RESULTS
+    address = _own_address(context)
+    routes = container_firewall_probe.routes_to_probe(context, address, titles)
+
+    def run_all(due: list[str]) -> dict[str, str]:
+        return container_firewall_probe.probe_routes(
+            context, address, {name: routes[name] for name in due}
+        )
+
+    return run_due_probes(context, routes, run_all)
+
+
+PORTS = FactSource("try.ports", _probe_published_ports, is_slow=True)
+FROM_OUTSIDE = FactSource("try.outside", _probe_from_outside, is_slow=True)
+
+
+def _check_ports(facts: Facts) -> Iterator[Finding]:
+    """Report published ports that no longer answer, from this machine or from outside."""
+    now = facts[CLOCK]["now"]
+    running = {container_title(each): each for each in facts.if_collected(CONTAINERS, [])}
+    failed = failed_probes(facts, PORTS)
+    for name, error in failed.items():
+        container = running.get(name.partition(" of ")[2])
+        if container is not None:
+            is_young = now - container["began_at"] < JUST_STARTED_S
+            yield failure(
+                cause=f"{name} does not answer any more: {error}",
+                evidence=(IF_INTENDED,),
+                look=(f"docker logs --tail 20 {shlex.quote(container['name'])}",),
+                service=container["service"],
+                is_transient=is_young or container["health"] == "starting",
+                keywords=container["name"],
+            )
+    for name, error in failed_probes(facts, FROM_OUTSIDE).items():
+        if name.partition(",")[0] not in failed:
+            make_finding = failure if name.startswith("port") else warning
+            yield make_finding(
+                cause=f"{name.replace(',', '')} is closed now",
+                evidence=(error, IF_INTENDED),
+                service=name.partition(",")[0].partition(" of service ")[2],
+            )
+
+
+SOURCES = (PORTS, FROM_OUTSIDE)
+
+CHECKS = (
+    post_startup_check(
+        "use.ports",
+        "use",
+        "published ports answer that did so before",
+        _check_ports,
+        REQUIRES_ENGINE,
+    ),
+)

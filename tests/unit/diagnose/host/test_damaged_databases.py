@@ -1,0 +1,21 @@
+"""The facts about the BoltDB files of the daemons."""
+
+from __future__ import annotations
+
+from nodeagent.machine.probes.protocol import Stat
+from tests.unit.diagnose.probes import FakeProbes
+from tests.unit.diagnose.read_source import read
+
+
+def test_a_boltdb_file_that_cannot_be_opened_is_reported() -> None:
+    volumes = "/var/lib/docker/volumes/metadata.db"
+    probes = FakeProbes(files={volumes: "", "/var/lib/docker/buildkit/cache.db": ""})
+    assert read("databases", probes) == {"troubles": {}, "has_snapshots": False}
+    probes.boltdb_errors[volumes] = "is empty"
+    probes.files["/var/lib/containerd/io.containerd.snapshotter.v1.overlayfs/snapshots/1"] = ""
+    assert read("databases", probes) == {"troubles": {volumes: "is empty"}, "has_snapshots": True}
+    probes.stats[volumes] = Stat(0o600, 0, 0, mtime_s=probes.clock()["now"])
+    assert read("databases", probes)["troubles"] == {}, "it is just being made"
+    of_newer_consul = "/var/lib/nodeagent/consul/data/raft/wal/wal-meta.db"
+    probes.boltdb_errors[of_newer_consul] = "is no database"
+    assert read("databases", probes)["troubles"] == {of_newer_consul: "is no database"}

@@ -1,0 +1,42 @@
+"""The readers of the firewall share one listing of its rules."""
+
+from __future__ import annotations
+
+from nodeagent.diagnose.baseline import capture_firewall
+from nodeagent.diagnose.baseline.compare_snapshots import Item
+from nodeagent.diagnose.collect import Context
+from nodeagent.diagnose.consul.ports_taken import CONSUL_INGRESS
+from nodeagent.diagnose.engine.iptables_chains import CHAINS
+from nodeagent.diagnose.network.firewall.read_rules import FIREWALL
+from tests.unit.diagnose.probes import FakeProbes
+
+SAVED = """\
+*filter
+:INPUT DROP [0:0]
+-A INPUT -j ACCEPT
+COMMIT
+*nat
+:DOCKER-INGRESS - [0:0]
+-A DOCKER-INGRESS -p tcp -m tcp --dport 8300 -j DNAT --to-destination 172.18.0.2:8300
+COMMIT
+"""
+
+
+def test_iptables_save_is_run_once_for_the_facts_and_the_snapshot() -> None:
+    probes = FakeProbes(
+        commands={
+            ("systemctl", "show"): "Id=docker.service\nActiveState=active",
+            ("iptables-save",): SAVED,
+            ("ip6tables-save",): "",
+        }
+    )
+    context = Context(probes)
+    assert FIREWALL.read(context)["iptables"] == [":INPUT DROP [0:0]", "-A INPUT -j ACCEPT"]
+
+    del probes.commands["iptables-save",]
+    assert CHAINS.read(context)["chains"] == ["nat DOCKER-INGRESS"]
+    assert CONSUL_INGRESS.read(context) == {"8300": ""}
+    assert capture_firewall.iptables(context) == {
+        "iptables -t filter -P INPUT": Item("DROP"),
+        "iptables -t filter -A INPUT -j ACCEPT": Item(detail="1"),
+    }

@@ -1,0 +1,1 @@
+"""Tests of nodeagent/diagnose/service_failures/failed_task/."""

@@ -1,0 +1,553 @@
+"""Which services are blamed, and why. The objects have the form that Engine 26.1 gives them."""
+
+from __future__ import annotations
+
+import itertools
+import shlex
+from datetime import datetime, timezone
+from typing import Any
+
+import pytest
+
+from nodeagent.agent.features.service_failures import read_swarm
+from nodeagent.agent.features.service_failures.explanation_input import SwarmState
+from nodeagent.agent.features.service_failures.notice_failures import looks_healthy
+from nodeagent.agent.features.service_failures.swarm_lookup import Swarm
+from nodeagent.diagnose.service_failures import tasks_that_keep_ending
+from nodeagent.diagnose.service_failures.failure_types import (
+    Explanation,
+    FailedTask,
+    ServiceFailure,
+    on_node,
+)
+from nodeagent.diagnose.service_failures.select_failing_services import explain_services
+from nodeagent.machine.model import JsonObject
+from nodeagent.machine.swarm.constraints import meets_constraints
+from nodeagent.machine.swarm.nodes import SwarmNode
+from nodeagent.machine.swarm.services import SwarmService
+
+NOW = 1_798_539_371.0
+GIB = 2**30
+PORT = {"Protocol": "tcp", "TargetPort": 80, "PublishedPort": 80, "PublishMode": "host"}
+OLD = {"ContainerSpec": {"Image": "web:1"}, "ForceUpdate": 0}
+NETWORK = {
+    "Name": "small",
+    "Id": "n1",
+    "Driver": "overlay",
+    "IPAM": {"Config": [{"Subnet": "10.77.9.0/29", "Gateway": "10.77.9.1"}]},
+}
+_ids = itertools.count()
+
+
+@pytest.fixture(autouse=True)
+def _explain_by_node(monkeypatch: pytest.MonkeyPatch) -> None:
+    def explain(failed: FailedTask) -> Explanation:
+        name = failed.node.hostname
+        fix = (on_node(name, "mkdir /data"),) if failed.task.state == "rejected" else ()
+        return Explanation(kind="ended", cause=f"it ends on {name}", fix=fix)
+
+    monkeypatch.setattr(tasks_that_keep_ending, "explain_failed_task", explain)
+
+
+def ago(seconds: float) -> str:
+    return datetime.fromtimestamp(NOW - seconds, timezone.utc).strftime("%Y-%m-%dT%H:%M:%S.%f123Z")
+
+
+def node(name: str, state: str = "ready", **spec: Any) -> JsonObject:
+    role = "manager" if name == "server" else "worker"
+    return {
+        "ID": name,
+        "Spec": {"Labels": {}, "Role": role, "Availability": "active", **spec},
+        "Description": {
+            "Hostname": name,
+            "Platform": {"Architecture": "x86_64", "OS": "linux"},
+            "Resources": {"NanoCPUs": 2 * 10**9, "MemoryBytes": 4 * GIB},
+            "Engine": {"Labels": {"disk": "ssd"}, "Plugins": [{"Type": "Volume", "Name": "local"}]},
+        },
+        "Status": {"State": state, "Addr": "10.10.6.21"},
+    }
+
+
+def service(
+    *constraints: str,
+    name: str = "web",
+    mode: JsonObject | int = 1,
+    ports: bool = False,
+    update: str = "",
+    previous: JsonObject | None = None,
+    **template: Any,
+) -> JsonObject:
+    spec = {
+        "Name": name,
+        "TaskTemplate": {
+            "ContainerSpec": {"Image": "web:2", "Env": ["KEY=secret"], "Args": ["secret"]},
+            "Placement": {"Constraints": list(constraints)},
+            "ForceUpdate": 0,
+            "Runtime": "container",
+            **template,
+        },
+        "Mode": {"Replicated": {"Replicas": mode}} if isinstance(mode, int) else mode,
+        "EndpointSpec": {"Ports": [PORT]} if ports else {},
+    }
+    data = {"ID": name, "UpdatedAt": ago(600), "Spec": spec}
+    if update:
+        data["UpdateStatus"] = {"State": update, "StartedAt": ago(600), "CompletedAt": ago(500)}
+    if previous:
+        data["PreviousSpec"] = {"TaskTemplate": previous}
+    return data
+
+
+def task(
+    state: str, age_s: float = 600, on: str = "worker", *, lived_s: float = 1, **keys: Any
+) -> JsonObject:
+    """Return a task of `web`. Unless it is given a `Spec`, it gets that of its service."""
+    has_ended = state in ("failed", "rejected", "complete", "shutdown")
+    status = {"State": state, "Message": "started" if state in ("running", "failed") else state}
+    if state == "pending":
+        status["Err"] = "no suitable node"
+    return {
+        "ID": f"t{next(_ids)}",
+        "CreatedAt": ago(age_s),
+        "UpdatedAt": ago(age_s - lived_s),
+        "ServiceID": "web",
+        "Slot": 1,
+        **({} if state in ("new", "pending") else {"NodeID": on}),
+        "Status": status,
+        "DesiredState": "shutdown" if has_ended else "running",
+        **keys,
+    }
+
+
+def state_of(*objects: JsonObject) -> SwarmState:
+    """Return a Swarm with these services and tasks, on `server` and `worker` or other nodes."""
+    nodes = {name: node(name) for name in ("server", "worker")}
+    nodes |= {each["ID"]: each for each in objects if "Description" in each}
+    services = {each["ID"]: each for each in objects if "TaskTemplate" in each.get("Spec", {})}
+    tasks = []
+    for each in objects:
+        if "ServiceID" in each:
+            template = dict(services[each["ServiceID"]]["Spec"]["TaskTemplate"])
+            del template["Runtime"]
+            tasks.append({"Spec": template, **each})
+    return SwarmState(
+        now=NOW,
+        services=list(services.values()),
+        tasks=tasks,
+        nodes=list(nodes.values()),
+        networks=[NETWORK],
+    )
+
+
+def judge(*objects: JsonObject) -> list[ServiceFailure]:
+    state = state_of(*objects)
+    return explain_services(state, {SwarmService(each).name for each in state.services})
+
+
+def reserving(**amounts: Any) -> JsonObject:
+    return {"Reservations": amounts}
+
+
+PINNED = "node.hostname==worker"
+GLOBAL: JsonObject = {"Global": {}}
+JOB: JsonObject = {"ReplicatedJob": {"MaxConcurrent": 1, "TotalCompletions": 1}}
+NONE = {"Condition": "none"}
+ON_FAILURE = {"Condition": "on-failure"}
+WITH_DATA = {"Mounts": [{"Type": "volume", "Source": "data"}]}
+PENDING = task("pending")
+VOLUME = {"Mounts": [{"Type": "volume", "VolumeOptions": {"DriverConfig": {"Name": "nfs"}}}]}
+LOOP = (task("failed", 30, lived_s=8), task("failed", 22, lived_s=8), task("failed", 14, lived_s=8))
+UPDATE = "docker service update --detach"
+STOP_FIRST = f"{UPDATE} --force --update-order stop-first --rollback-order stop-first web"
+
+# The objects, the kind, words of the symptom, cause or evidence, and the commands of the fix.
+FAULTS: dict[str, tuple[tuple[JsonObject, ...], str, str, list[str]]] = {
+    "start-first waits for its own port": (
+        (service(PINNED, ports=True, update="updating"), task("running", 900, Spec=OLD), PENDING),
+        "start-first-blocked",
+        "80/tcp",
+        [STOP_FIRST],
+    ),
+    "so does a global service": (
+        (
+            service(mode=GLOBAL, ports=True, update="updating"),
+            task("running", 900, Spec=OLD),
+            task("pending", NodeID="worker"),
+        ),
+        "start-first-blocked",
+        "update that hangs",
+        [STOP_FIRST],
+    ),
+    "a label is missing": (
+        (service("node.labels.db==yes"), PENDING),
+        "constraint",
+        "no such label",
+        ["docker node update --label-add db=yes worker"],
+    ),
+    "the task is older than the spec, so the label alone would not do": (
+        (service("node.labels.db==yes"), task("pending", 700)),
+        "constraint",
+        "no such label",
+        ["docker node update --label-add db=yes worker", f"{UPDATE} --force web"],
+    ),
+    "the label is the Engine's": (
+        (service("node.labels.disk == ssd"), PENDING),
+        "constraint",
+        "would meet",
+        [
+            f"{UPDATE} --constraint-rm 'node.labels.disk == ssd' "
+            "--constraint-add engine.labels.disk==ssd web"
+        ],
+    ),
+    "the node with its data is gone": (
+        (service("node.hostname==worker2", ContainerSpec=WITH_DATA), PENDING),
+        "constraint",
+        "its node.hostname is worker",
+        [],
+    ),
+    "a label is missing, and nothing shows which node has its data": (
+        (service("node.labels.db==yes", ContainerSpec=WITH_DATA), PENDING),
+        "constraint",
+        "choose its node yourself",
+        [],
+    ),
+    "a label is missing on the node that has its data": (
+        (service("node.labels.db==yes", ContainerSpec=WITH_DATA), task("shutdown", 900), PENDING),
+        "constraint",
+        "no such label",
+        ["docker node update --label-add db=yes worker"],
+    ),
+    "a global service fits no node": (
+        (service("node.role==master", mode=GLOBAL),),
+        "constraint",
+        "runs on no node",
+        [f"{UPDATE} --constraint-rm node.role==master --constraint-add node.role==manager web"],
+    ),
+    "its node is drained": (
+        (service(PINNED), node("worker", Availability="drain"), PENDING),
+        "node-drained",
+        "worker",
+        ["docker node update --availability active worker"],
+    ),
+    "its node is down, where its old task still counts as running": (
+        (
+            service(PINNED, ports=True),
+            node("worker", "down"),
+            task("running", 900, DesiredState="shutdown"),
+            PENDING,
+        ),
+        "node-down",
+        "runs 0 of 1",
+        [],
+    ),
+    "another service has reserved the memory": (
+        (
+            service(PINNED, Resources=reserving(MemoryBytes=2 * GIB)),
+            service(name="db", Resources=reserving(MemoryBytes=3 * GIB)),
+            task("running", ServiceID="db"),
+            PENDING,
+        ),
+        "resources",
+        "service db reserves 3.0 GiB",
+        [f"{UPDATE} --reserve-memory 512M web"],
+    ),
+    "no node has a GPU": (
+        (
+            service(
+                Resources=reserving(
+                    GenericResources=[{"DiscreteResourceSpec": {"Kind": "gpu", "Value": 1}}]
+                )
+            ),
+            PENDING,
+        ),
+        "resources",
+        "gpu",
+        [],
+    ),
+    "a plugin is missing": ((service(ContainerSpec=VOLUME), PENDING), "plugin-missing", "nfs", []),
+    "the image is for ARM": (
+        (service(Placement={"Platforms": [{"Architecture": "arm64", "OS": "linux"}]}), PENDING),
+        "platform",
+        "linux/arm64",
+        [],
+    ),
+    "another service has the port": (
+        (
+            service(PINNED, ports=True),
+            service(name="proxy", ports=True),
+            task("running", ServiceID="proxy"),
+            PENDING,
+        ),
+        "host-port-taken",
+        "service proxy",
+        [],
+    ),
+    "two replicas want one port": (
+        (service(PINNED, mode=2, ports=True), task("running", Slot=2), PENDING),
+        "host-port-replicas",
+        "runs 1 of 2",
+        [f"{UPDATE} --replicas 1 web"],
+    ),
+    "three replicas, one for each of two nodes": (
+        (
+            service(mode=3, Placement={"MaxReplicas": 1}),
+            task("running", Slot=2),
+            task("running", on="server", Slot=3),
+            PENDING,
+        ),
+        "max-replicas",
+        "2 nodes",
+        [f"{UPDATE} --replicas-max-per-node 2 web"],
+    ),
+    "the scheduler has dropped it": (
+        (service(), PENDING),
+        "not-scheduled",
+        "has room",
+        [f"{UPDATE} --force web"],
+    ),
+    "the subnet is full": (
+        (
+            service(mode=5, Networks=[{"Target": "n1"}]),
+            task("new"),
+            *(task("running", Slot=slot) for slot in (2, 3, 4, 5)),
+        ),
+        "subnet-full",
+        "small (10.77.9.0/29) has no free",
+        [],
+    ),
+    "a pull never ends": ((service(), task("preparing", 700)), "task-preparing", "web:2", []),
+    "a crash loop, while a task runs": (
+        (service(), *LOOP, task("running", 6)),
+        "ended",
+        "keep ending",
+        [],
+    ),
+    "it keeps exiting with 0": (
+        (service(), task("complete", 12), task("complete", 6), task("ready", 1)),
+        "ended",
+        "keep ending",
+        [],
+    ),
+    "it is rejected on two nodes": (
+        (service(), task("rejected", 9), task("rejected", 4, "server", DesiredState="ready")),
+        "ended",
+        "on server; likewise on worker",
+        ["mkdir /data", "mkdir /data"],
+    ),
+    "its attempts are used up": (
+        (service(RestartPolicy={"MaxAttempts": 2}), *LOOP),
+        "ended",
+        "max attempts of 2",
+        [f"{UPDATE} --force web"],
+    ),
+    "a server has exited with 0": (
+        (service(ports=True, RestartPolicy=ON_FAILURE), task("complete")),
+        "completed-not-restarted",
+        "status 0",
+        [f"{UPDATE} --restart-condition any web"],
+    ),
+    "a drain has ended it for good": (
+        (service(RestartPolicy=NONE), task("shutdown")),
+        "not-restarted",
+        "condition is none",
+        [f"{UPDATE} --force web"],
+    ),
+    "a job has failed": (
+        (service(mode=JOB, RestartPolicy=NONE), task("failed")),
+        "ended",
+        "failed job",
+        [],
+    ),
+    "an update is paused, though its task runs now": (
+        (
+            service(mode=2, update="paused", previous=OLD),
+            task("running", 900, Slot=2, Spec=OLD),
+            task("failed", 500),
+            task("running", 490),
+        ),
+        "ended",
+        "paused update",
+        [f"{UPDATE} web"],
+    ),
+    "the Swarm has rolled it back": (
+        (
+            service(update="rollback_completed"),
+            task("rejected", 590, Spec=OLD),
+            task("running", 580),
+        ),
+        "ended",
+        "rolled back",
+        ["mkdir /data"],
+    ),
+}
+
+HARMLESS: dict[str, tuple[JsonObject, ...]] = {
+    "it runs": (service(), task("running")),
+    "a slow pull": (service(), task("preparing", 400)),
+    "a long start period": (
+        service(ContainerSpec={"Healthcheck": {"StartPeriod": 900 * 10**9}}),
+        task("starting", 800),
+    ),
+    "an update's delay": (service(update="updating"), task("running", 900, Spec=OLD)),
+    "a node was just drained": (
+        service(PINNED),
+        node("worker", Availability="drain"),
+        task("pending", 3),
+    ),
+    "an election": (service(PINNED), node("worker", "unknown"), task("pending", 30)),
+    "the old task has the port while it stops": (
+        service(PINNED, ports=True, update="updating"),
+        task("running", 900, DesiredState="shutdown"),
+        task("pending", 30),
+    ),
+    "a drain tries to move it": (
+        service(PINNED, update="updating"),
+        node("worker", Availability="pause", Labels={"nodeagent.drain": "{}"}),
+        task("running", 900),
+        task("pending", 30),
+    ),
+    "each replica has failed once": (
+        service(mode=2),
+        *(task("failed", 9, Slot=slot) for slot in (1, 2)),
+        *(task("starting", 3, Slot=slot) for slot in (1, 2)),
+    ),
+    "a task has outlived the loop": (
+        service(),
+        *(task("failed", age_s, lived_s=8) for age_s in (90, 80, 70)),
+        task("running", 60),
+    ),
+    "the missing directory was made": (
+        service(),
+        *(task("rejected", age_s) for age_s in (18, 13, 8)),
+        task("running", 3),
+    ),
+    "the spec that failed was replaced": (
+        service(),
+        *({**each, "Spec": OLD} for each in LOOP),
+        task("starting", 3),
+    ),
+    "it was to run once": (service(RestartPolicy=NONE), task("complete")),
+    "it runs every hour": (
+        service(RestartPolicy={"Delay": 3600 * 10**9}),
+        task("complete", 7000),
+        task("complete", 3500),
+        task("ready", 900, DesiredState="ready"),
+    ),
+    "a job is done at its second attempt": (
+        service(mode=JOB),
+        task("failed", 20),
+        task("complete", 10, DesiredState="complete"),
+    ),
+    "the replica that failed was scaled away": (
+        service(RestartPolicy=NONE),
+        task("running"),
+        task("failed", Slot=2),
+    ),
+    "its owner has rolled it back": (
+        service(update="rollback_completed", previous=OLD),
+        task("failed", 590, Spec=OLD),
+        task("running", 580),
+    ),
+    "the Swarm rolled it back yesterday": (
+        {**service(), "UpdateStatus": {"State": "rollback_completed", "CompletedAt": ago(86400)}},
+        task("running", 86400),
+    ),
+}
+
+
+@pytest.mark.parametrize("story", FAULTS)
+def test_a_fault_is_named_with_its_fix(story: str) -> None:
+    objects, kind, words, commands = FAULTS[story]
+    [failure] = judge(*objects)
+    explanation = failure.explanation
+    assert (explanation.kind, failure.is_transient) == (kind, False)
+    assert words in " ".join([failure.symptom, explanation.cause, *explanation.evidence])
+    assert [shlex.join(shlex.split(each, comments=True)) for each in explanation.fix] == commands
+    assert "secret" not in repr(failure)
+
+
+@pytest.mark.parametrize("story", FAULTS)
+def test_the_agent_notices_each_fault_that_diagnose_names(story: str) -> None:
+    swarm = Swarm(state_of(*FAULTS[story][0]))
+    assert not looks_healthy(swarm, swarm.services["web"])
+
+
+@pytest.mark.parametrize("story", HARMLESS)
+def test_a_harmless_state_is_no_lasting_failure(story: str) -> None:
+    assert [each for each in judge(*HARMLESS[story]) if not each.is_transient] == []
+
+
+@pytest.mark.parametrize(
+    ("previous", "earlier_state", "is_advised"),
+    [(OLD, "shutdown", True), (OLD, "failed", False), (None, "shutdown", False)],
+)
+def test_a_paused_update_is_rolled_back_only_to_a_spec_that_worked(
+    previous: JsonObject | None, earlier_state: str, is_advised: bool
+) -> None:
+    paused = service(update="paused", previous=previous)
+    [failure] = judge(paused, task(earlier_state, 900, Spec=OLD), *LOOP, task("ready", 2))
+    assert any("docker service rollback" in each for each in failure.explanation.fix) == is_advised
+
+
+@pytest.mark.parametrize(
+    ("text", "is_met"),
+    [
+        ("Node.Role == WORKER", True),
+        ("node.labels.Zone==a", True),
+        ("node.labels.zone==a", False),
+        ("node.labels.absent!=a", True),
+        ("node.ip==10.10.6.0/24", True),
+        ("node.ip!=10.10.6.21", False),
+        ("node.ip!=nonsense", False),
+        ("node.platform.arch==amd64", False),
+        ("unknown!=a", False),
+    ],
+)
+def test_constraints_are_read_as_swarmkit_reads_them(text: str, is_met: bool) -> None:
+    labelled = SwarmNode.from_api(node("worker", Labels={"Zone": "A"}))
+    assert meets_constraints(SwarmService(service(text)).template, labelled) == is_met
+
+
+@pytest.mark.parametrize(
+    ("listed", "running", "completed", "expected"),
+    [
+        (service(), 1, 0, False),
+        (service(), 0, 0, True),
+        (service(update="updating"), 1, 0, True),
+        (service(update="completed"), 1, 0, False),
+        (service(mode=GLOBAL), 1, 0, True),
+        (service(mode=JOB), 0, 1, False),
+        (service(mode=JOB), 0, 0, True),
+    ],
+)
+def test_a_service_is_suspect_if_its_counts_may_hide_a_failure(
+    listed: JsonObject, running: int, completed: int, expected: bool
+) -> None:
+    status = {"RunningTasks": running, "DesiredTasks": 1, "CompletedTasks": completed}
+    assert read_swarm.is_suspect(SwarmService({**listed, "ServiceStatus": status})) == expected
+
+
+@pytest.mark.parametrize(
+    ("running", "desired", "failing", "is_trusted", "expected"),
+    [
+        (2, 2, (), False, True),
+        (2, 2, (), True, False),
+        (2, 2, ("web",), True, True),
+        (1, 2, (), True, True),
+        (0, 0, (), True, True),
+    ],
+    ids=["for-the-agent", "for-diagnose", "reported-as-failing", "lacks-a-task", "runs-nowhere"],
+)
+def test_only_diagnose_trusts_the_counts_of_a_global_service(
+    running: int, desired: int, failing: tuple[str, ...], is_trusted: bool, expected: bool
+) -> None:
+    status = {"RunningTasks": running, "DesiredTasks": desired}
+    listed = {**service(mode=GLOBAL), "ServiceStatus": status}
+    suspects = read_swarm.select_suspects(
+        [SwarmService(listed)], failing, trusts_global_counts=is_trusted
+    )
+    assert bool(suspects) == expected
+
+
+def test_swarm_objects_without_any_key_raise_no_error() -> None:
+    state = SwarmState(now=NOW, services=[{}], tasks=[{}], nodes=[{}], networks=[{}])
+    assert explain_services(state, {""}) == []
