@@ -125,7 +125,8 @@ class UmlMachine(Machine):
             *("nsenter", f"--net={self.lab.netns_path}", "--", "env", "-i", f"TMPDIR={memory}"),
             *(kernel, f"mem={MEMORY}", "seccomp=on", f"uml_dir={memory}", f"hostfs={self._shared}"),
             *(f"ubd0={self._disk}", "root=/dev/ubda", "rw", "con=null", "con0=null,fd:1"),
-            f"vec0:transport=tap,ifname={self.port},mac={mac}",
+            # Without gro, it has no buffers for the large packets that the box's TCP sends.
+            f"vec0:transport=tap,ifname={self.port},mac={mac},gro=1",
             "dummy.numdummies=0",
             log=self.console_log,
             groups=groups,
