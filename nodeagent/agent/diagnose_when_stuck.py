@@ -7,6 +7,7 @@ from nodeagent.core.errors import HostError
 from nodeagent.machine.process import subprocesses
 from nodeagent.machine.systemd import systemd_run
 
+STUCK_S = 120.0  # `diagnose` runs after so long with the same message, and then as often
 TIMEOUT_S = 30  # below the watchdog's 60 s
 
 

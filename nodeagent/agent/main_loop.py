@@ -21,6 +21,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
+from nodeagent.agent import diagnose_when_stuck
 from nodeagent.agent.converge import pause
 from nodeagent.agent.converge.cycle import Apply, Cycle, StepResult, run_cycle
 from nodeagent.agent.converge.plan import AnyStep
@@ -48,7 +49,6 @@ from nodeagent.spec.spec import NodeSpec, Spec
 
 log = logging.getLogger(__name__)
 
-STUCK_S = 120.0  # `diagnose` runs after so long with the same message, and then as often
 WATCHDOG_INTERVAL_S = 10.0  # the watchdog allows 60 s
 RESUME_POLL_S = 1.0  # how often a paused node checks whether it has been resumed
 
@@ -182,13 +182,14 @@ class Loop:
 
         It runs only once in STUCK_S, because it starts a process each time.
         """
-        is_stuck = not cycle.is_ready and not cycle.paused and unchanged_s >= STUCK_S
+        is_unchanged = unchanged_s >= diagnose_when_stuck.STUCK_S
+        is_stuck = is_unchanged and not cycle.is_ready and not cycle.paused
         if self.diagnose is None or not is_stuck:
             self._diagnosed_at = float("-inf")
             return ""
         now = self.host.clock.monotonic()
         last_cause = self.status.diagnosis
-        if now - self._diagnosed_at < STUCK_S:
+        if now - self._diagnosed_at < diagnose_when_stuck.STUCK_S:
             return last_cause
         self._diagnosed_at = now
         cause = self.diagnose()

@@ -18,7 +18,7 @@ def test_a_node_that_does_not_get_on_names_the_cause_by_itself(worker: Machine) 
         return is_it or Waiting(f"{said.get('sentence')}; {said.get('diagnosis')}")
 
     fault = BY_NAME["docker-masked"]
-    with cluster.shorter_waits([worker], {"agent.main_loop.STUCK_S": 5}):
+    with cluster.shorter_waits([worker], {"agent.diagnose_when_stuck.STUCK_S": 5}):
         fault.inject(worker)
         try:
             wait_until(is_named, 180, "the cause to be named")

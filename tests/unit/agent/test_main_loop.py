@@ -16,7 +16,8 @@ import pytest
 from nodeagent.agent.converge import pause
 from nodeagent.agent.converge.cycle import Cycle
 from nodeagent.agent.converge.plan import AnyStep, Plan, Step, block, change, done, wait
-from nodeagent.agent.main_loop import RESUME_POLL_S, STUCK_S, WATCHDOG_INTERVAL_S, Loop
+from nodeagent.agent.diagnose_when_stuck import STUCK_S
+from nodeagent.agent.main_loop import RESUME_POLL_S, WATCHDOG_INTERVAL_S, Loop
 from nodeagent.agent.reporting import record_timeline
 from nodeagent.agent.reporting.record_timeline import Timeline
 from nodeagent.agent.reporting.status_file import StatusFile

@@ -25,8 +25,8 @@ from nodeagent.agent.converge.secret_changes import (
     SendWorkerRequest,
     SignCertificate,
 )
-from nodeagent.agent.steps.classic import engine_port
-from nodeagent.agent.steps.classic.engine_port import PortIdentity, SignedCertificate
+from nodeagent.agent.steps.classic import check_port_certificate
+from nodeagent.agent.steps.classic.check_port_certificate import PortIdentity, SignedCertificate
 from nodeagent.agent.steps.secrets import acl_policies, acl_tokens, admit_workers
 from nodeagent.agent.steps.secrets.acl_tokens import Tokens
 from nodeagent.agent.steps.secrets.secret_files import (
@@ -126,7 +126,7 @@ def observe(spec: NodeSpec, host: Host) -> SigningState | None:
     if not chosen.is_classic:
         return None
     loaded, own_tokens = read_node_secrets(spec, host)
-    identity = engine_port.port_identity(spec, host, loaded)
+    identity = check_port_certificate.port_identity(spec, host, loaded)
     secret = engine_secret(own_tokens)
     part: WorkerSigningState | ServerSigningState
     if isinstance(loaded.secrets, ServerSecrets):
@@ -171,7 +171,7 @@ def _observe_as_worker(
     answer = None
     if request_in_consul and request_in_consul.certificate:
         certificate_and_key = request_in_consul.certificate + key
-        answer = engine_port.parse_signed_certificate(
+        answer = check_port_certificate.parse_signed_certificate(
             host, certificate_and_key, request_in_consul.authorities
         )
     signed = host.files.read(paths.ENGINE_SIGNED)
@@ -254,8 +254,8 @@ def _diff_as_worker(spec: NodeSpec, state: SigningState, worker: WorkerSigningSt
     """
     identity = state.identity
     answer = worker.answer
-    reason = engine_port.reason_to_reissue(answer, identity)
-    if not reason and not engine_port.has_all_authorities(answer, identity):
+    reason = check_port_certificate.reason_to_reissue(answer, identity)
+    if not reason and not check_port_certificate.has_all_authorities(answer, identity):
         reason = "the cluster's CA is being changed"
 
     request = worker.request_in_consul

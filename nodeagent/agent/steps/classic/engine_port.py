@@ -15,7 +15,7 @@ DROP_IN stops it before each start of an Engine whose daemon.json does not enabl
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from dataclasses import field, replace
 from pathlib import Path
 
@@ -31,32 +31,37 @@ from nodeagent.agent.converge.changes import (
 )
 from nodeagent.agent.converge.plan import Plan, Step, block, change, done, wait
 from nodeagent.agent.converge.secret_changes import IssueCertificate
+from nodeagent.agent.steps.classic.check_port_certificate import (
+    PortIdentity,
+    SignedCertificate,
+    authorities_pem,
+    extract_authorities,
+    extract_certificate_and_key,
+    names_this_node,
+    parse_signed_certificate,
+    port_identity,
+    reason_to_reissue,
+)
 from nodeagent.agent.steps.engine.engine_state import PendingAction, awaits_restart
 from nodeagent.agent.steps.secrets.secret_files import (
-    LoadedSecrets,
     read_node_secrets,
-    reason_to_renew,
 )
 from nodeagent.agent.steps.swarm import native_or_classic
 from nodeagent.core import paths
-from nodeagent.core.errors import HostError, Secret
+from nodeagent.core.errors import Secret
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.docker.dockerd_command_line import CONSUL_TOKEN_VARIABLE
 from nodeagent.machine.model import Unit
-from nodeagent.machine.pki.certificate import Certificate
 from nodeagent.machine.pki.certificate_lifetimes import ENGINE_CERTIFICATE_LIFETIME_S
 from nodeagent.machine.protocols import Host
 from nodeagent.spec import daemon_json_merge
-from nodeagent.spec.address import node_address
 from nodeagent.spec.cluster_secrets import (
     EngineAuthority,
     ServerSecrets,
     engine_authorities,
-    engine_authority_name,
     engine_secret,
     engine_token,
     own_token,
-    pem_blocks,
 )
 from nodeagent.spec.spec import NodeSpec
 
@@ -110,24 +115,6 @@ _FILES = (
 # scheduled yet.
 _FILES_CHANGED = "files\n"
 _UNITS_LOADED = "units\n"
-
-
-@frozen_dataclass
-class SignedCertificate:
-    """A certificate whose private key is present, and a list of CAs of which one has signed it."""
-
-    certificate: Certificate
-    authorities: tuple[Certificate, ...]
-
-
-@frozen_dataclass
-class PortIdentity:
-    """What the certificate of this node's port must contain, and the time to check it against."""
-
-    hostname: str
-    addresses: tuple[str, ...]  # the first is the node's cluster address
-    authorities: tuple[str, ...]  # the names of the CAs that Engines accept; the first one signs
-    now: float  # in s since 1970
 
 
 @frozen_dataclass
@@ -193,7 +180,7 @@ def _observe_classic(
         return ClassicPortState(
             identity,
             environment,
-            certificate=parse_signed_certificate(host, pem, _authorities_pem(authorities)),
+            certificate=parse_signed_certificate(host, pem, authorities_pem(authorities)),
             authorities=authorities,
         )
     signed = files[paths.ENGINE_SIGNED]
@@ -201,93 +188,9 @@ def _observe_classic(
         identity,
         environment,
         certificate=parse_signed_certificate(host, pem, files[paths.ENGINE_AUTHORITIES] or ""),
-        signed_by_servers=parse_signed_certificate(host, signed, _extract_authorities(signed)),
+        signed_by_servers=parse_signed_certificate(host, signed, extract_authorities(signed)),
         is_admitted=own_token(loaded.keys, own_tokens, identity.hostname) is not None,
     )
-
-
-def port_identity(spec: NodeSpec, host: Host, loaded: LoadedSecrets) -> PortIdentity:
-    """Return what the certificate of this node's port must contain, given these secrets."""
-    addresses = [node_address(spec, host)]
-    if spec.is_server:  # a worker's certificate must not name an address that servers have, too
-        addresses.append("127.0.0.1")
-    authorities = [engine_authority_name(authority) for authority in loaded.authorities]
-    return PortIdentity(
-        hostname=host.network.hostname(),
-        addresses=tuple(addresses),
-        authorities=tuple(authorities),
-        now=host.clock.now(),
-    )
-
-
-def _authorities_pem(authorities: Iterable[EngineAuthority]) -> str:
-    """Return the text of ENGINE_AUTHORITIES: the CAs' certificates, one after another."""
-    return "".join(authority.certificate for authority in authorities)
-
-
-def _extract_authorities(signed: str | None) -> str:
-    """Return the CAs in the text of ENGINE_SIGNED: all certificates but the first."""
-    certificates = pem_blocks(signed or "", "CERTIFICATE")
-    return "".join(certificates[1:])
-
-
-def _extract_certificate_and_key(signed: str | None) -> str:
-    """Return the first certificate in the text of ENGINE_SIGNED, with its private key."""
-    certificates = pem_blocks(signed or "", "CERTIFICATE")
-    keys = pem_blocks(signed or "", "PRIVATE KEY")
-    return "".join(certificates[:1] + keys)
-
-
-def parse_signed_certificate(
-    host: Host, pem: str | None, authorities: str
-) -> SignedCertificate | None:
-    """Return the first certificate in `pem`, with the CAs in `authorities`.
-
-    Returns None if the Engine could not use it: it is missing, it or a CA is damaged, its private
-    key is not in `pem`, or none of these CAs has signed it.
-    """
-    text = pem or ""
-    try:
-        certificate = host.pki.certificates(text)[0]
-        known_authorities = host.pki.certificates(authorities)
-    except HostError:
-        return None
-    authority_pems = pem_blocks(authorities, "CERTIFICATE")
-    is_signed = any(host.pki.is_signed(text, authority) for authority in authority_pems)
-    if not (is_signed and host.pki.is_pair(text)):
-        return None
-    return SignedCertificate(certificate, known_authorities)
-
-
-def names_this_node(signed: SignedCertificate | None, identity: PortIdentity) -> bool:
-    """Whether the certificate has this node's name and addresses, even if it is due for renewal."""
-    if signed is None:
-        return False
-    certificate = signed.certificate
-    is_name_right = certificate.names == (identity.hostname,)
-    return is_name_right and certificate.addresses == identity.addresses
-
-
-def reason_to_reissue(signed: SignedCertificate | None, identity: PortIdentity) -> str:
-    """Return why this node's port needs another certificate; "" when it does not."""
-    if signed is None:
-        return "there is none"
-    if not names_this_node(signed, identity):
-        return "the one here names another node"
-    certificate = signed.certificate
-    if certificate.issuer != identity.authorities[0]:
-        return "the one here is of another CA"
-    issuers = [ca for ca in signed.authorities if ca.subject == certificate.issuer]
-    issuer = max(issuers, key=lambda ca: ca.not_after)
-    return reason_to_renew(certificate, identity.now, ENGINE_CERTIFICATE_LIFETIME_S, issuer)
-
-
-def has_all_authorities(signed: SignedCertificate | None, identity: PortIdentity) -> bool:
-    """Whether the CAs that came with the certificate are those that Engines should accept now."""
-    if signed is None:
-        return False
-    names = tuple(authority.subject for authority in signed.authorities)
-    return names == identity.authorities
 
 
 def read_engine_token(host: Host) -> Secret | None:
@@ -298,24 +201,6 @@ def read_engine_token(host: Host) -> Secret | None:
         if name == CONSUL_TOKEN_VARIABLE:
             return Secret(value)
     return None
-
-
-def is_up_to_date(spec: NodeSpec, host: Host, loaded: LoadedSecrets) -> bool:
-    """Whether the Engine's port, if it has one, uses exactly the CAs of these secrets.
-
-    Only then may other nodes rely on it: while the CA is rotated, an Engine that knows only one of
-    the two CAs would reject managers that use the other.
-    """
-    if not native_or_classic.decide(spec, host).is_classic:
-        return True
-    identity = port_identity(spec, host, loaded)
-    pem = host.files.read(paths.ENGINE_CERTIFICATE)
-    authorities = host.files.read(paths.ENGINE_AUTHORITIES) or ""
-    signed = parse_signed_certificate(host, pem, authorities)
-    if not has_all_authorities(signed, identity) or reason_to_reissue(signed, identity):
-        return False
-    restart = PendingAction.parse(host.files.read(paths.ENGINE_RESTART_PENDING))
-    return not awaits_restart(restart) and not host.files.exists(paths.ENGINE_PORT_PENDING)
 
 
 def diff(spec: NodeSpec, state: EnginePortState) -> Plan:
@@ -420,7 +305,7 @@ def _secret_file_changes(state: EnginePortState, classic: ClassicPortState) -> l
     identity = classic.identity
     if classic.authorities:
         changes += _write_secret_if_changed(
-            state, paths.ENGINE_AUTHORITIES, _authorities_pem(classic.authorities)
+            state, paths.ENGINE_AUTHORITIES, authorities_pem(classic.authorities)
         )
         reason = reason_to_reissue(classic.certificate, identity)
         if reason:
@@ -439,10 +324,10 @@ def _secret_file_changes(state: EnginePortState, classic: ClassicPortState) -> l
     elif names_this_node(classic.signed_by_servers, identity):
         signed = state.files[paths.ENGINE_SIGNED]
         changes += _write_secret_if_changed(
-            state, paths.ENGINE_AUTHORITIES, _extract_authorities(signed)
+            state, paths.ENGINE_AUTHORITIES, extract_authorities(signed)
         )
         changes += _write_secret_if_changed(
-            state, paths.ENGINE_CERTIFICATE, _extract_certificate_and_key(signed)
+            state, paths.ENGINE_CERTIFICATE, extract_certificate_and_key(signed)
         )
     return changes
 

@@ -23,7 +23,7 @@ from nodeagent.agent.converge.consul_changes import (
 from nodeagent.agent.converge.pending_reload import PendingReload
 from nodeagent.agent.converge.plan import Plan, Step, block, change, done, wait
 from nodeagent.agent.converge.secret_changes import PublishWorkerSecrets, SendWorkerRequest
-from nodeagent.agent.steps.classic import engine_port
+from nodeagent.agent.steps.classic import check_port_certificate
 from nodeagent.agent.steps.secrets import select_token_requests
 from nodeagent.agent.steps.secrets.acl_policies import (
     NAME_PREFIX,
@@ -110,7 +110,8 @@ def observe(spec: NodeSpec, host: Host) -> AccessState:
         entries,
         own_tokens,
         are_secrets_in_use=_are_secrets_in_use(host, loaded, node_token),
-        is_engine_port_up_to_date=not was_rotated or engine_port.is_up_to_date(spec, host, loaded),
+        is_engine_port_up_to_date=not was_rotated
+        or check_port_certificate.is_up_to_date(spec, host, loaded),
     )
 
     key = _published_secrets_key(spec)

@@ -11,7 +11,7 @@ import pytest
 from nodeagent.agent.converge.changes import Change
 from nodeagent.agent.converge.cycle import run_cycle, undo_steps
 from nodeagent.agent.converge.plan import AnyStep
-from nodeagent.agent.steps.classic import engine_port
+from nodeagent.agent.steps.classic import check_port_certificate, engine_port
 from nodeagent.agent.steps.engine import apply_options as engine
 from nodeagent.agent.steps.engine.engine_state import PendingAction
 from nodeagent.agent.steps.secrets import secret_files
@@ -512,7 +512,7 @@ def test_the_port_is_up_to_date_only_if_it_shows_the_cas_of_the_secrets(
     machine = converged()
     change(machine)
     loaded, _ = secret_files.read_node_secrets(machine.spec, machine.host)
-    assert engine_port.is_up_to_date(machine.spec, machine.host, loaded) is expected
+    assert check_port_certificate.is_up_to_date(machine.spec, machine.host, loaded) is expected
 
 
 # -- kills
