@@ -10,7 +10,7 @@ from tests.journeys.loss import servers_name
 from tests.lab.clusters import cluster
 from tests.lab.clusters.owners_machines import Site
 from tests.lab.observers.membership import assert_one_swarm, wait_listed_ready
-from tests.lab.rig.host import LabError, Waiting, wait_until
+from tests.lab.rig.host import Waiting, wait_until
 from tests.lab.rig.lab import Machine
 
 NETWORK = "/etc/systemd/network/10-host0.network"
@@ -46,10 +46,7 @@ def assert_all_know(machines: list[Machine]) -> None:
     servers = {name: at for name, at in addresses.items() if name.startswith("server")}
 
     def known() -> bool | Waiting:
-        try:
-            nodes = listed(machines[0])
-        except LabError as error:
-            return Waiting(str(error)[:300])
+        nodes = listed(machines[0])
         in_swarm = sorted(
             (each["Description"]["Hostname"], each["Status"]["Addr"]) for each in nodes
         )

@@ -17,7 +17,7 @@ from tests.lab.observers.membership import (
     voters,
 )
 from tests.lab.observers.units import invocation
-from tests.lab.rig.host import LabError, Waiting, wait_until
+from tests.lab.rig.host import Waiting, wait_until
 from tests.lab.rig.lab import Machine
 from tests.lab.scenarios import backups
 
@@ -26,11 +26,8 @@ def wait_servers(server: Machine, count: int) -> None:
     """Return when the Swarm has so many managers, and Consul so many voters."""
 
     def are_as_many() -> bool | Waiting:
-        try:
-            managers = server.sh("docker node ls --quiet --filter role=manager").split()
-            found = managers, voters(server)
-        except LabError as error:  # they elect another leader
-            return Waiting(error)
+        managers = server.sh("docker node ls --quiet --filter role=manager").split()
+        found = managers, voters(server)
         return [len(each) for each in found] == [count, count] or Waiting(found)
 
     wait_until(are_as_many, 120, f"{count} managers and voters")

@@ -59,6 +59,10 @@ class LabError(Exception):
     """A command, a wait or a request of the lab failed; the text says which, and how."""
 
 
+class CommandError(LabError):
+    """A command in a machine failed or was late, as `docker` does while managers elect a leader."""
+
+
 @dataclass(frozen=True)
 class Waiting:
     """Returned by a condition that does not hold yet: falsy, with the present state.
@@ -79,13 +83,19 @@ def wait_until(
 
     `event` names for people what is waited for. After `timeout_s` seconds this raises `LabError`
     with that name and the last state: that of the `Waiting` that the condition returned, or else
-    its last falsy value. What the condition raises ends the wait at once. `pause_s` is the
-    least time between two calls, for a machine that is being timed and would be slowed by them.
+    its last falsy value. A `CommandError` counts as such a state, unless it has a traceback of
+    Python's; all else that the condition raises ends the wait at once. `pause_s` is the least time
+    between two calls, for a machine that is being timed and would be slowed by them.
     """
     deadline = time.monotonic() + timeout_s
     while True:
         began = time.monotonic()
-        value = condition()
+        try:
+            value = condition()
+        except CommandError as error:
+            if "Traceback (most recent call last)" in str(error):
+                raise
+            value = Waiting(error)
         if value and not isinstance(value, Waiting):
             return value
         ended = time.monotonic()

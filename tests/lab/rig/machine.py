@@ -27,7 +27,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 from tests.lab.rig import host, images
 from tests.lab.rig.flavours import flavour as flavour_named
-from tests.lab.rig.host import LabError, Process, Waiting, run, wait_until
+from tests.lab.rig.host import CommandError, LabError, Process, Waiting, run, wait_until
 
 if TYPE_CHECKING:
     from tests.lab.rig.lab import Lab
@@ -388,7 +388,7 @@ class Machine:
     ) -> CompletedProcess[str]:
         """Run a command as root in the machine, in its namespaces and in pid 1's cgroup.
 
-        Returns its exit code and output. Raises `LabError` on an exit code other than 0, unless
+        Returns its exit code and output. Raises `CommandError` on an exit code other than 0, unless
         `check` is off; and in any case after `timeout_s` seconds, which end the command.
         """
         command = [*_WITH_ENVIRONMENT, "/usr/bin/timeout", "--kill-after=2", str(timeout_s), *argv]
@@ -401,7 +401,7 @@ class Machine:
             reason = f"no end within {timeout_s:g} s" if is_late else f"exit {completed.returncode}"
             streams = (completed.stdout.strip(), completed.stderr.strip())
             output = "\n".join(filter(None, streams))[-3000:]
-            raise LabError(f"{self.name}: {shlex.join(argv)[:500]}: {reason}\n{output}")
+            raise CommandError(f"{self.name}: {shlex.join(argv)[:500]}: {reason}\n{output}")
         completed.args = list(argv)
         return completed
 

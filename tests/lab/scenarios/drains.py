@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 
 from tests.lab.clusters import cluster, owners_machines
 from tests.lab.observers import traffic
 from tests.lab.observers.membership import wait_listed_ready
-from tests.lab.rig.host import LabError, Waiting, wait_until
+from tests.lab.rig.host import Waiting, wait_until
 from tests.lab.rig.lab import Machine
 from tests.lab.scenarios import backups
 
@@ -90,15 +90,8 @@ def come_back(serving: Serving, machine: Machine) -> None:
         listed = cluster.swarm_nodes(serving.server(but=machine))
         return listed.get(machine.name, {}).get("Status", "Down") == "Down"
 
-    wait_until(lambda: _unless_it_fails(is_missed), 120, "the Swarm to miss it")
+    wait_until(is_missed, 120, "the Swarm to miss it")
     machine.boot()
-
-
-def _unless_it_fails(question: Callable[[], bool]) -> bool:
-    try:
-        return question()
-    except LabError:  # the managers elect another leader
-        return False
 
 
 @contextlib.contextmanager
