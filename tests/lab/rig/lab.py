@@ -36,6 +36,8 @@ from tests.lab.rig.host import LabError, Process, Waiting, run, wait_until
 from tests.lab.rig.machine import BRIDGE, GATEWAY, PREFIX_BITS, Machine, Record
 from tests.lab.rig.uml import UmlMachine
 
+__all__ = ["BRIDGE", "GATEWAY", "PREFIX_BITS", "Lab", "Machine"]  # tests take them from here
+
 METADATA_ADDRESS = "169.254.169.254"
 HTTP_PORT = 8000
 

@@ -157,9 +157,10 @@ class UmlMachine(Machine):
 
     def peek(self, path: str) -> str | None:
         try:
-            return self._ask({"path": path}, PEEK_TIMEOUT_S)["text"]
+            text: str | None = self._ask({"path": path}, PEEK_TIMEOUT_S)["text"]
         except LabError:
             return None
+        return text
 
     def _ask(self, request: Mapping[str, object], timeout_s: float) -> dict[str, Any]:
         """Return the answer of the machine's command server; `LabError` if none comes."""
@@ -174,7 +175,7 @@ class UmlMachine(Machine):
                 if time.monotonic() > deadline:
                     raise LabError(f"{self.name} has not answered within {timeout_s:g} s")
                 time.sleep(ANSWER_POLL_S)  # between two looks; those of `wait_until` are too few
-            return json.loads(answer.read_text("utf-8"))
+            return dict(json.loads(answer.read_text("utf-8")))
         finally:
             question.unlink(missing_ok=True)
             answer.unlink(missing_ok=True)
