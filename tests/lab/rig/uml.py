@@ -44,7 +44,7 @@ IgnoreOnIsolate=yes
 
 [Service]
 ExecStart=/usr/bin/python3 -I /usr/local/lib/command_server.py
-OOMScoreAdjust=-1000
+StandardError=journal+console
 """
 #: Starts the kernel. At a reboot, that executes its argv[0] again with its files still open, and
 #: could not take its tap interface a second time. So argv[0] is this script, which closes them.
@@ -82,7 +82,8 @@ class UmlMachine(Machine):
 
     @property
     def _shared(self) -> Path:
-        return self.directory / "shared"
+        """On a tmpfs: hostfs would take a new file for an old one with the same inode number."""
+        return self.directory / "memory/shared"
 
     def _make_disk(self) -> None:
         if self.layers:
@@ -111,12 +112,11 @@ class UmlMachine(Machine):
         kernel.chmod(0o755)
         self._sweep()
         host.unmount_below(self.directory)
-        host.remove_tree(self._shared)
-        self._shared.mkdir()
         # The kernel maps a file as its memory, and /dev/shm may be too small for that.
         memory = self.directory / "memory"
         memory.mkdir(exist_ok=True)
         run("mount", "-t", "tmpfs", "memory", memory)
+        self._shared.mkdir()
         groups = host.make_cgroups(self.lab.slug, f"m-{self.name}", leaf=True)
         self.lab.run("ip", "tuntap", "add", self.port, "mode", "tap", "vnet_hdr")
         self.lab.run("ip", "link", "set", self.port, "master", BRIDGE, "up")
