@@ -35,6 +35,10 @@ def caddy() -> Path:
     return _environment("caddy", "caddy>=2.10,<3") / "bin/caddy"
 
 
+def uv() -> Path:
+    return _environment("uv", "uv>=0.9") / "bin/uv"
+
+
 def python(version: str) -> Path:
     """CPython of a version such as "3.10", in the build with the GIL that distributions have."""
     abi = f"python_abi=*=*_cp{version.replace('.', '')}"

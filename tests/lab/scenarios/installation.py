@@ -70,7 +70,7 @@ def assert_nothing_is_installed(machine: Machine) -> None:
 def _requirements() -> list[str]:
     setup = configparser.ConfigParser()
     setup.read(cluster.PROJECT / "setup.cfg")
-    return setup["options"]["install_requires"].split()
+    return setup["options"]["install_requires"].strip().splitlines()
 
 
 def from_an_index(lab: Lab) -> dict[str, str]:
