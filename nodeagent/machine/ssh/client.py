@@ -36,6 +36,8 @@ SSH_ERROR_EXIT_CODE = 255  # ssh(1): for its own errors, as opposed to the comma
 MAX_OUTPUT_BYTES = 4 * 2**20  # of output; the longest describes how an Engine was installed
 MAX_MESSAGE_CHARACTERS = 300  # of a machine's own error message
 CHUNK_BYTES = 2**16  # read or written at once
+# What `sudo -n` says, in the words of sudo and of sudo-rs.
+_SUDO_WANTS_PASSWORD = re.compile(r"sudo(-rs)?: (a password|interactive authentication) is req")
 
 
 @frozen_dataclass
@@ -98,6 +100,10 @@ class SshClient:
         result = RemoteResult(
             exit_code, output.decode("utf-8", "replace"), errors.decode("utf-8", "replace")
         )
+        if exit_code and _SUDO_WANTS_PASSWORD.match(result.last_line):
+            hint = f"give {Login.parse(machine).user} sudo without a password, or log in as root"
+            reason = result.last_line[:MAX_MESSAGE_CHARACTERS]
+            raise HostError("run a command on", machine, reason, hint)
         if exit_code != SSH_ERROR_EXIT_CODE:
             return result
         if result.last_line.endswith("verification failed."):
