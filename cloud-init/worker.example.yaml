@@ -358,7 +358,8 @@ write_files:
             say(f"installing {', '.join(packages)}")
             # apt-daily may be at it, or the network not up. After a while any list will do: an owner's
             # own repository may be gone for good.
-            strict = f"until {APT_GET} -o APT::Update::Error-Mode=any update; do sleep 5; done"
+            update = f"{APT_GET} -o APT::Update::Error-Mode=any update"
+            strict = f"s=1; until {update}; do sleep $s; s=$((s + 1)); done"
             if subprocess.run(["timeout", "300", "sh", "-c", strict]).returncode:
                 run("apt-get update", [*APT_GET.split(), "update"])
         with contextlib.suppress(BootstrapError):

@@ -23,7 +23,7 @@ from pathlib import Path
 
 from nodeagent.agent import diagnose_when_stuck
 from nodeagent.agent.converge import pause
-from nodeagent.agent.converge.cycle import Apply, Cycle, StepResult, run_cycle
+from nodeagent.agent.converge.cycle import Apply, Cycle, QuietRetries, StepResult, run_cycle
 from nodeagent.agent.converge.plan import AnyStep
 from nodeagent.agent.reporting.health_reports import HealthReports
 from nodeagent.agent.reporting.record_timeline import Timeline
@@ -65,7 +65,7 @@ class Loop:
     steps: Sequence[AnyStep]
     status: StatusFile
     spec_path: Path
-    apply: Apply | None = None  # makes each change; None: `apply_change`
+    apply: Apply | None = None  # makes each change; None: `QuietRetries`
     may_change_role: bool = True  # before the steps, if the node has another role or host name
     jitter: Callable[[float, float], float] = random.uniform  # so that nodes do not act in lockstep
     diagnose: Callable[[], str] | None = None  # the cause, in one line; "" if none is found
@@ -79,6 +79,7 @@ class Loop:
     _cached: CachedCycle = field(default=CachedCycle(), init=False)
     _round_s: float = field(default=0.0, init=False)  # what the next round is likely to take
     _rate_limit: RateLimit = field(default_factory=RateLimit, init=False)
+    _retries: QuietRetries = field(default_factory=QuietRetries, init=False)
 
     def __post_init__(self) -> None:
         self.wakeups = Wakeups(self.host.clock)
@@ -284,7 +285,8 @@ class Loop:
         cached: Mapping[str, StepResult] | None = None,
     ) -> Cycle:
         """Run one cycle that may change the node."""
-        return run_cycle(spec, self.host, steps, self._report_step, self.apply, cached)
+        apply = self.apply or self._retries
+        return run_cycle(spec, self.host, steps, self._report_step, apply, cached)
 
     def _report_step(self, result: StepResult) -> None:
         """Pass a step's new result to the status file, the timeline and systemd."""

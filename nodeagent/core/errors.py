@@ -99,7 +99,16 @@ class HostError(NodeagentError):
 
     exit_code = Exit.WAITING
 
-    def __init__(self, operation: str, target: str | Path, cause: object, hint: str = "") -> None:
+    def __init__(
+        self,
+        operation: str,
+        target: str | Path,
+        cause: object,
+        hint: str = "",
+        retry_after_s: float = 0.0,
+    ) -> None:
+        """`retry_after_s` is how long the other side has asked to be left alone."""
+        self.retry_after_s = retry_after_s
         self.operation = operation
         self.target = str(target)
         # The loop logs an error only when it differs from the previous one, so the same failure
@@ -111,6 +120,10 @@ class HostError(NodeagentError):
         tail = f" ({hint})" if hint else ""
         message = f"could not {operation} {self.target}: {self.cause}{tail}"
         super().__init__(message.replace("\n", " "))
+
+
+class RetryPostponed(HostError):
+    """A request was not sent, because it backs off. The text is that of its last failure."""
 
 
 class NoAnswer(HostError):

@@ -46,7 +46,7 @@ def cached_host(host: Host) -> Host:
 
     return replace(
         host,
-        systemd=_with_methods(host.systemd, unit=unit),
+        systemd=with_methods(host.systemd, unit=unit),
         engine=_with_cached_methods(host.engine, "info"),
         network=_with_cached_methods(host.network, "interfaces", "rules"),
         resolver=_with_cached_methods(host.resolver, "routing_domains"),
@@ -79,7 +79,7 @@ def cached_consul(host: Host) -> Host:
 
     queries = ("members", "voters", "passing_nodes", "registrations", "tokens", "policies")
     consul = _with_cached_methods(host.consul, *queries)
-    consul = _with_methods(consul, get=get)
+    consul = with_methods(consul, get=get)
     engine = _with_cached_methods(host.engine, "swarm_nodes")
     return replace(host, consul=consul, engine=engine)
 
@@ -109,7 +109,7 @@ def with_markers_in_memory(host: Host) -> Host:
     def remove(path: Path) -> None:
         markers[path] = None
 
-    files_in_memory = _with_methods(files, read=read, exists=exists, write=write, remove=remove)
+    files_in_memory = with_methods(files, read=read, exists=exists, write=write, remove=remove)
     return replace(host, files=files_in_memory)
 
 
@@ -122,16 +122,16 @@ def without_sd_notify(host: Host) -> Host:
     def notify(**_state: str) -> None:
         pass
 
-    return replace(host, systemd=_with_methods(host.systemd, notify=notify))
+    return replace(host, systemd=with_methods(host.systemd, notify=notify))
 
 
 def _with_cached_methods(adapter: object, *names: str) -> Any:
     """Return the adapter with the named methods called only once for the same arguments."""
     methods = {name: functools.cache(getattr(adapter, name)) for name in names}
-    return _with_methods(adapter, **methods)
+    return with_methods(adapter, **methods)
 
 
-def _with_methods(adapter: object, **methods: _Method) -> Any:
+def with_methods(adapter: object, **methods: _Method) -> Any:
     """Return the adapter with some of its methods replaced."""
     return _AdapterProxy(adapter, methods)
 

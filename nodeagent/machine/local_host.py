@@ -20,6 +20,7 @@ from nodeagent.machine.linux.files import LocalFiles
 from nodeagent.machine.network.download_in_helper import Downloads, ImageFiles
 from nodeagent.machine.network.local_network import LocalNetwork
 from nodeagent.machine.network.resolver import DnsResolver
+from nodeagent.machine.network.retry_backoff import with_backoff
 from nodeagent.machine.process.helper_process import OutOfProcess
 from nodeagent.machine.process.startup_warmup import PKI_PROCESS
 from nodeagent.machine.protocols import Host
@@ -44,7 +45,7 @@ _PKI: Any = OutOfProcess(
 
 def local_host() -> Host:
     """Return the machine this process runs on. Nothing is connected before it is used."""
-    return Host(
+    host = Host(
         files=LocalFiles(),
         web=Downloads(),
         images=ImageFiles(),
@@ -61,3 +62,4 @@ def local_host() -> Host:
         pki=_PKI,
         clock=SystemClock(),
     )
+    return with_backoff(host)

@@ -20,6 +20,7 @@ from typing import ClassVar, Protocol
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError, Secret
 from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.core.redaction import redact
 from nodeagent.machine.model import Container, Op
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.systemd import systemd_run
@@ -186,7 +187,7 @@ class Fetch:
     sha256: str
 
     def __str__(self) -> str:
-        return f"fetch {self.location}"
+        return redact(f"fetch {self.location}")  # the URL may be signed
 
     def apply(self, host: Host) -> None:
         host.web.fetch(self.location, self.path, self.sha256, watchdog_feeder(host))

@@ -28,7 +28,7 @@ from nodeagent.agent.converge.changes import (
 )
 from nodeagent.agent.converge.plan import AnyStep, Plan, Step
 from nodeagent.core.control_characters import one_line
-from nodeagent.core.errors import HostError, without_tokens
+from nodeagent.core.errors import HostError, RetryPostponed, without_tokens
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.redaction import redact
 from nodeagent.machine.host_wrappers import cached_consul, cached_host, with_markers_in_memory
@@ -247,6 +247,25 @@ def apply_change(change: Change, host: Host) -> None:
     """Make one change, with one line in the log before it."""
     log.info("%s", single_line(str(change)))
     change.apply(host)
+
+
+class QuietRetries:
+    """Makes changes like `apply_change`, but does not log one in each round while it backs off."""
+
+    def __init__(self) -> None:
+        self._postponed: Change | None = None
+
+    def __call__(self, change: Change, host: Host) -> None:
+        try:
+            if change == self._postponed:
+                change.apply(host)
+                log.info("%s: the retry has succeeded", single_line(str(change)))
+                self._postponed = None
+            else:
+                apply_change(change, host)
+        except RetryPostponed:
+            self._postponed = change
+            raise
 
 
 def _run_step(

@@ -24,6 +24,7 @@ from nodeagent.core.errors import HostError
 from nodeagent.core.paths import SYSTEM_ENGINE_UNIT
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.network.http_download import CA_FILE, CONNECT_TIMEOUT_S, READ_TIMEOUT_S
+from nodeagent.machine.network.http_error_responses import raise_for_status
 from nodeagent.machine.process.subprocesses import run
 
 # A registry responds with the media type that it has: one platform's manifest, or an index.
@@ -41,9 +42,10 @@ _PROXY_VARIABLES = ("http_proxy", "https_proxy", "no_proxy")
 
 
 class Repository:
-    """One image in its registry."""
+    """One image in its registry. An error response is raised as HostError."""
 
     def __init__(self, image: str) -> None:
+        self._image = image
         registry, name = docker.auth.resolve_repository_name(image)
         credentials = docker.auth.resolve_authconfig(docker.auth.load_config(), registry) or {}
         # A credential helper returns capitalised keys.
@@ -109,18 +111,20 @@ class Repository:
         """GET a path in the repository, and log in if the registry requires it."""
 
         def send() -> requests.Response:
-            return self._request("get", f"{self._url}/{path}", headers=headers, stream=True)
+            return self._request("get", f"{self._url}/{path}", headers=headers)
 
         response = send()
         if response.status_code == requests.codes.unauthorized:
             self._log_in(response.headers.get("WWW-Authenticate", ""))
             response = send()
-        response.raise_for_status()
+        raise_for_status(response, "pull", self._image)
         return response
 
     def _request(self, method: str, url: str, **options: Any) -> requests.Response:
         timeouts = (CONNECT_TIMEOUT_S, READ_TIMEOUT_S)
-        return self._session.request(method, url, verify=self._verify, timeout=timeouts, **options)
+        return self._session.request(
+            method, url, verify=self._verify, timeout=timeouts, stream=True, **options
+        )
 
     def _log_in(self, challenge: str) -> None:
         """Answer a WWW-Authenticate challenge, with this machine's credentials or anonymously."""
@@ -140,7 +144,7 @@ class Repository:
             response = self._request("post", realm, data={**form, "client_id": "nodeagent"})
         else:
             response = self._request("get", realm, params=parameters, auth=credentials)
-        response.raise_for_status()
+        raise_for_status(response, "pull", self._image)
         tokens = response.json()
         token = tokens.get("token") or tokens["access_token"]
         self._session.headers["Authorization"] = f"Bearer {token}"

@@ -17,6 +17,7 @@ import urllib3
 
 from nodeagent.core.errors import HostError
 from nodeagent.machine.linux.files import replacing
+from nodeagent.machine.network.http_error_responses import raise_for_status
 
 CONNECT_TIMEOUT_S = 5
 READ_TIMEOUT_S = 20  # without a single byte
@@ -74,7 +75,7 @@ def as_local_file(location: str) -> Iterator[Path]:
 def _read_chunks(location: str) -> Iterator[bytes]:
     """Yield a file's bytes as they arrive, in chunks of at most CHUNK_BYTES.
 
-    Raises OSError or urllib3's HTTPError. The errors of requests are OSErrors.
+    Raises HostError, OSError or urllib3's HTTPError. The errors of requests are OSErrors.
     """
     if location.startswith("/"):
         with open(location, "rb") as file:
@@ -86,7 +87,7 @@ def _read_chunks(location: str) -> Iterator[bytes]:
     timeouts = (CONNECT_TIMEOUT_S, READ_TIMEOUT_S)
     response = requests.get(location, stream=True, timeout=timeouts, verify=authorities)
     with response:
-        response.raise_for_status()
+        raise_for_status(response, "fetch", location)
         # Do not decode: some servers send an archive with a Content-Encoding, and requests would
         # decompress it.
         yield from response.raw.stream(CHUNK_BYTES, decode_content=False)

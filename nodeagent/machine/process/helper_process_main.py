@@ -37,7 +37,8 @@ def serve(preload: str) -> None:
         try:
             response = ("done", getattr(adapters[module, name], method)(*args, **kwargs))
         except HostError as error:
-            response = ("failed", (error.operation, error.target, error.cause, error.hint))
+            fields = (error.operation, error.target, error.cause, error.hint, error.retry_after_s)
+            response = ("failed", fields)
         pickle.dump(response, responses)
         responses.flush()
 

@@ -47,6 +47,7 @@ class UpdateJobState:
     stops_containers: bool  # installing the due updates does
     # Why the last check for updates failed.
     check_error: Annotated[str, json_records.Key("trouble")]
+    retry_after_s: float = 0.0  # the Retry-After of that failure
     # The number of the last slot that it has used.
     last_slot: Annotated[int, json_records.Key("turn")]
     check_serial: Annotated[int, json_records.Key("look")] = 0  # of the slot, as of the last check

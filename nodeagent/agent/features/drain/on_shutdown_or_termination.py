@@ -13,6 +13,7 @@ from nodeagent.agent.features.drain import request_drain
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.machine.model import TerminationNotice
+from nodeagent.machine.network import retry_backoff
 from nodeagent.machine.protocols import Host
 from nodeagent.shared import drain_timeouts
 from nodeagent.shared.records import drain_records
@@ -21,7 +22,6 @@ from nodeagent.spec.spec import NodeSpec
 log = logging.getLogger(__name__)
 
 NOTICE_POLL_S = 2.0  # between two queries; the shortest notice period is 30 s
-MAX_NOTICE_POLL_S = 300.0  # the limit of the back-off while no provider answers
 
 # Succeeds if the node has tasks, or if the Engine's client is missing, fails or hangs. Without
 # tasks a reboot needs no drain, so it waits neither for Python nor for the metadata service.
@@ -93,11 +93,12 @@ class ShutdownDrain:
 
     def run(self, stop: threading.Event) -> None:
         """Poll a disposable machine's provider until `stop`; back off while none answers."""
-        interval_s = NOTICE_POLL_S
+        failing_s = 0.0
         while self._is_polling_wanted.wait() and not stop.is_set():
-            interval_s = (
-                NOTICE_POLL_S if self.poll_provider() else min(2 * interval_s, MAX_NOTICE_POLL_S)
-            )
+            if self.poll_provider():
+                failing_s = 0.0
+            interval_s = max(NOTICE_POLL_S, retry_backoff.wait_s(failing_s))
+            failing_s += interval_s
             stop.wait(interval_s)
 
     def poll_provider(self) -> bool:

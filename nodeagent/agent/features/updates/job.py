@@ -89,7 +89,9 @@ class UpdateJob:
             due = self._check_and_download()
         except HostError as error:
             log.warning("%s", error)
-            checked = replace(self._state, check_error=str(error))
+            checked = replace(
+                self._state, check_error=str(error), retry_after_s=error.retry_after_s
+            )
         else:
             checked = replace(
                 self._state,
@@ -97,6 +99,7 @@ class UpdateJob:
                 held=due.held,
                 stops_containers=bool(due.packages) or due.restarts_engine,
                 check_error="",
+                retry_after_s=0.0,
                 boot_needing_reboot=self._boot_needing_reboot(),
             )
         self._save(replace(checked, checked_at=self.host.clock.now(), check_serial=check_serial))

@@ -8,6 +8,7 @@ Then it reboots the machine if an update needs that, and reports the result to t
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from dataclasses import field, replace
 from pathlib import Path
@@ -30,6 +31,7 @@ from nodeagent.agent.steps.node import ensure_unit
 from nodeagent.core import paths
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import ABSENT, Entry, Unit
+from nodeagent.machine.network import retry_backoff
 from nodeagent.machine.protocols import Host
 from nodeagent.shared.disruption.answer import Objection
 from nodeagent.shared.reason_codes import ReasonCode
@@ -43,7 +45,6 @@ from nodeagent.shared.records.update_records import (
 from nodeagent.spec.spec import NodeSpec
 
 CHECK_INTERVAL_S = 6 * 3600  # between two checks for updates
-RETRY_S = 600  # after a check that has failed
 
 
 @frozen_dataclass
@@ -280,10 +281,12 @@ def _plan_check(state: UpdatesState) -> Plan | None:
         return change(
             StartUnitNoBlock(paths.UPDATE_UNIT, "look for updates, as somebody wants them now")
         )
-    interval_s = RETRY_S if state.job.check_error else CHECK_INTERVAL_S
+    # No node waits for a check, so a failed one has the longest back-off at once.
+    retry_s = retry_backoff.wait_s(math.inf, state.job.retry_after_s)
+    interval_s = retry_s if state.job.check_error else CHECK_INTERVAL_S
     if state.now - state.job.checked_at < interval_s:
         return None
-    if state.unit.started_at_s and state.unit_age_s < RETRY_S:
+    if state.unit.started_at_s and state.unit_age_s < retry_s:
         return None
     return change(StartUnitNoBlock(paths.UPDATE_UNIT, "look for updates"))
 

@@ -23,7 +23,7 @@ from nodeagent.agent.features.updates.unattended_upgrades import EXCLUSION_FILES
 from nodeagent.agent.operations import list_due_updates
 from nodeagent.commands.change import update as update_verb
 from nodeagent.core import paths
-from nodeagent.core.errors import Exit
+from nodeagent.core.errors import Exit, HostError
 from nodeagent.machine.linux.apt_protocol import Upgrade
 from nodeagent.machine.model import Entry, Unit
 from nodeagent.shared.records.update_records import (
@@ -606,6 +606,28 @@ def test_a_node_that_cannot_check_holds_up_nobody() -> None:
     assert [machine.updater.available for machine in others] == [[]] * len(others)
 
 
+@pytest.mark.parametrize(("retry_after_s", "wait_s"), [(0, 600), (3600, 3600)])
+def test_a_failed_check_backs_off(
+    retry_after_s: float, wait_s: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    worker = updated_cluster().machines["worker21"]
+    attempts = []
+
+    def refuse(_upgrades: object) -> None:
+        attempts.append(worker.clock.t)
+        raise HostError("fetch", "packages", "429", retry_after_s=retry_after_s)
+
+    monkeypatch.setattr(worker.updater, "fetch", refuse)
+    worker.systemd.start_no_block(paths.UPDATE_UNIT)
+    cycle(worker)
+    worker.clock.t += wait_s - 60
+    cycle(worker)
+    assert len(attempts) == 1
+    worker.clock.t += 120
+    cycle(worker)
+    assert len(attempts) == 2
+
+
 def test_a_node_that_its_owner_has_drained_stays_so() -> None:
     world = updated_cluster()
     make_due(world, ENGINE)
@@ -699,8 +721,9 @@ def test_a_worker_does_not_choose_the_numbers_of_slots() -> None:
     assert 0 < slot(world).number <= server.clock.now()
 
 
-def test_other_programs_are_kept_from_restarting_an_engine() -> None:
-    world = updated_cluster()
+@pytest.mark.parametrize("hours", [OPEN, "never"])
+def test_other_programs_are_kept_from_restarting_an_engine(hours: str) -> None:
+    world = updated_cluster(hours)
     worker = world.machines["worker21"]
     readers = list(EXCLUSION_FILES)
     worker.files.texts[readers[0]] = ""
@@ -745,7 +768,7 @@ def test_records_keep_the_keys_that_other_releases_read() -> None:
     )
     job = (
         '{"looked": 1.5, "due": ["d"], "held": ["h"], "stops_containers": true, "trouble": "t", '
-        '"turn": 7, "look": 2, "reboot_in": "b", "history": '
+        '"retry_after_s": 0.5, "turn": 7, "look": 2, "reboot_in": "b", "history": '
         '[{"turn": 7, "began": 1.5, "made": ["m"], "ended": 2.5, "error": "e"}]}\n'
     )
     parsed_report = UpdateReport.parse(report)
