@@ -216,10 +216,11 @@ class SshClient:
 
 def remote_command(destination: str, script: str, arguments: Sequence[str]) -> str:
     """Return the command line for the machine's login shell; all quoting is done here."""
-    words = ["sh", "-c", script, "sh", *arguments]
-    if not destination.startswith(f"{DEFAULT_USER}@"):
-        words = ["sudo", "-n", *words]
-    return shlex.join(words)
+    if destination.startswith(f"{DEFAULT_USER}@"):
+        return shlex.join(["sh", "-c", script, "sh", *arguments])
+    # sudo's `secure_path` may lack the directory of the command `nodeagent`, as in Debian sid.
+    script = f'PATH="$PATH:/usr/local/bin"; {script}'
+    return shlex.join(["sudo", "-n", "sh", "-c", script, "sh", *arguments])
 
 
 def _parse_file_list(setting: str) -> tuple[str, ...]:

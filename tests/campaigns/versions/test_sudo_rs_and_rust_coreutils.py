@@ -105,7 +105,7 @@ def test_user_data_makes_a_node_which_the_install_script_upgrades(
     said = laptop.must(f"ssh ubuntu@{ADDRESS} sh < install")
     assert f"nodeagent {__version__} is in /usr/local/bin, and this node has it" in said
     cluster.wait_ready([machine])
-    status = laptop.must(f"ssh ubuntu@{ADDRESS} sudo nodeagent status --json")
+    status = laptop.must(f"ssh ubuntu@{ADDRESS} sudo /usr/local/bin/nodeagent status --json")
     assert json.loads(status.removesuffix("exit 0"))["state"] == "ready"
 
     # Into another directory, as on a machine that is no node.
