@@ -32,6 +32,7 @@ _PEM = serialization.Encoding.PEM
 _PARSE_ERRORS = (  # what the library raises for a certificate, a request or a key that was damaged
     ValueError,
     UnsupportedAlgorithm,
+    KeyError,  # of cryptography 48, for a name with an unknown type of string
     x509.DuplicateExtension,
     x509.InvalidVersion,
     x509.UnsupportedGeneralNameType,
