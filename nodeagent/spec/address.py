@@ -72,11 +72,12 @@ def cluster_address(spec_address: str, interfaces: tuple[Interface, ...]) -> str
     if len(candidates) > 1:
         candidates = _without_bridges(candidates) or candidates
         candidates = _without_floating(candidates)
-    if len(candidates) == 1:
+    # An interface can have one address twice, with different prefix lengths.
+    count = len({_ip(entry) for entry in candidates})
+    if count == 1:
         return str(_ip(candidates[0]))
     if candidates:
         listed = _format_addresses(candidates)
-        count = len(candidates)
         raise NoAddress(f"address {spec_address} matches {count} addresses here: {listed}")
     listed = _format_addresses(_without_loopback(interfaces)) or "it has none"
     raise NoAddress(f"address {spec_address} matches none of this machine's: {listed}")

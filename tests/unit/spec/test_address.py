@@ -47,6 +47,12 @@ TUNNEL = Interface("wg0", "10.8.0.1/24")
             "10.0.0.0/8", (SHARED, DOCKERS), "10.10.0.100", id="which-a-bridge-does-not-replace"
         ),
         pytest.param(
+            "10.10.0.0/16",
+            (*ALL, Interface("eth1", "10.10.0.11/24"), SHARED),
+            "10.10.0.11",
+            id="that-dhcp-and-a-static-file-both-assign",
+        ),
+        pytest.param(
             "ens3.100", (LO, Interface("ens3.100", "10.10.0.11/16")), "10.10.0.11", id="by-vlan"
         ),
     ],
