@@ -140,8 +140,7 @@ class Adopter:
                 if not member.facts.is_installed:
                     files = _files_to_install(survey, member, staged[member.target.role])
                     self.ssh.installer.install(member.target, files)
-            for member in group:
-                self.ssh.installer.wait_ready(member.target)
+            self.ssh.installer.wait_ready([member.target for member in group])
         self.ssh.write_user_data(request.servers[0])
         self._write_directory(all_targets, request.servers[0])
 

@@ -138,7 +138,7 @@ class Bootstrap:
         unfinished = [node for node in nodes if facts[node.name].lacks_packages]
         self.installer.in_parallel(lambda target: self.installer.install(target, ()), unfinished)
         requested = [target for target in request.targets if target.name in requested_names]
-        self.installer.in_parallel(self.installer.wait_ready, requested)
+        self.installer.wait_ready(requested)
         cluster = self.write_user_data(as_listed((running_servers or request.servers)[0], facts))
         addresses = [node.address for node in new_nodes]
         for line in publicly_reachable_ports.report(self.shell, cluster, requested, addresses):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import io
 import tarfile
+import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent import futures
 from dataclasses import field, replace
@@ -26,6 +27,9 @@ from nodeagent.machine.ssh.login import RemoteResult
 from nodeagent.spec.spec import Role
 
 READY_TIMEOUT_S = 600.0  # for a machine to boot or to be ready; also for slow commands
+# A block can end by itself, as when an address comes late, or while Consul caches a token as
+# unknown (30 s).
+BLOCKED_TIMEOUT_S = 60.0
 LOGIN_TIMEOUT_S = 90.0  # for a machine that answers but refuses the login
 RETRY_S = 7.0  # `ufw limit ssh` refuses the sixth connection in 30 s, and all after it
 COMMAND_TIMEOUT_S = 60.0  # for a read-only command
@@ -200,12 +204,28 @@ class SshInstaller:
                 interval_s = 2 * _progress_interval_s(self.clock.monotonic() - began)
             installation.result()
 
-    def wait_ready(self, target: Target) -> None:
-        """Return when the node is ready; raises HostError after `READY_TIMEOUT_S`."""
+    def wait_ready(self, targets: Sequence[Target]) -> None:
+        """Return when all these nodes are ready.
+
+        Raises HostError for one that is not after `READY_TIMEOUT_S`, or that stays blocked for
+        `BLOCKED_TIMEOUT_S`. The others may be waiting for that node, so the wait ends for them too.
+        """
+        has_failed = threading.Event()
+        self.in_parallel(lambda target: self._wait_one_ready(target, has_failed), targets)
+
+    def _wait_one_ready(self, target: Target, has_failed: threading.Event) -> None:
+        unblocked_at = self.clock.monotonic()
         for status in self.watch_status(target, READY_TIMEOUT_S):
             if status.state == "ready":
                 self.say(f"{target.name}: ready")
                 return
+            if status.state != "blocked":
+                unblocked_at = self.clock.monotonic()
+            elif self.clock.monotonic() - unblocked_at >= BLOCKED_TIMEOUT_S:
+                break
+            if has_failed.is_set():
+                return
+        has_failed.set()
         hint = target.login.command_line("nodeagent diagnose")
         raise HostError("wait for", target.name, status.message, hint)
 

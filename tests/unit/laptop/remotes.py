@@ -108,7 +108,10 @@ class FakeShell:
             return RemoteResult(0, output, "")
         assert command == install_and_wait.STATUS_SCRIPT
         waits = self.remotes[machine].waits_for
-        state, message = ("waiting", waits.pop(0)) if waits else ("ready", "ready")
+        message = waits.pop(0) if waits else "ready"
+        state = "ready" if message == "ready" else "waiting"
+        if message.startswith("blocked at "):
+            state = "blocked"
         status = {"state": state, "sentence": message, "is_running": True}
         return RemoteResult(0, json.dumps(status), "")
 

@@ -48,6 +48,23 @@ def test_machines_become_a_cluster() -> None:
     assert "worker1: ready" in lab.said
 
 
+def test_a_node_that_stays_blocked_ends_the_wait_and_is_named() -> None:
+    lab = rig()
+    worker = lab.shell.remotes["203.0.113.2"]
+    worker.waits_for = ["blocked at identity: no address"] * 1000
+    with pytest.raises(HostError, match=r"worker1.*blocked at identity: no address"):
+        lab.run()
+    assert len(worker.waits_for) > 800, "it is asked twice a second, for a minute"
+
+
+def test_a_block_that_ends_by_itself_is_waited_for() -> None:
+    lab = rig()
+    block = ["blocked at identity: no address"] * 100
+    lab.shell.remotes["203.0.113.2"].waits_for = [*block, "waiting at quorum", *block]
+    lab.run()
+    assert "worker1: ready" in lab.said
+
+
 def test_a_second_bootstrap_adds_new_machines_as_the_cluster_says() -> None:
     lab = rig()
     lab.run()
