@@ -11,6 +11,7 @@ overlaps with Consul's leader election. `dns.resolver` takes 1.5 MB, so it is us
 from __future__ import annotations
 
 import socket
+import struct
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -29,6 +30,7 @@ CONSUL = ("127.0.0.1", paths.CONSUL_DNS_PORT)
 # Where there is no systemd-resolved, Consul answers there instead; see agent/steps/node/dns.py.
 CONSUL_LINK_LOCAL = ("169.254.53.53", 53)
 
+_IP_UNICAST_IF = 50  # linux/in.h; Python has no name for it
 _RESOLVED = "org.freedesktop.resolve1"
 _MANAGER = (_RESOLVED, "/org/freedesktop/resolve1", f"{_RESOLVED}.Manager")
 # One of these changes whenever its settings do.
@@ -153,7 +155,7 @@ def _resolve_records(resolver: Resolver, name: str, kind: str) -> list[Any]:
 
 
 def _domains_routed_to_consul(output: str, interface: str) -> tuple[str, ...]:
-    """Return an interface's domains; () if systemd-resolved does not know Consul as a server.
+    """Return an interface's domains; () unless Consul is a server that systemd-resolved reaches.
 
     `output` has the properties DNSEx and Domains, each as JSON in a line of its own.
     """
@@ -163,15 +165,28 @@ def _domains_routed_to_consul(output: str, interface: str) -> tuple[str, ...]:
         properties.append(busctl_property["data"])
     servers, domains = properties
     index = socket.if_nametoindex(interface)
-    # It lists a server on this machine under lo, whichever interface it was set for.
-    addresses = [_address_and_port(server) for server in servers]
-    if CONSUL not in addresses:
+    consul_links = [server[0] for server in servers if _address_and_port(server) == CONSUL]
+    if not any(map(_is_consul_reached_through, consul_links)):
         return ()
     routed = []
     for link, name, is_route in domains:
         if link == index and is_route:
             routed.append(name)
     return tuple(routed)
+
+
+def _is_consul_reached_through(link: int) -> bool:
+    """Whether a query that is pinned to the interface with this index gets to Consul's address.
+
+    systemd-resolved pins its queries to the interface under which it lists a server. Since 252 that
+    is lo for a server on this machine. Before, it is the interface that the server was set for,
+    which needs the route that nodeagent-dns.service adds. This only looks up the route.
+    """
+    with socket.socket(type=socket.SOCK_DGRAM) as probe:
+        probe.setsockopt(socket.IPPROTO_IP, _IP_UNICAST_IF, struct.pack("!I", link))
+        probe.connect(CONSUL)
+        source: str = probe.getsockname()[0]
+    return source.startswith("127.")
 
 
 def _address_and_port(server: list[Any]) -> tuple[str, int]:

@@ -222,9 +222,8 @@ def _serve_through_resolved(spec: NodeSpec, state: DnsState) -> Plan:
     if state.invocation_to_restart is not None:
         return change(RemoveFile(paths.RESOLVED_RESTART_PENDING))
     if spec.domain not in state.routed_domains:
-        return change(
-            RestartUnit(paths.DNS_UNIT, f"{RESOLVED_UNIT} has no routing domain {spec.domain}")
-        )
+        reason = f"{RESOLVED_UNIT} has no routing domain {spec.domain} that leads to Consul"
+        return change(RestartUnit(paths.DNS_UNIT, reason))
     return done(
         f"names under {spec.domain} resolve through systemd-resolved, for containers on {ADDRESS}"
     )

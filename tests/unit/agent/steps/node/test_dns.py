@@ -167,7 +167,10 @@ def port_taken(holders: str) -> list[str]:
         ),
         pytest.param(
             replace(RIGHT, routed_domains=("old",)),
-            [f"do restart {UNIT}: systemd-resolved.service has no routing domain consul"],
+            [
+                f"do restart {UNIT}: systemd-resolved.service has no routing domain consul "
+                "that leads to Consul"
+            ],
             id="killed-after-the-domain-was-written",
         ),
         pytest.param(
