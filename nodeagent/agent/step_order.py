@@ -16,7 +16,13 @@ from nodeagent.agent.steps.disruption.postpone_disruptions import guarded
 from nodeagent.agent.steps.engine import apply_options as engine
 from nodeagent.agent.steps.engine import rolling_restart
 from nodeagent.agent.steps.members import manage_members, node_labels
-from nodeagent.agent.steps.node import dns, enable_memory_cgroup, identity, metadata_block
+from nodeagent.agent.steps.node import (
+    dns,
+    enable_memory_cgroup,
+    first_name_lookup,
+    identity,
+    metadata_block,
+)
 from nodeagent.agent.steps.node.adopted_engine import defer_while_as_found
 from nodeagent.agent.steps.node.wait_for_packages import after_packages
 from nodeagent.agent.steps.secrets import admit_workers, secret_files
@@ -42,6 +48,7 @@ _LATER_STEPS: tuple[AnyStep, ...] = (
     defer_while_as_found(rolling_restart.STEP),
     after_packages(updates.STEP),
     remove_old_images.STEP,
+    first_name_lookup.STEP,  # last, so that a lookup that times out delays no other step
 )
 # `identity` stops only daemons that run on the wrong state, and that must not wait for anything.
 STEPS: tuple[AnyStep, ...] = (identity.STEP, *map(guarded, _LATER_STEPS))

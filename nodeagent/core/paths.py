@@ -221,6 +221,7 @@ RESOLVED_RESTART_PENDING = RUN / "resolved-restart-pending"
 # For one boot: what a single observation cannot find out
 
 OPTIONS_CANDIDATE = RUN / "daemon.json.candidate"  # validated by dockerd before it is used
+NAME_RESOLVED = RUN / "name-resolved"  # DNS_ENVIRONMENT when a name of the cluster first resolved
 ENGINE_RAN = RUN / "engine-ran"  # the options with which the Engine has started
 CLUSTER_STORE_READY = RUN / "engine-store-ready"  # Consul has the Engine's token
 CLUSTER_STORE_MISSED = RUN / "engine-store-missed"  # the Engine started without its cluster store

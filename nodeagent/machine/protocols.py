@@ -272,6 +272,9 @@ class Resolver(Protocol):
         They are the addresses of the targets of its SRV records if it has any, else its A records.
         """
 
+    def resolves(self, name: str) -> bool:
+        """Whether the C library soon finds an address for a full name, as it does for programs."""
+
     def routing_domains(self, interface: str) -> tuple[str, ...]:
         """Return the domains that systemd-resolved routes to Consul through this interface.
 

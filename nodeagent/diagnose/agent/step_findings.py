@@ -40,6 +40,7 @@ STEP_LAYERS = {
     "labels": "swarm",
     "drain": "swarm",
     "room": "use",
+    "names": "use",
 }
 #: Selects results of a step by their reason code, or by the file or directory that is due to be
 #: changed. An empty filter selects all.

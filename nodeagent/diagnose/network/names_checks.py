@@ -10,6 +10,7 @@ from functools import partial
 from nodeagent.agent.steps.node.dns import ADDRESS, NSSWITCH, RESOLV_CONF, RESOLVED_UNIT
 from nodeagent.agent.steps.node.parse_resolv_conf import STUB_SERVERS
 from nodeagent.core import paths
+from nodeagent.diagnose.agent.step_findings import find_step
 from nodeagent.diagnose.engine.findings import RESUME_AND_APPLY
 from nodeagent.diagnose.network.dns_servers import RESOLVER
 from nodeagent.diagnose.network.names_facts import CLUSTER_NAMES, HOSTS_FILE, ClusterNames
@@ -70,6 +71,8 @@ def _cluster_name_finding(facts: Facts, names: ClusterNames, lost_names: list[st
             explains=(),
         )
     symptom = "the cluster's names do not resolve on this machine"
+    # The agent has done its part, and waits: the owner's files will not change by themselves.
+    is_awaited = find_step(facts, "names").get("state") == "waiting"
     sources = names["sources"]
     if sources is not None and not _reaches_dns(sources):
         line = re.sub(r"[\\/&]", r"\\\g<0>", _with_dns(sources))
@@ -77,14 +80,20 @@ def _cluster_name_finding(facts: Facts, names: ClusterNames, lost_names: list[st
             cause=f"names do not resolve on this machine: `hosts: {sources}` in {NSSWITCH} "
             "never asks DNS",
             fix=_edit_commands(str(NSSWITCH), f"s/^hosts:.*/hosts: {line}/"),
+            is_persistent=is_awaited,
         )
     server = next(iter(names["servers"]), "no server")
+    uses_resolved = facts.known_object(RESOLVER).get("is_resolved")
     if server not in (ADDRESS, *STUB_SERVERS) and "resolve" not in (sources or "").split():
-        return finding(
-            cause=f"{symptom}: {RESOLV_CONF} names {server} first, and not {ADDRESS}",
-            fix=RESUME_AND_APPLY,
-        )
-    if server == ADDRESS and not facts.known_object(RESOLVER).get("is_resolved"):
+        cause = f"{symptom}: {RESOLV_CONF} names {server} first, and not"
+        if not uses_resolved:
+            return finding(cause=f"{cause} {ADDRESS}", fix=RESUME_AND_APPLY)
+        # The file also names systemd-resolved, so the agent leaves it alone.
+        stub = STUB_SERVERS[0]
+        script = rf"0,/^nameserver/s//nameserver {stub}\n&/"
+        fix = _edit_commands(str(RESOLV_CONF), script)
+        return finding(cause=f"{cause} {stub}", fix=fix, is_persistent=is_awaited)
+    if server == ADDRESS and not uses_resolved:
         return finding(
             cause=f"{symptom}: queries to {ADDRESS} do not reach Consul",
             look=("ss -lnup 'sport = :53'", "iptables-save | grep -w 53"),

@@ -80,6 +80,14 @@ class DnsResolver:
         unique_addresses = dict.fromkeys(addresses)  # in the order of the answers
         return tuple(unique_addresses)
 
+    def resolves(self, name: str) -> bool:
+        """Run getent(1), since getaddrinfo has no timeout. The final dot avoids search domains."""
+        try:
+            run("getent", "ahostsv4", "--", f"{name}.", timeout_s=LIFETIME_S)
+        except HostError:  # there is no such name, or no answer in time
+            return False
+        return True
+
     def routing_domains(self, interface: str) -> tuple[str, ...]:
         """Query systemd-resolved over D-Bus; see org.freedesktop.resolve1(5)."""
         output = _BUSCTL_OUTPUTS.get(interface, _RESOLVED_STATE, _read_resolved_properties)

@@ -40,6 +40,7 @@ PROGRAMS = (
     "systemd.show_units",
     "systemd.mounts",
     "network.rules",
+    "resolver.resolves",
     "resolver.routing_domains",
 )
 #: So are these costly: engine.info is two requests, and an Engine may take long to answer.

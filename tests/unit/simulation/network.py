@@ -106,6 +106,7 @@ class FakeResolver:
         self.machine = machine
         self.names: dict[str, tuple[str, ...]] = {}  # each with its addresses
         self.domains: tuple[str, ...] = ()  # those that systemd-resolved sends to Consul
+        self.asks_dns = True  # False: nsswitch.conf keeps the C library from it
 
     def consul_servers(self, domain: str) -> tuple[str, ...]:
         anonymous = self.machine.world.tokens[ANONYMOUS_ACCESSOR]
@@ -119,6 +120,15 @@ class FakeResolver:
 
     def addresses(self, name: str) -> tuple[str, ...]:
         return self.names.get(name, ())
+
+    def resolves(self, name: str) -> bool:
+        files = self.machine.files
+        domain = name.removeprefix("consul.service.")
+        if dns.uses_resolved(self.machine.host):
+            reaches_consul = domain in self.domains
+        else:
+            reaches_consul = dns.NAMESERVER_LINE in (files.read(dns.RESOLV_CONF) or "")
+        return self.asks_dns and reaches_consul and bool(self.consul_servers(domain))
 
     def routing_domains(self, interface: str) -> tuple[str, ...]:
         if not self.machine.systemd.units[dns.RESOLVED_UNIT].is_active:

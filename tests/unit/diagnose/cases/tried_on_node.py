@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from tests.unit.diagnose.cases import Case
+from tests.unit.diagnose.cases.units import with_
 
 
 def start(error: str = "", **values: Any) -> dict[str, Any]:
@@ -56,7 +57,18 @@ CASES = (
     Case("files", "use.names", "`hosts: files` in /etc/nsswitch.conf", wrong_name("files")),
     Case("return", "use.names", "never asks DNS", wrong_name("files [NOTFOUND=return] dns")),
     Case("resolved", "use.names", "systemd-resolved does not", wrong_name(MDNS)),
-    Case("server", "use.names", "names 10.0.0.9 first", wrong_name("files dns", "10.0.0.9")),
+    Case(
+        "server",
+        "use.names",
+        "names 10.0.0.9 first, and not 169.254.53.53",
+        wrong_name("files dns", "10.0.0.9") | {"net.dns": with_(is_resolved=False)},
+    ),
+    Case(
+        "before-the-stub",
+        "use.names",
+        "first, and not 127.0.0.53",
+        wrong_name("files dns", "10.0.0.9"),
+    ),
     Case(
         "hosts", "use.names", "/etc/hosts gives", wrong_name("files dns", "127.0.0.53", "1.2.3.4")
     ),
