@@ -19,7 +19,7 @@ from nodeagent.agent import (
     serve_program_and_images,
 )
 from nodeagent.agent.converge.cycle import Cycle
-from nodeagent.agent.features.backups.schedule import BackupTimer
+from nodeagent.agent.features.backups.schedule_and_retry import BackupTimer
 from nodeagent.agent.features.drain import on_shutdown_or_termination
 from nodeagent.agent.features.overlay_fdb.start_on_affected_engines import FdbRepairTimer
 from nodeagent.agent.features.ports.firewall_knocking import PortKnocker

@@ -161,20 +161,6 @@ class LoginError(HostError):
     """No session on another machine: it does not answer, perhaps not yet, or rejects the login."""
 
 
-class HostKeyMismatch(HostError):
-    """Machines' host keys differ from those in known_hosts; `commands` remove the known ones.
-
-    It is either an attacker or a new machine with the address of an old one. Only the owner can
-    decide which.
-    """
-
-    def __init__(self, machines: str, keys: str, commands: str) -> None:
-        self.keys = keys
-        self.commands = commands
-        hint = f"if a provider gave an old address to a new machine: {commands}"
-        super().__init__("trust", machines, f"known_hosts has other keys than {keys}", hint)
-
-
 class WrongMachine(HostError, RefusedError):
     """Another machine answers at a login than the cluster's directory means; it got no command.
 

@@ -17,9 +17,10 @@ from pathlib import Path
 
 import pytest
 
-from nodeagent.core.errors import HostError, HostKeyMismatch, LoginError
+from nodeagent.core.errors import HostError, LoginError
 from nodeagent.machine.ssh import client as ssh_client
 from nodeagent.machine.ssh.client import SshClient
+from nodeagent.machine.ssh.host_keys import HostKeyMismatch
 from tests import programs
 from tests.contract.surroundings import own_network
 from tests.lab.rig.host import run, wait_until

@@ -16,6 +16,7 @@ from nodeagent.commands.root_check import require_root
 from nodeagent.commands.verb_parser import add_verb, seconds
 from nodeagent.core import paths
 from nodeagent.core.errors import Exit, RefusedError, UsageError
+from nodeagent.shared.drain_timeouts import MAX_MOVE_TIMEOUT_S, MOVE_TIMEOUT_S
 
 if TYPE_CHECKING:
     from nodeagent.agent.features.drain.request_drain import DrainClient
@@ -38,8 +39,9 @@ def add_to(verbs: Any) -> None:
         "--timeout",
         type=seconds,
         metavar="S",
-        default=300.0,
-        help="give up new tasks that do not run after S seconds, 3600 at most; default 300",
+        default=float(MOVE_TIMEOUT_S),
+        help="give up new tasks that do not run after S seconds, "
+        f"{MAX_MOVE_TIMEOUT_S} at most; default {MOVE_TIMEOUT_S}",
     )
 
 
@@ -51,12 +53,11 @@ def run(arguments: argparse.Namespace) -> int:
     directory, node_name = _cluster_and_node(arguments)
     if directory is None:
         require_root("drain")
-    from nodeagent.shared import drain_timeouts
     from nodeagent.shared.disruption.answer import data_objection
     from nodeagent.shared.records import drain_records
 
-    if arguments.timeout > drain_timeouts.MAX_MOVE_TIMEOUT_S:
-        raise RefusedError(f"--timeout is {drain_timeouts.MAX_MOVE_TIMEOUT_S} at most")
+    if arguments.timeout > MAX_MOVE_TIMEOUT_S:
+        raise RefusedError(f"--timeout is {MAX_MOVE_TIMEOUT_S} at most")
     if directory is not None:
         return _drain_over_ssh(arguments, directory, node_name)
     drainer = make_drain_client(node_name)

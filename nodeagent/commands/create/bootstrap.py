@@ -15,9 +15,9 @@ from nodeagent.commands.arguments.machines_argument import read_machine_list
 from nodeagent.commands.arguments.release_argument import release_finder
 from nodeagent.commands.change.backup import open_restore_source
 from nodeagent.commands.change.push import make_pusher
+from nodeagent.commands.create.print_next_steps import print_next_steps
 from nodeagent.commands.verb_parser import add_verb
 from nodeagent.core.errors import Exit, UsageError
-from nodeagent.machine.ssh.login import DEFAULT_USER
 
 if TYPE_CHECKING:
     from nodeagent.laptop.bootstrap.bootstrap import Bootstrap, BootstrapRequest
@@ -112,22 +112,6 @@ def make_nodes(path: Path, request: BootstrapRequest) -> None:
     has_node_files = bootstrap.directory.files.exists(path / "nodes")  # which may need a push
     if (had_cluster or has_node_files) and not request.is_plan:
         make_pusher(open_cluster(path, bootstrap.client)).push_servers()
-
-
-def print_next_steps(directory: ClusterDirectory) -> None:
-    """Say what the files in a cluster's directory are for, and how to use Docker from here."""
-    if directory.files.exists(directory.secrets_file):
-        say(f"Keep {directory.secrets_file} safe: it is the cluster's key.")
-    user_data = " and ".join(str(directory.user_data_file(role)) for role in ("server", "worker"))
-    say(f"User-data for more machines: {user_data}")
-    push = f"nodeagent push {directory.path}"
-    say(f"To change settings, edit {directory.cluster_yaml().path} and run: {push}")
-    login = next(machine for machine in directory.machines() if machine.role == "server").login
-    if login.user != DEFAULT_USER:
-        say(f"Docker's client does not use sudo, so {login.user} has to be allowed to use Docker:")
-        print(f"  {login.command_line(f'usermod -aG docker {login.user}')}")
-    say(f"For Docker's client on this computer, log in once ({login.command_line()}), then:")
-    print(f"  docker context create {directory.cluster_name()} --docker host={login.url}")
 
 
 def check_cluster_name(name: str) -> None:

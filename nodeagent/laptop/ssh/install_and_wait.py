@@ -14,7 +14,7 @@ from typing import Annotated, TypeVar
 
 from nodeagent.core import json_records, paths
 from nodeagent.core.control_characters import one_line
-from nodeagent.core.errors import Exit, HostError, HostKeyMismatch, LoginError, Secret, SpecError
+from nodeagent.core.errors import Exit, HostError, LoginError, Secret, SpecError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop.bootstrap import machine_facts
 from nodeagent.laptop.bootstrap.machine_facts import MachineFacts
@@ -23,6 +23,7 @@ from nodeagent.laptop.user_data import cloud_config
 from nodeagent.laptop.user_data.cloud_config import StagedFile
 from nodeagent.machine import polling
 from nodeagent.machine.protocols import Clock, RemoteShell
+from nodeagent.machine.ssh.host_keys import HostKeyMismatch
 from nodeagent.machine.ssh.login import RemoteResult
 from nodeagent.spec.spec import Role
 

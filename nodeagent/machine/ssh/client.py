@@ -23,9 +23,10 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import IO, BinaryIO
 
-from nodeagent.core.errors import HostError, HostKeyMismatch, LoginError
+from nodeagent.core.errors import HostError, LoginError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.process import subprocesses
+from nodeagent.machine.ssh.host_keys import KnownHosts
 from nodeagent.machine.ssh.login import DEFAULT_USER, Login, RemoteResult
 from nodeagent.machine.ssh.session import SshSession
 
@@ -107,7 +108,7 @@ class SshClient:
         if exit_code != SSH_ERROR_EXIT_CODE:
             return result
         if result.last_line.endswith("verification failed."):
-            raise self._host_key_error(machine, result.errors.strip())
+            raise self._known_hosts_of(machine).rejection(machine, result.errors.strip())
         hint = f"try: {Login.parse(machine).command_line()}"
         raise LoginError("log in to", machine, result.last_line[:MAX_MESSAGE_CHARACTERS], hint)
 
@@ -152,14 +153,11 @@ class SshClient:
 
     def known_host_key(self, machine: str) -> str:
         """Return the machine's known host key, as `ED25519 SHA256:…`; "" if none is known."""
+        return self._known_hosts_of(machine).known_key()
+
+    def _known_hosts_of(self, machine: str) -> KnownHosts:
         login = self._login_settings(machine)
-        for file in (self._known_hosts, *login.user_files, *login.global_files):
-            found = _find_known_host(login.name, file, "-l")
-            # The key of a certificate authority, `line 1 CA`, is not the machine's own.
-            keys = re.findall(r"line \d+ *\n\S+ (\S+ SHA256:\S+)", found)
-            if keys:
-                return ", ".join(keys)
-        return ""
+        return KnownHosts(login.name, (self._known_hosts, *login.user_files, *login.global_files))
 
     def _login_settings(self, machine: str) -> _LoginSettings:
         """Return the settings with which ssh would log in there; this makes no connection.
@@ -187,20 +185,6 @@ class SshClient:
             )
         return self._logins[machine]
 
-    def _host_key_error(self, machine: str, message: str) -> HostError:
-        """Return the error for a host key that ssh rejected with this message."""
-        if "has changed" not in message:  # it is unknown, or revoked
-            reason = message.splitlines()[-2:][0]  # the last line only says that it failed
-            hint = f"{self._known_hosts} can have a machine's key before the first login"
-            return HostError("log in to", machine, reason, hint)
-        login = self._login_settings(machine)
-        commands = []
-        for file in (self._known_hosts, *login.user_files, *login.global_files):
-            if _find_known_host(login.name, file):
-                commands.append(shlex.join(["ssh-keygen", "-R", login.name, "-f", file]))
-        [present_key] = re.findall(r"^SHA256:[\w+/]+", message, re.MULTILINE)[:1] or ["its own"]
-        return HostKeyMismatch(machine, present_key, " && ".join(commands))
-
     def is_port_reachable(self, machine: str, port: int) -> bool:
         """Whether packets to a port get through all firewalls, even if nothing listens on it."""
         host = self._login_settings(machine).host
@@ -227,14 +211,6 @@ def _parse_file_list(setting: str) -> tuple[str, ...]:
     """Parse a list of files from `ssh -G`, which does not quote paths that have spaces."""
     files = re.split(r" (?=[/~])", setting)
     return tuple(file for file in files if file not in ("", "none"))
-
-
-def _find_known_host(name: str, file: str, *options: str) -> str:
-    """Return a known_hosts file's entries for a machine; "" if there are none, or no such file."""
-    try:
-        return subprocesses.run("ssh-keygen", *options, "-F", name, "-f", file)
-    except HostError:
-        return ""
 
 
 def _run_with_sanitized_errors(command: Sequence[str], output: BinaryIO | None) -> int:

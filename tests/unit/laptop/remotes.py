@@ -13,7 +13,7 @@ from typing import Any, BinaryIO
 import yaml
 
 from nodeagent.core import paths
-from nodeagent.core.errors import HostKeyMismatch, LoginError
+from nodeagent.core.errors import LoginError
 from nodeagent.laptop.bootstrap.bootstrap import Bootstrap, BootstrapRequest
 from nodeagent.laptop.directory import fingerprints
 from nodeagent.laptop.directory.cluster_directory import ClusterDirectory
@@ -22,6 +22,7 @@ from nodeagent.laptop.ssh import install_and_wait
 from nodeagent.laptop.ssh.machine_identity import IDENTITY_SCRIPT
 from nodeagent.laptop.user_data import cloud_config
 from nodeagent.machine.protocols import RemoteSession
+from nodeagent.machine.ssh.host_keys import HostKeyMismatch
 from nodeagent.machine.ssh.login import RemoteResult
 from nodeagent.shared.backups.restore_source import RestoreSource
 from nodeagent.spec import cluster_secrets, secrets_file, spec

@@ -18,7 +18,7 @@ from nodeagent.agent.converge.changes import fetch_from_servers
 from nodeagent.agent.features.backups import (
     retention,
     saved_state,
-    schedule,
+    schedule_and_retry,
     shared_index,
     take_backup,
 )
@@ -64,7 +64,7 @@ class BackupJob:
                 pass  # releasing the claim removes that job's claim and files
         self.replicate()
         index = self.read_index()
-        if schedule.is_backup_due(self.spec, self._node, index, self.host.clock.now()):
+        if schedule_and_retry.is_backup_due(self.spec, self._node, index, self.host.clock.now()):
             with contextlib.suppress(HostError):
                 self.take(unless_newer_than=index.taken_at)
         self.send()
@@ -177,7 +177,7 @@ class BackupJob:
 
     def _unsent_backups(self) -> list[StoredBackup]:
         local_names = self.host.files.names(paths.BACKUPS)
-        return schedule.backups_to_send(
+        return schedule_and_retry.backups_to_send(
             self.spec, self.read_index(), local_names, self.host.clock.now()
         )
 

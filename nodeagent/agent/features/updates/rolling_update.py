@@ -1,7 +1,7 @@
 """The acting server gives the update slot to one node at a time, managers last.
 
 The step `members` says which server acts. All that it does follows from what is in Consul and in
-the Swarm, so another server can continue at any point. `slot_phases.py` advances a slot.
+the Swarm, so another server can continue at any point. `phases_and_timeouts.py` does the rest.
 
 No node gets the slot while any node is away, so at most one node is missing for an update. A node
 whose services could lose their data is passed over, and says so in its own status.
@@ -14,15 +14,13 @@ from dataclasses import replace
 
 from nodeagent.agent.converge.changes import Change
 from nodeagent.agent.features.updates import maintenance_window
+from nodeagent.agent.features.updates.phases_and_timeouts import advance_slot
 from nodeagent.agent.features.updates.rolling_update_state import (
     RollingUpdateState,
     _is_forced,
     objection_to_update,
     open_requests,
     write_slot,
-)
-from nodeagent.agent.features.updates.slot_phases import (
-    advance_slot,
 )
 from nodeagent.agent.steps.disruption.observe_quorums_and_data import swarm_local_data
 from nodeagent.agent.steps.members import choose_acting_server

@@ -12,7 +12,7 @@ from nodeagent.agent.converge import pause
 from nodeagent.agent.converge.cycle import Cycle
 from nodeagent.agent.features.backups import list_backups, retention
 from nodeagent.agent.features.backups.replicate_and_send import BackupJob
-from nodeagent.agent.features.backups.schedule import FIRST_BACKUP_DELAY_S, BackupTimer
+from nodeagent.agent.features.backups.schedule_and_retry import FIRST_BACKUP_DELAY_S, BackupTimer
 from nodeagent.core import json_records, paths
 from nodeagent.machine.backup.protocol import BackupTools
 from nodeagent.machine.model import Op

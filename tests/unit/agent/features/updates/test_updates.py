@@ -17,7 +17,7 @@ from nodeagent.agent.converge.consul_changes import UpdateRecord
 from nodeagent.agent.converge.cycle import Cycle
 from nodeagent.agent.features.updates import maintenance_window, rolling_update
 from nodeagent.agent.features.updates import step as updates
-from nodeagent.agent.features.updates.slot_phases import OVERDUE_S
+from nodeagent.agent.features.updates.phases_and_timeouts import OVERDUE_S
 from nodeagent.agent.features.updates.step import STEP, UpdatesState
 from nodeagent.agent.features.updates.unattended_upgrades import EXCLUSION_FILES
 from nodeagent.agent.operations import list_due_updates

@@ -1,0 +1,27 @@
+"""The last lines of `bootstrap` and `adopt`: the directory's files, and Docker's context."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from nodeagent.commands.arguments.cluster_argument import say
+from nodeagent.machine.ssh.login import DEFAULT_USER
+
+if TYPE_CHECKING:
+    from nodeagent.laptop.directory.cluster_directory import ClusterDirectory
+
+
+def print_next_steps(directory: ClusterDirectory) -> None:
+    """Say what the files in a cluster's directory are for, and how to use Docker from here."""
+    if directory.files.exists(directory.secrets_file):
+        say(f"Keep {directory.secrets_file} safe: it is the cluster's key.")
+    user_data = " and ".join(str(directory.user_data_file(role)) for role in ("server", "worker"))
+    say(f"User-data for more machines: {user_data}")
+    push = f"nodeagent push {directory.path}"
+    say(f"To change settings, edit {directory.cluster_yaml().path} and run: {push}")
+    login = next(machine for machine in directory.machines() if machine.role == "server").login
+    if login.user != DEFAULT_USER:
+        say(f"Docker's client does not use sudo, so {login.user} has to be allowed to use Docker:")
+        print(f"  {login.command_line(f'usermod -aG docker {login.user}')}")
+    say(f"For Docker's client on this computer, log in once ({login.command_line()}), then:")
+    print(f"  docker context create {directory.cluster_name()} --docker host={login.url}")

@@ -1,0 +1,65 @@
+"""Looks up machines' host keys in known_hosts files, and says what to do when one has changed."""
+
+from __future__ import annotations
+
+import re
+import shlex
+from typing import TYPE_CHECKING
+
+from nodeagent.core.errors import HostError
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.machine.process import subprocesses
+
+if TYPE_CHECKING:  # the helper process imports this module, and needs no paths
+    pass
+
+
+class HostKeyMismatch(HostError):
+    """Machines' host keys differ from those in known_hosts; `commands` remove the known ones.
+
+    It is either an attacker or a new machine with the address of an old one. Only the owner can
+    decide which.
+    """
+
+    def __init__(self, machines: str, keys: str, commands: str) -> None:
+        self.keys = keys
+        self.commands = commands
+        hint = f"if a provider gave an old address to a new machine: {commands}"
+        super().__init__("trust", machines, f"known_hosts has other keys than {keys}", hint)
+
+
+@frozen_dataclass
+class KnownHosts:
+    """The files in which ssh looks for one machine's key, the cluster's own first."""
+
+    name: str  # the machine, as it appears in them
+    files: tuple[str, ...]
+
+    def known_key(self) -> str:
+        """Return the machine's known host key, as `ED25519 SHA256:…`; "" if none is known."""
+        for file in self.files:
+            # The key of a certificate authority, `line 1 CA`, is not the machine's own.
+            keys = re.findall(r"line \d+ *\n\S+ (\S+ SHA256:\S+)", self._entries(file, "-l"))
+            if keys:
+                return ", ".join(keys)
+        return ""
+
+    def rejection(self, machine: str, message: str) -> HostError:
+        """Return the error for a host key that ssh rejected with this message."""
+        if "has changed" not in message:  # it is unknown, or revoked
+            reason = message.splitlines()[-2:][0]  # the last line only says that it failed
+            hint = f"{self.files[0]} can have a machine's key before the first login"
+            return HostError("log in to", machine, reason, hint)
+        commands = []
+        for file in self.files:
+            if self._entries(file):
+                commands.append(shlex.join(["ssh-keygen", "-R", self.name, "-f", file]))
+        [present_key] = re.findall(r"^SHA256:[\w+/]+", message, re.MULTILINE)[:1] or ["its own"]
+        return HostKeyMismatch(machine, present_key, " && ".join(commands))
+
+    def _entries(self, file: str, *options: str) -> str:
+        """Return a file's entries for the machine; "" if there are none, or no such file."""
+        try:
+            return subprocesses.run("ssh-keygen", *options, "-F", self.name, "-f", file)
+        except HostError:
+            return ""
