@@ -20,6 +20,7 @@ from nodeagent.diagnose.consul.findings import (
 from nodeagent.diagnose.consul.read_api import is_consul_down
 from nodeagent.diagnose.consul.read_container_or_unit import CONSUL_STATUS
 from nodeagent.diagnose.consul.recent_log_messages import log_evidence, recent_log_messages
+from nodeagent.diagnose.engine.ingress_sandbox import ingress_addresses
 from nodeagent.diagnose.engine.query import query_engine
 from nodeagent.diagnose.network.firewall import read_rules
 from nodeagent.diagnose.units.journal_and_process_facts import ProcessFacts
@@ -27,6 +28,9 @@ from nodeagent.machine.consul import log as consul_log
 from nodeagent.machine.consul import responses as consul_responses
 from nodeagent.machine.swarm.services import SwarmService
 from nodeagent.shared.findings import Check, Facts, Finding, failure
+
+# A port that the Engine publishes, and the address to which it is forwarded.
+_DNAT_RULE = re.compile(r"(?m)^-A DOCKER\S* .*--dport (\d+) .*-j DNAT --to-destination ([\d.]+)")
 
 
 def _read_ingress(context: Context) -> dict[str, str]:
@@ -39,10 +43,9 @@ def _read_ingress(context: Context) -> dict[str, str]:
         rules = "\n".join(read_rules.iptables_tables(context).get("nat", ()))
     except HostError:
         return {}
-    published_ports = re.findall(r"(?m)^-A DOCKER-INGRESS .*--dport (\d+) .*-j DNAT", rules)
     names: dict[str, str] = {}
-    for port in map(str, consul_responses.PORTS):
-        if port in published_ports:
+    for port, address in _DNAT_RULE.findall(rules):
+        if int(port) in consul_responses.PORTS and address in context.cached(ingress_addresses):
             names[port] = ""
     if not names:
         return {}
@@ -126,7 +129,7 @@ def _check_ports(facts: Facts) -> Iterator[Finding]:
                 f"{service} publishes port {port} and receives the traffic for Consul"
             ),
             evidence=(
-                f"iptables -t nat -S DOCKER-INGRESS: --dport {port}",
+                f"iptables -t nat -S: --dport {port} -j DNAT",
                 "the service has to publish another port",
             ),
             look=(f"{look}  # on a server",),

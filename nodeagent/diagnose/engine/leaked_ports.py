@@ -9,12 +9,16 @@ from nodeagent.core import paths
 from nodeagent.diagnose.collect import Context, FactSource
 from nodeagent.diagnose.engine.find_data_root import DATA_ROOT
 from nodeagent.diagnose.engine.findings import REQUIRES_SOCKET
+from nodeagent.diagnose.engine.ingress_sandbox import ingress_addresses
 from nodeagent.diagnose.engine.query import query_engine
 from nodeagent.machine.docker.dockerd_command_line import NETWORK_DB
 from nodeagent.shared.findings import Check, Facts, Finding, warning
 
-# A line of `ps` with the seconds for which a docker-proxy has run, its protocol and its port.
-DOCKER_PROXY_LINE = re.compile(r" *(\d+) \S*docker-proxy .*-proto (\w+) .*-host-port (\d+) ")
+# A line of `ps` with the seconds for which a docker-proxy has run, its protocol, its port, and the
+# address to which it forwards.
+DOCKER_PROXY_LINE = re.compile(
+    r" *(\d+) \S*docker-proxy .*-proto (\w+) .*-host-port (\d+) .*-container-ip (\S+)"
+)
 CONTAINER_START_S = 60.0  # a port that is younger may belong to a container that is just starting
 
 
@@ -22,7 +26,8 @@ def _leaked_ports(context: Context) -> dict[str, int]:
     """Return the ports (`8080/tcp`) that a docker-proxy holds for no container, with its age in s.
 
     The containers are listed before the processes: one that exits meanwhile is still on the list,
-    and the proxy of one that starts meanwhile has a low age.
+    and the proxy of one that starts meanwhile has a low age. An ingress port has a docker-proxy
+    and no container, and is no leak.
     """
     if not context.is_active(paths.ENGINE_UNIT):
         return {}
@@ -33,9 +38,9 @@ def _leaked_ports(context: Context) -> dict[str, int]:
     pid = context.units[paths.ENGINE_UNIT]["MainPID"]
     processes = context.probes.run("ps", "-ww", "-o", "etimes=,args=", "--pid", pid, "--ppid", pid)
     leaked = {}
-    for age_s, protocol, number in DOCKER_PROXY_LINE.findall(processes):
+    for age_s, protocol, number, address in DOCKER_PROXY_LINE.findall(processes):
         port = f"{number}/{protocol}"
-        if port not in published:
+        if port not in published and address not in context.cached(ingress_addresses):
             leaked[port] = int(age_s)
     return leaked
 

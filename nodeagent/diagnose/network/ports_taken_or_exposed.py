@@ -11,6 +11,7 @@ from nodeagent.agent.steps.node import dns
 from nodeagent.core import paths
 from nodeagent.diagnose.collect import Context, FactSource
 from nodeagent.diagnose.common_facts import MODE, SPEC
+from nodeagent.diagnose.consul.ports_taken import CONSUL_INGRESS
 from nodeagent.diagnose.network.cluster_address import (
     INTERFACES,
     cluster_address_of,
@@ -80,8 +81,11 @@ def _check_ports(facts: Facts) -> Iterator[Finding]:
     """Find another program on a port that one of ours needs, or a port of ours that is exposed."""
     own_address = cluster_address_of(facts)
     programs_by_port = _needed_ports(facts)
+    ingress_ports = facts.known(CONSUL_INGRESS) or {}
     for listener in facts[LISTENERS]:
         port = listener["port"]
+        if str(port) in ingress_ports:
+            continue  # the Engine holds it for a service, which consul.bind names
         programs = programs_by_port.get(port)
         if programs is None or not _is_port_conflict(listener, programs, own_address):
             continue

@@ -42,7 +42,7 @@ BROKEN_WITHOUT_CONSUL_UNIT = ("consul.*", "swarm.*", "host.dns", "ag.status")
 def _check_consul(facts: Facts) -> Iterator[Finding]:
     """Check Consul's unit, unless Consul runs as a container, as it does with a classic Swarm.
 
-    If Consul starts and then exits by itself, the checks in consul.py know more, and report it.
+    If Consul starts and then exits by itself, the checks of Consul know more, and report it.
     """
     if facts[SPEC].get("runtime") == "container":
         return
@@ -77,7 +77,7 @@ def _lacks_own_file(unit: Unit, reason: Finding | None) -> bool:
 
 
 def _check_consul_restarts(facts: Facts, unit: Unit) -> Iterator[Finding]:
-    """Find a Consul that keeps exiting while the findings of consul.py count as `converging`."""
+    """Find a Consul that keeps exiting while the findings about it count as `converging`."""
     is_coming_up = facts.known_object(PROGRESS).get("is_coming_up")
     is_excused = is_coming_up or "consul" in layers_to_repair(facts)
     if not is_excused or restart_count(unit) < PERSISTENT_RESTARTS:

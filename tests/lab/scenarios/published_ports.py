@@ -92,7 +92,7 @@ def give(server: Machine, section: dict[str, Any], words: str) -> None:
     spec = yaml.safe_load(server.read(str(paths.SPEC)))
     spec.pop("ports", None)
     server.write(str(paths.SPEC), yaml.safe_dump(spec | section), 0o600)
-    server.sh("systemctl restart nodeagent")
+    server.sh("systemctl restart nodeagent", timeout_s=120)
     wait_said(server, "nodeagent status", words)
     cluster.wait_ready([server])
 

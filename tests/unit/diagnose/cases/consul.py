@@ -10,6 +10,7 @@ from typing import Any
 from nodeagent.core import paths
 from nodeagent.machine.consul.service_names import CONTAINER_ID_PREFIX as CONTAINER
 from tests.unit.diagnose.cases import NOW, Case
+from tests.unit.diagnose.cases.host import listens
 from tests.unit.diagnose.cases.units import due, step
 
 CLOCK: Callable[..., Any] = functools.partial(dict, now=NOW)  # and the rest of the healthy one
@@ -421,6 +422,12 @@ ON_THIS_NODE = (
         "consul.bind",
         "the Swarm's service web publishes port 8300 and receives the traffic for Consul",
         {"consul.ingress": {"8300": "web"}},
+    ),
+    Case(
+        "published-by-a-service-whose-docker-proxy-listens",
+        "consul.bind",
+        "the Swarm's service web publishes port 8300 and receives the traffic for Consul",
+        {"consul.ingress": {"8300": "web"}, **listens(8300, "docker-proxy")},
     ),
     Case(
         "published-by-a-service-that-a-worker-cannot-name",

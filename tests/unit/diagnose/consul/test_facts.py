@@ -256,7 +256,10 @@ INGRESS = """\
 -A DOCKER-INGRESS -p tcp -m tcp --dport 9000 -j DNAT --to-destination 172.18.0.2:9000
 -A DOCKER-INGRESS -j RETURN
 """
-RULES: dict[tuple[str, ...], str] = {("iptables-save",): INGRESS}
+RULES: dict[tuple[str, ...], str] = {
+    ("iptables-save",): INGRESS,
+    ("nsenter",): '[{"addr_info": [{"local": "172.18.0.2"}]}]',
+}
 WEB = {"Spec": {"Name": "web"}, "Endpoint": {"Ports": [{"PublishedPort": 8300}]}}
 
 

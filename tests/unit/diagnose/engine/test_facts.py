@@ -295,7 +295,7 @@ def test_a_docker_proxy_without_a_container_is_a_leaked_port() -> None:
     line = " 90 /usr/sbin/docker-proxy -proto {} -host-ip {} -host-port {} -container-ip 172.18.0.3"
     proxies = [("tcp", "0.0.0.0", 80), ("tcp", "::", 80), ("udp", "::", 80), ("tcp", "::", 8080)]
     lines = [" 95 /usr/sbin/dockerd -H fd://", *(line.format(*proxy) for proxy in proxies)]
-    probes = FakeProbes(commands={("ps",): "\n".join(lines)})
+    probes = FakeProbes(commands={("ps",): "\n".join(lines), ("nsenter",): "[]"})
     probes.answers[f"{SOCKET}/containers/json"] = HttpResponse(200, {}, listed)
     assert read("engine.ports", probes) == {"80/udp": 90, "8080/tcp": 90}
 

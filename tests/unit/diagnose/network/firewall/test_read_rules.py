@@ -28,6 +28,7 @@ def test_iptables_save_is_run_once_for_the_facts_and_the_snapshot() -> None:
             ("systemctl", "show"): "Id=docker.service\nActiveState=active",
             ("iptables-save",): SAVED,
             ("ip6tables-save",): "",
+            ("nsenter",): '[{"addr_info": [{"local": "172.18.0.2"}]}]',
         }
     )
     context = Context(probes)

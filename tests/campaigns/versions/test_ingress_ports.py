@@ -1,0 +1,78 @@
+"""Ports of `ingress` on the Engine that is named to the lab, or else on Debian's.
+
+Up to 29.7 they are rules in the chain DOCKER-INGRESS. Since 29.8 they are mapped as a container's
+ports are: in the chain DOCKER, each with a docker-proxy, and for IPv6 too.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+
+import pytest
+
+from nodeagent.diagnose.engine.leaked_ports import CONTAINER_START_S
+from tests.lab.clusters import cluster
+from tests.lab.observers.diagnosis import diagnose, first_finding, wait_healthy
+from tests.lab.rig import images
+from tests.lab.rig.host import Waiting, wait_until
+from tests.lab.rig.lab import Lab, Machine
+from tests.lab.scenarios import published_ports
+from tests.lab.scenarios.published_ports import V4, V6, WEB, fetches, scan
+
+ADDRESS = "10.10.22.11"
+TIMEOUT_S = 600
+CREATE = "docker service create -d --no-resolve-image --stop-signal KILL"
+
+
+@pytest.fixture(scope="module")
+def server(lab: Lab) -> Iterator[Machine]:
+    """A node whose service has the ports 80 and 8082, of which only the first is public."""
+    file = cluster.cluster_file(lab, servers=1, join=[ADDRESS], ports={"public": [80]})
+    user_data = cluster.user_data(file, "server")
+    machine = lab.machine("server-i1", address=ADDRESS, user_data=user_data, own_kernel=True)
+    published_ports.give_public_addresses(machine)
+    with published_ports.strangers(lab), cluster.ready([machine], TIMEOUT_S):
+        machine.sh(f"curl -sSf {lab.serve(images.box_archive())} | docker load", timeout_s=120)
+        machine.sh(f"{CREATE} --name web -p 80:80 -p 8082:80 {WEB}")
+        wait_until(lambda: fetches(lab, f"http://{V4}"), TIMEOUT_S, "port 80 to answer")
+        yield machine
+
+
+def test_only_a_public_port_answers_a_stranger(lab: Lab, server: Machine) -> None:
+    wait_until(lambda: fetches(server, f"http://{ADDRESS}:8082"), 60, "8082 to answer the node")
+    assert scan(lab, "80,8082") <= {f"{V4} 80/tcp", f"{V6} 80/tcp"}
+
+    published_ports.give(server, {"ports": {"public": [8082]}}, "published 8082: open to all")
+    wait_until(lambda: fetches(lab, f"http://{V4}:8082"), 60, "8082 to answer a stranger")
+    assert scan(lab, "80,8082") <= {f"{V4} 8082/tcp", f"{V6} 8082/tcp"}
+
+
+def test_diagnose_takes_no_port_for_a_leak(server: Machine) -> None:
+    def are_proxies_old() -> bool | Waiting:
+        ages_s = server.sh("ps -o etimes= -C docker-proxy", check=False).split()
+        return all(int(age_s) > CONTAINER_START_S for age_s in ages_s) or Waiting(ages_s)
+
+    wait_until(are_proxies_old, 2 * CONTAINER_START_S, "each docker-proxy to be judged")
+    wait_healthy(server, 120)
+
+
+def test_a_service_that_has_taken_a_port_of_consul_is_named(server: Machine) -> None:
+    """Since 29.8 it gets the port only while Consul does not listen there, as during a boot."""
+
+    def is_published() -> bool:
+        return bool(re.search("--dport 8300 -j DNAT", server.sh("iptables-save -t nat")))
+
+    def is_named() -> bool | Waiting:
+        said = diagnose(server)[1]
+        cause = first_finding(said)["cause"] if said["verdict"]["check"] else ""
+        return "service clash publishes port 8300" in cause or Waiting(said["verdict"])
+
+    server.sh("systemctl stop nodeagent nodeagent-consul", timeout_s=120)
+    server.sh(f"{CREATE} --name clash -p 8300:80 {WEB}")
+    wait_until(is_published, 120, "the service to have port 8300")
+    server.sh("systemctl start --no-block nodeagent nodeagent-consul")
+    wait_until(is_named, 180, "diagnose to name the service")
+
+    server.sh("docker service update -d --publish-rm 80 --publish-add 8083:80 clash")
+    wait_healthy(server, 300)
