@@ -13,6 +13,7 @@ Each has a variable of the environment for its path:
 | `NODEAGENT_LAB_PROVIDER` | a `terraform-provider-digitalocean` 2; its test is left out without |
 | `NODEAGENT_LAB_PLUGIN` | a `packer-plugin-digitalocean`, in place of that in Debian's Packer |
 
+Engine 29.8 needs a newer `runc` beside it than Debian 13 has, one that knows time namespaces.
 Packer, OpenTofu and Caddy themselves come from conda-forge (conda.py).
 """
 
@@ -144,7 +145,17 @@ def install_engine(dockerd: Path, root: Path) -> None:
         for directory in ("usr/sbin", "usr/bin"):
             (root / directory / name).unlink(missing_ok=True)
         shutil.copy(program, root / "usr/bin" / name)
+        _take_out_of_packages(name, root)
     (root / "usr/lib/systemd/system/docker.service").write_text(_UNIT, encoding="utf-8")
     config = root / "etc/containerd/config.toml"
     config.parent.mkdir(exist_ok=True)
     config.write_text('disabled_plugins = ["cri"]\n', encoding="utf-8")
+
+
+def _take_out_of_packages(program: str, root: Path) -> None:
+    """Have dpkg forget Debian's program of this name, or `diagnose` reports it as missing."""
+    line = re.compile(rf"(?m)^.*usr/s?bin/{re.escape(program)}\n")
+    for package in ("docker.io", "docker-cli", "containerd", "runc"):
+        for file in (root / "var/lib/dpkg/info").glob(f"{package}.*"):
+            if file.suffix in (".list", ".md5sums"):
+                file.write_text(line.sub("", file.read_text("utf-8")), encoding="utf-8")
