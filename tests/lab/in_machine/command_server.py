@@ -14,7 +14,7 @@ import time
 from pathlib import Path
 from typing import Any
 
-POLL_S = 0.03  # hostfs has no events
+POLL_S = 0.1  # hostfs has no events, and each look takes a millisecond
 
 
 def enter_shared_directory() -> None:

@@ -82,7 +82,6 @@ class UmlMachine(Machine):
 
     @property
     def _shared(self) -> Path:
-        """On a tmpfs: hostfs would take a new file for an old one with the same inode number."""
         return self.directory / "memory/shared"
 
     def _make_disk(self) -> None:
@@ -111,6 +110,9 @@ class UmlMachine(Machine):
         kernel.write_text(_START.format(kernel=shlex.quote(str(uml_kernel.kernel()))), "utf-8")
         kernel.chmod(0o755)
         self._sweep()
+        if os.path.ismount(self.root):
+            # A mount namespace that was made meanwhile keeps it mounted, with what is not written.
+            run("mount", "-o", "remount,ro", self.root, timeout_s=120)
         host.unmount_below(self.directory)
         # The kernel maps a file as its memory, and /dev/shm may be too small for that.
         memory = self.directory / "memory"
@@ -123,15 +125,22 @@ class UmlMachine(Machine):
         mac = ":".join(f"{int(part):02x}" for part in ("2", "0", *self.address.split(".")))
         process = host.spawn(
             *("nsenter", f"--net={self.lab.netns_path}", "--", "env", "-i", f"TMPDIR={memory}"),
+            *("taskset", "--cpu-list", str(self._processor())),
             *(kernel, f"mem={MEMORY}", "seccomp=on", f"uml_dir={memory}", f"hostfs={self._shared}"),
             *(f"ubd0={self._disk}", "root=/dev/ubda", "rw", "con=null", "con0=null,fd:1"),
             # Without gro, it has no buffers for the large packets that the box's TCP sends.
             f"vec0:transport=tap,ifname={self.port},mac={mac},gro=1",
             "dummy.numdummies=0",
+            "highres=off",  # or Go's programs would wake it every few microseconds
             log=self.console_log,
             groups=groups,
         )
         process.save(self._process_file)
+
+    def _processor(self) -> int:
+        """The box's processor that it stays on: each system call passes between two processes."""
+        processors = sorted(os.sched_getaffinity(0))
+        return processors[[*self.lab.machines()].index(self.name) % len(processors)]
 
     def _boot_id(self) -> object:
         return self.peek("/proc/sys/kernel/random/boot_id")
