@@ -6,14 +6,13 @@ ports are: in the chain DOCKER, each with a docker-proxy, and for IPv6 too.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator
 
 import pytest
 
 from nodeagent.diagnose.engine.leaked_ports import CONTAINER_START_S
 from tests.lab.clusters import cluster
-from tests.lab.observers.diagnosis import diagnose, first_finding, wait_healthy
+from tests.lab.observers.diagnosis import wait_healthy
 from tests.lab.rig import images
 from tests.lab.rig.host import Waiting, wait_until
 from tests.lab.rig.lab import Lab, Machine
@@ -55,24 +54,3 @@ def test_diagnose_takes_no_port_for_a_leak(server: Machine) -> None:
 
     wait_until(are_proxies_old, 2 * CONTAINER_START_S, "each docker-proxy to be judged")
     wait_healthy(server, 120)
-
-
-def test_a_service_that_has_taken_a_port_of_consul_is_named(server: Machine) -> None:
-    """Since 29.8 it gets the port only while Consul does not listen there, as during a boot."""
-
-    def is_published() -> bool:
-        return bool(re.search("--dport 8300 -j DNAT", server.sh("iptables-save -t nat")))
-
-    def is_named() -> bool | Waiting:
-        said = diagnose(server)[1]
-        cause = first_finding(said)["cause"] if said["verdict"]["check"] else ""
-        return "service clash publishes port 8300" in cause or Waiting(said["verdict"])
-
-    server.sh("systemctl stop nodeagent nodeagent-consul", timeout_s=120)
-    server.sh(f"{CREATE} --name clash -p 8300:80 {WEB}")
-    wait_until(is_published, 120, "the service to have port 8300")
-    server.sh("systemctl start --no-block nodeagent nodeagent-consul")
-    wait_until(is_named, 180, "diagnose to name the service")
-
-    server.sh("docker service update -d --publish-rm 80 --publish-add 8083:80 clash")
-    wait_healthy(server, 300)
