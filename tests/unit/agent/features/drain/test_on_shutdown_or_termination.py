@@ -80,4 +80,4 @@ def test_a_provider_that_does_not_answer_at_first_is_asked_again_soon() -> None:
             return self.is_set()
 
     worker.start_agent().run(Stop())
-    assert pauses_s == [4, 8, 16, 32, 64, 128, 256, 300, 300, 2]
+    assert pauses_s == [2, 2, 2, 3, 4.5, 6.75, 10.125, 15.1875, 22.78125, 2]
