@@ -24,6 +24,7 @@ from pathlib import Path
 from nodeagent.core.errors import HostError, UsageError
 from nodeagent.machine.release import builder as release_builder
 from nodeagent.machine.release import inspect_file, pip_and_shiv
+from nodeagent.machine.release.supported_pythons_and_processors import PROCESSORS
 
 ROOT = Path(__file__).resolve().parent.parent
 DIST, BUILD = ROOT / "dist", ROOT / "build"
@@ -54,7 +55,7 @@ def build_files(wheel: Path, processors: Sequence[str]) -> None:
         except HostError as error:  # its hint is for a laptop
             sys.exit(f"could not {error.operation} {error.target}: {error.cause}")
         except UsageError:
-            sys.exit(f"{processor} is not one of {', '.join(release_builder.PROCESSORS)}")
+            sys.exit(f"{processor} is not one of {', '.join(PROCESSORS)}")
 
 
 def publish(made: Path, version: str, dist: Path) -> None:
@@ -95,4 +96,4 @@ def main(processors: Sequence[str]) -> None:
 
 
 if __name__ == "__main__":
-    main(sys.argv[1:] or release_builder.PROCESSORS)
+    main(sys.argv[1:] or PROCESSORS)

@@ -12,6 +12,7 @@ import pytest
 import yaml
 
 from nodeagent import __version__
+from nodeagent.machine.release import supported_pythons_and_processors
 from nodeagent.machine.release import wheels as release_wheels
 from nodeagent.machine.release.pip_and_shiv import BUILD_TOOLS
 from tests.contract.surroundings import offline
@@ -49,7 +50,7 @@ def home(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return tmp_path_factory.mktemp("home")
 
 
-@pytest.fixture(params=release_wheels.PYTHONS)
+@pytest.fixture(params=supported_pythons_and_processors.PYTHONS)
 def release(request: pytest.FixtureRequest, home: Path) -> Release:
     return Release(conda.python(request.param), cluster.release(), home)
 

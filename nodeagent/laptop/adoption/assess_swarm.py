@@ -11,10 +11,10 @@ from nodeagent.core.control_characters import one_line
 from nodeagent.core.errors import RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop.adoption.inspect_machine import SwarmMachineFacts
-from nodeagent.laptop.bootstrap.preflight import MIN_PYTHON
 from nodeagent.laptop.machine_lists.machine_list import Target
 from nodeagent.machine.docker.dockerd_command_line import major_minor
 from nodeagent.machine.docker.oldest_supported_engine import MIN_ENGINE_VERSION
+from nodeagent.machine.release.supported_pythons_and_processors import MIN_PYTHON, MIN_PYTHON_TEXT
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.spec import daemon_json_merge
 from nodeagent.spec.keys_and_defaults.consul import NEW_CONSUL_IMAGE, Consul
@@ -196,9 +196,11 @@ def _obstacles(member: AdoptionCandidate) -> Iterator[str]:
     if not re.fullmatch(NODE_NAME_PATTERN, name):
         yield f"{name!r} cannot name a node: hostnamectl set-hostname NAME"
     if facts.python < MIN_PYTHON:
-        yield f"{name} has Python {facts.python[0]}.{facts.python[1]}, and needs 3.10 or newer"
+        version = f"{facts.python[0]}.{facts.python[1]}"
+        yield f"{name} has Python {version}, and needs {MIN_PYTHON_TEXT} or newer"
     if major_minor(facts.engine) < MIN_ENGINE_VERSION:
-        yield f"{name} has Docker Engine {facts.engine}, and needs 20.10 or newer"
+        major, minor = MIN_ENGINE_VERSION
+        yield f"{name} has Docker Engine {facts.engine}, and needs {major}.{minor} or newer"
     if facts.is_snap:
         yield f"the Engine of {name} is the docker snap, and nodeagent needs docker.service"
     if member.target.address not in facts.addresses:

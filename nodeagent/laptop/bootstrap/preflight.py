@@ -16,9 +16,9 @@ from nodeagent.core.errors import RefusedError
 from nodeagent.laptop.bootstrap.machine_facts import FactsByName
 from nodeagent.laptop.machine_lists.machine_list import Target
 from nodeagent.machine.release.inspect_file import release_processor
+from nodeagent.machine.release.supported_pythons_and_processors import MIN_PYTHON, MIN_PYTHON_TEXT
 from nodeagent.spec.value_types import NODE_NAME_PATTERN
 
-MIN_PYTHON = (3, 10)
 MIN_LINUX_FOR_CLOSED_PORTS = (5, 13)  # the first with nftables tables that a process owns
 
 
@@ -29,8 +29,8 @@ def check_machines(targets: Sequence[Target], facts: FactsByName) -> None:
         if machine.python < MIN_PYTHON:
             version = ".".join(map(str, machine.python))
             raise RefusedError(
-                f"{target.name} has Python {version}, and nodeagent needs 3.10 or newer: create it "
-                "from a newer image (Debian 12, Ubuntu 22.04 or newer)"
+                f"{target.name} has Python {version}, and nodeagent needs {MIN_PYTHON_TEXT} or "
+                "newer: create it from a newer image (Debian 12, Ubuntu 22.04 or newer)"
             )
     for one, other in itertools.combinations(targets, 2):
         if facts[one.name] == facts[other.name]:
@@ -54,7 +54,8 @@ def check_nftables(targets: Sequence[Target], facts: FactsByName, spec_location:
     for target in targets:
         machine = facts[target.name]
         if machine.linux < MIN_LINUX_FOR_CLOSED_PORTS:
-            lack, fix = "Linux 5.13 or newer", "create it from a newer image"
+            major, minor = MIN_LINUX_FOR_CLOSED_PORTS
+            lack, fix = f"Linux {major}.{minor} or newer", "create it from a newer image"
         elif not machine.can_have_nft:
             lack, fix = "/usr/sbin/nft", "install the package nftables there"
         else:

@@ -29,8 +29,8 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.linux.files import replacing
 from nodeagent.machine.release import check_before_start, inspect_file, pip_and_shiv
 from nodeagent.machine.release.pip_and_shiv import WITHOUT_A_BUILD
+from nodeagent.machine.release.supported_pythons_and_processors import PROCESSORS
 
-PROCESSORS = ("x86_64", "aarch64")
 RUNNING_PACKAGE = Path(__file__).parents[2]
 # In the cache: a directory for each set of wheels, and one for each package's built files.
 WHEELS, PROGRAMS, SCRATCH = "wheels", "programs", "scratch"

@@ -21,9 +21,10 @@ def obstacle(machine: str) -> str:
         )
     if sys.version_info < LOWEST_PYTHON:
         version = ".".join(map(str, sys.version_info[:3]))
+        lowest = ".".join(map(str, LOWEST_PYTHON))
         return (
-            f"python3 is {version} here and nodeagent needs 3.10 or newer (use Debian 12, Ubuntu "
-            "22.04 or newer; or run this file with another python3)"
+            f"python3 is {version} here and nodeagent needs {lowest} or newer (use Debian 12, "
+            "Ubuntu 22.04 or newer; or run this file with another python3)"
         )
     if here.machine != machine:
         return (

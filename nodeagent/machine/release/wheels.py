@@ -24,9 +24,8 @@ from nodeagent import __version__
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.linux.files import LocalFiles
 from nodeagent.machine.release import pip_and_shiv
+from nodeagent.machine.release.supported_pythons_and_processors import PYTHONS
 
-# The lowest first: its stable-ABI modules work on all.
-PYTHONS = ("3.10", "3.11", "3.12", "3.13", "3.14")
 # The oldest C library with a Python 3.10 of its own is Ubuntu 22.04's 2.35.
 MANYLINUX = (*(f"_2_{minor}" for minor in range(34, 4, -1)), "2014", "2010", "1")
 # Packages without a wheel on PyPI. They have no compiled modules, so theirs is built here.
