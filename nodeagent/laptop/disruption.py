@@ -23,10 +23,10 @@ from nodeagent.machine.docker.responses import (
 from nodeagent.machine.model import JsonObject, short_hostname
 from nodeagent.machine.ssh import remote_programs
 from nodeagent.machine.ssh.remote_script import script_for
-from nodeagent.machine.swarm.mounts import SharedStorage
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.shared.disruption import answer, local_data
 from nodeagent.shared.disruption.answer import FORCE_ADVICE, ClusterView, Disruption
+from nodeagent.shared.disruption.mounts_that_count_as_data import SharedStorage
 
 CLUSTER_SCRIPT = script_for(remote_programs.cluster_state)
 STORAGE_SCRIPT = script_for(remote_programs.storage)

@@ -18,9 +18,9 @@ from nodeagent.machine.swarm.constraints import (
     attributes,
     parse_constraints,
 )
-from nodeagent.machine.swarm.mounts import local_mounts
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService
+from nodeagent.shared.disruption.mounts_that_count_as_data import local_mounts
 from nodeagent.shared.findings import Advice
 
 MIN_SIMILARITY = 0.8  # of a misspelt word, by difflib: one wrong letter in five

@@ -10,9 +10,9 @@ from nodeagent.diagnose.agent.step_findings import all_steps
 from nodeagent.diagnose.baseline.choose_baseline import read_consul_key
 from nodeagent.diagnose.collect import Context, FactSource
 from nodeagent.machine.model import JsonObject, short_hostname
-from nodeagent.machine.swarm.mounts import DISPOSABLE_LABEL
 from nodeagent.shared.disruption import answer
 from nodeagent.shared.disruption.local_data import LocalData
+from nodeagent.shared.disruption.mounts_that_count_as_data import DISPOSABLE_LABEL
 from nodeagent.shared.findings import Check, Facts, Finding, warning
 from nodeagent.shared.records.kv_keys import KvKeys
 

@@ -8,8 +8,8 @@ from collections.abc import Iterable, Sequence
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.machine.protocols import Host
-from nodeagent.machine.swarm.mounts import local_mounts
 from nodeagent.machine.swarm.services import SwarmService
+from nodeagent.shared.disruption.mounts_that_count_as_data import local_mounts
 from nodeagent.shared.records.backup_records import MissingVolume
 
 MAX_NAMES = 12  # in a sentence

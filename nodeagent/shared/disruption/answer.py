@@ -14,10 +14,10 @@ from typing import Literal
 from nodeagent.core.control_characters import one_line
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.consul.responses import majority
-from nodeagent.machine.swarm.mounts import DISPOSABLE_LABEL
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.shared import swarm_nodes
 from nodeagent.shared.disruption.local_data import LocalData
+from nodeagent.shared.disruption.mounts_that_count_as_data import DISPOSABLE_LABEL
 
 #: What is to happen to a node. `demote` makes a server a worker, whose tasks keep running.
 Disruption = Literal["drain", "restart-consul", "restart-engine", "reboot", "demote", "leave"]

@@ -1,9 +1,9 @@
 """The step `drain`: one server moves tasks off the nodes that are to be drained.
 
 A node requests that (`DrainRequest`), or has the update slot. `pause_then_drain.py` decides what
-happens to the node, and `select_services.py` what happens to a service. `rebalance.py` spreads
-tasks at other times. All progress is kept in the node's labels and in Consul, so another server can
-continue.
+happens to the node, and `schedule_service_updates.py` what happens to a service. `rebalance.py`
+spreads tasks at other times. All progress is kept in the node's labels and in Consul, so another
+server can continue.
 
 `agent/steps/disruption/` may object to a drain, and `publish_local_data.py` publishes what it
 needs.
@@ -24,8 +24,9 @@ from nodeagent.agent.features.drain import (
     pause_then_drain,
     publish_local_data,
     rebalance,
-    select_services,
+    schedule_service_updates,
     service_with_tasks,
+    which_tasks_move,
 )
 from nodeagent.agent.features.drain.saved_rollback_specs import MoveRecord
 from nodeagent.agent.features.drain.service_with_tasks import Workload
@@ -41,11 +42,11 @@ from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import ABSENT, Entries, Entry
 from nodeagent.machine.protocols import Host
-from nodeagent.machine.swarm.mounts import SharedStorage
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService
 from nodeagent.shared import drain_timeouts, swarm_nodes
 from nodeagent.shared.disruption.local_data import LocalData
+from nodeagent.shared.disruption.mounts_that_count_as_data import SharedStorage
 from nodeagent.shared.records import drain_records
 from nodeagent.shared.records.drain_records import CORDON_LABEL, Cordon, DrainRequest, DrainStatus
 from nodeagent.shared.records.kv_keys import KvKeys
@@ -161,7 +162,7 @@ def _plan_drains(spec: NodeSpec, state: DrainState, cluster: MembersState) -> Pl
     updates: list[Change] = []
     updated = []
     for workload in state.workloads if state.are_tasks_listed else ():
-        if changes := select_services.plan(keys, workload, drains, state.now):
+        if changes := schedule_service_updates.plan(keys, workload, drains, state.now):
             updates += changes
             updated.append(workload)
     # Services come last, so that one whose update fails does not delay any node's status.
@@ -180,13 +181,15 @@ def _plan_without_changes(
     spec: NodeSpec,
     state: DrainState,
     cluster: MembersState,
-    drains: Sequence[pause_then_drain.Drain],
+    drains: Sequence[which_tasks_move.Drain],
 ) -> Plan:
     """Report what the drains wait for; if there is nothing, tasks may be rebalanced."""
     keys = KvKeys(spec.key_prefix)
     statuses = [status for drain in drains if (status := pause_then_drain.drain_status(drain, ()))]
     moving = [status.message for status in statuses if status.state == "moving"]
-    is_moving = any(select_services.is_moving(workload, state.now) for workload in state.workloads)
+    is_moving = any(
+        schedule_service_updates.is_moving(workload, state.now) for workload in state.workloads
+    )
     if moving or is_moving or any(drain.request is None for drain in drains):
         return done("; ".join(moving) or "a move of tasks ends", is_pending=True)
     is_updating = bool(UpdateSlot.parse(cluster.entry(keys.update_slot).value).node)
@@ -203,10 +206,10 @@ def _plan_without_changes(
 
 
 def _update_records(
-    keys: KvKeys, state: DrainState, cluster: MembersState, drains: Sequence[pause_then_drain.Drain]
+    keys: KvKeys, state: DrainState, cluster: MembersState, drains: Sequence[which_tasks_move.Drain]
 ) -> Iterator[Change]:
     """Delete outdated move records, and record whether tasks moved by release 0.2.0 remain."""
-    yield from select_services.delete_outdated_records(
+    yield from schedule_service_updates.delete_outdated_records(
         keys, cluster.entries, state.workloads, drains
     )
     if not (state.are_tasks_listed and state.workloads):
@@ -268,7 +271,7 @@ def _swarm_entry_for_request(
 
 def _collect_drains(
     spec: NodeSpec, state: DrainState, cluster: MembersState
-) -> list[pause_then_drain.Drain]:
+) -> list[which_tasks_move.Drain]:
     """Return a `Drain` for each node that has a request or a cordon."""
     requests = _requests_by_swarm_id(spec, cluster)
     drains = []
@@ -278,7 +281,7 @@ def _collect_drains(
             is_attached = entry.id in state.attached_nodes
             local_data = [each for each in state.local_data if each.node == entry.name]
             drains.append(
-                pause_then_drain.Drain(
+                which_tasks_move.Drain(
                     entry,
                     request,
                     cluster.swarm,
@@ -294,7 +297,7 @@ def _collect_drains(
 def _report_progress(
     spec: NodeSpec,
     cluster: MembersState,
-    drains: Sequence[pause_then_drain.Drain],
+    drains: Sequence[which_tasks_move.Drain],
     updated: Sequence[Workload],
 ) -> Iterator[Change]:
     """Report the progress of each node's request, and delete the requests that have ended."""

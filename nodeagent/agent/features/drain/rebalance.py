@@ -15,7 +15,7 @@ from typing import Annotated
 from nodeagent.agent.converge.changes import Change
 from nodeagent.agent.converge.consul_changes import UpdateRecord
 from nodeagent.agent.converge.plan import Plan, change, done
-from nodeagent.agent.features.drain import force_update, pause_then_drain
+from nodeagent.agent.features.drain import force_update, which_tasks_move
 from nodeagent.agent.features.drain.saved_rollback_specs import BALANCE
 from nodeagent.agent.features.drain.service_with_tasks import Workload
 from nodeagent.core import json_records
@@ -54,7 +54,7 @@ class Rebalancer:
     now: float  # in s since 1970
 
     def plan(self) -> Plan:
-        usable = {node.id: node for node in self.swarm if pause_then_drain.is_usable(node)}
+        usable = {node.id: node for node in self.swarm if which_tasks_move.is_usable(node)}
         digest = hashlib.sha256(" ".join([self.boot_id, *sorted(usable)]).encode()).hexdigest()[:16]
         record = json_records.parse(RebalanceRecord, self.entry.value)
         if (

@@ -27,7 +27,7 @@ from nodeagent.machine.docker.published_ports_from_disk import (
 from nodeagent.machine.model import ABSENT, Callback, JsonObject, Op
 from nodeagent.machine.process import background_thread
 from nodeagent.machine.protocols import Host
-from nodeagent.machine.swarm.mounts import local_mounts
+from nodeagent.shared.disruption.mounts_that_count_as_data import local_mounts
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.spec.spec import NodeSpec
 

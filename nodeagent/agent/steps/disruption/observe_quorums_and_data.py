@@ -21,12 +21,12 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.consul.service_names import MANAGER_SERVICE
 from nodeagent.machine.model import ABSENT, EngineInfo, Entries
 from nodeagent.machine.protocols import Host
-from nodeagent.machine.swarm.mounts import NOTHING_SHARED, SharedStorage
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService
 from nodeagent.shared.disruption import answer, local_data
 from nodeagent.shared.disruption.answer import ClusterView, Disruption, Objection, Voters
 from nodeagent.shared.disruption.local_data import LocalData
+from nodeagent.shared.disruption.mounts_that_count_as_data import NOTHING_SHARED, SharedStorage
 from nodeagent.shared.records import worker_records
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.spec.address import node_address

@@ -6,11 +6,11 @@ from typing import Any
 
 import pytest
 
-from nodeagent.machine.swarm.mounts import SharedStorage
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.shared.disruption import answer, local_data
 from nodeagent.shared.disruption.answer import ClusterView, Disruption
 from nodeagent.shared.disruption.local_data import LocalData
+from nodeagent.shared.disruption.mounts_that_count_as_data import SharedStorage
 from tests.unit.simulation.orchestrator import Task, listed_service
 
 NODES = [

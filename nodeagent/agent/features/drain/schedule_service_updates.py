@@ -7,8 +7,8 @@ from collections.abc import Iterator, Sequence
 from nodeagent.agent.converge.changes import Change
 from nodeagent.agent.converge.consul_changes import DeleteKeys
 from nodeagent.agent.features.drain import force_update, saved_rollback_specs
-from nodeagent.agent.features.drain.pause_then_drain import NO_SUITABLE_NODE, Drain
 from nodeagent.agent.features.drain.service_with_tasks import Workload
+from nodeagent.agent.features.drain.which_tasks_move import NO_SUITABLE_NODE, Drain
 from nodeagent.agent.features.earlier_releases import legacy_moves
 from nodeagent.machine.model import Entries
 from nodeagent.shared.drain_timeouts import MOVE_TIMEOUT_S
