@@ -24,7 +24,7 @@ from nodeagent.core import json_records, paths
 from nodeagent.core.errors import Exit, HostError, RefusedError, UsageError
 
 if TYPE_CHECKING:
-    from nodeagent.agent.features.backups.replicate_and_send import BackupJob
+    from nodeagent.agent.features.backups.replicate_and_run_commands import BackupJob
     from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
     from nodeagent.shared.backups.contents import Backup
     from nodeagent.shared.backups.listing import BackupListing
@@ -147,7 +147,7 @@ def _download(cluster: RemoteCluster, name: str, directory: Path) -> None:
 def local_backup_job() -> BackupJob:
     """Return this node's backup job, with the spec as the agent resolves it."""
     require_root("backup")
-    from nodeagent.agent.features.backups.replicate_and_send import BackupJob
+    from nodeagent.agent.features.backups.replicate_and_run_commands import BackupJob
     from nodeagent.agent.steps.node import resolve_spec
     from nodeagent.machine.backup.snapshot_and_send import LocalBackupTools
     from nodeagent.machine.host_wrappers import without_sd_notify

@@ -24,7 +24,7 @@ from nodeagent.core.wrap_text import wrap_paragraph, wrap_row
 from nodeagent.machine.consul.service_names import NODE_SERVICE, RESERVED_SERVICE_NAMES, service_id
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.probes.protocol import Probes
-from nodeagent.shared.backups import missing_volumes, status_and_overdue
+from nodeagent.shared.backups import missing_volumes, status_message
 from nodeagent.shared.records.backup_records import BackupSummary
 from nodeagent.shared.reports.node_status import SCHEMA_VERSION, STATE_SYMBOLS
 
@@ -88,7 +88,7 @@ def _backup_summary(probes: Probes) -> JsonObject | None:
         return None
     if summary is None:
         return None
-    message = status_and_overdue.message(summary, probes.clock()["now"])
+    message = status_message.message(summary, probes.clock()["now"])
     return {
         "sentence": "; ".join(filter(None, (message, missing_volumes.sentence(summary.volumes)))),
         "taken_at": summary.taken_at or None,

@@ -7,11 +7,11 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from nodeagent.agent.features.backups import saved_state
-from nodeagent.agent.features.backups.replicate_and_send import BackupJob
+from nodeagent.agent.features.backups.replicate_and_run_commands import BackupJob
 from nodeagent.agent.features.backups.status_summary import summarise
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
-from nodeagent.shared.backups import file_names, missing_volumes, status_and_overdue
+from nodeagent.shared.backups import file_names, missing_volumes, status_message
 from nodeagent.shared.backups.listing import BackupListing, ListedBackup
 from nodeagent.shared.records.backup_records import BackupIndex
 
@@ -28,7 +28,7 @@ def read(job: BackupJob) -> BackupListing:
         index = job.read_index()
         state = saved_state.current(job.spec.backups, index, job.host.files, now)
         summary = replace(summarise(job.spec, index, None, state), error="")
-        message = status_and_overdue.message(summary, now)
+        message = status_message.message(summary, now)
     local_names = file_names.backup_names(job.host.files.names(paths.BACKUPS))
     stored = {each.name: each for each in index.backups}
     backups = []

@@ -36,7 +36,7 @@ from nodeagent.agent.converge.swarm_changes import (
 )
 from nodeagent.agent.steps.engine.config_rollback import mark_restart_pending
 from nodeagent.agent.steps.members import restore_labels_on_rejoin
-from nodeagent.agent.steps.swarm import manager_redirect
+from nodeagent.agent.steps.swarm import workers_after_restore
 from nodeagent.agent.steps.swarm.init_join_state import NativeState
 from nodeagent.core import paths
 from nodeagent.core.errors import Secret
@@ -210,12 +210,12 @@ def _plan_membership(
     if is_removed and not swarm.is_manager:
         return change(LeaveSwarm("its managers have removed this node"))
     if state.restore_with_old_keys is not None:
-        return manager_redirect.plan_restart(state.restore_with_old_keys)
+        return workers_after_restore.plan_restart(state.restore_with_old_keys)
     if state.lost_managers is not None:  # a Swarm from before this node joined never answers it
         query = restore_labels_on_rejoin.query_removal(
             spec, state.node, state.removal_status, swarm.node_id
         )
-        return change(query) if query else manager_redirect.diff(spec, state.lost_managers)
+        return change(query) if query else workers_after_restore.diff(spec, state.lost_managers)
     if swarm.state != "active":
         return _wait_for_managers(spec, state, swarm)
     if spec.is_server != swarm.is_manager:

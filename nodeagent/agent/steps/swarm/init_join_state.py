@@ -12,7 +12,7 @@ from dataclasses import field, replace
 from ipaddress import IPv4Network
 
 from nodeagent.agent.steps.members import restore_labels_on_rejoin
-from nodeagent.agent.steps.swarm import manager_redirect, overlay_mtu
+from nodeagent.agent.steps.swarm import overlay_mtu, workers_after_restore
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.consul.responses import majority
 from nodeagent.machine.consul.service_names import MANAGER_SERVICE, NODE_SERVICE
@@ -55,7 +55,7 @@ class NativeState:
     new_ingress: overlay_mtu.ReplaceIngress | None = None
     # Only where this Engine is no manager:
     removal_status: Entry = ABSENT  # the servers' answer whether the Swarm has removed this Engine
-    lost_managers: manager_redirect.LostManagers | None = None  # after a restore
+    lost_managers: workers_after_restore.LostManagers | None = None  # after a restore
     restore_with_old_keys: RestoreRecord | None = None  # for which the Engine needs a restart
     # Only where this server manages another Swarm than the recorded one:
     is_swarm_of_most_servers: bool = False  # a majority of the servers manage this one
@@ -123,9 +123,11 @@ def observe(spec: NodeSpec, host: Host, engine: EngineInfo | None) -> NativeStat
     if state.has_new_address:
         return _with_answering_managers(host, state)
     if swarm.node_id and not swarm.is_manager:
-        lost_managers = manager_redirect.observe(spec, host, swarm, state.entries, state.managers)
+        lost_managers = workers_after_restore.observe(
+            spec, host, swarm, state.entries, state.managers
+        )
         has_lost_managers = lost_managers is not None
-        restored = manager_redirect.restore_with_old_keys(
+        restored = workers_after_restore.restore_with_old_keys(
             spec, host, swarm, state.entries, has_lost_managers=has_lost_managers
         )
         state = replace(state, lost_managers=lost_managers, restore_with_old_keys=restored)

@@ -11,7 +11,7 @@ import pytest
 
 from nodeagent.agent.converge.cycle import Cycle
 from nodeagent.agent.features.backups import list_backups, take_backup
-from nodeagent.agent.features.backups.replicate_and_send import BackupJob
+from nodeagent.agent.features.backups.replicate_and_run_commands import BackupJob
 from nodeagent.agent.features.backups.schedule_and_retry import BackupTimer
 from nodeagent.core.errors import HostError
 from nodeagent.core.paths import BACKUPS

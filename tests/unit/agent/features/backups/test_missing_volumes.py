@@ -7,7 +7,7 @@ from unittest.mock import Mock
 
 from nodeagent.agent.converge.cycle import Cycle
 from nodeagent.agent.features.backups import list_backups
-from nodeagent.agent.features.backups.replicate_and_send import BackupJob
+from nodeagent.agent.features.backups.replicate_and_run_commands import BackupJob
 from nodeagent.agent.features.backups.schedule_and_retry import BackupTimer
 from nodeagent.core import json_records, paths
 from nodeagent.diagnose.swarm.missing_or_old_backups import CHECKS

@@ -11,12 +11,13 @@ import pytest
 from nodeagent.agent.converge import pause
 from nodeagent.agent.converge.cycle import Cycle
 from nodeagent.agent.features.backups import list_backups, retention
-from nodeagent.agent.features.backups.replicate_and_send import BackupJob
+from nodeagent.agent.features.backups.replicate_and_run_commands import BackupJob
 from nodeagent.agent.features.backups.schedule_and_retry import FIRST_BACKUP_DELAY_S, BackupTimer
 from nodeagent.core import json_records, paths
+from nodeagent.diagnose.swarm import missing_or_old_backups
 from nodeagent.machine.backup.protocol import BackupTools
 from nodeagent.machine.model import Op
-from nodeagent.shared.backups import file_names, status_and_overdue
+from nodeagent.shared.backups import file_names, status_message
 from nodeagent.shared.records import backup_records
 from nodeagent.shared.records.backup_records import (
     BackupFailure,
@@ -148,7 +149,7 @@ def test_restarts_of_the_agent_neither_postpone_the_first_backup_nor_hide_its_la
         summary = BackupSummary.parse(server.files.read(paths.BACKUP_SUMMARY))
         server.files.remove(paths.BACKUP_SUMMARY)  # as a reboot does
         assert summary is not None
-        if status_and_overdue.is_backup_overdue(summary, server.clock.now()):
+        if missing_or_old_backups.is_backup_overdue(summary, server.clock.now()):
             overdue.append(minute)
     assert (started[:1], overdue[:1]) == ([8], [28])
 
@@ -219,4 +220,4 @@ def test_a_garbled_record_is_none(text: str) -> None:
 def test_the_status_message_follows_from_the_backup_summary(
     summary: BackupSummary, expected: str
 ) -> None:
-    assert status_and_overdue.message(summary, NOW) == expected
+    assert status_message.message(summary, NOW) == expected

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from nodeagent.agent.steps.swarm import manager_redirect
+from nodeagent.agent.steps.swarm import workers_after_restore
 from nodeagent.core import json_records, paths
 from nodeagent.machine.model import Entry, Op, SwarmInfo
 from nodeagent.shared.records.backup_records import RestoreProgress, RestoreRecord
@@ -57,10 +57,12 @@ def worker_plan(known: str, managers: str = "", is_restored: bool = True) -> lis
     entries = {KvKeys(worker.spec.key_prefix).restored: Entry(value=restored, index=1)}
     swarm = SwarmInfo(managers=tuple(f"10.10.0.{each}:2377" for each in known.split()))
     present = {f"10.10.0.{each}:2377": True for each in managers.split()}
-    state = manager_redirect.observe(
+    state = workers_after_restore.observe(
         worker.spec, worker.host, swarm, entries if is_restored else {}, present
     )
-    return None if state is None else plan_lines(manager_redirect.diff(worker.spec, state))[:-1]
+    return (
+        None if state is None else plan_lines(workers_after_restore.diff(worker.spec, state))[:-1]
+    )
 
 
 REDIRECT = "do redirect the Engine from its former managers to 10.10.0."

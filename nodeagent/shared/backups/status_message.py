@@ -5,9 +5,6 @@ from __future__ import annotations
 from nodeagent.core.durations import format_duration
 from nodeagent.shared.records.backup_records import BackupSummary
 
-OVERDUE_FACTOR = 3  # a backup is overdue after so many times `backups.every`
-MIN_OVERDUE_S = 1800.0
-
 
 def message(summary: BackupSummary, now: float) -> str:
     """Return one line on the last backup, on failures, and on nodes missing after a restore."""
@@ -46,15 +43,3 @@ def _describe_sending(summary: BackupSummary, now: float) -> str:
 
 def _age(at: float, now: float) -> str:
     return format_duration(max(now - at, 0))
-
-
-def is_backup_overdue(summary: BackupSummary, now: float) -> bool:
-    """Whether the next backup is overdue. The first is due within minutes, whatever `every` is."""
-    if not summary.taken_at:
-        return bool(summary.every_s) and now - summary.since > MIN_OVERDUE_S
-    return is_overdue(summary, summary.taken_at, now)
-
-
-def is_overdue(summary: BackupSummary, at: float, now: float) -> bool:
-    """Whether something that is due with each backup, and was last done `at`, is overdue."""
-    return bool(summary.every_s) and now - at > max(OVERDUE_FACTOR * summary.every_s, MIN_OVERDUE_S)
