@@ -10,6 +10,7 @@ from shlex import quote
 from nodeagent.diagnose.limits.kinds_and_thresholds import LIMITS, Usage
 from nodeagent.shared.findings import Advice
 
+RAISE_FACTOR = 2  # for every limit, also that of a task that has run out of memory
 ON_SERVER = "  # on a server"
 LAST_PORT = 65535
 DEFAULT_FIRST_PORT = 32768  # below it are the ports that the Swarm publishes by itself
@@ -19,7 +20,8 @@ PORT_REUSE = "net.ipv4.tcp_tw_reuse=1"  # of ports in TIME_WAIT
 def advise(usage: Usage) -> Advice:
     """Return the advice for a limit that is reached."""
     limit = LIMITS[usage.kind]
-    value = min(max(2 * usage.limit, 2 * (usage.used or 0), limit.at_least), limit.at_most)
+    raised = RAISE_FACTOR * max(usage.limit, usage.used or 0)
+    value = min(max(raised, limit.at_least), limit.at_most)
     if usage.kind in ("subnets", "addresses"):
         return _for_networks(usage)
     if usage.kind in ("space", "shm", "inodes"):

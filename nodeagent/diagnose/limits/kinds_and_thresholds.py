@@ -37,7 +37,7 @@ class Limit(NamedTuple):
     content: str  # what is counted
     setting: str  # a sysctl, or else the property of a unit; "" if there is neither
     error: str = ""  # a pattern for what a program logs when it is refused, in any case of letters
-    at_least: int = 0  # a limit is doubled, but raised to at least this
+    at_least: int = 0  # a limit is raised to at least this
     at_most: int = 1 << 62
     full_share: float = 0.98  # from which the use alone shows that the limit is reached
     is_bytes: bool = False

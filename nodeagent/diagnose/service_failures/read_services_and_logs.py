@@ -20,6 +20,10 @@ from nodeagent.agent.features.service_failures.consul_records import (
     NodeReports,
 )
 from nodeagent.agent.features.service_failures.explanation_input import SwarmState, TaskReport
+from nodeagent.agent.features.service_failures.size_limits import (
+    ENGINE_LOG_LINES,
+    MAX_EXPLAINED_ON_WORKER,
+)
 from nodeagent.core import json_records, paths
 from nodeagent.core.errors import HostError
 from nodeagent.diagnose.baseline.choose_baseline import read_consul_key
@@ -27,7 +31,7 @@ from nodeagent.diagnose.collect import Context, FactSource, map_concurrently
 from nodeagent.diagnose.engine.containers import read_containers
 from nodeagent.diagnose.engine.query import query_engine
 from nodeagent.diagnose.service_failures.failure_types import ServiceFailure
-from nodeagent.diagnose.use.stopped_containers import MAX_INSPECTED, last_log_lines
+from nodeagent.diagnose.use.stopped_containers import last_log_lines
 from nodeagent.machine.docker.timestamps import parse_timestamp
 from nodeagent.machine.model import JsonObject, short_hostname
 from nodeagent.machine.swarm.services import SwarmService
@@ -37,7 +41,6 @@ if TYPE_CHECKING:
     from nodeagent.diagnose.service_failures.on_worker import OwnTask
 
 LOG_LINES = 5
-ENGINE_LOG_LINES = 1000
 OWN_TASKS_TIMEOUT_S = 1.5
 LOG_TIMEOUT_S = 0.7  # a manager gets a log from the task's node, which may never answer
 FAILED_WITHIN_S = 120.0  # a task that failed earlier says nothing of now
@@ -204,7 +207,7 @@ def _explain_listed(context: Context, record: FailureRecord) -> list[ServiceFail
 
     node = short_hostname(context.probes.hostname())
     here = [each for each in record.failures if node in map(short_hostname, each.reason.nodes)]
-    worst_here = {each.service: each for each in reversed(here[:MAX_INSPECTED])}
+    worst_here = {each.service: each for each in reversed(here[:MAX_EXPLAINED_ON_WORKER])}
     own_tasks = map_concurrently(
         lambda name: _own_task(context, record, worst_here[name]),
         worst_here,

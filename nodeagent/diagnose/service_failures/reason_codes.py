@@ -11,15 +11,12 @@ from nodeagent.agent.features.service_failures.consul_records import (
     ListedFailure,
 )
 from nodeagent.agent.features.service_failures.explanation_input import ExplanationRequest
+from nodeagent.agent.features.service_failures.size_limits import MAX_FAILURES, MAX_NODES
 from nodeagent.core import json_records
 from nodeagent.diagnose.service_failures.failure_types import ServiceFailure, rollback_command
 from nodeagent.diagnose.service_failures.select_failing_services import explain_services
 from nodeagent.machine.swarm.services import SwarmService
 from nodeagent.shared.records.worker_records import is_name
-
-# Each node reads the servers' record in each round, so it has to be small.
-MAX_FAILURES = 100
-MAX_NODES = 20
 
 
 def answer(request_text: str) -> str:

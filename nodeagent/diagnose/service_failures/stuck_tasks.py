@@ -13,15 +13,17 @@ from nodeagent.core.json_text import nested_object
 from nodeagent.diagnose.service_failures.failure_types import Explanation, on_node, on_server
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask
+from nodeagent.machine.swarm.task_template import (
+    DEFAULT_HEALTH_INTERVAL_S,
+    DEFAULT_HEALTH_RETRIES,
+    DEFAULT_HEALTH_TIMEOUT_S,
+)
 
 ALLOCATE_S = 20.0  # the allocator takes milliseconds, but needs a leader
 ACCEPT_S = 120.0  # for a step that takes a node no time, and for an old task to stop
 PULL_S = 600.0
 START_S = 300.0  # the Swarm does not know the health check of an image
 RESERVED_ADDRESSES = 3  # of a subnet: the network's own, the gateway's, and the broadcast address
-# The Engine's defaults (moby daemon/health.go).
-DEFAULT_HEALTH_INTERVAL_S = DEFAULT_HEALTH_TIMEOUT_S = 30.0
-DEFAULT_HEALTH_RETRIES = 3
 
 
 def explain_waiting_task(

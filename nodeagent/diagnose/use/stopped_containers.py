@@ -29,7 +29,7 @@ from nodeagent.diagnose.units.journal_and_process_facts import read_process
 from nodeagent.machine.docker.stored_containers import StoredContainer
 from nodeagent.shared.findings import Facts, Finding, post_startup_check
 
-MAX_INSPECTED = 5  # containers or services, each with a call of its own
+MAX_INSPECTED = 5  # containers, each with a call of its own
 INIT_PROGRAMS = (
     "docker-init",
     "tini",

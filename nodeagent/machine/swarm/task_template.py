@@ -20,6 +20,11 @@ from nodeagent.machine.model import JsonObject
 
 SECRETS_DIRECTORY = "/run/secrets"
 
+# The Engine's defaults for a health check (moby daemon/health.go).
+DEFAULT_HEALTH_INTERVAL_S = 30.0
+DEFAULT_HEALTH_TIMEOUT_S = 30
+DEFAULT_HEALTH_RETRIES = 3
+
 
 class Mount(JsonView):
     kind = text("Type", "bind")  # bind | volume | tmpfs | cluster | …

@@ -14,13 +14,13 @@ from nodeagent.agent.features.service_failures.consul_records import (
     bounded_report,
 )
 from nodeagent.agent.features.service_failures.explanation_input import TaskReport
+from nodeagent.agent.features.service_failures.size_limits import ENGINE_LOG_LINES
 from nodeagent.core import json_records, paths
 from nodeagent.core.errors import HostError
 from nodeagent.machine.model import ABSENT, Op, short_hostname
 from nodeagent.machine.protocols import Host
 from nodeagent.shared.records.kv_keys import KvKeys
 
-ENGINE_LOG_LINES = 1000
 EXAMINATION_S = 8.0  # for all requests together
 _CONTAINER_ID = re.compile(r"[0-9a-f]{64}")
 

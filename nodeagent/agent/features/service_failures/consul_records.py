@@ -7,7 +7,8 @@ from collections.abc import Mapping
 from dataclasses import field, replace
 from typing import Annotated, Any, Literal
 
-from nodeagent.agent.features.service_failures.explanation_input import MAX_EXAMINED, TaskReport
+from nodeagent.agent.features.service_failures.explanation_input import TaskReport
+from nodeagent.agent.features.service_failures.size_limits import MAX_EXAMINED, MAX_REPORTS_BYTES
 from nodeagent.core import json_records
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.short_text import safe_line
@@ -17,7 +18,6 @@ from nodeagent.shared.records.worker_records import Name
 REFRESH_S = 240.0  # after which servers write a record again that has failures
 EXPIRY_S = 600.0  # after which nobody believes it
 
-MAX_REPORTS_BYTES = 131_072
 MAX_NUMBER = 2**32 - 1  # in a report
 
 

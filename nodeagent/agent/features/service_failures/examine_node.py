@@ -12,7 +12,6 @@ from typing import TypeVar
 
 from nodeagent.agent.features.service_failures.consul_records import ReportRequest
 from nodeagent.agent.features.service_failures.explanation_input import (
-    MAX_EXAMINED,
     LocalNetwork,
     LocalVolume,
     MountSource,
@@ -20,6 +19,7 @@ from nodeagent.agent.features.service_failures.explanation_input import (
     TaskReport,
     options_text,
 )
+from nodeagent.agent.features.service_failures.size_limits import MAX_EXAMINED
 from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.json_text import nested_object

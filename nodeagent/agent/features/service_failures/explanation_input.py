@@ -15,8 +15,6 @@ from nodeagent.core.redaction import is_secret_name
 from nodeagent.core.short_text import safe_line
 from nodeagent.machine.model import FileStatus, JsonObject
 
-MAX_EXAMINED = 8  # things of each kind, for one task
-
 
 @frozen_dataclass(kw_only=True)
 class PortHolder:

@@ -27,6 +27,14 @@ from nodeagent.agent.features.service_failures.explanation_input import (
     ExplanationRequest,
     TaskReport,
 )
+from nodeagent.agent.features.service_failures.explanation_intervals import (
+    MAX_INTERVAL_AFTER_EVENT_S,
+    MAX_INTERVAL_IF_RUNNING_S,
+    MAX_INTERVAL_S,
+    MIN_INTERVAL_S,
+    MIN_REWRITE_S,
+    backoff_s,
+)
 from nodeagent.agent.features.service_failures.notice_failures import list_symptoms, looks_healthy
 from nodeagent.agent.features.service_failures.swarm_lookup import Swarm
 from nodeagent.core import json_records, paths
@@ -39,13 +47,6 @@ from nodeagent.shared.records.kv_keys import KvKeys
 
 log = logging.getLogger(__name__)
 
-# Tasks are read, and explained, again after a quarter of the time since the last change.
-BACKOFF_FACTOR = 0.25
-MIN_INTERVAL_S = 2.0
-MAX_INTERVAL_S = 60.0
-MAX_INTERVAL_AFTER_EVENT_S = 8.0
-MAX_INTERVAL_IF_RUNNING_S = 4.0  # no event says that a task has run long enough to count as mended
-MIN_REWRITE_S = 5.0  # between two writes without news
 MAX_DIGESTS = 24  # for one service
 EXPLAIN_TIMEOUT_S = 30.0
 
@@ -132,7 +133,7 @@ class FailurePublisher:
         limit_s = MAX_INTERVAL_AFTER_EVENT_S if self._has_unread_event else MAX_INTERVAL_S
         if not all(map(read_swarm.is_suspect, suspects)):
             limit_s = MAX_INTERVAL_IF_RUNNING_S
-        interval_s = min(_backoff_s(self._read_at - self._news_at), limit_s)
+        interval_s = min(backoff_s(self._read_at - self._news_at), limit_s)
         return min(self._read_at + interval_s, self._explain_due_at)
 
     def _needs_write(self, before: FailureRecord, record: FailureRecord) -> bool:
@@ -199,7 +200,7 @@ class FailurePublisher:
             self._new_symptom_at = now
         elif now < self._explain_due_at and not _quotes_errors(record):
             return False
-        self._explain_due_at = now + _backoff_s(now - self._new_symptom_at)
+        self._explain_due_at = now + backoff_s(now - self._new_symptom_at)
         return True
 
 
@@ -237,10 +238,6 @@ def _digests(
         if digest not in published[name]:
             published[name] = (*published[name], digest)[-MAX_DIGESTS:]
     return published
-
-
-def _backoff_s(unchanged_s: float) -> float:
-    return min(max(BACKOFF_FACTOR * unchanged_s, MIN_INTERVAL_S), MAX_INTERVAL_S)
 
 
 def _quotes_errors(record: FailureRecord) -> bool:

@@ -14,10 +14,8 @@ from nodeagent.agent.features.service_failures.shorten_error_text import (
     printable,
 )
 from nodeagent.machine.model import JsonObject
+from nodeagent.machine.swarm.task_template import DEFAULT_HEALTH_RETRIES, DEFAULT_HEALTH_TIMEOUT_S
 
-# The defaults of moby daemon/health.go.
-DEFAULT_HEALTH_RETRIES = 3
-DEFAULT_HEALTH_TIMEOUT_S = 30
 MAX_PULL_ERROR_LENGTH = 600
 NANOSECONDS = 10**9
 SHELLS = ("sh", "ash", "bash", "dash", "zsh")

@@ -13,18 +13,17 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 
 from nodeagent.agent.features.service_failures.consul_records import NodeReports, ReportRequest
-from nodeagent.agent.features.service_failures.explanation_input import (
+from nodeagent.agent.features.service_failures.explanation_input import SwarmState, TaskReport
+from nodeagent.agent.features.service_failures.size_limits import (
     MAX_EXAMINED,
-    SwarmState,
-    TaskReport,
+    MAX_REQUESTS,
+    MAX_REQUESTS_PER_SERVICE,
 )
 from nodeagent.agent.features.service_failures.swarm_lookup import Swarm
 from nodeagent.machine.model import short_hostname
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask
 from nodeagent.shared.records.worker_records import is_name
 
-MAX_REQUESTS = 40  # the answers are read in one transaction, for which Consul allows 64 keys
-MAX_REQUESTS_PER_SERVICE = 8
 _NODE_NAME = re.compile(r"[\w-]{1,63}", re.ASCII)  # it becomes part of a key
 
 

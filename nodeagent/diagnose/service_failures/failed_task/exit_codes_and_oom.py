@@ -8,6 +8,7 @@ import shlex
 
 from nodeagent.agent.features.service_failures.shorten_error_text import excerpt, printable
 from nodeagent.core.sizes import MIB
+from nodeagent.diagnose.limits.how_to_raise import RAISE_FACTOR
 from nodeagent.diagnose.service_failures.failed_task.add_mount_details import mount_with
 from nodeagent.diagnose.service_failures.failed_task.log_patterns import LogTrouble, trouble_in_log
 from nodeagent.diagnose.service_failures.failed_task.settings_and_remedies import (
@@ -83,7 +84,7 @@ def explain_out_of_memory(task: TaskContext) -> Explanation | None:
             "the service has no memory limit; limits and reservations keep a node from filling up",
             look=[DIAGNOSE, "docker stats --no-stream"],
         )
-    proposed_mib = max(2 * limit_mib, MIN_PROPOSED_LIMIT_MIB)
+    proposed_mib = max(RAISE_FACTOR * limit_mib, MIN_PROPOSED_LIMIT_MIB)
     node_bytes = task.node_description.resources.memory_bytes
     remedy = task.rollback("Resources")
     advice = ""

@@ -21,6 +21,7 @@ from nodeagent.agent.features.service_failures.explanation_input import (
     TaskReport,
 )
 from nodeagent.agent.features.service_failures.publish import FailurePublisher
+from nodeagent.agent.features.service_failures.size_limits import MAX_FAILURES
 from nodeagent.agent.features.service_failures.task_requests import signature
 from nodeagent.core import json_records
 from nodeagent.diagnose.service_failures import reason_codes
@@ -179,7 +180,7 @@ def test_the_record_is_bounded_and_earlier_releases_can_read_it(
     services = [{"ID": name, "Spec": {"Name": name}} for name in names]
     state = SwarmState(now=0, services=services, tasks=[], nodes=[])
     text = reason_codes.answer(json_records.dump(ExplanationRequest(names, state)))
-    assert len(json.loads(text)["failures"]) == reason_codes.MAX_FAILURES
+    assert len(json.loads(text)["failures"]) == MAX_FAILURES
     assert len(text) < 40_000
     assert "private" not in text
     as_earlier = json_records.from_json(ServiceFailure, json.loads(text)["failures"][0])
