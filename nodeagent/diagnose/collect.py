@@ -23,6 +23,12 @@ from typing import TYPE_CHECKING, Any
 from nodeagent.core import json_text, paths
 from nodeagent.core.errors import CommandFailed, HostError, NodeagentError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.diagnose.timeouts import (
+    DEEP_TIMEOUT_S,
+    SLOW_TIMEOUT_S,
+    SYSTEMD_TIMEOUT_S,
+    TOTAL_TIMEOUT_S,
+)
 from nodeagent.machine.model import Interface, JsonObject
 from nodeagent.machine.probes.protocol import Probes, Stat
 from nodeagent.machine.systemd.show_output import parse_show
@@ -39,10 +45,6 @@ Reading = tuple[str, Any, str]  # a source's name, its value, and an error or ""
 ReportStep = Callable[[JsonObject], object]  # is called with each step's result
 QuerySteps = Callable[[ReportStep], object]
 
-TOTAL_TIMEOUT_S = 1.6  # with Python's start-up, this stays below the 2 s that diagnose may take
-SYSTEMD_TIMEOUT_S = 2.0  # before that; systemd is slow while containers start
-SLOW_TIMEOUT_S = 12.0  # for probes that wait for other machines, if nothing else is broken
-DEEP_TIMEOUT_S = 28.0  # likewise below 30 s, for `diagnose --deep`
 
 # All units on which a node depends, and the properties that some source or check uses.
 UNITS = (

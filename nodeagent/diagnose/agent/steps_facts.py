@@ -12,7 +12,8 @@ from typing import TypedDict, cast
 
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError, SpecError
-from nodeagent.diagnose.collect import TOTAL_TIMEOUT_S, Context, FactSource
+from nodeagent.diagnose.collect import Context, FactSource
+from nodeagent.diagnose.timeouts import TOTAL_TIMEOUT_S
 from nodeagent.machine.model import JsonObject
 from nodeagent.shared.reason_codes import ReasonCode
 

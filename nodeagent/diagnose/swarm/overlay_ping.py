@@ -17,12 +17,13 @@ from typing import NamedTuple
 
 from nodeagent.core import json_text, paths
 from nodeagent.core.errors import HostError
-from nodeagent.diagnose.collect import DEEP_TIMEOUT_S, Context, FactSource, map_concurrently
+from nodeagent.diagnose.collect import Context, FactSource, map_concurrently
 from nodeagent.diagnose.consul.read_api import CONSUL_AGENT
 from nodeagent.diagnose.engine.findings import REQUIRES_ENGINE
 from nodeagent.diagnose.network.mtu import VXLAN_OVERHEAD_BYTES, check_mtu, overlay_mtu_advice
 from nodeagent.diagnose.network.node_reachability import PEERS, Peers
 from nodeagent.diagnose.swarm.nodes_down import MAX_NAMES
+from nodeagent.diagnose.timeouts import DEEP_TIMEOUT_S
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.probes.protocol import Probes
 from nodeagent.shared.findings import (

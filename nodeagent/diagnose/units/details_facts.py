@@ -14,13 +14,13 @@ from nodeagent.core import paths
 from nodeagent.core.errors import CommandFailed, HostError
 from nodeagent.core.short_text import shorten
 from nodeagent.diagnose.collect import (
-    SLOW_TIMEOUT_S,
     Context,
     FactSource,
     UnitProperties,
     map_concurrently,
     since_boot_s,
 )
+from nodeagent.diagnose.timeouts import SLOW_TIMEOUT_S
 from nodeagent.machine.systemd.show_output import parse_show
 
 RECENT_CHANGE_S = 60.0  # a unit that has run for longer has stopped failing

@@ -10,16 +10,12 @@ from pathlib import Path
 
 from nodeagent.agent.converge.grace_period import GracePeriod
 from nodeagent.agent.converge.pending_reload import PendingReload
+from nodeagent.agent.steps.consul.free_disk_space import MIN_FREE_BYTES
 from nodeagent.agent.steps.consul.metadata_access import MetadataAccessState
 from nodeagent.core import paths
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import ConsulSelf, ContainerState, Member, Unit
 from nodeagent.machine.protocols import Files
-
-# With less free disk space Consul keeps running, but soon stores none of the cluster's writes, and
-# says so only in its log. Since 1.20 a server allocates this much for each segment of its Raft log
-# (hashicorp/raft-wal, DefaultSegmentSize).
-MIN_FREE_BYTES = 1 << 26
 
 
 @frozen_dataclass

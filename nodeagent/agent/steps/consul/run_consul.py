@@ -40,22 +40,18 @@ from nodeagent.agent.converge.grace_period import GracePeriod
 from nodeagent.agent.converge.pending_reload import PendingReload
 from nodeagent.agent.converge.plan import Plan, Step, block, change, done, wait
 from nodeagent.agent.steps.consul import (
+    block_unsafe_upgrade,
     consul_config,
     metadata_access,
     unit_or_container,
-    upgrade_path,
 )
 from nodeagent.agent.steps.consul.consul_config import (
     CONTAINER,
     SYSTEM_DOCKER_COMMAND,
     archive_path,
 )
-from nodeagent.agent.steps.consul.consul_state import (
-    MIN_FREE_BYTES,
-    ConsulState,
-    is_running,
-    read_if_private,
-)
+from nodeagent.agent.steps.consul.consul_state import ConsulState, is_running, read_if_private
+from nodeagent.agent.steps.consul.free_disk_space import MIN_FREE_BYTES, block_on_full_disk
 from nodeagent.agent.steps.consul.install_consul import (
     find_image_archive,
     install_image_or_binary,
@@ -191,10 +187,7 @@ def diff(spec: NodeSpec, state: ConsulState) -> Plan:
     if state.hang_grace.is_started:
         return change(state.hang_grace.clear())
     if state.free_bytes < MIN_FREE_BYTES:
-        return block(
-            f"the disk is full: {paths.STATE} has {state.free_bytes >> 20} MiB left",
-            fix="df -h; then docker image prune, or journalctl --vacuum-size=100M",
-        )
+        return block_on_full_disk(state.free_bytes)
     if state.was_down_too_long:
         return remove_server_metadata(spec, state)
     config = consul_config.render_for_node(spec, state)
@@ -343,7 +336,7 @@ def _check_upgrade_path(spec: NodeSpec, state: ConsulState) -> Plan | None:
             running = state.agent.version
     elif state.container is not None:
         running = consul_versions.image_tag(_container_image(state.container))
-    return upgrade_path.check_upgrade_path(
+    return block_unsafe_upgrade.check_upgrade_path(
         spec.consul,
         running=running,
         node=state.hostname,
