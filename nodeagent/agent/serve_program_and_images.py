@@ -17,7 +17,7 @@ from typing import Protocol
 
 from nodeagent.agent.converge.cycle import Cycle
 from nodeagent.agent.steps.node import identity
-from nodeagent.core import paths
+from nodeagent.core import paths, port_numbers
 from nodeagent.core.errors import HostError
 from nodeagent.machine.protocols import Files
 from nodeagent.shared.backups import file_names
@@ -60,7 +60,7 @@ class ArtifactServer:
                 return
             self.server = self.make_server()
         try:
-            self.server.listen(address, paths.FILES_PORT)
+            self.server.listen(address, port_numbers.FILES_PORT)
         except HostError as error:
             log.debug("%s", error)
 

@@ -1,4 +1,4 @@
-"""Where everything is on a node: files and directories, sockets, units and ports.
+"""Where everything is on a node: files and directories, sockets and units.
 
 Every path has a name here, and modules use that name, so this file is also the list of what the
 program touches on a machine. Three directories determine how long a file lasts:
@@ -32,11 +32,6 @@ PRODUCT_UUID = Path("/sys/class/dmi/id/product_uuid")
 BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 MOUNT_TABLE = Path("/proc/1/mounts")  # the machine's, and not that of the agent's sandbox
 IN_CONTAINER = Path("/run/systemd/container")  # https://systemd.io/CONTAINER_INTERFACE/
-# Where most clouds have their metadata service, DigitalOcean among them
-# (https://docs.digitalocean.com/products/droplets/how-to/access-metadata/).
-METADATA_ADDRESS = "169.254.169.254"
-#: The others are Scaleway's and Alibaba's, as cloud-init has them (DataSourceScaleway, …AliYun).
-METADATA_ADDRESSES = (METADATA_ADDRESS, "169.254.42.42", "100.100.100.200")
 
 GRUB_DROP_IN = Path("/etc/default/grub.d/99-nodeagent.cfg")  # read in order; the last one prevails
 GRUB_CONFIG = Path("/boot/grub/grub.cfg")
@@ -104,6 +99,7 @@ PACKAGES_PENDING = PROGRAM / "packages-pending"  # from user-data; locked while 
 RELEASES = PROGRAM / "release"  # the release files, which new machines download from here
 RELEASE_DIGEST = RELEASES / "sha256"  # of the release that is installed
 RESTORE_FILES = PROGRAM / "restore"  # the backup that is being restored, by its SHA-256
+CONSUL_OFFSET_FILE = PROGRAM / "consul-port-offset"
 COMMAND = Path("/usr/local/bin/nodeagent")  # a link to LAUNCHER
 
 SHELL_FILES = (  # completions and the manual page, where shells and man look for them
@@ -247,37 +243,6 @@ PORTS_TABLES = ("nodeagent", "nodeagent_held")  # nftables tables, generated fro
 ENGINE_SOCKET = Path("/run/docker.sock")
 SWARM_CONTROL_SOCKET = Path("/run/docker/swarm/control.sock")  # only a manager has it
 SYSTEM_ENGINE_SOCKET = Path("/run/nodeagent-engine/docker.sock")
-
-# Ports. docs/security.md says which of them a firewall has to let through.
-
-ENGINE_PORT = 2376  # an Engine of a classic Swarm, with TLS: IANA's `docker-s`
-CLASSIC_MANAGER_PORT = 4000  # where managers serve the Docker API for the whole cluster
-# These three are Docker's, and the same in every native Swarm:
-# https://docs.docker.com/engine/swarm/swarm-tutorial/#open-protocols-and-ports-between-the-hosts
-SWARM_MANAGER_PORT = 2377
-VXLAN_PORT = 4789  # UDP: what containers on an overlay network send to other machines
-ENGINE_GOSSIP_PORT = 7946  # TCP and UDP
-
-
-def _consul_port_offset() -> int:
-    """Return `consul.port_offset` of the spec, which only root can read: `install` copies it."""
-    try:
-        return int(CONSUL_OFFSET_FILE.read_text("ascii"))
-    except (OSError, ValueError):
-        return 0
-
-
-CONSUL_OFFSET_FILE = PROGRAM / "consul-port-offset"
-CONSUL_OFFSET = _consul_port_offset()
-# Added to Consul's defaults: https://developer.hashicorp.com/consul/docs/install/ports
-CONSUL_RPC_PORT = 8300 + CONSUL_OFFSET  # servers only: Raft, and the requests that clients forward
-CONSUL_GOSSIP_PORT = 8301 + CONSUL_OFFSET  # TCP and UDP, on every node
-CONSUL_HTTP_PORT = 8500 + CONSUL_OFFSET
-CONSUL_GRPC_TLS_PORT = 8503 + CONSUL_OFFSET  # on servers since 1.14
-CONSUL_DNS_PORT = 8600 + CONSUL_OFFSET
-CONSUL_HTTP = f"127.0.0.1:{CONSUL_HTTP_PORT}"
-FILES_PORT = 8310  # the artifact server: the program and Consul's image, for new machines
-DNS_ADDRESS = "169.254.53.53"  # for containers; link-local, so no router forwards it
 
 
 def is_marker(path: Path) -> bool:

@@ -21,7 +21,7 @@ from dataclasses import field, replace
 from pathlib import Path
 from typing import Annotated, Any
 
-from nodeagent.core import json_records, paths
+from nodeagent.core import json_records, paths, port_numbers
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import CommandWord
 from nodeagent.spec import document, file_size_limits
@@ -60,7 +60,7 @@ CONTAINERD_ERROR = re.compile(r"failed to dial \S*containerd|failed to start con
 # `ReloadConfiguration`).
 CLUSTER_STORE_OPTIONS = ("cluster-store", "cluster-advertise")
 # The local Consul agent: the Engine accepts only one address.
-CLUSTER_STORE_URL = f"consul://127.0.0.1:{paths.CONSUL_HTTP_PORT}"
+CLUSTER_STORE_URL = f"consul://127.0.0.1:{port_numbers.CONSUL_HTTP_PORT}"
 CLUSTER_STORE_REMOVED_IN = (
     23,
     0,
@@ -342,7 +342,7 @@ def classic_swarm_options(address: str, *, has_store: bool) -> Options:
     }
     if has_store:
         options["cluster-store"] = CLUSTER_STORE_URL
-        options["cluster-advertise"] = f"{address}:{paths.ENGINE_PORT}"
+        options["cluster-advertise"] = f"{address}:{port_numbers.ENGINE_PORT}"
     return options
 
 

@@ -172,8 +172,8 @@ def test_the_agent_loads_only_the_clients_and_each_at_its_first_request(
     archive.write_text("x")
     script = f"""
 import contextlib, pathlib, sys
-from nodeagent.core import paths
-paths.CONSUL_HTTP_PORT = {closed_port}
+from nodeagent.core import paths, port_numbers
+port_numbers.CONSUL_HTTP_PORT = {closed_port}
 paths.CONSUL_TOKENS = paths.ENGINE_SOCKET = pathlib.Path({str(tmp_path / "absent")!r})
 from nodeagent.agent import main_loop
 from nodeagent.core.errors import HostError

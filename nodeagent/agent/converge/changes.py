@@ -17,7 +17,7 @@ from dataclasses import field
 from pathlib import Path
 from typing import ClassVar, Protocol
 
-from nodeagent.core import paths
+from nodeagent.core import paths, port_numbers
 from nodeagent.core.errors import HostError, Secret
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.redaction import redact
@@ -223,7 +223,7 @@ def fetch_from_servers(
     """
     failure = HostError("fetch", sha256, "`join` names no server")
     for server in servers:
-        location = f"http://{server}:{paths.FILES_PORT}/{sha256}"
+        location = f"http://{server}:{port_numbers.FILES_PORT}/{sha256}"
         try:
             host.web.fetch(location, path, sha256, on_progress)
             return

@@ -19,7 +19,7 @@ from pathlib import Path
 from nodeagent.agent.converge.changes import Change, WriteFile
 from nodeagent.agent.features.ports import cluster_firewall
 from nodeagent.agent.steps.node import dns, resolve_spec
-from nodeagent.core import paths
+from nodeagent.core import paths, port_numbers
 from nodeagent.core.errors import HostError, SpecError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.protocols import Host
@@ -34,22 +34,26 @@ ADDED_RULES = paths.STATE / "ufw-rules"  # the rules that nodeagent has added, o
 
 # docs/security.md says what each port is for. Those of both kinds of Swarm are opened.
 TCP_PORTS = (
-    paths.ENGINE_PORT,
-    paths.SWARM_MANAGER_PORT,
-    paths.CLASSIC_MANAGER_PORT,
-    paths.ENGINE_GOSSIP_PORT,
-    paths.CONSUL_RPC_PORT,
-    paths.CONSUL_GOSSIP_PORT,
-    paths.FILES_PORT,
+    port_numbers.ENGINE_PORT,
+    port_numbers.SWARM_MANAGER_PORT,
+    port_numbers.CLASSIC_MANAGER_PORT,
+    port_numbers.ENGINE_GOSSIP_PORT,
+    port_numbers.CONSUL_RPC_PORT,
+    port_numbers.CONSUL_GOSSIP_PORT,
+    port_numbers.FILES_PORT,
 )
-UDP_PORTS = (paths.VXLAN_PORT, paths.ENGINE_GOSSIP_PORT, paths.CONSUL_GOSSIP_PORT)
+UDP_PORTS = (
+    port_numbers.VXLAN_PORT,
+    port_numbers.ENGINE_GOSSIP_PORT,
+    port_numbers.CONSUL_GOSSIP_PORT,
+)
 
 
 def _port_with_offset(node: Spec, port: int) -> int:
-    """Return a port with the spec's Consul offset; `paths` was loaded before the spec existed."""
-    if port not in (paths.CONSUL_RPC_PORT, paths.CONSUL_GOSSIP_PORT):
+    """Return a port with the spec's Consul offset, which `port_numbers` could not read yet."""
+    if port not in (port_numbers.CONSUL_RPC_PORT, port_numbers.CONSUL_GOSSIP_PORT):
         return port
-    return port - paths.CONSUL_OFFSET + (node.consul.port_offset or 0)
+    return port - port_numbers.CONSUL_OFFSET + (node.consul.port_offset or 0)
 
 
 def changes_to_open(node: Spec, host: Host) -> list[Change]:
@@ -64,7 +68,7 @@ def changes_to_open(node: Spec, host: Host) -> list[Change]:
         return []
     owners_rules = host.files.read(UFW_USER_RULES) or ""
     # Rules for the Swarm's ports say nothing: their owner may never have heard of Consul.
-    gossip_port = _port_with_offset(node, paths.CONSUL_GOSSIP_PORT)
+    gossip_port = _port_with_offset(node, port_numbers.CONSUL_GOSSIP_PORT)
     allows_gossip = re.search(rf"\b{gossip_port}\b", owners_rules)
     # If there is a record, an earlier run was killed after adding some rules. ufw adds no rule
     # twice.

@@ -24,7 +24,7 @@ from nodeagent.agent.converge.plan import Plan, change, wait
 from nodeagent.agent.converge.swarm_changes import DemoteThisNode
 from nodeagent.agent.leave.observe_before_leaving import DepartureState
 from nodeagent.agent.steps.consul import consul_config
-from nodeagent.core import paths
+from nodeagent.core import paths, port_numbers
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.shared.disruption import answer
@@ -135,7 +135,7 @@ def start_consul(state: DepartureState, hint: str = "") -> Plan | None:
     unit = state.consul_unit
     if unit.enabled == "enabled" and unit.active == "inactive":
         return change(StartUnit(paths.CONSUL_UNIT))
-    return wait(f"Consul to answer on {paths.CONSUL_HTTP}{hint}")
+    return wait(f"Consul to answer on {port_numbers.CONSUL_HTTP}{hint}")
 
 
 def deregister_services(state: DepartureState) -> Plan | None:

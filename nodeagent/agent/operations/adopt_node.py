@@ -10,7 +10,7 @@ from nodeagent.agent.converge.changes import DisableUnit
 from nodeagent.agent.converge.cycle import Cycle
 from nodeagent.agent.features.drain.request_drain import DrainClient, ReportProgress
 from nodeagent.agent.steps.node import resolve_spec
-from nodeagent.core import paths
+from nodeagent.core import paths, port_numbers
 from nodeagent.core.errors import HostError, RefusedError, Secret
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine import polling
@@ -46,8 +46,8 @@ def adoption_record(spec: Spec, host: Host) -> Adoption:
     if host.files.exists(paths.SWARM_MODE):
         raise RefusedError("this machine is a node already, and its Swarm is the cluster's")
     address = node_address(resolve_spec.with_address(spec, host), host)
-    offset = (spec.consul.port_offset or 0) - paths.CONSUL_OFFSET
-    ports = {"127.0.0.1": paths.CONSUL_HTTP_PORT, address: paths.CONSUL_GOSSIP_PORT}
+    offset = (spec.consul.port_offset or 0) - port_numbers.CONSUL_OFFSET
+    ports = {"127.0.0.1": port_numbers.CONSUL_HTTP_PORT, address: port_numbers.CONSUL_GOSSIP_PORT}
     endpoints = [f"{ip}:{port + offset}" for ip, port in ports.items()]
     is_our_consul_running = host.systemd.unit(paths.CONSUL_UNIT).is_active
     if not is_our_consul_running and any(map(host.network.can_connect, endpoints)):

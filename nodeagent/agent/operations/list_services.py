@@ -10,7 +10,7 @@ from __future__ import annotations
 import urllib.parse
 from typing import Any
 
-from nodeagent.core import paths
+from nodeagent.core import port_numbers
 from nodeagent.core.control_characters import one_line_each
 from nodeagent.core.errors import HostError
 from nodeagent.core.json_text import nested_object
@@ -20,7 +20,7 @@ from nodeagent.machine.model import JsonObject
 from nodeagent.machine.probes.protocol import Probes
 from nodeagent.shared.reports.node_status import SCHEMA_VERSION, STATE_SYMBOLS
 
-CONSUL_API = f"http://127.0.0.1:{paths.CONSUL_HTTP_PORT}/v1"
+CONSUL_API = f"http://127.0.0.1:{port_numbers.CONSUL_HTTP_PORT}/v1"
 MAX_INVALID_NAME_LENGTH = 80  # characters shown of an invalid service name
 TIMEOUT_S = 5.0  # for each request
 # The state of an instance in Consul, and the step state whose symbol the table shows for it.

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 from urllib.parse import urlsplit
 
-from nodeagent.core import paths
+from nodeagent.core.dns_and_metadata_addresses import DNS_ADDRESS
 from nodeagent.core.errors import Problem, SpecError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.terminal import input_file
@@ -111,9 +111,9 @@ def _option_warnings(options: dict[str, Any]) -> Iterator[tuple[str, str, str]]:
     if "graph" in options:
         message = "graph was removed in Docker Engine 23.0, and newer Engines do not start with it"
         yield "graph", message, "write data-root"
-    if options.get("dns") and paths.DNS_ADDRESS not in options["dns"]:
+    if options.get("dns") and DNS_ADDRESS not in options["dns"]:
         message = "dns replaces the node's resolver, so containers do not find Consul's names"
-        yield "dns", message, f"remove it, or put {paths.DNS_ADDRESS} first"
+        yield "dns", message, f"remove it, or put {DNS_ADDRESS} first"
     log_keys = [key for key in validate_engine_options.LOG_OPTIONS if key in options]
     is_json_file = options.get("log-driver", "json-file") == "json-file"
     if log_keys and is_json_file and "max-size" not in options.get("log-opts", {}):

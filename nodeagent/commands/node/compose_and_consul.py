@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from nodeagent.commands.root_check import require_root
 from nodeagent.commands.verb_parser import add_verb
-from nodeagent.core import json_text, paths
+from nodeagent.core import json_text, paths, port_numbers
 from nodeagent.core.errors import Exit, HostError
 
 if TYPE_CHECKING:
@@ -89,8 +89,8 @@ def run_consul(arguments: argparse.Namespace) -> int:
         tokens = json_text.parse(text or '{"token": ""}')
         # The token goes in the environment, because any user can read a process's arguments.
         environment = {**os.environ, CONSUL_TOKEN_VARIABLE: str(tokens["token"])}
-        if paths.CONSUL_OFFSET:
-            environment["CONSUL_HTTP_ADDR"] = paths.CONSUL_HTTP
+        if port_numbers.CONSUL_OFFSET:
+            environment["CONSUL_HTTP_ADDR"] = port_numbers.CONSUL_HTTP
         command += arguments.words
         os.execvpe(command[0], command, environment)
     except (OSError, ValueError, KeyError, TypeError) as error:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 
-from nodeagent.core import paths
+from nodeagent.core import paths, port_numbers
 from nodeagent.diagnose.agent.step_findings import wake_agent_command
 from nodeagent.diagnose.collect import Context, FactSource, parse_json_object
 from nodeagent.diagnose.consul.cluster.member_lists import consul_has_leader
@@ -36,8 +36,8 @@ def _check_dns(facts: Facts) -> Iterator[Finding]:
 
     Without a leader it cannot, so that is not reported here.
     """
-    if paths.CONSUL_DNS_PORT in conflicting_ports(facts):
-        yield port_conflict_finding(facts, paths.CONSUL_DNS_PORT)
+    if port_numbers.CONSUL_DNS_PORT in conflicting_ports(facts):
+        yield port_conflict_finding(facts, port_numbers.CONSUL_DNS_PORT)
     if is_consul_down(facts) or not consul_has_leader(facts):
         return
     dns = facts[CONSUL_DNS]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from nodeagent.core import paths
+from nodeagent.core import port_numbers
 from nodeagent.diagnose.agent.step_findings import step_finding
 from nodeagent.diagnose.consul.election_grace_period import was_just_restarted
 from nodeagent.diagnose.consul.findings import (
@@ -29,29 +29,29 @@ def _check_http(facts: Facts) -> Iterator[Finding]:
     http = agent["http"]
     if http == "foreign":
         program = describe_process(agent.get("listener"), "some process")
-        cause = f"{paths.CONSUL_HTTP} belongs to {program}, not to Consul"
+        cause = f"{port_numbers.CONSUL_HTTP} belongs to {program}, not to Consul"
         yield failure(
             cause=shorten_cause(cause),
-            evidence=(f"GET http://{paths.CONSUL_HTTP}/",),
-            look=(show_listener_command(agent.get("listener"), paths.CONSUL_HTTP_PORT),),
+            evidence=(f"GET http://{port_numbers.CONSUL_HTTP}/",),
+            look=(show_listener_command(agent.get("listener"), port_numbers.CONSUL_HTTP_PORT),),
             explains=BROKEN_WITHOUT_CONSUL,
         )
     elif http == "timeout":
         cause, fix = _why_no_answer(facts, agent.get("listener") or {})
         yield failure(
             cause=shorten_cause(cause),
-            evidence=(f"GET http://{paths.CONSUL_HTTP}/",),
+            evidence=(f"GET http://{port_numbers.CONSUL_HTTP}/",),
             fix=(fix,),
             explains=BROKEN_WITHOUT_CONSUL,
         )
-    elif paths.CONSUL_HTTP_PORT in conflicting_ports(facts):
+    elif port_numbers.CONSUL_HTTP_PORT in conflicting_ports(facts):
         another_consul = step_finding(
             facts, "consul", ("other-consul-running",), BROKEN_WITHOUT_CONSUL
         )
-        yield another_consul or port_conflict_finding(facts, paths.CONSUL_HTTP_PORT)
+        yield another_consul or port_conflict_finding(facts, port_numbers.CONSUL_HTTP_PORT)
     elif http != "ok":
         # It follows from whatever else keeps Consul from running.
-        cause = f"Consul does not answer on {paths.CONSUL_HTTP}: {http}"
+        cause = f"Consul does not answer on {port_numbers.CONSUL_HTTP}: {http}"
         yield failure(
             cause=shorten_cause(cause),
             fix=(restart_consul_command(facts),),
@@ -72,13 +72,13 @@ def _why_no_answer(facts: Facts, listener: ProcessFacts) -> tuple[str, str]:
     elif busy_percent >= 80:
         cause = f"Consul is too busy to answer: {program} uses {busy_percent} % of a CPU"
     else:
-        endpoint = paths.CONSUL_HTTP
+        endpoint = port_numbers.CONSUL_HTTP
         cause = f"Consul hangs: {program} accepts connections on {endpoint} but does not answer"
     return cause, restart_consul_command(facts)
 
 
 CHECKS = (
     post_startup_check(
-        "consul.http", "consul", f"Consul answers on {paths.CONSUL_HTTP}", _check_http
+        "consul.http", "consul", f"Consul answers on {port_numbers.CONSUL_HTTP}", _check_http
     ),
 )

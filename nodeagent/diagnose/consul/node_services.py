@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterator
 
 from nodeagent.agent.steps.consul import register_node_services
-from nodeagent.core import paths
+from nodeagent.core import paths, port_numbers
 from nodeagent.diagnose.agent.step_findings import step_findings, wake_agent_command
 from nodeagent.diagnose.consul.findings import REQUIRES_LEADER, shorten_cause
 from nodeagent.diagnose.consul.read_api import CONSUL_QUORUM
@@ -34,7 +34,7 @@ def _check_services(facts: Facts) -> Iterator[Finding]:
         else:
             reason = output
         cause = f"{name} of this node is critical in Consul: {reason}".rstrip(".")
-        is_of_engine = f":{paths.SWARM_MANAGER_PORT}: " in output
+        is_of_engine = f":{port_numbers.SWARM_MANAGER_PORT}: " in output
         # If the Engine is not starting but down, unit.docker reports that.
         is_starting = is_of_engine and not facts.is_active(paths.ENGINE_UNIT)
         yield warning(

@@ -8,7 +8,7 @@ import shlex
 from collections.abc import Iterator
 from typing import Any
 
-from nodeagent.core import paths
+from nodeagent.core import port_numbers
 from nodeagent.core.errors import HostError
 from nodeagent.diagnose.collect import Context, FactSource
 from nodeagent.diagnose.consul.findings import (
@@ -136,7 +136,7 @@ def _check_ports(facts: Facts) -> Iterator[Finding]:
             explains=BROKEN_WITHOUT_CONSUL,
         )
     for taken_port in conflicting_ports(facts):
-        if taken_port not in (paths.CONSUL_HTTP_PORT, paths.CONSUL_DNS_PORT):
+        if taken_port not in (port_numbers.CONSUL_HTTP_PORT, port_numbers.CONSUL_DNS_PORT):
             yield port_conflict_finding(facts, taken_port)
 
 

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from typing import Any
 
-from nodeagent.core import paths
+from nodeagent.core import paths, port_numbers
 from nodeagent.core.errors import HostError
 from nodeagent.diagnose.collect import Context, parse_json_object, parse_json_or_none
 from nodeagent.machine.consul.responses import is_consul_page
 from nodeagent.machine.model import JsonObject
 
-HTTP = f"http://127.0.0.1:{paths.CONSUL_HTTP_PORT}"
+HTTP = f"http://127.0.0.1:{port_numbers.CONSUL_HTTP_PORT}"
 MAX_TEXT = 160  # characters of an error or of a check's output
 
 

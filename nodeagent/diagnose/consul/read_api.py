@@ -11,7 +11,7 @@ import contextlib
 from typing import Any, TypedDict
 
 from nodeagent.agent.steps.consul import saved_voter_names
-from nodeagent.core import paths
+from nodeagent.core import paths, port_numbers
 from nodeagent.core.errors import HostError
 from nodeagent.core.json_text import nested_object
 from nodeagent.diagnose.collect import Context, FactSource
@@ -184,7 +184,9 @@ def _connection_failure(context: Context) -> ConsulAgentFacts:
 def _http_listener(context: Context) -> ProcessFacts:
     """Return the process that gets local connections to Consul's HTTP port; {} if none does."""
     for listener in context.probes.listeners():
-        is_http = listener["protocol"] == "tcp" and listener["port"] == paths.CONSUL_HTTP_PORT
+        is_http = (
+            listener["protocol"] == "tcp" and listener["port"] == port_numbers.CONSUL_HTTP_PORT
+        )
         if is_http and listener["address"] in _LOCAL_ADDRESSES:
             return {"program": listener["program"], **read_process(context, listener["pid"])}
     return {}

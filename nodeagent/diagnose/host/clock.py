@@ -8,6 +8,7 @@ from datetime import datetime, timezone
 from typing import Any, TypedDict
 
 from nodeagent.core import paths
+from nodeagent.core.dns_and_metadata_addresses import METADATA_ADDRESS
 from nodeagent.core.durations import DAY_S
 from nodeagent.core.errors import HostError
 from nodeagent.diagnose.collect import Context, FactSource
@@ -36,7 +37,7 @@ CERTIFICATES = (
 )
 SWARM_CERTIFICATES = "swarm/certificates/*.crt"  # below the Engine's data-root
 # The cloud's metadata service, whose Date header gives the time.
-METADATA_URL = "http://169.254.169.254/"
+METADATA_URL = f"http://{METADATA_ADDRESS}/"
 MAX_SKEW_S = 60.0
 FATAL_SKEW_S = 3600.0  # Swarm's certificates are valid an hour before they are made
 MAX_UNSYNCED_S = 900.0  # how long after boot a time service may take to reach its servers
@@ -114,7 +115,7 @@ def _check_clock_skew(facts: Facts) -> Iterator[Finding]:
             "that of the cloud's metadata service",
             evidence=(
                 f"date -u: {_format_utc(now)}",
-                f"http://169.254.169.254/: {_format_utc(now + lead_s)}",
+                f"{METADATA_URL}: {_format_utc(now + lead_s)}",
             ),
             fix=SYNC_CLOCK,
             severity="fail" if is_fatal else "warn",

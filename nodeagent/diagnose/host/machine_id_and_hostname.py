@@ -9,7 +9,7 @@ from dataclasses import replace
 from typing import Any, TypedDict
 
 from nodeagent.agent.steps.node.identity import IdentityRecord
-from nodeagent.core import paths
+from nodeagent.core import paths, port_numbers
 from nodeagent.core.errors import HostError
 from nodeagent.diagnose.collect import Context, FactSource
 from nodeagent.diagnose.common_facts import HOST_NAME, IDENTITY
@@ -70,7 +70,7 @@ def is_copied_disk(facts: Facts, instance: str) -> bool:
     )
     is_container = kernel is not None and kernel["is_container"]
     answers = peers["asked"].get(recorded.address, {}) if peers else {}  # by port
-    is_original_alive = answers.get(str(paths.CONSUL_GOSSIP_PORT)) == "connected"
+    is_original_alive = answers.get(str(port_numbers.CONSUL_GOSSIP_PORT)) == "connected"
     return not recorded.is_same_machine(
         this_machine, in_container=is_container, is_original_alive=is_original_alive
     )

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import TypedDict
 
-from nodeagent.core import paths
+from nodeagent.core import paths, port_numbers
 from nodeagent.diagnose.collect import Context, FactSource, retry_on_timeout
 from nodeagent.diagnose.common_facts import SPEC
 from nodeagent.diagnose.consul.query import query_consul
@@ -33,16 +33,16 @@ from nodeagent.shared.findings import Facts, Finding, failure, post_startup_chec
 
 ResultsByPort = dict[str, str]  # of one machine, by the port: connected, refused, timeout, …
 SERF_SNAPSHOT = paths.CONSUL_DATA / "serf/local.snapshot"  # the members that Consul saw last
-GOSSIP_PORTS = (paths.CONSUL_GOSSIP_PORT, 7946)  # Consul's and the Engines'
+GOSSIP_PORTS = (port_numbers.CONSUL_GOSSIP_PORT, port_numbers.ENGINE_GOSSIP_PORT)
 MAX_PEERS = 12  # machines that are probed
 ATF_COM = 0x2  # linux/if_arp.h, ATF_COM: the machine has answered for its address
 IPV4 = re.compile(r"[\d.]+")  # as opposed to a name, in the spec's `join`
 
 # The checks that fail if a port is filtered for every server, by port.
 BROKEN_WITHOUT_PORT = {
-    str(paths.CONSUL_RPC_PORT): BROKEN_WITHOUT_CLUSTER,
-    str(paths.CONSUL_GOSSIP_PORT): BROKEN_WITHOUT_CLUSTER,
-    "2377": ("swarm.*",),
+    str(port_numbers.CONSUL_RPC_PORT): BROKEN_WITHOUT_CLUSTER,
+    str(port_numbers.CONSUL_GOSSIP_PORT): BROKEN_WITHOUT_CLUSTER,
+    str(port_numbers.SWARM_MANAGER_PORT): ("swarm.*",),
 }
 
 
@@ -68,9 +68,9 @@ def _probe_peers(context: Context) -> Peers:
         if member not in (own_address, *servers):
             machines.append(member)
 
-    server_ports = [paths.CONSUL_RPC_PORT]
+    server_ports = [port_numbers.CONSUL_RPC_PORT]
     if context.mode == "native":
-        server_ports.append(2377)
+        server_ports.append(port_numbers.SWARM_MANAGER_PORT)
     probed_machines = machines[:MAX_PEERS]
     endpoints = [
         *itertools.product(probed_machines, GOSSIP_PORTS),
@@ -85,7 +85,7 @@ def _probe_peers(context: Context) -> Peers:
 
     engines = {}
     for address, answer_by_port in results.items():
-        engines[address] = answer_by_port.pop("7946", "")
+        engines[address] = answer_by_port.pop(str(port_numbers.ENGINE_GOSSIP_PORT), "")
     return {
         "servers": servers,
         "engines": engines,
@@ -271,7 +271,8 @@ def _unreachable_server_finding(facts: Facts) -> Finding | None:
                 problem = "answers ARP but no port: filtered"
         elif set(closed.values()) == {"refused"}:
             first_port = next(iter(closed))
-            daemon = "the Docker Engine" if first_port == "2377" else "Consul"
+            is_swarm_port = first_port == str(port_numbers.SWARM_MANAGER_PORT)
+            daemon = "the Docker Engine" if is_swarm_port else "Consul"
             problem = f"refuses port {ports}: {daemon} is down there"
         else:
             problem = f"gives no answer on port {ports}: filtered on the way"

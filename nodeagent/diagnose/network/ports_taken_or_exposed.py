@@ -8,7 +8,7 @@ from ipaddress import IPv4Address
 from typing import TypedDict, cast
 
 from nodeagent.agent.steps.node import dns
-from nodeagent.core import paths
+from nodeagent.core import paths, port_numbers
 from nodeagent.diagnose.collect import Context, FactSource
 from nodeagent.diagnose.common_facts import MODE, SPEC
 from nodeagent.diagnose.consul.ports_taken import CONSUL_INGRESS
@@ -31,10 +31,10 @@ PORTS = (
     4000,  # the managers of a classic Swarm
     4789,  # VXLAN
     7946,  # the gossip of the Engines
-    paths.CONSUL_RPC_PORT,  # Consul's servers
-    paths.CONSUL_GOSSIP_PORT,  # Consul's gossip
-    paths.CONSUL_HTTP_PORT,  # Consul's HTTP
-    paths.CONSUL_DNS_PORT,  # Consul's DNS
+    port_numbers.CONSUL_RPC_PORT,  # Consul's servers
+    port_numbers.CONSUL_GOSSIP_PORT,  # Consul's gossip
+    port_numbers.CONSUL_HTTP_PORT,  # Consul's HTTP
+    port_numbers.CONSUL_DNS_PORT,  # Consul's DNS
 )
 
 Programs = tuple[str, ...]  # prefixes of process names
@@ -45,12 +45,12 @@ PROGRAMS_BY_PORT: dict[int, Programs] = {
     2376: ("dockerd", "systemd"),  # in a classic Swarm
     2377: ("dockerd",),  # on servers of a native one
     7946: ("dockerd",),
-    paths.CONSUL_RPC_PORT: ("consul",),  # on servers
-    paths.CONSUL_GOSSIP_PORT: ("consul",),
-    paths.CONSUL_HTTP_PORT: ("consul",),
-    paths.CONSUL_DNS_PORT: ("consul",),
+    port_numbers.CONSUL_RPC_PORT: ("consul",),  # on servers
+    port_numbers.CONSUL_GOSSIP_PORT: ("consul",),
+    port_numbers.CONSUL_HTTP_PORT: ("consul",),
+    port_numbers.CONSUL_DNS_PORT: ("consul",),
 }
-SERVER_PORTS = (paths.CONSUL_RPC_PORT, 2377)
+SERVER_PORTS = (port_numbers.CONSUL_RPC_PORT, 2377)
 CONSUL_PORTS = tuple(port for port, programs in PROGRAMS_BY_PORT.items() if programs == ("consul",))
 ANY_ADDRESS = ("0.0.0.0", "::")  # a listener on these accepts traffic for all addresses
 
@@ -166,7 +166,7 @@ def _check_exposed_ports(facts: Facts) -> Iterator[Finding]:
         address = listener["address"]
         program = listener["program"]
         is_plain_engine = port == 2375 and program in ("dockerd", "systemd")
-        if not is_plain_engine and port != paths.CONSUL_HTTP_PORT:
+        if not is_plain_engine and port != port_numbers.CONSUL_HTTP_PORT:
             continue
         if address in public_addresses:
             reached_at = address

@@ -11,7 +11,7 @@ from collections.abc import Iterator, Mapping
 from typing import TypedDict
 
 from nodeagent.agent.steps.classic import swarm_containers
-from nodeagent.core import paths
+from nodeagent.core import port_numbers
 from nodeagent.core.errors import HostError
 from nodeagent.core.short_text import shorten
 from nodeagent.diagnose.collect import Context, FactSource, parse_json_object
@@ -82,7 +82,7 @@ def _probe_managers(context: Context) -> dict[str, list[str]]:
 
 def _served_subject(probes: Probes, manager: str) -> str:
     address = manager.rpartition(":")[0]
-    served = probes.served_certificate(address, paths.SWARM_MANAGER_PORT, CONNECT_TIMEOUT_S)
+    served = probes.served_certificate(address, port_numbers.SWARM_MANAGER_PORT, CONNECT_TIMEOUT_S)
     certificate = probes.certificates(served)[0]
     return str(certificate["subject"])
 

@@ -15,7 +15,7 @@ from dataclasses import replace
 from ipaddress import IPv4Interface, IPv4Network, ip_address
 from typing import NamedTuple
 
-from nodeagent.core import json_text, paths
+from nodeagent.core import json_text, port_numbers
 from nodeagent.core.errors import HostError
 from nodeagent.diagnose.collect import Context, FactSource, map_concurrently
 from nodeagent.diagnose.consul.read_api import CONSUL_AGENT
@@ -157,7 +157,7 @@ def _probe_node(probes: Probes, endpoints: list[RemoteEndpoint]) -> JsonObject:
     """
     if _is_ping_answered(probes, endpoints[0], endpoints[0].attachment.mtu):
         return _ping_result(endpoints[0], endpoints[0].attachment.mtu)
-    if probes.connect(endpoints[0].node, paths.ENGINE_GOSSIP_PORT, 1.0) != "connected":
+    if probes.connect(endpoints[0].node, port_numbers.ENGINE_GOSSIP_PORT, 1.0) != "connected":
         return {}
     for endpoint in endpoints:
         if _is_ping_answered(probes, endpoint, MIN_PACKET_BYTES):
@@ -249,9 +249,11 @@ def _nodes_without_gossip(peers: Peers) -> dict[str, str]:
     for node, answer in engines.items():
         if answer != "timeout":
             continue
-        consul_answer = peers["asked"][node].get(str(paths.CONSUL_GOSSIP_PORT))
+        consul_answer = peers["asked"][node].get(str(port_numbers.CONSUL_GOSSIP_PORT))
         if consul_answer == "connected":
-            blocked[node] = f"connect {node}: 7946 timeout, {paths.CONSUL_GOSSIP_PORT} connected"
+            blocked[node] = (
+                f"connect {node}: 7946 timeout, {port_numbers.CONSUL_GOSSIP_PORT} connected"
+            )
     return blocked
 
 

@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from nodeagent.core import paths
+from nodeagent.core import paths, port_numbers
 from nodeagent.core.errors import HostError, LoginError, RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop.adoption import inspect_machine
@@ -180,7 +180,7 @@ class Adopter:
                     f"port {min(taken)} is taken on {member.name}: give consul.port_offset in "
                     f"{self.name}/cluster.yaml, such as 1000"
                 )
-        ports = [port + offset for port in CONSUL_PORTS[:2]] + [paths.FILES_PORT]
+        ports = [port + offset for port in CONSUL_PORTS[:2]] + [port_numbers.FILES_PORT]
         # Where ufw is on, the installation opens them.
         addresses = [each.target.address for each in survey.servers if not each.facts.has_ufw]
         endpoints = [f"{address}:{port}" for address in addresses for port in ports]

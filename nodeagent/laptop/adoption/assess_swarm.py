@@ -6,8 +6,9 @@ import re
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 
-from nodeagent.core import paths
+from nodeagent.core import port_numbers
 from nodeagent.core.control_characters import one_line
+from nodeagent.core.dns_and_metadata_addresses import DNS_ADDRESS
 from nodeagent.core.errors import RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop.adoption.inspect_machine import SwarmMachineFacts
@@ -208,8 +209,12 @@ def _obstacles(member: AdoptionCandidate) -> Iterator[str]:
             f"{name} has no address {member.target.address}: in a list of the machines, give it "
             "one of its own that the others reach, as the third word of its line"
         )
-    if member.is_server and not facts.is_installed and paths.SWARM_MANAGER_PORT not in facts.ports:
-        yield f"the manager {name} does not listen on port {paths.SWARM_MANAGER_PORT}"
+    if (
+        member.is_server
+        and not facts.is_installed
+        and port_numbers.SWARM_MANAGER_PORT not in facts.ports
+    ):
+        yield f"the manager {name} does not listen on port {port_numbers.SWARM_MANAGER_PORT}"
 
 
 def _describe_later_changes(
@@ -236,6 +241,6 @@ def _describe_new_options(facts: SwarmMachineFacts, cluster: Cluster) -> str:
     except ValueError:
         return "its daemon.json cannot be read"
     record = daemon_json_merge.EngineOptionsRecord.parse(None)
-    merged = daemon_json_merge.merge(cluster.engine, (paths.DNS_ADDRESS,), present, record, {}, {})
+    merged = daemon_json_merge.merge(cluster.engine, (DNS_ADDRESS,), present, record, {}, {})
     names = [name for name, value in merged.options.items() if present.get(name) != value]
     return one_line(merged.conflict or ", ".join(sorted(names)) or "none")

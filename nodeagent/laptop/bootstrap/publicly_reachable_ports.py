@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 
-from nodeagent.core import paths
+from nodeagent.core import port_numbers
 from nodeagent.core.errors import RefusedError
 from nodeagent.laptop.bootstrap.machine_facts import FactsByName, MachineFacts
 from nodeagent.laptop.machine_lists.machine_list import Target
@@ -15,7 +15,7 @@ from nodeagent.shared.reports import port_access
 from nodeagent.spec.address import IPV4, is_public
 from nodeagent.spec.keys_and_defaults.top_level import Cluster, server_names
 
-PROBED_PORT = paths.SWARM_MANAGER_PORT  # nothing listens on it before there is a Swarm
+PROBED_PORT = port_numbers.SWARM_MANAGER_PORT  # nothing listens on it before there is a Swarm
 MAX_PARALLEL_PROBES = 32  # at the same time
 
 

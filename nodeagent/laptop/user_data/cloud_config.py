@@ -19,7 +19,7 @@ from typing import Any
 
 import yaml
 
-from nodeagent.core import paths
+from nodeagent.core import paths, port_numbers
 from nodeagent.core.errors import Secret, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.protocols import Pki
@@ -135,7 +135,7 @@ def staged_files(
             config[name] = value
     script = StagedFile(config["script"], 0o755, SCRIPT)
     if agent.sha256 and not agent.url:  # then the cluster's servers have the program
-        servers = [f"{name}:{paths.FILES_PORT}" for name in server_names(cluster.join)]
+        servers = [f"{name}:{port_numbers.FILES_PORT}" for name in server_names(cluster.join)]
         config["servers"] = " ".join(servers)
         if cluster.ports.is_cluster_closed and secrets_json is not None:
             knock_file = resources.files("nodeagent") / "machine/network/firewall_knock.py"
@@ -169,7 +169,7 @@ def _knocking_script(cluster: Cluster, role: Role, secrets_json: Secret) -> str:
     node_secrets = secrets_file.parse(secrets_json.reveal(), "secrets.json", role, pki)
     knock = KNOCK_SCRIPT.format(
         stage=paths.USER_DATA_FILES,
-        port=paths.FILES_PORT,
+        port=port_numbers.FILES_PORT,
         servers=" ".join(server_names(cluster.join)),
         key=cluster_secrets.derive_keys(node_secrets, pki).gossip[0].reveal(),
     )

@@ -18,7 +18,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from nodeagent.core import paths
+from nodeagent.core import paths, port_numbers
 from nodeagent.core.errors import HostError
 from nodeagent.machine.backup import file_format
 from nodeagent.machine.consul.client import LocalConsul
@@ -48,7 +48,7 @@ class _Consul(LocalConsul):
         """As consul agent/consul/leader.go, `handleAliveMember`."""
         check = {"CheckID": "serfHealth", "Name": "Serf Health Status", "Status": "passing"}
         node = {"ID": member.node_id, "Node": member.name, "Address": member.address}
-        service = {"ID": "consul", "Service": "consul", "Port": paths.CONSUL_RPC_PORT}
+        service = {"ID": "consul", "Service": "consul", "Port": port_numbers.CONSUL_RPC_PORT}
         with self._call(f"register {member.name} in") as client:
             body = {**node, "Check": check, "Service": service if member.server else None}
             # py-consul's `catalog.register` cannot send the node's id.
@@ -95,7 +95,10 @@ class LocalBackupTools:
     """Works on this machine; it connects to Consul and the Engine on first use."""
 
     def __init__(
-        self, *, consul_port: int = paths.CONSUL_HTTP_PORT, socket: Path = paths.ENGINE_SOCKET
+        self,
+        *,
+        consul_port: int = port_numbers.CONSUL_HTTP_PORT,
+        socket: Path = paths.ENGINE_SOCKET,
     ) -> None:
         self._consul = _Consul(port=consul_port)
         self._engine = _Engine(socket=socket, name="the Docker Engine")
@@ -158,7 +161,7 @@ class LocalBackupTools:
         if info is None or info.swarm.state != "inactive":  # its files would be replaced
             raise HostError("restore the Swarm on", "the Docker Engine", "it is off, or in a Swarm")
         with _as_host_error("write the Swarm's state to", directory):
-            raft_wal.write(directory, store, f"{address}:{paths.SWARM_MANAGER_PORT}")
+            raft_wal.write(directory, store, f"{address}:{port_numbers.SWARM_MANAGER_PORT}")
         self._engine.force_new_cluster(swarm_spec, address)
 
     def managers_among(self, addresses: Collection[str], swarm_id: str) -> list[str]:
@@ -172,7 +175,7 @@ class LocalBackupTools:
             with context.wrap_socket(connection) as secured:
                 return swarm_id.encode() in (secured.getpeercert(binary_form=True) or b"")
 
-        return _addresses_passing(is_manager, addresses, paths.SWARM_MANAGER_PORT)
+        return _addresses_passing(is_manager, addresses, port_numbers.SWARM_MANAGER_PORT)
 
     def reachable_addresses(self, addresses: Collection[str], port: int) -> list[str]:
         return _addresses_passing(lambda _connection: True, addresses, port)
@@ -182,9 +185,9 @@ class LocalBackupTools:
     ) -> None:
         pending = set(clients)
         end = time.monotonic() + timeout_s
-        endpoint = (address, paths.SWARM_MANAGER_PORT)
+        endpoint = (address, port_numbers.SWARM_MANAGER_PORT)
         with (
-            _as_host_error("listen on", f"{address}:{paths.SWARM_MANAGER_PORT}"),
+            _as_host_error("listen on", f"{address}:{port_numbers.SWARM_MANAGER_PORT}"),
             socket.create_server(endpoint) as listener,
             contextlib.suppress(TimeoutError),
         ):

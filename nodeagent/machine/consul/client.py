@@ -21,7 +21,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from nodeagent.core import json_text, paths
+from nodeagent.core import json_text, paths, port_numbers
 from nodeagent.core.errors import AccessDenied, HostError, NoAnswer, Secret
 from nodeagent.machine.consul import responses as consul_responses
 from nodeagent.machine.consul.protocol import KeysCallback
@@ -88,7 +88,7 @@ class LocalConsul:
     def __init__(
         self,
         *,
-        port: int = paths.CONSUL_HTTP_PORT,
+        port: int = port_numbers.CONSUL_HTTP_PORT,
         tokens: Path = paths.CONSUL_TOKENS,
         config: Path = paths.CONSUL_CONFIG.parent,
     ) -> None:
@@ -308,7 +308,7 @@ class LocalConsul:
     # -- direct connections to other nodes
 
     def is_rpc_port_open(self, address: str) -> bool:
-        rpc = (address, paths.CONSUL_RPC_PORT)
+        rpc = (address, port_numbers.CONSUL_RPC_PORT)
         try:
             with socket.create_connection(rpc, RPC_CONNECT_TIMEOUT_S):
                 return True
@@ -316,7 +316,7 @@ class LocalConsul:
             return False
 
     def probe_gossip(self, address: str) -> str:
-        gossip = (address, paths.CONSUL_GOSSIP_PORT)
+        gossip = (address, port_numbers.CONSUL_GOSSIP_PORT)
         try:
             # Connect first: if nothing listens there, Consul would try for many seconds.
             with socket.create_connection(gossip, GOSSIP_CONNECT_TIMEOUT_S):

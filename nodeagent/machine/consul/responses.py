@@ -10,16 +10,16 @@ import re
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from nodeagent.core import paths
+from nodeagent.core import port_numbers
 from nodeagent.core.json_text import nested_object
 from nodeagent.machine.model import JsonObject, Member
 
 PORTS = (
-    paths.CONSUL_RPC_PORT,
-    paths.CONSUL_GOSSIP_PORT,
-    paths.CONSUL_HTTP_PORT,
-    paths.CONSUL_GRPC_TLS_PORT,
-    paths.CONSUL_DNS_PORT,
+    port_numbers.CONSUL_RPC_PORT,
+    port_numbers.CONSUL_GOSSIP_PORT,
+    port_numbers.CONSUL_HTTP_PORT,
+    port_numbers.CONSUL_GRPC_TLS_PORT,
+    port_numbers.CONSUL_DNS_PORT,
 )
 
 # How Consul reports a node whose gossip is encrypted with a key that is not in its keyring.
@@ -44,7 +44,7 @@ def dns_endpoint(config: JsonObject) -> tuple[str, int]:
     If DNS is disabled the port is 1, on which nothing answers.
     """
     address = nested_object(config, "addresses").get("dns") or "127.0.0.1"
-    port = int(nested_object(config, "ports").get("dns") or paths.CONSUL_DNS_PORT)
+    port = int(nested_object(config, "ports").get("dns") or port_numbers.CONSUL_DNS_PORT)
     return address, max(port, 1)  # -1 turns it off
 
 

@@ -9,7 +9,7 @@ import socket
 import ssl
 from pathlib import Path
 
-from nodeagent.core import paths
+from nodeagent.core import paths, port_numbers
 
 RPC_TLS = b"\x03"  # consul agent/pool: the first byte selects the protocol
 TIMEOUT_S = 0.3  # short, because it is tried in every round without a leader
@@ -21,7 +21,7 @@ def certificate_error(config_directory: Path, address: str, server_name: str) ->
     `config_directory` has this node's certificate and CAs. The server's certificate must be valid
     for the DNS name `server_name`.
     """
-    rpc = (address, paths.CONSUL_RPC_PORT)
+    rpc = (address, port_numbers.CONSUL_RPC_PORT)
     try:
         authorities = config_directory / paths.CONSUL_AUTHORITIES.name
         context = ssl.create_default_context(cafile=str(authorities))

@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from nodeagent.core import json_text, paths
+from nodeagent.core import json_text, paths, port_numbers
 from nodeagent.core.errors import HostError, NoAnswer, Secret, without_tokens
 from nodeagent.machine.clock import SystemClock
 from nodeagent.machine.docker.client_factory import EngineSocket
@@ -586,7 +586,7 @@ def _missing_tasks(client: EngineClient) -> dict[str, int]:
 
 def listen_address(address: str) -> str:
     """Return the `ip:port` on which a node of the Swarm listens, for `init` and `join`."""
-    return f"{address}:{paths.SWARM_MANAGER_PORT}"
+    return f"{address}:{port_numbers.SWARM_MANAGER_PORT}"
 
 
 def _inspect_log_settings(client: EngineClient, listed: JsonObject) -> LogSettings:

@@ -21,7 +21,7 @@ import dns.name
 import dns.opcode
 import dns.rcode
 
-from nodeagent.core import paths
+from nodeagent.core import port_numbers
 from nodeagent.core.errors import HostError
 from nodeagent.machine.network import dns_by_tcp
 from nodeagent.machine.network.connection_limits import (
@@ -40,7 +40,9 @@ HEADER_BYTES = 12
 class DnsRelay:
     """Listens for UDP and TCP on at most one address."""
 
-    def __init__(self, consul: Callable[[], Endpoint], port: int = paths.CONSUL_DNS_PORT) -> None:
+    def __init__(
+        self, consul: Callable[[], Endpoint], port: int = port_numbers.CONSUL_DNS_PORT
+    ) -> None:
         """`consul` returns Consul's DNS endpoint; it is called again for each query."""
         self._consul = consul
         self._port = port

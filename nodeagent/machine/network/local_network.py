@@ -22,7 +22,7 @@ from typing import Any
 
 import psutil
 
-from nodeagent.core import json_text, paths
+from nodeagent.core import json_text, port_numbers
 from nodeagent.core.errors import HostError, Secret
 from nodeagent.machine.linux.routes import ROUTE_TABLE, parse_routes
 from nodeagent.machine.model import Interface, Listener, Rule, short_hostname
@@ -128,7 +128,7 @@ class LocalNetwork:
         from nodeagent.machine.network import firewall_knock
 
         for key in keys:
-            firewall_knock.send(key.reveal(), addresses, paths.FILES_PORT)
+            firewall_knock.send(key.reveal(), addresses, port_numbers.FILES_PORT)
 
     def uplinks(self) -> tuple[str, ...]:
         """Find the default routes in the main table."""

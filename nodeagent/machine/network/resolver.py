@@ -15,7 +15,8 @@ import struct
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from nodeagent.core import json_text, paths
+from nodeagent.core import json_text, port_numbers
+from nodeagent.core.dns_and_metadata_addresses import DNS_ADDRESS
 from nodeagent.core.errors import HostError, NoAnswer
 from nodeagent.machine.linux import mtime_cache
 from nodeagent.machine.linux.mtime_cache import MtimeCache
@@ -26,9 +27,9 @@ if TYPE_CHECKING:
     from dns.resolver import Resolver
 
 LIFETIME_S = 3.0  # of one query, over all servers that are tried
-CONSUL = ("127.0.0.1", paths.CONSUL_DNS_PORT)
+CONSUL = ("127.0.0.1", port_numbers.CONSUL_DNS_PORT)
 # Where there is no systemd-resolved, Consul answers there instead; see agent/steps/node/dns.py.
-CONSUL_LINK_LOCAL = ("169.254.53.53", 53)
+CONSUL_LINK_LOCAL = (DNS_ADDRESS, 53)
 
 _IP_UNICAST_IF = 50  # linux/in.h; Python has no name for it
 _RESOLVED = "org.freedesktop.resolve1"

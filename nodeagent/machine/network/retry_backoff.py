@@ -20,7 +20,7 @@ from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
-from nodeagent.core import paths
+from nodeagent.core import paths, port_numbers
 from nodeagent.core.errors import HostError, RetryPostponed
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.redaction import redact
@@ -74,7 +74,7 @@ def with_backoff(host: Host) -> Host:
 
     def fetch(location: str, path: Path, sha256: str, alive: Callable[[], None]) -> None:
         request = partial(host.web.fetch, location, path, sha256, alive)
-        is_in_cluster = location.startswith("/") or f":{paths.FILES_PORT}/" in location
+        is_in_cluster = location.startswith("/") or f":{port_numbers.FILES_PORT}/" in location
         if is_in_cluster:
             request()
         else:

@@ -13,7 +13,8 @@ import re
 import time
 from typing import Any
 
-from nodeagent.core import json_text, paths
+from nodeagent.core import json_text
+from nodeagent.core.dns_and_metadata_addresses import METADATA_ADDRESS
 from nodeagent.core.errors import HostError, NoAnswer
 from nodeagent.machine.model import Droplet
 
@@ -30,7 +31,7 @@ class MetadataService:
 
     def __init__(
         self,
-        address: str = paths.METADATA_ADDRESS,
+        address: str = METADATA_ADDRESS,
         port: int = 80,
         *,
         within_s: float = TOTAL_TIMEOUT_S,

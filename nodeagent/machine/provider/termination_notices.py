@@ -12,7 +12,8 @@ import http.client
 import time
 from collections.abc import Callable, Mapping
 
-from nodeagent.core import json_text, paths
+from nodeagent.core import json_text
+from nodeagent.core.dns_and_metadata_addresses import METADATA_ADDRESS
 from nodeagent.machine.model import TerminationNotice
 
 TIMEOUT_S = 2.0
@@ -32,7 +33,7 @@ _Provider = Callable[[], TerminationNotice]
 class TerminationNoticePoller:
     """Detects the provider by the first valid response, and afterwards polls only that one."""
 
-    def __init__(self, address: str = paths.METADATA_ADDRESS, port: int = 80) -> None:
+    def __init__(self, address: str = METADATA_ADDRESS, port: int = 80) -> None:
         self._address = address
         self._port = port
         self._provider: _Provider | None = None

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import socket
 
-from nodeagent.core import paths
+from nodeagent.core import port_numbers
 from nodeagent.core.errors import HostError
 
 TIMEOUT_S = 5
@@ -31,7 +31,7 @@ def merge_gossip(address: str, other_address: str) -> None:
 
 def _push_pull(address: str, members: bytes) -> bytes:
     """Send a member list to an Engine, and return the Engine's own list."""
-    endpoint = (address, paths.ENGINE_GOSSIP_PORT)
+    endpoint = (address, port_numbers.ENGINE_GOSSIP_PORT)
     response = b""
     try:
         with socket.create_connection(endpoint, TIMEOUT_S) as connection:

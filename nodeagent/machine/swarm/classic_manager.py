@@ -11,7 +11,7 @@ import ssl
 from pathlib import Path
 from typing import Any
 
-from nodeagent.core import json_text, paths
+from nodeagent.core import json_text, paths, port_numbers
 from nodeagent.core.errors import HostError
 from nodeagent.machine.model import ManagerInfo
 from nodeagent.machine.swarm import classic_gossip_merge
@@ -33,7 +33,7 @@ class SwarmManager:
 
         Raises HostError if it listens and gives no usable response, also if TLS fails.
         """
-        manager = f"{address}:{paths.CLASSIC_MANAGER_PORT}"
+        manager = f"{address}:{port_numbers.CLASSIC_MANAGER_PORT}"
         self._check_own_certificate(manager)
         try:
             return _parse_info(self._get_info(manager), manager)

@@ -16,7 +16,7 @@ from collections import Counter
 from collections.abc import Iterable
 from typing import Any
 
-from nodeagent.core import paths
+from nodeagent.core import paths, port_numbers
 from nodeagent.core.control_characters import one_line, one_line_each
 from nodeagent.core.errors import HostError
 from nodeagent.core.versions import version_numbers
@@ -28,7 +28,7 @@ from nodeagent.shared.backups import missing_volumes, status_message
 from nodeagent.shared.records.backup_records import BackupSummary
 from nodeagent.shared.reports.node_status import SCHEMA_VERSION, STATE_SYMBOLS
 
-CONSUL_API = f"http://127.0.0.1:{paths.CONSUL_HTTP_PORT}/v1"
+CONSUL_API = f"http://127.0.0.1:{port_numbers.CONSUL_HTTP_PORT}/v1"
 # With `stale`, any server answers from its own data, even without a leader.
 MEMBERS_URL = f"{CONSUL_API}/health/state/any?stale&filter=CheckID%3D%3DserfHealth"
 AGENTS_URL = f"{CONSUL_API}/health/service/{NODE_SERVICE}?stale"

@@ -13,7 +13,7 @@ from subprocess import CompletedProcess
 
 import pytest
 
-from nodeagent.core import paths
+from nodeagent.core import port_numbers
 from tests.lab.clusters import cluster
 from tests.lab.observers.metadata_block import ANSWER, ASK
 from tests.lab.observers.secret_searches import PREFIX, as_server, ask, own_token, socket_in
@@ -97,7 +97,7 @@ def test_a_stranger_reaches_containers_by_vxlan(lab: Lab, both: tuple[Machine, M
     before = to_closed_ports()
     header = struct.pack("!II", 1 << 27, int(number) << 8)  # RFC 7348, 5
     with socket_in(lab.netns_path, socket.SOCK_DGRAM) as packets:
-        packets.sendto(header + frame(web), (worker.address, paths.VXLAN_PORT))
+        packets.sendto(header + frame(web), (worker.address, port_numbers.VXLAN_PORT))
     wait_until(lambda: to_closed_ports() > before or Waiting(before), 10, "his packet in there")
 
 

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from nodeagent.agent.steps.classic.swarm_containers import LEADER_KEY, LOCK_TTL_S, MANAGER_CONTAINER
-from nodeagent.core import paths
+from nodeagent.core import paths, port_numbers
 from tests.lab.clusters import cluster
 from tests.lab.clusters.classic_cluster import (
     IS_REAL,
@@ -91,7 +91,7 @@ def test_engines_that_started_in_two_groups_know_each_other(five: list[Machine])
     def part(action: str) -> None:
         for group, strangers in (groups, groups[::-1]):
             sources = ",".join(machine.address for machine in strangers)
-            port = f"-p tcp --dport {paths.ENGINE_GOSSIP_PORT}"
+            port = f"-p tcp --dport {port_numbers.ENGINE_GOSSIP_PORT}"
             cluster.on_all(group, f"iptables {action} INPUT {port} -s {sources} -j REJECT")
 
     part("-I")
@@ -219,7 +219,7 @@ def test_a_primary_that_was_stopped_and_goes_on_leads_no_more(five: list[Machine
     leads.run("kill", "-CONT", pid, check=False)
     cluster.wait_ready(five)
     holder = leads.sh(f"{kv(leads, LEADER_KEY)}?raw")
-    assert holder == f"{primary(five).address}:{paths.CLASSIC_MANAGER_PORT}", name
+    assert holder == f"{primary(five).address}:{port_numbers.CLASSIC_MANAGER_PORT}", name
 
 
 def test_an_engine_waits_for_a_quorum_and_not_for_ever(five: list[Machine]) -> None:

@@ -18,7 +18,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from nodeagent.core import paths
+from nodeagent.core import paths, port_numbers
 from tests.lab.clusters import cluster
 from tests.lab.clusters.owners_pair import NFTABLES
 from tests.lab.observers.diagnosis import wait_healthy
@@ -214,7 +214,7 @@ def assert_closed(provider: Provider) -> None:
 
 
 def knock(provider: Provider, machine: Machine, key: str) -> None:
-    send = f"firewall_knock.send({key!r}, [{machine.address!r}], {paths.FILES_PORT})"
+    send = f"firewall_knock.send({key!r}, [{machine.address!r}], {port_numbers.FILES_PORT})"
     provider.lab.run(
         sys.executable, "-c", f"from nodeagent.machine.network import firewall_knock; {send}"
     )

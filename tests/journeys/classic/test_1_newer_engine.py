@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import pytest
 import yaml
 
-from nodeagent.core import paths
+from nodeagent.core import paths, port_numbers
 from tests.lab.clusters import cluster
 from tests.lab.clusters.classic_cluster import classic_file, kv, wait_blocked
 from tests.lab.rig.flavours import FLAVOURS
@@ -53,5 +53,5 @@ def test_an_engine_upgraded_past_20_10_comes_up_and_the_node_says_what_it_can_be
     cluster.wait_ready([one])
     assert one.sh("docker info -f '{{.Swarm.LocalNodeState}}'") == "active"
     assert one.run(
-        "curl", "-sk", f"https://{one.address}:{paths.ENGINE_PORT}/", check=False
+        "curl", "-sk", f"https://{one.address}:{port_numbers.ENGINE_PORT}/", check=False
     ).returncode

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from pathlib import Path
 
-from nodeagent.core import paths
+from nodeagent.core import paths, port_numbers
 from nodeagent.machine.pki.keys_and_certificates import LocalPki
 from nodeagent.spec import cluster_secrets
 from tests.lab.clusters import classic_cluster, cluster
@@ -40,7 +40,10 @@ def test_the_manager_has_both_nodes_and_is_found_by_its_srv_record(
     wait_until(has_both, 60, "the manager to have both nodes")
     name = pages.printed("classic.md", "primary.swarm", {".consul": ".example.com"})
     record = wait_until(lambda: worker.sh(f"dig +short SRV {name}"), 60, "the primary's name")
-    assert record.split()[2:] == [str(paths.CLASSIC_MANAGER_PORT), "server1.node.sfo1.example.com."]
+    assert record.split()[2:] == [
+        str(port_numbers.CLASSIC_MANAGER_PORT),
+        "server1.node.sfo1.example.com.",
+    ]
 
 
 def test_a_snapshot_of_consul_is_where_the_page_says(server: Machine) -> None:
@@ -60,7 +63,7 @@ def test_what_compose_starts_is_in_consul(pair: list[Machine], tmp_path: Path) -
         }.items():
             (tmp_path / f"{name}.pem").write_text(leads.read(str(path)), "utf-8")
         engine = {
-            "DOCKER_HOST": f"tcp://{leads.address}:{paths.CLASSIC_MANAGER_PORT}",
+            "DOCKER_HOST": f"tcp://{leads.address}:{port_numbers.CLASSIC_MANAGER_PORT}",
             "DOCKER_TLS_VERIFY": "1",
             "DOCKER_CERT_PATH": str(tmp_path),
         }
@@ -82,8 +85,8 @@ def test_strangers_get_nothing_from_any_port(pair: list[Machine]) -> None:
     shared = worker.read(str(paths.CONSUL_CERTIFICATE))
     own = worker.read(str(paths.ENGINE_CERTIFICATE))
     good = pair[0].read(str(paths.ENGINE_CERTIFICATE))
-    ports = [(machine, paths.ENGINE_PORT) for machine in pair]
-    ports += [(machine, paths.CLASSIC_MANAGER_PORT) for machine in servers(pair)]
+    ports = [(machine, port_numbers.ENGINE_PORT) for machine in pair]
+    ports += [(machine, port_numbers.CLASSIC_MANAGER_PORT) for machine in servers(pair)]
     for machine, port in ports:
         at = f"{machine.address}:{port}"
         answers = {"plain": ask(worker, f"http://{at}/info")}

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import pytest
 
 from nodeagent.agent.round_intervals import IDLE_INTERVAL_S
-from nodeagent.core import paths
+from nodeagent.core.dns_and_metadata_addresses import METADATA_ADDRESSES
 from nodeagent.core.paths import METADATA_BLOCK_UNIT
 from tests.lab.clusters import cluster
 from tests.lab.observers.metadata_block import ANSWER, ASK
@@ -89,7 +89,7 @@ def test_no_container_reaches_another_providers_metadata_service(
     lab: Lab, machine: Machine
 ) -> None:
     """Nothing listens there, which the machine is told, and no container."""
-    for address in paths.METADATA_ADDRESSES[1:]:
+    for address in METADATA_ADDRESSES[1:]:
         lab.run("ip", "address", "add", f"{address}/32", "dev", BRIDGE)
         try:
             refused = machine.run("curl", "-sS", f"http://{address}/", check=False).stderr

@@ -11,7 +11,7 @@ import shlex
 from collections.abc import Callable
 from typing import Any
 
-from nodeagent.core import paths
+from nodeagent.core import paths, port_numbers
 from tests.lab.clusters import cluster
 from tests.lab.rig import images, versions
 from tests.lab.rig.host import LabError, Waiting, wait_until
@@ -43,7 +43,7 @@ def tls(machine: Machine, port: int) -> str:
 
 def info(machine: Machine, by: Machine | None = None) -> dict[str, str] | None:
     """What the manager there says of itself, asked by a server; None when it says nothing."""
-    words = tls(machine, paths.CLASSIC_MANAGER_PORT)
+    words = tls(machine, port_numbers.CLASSIC_MANAGER_PORT)
     said = (by or machine).run("sh", "-c", f"{words} info -f '{{{{json .}}}}'", check=False)
     try:
         pairs = json.loads(said.stdout)["SystemStatus"] or []
@@ -87,8 +87,10 @@ def serves(machines: list[Machine], healthy: int) -> Callable[[], str | Waiting]
 def command(machine: Machine, through: Machine, words: str) -> str:
     """`docker WORDS` through the primary; with a stand-in, through the machine's own Engine."""
     if IS_REAL:
-        return through.sh(f"{tls(through, paths.CLASSIC_MANAGER_PORT)} {words}", timeout_s=60)
-    return through.sh(f"{tls(machine, paths.ENGINE_PORT)} {words}", timeout_s=60)
+        return through.sh(
+            f"{tls(through, port_numbers.CLASSIC_MANAGER_PORT)} {words}", timeout_s=60
+        )
+    return through.sh(f"{tls(machine, port_numbers.ENGINE_PORT)} {words}", timeout_s=60)
 
 
 def run_on(machine: Machine, through: Machine, words: str) -> str:

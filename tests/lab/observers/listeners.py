@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from nodeagent.core import paths
+from nodeagent.core import port_numbers
 from tests.lab.rig.lab import Machine
 
 # All that listens, and on which address: "*" is any, "-" none but the machine itself.
@@ -27,7 +27,7 @@ LISTENERS = {
     | {
         ("tcp", "cluster", 8300, "consul"),
         ("tcp", "cluster", 2377, "dockerd"),
-        ("tcp", "cluster", paths.FILES_PORT, "nodeagent"),
+        ("tcp", "cluster", port_numbers.FILES_PORT, "nodeagent"),
     },
 }
 

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 from nodeagent.agent.operations.recover.recovery_changes import PEERS_JSON
 from nodeagent.agent.steps.classic import swarm_containers
 from nodeagent.agent.steps.secrets.acl_policies import MANAGEMENT_POLICY
-from nodeagent.core import paths
+from nodeagent.core import paths, port_numbers
 from nodeagent.core.errors import AccessDenied, HostError, Secret
 from nodeagent.machine.consul.protocol import KeysCallback
 from nodeagent.machine.consul.service_names import DEFINITION_DIGEST_KEY, SERVICE_ID_PREFIX
@@ -457,7 +457,7 @@ class FakeConsul:
         """Whether the service's health check passes: a connection, or its TTL check's status."""
         if not service.tcp:
             return self.ttl_checks.get(service.id, "passing") == "passing"
-        if service.port == paths.CLASSIC_MANAGER_PORT:
+        if service.port == port_numbers.CLASSIC_MANAGER_PORT:
             return self.machine.system_engine.has_running(swarm_containers.MANAGER_CONTAINER)
         return self.machine.engine_is_up
 

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from nodeagent.agent.steps.swarm import native_or_classic
-from nodeagent.core import paths
+from nodeagent.core import paths, port_numbers
 from nodeagent.core.errors import HostError, Secret
 from nodeagent.machine.docker import dockerd_command_line
 from nodeagent.machine.docker.published_ports_from_disk import RunningContainer
@@ -149,7 +149,7 @@ class FakeEngine:
             self.machine.engine_is_up
             and port is not None
             and not port.is_plain
-            and port.address == f"{self.machine.address}:{paths.ENGINE_PORT}"
+            and port.address == f"{self.machine.address}:{port_numbers.ENGINE_PORT}"
             and trust_each_other((port.certificate, port.authorities), client_tls)
         )
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from nodeagent.agent.steps.node import dns
 from nodeagent.agent.steps.secrets.acl_tokens import ANONYMOUS_ACCESSOR
-from nodeagent.core import paths
+from nodeagent.core import paths, port_numbers
 from nodeagent.core.errors import HostError, Secret
 from nodeagent.machine.model import Droplet, Interface, Listener, Rule
 
@@ -84,7 +84,7 @@ class FakeNetwork:
         self.knocked_at.update(addresses if keys else ())
 
     def kill_connections(self, address: str, port: int) -> None:
-        assert port == paths.SWARM_MANAGER_PORT
+        assert port == port_numbers.SWARM_MANAGER_PORT
         for swarm in self.machine.world.swarms.values():
             for machine in self.machine.world.machines.values():
                 if machine.address == address:

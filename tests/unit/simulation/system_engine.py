@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from nodeagent.agent.steps.classic import swarm_containers
-from nodeagent.core import paths
+from nodeagent.core import paths, port_numbers
 from nodeagent.core.errors import HostError, NoAnswer
 from nodeagent.machine.model import Container, ContainerState, EngineInfo, Entry, SwarmInfo
 
@@ -192,7 +192,7 @@ class FakeSystemEngine:
         )
         if session:
             self.machine.world.deleting_sessions.add(session)
-        manager = f"{address}:{paths.CLASSIC_MANAGER_PORT}"
+        manager = f"{address}:{port_numbers.CLASSIC_MANAGER_PORT}"
         session = self._lock(
             swarm_containers.MANAGER_CONTAINER, swarm_containers.LEADER_KEY, manager
         )

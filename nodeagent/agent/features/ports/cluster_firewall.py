@@ -11,7 +11,7 @@ from __future__ import annotations
 import contextlib
 import re
 
-from nodeagent.core import paths
+from nodeagent.core import paths, port_numbers
 from nodeagent.core.errors import HostError, Secret, SpecError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.protocols import Host
@@ -36,16 +36,26 @@ class AllowedSenders:
 def closed_ports(cluster: Cluster) -> dict[str, tuple[int, ...]]:
     """Return the ports that are closed, by protocol.
 
-    Consul's are computed from the spec, because `install` needs them before `paths` knows their
-    offset.
+    Consul's are computed from the spec, because `install` needs them before `port_numbers` knows
+    their offset.
     """
-    offset = (cluster.consul.port_offset or 0) - paths.CONSUL_OFFSET
-    tcp_and_udp = (paths.ENGINE_GOSSIP_PORT, paths.CONSUL_GOSSIP_PORT + offset, paths.FILES_PORT)
+    offset = (cluster.consul.port_offset or 0) - port_numbers.CONSUL_OFFSET
+    tcp_and_udp = (
+        port_numbers.ENGINE_GOSSIP_PORT,
+        port_numbers.CONSUL_GOSSIP_PORT + offset,
+        port_numbers.FILES_PORT,
+    )
     return {
         "tcp": tuple(
-            sorted((paths.SWARM_MANAGER_PORT, paths.CONSUL_RPC_PORT + offset, *tcp_and_udp))
+            sorted(
+                (
+                    port_numbers.SWARM_MANAGER_PORT,
+                    port_numbers.CONSUL_RPC_PORT + offset,
+                    *tcp_and_udp,
+                )
+            )
         ),
-        "udp": tuple(sorted((paths.VXLAN_PORT, *tcp_and_udp))),
+        "udp": tuple(sorted((port_numbers.VXLAN_PORT, *tcp_and_udp))),
     }
 
 
@@ -103,7 +113,7 @@ def rules(spec: NodeSpec, senders: AllowedSenders) -> list[str]:
         # The payload begins after the 64 bits of UDP's header.
         expected = f"@th,64,{PAYLOAD_BYTES * 8} 0x{payload(key.reveal(), senders.address).hex()}"
         chain.append(
-            f"udp dport {paths.FILES_PORT} {expected} update @knocked {{ ip saddr }} accept"
+            f"udp dport {port_numbers.FILES_PORT} {expected} update @knocked {{ ip saddr }} accept"
         )
     addresses = sorted(senders.members)
     chain += [

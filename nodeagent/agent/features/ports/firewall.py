@@ -32,7 +32,7 @@ from nodeagent.agent.converge.pending_reload import PendingReload
 from nodeagent.agent.converge.plan import Plan, Step, block, change, done
 from nodeagent.agent.features.ports import cluster_firewall
 from nodeagent.agent.steps.node import ensure_unit
-from nodeagent.core import paths
+from nodeagent.core import paths, port_numbers
 from nodeagent.core.errors import HostError, Secret
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import Unit
@@ -202,7 +202,11 @@ def rules(ports: Ports, state: PortsState) -> str:
         numbers, _, protocol = entry.partition("/")
         for each in (protocol,) if protocol else ("tcp", "udp"):
             public.append(f"meta l4proto {each} ct original proto-dst {numbers} accept")
-    swarm_ports = (paths.SWARM_MANAGER_PORT, paths.VXLAN_PORT, paths.ENGINE_GOSSIP_PORT)
+    swarm_ports = (
+        port_numbers.SWARM_MANAGER_PORT,
+        port_numbers.VXLAN_PORT,
+        port_numbers.ENGINE_GOSSIP_PORT,
+    )
     accept_established = "ct state established,related accept"
     chains = {
         "trusted": trusted,

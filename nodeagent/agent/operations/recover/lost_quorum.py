@@ -44,7 +44,7 @@ from nodeagent.agent.operations.recover.recovery_state import (
 from nodeagent.agent.steps.consul import consul_config
 from nodeagent.agent.steps.consul import run_consul as consul
 from nodeagent.agent.steps.members.report_lost_acl_tokens import NEW_TOKEN_COMMAND
-from nodeagent.core import paths
+from nodeagent.core import paths, port_numbers
 from nodeagent.core.errors import HostError, RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine import polling
@@ -78,7 +78,7 @@ def diff(spec: NodeSpec, state: RecoveryState, request: RecoveryRequest) -> Plan
     if state.raft is None and state.database_error and "raft" not in state.copies:
         return _replace_damaged_database(spec, state, request)
     if state.raft is None:
-        return wait(f"Consul to answer on {paths.CONSUL_HTTP}")
+        return wait(f"Consul to answer on {port_numbers.CONSUL_HTTP}")
     if request.rejoin:
         return _rejoin(spec, state, request)
     if state.leader:

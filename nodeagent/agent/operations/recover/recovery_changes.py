@@ -12,7 +12,7 @@ import json
 from pathlib import Path
 
 from nodeagent.agent.operations.rotate_keys import Rotation
-from nodeagent.core import json_text, paths
+from nodeagent.core import json_text, paths, port_numbers
 from nodeagent.core.errors import HostError, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine import polling
@@ -110,7 +110,7 @@ class MakeOnlyVoter:
     def apply(self, host: Host) -> None:
         entry = {
             "id": self.peer.id,
-            "address": f"{self.peer.address}:{paths.CONSUL_RPC_PORT}",
+            "address": f"{self.peer.address}:{port_numbers.CONSUL_RPC_PORT}",
             "non_voter": False,
         }
         text = json.dumps([entry]) + "\n"
@@ -146,7 +146,7 @@ class RestartEngineWithoutGossip:
 
     def apply(self, host: Host) -> None:
         for _ in polling.attempts(host.clock, interval_s=0.5, timeout_s=GOSSIP_TIMEOUT_S):
-            if host.network.can_connect(f"{self.address}:{paths.ENGINE_GOSSIP_PORT}"):
+            if host.network.can_connect(f"{self.address}:{port_numbers.ENGINE_GOSSIP_PORT}"):
                 return
         host.systemd.restart(paths.ENGINE_UNIT)
 

@@ -47,7 +47,7 @@ from nodeagent.agent.steps.secrets.secret_files import (
     read_node_secrets,
 )
 from nodeagent.agent.steps.swarm import native_or_classic
-from nodeagent.core import paths
+from nodeagent.core import paths, port_numbers
 from nodeagent.core.errors import Secret
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.docker.dockerd_command_line import CONSUL_TOKEN_VARIABLE
@@ -91,7 +91,7 @@ ConditionPathExists={paths.ENGINE_DROP_IN}
 StartLimitIntervalSec=0
 
 [Socket]
-ListenStream={{address}}:{paths.ENGINE_PORT}
+ListenStream={{address}}:{port_numbers.ENGINE_PORT}
 Service={paths.ENGINE_UNIT}
 # At boot the network may come up later.
 FreeBind=yes
@@ -230,11 +230,11 @@ def diff(spec: NodeSpec, state: EnginePortState) -> Plan:
     if _runs_without_port(state):
         return block(
             f"the Engine runs without its port: {paths.ENGINE_PORT_UNIT} is {state.socket.active}",
-            fix=f"ss -ltnp 'sport = :{paths.ENGINE_PORT}'; once that is free: systemctl restart "
-            "docker.service",
+            fix=f"ss -ltnp 'sport = :{port_numbers.ENGINE_PORT}'; once that is free: "
+            "systemctl restart docker.service",
             code="engine-port-closed",
         )
-    return done(f"the Engine's port is {state.classic.address}:{paths.ENGINE_PORT}")
+    return done(f"the Engine's port is {state.classic.address}:{port_numbers.ENGINE_PORT}")
 
 
 def _check_engine_unit(state: EnginePortState) -> Plan | None:

@@ -34,7 +34,7 @@ from nodeagent.agent.steps.classic.introduce_engines import IntroduceEngine
 from nodeagent.agent.steps.consul import consul_config
 from nodeagent.agent.steps.engine.engine_state import PendingAction, awaits_restart
 from nodeagent.agent.steps.node import dns, fetch_or_pull_image
-from nodeagent.core import paths
+from nodeagent.core import paths, port_numbers
 from nodeagent.core.errors import HostError, Secret
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import Container, ContainerState, EngineInfo, Entry, ManagerInfo, Unit
@@ -100,11 +100,11 @@ class MembershipState:
 
     @property
     def engine_endpoint(self) -> str:
-        return f"{self.address}:{paths.ENGINE_PORT}"
+        return f"{self.address}:{port_numbers.ENGINE_PORT}"
 
     @property
     def manager_endpoint(self) -> str:
-        return f"{self.address}:{paths.CLASSIC_MANAGER_PORT}"
+        return f"{self.address}:{port_numbers.CLASSIC_MANAGER_PORT}"
 
 
 def observe_image(spec: NodeSpec, host: Host) -> MembershipState:
@@ -237,7 +237,7 @@ def container_definitions(
         entrypoint=("/swarm",),
         command=(
             "join",
-            f"--advertise={address}:{paths.ENGINE_PORT}",
+            f"--advertise={address}:{port_numbers.ENGINE_PORT}",
             f"--heartbeat={HEARTBEAT_S}s",
             f"--ttl={REGISTRATION_TTL_S}s",
             "--delay=0s",
@@ -253,7 +253,7 @@ def container_definitions(
     manager = replace(
         join,
         name=MANAGER_CONTAINER,
-        command=_manager_command(f"{address}:{paths.CLASSIC_MANAGER_PORT}"),
+        command=_manager_command(f"{address}:{port_numbers.CLASSIC_MANAGER_PORT}"),
         binds=(f"{paths.ENGINE_TLS}:{_CONTAINER_TLS_DIRECTORY}:ro",),
         config_sha256=_config_digest(tls_digest, token),
     )

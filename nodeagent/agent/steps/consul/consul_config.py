@@ -19,7 +19,7 @@ from typing import Any
 
 from nodeagent.agent.steps.consul.consul_state import ConsulState
 from nodeagent.agent.steps.node import dns
-from nodeagent.core import json_text, paths
+from nodeagent.core import json_text, paths, port_numbers
 from nodeagent.machine.model import Container
 from nodeagent.shared import consul_versions
 from nodeagent.spec.keys_and_defaults.top_level import server_names
@@ -93,16 +93,16 @@ def render(spec: NodeSpec, address: str, hostname: str, *, serves_dns: bool = Fa
 def _port_settings(spec: NodeSpec) -> dict[str, int]:
     """Return the `ports` section, which applies the spec's `consul.port_offset`."""
     ports = {"serf_wan": -1}  # with one datacenter, the WAN port is not needed
-    if not paths.CONSUL_OFFSET:
+    if not port_numbers.CONSUL_OFFSET:
         return ports
     ports |= {
-        "server": paths.CONSUL_RPC_PORT,
-        "serf_lan": paths.CONSUL_GOSSIP_PORT,
-        "http": paths.CONSUL_HTTP_PORT,
-        "dns": paths.CONSUL_DNS_PORT,
+        "server": port_numbers.CONSUL_RPC_PORT,
+        "serf_lan": port_numbers.CONSUL_GOSSIP_PORT,
+        "http": port_numbers.CONSUL_HTTP_PORT,
+        "dns": port_numbers.CONSUL_DNS_PORT,
     }
     if spec.is_server and (consul_versions.requested_version(spec.consul) or (1, 14)) >= (1, 14):
-        ports["grpc_tls"] = paths.CONSUL_GRPC_TLS_PORT
+        ports["grpc_tls"] = port_numbers.CONSUL_GRPC_TLS_PORT
     return ports
 
 

@@ -19,6 +19,7 @@ from nodeagent.agent.converge.plan import Plan, change
 from nodeagent.agent.steps.node.dns import RESOLV_CONF
 from nodeagent.agent.steps.node.parse_resolv_conf import parse_nameservers
 from nodeagent.core import paths
+from nodeagent.core.dns_and_metadata_addresses import METADATA_ADDRESS
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.protocols import Host
 from nodeagent.spec.spec import Spec
@@ -45,7 +46,7 @@ class MetadataAccessState:
 
 def observe(host: Host) -> MetadataAccessState:
     return MetadataAccessState(
-        is_dns_server=paths.METADATA_ADDRESS in parse_nameservers(host.files.read(RESOLV_CONF)),
+        is_dns_server=METADATA_ADDRESS in parse_nameservers(host.files.read(RESOLV_CONF)),
         drop_in=host.files.read(paths.CONSUL_DROP_IN),
         daemon_reload=PendingReload.observe(host, paths.CONSUL_DROP_IN_PENDING),
     )

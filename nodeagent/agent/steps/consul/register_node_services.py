@@ -18,7 +18,7 @@ from nodeagent.agent.converge.plan import Plan, Step, change, done, wait
 from nodeagent.agent.steps.node.adopted_engine import ADOPTED_META_KEY
 from nodeagent.agent.steps.secrets.secret_files import TokensFile
 from nodeagent.agent.steps.swarm import native_or_classic, overlay_mtu
-from nodeagent.core import json_records, paths
+from nodeagent.core import json_records, paths, port_numbers
 from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.consul.service_names import ENGINE_SERVICE, MANAGER_SERVICE, NODE_SERVICE
@@ -169,10 +169,10 @@ def desired_services(
     )
     if not spec.is_server:
         return node, docker
-    port = paths.SWARM_MANAGER_PORT
+    port = port_numbers.SWARM_MANAGER_PORT
     tags: tuple[str, ...] = ()
     if classic_manager is not None:
-        port = paths.CLASSIC_MANAGER_PORT
+        port = port_numbers.CLASSIC_MANAGER_PORT
         tags = (classic_manager.role,)
     manager = Service(
         name=MANAGER_SERVICE,

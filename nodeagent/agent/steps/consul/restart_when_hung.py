@@ -15,7 +15,7 @@ from nodeagent.agent.steps.consul.consul_state import (
     ConsulState,
     is_running,
 )
-from nodeagent.core import paths
+from nodeagent.core import paths, port_numbers
 from nodeagent.spec.spec import NodeSpec
 
 # The values of `ConsulState.hang`. They are stored in the marker file, which other releases read.
@@ -50,5 +50,5 @@ def restart_after_hang(spec: NodeSpec, state: ConsulState) -> Plan:
         is_ours = is_running(state.container)
         restart = RestartContainer(CONTAINER, reason)
     if not is_ours:
-        return wait(f"an answer from what listens on {paths.CONSUL_HTTP}")
+        return wait(f"an answer from what listens on {port_numbers.CONSUL_HTTP}")
     return state.hang_grace.act_after(grace_s, fault=state.hang, awaited=awaited, remedy=restart)

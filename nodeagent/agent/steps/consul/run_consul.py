@@ -69,7 +69,7 @@ from nodeagent.agent.steps.consul.start_after_long_downtime import (
 )
 from nodeagent.agent.steps.consul.validate_config import validate_new_config, with_validation_result
 from nodeagent.agent.steps.node import dns, ensure_unit
-from nodeagent.core import paths
+from nodeagent.core import paths, port_numbers
 from nodeagent.core.errors import AccessDenied, NoAnswer
 from nodeagent.core.versions import version_numbers
 from nodeagent.machine.consul import log as consul_log
@@ -367,7 +367,7 @@ def _await_answer_and_reload(spec: NodeSpec, state: ConsulState) -> Plan:
     """Wait until Consul answers, update its recursors, and reload it if its files have changed."""
     agent = state.agent
     if agent is None:
-        return wait(f"Consul to answer on {paths.CONSUL_HTTP}")
+        return wait(f"Consul to answer on {port_numbers.CONSUL_HTTP}")
     if not _is_this_node(spec, state, agent):
         return _block_on_other_consul(spec, state, agent)
     recursors = consul_config.render_recursors(state, agent.version)

@@ -14,7 +14,7 @@ from collections.abc import Iterator
 
 from nodeagent.agent.converge.changes import Change, CutConnections
 from nodeagent.agent.steps.members.members_state import MembersState
-from nodeagent.core import paths
+from nodeagent.core import port_numbers
 from nodeagent.shared import swarm_nodes
 
 GRACE_PERIOD_S = 60.0  # a node that has just started is listed as down for some seconds, too
@@ -30,7 +30,7 @@ def reconnect(state: MembersState) -> Iterator[Change]:
         if not addresses or (elapsed_s is not None and elapsed_s < GRACE_PERIOD_S):
             return
         for address, reason in reasons.items():
-            yield CutConnections(address, paths.SWARM_MANAGER_PORT, reason)
+            yield CutConnections(address, port_numbers.SWARM_MANAGER_PORT, reason)
     yield grace_period.start(addresses)
 
 

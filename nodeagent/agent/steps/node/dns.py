@@ -37,14 +37,15 @@ from nodeagent.agent.steps.node.parse_resolv_conf import (
     is_resolved_configured,
     parse_nameservers,
 )
-from nodeagent.core import paths
+from nodeagent.core import paths, port_numbers
+from nodeagent.core.dns_and_metadata_addresses import DNS_ADDRESS
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import Interface, Listener, Rule, Unit
 from nodeagent.machine.protocols import Host
 from nodeagent.spec.address import node_address
 from nodeagent.spec.spec import NodeSpec
 
-ADDRESS = paths.DNS_ADDRESS
+ADDRESS = DNS_ADDRESS
 INTERFACE = "nodeagent0"
 PORT = 53
 RULE_PRIORITY = 102  # of the unit's routing rules, after the metadata block's (100 and 101)
@@ -135,8 +136,8 @@ def diff(spec: NodeSpec, state: DnsState) -> Plan:
     environment = f'PEERS="{" ".join(state.peer_networks)}"\n'
     if state.uses_resolved:
         environment += f"DOMAIN={spec.domain}\n"
-    if paths.CONSUL_OFFSET:
-        environment += f"PORT={paths.CONSUL_DNS_PORT}\n"
+    if port_numbers.CONSUL_OFFSET:
+        environment += f"PORT={port_numbers.CONSUL_DNS_PORT}\n"
     if state.environment != environment:
         return change(WriteFile(paths.DNS_ENVIRONMENT, environment, 0o600))
     start = ensure_unit.ensure_running(paths.DNS_UNIT, state.unit, state.journal)

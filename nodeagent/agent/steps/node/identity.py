@@ -28,7 +28,7 @@ from nodeagent.agent.steps.classic import swarm_containers
 from nodeagent.agent.steps.consul import consul_config
 from nodeagent.agent.steps.node import check_data_mounts
 from nodeagent.agent.steps.node.check_data_mounts import DisksState
-from nodeagent.core import json_records, json_text, paths
+from nodeagent.core import json_records, json_text, paths, port_numbers
 from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import short_hostname
@@ -323,7 +323,7 @@ def _find_live_namesake(state: IdentityState, host: Host) -> str:
 
 def _address_if_consul_answers(address: str, host: Host) -> str:
     """Return the address if Consul's gossip port is reachable there; otherwise ""."""
-    if host.network.can_connect(f"{address}:{paths.CONSUL_GOSSIP_PORT}"):
+    if host.network.can_connect(f"{address}:{port_numbers.CONSUL_GOSSIP_PORT}"):
         return address
     return ""
 
@@ -408,8 +408,8 @@ def _check_address_and_name(state: IdentityState) -> Plan | None:
 def _update_record(spec: NodeSpec, state: IdentityState, recorded: IdentityRecord | None) -> Plan:
     """Write or update this node's record; block on settings that a running node cannot change."""
     record = state.desired_record(spec)
-    if (spec.consul.port_offset or 0) != paths.CONSUL_OFFSET:
-        offset = paths.CONSUL_OFFSET or "no value"
+    if (spec.consul.port_offset or 0) != port_numbers.CONSUL_OFFSET:
+        offset = port_numbers.CONSUL_OFFSET or "no value"
         return block(
             f"this node was installed with {offset} for consul.port_offset",
             fix=f"restore that setting in {paths.SPEC}"

@@ -13,6 +13,7 @@ from nodeagent.agent.converge.changes import DisableUnit, RestartUnit
 from nodeagent.agent.converge.plan import Plan, Step, change, done
 from nodeagent.agent.steps.node import ensure_unit
 from nodeagent.core import paths
+from nodeagent.core.dns_and_metadata_addresses import METADATA_ADDRESSES
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import Rule, Unit
 from nodeagent.machine.protocols import Host
@@ -23,7 +24,7 @@ from nodeagent.spec.spec import NodeSpec
 # rules. The unit also sets rules for IPv6, which few machines have; those are not watched.
 ROUTING_RULES = tuple(
     rule
-    for address in paths.METADATA_ADDRESSES
+    for address in METADATA_ADDRESSES
     for rule in (
         Rule(100, frozenset({f"dst {address}", "iif lo"}), "lookup main"),
         Rule(101, frozenset({f"dst {address}"}), "prohibit"),

@@ -38,7 +38,7 @@ from nodeagent.agent.steps.engine.config_rollback import mark_restart_pending
 from nodeagent.agent.steps.members import restore_labels_on_rejoin
 from nodeagent.agent.steps.swarm import workers_after_restore
 from nodeagent.agent.steps.swarm.init_join_state import NativeState
-from nodeagent.core import paths
+from nodeagent.core import paths, port_numbers
 from nodeagent.core.errors import Secret
 from nodeagent.machine.consul.responses import majority
 from nodeagent.machine.model import SwarmInfo
@@ -363,7 +363,7 @@ def _managers_to_join(state: NativeState) -> tuple[str, ...]:
 
 def _manager_endpoint(address: str) -> str:
     """Return a manager's address as managers are registered in Consul, with the port."""
-    return f"{address}:{paths.SWARM_MANAGER_PORT}"
+    return f"{address}:{port_numbers.SWARM_MANAGER_PORT}"
 
 
 def _join_lock_session(spec: NodeSpec, state: NativeState, max_holders: int = 1) -> str | Plan:

@@ -22,7 +22,7 @@ from nodeagent.agent.converge.changes import (
 from nodeagent.agent.converge.plan import Plan, change, wait
 from nodeagent.agent.steps.consul.consul_config import CONTAINER
 from nodeagent.agent.steps.engine.config_rollback import mark_restart_pending
-from nodeagent.core import paths
+from nodeagent.core import paths, port_numbers
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import ABSENT, Entries, SwarmInfo
 from nodeagent.machine.protocols import Host
@@ -114,7 +114,10 @@ def diff(spec: NodeSpec, state: LostManagers) -> Plan:
 
 def _redirect_unit(state: LostManagers) -> StartTransientUnit:
     """Return a unit that has the NAT rules while it runs; they are removed however it ends."""
-    ports = ((state.former, paths.SWARM_MANAGER_PORT), (state.unused, paths.ENGINE_GOSSIP_PORT))
+    ports = (
+        (state.former, port_numbers.SWARM_MANAGER_PORT),
+        (state.unused, port_numbers.ENGINE_GOSSIP_PORT),
+    )
     properties = []
     for addresses, port in ports:
         if addresses:

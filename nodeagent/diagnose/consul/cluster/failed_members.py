@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 
-from nodeagent.core import paths
+from nodeagent.core import port_numbers
 from nodeagent.diagnose.consul.cluster.member_lists import (
     DIAGNOSE_THERE,
     alive_members,
@@ -53,7 +53,7 @@ def _check_gossip_udp(facts: Facts) -> Iterator[Finding]:
         if not match or entry["count"] < MIN_UDP_PROBE_FAILURES:
             continue
         if recent_log_messages(facts, re.escape(message)):
-            port = paths.CONSUL_GOSSIP_PORT
+            port = port_numbers.CONSUL_GOSSIP_PORT
             cause = f"gossip with {match[1]} passes over TCP but not over UDP, port {port}"
             yield warning(cause=shorten_cause(cause), evidence=(message,))
 

@@ -7,7 +7,7 @@ from functools import partial
 from ipaddress import IPv4Network
 
 from nodeagent.agent.steps.node import dns
-from nodeagent.core import paths
+from nodeagent.core import port_numbers
 from nodeagent.diagnose.common_facts import MODE, SPEC
 from nodeagent.diagnose.engine.daemon_json.read_file import OPTIONS_FILE, options_in
 from nodeagent.diagnose.engine.findings import Commands
@@ -29,17 +29,17 @@ from nodeagent.shared.findings import Check, Facts, Finding, failure
 Port = tuple[str, int]  # tcp | udp, and the number
 # The ports that every node listens on for the others.
 COMMON_INBOUND_PORTS: tuple[Port, ...] = (
-    ("tcp", paths.CONSUL_GOSSIP_PORT),  # Consul's
-    ("udp", paths.CONSUL_GOSSIP_PORT),
-    ("tcp", 7946),  # the Engines'
-    ("udp", 7946),
+    ("tcp", port_numbers.CONSUL_GOSSIP_PORT),
+    ("udp", port_numbers.CONSUL_GOSSIP_PORT),
+    ("tcp", port_numbers.ENGINE_GOSSIP_PORT),
+    ("udp", port_numbers.ENGINE_GOSSIP_PORT),
 )
 # The ports that every node connects to, above all on servers.
 OUTBOUND_PORTS: tuple[Port, ...] = (
-    ("tcp", paths.CONSUL_GOSSIP_PORT),
-    ("udp", paths.CONSUL_GOSSIP_PORT),
-    ("tcp", paths.CONSUL_RPC_PORT),
-    ("tcp", 2377),
+    ("tcp", port_numbers.CONSUL_GOSSIP_PORT),
+    ("udp", port_numbers.CONSUL_GOSSIP_PORT),
+    ("tcp", port_numbers.CONSUL_RPC_PORT),
+    ("tcp", port_numbers.SWARM_MANAGER_PORT),
 )
 
 # By a port such as `tcp 8301`: a packet that is dropped, and the rule that drops it.
@@ -52,13 +52,13 @@ def _inbound_ports(facts: Facts) -> list[Port]:
     is_server = facts.known_object(SPEC).get("role") == "server"
     ports = [*COMMON_INBOUND_PORTS]
     if is_server:
-        ports.append(("tcp", paths.CONSUL_RPC_PORT))
+        ports.append(("tcp", port_numbers.CONSUL_RPC_PORT))
     if is_native:
-        ports.append(("udp", 4789))
+        ports.append(("udp", port_numbers.VXLAN_PORT))
     else:
-        ports.append(("tcp", 2376))
+        ports.append(("tcp", port_numbers.ENGINE_PORT))
     if is_server and is_native:
-        ports.append(("tcp", 2377))
+        ports.append(("tcp", port_numbers.SWARM_MANAGER_PORT))
     return ports
 
 

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from nodeagent.agent.operations import bake_image, seal_image
-from nodeagent.core import paths
+from nodeagent.core import paths, port_numbers
 from nodeagent.core.errors import HostError, NodeagentError, RefusedError, SpecError, UsageError
 from nodeagent.laptop.bootstrap import preflight
 from nodeagent.laptop.ssh import install_and_wait
@@ -42,7 +42,7 @@ def test_machines_become_a_cluster() -> None:
     assert "cluster_key" in server.installed[f"{paths.USER_DATA_FILES}/secrets.json"]
     assert "cluster_key" not in worker.installed[f"{paths.USER_DATA_FILES}/secrets.json"]
     config = json.loads(worker.installed[f"{paths.USER_DATA_FILES}/bootstrap.json"])
-    assert config["servers"] == f"10.0.0.1:{paths.FILES_PORT}"
+    assert config["servers"] == f"10.0.0.1:{port_numbers.FILES_PORT}"
     sent = [machine for machine, word in lab.shell.commands if word == "mkdir"]
     assert sent == ["203.0.113.1"], "the program goes to one server"
     assert "worker1: ready" in lab.said

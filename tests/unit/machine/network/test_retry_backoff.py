@@ -11,7 +11,7 @@ import pytest
 
 from nodeagent.agent.converge.changes import Fetch
 from nodeagent.agent.converge.cycle import QuietRetries
-from nodeagent.core import paths
+from nodeagent.core import port_numbers
 from nodeagent.core.errors import HostError
 from nodeagent.machine.host_wrappers import with_methods
 from nodeagent.machine.network import retry_backoff
@@ -98,7 +98,9 @@ def test_the_first_attempts_do_not_wait_and_a_success_brings_them_back() -> None
     assert outside.requests == 2 * QUICK_ATTEMPTS + 1
 
 
-@pytest.mark.parametrize("location", ["/media/consul.tar", f"http://server1:{paths.FILES_PORT}/a"])
+@pytest.mark.parametrize(
+    "location", ["/media/consul.tar", f"http://server1:{port_numbers.FILES_PORT}/a"]
+)
 def test_a_file_of_the_cluster_is_asked_for_in_each_round(location: str) -> None:
     outside = Outside()
     outside.repeat(fetch(location), 100)

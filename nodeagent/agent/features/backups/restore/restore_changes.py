@@ -6,7 +6,7 @@ import contextlib
 from dataclasses import field, replace
 
 from nodeagent.agent.steps.swarm import native_or_classic
-from nodeagent.core import json_records, paths
+from nodeagent.core import json_records, paths, port_numbers
 from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.backup.protocol import BackupTools
@@ -71,7 +71,7 @@ class RejoinWorkers:
     def apply(self, host: Host) -> None:
         present = {member.address for member in host.consul.members() if member.alive}
         absent = set(self.addresses) - present
-        for address in self.tools.reachable_addresses(absent, paths.CONSUL_GOSSIP_PORT):
+        for address in self.tools.reachable_addresses(absent, port_numbers.CONSUL_GOSSIP_PORT):
             with contextlib.suppress(HostError):  # a node of another cluster has the address now
                 host.consul.join(address)
 

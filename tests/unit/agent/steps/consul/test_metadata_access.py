@@ -12,6 +12,7 @@ from nodeagent.agent.steps.consul import metadata_access
 from nodeagent.agent.steps.consul.metadata_access import DROP_IN, MetadataAccessState
 from nodeagent.agent.steps.node.dns import RESOLV_CONF
 from nodeagent.core import paths
+from nodeagent.core.dns_and_metadata_addresses import METADATA_ADDRESSES
 from nodeagent.spec.spec import NodeSpec
 from tests.unit.expect import plan_lines
 from tests.unit.fakes import Machine, World, make_spec
@@ -37,7 +38,7 @@ def test_consuls_unit_denies_the_metadata_addresses() -> None:
     unit = configparser.ConfigParser(strict=False, interpolation=None)
     unit.read_string(UNIT.read_text("utf-8").replace("\\\n", " "))
     denied = unit["Service"]["IPAddressDeny"].split()
-    assert tuple(each for each in denied if ":" not in each) == paths.METADATA_ADDRESSES
+    assert tuple(each for each in denied if ":" not in each) == METADATA_ADDRESSES
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,33 @@
+"""The ports of the Engine, the Swarm, Consul and the agent.
+
+docs/security.md says which of them a firewall has to let through.
+"""
+
+from nodeagent.core import paths
+
+ENGINE_PORT = 2376  # an Engine of a classic Swarm, with TLS: IANA's `docker-s`
+CLASSIC_MANAGER_PORT = 4000  # where managers serve the Docker API for the whole cluster
+# These three are Docker's, and the same in every native Swarm:
+# https://docs.docker.com/engine/swarm/swarm-tutorial/#open-protocols-and-ports-between-the-hosts
+SWARM_MANAGER_PORT = 2377
+VXLAN_PORT = 4789  # UDP: what containers on an overlay network send to other machines
+ENGINE_GOSSIP_PORT = 7946  # TCP and UDP
+
+
+def _consul_port_offset() -> int:
+    """Return `consul.port_offset` of the spec, which only root can read: `install` copies it."""
+    try:
+        return int(paths.CONSUL_OFFSET_FILE.read_text("ascii"))
+    except (OSError, ValueError):
+        return 0
+
+
+CONSUL_OFFSET = _consul_port_offset()
+# Added to Consul's defaults: https://developer.hashicorp.com/consul/docs/install/ports
+CONSUL_RPC_PORT = 8300 + CONSUL_OFFSET  # servers only: Raft, and the requests that clients forward
+CONSUL_GOSSIP_PORT = 8301 + CONSUL_OFFSET  # TCP and UDP, on every node
+CONSUL_HTTP_PORT = 8500 + CONSUL_OFFSET
+CONSUL_GRPC_TLS_PORT = 8503 + CONSUL_OFFSET  # on servers since 1.14
+CONSUL_DNS_PORT = 8600 + CONSUL_OFFSET
+CONSUL_HTTP = f"127.0.0.1:{CONSUL_HTTP_PORT}"
+FILES_PORT = 8310  # TCP: the program and Consul's image, for new machines; UDP: port knocking
