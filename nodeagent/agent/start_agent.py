@@ -22,7 +22,7 @@ from nodeagent.agent.converge.cycle import Cycle
 from nodeagent.agent.features.backups.schedule_and_retry import BackupTimer
 from nodeagent.agent.features.drain import on_shutdown_or_termination
 from nodeagent.agent.features.overlay_fdb.start_on_affected_engines import FdbRepairTimer
-from nodeagent.agent.features.ports.firewall_knocking import PortKnocker
+from nodeagent.agent.features.ports.send_knocks import PortKnocker
 from nodeagent.agent.features.service_failures.polling_thread import FailuresThread
 from nodeagent.agent.features.services import external_dns
 from nodeagent.agent.features.services.external_dns import Relay

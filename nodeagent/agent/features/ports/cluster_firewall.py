@@ -1,9 +1,8 @@
 """Firewall rules that open the ports of Consul, the Swarm and the agent to nodes only.
 
-They apply with `ports.cluster: closed`. Two kinds of sender pass: Consul's members, and for ten
-minutes any machine that has knocked with the gossip key (machine/network/firewall_knock.py). The
-kernel itself checks a knock, so new machines also get in while the agent is stopped. The step
-`ports` writes these rules; docs/decisions/0025 has the reasons.
+They apply with `ports.cluster: closed`. Two kinds of sender pass: Consul's members, and machines
+that have knocked with the gossip key (accept_knocks.py). The step `ports` writes these rules;
+docs/decisions/0025 has the reasons.
 """
 
 from __future__ import annotations
@@ -11,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import re
 
+from nodeagent.agent.features.ports import accept_knocks
 from nodeagent.core import paths, port_numbers
 from nodeagent.core.errors import HostError, Secret, SpecError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
@@ -106,27 +106,20 @@ def gossip_keys(spec: Spec, host: Host) -> tuple[Secret, ...]:
 
 def rules(spec: NodeSpec, senders: AllowedSenders) -> list[str]:
     """Return the lines for the nftables table. Nodes use IPv4, so all of IPv6 is dropped."""
-    from nodeagent.machine.network.firewall_knock import PAYLOAD_BYTES, payload
-
     chain = ["type filter hook input priority -11"]
-    for key in senders.keys:
-        # The payload begins after the 64 bits of UDP's header.
-        expected = f"@th,64,{PAYLOAD_BYTES * 8} 0x{payload(key.reveal(), senders.address).hex()}"
-        chain.append(
-            f"udp dport {port_numbers.FILES_PORT} {expected} update @knocked {{ ip saddr }} accept"
-        )
+    chain += [accept_knocks.rule_for_key(key, senders.address) for key in senders.keys]
     addresses = sorted(senders.members)
     chain += [
         "ct state established,related accept",
         'iifname "lo" accept',
         f"ip saddr {{ {', '.join(addresses)} }} accept",
-        "ip saddr @knocked accept",
+        accept_knocks.ACCEPT_SENDERS,
     ]
     for protocol, ports in closed_ports(spec).items():
         chain.append(f"{protocol} dport {{ {', '.join(map(str, ports))} }} drop")
     return [
         " ".join((_MEMBERS_PREFIX, *addresses)),
-        "set knocked { type ipv4_addr; flags dynamic, timeout; timeout 10m; size 65535; }",
+        accept_knocks.DEFINE_SET,
         "chain cluster {",
         *(f"    {rule}" for rule in chain),
         "}",

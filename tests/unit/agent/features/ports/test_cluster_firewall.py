@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 
 from nodeagent.agent.features.ports import cluster_firewall, firewall
-from nodeagent.agent.features.ports.firewall_knocking import PortKnocker
+from nodeagent.agent.features.ports.send_knocks import PortKnocker
 from nodeagent.core import json_records, paths
 from nodeagent.core.errors import HostError, SpecError
 from nodeagent.laptop.user_data import cloud_config

@@ -26,7 +26,7 @@ from nodeagent.spec.spec import NodeSpec, Spec
 log = logging.getLogger(__name__)
 
 INTERVAL_S = 3.0
-# A large cluster knocks less often, though well within the ten minutes for which a knock counts.
+# A large cluster knocks less often, though well within `accept_knocks.OPEN_AFTER_KNOCK`.
 KNOCKS_PER_S = 20
 
 
