@@ -161,35 +161,6 @@ def closest_match(word: str, known: Iterable[str]) -> str:
     return matches[0] if matches else ""
 
 
-def normalize_types(options: dict[str, Any]) -> dict[str, Any]:
-    """Return a spec's options with their values converted to the types that daemon.json needs.
-
-    People omit the brackets around a single list entry, and quote numbers. Only unambiguous values
-    are converted.
-    """
-    # PyYAML leaves an escaped surrogate pair as two characters; this round trip joins them.
-    options = json.loads(json.dumps(options))  # noqa: TID251 - our own text, also of NaN
-    converted = {}
-    for key, value in options.items():
-        expected_type, _ = TYPE_BY_KEY.get(key, (object, ""))
-        converted[key] = _convert_to_type(expected_type, value)
-    return converted
-
-
-def _convert_to_type(kind: type, value: Any) -> Any:
-    if kind is str and type(value) is int:
-        return str(value)
-    if not isinstance(value, str):
-        return value
-    if kind is list and not re.search(r"[\s,]", value):
-        return [value]
-    if kind is int and re.fullmatch(r"[0-9]{1,9}", value):
-        return int(value)
-    if kind is bool and value in ("true", "false"):
-        return value == "true"
-    return value
-
-
 def first_problem(options: Mapping[str, Any]) -> str | None:
     """Return a message about the first option that no Engine accepts; None if there is none."""
     for key, value in options.items():

@@ -1,14 +1,17 @@
-"""Validates `engine.options`, into which people paste a whole daemon.json.
+"""Converts, refuses and warns of `engine.options`, into which people paste a whole daemon.json.
 
 `daemon_json_schema.py` knows what any Engine accepts. This module adds what a node's Engine cannot
-have. Each option is judged by itself, so that every problem is reported with the line of its key.
+have. Each option is refused by itself, so that every problem is reported with the line of its key.
 """
 
 from __future__ import annotations
 
 import json
+import re
+from collections.abc import Iterator
 from typing import Any
 
+from nodeagent.core.dns_and_metadata_addresses import DNS_ADDRESS
 from nodeagent.spec import daemon_json_schema
 
 _SET_FOR_CLASSIC = "nodeagent sets it for a classic Swarm, and a native Swarm excludes it"
@@ -48,7 +51,7 @@ LOG_OPTIONS = ("log-driver", "log-opts")  # either one replaces nodeagent's log 
 def normalize(options: dict[str, Any]) -> dict[str, Any]:
     """Return the options with the types that daemon.json needs, less those in `_DEFAULT_VALUES`."""
     normalized = {}
-    for key, value in daemon_json_schema.normalize_types(options).items():
+    for key, value in _normalize_types(options).items():
         if value not in _DEFAULT_VALUES.get(key, ()):
             normalized[key] = value
     log_opts = normalized.get("log-opts")
@@ -89,3 +92,54 @@ def _storage_driver_problem(name: str) -> str:
     if intended_name:
         return f"storage-driver is {json.dumps(name)}: did you mean {intended_name}?"
     return ""
+
+
+def option_warnings(options: dict[str, Any]) -> Iterator[tuple[str, str, str]]:
+    """Yield a key, a message and a hint for each option that an Engine may accept to its harm."""
+    if options.get("iptables") is False:
+        message = "iptables is false, so containers reach no other network, and published ports "
+        message += "of services do not answer"
+        yield "iptables", message, "remove it, unless you write those rules yourself"
+    if options.get("bridge") == "none":
+        message = "bridge is none, so `docker run` and `docker build` have no network by default"
+        yield "bridge", message, "remove it, unless every container names its network"
+    if "graph" in options:
+        message = "graph was removed in Docker Engine 23.0, and newer Engines do not start with it"
+        yield "graph", message, "write data-root"
+    if options.get("dns") and DNS_ADDRESS not in options["dns"]:
+        message = "dns replaces the node's resolver, so containers do not find Consul's names"
+        yield "dns", message, f"remove it, or put {DNS_ADDRESS} first"
+    log_keys = [key for key in LOG_OPTIONS if key in options]
+    is_json_file = options.get("log-driver", "json-file") == "json-file"
+    if log_keys and is_json_file and "max-size" not in options.get("log-opts", {}):
+        message = f"{log_keys[-1]} replaces nodeagent's log rotation, so logs grow without limit"
+        yield log_keys[-1], message, "add max-size to log-opts"
+
+
+def _normalize_types(options: dict[str, Any]) -> dict[str, Any]:
+    """Return a spec's options with their values converted to the types that daemon.json needs.
+
+    People omit the brackets around a single list entry, and quote numbers. Only unambiguous values
+    are converted.
+    """
+    # PyYAML leaves an escaped surrogate pair as two characters; this round trip joins them.
+    options = json.loads(json.dumps(options))  # noqa: TID251 - our own text, also of NaN
+    converted = {}
+    for key, value in options.items():
+        expected_type, _ = daemon_json_schema.TYPE_BY_KEY.get(key, (object, ""))
+        converted[key] = _convert_to_type(expected_type, value)
+    return converted
+
+
+def _convert_to_type(kind: type, value: Any) -> Any:
+    if kind is str and type(value) is int:
+        return str(value)
+    if not isinstance(value, str):
+        return value
+    if kind is list and not re.search(r"[\s,]", value):
+        return [value]
+    if kind is int and re.fullmatch(r"[0-9]{1,9}", value):
+        return int(value)
+    if kind is bool and value in ("true", "false"):
+        return value == "true"
+    return value

@@ -14,7 +14,6 @@ from pathlib import Path
 from typing import Any, TypeVar
 from urllib.parse import urlsplit
 
-from nodeagent.core.dns_and_metadata_addresses import DNS_ADDRESS
 from nodeagent.core.errors import Problem, SpecError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.terminal import input_file
@@ -94,31 +93,9 @@ def _option_problems(options: dict[str, Any], file_name: str, lines: Lines) -> l
 
 
 def _warn_of_options(options: dict[str, Any], file_name: str, lines: Lines) -> None:
-    for key, message, hint in _option_warnings(options):
+    for key, message, hint in validate_engine_options.option_warnings(options):
         line = lines.get(f"engine.options.{key}")
         log.warning("%s", Problem(file_name, line, "engine.options", message, hint))
-
-
-def _option_warnings(options: dict[str, Any]) -> Iterator[tuple[str, str, str]]:
-    """Yield a key, a message and a hint for each option that an Engine may accept to its harm."""
-    if options.get("iptables") is False:
-        message = "iptables is false, so containers reach no other network, and published ports "
-        message += "of services do not answer"
-        yield "iptables", message, "remove it, unless you write those rules yourself"
-    if options.get("bridge") == "none":
-        message = "bridge is none, so `docker run` and `docker build` have no network by default"
-        yield "bridge", message, "remove it, unless every container names its network"
-    if "graph" in options:
-        message = "graph was removed in Docker Engine 23.0, and newer Engines do not start with it"
-        yield "graph", message, "write data-root"
-    if options.get("dns") and DNS_ADDRESS not in options["dns"]:
-        message = "dns replaces the node's resolver, so containers do not find Consul's names"
-        yield "dns", message, f"remove it, or put {DNS_ADDRESS} first"
-    log_keys = [key for key in validate_engine_options.LOG_OPTIONS if key in options]
-    is_json_file = options.get("log-driver", "json-file") == "json-file"
-    if log_keys and is_json_file and "max-size" not in options.get("log-opts", {}):
-        message = f"{log_keys[-1]} replaces nodeagent's log rotation, so logs grow without limit"
-        yield log_keys[-1], message, "add max-size to log-opts"
 
 
 def _warn_of_fixed_address(cluster: Cluster, file_name: str, lines: Lines) -> None:
