@@ -10,7 +10,6 @@ from collections.abc import Mapping
 from typing import NamedTuple, Protocol
 
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.core.versions import version_numbers
 from nodeagent.machine.model import JsonObject
 
 
@@ -67,15 +66,6 @@ class Overlays(Protocol):
 
     def wait(self, timeout_s: float, /) -> bool:
         """Wait until the tables may have changed since the last call; False after the timeout."""
-
-
-def loses_fdb_entries(engine_version: str) -> bool:
-    """Whether this Engine fails to write an FDB entry if the kernel has already learned one.
-
-    https://github.com/moby/moby/pull/53663 fixes that in 29.9.0. 25.0.13 got the code of 29.0.
-    """
-    version = version_numbers(engine_version)[:3]
-    return (29,) <= version < (29, 9) or (25, 0, 13) <= version < (25, 1)
 
 
 def parse_endpoints(network: JsonObject) -> OverlayEndpoints:

@@ -12,8 +12,8 @@ from nodeagent.agent.converge.changes import StartTransientUnit
 from nodeagent.agent.converge.cycle import Cycle
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
+from nodeagent.core.versions import version_numbers
 from nodeagent.machine.protocols import Host
-from nodeagent.machine.swarm.overlay_fdb import loses_fdb_entries
 from nodeagent.spec.spec import NodeSpec
 
 log = logging.getLogger(__name__)
@@ -36,6 +36,15 @@ REPAIR_FDB = StartTransientUnit(
         "SystemCallErrorNumber=EPERM",
     ),
 )
+
+
+def loses_fdb_entries(engine_version: str) -> bool:
+    """Whether this Engine fails to write an FDB entry if the kernel has already learned one.
+
+    https://github.com/moby/moby/pull/53663 fixes that in 29.9.0. 25.0.13 got the code of 29.0.
+    """
+    version = version_numbers(engine_version)[:3]
+    return (29,) <= version < (29, 9) or (25, 0, 13) <= version < (25, 1)
 
 
 class FdbRepairTimer:
