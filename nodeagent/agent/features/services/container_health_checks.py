@@ -19,6 +19,13 @@ from nodeagent.core.durations import DAY_S
 from nodeagent.machine.model import JsonObject
 
 DEFAULT_INTERVAL = "10s"  # of a check whose settings name none
+# The interval of the TCP check on a port. That a container has stopped is noticed without it,
+# unless no agent runs here.
+PORT_INTERVAL = "30s"
+PORT_TIMEOUT = "5s"
+# The TTL of the check that mirrors a HEALTHCHECK, which is never to expire. Every change is sent to
+# Consul, and a stopped agent says nothing about the container's health.
+ENDLESS_TTL = "87600h"
 # A path has to begin with a slash, which ends the authority of a URL. What Go's net/url would
 # refuse later is invalid, too, because the check would fail for ever.
 PATH = re.compile(r"/(?:[!-$&-~]|%[0-9A-Fa-f]{2}){0,1023}")

@@ -14,7 +14,12 @@ import re
 from collections.abc import Iterable, Iterator
 
 from nodeagent.agent.features.services import container_health_checks
-from nodeagent.agent.features.services.container_health_checks import Settings
+from nodeagent.agent.features.services.container_health_checks import (
+    ENDLESS_TTL,
+    PORT_INTERVAL,
+    PORT_TIMEOUT,
+    Settings,
+)
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.redaction import redact
 from nodeagent.machine.consul.service_names import (
@@ -30,15 +35,10 @@ from nodeagent.machine.docker.published_ports_from_disk import (
 )
 from nodeagent.machine.model import JsonObject
 
-# The interval of the TCP check on a port. That a container has stopped is noticed without it,
-# unless no agent runs here.
-PORT_INTERVAL = "30s"
-# The TTL of the check that mirrors a HEALTHCHECK, which is never to expire. Every change is sent to
-# Consul, and a stopped agent says nothing about the container's health.
-ENDLESS_TTL = "87600h"
-# A valid service name. A DNS label has at most 63 characters. Underscores and dots are allowed for
-# clients of Consul's API, which cannot address a name with a misplaced slash.
-NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,62}")
+MAX_NAME_LENGTH = 63  # that of a DNS label
+# A valid service name. Underscores and dots are allowed for clients of Consul's API, which cannot
+# address a name with a misplaced slash.
+NAME = re.compile(rf"[A-Za-z0-9_][A-Za-z0-9_.-]{{0,{MAX_NAME_LENGTH - 1}}}")
 # Consul's limits on metadata. It accepts any tag, and sends all tags to every client that lists
 # services.
 META_KEY = re.compile(r"(?!consul-)[A-Za-z0-9_-]{1,128}")
@@ -81,7 +81,7 @@ class PublishedService:
             checks.append({"Name": "HEALTHCHECK", "TTL": ENDLESS_TTL, "Status": self.health})
         if self.is_probed:
             status = "passing" if is_open else "critical"
-            port = {"TCP": self.endpoint, "Interval": PORT_INTERVAL, "Timeout": "5s"}
+            port = {"TCP": self.endpoint, "Interval": PORT_INTERVAL, "Timeout": PORT_TIMEOUT}
             checks.append({"Name": "port", **port, "Status": status})
         for check in checks:
             check["CheckID"] = f"{self.id}:{check['Name']}:{serial}"
@@ -117,7 +117,7 @@ def derive_services(
         if not NAME.fullmatch(name):
             warnings.append(
                 f"{subject} not in Consul: its name has to be of letters, digits and hyphens, at "
-                f"most 63, and SERVICE_{port.container_port}_NAME sets it"
+                f"most {MAX_NAME_LENGTH}, and SERVICE_{port.container_port}_NAME sets it"
             )
             continue
         endpoint = f"{port.address or node_address}:{port.port}"
