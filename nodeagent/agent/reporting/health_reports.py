@@ -6,12 +6,13 @@ import logging
 from dataclasses import dataclass, field
 
 from nodeagent.agent.converge.cycle import Cycle
-from nodeagent.agent.reporting import catalogue_status, prometheus_metrics
+from nodeagent.agent.reporting import prometheus_metrics
 from nodeagent.agent.reporting.status_file import StatusFile
 from nodeagent.agent.steps.consul import register_node_services
 from nodeagent.agent.steps.consul import run_consul as consul
 from nodeagent.agent.steps.engine import apply_options as engine
 from nodeagent.core.errors import HostError
+from nodeagent.core.redaction import redact
 from nodeagent.machine.consul.service_names import service_id
 from nodeagent.machine.model import Health
 from nodeagent.machine.protocols import Host
@@ -56,7 +57,7 @@ class HealthReports:
             return
         if cycle.state_of(consul.STEP) in ("waiting", "failing", "changing"):
             return  # Consul is known not to answer
-        status_line = catalogue_status.status_line(cycle)
+        status_line = catalogue_status_line(cycle)
         try:
             registered = self._registered_ids(cycle)
             for name, health in zip(
@@ -104,3 +105,19 @@ def _node_health(cycle: Cycle) -> Health:
     if cycle.is_blocked and not cycle.paused:
         return "critical"
     return "warning"
+
+
+def catalogue_status_line(cycle: Cycle) -> str:
+    """Return the node's state without the errors and the values of its spec that a step quotes.
+
+    Every worker can read this line in Consul's catalogue. A step that waits says for what, and
+    quotes another program only after a colon.
+    """
+    worst = cycle.worst_result
+    if worst is None:
+        return redact(cycle.message)
+    pause = f"{redact(cycle.paused)}; " if cycle.paused else ""
+    detail = "nodeagent status on that node says more"
+    if worst.state == "waiting":
+        detail = redact(worst.message.partition(": ")[0])
+    return f"{pause}{worst.state} at {worst.name}: {detail}"

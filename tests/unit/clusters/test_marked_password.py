@@ -23,8 +23,7 @@ from nodeagent.agent.features.service_failures.answer_requests import TaskReport
 from nodeagent.agent.features.service_failures.publish import FailurePublisher
 from nodeagent.agent.features.services.publish_ingress_list import IngressPublisher
 from nodeagent.agent.features.services.register_containers import Registrar
-from nodeagent.agent.reporting import catalogue_status
-from nodeagent.agent.reporting.health_reports import HealthReports
+from nodeagent.agent.reporting.health_reports import HealthReports, catalogue_status_line
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.core.redaction import redact
@@ -406,7 +405,7 @@ def test_an_update_that_fails_shows_workers_no_password() -> None:
     assert MARK not in slot.dump()
     on_that_node = cycle(world.machines[slot.node])
     assert MARK in str(on_that_node.results)
-    assert MARK not in catalogue_status.status_line(on_that_node)
+    assert MARK not in catalogue_status_line(on_that_node)
 
 
 def test_the_digest_of_a_worker_has_no_password() -> None:
