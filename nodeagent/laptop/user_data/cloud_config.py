@@ -22,6 +22,7 @@ import yaml
 from nodeagent.core import paths, port_numbers
 from nodeagent.core.errors import Secret, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.laptop.user_data import apt_packages
 from nodeagent.machine.protocols import Pki
 from nodeagent.spec import (
     cluster_secrets,
@@ -39,7 +40,6 @@ from nodeagent.spec.spec import Role, Spec
 
 # https://docs.digitalocean.com/reference/api: user_data "may not exceed 64 KiB".
 MAX_BYTES = file_size_limits.USER_DATA.max_bytes
-ENGINE_PACKAGE = "docker.io"  # Debian's and Ubuntu's, for a machine that has no Engine
 GENERATED_MARKER = "made by `nodeagent user-data`"  # by which later calls recognise their files
 MARKER_WITHIN = 200  # characters from the beginning of such a file
 HEADER = f"""\
@@ -120,12 +120,8 @@ def staged_files(
     config = {  # bootstrap.json
         "spec": str(paths.USER_DATA_FILES / "node.yaml"),
         "script": str(paths.CLOUD_INIT_SCRIPT),
-        "engine": ENGINE_PACKAGE,
+        **apt_packages.for_cluster(cluster),
     }
-    if cluster.updates.window is not None:
-        config["with_engine"] = "needrestart"  # which restarts what uses an updated library
-    if cluster.ports.public is not None or cluster.ports.is_cluster_closed:
-        config["nft"] = "nftables"  # the package, for a machine that has no such program
     if secrets_json is not None:
         staged.append(_staged_file("secrets.json", secrets_json.reveal()))
         config["secrets"] = str(paths.USER_DATA_FILES / "secrets.json")
