@@ -40,9 +40,10 @@ test-core: venv  ## the adapters on the real Consul and Engine, and the first jo
 	$(BIN)/pytest -m 'not full' $(STREAMS) 2 tests/contract tests/journeys
 
 journeys: venv  ## the rest of the gate: all other journeys, and the slow contract tests (needs root)
-	@# Built beside the journeys, the kernel would take the processors from them.
 	$(BIN)/python -m tests.lab.rig.uml_kernel
-	$(BIN)/pytest -m full $(STREAMS) 3 tests/contract tests/journeys
+	@# Beside other journeys, machines with their own kernel are too slow for the Swarm's gossip.
+	$(BIN)/pytest -m full -n 0 tests/journeys/readme
+	$(BIN)/pytest -m full $(STREAMS) 3 tests/contract tests/journeys --ignore=tests/journeys/readme
 
 campaign: venv  ## one of docs/campaigns.md, up to an hour: make campaign NAME=chaos (needs root)
 	@$(BIN)/python -m tests.campaigns $(NAME)

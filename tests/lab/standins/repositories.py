@@ -12,8 +12,10 @@ from tests.lab.rig import host, images
 from tests.lab.rig.flavours import flavour
 from tests.lab.rig.lab import Lab, Machine
 
-#: What takes the place of Debian 13's Engine 26.1, with what that needs.
-NEWER_ENGINE = ("docker.io", "docker-cli", "containerd", "runc", "tini", "tini-static")
+#: Debian 13's Engine, with what that needs.
+ENGINE = ("docker.io", "docker-cli", "containerd", "runc", "tini")
+#: The same of Debian sid, which takes its place.
+NEWER_ENGINE = (*ENGINE, "tini-static")
 NFTABLES = ("nftables", "libnftables1", "libjansson4")
 #: A stand-in for a kernel. Like Debian's, it asks nobody for the reboot that it needs.
 KERNEL = "linux-image-lab"
@@ -103,10 +105,21 @@ def install(machine: Machine, *groups: Sequence[str]) -> None:
 def _install_files(machine: Machine, files: Sequence[Path]) -> None:
     for file in files:
         shutil.copy(file, machine.root / "root")
-    inside = ("chroot", machine.root, "env", "-i", "PATH=/usr/sbin:/usr/bin:/sbin:/bin")
-    dpkg = ("dpkg", "--force-conflicts", "--install")  # Debian's cloud-init has one with firewalld
     names = [f"/root/{file.name}" for file in files]
-    host.run(*inside, "DEBIAN_FRONTEND=noninteractive", *dpkg, *names, timeout_s=240)
+    # Debian's cloud-init has a conflict with firewalld.
+    _dpkg(machine, "--force-conflicts", "--install", *names)
+
+
+def _dpkg(machine: Machine, *arguments: str) -> None:
+    inside = ("chroot", machine.root, "env", "-i", "PATH=/usr/sbin:/usr/bin:/sbin:/bin")
+    host.run(*inside, "DEBIAN_FRONTEND=noninteractive", "dpkg", *arguments, timeout_s=240)
+
+
+def leave_engine_to_apt(machine: Machine) -> None:
+    """Take the Engine off a machine that is off, and give it sources with that and nftables."""
+    _dpkg(machine, "--purge", *ENGINE)
+    url = machine.lab.serve(images.repository(ENGINE, "trixie"), "engine-of-trixie")
+    use_only(machine, f"deb [trusted=yes] {url} ./\n", nftables_source(machine.lab))
 
 
 def nftables_source(lab: Lab) -> str:

@@ -1,0 +1,80 @@
+"""The README's four machines, and its reader, who has got as far as an application that answers.
+
+No registry is in reach, so the machines are handed Consul's image and a stand-in for `caddy:2`.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import re
+from collections.abc import Iterator
+
+import pytest
+
+from tests.lab.clusters import cluster
+from tests.lab.rig import images, pages
+from tests.lab.rig.flavours import FLAVOURS
+from tests.lab.rig.host import Waiting, wait_until
+from tests.lab.rig.lab import BRIDGE, Lab, Machine
+from tests.lab.standins import owners_account, repositories, standin_images
+from tests.lab.standins.account import let_in, make_laptop
+from tests.lab.standins.laptop import Laptop
+from tests.lab.standins.reader import Reader
+
+README = pages.steps(cluster.PROJECT / "README.md", until="## In a checkout")
+_MACHINES_TXT = next(step.text for step in README if "# machines.txt" in step.text)
+ADDRESSES = dict(re.findall(r"^(\w+) (192\.0\.2\.\d+)$", _MACHINES_TXT, re.MULTILINE))
+LAPTOP = "192.0.2.1/24"
+TIMEOUT_S = 300
+
+
+def wait_tasks(manager: Machine, service: str, count: int) -> None:
+    """Wait until the service has so many tasks, which all run, and no update is in progress."""
+
+    def do_all_run() -> bool | Waiting:
+        template = "{{if .UpdateStatus}}{{.UpdateStatus.State}}{{else}}completed{{end}}"
+        script = f"docker service inspect -f '{template}' {service}; "
+        script += f"docker service ls -f name={service} --format {{{{.Replicas}}}}"
+        said = manager.sh(script, check=False, timeout_s=TIMEOUT_S).split()
+        return said == ["completed", f"{count}/{count}"] or Waiting(said)
+
+    wait_until(do_all_run, TIMEOUT_S, f"{count} tasks of {service}", pause_s=2)
+
+
+@pytest.fixture(scope="package")
+def nodes(lab: Lab) -> Iterator[list[Machine]]:
+    """The servers and then the worker, switched off; apt has Docker for them."""
+    with contextlib.ExitStack() as undo:
+        lab.run("ip", "address", "add", LAPTOP, "dev", BRIDGE)
+        undo.callback(lab.run, "ip", "address", "delete", LAPTOP, "dev", BRIDGE)
+        machines = []
+        for name, address in ADDRESSES.items():
+            private = address.replace("192.0.2", "10.10.0")
+            machine = lab.machine(name, address=private, own_kernel=True)
+            undo.callback(machine.destroy)
+            repositories.leave_engine_to_apt(machine)
+            machines.append(machine)
+        yield machines
+
+
+@pytest.fixture(scope="package")
+def reader(lab: Lab, nodes: list[Machine], tmp_path_factory: pytest.TempPathFactory) -> Reader:
+    home = tmp_path_factory.mktemp("readme")
+    key = make_laptop(home)
+    (home / "bin/docker").symlink_to(images.debian_rootfs(FLAVOURS["trixie"]) / "usr/bin/docker")
+    environment = {"XDG_CACHE_HOME": str(home / "cache"), "DOCKER_CONFIG": str(home / "docker")}
+    reader = Reader(Laptop(lab, home, environment), README, TIMEOUT_S)
+    hand_over_consul = owners_account.without_a_registry(home)
+    for machine in nodes:
+        let_in(machine, ADDRESSES[machine.name], key)
+        hand_over_consul(machine)
+        machine.boot()
+    reader.follow(before="nodeagent bootstrap")
+    for machine in nodes:
+        assert machine.wait_booted(TIMEOUT_S) == "running"
+        assert machine.run("sh", "-c", "command -v dockerd", check=False).returncode
+    reader.follow(before="# hello.yaml")
+    cluster.on_all(nodes, f"curl -sSf {lab.serve(standin_images.archive('caddy:2'))} | docker load")
+    reader.follow(before="sed -i")
+    wait_tasks(nodes[0], "hello_web", 3)
+    return reader

@@ -1,0 +1,130 @@
+"""The reader goes on through the README; between its sections, the steps try what it promises."""
+
+from __future__ import annotations
+
+import json
+
+import yaml
+
+from nodeagent.core import paths
+from tests.journeys.readme.conftest import ADDRESSES, TIMEOUT_S, wait_tasks
+from tests.lab.clusters import cluster
+from tests.lab.observers.units import engine_pid
+from tests.lab.rig import pages
+from tests.lab.rig.host import Waiting, wait_until
+from tests.lab.rig.lab import Lab, Machine
+from tests.lab.scenarios.published_ports import fetches, scan
+from tests.lab.standins.reader import Reader, asking
+
+DOCKER = "docker --context demo"
+
+
+def wait_answers(client: Lab | Machine, port: int) -> None:
+    """Wait until every node has answered the client on this port."""
+    silent = set(ADDRESSES.values())
+
+    def have_all_answered() -> bool | Waiting:
+        silent.difference_update([at for at in silent if fetches(client, f"http://{at}:{port}")])
+        return not silent or Waiting(silent)
+
+    wait_until(have_all_answered, TIMEOUT_S, f"all nodes to answer on port {port}", pause_s=1)
+
+
+def push_with_public_ports(reader: Reader) -> None:
+    """Go on to the README's push, unless that is done; it also brings `ports.public`."""
+    public = yaml.safe_load(pages.printed("ports.md", "public: [80, 443]"))["ports"]["public"]
+    settings = reader.laptop.home / "demo/cluster.yaml"
+    text, closed = settings.read_text(), "  cluster: closed\n"
+    if f"public: {public}" not in text:
+        settings.write_text(text.replace(closed, f"{closed}  public: {public}\n"))
+    reader.follow(before="nodeagent status")
+
+
+def test_every_node_answers_and_a_task_reaches_the_virtual_address(
+    reader: Reader, nodes: list[Machine]
+) -> None:
+    wait_answers(reader.laptop.lab, 80)
+    info = "docker info --format '{{.CgroupVersion}} {{.MemoryLimit}} {{.SwapLimit}}'"
+    assert nodes[-1].sh(info, timeout_s=TIMEOUT_S) == "2 true true"
+    node = next(node for node in nodes if node.sh("docker ps -qf name=hello_web"))
+    ask = "docker exec $(docker ps -qf name=hello_web | head -n 1) wget -qO- web"
+    assert node.sh(ask, timeout_s=TIMEOUT_S) == "Hello, world"
+
+    def is_in_consul() -> bool | Waiting:
+        instances = json.loads(cluster.ask_consul(nodes[0], "health/service/hello-web?passing"))
+        places = {(each["Node"]["Address"], each["Service"]["Port"]) for each in instances}
+        return places == {(address, 80) for address in ADDRESSES.values()} or Waiting(places)
+
+    wait_until(is_in_consul, TIMEOUT_S, "the published port to be in Consul", pause_s=2)
+
+
+def test_an_update_loses_no_request(lab: Lab, reader: Reader, nodes: list[Machine]) -> None:
+    wait_answers(lab, 80)
+    with asking(lab, ADDRESSES["server1"]) as answers:
+        reader.follow(before="demo/cluster.yaml")
+        wait_tasks(nodes[0], "hello_web", 3)
+    print(answers)
+    assert set(answers) == {"Hello, world", "Hello again"}
+
+
+def test_a_push_that_restarts_docker_loses_no_request(
+    lab: Lab, reader: Reader, nodes: list[Machine]
+) -> None:
+    """The client asks server1; the Engine is restarted on another node, which has a task."""
+    reader.follow(before="demo/cluster.yaml")
+    wait_tasks(nodes[0], "hello_web", 3)
+    node = next(node for node in reversed(nodes[1:]) if node.sh("docker ps -qf name=hello_web"))
+    engine = engine_pid(node)
+    own_settings = reader.laptop.home / f"demo/nodes/{node.name}.yaml"
+    own_settings.parent.mkdir(exist_ok=True)
+    own_settings.write_text("engine: {options: {log-driver: local}}\n")
+    with asking(lab, ADDRESSES["server1"]) as answers:
+        push_with_public_ports(reader)
+        wait_tasks(nodes[0], "hello_web", 3)
+    print(answers)
+    assert engine_pid(node) != engine
+    assert set(answers) == {"Hello again"}
+
+
+def test_only_public_ports_of_ingress_answer_a_stranger(
+    lab: Lab, reader: Reader, nodes: list[Machine]
+) -> None:
+    push_with_public_ports(reader)
+    create = "service create --detach --no-resolve-image --name admin --publish 8080:80"
+    reader.laptop.must(f"{DOCKER} {create} caddy:2 caddy respond --listen :80 admin")
+    wait_answers(lab, 80)
+    wait_answers(nodes[-1], 8080)
+    assert not [at for at in ADDRESSES.values() if fetches(lab, f"http://{at}:8080")]
+    assert scan(lab, "2377,7946,8300,8301", at=",".join(ADDRESSES.values())) == set()
+    reader.laptop.must(f"{DOCKER} service rm admin")
+
+
+def test_a_power_cut_loses_only_what_was_not_synced(
+    lab: Lab, reader: Reader, nodes: list[Machine]
+) -> None:
+    reader.follow(before="nodeagent status")
+    specs = [node.read(str(paths.SPEC)) for node in nodes]
+    for node in nodes:
+        node.write("/root/not-synced", "lost")
+        node.kill()
+    for node in nodes:
+        node.boot()
+    cluster.wait_ready(nodes, TIMEOUT_S)
+    assert "lost" not in {node.peek("/root/not-synced") for node in nodes}
+    assert [node.read(str(paths.SPEC)) for node in nodes] == specs
+    wait_tasks(nodes[0], "hello_web", 3)
+    wait_answers(lab, 80)
+
+
+def test_a_node_is_healthy_and_all_are_uninstalled(reader: Reader, nodes: list[Machine]) -> None:
+    """One node is diagnosed, and not all as in the README; the journey `laptop` does that.
+
+    Four at once keep these machines so busy that Consul calls its servers unhealthy.
+    """
+    reader.follow(before="nodeagent diagnose")
+    of_all = reader.left.pop(0)
+    reader.laptop.must(f"{of_all.text} --node server1 --wait --timeout {TIMEOUT_S}")
+    reader.follow()
+    for node in nodes:
+        assert node.peek(str(paths.SPEC)) is None
+        assert cluster.swarm(node)["LocalNodeState"] == "inactive"
