@@ -130,6 +130,8 @@ def make(
     machines: Mapping[str, str],
     layers: Iterable[Path] = (),
     flavour: str = "trixie",
+    *,
+    own_kernel: bool = False,
 ) -> list[Machine]:
     """Make machines, and return them switched off.
 
@@ -144,6 +146,7 @@ def make(
             address=address,
             user_data=user_data(cluster, "server" if name.startswith("server") else "worker"),
             layers=layers,
+            own_kernel=own_kernel,
         )
         for name, address in machines.items()
     ]

@@ -5,11 +5,9 @@ from __future__ import annotations
 import contextlib
 import functools
 from collections.abc import Iterator
-from typing import Any
 
 from tests.lab.clusters import cluster
 from tests.lab.rig import images
-from tests.lab.rig.droplet import Droplet
 from tests.lab.rig.host import Waiting, wait_until
 from tests.lab.rig.lab import Lab, Machine
 
@@ -41,7 +39,9 @@ def set_mtu(machine: Machine, mtu: int) -> None:
     machine.write("/etc/systemd/system/docker.service.d/uncut.conf", uncut)
 
 
-def fetched(server: Any, client: Any, network: str, *options: str, timeout_s: int = 60) -> int:
+def fetched(
+    server: Machine, client: Machine, network: str, *options: str, timeout_s: int = 60
+) -> int:
     """Return how many bytes of the file a container on one node gets from one on another."""
     for machine in (server, client):
         machine.sh(f"curl -sSf {server.lab.serve(images.box_archive())} | docker load")
@@ -52,7 +52,7 @@ def fetched(server: Any, client: Any, network: str, *options: str, timeout_s: in
             machine.sh(
                 f"docker create --name {name} --network {network} {cluster.BOX_IMAGE} {command}"
             )
-            # An Engine gives up after 20 s, which an emulated machine may need for a new network.
+            # An Engine gives up after 20 s, which a busy machine may need for a new network.
             machine.sh(f"docker start {name} || docker start {name}", timeout_s=120)
         is_up = f"until nc -w 1 {network} 80 -e true; do sleep 0.2; done"
         fetch = f"timeout 60 sh -c '{is_up}' && echo up && "
@@ -66,7 +66,7 @@ def fetched(server: Any, client: Any, network: str, *options: str, timeout_s: in
         client.sh("docker rm -f client", check=False)
 
 
-def has_mtu(machine: Machine | Droplet, mtu: int) -> bool | Waiting:
+def has_mtu(machine: Machine, mtu: int) -> bool | Waiting:
     """Whether the interface of ingress, a network that is there from the start, is made for it."""
     inside = "nsenter --net=/run/docker/netns/ingress_sbox ip -o link show eth0"
     link = machine.sh(inside, check=False)

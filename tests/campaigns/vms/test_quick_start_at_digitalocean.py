@@ -1,0 +1,92 @@
+"""The quick start at DigitalOcean, as printed, to an application that answers.
+
+server1 is a virtual machine with the provider's datasource; of these machines only it has IPVS, by
+which `ingress` passes requests on. No registry is in reach, so the machines are handed nftables,
+Consul's image and a stand-in for `caddy:2`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from pathlib import Path
+
+import pytest
+
+from nodeagent.core import paths
+from tests.lab.clusters import cluster
+from tests.lab.rig import pages
+from tests.lab.rig.droplet import TIMEOUT_S, Droplet, Region
+from tests.lab.rig.lab import Lab, Machine
+from tests.lab.standins import owners_account, standin_images
+from tests.lab.standins.laptop import Laptop
+from tests.lab.standins.reader import Reader, asking
+
+QUICK_START = pages.steps(pages.DOCS / "digitalocean.md")
+Node = Machine | Droplet
+
+
+def stop_background_jobs(server: Droplet) -> None:
+    """Keep the emulated server from compiling its program, and from taking snapshots.
+
+    While it has such work, its Engine misses the gossip that says where the tasks are. The jobs
+    cannot be waited for: a snapshot takes longer there than its unit allows.
+    """
+    server.sh(f"systemctl mask --runtime --no-reload {paths.BASELINE_UNIT}", timeout_s=TIMEOUT_S)
+    stop = f"systemctl stop {paths.COMPILE_UNIT} {paths.BASELINE_UNIT}"
+    server.sh(stop, timeout_s=TIMEOUT_S, check=False)  # it fails for a job that has ended
+
+
+def run_the_application(
+    reader: Reader, nodes: Collection[Node], server: Droplet, address: str, before: str
+) -> None:
+    """Deploy it and update it, without a request that fails."""
+
+    stop_background_jobs(server)
+    lab = reader.laptop.lab
+    [manager] = [node for node in nodes if node.name == "server2"]
+    caddy = lab.serve(standin_images.archive("caddy:2"))
+    for node in nodes:
+        if node is not server:
+            node.sh(f"curl -sSf {caddy} | docker load", timeout_s=600)
+    # Emulated, it is too slow for tasks and for the Swarm's 5 s, and only passes requests on.
+    server.sh("docker swarm update --dispatcher-heartbeat 1m")
+    server.sh(f"docker node update --availability pause {server.name}")
+    reader.follow(before="sed -i")
+    replicas = "docker service ls --format {{.Replicas}}"
+    server.wait(lambda: manager.sh(replicas, check=False) == "3/3", "three tasks")
+    with asking(lab, address) as answers:
+        reader.follow(before)
+        state = "docker service inspect -f {{.UpdateStatus.State}} hello_web"
+        server.wait(lambda: manager.sh(state) != "updating", "the update's end")
+        assert manager.sh(state) == "completed"
+    server.sh(f"docker node update --availability active {server.name}")
+    print(f"during the update: {dict(answers)}")
+    assert set(answers) == {"Hello, world", "Hello again"}
+
+
+def test_the_quick_start_at_digitalocean_works_and_leaves_nothing(
+    lab: Lab, region: Region, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with owners_account.new_account(lab, tmp_path) as account:
+        with capsys.disabled():
+            print(f"\ndoctl is {(tmp_path / 'bin/doctl').resolve()}")
+        account.virtual["server1"] = region
+        laptop = Laptop(lab, tmp_path, account.environment)
+        reader = Reader(laptop, QUICK_START, TIMEOUT_S)
+        reader.follow(before="nodeagent bootstrap")
+        server = account.machine("server1")
+        assert isinstance(server, Droplet)
+        server.wait_cloud_init()  # which takes an emulated machine longer than `bootstrap` waits
+        reader.follow(before="# hello.yaml")
+        address = server.metadata["interfaces"]["public"][0]["ipv4"]["ip_address"]
+        run_the_application(reader, account.machines.values(), server, address, "create worker2")
+
+        reader.follow(before="status --cluster")
+        worker = account.machine("worker2")
+        assert isinstance(worker, Machine)
+        cluster.wait_ready([worker], TIMEOUT_S)
+        assert ":8310 for nodeagent" in worker.read("/var/log/cloud-init-output.log")
+        server.sh("nodeagent status --cluster --wait", timeout_s=TIMEOUT_S)
+        reader.follow()
+        assert (account.droplets, account.firewalls, account.tags) == ({}, {}, {})
+        assert not (tmp_path / "demo").exists()
