@@ -9,7 +9,7 @@ FIRST = "first_cluster"
 #: In seconds of the clock, beside two other journeys on two processors. The longest begin first.
 BUDGETS_S: Mapping[str, int] = {
     "loss": 1350,
-    "readme": 700,  # alone
+    "readme": 600,  # alone
     "under_load": 750,
     "security": 650,
     "laptop": 650,

@@ -1,6 +1,6 @@
 """The quick start at DigitalOcean typed twice or in the wrong order; Packer and Terraform.
 
-test_first_application.py follows the page from its first line to its last.
+vms/test_quick_start_at_digitalocean.py follows the page from its first line to its last.
 """
 
 from __future__ import annotations
