@@ -60,6 +60,43 @@ def test_a_stock_droplet_becomes_a_cluster_of_one(stock: Droplet) -> None:
     assert (info["Swarm"]["NodeAddr"], info["Swarm"]["ControlAvailable"]) == (ADDRESS, True)
     assert stock.boots == 1
     assert stock.run("test", "-e", str(paths.GRUB_DROP_IN), check=False).returncode == 1
+    assert_a_check_does_not_reach_the_metadata_service(stock)
+
+
+#: The web server of a container whose health page is the user-data of the machine below it.
+REDIRECT = r"""
+mkdir -p /www/cgi-bin
+cat > /www/cgi-bin/health <<'END'
+#!/bin/sh
+printf 'HTTP/1.0 302 Found\r\nLocation: http://169.254.169.254/metadata/v1/user-data\r\n\r\n'
+END
+chmod +x /www/cgi-bin/health
+exec httpd -f -p 80 -h /www
+"""
+
+
+def assert_a_check_does_not_reach_the_metadata_service(droplet: Droplet) -> None:
+    """systemd keeps Consul from it, and not the machine's other programs.
+
+    That takes cgroup v2, and BPF maps that systemd could not make in User-Mode Linux.
+    """
+    droplet.run(
+        *("docker", "run", "--detach", "--name=away", "--publish=8085:80"),
+        *("--env=SERVICE_NAME=away", "--env=SERVICE_CHECK_HTTP=/cgi-bin/health"),
+        *("--env=SERVICE_CHECK_INTERVAL=1s", "--env=SERVICE_CHECK_TIMEOUT=5s"),
+        *(cluster.BOX_IMAGE, "sh", "-c", REDIRECT),
+    )
+
+    def is_refused() -> bool | Waiting:
+        # Not the catalogue, which hears of a check's output minutes later (check_update_interval).
+        answer = droplet.sh("curl -sS 127.0.0.1:8500/v1/agent/checks")
+        checks = [each for each in json.loads(answer).values() if each["ServiceName"] == "away"]
+        [check] = checks or [{"Status": "", "Output": ""}]
+        assert check["Status"] != "passing", check
+        return "169.254.169.254" in check["Output"] or Waiting(check)
+
+    droplet.wait(is_refused, "a check that was redirected in vain")
+    droplet.run("docker", "rm", "--force", "away")
 
 
 def test_a_worker_of_512_mb_is_ready_with_memory_to_spare(lab: Lab, region: Region) -> None:
