@@ -93,7 +93,7 @@ def node(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
 def test_a_refused_pull_backs_off_and_says_why(node: Node) -> None:
     image = f"{pull_limit.ENDPOINT}/consul:1"
     wait_until(lambda: node.attempts(image) or Waiting("none"), 300, "the first attempt")
-    time.sleep(COUNTED_S)
+    time.sleep(COUNTED_S)  # the period in which attempts are counted; no condition ends it
     print(f"{node.attempts(image)} attempts in {COUNTED_S} s: {cluster.status(node.machine)}")
     assert node.attempts(image) <= MAX_ATTEMPTS
     assert f"429 Too Many Requests: {pull_limit.EXPLANATION}" in node.refusal(image)

@@ -144,7 +144,10 @@ def test_an_option_that_the_engine_dies_of_is_reverted(machine: Machine) -> None
     assert re.search("back on its last good options.*nosuchbr0 must be created manually", said)
 
 
-@pytest.mark.skipif(not FLAVOURS["trixie"].engine.startswith("26."), reason="another Engine")
+@pytest.mark.skipif(
+    not FLAVOURS["trixie"].engine.startswith("26."),
+    reason="the fault is one of Engine 26, and another Engine is named to the lab",
+)
 @pytest.mark.parametrize("machine", ["trixie"], indirect=True)
 def test_a_network_db_that_keeps_engine_26_from_starting_is_moved_away(machine: Machine) -> None:
     machine.sh("systemctl stop nodeagent")
