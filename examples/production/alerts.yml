@@ -31,8 +31,16 @@ groups:
         annotations:
           summary: "The {{ $labels.certificate }} certificate of {{ $labels.instance }} is not renewed"
 
-      - alert: NoBackupSent  # backups.send in cluster.yaml touches the file
-        expr: absent(time() - node_textfile_mtime_seconds{file=~".*backup.prom"} < 2 * 3600)
+      - alert: VolumeNotBackedUp
+        expr: >-
+          nodeagent_volume_backup_overdue == 1 or nodeagent_volume_backup_inconsistent == 1
+          or nodeagent_volume_backups_failing
+        for: 90m  # the next backup may mend it
+        annotations:
+          summary: "A volume of {{ $labels.instance }} has no good backup: run nodeagent backup"
+
+      - alert: NoBackupSent
+        expr: absent(time() - nodeagent_backup_sent_timestamp_seconds < 2 * 3600)
         for: 1h
         annotations:
           summary: "No backup has left the cluster for hours: run nodeagent status --cluster"

@@ -16,18 +16,11 @@ updates:
   window: Tue,Wed 02:00-05:00   # UTC
   packages: [security, engine]
 
-# Both commands run as root, on any of the servers.
+# The volumes and the cluster's own backups go there. restic.env has the credentials.
 backups:
   every: 1h
-  # A backup holds no volumes, so the database is dumped into it.
-  before: >-
-    PGPASSWORD=$(cat /root/db_password)
-    docker run --rm --log-driver none --network site_database --env PGPASSWORD
-    postgres:17 pg_dump --host db --username app app > app.sql
-  # The time of backup.prom tells Prometheus when the last one has left.
-  send: >-
-    rclone --config /root/rclone.conf copy "$1" away:prod &&
-    touch /var/lib/prometheus/node-exporter/backup.prom
+  volumes:
+    repository: s3:https://s3.example.com/bucket/prod
 
 engine:
   log: {driver: local, max_size: 20m, max_file: 5}

@@ -97,13 +97,13 @@ services:
 
 networks:
   web:
-  database: {attachable: true}  # for the dump in cluster.yaml
+  database:
   monitoring:
 
 volumes:  # each node has its own
   certificates:
   database:
-  metrics:
+  metrics: {labels: {nodeagent.disposable: "true"}}  # in no backup
   silences:
 
 secrets:

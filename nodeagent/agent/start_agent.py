@@ -28,6 +28,7 @@ from nodeagent.agent.features.services import external_dns
 from nodeagent.agent.features.services.external_dns import Relay
 from nodeagent.agent.features.services.publish_ingress_list import IngressPublisher
 from nodeagent.agent.features.services.register_containers import Registrar
+from nodeagent.agent.features.volumes.schedule import VolumesTimer
 from nodeagent.agent.main_loop import Loop
 from nodeagent.agent.reporting import record_timeline
 from nodeagent.agent.serve_program_and_images import FileListener
@@ -93,6 +94,7 @@ def run(loop: Loop, node_spec: Spec) -> None:
             FdbRepairTimer(host).after_round,
             baseline_timer.BaselineTimer(host).after_round,
             BackupTimer(host).after_round,
+            VolumesTimer(host).after_round,
         )
         with contextlib.suppress(HostError):  # the disk is full: commands then observe the node
             steps_socket.serve(paths.STEPS_SOCKET, answer_plan_and_diagnose.observe_step_states)

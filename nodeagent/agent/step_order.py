@@ -9,6 +9,7 @@ from nodeagent.agent.features.disk import remove_old_images
 from nodeagent.agent.features.drain import coordinate_drains as drain
 from nodeagent.agent.features.ports import firewall
 from nodeagent.agent.features.updates import step as updates
+from nodeagent.agent.features.volumes import step as volumes
 from nodeagent.agent.steps.classic import engine_credentials, engine_port
 from nodeagent.agent.steps.consul import quorum, register_node_services
 from nodeagent.agent.steps.consul import run_consul as consul
@@ -44,6 +45,7 @@ _LATER_STEPS: tuple[AnyStep, ...] = (
     register_node_services.STEP,
     manage_members.STEP,
     node_labels.STEP,
+    volumes.STEP,
     drain.STEP,
     defer_while_as_found(rolling_restart.STEP),
     after_packages(updates.STEP),

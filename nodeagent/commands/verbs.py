@@ -140,6 +140,18 @@ INTERNAL_VERBS = {
     "restore-here": Verb(
         "internal.backup_job", "restore the cluster on this new server; the agent runs it"
     ),
+    "volumes-here": Verb(
+        "internal.volumes_job", "back up and restore this node's volumes; the agent runs it"
+    ),
+    "unpause-containers": Verb(
+        "internal.volumes_job", "end the pause for a backup of volumes; a timer runs it"
+    ),
+    "send-to-restic": Verb(
+        "internal.volumes_job", "store a backup beside those of the volumes; the agent runs it"
+    ),
+    "wait-for-volumes": Verb(
+        "internal.volumes_job", "wait until a restored cluster has its volumes; bootstrap runs it"
+    ),
     "record-baseline": Verb(
         "internal.record_baseline",
         "record a snapshot of this node's configuration; the agent runs it",

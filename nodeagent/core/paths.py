@@ -86,6 +86,8 @@ SHUTDOWN_DRAIN_UNIT = "nodeagent-farewell.service"  # likewise
 BACKUP_UNIT = "nodeagent-backup.service"  # likewise, as the next two
 RESTORE_UNIT = "nodeagent-restore.service"
 REDIRECT_UNIT = "nodeagent-redirect.service"
+VOLUMES_UNIT = "nodeagent-volumes.service"  # transient
+UNPAUSE_UNIT_PREFIX = "nodeagent-unpause-"  # of transient timers, and of their services
 DNS_UNIT = "nodeagent-dns.service"
 IDENTITY_UNIT = "nodeagent-identity.service"
 AGENT_UNIT = "nodeagent.service"
@@ -141,6 +143,14 @@ BACKUP_WORK = STATE / "backup-work"  # the working directory while a backup is t
 RESTORING = STATE / "restoring"  # the Engine's Swarm is from a backup, and not yet the cluster's
 BACKUP_MIN_FREE_BYTES = 256 << 20  # the disk space that backups leave free
 
+# Persistent state: the backups of this node's volumes (agent/features/volumes/)
+
+VOLUMES = STATE / "volumes"
+VOLUMES_SECRET = VOLUMES / "secret"  # from which the name of its repository is derived
+VOLUMES_GRANT = VOLUMES / "grant.json"  # with that repository's password and credentials
+VOLUMES_REPORT = VOLUMES / "report.json"
+RESTIC_CACHE = VOLUMES / "cache"
+
 # Persistent state: `nodeagent push`, which writes these over SSH (laptop/push/)
 
 PUSH = STATE / "push"
@@ -195,6 +205,8 @@ LOCK = RUN / "lock"  # locked during a round
 AGENT_LOCK = RUN / "alive"  # locked by the agent as long as it runs
 SNAPSHOTS_LOCK = RUN / "pictures-lock"  # locked while SNAPSHOTS is updated
 BACKUP_LOCK = RUN / "backup-lock"  # locked while BACKUPS is updated
+VOLUMES_LOCK = RUN / "volumes-lock"  # locked while volumes are backed up or restored
+VOLUME_CREDENTIALS = RUN / "restic"  # the files of the grant, for restic and ssh
 BACKUP_SUMMARY = RUN / "backups.json"  # for `status --cluster` and `diagnose`
 RESTORE_PROGRESS = RUN / "restore.json"  # what the restore is waiting for
 RESTORE_SEEN = RUN / "restore-seen"  # the restore for which a restart of the Engine is planned

@@ -54,6 +54,7 @@ from nodeagent.diagnose.swarm import (
     node_certificate,
     nodes_down,
     overlay_ping,
+    volume_backups,
     zones,
 )
 from nodeagent.diagnose.units import (
@@ -108,6 +109,7 @@ SOURCES: tuple[FactSource[Any], ...] = (
     *overlay_ping.SOURCES,
     *forgotten_service_names.SOURCES,
     *local_data_and_postponed_restarts.SOURCES,
+    *volume_backups.SOURCES,
     *choose_baseline.SOURCES,
     *external_names_probe.SOURCES,
     *published_ports.SOURCES,
@@ -165,6 +167,7 @@ CHECKS: tuple[Check, ...] = (
     *forgotten_service_names.CHECKS,
     *local_data_and_postponed_restarts.CHECKS,
     *missing_or_old_backups.CHECKS,
+    *volume_backups.CHECKS,
     *files_and_permissions.CHECKS,
     *lock_watchdog_and_version.CHECKS,
     *stuck_or_paused.CHECKS,

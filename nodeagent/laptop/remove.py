@@ -13,7 +13,7 @@ from dataclasses import replace
 from nodeagent.core.control_characters import one_line
 from nodeagent.core.errors import HostError, NodeagentError, RefusedError, WrongMachine
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.laptop import disruption
+from nodeagent.laptop import disruption, volumes
 from nodeagent.laptop.directory import renew_directory
 from nodeagent.laptop.machine_lists.machine_list import Target
 from nodeagent.laptop.push import install_and_roll_back, node_scripts
@@ -59,6 +59,8 @@ def remove_machine(pusher: Pusher, request: RemoveRequest, held: PushLock | None
         if request.is_destroyed:
             states.pop(machine, None)
         cluster.say(_describe(machine, is_destroyed=request.is_destroyed))
+        for line in volumes.describe_backups_of(cluster, machine):
+            cluster.say(line)
         removal = _Removal(pusher, lock, request, machine, states)
         if not request.is_destroyed:  # only a server can tell what the removal does to services
             pusher.running_servers(states)

@@ -342,6 +342,11 @@ GRACE = string_matching(
 PERIOD = string_matching(
     r"[1-9][0-9]{0,4}[mhd]|never", "a duration such as 1h, 15m or 1d; or never"
 )
+PAUSE = string_matching(r"[1-9][0-9]{0,2}[sm]|never", "a duration such as 15s or 2m; or never")
+REPOSITORY = string_matching(
+    r"/[^\n]*|[a-z][a-z0-9]*:[^\n]+",
+    "an address that restic takes, such as s3:HOST/BUCKET or sftp:USER@HOST:/PATH",
+)
 COMMAND = string_matching(r"\s*\S[\s\S]*", "a command for the shell")
 _DAY = "(Mon|Tue|Wed|Thu|Fri|Sat|Sun)"
 _TIME = "([01][0-9]|2[0-3]):[0-5][0-9]"

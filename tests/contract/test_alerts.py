@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import subprocess
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -12,6 +13,8 @@ import yaml
 from nodeagent import cli
 from nodeagent.agent.reporting import prometheus_metrics
 from nodeagent.core import paths
+from nodeagent.shared.records.backup_records import BackupSummary
+from nodeagent.shared.records.volume_records import VolumeReport, VolumeState
 from tests import programs
 from tests.unit.agent.reporting.test_status import ABOUT, SCENARIOS, status_after
 
@@ -20,7 +23,8 @@ NODE = 'job="node",instance="server1"'
 DAY_S = 86400
 FOLLOWS_CLOCK = "0+60x200"  # in promtool's notation; its clock begins at 0
 AGENTS_FILE = f'node_textfile_mtime_seconds{{file="/host{paths.METRICS}"}}'
-BACKUPS_FILE = AGENTS_FILE.replace("nodeagent.prom", "backup.prom")
+SENT = "nodeagent_backup_sent_timestamp_seconds{}"
+VOLUME = VolumeState("db", ("db",), 1.0, taken_at=DAY_S, consistency="consistent")
 FREE = 'node_filesystem_avail_bytes{fstype="ext4"}'
 
 
@@ -29,6 +33,14 @@ def agents_series(scenario: str = "ready", days_valid: int = 30) -> dict[str, st
     text = prometheus_metrics.render(
         ABOUT, status_after(SCENARIOS[scenario]), {"consul": days_valid * DAY_S}
     )
+    return as_series(text)
+
+
+def volumes_series(report: VolumeReport) -> dict[str, str]:
+    return as_series(prometheus_metrics.render_backups(BackupSummary(3600), report, DAY_S))
+
+
+def as_series(text: str) -> dict[str, str]:
     samples = [line.rpartition(" ") for line in text.splitlines() if not line.startswith("#")]
     return {name: f"{value}x200" for name, _, value in samples}
 
@@ -36,10 +48,11 @@ def agents_series(scenario: str = "ready", days_valid: int = 30) -> dict[str, st
 HEALTHY = {
     "up{}": "1x200",
     AGENTS_FILE: FOLLOWS_CLOCK,
-    BACKUPS_FILE: FOLLOWS_CLOCK,
+    SENT: FOLLOWS_CLOCK,
     FREE: "15x200",
     FREE.replace("avail", "size"): "100x200",
     **agents_series(),
+    **volumes_series(VolumeReport((VOLUME,))),
 }
 #: An alert, and how its cause differs from `HEALTHY`.
 CAUSES = [
@@ -52,8 +65,16 @@ CAUSES = [
     pytest.param("AgentSilent", {AGENTS_FILE: "0x200"}, id="an agent has stopped"),
     pytest.param("AgentSilent", {AGENTS_FILE: "_"}, id="an agent has never written"),
     pytest.param("NodeCertificateExpires", agents_series(days_valid=6), id="no renewal"),
-    pytest.param("NoBackupSent", {BACKUPS_FILE: "0x200"}, id="backups have ended"),
-    pytest.param("NoBackupSent", {BACKUPS_FILE: "_"}, id="no backup has ever left"),
+    pytest.param("NoBackupSent", {SENT: "0x200"}, id="backups have ended"),
+    pytest.param("NoBackupSent", {SENT: "_"}, id="no backup has ever left"),
+    *(
+        pytest.param("VolumeNotBackedUp", volumes_series(report), id=name)
+        for name, report in {
+            "overdue": VolumeReport((replace(VOLUME, taken_at=2.0),)),
+            "inconsistent": VolumeReport((replace(VOLUME, consistency="inconsistent"),)),
+            "full": VolumeReport(error="no space", problem="full"),
+        }.items()
+    ),
     pytest.param("DiskFull", {FREE: "9x200"}, id="a disk is nearly full"),
 ]
 

@@ -16,6 +16,7 @@ BUDGETS_S: Mapping[str, int] = {
     "diagnose": 600,
     "machine_life": 550,
     "applications": 450,
+    "volumes": 400,
     "classic": 400,
     "installation": 300,
     "engines": 300,

@@ -58,6 +58,7 @@ _IN_STATE = (  # below paths.STATE
     paths.SNAPSHOTS,
     paths.RESTORING,
     paths.BACKUP_STATE,
+    paths.VOLUMES,
     paths.UPDATES,
     paths.UPDATE_SLOT,
     paths.UPDATE_REQUESTED,

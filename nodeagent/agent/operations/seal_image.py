@@ -65,6 +65,7 @@ def _not_to_be_cloned(data_root: Path, homes: Iterable[Path]) -> Mapping[str, tu
             paths.RECOVERY_COPIES,
             paths.BACKUPS,
             paths.BACKUP_WORK,
+            paths.VOLUMES,
             paths.RESTORE_FILES,
             Path(paths.USER_DATA_FILES),
         ),

@@ -14,8 +14,11 @@ from typing import get_args
 from nodeagent import __version__
 from nodeagent.agent.converge.cycle import State
 from nodeagent.core import paths
+from nodeagent.core.control_characters import one_line
 from nodeagent.machine.protocols import Host
 from nodeagent.shared.reason_codes import POSTPONED_CODES
+from nodeagent.shared.records.backup_records import BackupSummary
+from nodeagent.shared.records.volume_records import VolumeReport
 from nodeagent.shared.reports.node_status import Status
 
 NODE_STATES = ("ready", "waiting", "blocked", "paused")
@@ -39,6 +42,10 @@ def publish(host: Host, about: Labels, status: Status) -> None:
             certificate = host.pki.certificates(pem)[0]  # the file has one, and its key
             expiry_times[name] = certificate.not_after
     text = render(about, status, expiry_times)
+    summary = BackupSummary.parse(host.files.read(paths.BACKUP_SUMMARY)) or BackupSummary()
+    has_volumes = host.files.exists(paths.VOLUMES_GRANT)
+    report = VolumeReport.parse(host.files.read(paths.VOLUMES_REPORT) if has_volumes else None)
+    text += render_backups(summary, report, host.clock.now())
     host.files.write(paths.METRICS, text, 0o644)
 
 
@@ -82,6 +89,42 @@ def render(about: Labels, status: Status, expiry_times: Mapping[str, float]) -> 
     return "\n".join(lines) + "\n"
 
 
+def render_backups(summary: BackupSummary, report: VolumeReport, now: float) -> str:
+    """Return the metrics of the cluster's backups, and of those of this node's volumes."""
+    sent: list[Sample] = [({}, summary.sent_at)] if summary.sent_at else []
+    volumes = [({"volume": each.name}, each) for each in report.volumes if each.is_active]
+    overdue = report.overdue(summary.every_s, now)
+    problems: list[Sample] = [({"problem": report.problem or "other"}, 1)] if report.error else []
+    lines = [
+        *_family(
+            "backup_sent_timestamp_seconds",
+            "When the newest backup that is stored outside the cluster was taken.",
+            sent,
+        ),
+        *_family(
+            "volume_backup_timestamp_seconds",
+            "When a volume was last backed up; 0 for never.",
+            [(labels, each.taken_at) for labels, each in volumes],
+        ),
+        *_family(
+            "volume_backup_overdue",
+            "1 for a volume that has missed three backups.",
+            [(labels, each in overdue) for labels, each in volumes],
+        ),
+        *_family(
+            "volume_backup_inconsistent",
+            "1 for a volume whose last backup was taken while it was written to.",
+            [(labels, each.consistency == "inconsistent") for labels, each in volumes],
+        ),
+        *_family(
+            "volume_backups_failing",
+            "1 while this node's repository is unreachable, full or locked, or its job fails.",
+            problems,
+        ),
+    ]
+    return "\n".join(lines) + "\n"
+
+
 def _state_samples(labels: Labels, states: Iterable[str], present: str) -> Iterator[Sample]:
     """Yield 1 for the present state and 0 for every other one: Prometheus' convention for enums."""
     for state in states:
@@ -93,8 +136,11 @@ def _family(name: str, description: str, samples: Iterable[Sample]) -> list[str]
     full_name = f"nodeagent_{name}"
     lines = [f"# HELP {full_name} {description}", f"# TYPE {full_name} gauge"]
     for labels, value in samples:
-        # All values here are ASCII, for which the format has the same escapes as JSON.
-        label_pairs = [f"{label}={json.dumps(text)}" for label, text in labels.items()]
+        # For printable text, the format has the same escapes as JSON.
+        label_pairs = [
+            f"{label}={json.dumps(one_line(text), ensure_ascii=False)}"
+            for label, text in labels.items()
+        ]
         joined_labels = ",".join(label_pairs)
         lines.append(f"{full_name}{{{joined_labels}}} {float(value):.15g}")
     return lines

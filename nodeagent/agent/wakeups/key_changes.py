@@ -38,6 +38,8 @@ def find_readers(keys: KvKeys, changed_keys: Iterable[str]) -> Readers | None:
             steps |= STEPS_FOR_TOKEN_REQUEST
         elif key == keys.timeline(node):
             steps |= STEPS_FOR_READY_NODE
+        elif key in (keys.node_volumes(node), keys.volume_grant(node), keys.volumes_news):
+            steps.add("volumes")
         elif key in (keys.service_failures, keys.task_reports(node)):
             has_publisher = True
         elif key not in _baseline_keys(keys, node):

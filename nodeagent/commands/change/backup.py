@@ -7,6 +7,7 @@ import contextlib
 import json
 import os
 import sys
+import time
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TextIO
@@ -18,6 +19,7 @@ from nodeagent.commands.arguments.node_or_cluster import (
     not_a_cluster_error,
     refuse_options,
 )
+from nodeagent.commands.change import restore_volume
 from nodeagent.commands.root_check import require_root
 from nodeagent.commands.verb_parser import FormerOption, add_verb
 from nodeagent.core import json_records, paths
@@ -37,7 +39,9 @@ RETRY_S = 0.2
 USAGE = """\
 %(prog)s [-h] [--secrets FILE]
                         [--now | --restore-object KIND/NAME | --unpack DIR |
-                         --download DIR | --json] [CLUSTER] [FILE]"""
+                         --download DIR | --json] [--node NODE] [--from NAME]
+                        [--at TIME] [CLUSTER] [FILE]"""
+VOLUME = "volume"  # a KIND of --restore-object
 
 
 def add_to(verbs: Any) -> None:
@@ -52,7 +56,7 @@ def add_to(verbs: Any) -> None:
     actions.add_argument("--now", action="store_true", help="take one, on a server, and send it")
     about = (
         "create a service, secret, config or network again that has been removed; from FILE, or "
-        "from the newest backup that has it"
+        "from the newest backup that has it. Or restore a volume from restic"
     )
     actions.add_argument("--restore-object", metavar="KIND/NAME", help=about)
     parser.usage = USAGE
@@ -64,6 +68,12 @@ def add_to(verbs: Any) -> None:
     actions.add_argument("--json", action="store_true", help="the list as JSON")
     about = "the cluster's secrets.json, to open FILE anywhere but on a server"
     parser.add_argument("--secrets", type=Path, metavar="FILE", dest="secrets_file", help=about)
+    about = "restore the volume on this node; default: the one that it was backed up on"
+    parser.add_argument("--node", metavar="NODE", default="", help=about)
+    about = "restore the volume from the backups of this node, or from this repository"
+    parser.add_argument("--from", metavar="NAME", default="", dest="source", help=about)
+    about = "restore the volume's last backup up to this day or minute, in UTC"
+    parser.add_argument("--at", metavar="TIME", default="", help=about)
 
 
 def run(arguments: argparse.Namespace) -> int:
@@ -71,12 +81,17 @@ def run(arguments: argparse.Namespace) -> int:
     _assign_single_word(arguments)
     if arguments.file is not None and (arguments.now or arguments.json):
         raise UsageError("--now and --json take no FILE: leave it out")
+    kind, name = _parse_object(arguments.restore_object)
+    if kind == VOLUME:
+        return restore_volume.run(arguments, name)
+    if arguments.node or arguments.source or arguments.at:
+        raise UsageError("--node, --from and --at are for --restore-object volume/NAME")
     if arguments.directory is not None:
         _run_over_ssh(arguments)
     elif arguments.download is not None:
         raise UsageError("--download needs a cluster's directory: name it before the option")
     elif arguments.restore_object is not None:
-        _restore_object(arguments)
+        _restore_object(arguments, kind, name)
     elif arguments.file is not None or arguments.unpack is not None:
         _show_backup(arguments)
     elif arguments.now:
@@ -116,7 +131,6 @@ def _run_over_ssh(arguments: argparse.Namespace) -> None:
         return
     words = [str(paths.BACKUPS / name)] if name else []
     if arguments.restore_object is not None:
-        _parse_object(arguments.restore_object)
         words.append(f"--bring-back={arguments.restore_object}")  # the name that all releases know
     if arguments.now:
         words.append("--now")
@@ -160,21 +174,30 @@ def local_backup_job() -> BackupJob:
 def _take_now() -> None:
     """Take a backup and send it; raises HostError also if one of the spec's commands fails."""
     from nodeagent.agent.features.backups.shared_index import BEFORE_COMMAND, SEND_COMMAND
+    from nodeagent.agent.features.volumes import owners_requests
+    from nodeagent.agent.features.volumes.cluster_records import backed_up_volumes
     from nodeagent.machine import polling
     from nodeagent.shared.backups import missing_volumes
 
     job = local_backup_job()
     if not job.spec.is_server:
         raise RefusedError("only servers take backups: run it on one")
+    problems = []
+    if job.spec.backups.volumes.repository:  # first, so that the cluster's backup knows of them
+        problems = owners_requests.back_up_now(job.spec, job.host)
     for _ in polling.attempts(job.host.clock, interval_s=RETRY_S, timeout_s=NOW_TIMEOUT_S):
         with job.host.files.try_lock(paths.BACKUP_LOCK) as is_ours:
             taken = job.take() if is_ours else None
             if taken is not None:
                 print(paths.BACKUPS / taken.name, flush=True)
-                _say_missing_volumes(missing_volumes.in_swarm(job.host))
+                _say_missing_volumes(
+                    missing_volumes.in_swarm(job.host, backed_up_volumes(job.spec, job.host))
+                )
                 failures = job.send().failures
                 for command in failures.keys() & {BEFORE_COMMAND, SEND_COMMAND}:
                     raise HostError("run", command, failures[command].error)
+                if problems:
+                    raise HostError("back up", "all volumes", "; ".join(problems))
                 return
     raise HostError("take", "a backup", "a server is still at work on another one")
 
@@ -193,7 +216,7 @@ def _print_list(listed: BackupListing, *, is_json: bool) -> None:
     if is_json:
         print(json.dumps({"schema_version": 1, **json_records.to_json(listed)}, indent=2))
     else:
-        _print_wrapped(list_backups.lines(listed))
+        _print_wrapped(list_backups.lines(listed, time.time()))
 
 
 def _show_backup(arguments: argparse.Namespace) -> None:
@@ -212,22 +235,23 @@ def _show_backup(arguments: argparse.Namespace) -> None:
         print(f"the files are in {arguments.unpack}")
 
 
-def _parse_object(text: str) -> tuple[str, str]:
-    """Split KIND/NAME; raises UsageError for anything else."""
+def _parse_object(text: str | None) -> tuple[str, str]:
+    """Split KIND/NAME, if that is given; raises UsageError for anything else."""
+    if text is None:
+        return "", ""
     from nodeagent.shared.backups import contents
 
     kind, _, name = text.partition("/")
-    if kind not in contents.OBJECT_KINDS or not name:
-        kinds = ", ".join(contents.OBJECT_KINDS)
+    if kind not in (*contents.OBJECT_KINDS, VOLUME) or not name:
+        kinds = ", ".join((*contents.OBJECT_KINDS, VOLUME))
         raise UsageError(f"--restore-object needs KIND/NAME, such as secret/db; the kinds: {kinds}")
     return kind, name
 
 
-def _restore_object(arguments: argparse.Namespace) -> None:
+def _restore_object(arguments: argparse.Namespace, kind: str, name: str) -> None:
     from nodeagent.agent.features.backups.restore import one_service_or_secret
     from nodeagent.shared.backups import contents
 
-    kind, name = _parse_object(arguments.restore_object)
     job = local_backup_job()
     if not job.spec.is_server:
         raise RefusedError("only a server can change the Swarm: run it on one")
@@ -235,7 +259,9 @@ def _restore_object(arguments: argparse.Namespace) -> None:
         if name in backup.objects_by_name(kind) or arguments.file is not None:
             one_service_or_secret.create_from_backup(kind, name, backup, job.tools, print)
             if kind == "service":
-                _print_wrapped(contents.describe_volumes([backup.objects_by_name(kind)[name]]))
+                _print_wrapped(
+                    contents.describe_volumes(backup, [backup.objects_by_name(kind)[name]])
+                )
             return
     raise RefusedError(f"no backup here has a {kind} {name}: name an older FILE, if you have one")
 

@@ -61,7 +61,7 @@ def run(arguments: argparse.Namespace) -> int:
     )
     changed = make_pusher(cluster).push(request)
     if not changed:
-        say("There is nothing to change.")
+        say("There is nothing to change on the nodes.")
     elif arguments.plan:
         say(PLAN_ENDING)
     else:

@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from nodeagent.laptop.bootstrap.bootstrap import Bootstrap, BootstrapRequest
     from nodeagent.laptop.directory.cluster_directory import ClusterDirectory
     from nodeagent.laptop.machine_lists.machine_list import Target
+    from nodeagent.shared.backups.restore_source import RestoreSource
 
 
 def add_to(verbs: Any) -> None:
@@ -89,8 +90,20 @@ def run(arguments: argparse.Namespace) -> int:
         say(PLAN_ENDING)
         return Exit.OK
     say(f"All {len(targets)} nodes are ready.")
+    exit_code = _wait_for_volumes(directory, source) if source else Exit.OK
     print_next_steps(directory)
-    return Exit.OK
+    return exit_code
+
+
+def _wait_for_volumes(directory: ClusterDirectory, source: RestoreSource) -> int:
+    from nodeagent.laptop.ssh.remote_verbs import relay_verb
+    from nodeagent.laptop.status import find_server
+
+    if not any(node.repository for node in source.backup.manifest.nodes):
+        return Exit.OK
+    say("The nodes are restoring the volumes. They go on if you interrupt this.")
+    cluster = open_cluster(directory.path)
+    return relay_verb(cluster, find_server(cluster)[0], "wait-for-volumes")
 
 
 def _read_targets(arguments: argparse.Namespace, directory: ClusterDirectory) -> tuple[Target, ...]:

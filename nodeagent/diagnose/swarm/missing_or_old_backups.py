@@ -9,9 +9,7 @@ from nodeagent.diagnose.common_facts import BACKUPS, CLOCK, SPEC, STATUS
 from nodeagent.shared.backups import missing_volumes, status_message
 from nodeagent.shared.findings import Check, Facts, Finding, note, warning
 from nodeagent.shared.records.backup_records import BackupSummary
-
-OVERDUE_FACTOR = 3  # a backup is overdue after so many times `backups.every`
-MIN_OVERDUE_S = 1800.0
+from nodeagent.shared.records.volume_records import MIN_OVERDUE_S, is_overdue
 
 
 def _check_backups(facts: Facts) -> Iterator[Finding]:
@@ -34,7 +32,7 @@ def _check_backups(facts: Facts) -> Iterator[Finding]:
 
 def _check_last_backup(summary: BackupSummary, now: float) -> Iterator[Finding]:
     is_unsent = summary.has_command and summary.sent_at < summary.taken_at
-    is_unsent &= is_overdue(summary, summary.sent_at, now)
+    is_unsent &= is_overdue(summary.every_s, summary.sent_at, now)
     if is_backup_overdue(summary, now) or (summary.error and is_unsent):
         cause = f"backups: {status_message.message(summary, now)}"
     elif shared_index.BEFORE_COMMAND in summary.error:  # the spec's key of the command that failed
@@ -48,12 +46,7 @@ def is_backup_overdue(summary: BackupSummary, now: float) -> bool:
     """Whether the next backup is overdue. The first is due within minutes, whatever `every` is."""
     if not summary.taken_at:
         return bool(summary.every_s) and now - summary.since > MIN_OVERDUE_S
-    return is_overdue(summary, summary.taken_at, now)
-
-
-def is_overdue(summary: BackupSummary, at: float, now: float) -> bool:
-    """Whether something that is due with each backup, and was last done `at`, is overdue."""
-    return bool(summary.every_s) and now - at > max(OVERDUE_FACTOR * summary.every_s, MIN_OVERDUE_S)
+    return is_overdue(summary.every_s, summary.taken_at, now)
 
 
 CHECKS = (Check("swarm.backups", "swarm", "the cluster has a recent backup", _check_backups),)

@@ -22,6 +22,7 @@ import yaml
 from nodeagent.core import paths
 from nodeagent.core.errors import RefusedError, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.laptop import volumes
 from nodeagent.laptop.bootstrap import (
     machine_addresses,
     preflight,
@@ -107,6 +108,7 @@ class Bootstrap:
         """
         self.directory.check_own_cloud_config()
         self.directory.cluster_name()  # it refuses a cluster.yaml past a limit, before any login
+        credentials = volumes.read_credentials(self.directory)
         self.shell.add_targets(request.targets)
         facts = self.installer.inspect_all(request.targets)
         requested_names = set(facts)
@@ -139,7 +141,11 @@ class Bootstrap:
         self.installer.in_parallel(lambda target: self.installer.install(target, ()), unfinished)
         requested = [target for target in request.targets if target.name in requested_names]
         self.installer.wait_ready(requested)
-        cluster = self.write_user_data(as_listed((running_servers or request.servers)[0], facts))
+        server = as_listed((running_servers or request.servers)[0], facts)
+        cluster = self.write_user_data(server)
+        # `add` leaves them to `push`.
+        if request.may_create and volumes.are_new(credentials, cluster, self.shell, server):
+            volumes.store(credentials, cluster, self.shell, server)
         addresses = [node.address for node in new_nodes]
         for line in publicly_reachable_ports.report(self.shell, cluster, requested, addresses):
             self.say(line)

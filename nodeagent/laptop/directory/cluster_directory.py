@@ -31,7 +31,7 @@ MACHINES_HEADER = """\
 """
 _TABLE_HEADING = re.compile(r"^NAME\s+LOGIN\s+ADDRESS\s+ROLE\s*$", re.MULTILINE)
 #: As lines of .gitignore. The user-data holds keys, too.
-FILES_WITH_KEYS = ("/secrets.json", "/secrets.json.*", "/server.yaml", "/worker.yaml")
+FILES_WITH_KEYS = ("/secrets.json", "/secrets.json.*", "/server.yaml", "/worker.yaml", "/restic.*")
 
 
 @frozen_dataclass

@@ -15,7 +15,7 @@ from nodeagent.core.control_characters import one_line
 from nodeagent.core.errors import NodeagentError, RefusedError, SpecError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.versions import version_numbers
-from nodeagent.laptop import disruption
+from nodeagent.laptop import disruption, volumes
 from nodeagent.laptop.bootstrap import preflight
 from nodeagent.laptop.directory import renew_directory
 from nodeagent.laptop.directory.read_cluster_yaml import StrictCheck
@@ -30,6 +30,7 @@ from nodeagent.laptop.ssh import node_state
 from nodeagent.laptop.ssh.node_state import NodeState
 from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
 from nodeagent.machine.protocols import Pki
+from nodeagent.shared.records.volume_records import Credentials
 from nodeagent.spec.keys_and_defaults.top_level import Cluster
 from nodeagent.spec.spec import Spec
 
@@ -88,10 +89,12 @@ class Pusher:
         rolled back, and HostError.
         """
         self.cluster.directory.check_files()
+        credentials = volumes.read_credentials(self.cluster.directory)
         left_out = [self.cluster.machine(name) for name in request.left_out]
         with push_lock.hold(self.cluster, left_out, is_plan=request.is_plan) as lock:
             rollout = self._plan(request)
             self.check(rollout, is_forced=request.is_forced)
+            self._push_credentials(credentials, rollout, is_plan=request.is_plan)
             if not request.is_plan:
                 self.carry_out(rollout, lock, request.timeout_s, is_forced=request.is_forced)
         return rollout.changing
@@ -232,6 +235,20 @@ class Pusher:
                 f"list a node: nodeagent add {directory.path} NAME LOGIN"
             )
         return Rollout(written, cluster, plans, unlisted)
+
+    def _push_credentials(
+        self, credentials: Credentials, rollout: Rollout, *, is_plan: bool
+    ) -> None:
+        """They come before the specs, so that a node's first backup of its volumes has them."""
+        states = {plan.machine: plan.state for plan in rollout.plans}
+        servers = self.running_servers(states)
+        server = max(servers, key=lambda each: states[each].status.state == "ready")
+        if volumes.are_new(credentials, rollout.cluster, self.cluster.shell, server):
+            verb = "would get" if is_plan else "gets"
+            self.cluster.say(f"The cluster {verb} new credentials: {', '.join(credentials.files)}")
+            if not is_plan:
+                self.cluster.directory.ignore_keys_in_git()
+                volumes.store(credentials, rollout.cluster, self.cluster.shell, server)
 
     def _show(self, plans: Sequence[NodePlan]) -> None:
         for line in describe_plan.describe(plans):

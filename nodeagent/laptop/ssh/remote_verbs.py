@@ -105,13 +105,25 @@ def run_verb(cluster: RemoteCluster, machine: Target, *words: str) -> str:
 
     Raises VerbFailed with the verb's exit code, and HostError if the connection fails.
     """
-    try:
-        result = cluster.shell.call(machine.ssh, RUN_NODEAGENT, *words, timeout_s=CHANGE_TIMEOUT_S)
-    except HostError as error:
-        raise may_have_begun(machine, words[0], error) from error
+    result = _call_verb(cluster, machine, words)
     if result.exit_code != 0:
         raise _failure(machine, result)
     return result.output
+
+
+def relay_verb(cluster: RemoteCluster, machine: Target, *words: str) -> int:
+    """As `run_verb`, for one whose refusals have several lines: print all, and return its code."""
+    result = _call_verb(cluster, machine, words)
+    if output := result.output + result.errors:
+        say_output(cluster, machine, output)
+    return result.exit_code
+
+
+def _call_verb(cluster: RemoteCluster, machine: Target, words: Sequence[str]) -> RemoteResult:
+    try:
+        return cluster.shell.call(machine.ssh, RUN_NODEAGENT, *words, timeout_s=CHANGE_TIMEOUT_S)
+    except HostError as error:
+        raise may_have_begun(machine, words[0], error) from error
 
 
 def may_have_begun(machine: Target, verb: str, error: HostError) -> HostError:

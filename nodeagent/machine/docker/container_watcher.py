@@ -16,6 +16,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
 from time import monotonic
+from typing import TYPE_CHECKING
 
 from inotify_simple import Event, INotify, flags
 
@@ -27,7 +28,11 @@ from nodeagent.machine.docker.published_ports_from_disk import (
     RunningContainer,
     parse_container,
 )
+from nodeagent.machine.model import JsonObject
 from nodeagent.machine.network.api_error_types import REQUEST_ERRORS
+
+if TYPE_CHECKING:
+    from nodeagent.machine.docker.sdk import EngineClient
 
 log = logging.getLogger(__name__)
 
@@ -50,11 +55,19 @@ def healthy_container_ids() -> frozenset[str] | None:
     """
     try:
         with _ENGINE.client(TIMEOUT_S) as client:
-            containers = client.containers(filters={"health": ["healthy"]})
-        return frozenset(container["Id"] for container in containers)
-    except (*REQUEST_ERRORS, TypeError) as error:
+            containers = client.containers(filters={"health": ["healthy", "unhealthy"]})
+            return frozenset(each["Id"] for each in containers if _is_healthy(client, each))
+    except (*REQUEST_ERRORS, TypeError, KeyError) as error:
         log.debug("healthy containers: %r", error)
         return None
+
+
+def _is_healthy(client: EngineClient, listed: JsonObject) -> bool:
+    """A pause makes a container unhealthy until its next check, although no check has failed."""
+    if listed["Status"].endswith("(healthy)"):
+        return True
+    health = client.inspect_container(listed["Id"])["State"]["Health"]
+    return not health["FailingStreak"] and any(not each["ExitCode"] for each in health["Log"] or ())
 
 
 class ContainerWatcher:

@@ -75,11 +75,12 @@ def parse_container(text: str) -> RunningContainer | None:
     state = file["State"]
     config = file["Config"]
     labels = config.get("Labels") or {}
-    if not state["Running"] or state.get("Paused") or state.get("Restarting"):
+    is_task = f"{_SWARM_PREFIX}task.id" in labels
+    # A backup pauses tasks for a moment. Their clients are to wait, as with the Swarm's DNS.
+    if not state["Running"] or state.get("Restarting") or (state.get("Paused") and not is_task):
         return None
     # The Engine sets this flag before it sends the stop signal, but also for a mere SIGHUP. That is
     # a way to make a program reload, but nobody sends it to a Swarm task.
-    is_task = f"{_SWARM_PREFIX}task.id" in labels
     if is_task and file.get("HasBeenManuallyStopped"):
         return None
     ports = tuple(_published_ports(file))

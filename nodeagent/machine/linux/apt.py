@@ -1,11 +1,12 @@
-"""Upgrades the packages of Debian and Ubuntu with apt-get(8)."""
+"""Installs and upgrades the packages of Debian and Ubuntu with apt-get(8)."""
 
 from __future__ import annotations
 
 import contextlib
 import itertools
 import re
-from collections.abc import Collection, Iterable, Sequence
+import shutil
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
@@ -26,6 +27,8 @@ _APT = (
     *("apt-get", "--quiet", "--yes", f"--option=DPkg::Lock::Timeout={LOCK_TIMEOUT_S}"),
     *(f"--option=Dpkg::Options::={option}" for option in _KEEP_CONFIG_FILES),
 )
+# needrestart would restart the daemons that an earlier upgrade has left with old libraries.
+_UNATTENDED = ("env", "DEBIAN_FRONTEND=noninteractive", "NEEDRESTART_SUSPEND=1")
 _LOG = "/var/log/apt/term.log"  # what the packages' own scripts have printed
 #: Such as `Inst libc6 [2.41-12] (2.41-12+deb13u1 Debian-Security:13/stable-security [amd64]) []`.
 _UPGRADE_LINE = re.compile(r"^Inst (\S+) \[(\S+)\] \((\S+) ([^)]*)\)", re.MULTILINE)
@@ -79,6 +82,19 @@ class Apt:
         except HostError as error:
             raise HostError("update", "packages", error.cause, f"see {_LOG}") from error
 
+    def install_missing(self, packages: Mapping[str, str]) -> None:
+        """Install the packages whose programs are missing; the keys are the programs' names."""
+        missing = [package for program, package in packages.items() if not shutil.which(program)]
+        if not missing:
+            return
+        with contextlib.suppress(HostError):  # one of the owner's sources may be gone
+            self._run_apt_get("update")
+        try:
+            arguments = ("install", "--no-install-recommends", "--no-remove", *missing)
+            self._run_apt_get(*arguments, prefix=_UNATTENDED)
+        except HostError as error:
+            raise HostError("install", " and ".join(missing), error.cause) from error
+
     def has_new_kernel(self) -> bool:
         return self._is_any_modified_within(
             self._dpkg_info.glob("linux-image-*.list"), self._clock.uptime()
@@ -104,11 +120,11 @@ class Apt:
     def _simulate_upgrade(self) -> str:
         return run(*_APT, "--simulate", "--with-new-pkgs", "upgrade", timeout_s=TIMEOUT_S)
 
-    def _run_apt_get(self, *arguments: str) -> str:
+    def _run_apt_get(self, *arguments: str, prefix: Sequence[str] = ()) -> str:
         """Run apt-get, and retry while its locks are taken; by itself it only waits for dpkg's."""
         for _ in polling.attempts(self._clock, interval_s=RETRY_S, timeout_s=LOCK_TIMEOUT_S):
             try:
-                return run(*_APT, *arguments, timeout_s=TIMEOUT_S)
+                return run(*prefix, *_APT, *arguments, timeout_s=TIMEOUT_S)
             except HostError as error:
                 if _LOCK_ERROR not in error.cause:
                     raise

@@ -6,13 +6,17 @@ and fails in the same way.
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import os
+import signal
 import subprocess
 import threading
+from collections.abc import Mapping, Sequence
+from pathlib import Path
 
 from nodeagent.core import paths
-from nodeagent.core.errors import HostError
+from nodeagent.core.errors import CommandTimeout, HostError
 
 TIMEOUT_S = 10  # for a program that returns at once; pass more for one that waits
 # The minimum while apt installs a new machine's packages, perhaps on its only processor. Two
@@ -53,6 +57,43 @@ def run(*command: str, timeout_s: float = TIMEOUT_S, input_text: str = "") -> st
             message = f"exit code {result.returncode}"
         raise HostError(operation, target, message.splitlines()[0])
     return result.stdout
+
+
+def run_to_end(
+    name: str,
+    command: Sequence[str],
+    timeout_s: float,
+    *,
+    environment: Mapping[str, str] | None = None,
+    directory: Path | None = None,
+) -> subprocess.CompletedProcess[str]:
+    """Run a program whose exit code the caller judges; errors call it `name`.
+
+    Raises HostError if it cannot be started or times out. Its children are killed with it.
+    """
+    try:
+        process = subprocess.Popen(
+            command,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+            errors="replace",
+            env=environment,
+            cwd=directory,
+            start_new_session=True,
+        )
+    except OSError as error:
+        raise HostError("run", name, error) from error
+    with process:
+        try:
+            output, errors = process.communicate(timeout=timeout_s)
+        except subprocess.TimeoutExpired as error:
+            raise CommandTimeout(name, timeout_s) from error
+        finally:
+            if process.returncode is None:
+                with contextlib.suppress(ProcessLookupError):
+                    os.killpg(process.pid, signal.SIGKILL)
+    return subprocess.CompletedProcess(command, process.returncode, output, errors)
 
 
 def version_output(program: str) -> str:

@@ -17,13 +17,19 @@ Value = int | bytes
 
 def fields(message: bytes) -> Iterator[tuple[int, Value]]:
     """Yield each field's number and value; raises ValueError if the message is malformed."""
+    return ((field, value) for field, value, _, _ in _spans(message))
+
+
+def _spans(message: bytes) -> Iterator[tuple[int, Value, int, int]]:
+    """Yield each field's number and value, and where its encoding starts and ends."""
     position = 0
     while position < len(message):
+        start = position
         tag, position = _read_varint(message, position)
         field, wire_type = tag >> 3, tag & 7
         if wire_type == _VARINT:
             value, position = _read_varint(message, position)
-            yield field, value
+            yield field, value, start, position
             continue
         if wire_type == _BYTES:
             size, position = _read_varint(message, position)
@@ -33,7 +39,7 @@ def fields(message: bytes) -> Iterator[tuple[int, Value]]:
             raise ValueError(f"a field of the unknown type {wire_type}")
         if position + size > len(message):
             raise ValueError("a field that is cut off")
-        yield field, message[position : position + size]
+        yield field, message[position : position + size], start, position + size
         position += size
 
 
@@ -64,6 +70,18 @@ def message(*numbered_values: tuple[int, Value]) -> bytes:
         else:
             pieces += [_encode_varint(field << 3 | _BYTES), _encode_varint(len(value)), value]
     return b"".join(pieces)
+
+
+def appended(outer: bytes, path: tuple[int, ...], more: bytes) -> bytes:
+    """Return a message with more fields in the nested message at a path of field numbers."""
+    if not path:
+        return outer + more
+    inner = appended(bytes_field(outer, path[0]), path[1:], more)
+    return _without_field(outer, path[0]) + message((path[0], inner))
+
+
+def _without_field(outer: bytes, number: int) -> bytes:
+    return b"".join(outer[start:end] for field, _, start, end in _spans(outer) if field != number)
 
 
 def _read_varint(data: bytes, position: int) -> tuple[int, int]:

@@ -126,6 +126,20 @@ class SwarmStore:
         # If an integer field occurs twice in a message, the last value counts.
         return self._with_object("cluster", cluster + protobuf.message((_LAMPORT_CLOCK, clock)))
 
+    def with_constraint(self, service_id: str, constraint: str) -> SwarmStore:
+        """Return a copy in which a service has one more placement constraint."""
+        placement = protobuf.message((1, constraint.encode()))
+        return self._with_merged("service", service_id, (3, 2, 5), placement)
+
+    def with_node_label(self, node_id: str, name: str, value: str) -> SwarmStore:
+        """Return a copy in which a node has this label."""
+        label = protobuf.message((1, name.encode()), (2, value.encode()))
+        return self._with_merged("node", node_id, (3, 1), protobuf.message((2, label)))
+
+    def _with_merged(self, kind: str, id_: str, path: tuple[int, ...], more: bytes) -> SwarmStore:
+        content = self._find_object(kind, id_)
+        return self._with_object(kind, protobuf.appended(content, path, more)) if content else self
+
     def _with_object(self, kind: str, content: bytes) -> SwarmStore:
         key = (_KINDS[kind][0], protobuf.bytes_field(content, 1))
         return replace(self, objects={**self.objects, key: content})

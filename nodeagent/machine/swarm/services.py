@@ -146,6 +146,13 @@ def with_force_update(spec: JsonObject, value: int) -> JsonObject:
     return {**spec, "TaskTemplate": {**nested_object(spec, "TaskTemplate"), "ForceUpdate": value}}
 
 
+def without_constraint(service: SwarmService, constraint: str) -> JsonObject:
+    """Return a service's spec without this placement constraint."""
+    others = [each for each in service.template.constraints if each != constraint]
+    placement = {**nested_object(service.template.data, "Placement"), "Constraints": others}
+    return {**service.spec, "TaskTemplate": {**service.template.data, "Placement": placement}}
+
+
 class NetworkAttachment(JsonView):
     """A network of a task."""
 

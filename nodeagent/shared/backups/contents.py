@@ -20,6 +20,7 @@ from nodeagent.machine.protocols import Pki
 from nodeagent.machine.swarm.raft_store import SwarmStore
 from nodeagent.machine.swarm.services import SwarmService
 from nodeagent.shared.backups import missing_volumes
+from nodeagent.shared.backups.volume_labels import backed_up_mounts
 from nodeagent.shared.records.backup_records import FormerNode
 from nodeagent.spec.cluster_secrets import Secrets, ServerSecrets
 
@@ -135,12 +136,22 @@ def describe(backup: Backup) -> Iterator[str]:
             shown_names.append("…")
         if names:
             yield f"{len(names)} {kind}{'s' if len(names) > 1 else ''}: {', '.join(shown_names)}"
-    yield from describe_volumes(backup.objects_by_name("service").values())
+    yield from describe_volumes(backup, backup.objects_by_name("service").values())
 
 
-def describe_volumes(services: Iterable[JsonObject]) -> Iterator[str]:
-    """Yield a line that says what a restore of these services of a backup lacks, if anything."""
-    volumes = missing_volumes.of_services(map(SwarmService, services))
+def describe_volumes(backup: Backup, services: Iterable[JsonObject]) -> Iterator[str]:
+    """Yield lines that say where the volumes of these services of a backup are, if anywhere."""
+    parsed = [SwarmService(service) for service in services]
+    with_data = {name for node in backup.manifest.nodes for name in node.services_with_data}
+    in_restic = [
+        mount.source
+        for service in parsed
+        if service.name in with_data
+        for mount in backed_up_mounts(service)
+    ]
+    if in_restic:
+        yield f"volumes are in restic: {', '.join(dict.fromkeys(in_restic))}"
+    volumes = missing_volumes.of_services(parsed, in_restic)
     if volumes:
         consequence = "on new machines, these services start with empty volumes"
         yield f"{missing_volumes.sentence(volumes)}; {consequence}"

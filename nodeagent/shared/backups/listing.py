@@ -21,6 +21,22 @@ class ListedBackup:
 
 
 @frozen_dataclass
+class ListedVolume:
+    """A volume of one machine, and its last backup; the fields are keys of `--json`."""
+
+    name: str
+    node: str
+    repository: str
+    is_lost: bool  # that machine is no live node
+    services: tuple[str, ...]
+    taken_at: float  # in s since 1970; 0: it has no backup yet
+    size: int  # in bytes
+    consistency: str
+    paused_s: float
+    problems: list[str]
+
+
+@frozen_dataclass
 class BackupListing:
     """The list as `--json` prints it."""
 
@@ -31,3 +47,6 @@ class BackupListing:
     failures: dict[str, str]
     # None: the node cannot list the services, or has a release without this key.
     volumes: Annotated[tuple[MissingVolume, ...] | None, json_records.Key("not_backed_up")] = None
+    # On a worker, only its own.
+    stored_volumes: Annotated[tuple[ListedVolume, ...], json_records.Key("volumes")] = ()
+    notes: tuple[str, ...] = ()  # on restores of volumes that are not done

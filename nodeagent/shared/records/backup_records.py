@@ -83,6 +83,8 @@ class FormerNode:
     availability: str = "active"
     labels: Mapping[str, str] = field(default_factory=dict)
     tokens: tuple[str, ...] = ()  # the descriptions of a worker's ACL tokens
+    repository: str = ""  # the name of the one with its volumes
+    services_with_data: tuple[str, ...] = ()  # whose volumes it has; none without a repository
 
 
 @frozen_dataclass

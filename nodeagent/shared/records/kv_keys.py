@@ -100,6 +100,21 @@ class KvKeys:
         return f"{self.prefix}backup-claim"
 
     @property
+    def volume_credentials(self) -> str:
+        """The credentials of the storage for volumes, which `push` writes: volume_records.py."""
+        return f"{self.prefix}volumes/credentials"
+
+    @property
+    def volumes_requested(self) -> str:
+        """When the owner has last asked for a backup of all volumes."""
+        return f"{self.prefix}volumes/requested"
+
+    @property
+    def volumes_news(self) -> str:
+        """A digest that changes when a node has new work on its volumes, to wake the workers."""
+        return f"{self.prefix}worker/volumes"
+
+    @property
     def balance(self) -> str:
         """The servers' progress in rebalancing tasks: see agent/features/drain/rebalance.py."""
         return f"{self.prefix}swarm/balance"
@@ -118,6 +133,22 @@ class KvKeys:
     def restart_lock(self) -> str:
         """The lock that a node holds while it restarts its Engine. All nodes may write it."""
         return f"{self.prefix}engine-restart"
+
+    def repository(self, name: str) -> str:
+        """Which volumes a machine's restic repository has."""
+        return f"{self.prefix}volumes/repositories/{name}"
+
+    def restore_order(self, order_id: str) -> str:
+        """Which volumes a node is to restore, or has restored."""
+        return f"{self.prefix}volumes/restores/{order_id}"
+
+    def node_volumes(self, node: str) -> str:
+        """This node's report on the backups of its volumes."""
+        return f"{self.node_prefix(node)}volumes"
+
+    def volume_grant(self, node: str) -> str:
+        """The password of this node's repository, and what else the servers give it."""
+        return f"{self.node_prefix(node)}volume-grant"
 
     def move_record(self, service_id: str) -> str:
         """The last update of this service by a server (saved_rollback_specs.py)."""

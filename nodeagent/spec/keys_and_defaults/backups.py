@@ -2,9 +2,31 @@
 
 from __future__ import annotations
 
+from nodeagent.core import paths
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.spec import value_types
 from nodeagent.spec.key_definition import duration_s, spec_key
+
+
+@frozen_dataclass(kw_only=True)
+class Volumes:
+    """The backups that each node takes of its services' volumes."""
+
+    repository: str | None = spec_key(
+        value_types.REPOSITORY,
+        "where restic stores them, in a repository for each machine; left out, there are none",
+        None,
+    )
+    max_pause: str = spec_key(
+        value_types.PAUSE,
+        "how long a container may be paused for a consistent copy of its volumes",
+        "15s",
+    )
+
+    @property
+    def max_pause_s(self) -> int:
+        """Return `max_pause` in seconds; 0 for never."""
+        return 0 if self.max_pause == "never" else duration_s(self.max_pause)
 
 
 @frozen_dataclass(kw_only=True)
@@ -28,6 +50,15 @@ class Backups:
         "a shell command that copies each backup off the cluster; the backup's path is $1",
         None,
     )
+
+    volumes: Volumes = spec_key(Volumes, "the backups of the services' volumes", Volumes())
+
+    @property
+    def send_command(self) -> str | None:
+        """Return `send`; without it, backups go where those of the volumes do."""
+        if self.send is None and self.volumes.repository:
+            return f'{paths.LAUNCHER} send-to-restic "$1"'
+        return self.send
 
     @property
     def every_s(self) -> int:

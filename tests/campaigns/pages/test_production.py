@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import json
-import shutil
 import subprocess
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -27,6 +26,7 @@ from tests.lab.rig.flavours import FLAVOURS
 from tests.lab.rig.host import Waiting, wait_until
 from tests.lab.rig.lab import BRIDGE, GATEWAY, Lab, Machine, is_listening_on
 from tests.lab.rig.pages import printed
+from tests.lab.scenarios import volumes
 from tests.lab.standins import standin_images
 from tests.lab.standins.account import let_in, make_laptop
 from tests.lab.standins.laptop import Laptop
@@ -140,11 +140,9 @@ def start_outside(stack: contextlib.ExitStack, lab: Lab, home: Path) -> None:
     lab.run("curl", "-sSf", "--cacert", certificate, "--output", home / "root.crt", root)
 
     (home / "away").mkdir()
-    webdav = ("rclone", "serve", "webdav", f"--addr={GATEWAY}:{AWAY_PORT}", "--config=/dev/null")
-    start("away", AWAY_PORT, *webdav, home / "away")
-    (home / "rclone.conf").write_text(
-        f"[away]\ntype = webdav\nurl = http://{GATEWAY}:{AWAY_PORT}\n"
-    )
+    rest = ("rclone", "serve", "restic", f"--addr={GATEWAY}:{AWAY_PORT}", "--config=/dev/null")
+    start("away", AWAY_PORT, *rest, "--user=prod", "--pass=hush-hush", home / "away")
+    (home / "restic.env").write_text("RESTIC_REST_USERNAME=prod\nRESTIC_REST_PASSWORD=hush-hush\n")
     (home / "alerts").touch()
     start("alerts", ALERTS_PORT, "python3", "-c", WEBHOOK, home / "alerts")
 
@@ -155,9 +153,6 @@ def equip(home: Path) -> str:
     (home / "examples").symlink_to(EXAMPLE.parent)
     (home / "bin/nodeagent").symlink_to(cluster.release())
     (home / "bin/docker").symlink_to(images.debian_rootfs(FLAVOURS["trixie"]) / "usr/bin/docker")
-    scp = home / "bin/scp"  # it does not look for ssh in PATH
-    scp.write_text(f'#!/bin/sh\nexec {shutil.which("scp")} -S {home}/bin/ssh "$@"\n')
-    scp.chmod(0o755)
     return key
 
 
@@ -167,7 +162,7 @@ def boot_servers(stack: contextlib.ExitStack, lab: Lab, key: str) -> dict[str, M
     trusted = acme_keys() / "cert.pem"
     archives = [standin_images.archive(each["image"], trusted) for each in services.values()]
     urls = " ".join(lab.serve(archive) for archive in archives)
-    packages = lab.serve(images.repository(("rclone", *NFTABLES), "trixie"), "packages")
+    packages = lab.serve(images.repository((*volumes.PACKAGES, *NFTABLES), "trixie"), "packages")
     servers = {}
     for name, address in PUBLIC.items():
         servers[name] = lab.machine(name, address=cluster.SERVERS[name])
@@ -198,6 +193,8 @@ def deploy(stack: contextlib.ExitStack, lab: Lab, home: Path) -> Site:
     prod, consul = home / "prod", images.consul_archive()
     source = f"\n  archive: {lab.serve(consul, 'consul.tar')}\n  sha256: {cluster.digest(consul)}"
     edit(prod / "cluster.yaml", "hashicorp/consul:2.1", images.CONSUL_IMAGE + source)
+    away = f"rest:http://{GATEWAY}:{AWAY_PORT}"
+    edit(prod / "cluster.yaml", "s3:https://s3.example.com/bucket", away)
     edit(prod / "Caddyfile", "acme-v02.api.letsencrypt.org/directory", f"{GATEWAY}:{ACME_PORT}/dir")
     edit(prod / "alertmanager.yml", "https://alerts.example.com", f"http://{GATEWAY}:{ALERTS_PORT}")
 
@@ -273,17 +270,17 @@ def add_row(site: Site, title: str) -> None:
     assert isinstance(answer, str), answer
 
 
-def test_a_backup_leaves_the_cluster_with_the_database_in_it(site: Site) -> None:
+def test_the_database_comes_back_from_its_backup(site: Site) -> None:
     add_row(site, "written before the backup")
-    # On a slow box the cluster has sent its first one by itself.
-    cluster.on_all([*site.servers.values()], f"rm -f {paths.METRICS.parent}/backup.prom")
-    nodes_while_alerted = 'up and on () ALERTS{alertname="NoBackupSent"}'
-    site.wait_instances(nodes_while_alerted, len(PUBLIC))
-    said = site.laptop.must(printed(PAGE, "backup --now"))
-    name = Path(said.splitlines()[0]).name
-    site.laptop.must(f"nodeagent backup away/prod/{name} --secrets prod/secrets.json --unpack out")
-    assert "written before the backup" in (site.laptop.home / "out/app.sql").read_text("utf-8")
-    site.wait_instances(nodes_while_alerted, 0)
+    site.laptop.must(printed(PAGE, "--now"))
+    site.wait_instances("time() - nodeagent_backup_sent_timestamp_seconds < 600", len(PUBLIC))
+    site.wait_instances("nodeagent_volume_backup_timestamp_seconds > 0", len(PUBLIC))
+    assert "in no backup" not in site.laptop.must("nodeagent backup prod")
+    add_row(site, "written after the backup")
+    site.laptop.must("nodeagent backup prod --restore-object volume/site_database")
+    categories = site.wait_https("server1", "/v1/categories")
+    assert "written before the backup" in categories
+    assert "written after the backup" not in categories
 
 
 def test_the_operator_is_told_of_an_agent_that_has_stopped(site: Site) -> None:

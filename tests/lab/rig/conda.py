@@ -35,6 +35,10 @@ def caddy() -> Path:
     return _environment("caddy", "caddy>=2.10,<3") / "bin/caddy"
 
 
+def seaweedfs() -> Path:
+    return _environment("seaweedfs", "seaweedfs") / "bin/weed"
+
+
 def uv() -> Path:
     return _environment("uv", "uv>=0.9") / "bin/uv"
 

@@ -33,7 +33,7 @@ class StandIn:
 
 
 _POSTGRES = "usr/lib/postgresql/17"
-_POSTGRES_PROGRAMS = ("postgres", "initdb", "pg_isready", "pg_dump", "psql")
+_POSTGRES_PROGRAMS = ("postgres", "initdb", "pg_isready", "pg_dump", "psql", "pgbench")
 #: An empty volume gets a superuser, and a database of his name. Other machines need the password.
 _POSTGRES_ENTRYPOINT = """\
 #!/bin/sh

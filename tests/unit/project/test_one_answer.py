@@ -47,6 +47,7 @@ ALLOWED = {
     "agent/features/overlay_fdb/start_on_affected_engines.py FdbRepairTimer": _NO_DAEMON,
     "agent/features/ports/firewall.py _RemoveTables": _NO_DAEMON,
     "agent/features/updates/job.py UpdateJob": "a server has asked for its update slot",
+    "agent/features/volumes/consistent_copy.py Copier": _NO_DAEMON,
     "agent/operations/adopt_node.py": _NO_DAEMON,
     "agent/leave/departure.py": _LEAVE,
     "agent/leave/leave_cluster.py": _LEAVE,

@@ -9,6 +9,8 @@ from dataclasses import replace
 from nodeagent.agent.features.backups import saved_state
 from nodeagent.agent.features.backups.replicate_and_run_commands import BackupJob
 from nodeagent.agent.features.backups.status_summary import summarise
+from nodeagent.agent.features.volumes import list_volumes
+from nodeagent.agent.features.volumes.cluster_records import backed_up_volumes
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.shared.backups import file_names, missing_volumes, status_message
@@ -39,11 +41,12 @@ def read(job: BackupJob) -> BackupListing:
             ListedBackup(name, file_names.taken_at(name) or 0.0, size, name in local_names, is_sent)
         )
     failures = {name: failure.error for name, failure in index.failures.items()}
-    volumes = missing_volumes.in_swarm(job.host)
-    return BackupListing(message, backups, list(index.replica_holders), failures, volumes)
+    missing = missing_volumes.in_swarm(job.host, backed_up_volumes(job.spec, job.host))
+    listing = BackupListing(message, backups, list(index.replica_holders), failures, missing)
+    return list_volumes.add_to(listing, job.spec, job.host)
 
 
-def lines(listing: BackupListing) -> Iterator[str]:
+def lines(listing: BackupListing, now: float) -> Iterator[str]:
     """Yield the list as text. The rows of its table are indented, and the messages are not."""
     yield f"backups: {listing.message}"
     for backup in listing.backups:
@@ -54,7 +57,9 @@ def lines(listing: BackupListing) -> Iterator[str]:
     if listing.backups:
         replica_holders = "".join(f", {name}" for name in listing.replica_holders)
         yield f"kept in {paths.BACKUPS} on all servers{replica_holders}"
+    yield from list_volumes.lines(listing.stored_volumes, now)
     for name, failure in listing.failures.items():
         yield f"{name}: {failure}"
-    if volumes := missing_volumes.sentence(listing.volumes):
-        yield volumes
+    yield from listing.notes
+    if listing.volumes or not listing.stored_volumes:
+        yield from filter(None, [missing_volumes.sentence(listing.volumes)])

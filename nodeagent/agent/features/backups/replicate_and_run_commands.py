@@ -168,7 +168,7 @@ class BackupJob:
             with self._hold_claim("") as is_ours:
                 for backup in self._unsent_backups() if is_ours else ():
                     path = paths.BACKUPS / backup.name
-                    error_text = self._run_command(self.spec.backups.send, path)
+                    error_text = self._run_command(self.spec.backups.send_command, path)
                     if error_text:
                         self._record_failure(shared_index.SEND_COMMAND, error_text)
                         break

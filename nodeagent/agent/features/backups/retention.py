@@ -21,6 +21,11 @@ from nodeagent.spec.spec import NodeSpec
 #: days, 4 weeks and 12 months is kept, and so are the 6 newest of all. If the size limit does not
 #: allow all of them, they have priority in this order.
 PERIODS = (("%Y-%m-%d", 7), ("%G-%V", 4), ("%Y-%m", 12), ("%Y-%m-%d %T", 6))
+#: The same periods, for the snapshots of each volume.
+RESTIC_OPTIONS = tuple(
+    f"--keep-{period}={count}"
+    for period, (_, count) in zip(("daily", "weekly", "monthly", "last"), PERIODS, strict=True)
+)
 #: A smaller `backups.size` deletes backups only after so long, since it may be a typing mistake.
 SMALLER_SIZE_DELAY_S = 7 * DAY_S
 

@@ -15,6 +15,7 @@ from nodeagent.agent.converge.cycle import Cycle
 from nodeagent.agent.features.backups import retention, saved_state, shared_index
 from nodeagent.agent.features.backups.shared_index import SEND_COMMAND
 from nodeagent.agent.features.backups.status_summary import summarise
+from nodeagent.agent.features.volumes.cluster_records import backed_up_volumes
 from nodeagent.agent.steps.consul import wait_for_restore
 from nodeagent.core import json_records, paths
 from nodeagent.machine.model import ABSENT
@@ -59,7 +60,8 @@ class BackupTimer:
         index = shared_index.without_errors(BackupIndex.parse(index_entry.value))
         restored = RestoreRecord.parse(entries.get(keys.restored, ABSENT).value)
         state = saved_state.current(spec.backups, index, host.files, now)
-        volumes = missing_volumes.in_swarm(host) if spec.is_server else None
+        backed_up = backed_up_volumes(spec, host)
+        volumes = missing_volumes.in_swarm(host, backed_up) if spec.is_server else None
         summary = json_records.dump(
             replace(summarise(spec, index, restored, state), volumes=volumes)
         )
@@ -117,7 +119,8 @@ def backups_to_send(
     spec: NodeSpec, index: BackupIndex, local_names: Collection[str], now: float
 ) -> list[StoredBackup]:
     """Return the backups for which this node is to run `backups.send`, the oldest first."""
-    if not spec.is_server or not spec.backups.send or _has_just_failed(index, SEND_COMMAND, now):
+    has_command = spec.is_server and spec.backups.send_command
+    if not has_command or _has_just_failed(index, SEND_COMMAND, now):
         return []
     return [each for each in index.backups if not each.is_sent and each.name in local_names]
 

@@ -40,7 +40,7 @@ def summarise(
 def _has_send_command(spec: NodeSpec, index: BackupIndex) -> bool:
     """A worker's spec lacks `backups.send`, so it goes by what the servers have lately done."""
     if spec.is_server:
-        return spec.backups.send is not None
+        return spec.backups.send_command is not None
     has_sent = any(backup.is_sent for backup in index.backups[-2:])
     return has_sent or shared_index.SEND_COMMAND in index.failures
 

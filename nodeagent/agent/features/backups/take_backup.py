@@ -7,6 +7,8 @@ from dataclasses import replace
 from pathlib import Path
 
 from nodeagent import __version__
+from nodeagent.agent.features.volumes import hold_services
+from nodeagent.agent.features.volumes.cluster_records import ClusterRecords
 from nodeagent.agent.steps.members import restore_labels_on_rejoin
 from nodeagent.agent.steps.members.restore_labels_on_rejoin import SavedLabels
 from nodeagent.agent.steps.secrets import acl_tokens
@@ -82,6 +84,8 @@ def _collect_contents(
         consul=agent.version,
         nodes=_cluster_nodes(spec, host, host.engine.swarm_nodes() if is_native else ()),
     )
+    if is_native and spec.backups.volumes.repository:
+        manifest = replace(manifest, nodes=_with_repositories(spec, host, manifest.nodes))
     snapshot = _consul_snapshot(host, tools)
     store = None
     listed: JsonObject = {}
@@ -188,7 +192,24 @@ def _cluster_nodes(
                 update_slot.node == name and update_slot.phase and update_slot.availability
             ):  # drained for its update
                 availability = update_slot.availability
-            labels = {name: text for name, text in entry.labels.items() if name != CORDON_LABEL}
+            labels = {
+                name: text
+                for name, text in entry.labels.items()
+                if name != CORDON_LABEL and not name.startswith(hold_services.LABEL_PREFIX)
+            }
             node = replace(node, swarm_node_id=entry.id, availability=availability, labels=labels)
         nodes.append(node)
     return tuple(nodes)
+
+
+def _with_repositories(
+    spec: NodeSpec, host: Host, nodes: tuple[FormerNode, ...]
+) -> tuple[FormerNode, ...]:
+    """Add where each node's volumes are backed up, and which services have their data on it."""
+    records, swarm = ClusterRecords.read(spec, host), hold_services.Swarm.read(host)
+    completed = []
+    for node in nodes:
+        repository = records.repository_of(node.name)
+        services = hold_services.services_with_data(swarm, node.swarm_node_id) if repository else ()
+        completed.append(replace(node, repository=repository, services_with_data=services))
+    return tuple(completed)

@@ -64,7 +64,20 @@ def backups(hours_ago: float, **others: Any) -> dict[str, Any]:
 
 
 DB_ON_WORKER = {"service": "shop_db", "node": "worker1", "hostnames": ["worker1"]}
+DB_VOLUME = {"name": "shop_db", "services": ["db"], "found_at": 1, "taken_at": NOW - 4 * 3600}
 CASES = (
+    Case(
+        "volume-overdue",
+        "swarm.volumes",
+        "shop_db has not been backed up for 4 h",
+        {**backups(0), "swarm.volumes": json.dumps({"volumes": [DB_VOLUME]})},
+    ),
+    Case(
+        "repository-full",
+        "swarm.volumes",
+        "this node's volumes is full",
+        {"swarm.volumes": json.dumps({"error": "no space left on device", "problem": "full"})},
+    ),
     Case("no-backup", "swarm.backups", "none yet", backups(0.6, taken_at=0)),
     Case(
         "smaller-size",

@@ -1,4 +1,4 @@
-"""After a restore, gives each new machine the labels of a former node that is gone.
+"""After a restore, gives each new machine the labels and the volumes of a node that is gone.
 
 A machine with the hostname of a former node replaces that node at once. The others are matched by
 role, in the order of their names, once there are enough of them for all former nodes. Until then a
@@ -7,6 +7,7 @@ machine with the right hostname may still be booting.
 
 from __future__ import annotations
 
+import hashlib
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
@@ -22,6 +23,7 @@ from nodeagent.core.durations import DAY_S
 from nodeagent.machine.model import Entries, Member, Token
 from nodeagent.shared.records.backup_records import FormerNode, RestoreRecord
 from nodeagent.shared.records.kv_keys import KvKeys
+from nodeagent.shared.records.volume_records import RestoreOrder
 from nodeagent.spec.spec import NodeSpec
 
 MAX_UNASSIGNED_S = DAY_S  # after a restore; a machine that joins later replaces no node
@@ -48,6 +50,8 @@ def assign_replacements(
     if abs(now - restored.at) > MAX_UNASSIGNED_S:  # the step `members` removes them as usual
         unassigned = []
     for former, replacement in list(match_replacements(unassigned, new_members)):
+        if replacement is not None and spec.backups.volumes.repository:
+            changes += _volume_order(spec, entries, restored, former, replacement)
         changes += _replacement_changes(spec, tokens, former, replacement)
         unassigned.remove(former)
         if replacement is not None:
@@ -64,6 +68,14 @@ def assign_replacements(
         *changes,
         UpdateRecord(key, json_records.dump(new_record), entries[key].index, reason),
     ]
+
+
+def can_assign(restored: RestoreRecord, members: Sequence[Member]) -> bool:
+    """Whether `assign_replacements` has work with these live members."""
+    if any(member.node_id == node.consul_id for node in restored.unassigned for member in members):
+        return True
+    new_members = [member for member in members if member.node_id not in restored.assigned]
+    return any(match_replacements(restored.unassigned, new_members))
 
 
 def match_replacements(
@@ -98,6 +110,25 @@ def match_replacements(
 def _natural_sort_key(node: FormerNode | Member) -> str:
     """Return a key that sorts worker2 before worker10."""
     return re.sub(r"\d+", lambda digits: digits[0].zfill(20), node.name)
+
+
+def _volume_order(
+    spec: NodeSpec, entries: Entries, restored: RestoreRecord, former: FormerNode, new: Member
+) -> Iterator[Change]:
+    """Yield the order to restore a former node's volumes, if it may have had any."""
+    keys = KvKeys(spec.key_prefix)
+    if former.services_with_data or keys.repository(former.repository) in entries:
+        order = RestoreOrder(
+            hashlib.sha256(f"{former.repository} {new.node_id}".encode()).hexdigest()[:8],
+            restored.at,
+            new.name,
+            new.node_id,
+            former.repository,
+            "",
+            former.services_with_data,
+        )
+        reason = f"have {new.name} restore the volumes of the former {former.name}"
+        yield SetRecord(keys.restore_order(order.id), json_records.dump(order), reason)
 
 
 def _replacement_changes(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 from dataclasses import field, replace
 
+from nodeagent.agent.features.volumes import hold_services
 from nodeagent.agent.steps.swarm import native_or_classic
 from nodeagent.core import json_records, paths, port_numbers
 from nodeagent.core.errors import HostError
@@ -12,6 +13,7 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.backup.protocol import BackupTools
 from nodeagent.machine.model import Entries, Member, Op
 from nodeagent.machine.protocols import Host
+from nodeagent.machine.swarm.services import SwarmService
 from nodeagent.shared.backups import file_names
 from nodeagent.shared.backups.contents import Backup
 from nodeagent.shared.records.backup_records import (
@@ -87,6 +89,7 @@ class RestoreSwarm:
     tools: BackupTools
     backup: Backup
     address: str
+    has_volumes: bool = False  # the spec has a repository, so the nodes will restore them
 
     def __str__(self) -> str:
         return "restore the Swarm"
@@ -99,7 +102,11 @@ class RestoreSwarm:
         self.tools.wait_for_connections(self.address, survivors, WORKERS_TIMEOUT_S)
         directory = native_or_classic.data_root(host) / "swarm"
         swarm_spec = self.backup.listed["swarm"]["Spec"]
-        self.tools.restore_swarm(directory, self.backup.store, swarm_spec, self.address)
+        store = self.backup.store
+        if self.has_volumes:
+            services = map(SwarmService, self.backup.listed["service"])
+            store = hold_services.with_holds(store, services, self.backup.manifest.nodes)
+        self.tools.restore_swarm(directory, store, swarm_spec, self.address)
 
 
 @frozen_dataclass

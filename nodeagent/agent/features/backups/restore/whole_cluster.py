@@ -5,7 +5,8 @@
 2. A server claims the rest of the work. It joins the surviving workers to Consul, makes its Engine
    the only manager of the restored Swarm, and removes the former managers.
 3. It marks the restore as complete. The agents continue as on any new machine of a running cluster.
-4. For a day, new machines get the labels of the nodes that are gone (labels_for_new_nodes.py).
+4. For a day, new machines get the labels and the volumes of the nodes that are gone
+   (labels_for_new_nodes.py).
 
 It is built like a step: each round starts from the present state, so a kill at any point is
 harmless. The agent starts it, and shows what it waits for (agent/steps/consul/wait_for_restore.py).
@@ -249,7 +250,9 @@ class Restorer:
             return change(
                 WriteFile(paths.RESTORING, "", 0o600),
                 restore_changes.RejoinWorkers(self.tools, workers),
-                restore_changes.RestoreSwarm(self.tools, backup, state.address),
+                restore_changes.RestoreSwarm(
+                    self.tools, backup, state.address, bool(spec.backups.volumes.repository)
+                ),
             )
         return _swarm_obstacle(state, swarm, backup.store.swarm_id) or change(
             *_remove_former_managers(state, swarm), finish

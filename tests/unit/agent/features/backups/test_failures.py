@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 from unittest.mock import Mock
 
 import pytest
@@ -30,7 +31,7 @@ OUTPUT = "postgres://app:S3cr3tpw@db/app refuses hunter2"
 SHOWN = "exit code 3: postgres://[redacted]@db/app refuses hunter2"
 
 
-def job_of(machine: Machine, **commands: str) -> BackupJob:
+def job_of(machine: Machine, **commands: Any) -> BackupJob:
     """Return a job that runs the owner's commands for real."""
     tools = Mock(BackupTools)
     tools.size.return_value = 1

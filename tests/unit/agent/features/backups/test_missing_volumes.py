@@ -40,11 +40,11 @@ def list_on(machine: Machine) -> BackupListing:
 def test_a_server_lists_missing_volumes_and_a_worker_gives_no_names() -> None:
     machines = with_database()
     on_server, on_worker = list_on(machines["server11"]), list_on(machines["worker21"])
-    assert SENTENCE in list_backups.lines(on_server)
+    assert SENTENCE in list_backups.lines(on_server, 0)
     assert json_records.to_json(on_server)["not_backed_up"] == [
         {"service": "db", "kind": "volume", "source": "shop_data"}
     ]
-    assert "volumes are in no backup" in list_backups.lines(on_worker)
+    assert "volumes are in no backup" in list_backups.lines(on_worker, 0)
 
 
 def test_diagnose_names_missing_volumes_as_no_fault() -> None:

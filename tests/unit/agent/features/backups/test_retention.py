@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import calendar
 from dataclasses import replace
+from typing import Any
 from unittest.mock import Mock
 
 import pytest
@@ -110,7 +111,7 @@ def test_a_former_replica_holder_removes_its_copies_only_for_a_newer_one() -> No
     assert retention.obsolete_copies(BackupIndex(), here) == []
 
 
-def starts(machine: Machine, index: BackupIndex, minutes: int, **keys: str) -> list[int]:
+def starts(machine: Machine, index: BackupIndex, minutes: int, **keys: Any) -> list[int]:
     """Return in which minutes the agent starts the unit, if that never gets anything done."""
     node_spec = replace(machine.spec, backups=Backups(**keys))
     key = KvKeys(node_spec.key_prefix).backup_index

@@ -1,0 +1,83 @@
+"""When a node's volumes are due to be backed up or restored; starts the job for that."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+
+from nodeagent.agent.converge.background_job import BackgroundJob
+from nodeagent.agent.converge.changes import StartTransientUnit
+from nodeagent.agent.converge.cycle import Cycle
+from nodeagent.agent.features.volumes import node_files
+from nodeagent.core import paths
+from nodeagent.machine.protocols import Host
+from nodeagent.shared.records.volume_records import (
+    Grant,
+    GrantedOrder,
+    RestoreResult,
+    VolumeReport,
+)
+from nodeagent.spec.spec import NodeSpec
+
+RETRY_S = 60.0  # after a failure; for backups it doubles each time, up to `backups.every`
+MAX_DOUBLINGS = 10
+JOB = StartTransientUnit(
+    paths.VOLUMES_UNIT,
+    "back up and restore this node's volumes",
+    (str(paths.LAUNCHER), "volumes-here"),
+    (
+        *("Nice=10", "CPUWeight=20", "IOWeight=20", "IOSchedulingPriority=7"),
+        "OOMScoreAdjust=500",  # the kernel is to kill restic, and not a database
+        "LogLevelMax=notice",
+        f"ExecStopPost={paths.LAUNCHER} volumes-here --tidy",
+    ),
+)
+
+
+class VolumesTimer:
+    """Starts the job when it has work, also on a node that is not ready or has no quorum."""
+
+    def __init__(self, host: Host) -> None:
+        self._host = host
+        self._job = BackgroundJob(host, JOB, RETRY_S)
+        self._started_for: tuple[Grant, VolumeReport] | None = None
+
+    def after_round(self, spec: NodeSpec, cycle: Cycle) -> None:
+        if cycle.paused or not spec.backups.volumes.repository:
+            return
+        grant = node_files.read_grant(self._host.files)
+        if grant is None:
+            return
+        report, now = node_files.read_report(self._host.files), self._host.clock.now()
+        has_work = due_order(spec, grant, report, now) or is_backup_due(spec, grant, report, now)
+        if has_work and self._job.start(is_urgent=(grant, report) != self._started_for):
+            self._started_for = (grant, report)
+
+
+def settings_digest(spec: NodeSpec, grant: Grant) -> str:
+    settings = [spec.backups.volumes.repository, grant.password, sorted(grant.credentials.items())]
+    return hashlib.sha256(json.dumps(settings).encode()).hexdigest()[:16]
+
+
+def is_backup_due(spec: NodeSpec, grant: Grant, report: VolumeReport, now: float) -> bool:
+    """New settings are tried at once. A last attempt in the future had a wrong clock."""
+    every_s, age_s = spec.backups.every_s, abs(now - report.started_at)
+    if grant.requested_at != report.requested_at:
+        return True
+    if report.attempts and (every_s or report.is_running):
+        retry_s = RETRY_S * (1 << min(report.attempts - 1, MAX_DOUBLINGS))
+        if age_s >= retry_s:
+            return True
+    return bool(every_s) and (age_s >= every_s or report.settings != settings_digest(spec, grant))
+
+
+def due_order(
+    spec: NodeSpec, grant: Grant, report: VolumeReport, now: float
+) -> GrantedOrder | None:
+    for granted in grant.orders:
+        result = report.restores.get(granted.order.id, RestoreResult())
+        has_new_settings = result.settings != settings_digest(spec, grant)
+        may_retry = granted.is_retried and (has_new_settings or abs(now - result.at) >= RETRY_S)
+        if result.state == "pending" or (result.state == "failed" and may_retry):
+            return granted
+    return None

@@ -1,0 +1,104 @@
+"""Decides which of a node's volumes are backed up, and which have to be copied at one instant."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
+from pathlib import PurePosixPath
+
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.machine.volumes.containers import ListedContainer, Volume
+from nodeagent.shared.backups.volume_labels import DUMP_LABEL, backed_up_mounts, backup_labels
+from nodeagent.shared.disruption.mounts_that_count_as_data import SharedStorage
+from nodeagent.shared.records.volume_records import VolumeState
+
+Labels = Mapping[str, Mapping[str, str]]  # by the service's name
+
+
+@frozen_dataclass
+class VolumeGroup:
+    """Volumes that share a writer, such as those for a database's tables and for its log."""
+
+    names: tuple[str, ...]
+    writers: tuple[ListedContainer, ...]
+
+
+def labels_by_service(containers: Sequence[ListedContainer], of_services: Labels) -> Labels:
+    """Return each service's own labels, together with those of its newest container."""
+    return {
+        each.service: {**backup_labels(each.labels), **of_services.get(each.service, {})}
+        for each in containers
+        if each.service
+    }
+
+
+def select(
+    known: Iterable[VolumeState],
+    containers: Sequence[ListedContainer],
+    volumes: Mapping[str, Volume],
+    labels: Labels,
+    shared: SharedStorage,
+    now: float,
+) -> tuple[VolumeState, ...]:
+    """Return the known volumes, with those that the tasks' containers add.
+
+    One that has no container any more, as after `docker service scale`, is still backed up.
+    """
+    mounted: set[str] = set()
+    services_by_name: dict[str, set[str]] = {}
+    for container in containers:
+        if container.service:
+            mounted.update(mount.source for mount in container.mounts)
+            service = container.as_service(labels[container.service], volumes)
+            for mount in backed_up_mounts(service, shared):
+                services_by_name.setdefault(mount.source, set()).add(container.service)
+    states = {state.name: state for state in known}
+    for name, state in states.items():
+        is_gone = not is_bind(name) and name not in volumes
+        if is_gone or name in mounted:
+            states[name] = replace(state, is_active=False)
+    for name, services in services_by_name.items():
+        state = states.get(name) or VolumeState(name, (), now)
+        states[name] = replace(state, services=tuple(sorted(services)), is_active=True)
+    kept = [state for state in states.values() if state.is_active or state.taken_at]
+    return tuple(sorted(kept, key=lambda state: state.name))
+
+
+def is_bind(name: str) -> bool:
+    return name.startswith("/")
+
+
+def users(name: str, containers: Iterable[ListedContainer]) -> list[ListedContainer]:
+    """Return the containers that have a volume, or a part of it, mounted now."""
+    return [
+        container
+        for container in containers
+        if container.state in ("running", "paused")
+        and any(PurePosixPath(mount.source).is_relative_to(name) for mount in container.mounts)
+    ]
+
+
+def groups(names: Iterable[str], containers: Sequence[ListedContainer]) -> list[VolumeGroup]:
+    found: list[VolumeGroup] = []
+    for name in names:
+        writers = [each for each in users(name, containers) if _writes_to(each, name)]
+        group = VolumeGroup((name,), tuple(writers))
+        for other in [each for each in found if any(map(each.writers.__contains__, writers))]:
+            found.remove(other)
+            further = [writer for writer in other.writers if writer not in group.writers]
+            group = VolumeGroup((*other.names, *group.names), (*group.writers, *further))
+        found.append(group)
+    return found
+
+
+def _writes_to(container: ListedContainer, name: str) -> bool:
+    """One that the owner has paused is to stay so."""
+    writable = [mount for mount in container.mounts if mount.is_writable]
+    is_running = container.state == "running"
+    return is_running and any(PurePosixPath(each.source).is_relative_to(name) for each in writable)
+
+
+def dump_commands(group: VolumeGroup, labels: Labels) -> dict[str, str]:
+    """Return the commands by the ids of the containers that they run in."""
+    commands = {each.id: labels.get(each.service, {}).get(DUMP_LABEL) for each in group.writers}
+    return {container_id: command for container_id, command in commands.items() if command}

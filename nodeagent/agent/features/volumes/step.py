@@ -1,0 +1,117 @@
+"""The step `volumes`: each node gets what it needs to back up its volumes, and reports on them.
+
+A node publishes its secret and its report, and keeps a copy of the grant with which the servers
+answer. grants.py and hold_services.py are the servers' part.
+"""
+
+from __future__ import annotations
+
+from dataclasses import field, replace
+from typing import ClassVar
+
+from nodeagent.agent.converge.changes import RemoveFile, WriteSecret
+from nodeagent.agent.converge.consul_changes import DeleteKeys, UpdateRecord
+from nodeagent.agent.converge.plan import Plan, Step, change, done
+from nodeagent.agent.features.volumes import grants, hold_services, node_files
+from nodeagent.agent.features.volumes.cluster_records import ClusterRecords
+from nodeagent.agent.features.volumes.hold_services import Swarm
+from nodeagent.agent.features.volumes.repository_passwords import repository_name
+from nodeagent.agent.steps.secrets.secret_files import read_node_secrets
+from nodeagent.core import json_records, paths
+from nodeagent.core.errors import Secret
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.machine.model import ABSENT, Entries
+from nodeagent.machine.protocols import Host
+from nodeagent.shared.records.kv_keys import KvKeys
+from nodeagent.shared.records.readable_entries import readable_entries
+from nodeagent.shared.records.volume_records import Grant, NodeVolumes
+from nodeagent.spec.cluster_secrets import ServerSecrets
+from nodeagent.spec.spec import NodeSpec
+
+
+@frozen_dataclass
+class VolumesState:
+    """This node's files and keys, and on a manager those of the whole cluster."""
+
+    node: str
+    grant_text: str | None = field(repr=False)
+    published_text: str = field(default="", repr=False)
+    entries: Entries = field(default_factory=dict)
+    is_classic: bool = False
+    cluster: tuple[ClusterRecords, Swarm, ServerSecrets] | None = None
+
+
+@frozen_dataclass
+class CreateSecret:
+    """Create the secret that the name of this machine's repository is derived from."""
+
+    leaves_daemons_alone: ClassVar[bool] = True
+
+    def __str__(self) -> str:
+        return "choose a name for this machine's restic repository"
+
+    def apply(self, host: Host) -> None:
+        host.files.write(paths.VOLUMES_SECRET, host.pki.seed().reveal(), 0o600)
+
+
+def observe(spec: NodeSpec, host: Host) -> VolumesState:
+    state = VolumesState(host.network.hostname(), host.files.read(paths.VOLUMES_GRANT))
+    if not spec.backups.volumes.repository:
+        return state
+    if (host.files.read(paths.SWARM_MODE) or "").strip() == "classic":
+        return replace(state, is_classic=True)
+    text = node_files.published_text(host.files)
+    state = replace(state, published_text=text, entries=readable_entries(spec, host))
+    secrets = read_node_secrets(spec, host)[0].secrets
+    if not isinstance(secrets, ServerSecrets):
+        return state
+    return replace(state, cluster=(ClusterRecords.read(spec, host), Swarm.read(host), secrets))
+
+
+def diff(spec: NodeSpec, state: VolumesState) -> Plan:
+    keys = KvKeys(spec.key_prefix)
+    report_key, grant_key = keys.node_volumes(state.node), keys.volume_grant(state.node)
+    if state.is_classic:
+        message = "volumes are not backed up, because a classic Swarm has no services"
+        return done(message, notice=message)
+    if not spec.backups.volumes.repository:
+        if state.grant_text is None:
+            return done("the spec asks for no backups of volumes")
+        reason = "tell the servers that this node backs up no volumes"
+        return change(DeleteKeys((report_key, grant_key), reason), RemoveFile(paths.VOLUMES_GRANT))
+    if not state.published_text:
+        return change(CreateSecret())
+    published = state.entries.get(report_key, ABSENT)
+    if published.value != state.published_text:
+        reason = "report on this node's volumes to the servers"
+        return change(UpdateRecord(report_key, state.published_text, published.index, reason))
+    grant_text = _own_grant(state, state.entries.get(grant_key, ABSENT).value)
+    if grant_text and grant_text != state.grant_text:
+        return change(WriteSecret(paths.VOLUMES_GRANT, Secret(grant_text)))
+    if state.cluster is None:
+        return _done(has_grant=bool(grant_text), held=[])
+    records, swarm, secrets = state.cluster
+    changes = [*grants.changes(records, swarm, secrets), *hold_services.changes(records, swarm)]
+    if changes:
+        return change(*changes)
+    held = [service.name for service in swarm.services if hold_services.is_held(service)]
+    return _done(has_grant=bool(grant_text), held=held)
+
+
+def _own_grant(state: VolumesState, text: str) -> str:
+    """Return "" for the grant of an earlier machine with this name: its repository is not ours."""
+    grant = json_records.parse(Grant, text)
+    secret = json_records.load(NodeVolumes, state.published_text).secret
+    return text if grant and grant.repository == repository_name(state.node, secret) else ""
+
+
+def _done(*, has_grant: bool, held: list[str]) -> Plan:
+    if held:
+        notice = f"waiting for their volumes: {', '.join(sorted(held))}; see nodeagent backup"
+        return done(notice, notice=notice, is_pending=True)
+    if not has_grant:
+        return done("the servers have not given this node a repository yet", is_pending=True)
+    return done("this node backs up its volumes")
+
+
+STEP = Step("volumes", requires=("services",), observe=observe, diff=diff, is_vital=False)

@@ -1,0 +1,71 @@
+"""The owner's side of the backups of volumes: their credentials, and advice on a lost node's."""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+from collections.abc import Iterator
+
+from nodeagent.core import json_records, paths
+from nodeagent.core.errors import HostError, Problem, SpecError
+from nodeagent.laptop import backups
+from nodeagent.laptop.directory.cluster_directory import ClusterDirectory
+from nodeagent.laptop.machine_lists.machine_list import Target
+from nodeagent.laptop.ssh.install_and_wait import COMMAND_TIMEOUT_S
+from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
+from nodeagent.laptop.ssh.remote_verbs import command_here
+from nodeagent.machine.protocols import RemoteShell
+from nodeagent.shared.backups import restic_credentials
+from nodeagent.shared.backups.restic_credentials import MAX_CHARACTERS, PREFIX, VARIABLES_FILE
+from nodeagent.shared.records.kv_keys import KvKeys
+from nodeagent.shared.records.volume_records import Credentials
+from nodeagent.spec import document
+from nodeagent.spec.keys_and_defaults.top_level import Cluster
+
+DIGEST_SCRIPT = f'{paths.LAUNCHER} consul kv get "$1" 2>/dev/null | sha256sum'
+PUT_SCRIPT = f'exec {paths.LAUNCHER} consul kv put "$1" -'
+
+
+def read_credentials(directory: ClusterDirectory) -> Credentials:
+    """Return the directory's files `restic.*`; raises SpecError."""
+    files = {}
+    for name in directory.files.names(directory.path):
+        if name.startswith(PREFIX) and not name.endswith("~"):
+            text = document.read(directory.path / name).replace("\r\n", "\n")
+            files[name] = text.removesuffix("\n") + "\n"  # ssh refuses a key without the last one
+    if sum(map(len, files.values())) > MAX_CHARACTERS:
+        message = f"these files have more than {MAX_CHARACTERS} characters"
+        hint = "give other names to those that restic does not need"
+        raise SpecError((Problem(f"{directory.path}/{PREFIX}*", None, "", message, hint),))
+    variables_file = str(directory.path / VARIABLES_FILE)
+    restic_credentials.parse_variables(files.get(VARIABLES_FILE, ""), variables_file)
+    return Credentials(files)
+
+
+def are_new(credentials: Credentials, cluster: Cluster, shell: RemoteShell, server: Target) -> bool:
+    """Whether the cluster has others. A clone from git has none, and leaves those as they are."""
+    if not credentials.files:
+        return False
+    key = KvKeys(cluster.key_prefix).volume_credentials
+    stored = shell.run(server.ssh, DIGEST_SCRIPT, key, timeout_s=COMMAND_TIMEOUT_S)
+    return hashlib.sha256(f"{json_records.dump(credentials)}\n".encode()).hexdigest() not in stored
+
+
+def store(credentials: Credentials, cluster: Cluster, shell: RemoteShell, server: Target) -> None:
+    """Write them to Consul, from where the servers pass them on; raises HostError."""
+    key = KvKeys(cluster.key_prefix).volume_credentials
+    content = json_records.dump(credentials).encode()
+    shell.run(server.ssh, PUT_SCRIPT, key, stdin=content, timeout_s=COMMAND_TIMEOUT_S)
+
+
+def describe_backups_of(cluster: RemoteCluster, machine: Target) -> Iterator[str]:
+    """Yield lines that say how the volumes of a machine that is removed get onto another one."""
+    section = (cluster.directory.cluster_yaml().content or {}).get("backups")
+    if not isinstance(section, dict) or not section.get("volumes"):
+        return
+    with contextlib.suppress(HostError):
+        for volume in backups.read_listing(cluster)[1].stored_volumes:
+            if volume.node == machine.name.lower() and volume.taken_at:
+                options = (f"volume/{volume.name}", "--from", volume.repository, "--node")
+                yield f"To restore the last backup of its volume {volume.name} on another node:"
+                yield f"  {command_here(cluster, 'backup', '--restore-object', *options)} NODE"

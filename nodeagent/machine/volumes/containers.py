@@ -1,0 +1,169 @@
+"""This node's volumes, and the containers that mount them."""
+
+from __future__ import annotations
+
+import contextlib
+import http.client
+import re
+from collections.abc import Iterable, Iterator, Mapping
+from pathlib import Path
+
+from nodeagent.core import paths
+from nodeagent.core.errors import HostError
+from nodeagent.core.json_view import JsonView, flag, mapping, number, text, views
+from nodeagent.machine.docker.engine import JOIN_TIMEOUT_S, DockerDaemon
+from nodeagent.machine.network.api_error_types import ApiError
+from nodeagent.machine.swarm.services import SwarmService
+from nodeagent.machine.swarm.task_template import Mount
+
+MAX_OUTPUT_BYTES = 1 << 16  # of a command; one that prints more is printing its dump
+_ANONYMOUS_VOLUME = re.compile(r"[0-9a-f]{64}")
+
+
+class Volume(JsonView):
+    """One entry of `GET /volumes`."""
+
+    name = text("Name")
+    driver = text("Driver")
+    labels = mapping("Labels")
+    options = mapping("Options")
+    _mount_point = text("Mountpoint")
+
+    @property
+    def is_bind(self) -> bool:
+        return bool({"bind", "rbind"} & set(self.options.get("o", "").split(",")))
+
+    @property
+    def is_device(self) -> bool:
+        """Whether its data is in its directory only while Docker has mounted it there."""
+        return "device" in self.options and not self.is_bind
+
+    @property
+    def path(self) -> Path:
+        return Path(self.options.get("device", "") if self.is_bind else self._mount_point)
+
+
+class MountPoint(JsonView):
+    """A mount of a container, with the templates of its service's spec filled in."""
+
+    kind = text("Type")
+    is_writable = flag("RW")
+    _volume = text("Name")
+    _path = text("Source")
+
+    @property
+    def source(self) -> str:
+        """A volume's name or a path on the node, as in a spec; "" for a volume without a name."""
+        if self.kind != "volume":
+            return self._path
+        return "" if _ANONYMOUS_VOLUME.fullmatch(self._volume) else self._volume
+
+
+class ListedContainer(JsonView):
+    """One entry of `GET /containers/json`."""
+
+    id = text("Id")
+    state = text("State")  # running | paused | exited | …
+    created_at = number("Created")
+    labels = mapping("Labels")
+    mounts = views("Mounts", MountPoint)
+
+    @property
+    def service(self) -> str:
+        """The name of the service whose task it is; "" for any other container."""
+        return str(self.labels.get("com.docker.swarm.service.name", ""))
+
+    def as_service(self, labels: Mapping[str, str], volumes: Mapping[str, Volume]) -> SwarmService:
+        """Return a service with these labels and this container's mounts; workers can list none."""
+        mounts = []
+        for mount in self.mounts:
+            volume = volumes.get(mount.source, Volume())
+            driver = {"Name": volume.driver, "Options": volume.options}
+            mounts.append(
+                {
+                    "Type": mount.kind,
+                    "Source": mount.source,
+                    "ReadOnly": not mount.is_writable,
+                    "VolumeOptions": {"Labels": volume.labels, "DriverConfig": driver},
+                }
+            )
+        template = {"ContainerSpec": {"Mounts": mounts}}
+        return SwarmService.with_spec({"Labels": dict(labels), "TaskTemplate": template})
+
+
+class VolumeEngine(DockerDaemon):
+    """The user's Engine. A container that has ended or is gone is no error for any method."""
+
+    def __init__(self, socket: Path = paths.ENGINE_SOCKET) -> None:
+        super().__init__(socket=socket, name="the Docker Engine")
+
+    def volumes_by_name(self) -> dict[str, Volume]:
+        return {volume.name: volume for volume in map(Volume, self.volumes())}
+
+    def create_volume(self, name: str, mount: Mount) -> Volume:
+        """Create a volume as the Swarm would for a task with this mount, unless it exists."""
+        with self._call(f"create the volume {name} on") as client:
+            created = client.create_volume(
+                name, mount.driver or "local", mount.driver_options, mount.volume_labels
+            )
+            return Volume(created)
+
+    def containers(self) -> list[ListedContainer]:
+        """Return all containers, the oldest first."""
+        with self._call("list the containers of", JOIN_TIMEOUT_S) as client:
+            listed = map(ListedContainer, client.containers(all=True))
+            return sorted(listed, key=lambda container: container.created_at)
+
+    def pause(self, container_ids: Iterable[str]) -> None:
+        for container_id in container_ids:
+            with self._call("pause a container of") as client, _ignore_other_state():
+                client.pause(container_id)
+
+    def unpause(self, container_ids: Iterable[str]) -> None:
+        """Try all of them, and then raise the last error."""
+        failure = None
+        for container_id in container_ids:
+            try:
+                with self._call("unpause a container of") as client, _ignore_other_state():
+                    client.unpause(container_id)
+            except HostError as error:
+                failure = error
+        if failure:
+            raise failure
+
+    def replace(self, container: ListedContainer) -> None:
+        """Have a container start anew, with new mounts.
+
+        A task is killed, because the Swarm may not replace one that ends with exit code 0.
+        """
+        with self._call("restart a container of", JOIN_TIMEOUT_S) as client, _ignore_other_state():
+            if container.service:
+                client.kill(container.id)
+            else:
+                client.restart(container.id)
+
+    def run_in(self, container_id: str, command: str, timeout_s: float) -> None:
+        """Run a shell command in a container; raises HostError if it fails or prints its dump."""
+        output = b""
+        with self._call("run the dump in a container of", timeout_s) as client:
+            exec_id = client.exec_create(container_id, ["sh", "-c", command], tty=True)["Id"]
+            url = f"{client.base_url}/v{client.api_version}/exec/{exec_id}/start"
+            for chunk in client.post(url, json={"Tty": True}, stream=True).iter_content(1024):
+                output += chunk
+                if len(output) > MAX_OUTPUT_BYTES:
+                    raise HostError("run", "the dump", "it has to write into a volume, not print")
+            code = client.exec_inspect(exec_id)["ExitCode"]
+        if code != 0:
+            last_lines = output.decode("utf-8", "replace").strip().splitlines()[-1:]
+            raise HostError("run", "the dump", ": ".join([f"exit code {code}", *last_lines]))
+
+
+@contextlib.contextmanager
+def _ignore_other_state() -> Iterator[None]:
+    """Ignore that a container is gone, or is not in the state that the request needs."""
+    try:
+        yield
+    except ApiError as error:
+        is_gone_or_other = error.status in (http.client.NOT_FOUND, http.client.CONFLICT)
+        if not is_gone_or_other and "is not paused" not in str(error):  # that has the status 500
+            raise

@@ -1,0 +1,139 @@
+"""Looks at the directories of volumes, copies them with rsync, and exchanges them.
+
+A container can put symbolic links anywhere in its volume, so none is followed. All functions take a
+single file in place of a directory, too, and raise HostError.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import os
+import stat
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from typing import NamedTuple
+
+from nodeagent.core.durations import DAY_S
+from nodeagent.core.errors import CommandFailed, HostError
+from nodeagent.machine.process.subprocesses import run, run_to_end
+
+# Owners by number, hard links, ACLs, extended attributes and holes are kept; times are compared in
+# nanoseconds.
+_RSYNC = ("rsync", "-aHAXS", "--numeric-ids", "--delete", "--modify-window=-1")
+_FILES_VANISHED = 24  # rsync's exit code
+_AT_FDCWD, _RENAME_EXCHANGE = -100, 2  # renameat2(2)
+_BLOCK_BYTES = 512  # the unit of `st_blocks`
+
+
+class ChangedFile(NamedTuple):
+    """A file or a directory as it was found. Any further change makes it compare unequal."""
+
+    path: str
+    changed_at_ns: int
+    size: int  # in bytes on the disk
+
+
+def changes_since(top: Path, since: float) -> frozenset[ChangedFile]:
+    """Return what was written, created or renamed after a time; a removal changes its directory.
+
+    It goes by the time of the inode's last change, which no program can set.
+    """
+    return frozenset(
+        ChangedFile(path, status.st_ctime_ns, status.st_blocks * _BLOCK_BYTES)
+        for path, status in _walk(top)
+        if status.st_ctime >= since
+    )
+
+
+def size(top: Path) -> int:
+    """Return the bytes that it takes on the disk."""
+    return sum(status.st_blocks * _BLOCK_BYTES for _, status in _walk(top))
+
+
+def _walk(top: Path) -> Iterator[tuple[str, os.stat_result]]:
+    with _as_host_error("read", top):
+        status = top.lstat()
+        yield str(top), status
+        pending = [str(top)] if stat.S_ISDIR(status.st_mode) else []
+        while pending:
+            is_gone = contextlib.suppress(FileNotFoundError, NotADirectoryError)
+            with is_gone, os.scandir(pending.pop()) as entries:
+                for entry in entries:
+                    with is_gone:
+                        yield entry.path, entry.stat(follow_symlinks=False)
+                    if entry.is_dir(follow_symlinks=False):
+                        pending.append(entry.path)
+
+
+def flush(path: Path) -> None:
+    """Write the dirty pages of a file system to its disk.
+
+    A write through mmap(2) updates a file's times only if it is the first one to a clean page. So
+    `changes_since` finds all writes only if this was called after its time.
+    """
+    run("sync", "--file-system", "--", str(path), timeout_s=DAY_S)
+
+
+def copy(source: Path, into: Path, stale: Iterable[ChangedFile], timeout_s: float) -> None:
+    """Bring the copy of `source` in the directory `into` up to date.
+
+    `stale` files are copied even if their size and time are those of their copies.
+    """
+    with _as_host_error("copy", source):
+        into.mkdir(mode=0o700, parents=True, exist_ok=True)
+        into = into.resolve()
+        for changed in stale:
+            file = into / Path(changed.path).relative_to(source.parent)
+            if os.path.realpath(file) == str(file) and file.is_file():
+                file.unlink()
+    result = run_to_end("rsync", [*_RSYNC, "--", str(source), f"{into}/"], timeout_s)
+    if result.returncode not in (0, _FILES_VANISHED):
+        raise CommandFailed("rsync", result.returncode, result.stderr.partition("\n")[0])
+
+
+def resolve(path: Path) -> Path:
+    """Return where a path leads; Docker follows the links in a bind mount's source, too."""
+    return Path(os.path.realpath(path))
+
+
+def is_mount_point(path: Path) -> bool:
+    return os.path.ismount(path)
+
+
+def is_plain(path: Path) -> bool:
+    """Whether it is a directory or a regular file, and no link to one."""
+    return not path.is_symlink() and (path.is_dir() or path.is_file())
+
+
+def is_empty(path: Path) -> bool:
+    """Whether it is a directory with nothing in it."""
+    with _as_host_error("read", path):
+        return path.is_dir() and not os.listdir(path)
+
+
+def inode(path: Path) -> int:
+    """Return the number of its inode, which a rename does not change; 0 if there is none."""
+    with _as_host_error("read", path), contextlib.suppress(FileNotFoundError):
+        return path.lstat().st_ino
+    return 0
+
+
+def exchange(new: Path, target: Path) -> None:
+    """Swap two paths atomically and durably; if `target` does not exist, only rename `new`."""
+    with _as_host_error("exchange", target):
+        if os.path.lexists(target):
+            renameat2 = ctypes.CDLL(None, use_errno=True).renameat2
+            if renameat2(_AT_FDCWD, bytes(new), _AT_FDCWD, bytes(target), _RENAME_EXCHANGE):
+                raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+        else:
+            new.rename(target)
+    flush(target.parent)
+
+
+@contextlib.contextmanager
+def _as_host_error(operation: str, path: Path) -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        raise HostError(operation, path, error.strerror or error) from error

@@ -1,0 +1,122 @@
+"""What the tests of volumes share: an owner's cluster with storage for restic, and a database."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import yaml
+
+from tests.lab.clusters import cluster
+from tests.lab.rig import host, images
+from tests.lab.rig.host import Waiting, wait_until
+from tests.lab.rig.lab import BRIDGE, GATEWAY, Lab, Machine, is_listening_on
+from tests.lab.standins import repositories, standin_images
+from tests.lab.standins.account import let_in, make_laptop
+from tests.lab.standins.laptop import Laptop
+
+PORT = 8098  # of the storage
+ADDRESS = f"rest:http://{GATEWAY}:{PORT}/demo"
+STORAGE_PASSWORD = "hush-hush-4711"
+POSTGRES = "postgres:17"
+PACKAGES = ("restic", "rsync", "libpopt0")
+CREATE = "docker service create --detach --no-resolve-image --endpoint-mode dnsrr"
+DATABASE = (
+    f"{CREATE} --name db --mount src=site_database,dst=/var/lib/postgresql/data --secret word "
+    "--env POSTGRES_USER=app --env POSTGRES_PASSWORD_FILE=/run/secrets/word --restart-delay 1s "
+    "--health-cmd 'pg_isready --host 127.0.0.1' --health-interval 2s --health-start-period 10m"
+)
+
+
+@dataclass
+class Owner:
+    """A laptop with the directory `demo`, and the machines that are there now."""
+
+    lab: Lab
+    laptop: Laptop
+    key: str
+    machines: dict[str, Machine] = field(default_factory=dict)
+
+    def __getitem__(self, name: str) -> Machine:
+        return self.machines[name]
+
+    def rent(self, numbers: Mapping[str, int]) -> None:
+        """Boot plain machines with the images that they would pull; list them in machines.txt."""
+        packages = self.lab.serve(images.repository(PACKAGES, "trixie"), "restic")
+        lines = []
+        for name, number in numbers.items():
+            machine = self.machines[name] = self.lab.machine(name, address=f"10.10.0.{number}")
+            let_in(machine, f"192.0.2.{number}", self.key)
+            repositories.use_only(machine, f"deb [trusted=yes] {packages} ./\n")
+            machine.boot()
+            lines.append(f"{name} 192.0.2.{number} {machine.address}\n")
+        (self.laptop.home / "machines.txt").write_text("".join(lines))
+        rented = [self[name] for name in numbers]
+        for machine in rented:
+            machine.wait_cloud_init(300)
+        archives = (standin_images.archive(POSTGRES), images.box_archive())
+        urls = " ".join(self.lab.serve(archive) for archive in archives)
+        cluster.on_all(rented, f"for url in {urls}; do curl -sSf $url | docker load; done")
+
+    def destroy(self, *names: str) -> None:
+        for name in names:
+            self.machines.pop(name).destroy()
+
+    def listed(self) -> dict[str, Any]:
+        said = self.laptop.must("nodeagent backup demo --json").removesuffix("exit 0")
+        return dict(json.loads(said))
+
+
+@contextlib.contextmanager
+def owner(lab: Lab, home: Path) -> Iterator[Owner]:
+    """Yield an owner whose directory asks for backups of volumes, only on request."""
+    host.prepare(packages={name: f"/usr/bin/{name}" for name in ("rclone", "restic")})
+    made = Owner(lab, Laptop(lab, home, {"XDG_CACHE_HOME": str(home / "cache")}), make_laptop(home))
+    (home / "bin/nodeagent").symlink_to(cluster.release())
+    for directory in ("demo", "storage"):
+        (home / directory).mkdir()
+    settings = {
+        "consul": cluster.cluster_file(lab)["consul"],
+        "backups": {"every": "never", "volumes": {"repository": ADDRESS}},
+    }
+    (home / "demo/cluster.yaml").write_text(yaml.safe_dump(settings))
+    variables = f"RESTIC_REST_USERNAME=demo\nRESTIC_REST_PASSWORD={STORAGE_PASSWORD}\n"
+    (home / "demo/restic.env").write_text(variables)
+    serve = ("rclone", "serve", "restic", f"--addr={GATEWAY}:{PORT}", "--config=/dev/null")
+    login = ("--user=demo", f"--pass={STORAGE_PASSWORD}")
+    with contextlib.ExitStack() as stack:
+        lab.run("ip", "address", "add", "192.0.2.1/24", "dev", BRIDGE)
+        stack.callback(lab.run, "ip", "address", "delete", "192.0.2.1/24", "dev", BRIDGE)
+        lab.start(
+            "storage",
+            *(*serve, *login, home / "storage"),
+            listens=lambda pid: is_listening_on(pid, "tcp", PORT),
+        )
+        stack.callback(lab.stop, "storage")
+        stack.callback(lambda: made.destroy(*made.machines))
+        yield made
+
+
+def start_database(server: Machine, *options: str) -> None:
+    server.sh("echo hush | docker secret create word -")
+    server.sh(f"{DATABASE} {' '.join(options)} {POSTGRES}")
+
+
+def container(machine: Machine, service: str) -> str:
+    """The id of a service's container here, once it runs and has passed any health check."""
+
+    def running() -> str | Waiting:
+        filters = f"--filter name=^{service}\\\\. --filter health=healthy --filter health=none"
+        return machine.sh(f"docker ps --quiet {filters}") or Waiting(machine.sh("docker ps --all"))
+
+    return wait_until(running, 240, f"{service} to run on {machine.name}")
+
+
+def query(machine: Machine, sql: str) -> str:
+    psql = ("psql", "--username=app", "--tuples-only", "--no-align", f"--command={sql}")
+    answer = machine.run("docker", "exec", container(machine, "db"), *psql, timeout_s=240)
+    return answer.stdout.strip()
