@@ -65,12 +65,12 @@ def under_pgbench(node: Node, scale: int, work: Callable[[], Any]) -> tuple[Any,
     """Return what `work` returns, and the longest transaction that a client saw meanwhile, in s."""
     volumes.start_database(node.machine)
     database = container(node.machine, "db")
-    node.sh(f"docker exec {database} pgbench -U app -i -q -s {scale} 2>/dev/null")
+    node.sh(f"docker exec {database} pgbench -U app -i -q -s {scale} app 2>&1")
     query(node.machine, "CHECKPOINT")
     node.sh(
         "rm -rf /srv/log; mkdir /srv/log; docker run --detach --name client "
         f"--network container:{database} --volume /srv/log:/log {POSTGRES} "
-        "pgbench -U app -h 127.0.0.1 -c 2 -T 3000 --log --log-prefix=/log/l"
+        "pgbench -U app -h 127.0.0.1 -c 2 -T 3000 --log --log-prefix=/log/l app"
     )
     history = "SELECT count(*) > 2000 FROM pgbench_history"
     wait_until(lambda: query(node.machine, history) == "t", 120, "pgbench to write", pause_s=1)

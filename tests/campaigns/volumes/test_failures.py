@@ -210,7 +210,7 @@ def test_without_room_a_backup_says_so_and_a_restore_changes_nothing(node: Node)
     assert node.sh(f"cat {DATA}/file* | uniq") == "old"
 
     node.sh("docker service scale --detach notes=0")
-    wait_until(lambda: not node.sh("docker ps --all --quiet"), 60, "the task to end")
+    wait_until(lambda: not node.sh("docker ps --quiet"), 60, "the task to end")
     volume = DATA.removesuffix("/_data")
     node.sh(f"mount -t tmpfs -o size=1044m none {volume}; mkdir {DATA}; echo own >{DATA}/file")
     try:
