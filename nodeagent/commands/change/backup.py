@@ -39,7 +39,7 @@ RETRY_S = 0.2
 USAGE = """\
 %(prog)s [-h] [--secrets FILE]
                         [--now | --restore-object KIND/NAME | --unpack DIR |
-                         --download DIR | --json] [--node NODE] [--from NAME]
+                         --download DIR | --json] [--node NAME] [--from NAME]
                         [--at TIME] [CLUSTER] [FILE]"""
 VOLUME = "volume"  # a KIND of --restore-object
 
@@ -69,7 +69,7 @@ def add_to(verbs: Any) -> None:
     about = "the cluster's secrets.json, to open FILE anywhere but on a server"
     parser.add_argument("--secrets", type=Path, metavar="FILE", dest="secrets_file", help=about)
     about = "restore the volume on this node; default: the one that it was backed up on"
-    parser.add_argument("--node", metavar="NODE", default="", help=about)
+    parser.add_argument("--node", metavar="NAME", default="", help=about)
     about = "restore the volume from the backups of this node, or from this repository"
     parser.add_argument("--from", metavar="NAME", default="", dest="source", help=about)
     about = "restore the volume's last backup up to this day or minute, in UTC"

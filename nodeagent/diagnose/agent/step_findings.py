@@ -38,6 +38,7 @@ STEP_LAYERS = {
     "services": "swarm",
     "members": "swarm",
     "labels": "swarm",
+    "volumes": "swarm",
     "drain": "swarm",
     "room": "use",
     "names": "use",

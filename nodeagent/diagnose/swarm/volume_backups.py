@@ -13,7 +13,6 @@ from nodeagent.shared.findings import Check, Facts, Finding, warning
 from nodeagent.shared.records.backup_records import BackupSummary
 from nodeagent.shared.records.volume_records import VolumeReport
 
-_LOOK = ("nodeagent backup",)
 _CAUSES = {
     "unreachable": "the repository for this node's volumes is unreachable",
     "full": "the repository for this node's volumes is full",
@@ -38,7 +37,7 @@ def _check_volume_backups(facts: Facts) -> Iterator[Finding]:
     report = VolumeReport.parse(facts.if_collected(REPORT, ""))
     if report.error:
         cause = _CAUSES[report.problem]
-        yield warning(cause=cause, evidence=(report.error,), look=_LOOK, is_persistent=True)
+        yield warning(cause=cause, evidence=(report.error,), is_persistent=True)
         return
     summary = BackupSummary.parse(facts.if_collected(BACKUPS, "")) or BackupSummary()
     now = facts[CLOCK]["now"]
@@ -54,7 +53,7 @@ def _check_volume_backups(facts: Facts) -> Iterator[Finding]:
         else:
             cause = f"the dump for the backup of the volume {volume.name} has failed"
         evidence = (volume.remark,) if volume.remark else ()
-        yield warning(cause=cause, evidence=evidence, look=_LOOK, is_persistent=True)
+        yield warning(cause=cause, evidence=evidence, is_persistent=True)
 
 
 SOURCES = (REPORT,)

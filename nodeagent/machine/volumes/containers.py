@@ -31,7 +31,7 @@ class Volume(JsonView):
 
     @property
     def is_bind(self) -> bool:
-        return bool({"bind", "rbind"} & set(self.options.get("o", "").split(",")))
+        return bool({"bind", "rbind"} & set(str(self.options.get("o")).split(",")))
 
     @property
     def is_device(self) -> bool:
@@ -131,7 +131,7 @@ class VolumeEngine(DockerDaemon):
         if failure:
             raise failure
 
-    def replace(self, container: ListedContainer) -> None:
+    def restart(self, container: ListedContainer) -> None:
         """Have a container start anew, with new mounts.
 
         A task is killed, because the Swarm may not replace one that ends with exit code 0.

@@ -55,7 +55,7 @@ class Restic:
     cache: Path
     ssh_options: tuple[str, ...] = ()  # for an address that begins with `sftp:`
 
-    def open(self) -> None:
+    def prepare(self) -> None:
         """Remove the locks of processes that were killed; create the repository if it is new."""
         try:
             self._run("unlock", timeout_s=OPEN_TIMEOUT_S)

@@ -41,6 +41,10 @@ def test_restic_sends_backups_away(site: Site) -> None:
     backups.assert_the_pages_lines_send_them_away(site, "restic")
 
 
+def test_rclone_sends_backups_away(site: Site) -> None:
+    backups.assert_the_pages_lines_send_them_away(site, "rclone")
+
+
 def test_a_full_disk_is_not_filled_further_and_another_server_takes_it(site: Site) -> None:
     """The disk of its backups alone: with Consul's full, too, the node is not ready."""
     full = site["server-t1"]

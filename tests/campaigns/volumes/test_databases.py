@@ -65,6 +65,7 @@ def under_pgbench(node: Node, scale: int, work: Callable[[], Any]) -> tuple[Any,
     """Return what `work` returns, and the longest transaction that a client saw meanwhile, in s."""
     volumes.start_database(node.machine)
     database = container(node.machine, "db")
+    query(node.machine, "ALTER DATABASE app SET jit = off")  # the stand-in image has no LLVM
     node.sh(f"docker exec {database} pgbench -U app -i -q -s {scale} app 2>&1")
     query(node.machine, "CHECKPOINT")
     node.sh(

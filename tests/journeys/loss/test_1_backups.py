@@ -30,10 +30,6 @@ def test_backups_are_taken_and_copied_automatically(site: Site) -> None:
     assert "1 secret: shop_word" in site["server3"].sh(f"nodeagent backup {copy.name}")
 
 
-def test_rclone_sends_backups_away(site: Site) -> None:
-    backups.assert_the_pages_lines_send_them_away(site, "rclone")
-
-
 def test_failing_backup_commands_are_reported_and_cost_no_backup(site: Site) -> None:
     server = site["server1"]
     before = "echo half >shop.sql; test -e /root/well || { echo no database; exit 3; }"

@@ -57,7 +57,7 @@ UNGUARDED: dict[str, tuple[str, dict[str, object]]] = {
     "identity": ("wrong machine", {"laptop.ssh.checked_shell.CheckedShell._check": nothing}),
     "message": ("drained", {"laptop.ssh.node_state.describe_drained": nothing}),
     "undrain": ("drained", {"laptop.push.install_and_roll_back.FINISH_SCRIPT": WITHOUT_UNDRAIN}),
-    "serial": ("undone", {"laptop.push.serial.check": nothing}),
+    "serial": ("undone", {"laptop.push.outdated_copy.check": nothing}),
     "lock": (
         "two at once",
         {"laptop.push.lock.PushLock.take": nothing, "laptop.push.lock.PushLock.confirm": nothing},

@@ -102,7 +102,7 @@ class VolumeJob:
         if not names:
             return True
         restic = self._restic(grant.repository, grant.password, grant)
-        restic.open()
+        restic.prepare()
         has_stored_all = True
         for group in select_volumes.groups(names, containers):
             try:
@@ -110,7 +110,7 @@ class VolumeJob:
             except HostError as error:
                 if open_repository.problem_in(error):
                     raise
-                restic.open()  # which raises if the repository is the cause
+                restic.prepare()  # which raises if the repository is the cause
                 has_stored_all = False
                 for name in group.names:
                     self._update_volume(name, remark=_describe(error))

@@ -71,8 +71,8 @@ def _describe_restores(records: ClusterRecords, host: Host) -> Iterator[str]:
             yield f"{order.node} is restoring {volumes} from {order.repository}{failure}"
     for service in filter(hold_services.is_held, host.engine.swarm_services()):
         yield (
-            f"{service.name} starts only where its volumes have been restored. To start it without "
-            f"them: docker service update --detach --constraint-rm "
+            f"{service.name} starts only where its volumes have been restored. Run this if it is "
+            "to start without them: docker service update --detach --constraint-rm "
             f"{hold_services.constraint(service.name)} {service.name}"
         )
 

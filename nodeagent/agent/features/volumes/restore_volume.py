@@ -106,18 +106,18 @@ class VolumeRestore:
 
         A container keeps the directory that it has mounted, so its users are started anew.
         """
-        files, aside = self.host.files, self._beside(place, "before-restore")
+        host, aside = self.host, self._beside(place, "before-restore")
         if directories.inode(place) != self.result.inodes[name]:
-            files.move(self._beside(place, "download"), aside)
-            stored_names = files.names(aside)
+            host.files.move(self._beside(place, "download"), aside)
+            stored_names = host.files.names(aside)
             if not stored_names:
                 raise HostError("restore", name, "its download was removed")
             directories.exchange(aside / stored_names[0], place)
         for container in select_volumes.users(name, self.engine.containers()):
-            self.engine.replace(container)
-        former = [aside / each for each in files.names(aside)]
+            self.engine.restart(container)
+        former = [aside / each for each in host.files.names(aside)]
         if all(map(directories.is_empty, former)):
-            files.remove_tree(aside)
+            host.files.remove_tree(aside)
             return self.result.lines[name]
         return f"{self.result.lines[name]}. What it had before is in {former[0]}"
 

@@ -21,7 +21,7 @@ def send(spec: NodeSpec, host: Host, secrets: ServerSecrets, backup: Path) -> No
     credentials = ClusterRecords.read(spec, host).credentials
     own_password = password(secrets, CLUSTER_REPOSITORY)
     restic = open_repository.restic_for(spec, host, CLUSTER_REPOSITORY, own_password, credentials)
-    restic.open()
+    restic.prepare()
     taken_at = file_names.taken_at(backup.name) or host.clock.now()
     if not restic.back_up(backup, spec.cluster, taken_at, ())[1]:
         raise HostError("run", "restic backup", f"it could not read {backup}")
