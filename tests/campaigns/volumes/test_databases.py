@@ -46,8 +46,8 @@ while os.path.exists("/flags/write"):
         account = random.randrange(50000)
         db.execute("UPDATE accounts SET balance = balance + ? WHERE id = ?", (change, account))
     db.execute("COMMIT")
-    time.sleep(0.001)
-time.sleep(1e6)
+    time.sleep(0.001)  # paces the writes, which would take a whole processor
+time.sleep(1e6)  # the task has to stay, or the Swarm would start it again and again
 """
 SQLITE_CHECK = """
 import sqlite3, sys
