@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import NamedTuple
 
 from nodeagent.core.redaction import is_secret_name
@@ -23,6 +23,11 @@ class OddVariable(NamedTuple):
     advice: str
     is_fault: bool = False  # if not, healthy services have it too, and it only explains a failure
 
+    def is_mentioned_in(self, log: str) -> bool:
+        """Whether it is a password or a token that the log mentions, not just lists."""
+        is_named = re.search(rf"""\b{re.escape(self.name)}\b(?!["']?\s*[=:])""", log) is not None
+        return is_named and is_secret_name(self.name) and self.problem != _EMPTY
+
     def may_explain(self, kind: str, log: str) -> bool:
         """Whether it is a likely cause of this kind of trouble, which the log shows."""
         if self.is_fault or self.name in log:
@@ -33,8 +38,15 @@ class OddVariable(NamedTuple):
         return is_bad_host and kind == "log-name-unresolved"
 
 
-def odd_variables(environment: Iterable[str], mounted: Collection[str]) -> Iterator[OddVariable]:
-    """`mounted` has the paths of a task's mounts, secrets and configs."""
+def odd_variables(
+    environment: Iterable[str],
+    mounted: Collection[str],
+    ends_in_newline: Callable[[str], bool] = lambda _: False,
+) -> Iterator[OddVariable]:
+    """`mounted` has the paths of a task's mounts, secrets and configs.
+
+    `ends_in_newline` is given a secret's path. Only the node of a task can tell.
+    """
     for variable in environment:
         name, _, value = variable.partition("=")
         if not value:
@@ -55,3 +67,6 @@ def odd_variables(environment: Iterable[str], mounted: Collection[str]) -> Itera
             elif re.fullmatch(_NAME_OF_A_VALUE, name):  # some programs do take a path there
                 advice = f"many images read a secret's file only if the variable is {name}_FILE"
                 yield OddVariable(name, "has the path of a secret, not its value", advice)
+            elif ends_in_newline(value):
+                problem = f"names {value}, which ends in a newline"
+                yield OddVariable(name, problem, "make that secret again with printf, not echo")

@@ -305,6 +305,9 @@ class LocalProbes:
             "is_synced": _is_clock_synced(),
         }
 
+    def wait(self, seconds: float) -> None:
+        SystemClock().wait(seconds)
+
     def interfaces(self) -> dict[str, dict[str, Any]]:
         import psutil
 

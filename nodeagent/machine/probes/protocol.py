@@ -201,6 +201,9 @@ class Probes(Protocol):
         differ in a container, which has its host's clock, and after a suspension.
         """
 
+    def wait(self, seconds: float) -> None:
+        """Let time pass between two readings of a counter."""
+
     def interfaces(self) -> dict[str, JsonObject]:
         """Return the network interfaces by name, with addresses (`10.0.0.1/16`), mtu and is_up."""
 

@@ -13,8 +13,6 @@ from tests.lab.rig.lab import GATEWAY, Lab
 TIMEOUT_S = 45  # from the symptom on; an owner would not ask for longer
 #: The reports whose cause `diagnose` does not name, and what it says instead.
 MISSED = {
-    "secret-ends-in-a-newline": "it says OK: only the secret's value and the log show the cause",
-    "internal-network-has-no-dns": "it says OK, and notes that all networks are internal",
     "no-restart-policy": "it says OK on both nodes",
     "client-sends-no-password": "it says OK for the client; the server warns about vote_db's log",
     "volume-keeps-the-first-password": "it says OK on both nodes and for the service",

@@ -142,6 +142,9 @@ class FakeProbes:
     def clock(self) -> dict[str, Any]:
         return dict(self.times)
 
+    def wait(self, seconds: float) -> None:
+        self.times = {**self.times, "now": self.times["now"] + seconds}
+
     def interfaces(self) -> dict[str, dict[str, Any]]:
         return self.network_interfaces
 

@@ -14,7 +14,11 @@ from nodeagent.diagnose.service_failures.connections import (
     socket_and_mounts,
     try_peers,
 )
-from nodeagent.diagnose.service_failures.connections.inventory import Container, read_inventory
+from nodeagent.diagnose.service_failures.connections.inventory import (
+    Container,
+    odd_variables_of,
+    read_inventory,
+)
 from nodeagent.diagnose.service_failures.connections.parse_log_lines import Endpoint, Line
 from nodeagent.diagnose.service_failures.connections.read_recent_logs import (
     RECENT_S,
@@ -24,8 +28,8 @@ from nodeagent.diagnose.service_failures.connections.read_recent_logs import (
     is_thorough,
 )
 from nodeagent.diagnose.service_failures.connections.try_peers import Client
+from nodeagent.diagnose.service_failures.connections.word_findings import WORDINGS
 from nodeagent.diagnose.service_failures.failed_task.log_patterns import LogTrouble, trouble_in_log
-from nodeagent.diagnose.service_failures.variables import odd_variables
 from nodeagent.diagnose.use.ports_without_listener import STARTUP_S
 
 MAX_ENDPOINTS = 3  # of one log
@@ -109,15 +113,14 @@ def _logged_trouble(client: Client, lines: Sequence[Line], now: float) -> Troubl
 
 def _with_cause_in_spec(client: Client, logged: LogTrouble, log: str) -> LogTrouble:
     """Add a setting that healthy services have too, but that explains this trouble."""
-    for odd in odd_variables(client.container.environment, client.container.mounts):
+    for odd in odd_variables_of(client.context, client.container):
         if odd.may_explain(logged.kind, log):
             text = f"{logged.text}: its variable {odd.name} {odd.problem}"
             return logged._replace(text=text, advice=odd.advice)
     is_about_peer = logged.kind in ("log-name-unresolved", "log-connection-timeout")
     if is_about_peer and try_peers.has_no_route_out(client):
         text = f"{logged.text}: all its networks are internal ({', '.join(client.networks)})"
-        advice = "if it may reach the outside, attach it to a network that is not internal"
-        return logged._replace(text=text, advice=advice)
+        return logged._replace(text=text, advice=WORDINGS["no-route-out"].advice)
     return logged
 
 

@@ -9,6 +9,7 @@ from nodeagent.diagnose.engine.containers import container_directory
 from nodeagent.diagnose.service_failures.connections import try_peers
 from nodeagent.diagnose.service_failures.connections.inventory import (
     Container,
+    odd_variables_of,
     read_inventory,
     read_networks,
 )
@@ -19,6 +20,7 @@ from nodeagent.diagnose.service_failures.connections.parse_log_lines import (
 from nodeagent.diagnose.service_failures.connections.read_recent_logs import Trouble
 from nodeagent.diagnose.service_failures.peer_resolver import PeerResolver, names_of
 from nodeagent.diagnose.service_failures.variables import odd_variables
+from nodeagent.diagnose.use.container_logs import read_log_tails
 from nodeagent.diagnose.use.ports_without_listener import STARTUP_S
 from nodeagent.machine.swarm.services import SwarmService
 
@@ -96,6 +98,20 @@ def _explain(context: Context, name: str, endpoint: Endpoint) -> Iterator[Troubl
         client = try_peers.Client(context, inventory, container)
         if trouble := try_peers.explain_setting(client, endpoint):
             yield client.complete({**trouble, "host": endpoint.host, "port": endpoint.port})
+
+
+def examine_passwords(context: Context, task: Container) -> Iterator[Trouble]:
+    """Yield the odd password or token of a task on this node, if its own log names it."""
+    logs = {stored["id"]: text for stored, text in context.cached(read_log_tails)}
+    if task.container_id not in logs:
+        return
+    for odd in odd_variables_of(context, task):
+        if not odd.is_fault and odd.is_mentioned_in(logs[task.container_id]):
+            client = try_peers.Client(context, context.cached(read_inventory), task)
+            detail = f"{odd.name} {odd.problem}, and its log mentions that variable"
+            trouble: Trouble = {"kind": "variable", "detail": detail, "advice": odd.advice}
+            yield client.complete({**trouble, "is_inferred": True})
+            return
 
 
 def examine_dns_servers(context: Context, task: Container) -> Iterator[Trouble]:

@@ -15,10 +15,10 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.json_text import nested_object
 from nodeagent.core.json_view import JsonView, flag, text, views
 from nodeagent.diagnose.collect import Context, parse_json_object
-from nodeagent.diagnose.engine.containers import read_containers
-from nodeagent.diagnose.engine.find_data_root import data_root
+from nodeagent.diagnose.engine.containers import container_directory, read_containers
 from nodeagent.diagnose.engine.query import query_engine
 from nodeagent.diagnose.service_failures.read_services_and_logs import list_services
+from nodeagent.diagnose.service_failures.variables import OddVariable, odd_variables
 from nodeagent.machine.docker.published_ports_from_disk import CONFIG_FILE
 from nodeagent.machine.docker.stored_containers import StoredContainer
 from nodeagent.machine.model import short_hostname
@@ -28,6 +28,7 @@ from nodeagent.machine.swarm.task_template import FileReference
 from nodeagent.shared.disruption.mounts_that_count_as_data import DISPOSABLE_LABEL
 
 RUNNING = urllib.parse.quote('{"desired-state":["running"]}')
+MAX_PASSWORD_BYTES = 200  # a longer secret is mostly a file of several lines, such as a key
 
 
 class Network(JsonView):
@@ -61,6 +62,7 @@ class Container:
     # Only on this node: the paths of the mounts that can hold data, by their targets.
     written: dict[str, str] = field(default_factory=dict)
     anonymous: Sequence[str] = ()  # the targets of those that are volumes without a name
+    secret_ids: dict[str, str] = field(default_factory=dict)  # by their paths in the container
 
 
 @frozen_dataclass(kw_only=True)
@@ -121,7 +123,7 @@ def local_container(
     context: Context, stored: StoredContainer, *, is_on_manager: bool = False
 ) -> Container:
     """A `StoredContainer` lacks the environment, which may hold secrets, so its file is read."""
-    path = f"{context.cached(data_root)}/containers/{stored['id']}/{CONFIG_FILE}"
+    path = f"{container_directory(context, stored['id'])}/{CONFIG_FILE}"
     file = parse_json_object(context.read_text(path))
     networks = nested_object(file, "NetworkSettings", "Networks")
     name = stored["service"] or stored["name"]
@@ -136,7 +138,8 @@ def local_container(
             written[target] = f"/proc/{stored['pid']}/root{target}"
             if re.fullmatch("[0-9a-f]{64}", mount.get("Name") or ""):
                 anonymous.append(target)
-    files = [*(file.get("SecretReferences") or ()), *(file.get("ConfigReferences") or ())]
+    secrets = file.get("SecretReferences") or ()
+    files = [*secrets, *(file.get("ConfigReferences") or ())]
     return Container(
         name=name,
         aliases=aliases,
@@ -151,7 +154,23 @@ def local_container(
         mounts={FileReference(each).path: "" for each in files} | stored["mounts"],
         written=written,
         anonymous=anonymous,
+        secret_ids={FileReference(each).path: each.get("SecretID", "") for each in secrets},
     )
+
+
+def odd_variables_of(context: Context, container: Container) -> Iterator[OddVariable]:
+    """Of a secret, only the last byte is read, and only if it is as short as a password."""
+
+    def ends_in_newline(target: str) -> bool:
+        if target not in container.secret_ids:
+            return False
+        directory = container_directory(context, container.container_id)
+        path = f"{directory}/mounts/secrets/{container.secret_ids[target]}"
+        file = context.probes.stat(path)
+        is_short = file is not None and file.size_bytes <= MAX_PASSWORD_BYTES
+        return is_short and context.probes.tail(path, 1) == "\n"
+
+    return odd_variables(container.environment, container.mounts, ends_in_newline)
 
 
 def _tasks_from_gossip(context: Context, networks: Sequence[Network]) -> Iterator[Container]:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import contextlib
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from typing import NamedTuple, TypedDict
 
 from nodeagent.core import paths
@@ -77,21 +77,24 @@ def _find_trouble(context: Context) -> list[Trouble]:
 
         found = examine_logs(context, logs)
     known = {(each["client"], each.get("host", each["kind"])) for each in found}
+    explained = {each["client"] for each in found if each["kind"] != "logged"}
     unlogged: list[Trouble] = [
         {"is_service": True, "is_elsewhere": True, "is_new": False, "node": "", **each}
-        for each in _examine_settings(context)
+        for each in _examine_settings(context, explained)
         if (each["client"], each.get("host")) not in known
     ]
     return [*unlogged, *found]
 
 
-def _examine_settings(context: Context) -> Iterator[Trouble]:
+def _examine_settings(context: Context, explained: Collection[str]) -> Iterator[Trouble]:
+    """`explained` has the services whose logs have shown what is wrong."""
     services = context.cached(list_services) or ()
     containers = context.cached(read_containers)
     tasks = {each["service"]: each for each in containers if each["service"] and each["pid"]}
     if not (services or tasks) or not context.is_active(paths.ENGINE_UNIT):
         return
     from nodeagent.diagnose.service_failures.connections import (
+        examine_routes,
         examine_settings,
         examine_volumes,
         inventory,
@@ -99,12 +102,17 @@ def _examine_settings(context: Context) -> Iterator[Trouble]:
 
     yield from examine_volumes.examine_moves(context, services)
     yield from examine_settings.examine_specs(context, services)
+    unexplained = []
     for stored in tasks.values():
         with contextlib.suppress(HostError, OSError):  # the container has just ended
             task = inventory.local_container(context, stored)
             yield from examine_volumes.examine_anonymous(context, task)
             yield from examine_settings.examine_localhost(context, task)
             yield from examine_settings.examine_dns_servers(context, task)
+            if task.name not in explained:
+                unexplained.append(task)
+                yield from examine_settings.examine_passwords(context, task)
+    yield from examine_routes.examine_routes(context, unexplained)
 
 
 def _remote_logs(context: Context) -> list[Log]:

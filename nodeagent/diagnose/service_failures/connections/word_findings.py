@@ -105,6 +105,11 @@ WORDINGS = {
     ),
     "anonymous": Wording("writes to an anonymous volume at {path}", _KEEP, "info"),
     "internal": Wording("has only internal networks: it reaches no outside host", "", "info"),
+    "no-route-out": Wording(
+        "keeps asking for hosts that are not in its networks, and these are internal: {detail}",
+        "if it may reach the outside, attach it to a network that is not internal",
+        "warn",
+    ),
     "not-a-manager": Wording(
         "asks the Docker socket about the Swarm, but runs on {node}, a worker and not a manager",
         "only a manager's Engine knows the services: it needs the constraint node.role==manager",

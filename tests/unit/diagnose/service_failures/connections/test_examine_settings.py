@@ -9,6 +9,7 @@ import pytest
 from nodeagent.diagnose.collect import Context
 from nodeagent.diagnose.service_failures.connections.read_recent_logs import TROUBLE
 from nodeagent.machine.model import JsonObject
+from nodeagent.machine.probes.protocol import Stat
 from tests.unit.diagnose.service_failures.connections.test_read_recent_logs import Node, timestamp
 
 GATEWAY = "10.0.1.254"
@@ -93,6 +94,52 @@ def test_internal_networks_get_a_note_only_if_a_service_is_asked_about(
     node.add_service("web", network)
     assert [each["kind"] for each in TROUBLE.read(Context(node, is_about_service=True))] == kinds
     assert TROUBLE.read(Context(node)) == []
+
+
+@pytest.mark.parametrize(
+    ("network", "before", "after", "kind"),
+    [
+        pytest.param("inner", 500, 501, "no-route-out", id="keeps-trying"),
+        pytest.param("inner", 500, 500, "", id="has-waited-for-a-peer"),
+        pytest.param("inner", 20, 21, "", id="now-and-then"),
+        pytest.param("front", 500, 501, "", id="has-a-route"),
+    ],
+)
+def test_internal_networks_are_blamed_only_while_a_task_keeps_trying_to_leave_them(
+    network: str, before: int, after: int, kind: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node = Node()
+    node.add_service("web", network)
+
+    def count(attempts: int) -> None:
+        node.files["/proc/1/net/snmp"] = f"Ip: OutDiscards OutNoRoutes\nIp: 0 {attempts}\n"
+
+    count(before)
+    monkeypatch.setattr(node, "wait", lambda _: count(after))
+    assert node.trouble()["kind"] == kind
+
+
+@pytest.mark.parametrize(
+    ("secret", "log", "kind"),
+    [
+        pytest.param("sesame\n", "look at TOKEN_FILE", "variable", id="mentioned"),
+        pytest.param("sesame\n", "NOAUTH", "repeated", id="login-refused"),
+        pytest.param("sesame", "look at TOKEN_FILE", "", id="no-newline"),
+        pytest.param("sesame\n" * 50, "look at TOKEN_FILE", "", id="a-long-file"),
+        pytest.param("sesame\n", "ready", "", id="not-mentioned"),
+        pytest.param("sesame\n", "TOKEN_FILE=/run/secrets/key", "", id="only-listed"),
+    ],
+)
+def test_a_newline_in_a_secret_is_named_only_if_the_log_points_to_it(
+    secret: str, log: str, kind: str
+) -> None:
+    reference = {"SecretID": "id", "SecretName": "key", "File": {"Name": "key"}}
+    node = shop({"Env": ["TOKEN_FILE=/run/secrets/key"], "Secrets": [reference]}, log)
+    path = "/var/lib/docker/containers/web/mounts/secrets/id"
+    node.files[path], node.stats[path] = secret, Stat(0o444, 0, len(secret), 0)
+    trouble = node.trouble()
+    assert (trouble["kind"], "ends in a newline" in trouble.get("detail", "")) == (kind, bool(kind))
+    assert "sesame" not in json.dumps(trouble)
 
 
 @pytest.mark.parametrize(("port", "is_old"), [(8000, True), (51234, False)])
