@@ -15,8 +15,9 @@ from tests.lab.rig.host import LabError
 from tests.lab.rig.lab import Lab, Machine
 
 #: The state directory of the tests' lab. It is not the demo's, so that both can be up, and each
-#: worker of pytest-xdist has its own.
-TESTS = images.lab_dir() / f"tests{os.environ.get('PYTEST_XDIST_WORKER', '')}"
+#: worker of pytest-xdist has its own. Two runs at a time need different names.
+_RUN_NAME = os.environ.get("NODEAGENT_RUN_NAME", "tests")
+TESTS = images.lab_dir() / f"{_RUN_NAME}{os.environ.get('PYTEST_XDIST_WORKER', '')}"
 #: The property of a test's last report with the processor time of the test and its machines, in s.
 PROCESSOR = "processor"
 _PROCESSOR_AT_START = pytest.StashKey[float]()
