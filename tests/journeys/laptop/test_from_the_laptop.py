@@ -152,7 +152,7 @@ def test_a_fault_on_the_worker_is_named_first(owner: Owner) -> None:
 
 def test_nodes_of_the_last_release_are_managed_and_upgraded(owner: Owner) -> None:
     version = owner.laptop.must("nodeagent version")
-    old_release = releases.of(releases.THIRD, releases.BEFORE_THIS_TREE)
+    old_release = releases.of(releases.THIRD)
     # That release knows none of these settings.
     (owner.laptop.home / "demo/nodes/birch.yaml").unlink()
     owner.edit("cluster.yaml", "ports:\n  cluster: closed\n", "")
@@ -160,7 +160,7 @@ def test_nodes_of_the_last_release_are_managed_and_upgraded(owner: Owner) -> Non
         machine.sh(f"sed -i 's,auto:public,192.0.2.0/24,' {paths.SPEC}")
     owner.laptop.must(f"{PUSH} --program {old_release}")
     assert daemon_json(owner["birch"])["data-root"] == DATA_ROOT
-    assert {releases.version_on(each) for each in owner.nodes} == {releases.BEFORE_THIS_TREE}
+    assert {releases.version_on(each) for each in owner.nodes} == {releases.THIRD_VERSION}
     owner.laptop.must("nodeagent drain demo birch && nodeagent drain demo --back birch")
     owner.laptop.must("nodeagent backup demo --now && nodeagent backup demo --download .")
     owner.laptop.must("nodeagent backup *.backup --secrets demo/secrets.json")

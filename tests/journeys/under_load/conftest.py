@@ -30,7 +30,7 @@ def site(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
         "backups": {"every": "never"},
     }
     with owners_machines.site(lab, directory, **keys) as made:
-        made.release = releases.of(releases.THIRD, releases.BEFORE_THIS_TREE)
+        made.release = releases.of(releases.THIRD)
         made.user_data(addresses)
         for machine in made.make(addresses):
             repositories.use(machine, directory, url)

@@ -33,7 +33,7 @@ def test_one_server_gets_a_release_by_hand_and_all_others_follow(
 ) -> None:
     """The first server assigns update slots, with the old release and then with the new one."""
     first, by_hand, *_ = nodes
-    assert {releases.version_on(machine) for machine in nodes} == {releases.BEFORE_THIS_TREE}
+    assert {releases.version_on(machine) for machine in nodes} == {releases.THIRD_VERSION}
     listed = passing("edge", *(f"{machine.address}:{PORT}" for machine in nodes))
     wait_listed(first, listed, 90)
     backup = first.sh("nodeagent backup --now", timeout_s=120)
@@ -42,7 +42,7 @@ def test_one_server_gets_a_release_by_hand_and_all_others_follow(
         install_by_the_line(lab, by_hand)
         with looking([by_hand], pause_s=8) as [looks]:
             others = [machine for machine in nodes if machine is not by_hand]
-            wait_due(first, others, f"nodeagent {releases.BEFORE_THIS_TREE} to {__version__}")
+            wait_due(first, others, f"nodeagent {releases.THIRD_VERSION} to {__version__}")
             first.run("nodeagent", "update", "--now")
             wait_one_build(nodes)
     assert client.said["failed"] == client.said["turned"] == 0

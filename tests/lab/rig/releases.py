@@ -24,13 +24,11 @@ from tools import build_release
 FIRST = "0d1c726f479168ed5e78b2aaa662a5005eb7d91f"
 #: The second, the first that updates clusters and has containers in Consul.
 SECOND = "eb0d09aaeb518b691b7d0eaa4dd4836455c52b43"
-#: The third, 0.2.0.
+#: The third, the first with backups.
 THIRD = "3b6f613289423273b21e2bf9fe993b1dfc8d7ea5"
 #: The fourth, the first whose directory has settings and machines. Its pushes have no serials.
 FOURTH = "a60f0e9ef4b089eba141cb5a97395cd530a569e6"
-#: Nodes update themselves only to a higher version, and this tree may still have the third's. So
-#: the third is built with this number where its nodes are to do that.
-BEFORE_THIS_TREE = "0.1.99"
+THIRD_VERSION = "0.2.0"  # the fourth has the same number
 DOWNLOADED_WHEELS = build_release.CACHE / release_builder.WHEELS  # by `make dist`
 PRINT_BUILT_FILE = """
 import platform

@@ -207,6 +207,29 @@ RELEASED_FLAGS = {
     "validate": "--cluster --json --try",
     "verify-image": "--root --json",
 }
+#: Those that release 0.3.0 has added.
+ADDED_FLAGS = {
+    "add": "--role --open --plan --replace --yes",
+    "adopt": "--yes",
+    "apply": "--plan",
+    "backup": "--restore-object --download --node --from --at",
+    "bootstrap": "--plan --destroyed",
+    "changes": "--node --digest --record-baseline --revert",
+    "diagnose": "--node --timeout --with-logs",
+    "leave": "--force",
+    "logs": "--node --unit --since --lines --follow",
+    "push": "--plan --upgrade --program --overwrite --without --timeout --force",
+    "recover": "--plan",
+    "remove": "--destroyed --plan --force --yes",
+    "reset": "--yes",
+    "secrets forget": "--yes",
+    "status": "--node --steps",
+    "uninstall": "--without --plan --yes --force",
+    "update": "--plan --force",
+    "user-data": "--merge",
+    "validate": "--cluster-file --machines --servers",
+    "volumes-here": "--tidy",
+}
 
 
 def action_of(parser: Parser, typed: str) -> argparse.Action:
@@ -218,9 +241,17 @@ def action_of(parser: Parser, typed: str) -> argparse.Action:
     return action
 
 
-@pytest.mark.parametrize("verb", RELEASED_FLAGS)
-def test_released_flags_keep_their_abbreviations(verb: str, parsers: dict[str, Parser]) -> None:
-    flags = ["--help", *RELEASED_FLAGS[verb].split()]
+@pytest.mark.parametrize(
+    ("verb", "released"),
+    [
+        *RELEASED_FLAGS.items(),
+        *((verb, f"{RELEASED_FLAGS.get(verb, '')} {added}") for verb, added in ADDED_FLAGS.items()),
+    ],
+)
+def test_released_flags_keep_their_abbreviations(
+    verb: str, released: str, parsers: dict[str, Parser]
+) -> None:
+    flags = ["--help", *released.split()]
     for flag in flags:
         for length in range(len("--x"), len(flag) + 1):
             typed = flag[:length]
