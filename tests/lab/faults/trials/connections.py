@@ -43,7 +43,13 @@ TRIALS: tuple[Trial, ...] = (
         ),
         symptom=server("timeout 10 docker service logs cn-router 2>&1 | grep manager"),
         service="cn-router",
-        words=("worker", "not a manager"),
+        words=("worker", "not a manager", r"needs the constraint node\.role==manager"),
+        by_hand=(
+            server(
+                "docker service update --detach --constraint-rm node.role==worker "
+                "--constraint-add node.role==manager cn-router"
+            ),
+        ),
         mended=server('docker service ps cn-router | grep "$SERVER .*Running *Running"'),
         undo=(server("docker service rm cn-router"),),
     ),
