@@ -44,7 +44,7 @@ from tests.lab.faults.owners_damages import outcomes
 from tests.lab.faults.owners_damages.damage import OwnersDamage
 from tests.lab.faults.owners_damages.outcomes import OwnersOutcome
 from tests.lab.observers.diagnosis import diagnose, first_finding, wait_healthy
-from tests.lab.rig.host import LabError, wait_until
+from tests.lab.rig.host import CommandError, LabError, wait_until
 from tests.lab.rig.lab import Lab, Machine
 
 #: How many damages CI takes: one of each kind for each role.
@@ -217,11 +217,26 @@ def comes_true(condition: Callable[[], bool], timeout_s: float) -> bool:
     deadline = time.monotonic() + timeout_s
 
     def result() -> str:
-        if condition():
-            return "true"
+        try:
+            if condition():
+                return "true"
+        except CommandError as error:  # `wait_until` would try again, and here without an end
+            raise LabError(str(error)) from error
         return "too late" if time.monotonic() >= deadline else ""
 
     return wait_until(result, math.inf, "a condition") == "true"
+
+
+def test_a_command_that_is_late_ends_the_wait_for_a_condition() -> None:
+    errors = [CommandError("nodeagent diagnose: no end within 60 s")]
+
+    def is_late_once() -> bool:
+        if errors:
+            raise errors.pop()
+        return True
+
+    with pytest.raises(LabError, match="no end within 60 s"):
+        comes_true(is_late_once, 10)
 
 
 def made_up(kind: str, number: int = 0, names: tuple[str, ...] = ()) -> OwnersDamage:
