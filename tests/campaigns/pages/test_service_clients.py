@@ -193,7 +193,7 @@ def test_debians_node_exporter_serves_the_agents_metrics(
     days, stopped = (printed("monitoring.md", words) for words in ("/ 86400", "> 120"))
     with prometheus(server, tmp_path, job) as query:
         rows = wait_until(lambda: query(days), 60, "the certificates")
-        assert min(round(float(row["value"][1])) for row in rows) == 30
+        assert min(round(float(row["value"][1])) for row in rows) == 90
         for name in ("state", "step_state", "ready_seconds"):
             wait_until(functools.partial(query, f"nodeagent_{name}"), 60, name)
         assert query(stopped) == []

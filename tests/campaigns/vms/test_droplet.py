@@ -11,7 +11,7 @@ import pytest
 
 from nodeagent.core import paths
 from tests.lab.clusters import cluster
-from tests.lab.rig import disk
+from tests.lab.rig import disk, images
 from tests.lab.rig.droplet import Droplet, Region, wait_ready
 from tests.lab.rig.host import Waiting
 from tests.lab.rig.lab import Lab
@@ -80,6 +80,8 @@ def assert_a_check_does_not_reach_the_metadata_service(droplet: Droplet) -> None
 
     That takes cgroup v2, and BPF maps that systemd could not make in User-Mode Linux.
     """
+    archive = droplet.lab.serve(images.box_archive())
+    droplet.sh(f"curl -sSf {archive} | docker load")
     droplet.run(
         *("docker", "run", "--detach", "--name=away", "--publish=8085:80"),
         *("--env=SERVICE_NAME=away", "--env=SERVICE_CHECK_HTTP=/cgi-bin/health"),

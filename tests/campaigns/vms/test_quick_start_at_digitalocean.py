@@ -7,6 +7,7 @@ Consul's image and a stand-in for `caddy:2`.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection
 from pathlib import Path
 
@@ -85,7 +86,8 @@ def test_the_quick_start_at_digitalocean_works_and_leaves_nothing(
         worker = account.machine("worker2")
         assert isinstance(worker, Machine)
         cluster.wait_ready([worker], TIMEOUT_S)
-        assert ":8310 for nodeagent" in worker.read("/var/log/cloud-init-output.log")
+        log = worker.read("/var/log/cloud-init-output.log")
+        assert re.search(r"fetching nodeagent from one of \S+:8310", log), log
         server.sh("nodeagent status --cluster --wait", timeout_s=TIMEOUT_S)
         reader.follow()
         assert (account.droplets, account.firewalls, account.tags) == ({}, {}, {})
