@@ -17,7 +17,7 @@ NAMES = sorted(path.parent.name for path in Path(__file__).parent.glob("*/__init
 STREAMS = ("-n", "3", "--dist", "loadgroup", "--no-loadscope-reorder")  # as in the gate
 #: Long files begin first, so that no stream has one of them left when the others have ended.
 LONGEST = {
-    "applications": ("test_reports",),
+    "applications": ("test_reports", "test_later_reports"),
     "chaos": ("test_restore", "test_kills", "test_members", "test_recover", "test_hung"),
     "diagnose": ("test_faults", "test_diagnose", "test_ordinary_week"),
     "pages": ("test_production", "test_quick_start", "test_readme"),
