@@ -66,8 +66,10 @@ def test_a_single_manager_is_adopted_and_gets_its_files_back(lab: Lab, tmp_path:
 #: Stands before ssh. Of each command that changes something or waits, it kills the caller once
 #: before it and once after. The first installation on a machine ends when its files are there.
 KILLER = r"""#!/bin/bash
-case "$*" in *"tar -x"*|*"sha256sum --check"*|*"status --wait"*|*"user-data --role"*) ;;
+case "$*" in *"tar -x"*|*"sha256sum --check"*|*"user-data --role"*) ;;
+*"status --json --wait"*" 5.0") ;; # not the reads of 0.1 s beside an installation
 *) exec "$0.real" "$@" ;; esac
+grep -qaw adopt /proc/$PPID/cmdline || exit # another call has just killed the caller
 what=$(echo "$*" | sed -E 's/ControlPath=\S+//; s/ .?[0-9]+.?$//' | md5sum | cut -c-9)
 mark="$(dirname "$0")/../killed/$what"
 mkdir "$mark-before" 2>/dev/null && kill -9 $PPID && exit
@@ -263,6 +265,7 @@ def test_a_swarm_that_the_last_release_adopted_is_upgraded_and_given_back(
 ) -> None:
     manager, program = pair["alder"], pair.laptop.home / "bin/nodeagent"
     swarm, containers, files = swarm_of(manager), pair.containers(), pair.files()
+    pair.laptop.environment = {"PYTHONPATH": ""}  # or the old file could run this tree's code
     program.unlink()
     shutil.copy(releases.of(releases.THIRD), program)
     pair.laptop.must(command("", manager))

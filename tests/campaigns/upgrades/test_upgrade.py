@@ -42,7 +42,8 @@ def old() -> Path:
 
 def ask(release: Path, directory: Path, *words: str) -> str:
     """What a release says on the operator's machine, who has his files in this directory."""
-    env = {**os.environ, "SHIV_ROOT": str(directory)}
+    # With a checkout in PYTHONPATH, the file of any release would run that checkout's code.
+    env = {**os.environ, "SHIV_ROOT": str(directory), "PYTHONPATH": ""}
     return run(sys.executable, release, *words, cwd=directory, env=env).stdout
 
 
