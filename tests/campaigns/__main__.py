@@ -76,7 +76,8 @@ def main(words: list[str]) -> int:
     commit = git("rev-parse", "--short=8", "HEAD")
     if git("status", "--porcelain", "--", ".", f":!{PAGE.relative_to(PROJECT)}"):
         commit += " with changes"
-    streams = () if name == "vms" else STREAMS  # an emulated machine takes both processors
+    # An emulated machine takes both processors, and `volumes` measures times and pauses.
+    streams = () if name in ("vms", "volumes") else STREAMS
     tests = (*map(str, files_of(name)), *UNIT_TESTS.get(name, ()))
     began = time.monotonic()
     with tempfile.TemporaryDirectory() as scratch:
