@@ -151,8 +151,9 @@ TABLE = [
     Row(name="a-key-twice", file='{"debug": true, "debug": false}', outcome=Stays("debug .*twice")),
     Row(name="a-log-option-twice", file='{"log-opts": {"tag": "a"}, "log-opts": {"labels": "b"}}',
         outcome=Stays("log-opts .*twice")),
-    Row(name="one-megabyte", file={"labels": [f"note={'x' * 1_000_000}"]}, outcome=Done(),
-       ),
+    Row(name="one-megabyte", file={"labels": [f"note={'x' * 999_000}"]}, outcome=Done()),
+    Row(name="more-than-one-megabyte", file={"labels": [f"note={'x' * 1_000_000}"]},
+        outcome=Stays("cannot be read: more than 1000000 bytes")),
     Row(name="a-directory", before=f"mkdir {FILE}", after=f"rmdir {FILE}",
         outcome=Stays("read /etc/docker/daemon.json", "failing")),
     Row(name="a-symlink", before=f"echo '{{\"debug\": true}}' >/root/real.json; "

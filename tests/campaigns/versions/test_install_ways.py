@@ -153,7 +153,7 @@ def test_machines_with_ufw_on_find_each_other(lab: Lab) -> None:
         server, worker = machines
         shown = worker.sh("ufw status")
         assert "Status: active" in shown
-        assert re.search(r"7946,8301/udp\s+ALLOW\s+10\.10\.0\.0/16", shown)
+        assert re.search(r"7946,8301,8310/udp\s+ALLOW\s+10\.10\.0\.0/16", shown)
         assert "Ready" in server.sh("docker node ls | grep worker-ufw")
         worker.run("nodeagent", "leave", timeout_s=120)
         worker.run("nodeagent", "reset", timeout_s=120)
@@ -323,7 +323,7 @@ def test_consul_as_a_program_outlives_the_engines_restart(binary: Machine) -> No
     cluster.wait_ready([binary])
 
 
-def test_an_edited_spec_restarts_consul_once(binary: Machine) -> None:
+def test_a_new_join_does_not_restart_consul_and_another_setting_does_once(binary: Machine) -> None:
     def starts() -> int:
         return binary.journal(paths.CONSUL_UNIT).count(f"Started {paths.CONSUL_UNIT}")
 
@@ -331,6 +331,12 @@ def test_an_edited_spec_restarts_consul_once(binary: Machine) -> None:
     wanted["join"] = [binary.address, "10.10.0.48"]
     binary.sh("systemctl stop nodeagent")  # a round of its own could come before `apply`
     binary.write(str(paths.SPEC), yaml.safe_dump(wanted), 0o600)
+    binary.run("nodeagent", "apply", timeout_s=90)
+    config = json.loads(binary.read(str(paths.CONSUL_CONFIG)))
+    assert config["retry_join"] == ["10.10.0.48"]
+    assert starts() == before, "it has a leader, and needs to join nobody"
+
+    binary.write(str(paths.CONSUL_CONFIG), json.dumps({**config, "retry_interval": "7s"}), 0o600)
     assert f"restart {paths.CONSUL_UNIT}" in binary.run("nodeagent", "apply", timeout_s=90).stdout
     binary.sh("systemctl start nodeagent")
     assert binary.run("nodeagent", "apply", timeout_s=90).stdout.endswith("(0 changes made)\n")
@@ -338,4 +344,4 @@ def test_an_edited_spec_restarts_consul_once(binary: Machine) -> None:
     ask = ("dig", "+short", "-p", "8600", "@127.0.0.1", "consul.service.consul")
     assert binary.run(*ask).stdout == f"{binary.address}\n"
     assert starts() == before + 1
-    assert json.loads(binary.read(str(paths.CONSUL_CONFIG)))["retry_join"] == ["10.10.0.48"]
+    assert json.loads(binary.read(str(paths.CONSUL_CONFIG))) == config

@@ -59,5 +59,6 @@ def test_an_engine_without_the_option_gets_its_ingress_anew(lab: Lab) -> None:
     with cluster.ready([server, worker]), carrying(lab, 1450):
         wait_mtu([server, worker], 1450)
         advice = server.sh("nodeagent diagnose --only host.net.mtu", check=False)
-        assert f"-o {DRIVER_MTU}=1450" in advice
-        assert fetched(server, worker, "advised", f"-o {DRIVER_MTU}=1450") == SIZE
+        option = f"--opt={DRIVER_MTU}=1450"
+        assert option in advice
+        assert fetched(server, worker, "advised", option) == SIZE

@@ -287,7 +287,7 @@ def test_machines_without_a_subnet_behind_ufw_form_a_cluster_that_a_fourth_joins
     load_image(worker)
     wait_application(provider)
     assert_closed(provider)
-    assert worker.sh("pgrep -f '[p]ort_knock.py'", check=False) == ""
+    assert worker.sh("pgrep -f '[f]irewall_knock.py'", check=False) == ""
 
     # After a power cut its ports are closed without the agent, and it comes back.
     worker.sh("systemctl disable nodeagent")
