@@ -52,9 +52,11 @@ def result_of(report: Path) -> str:
         if tags & {"failure", "error"}:
             counts["failed"] += 1
             red_files.add(case.attrib["classname"].rpartition(".")[2] or case.attrib["name"])
+        elif case.find("skipped[@type='pytest.xfail']") is not None:
+            counts["known misses"] += 1
         else:
             counts["skipped" if "skipped" in tags else "passed"] += 1
-    kinds = [kind for kind in ("passed", "skipped", "failed") if counts[kind]]
+    kinds = [kind for kind in ("passed", "skipped", "known misses", "failed") if counts[kind]]
     result = ", ".join(f"{counts[kind]} {kind}" for kind in kinds)
     return f"{result} ({', '.join(sorted(red_files))})" if red_files else result
 
