@@ -71,6 +71,8 @@ def unit(
 
 #: Scripts for `unit`, that break it; BACK undoes GONE.
 STOP = "systemctl stop {unit}"
+#: A request that waits at the socket while the Engine stops would start it again.
+STOP_ENGINE = "systemctl stop docker.socket {unit}; systemctl start docker.socket"
 MASK = "systemctl mask --now --runtime {unit}"
 FREEZE = "kill -STOP $(systemctl show -P MainPID {unit})"
 GONE = "systemctl stop {unit}; mv /etc/systemd/system/{unit} /root; systemctl daemon-reload"
@@ -78,7 +80,7 @@ BACK = "mv /root/{unit} /etc/systemd/system; systemctl daemon-reload; systemctl 
 
 FAULTS = (
     unit("docker-masked", DOCKER, "unit.docker", "is masked", MASK),
-    unit("docker-stopped", DOCKER, "unit.docker", "is stopped", STOP),
+    unit("docker-stopped", DOCKER, "unit.docker", "is stopped", STOP_ENGINE),
     unit("docker-sigstop", DOCKER, "unit.docker", "stopped by a signal", FREEZE),
     Fault(
         "docker-bad-flag",
