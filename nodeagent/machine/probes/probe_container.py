@@ -67,7 +67,9 @@ class ContainerProbe:
 
     def __init__(self) -> None:
         self.is_used = False  # its result has been asked for
-        self._outcome: ContainerRun | HostError | None = ContainerRun(stage="create", is_late=True)
+        self._outcome: ContainerRun | HostError | None = HostError(
+            "start", "a container", "systemd has not said in time whether the Engine runs"
+        )
         self._thread = threading.Thread(target=self._run, name="container probe", daemon=True)
         self._thread.start()
 
@@ -86,6 +88,7 @@ class ContainerProbe:
             if "ActiveState=active" not in unit.splitlines():
                 self._outcome = None
                 return
+            self._outcome = ContainerRun(stage="create", is_late=True)
             with (
                 contextlib.closing(_Connection(paths.ENGINE_SOCKET)) as engine,
                 contextlib.closing(_Connection(paths.ENGINE_SOCKET)) as waiter,
