@@ -32,7 +32,8 @@ In the first tables, four machines without Docker become three managers and a wo
 packages from a local mirror. The script uses `ssh` in parallel, and the playbook has eight tasks. \
 Both make a bare Swarm, without Consul, a firewall or backups. {targets.LAST_RELEASE} is \
 nodeagent's previous release. The delay lies only between the laptop and the machines, and one \
-server already has Consul's image. No services run, and each short command is typed five times.
+server already has Consul's image. No services run, and each short command is typed five times. \
+Processor time is that of the laptop and all machines together.
 """
 
 

@@ -17,7 +17,9 @@ import time
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
+from typing import NamedTuple
 
+import psutil
 import yaml
 
 from nodeagent.core import paths
@@ -51,6 +53,17 @@ for _ in range({REPEATS}):
     print(1000 * (time.monotonic() - began))
 '"""
 Measured = Iterator[tuple[str, float]]  # rows, each with a value
+
+
+class Timing(NamedTuple):
+    """What a command has taken."""
+
+    clock_s: float
+    processor_s: float  # of the whole box: the laptop and all machines
+
+    def rows(self, row: str) -> Measured:
+        yield row, self.clock_s
+        yield f"{row}: processor time", self.processor_s
 
 
 @dataclass(frozen=True)
@@ -160,7 +173,7 @@ def _by_nodeagent(laptop: Laptop, machines: list[Machine], program: Path) -> Mea
     laptop.must("nodeagent --version")
     yield from _bootstrap(laptop, machines, "nodeagent bootstrap demo machines.txt")
     for _, (row, command) in itertools.product(range(REPEATS), SHORT_COMMANDS.items()):
-        yield row, _timed_s(laptop, command, may_warn=row == targets.DIAGNOSE)
+        yield from _timed(laptop, command, may_warn=row == targets.DIAGNOSE).rows(row)
     yield from _pushes(laptop, machines)
 
 
@@ -168,21 +181,21 @@ def _pushes(laptop: Laptop, machines: list[Machine]) -> Measured:
     """Push a setting that restarts nothing, and then one that restarts each Engine."""
     engines = [engine_pid(machine) for machine in machines]
     _add_settings(laptop, {"backups": {"every": "15m"}})
-    seconds = _timed_s(laptop, PUSH)
+    timing = _timed(laptop, PUSH)
     for machine, engine in zip(machines, engines, strict=True):
         _require(engine_pid(machine) == engine, f"Docker has restarted on {machine.name}")
         if machine.name.startswith("server"):
             _require("15m" in machine.read(str(paths.SPEC)), f"{machine.name} has its old spec")
-    yield targets.PUSH_WITHOUT_RESTART, seconds
+    yield from timing.rows(targets.PUSH_WITHOUT_RESTART)
 
     _add_settings(laptop, {"engine": {"log": {"max_file": 4}}})
-    seconds = _timed_s(laptop, PUSH)
+    timing = _timed(laptop, PUSH)
     for machine, engine in zip(machines, engines, strict=True):
         options = json.loads(machine.read(str(paths.DAEMON_JSON)))
         _require(options["log-opts"]["max-file"] == "4", f"{machine.name} lacks the option")
         _require(engine_pid(machine) != engine, f"Docker has not restarted on {machine.name}")
     _wait_swarm(machines[0])
-    yield targets.PUSH_WITH_RESTART, seconds
+    yield from timing.rows(targets.PUSH_WITH_RESTART)
 
 
 def _place_consul_image(server: Machine) -> dict[str, str]:
@@ -201,9 +214,9 @@ def _add_settings(laptop: Laptop, settings: Mapping[str, object]) -> None:
 
 
 def _bootstrap(laptop: Laptop, machines: list[Machine], command: str) -> Measured:
-    seconds = _timed_s(laptop, command)
+    timing = _timed(laptop, command)
     _wait_swarm(machines[0])
-    yield targets.BOOTSTRAP, seconds
+    yield from timing.rows(targets.BOOTSTRAP)
 
 
 def _wait_swarm(manager: Machine) -> None:
@@ -225,18 +238,23 @@ def _wait_swarm(manager: Machine) -> None:
     print(f"four nodes are ready {time.monotonic() - began:.1f} s after that command")
 
 
-def _timed_s(laptop: Laptop, command: str, *, may_warn: bool = False) -> float:
+def _timed(laptop: Laptop, command: str, *, may_warn: bool = False) -> Timing:
     """Return how long a command takes. With `may_warn`, the exit code for warnings is no failure.
 
     `diagnose` warns of slow Consul servers when the box's processors are busy.
     """
-    began = time.monotonic()
+    began, busy_s = time.monotonic(), _busy_s()
     said = laptop.type(command)
-    seconds = time.monotonic() - began
+    timing = Timing(time.monotonic() - began, _busy_s() - busy_s)
     code = int(said.rpartition("exit ")[2])
     has_succeeded = code == Exit.OK or (may_warn and code == Exit.WARNINGS)
     _require(has_succeeded, f"`{command.splitlines()[0]}` has ended with exit code {code}")
-    return seconds
+    return timing
+
+
+def _busy_s() -> float:
+    times = psutil.cpu_times()
+    return times.user + times.nice + times.system + times.irq + times.softirq
 
 
 def _require(is_true: bool, otherwise: str) -> None:
