@@ -193,8 +193,19 @@ def real_rig(network: None, tmp_path_factory: pytest.TempPathFactory) -> Iterato
         with two.running(leader=False):
             two.agent.join(one.address)
             wait_until(lambda: two.agent.leader(), CONVERGE_S, "the other node to know the leader")
+            wait_until(both_have_synced, 3 * CONVERGE_S, "anti-entropy to succeed on both nodes")
             parts = one.agent, two.agent, one.address, two.address, DnsResolver()
             yield Rig(*parts, other_with, write)
+
+
+def both_have_synced() -> bool | Waiting:
+    """Whether both nodes have written themselves to the catalog, which gives them `Meta`.
+
+    A first sync can come before the ACL tokens exist. Consul then waits 15 to 30 s, and meanwhile
+    sends no result of a check to the catalog (consul agent/ae/ae.go, `retryFullSyncState`).
+    """
+    nodes = Nobody().get("http://127.0.0.1:8500/v1/catalog/nodes").body
+    return sum(bool(node["Meta"]) for node in nodes) == 2 or Waiting(nodes)
 
 
 def known(agent: ConsulAgent) -> bool | Waiting:
