@@ -194,7 +194,7 @@ def _build_report(spec: NodeSpec, state: UpdatesState) -> UpdateReport:
         due = (*due, "reboot")
     finished_slot = job.last_slot
     error = _error_in_slot(job, job.last_slot)
-    if _is_to_update_now(state):
+    if _is_updating_or_has_failed(state):
         error = _error_in_slot(job, state.slot.number) or _unit_failure(state)
         is_over = job.last_slot >= state.slot.number and not _awaits_reboot_or_engine(spec, state)
         finished_slot = state.slot.number if is_over or error else state.slot.number - 1
@@ -220,9 +220,9 @@ def _error_in_slot(job: UpdateJobState, slot_number: int) -> str:
     return job.history[-1].error if has_ended else ""
 
 
-def _is_to_update_now(state: UpdatesState) -> bool:
-    """Whether this node is to update itself now."""
-    return state.slot.node == state.node and state.slot.phase == "update"
+def _is_updating_or_has_failed(state: UpdatesState) -> bool:
+    """Whether this node is to update itself now, or updates have stopped at this node."""
+    return state.slot.node == state.node and state.slot.phase in ("update", "failed")
 
 
 def _needs_reboot(spec: NodeSpec, state: UpdatesState) -> bool:
@@ -294,8 +294,8 @@ def _plan_check(state: UpdatesState) -> Plan | None:
 def _done_with_summary(spec: NodeSpec, state: UpdatesState) -> Plan:
     """Report what is due here, and which node is being updated."""
     slot = state.slot
-    due = _build_report(spec, state).due
-    messages = [f"due here: {', '.join(due)}" if due else "none is due here"]
+    report = _build_report(spec, state)
+    messages = [f"due here: {', '.join(report.due)}" if report.due else "none is due here"]
     if state.job.check_error:
         messages = [f"none is known: {state.job.check_error}"]
     notice = f"updates have stopped: {slot.problem}" if slot.problem else ""
@@ -306,7 +306,7 @@ def _done_with_summary(spec: NodeSpec, state: UpdatesState) -> Plan:
     elif slot.node:
         messages.append(f"{slot.node} is updated now")
     if slot.phase == "failed" and slot.node == state.node:  # not in the notice, which workers read
-        messages += filter(None, [_error_in_slot(state.job, slot.number) or _unit_failure(state)])
+        messages += filter(None, [report.error])
     is_acting_soon = state.rollout is not None and bool(slot.node)
     code: ReasonCode = state.objection.code if state.objection else ""
     return done("; ".join(messages), is_pending=is_acting_soon, notice=notice, code=code)

@@ -787,7 +787,10 @@ def test_a_unit_that_crashes_is_a_failed_update() -> None:
         for _ in rounds(world, 10):
             pass
     assert slot(world).problem == "worker21: its update has failed"
-    assert "nodeagent-update.service fails: MemoryError" in str(cycle(victim).results)
+    cause = "nodeagent-update.service fails: MemoryError"
+    assert cause in str(cycle(victim).results)
+    server = world.machines["server11"]
+    assert cause in list_due_updates.read(server.spec, server.host).as_json()["stopped"]
     unit = victim.systemd.units[paths.UPDATE_UNIT]
     assert unit == replace(unit, active="failed")
     assert isinstance(unit, Unit)
