@@ -139,7 +139,8 @@ def _quorums_of(view: ClusterView, node: str, disruption: Disruption) -> dict[st
     stops_consul = disruption not in ("drain", "restart-engine")
     quorums = {}
     # Consul may be the first to notice that another manager's machine is down.
-    if (stops_consul or stops_manager) and view.consul_servers.get(node):
+    may_lack_manager = stops_manager and not all(view.consul_servers.values())
+    if (stops_consul or may_lack_manager) and view.consul_servers.get(node):
         quorums["Consul server"] = view.consul_servers
     if stops_manager:
         quorums["Swarm manager"] = view.managers

@@ -129,6 +129,8 @@ def voters(text: str) -> dict[str, bool]:
         ("drain", "ABc", "ABc", 3, ""),
         ("restart-consul", "ABC", "ABc", 3, ""),
         ("restart-engine", "ABc", "aBc", 3, ""),
+        ("restart-engine", "AB", "ABC", 3, ""),
+        ("reboot", "AB", "ABC", 3, "there are only 2 of 3 Consul servers"),
         ("restart-consul", "ABc", "ABC", 3, "Consul server c does not answer"),
         ("restart-consul", "ABc", "ABC", 2, "Consul server c does not answer"),
         ("restart-engine", "ABc", "ABC", 3, "Consul server c does not answer"),
