@@ -269,6 +269,12 @@ def test_a_new_agent_replaces_the_unit_for_shutdowns_once() -> None:
     assert "$" not in str(command), "a daemon-reload would double it"
 
 
+def test_a_shutdown_drains_the_node_before_consul_is_stopped_wherever_that_runs() -> None:
+    lines = [line for line in SHUTDOWN_UNIT.properties if line.startswith("After=")]
+    stopped_later = {unit for line in lines for unit in line.removeprefix("After=").split()}
+    assert {paths.CONSUL_UNIT, paths.SYSTEM_ENGINE_UNIT} <= stopped_later
+
+
 def test_a_termination_notice_drains_the_node_until_it_is_withdrawn() -> None:
     shop = Shop()
     shop.configure(machine="disposable")

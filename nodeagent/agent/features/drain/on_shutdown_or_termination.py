@@ -49,6 +49,7 @@ SHUTDOWN_UNIT = StartTransientUnit(
     (
         "RemainAfterExit=yes",
         f"After={paths.ENGINE_UNIT} {paths.CONSUL_UNIT} {paths.DNS_UNIT} containerd.service",
+        f"After={paths.SYSTEM_ENGINE_UNIT}",  # Consul may run in it
         f"After={paths.UPDATE_UNIT}",  # the agent would mistake its stop for a failure
         f'ExecStop=-/bin/sh -c "{_EXEC_STOP_SCRIPT}"',
         f"TimeoutStopSec={_STOP_TIMEOUT_S}",
