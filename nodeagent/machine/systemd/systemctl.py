@@ -26,7 +26,7 @@ from nodeagent.core.errors import HostError, without_tokens
 from nodeagent.machine.linux import mtime_cache
 from nodeagent.machine.linux.mtime_cache import MtimeCache
 from nodeagent.machine.model import Mount, Unit
-from nodeagent.machine.process.subprocesses import run
+from nodeagent.machine.process.subprocesses import TIMEOUT_S, run
 from nodeagent.machine.systemd.mount_units import (
     parse_mounts,
     possible_mount_points,
@@ -41,7 +41,7 @@ POLL_BACKOFF_FACTOR = 10  # the pause is at least this many times the duration o
 MAX_POLL_INTERVAL_S = 15.0
 START_TIMEOUT_S = 50  # below the watchdog's 60 s; a slower start is requested again
 MIN_WATCHDOG_INTERVAL_S = 0.5  # each step of a round feeds the watchdog, and that wakes systemd
-RELOAD_TIMEOUT_S = 180  # systemctl's own; for a process that has no watchdog
+NO_WATCHDOG_TIMEOUT_S = 180  # systemctl's own for a reload
 SYSTEMD_MOUNTINFO = "/proc/1/mountinfo"  # the agent has a mount namespace of its own
 MAX_NOTIFY_CHARACTERS = 2000  # of an sd_notify value; a message has some 200 KB at most
 CPU_NOT_COUNTED = "18446744073709551615"  # CPUUsageNSec without accounting; or "[not set]"
@@ -219,9 +219,7 @@ class SystemdManager:
         _systemctl("disable", "--", name)
 
     def daemon_reload(self) -> None:
-        """Beside apt this is slow. The agent tries again, but `install` would give up."""
-        has_watchdog = "WATCHDOG_USEC" in os.environ
-        _systemctl("daemon-reload", timeout_s=START_TIMEOUT_S if has_watchdog else RELOAD_TIMEOUT_S)
+        _systemctl("daemon-reload", timeout_s=_timeout_s(with_watchdog_s=START_TIMEOUT_S))
 
     def reboot(self) -> None:
         run("systemctl", "reboot")  # it does not wait
@@ -247,7 +245,7 @@ class SystemdManager:
         return tuple(lines)
 
     def execute(self, *command: str) -> None:
-        run(*command)
+        run(*command, timeout_s=_timeout_s(with_watchdog_s=TIMEOUT_S))
 
     def watch(self, name: str, wake: Callable[[], None], stop: threading.Event) -> None:
         """Call `wake` when the unit's main process has finished starting or has exited.
@@ -324,6 +322,15 @@ def _query_mounts(directories: Sequence[Path]) -> tuple[Mount, ...]:
 
 def _are_mounts_stable(mounts: Iterable[Mount]) -> bool:
     return not any(mount.is_pending for mount in mounts)
+
+
+def _timeout_s(*, with_watchdog_s: float) -> float:
+    """Return how long a change may take that is slow on a busy machine.
+
+    The agent has to notify its watchdog, and tries again in the next round. A verb such as
+    `install` or `reset` has no next round, so it waits longer.
+    """
+    return with_watchdog_s if "WATCHDOG_USEC" in os.environ else NO_WATCHDOG_TIMEOUT_S
 
 
 def _systemctl(*arguments: str, timeout_s: float = START_TIMEOUT_S) -> None:

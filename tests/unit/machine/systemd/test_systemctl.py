@@ -184,12 +184,16 @@ def test_watching_a_unit_leaves_it_the_processor(
     assert pauses[0] == pytest.approx(pause_s)
 
 
-def test_only_a_watchdog_cuts_a_slow_reload_short(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A first boot's `install` has failed after 50 s, on a virtual machine that ran apt."""
+@pytest.mark.parametrize(
+    "change",
+    [SystemdManager.daemon_reload, lambda systemd: systemd.execute("rm", "-rf", "/opt/nodeagent")],
+    ids=["install-reloads-beside-apt", "reset-removes-the-program-from-a-busy-disk"],
+)
+def test_only_a_watchdog_cuts_a_slow_change_short(change, monkeypatch: pytest.MonkeyPatch) -> None:
     timeouts: list[float] = []
-    monkeypatch.setattr(systemctl, "run", lambda *_, timeout_s: timeouts.append(timeout_s))
+    monkeypatch.setattr(systemctl, "run", lambda *_, timeout_s=10: timeouts.append(timeout_s))
     monkeypatch.delenv("WATCHDOG_USEC", raising=False)
-    SystemdManager().daemon_reload()
+    change(SystemdManager())
     monkeypatch.setenv("WATCHDOG_USEC", "60000000")
-    SystemdManager().daemon_reload()
+    change(SystemdManager())
     assert timeouts[0] > 60 > timeouts[1]
