@@ -15,7 +15,7 @@ from nodeagent.diagnose.service_failures import (
 )
 from nodeagent.diagnose.service_failures.failure_types import ServiceFailure
 from nodeagent.diagnose.service_failures.scheduler_filters import usable_nodes
-from nodeagent.diagnose.service_failures.stuck_tasks import explain_waiting_task
+from nodeagent.diagnose.service_failures.slow_starting_tasks import explain_waiting_task
 from nodeagent.machine.swarm.services import SwarmService
 
 SEVERITIES = ("fail", "warn", "info")

@@ -17,7 +17,7 @@ from nodeagent.agent.features.volumes import (
     schedule,
     select_volumes,
 )
-from nodeagent.agent.features.volumes.back_up_group import GroupBackup
+from nodeagent.agent.features.volumes.dump_and_back_up import GroupBackup
 from nodeagent.agent.features.volumes.restore_volume import VolumeRestore
 from nodeagent.agent.features.volumes.select_volumes import Labels, VolumeGroup
 from nodeagent.agent.steps.disruption.observe_quorums_and_data import own_shared_storage

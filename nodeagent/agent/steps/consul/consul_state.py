@@ -10,7 +10,7 @@ from pathlib import Path
 
 from nodeagent.agent.converge.grace_period import GracePeriod
 from nodeagent.agent.converge.pending_reload import PendingReload
-from nodeagent.agent.steps.consul.free_disk_space import MIN_FREE_BYTES
+from nodeagent.agent.steps.consul.block_on_full_disk import MIN_FREE_BYTES
 from nodeagent.agent.steps.consul.metadata_access import MetadataAccessState
 from nodeagent.core import paths
 from nodeagent.core.frozen_dataclass import frozen_dataclass

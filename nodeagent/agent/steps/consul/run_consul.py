@@ -45,13 +45,13 @@ from nodeagent.agent.steps.consul import (
     metadata_access,
     unit_or_container,
 )
+from nodeagent.agent.steps.consul.block_on_full_disk import MIN_FREE_BYTES, block_on_full_disk
 from nodeagent.agent.steps.consul.consul_config import (
     CONTAINER,
     SYSTEM_DOCKER_COMMAND,
     archive_path,
 )
 from nodeagent.agent.steps.consul.consul_state import ConsulState, is_running, read_if_private
-from nodeagent.agent.steps.consul.free_disk_space import MIN_FREE_BYTES, block_on_full_disk
 from nodeagent.agent.steps.consul.install_consul import (
     find_image_archive,
     install_image_or_binary,

@@ -17,9 +17,9 @@ from nodeagent.agent.converge.pending_reload import PendingReload
 from nodeagent.agent.step_order import STEPS
 from nodeagent.agent.steps.consul import consul_config
 from nodeagent.agent.steps.consul import run_consul as consul
+from nodeagent.agent.steps.consul.block_on_full_disk import MIN_FREE_BYTES
 from nodeagent.agent.steps.consul.consul_config import render
 from nodeagent.agent.steps.consul.consul_state import ConsulState
-from nodeagent.agent.steps.consul.free_disk_space import MIN_FREE_BYTES
 from nodeagent.agent.steps.consul.restart_when_hung import (
     HANG_GRACE_S,
     OUTDATED_KEYS,
