@@ -25,7 +25,7 @@ from tests.lab.rig.lab import Lab, Machine
 from tests.lab.scenarios import backups
 from tests.lab.scenarios.backups import KEPT, address_plan
 
-WITHIN_S = 120  # of the last boot's end
+MAX_RATIO = 3  # of a restore's time to that of a new cluster with the same stack
 
 
 @pytest.mark.parametrize("flavour", ["trixie", "sid"])
@@ -41,16 +41,16 @@ def test_a_backup_restores_the_cluster_after_the_loss_of_all_nodes_and_of_the_se
             cluster.wait_ready(site.machines.values())
             backups.wait_stack(site.machines.values(), db_on)
             took_s = time.time() - began
-            booted_s = max(cluster.status(each)["began"] for each in machines) - began
             version = machines[0].sh("docker version -f {{.Server.Version}}").strip()
             with capsys.disabled():
                 print(f"\nEngine {version}, {len(new)} new machines: {took_s:.0f} s from power-on,")
-                print(f"of which {booted_s:.0f} s until the last agent has started")
-            assert took_s - booted_s < WITHIN_S
+                print(f"where the new cluster with its stack took {new_cluster_s:.0f} s")
+            assert took_s < MAX_RATIO * new_cluster_s
             assert cluster.swarm(machines[0])["Cluster"]["ID"] == swarm_id
             assert cluster.ask_consul(machines[0], "kv/owner?raw") == "kept"
             backups.wait_members(machines[0], site.machines)
 
+        created_at = time.time()
         site.begin(address_plan("a", 7, 3, 2))
         first = site["server-a1"]
         swarm_id = cluster.swarm(first)["Cluster"]["ID"]
@@ -58,6 +58,7 @@ def test_a_backup_restores_the_cluster_after_the_loss_of_all_nodes_and_of_the_se
         cluster.ask_consul(first, "kv/owner", "-X", "PUT", "-d", "kept")
         backups.deploy(first, "worker-a2")
         backups.wait_stack(site.machines.values(), "worker-a2")
+        new_cluster_s = time.time() - created_at
         backup = site.take_away(site["server-a2"])
 
         site.destroy(site.machines)
