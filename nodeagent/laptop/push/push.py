@@ -171,6 +171,7 @@ class Pusher:
     ) -> None:
         """Write a rollout that has passed `check`, under the lock with which it was planned."""
         plans = rollout.plans
+        self.cluster.shell.record_fingerprints()
         push = outdated_copy.begin(self.cluster, plans, lock)
         renew_directory.write_servers(self.cluster.directory, rollout.written, rollout.cluster)
         servers = [plan.machine for plan in plans if plan.is_trusted_server]

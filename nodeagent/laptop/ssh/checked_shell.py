@@ -104,6 +104,11 @@ class CheckedShell:
         """Tell it of machines that the list may lack: for their names, and to ask for the CA."""
         self._targets = self._targets | {target.ssh: target for target in targets}
 
+    def record_fingerprints(self) -> None:
+        """Write those of the accepted servers to the directory, which then accepts no others."""
+        if self._learned:
+            self._directory.record_fingerprints(self._learned)
+
     @property
     def _known(self) -> Fingerprints:
         """Those of the cluster: what the directory has, and what its servers have added so far."""

@@ -467,6 +467,17 @@ def test_ctrl_c_during_a_push_says_what_is_left() -> None:
     assert re.fullmatch(r"birch: is drained .*: nodeagent push demo", laptop.said[-1])
 
 
+def test_a_directory_without_keys_knows_its_cluster_after_a_killed_push() -> None:
+    original = Laptop(is_secured=True)
+    clone = original.clone()
+    assert not clone.directory.fingerprints()
+    clone.write(OPTION)
+    interrupt_at(clone, node_scripts.INSTALL_SCRIPT, Killed)
+    with pytest.raises(Killed):
+        clone.push()
+    assert clone.directory.fingerprints() == original.directory.fingerprints()
+
+
 @pytest.mark.parametrize("next_verb", ["push", "add", "push-after-old-release"])
 def test_the_next_verb_names_a_drained_node_and_ends_the_drain(next_verb: str) -> None:
     laptop = Laptop()
