@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import threading
 import time
+from collections.abc import Callable
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -189,7 +190,9 @@ def test_watching_a_unit_leaves_it_the_processor(
     [SystemdManager.daemon_reload, lambda systemd: systemd.execute("rm", "-rf", "/opt/nodeagent")],
     ids=["install-reloads-beside-apt", "reset-removes-the-program-from-a-busy-disk"],
 )
-def test_only_a_watchdog_cuts_a_slow_change_short(change, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_a_watchdog_cuts_a_slow_change_short(
+    change: Callable[[SystemdManager], object], monkeypatch: pytest.MonkeyPatch
+) -> None:
     timeouts: list[float] = []
     monkeypatch.setattr(systemctl, "run", lambda *_, timeout_s=10: timeouts.append(timeout_s))
     monkeypatch.delenv("WATCHDOG_USEC", raising=False)
