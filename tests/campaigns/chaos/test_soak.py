@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.lab.clusters import five_nodes
+from tests.lab.rig.host import Waiting, wait_until
 from tests.lab.rig.lab import Lab, Machine
 from tests.lab.scenarios.soak import ON_THE_HOST, Client, Soak, serve, wait_serving
 
@@ -31,6 +32,16 @@ def machines(lab: Lab) -> Iterator[list[Machine]]:
                 machine.destroy()
 
 
+def wait_one_container_each(machines: list[Machine]) -> None:
+    """The Swarm replaces the task of a node that was down, and the old one takes 10 s to stop."""
+
+    def has_one_each() -> bool | Waiting:
+        running = {each.name: each.sh("docker ps --format {{.Names}}").split() for each in machines}
+        return all(len(names) == 1 for names in running.values()) or Waiting(running)
+
+    wait_until(has_one_each, 60, "one container on each node")
+
+
 def test_nothing_is_lost_in_a_soak(lab: Lab, machines: list[Machine], tmp_path: Path) -> None:
     before = five_nodes.wait_whole(machines)
     event_log = five_nodes.EventLog()
@@ -40,10 +51,8 @@ def test_nothing_is_lost_in_a_soak(lab: Lab, machines: list[Machine], tmp_path: 
         soak.run(SECONDS)
         event_log.record("the end; now all is to be healthy again")
         assert five_nodes.wait_whole(machines, AFTERWARDS_S) == before
+        wait_one_container_each(machines)
         wait_serving(lab, machines)
-        for machine in machines:
-            running = machine.sh("docker ps --format '{{.Names}}'").split()
-            assert len(running) == 1, (machine.name, running)
         event_log.record("all is healthy")
     print(f"{soak.count} events in {SECONDS:g} s; the client: {client.summary(event_log.began)}")
     assert client.said["asked"] > SECONDS
