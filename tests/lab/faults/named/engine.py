@@ -16,7 +16,7 @@ KEPT = "/root/daemon.json.kept"  # a copy of it, as it was
 CONTAINERD = "/run/containerd/containerd.sock"
 STORE = "consul://127.0.0.1:8500"
 #: Checks that a naive tool blames when the Engine does not run.
-DEAD = ("unit.docker", "eng.socket", "swarm.node")
+DEAD = ("unit.docker", "eng.socket", "swarm.nodes")
 #: Starts the Engine again, also after systemd has given up on it.
 AGAIN = (
     "systemctl reset-failed docker.service docker.socket containerd.service; "
