@@ -92,6 +92,7 @@ class SwarmInfo:
     address: str = ""  # where the other nodes reach it; without a port
     managers: tuple[str, ...] = field(default=(), compare=False)  # ip:port of those that it knows
     data_path_port: int = field(default=0, compare=False)  # VXLAN's; managers only
+    has_stale_error: bool = False  # it is active again, but `docker info` still says `error`
 
 
 @frozen_dataclass

@@ -31,8 +31,10 @@ def parse_swarm_info(info: JsonObject, root: Path) -> SwarmInfo:
     if not cluster_id and state != "inactive":
         data_root = _text_field(info, "DockerRootDir").lstrip("/")
         cluster_id = _cluster_id_in_certificate(root / data_root)
+    has_stale_error = _has_stale_error(swarm)
     return SwarmInfo(
-        state=state,
+        state="active" if has_stale_error else state,
+        has_stale_error=has_stale_error,
         node_id=_text_field(swarm, "NodeID"),
         is_manager=bool(swarm.get("ControlAvailable")),
         cluster_id=cluster_id,
@@ -46,6 +48,17 @@ def parse_swarm_info(info: JsonObject, root: Path) -> SwarmInfo:
             sorted(_text_field(each, "Addr") for each in swarm.get("RemoteManagers") or ())
         ),
     )
+
+
+def _has_stale_error(swarm: JsonObject) -> bool:
+    """Whether the Engine's Swarm node has failed, and the Engine has started it again with success.
+
+    That happens when a worker is promoted, and the manager through which it joined is gone. The
+    state stays `error`, without a message, until dockerd restarts, and so long libnetwork takes the
+    Swarm for inactive (moby daemon/cluster: `nodeRunner.State` and `IsAgent`).
+    """
+    is_running = bool(swarm.get("NodeID")) and not swarm.get("Error")
+    return is_running and swarm.get("LocalNodeState") == "error"
 
 
 def _cluster_id_in_certificate(data_root: Path) -> str:

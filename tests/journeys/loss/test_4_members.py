@@ -68,7 +68,12 @@ def test_a_server_becomes_a_worker_and_a_server_again(site: Site) -> None:
     turned.sh("nodeagent install --spec /root/node.yaml --secrets /root/secrets.json", timeout_s=60)
     wait_servers(first, 3)
     cluster.wait_ready(site.all)
-    assert running() == before
+    if "Restarting swarm" in turned.journal("docker", "-5min"):
+        # It had joined through the server that has moved: see campaigns/chaos/test_promotion.py.
+        assert_one_swarm(site.all)
+        assert cluster.swarm(turned)["NodeID"] == before[0]
+    else:
+        assert running() == before
 
 
 def test_a_server_leaves_and_a_new_one_joins(site: Site) -> None:

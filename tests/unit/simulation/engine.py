@@ -85,6 +85,7 @@ class FakeEngine:
         self.joins = 0
         self.neighbours = {machine.name}  # whom it knows by a classic Swarm's gossip
         self.own_name = ""  # a host name of its own, until its next start
+        self.has_stale_error = False  # of a manager, until its next start
         self.is_removed_from_swarm = False  # the Swarm that it believes to be in refuses it
 
     # Options.
@@ -119,6 +120,7 @@ class FakeEngine:
         if is_start:
             self.neighbours = {self.machine.name}
             self.own_name = ""
+            self.has_stale_error = False
             for swarm in self.world.swarms.values():
                 swarm.mistaken.pop(self.machine.name, None)
         self.runs_with = self.machine.files.read(paths.DAEMON_JSON)
@@ -201,6 +203,7 @@ class FakeEngine:
             nodes=swarm.nodes,
             error="" if self._has_leader(swarm) else _NO_LEADER,
             address=address,
+            has_stale_error=self.has_stale_error,
         )
 
     def _has_leader(self, swarm: Swarm) -> bool:

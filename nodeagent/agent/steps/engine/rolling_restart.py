@@ -1,10 +1,11 @@
 """The step `restart`: restarts the cluster's Engines one at a time, without losing a quorum.
 
 A restart is needed when the step `engine` has written new options, when `kernel` has written a new
-command line, or when the Swarm has a wrong name for this node
-(`swarm/restart_on_wrong_hostname.py`). A member of the Swarm waits here until it holds the
-cluster's restart lock, restarts its Engine or reboots, and releases the lock when it is a healthy
-member again. The lock belongs to a Consul session, so a holder that dies loses it.
+command line, when the Swarm has a wrong name for this node (`swarm/restart_on_wrong_hostname.py`),
+or when the Engine keeps the Swarm state `error` although it has recovered. A member of the Swarm
+waits here until it holds the cluster's restart lock, restarts its Engine or reboots, and releases
+the lock when it is a healthy member again. The lock belongs to a Consul session, so a holder that
+dies loses it.
 
 Every node may write the lock, workers too. Root on a worker can therefore delay restarts, or make
 two Engines restart together. So a server does not rely on the lock alone: `agent/steps/disruption/`
@@ -13,6 +14,7 @@ decides whether the quorums can spare it, and whether a service could lose its d
 
 from __future__ import annotations
 
+import contextlib
 import re
 from dataclasses import replace
 
@@ -21,9 +23,11 @@ from nodeagent.agent.converge.consul_changes import ReleaseLock, TakeLock
 from nodeagent.agent.converge.plan import Plan, Step, change, done, wait
 from nodeagent.agent.steps.disruption import postpone_disruptions
 from nodeagent.agent.steps.disruption.observe_quorums_and_data import own_objection
+from nodeagent.agent.steps.engine.config_rollback import mark_restart_pending
 from nodeagent.agent.steps.engine.engine_state import PendingAction, awaits_restart
 from nodeagent.agent.steps.swarm import native_or_classic, restart_on_wrong_hostname
 from nodeagent.core import paths
+from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import ABSENT, Entry
 from nodeagent.machine.protocols import Host
@@ -53,6 +57,13 @@ class RestartState:
     store_missed: bool = False  # a classic Swarm's Engine has started without its cluster store
     updated_node: str = ""  # another node that is being updated; see agent/features/updates/
     hostname: restart_on_wrong_hostname.HostnameState = restart_on_wrong_hostname.HostnameState()
+    has_stale_error: bool = False  # see `SwarmInfo`
+
+    @property
+    def restart_reason(self) -> str:
+        if self.has_stale_error:
+            return "its Swarm state stays error although it has recovered"
+        return self.hostname.message or f"{paths.DAEMON_JSON} changed"
 
     @property
     def is_restart_due(self) -> bool:
@@ -75,6 +86,9 @@ def observe(spec: NodeSpec, host: Host) -> RestartState:
     """Read what is pending here. Only a node with a restart due observes the cluster."""
     pending_text = host.files.read(paths.ENGINE_RESTART_PENDING)
     engine = host.systemd.unit(paths.ENGINE_UNIT)
+    info = None
+    with contextlib.suppress(HostError):  # other steps report an Engine that does not answer
+        info = host.engine.info()
     state = RestartState(
         node=host.network.hostname(),
         pending=PendingAction.parse(pending_text),
@@ -82,7 +96,8 @@ def observe(spec: NodeSpec, host: Host) -> RestartState:
         lock=_read_lock(spec, host),
         needs_reboot=_is_reboot_due(spec, host),
         is_going_down=host.files.exists(paths.REBOOT_REQUESTED),
-        hostname=restart_on_wrong_hostname.observe(host),
+        hostname=restart_on_wrong_hostname.observe(host, info),
+        has_stale_error=info is not None and info.swarm.has_stale_error,
     )
     if host.files.exists(paths.CLUSTER_STORE_MISSED):
         is_classic = _is_classic(spec, host)
@@ -132,6 +147,8 @@ def diff(spec: NodeSpec, state: RestartState) -> Plan:
         return wait("the reboot")
     if state.store_missed and not state.is_restart_due:  # the step `engine` handles it next round
         return wait("the Engine's restart, because it has started without its store")
+    if state.has_stale_error and not state.is_restart_due:
+        return change(mark_restart_pending())
     hostname = state.hostname
     corrections = restart_on_wrong_hostname.plan_restart(hostname)
     if corrections:
@@ -161,8 +178,7 @@ def _restart_under_lock(state: RestartState, key: str, lock: Entry) -> Plan:
         return change(TakeLock(key, state.node, lock.index, reason, LOCK_TTL_S))
     if state.needs_reboot:
         return change(Reboot(paths.REBOOT_REQUESTED, "for its new command line", session))
-    reason = state.hostname.message or f"{paths.DAEMON_JSON} changed"
-    return change(RestartUnit(paths.ENGINE_UNIT, reason, session))
+    return change(RestartUnit(paths.ENGINE_UNIT, state.restart_reason, session))
 
 
 def _awaited_before_restart(state: RestartState, lock: Entry) -> str:

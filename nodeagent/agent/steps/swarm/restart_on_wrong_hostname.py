@@ -20,6 +20,7 @@ from nodeagent.agent.steps.engine.engine_state import PendingAction
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.machine.model import EngineInfo
 from nodeagent.machine.protocols import Host
 from nodeagent.shared import swarm_nodes
 
@@ -46,21 +47,20 @@ class HostnameState:
         return bool(self.wrong_name) and self.grace_period.fault != f"{self.wrong_name}{_RESTARTED}"
 
 
-def observe(host: Host) -> HostnameState:
+def observe(host: Host, engine: EngineInfo | None) -> HostnameState:
     name = None
     with contextlib.suppress(HostError):  # other steps report an Engine that does not answer
-        name = _name_in_swarm(host)
+        name = _name_in_swarm(host, engine)
     if name == host.network.hostname():
         name = ""
     return HostnameState(name, GracePeriod.observe(host, paths.HOSTNAME_MISMATCH))
 
 
-def _name_in_swarm(host: Host) -> str | None:
+def _name_in_swarm(host: Host, engine: EngineInfo | None) -> str | None:
     """Return this node's name in the Swarm; None if it is unknown.
 
     A manager reads it in the Swarm's list. A worker can only see the name that its Engine reports.
     """
-    engine = host.engine.info()
     if engine is None or engine.swarm.state != "active":
         return None
     if not engine.swarm.is_manager:

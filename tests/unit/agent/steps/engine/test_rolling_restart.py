@@ -162,6 +162,15 @@ def test_an_option_changed_on_all_nodes_restarts_one_engine_at_a_time() -> None:
     converge(world)
 
 
+def test_an_engine_with_a_stale_error_is_restarted_once() -> None:
+    world = ready_cluster()
+    server = world.machines["server12"]
+    restarts = server.systemd.restarts
+    server.engine.has_stale_error = True
+    converge(world)
+    assert (server.engine.has_stale_error, server.systemd.restarts) == (False, restarts + 1)
+
+
 @pytest.mark.parametrize("after", range(1, 9))
 def test_a_holder_killed_in_the_middle_holds_up_nobody_for_good(after: int) -> None:
     world = ready_cluster()
