@@ -55,7 +55,8 @@ def fetched(
             # An Engine gives up after 20 s, which a busy machine may need for a new network.
             machine.sh(f"docker start {name} || docker start {name}", timeout_s=120)
         is_up = f"until nc -w 1 {network} 80 -e true; do sleep 0.2; done"
-        fetch = f"timeout 60 sh -c '{is_up}' && echo up && "
+        # After a restart of the only manager, a worker rejoins its gossip only once a minute.
+        fetch = f"timeout 150 sh -c '{is_up}' && echo up && "
         fetch += f"timeout {timeout_s} wget -qO- {network}/file | wc -c"
         run = ("docker", "exec", "client", "sh", "-c", fetch)
         up, size = client.run(*run, timeout_s=240).stdout.split()
