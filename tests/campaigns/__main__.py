@@ -23,7 +23,7 @@ LONGEST = {
     "pages": ("test_production", "test_quick_start", "test_readme"),
     "scale": ("test_group",),
     "upgrades": ("test_adopt", "test_updates", "test_drain", "test_moves", "test_upgrade"),
-    "versions": ("test_engine_options", "test_install_ways", "test_rolling"),
+    "versions": ("test_engine_options", "test_encryption", "test_rented_machines"),
 }
 #: The unit tests that are marked `full` belong to these campaigns.
 UNIT_TESTS = {
