@@ -17,7 +17,7 @@ from tests.lab.clusters import cluster
 from tests.lab.observers import diagnosis, names
 from tests.lab.observers.units import engine_pid
 from tests.lab.rig import images, releases
-from tests.lab.rig.host import run
+from tests.lab.rig.host import run, wait_until
 from tests.lab.rig.lab import GATEWAY, Lab, Machine
 
 SERVER = {"server1": names.SERVER}
@@ -97,8 +97,9 @@ def test_the_advice_of_diagnose_brings_back_a_deleted_route(node: Machine) -> No
         node.sh(f"ip route delete local 127.0.0.1 dev {dns.INTERFACE}")
         assert not resolves_at_once(node)
         follow(node, "host.dns", paths.DNS_UNIT)
+    # The status can still be that of the last round before the pause.
+    wait_until(lambda: resolves_at_once(node), 90, "the agent to bring the route back")
     cluster.wait_ready([node])
-    assert resolves_at_once(node)
 
 
 def test_a_node_whose_names_do_not_resolve_is_not_ready_until_the_advice_is_followed(
