@@ -123,7 +123,19 @@ def download(port: int, address: str, name: str, tries: int = 1_000_000) -> tupl
     return refused, broken
 
 
-@pytest.mark.usefixtures("narrow", "port")
+@pytest.fixture
+def preempted(monkeypatch: pytest.MonkeyPatch) -> None:
+    """As on a busy machine, other threads run before a chosen client is disconnected."""
+    shutdown = socket.socket.shutdown
+
+    def late_shutdown(connection: socket.socket, how: int) -> None:
+        time.sleep(0.005)
+        shutdown(connection, how)
+
+    monkeypatch.setattr(socket.socket, "shutdown", late_shutdown)
+
+
+@pytest.mark.usefixtures("narrow", "preempted", "port")
 def test_a_hundred_machines_that_boot_at_once_all_get_the_program(port: int, program: Path) -> None:
     """Whoever has begun is left alone, though there are more of them than the limit."""
     with ThreadPoolExecutor(100) as machines:

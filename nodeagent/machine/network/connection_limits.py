@@ -26,15 +26,18 @@ ACCEPT_RETRY_S = 1.0  # before the next accept, when the process has too many op
 class ClientConnection:
     """One client that is being served."""
 
-    def __init__(self, address: str, connection: socket.socket) -> None:
+    def __init__(self, address: str, connection: socket.socket, lock: threading.Lock) -> None:
         self.address = address
         self.connection = connection  # the socket that its thread blocks on
+        # The limiter's lock, so that a client that it has chosen to disconnect gets no further.
+        self._lock = lock
         self._earned_until_s = monotonic()
 
     def credit_bytes(self, size: int) -> None:
         """Credit the client with the time that it earns by receiving this many bytes."""
-        earned_until_s = self._earned_until_s + size / MIN_BYTES_PER_S
-        self._earned_until_s = min(earned_until_s, monotonic() + MAX_CREDIT_S)
+        with self._lock:
+            earned_until_s = self._earned_until_s + size / MIN_BYTES_PER_S
+            self._earned_until_s = min(earned_until_s, monotonic() + MAX_CREDIT_S)
 
     def lag_s(self) -> float:
         """Return how far the client is behind the minimum rate; negative while it has credit."""
@@ -48,7 +51,7 @@ class ConnectionLimiter:
         self._max_clients = max_clients
         self._max_lag_s = max_lag_s
         self._clients: set[ClientConnection] = set()
-        self._lock = threading.Lock()  # for `_clients`, and for closing their connections
+        self._lock = threading.Lock()  # for `_clients`, their credit, and closing their sockets
         # A disconnected client frees its slot, but its thread may still wait for another program.
         self._threads = threading.Semaphore(2 * max_clients)
 
@@ -59,7 +62,7 @@ class ConnectionLimiter:
         if not self._threads.acquire(timeout=self._max_lag_s):
             connection.close()
             return
-        client = ClientConnection(address, connection)
+        client = ClientConnection(address, connection, self._lock)
         with self._lock:
             self._clients.add(client)
             if len(self._clients) > self._max_clients:
