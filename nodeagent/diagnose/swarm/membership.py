@@ -27,6 +27,7 @@ from nodeagent.diagnose.swarm.node_certificate import (
     certificate_subject,
     is_native,
 )
+from nodeagent.machine.docker.responses import local_node_state
 from nodeagent.machine.probes.protocol import Probes
 from nodeagent.shared.findings import Check, Facts, Finding, failure, post_startup_check, warning
 from nodeagent.shared.records.swarm_record import SwarmKeys
@@ -59,7 +60,7 @@ def read_swarm_view(context: Context) -> SwarmView:
     managers = swarm["RemoteManagers"] or []
     addresses = [manager["Addr"] for manager in managers]
     return {
-        "state": swarm["LocalNodeState"],
+        "state": local_node_state(swarm),
         "error": shorten(str(swarm["Error"]), 300),
         "node_id": swarm["NodeID"],
         "is_manager": swarm["ControlAvailable"],

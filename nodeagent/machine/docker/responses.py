@@ -26,15 +26,14 @@ def parse_swarm_info(info: JsonObject, root: Path) -> SwarmInfo:
     swarm = info.get("Swarm") or {}
     cluster = swarm.get("Cluster") or {}
     spec = cluster.get("Spec") or {}
-    state = _text_field(swarm, "LocalNodeState") or "inactive"
+    state = local_node_state(swarm)
     cluster_id = _text_field(cluster, "ID")
     if not cluster_id and state != "inactive":
         data_root = _text_field(info, "DockerRootDir").lstrip("/")
         cluster_id = _cluster_id_in_certificate(root / data_root)
-    has_stale_error = _has_stale_error(swarm)
     return SwarmInfo(
-        state="active" if has_stale_error else state,
-        has_stale_error=has_stale_error,
+        state=state,
+        has_stale_error=_has_stale_error(swarm),
         node_id=_text_field(swarm, "NodeID"),
         is_manager=bool(swarm.get("ControlAvailable")),
         cluster_id=cluster_id,
@@ -48,6 +47,13 @@ def parse_swarm_info(info: JsonObject, root: Path) -> SwarmInfo:
             sorted(_text_field(each, "Addr") for each in swarm.get("RemoteManagers") or ())
         ),
     )
+
+
+def local_node_state(swarm: JsonObject) -> str:
+    """Return the state in the `Swarm` of `GET /info`; after a stale error it is `active`."""
+    if _has_stale_error(swarm):
+        return "active"
+    return _text_field(swarm, "LocalNodeState") or "inactive"
 
 
 def _has_stale_error(swarm: JsonObject) -> bool:

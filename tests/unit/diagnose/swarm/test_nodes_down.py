@@ -7,6 +7,7 @@ from pathlib import Path
 
 from nodeagent.diagnose.collect import Context
 from nodeagent.diagnose.engine.query import SOCKET
+from nodeagent.diagnose.swarm.membership import SWARM_ENGINE
 from nodeagent.diagnose.swarm.nodes_down import SWARM_NODES
 from nodeagent.machine.probes.protocol import HttpResponse
 from tests.unit.diagnose.probes import FakeProbes
@@ -27,12 +28,22 @@ NODE = {
 }
 
 
-def test_a_manager_reports_the_node_fields_that_the_checks_are_tested_with() -> None:
-    """A check once needed a field that only the recorded facts had, and crashed on machines."""
+def manager_with(**info: str) -> FakeProbes:
     probes = FakeProbes(
         commands={("systemctl", "show", "-p"): "Id=docker.service\nActiveState=active"}
     )
-    probes.answers[f"{SOCKET}/info"] = HttpResponse(200, {}, {"Swarm": INFO})
+    probes.answers[f"{SOCKET}/info"] = HttpResponse(200, {}, {"Swarm": INFO | info})
+    return probes
+
+
+def test_a_manager_with_a_stale_error_is_active_as_for_the_agent() -> None:
+    probes = manager_with(LocalNodeState="error")
+    assert SWARM_ENGINE.read(Context(probes))["state"] == "active"
+
+
+def test_a_manager_reports_the_node_fields_that_the_checks_are_tested_with() -> None:
+    """A check once needed a field that only the recorded facts had, and crashed on machines."""
+    probes = manager_with()
     probes.answers[f"{SOCKET}/nodes"] = HttpResponse(200, {}, [NODE])
     recorded = json.loads(FACTS.read_text("utf-8"))["sources"]["swarm.nodes"]
     [worker] = [node for node in recorded if node["role"] == "worker"]
