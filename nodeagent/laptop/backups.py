@@ -10,7 +10,6 @@ from typing import BinaryIO
 from nodeagent.core import json_records, paths
 from nodeagent.core.errors import HostError, RefusedError, UsageError
 from nodeagent.laptop.machine_lists.machine_list import Target
-from nodeagent.laptop.ssh.install_and_wait import COMMAND_TIMEOUT_S
 from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
 from nodeagent.laptop.ssh.remote_verbs import (
     NoMachineAnswers,
@@ -21,6 +20,7 @@ from nodeagent.laptop.ssh.remote_verbs import (
     query_json,
     servers_first,
 )
+from nodeagent.laptop.ssh.timeouts_and_retries import COMMAND_TIMEOUT_S
 from nodeagent.laptop.status import find_server
 from nodeagent.shared.backups import file_names
 from nodeagent.shared.backups.listing import BackupListing

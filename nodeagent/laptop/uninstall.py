@@ -19,6 +19,7 @@ from nodeagent.laptop.machine_lists.machine_list import Target
 from nodeagent.laptop.ssh import node_state
 from nodeagent.laptop.ssh.install_and_wait import failure_cause
 from nodeagent.laptop.ssh.node_state import NodeState
+from nodeagent.laptop.ssh.parallel import in_parallel
 from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
 from nodeagent.machine.protocols import Pki
 from nodeagent.shared.disruption.answer import Disruption
@@ -164,10 +165,10 @@ def uninstall(
         undo_adoption(_adopted(states))
         return
     # All agents stop first, or the last ones would try to repair the cluster.
-    cluster.installer.in_parallel(lambda each: _run(cluster, each, STOP_SCRIPT), list(states))
+    in_parallel(lambda each: _run(cluster, each, STOP_SCRIPT), list(states))
 
     def reset(machine: Target) -> None:
         _run(cluster, machine, RESET_SCRIPT, "--force")
         cluster.say(Progress.of(machine.name, "nodeagent is removed"))
 
-    cluster.installer.in_parallel(reset, list(states))
+    in_parallel(reset, list(states))

@@ -11,9 +11,9 @@ from nodeagent.core.errors import HostError, Problem, SpecError
 from nodeagent.laptop import backups
 from nodeagent.laptop.directory.cluster_directory import ClusterDirectory
 from nodeagent.laptop.machine_lists.machine_list import Target
-from nodeagent.laptop.ssh.install_and_wait import COMMAND_TIMEOUT_S
 from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
 from nodeagent.laptop.ssh.remote_verbs import command_here
+from nodeagent.laptop.ssh.timeouts_and_retries import COMMAND_TIMEOUT_S
 from nodeagent.machine.protocols import RemoteShell
 from nodeagent.shared.backups import restic_credentials
 from nodeagent.shared.backups.restic_credentials import MAX_CHARACTERS, PREFIX, VARIABLES_FILE

@@ -7,9 +7,9 @@ from collections.abc import Iterator
 from nodeagent.agent.features.backups import shared_index
 from nodeagent.diagnose.common_facts import BACKUPS, CLOCK, SPEC, STATUS
 from nodeagent.shared.backups import missing_volumes, status_message
+from nodeagent.shared.backups.overdue import MIN_OVERDUE_S, is_overdue
 from nodeagent.shared.findings import Check, Facts, Finding, note, warning
 from nodeagent.shared.records.backup_records import BackupSummary
-from nodeagent.shared.records.volume_records import MIN_OVERDUE_S, is_overdue
 
 
 def _check_backups(facts: Facts) -> Iterator[Finding]:

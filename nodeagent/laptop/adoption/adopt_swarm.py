@@ -24,7 +24,8 @@ from nodeagent.laptop.bootstrap.bootstrap import Bootstrap, BootstrapRequest
 from nodeagent.laptop.directory import add_nodes, cluster_key
 from nodeagent.laptop.machine_lists import machine_list
 from nodeagent.laptop.machine_lists.machine_list import Target
-from nodeagent.laptop.ssh.install_and_wait import COMMAND_TIMEOUT_S
+from nodeagent.laptop.ssh.parallel import in_parallel
+from nodeagent.laptop.ssh.timeouts_and_retries import COMMAND_TIMEOUT_S
 from nodeagent.laptop.user_data import cloud_config
 from nodeagent.laptop.user_data.cloud_config import StagedFile
 from nodeagent.machine.swarm.nodes import SwarmNode
@@ -55,7 +56,7 @@ class Adopter:
         manager.
         """
         self.ssh.shell.add_targets(given_targets)
-        answers = self.ssh.installer.in_parallel(self._inspect, given_targets)
+        answers = in_parallel(self._inspect, given_targets)
         by_id: dict[str, tuple[Target, SwarmMachineFacts]] = {}
         for target, answer in zip(given_targets, answers, strict=True):
             if isinstance(answer, SwarmMachineFacts):
@@ -80,7 +81,7 @@ class Adopter:
             each for each in logins if machine_list.LOGIN.fullmatch(each.ssh)
         )
         for node, login, answer in zip(
-            others, logins, self.ssh.installer.in_parallel(self._inspect, logins), strict=True
+            others, logins, in_parallel(self._inspect, logins), strict=True
         ):
             if isinstance(answer, SwarmMachineFacts) and answer.node_id == node.id:
                 by_id[node.id] = (login, answer)
@@ -192,9 +193,7 @@ class Adopter:
             return {endpoint for endpoint in endpoints if json.dumps(endpoint) in output}
 
         targets = [member.target for member in survey.members]
-        for target, closed in zip(
-            targets, self.ssh.installer.in_parallel(probe, targets), strict=True
-        ):
+        for target, closed in zip(targets, in_parallel(probe, targets), strict=True):
             if closed:
                 raise RefusedError(
                     f"{target.name} does not reach {min(closed)}: let TCP "

@@ -45,6 +45,7 @@ from nodeagent.laptop.machine_lists.machine_list import Target
 from nodeagent.laptop.push import edited_files
 from nodeagent.laptop.ssh.checked_shell import CheckedShell
 from nodeagent.laptop.ssh.install_and_wait import SshInstaller, parse_user_data
+from nodeagent.laptop.ssh.parallel import in_parallel
 from nodeagent.laptop.user_data import cloud_config
 from nodeagent.laptop.user_data.cloud_config import StagedFile, with_setting
 from nodeagent.machine.protocols import Clock, Pki, RemoteShell, Web
@@ -140,7 +141,7 @@ class Bootstrap:
         if running_servers:
             add_nodes.add_nodes(self.directory, [*nodes, *new_nodes], facts, running_servers[0])
         unfinished = [node for node in nodes if facts[node.name].lacks_packages]
-        self.installer.in_parallel(lambda target: self.installer.install(target, ()), unfinished)
+        in_parallel(lambda target: self.installer.install(target, ()), unfinished)
         requested = [target for target in request.targets if target.name in requested_names]
         self.installer.wait_ready(requested)
         server = as_listed((running_servers or request.servers)[0], facts)
@@ -341,9 +342,7 @@ class Bootstrap:
                 )
             image = images.get(target.name, {})
             self._warn_of_differences(target, facts[target.name], image, files[target.name])
-        self.installer.in_parallel(
-            lambda target: self.installer.install(target, files[target.name]), targets
-        )
+        in_parallel(lambda target: self.installer.install(target, files[target.name]), targets)
 
     def write_user_data(self, server: Target) -> Spec:
         """Write the user-data that this server generates, and return the spec that it has."""

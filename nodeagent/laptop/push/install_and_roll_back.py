@@ -36,12 +36,12 @@ from nodeagent.laptop.push.plan import NodePlan
 from nodeagent.laptop.ssh import node_state
 from nodeagent.laptop.ssh.install_and_wait import (
     MAX_MESSAGE_LENGTH,
-    MAX_PARALLEL,
     failure_cause,
     relayed_line,
     tar_archive,
 )
 from nodeagent.laptop.ssh.node_state import ServiceTasks
+from nodeagent.laptop.ssh.parallel import MAX_PARALLEL
 from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
 from nodeagent.laptop.user_data.cloud_config import StagedFile
 from nodeagent.machine import polling

@@ -24,8 +24,9 @@ from nodeagent.laptop.directory.cluster_directory import ClusterDirectory
 from nodeagent.laptop.push.describe_plan import describe_change
 from nodeagent.laptop.push.lock import PushLock
 from nodeagent.laptop.push.plan import NodePlan
-from nodeagent.laptop.ssh.install_and_wait import COMMAND_TIMEOUT_S
+from nodeagent.laptop.ssh.parallel import in_parallel
 from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
+from nodeagent.laptop.ssh.timeouts_and_retries import COMMAND_TIMEOUT_S
 from nodeagent.spec import flat_settings
 
 FILE_HEADER = "# The last push that this directory has seen. nodeagent writes this; commit it.\n"
@@ -123,7 +124,7 @@ def begin(cluster: RemoteCluster, plans: Sequence[NodePlan], lock: PushLock) -> 
     push = Push(last.serial + 1, lock.id, lock.owner)
     text = json_records.dump(_LastPushes(by_node | dict.fromkeys(changing, push))).encode()
     lock.confirm()
-    cluster.installer.in_parallel(
+    in_parallel(
         lambda server: cluster.shell.run(
             server.ssh, RECORD_SCRIPT, str(len(text)), stdin=text, timeout_s=COMMAND_TIMEOUT_S
         ),

@@ -28,6 +28,7 @@ from nodeagent.laptop.push.lock import PushLock
 from nodeagent.laptop.push.plan import NodePlan, Release
 from nodeagent.laptop.ssh import node_state
 from nodeagent.laptop.ssh.node_state import NodeState
+from nodeagent.laptop.ssh.parallel import in_parallel
 from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
 from nodeagent.machine.protocols import Pki
 from nodeagent.shared.records.volume_records import Credentials
@@ -182,7 +183,7 @@ class Pusher:
         self._change_nodes(rollout, [pushes[plan.machine] for plan in rollout.changing])
         # Record what the directory asks for on those nodes that needed no change for it.
         outdated = [plan.machine for plan in plans if self._has_outdated_base(plan)]
-        self.cluster.installer.in_parallel(lambda each: pushes[each].record_base(), outdated)
+        in_parallel(lambda each: pushes[each].record_base(), outdated)
         if rollout.changing or not rollout.is_servers_only:
             self.renew_user_data(plans)
         if rollout.is_servers_only:

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent import futures
 from dataclasses import field, replace
 from pathlib import Path
-from typing import Annotated, TypeVar
+from typing import Annotated
 
 from nodeagent.core import json_records, paths
 from nodeagent.core.control_characters import one_line
@@ -20,6 +20,16 @@ from nodeagent.core.progress import Progress
 from nodeagent.laptop.bootstrap import machine_facts
 from nodeagent.laptop.bootstrap.machine_facts import MachineFacts
 from nodeagent.laptop.machine_lists.machine_list import Target
+from nodeagent.laptop.ssh.parallel import in_parallel
+from nodeagent.laptop.ssh.timeouts_and_retries import (
+    BLOCKED_TIMEOUT_S,
+    COMMAND_TIMEOUT_S,
+    INSTALL_TIMEOUT_S,
+    LOGIN_TIMEOUT_S,
+    READY_TIMEOUT_S,
+    RETRY_S,
+    ROOT_LOGIN_TIMEOUT_S,
+)
 from nodeagent.laptop.user_data import cloud_config
 from nodeagent.laptop.user_data.cloud_config import StagedFile
 from nodeagent.machine import polling
@@ -28,17 +38,7 @@ from nodeagent.machine.ssh.host_keys import HostKeyMismatch
 from nodeagent.machine.ssh.login import RemoteResult
 from nodeagent.spec.spec import Role
 
-READY_TIMEOUT_S = 600.0  # for a machine to boot or to be ready; also for slow commands
-# A block can end by itself, as when an address comes late, or while Consul caches a token as
-# unknown (30 s).
-BLOCKED_TIMEOUT_S = 60.0
-LOGIN_TIMEOUT_S = 90.0  # for a machine that answers but refuses the login
-ROOT_LOGIN_TIMEOUT_S = 10.0  # if the login names no user, which is then the likelier cause
-RETRY_S = 7.0  # `ufw limit ssh` refuses the sixth connection in 30 s, and all after it
-COMMAND_TIMEOUT_S = 60.0  # for a read-only command
-INSTALL_TIMEOUT_S = 1500.0  # a plain image gets a Docker Engine first
 PROGRESS_INTERVAL_S = 5.0  # at least, between two reports of a node that is not ready
-MAX_PARALLEL = 16  # machines
 MAX_MESSAGE_LENGTH = 600  # of a node's status
 # cloud-init may still be installing packages, and would run the script concurrently with this.
 # Its own command takes half a second to say that it has ended.
@@ -54,8 +54,6 @@ mkdir -p "${1%/*}" && cat >"$1.part" &&
 echo "$2  $1.part" | sha256sum --check --quiet && mv "$1.part" "$1"
 """
 STATUS_SCRIPT = 'nodeagent status --json --wait --timeout "$1"'
-
-T = TypeVar("T")
 
 
 @frozen_dataclass
@@ -99,11 +97,6 @@ class SshInstaller:
     reword: Callable[[Target, str], str] = lambda _target, message: message
     _last_progress: dict[str, str] = field(default_factory=dict)  # by the machine's name
 
-    def in_parallel(self, action: Callable[[Target], T], targets: Sequence[Target]) -> list[T]:
-        """Call `action` for all machines in parallel; return the results in the targets' order."""
-        with futures.ThreadPoolExecutor(MAX_PARALLEL) as pool:
-            return list(pool.map(action, targets))
-
     # -- inspecting
 
     def inspect_all(self, targets: Sequence[Target]) -> dict[str, MachineFacts]:
@@ -121,7 +114,7 @@ class SshInstaller:
             except HostKeyMismatch as error:
                 key_errors.append(error)
 
-        self.in_parallel(inspect_one, targets)
+        in_parallel(inspect_one, targets)
         if key_errors:
             raise HostKeyMismatch(
                 ", ".join(key_error.target for key_error in key_errors),
@@ -168,7 +161,7 @@ class SshInstaller:
                 output = self.ask(target, machine_facts.INSPECT_SCRIPT)
                 facts[target.name] = machine_facts.parse_facts(target.name, output)
 
-        self.in_parallel(inspect_one, targets)
+        in_parallel(inspect_one, targets)
         return facts
 
     # -- installing
@@ -221,7 +214,7 @@ class SshInstaller:
         `BLOCKED_TIMEOUT_S`. The others may be waiting for that node, so the wait ends for them too.
         """
         has_failed = threading.Event()
-        self.in_parallel(lambda target: self._wait_one_ready(target, has_failed), targets)
+        in_parallel(lambda target: self._wait_one_ready(target, has_failed), targets)
 
     def _wait_one_ready(self, target: Target, has_failed: threading.Event) -> None:
         unblocked_at = self.clock.monotonic()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from functools import cached_property
 from typing import TypeVar
 
@@ -12,7 +11,8 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop.directory.cluster_directory import ClusterDirectory
 from nodeagent.laptop.machine_lists.machine_list import Target
 from nodeagent.laptop.ssh.checked_shell import CheckedShell
-from nodeagent.laptop.ssh.install_and_wait import MAX_PARALLEL, SshInstaller
+from nodeagent.laptop.ssh.install_and_wait import SshInstaller
+from nodeagent.laptop.ssh.parallel import in_parallel
 from nodeagent.machine.protocols import Clock, RemoteShell
 
 T = TypeVar("T")
@@ -68,5 +68,4 @@ class RemoteCluster:
             except HostError as error:
                 return error
 
-        with ThreadPoolExecutor(MAX_PARALLEL) as pool:
-            return dict(zip(machines, pool.map(attempt, machines), strict=True))
+        return dict(zip(machines, in_parallel(attempt, machines), strict=True))

@@ -17,8 +17,9 @@ from nodeagent.core import json_text, paths
 from nodeagent.core.control_characters import one_line, one_line_each
 from nodeagent.core.errors import Exit, HostError, WrongMachine
 from nodeagent.laptop.machine_lists.machine_list import Target
-from nodeagent.laptop.ssh.install_and_wait import COMMAND_TIMEOUT_S, relayed_line
+from nodeagent.laptop.ssh.install_and_wait import relayed_line
 from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
+from nodeagent.laptop.ssh.timeouts_and_retries import COMMAND_TIMEOUT_S
 from nodeagent.machine.ssh.login import RemoteResult
 
 RUN_NODEAGENT = f'exec {paths.LAUNCHER} "$@"'  # sudo's PATH may lack /usr/local/bin

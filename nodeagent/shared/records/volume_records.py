@@ -13,19 +13,12 @@ from typing import Any, Literal
 from nodeagent.core import json_records
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.json_records import Seconds
+from nodeagent.shared.backups.overdue import is_overdue
 
 #: `consistent`: all files are as they were at one instant. `dump`: only the owner's dump is whole.
 Consistency = Literal["", "consistent", "dump", "inconsistent"]
 RepositoryProblem = Literal["", "unreachable", "full", "locked"]
 RestoreState = Literal["pending", "done", "failed"]
-
-OVERDUE_FACTOR = 3  # a backup is overdue after so many times `backups.every`
-MIN_OVERDUE_S = 1800.0
-
-
-def is_overdue(every_s: int, at: float, now: float) -> bool:
-    """Whether something that is due with each backup, and was last done `at`, is overdue."""
-    return bool(every_s) and now - at > max(OVERDUE_FACTOR * every_s, MIN_OVERDUE_S)
 
 
 @frozen_dataclass

@@ -466,7 +466,6 @@ def use_simulated_adapters(monkeypatch: pytest.MonkeyPatch, directory: Path) -> 
         "nodeagent.commands.arguments.spec_argument.check_strictly", lambda *_: None
     )
     monkeypatch.setattr("nodeagent.laptop.ssh.remote_verbs.HEAD_START_S", 60)
-    monkeypatch.setattr("nodeagent.laptop.ssh.remote_cluster.ThreadPoolExecutor", _InTurn)
     monkeypatch.setattr("concurrent.futures.ThreadPoolExecutor", _InTurn)
     cache_results(monkeypatch, spec, "parse")
     cache_results(monkeypatch, edit_in_place, "with_settings")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from types import SimpleNamespace
 from typing import Any
 from unittest.mock import Mock
 
@@ -91,15 +90,16 @@ def test_a_manager_that_is_gone_is_no_obstacle_and_the_owners_options_are_known(
 @pytest.mark.parametrize(
     ("state", "is_member"), [("ready", True), ("unknown", True), ("down", False)]
 )
-def test_a_worker_is_either_reached_or_named_as_left_out(state: str, is_member: bool) -> None:
+def test_a_worker_is_either_reached_or_named_as_left_out(
+    state: str, is_member: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
     worker = SwarmNode("2", "daisy", "worker", state, address="10.0.0.2")
     answers = {
         "10.0.0.1": replace(FOUND, nodes=(ENTRY, worker)),
         "10.0.0.2": replace(FOUND, name="daisy", node_id="2", nodes=()),
     }
-    installer = SimpleNamespace(in_parallel=lambda _, targets: [answers[t.ssh] for t in targets])
-    ssh: Any = SimpleNamespace(installer=installer, shell=Mock())
-    adopter = Adopter(ssh, "demo", print)
+    monkeypatch.setattr(Adopter, "_inspect", lambda _, target: answers[target.ssh])
+    adopter = Adopter(Mock(), "demo", print)
     found = adopter.survey([Target("alder", "10.0.0.1", "10.0.0.1", "server")])
     assert ("daisy" in [member.name for member in found.members]) == is_member
     assert ("daisy" in found.describe_removal()) != is_member

@@ -1,0 +1,13 @@
+"""How long the laptop's verbs wait for a machine's login, its installation and its commands."""
+
+from __future__ import annotations
+
+READY_TIMEOUT_S = 600.0  # for a machine to boot or to be ready; also for slow commands
+# A block can end by itself, as when an address comes late, or while Consul caches a token as
+# unknown (30 s).
+BLOCKED_TIMEOUT_S = 60.0
+LOGIN_TIMEOUT_S = 90.0  # for a machine that answers but refuses the login
+ROOT_LOGIN_TIMEOUT_S = 10.0  # if the login names no user, which is then the likelier cause
+RETRY_S = 7.0  # `ufw limit ssh` refuses the sixth connection in 30 s, and all after it
+COMMAND_TIMEOUT_S = 60.0  # for a read-only command
+INSTALL_TIMEOUT_S = 1500.0  # a plain image gets a Docker Engine first
