@@ -1,8 +1,16 @@
-"""Formats durations for people."""
+"""Parses and formats durations."""
 
 MINUTE_S = 60
 HOUR_S = 3600
 DAY_S = 86_400
+_SECONDS_BY_UNIT = {"s": 1, "m": MINUTE_S, "h": HOUR_S, "d": DAY_S, "w": 7 * DAY_S}
+
+
+def duration_s(text: str) -> int:
+    """Return a duration such as `12h` in seconds; the caller has validated it."""
+    number = int(text[:-1])
+    unit = text[-1]
+    return number * _SECONDS_BY_UNIT[unit]
 
 
 def format_duration(duration_s: float) -> str:

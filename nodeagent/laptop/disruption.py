@@ -24,9 +24,9 @@ from nodeagent.machine.model import JsonObject, short_hostname
 from nodeagent.machine.ssh import remote_programs
 from nodeagent.machine.ssh.remote_script import script_for
 from nodeagent.machine.swarm.nodes import SwarmNode
-from nodeagent.shared.disruption import answer, local_data
-from nodeagent.shared.disruption.answer import FORCE_ADVICE, ClusterView, Disruption
+from nodeagent.shared.disruption import local_data, quorum_and_data_rules
 from nodeagent.shared.disruption.mounts_that_count_as_data import SharedStorage
+from nodeagent.shared.disruption.quorum_and_data_rules import FORCE_ADVICE, ClusterView, Disruption
 
 CLUSTER_SCRIPT = script_for(remote_programs.cluster_state)
 STORAGE_SCRIPT = script_for(remote_programs.storage)
@@ -85,7 +85,7 @@ def check(
     }
     view = ClusterView(
         consul_servers={name: name in alive for name in _VOTER.findall(report.peers)},
-        managers=answer.reachable_managers(nodes),
+        managers=quorum_and_data_rules.reachable_managers(nodes),
         local_data=local_data.find(services, tasks, nodes, shared),
     )
     _refuse(view, [(names[machine], each) for machine, each in planned], is_forced=is_forced)
@@ -95,13 +95,15 @@ def _refuse(
     view: ClusterView, planned: Sequence[tuple[str, Disruption]], *, is_forced: bool
 ) -> None:
     """Raise RefusedError for the first quorum at risk, or else for all services together."""
-    objections = [answer.objection(view, *each, is_forced=is_forced) for each in planned]
+    objections = [
+        quorum_and_data_rules.objection(view, *each, is_forced=is_forced) for each in planned
+    ]
     at_risk: list[local_data.LocalData] = []
     for objection in filter(None, objections):
         if not objection.local_data:
             raise RefusedError(objection.describe(FORCE_ADVICE))
         at_risk += objection.local_data
-    if objection_to_all := answer.data_objection(list(dict.fromkeys(at_risk))):
+    if objection_to_all := quorum_and_data_rules.data_objection(list(dict.fromkeys(at_risk))):
         raise RefusedError(objection_to_all.describe(FORCE_ADVICE))
 
 

@@ -14,7 +14,7 @@ from nodeagent.core.control_characters import one_line
 from nodeagent.core.errors import HostError, NodeagentError, RefusedError, WrongMachine
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop import disruption, lost_node, volumes
-from nodeagent.laptop.directory import renew_directory
+from nodeagent.laptop.directory import write_cluster_yaml
 from nodeagent.laptop.machine_lists.machine_list import Target
 from nodeagent.laptop.push import install_and_roll_back, node_scripts
 from nodeagent.laptop.push import lock as push_lock
@@ -198,7 +198,7 @@ class _Removal:
         if not any(server.role == "server" for server in servers):
             raise _only_server_error(self.cluster, machine)
         self.cluster.say(f"servers that remain: {', '.join(server.name for server in servers)}")
-        updated = renew_directory.with_servers(written, servers, [machine])
+        updated = write_cluster_yaml.with_servers(written, servers, [machine])
         updated = replace(updated, servers=min(updated.servers, written.servers))
         # The machine gets the new number, too, or `leave` would ask for a majority of the old one.
         is_member = machine in states and states[machine].status.is_running

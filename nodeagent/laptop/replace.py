@@ -19,8 +19,8 @@ from nodeagent.laptop.push import lock as push_lock
 from nodeagent.laptop.push.lock import PushLock
 from nodeagent.laptop.push.push import Pusher
 from nodeagent.laptop.ssh import node_state
-from nodeagent.laptop.ssh.checked_shell import CheckedShell
 from nodeagent.laptop.ssh.install_and_wait import SshInstaller
+from nodeagent.laptop.ssh.refuse_wrong_machine import CheckedShell
 from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
 from nodeagent.laptop.ssh.remote_verbs import VerbFailed, command_here, run_verb
 from nodeagent.machine.model import short_hostname

@@ -22,7 +22,7 @@ from nodeagent.laptop.ssh.node_state import NodeState
 from nodeagent.laptop.ssh.parallel import in_parallel
 from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
 from nodeagent.machine.protocols import Pki
-from nodeagent.shared.disruption.answer import Disruption
+from nodeagent.shared.disruption.quorum_and_data_rules import Disruption
 
 SCRIPT_TIMEOUT_S = 900.0  # longer than `nodeagent leave` waits by itself
 LEAVE_SCRIPT = f"[ ! -e {paths.IDENTITY} ] || nodeagent leave --timeout 600"

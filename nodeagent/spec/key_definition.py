@@ -1,11 +1,10 @@
-"""Defines a key of the spec as a field of a dataclass, and reads the value of a duration."""
+"""Defines a key of the spec as a field of a dataclass."""
 
 from __future__ import annotations
 
 import dataclasses
 from typing import Any
 
-from nodeagent.core.durations import DAY_S
 from nodeagent.spec import value_types
 
 
@@ -24,18 +23,3 @@ def spec_key(
     """
     metadata = {"kind": kind, "doc": doc, "documented_default": documented_default or default}
     return dataclasses.field(default=default, metadata=metadata)
-
-
-_SECONDS_BY_UNIT = {
-    "s": 1,
-    "m": 60,
-    "h": 3600,
-    "d": DAY_S,
-}
-
-
-def duration_s(text: str) -> int:
-    """Return a duration such as `12h` in seconds."""
-    number = int(text[:-1])
-    unit = text[-1]
-    return number * _SECONDS_BY_UNIT[unit]

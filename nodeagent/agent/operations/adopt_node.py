@@ -17,7 +17,7 @@ from nodeagent.machine import polling
 from nodeagent.machine.model import Op
 from nodeagent.machine.protocols import Host
 from nodeagent.shared import drain_timeouts
-from nodeagent.shared.disruption.answer import data_objection
+from nodeagent.shared.disruption.quorum_and_data_rules import data_objection
 from nodeagent.shared.records import drain_records
 from nodeagent.shared.records.adoption import Adoption
 from nodeagent.shared.records.kv_keys import KvKeys

@@ -54,7 +54,7 @@ def run(arguments: argparse.Namespace) -> int:
     directory, node_name = _cluster_and_node(arguments)
     if directory is None:
         require_root("drain")
-    from nodeagent.shared.disruption.answer import data_objection
+    from nodeagent.shared.disruption.quorum_and_data_rules import data_objection
     from nodeagent.shared.records import drain_records
 
     if arguments.timeout > MAX_MOVE_TIMEOUT_S:

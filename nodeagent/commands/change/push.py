@@ -16,6 +16,7 @@ from nodeagent.commands.arguments.release_argument import release_finder
 from nodeagent.commands.messages import say
 from nodeagent.commands.verb_parser import add_verb, seconds
 from nodeagent.core.errors import Exit
+from nodeagent.laptop.ssh.timeouts_and_retries import PUSH_TIMEOUT_S
 
 if TYPE_CHECKING:
     from nodeagent.laptop.push.plan import Release
@@ -36,8 +37,8 @@ def add_to(verbs: Any) -> None:
     parser.add_argument("--overwrite", action="store_true", help=about)
     about = "leave out a node that is down; can be repeated"
     parser.add_argument("--without", action="append", default=[], metavar="NODE", help=about)
-    about = "how long each node may take to be ready; default 600"
-    parser.add_argument("--timeout", type=seconds, metavar="S", default=600.0, help=about)
+    about = f"how long each node may take to be ready; default {PUSH_TIMEOUT_S:.0f}"
+    parser.add_argument("--timeout", type=seconds, metavar="S", default=PUSH_TIMEOUT_S, help=about)
     about = "go on although a service could start without its data, or backups would be deleted"
     parser.add_argument("--force", action="store_true", help=about)
 

@@ -20,7 +20,7 @@ from nodeagent.commands.arguments.node_or_cluster import (
 from nodeagent.commands.internal.record_baseline import make_context, record_under_lock
 from nodeagent.commands.root_check import require_root
 from nodeagent.commands.verb_parser import FormerOption, add_verb
-from nodeagent.core.durations import DAY_S, HOUR_S, MINUTE_S
+from nodeagent.core.durations import duration_s
 from nodeagent.core.errors import Exit, HostError, UsageError
 
 if TYPE_CHECKING:
@@ -29,7 +29,6 @@ if TYPE_CHECKING:
     from nodeagent.machine.model import JsonObject
     from nodeagent.shared.reports.node_changes import NodeChanges
 
-SPANS_S = {"m": MINUTE_S, "h": HOUR_S, "d": DAY_S, "w": 7 * DAY_S}
 NO_SNAPSHOT_HINT = (
     "the agent takes the first snapshot when the node has been ready for two minutes; "
     "`nodeagent changes --record-baseline` takes one now"
@@ -88,7 +87,7 @@ def parse_time(text: str) -> float:
     """Read `3d`, `2026-12-24`, `2026-12-24 18:00` (in UTC) or `@SECONDS`, as s since 1970."""
     span = re.fullmatch(r"(\d{1,6}) ?([mhdw])", text)
     if span:
-        return max(time.time() - int(span[1]) * SPANS_S[span[2]], 1.0)
+        return max(time.time() - duration_s(span[1] + span[2]), 1.0)
     if re.fullmatch(r"@\d{1,11}", text):
         return float(text[1:])
     try:

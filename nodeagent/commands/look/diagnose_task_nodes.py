@@ -11,7 +11,7 @@ from dataclasses import replace
 
 from nodeagent.agent.features.service_failures import node_diagnosis
 from nodeagent.agent.features.service_failures.node_diagnosis import NodeDiagnosis, NodeFinding
-from nodeagent.agent.features.service_failures.size_limits import MAX_EXAMINED, MAX_NODES
+from nodeagent.agent.features.service_failures.size_limits import MAX_EXAMINED
 from nodeagent.core.errors import HostError
 from nodeagent.core.short_text import safe_line
 from nodeagent.diagnose.service_failures.failure_types import join_names, on_node
@@ -26,6 +26,8 @@ from nodeagent.shared.reports.diagnose_service_report import (
     ServiceVerdict,
     select_results,
 )
+
+MAX_ASKED_NODES = 20
 
 # All that a node may advise for a server: to restart a service that it runs, or to set its limits.
 _SERVICE_UPDATE = re.compile(
@@ -45,7 +47,7 @@ def with_task_nodes(
     try:
         services_by_node = _services_by_node(host, own.names)
         nodes = sorted(services_by_node)
-        answers = node_diagnosis.ask(host, keys, nodes[:MAX_NODES]) if nodes else {}
+        answers = node_diagnosis.ask(host, keys, nodes[:MAX_ASKED_NODES]) if nodes else {}
     except HostError as error:
         nodes, answers, unknown = [], {}, f"the nodes of its tasks could not be asked: {error}"
     for node in nodes:

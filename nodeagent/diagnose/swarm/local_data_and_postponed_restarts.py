@@ -10,7 +10,7 @@ from nodeagent.diagnose.agent.step_findings import all_steps
 from nodeagent.diagnose.baseline.choose_baseline import read_consul_key
 from nodeagent.diagnose.collect import Context, FactSource
 from nodeagent.machine.model import JsonObject, short_hostname
-from nodeagent.shared.disruption import answer
+from nodeagent.shared.disruption import quorum_and_data_rules
 from nodeagent.shared.disruption.local_data import LocalData
 from nodeagent.shared.disruption.mounts_that_count_as_data import DISPOSABLE_LABEL
 from nodeagent.shared.findings import Check, Facts, Finding, warning
@@ -43,7 +43,7 @@ def _check_local_data(facts: Facts) -> Iterator[Finding]:
     for service, entries in by_service.items():
         nodes = tuple(data.node for data in entries)
         pinning = entries[0].pinning
-        advice = answer.UNEVEN_ADVICE
+        advice = quorum_and_data_rules.UNEVEN_ADVICE
         if pinning is not None:
             advice = f"add to its `deploy` in the stack file, too: {pinning.stack_line}"
         yield warning(

@@ -34,7 +34,8 @@ from nodeagent.laptop.bootstrap.machine_facts import FactsByName, MachineFacts
 from nodeagent.laptop.directory import (
     add_nodes,
     fingerprints,
-    renew_directory,
+    renew_keys_and_user_data,
+    write_cluster_yaml,
     write_keys_and_user_data,
 )
 from nodeagent.laptop.directory.add_nodes import as_listed, not_among, servers_among
@@ -43,9 +44,9 @@ from nodeagent.laptop.directory.read_cluster_yaml import ClusterYaml, StrictChec
 from nodeagent.laptop.machine_lists import machine_list
 from nodeagent.laptop.machine_lists.machine_list import Target
 from nodeagent.laptop.push import edited_files
-from nodeagent.laptop.ssh.checked_shell import CheckedShell
 from nodeagent.laptop.ssh.install_and_wait import SshInstaller, parse_user_data
 from nodeagent.laptop.ssh.parallel import in_parallel
+from nodeagent.laptop.ssh.refuse_wrong_machine import CheckedShell
 from nodeagent.laptop.user_data import cloud_config
 from nodeagent.laptop.user_data.cloud_config import StagedFile, with_setting
 from nodeagent.machine.protocols import Clock, Pki, RemoteShell, Web
@@ -220,7 +221,7 @@ class Bootstrap:
             )
             # Before the installation, so that `diagnose` and `logs` can explain one that fails.
             nodes = [target for target in request.targets if facts[target.name].is_node]
-            renew_directory.complete_cluster_yaml(self.directory, cluster)
+            write_cluster_yaml.complete_cluster_yaml(self.directory, cluster)
             self._replace_list([as_listed(each, facts) for each in (*nodes, *targets)])
         self._install_all(targets, facts, staged, cluster)
         return targets
@@ -346,7 +347,7 @@ class Bootstrap:
 
     def write_user_data(self, server: Target) -> Spec:
         """Write the user-data that this server generates, and return the spec that it has."""
-        user_data = renew_directory.renew_user_data(
+        user_data = renew_keys_and_user_data.renew_user_data(
             self.directory, self.installer, server, self.pki
         )
         node_yaml = cloud_config.parse_files(user_data)[0].text
@@ -387,7 +388,7 @@ class Bootstrap:
         staged: FilesByRole = {}
         roles = {target.role for target in targets}
         for role in sorted(roles):
-            user_data = renew_directory.fetch_user_data(
+            user_data = renew_keys_and_user_data.fetch_user_data(
                 self.directory, self.installer, server, role
             )
             staged[role] = parse_user_data(user_data, server)

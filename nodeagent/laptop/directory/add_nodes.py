@@ -10,7 +10,7 @@ from nodeagent.core import paths
 from nodeagent.core.errors import RefusedError
 from nodeagent.laptop.bootstrap import machine_addresses
 from nodeagent.laptop.bootstrap.machine_facts import FactsByName
-from nodeagent.laptop.directory import renew_directory
+from nodeagent.laptop.directory import write_cluster_yaml
 from nodeagent.laptop.directory.cluster_directory import ClusterDirectory
 from nodeagent.laptop.directory.read_cluster_yaml import shared_settings
 from nodeagent.laptop.machine_lists.machine_list import Target
@@ -56,7 +56,7 @@ def complete_directory(
     if is_listed and cluster_yaml.text.strip():
         return
     cluster = cluster_yaml.laid_over(shared_settings(servers_spec))
-    renew_directory.complete_cluster_yaml(directory, cluster)
+    write_cluster_yaml.complete_cluster_yaml(directory, cluster)
     if not is_listed:
         directory.write_machines(nodes)
 
@@ -72,8 +72,8 @@ def add_nodes(
     replaced = [
         each for each in servers_among(listed) if each.name in _names(servers_among(present))
     ]
-    updated = renew_directory.with_servers(cluster, servers_among(machines), replaced)
-    renew_directory.write_servers(directory, cluster, updated)
+    updated = write_cluster_yaml.with_servers(cluster, servers_among(machines), replaced)
+    write_cluster_yaml.write_servers(directory, cluster, updated)
     # A role that the owner has edited in the list stays there, for `push`.
     listed_roles = {each.name: each.role for each in listed}
     for node in nodes:

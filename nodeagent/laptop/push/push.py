@@ -17,7 +17,7 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.versions import version_numbers
 from nodeagent.laptop import disruption, volumes
 from nodeagent.laptop.bootstrap import preflight
-from nodeagent.laptop.directory import renew_directory
+from nodeagent.laptop.directory import renew_keys_and_user_data, write_cluster_yaml
 from nodeagent.laptop.directory.read_cluster_yaml import StrictCheck
 from nodeagent.laptop.machine_lists.machine_list import Target
 from nodeagent.laptop.push import describe_plan, outdated_copy, refused_changes
@@ -30,12 +30,11 @@ from nodeagent.laptop.ssh import node_state
 from nodeagent.laptop.ssh.node_state import NodeState
 from nodeagent.laptop.ssh.parallel import in_parallel
 from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
+from nodeagent.laptop.ssh.timeouts_and_retries import PUSH_TIMEOUT_S
 from nodeagent.machine.protocols import Pki
 from nodeagent.shared.records.volume_records import Credentials
 from nodeagent.spec.keys_and_defaults.top_level import Cluster
 from nodeagent.spec.spec import Spec
-
-DEFAULT_TIMEOUT_S = 600.0
 
 
 @frozen_dataclass
@@ -45,7 +44,7 @@ class PushRequest:
     is_plan: bool = False
     overwrite: bool = False
     left_out: Sequence[str] = ()  # names of nodes
-    timeout_s: float = DEFAULT_TIMEOUT_S
+    timeout_s: float = PUSH_TIMEOUT_S
     # Returns the release for a kind of processor; None: the nodes keep theirs.
     find_release: Callable[[str], Release] | None = None
     may_downgrade: bool = False
@@ -140,7 +139,7 @@ class Pusher:
             if not state.is_node or state.is_paused:
                 continue
             with contextlib.suppress(SpecError):
-                keys = renew_directory.SERVER_KEYS
+                keys = write_cluster_yaml.SERVER_KEYS
                 plan = push_plan.plan_node(
                     machine, state, desired[machine], overwrite=False, only=keys
                 )
@@ -166,7 +165,7 @@ class Pusher:
         self,
         rollout: Rollout,
         lock: PushLock,
-        timeout_s: float = DEFAULT_TIMEOUT_S,
+        timeout_s: float = PUSH_TIMEOUT_S,
         *,
         is_forced: bool = False,
     ) -> None:
@@ -174,7 +173,7 @@ class Pusher:
         plans = rollout.plans
         self.cluster.shell.record_fingerprints()
         push = outdated_copy.begin(self.cluster, plans, lock)
-        renew_directory.write_servers(self.cluster.directory, rollout.written, rollout.cluster)
+        write_cluster_yaml.write_servers(self.cluster.directory, rollout.written, rollout.cluster)
         servers = [plan.machine for plan in plans if plan.is_trusted_server]
         pushes = {
             plan.machine: NodePush(self.cluster, lock, push, plan, servers, timeout_s, is_forced)
@@ -216,7 +215,9 @@ class Pusher:
             return
         server = min(servers, key=lambda plan: len(plan.merge.local_edits)).machine
         directory = self.cluster.directory
-        renew_directory.renew_user_data(directory, self.cluster.installer, server, self.pki)
+        renew_keys_and_user_data.renew_user_data(
+            directory, self.cluster.installer, server, self.pki
+        )
 
     def _plan(self, request: PushRequest) -> Rollout:
         """Read the directory and the nodes, and show what a push would change."""
@@ -293,7 +294,7 @@ class Pusher:
         if has_same_roles and cluster.servers >= len(servers):
             return cluster
         former_servers = [machine for machine in present_servers if machine.role == "worker"]
-        return renew_directory.with_servers(cluster, servers, former_servers)
+        return write_cluster_yaml.with_servers(cluster, servers, former_servers)
 
     def _plan_node(
         self, machine: Target, state: NodeState, desired: Spec, *, overwrite: bool

@@ -11,7 +11,8 @@ from nodeagent.laptop.push import spec_merge
 from nodeagent.laptop.push.describe_plan import format_setting
 from nodeagent.laptop.push.plan import NodePlan
 from nodeagent.machine.consul.responses import majority
-from nodeagent.shared import consul_versions
+from nodeagent.shared import consul_compatibility
+from nodeagent.shared.consul_compatibility import format_version
 from nodeagent.spec import (
     flat_settings,
 )
@@ -53,13 +54,13 @@ def check_server_count(
 
 
 def _check_consul_version(plan: NodePlan, directory: ClusterDirectory) -> None:
-    old = consul_versions.requested_version(plan.old.consul)
-    new = consul_versions.requested_version(plan.new.consul)
+    old = consul_compatibility.requested_version(plan.old.consul)
+    new = consul_compatibility.requested_version(plan.new.consul)
     if old is not None and new is not None and new < old:
         key = "archive" if plan.old.consul.runtime == "binary" else "image"
         raise RefusedError(
-            f"{plan.machine.name} has Consul {consul_versions.format_version(old)}, whose data "
-            f"{consul_versions.format_version(new)} may not be able to read. If {directory.path} "
+            f"{plan.machine.name} has Consul {format_version(old)}, whose data "
+            f"{format_version(new)} may not be able to read. If {directory.path} "
             f"is an older copy, update it with git pull; otherwise set consul.{key} to "
             f"{format_setting(getattr(plan.old.consul, key))} again"
         )

@@ -10,9 +10,9 @@ from nodeagent.core.errors import HostError, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop.directory.cluster_directory import ClusterDirectory
 from nodeagent.laptop.machine_lists.machine_list import Target
-from nodeagent.laptop.ssh.checked_shell import CheckedShell
 from nodeagent.laptop.ssh.install_and_wait import SshInstaller
 from nodeagent.laptop.ssh.parallel import in_parallel
+from nodeagent.laptop.ssh.refuse_wrong_machine import CheckedShell
 from nodeagent.machine.protocols import Clock, RemoteShell
 
 T = TypeVar("T")

@@ -10,4 +10,5 @@ LOGIN_TIMEOUT_S = 90.0  # for a machine that answers but refuses the login
 ROOT_LOGIN_TIMEOUT_S = 10.0  # if the login names no user, which is then the likelier cause
 RETRY_S = 7.0  # `ufw limit ssh` refuses the sixth connection in 30 s, and all after it
 COMMAND_TIMEOUT_S = 60.0  # for a read-only command
+PUSH_TIMEOUT_S = 600.0  # for a node to be ready again; the default of `push --timeout`
 INSTALL_TIMEOUT_S = 1500.0  # a plain image gets a Docker Engine first

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from typing import Literal
 
+from nodeagent.core.durations import duration_s
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.pki.certificate_lifetimes import DEFAULT_SERVER_CERTIFICATE_LIFETIME
 from nodeagent.spec import value_types
-from nodeagent.spec.key_definition import duration_s, spec_key
+from nodeagent.spec.key_definition import spec_key
 
 # In a node's spec, the default image stays that of the first release: if it changed, an upgrade of
 # the agent would replace every Consul. In a cluster file the default is the new image, because new

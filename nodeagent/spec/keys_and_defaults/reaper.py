@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from nodeagent.core.durations import duration_s
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.spec import value_types
-from nodeagent.spec.key_definition import duration_s, spec_key
+from nodeagent.spec.key_definition import spec_key
 
 
 @frozen_dataclass(kw_only=True)

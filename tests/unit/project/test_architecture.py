@@ -339,7 +339,10 @@ def test_a_step_module_is_observe_and_diff_and_diff_is_pure() -> None:
 def test_each_reason_code_is_given_and_read(code: str) -> None:
     """The cases of `diagnose` write codes by hand, and pass even if no step gives them."""
     folders = {file.partition("/")[0] for file, text in SOURCES.items() if f'"{code}"' in text}
-    is_given = SOURCES["shared/disruption/answer.py"].count(f'"{code}"') or "agent" in folders
+    is_given = (
+        SOURCES["shared/disruption/quorum_and_data_rules.py"].count(f'"{code}"')
+        or "agent" in folders
+    )
     assert is_given, "no plan has it"
     is_read_by_status = f'"{code}"' in SOURCES["shared/reports/node_status.py"]
     assert is_read_by_status or folders & {"diagnose", "commands"}, "nothing depends on it"

@@ -16,9 +16,8 @@ from nodeagent import __version__
 from nodeagent.agent.converge.changes import fetch_from_servers
 from nodeagent.agent.converge.consul_binary_changes import PullArchive
 from nodeagent.agent.features.updates import package_selection
-from nodeagent.agent.features.updates.package_selection import DuePackages
+from nodeagent.agent.features.updates.package_selection import ENGINE_PACKAGES, DuePackages
 from nodeagent.agent.features.updates.rolling_update import numbers_of_release
-from nodeagent.agent.features.updates.unattended_upgrades import ENGINE_PACKAGES
 from nodeagent.agent.steps.consul import consul_config
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError

@@ -8,11 +8,23 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from nodeagent.agent.features.updates.unattended_upgrades import ENGINE_PACKAGES
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.versions import version_numbers
 from nodeagent.machine.linux.apt_protocol import PackageManager, Upgrade
 from nodeagent.spec.keys_and_defaults.updates import Updates
+
+#: Packages whose update restarts an Engine, in Debian, Ubuntu and from Docker.
+ENGINE_PACKAGES = (
+    "docker.io",
+    "docker-ce",
+    "docker-ce-cli",
+    "docker-cli",
+    "containerd",
+    "containerd.io",
+    "containerd-stable",  # of newer Ubuntu, like runc-stable
+    "runc",
+    "runc-stable",
+)
 
 
 @frozen_dataclass

@@ -29,7 +29,7 @@ from nodeagent.agent.steps.swarm import native_or_classic
 from nodeagent.core.versions import version_numbers
 from nodeagent.machine.protocols import Host
 from nodeagent.shared import swarm_nodes
-from nodeagent.shared.disruption import answer
+from nodeagent.shared.disruption import quorum_and_data_rules
 from nodeagent.shared.records.drain_records import availability_without_cordon
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.records.update_records import UpdateReport, UpdateSlot
@@ -210,7 +210,7 @@ def _may_update_now(spec: NodeSpec, state: RollingUpdateState, node: str) -> boo
     if open_requests(state, node):
         return True
     voters = state.cluster.voters
-    if node in voters and len(voters) < answer.MIN_REDUNDANT_SERVERS:
+    if node in voters and len(voters) < quorum_and_data_rules.MIN_REDUNDANT_SERVERS:
         return False
     hours = spec.updates.window or "never"
     is_open = maintenance_window.is_open(hours, state.now)

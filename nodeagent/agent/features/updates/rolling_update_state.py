@@ -12,7 +12,7 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import ABSENT, Entry
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.shared import swarm_nodes
-from nodeagent.shared.disruption import answer
+from nodeagent.shared.disruption import quorum_and_data_rules
 from nodeagent.shared.disruption.local_data import LocalData
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.records.update_records import FORCED_SUFFIX, UpdateReport, UpdateSlot
@@ -63,21 +63,23 @@ def _is_forced(state: RollingUpdateState, node: str) -> bool:
     return any(request.endswith(FORCED_SUFFIX) for request in open_requests(state, node))
 
 
-def disruption_of_update(*, stops_containers: bool) -> answer.Disruption:
+def disruption_of_update(*, stops_containers: bool) -> quorum_and_data_rules.Disruption:
     """Return the most that a node's updates can do to it."""
     return "reboot" if stops_containers else "restart-consul"
 
 
 def objection_to_update(
     spec: NodeSpec, state: RollingUpdateState, node: str
-) -> answer.Objection | None:
+) -> quorum_and_data_rules.Objection | None:
     """Return why this node must not be updated now; None if it may."""
     cluster = state.cluster
-    view = answer.ClusterView(
+    view = quorum_and_data_rules.ClusterView(
         consul_servers={name: name in cluster.alive for name in cluster.voters},
-        managers=answer.reachable_managers(cluster.swarm),
+        managers=quorum_and_data_rules.reachable_managers(cluster.swarm),
         local_data=state.local_data,
         servers=spec.servers,
     )
     disruption = disruption_of_update(stops_containers=state.reports[node].stops_containers)
-    return answer.objection(view, node, disruption, is_forced=_is_forced(state, node))
+    return quorum_and_data_rules.objection(
+        view, node, disruption, is_forced=_is_forced(state, node)
+    )

@@ -9,20 +9,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from pathlib import Path
 
+from nodeagent.agent.features.updates.package_selection import ENGINE_PACKAGES
 from nodeagent.core import paths
 
-#: Packages whose update restarts an Engine, in Debian, Ubuntu and from Docker.
-ENGINE_PACKAGES = (
-    "docker.io",
-    "docker-ce",
-    "docker-ce-cli",
-    "docker-cli",
-    "containerd",
-    "containerd.io",
-    "containerd-stable",  # of newer Ubuntu, like runc-stable
-    "runc",
-    "runc-stable",
-)
 _REASON = f"Put here by nodeagent, for `updates` in {paths.SPEC}; `nodeagent reset` removes it."
 _PATTERNS = "".join(f'    "^{package.replace(".", "[.]")}$";\n' for package in ENGINE_PACKAGES)
 #: Each configuration file with its text, by the path that shows that its program is installed.

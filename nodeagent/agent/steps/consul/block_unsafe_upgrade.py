@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 from nodeagent.agent.converge.plan import Plan, block, wait
 from nodeagent.machine.model import Member
-from nodeagent.shared.consul_versions import (
+from nodeagent.shared.consul_compatibility import (
     INTERMEDIATE_VERSION,
     MAX_VERSION_JUMP,
     READS_NEW_RECORDS,

@@ -23,10 +23,15 @@ from nodeagent.machine.model import ABSENT, EngineInfo, Entries
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService
-from nodeagent.shared.disruption import answer, local_data
-from nodeagent.shared.disruption.answer import ClusterView, Disruption, Objection, Voters
+from nodeagent.shared.disruption import local_data, quorum_and_data_rules
 from nodeagent.shared.disruption.local_data import LocalData
 from nodeagent.shared.disruption.mounts_that_count_as_data import NOTHING_SHARED, SharedStorage
+from nodeagent.shared.disruption.quorum_and_data_rules import (
+    ClusterView,
+    Disruption,
+    Objection,
+    Voters,
+)
 from nodeagent.shared.records import worker_records
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.spec.address import node_address
@@ -77,7 +82,7 @@ def own_objection(spec: NodeSpec, host: Host, disruption: Disruption) -> Objecti
     """Return why this must not happen to this node now; None if it may. Raises HostError."""
     view = ClusterView() if disruption == "restart-consul" else own_swarm_view(spec, host)
     view = replace(view, consul_servers=_consul_servers(spec, host), servers=spec.servers)
-    return answer.objection(view, host.network.hostname(), disruption)
+    return quorum_and_data_rules.objection(view, host.network.hostname(), disruption)
 
 
 def own_swarm_view(spec: NodeSpec, host: Host) -> ClusterView:
@@ -102,7 +107,7 @@ def own_swarm_view(spec: NodeSpec, host: Host) -> ClusterView:
         replace(node, name=name) if node.id == swarm.node_id else node
         for node in host.engine.swarm_nodes()
     ]
-    managers = answer.reachable_managers(nodes)
+    managers = quorum_and_data_rules.reachable_managers(nodes)
     return ClusterView(managers=managers, local_data=swarm_local_data(spec, host, nodes))
 
 

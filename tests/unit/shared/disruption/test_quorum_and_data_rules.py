@@ -7,10 +7,10 @@ from typing import Any
 import pytest
 
 from nodeagent.machine.swarm.nodes import SwarmNode
-from nodeagent.shared.disruption import answer, local_data
-from nodeagent.shared.disruption.answer import ClusterView, Disruption
+from nodeagent.shared.disruption import local_data, quorum_and_data_rules
 from nodeagent.shared.disruption.local_data import LocalData
 from nodeagent.shared.disruption.mounts_that_count_as_data import SharedStorage
+from nodeagent.shared.disruption.quorum_and_data_rules import ClusterView, Disruption
 from tests.unit.simulation.orchestrator import Task, listed_service
 
 NODES = [
@@ -145,7 +145,7 @@ def test_no_quorum_is_lost_even_by_force(
     disruption: Disruption, consul: str, managers: str, servers: int, message: str
 ) -> None:
     view = ClusterView(voters(consul), voters(managers), servers=servers)
-    objection = answer.objection(view, "a", disruption, is_forced=True)
+    objection = quorum_and_data_rules.objection(view, "a", disruption, is_forced=True)
     assert bool(objection) == bool(message)
     assert objection is None or objection.message.startswith(message)
 
@@ -155,7 +155,7 @@ def test_a_rebuilt_managers_old_entry_still_votes() -> None:
         SwarmNode("old", "b", "manager", "down"),
         *(SwarmNode(name, name, "manager", "ready", is_reachable=True) for name in "abc"),
     ]
-    view = ClusterView(managers=answer.reachable_managers(nodes))
-    objection = answer.objection(view, "b", "restart-engine")
+    view = ClusterView(managers=quorum_and_data_rules.reachable_managers(nodes))
+    objection = quorum_and_data_rules.objection(view, "b", "restart-engine")
     assert objection is not None
     assert "b (old) does not answer" in objection.message

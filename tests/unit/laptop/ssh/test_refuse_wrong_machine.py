@@ -20,8 +20,8 @@ from nodeagent.core.errors import LoginError, WrongMachine
 from nodeagent.laptop.directory import fingerprints
 from nodeagent.laptop.directory.cluster_directory import ClusterDirectory
 from nodeagent.laptop.machine_lists.machine_list import Target
-from nodeagent.laptop.ssh.checked_shell import CheckedShell
 from nodeagent.laptop.ssh.machine_identity import IDENTITY_SCRIPT, MachineIdentity
+from nodeagent.laptop.ssh.refuse_wrong_machine import CheckedShell
 from nodeagent.machine.protocols import RemoteShell
 from nodeagent.machine.ssh.login import RemoteResult
 from tests.unit.fakes import FakeFiles
@@ -193,7 +193,7 @@ def test_no_verb_reaches_a_machine_past_the_check() -> None:
     uses = set()
     for file in (*root.glob("commands/**/*.py"), *root.glob("laptop/**/*.py")):
         text = file.read_text("utf-8")
-        if file.name != "checked_shell.py" and re.search(r"SshClient|\._?client\b", text):
+        if file.name != "refuse_wrong_machine.py" and re.search(r"SshClient|\._?client\b", text):
             uses |= {ast.unparse(parent) for parent in _users_of_the_client(ast.parse(text))}
     assert {re.split(r"[(.]", use)[0] for use in uses} == {
         *("CheckedShell", "RemoteCluster", "Bootstrap", "open_cluster"),
