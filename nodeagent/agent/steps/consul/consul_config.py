@@ -85,10 +85,8 @@ def render(spec: NodeSpec, address: str, hostname: str, *, serves_dns: bool = Fa
         config["autopilot"] = {"min_quorum": spec.servers}
     if spec.is_secured:
         config |= _security_settings(config_directory(spec))
-    if (
-        consul_compatibility.requested_version(spec.consul) == (1, 21)
-        and spec.swarm.mode != "native"
-    ):
+    version = consul_compatibility.requested_version(spec.consul)
+    if version == (1, 21) and spec.swarm.mode != "native":
         config[_ALLOW_COLONS_KEY] = True
     return as_json(config)
 
@@ -104,10 +102,8 @@ def _port_settings(spec: NodeSpec) -> dict[str, int]:
         "http": port_numbers.CONSUL_HTTP_PORT,
         "dns": port_numbers.CONSUL_DNS_PORT,
     }
-    if spec.is_server and (consul_compatibility.requested_version(spec.consul) or (1, 14)) >= (
-        1,
-        14,
-    ):
+    version = consul_compatibility.requested_version(spec.consul)
+    if spec.is_server and (not version or version >= (1, 14)):
         ports["grpc_tls"] = port_numbers.CONSUL_GRPC_TLS_PORT
     return ports
 
