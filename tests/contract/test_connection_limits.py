@@ -129,7 +129,7 @@ def preempted(monkeypatch: pytest.MonkeyPatch) -> None:
     shutdown = socket.socket.shutdown
 
     def late_shutdown(connection: socket.socket, how: int) -> None:
-        time.sleep(0.005)
+        time.sleep(0.005)  # the injected fault, not a wait: enough to download megabytes
         shutdown(connection, how)
 
     monkeypatch.setattr(socket.socket, "shutdown", late_shutdown)
