@@ -73,15 +73,22 @@ def test_an_update_loses_no_request(lab: Lab, reader: Reader, nodes: list[Machin
 def test_a_push_that_restarts_docker_loses_no_request(
     lab: Lab, reader: Reader, nodes: list[Machine]
 ) -> None:
-    """The client asks server1; the Engine is restarted on another node, which has a task."""
+    """The client asks a node that has a task, and the Engine is restarted on another such node.
+
+    The node without a task gets the new one, and creates the stack's network for it. Its Engine
+    updates no load balancer meanwhile (moby 26.1, libnetwork, `networkLocker`), which on these
+    machines takes longer than the 2 s by which a task's stop is announced.
+    """
     reader.follow(before="demo/cluster.yaml")
     wait_tasks(nodes[0], "hello_web", 3)
-    node = next(node for node in reversed(nodes[1:]) if node.sh("docker ps -qf name=hello_web"))
+    running = "docker service ps -f desired-state=running --format {{.Node}} hello_web"
+    with_task = nodes[0].sh(running).split()
+    asked, *_, node = (each for each in nodes if each.name in with_task)
     engine = engine_pid(node)
     own_settings = reader.laptop.home / f"demo/nodes/{node.name}.yaml"
     own_settings.parent.mkdir(exist_ok=True)
     own_settings.write_text("engine: {options: {log-driver: local}}\n")
-    with asking(lab, ADDRESSES["server1"]) as answers:
+    with asking(lab, ADDRESSES[asked.name]) as answers:
         push_with_public_ports(reader)
         wait_tasks(nodes[0], "hello_web", 3)
     print(answers)

@@ -8,6 +8,7 @@ import threading
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from datetime import datetime, timezone
 
 from tests.lab.clusters import cluster
 from tests.lab.rig.host import Waiting, wait_until
@@ -63,6 +64,8 @@ def asking(lab: Lab, address: str) -> Iterator[Counter[str]]:
     def ask() -> None:
         while not has_ended.wait(0.1):
             done = lab.run("curl", "-sSm", "20", f"http://{address}", check=False)
+            if done.returncode:
+                print(f"{datetime.now(timezone.utc):%T.%f} {address}: {done.stderr.strip()}")
             answers[(done.stdout + done.stderr).strip()] += 1
 
     with ThreadPoolExecutor(1) as pool:
