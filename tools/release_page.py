@@ -27,7 +27,8 @@ newer:
 ```
 
 This takes the program for your processor, compares its digest, and puts it in `/usr/local/bin`. \
-On a node, it upgrades that node. Files that you have downloaded yourself are checked by \
+As root, you can leave out `sudo`. On a node, the line upgrades that node. \
+Files that you have downloaded yourself are checked by \
 `sha256sum --check --ignore-missing SHA256SUMS`.
 
 On a Mac, or without root: `pipx install "$release/nodeagent-{version}-py3-none-any.whl"`.
