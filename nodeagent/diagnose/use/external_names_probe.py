@@ -54,7 +54,7 @@ def _probe_names(context: Context) -> ProbeResults:
     )
     names += container_by_probe
 
-    def resolve(name: str) -> str:
+    def resolve(name: str) -> str | None:
         if name in container_by_probe:
             return _resolve_in_container(context, container_by_probe[name], name.split()[-1])
         for _ in range(2):
@@ -70,7 +70,7 @@ def _probe_names(context: Context) -> ProbeResults:
         errors = map_concurrently(resolve, due, limit_s)
         late = [name for name in due if name not in errors]
         errors |= dict.fromkeys(late, f"no answer within {limit_s:g} s")
-        return {name: errors[name] for name in due if name in errors}
+        return {name: error for name in due if (error := errors[name]) is not None}
 
     return run_due_probes(context, names, run_all)
 
@@ -91,19 +91,23 @@ def _one_container_per_network(context: Context, host: str) -> dict[str, StoredC
     return {name: candidates[name] for name in list(by_networks.values())[:MAX_NETWORKS]}
 
 
-def _resolve_in_container(context: Context, container: StoredContainer, host: str) -> str:
-    """Resolve a name with a container's network and resolv.conf; return the error, or ""."""
+def _resolve_in_container(context: Context, container: StoredContainer, host: str) -> str | None:
+    """Resolve a name with a container's network and resolv.conf; return the error, or "".
+
+    Returns None if nothing was found out, as when the container has exited meanwhile.
+    """
     file = f"{container_directory(context, container['id'])}/resolv.conf"
     try:
-        resolve_in_container(
+        if resolve_in_container(
             context, container["id"], container["pid"], host, services="dns", attempts=3
-        )
+        ):
+            return ""
     except HostError:
         with contextlib.suppress(HostError):
-            if context.read_text(f"/proc/{container['pid']}/cmdline"):  # or it has exited meanwhile
+            if context.read_text(f"/proc/{container['pid']}/cmdline"):
                 servers = parse_nameservers(context.read_text(file))
                 return f"no address from {', '.join(servers) or 'any server'}"
-    return ""
+    return None
 
 
 NAMES = FactSource("try.names", _probe_names, is_slow=True)

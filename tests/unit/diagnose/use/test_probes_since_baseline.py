@@ -120,8 +120,20 @@ def test_the_container_that_resolved_a_name_in_the_baseline_is_probed_again() ->
     assert external_names_probe.NAMES.read(Context(probes))["failed"] == {
         name: "no address from 169.254.53.53"
     }
-    probes.commands["unshare",] = ""
+    probes.commands["unshare",] = "192.0.2.7 STREAM"
     assert external_names_probe.NAMES.read(Context(probes)) == {"worked": [name], "failed": {}}
+
+
+def test_a_container_that_exits_during_a_lookup_has_neither_passed_nor_failed() -> None:
+    class Exits(FakeProbes):
+        def run(self, *command: str, timeout_s: float = 1) -> str:
+            if command[0] == "unshare":
+                del self.files["/proc/7/cmdline"]
+            return super().run(*command, timeout_s=timeout_s)
+
+    probes = Exits(**vars(machine(f"in container web, {HOST}")))
+    stored(probes, "web")
+    assert external_names_probe.NAMES.read(Context(probes)) == {"worked": [], "failed": {}}
 
 
 @pytest.mark.parametrize(("first", "pid"), [("docker-init", 8), ("bash", 0)])
