@@ -45,6 +45,9 @@ HEADER_BYTES = 28  # of IP and ICMP
 OPEN_OVERLAY_PORTS = (
     "the provider's firewall has to let UDP 4789 and TCP and UDP 7946 through between all nodes"
 )
+CAUSES_IN_ONE_NETWORK = (
+    "two nodes may have the same address in it; if it is encrypted, IP protocol 50 may be dropped"
+)
 
 
 class LocalAttachment(NamedTuple):
@@ -231,6 +234,7 @@ def _check_overlay(facts: Facts) -> Iterator[Finding]:
             name = node["node"]
             pings = pings_by_size.setdefault(max_bytes, {})
             pings[name] = f"ping {node['address']}, on {name}"
+    reached = {node["node"] for node in overlay.get("nodes", ()) if node["most"]}
     for max_bytes, pings in sorted(pings_by_size.items()):
         if max_bytes:
             effect = f"lose packets of more than {max_bytes} bytes"
@@ -239,6 +243,9 @@ def _check_overlay(facts: Facts) -> Iterator[Finding]:
             )
             is_known_mtu_problem = any(check_mtu(facts))  # host.net.mtu reports it
             yield replace(finding, severity="warn") if is_known_mtu_problem else finding
+        elif reached.issuperset(pings):
+            effect = "do not reach each other in one network, though they do in another"
+            yield _overlay_failure(facts, pings, effect, CAUSES_IN_ONE_NETWORK)
         else:
             effect = "do not reach each other: VXLAN (UDP 4789) is dropped on the way"
             yield _overlay_failure(facts, pings, effect, OPEN_OVERLAY_PORTS)

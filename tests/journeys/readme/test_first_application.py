@@ -14,6 +14,7 @@ from tests.lab.observers.units import engine_pid
 from tests.lab.rig import pages
 from tests.lab.rig.host import Waiting, wait_until
 from tests.lab.rig.lab import Lab, Machine
+from tests.lab.scenarios import duplicate_addresses
 from tests.lab.scenarios.published_ports import fetches, scan
 from tests.lab.standins.reader import Reader, asking
 
@@ -130,8 +131,14 @@ def test_a_node_is_healthy_and_all_are_uninstalled(reader: Reader, nodes: list[M
     """One node is diagnosed, and not all as in the README; the journey `laptop` does that.
 
     Four at once keep these machines so busy that Consul calls its servers unhealthy.
+    After the power cut, Docker has sometimes given two nodes the same address.
     """
     reader.follow(before="nodeagent diagnose")
+    for _ in nodes:
+        if not (affected := duplicate_addresses.affected_node(nodes, "hello_default")):
+            break
+        duplicate_addresses.mend(affected)
+        wait_tasks(nodes[0], "hello_web", 3)
     of_all = reader.left.pop(0)
     reader.laptop.must(f"{of_all.text} --node server1 --wait --timeout {TIMEOUT_S}")
     reader.follow()

@@ -52,10 +52,13 @@ def container(name: str, **values: Any) -> dict[str, Any]:
     return {"swarm.containers": lambda found: {**found, name: {**found[name], **values}}}
 
 
-def overlay(most: int) -> dict[str, Any]:
-    """How far pings from a server got, as `--deep` saw it."""
-    there = {"node": "10.10.6.21", "address": "10.0.0.3", "mtu": 1450, "most": most}
-    return {"swarm.overlay": with_(nodes=[there])}
+def overlay(*sizes: int) -> dict[str, Any]:
+    """The largest ping from a server that was answered in each network, as `--deep` saw it."""
+    nodes = [
+        {"node": "10.10.6.21", "address": f"10.0.{network}.3", "mtu": 1450, "most": size}
+        for network, size in enumerate(sizes)
+    ]
+    return {"swarm.overlay": with_(nodes=nodes)}
 
 
 def backups(hours_ago: float, **others: Any) -> dict[str, Any]:
@@ -195,6 +198,7 @@ CASES = (
         "worker-d1 (10.10.6.21) do not reach each other: VXLAN",
         overlay(0),
     ),
+    Case("one-network", "swarm.overlay", "in one network, though they do in", overlay(1450, 0)),
     Case("narrow", "swarm.overlay", "lose packets of more than 1350 bytes", overlay(1350)),
     Case(
         "not-asked",
