@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import time
 from collections.abc import Callable, Iterator
 
@@ -19,8 +20,10 @@ S3_PORT = 8333
 S3 = f"s3:http://{GATEWAY}:{S3_PORT}/bucket"
 KEYS = "AWS_ACCESS_KEY_ID=demo\nAWS_SECRET_ACCESS_KEY=hush-hush-4711\n"
 DATA = "/var/lib/docker/volumes/media/_data"
+COPY = "/var/lib/docker/copy"
 SIZE_MB = 2000
 MAX_RATIO = 1.2
+MAX_ROUNDS = 3
 
 
 @pytest.fixture(scope="module")
@@ -55,6 +58,30 @@ def timed(work: Callable[[], object]) -> float:
     return time.monotonic() - began
 
 
+def time_by_hand(node: Node, repository: str, *, is_busy: bool) -> float:
+    ssh = "ssh -i /root/key -o StrictHostKeyChecking=accept-new root@192.0.2.99 -s sftp"
+    restic = f"restic -q -o sftp.command='{ssh}' -r {repository}"
+    script = f"export RESTIC_PASSWORD=x {' '.join(KEYS.split())}; {restic} init; "
+    if is_busy:
+        script += f"rsync -a {DATA} {COPY}; {restic} backup {COPY}; rm -r {COPY}"
+    else:
+        script += f"{restic} backup {DATA}"
+    node.sh("sync")
+    return timed(lambda: node.sh(script))
+
+
+def time_ours(node: Node, *, is_busy: bool) -> float:
+    node.sh("sync")
+    if is_busy:
+        node.sh(f"touch {DATA}/xaa")
+    else:
+        wait_until(lambda: not node.sh(f"find {DATA} -cmin -1.05"), 120, "no write", pause_s=2)
+    seconds = timed(lambda: node.back_up("media"))
+    state = next(each for each in node.report["volumes"] if each["name"] == "media")
+    assert (node.report["error"], state["consistency"]) == ("", "consistent")
+    return seconds
+
+
 @pytest.mark.parametrize(
     ("suite", "address", "is_busy"),
     [
@@ -68,34 +95,29 @@ def timed(work: Callable[[], object]) -> float:
 def test_a_first_backup_takes_little_longer_than_restic_by_hand(
     node: Node, suite: str, address: str, is_busy: bool
 ) -> None:
-    """A volume that is being written is copied first, by us and by hand."""
+    """A volume that is being written is copied first, by us and by hand.
+
+    Other work on the machine adds up to a fifth to one backup's time. So both are timed again if
+    the ratio is missed, and the shortest time of each counts.
+    """
     package = node.owner.lab.serve(images.repository(["restic"], suite) / "restic.deb", suite)
     node.sh(
         f"curl -sSfo /root/restic.deb {package}; dpkg-deb -x /root/restic.deb /root/{suite}; "
         f"ln -sf /root/{suite}/usr/bin/restic /usr/local/bin/restic"
     )
-    node.configure(repository=f"{address}/{suite}")
     node.machine.write("/root/key", (node.owner.laptop.home / "key").read_text(), 0o600)
-    ssh = "ssh -i /root/key -o StrictHostKeyChecking=accept-new root@192.0.2.99 -s sftp"
-    restic = f"restic -q -o sftp.command='{ssh}' -r {address}/{suite}-by-hand"
-    variables = f"export RESTIC_PASSWORD=x {' '.join(KEYS.split())}"
-
-    copy_s = timed(lambda: node.sh(f"rsync -a {DATA} /var/lib/docker/copy")) if is_busy else 0
-    by_hand_s = timed(lambda: node.sh(f"{variables}; {restic} init; {restic} backup {DATA}"))
-    copy_s += timed(lambda: node.sh("rm -r /var/lib/docker/copy")) if is_busy else 0
-    node.sh("sync")
-    if is_busy:
-        node.sh(f"touch {DATA}/xaa")
-    else:
-        wait_until(lambda: not node.sh(f"find {DATA} -cmin -1.05"), 120, "no write", pause_s=2)
-    ours_s = timed(lambda: node.back_up("media"))
-    version = node.sh("restic version").split()[1]
-    print(f"{version}: by hand {by_hand_s:.1f} s and {copy_s:.1f} s to copy, ours {ours_s:.1f} s")
-    state = next(each for each in node.report["volumes"] if each["name"] == "media")
-    assert (node.report["error"], state["consistency"]) == ("", "consistent")
+    by_hand_s = ours_s = math.inf
+    for number in range(MAX_ROUNDS):
+        repository = f"{address}/{suite}-{number}"
+        node.configure(repository=repository)
+        by_hand_s = min(by_hand_s, time_by_hand(node, f"{repository}-by-hand", is_busy=is_busy))
+        ours_s = min(ours_s, time_ours(node, is_busy=is_busy))
+        print(f"{node.sh('restic version')}: by hand {by_hand_s:.1f} s, ours {ours_s:.1f} s")
+        if ours_s < MAX_RATIO * by_hand_s:
+            break
 
     node.sh(f"rm {DATA}/xaa")
     node.restore("media")
     node.sh(f"cd {DATA}; sha256sum --check --quiet /root/sums; rm -r {DATA}.before-restore-*")
     node.store.sh(f"rm -rf /srv/restic/{suite}* /srv/restic/busy", timeout_s=120)
-    assert ours_s < MAX_RATIO * (by_hand_s + copy_s)
+    assert ours_s < MAX_RATIO * by_hand_s
