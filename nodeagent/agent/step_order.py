@@ -8,7 +8,7 @@ from nodeagent.agent.converge.plan import AnyStep
 from nodeagent.agent.features.disk import remove_old_images
 from nodeagent.agent.features.drain import coordinate_drains as drain
 from nodeagent.agent.features.encryption import step as encryption
-from nodeagent.agent.features.ports import firewall
+from nodeagent.agent.features.ports import published_ports_firewall
 from nodeagent.agent.features.updates import step as updates
 from nodeagent.agent.features.volumes import step as volumes
 from nodeagent.agent.steps.classic import engine_credentials, engine_port
@@ -39,7 +39,7 @@ _LATER_STEPS: tuple[AnyStep, ...] = (
     after_packages(defer_while_as_found(engine.STEP, engine.diff_as_found)),
     quorum.STEP,
     defer_while_as_found(metadata_block.STEP, metadata_block.diff_as_found),
-    after_packages(firewall.STEP),
+    after_packages(published_ports_firewall.STEP),
     admit_workers.STEP,
     engine_credentials.STEP,
     encryption.STEP,

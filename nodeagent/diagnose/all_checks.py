@@ -96,7 +96,7 @@ from nodeagent.diagnose.network import (
     routes_and_subnets,
 )
 from nodeagent.diagnose.network.firewall import blocked_ports, read_rules
-from nodeagent.diagnose.service_failures import read_services_and_logs, report_findings
+from nodeagent.diagnose.service_failures import read_services, report_findings
 from nodeagent.diagnose.service_failures.connections import read_recent_logs, word_findings
 from nodeagent.diagnose.swarm import (
     classic_swarm,
@@ -210,7 +210,7 @@ SOURCES: tuple[FactSource[Any], ...] = (
     ports_without_listener.DEAD_PORTS,
     stopped_containers.CONTAINERS,
     drained_or_in_maintenance.OUT_OF_SERVICE,
-    *read_services_and_logs.SOURCES,
+    *read_services.SOURCES,
     *read_recent_logs.SOURCES,
 )
 

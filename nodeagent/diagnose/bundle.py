@@ -14,7 +14,7 @@ from nodeagent.core import json_records, json_text
 from nodeagent.core.redaction import Redactor
 from nodeagent.diagnose.service_failures.failure_types import ServiceFailure
 from nodeagent.diagnose.service_failures.on_worker import describe_code
-from nodeagent.diagnose.service_failures.read_services_and_logs import SERVICES
+from nodeagent.diagnose.service_failures.read_services import SERVICES
 from nodeagent.diagnose.use.stopped_containers import CONTAINERS
 from nodeagent.machine.model import JsonObject
 from nodeagent.shared.findings import Facts

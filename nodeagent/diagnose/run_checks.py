@@ -20,7 +20,7 @@ from nodeagent.diagnose.common_facts import SPEC
 from nodeagent.diagnose.root_cause import judge
 from nodeagent.diagnose.safe_advice import ENGINE_CONFIG_CHECKS, protect_running_engine
 from nodeagent.diagnose.service_failures.connections.read_recent_logs import TROUBLE
-from nodeagent.diagnose.service_failures.read_services_and_logs import SERVICES
+from nodeagent.diagnose.service_failures.read_services import SERVICES
 from nodeagent.shared.findings import Check, Facts, Verdict, matches
 
 

@@ -9,10 +9,10 @@ from nodeagent.core.errors import RefusedError
 from nodeagent.laptop.bootstrap.machine_facts import FactsByName, MachineFacts
 from nodeagent.laptop.bootstrap.preflight import MIN_LINUX_FOR_CLOSED_PORTS
 from nodeagent.laptop.directory.cluster_directory import ClusterDirectory
+from nodeagent.laptop.fetch_status import find_server
 from nodeagent.laptop.machine_lists.machine_list import Target
 from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
 from nodeagent.laptop.ssh.remote_verbs import relay_verb
-from nodeagent.laptop.status import find_server
 from nodeagent.spec.address import is_public
 from nodeagent.spec.keys_and_defaults.top_level import Cluster
 

@@ -15,6 +15,7 @@ from nodeagent.core.errors import HostError, NodeagentError, RefusedError, Wrong
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop import disruption, lost_node, volumes
 from nodeagent.laptop.directory import write_cluster_yaml
+from nodeagent.laptop.fetch_status import find_server, listed_servers
 from nodeagent.laptop.machine_lists.machine_list import Target
 from nodeagent.laptop.push import install_and_roll_back, node_scripts
 from nodeagent.laptop.push import lock as push_lock
@@ -26,7 +27,6 @@ from nodeagent.laptop.ssh.install_and_wait import failure_cause
 from nodeagent.laptop.ssh.node_state import NodeState
 from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
 from nodeagent.laptop.ssh.remote_verbs import run_verb
-from nodeagent.laptop.status import find_server, listed_servers
 from nodeagent.laptop.uninstall import leave_and_reset, save_keys
 from nodeagent.machine import polling
 from nodeagent.machine.ssh.login import RemoteResult

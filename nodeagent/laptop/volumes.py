@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 from nodeagent.core import json_records, paths
 from nodeagent.core.errors import HostError, Problem, SpecError
-from nodeagent.laptop import backups
+from nodeagent.laptop import download_backup
 from nodeagent.laptop.directory.cluster_directory import ClusterDirectory
 from nodeagent.laptop.machine_lists.machine_list import Target
 from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
@@ -64,7 +64,7 @@ def describe_backups_of(cluster: RemoteCluster, name: str, onto: str = "NODE") -
     if not isinstance(section, dict) or not section.get("volumes"):
         return
     with contextlib.suppress(HostError):
-        for volume in backups.read_listing(cluster)[1].stored_volumes:
+        for volume in download_backup.read_listing(cluster)[1].stored_volumes:
             if volume.node == name.lower() and volume.taken_at:
                 options = (f"volume/{volume.name}", "--from", volume.repository, "--node", onto)
                 yield f"To restore the last backup of its volume {volume.name} on another machine:"

@@ -23,32 +23,22 @@ from typing import Annotated, Any
 
 from nodeagent.core import json_records, paths, port_numbers
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.machine.model import CommandWord
 from nodeagent.spec import document, file_size_limits
-from nodeagent.spec.daemon_json_schema import KEY_BY_FLAG
+from nodeagent.spec.dockerd_flags import (
+    Command,
+    DockerdFlag,
+    Flags,
+    parse_flags,
+)
 from nodeagent.spec.keys_and_defaults.engine import Engine, Log
 from nodeagent.spec.validate_engine_options import LOG_OPTIONS
 
 Options = dict[str, Any]  # by their keys in daemon.json
-FlagValues = Mapping[str, Sequence[str]]  # likewise, with every value that a flag is given
-Command = Sequence[CommandWord]  # the command line in the Engine's unit
 
 DEFAULT_DATA_ROOT = Path("/var/lib/docker")
 
 # These say where the Engine's data is: see agent/steps/engine/data_root_and_storage_driver.py.
 STORAGE_OPTIONS = ("data-root", "storage-driver")
-
-SHORT_FLAGS = {
-    "H": "hosts",
-    "D": "debug",
-    "G": "group",
-    "b": "bridge",
-    "p": "pidfile",
-    "s": "storage-driver",
-    "l": "log-level",
-    "g": "data-root",
-    "graph": "data-root",  # its name until 17.05, which Engines before 23.0 still accept
-}
 
 
 # An Engine that exits with this error has failed before it got to its options (moby
@@ -101,17 +91,6 @@ _LOG_OPT = "log-opts "  # what the flat name of each of `log-opts` begins with
 DRIVER_MTU = "com.docker.network.driver.mtu"
 _NETWORK_OPTS = "default-network-opts"
 OVERLAY_MTU = f"{_NETWORK_OPTS} overlay {DRIVER_MTU}"
-
-
-@frozen_dataclass
-class DockerdFlag:
-    """An option that the Engine's unit gives on the command line."""
-
-    values: tuple[str, ...]  # one for each time that it is given
-    source_file: str  # the file that sets it: a unit file, or an environment file
-
-
-Flags = Mapping[str, DockerdFlag]  # by their keys in daemon.json
 
 
 @frozen_dataclass
@@ -215,37 +194,6 @@ def _shorten(text: str) -> str:
 def dump(options: Options) -> str:
     """Return daemon.json's text."""
     return json.dumps(options, indent=4) + "\n"
-
-
-def parse_flags(command: Command) -> Flags:
-    """Return the options on a command line of dockerd, under their names in daemon.json."""
-    flags: dict[str, DockerdFlag] = {}
-    for position, word in enumerate(command):
-        match = re.match(r"--?([A-Za-z][A-Za-z0-9-]*)(?:=(.*))?$", word.text)
-        if match is None:
-            continue
-        name, value = match.groups()
-        if value is None:
-            value = _value_after(command, position)
-        key = KEY_BY_FLAG.get(name, name)
-        if name in SHORT_FLAGS:
-            key = SHORT_FLAGS[name]
-        earlier = flags[key].values if key in flags else ()
-        flags[key] = DockerdFlag((*earlier, value), word.source_file)
-    return flags
-
-
-def _value_after(command: Command, position: int) -> str:
-    """Return the value of a flag without `=`: the next word, or "true" if that is a flag, too."""
-    following = command[position + 1 :]
-    if not following or following[0].text.startswith("-"):
-        return "true"
-    return following[0].text
-
-
-def flag_values(flags: Flags) -> FlagValues:
-    """Return the values alone, as the functions of `daemon_json_rules.py` take them."""
-    return {key: flag.values for key, flag in flags.items()}
 
 
 def data_root(text: str | None, command: Command) -> Path:

@@ -22,10 +22,10 @@ from nodeagent.machine.docker.dockerd_command_line import major_minor
 from nodeagent.spec.daemon_json_merge import (
     CLUSTER_STORE_OPTIONS,
     CLUSTER_STORE_REMOVED_IN,
-    FlagValues,
     Options,
 )
 from nodeagent.spec.daemon_json_schema import closest_match
+from nodeagent.spec.dockerd_flags import FlagValues
 
 # An Engine cannot have these while it is in a native Swarm: it refuses to join, and with some of
 # them to start (moby daemon/config, `verifySwarmCompatible`).

@@ -116,18 +116,18 @@ def _assign_single_word(arguments: argparse.Namespace) -> None:
 
 
 def _run_over_ssh(arguments: argparse.Namespace) -> None:
-    from nodeagent.laptop import backups
+    from nodeagent.laptop import download_backup
+    from nodeagent.laptop.fetch_status import find_server
     from nodeagent.laptop.ssh.remote_verbs import run_verb, say_output
-    from nodeagent.laptop.status import find_server
 
     refuse_options(
         {"--unpack": arguments.unpack, "--secrets": arguments.secrets_file},
         "is for a file on this computer: --download it, then name it without the directory",
     )
     cluster = open_cluster(arguments.directory)
-    name = backups.listed_name(cluster, arguments.file) if arguments.file else ""
+    name = download_backup.listed_name(cluster, arguments.file) if arguments.file else ""
     if arguments.download is not None:
-        _download(cluster, name or backups.newest_name(cluster), arguments.download)
+        _download(cluster, name or download_backup.newest_name(cluster), arguments.download)
         return
     words = [str(paths.BACKUPS / name)] if name else []
     if arguments.restore_object is not None:
@@ -138,24 +138,24 @@ def _run_over_ssh(arguments: argparse.Namespace) -> None:
         server, _ = find_server(cluster)
         say_output(cluster, server, run_verb(cluster, server, "backup", *words))
         if arguments.now:
-            _say_missing_volumes(backups.read_missing_volumes(cluster))
+            _say_missing_volumes(download_backup.read_missing_volumes(cluster))
         return
-    machine, listed = backups.read_listing(cluster)
+    machine, listed = download_backup.read_listing(cluster)
     if not arguments.json:
         print(f"on {machine.name}:")
     _print_list(listed, is_json=arguments.json)
 
 
 def _download(cluster: RemoteCluster, name: str, directory: Path) -> None:
-    from nodeagent.laptop import backups
+    from nodeagent.laptop import download_backup
     from nodeagent.laptop.directory import cluster_key
     from nodeagent.machine.pki.keys_and_certificates import LocalPki
     from nodeagent.machine.process.command_output import receive_file
 
-    path = backups.download(cluster, name, directory, receive_file)
+    path = download_backup.download(cluster, name, directory, receive_file)
     print(path, flush=True)
     print(cluster_key.describe_for_backup(cluster.directory, LocalPki()), file=sys.stderr)
-    _say_missing_volumes(backups.read_missing_volumes(cluster))
+    _say_missing_volumes(download_backup.read_missing_volumes(cluster))
 
 
 def local_backup_job() -> BackupJob:
@@ -174,7 +174,7 @@ def local_backup_job() -> BackupJob:
 def _take_now() -> None:
     """Take a backup and send it; raises HostError also if one of the spec's commands fails."""
     from nodeagent.agent.features.backups.shared_index import BEFORE_COMMAND, SEND_COMMAND
-    from nodeagent.agent.features.volumes import owners_requests
+    from nodeagent.agent.features.volumes import request_backup_or_restore
     from nodeagent.agent.features.volumes.cluster_records import backed_up_volumes
     from nodeagent.machine import polling
     from nodeagent.shared.backups import missing_volumes
@@ -184,7 +184,7 @@ def _take_now() -> None:
         raise RefusedError("only servers take backups: run it on one")
     problems = []
     if job.spec.backups.volumes.repository:  # first, so that the cluster's backup knows of them
-        problems = owners_requests.back_up_now(job.spec, job.host)
+        problems = request_backup_or_restore.back_up_now(job.spec, job.host)
     for _ in polling.attempts(job.host.clock, interval_s=RETRY_S, timeout_s=NOW_TIMEOUT_S):
         with job.host.files.try_lock(paths.BACKUP_LOCK) as is_ours:
             taken = job.take() if is_ours else None

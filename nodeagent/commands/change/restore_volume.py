@@ -25,7 +25,7 @@ def run(arguments: argparse.Namespace, name: str) -> int:
     if arguments.directory is not None:
         return _run_over_ssh(arguments)
     require_root("backup")
-    from nodeagent.agent.features.volumes import owners_requests
+    from nodeagent.agent.features.volumes import request_backup_or_restore
     from nodeagent.agent.steps.node import resolve_spec
     from nodeagent.core.control_characters import one_line
     from nodeagent.machine.host_wrappers import without_sd_notify
@@ -37,14 +37,16 @@ def run(arguments: argparse.Namespace, name: str) -> int:
         raise RefusedError("only a server can have a volume restored: run it on one")
     if not spec.backups.volumes.repository:
         raise RefusedError("the spec has no backups.volumes.repository to restore a volume from")
-    request = owners_requests.RestoreRequest(name, arguments.node.lower(), arguments.source, before)
-    owners_requests.restore(spec, host, request, lambda line: say(one_line(line)))
+    request = request_backup_or_restore.RestoreRequest(
+        name, arguments.node.lower(), arguments.source, before
+    )
+    request_backup_or_restore.restore(spec, host, request, lambda line: say(one_line(line)))
     return Exit.OK
 
 
 def _run_over_ssh(arguments: argparse.Namespace) -> int:
+    from nodeagent.laptop.fetch_status import find_server
     from nodeagent.laptop.ssh.remote_verbs import relay_verb
-    from nodeagent.laptop.status import find_server
 
     cluster = open_cluster(arguments.directory)
     options = {

@@ -11,7 +11,6 @@ import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from nodeagent.commands.agent_loop import make_loop
 from nodeagent.commands.arguments.cluster_argument import PLAN_ENDING
 from nodeagent.commands.arguments.machines_argument import read_machine_list
 from nodeagent.commands.arguments.release_argument import release_finder
@@ -21,6 +20,7 @@ from nodeagent.commands.create.bootstrap import check_cluster_name, make_bootstr
 from nodeagent.commands.create.print_next_steps import print_next_steps
 from nodeagent.commands.messages import say
 from nodeagent.commands.root_check import require_root
+from nodeagent.commands.run_or_query_steps import make_loop
 from nodeagent.commands.verb_parser import add_verb
 from nodeagent.core import paths
 from nodeagent.core.errors import Exit, UsageError

@@ -105,8 +105,8 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 def _wait_for_volumes(directory: ClusterDirectory, source: RestoreSource) -> int:
+    from nodeagent.laptop.fetch_status import find_server
     from nodeagent.laptop.ssh.remote_verbs import relay_verb
-    from nodeagent.laptop.status import find_server
 
     if not any(node.repository for node in source.backup.manifest.nodes):
         return Exit.OK

@@ -5,8 +5,8 @@ from __future__ import annotations
 import argparse
 from typing import TYPE_CHECKING, Any
 
-from nodeagent.commands.agent_loop import query_step_states
 from nodeagent.commands.root_check import require_root
+from nodeagent.commands.run_or_query_steps import query_step_states
 from nodeagent.commands.verb_parser import add_verb
 from nodeagent.core import paths
 from nodeagent.core.errors import Exit, HostError

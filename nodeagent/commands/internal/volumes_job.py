@@ -63,8 +63,8 @@ def run_send(arguments: argparse.Namespace) -> int:
 
 
 def run_wait(_arguments: argparse.Namespace) -> int:
-    from nodeagent.agent.features.volumes import owners_requests
+    from nodeagent.agent.features.volumes import request_backup_or_restore
 
     local = local_backup_job()
-    owners_requests.wait_for_restored_cluster(local.spec, local.host, print)
+    request_backup_or_restore.wait_for_restored_cluster(local.spec, local.host, print)
     return Exit.OK

@@ -220,8 +220,8 @@ def _collect_and_judge(
     # Before the other imports, which take about as long as the container.
     container_probe = None if arguments.facts else ContainerProbe()
 
-    from nodeagent.commands.agent_loop import query_step_states
     from nodeagent.commands.root_check import require_linux
+    from nodeagent.commands.run_or_query_steps import query_step_states
     from nodeagent.diagnose import run_checks
     from nodeagent.diagnose.collect import Comparison, Context
     from nodeagent.diagnose.concurrent_changes import diagnose_until_stable
@@ -346,7 +346,7 @@ def _print_verdict(
 
 
 def _known_services(facts: Facts) -> JsonObject:
-    from nodeagent.diagnose.service_failures.read_services_and_logs import NO_SERVICES, SERVICES
+    from nodeagent.diagnose.service_failures.read_services import NO_SERVICES, SERVICES
 
     services = facts.sources.get(SERVICES.name)
     if not isinstance(services, dict):  # not known, or from a damaged bundle

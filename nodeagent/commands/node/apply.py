@@ -10,8 +10,8 @@ import argparse
 import sys
 from typing import Any
 
-from nodeagent.commands.agent_loop import exit_code, make_loop
 from nodeagent.commands.root_check import require_root
+from nodeagent.commands.run_or_query_steps import exit_code, make_loop
 from nodeagent.commands.verb_parser import add_spec_option, add_verb, seconds
 
 

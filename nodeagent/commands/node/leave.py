@@ -13,9 +13,9 @@ import sys
 import time
 from typing import Any
 
-from nodeagent.commands.agent_loop import exit_code, make_loop
 from nodeagent.commands.change.drain import make_drain_client
 from nodeagent.commands.root_check import require_root
+from nodeagent.commands.run_or_query_steps import exit_code, make_loop
 from nodeagent.commands.verb_parser import add_spec_option, add_verb, seconds
 from nodeagent.core.errors import HostError, SpecError
 

@@ -10,10 +10,10 @@ import argparse
 import sys
 from typing import Any
 
-from nodeagent.commands.agent_loop import exit_code
 from nodeagent.commands.confirm import confirm
 from nodeagent.commands.create.adopt import prepare_for_reset
 from nodeagent.commands.root_check import require_root
+from nodeagent.commands.run_or_query_steps import exit_code
 from nodeagent.commands.verb_parser import add_verb
 from nodeagent.core import paths
 from nodeagent.core.errors import RefusedError

@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 from typing import Any
 
-from nodeagent.commands.main_parser import make_parser, version_line, with_current_verb
+from nodeagent.commands.main_parser_and_help import make_parser, version_line, with_current_verb
 from nodeagent.commands.verb_parser import add_verb
 from nodeagent.core.errors import Exit
 

@@ -28,7 +28,9 @@ from nodeagent.shared.findings import Check, Facts, Finding, failure
 from nodeagent.spec.daemon_json_schema import GRAPH_DRIVERS
 
 JOURNAL = "/var/log/journal"
-LOW_SPACE_SHARE = 0.1  # with less free space than this, find out what takes the space
+# A disk is full, or nearly full, if its free space is below both the share and the bytes.
+FULL_SHARE, FULL_BYTES = 0.05, GIB // 2
+NEARLY_FULL_SHARE, NEARLY_FULL_BYTES = 0.1, 10 * GIB
 MAX_DESCRIPTORS = 20_000  # of open files that are looked at
 MAX_DELETED = 5
 MAX_FILES = 500  # that are looked at in each directory of logs
@@ -82,7 +84,7 @@ def _read_file_systems(context: Context) -> dict[str, FileSystem]:
 
 
 def _is_low_on_space(space: FileSystem) -> bool:
-    return space["free_bytes"] < LOW_SPACE_SHARE * space["size_bytes"]
+    return space["free_bytes"] < NEARLY_FULL_SHARE * space["size_bytes"]
 
 
 def _unmounted_disks(context: Context) -> list[AbsentDisk]:
@@ -208,16 +210,12 @@ def _check_read_only(facts: Facts) -> Iterator[Finding]:
 
 
 def _check_space(facts: Facts) -> Iterator[Finding]:
-    """Find disks that are full, or will be soon.
-
-    Full means less than 5 % and less than 512 MiB free; the second limit is the lower one for disks
-    from 10 GiB. Likewise, nearly full means less than 10 % and less than 10 GiB.
-    """
+    """Find disks that are full, or will be soon."""
     for directory, space in _file_systems(facts):
         size = space["size_bytes"]
         free = space["free_bytes"]
-        is_full = free < min(size / 20, GIB / 2)
-        is_nearly_full = free < min(size / 10, 10 * GIB)
+        is_full = free < min(FULL_SHARE * size, FULL_BYTES)
+        is_nearly_full = free < min(NEARLY_FULL_SHARE * size, NEARLY_FULL_BYTES)
         if space["is_read_only"] or not (is_full or is_nearly_full):
             continue
         finding = Finding(

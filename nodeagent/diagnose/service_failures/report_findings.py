@@ -10,7 +10,7 @@ from nodeagent.core.short_text import safe_line
 from nodeagent.diagnose.baseline.describe_change import format_time
 from nodeagent.diagnose.common_facts import CLOCK, HOST_NAME
 from nodeagent.diagnose.engine.findings import REQUIRES_ENGINE
-from nodeagent.diagnose.service_failures import read_services_and_logs
+from nodeagent.diagnose.service_failures import read_services
 from nodeagent.diagnose.service_failures.failure_types import ServiceFailure, on_node, on_server
 from nodeagent.machine.model import short_hostname
 from nodeagent.shared.findings import (
@@ -25,7 +25,7 @@ OLD_REPORT_S = 60.0  # from this age on, a finding says when the servers have re
 
 def _check_tasks(facts: Facts) -> Iterator[Finding]:
     """Report each failing service, those that fail on this node first."""
-    found = facts.if_collected(read_services_and_logs.SERVICES, read_services_and_logs.NO_SERVICES)
+    found = facts.if_collected(read_services.SERVICES, read_services.NO_SERVICES)
     age_evidence: tuple[str, ...] = ()
     if found["reported_at"] and facts[CLOCK]["now"] - found["reported_at"] > OLD_REPORT_S:
         age_evidence = (f"a server reported this at {format_time(found['reported_at'])}",)
@@ -46,7 +46,7 @@ def _check_tasks(facts: Facts) -> Iterator[Finding]:
             is_transient=failed.is_transient,
             explains=("use.ports",),
         )
-    for missing in facts.if_collected(read_services_and_logs.MISSING_TASKS, []):
+    for missing in facts.if_collected(read_services.MISSING_TASKS, []):
         name, count = missing["service"], missing["count"]
         symptom = f"runs {count} tasks" if count else "does not run on this node"
         yield failure(

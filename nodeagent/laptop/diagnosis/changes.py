@@ -8,10 +8,10 @@ from typing import Any, Literal
 
 from nodeagent.core import json_records
 from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.laptop.fetch_status import listed_servers
 from nodeagent.laptop.machine_lists.machine_list import Target
 from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
 from nodeagent.laptop.ssh.remote_verbs import first_answer, query_json
-from nodeagent.laptop.status import listed_servers
 from nodeagent.machine.model import short_hostname
 from nodeagent.shared.reports.node_changes import NodeChanges
 

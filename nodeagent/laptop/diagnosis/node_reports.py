@@ -13,6 +13,7 @@ from nodeagent.core import json_records
 from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop.diagnosis.worker_report import LEFT_OUT, limit_to_worker
+from nodeagent.laptop.fetch_status import ClusterState, ask_cluster_state
 from nodeagent.laptop.machine_lists.machine_list import Target
 from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
 from nodeagent.laptop.ssh.remote_verbs import (
@@ -21,7 +22,6 @@ from nodeagent.laptop.ssh.remote_verbs import (
     query_json,
     servers_first,
 )
-from nodeagent.laptop.status import ClusterState, ask_cluster_state
 from nodeagent.machine.model import JsonObject
 from nodeagent.shared.findings import (
     LAYERS,

@@ -1,6 +1,6 @@
 """Parses a list of machines, and writes the one in a cluster's directory.
 
-`list_formats/` knows the formats. This module checks the list as a whole.
+detect_format.py knows the formats. This module checks the list as a whole.
 """
 
 from __future__ import annotations

@@ -20,7 +20,7 @@ from nodeagent.laptop.bootstrap import preflight
 from nodeagent.laptop.directory import renew_keys_and_user_data, write_cluster_yaml
 from nodeagent.laptop.directory.read_cluster_yaml import StrictCheck
 from nodeagent.laptop.machine_lists.machine_list import Target
-from nodeagent.laptop.push import describe_plan, outdated_copy, refused_changes
+from nodeagent.laptop.push import describe_plan, node_order, outdated_copy, refused_changes
 from nodeagent.laptop.push import lock as push_lock
 from nodeagent.laptop.push import plan as push_plan
 from nodeagent.laptop.push.install_and_roll_back import NodePush, run_in_parallel
@@ -147,7 +147,7 @@ class Pusher:
                     plans.append(plan)
         is_lowered = any(plan.new.servers < plan.old.servers for plan in plans)
         unlisted = self._find_unlisted_nodes(states) if is_lowered else {}
-        plans = push_plan.in_order(plans)
+        plans = node_order.in_order(plans)
         rollout = Rollout(written, cluster, plans, unlisted, is_servers_only=True, leaving=leaving)
         self._show(rollout.changing)
         return rollout
@@ -233,7 +233,7 @@ class Pusher:
         for machine, state in states.items():
             plan = self._plan_node(machine, state, desired[machine], overwrite=request.overwrite)
             plans.append(replace(plan, has_peers=has_peers))
-        plans = push_plan.in_order(_with_releases(plans, request))
+        plans = node_order.in_order(_with_releases(plans, request))
         self._show(plans)
         if unlisted:
             self.cluster.say(
@@ -338,7 +338,7 @@ class Pusher:
 
         One node always goes first and alone, so that a bad setting reaches no other.
         """
-        in_turn = pushes[:1] if push_plan.can_run_in_parallel(rollout.plans) else pushes
+        in_turn = pushes[:1] if node_order.can_run_in_parallel(rollout.plans) else pushes
         try:
             for node_push in in_turn:
                 plan = node_push.plan

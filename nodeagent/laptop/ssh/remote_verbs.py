@@ -19,12 +19,14 @@ from nodeagent.core.errors import Exit, HostError, WrongMachine
 from nodeagent.laptop.machine_lists.machine_list import Target
 from nodeagent.laptop.ssh.install_and_wait import relayed_line
 from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
-from nodeagent.laptop.ssh.timeouts_and_retries import COMMAND_TIMEOUT_S
+from nodeagent.laptop.ssh.timeouts_and_retries import (
+    CHANGE_TIMEOUT_S,
+    COMMAND_TIMEOUT_S,
+    HEAD_START_S,
+)
 from nodeagent.machine.ssh.login import RemoteResult
 
 RUN_NODEAGENT = f'exec {paths.LAUNCHER} "$@"'  # sudo's PATH may lack /usr/local/bin
-HEAD_START_S = 1.5  # of a machine, before more are asked; ssh needs 10 s to give up
-CHANGE_TIMEOUT_S = 4 * 3600.0  # a backup with the owner's commands can take hours
 MAX_MESSAGE_CHARACTERS = 300  # of a machine's own error message
 COMMAND_NOT_FOUND = 127  # the shell's exit code
 _ERROR_EXIT_CODES = (Exit.BUG, Exit.USAGE, Exit.BLOCKED, Exit.NOT_ROOT, Exit.BAD_SPEC)

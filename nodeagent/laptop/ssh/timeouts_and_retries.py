@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+HEAD_START_S = 1.5  # of a machine, before more are asked; ssh needs 10 s to give up
+CHANGE_TIMEOUT_S = 4 * 3600.0  # a backup with the owner's commands can take hours
+
 READY_TIMEOUT_S = 600.0  # for a machine to boot or to be ready; also for slow commands
 # A block can end by itself, as when an address comes late, or while Consul caches a token as
 # unknown (30 s).

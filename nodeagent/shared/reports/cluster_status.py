@@ -4,7 +4,7 @@ Each agent registers the service `nodeagent` in Consul, and the output of that s
 the node's status line (agent/reporting/health_reports.py). Consul notes when that report is
 overdue, and gossip knows which nodes are members. So any node can report on all of them, without a
 token of its own and without contacting them. Only the tasks and the Swarm's leader come from the
-Engine (swarm_status.py). cluster_table.py formats the result.
+Engine (query_swarm_manager.py). cluster_table.py formats the result.
 
 Root on a worker controls what Consul has about that worker, so all of it is reduced to printable
 text on one line.
@@ -33,7 +33,7 @@ from nodeagent.machine.model import JsonObject
 from nodeagent.machine.probes.protocol import Probes
 from nodeagent.shared.backups import missing_volumes, status_message
 from nodeagent.shared.records.backup_records import BackupSummary
-from nodeagent.shared.reports import encryption_status, swarm_status
+from nodeagent.shared.reports import encryption_status, query_swarm_manager
 from nodeagent.shared.reports.node_status import SCHEMA_VERSION
 
 CONSUL_API = f"http://127.0.0.1:{port_numbers.CONSUL_HTTP_PORT}/v1"
@@ -77,7 +77,7 @@ def read(probes: Probes) -> JsonObject:
             f"Consul does not report the nodes' states: {error.cause}; sudo nodeagent diagnose"
         )
     else:
-        manager_view = swarm_status.ask_manager(probes, TIMEOUT_S)
+        manager_view = query_swarm_manager.ask_manager(probes, TIMEOUT_S)
         nodes = _node_entries(_alive_by_name(members, gossip), agents, engines, manager_view)
         swarm = _swarm_entry(managers, manager_view.leader)
         consul_leader = _consul_leader(probes, nodes) if has_leader else ""
@@ -225,7 +225,7 @@ def _node_entries(
     alive_by_name: Mapping[str, bool],
     agents: Registrations,
     engines: Registrations,
-    manager_view: swarm_status.ManagerView,
+    manager_view: query_swarm_manager.ManagerView,
 ) -> list[JsonObject]:
     """Return the entries of `nodes`, sorted by role and name; unknown roles come last."""
     nodes = []

@@ -25,7 +25,7 @@ _NOT_JUDGED = ("unknown", "skipped", "crash")
 
 @frozen_dataclass
 class ListedService:
-    """A `KnownService` of diagnose/service_failures/read_services_and_logs.py."""
+    """A `KnownService` of diagnose/service_failures/read_services.py."""
 
     name: str
     stack: str

@@ -32,7 +32,7 @@ from nodeagent.diagnose.baseline.compare_snapshots import Item
 from nodeagent.diagnose.baseline.digest_for_peers import BaselineDigest
 from nodeagent.diagnose.collect import Context
 from nodeagent.diagnose.engine.query import SOCKET
-from nodeagent.diagnose.service_failures import read_services_and_logs
+from nodeagent.diagnose.service_failures import read_services
 from nodeagent.machine.docker.published_ports_from_disk import ingress_service
 from nodeagent.machine.model import JsonObject, Op
 from nodeagent.machine.probes.protocol import HttpResponse
@@ -233,7 +233,7 @@ def collect_facts(swarm: FailingSwarm, node: str, monkeypatch: pytest.MonkeyPatc
     def read_key(_context: Context, key: str) -> str:
         return "".join(entry.value for entry in machine.host.consul.get(key).values())
 
-    monkeypatch.setattr(read_services_and_logs, "read_consul_key", read_key)
+    monkeypatch.setattr(read_services, "read_consul_key", read_key)
     probes = NodeProbes(swarm=swarm, machine_name=node)
     probes.times["now"] = swarm.now
     probes.files[str(paths.DAEMON_JSON)] = json.dumps(DAEMON_JSON)
@@ -254,7 +254,7 @@ def collect_facts(swarm: FailingSwarm, node: str, monkeypatch: pytest.MonkeyPatc
 
 
 def explanation_in(facts: Facts) -> str:
-    return json.dumps(facts[read_services_and_logs.SERVICES]["failures"], ensure_ascii=False)
+    return json.dumps(facts[read_services.SERVICES]["failures"], ensure_ascii=False)
 
 
 def bundle_of(facts: Facts, directory: Path, *options: str) -> str:

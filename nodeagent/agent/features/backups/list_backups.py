@@ -7,8 +7,8 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from nodeagent.agent.features.backups import saved_state
+from nodeagent.agent.features.backups.collect_status import summarise
 from nodeagent.agent.features.backups.replicate_and_run_commands import BackupJob
-from nodeagent.agent.features.backups.status_summary import summarise
 from nodeagent.agent.features.volumes import list_volumes
 from nodeagent.agent.features.volumes.cluster_records import backed_up_volumes
 from nodeagent.core import paths

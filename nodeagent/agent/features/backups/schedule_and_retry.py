@@ -13,8 +13,8 @@ from nodeagent.agent.converge.background_job import BackgroundJob
 from nodeagent.agent.converge.changes import StartTransientUnit
 from nodeagent.agent.converge.cycle import Cycle
 from nodeagent.agent.features.backups import retention, saved_state, shared_index
+from nodeagent.agent.features.backups.collect_status import summarise
 from nodeagent.agent.features.backups.shared_index import SEND_COMMAND
-from nodeagent.agent.features.backups.status_summary import summarise
 from nodeagent.agent.features.volumes.cluster_records import backed_up_volumes
 from nodeagent.agent.steps.consul import wait_for_restore
 from nodeagent.core import json_records, paths

@@ -1,4 +1,4 @@
-"""Derives a container's Consul services: one for each port that it publishes.
+"""Reads the name, the tags and the metadata of a Consul service from a container's settings.
 
 Names, tags and checks can be set by the environment variables and labels that Registrator accepts,
 so files written for it work unchanged:
@@ -7,33 +7,19 @@ https://gliderlabs.github.io/registrator/latest/user/services/
 
 from __future__ import annotations
 
-import functools
-import hashlib
-import json
 import re
 from collections.abc import Iterable, Iterator
 
 from nodeagent.agent.features.services import container_health_checks
 from nodeagent.agent.features.services.container_health_checks import (
-    ENDLESS_TTL,
-    PORT_INTERVAL,
-    PORT_TIMEOUT,
     Settings,
 )
-from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.redaction import redact
-from nodeagent.machine.consul.service_names import (
-    CONTAINER_ID_PREFIX,
-    DEFINITION_DIGEST_KEY,
-    INGRESS_ID_PREFIX,
-    RESERVED_SERVICE_NAMES,
-)
 from nodeagent.machine.docker.published_ports_from_disk import (
     SETTING_PREFIX,
     PublishedPort,
     RunningContainer,
 )
-from nodeagent.machine.model import JsonObject
 
 MAX_NAME_LENGTH = 63  # that of a DNS label
 # A valid service name. Underscores and dots are allowed for clients of Consul's API, which cannot
@@ -47,99 +33,7 @@ MAX_TAGS = 60
 MAX_VALUE_BYTES = 512  # of a tag, and of a value of the metadata
 
 
-@frozen_dataclass
-class PublishedService:
-    """A service as it is to be registered in Consul."""
-
-    id: str
-    endpoint: str  # ip:port by which others reach it
-    definition: JsonObject  # for Consul's API, without the checks that `registration` adds
-    health: str  # passing | critical, by the container's HEALTHCHECK; "" if that does not count
-    is_probed: bool  # one of its checks is that its port is open
-    # Whether its checks should pass, as far as the Engine knows. False if it has a check of its
-    # own, whose result only Consul knows.
-    is_healthy: bool
-    is_ingress: bool = False  # published by the routing mesh: see publish_ingress_list.py
-
-    @property
-    def name(self) -> str:
-        return str(self.definition["Name"])
-
-    @property
-    def digest(self) -> str:
-        return str(self.definition["Meta"][DEFINITION_DIGEST_KEY])
-
-    def registration(self, serial: int, *, is_open: bool) -> JsonObject:
-        """Return the body of the request that registers the service.
-
-        A check whose id Consul knows keeps its status (consul agent/agent.go,
-        `addServiceInternal`). So the checks whose status is set here get a new id, made from
-        `serial`.
-        """
-        checks = []
-        if self.health:
-            checks.append({"Name": "HEALTHCHECK", "TTL": ENDLESS_TTL, "Status": self.health})
-        if self.is_probed:
-            status = "passing" if is_open else "critical"
-            port = {"TCP": self.endpoint, "Interval": PORT_INTERVAL, "Timeout": PORT_TIMEOUT}
-            checks.append({"Name": "port", **port, "Status": status})
-        for check in checks:
-            check["CheckID"] = f"{self.id}:{check['Name']}:{serial}"
-        return {**self.definition, "Checks": [*self.definition["Checks"], *checks]}
-
-
-@frozen_dataclass
-class ContainerServices:
-    """The services of one container."""
-
-    services: tuple[PublishedService, ...]
-    warnings: tuple[str, ...]  # a message for each setting that is ignored
-
-
-@functools.lru_cache(maxsize=4096)  # an event of one container makes all of them be evaluated
-def derive_services(
-    container: RunningContainer, node_address: str, token_digest: str = ""
-) -> ContainerServices:
-    """Return the services of a container.
-
-    The container's settings can exclude a port, and no port gets the name of one of the cluster's
-    own services. `token_digest` identifies this node's ACL token: when that changes, all services
-    are registered anew.
-    """
-    services = []
-    warnings = []
-    for port in container.ports:
-        settings = _port_settings(container, port.container_port)
-        name = _service_name(container, port, settings)
-        if settings.get("ignore") or name.lower() in RESERVED_SERVICE_NAMES:  # Consul ignores case
-            continue
-        subject = f"port {port.container_port} of {container.name} is"
-        if not NAME.fullmatch(name):
-            warnings.append(
-                f"{subject} not in Consul: its name has to be of letters, digits and hyphens, at "
-                f"most {MAX_NAME_LENGTH}, and SERVICE_{port.container_port}_NAME sets it"
-            )
-            continue
-        endpoint = f"{port.address or node_address}:{port.port}"
-        check: JsonObject = {}
-        try:
-            check = container_health_checks.from_settings(settings, endpoint)
-        except ValueError as error:
-            warnings.append(f"{subject} in Consul without the check that it asks for: {error}")
-        tags = _tags(settings)
-        valid_tags = [tag for tag in tags if _is_valid_tag(tag)][:MAX_TAGS]
-        if valid_tags != tags:
-            warnings.append(
-                f"{subject} in Consul without some of its tags: it can have {MAX_TAGS}, and each "
-                f"{MAX_VALUE_BYTES} bytes that can be printed"
-            )
-        services.append(
-            _build_service(container, port, name, valid_tags, endpoint, check, token_digest)
-        )
-    return ContainerServices(tuple(services), tuple(warnings))
-
-
-def _port_settings(container: RunningContainer, port: int) -> dict[str, str]:
+def port_settings(container: RunningContainer, port: int) -> dict[str, str]:
     """Return the settings for one port, by their lower-case names without SERVICE_.
 
     SERVICE_80_NAME applies to port 80 only, and overrides SERVICE_NAME. Labels override environment
@@ -179,7 +73,7 @@ def is_for_catalogue(key: str, value: str, *, is_label: bool) -> bool:
     return is_label and redact(pair) == pair
 
 
-def _service_name(container: RunningContainer, port: PublishedPort, settings: Settings) -> str:
+def service_name(container: RunningContainer, port: PublishedPort, settings: Settings) -> str:
     """Return the service's name: `web`, or `web-80` if the container has several ports.
 
     Without a setting it is the name of the Swarm service, or the last part of the image's name.
@@ -194,56 +88,16 @@ def _service_name(container: RunningContainer, port: PublishedPort, settings: Se
     return name
 
 
-def _tags(settings: Settings) -> list[str]:
+def requested_tags(settings: Settings) -> list[str]:
     tags = re.split(r"(?<!\\),", settings.get("tags", ""))
     return [tag.replace("\\,", ",") for tag in tags if tag]
 
 
-def _is_valid_tag(tag: str) -> bool:
+def is_valid_tag(tag: str) -> bool:
     return tag.isprintable() and len(tag.encode()) <= MAX_VALUE_BYTES
 
 
-def _build_service(
-    container: RunningContainer,
-    port: PublishedPort,
-    name: str,
-    tags: list[str],
-    endpoint: str,
-    check: JsonObject,
-    token_digest: str,
-) -> PublishedService:
-    """Return the service of one port; `check` is the one that its settings ask for, if any."""
-    prefix = INGRESS_ID_PREFIX if container.is_ingress else CONTAINER_ID_PREFIX
-    id_ = f"{prefix}{container.name}:{port.container_port}"
-    if port.protocol != "tcp":
-        id_ += f":{port.protocol}"
-        tags = [*tags, port.protocol]
-    health = ""
-    if container.health and not check:
-        health = "passing" if container.health == "healthy" else "critical"
-    definition: JsonObject = {
-        "ID": id_,
-        "Name": name,
-        "Address": endpoint.partition(":")[0],
-        "Port": port.port,
-        "Tags": tags,
-        "Meta": _meta(container, port.container_port),
-        "Checks": [check] if check else [],
-    }
-    text = json.dumps([definition, health, token_digest], sort_keys=True)
-    definition["Meta"][DEFINITION_DIGEST_KEY] = hashlib.sha256(text.encode()).hexdigest()[:16]
-    return PublishedService(
-        id=id_,
-        endpoint=endpoint,
-        definition=definition,
-        health=health,
-        is_probed=port.protocol == "tcp" and not check,
-        is_healthy=health != "critical" and not check,
-        is_ingress=container.is_ingress,
-    )
-
-
-def _meta(container: RunningContainer, port: int) -> dict[str, str]:
+def service_meta(container: RunningContainer, port: int) -> dict[str, str]:
     """Return the service's metadata: what the container is, and its other SERVICE_ labels.
 
     Environment variables are left out. They may hold secrets, under names such as SERVICE_PASSWORD,

@@ -14,7 +14,10 @@ from functools import partial
 
 from nodeagent.agent.converge.cycle import Cycle
 from nodeagent.agent.features.services import publish_ingress_list
-from nodeagent.agent.features.services.names_and_tags import PublishedService, derive_services
+from nodeagent.agent.features.services.which_containers_register import (
+    PublishedService,
+    derive_services,
+)
 from nodeagent.agent.steps.consul.register_node_services import node_token_digest
 from nodeagent.agent.steps.node import identity
 from nodeagent.core import paths

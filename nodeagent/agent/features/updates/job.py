@@ -17,6 +17,7 @@ from nodeagent.agent.converge.changes import fetch_from_servers
 from nodeagent.agent.converge.consul_binary_changes import PullArchive
 from nodeagent.agent.features.updates import package_selection
 from nodeagent.agent.features.updates.package_selection import ENGINE_PACKAGES, DuePackages
+from nodeagent.agent.features.updates.phases_and_timeouts import CONSUL_TIMEOUT_S
 from nodeagent.agent.features.updates.rolling_update import numbers_of_release
 from nodeagent.agent.steps.consul import consul_config
 from nodeagent.core import paths
@@ -39,8 +40,6 @@ from nodeagent.spec.keys_and_defaults.top_level import server_names
 from nodeagent.spec.spec import NodeSpec
 
 log = logging.getLogger(__name__)
-
-CONSUL_TIMEOUT_S = 180  # how long a newer Consul may take until it has a leader
 
 
 @frozen_dataclass

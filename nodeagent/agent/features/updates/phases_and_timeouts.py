@@ -29,6 +29,8 @@ from nodeagent.shared.records.drain_records import UPDATE, Cordon
 from nodeagent.shared.records.update_records import UpdateReport
 from nodeagent.spec.spec import NodeSpec
 
+CONSUL_TIMEOUT_S = 180  # how long a newer Consul may take until it has a leader
+
 OVERDUE_S = 1200  # for a node to come back: enough for a slow disk, updates and two reboots
 
 

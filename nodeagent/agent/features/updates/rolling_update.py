@@ -13,7 +13,7 @@ from collections.abc import Collection, Iterator
 from dataclasses import replace
 
 from nodeagent.agent.converge.changes import Change
-from nodeagent.agent.features.updates import maintenance_window
+from nodeagent.agent.features.updates import schedule_and_window
 from nodeagent.agent.features.updates.phases_and_timeouts import advance_slot
 from nodeagent.agent.features.updates.rolling_update_state import (
     RollingUpdateState,
@@ -22,6 +22,7 @@ from nodeagent.agent.features.updates.rolling_update_state import (
     open_requests,
     write_slot,
 )
+from nodeagent.agent.features.updates.schedule_and_window import WINDOW_DELAY_S
 from nodeagent.agent.steps.disruption.observe_quorums_and_data import swarm_local_data
 from nodeagent.agent.steps.members import choose_acting_server
 from nodeagent.agent.steps.members.members_state import MembersState, node_names
@@ -34,8 +35,6 @@ from nodeagent.shared.records.drain_records import availability_without_cordon
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.records.update_records import UpdateReport, UpdateSlot
 from nodeagent.spec.spec import NodeSpec
-
-WINDOW_DELAY_S = 90  # until all nodes have noticed the open window, so that workers go first
 
 
 def observe(spec: NodeSpec, host: Host) -> RollingUpdateState | None:
@@ -213,8 +212,8 @@ def _may_update_now(spec: NodeSpec, state: RollingUpdateState, node: str) -> boo
     if node in voters and len(voters) < quorum_and_data_rules.MIN_REDUNDANT_SERVERS:
         return False
     hours = spec.updates.window or "never"
-    is_open = maintenance_window.is_open(hours, state.now)
-    was_open = maintenance_window.is_open(hours, state.now - WINDOW_DELAY_S)
+    is_open = schedule_and_window.is_open(hours, state.now)
+    was_open = schedule_and_window.is_open(hours, state.now - WINDOW_DELAY_S)
     return is_open and was_open and state.reports[node].is_window_open
 
 

@@ -18,11 +18,12 @@ from nodeagent.agent.converge.changes import Change, Reboot, RemoveFile, StartUn
 from nodeagent.agent.converge.consul_changes import DeleteKeys, UpdateRecord
 from nodeagent.agent.converge.plan import Plan, Step, change, done, wait
 from nodeagent.agent.features.updates import (
-    maintenance_window,
     rolling_update,
     rolling_update_state,
+    schedule_and_window,
 )
 from nodeagent.agent.features.updates.rolling_update_state import RollingUpdateState
+from nodeagent.agent.features.updates.schedule_and_window import CHECK_INTERVAL_S
 from nodeagent.agent.features.updates.unattended_upgrades import (
     EXCLUSION_FILES,
 )
@@ -43,8 +44,6 @@ from nodeagent.shared.records.update_records import (
     UpdateSlot,
 )
 from nodeagent.spec.spec import NodeSpec
-
-CHECK_INTERVAL_S = 6 * 3600  # between two checks for updates
 
 
 @frozen_dataclass
@@ -201,7 +200,7 @@ def _build_report(spec: NodeSpec, state: UpdatesState) -> UpdateReport:
     return UpdateReport(
         due=due,
         stops_containers=job.stops_containers or needs_reboot,
-        is_window_open=maintenance_window.is_open(spec.updates.window or "never", state.now),
+        is_window_open=schedule_and_window.is_open(spec.updates.window or "never", state.now),
         request=state.request,
         check_serial=_last_check_serial(state),
         finished_slot=finished_slot,

@@ -19,10 +19,10 @@ from nodeagent.agent.features.volumes import (
 )
 from nodeagent.agent.features.volumes.dump_and_back_up import GroupBackup
 from nodeagent.agent.features.volumes.restore_volume import VolumeRestore
+from nodeagent.agent.features.volumes.schedule import PRUNE_INTERVAL_S
 from nodeagent.agent.features.volumes.select_volumes import Labels, VolumeGroup
 from nodeagent.agent.steps.disruption.observe_quorums_and_data import own_shared_storage
 from nodeagent.core import json_records, paths
-from nodeagent.core.durations import DAY_S
 from nodeagent.core.errors import HostError
 from nodeagent.core.short_text import safe_line, shorten
 from nodeagent.machine.model import Op
@@ -42,7 +42,6 @@ from nodeagent.spec.spec import NodeSpec
 
 log = logging.getLogger(__name__)
 
-PRUNE_INTERVAL_S = DAY_S  # between two applications of the retention
 MAX_ERROR_CHARACTERS = 400
 MAX_RESULTS = 50  # of restores; they keep an order from being carried out twice
 

@@ -1,4 +1,4 @@
-"""When a node's volumes are due to be backed up or restored; starts the job for that."""
+"""When a node's volumes are due to be backed up, pruned or restored; starts the job for that."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from nodeagent.agent.converge.changes import StartTransientUnit
 from nodeagent.agent.converge.cycle import Cycle
 from nodeagent.agent.features.volumes import node_files
 from nodeagent.core import paths
+from nodeagent.core.durations import DAY_S
 from nodeagent.machine.protocols import Host
 from nodeagent.shared.records.volume_records import (
     Grant,
@@ -18,6 +19,8 @@ from nodeagent.shared.records.volume_records import (
     VolumeReport,
 )
 from nodeagent.spec.spec import NodeSpec
+
+PRUNE_INTERVAL_S = DAY_S  # between two applications of the retention
 
 RETRY_S = 60.0  # after a failure; for backups it doubles each time, up to `backups.every`
 MAX_DOUBLINGS = 10

@@ -54,7 +54,7 @@ from nodeagent.machine.docker.dockerd_command_line import CONSUL_TOKEN_VARIABLE
 from nodeagent.machine.model import Unit
 from nodeagent.machine.pki.certificate_lifetimes import ENGINE_CERTIFICATE_LIFETIME_S
 from nodeagent.machine.protocols import Host
-from nodeagent.spec import daemon_json_merge
+from nodeagent.spec import daemon_json_merge, dockerd_flags
 from nodeagent.spec.cluster_secrets import (
     EngineAuthority,
     ServerSecrets,
@@ -241,7 +241,7 @@ def diff(spec: NodeSpec, state: EnginePortState) -> Plan:
 
 def _check_engine_unit(state: EnginePortState) -> Plan | None:
     """Block if docker.service gives dockerd options that rule out a TLS port; otherwise None."""
-    flags = daemon_json_merge.parse_flags(state.engine.command)
+    flags = dockerd_flags.parse_flags(state.engine.command)
     config_file = flags.get("config-file")
     if config_file is not None and config_file.values != (str(paths.DAEMON_JSON),):
         return block(
@@ -266,7 +266,7 @@ def _uses_socket_activation(state: EnginePortState) -> bool:
         hosts = options.get("hosts", ())
     except ValueError:
         return True  # the step `engine` reports what is wrong with it
-    flags = daemon_json_merge.parse_flags(state.engine.command)
+    flags = dockerd_flags.parse_flags(state.engine.command)
     if "hosts" in flags:
         hosts = flags["hosts"].values
     if not state.engine.command:

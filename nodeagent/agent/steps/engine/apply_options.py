@@ -17,7 +17,7 @@ from nodeagent.core import paths
 from nodeagent.machine.docker import dockerd_command_line
 from nodeagent.machine.docker.oldest_supported_engine import MIN_ENGINE_VERSION
 from nodeagent.shared.reason_codes import ReasonCode
-from nodeagent.spec import daemon_json_merge, daemon_json_rules
+from nodeagent.spec import daemon_json_merge, daemon_json_rules, dockerd_flags
 from nodeagent.spec.daemon_json_merge import EngineOptionsRecord, Options
 from nodeagent.spec.spec import NodeSpec
 
@@ -108,7 +108,7 @@ def _merge_options(
     that is gone after a reboot, so a `cluster-store` that is in the file already stays there.
     """
     file_options = state.file_options
-    flags = daemon_json_merge.parse_flags(state.unit.command)
+    flags = dockerd_flags.parse_flags(state.unit.command)
     classic: Options = {}
     if state.mode.is_classic:
         is_in_file = file_options.get("cluster-store") == daemon_json_merge.CLUSTER_STORE_URL
@@ -131,7 +131,7 @@ def _merge_options(
         state.version,
         has_consul=state.has_consul,
         is_classic=state.mode.is_classic,
-        flags=daemon_json_merge.flag_values(flags),
+        flags=dockerd_flags.flag_values(flags),
     )
     if refusal:
         return block(refusal, fix=fix)

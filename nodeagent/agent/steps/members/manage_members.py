@@ -43,16 +43,12 @@ from nodeagent.agent.steps.members import (
     report_lost_acl_tokens,
     restore_labels_on_rejoin,
 )
+from nodeagent.agent.steps.members.block_unsafe_removal import removal_obstacle
 from nodeagent.agent.steps.members.choose_acting_server import (
     observe_nodes,
     observe_servers,
 )
-from nodeagent.agent.steps.members.members_state import (
-    MembersState,
-    departures,
-    node_names,
-    removal_obstacle,
-)
+from nodeagent.agent.steps.members.members_state import MembersState, departures, node_names
 from nodeagent.agent.steps.members.promote_to_manager import promote_server
 from nodeagent.agent.steps.members.remove_nodes import (
     demote_dead_managers,

@@ -8,14 +8,13 @@ here only read that state; `manage_members.py` collects it.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from dataclasses import field
 
 from nodeagent.agent.converge.grace_period import GracePeriod
 from nodeagent.core import paths
 from nodeagent.core.errors import Secret
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.machine.consul.responses import majority
 from nodeagent.machine.model import ABSENT, Entries, Entry, Member, Token
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.shared import swarm_nodes
@@ -152,34 +151,3 @@ def departures(spec: NodeSpec, state: MembersState) -> Iterator[Departure]:
         phase, _, swarm_id = leaving.value.partition(" ")
         if swarm_nodes.is_id(swarm_id):
             yield Departure(node, phase, swarm_id)
-
-
-def removal_obstacle(state: MembersState, node: str) -> str:
-    """Return why a node cannot be removed now, or "".
-
-    The other managers and the other voters that answer have to be a majority of all there are now.
-    Then they are a majority of those that remain, too.
-    """
-    objection = demotion_obstacle(state, state.swarm_entries(node))
-    if objection or node not in state.voters:
-        return objection
-    other_voters = [voter for voter in state.voters if voter != node]
-    answering = [voter for voter in other_voters if voter in state.alive]
-    remaining = len(answering)
-    voters = len(state.voters)
-    if remaining >= majority(voters):
-        return ""
-    return f"only {remaining} of {voters} Consul servers answer without it"
-
-
-def demotion_obstacle(state: MembersState, entries: Sequence[SwarmNode]) -> str:
-    """Return why these entries cannot be demoted now, or ""; workers among them do not matter."""
-    managers = swarm_nodes.managers(state.swarm)
-    if not any(entry in managers for entry in entries):
-        return ""
-    other_managers = [manager for manager in managers if manager not in entries]
-    answering = [manager for manager in other_managers if manager.is_reachable]
-    remaining = len(answering)
-    if remaining >= majority(len(managers)):
-        return ""
-    return f"only {remaining} of {len(managers)} Swarm managers answer without it"

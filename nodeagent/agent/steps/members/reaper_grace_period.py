@@ -15,12 +15,12 @@ from typing import Annotated
 
 from nodeagent.agent.converge.changes import Change
 from nodeagent.agent.converge.consul_changes import DeleteKeys, UpdateRecord
+from nodeagent.agent.steps.members.block_unsafe_removal import removal_obstacle
 from nodeagent.agent.steps.members.members_state import (
     MembersState,
     departures,
     is_disposable,
     node_names,
-    removal_obstacle,
 )
 from nodeagent.core import json_records
 from nodeagent.core.durations import format_duration

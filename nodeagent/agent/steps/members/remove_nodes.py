@@ -16,12 +16,8 @@ from nodeagent.agent.steps.members import (
     reaper_grace_period,
     restore_labels_on_rejoin,
 )
-from nodeagent.agent.steps.members.members_state import (
-    MembersState,
-    demotion_obstacle,
-    departures,
-    node_names,
-)
+from nodeagent.agent.steps.members.block_unsafe_removal import demotion_obstacle
+from nodeagent.agent.steps.members.members_state import MembersState, departures, node_names
 from nodeagent.agent.steps.secrets import forget_node_name
 from nodeagent.core.errors import HostError
 from nodeagent.machine.protocols import Host

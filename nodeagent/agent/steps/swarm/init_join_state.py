@@ -7,16 +7,18 @@ the Engine waits for managers, it is in another Swarm, or it has just joined aga
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import field, replace
-from ipaddress import IPv4Network
 
 from nodeagent.agent.steps.members import restore_labels_on_rejoin
 from nodeagent.agent.steps.swarm import overlay_mtu, workers_after_restore
+from nodeagent.agent.steps.swarm.default_address_pool import (
+    free_pool,
+)
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.consul.responses import majority
 from nodeagent.machine.consul.service_names import MANAGER_SERVICE, NODE_SERVICE
-from nodeagent.machine.model import ABSENT, EngineInfo, Entries, Entry, Interface, SwarmInfo
+from nodeagent.machine.model import ABSENT, EngineInfo, Entries, Entry, SwarmInfo
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.shared import swarm_nodes
@@ -26,10 +28,6 @@ from nodeagent.shared.records.backup_records import RestoreRecord
 from nodeagent.shared.records.swarm_record import SwarmKeys, SwarmRecord
 from nodeagent.spec.address import node_address
 from nodeagent.spec.spec import NodeSpec
-
-# The Engine's default for a new Swarm's networks is 10.0.0.0/24 and what follows.
-_FIRST_DEFAULT_NETWORKS = IPv4Network("10.0.0.0/16")
-_OTHER_POOLS = ("10.64.0.0/10", "10.128.0.0/10", "10.192.0.0/10", "192.168.128.0/17")
 
 
 @frozen_dataclass
@@ -230,29 +228,3 @@ def _is_swarm_of_most_servers(spec: NodeSpec, host: Host) -> bool:
     servers_in_swarm = servers & managers
     server_count = max(spec.servers, len(servers))
     return len(servers_in_swarm) >= majority(server_count)
-
-
-def free_pool(interfaces: Sequence[Interface]) -> str:
-    """Return an address pool that overlaps none of this machine's networks; "" for the default.
-
-    Many providers have their private networks in the Engine's default range, too. Containers would
-    then not reach the machines there.
-    """
-    networks = [_enclosing_network(interface) for interface in interfaces]
-
-    def is_free(pool: IPv4Network) -> bool:
-        return not any(pool.overlaps(network) for network in networks)
-
-    if is_free(_FIRST_DEFAULT_NETWORKS):
-        return ""
-    for pool in _OTHER_POOLS:
-        if is_free(IPv4Network(pool)):
-            return pool
-    return ""
-
-
-def _enclosing_network(interface: Interface) -> IPv4Network:
-    """Return the network around an interface's subnet, which is usually a /16 or larger."""
-    address, _, prefix_length = interface.address.partition("/")
-    network_length = min(int(prefix_length), 16)
-    return IPv4Network(f"{address}/{network_length}", strict=False)

@@ -20,8 +20,8 @@ from nodeagent.diagnose.service_failures.connections.parse_log_lines import (
 from nodeagent.diagnose.service_failures.connections.read_recent_logs import Trouble
 from nodeagent.diagnose.service_failures.peer_resolver import PeerResolver, names_of
 from nodeagent.diagnose.service_failures.variables import odd_variables
-from nodeagent.diagnose.use.container_logs import read_log_tails
 from nodeagent.diagnose.use.ports_without_listener import STARTUP_S
+from nodeagent.diagnose.use.read_log_tails import read_log_tails
 from nodeagent.machine.swarm.services import SwarmService
 
 DNS_PORT = 53

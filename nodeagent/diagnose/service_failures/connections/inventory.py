@@ -17,7 +17,7 @@ from nodeagent.core.json_view import JsonView, flag, text, views
 from nodeagent.diagnose.collect import Context, parse_json_object
 from nodeagent.diagnose.engine.containers import container_directory, read_containers
 from nodeagent.diagnose.engine.query import query_engine
-from nodeagent.diagnose.service_failures.read_services_and_logs import list_services
+from nodeagent.diagnose.service_failures.read_services import list_services
 from nodeagent.diagnose.service_failures.variables import OddVariable, odd_variables
 from nodeagent.machine.docker.published_ports_from_disk import CONFIG_FILE
 from nodeagent.machine.docker.stored_containers import StoredContainer

@@ -16,8 +16,9 @@ from nodeagent.core.errors import HostError
 from nodeagent.diagnose.collect import Context, FactSource, map_concurrently
 from nodeagent.diagnose.engine.containers import read_containers
 from nodeagent.diagnose.engine.query import query_engine
-from nodeagent.diagnose.service_failures.read_services_and_logs import LOG_TIMEOUT_S, list_services
-from nodeagent.diagnose.use.container_logs import read_log_tails
+from nodeagent.diagnose.service_failures.failed_task.last_log_lines import LOG_TIMEOUT_S
+from nodeagent.diagnose.service_failures.read_services import list_services
+from nodeagent.diagnose.use.read_log_tails import read_log_tails
 
 RECENT_S = 120.0
 TAIL_LINES = 30

@@ -9,7 +9,7 @@ from typing import NamedTuple
 from nodeagent.diagnose.engine.findings import REQUIRES_ENGINE
 from nodeagent.diagnose.service_failures.connections.read_recent_logs import TROUBLE, Trouble
 from nodeagent.diagnose.service_failures.failure_types import on_server, update_command
-from nodeagent.diagnose.service_failures.read_services_and_logs import NO_SERVICES, SERVICES
+from nodeagent.diagnose.service_failures.read_services import NO_SERVICES, SERVICES
 from nodeagent.shared.findings import Facts, Finding, Severity, join_first, post_startup_check
 
 

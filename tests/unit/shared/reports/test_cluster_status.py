@@ -10,7 +10,7 @@ import pytest
 
 from nodeagent.machine.consul.service_names import RESERVED_SERVICE_NAMES
 from nodeagent.machine.probes.protocol import HttpResponse
-from nodeagent.shared.reports import cluster_status, cluster_table, swarm_status
+from nodeagent.shared.reports import cluster_status, cluster_table, query_swarm_manager
 from tests.unit.agent.reporting.test_status import assert_fits
 from tests.unit.clusters.garbling import WORDS
 from tests.unit.diagnose.probes import FakeProbes
@@ -94,8 +94,8 @@ def on_a_manager(asked: FakeProbes) -> FakeProbes:
         for state in ("running", "running", "preparing")
     ]
     asked.commands["systemctl", "is-active"] = ""
-    asked.answers[swarm_status.NODES_URL] = HttpResponse(200, {}, nodes)
-    asked.answers[swarm_status.TASKS_URL] = HttpResponse(200, {}, tasks)
+    asked.answers[query_swarm_manager.NODES_URL] = HttpResponse(200, {}, nodes)
+    asked.answers[query_swarm_manager.TASKS_URL] = HttpResponse(200, {}, tasks)
     return asked
 
 

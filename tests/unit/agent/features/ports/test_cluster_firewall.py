@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from nodeagent.agent.features.ports import cluster_firewall, firewall
+from nodeagent.agent.features.ports import cluster_firewall, published_ports_firewall
 from nodeagent.agent.features.ports.send_knocks import PortKnocker
 from nodeagent.core import json_records, paths
 from nodeagent.core.errors import HostError, SpecError
@@ -54,7 +54,7 @@ def knocked_at(machine: Machine) -> set[str]:
 
 def test_an_upgrade_closes_nothing() -> None:
     worker = ready_cluster().machines["worker21"]
-    assert firewall.observe(worker.spec, worker.host) is None
+    assert published_ports_firewall.observe(worker.spec, worker.host) is None
 
 
 def test_all_members_pass_also_one_whose_consul_is_down_and_while_this_ones_is() -> None:
@@ -63,10 +63,12 @@ def test_all_members_pass_also_one_whose_consul_is_down_and_while_this_ones_is()
     stop_consul(world.machines["server13"])
     converge(world, worker)
     assert cluster_firewall.recorded_members(worker.host) == ALL
-    assert "chain published" not in (worker.files.read(firewall.RULES) or "")
-    assert worker.files.is_private(firewall.RULES)
+    assert "chain published" not in (worker.files.read(published_ports_firewall.RULES) or "")
+    assert worker.files.is_private(published_ports_firewall.RULES)
     stop_consul(worker)
-    assert firewall.diff(worker.spec, firewall.observe(worker.spec, worker.host)).is_done
+    assert published_ports_firewall.diff(
+        worker.spec, published_ports_firewall.observe(worker.spec, worker.host)
+    ).is_done
     assert knocked_at(worker) == ALL
 
 
@@ -74,7 +76,7 @@ def test_a_node_that_runs_closes_nothing_before_it_knows_the_others() -> None:
     worker = closing(ready_cluster().machines["worker21"])
     stop_consul(worker)
     with pytest.raises(HostError, match="Consul has no leader"):
-        firewall.observe(worker.spec, worker.host)
+        published_ports_firewall.observe(worker.spec, worker.host)
 
 
 def test_a_new_node_begins_with_the_servers_and_forgets_one_that_is_no_member() -> None:

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from nodeagent.agent.features.services.container_health_checks import ENDLESS_TTL
-from nodeagent.agent.features.services.names_and_tags import (
+from nodeagent.agent.features.services.which_containers_register import (
     PublishedService,
     derive_services,
 )

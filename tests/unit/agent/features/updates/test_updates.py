@@ -15,7 +15,7 @@ from nodeagent import __version__, cli
 from nodeagent.agent.converge.changes import RemoveFile
 from nodeagent.agent.converge.consul_changes import UpdateRecord
 from nodeagent.agent.converge.cycle import Cycle
-from nodeagent.agent.features.updates import maintenance_window, rolling_update
+from nodeagent.agent.features.updates import rolling_update, schedule_and_window
 from nodeagent.agent.features.updates import step as updates
 from nodeagent.agent.features.updates.phases_and_timeouts import OVERDUE_S
 from nodeagent.agent.features.updates.step import STEP, UpdatesState
@@ -70,7 +70,7 @@ def test_a_maintenance_window_is_open_at_its_times(text: str, at: str, *, is_ope
     days_since_thursday = ("Thu", "Fri", "Sat", "Sun", "Mon", "Tue", "Wed").index(day)  # 1970
     hours, _, minutes = time.partition(":")
     now = days_since_thursday * 86400 + int(hours) * 3600 + int(minutes) * 60
-    assert maintenance_window.is_open(text, now) == is_open
+    assert schedule_and_window.is_open(text, now) == is_open
 
 
 @made_once

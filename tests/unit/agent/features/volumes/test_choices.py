@@ -4,9 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from nodeagent.agent.features.volumes import owners_requests, select_volumes, snapshot_tags
+from nodeagent.agent.features.volumes import (
+    request_backup_or_restore,
+    select_volumes,
+    snapshot_tags,
+)
 from nodeagent.agent.features.volumes.cluster_records import ClusterRecords, LiveNode
-from nodeagent.agent.features.volumes.owners_requests import RestoreRequest
+from nodeagent.agent.features.volumes.request_backup_or_restore import RestoreRequest
 from nodeagent.core import json_records
 from nodeagent.core.errors import RefusedError, SpecError
 from nodeagent.machine.model import Entry
@@ -99,10 +103,12 @@ def test_the_backup_of_an_empty_volume_is_never_taken_for_that_of_the_lost_node(
     records = ClusterRecords(keys, {keys.repository("w1-old"): lost}, nodes)
     for node, source in (("", ""), ("w1", ""), ("", "w1")):
         with pytest.raises(RefusedError, match=r"--from w1-old .*, lost"):
-            owners_requests.choose_source(records, RestoreRequest("db", node, source))
+            request_backup_or_restore.choose_source(records, RestoreRequest("db", node, source))
     for node, source in (("w2", ""), ("", "w1-old")):
         assert (
-            owners_requests.choose_source(records, RestoreRequest("db", node, source)).name
+            request_backup_or_restore.choose_source(
+                records, RestoreRequest("db", node, source)
+            ).name
             == "w1-old"
         )
 

@@ -13,7 +13,7 @@ import pytest
 from nodeagent.agent.converge.consul_changes import TakeLock
 from nodeagent.agent.converge.plan import Plan
 from nodeagent.agent.converge.swarm_changes import CLUSTER_LABEL, InitSwarm, JoinSwarm, LeaveSwarm
-from nodeagent.agent.steps.swarm import init_join, init_join_state
+from nodeagent.agent.steps.swarm import default_address_pool, init_join
 from nodeagent.agent.steps.swarm.init_join_state import NativeState
 from nodeagent.machine.model import Entry, Interface, SwarmInfo
 from nodeagent.machine.swarm.nodes import SwarmNode
@@ -510,4 +510,7 @@ def test_the_join_lock_is_kept_until_a_former_self_is_gone(role: str, plan: str)
     ],
 )
 def test_a_new_swarms_networks_hide_none_of_the_machines(addresses: list[str], pool: str) -> None:
-    assert init_join_state.free_pool([Interface("eth0", address) for address in addresses]) == pool
+    assert (
+        default_address_pool.free_pool([Interface("eth0", address) for address in addresses])
+        == pool
+    )

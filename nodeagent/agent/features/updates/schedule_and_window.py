@@ -1,11 +1,16 @@
-"""The hours in which nodes may be updated (`updates.window` in the spec), always in UTC.
+"""How often nodes check for updates, and the hours in which they may be updated.
 
-So the time zones of machines do not matter. Their clocks do: see `UpdateReport.is_window_open`.
+The window (`updates.window` in the spec) is always in UTC, so the time zones of machines do not
+matter. Their clocks do: see `UpdateReport.is_window_open`.
 """
 
 from __future__ import annotations
 
 import time
+
+WINDOW_DELAY_S = 90  # until all nodes have noticed the open window, so that workers go first
+
+CHECK_INTERVAL_S = 6 * 3600  # between two checks for updates
 
 _DAYS = ("Mon", "Tue", "Wed", "Thu", "Fri", "Sat", "Sun")
 _DAY_MINUTES = 24 * 60

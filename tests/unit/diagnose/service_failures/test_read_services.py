@@ -14,10 +14,10 @@ from nodeagent.cli import main
 from nodeagent.core.errors import Exit
 from nodeagent.diagnose import run_checks
 from nodeagent.diagnose.collect import Context
-from nodeagent.diagnose.service_failures import read_services_and_logs
+from nodeagent.diagnose.service_failures import read_services
 from nodeagent.laptop.diagnosis import cluster_report, cluster_verdict, node_reports
+from nodeagent.laptop.fetch_status import ClusterState
 from nodeagent.laptop.machine_lists.machine_list import Target
-from nodeagent.laptop.status import ClusterState
 from nodeagent.shared.findings import Facts
 from tests.unit.diagnose.cases.functional import container, failed, failing
 from tests.unit.diagnose.probes import FakeProbes
@@ -26,7 +26,7 @@ from tests.unit.fakes import make_spec
 GOLDEN = Path(__file__).parents[3] / "golden" / "facts.server.json"
 NOW = FakeProbes().clock()["now"]
 ELSEWHERE = failing("worker1", is_elsewhere=True)
-ON_A_WORKER = {"meant.services": read_services_and_logs.NO_SERVICES}
+ON_A_WORKER = {"meant.services": read_services.NO_SERVICES}
 NO_LOGS = {"meant.logs": "log driver fluentd: refused"}
 
 
@@ -147,13 +147,11 @@ def test_a_worker_uses_its_journal_unless_the_servers_record_is_valid(
 
     at = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(NOW - 1))
     line = f'time="{at}" msg="fatal task error" error="No such image" module=a service.id=x4k1\n'
-    monkeypatch.setattr(read_services_and_logs, "read_consul_key", read_key)
+    monkeypatch.setattr(read_services, "read_consul_key", read_key)
     context = Context(FakeProbes(commands={("journalctl",): line * 2}))
     context.__dict__["spec"] = make_spec()
-    reported = [
-        each["failure"] for each in read_services_and_logs.SERVICES.read(context)["failures"]
-    ]
-    unreported = read_services_and_logs.MISSING_TASKS.read(context)
+    reported = [each["failure"] for each in read_services.SERVICES.read(context)["failures"]]
+    unreported = read_services.MISSING_TASKS.read(context)
     assert [each["service"] for each in reported] + [
         each["service"] for each in unreported
     ] == named

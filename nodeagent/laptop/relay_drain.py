@@ -9,10 +9,10 @@ from typing import BinaryIO
 from nodeagent.core.control_characters import one_line
 from nodeagent.core.errors import Exit, HostError, RefusedError
 from nodeagent.laptop import disruption
+from nodeagent.laptop.fetch_status import ClusterState, find_server
 from nodeagent.laptop.machine_lists.machine_list import Target
 from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
 from nodeagent.laptop.ssh.remote_verbs import RUN_NODEAGENT, command_here, may_have_begun
-from nodeagent.laptop.status import ClusterState, find_server
 from nodeagent.machine.model import short_hostname
 from nodeagent.machine.process.output_lines import MergeLines
 from nodeagent.spec.value_types import NODE_NAME_PATTERN

@@ -20,7 +20,7 @@ from nodeagent.agent.features.service_failures.consul_records import (
     NodeReports,
 )
 from nodeagent.agent.features.service_failures.crash_loops import may_complete
-from nodeagent.agent.features.service_failures.explanation_input import SwarmState, TaskReport
+from nodeagent.agent.features.service_failures.explanation_input import TaskReport
 from nodeagent.agent.features.service_failures.size_limits import (
     ENGINE_LOG_LINES,
     MAX_EXPLAINED_ON_WORKER,
@@ -31,6 +31,11 @@ from nodeagent.diagnose.baseline.choose_baseline import read_consul_key
 from nodeagent.diagnose.collect import Context, FactSource, map_concurrently
 from nodeagent.diagnose.engine.containers import read_containers
 from nodeagent.diagnose.engine.query import query_engine
+from nodeagent.diagnose.service_failures.failed_task.last_log_lines import (
+    LOG_LINES,
+    LOG_TIMEOUT_S,
+    task_logs,
+)
 from nodeagent.diagnose.service_failures.failure_types import ServiceFailure
 from nodeagent.diagnose.use.stopped_containers import last_log_lines
 from nodeagent.machine.docker.timestamps import parse_timestamp
@@ -41,9 +46,7 @@ from nodeagent.shared.records.kv_keys import KvKeys
 if TYPE_CHECKING:
     from nodeagent.diagnose.service_failures.on_worker import OwnTask
 
-LOG_LINES = 5
 OWN_TASKS_TIMEOUT_S = 1.5
-LOG_TIMEOUT_S = 0.7  # a manager gets a log from the task's node, which may never answer
 FAILED_WITHIN_S = 120.0  # a task that failed earlier says nothing of now
 TASK_RETRY_S = 20.0  # the Swarm starts the next task after 5 s, and it takes a while to fail
 # moby/swarmkit agent/exec/controller.go, `Do`
@@ -182,27 +185,10 @@ def _explain(
     names = {service.name for service in suspects}
     failures = explain_services(state, names)
     failing = {failure.service for failure in failures if failure.severity != "info"}
-    logs = _task_logs(context, state, [each for each in suspects if each.name in failing])
+    logs = task_logs(context, state, [each for each in suspects if each.name in failing])
     if not logs:
         return failures
     return explain_services(replace(state, log_lines=logs), names)
-
-
-def _task_logs(
-    context: Context, state: SwarmState, failing: Sequence[SwarmService]
-) -> dict[str, list[str]]:
-    """Return the end of the log of each service's last task that has ended, by the task's id."""
-    from nodeagent.agent.features.service_failures.task_requests import ended_tasks
-
-    local_ids = {container["id"] for container in context.cached(read_containers)}
-    path_by_task = {}
-    for service in failing[: read_swarm.SERVICES_PER_REQUEST]:
-        for task in ended_tasks(state, service.id)[:1]:
-            if task.container_id in local_ids:
-                path_by_task[task.id] = f"/containers/{task.container_id}"
-            elif task.container_id:
-                path_by_task[task.id] = f"/tasks/{task.id}"
-    return _read_logs(context, path_by_task)
 
 
 def _explain_listed(context: Context, record: FailureRecord) -> list[ServiceFailure]:
@@ -270,14 +256,6 @@ def _own_reports(context: Context) -> Mapping[str, TaskReport]:
     node = short_hostname(context.probes.hostname())
     key = KvKeys(context.spec.key_prefix).task_reports(node) if context.spec else ""
     return NodeReports.parse(read_consul_key(context, key)).by_signature
-
-
-def _read_logs(context: Context, paths_by_name: dict[str, str]) -> dict[str, list[str]]:
-    return map_concurrently(
-        lambda name: last_log_lines(context, paths_by_name[name], LOG_LINES),
-        paths_by_name,
-        LOG_TIMEOUT_S * context.probes.timeout_factor,
-    )
 
 
 def _unreported_failures(context: Context) -> list[MissingTasks]:

@@ -9,6 +9,7 @@ from typing import BinaryIO
 
 from nodeagent.core import json_records, paths
 from nodeagent.core.errors import HostError, RefusedError, UsageError
+from nodeagent.laptop.fetch_status import find_server
 from nodeagent.laptop.machine_lists.machine_list import Target
 from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
 from nodeagent.laptop.ssh.remote_verbs import (
@@ -21,7 +22,6 @@ from nodeagent.laptop.ssh.remote_verbs import (
     servers_first,
 )
 from nodeagent.laptop.ssh.timeouts_and_retries import COMMAND_TIMEOUT_S
-from nodeagent.laptop.status import find_server
 from nodeagent.shared.backups import file_names
 from nodeagent.shared.backups.listing import BackupListing
 from nodeagent.shared.records.backup_records import MissingVolume

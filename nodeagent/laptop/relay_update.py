@@ -8,9 +8,9 @@ from nodeagent.core import json_records
 from nodeagent.core.errors import Exit, RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop import disruption
+from nodeagent.laptop.fetch_status import find_server
 from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
 from nodeagent.laptop.ssh.remote_verbs import VerbFailed, command_here, query_json, run_verb
-from nodeagent.laptop.status import find_server
 from nodeagent.shared.reports.update_list import UPDATE_NOW_COMMAND, NextAction, UpdateList
 
 TIMEOUT_S = 660.0  # a server waits up to 600 s for its own check
