@@ -1,4 +1,4 @@
-"""Two nodes whose load balancers have the same address in an overlay network."""
+"""A node whose load balancer has an address that is also on another node."""
 
 from __future__ import annotations
 
@@ -17,6 +17,11 @@ def load_balancer(node: Machine) -> str | None:
     return duplicate_addresses.addresses(node, "small").get("small-endpoint")
 
 
+def wait_containers(node: Machine, name: str, count: int) -> None:
+    listing = f"docker ps -qf name={name}"
+    wait_until(lambda: len(node.sh(listing).split()) == count, 60, f"{count} containers of {name}")
+
+
 def test_diagnose_does_not_blame_a_firewall_and_a_drain_mends_it(lab: Lab, tmp_path: Path) -> None:
     """Docker's race at a boot is too rare for a test, so the same state is made another way.
 
@@ -33,13 +38,12 @@ def test_diagnose_does_not_blame_a_firewall_and_a_drain_mends_it(lab: Lab, tmp_p
                 "--network small --endpoint-mode dnsrr --no-resolve-image --stop-signal SIGKILL "
                 f"{cluster.BOX_IMAGE} sleep 1d"
             )
-            wait_until(lambda: node.sh(f"docker ps -qf name={name}"), 60, f"a task of {name}")
+            wait_containers(node, name, 1)
 
         def gets_stale_address() -> bool:
             server.sh("docker service rm third", check=False)
             wait_until(lambda: not load_balancer(affected), 60, "the node to leave the network")
             start_task("third", affected)
-            print([duplicate_addresses.addresses(n, "small") for n in nodes])
             return load_balancer(affected) == load_balancer(stale)
 
         server.sh("docker network create -d overlay --subnet 10.64.0.0/28 small")
@@ -50,13 +54,15 @@ def test_diagnose_does_not_blame_a_firewall_and_a_drain_mends_it(lab: Lab, tmp_p
         stale.sh(f"docker start {ended}")
         server.sh("docker node update --availability drain worker1")
         wait_until(lambda: "should be removed" in stale.journal("docker"), 60, "a freed address")
-        stale.sh(f"docker ps -qf id={ended} | grep .")
+        server.sh("docker node update --availability active worker1")
+        wait_containers(stale, "second", 2)
+        stale.sh(f"docker rm -f {ended}")
         wait_until(gets_stale_address, 200, "the same address on both workers")
 
         backups.wait_said(affected, DIAGNOSE, "in one network")
-        print(affected.sh(DIAGNOSE, check=False))
-        assert duplicate_addresses.affected_node(nodes[::-1], "small") is affected
-        duplicate_addresses.mend(affected)
-        wait_until(lambda: affected.sh("docker ps -qf name=third"), 60, "the task to return")
-        assert not duplicate_addresses.affected_node(nodes, "small")
-        affected.sh(f"{DIAGNOSE} --wait --timeout 60", timeout_s=90)
+        assert duplicate_addresses.mend(nodes, "small") == [stale, affected]
+        wait_containers(stale, "second", 1)
+        wait_containers(affected, "third", 1)
+        assert duplicate_addresses.mend(nodes, "small") == []
+        for node in nodes:
+            node.sh(f"{DIAGNOSE} --wait --timeout 60", timeout_s=90)

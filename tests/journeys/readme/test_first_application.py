@@ -134,11 +134,7 @@ def test_a_node_is_healthy_and_all_are_uninstalled(reader: Reader, nodes: list[M
     After the power cut, Docker has sometimes given two nodes the same address.
     """
     reader.follow(before="nodeagent diagnose")
-    for _ in nodes:
-        if not (affected := duplicate_addresses.affected_node(nodes, "hello_default")):
-            break
-        duplicate_addresses.mend(affected)
-        wait_tasks(nodes[0], "hello_web", 3)
+    duplicate_addresses.mend(nodes, "hello_default")
     of_all = reader.left.pop(0)
     reader.laptop.must(f"{of_all.text} --node server1 --wait --timeout {TIMEOUT_S}")
     reader.follow()

@@ -8,7 +8,7 @@ from collections import Counter
 from tests.lab.rig import pages
 from tests.lab.rig.lab import Machine
 
-PAGE = "diagnose/swarm.overlay.md"
+PAGE = "network.md"
 TIMEOUT_S = 300
 
 
@@ -19,15 +19,11 @@ def addresses(node: Machine, network: str) -> dict[str, str]:
     return dict(re.findall(r'"Name": "(.*)",\s+"IPv4Address": "(.*)"', listed))
 
 
-def affected_node(nodes: list[Machine], network: str) -> Machine | None:
-    """The first node whose load balancer has an address that is in use twice."""
-    listed = [addresses(node, network) for node in nodes]
-    uses = Counter(address for of_node in listed for address in of_node.values())
-    for node, of_node in zip(nodes, listed, strict=True):
-        if uses[of_node.get(f"{network}-endpoint", "")] > 1:
-            return node
-    return None
-
-
-def mend(node: Machine) -> None:
-    node.sh(pages.printed(PAGE, "drain --back"), timeout_s=TIMEOUT_S)
+def mend(nodes: list[Machine], network: str) -> list[Machine]:
+    """Drain each node with an address that is in use twice, and return these nodes."""
+    listed = {node.name: addresses(node, network).values() for node in nodes}
+    uses = Counter(address for of_node in listed.values() for address in of_node)
+    affected = [node for node in nodes if any(uses[each] > 1 for each in listed[node.name])]
+    for node in affected:
+        node.sh(pages.printed(PAGE, "drain --back"), timeout_s=TIMEOUT_S)
+    return affected
