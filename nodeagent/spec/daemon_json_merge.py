@@ -2,7 +2,7 @@
 
 All functions are pure. The step `engine` writes the result to daemon.json and keeps an
 `EngineOptionsRecord` of it, by which the next merge distinguishes our options from the owner's.
-`daemon_json_rules.py` has the options that an Engine refuses.
+`daemon_json_start_failures.py` has the options that an Engine refuses.
 
 Merging and comparing work on a flat mapping, in which each entry of `log-opts` is an option of its
 own, such as `log-opts max-size`: the owner may have set one of them and left the others to us.

@@ -62,5 +62,5 @@ def _value_after(command: Command, position: int) -> str:
 
 
 def flag_values(flags: Flags) -> FlagValues:
-    """Return the values alone, as the functions of `daemon_json_rules.py` take them."""
+    """Return the values alone, as the functions of `daemon_json_start_failures.py` take them."""
     return {key: flag.values for key, flag in flags.items()}

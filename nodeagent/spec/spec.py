@@ -12,7 +12,6 @@ from __future__ import annotations
 import dataclasses
 import functools
 import typing
-from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Literal, NewType, TypeVar
@@ -28,6 +27,7 @@ from nodeagent.spec.validate_key_combinations import (
     check_combinations,
     check_log_options,
 )
+from nodeagent.spec.worker_labels import allowed_labels
 from nodeagent.spec.yaml_to_dataclasses import Reader
 
 Role = Literal["server", "worker"]
@@ -119,14 +119,6 @@ def for_role(cluster: Cluster, role: Role) -> Spec:
 def _with_worker_labels(cluster: Cluster) -> Cluster:
     """Return the cluster with its own `labels` as the ones that workers may give themselves."""
     return dataclasses.replace(cluster, worker_labels=allowed_labels(cluster.labels))
-
-
-def allowed_labels(labels: Mapping[str, str] | None) -> tuple[str, ...]:
-    """Return the entries of `worker_labels` that allow a worker these labels."""
-    allowed = []
-    for name, value in (labels or {}).items():
-        allowed.append(name if value == value_types.METADATA_REGION else f"{name}={value}")
-    return tuple(allowed)
 
 
 def dump(spec: Any) -> dict[str, Any]:

@@ -95,18 +95,16 @@ def one_of(*words: str) -> ValueType:
     return ValueType(" or ".join(words), {"enum": list(words)})
 
 
+def list_of(entry: ValueType, expected: str) -> ValueType:
+    """Return the type of lists of these entries; a single entry needs no brackets."""
+    pattern = entry.schema["pattern"]
+    schema = {"type": ["array", "string"], "items": entry.schema, "pattern": pattern}
+    return ValueType(expected, schema, partial(_list_hint, entry), normalize=_as_list)
+
+
 def _as_list(value: Any) -> Any:
     """Return a single entry as a list of one: people leave out the brackets."""
     return [value] if isinstance(value, str) else value
-
-
-def _one_or_more(entry: ValueType) -> Mapping[str, Any]:
-    """Return the schema of a list of entries, or of a single one."""
-    return {
-        "type": ["array", "string"],
-        "items": entry.schema,
-        "pattern": entry.schema["pattern"],
-    }
 
 
 def _list_hint(entry: ValueType, value: Any) -> str | None:
@@ -144,24 +142,6 @@ METADATA_REGION = "metadata:region"
 AUTO_PUBLIC = "auto:public"  # the machine's one address outside private networks: see address.py
 
 
-def _address_hint(text: str) -> str | None:
-    """Validate an address, a network, an interface's name, `AUTO_PUBLIC` or `METADATA_PRIVATE`."""
-    if text in (AUTO_PUBLIC, METADATA_PRIVATE):
-        return None
-    if not re.fullmatch(r"[0-9./]+", text):
-        # Up to 15 characters: IFNAMSIZ of linux/if.h, less the zero byte.
-        is_interface = re.fullmatch(r"[A-Za-z][A-Za-z0-9_.@-]{0,14}", text)
-        return None if is_interface else ""
-    try:
-        network = ipaddress.IPv4Network(text, strict=False)
-    except ValueError:
-        return "no such IPv4 address or network exists"
-    is_unspecified = network.prefixlen == 0 or network.is_unspecified
-    if is_unspecified or network.is_loopback or network.is_multicast:
-        return "other machines cannot reach that"
-    return None
-
-
 def _network_hint(text: str) -> str | None:
     """Validate an IPv4 network, which must have no host bits set."""
     try:
@@ -184,116 +164,25 @@ def _any_network_hint(text: str) -> str | None:
     return None
 
 
-def _ports_hint(value: Any) -> str | None:
-    """Validate a list of ports, or a single one."""
-    for port in value if isinstance(value, list) else [value]:
-        if isinstance(port, bool) or not re.fullmatch(_PORT, str(port)):
-            return f"{format_value(port)} is not a port"
-        numbers = [int(number) for number in re.findall("[0-9]+", str(port))]
-        if numbers != sorted(set(numbers)) or numbers[-1] > 65535:
-            return f"{format_value(port)} is not within 1-65535, the lower one first"
-    return None
-
-
 def _normalize_size(text: str) -> str:
     """Return a size such as `10 MiB` as `10m`, which is the only form that 0.2.0 reads."""
     return text.lower().replace(" ", "").rstrip("ib")
 
 
-_NODE_LABEL = r"(?!nodeagent\.)[A-Za-z_][A-Za-z0-9_.-]{0,62}"
-_NODE_LABEL_VALUE = r"[A-Za-z0-9_.:/+-]{1,100}"
-MAX_LABELS = 32
+# The types that several sections share; any other stands beside its key in keys_and_defaults/.
 
-
-def labels_error_hint(value: Any) -> str | None:
-    """Validate a node's labels."""
-    if not isinstance(value, dict):
-        return ""
-    if len(value) > MAX_LABELS:
-        return f"these are {len(value)}"
-    for name, text in value.items():
-        if not isinstance(name, str) or not re.fullmatch(_NODE_LABEL, name):
-            return f"{format_value(name)} is not a valid label name"
-        if isinstance(text, (bool, int, float)):
-            return f"put the value of {name} in quotes"
-        if not isinstance(text, str) or not re.fullmatch(_NODE_LABEL_VALUE, text):
-            return f"{format_value(text)} is not a valid value for {name}"
-        if text.startswith("metadata:") and text != METADATA_REGION:
-            return f"did you mean {METADATA_REGION}?"
-    return None
-
-
-# The types that keys_and_defaults/ uses
-
-_IPV4 = r"((25[0-5]|2[0-4][0-9]|1?[0-9]?[0-9])(\.(?!$)|$)){4}"
-_LABEL = r"[A-Za-z0-9_][A-Za-z0-9_-]{0,62}"
-_HOST = rf"(?![0-9.]+$)(?=.{{1,253}}$){_LABEL}(\.{_LABEL})*\.?"
-NAME = string_matching(
-    r"[a-z0-9]([a-z0-9-]{0,38}[a-z0-9])?", "up to 40 lower-case letters, digits and inner dashes"
-)
-DATACENTER = string_matching(
-    rf"{METADATA_REGION}|[a-z0-9]([a-z0-9-]{{0,38}}[a-z0-9])?",
-    f"{NAME.expected}; or {METADATA_REGION}",
-)
-# RFC 1035, 2.3.4: a label has up to 63 characters, a name 253. The longest name of ours is
-# <host name: 63>.server.<datacenter: 40>.<domain>.
-DOMAIN = string_matching(
-    r"(?=.{1,141}$)[a-z0-9-]{1,63}(\.[a-z0-9-]{1,63})*",
-    "a DNS domain in lower case, such as consul: up to 141 characters, and 63 between two dots",
-)
-ADDRESS = ValueType(
-    f"an IPv4 address, a network such as 10.10.0.0/16, an interface name, "
-    f"{AUTO_PUBLIC} or {METADATA_PRIVATE}",
-    {"type": "string", "minLength": 1},
-    _address_hint,
-)
-AUTO_JOIN = "provider="  # what Consul's cloud auto-join strings begin with
-JOIN_ENTRY = string_matching(
-    rf"{AUTO_JOIN}.+|{_IPV4}|{_HOST}", "an IPv4 address, a DNS name or provider=…"
-)
-JOIN = ValueType(
-    "a list of addresses, DNS names, or Consul cloud auto-join strings (provider=…)",
-    _one_or_more(JOIN_ENTRY),
-    partial(_list_hint, JOIN_ENTRY),
-    normalize=_as_list,
-)
 NETWORK = ValueType(
     "a network such as 192.0.2.0/24, or an address",
     {"type": "string", "pattern": r"^(?:[0-9.]+(/[0-9]+)?)$"},
     rule=_network_hint,
 )
-NETWORKS = ValueType(
-    "a list of networks such as 192.0.2.0/24",
-    _one_or_more(NETWORK),
-    partial(_list_hint, NETWORK),
-    normalize=_as_list,
-)
+NETWORKS = list_of(NETWORK, "a list of networks such as 192.0.2.0/24")
 ANY_NETWORK = ValueType(
     "a network such as 192.0.2.0/24 or 2001:db8::/32, or an address",
     {"type": "string", "pattern": r"^(?:[0-9A-Fa-f.:]+(/[0-9]+)?)$"},
     rule=_any_network_hint,
 )
-ANY_NETWORKS = ValueType(
-    "a list of networks such as 192.0.2.0/24 or 2001:db8::/32",
-    _one_or_more(ANY_NETWORK),
-    partial(_list_hint, ANY_NETWORK),
-    normalize=_as_list,
-)
-_PORT = r"[1-9][0-9]{0,4}(-[1-9][0-9]{0,4})?(/tcp|/udp)?"
-_PORT_SCHEMA = {"type": ["integer", "string"], "pattern": f"^(?:{_PORT})$", "minimum": 1}
-PORTS = ValueType(
-    "a list of ports such as 443, 53/udp or 8000-8100/tcp",
-    {**_PORT_SCHEMA, "type": ["array", "integer", "string"], "items": _PORT_SCHEMA},
-    _ports_hint,
-    normalize=lambda value: [str(port) for port in (value if isinstance(value, list) else [value])],
-)
-CHECK = string_matching(r"[a-z*][a-z0-9.*-]*", "the id of a check, or a pattern such as host.*")
-MUTE = ValueType(
-    "a list of ids of checks, or patterns such as host.*",
-    _one_or_more(CHECK),
-    partial(_list_hint, CHECK),
-    normalize=_as_list,
-)
+ANY_NETWORKS = list_of(ANY_NETWORK, "a list of networks such as 192.0.2.0/24 or 2001:db8::/32")
 # The reader has each of the keys validated by validate_engine_options.py.
 OPTIONS = ValueType(
     "a mapping of daemon.json's keys to values",
@@ -305,70 +194,10 @@ ROLE = ValueType(
     {"enum": ["server", "worker", "manager"]},
     normalize=lambda role: "server" if role == "manager" else role,
 )
-LABELS = ValueType(
-    f"a mapping of up to {MAX_LABELS} names to words, such as disk: ssd, or to {METADATA_REGION}",
-    {
-        "type": "object",
-        "maxProperties": MAX_LABELS,
-        "propertyNames": {"pattern": f"^{_NODE_LABEL}$"},
-        "additionalProperties": {"type": "string", "pattern": f"^{_NODE_LABEL_VALUE}$"},
-    },
-    labels_error_hint,
-)
-ALLOWED_LABEL = string_matching(
-    rf"{_NODE_LABEL}(={_NODE_LABEL_VALUE})?", "a label's name, or NAME=VALUE"
-)
-ALLOWED_LABELS = ValueType(
-    "a list such as [zone, disk=ssd]",
-    _one_or_more(ALLOWED_LABEL),
-    partial(_list_hint, ALLOWED_LABEL),
-    normalize=_as_list,
-)
-PERCENTAGE = string_matching(r"[1-9][0-9]?%|never", "a share such as 20%; or never")
 BOOLEAN = ValueType("true or false", {"enum": [True, False]}, hint="one of the two, without quotes")
 # For a value that stands where a section of keys is expected: no value is valid.
 SECTION = ValueType("a mapping of keys to values", {"enum": []})
-# YAML 1.1 reads a bare `off` as false.
-OFF = ValueType(
-    "off",
-    {"enum": ["off", False]},
-    hint="to have it on, leave the key out",
-    normalize=lambda _: "off",
-)
-ENCRYPTION = ValueType(
-    "wireguard or off",
-    {"enum": ["wireguard", "off", False]},
-    normalize=lambda value: value or "off",
-)
 DURATION = string_matching(r"[1-9][0-9]{0,4}[mhd]", "a duration such as 30d, 12h or 5m")
-GRACE = string_matching(
-    r"[1-9][0-9]{0,4}[smhd]|never", "a duration such as 24h, 15m or 90s; or never"
-)
-PERIOD = string_matching(
-    r"[1-9][0-9]{0,4}[mhd]|never", "a duration such as 1h, 15m or 1d; or never"
-)
-PAUSE = string_matching(r"[1-9][0-9]{0,2}[sm]|never", "a duration such as 15s or 2m; or never")
-REPOSITORY = string_matching(
-    r"/[^\n]*|[a-z][a-z0-9]*:[^\n]+",
-    "an address that restic takes, such as s3:HOST/BUCKET or sftp:USER@HOST:/PATH",
-)
-COMMAND = string_matching(r"\s*\S[\s\S]*", "a command for the shell")
-_DAY = "(Mon|Tue|Wed|Thu|Fri|Sat|Sun)"
-_TIME = "([01][0-9]|2[0-3]):[0-5][0-9]"
-WINDOW = string_matching(
-    rf"never|({_DAY}(-{_DAY})?(,{_DAY}(-{_DAY})?)* )?{_TIME}-{_TIME}",
-    "hours of the day in UTC, such as 02:00-05:00, or Sat,Sun 02:00-05:00; or never",
-)
-UPDATE_CATEGORY = string_matching(
-    "security|engine|consul|nodeagent", "security, engine, consul or nodeagent"
-)
-UPDATES = ValueType(
-    f"a list of {UPDATE_CATEGORY.expected}",
-    _one_or_more(UPDATE_CATEGORY),
-    partial(_list_hint, UPDATE_CATEGORY),
-    normalize=_as_list,
-)
-PROGRAM = string_matching(r"/\S+", "an absolute path")
 IMAGE = string_matching(r"[a-z0-9][A-Za-z0-9_./:@-]*", "an image reference, such as NAME:TAG")
 LOCATION = string_matching(r"(https?://\S+|/\S+)", "an absolute path, or an http(s) URL")
 SHA256 = ValueType(
@@ -382,9 +211,6 @@ SIZE = ValueType(
     "a size such as 10m, 10MB or 2GiB: a whole number, then k, m or g",
     {"type": "string", "pattern": r"^(?:[1-9][0-9]* ?[kmgKMG](i?[bB])?)$"},
     normalize=_normalize_size,
-)
-REQUIREMENT = string_matching(
-    r"[A-Za-z0-9][A-Za-z0-9_.\[\]=<>!~, +-]*", "a pip requirement such as nodeagent==1.0"
 )
 
 

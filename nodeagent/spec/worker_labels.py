@@ -6,9 +6,10 @@ for. So `push` also writes the plain `database=true` for them, which the other e
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from nodeagent.machine.model import short_hostname
+from nodeagent.spec import value_types
 
 _SEPARATOR = ":on:"
 _MAX_VALUE_LENGTH = 100  # of an entry, in all releases
@@ -29,3 +30,11 @@ def allows(entries: Sequence[str], node: str, name: str, value: str) -> bool:
         if short_hostname(node) in nodes or (not nodes and entry in entries):
             return True
     return False
+
+
+def allowed_labels(labels: Mapping[str, str] | None) -> tuple[str, ...]:
+    """Return the entries of `worker_labels` that allow a worker these labels."""
+    allowed = []
+    for name, value in (labels or {}).items():
+        allowed.append(name if value == value_types.METADATA_REGION else f"{name}={value}")
+    return tuple(allowed)

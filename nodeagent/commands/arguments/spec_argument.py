@@ -17,7 +17,7 @@ from urllib.parse import urlsplit
 from nodeagent.core.errors import Problem, SpecError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.terminal import input_file
-from nodeagent.spec import daemon_json_rules, document, spec, validate_engine_options
+from nodeagent.spec import daemon_json_start_failures, document, spec, validate_engine_options
 from nodeagent.spec.keys_and_defaults.consul import NEW_CONSUL_IMAGE
 from nodeagent.spec.keys_and_defaults.top_level import Cluster
 from nodeagent.spec.yaml_to_dataclasses import Reader
@@ -84,7 +84,7 @@ def _in_file_order(problems: list[Problem]) -> tuple[Problem, ...]:
 
 def _option_problems(options: dict[str, Any], file_name: str, lines: Lines) -> list[Problem]:
     problems = []
-    for key, message in daemon_json_rules.problems_on_any_engine(options).items():
+    for key, message in daemon_json_start_failures.problems_on_any_engine(options).items():
         line = lines.get(f"engine.options.{key}")
         hint = "begin it with https://" if key == "registry-mirrors" else ""
         printable = message if message.isprintable() else ascii(message)

@@ -141,7 +141,7 @@ def make_nodes(path: Path, request: BootstrapRequest, held: PushLock | None = No
 
 def check_cluster_name(name: str) -> None:
     """Raise UsageError unless a cluster can have this name."""
-    from nodeagent.spec.value_types import NAME
+    from nodeagent.spec.keys_and_defaults.top_level import NAME
 
     if NAME.error_hint(name) is not None:
         raise UsageError(f"{name!r} cannot name a cluster; allowed: {NAME.expected}")

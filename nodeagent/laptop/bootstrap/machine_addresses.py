@@ -21,6 +21,7 @@ from nodeagent.spec.address import (
     is_public,
     subnet_containing,
 )
+from nodeagent.spec.keys_and_defaults import top_level
 
 
 def resolve(spec_address: str, facts: MachineFacts) -> str:
@@ -76,5 +77,5 @@ def common_address(targets: Sequence[Target], facts: FactsByName) -> str:
     def count_matches(candidate: str) -> int:
         return sum(resolve(candidate, facts[each.name]) == each.address for each in targets)
 
-    allowed = [each for each in candidates if value_types.ADDRESS.error_hint(each) is None]
+    allowed = [each for each in candidates if top_level.ADDRESS.error_hint(each) is None]
     return max(allowed, key=count_matches)  # the first one, if there is a tie

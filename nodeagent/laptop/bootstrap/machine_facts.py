@@ -18,8 +18,9 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import Interface, short_hostname
 from nodeagent.machine.ssh import remote_programs
 from nodeagent.machine.ssh.remote_script import script_for
-from nodeagent.spec import document, file_size_limits, value_types
+from nodeagent.spec import document, file_size_limits
 from nodeagent.spec.address import interface_with_address
+from nodeagent.spec.keys_and_defaults import top_level
 from nodeagent.spec.spec import Role
 
 INSPECT_SCRIPT = script_for(remote_programs.machine_facts)
@@ -62,7 +63,7 @@ class MachineFacts:
     def spec_address(self) -> str:
         """The `address` in its spec; "" if it is not a node, or that is invalid."""
         address = top_level_value(self.spec, "address")
-        return address if value_types.ADDRESS.error_hint(address) is None else ""
+        return address if top_level.ADDRESS.error_hint(address) is None else ""
 
 
 def top_level_value(text: str, key: str) -> str:

@@ -11,7 +11,8 @@ import yaml
 
 from nodeagent.core.errors import SpecError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.spec import document, edit_in_place, flat_settings, spec, value_types
+from nodeagent.spec import document, edit_in_place, flat_settings, spec
+from nodeagent.spec.keys_and_defaults import top_level
 from nodeagent.spec.keys_and_defaults.consul import NEW_CONSUL_IMAGE
 from nodeagent.spec.keys_and_defaults.restore import Restore
 from nodeagent.spec.keys_and_defaults.top_level import Cluster
@@ -51,7 +52,7 @@ class ClusterYaml:
     def address(self) -> str:
         """Its `address`; "" if it has none, or one that `parse` will reject."""
         address = (self.content or {}).get("address")
-        return str(address) if value_types.ADDRESS.error_hint(address) is None else ""
+        return str(address) if top_level.ADDRESS.error_hint(address) is None else ""
 
     def parse(self, defaults: Mapping[str, Any]) -> Cluster:
         """Parse it, taking the keys that it lacks from `defaults`; raises SpecError."""

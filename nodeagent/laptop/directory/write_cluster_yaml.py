@@ -8,7 +8,7 @@ from typing import TypeVar
 
 from nodeagent.laptop.directory.cluster_directory import ClusterDirectory
 from nodeagent.laptop.machine_lists.machine_list import Target
-from nodeagent.spec import edit_in_place, flat_settings, spec
+from nodeagent.spec import edit_in_place, flat_settings, spec, worker_labels
 from nodeagent.spec.address import IPV4
 from nodeagent.spec.keys_and_defaults.top_level import Cluster
 
@@ -25,7 +25,9 @@ def complete_cluster_yaml(directory: ClusterDirectory, cluster: Cluster) -> None
     cluster_yaml = directory.cluster_yaml()
     named_keys = edit_in_place.lines_by_key(cluster_yaml.text)
     keys = [key for key in flat_settings.flatten(cluster) if key not in named_keys]
-    if cluster.worker_labels == spec.allowed_labels(cluster.labels):  # it follows `labels` then
+    if cluster.worker_labels == worker_labels.allowed_labels(
+        cluster.labels
+    ):  # it follows `labels` then
         keys = [key for key in keys if key != ("worker_labels",)]
     written = flat_settings.flatten(cluster_yaml.parse(spec.dump(cluster)))
     values = flat_settings.flatten(cluster)

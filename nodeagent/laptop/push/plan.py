@@ -170,7 +170,7 @@ def desired_specs(
     allowed_labels = list(cluster.worker_labels)
     if "worker_labels" not in directory.cluster_yaml().dotted_keys:
         for machine, own in own_settings.items():
-            for entry in spec.allowed_labels(own.labels):
+            for entry in worker_labels.allowed_labels(own.labels):
                 if machine.role == "worker" and entry not in cluster.worker_labels:
                     allowed_labels += [entry, worker_labels.only_on(entry, machine.name)]
     allowed = tuple(dict.fromkeys(allowed_labels))

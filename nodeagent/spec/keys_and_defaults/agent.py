@@ -6,6 +6,10 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.spec import value_types
 from nodeagent.spec.key_definition import spec_key
 
+REQUIREMENT = value_types.string_matching(
+    r"[A-Za-z0-9][A-Za-z0-9_.\[\]=<>!~, +-]*", "a pip requirement such as nodeagent==1.0"
+)
+
 
 @frozen_dataclass(kw_only=True)
 class Agent:
@@ -18,7 +22,5 @@ class Agent:
         "servers that `join` names are asked for the file",
         None,
     )
-    package: str | None = spec_key(
-        value_types.REQUIREMENT, "a requirement for a package index", None
-    )
+    package: str | None = spec_key(REQUIREMENT, "a requirement for a package index", None)
     index: str | None = spec_key(value_types.LOCATION, "a package index other than pip's own", None)

@@ -8,18 +8,30 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.spec import value_types
 from nodeagent.spec.key_definition import spec_key
 
+PERIOD = value_types.string_matching(
+    r"[1-9][0-9]{0,4}[mhd]|never", "a duration such as 1h, 15m or 1d; or never"
+)
+PAUSE = value_types.string_matching(
+    r"[1-9][0-9]{0,2}[sm]|never", "a duration such as 15s or 2m; or never"
+)
+REPOSITORY = value_types.string_matching(
+    r"/[^\n]*|[a-z][a-z0-9]*:[^\n]+",
+    "an address that restic takes, such as s3:HOST/BUCKET or sftp:USER@HOST:/PATH",
+)
+COMMAND = value_types.string_matching(r"\s*\S[\s\S]*", "a command for the shell")
+
 
 @frozen_dataclass(kw_only=True)
 class Volumes:
     """The backups that each node takes of its services' volumes."""
 
     repository: str | None = spec_key(
-        value_types.REPOSITORY,
+        REPOSITORY,
         "where restic stores them, in a repository for each machine; left out, there are none",
         None,
     )
     max_pause: str = spec_key(
-        value_types.PAUSE,
+        PAUSE,
         "how long a container may be paused for a consistent copy of its volumes",
         "15s",
     )
@@ -34,20 +46,18 @@ class Volumes:
 class Backups:
     """The backups that the servers take of the cluster."""
 
-    every: str = spec_key(
-        value_types.PERIOD, "how often a backup is taken; never: only on request", "1h"
-    )
+    every: str = spec_key(PERIOD, "how often a backup is taken; never: only on request", "1h")
     size: str = spec_key(
         value_types.SIZE, "how much of a node's disk all backups together may use", "1g"
     )
     before: str | None = spec_key(
-        value_types.COMMAND,
+        COMMAND,
         "a shell command that runs on the server before each backup, in an empty directory; the "
         "files that it leaves there are in the backup",
         None,
     )
     send: str | None = spec_key(
-        value_types.COMMAND,
+        COMMAND,
         "a shell command that copies each backup off the cluster; the backup's path is $1",
         None,
     )

@@ -6,13 +6,15 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.spec import value_types
 from nodeagent.spec.key_definition import spec_key
 
+PERCENTAGE = value_types.string_matching(r"[1-9][0-9]?%|never", "a share such as 20%; or never")
+
 
 @frozen_dataclass(kw_only=True)
 class Disk:
     """The disk on which the Engine keeps its images."""
 
     keep_free: str = spec_key(
-        value_types.PERCENTAGE,
+        PERCENTAGE,
         "when less than this is free, images that services no longer use are removed; "
         "never: they stay",
         "20%",

@@ -8,13 +8,19 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.spec import value_types
 from nodeagent.spec.key_definition import spec_key
 
+ENCRYPTION = value_types.ValueType(
+    "wireguard or off",
+    {"enum": ["wireguard", "off", False]},
+    normalize=lambda value: value or "off",
+)
+
 
 @frozen_dataclass(kw_only=True)
 class Network:
     """What happens to the packets of overlay networks between the nodes."""
 
     encryption: Literal["wireguard", "off"] | None = spec_key(
-        value_types.ENCRYPTION,
+        ENCRYPTION,
         "wireguard: they are encrypted; left out, they are not, but `bootstrap` turns it on for "
         "public addresses",
         None,

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import ipaddress
+import re
 from collections.abc import Mapping
-from typing import Literal
+from typing import Any, Literal
 
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.consul.responses import majority
@@ -27,24 +29,118 @@ from nodeagent.spec.keys_and_defaults.updates import Updates
 MAX_SERVERS = 9
 
 
+def _address_hint(text: str) -> str | None:
+    """Validate an address, a network, an interface's name, `AUTO_PUBLIC` or `METADATA_PRIVATE`."""
+    if text in (value_types.AUTO_PUBLIC, value_types.METADATA_PRIVATE):
+        return None
+    if not re.fullmatch(r"[0-9./]+", text):
+        # Up to 15 characters: IFNAMSIZ of linux/if.h, less the zero byte.
+        is_interface = re.fullmatch(r"[A-Za-z][A-Za-z0-9_.@-]{0,14}", text)
+        return None if is_interface else ""
+    try:
+        network = ipaddress.IPv4Network(text, strict=False)
+    except ValueError:
+        return "no such IPv4 address or network exists"
+    is_unspecified = network.prefixlen == 0 or network.is_unspecified
+    if is_unspecified or network.is_loopback or network.is_multicast:
+        return "other machines cannot reach that"
+    return None
+
+
+_NODE_LABEL = r"(?!nodeagent\.)[A-Za-z_][A-Za-z0-9_.-]{0,62}"
+_NODE_LABEL_VALUE = r"[A-Za-z0-9_.:/+-]{1,100}"
+MAX_LABELS = 32
+
+
+def labels_error_hint(value: Any) -> str | None:
+    """Validate a node's labels."""
+    if not isinstance(value, dict):
+        return ""
+    if len(value) > MAX_LABELS:
+        return f"these are {len(value)}"
+    for name, text in value.items():
+        if not isinstance(name, str) or not re.fullmatch(_NODE_LABEL, name):
+            return f"{value_types.format_value(name)} is not a valid label name"
+        if isinstance(text, (bool, int, float)):
+            return f"put the value of {name} in quotes"
+        if not isinstance(text, str) or not re.fullmatch(_NODE_LABEL_VALUE, text):
+            return f"{value_types.format_value(text)} is not a valid value for {name}"
+        if text.startswith("metadata:") and text != value_types.METADATA_REGION:
+            return f"did you mean {value_types.METADATA_REGION}?"
+    return None
+
+
+_IPV4 = r"((25[0-5]|2[0-4][0-9]|1?[0-9]?[0-9])(\.(?!$)|$)){4}"
+_LABEL = r"[A-Za-z0-9_][A-Za-z0-9_-]{0,62}"
+_HOST = rf"(?![0-9.]+$)(?=.{{1,253}}$){_LABEL}(\.{_LABEL})*\.?"
+NAME = value_types.string_matching(
+    r"[a-z0-9]([a-z0-9-]{0,38}[a-z0-9])?", "up to 40 lower-case letters, digits and inner dashes"
+)
+DATACENTER = value_types.string_matching(
+    rf"{value_types.METADATA_REGION}|[a-z0-9]([a-z0-9-]{{0,38}}[a-z0-9])?",
+    f"{NAME.expected}; or {value_types.METADATA_REGION}",
+)
+# RFC 1035, 2.3.4: a label has up to 63 characters, a name 253. The longest name of ours is
+# <host name: 63>.server.<datacenter: 40>.<domain>.
+DOMAIN = value_types.string_matching(
+    r"(?=.{1,141}$)[a-z0-9-]{1,63}(\.[a-z0-9-]{1,63})*",
+    "a DNS domain in lower case, such as consul: up to 141 characters, and 63 between two dots",
+)
+ADDRESS = value_types.ValueType(
+    f"an IPv4 address, a network such as 10.10.0.0/16, an interface name, "
+    f"{value_types.AUTO_PUBLIC} or {value_types.METADATA_PRIVATE}",
+    {"type": "string", "minLength": 1},
+    _address_hint,
+)
+AUTO_JOIN = "provider="  # what Consul's cloud auto-join strings begin with
+JOIN_ENTRY = value_types.string_matching(
+    rf"{AUTO_JOIN}.+|{_IPV4}|{_HOST}", "an IPv4 address, a DNS name or provider=…"
+)
+JOIN = value_types.list_of(
+    JOIN_ENTRY, "a list of addresses, DNS names, or Consul cloud auto-join strings (provider=…)"
+)
+LABELS = value_types.ValueType(
+    f"a mapping of up to {MAX_LABELS} names to words, such as disk: ssd, "
+    f"or to {value_types.METADATA_REGION}",
+    {
+        "type": "object",
+        "maxProperties": MAX_LABELS,
+        "propertyNames": {"pattern": f"^{_NODE_LABEL}$"},
+        "additionalProperties": {"type": "string", "pattern": f"^{_NODE_LABEL_VALUE}$"},
+    },
+    labels_error_hint,
+)
+ALLOWED_LABEL = value_types.string_matching(
+    rf"{_NODE_LABEL}(={_NODE_LABEL_VALUE})?", "a label's name, or NAME=VALUE"
+)
+ALLOWED_LABELS = value_types.list_of(ALLOWED_LABEL, "a list such as [zone, disk=ssd]")
+# YAML 1.1 reads a bare `off` as false.
+OFF = value_types.ValueType(
+    "off",
+    {"enum": ["off", False]},
+    hint="to have it on, leave the key out",
+    normalize=lambda _: "off",
+)
+
+
 @frozen_dataclass(kw_only=True)
 class Cluster:
     """What all nodes of a cluster share: a cluster file."""
 
-    cluster: str = spec_key(value_types.NAME, "the cluster's name")
+    cluster: str = spec_key(NAME, "the cluster's name")
     servers: int = spec_key(
         value_types.integer(1, MAX_SERVERS), "how many servers there are; a majority is the quorum"
     )
-    address: str = spec_key(value_types.ADDRESS, "this node's cluster address")
+    address: str = spec_key(ADDRESS, "this node's cluster address")
     join: tuple[str, ...] = spec_key(
-        value_types.JOIN,
+        JOIN,
         "where the servers are: addresses, DNS names (SRV or A), or Consul cloud auto-join strings",
         (),
     )
-    domain: str = spec_key(value_types.DOMAIN, "Consul's DNS domain", "consul")
-    datacenter: str = spec_key(value_types.DATACENTER, "Consul's datacenter", "dc1")
+    domain: str = spec_key(DOMAIN, "Consul's DNS domain", "consul")
+    datacenter: str = spec_key(DATACENTER, "Consul's datacenter", "dc1")
     security: Literal["off"] | None = spec_key(
-        value_types.OFF,
+        OFF,
         "left out, Consul is encrypted and authenticated with the keys of secrets.json; off: it "
         "is neither",
         None,
@@ -54,7 +150,7 @@ class Cluster:
     engine: Engine = spec_key(Engine, "options of your Docker Engine", Engine())
     kernel: Kernel = spec_key(Kernel, "settings of the kernel", Kernel())
     services: Literal["off"] | None = spec_key(
-        value_types.OFF,
+        OFF,
         "left out, containers that publish a port are services in Consul; off: they are not",
         None,
     )
@@ -67,11 +163,9 @@ class Cluster:
         "that grows and shrinks, and is removed when it is gone. Servers are permanent",
         "permanent",
     )
-    labels: Mapping[str, str] | None = spec_key(
-        value_types.LABELS, "this node's labels in the Swarm", None
-    )
+    labels: Mapping[str, str] | None = spec_key(LABELS, "this node's labels in the Swarm", None)
     worker_labels: tuple[str, ...] = spec_key(
-        value_types.ALLOWED_LABELS,
+        ALLOWED_LABELS,
         "on servers: the labels that workers may give themselves, with `:on:NODE` only that "
         "one; a cluster file without it means its `labels`",
         (),
@@ -114,4 +208,4 @@ def server_names(join: tuple[str, ...]) -> tuple[str, ...]:
 
     The others are Consul's cloud auto-join strings, which only Consul can resolve.
     """
-    return tuple(entry for entry in join if not entry.startswith(value_types.AUTO_JOIN))
+    return tuple(entry for entry in join if not entry.startswith(AUTO_JOIN))

@@ -22,9 +22,8 @@ from nodeagent.agent.steps.node import dns
 from nodeagent.core import json_text, paths, port_numbers
 from nodeagent.machine.model import Container
 from nodeagent.shared import consul_compatibility
-from nodeagent.spec.keys_and_defaults.top_level import server_names
+from nodeagent.spec.keys_and_defaults.top_level import AUTO_JOIN, server_names
 from nodeagent.spec.spec import NodeSpec
-from nodeagent.spec.value_types import AUTO_JOIN
 
 CONTAINER = "consul"
 CONTAINER_CONFIG = "/consul/config"  # where the container sees its configuration

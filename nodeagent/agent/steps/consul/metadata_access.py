@@ -22,8 +22,8 @@ from nodeagent.core import paths
 from nodeagent.core.dns_and_metadata_addresses import METADATA_ADDRESS
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.protocols import Host
+from nodeagent.spec.keys_and_defaults.top_level import AUTO_JOIN
 from nodeagent.spec.spec import Spec
-from nodeagent.spec.value_types import AUTO_JOIN
 
 # For these clouds, auto-join gets the credentials, the region or the project from the metadata
 # service (hashicorp/go-discover, the folders below `provider`).

@@ -17,7 +17,7 @@ from nodeagent.core import paths
 from nodeagent.machine.docker import dockerd_command_line
 from nodeagent.machine.docker.oldest_supported_engine import MIN_ENGINE_VERSION
 from nodeagent.shared.reason_codes import ReasonCode
-from nodeagent.spec import daemon_json_merge, daemon_json_rules, dockerd_flags
+from nodeagent.spec import daemon_json_merge, daemon_json_start_failures, dockerd_flags
 from nodeagent.spec.daemon_json_merge import EngineOptionsRecord, Options
 from nodeagent.spec.spec import NodeSpec
 
@@ -126,7 +126,7 @@ def _merge_options(
         is_classic_option = merged.conflicting_key in classic
         code: ReasonCode = "classic-option-conflict" if is_classic_option else ""
         return block(merged.conflict, fix=merged.fix, code=code)
-    refusal, fix = daemon_json_rules.problem_and_fix(
+    refusal, fix = daemon_json_start_failures.problem_and_fix(
         merged.options,
         state.version,
         has_consul=state.has_consul,

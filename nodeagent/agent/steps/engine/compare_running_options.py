@@ -10,7 +10,7 @@ from nodeagent.agent.steps.engine.engine_state import (
 from nodeagent.core import paths
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import EngineInfo
-from nodeagent.spec import daemon_json_merge, daemon_json_rules, dockerd_flags
+from nodeagent.spec import daemon_json_merge, daemon_json_start_failures, dockerd_flags
 from nodeagent.spec.daemon_json_merge import EngineOptionsRecord
 
 
@@ -55,7 +55,9 @@ def _swarm_mismatch(state: EngineState, info: EngineInfo) -> OptionMismatch | No
     options = {**file_options, "firewall-backend": firewall}
     flags = dockerd_flags.parse_flags(state.unit.command)
     flag_values = dockerd_flags.flag_values(flags)
-    if not daemon_json_rules.has_swarm_incompatible_firewall(options, flag_values, info.version):
+    if not daemon_json_start_failures.has_swarm_incompatible_firewall(
+        options, flag_values, info.version
+    ):
         return None
     return OptionMismatch(
         "firewall-backend",

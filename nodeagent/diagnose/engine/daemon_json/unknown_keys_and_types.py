@@ -20,7 +20,7 @@ from nodeagent.diagnose.engine.installed_dockerd import installed_version, valid
 from nodeagent.diagnose.engine.unit_and_flags import dockerd_flags_by_name
 from nodeagent.machine.docker import dockerd_command_line
 from nodeagent.shared.findings import Check, Facts, Finding, warning
-from nodeagent.spec import daemon_json_rules, daemon_json_schema
+from nodeagent.spec import daemon_json_schema, daemon_json_start_failures
 from nodeagent.spec.daemon_json_schema import (
     ADDED_IN,
     CLUSTER_STORE_KEYS,
@@ -92,7 +92,7 @@ def _why_unknown(key: str, build: str, also_known: Iterable[str] = ()) -> str:
     number = dockerd_command_line.major_minor(build)
     if key in REMOVED_IN and number >= REMOVED_IN[key]:
         if key in CLUSTER_STORE_KEYS:
-            return daemon_json_rules.store_removed_message(key, build)
+            return daemon_json_start_failures.store_removed_message(key, build)
         return f"{key} was removed before Docker Engine {build}"
     if key in ADDED_IN and number < ADDED_IN[key]:
         return f"{key} came after Docker Engine {build}"

@@ -24,7 +24,7 @@ from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.machine.model import CommandWord, EngineInfo, LogSettings, SwarmInfo, Unit
 from nodeagent.machine.protocols import Host
-from nodeagent.spec import daemon_json_merge, daemon_json_reload, daemon_json_rules
+from nodeagent.spec import daemon_json_merge, daemon_json_reload, daemon_json_start_failures
 from nodeagent.spec.daemon_json_merge import Options
 from nodeagent.spec.spec import NodeSpec
 from tests.unit.branches import Killed
@@ -1280,7 +1280,7 @@ def test_options_that_a_build_refuses_are_given_a_reason(
     build: str, has_consul: bool, is_classic: bool, expected: str
 ) -> None:
     options = {**NO_STORE, **STORE_OPTIONS}
-    reason, _ = daemon_json_rules.problem_and_fix(
+    reason, _ = daemon_json_start_failures.problem_and_fix(
         options, build, has_consul=has_consul, is_classic=is_classic
     )
     assert reason == expected
@@ -1345,6 +1345,8 @@ def test_log_options_are_those_of_the_engine_that_is_installed(
     build: str, driver: str, name: str, expected: str
 ) -> None:
     options = {"log-driver": driver, "log-opts": {name: "x"}}
-    reason, _ = daemon_json_rules.problem_and_fix(options, build, has_consul=True, is_classic=False)
+    reason, _ = daemon_json_start_failures.problem_and_fix(
+        options, build, has_consul=True, is_classic=False
+    )
     assert reason.startswith(expected)
     assert bool(reason) == bool(expected)

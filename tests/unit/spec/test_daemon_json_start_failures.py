@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from nodeagent.spec import daemon_json_rules
+from nodeagent.spec import daemon_json_start_failures
 
 
 @pytest.mark.parametrize(
@@ -26,7 +26,7 @@ from nodeagent.spec import daemon_json_rules
     ],
 )
 def test_invalid_networks_are_named(options: dict[str, Any], expected: str) -> None:
-    reason, _ = daemon_json_rules.problem_and_fix(
+    reason, _ = daemon_json_start_failures.problem_and_fix(
         options, "26.1.5", has_consul=False, is_classic=False
     )
     assert reason == expected
