@@ -8,10 +8,10 @@ from nodeagent.agent.converge.plan import AnyStep
 from nodeagent.agent.features.disk import remove_old_images
 from nodeagent.agent.features.drain import coordinate_drains as drain
 from nodeagent.agent.features.encryption import step as encryption
-from nodeagent.agent.features.ports import published_ports_firewall
+from nodeagent.agent.features.ports import step as ports
 from nodeagent.agent.features.updates import step as updates
 from nodeagent.agent.features.volumes import step as volumes
-from nodeagent.agent.steps.classic import engine_credentials, engine_port
+from nodeagent.agent.steps.classic import engine_tls_port, signing_requests
 from nodeagent.agent.steps.consul import quorum, register_node_services
 from nodeagent.agent.steps.consul import run_consul as consul
 from nodeagent.agent.steps.disruption.postpone_disruptions import guarded
@@ -35,13 +35,13 @@ _LATER_STEPS: tuple[AnyStep, ...] = (
     secret_files.STEP,
     defer_while_as_found(dns.STEP),
     consul.STEP,
-    engine_port.STEP,
+    engine_tls_port.STEP,
     after_packages(defer_while_as_found(engine.STEP, engine.diff_as_found)),
     quorum.STEP,
     defer_while_as_found(metadata_block.STEP, metadata_block.diff_as_found),
-    after_packages(published_ports_firewall.STEP),
+    after_packages(ports.STEP),
     admit_workers.STEP,
-    engine_credentials.STEP,
+    signing_requests.STEP,
     encryption.STEP,
     swarm.STEP,
     register_node_services.STEP,

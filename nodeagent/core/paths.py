@@ -10,7 +10,7 @@ program touches on a machine. Three directories determine how long a file lasts:
 `reset` removes all three. A new file in `STATE` that is valid only for this one machine has to be
 added to two lists: the files that are removed from machine images
 (`agent/operations/seal_image.py`), and those that are moved away when a disk was cloned
-(`agent/boot/cloned_disk.py`).
+(`agent/boot/set_cloned_state_aside.py`).
 """
 
 from pathlib import Path
@@ -20,7 +20,7 @@ from pathlib import Path
 SPEC = Path("/etc/nodeagent/node.yaml")
 SECRETS = Path("/etc/nodeagent/secrets.json")
 DISKS = Path("/etc/nodeagent/disks.json")  # the agent's: the disks of STATE and the data-root
-# The agent's: the firewall rules for published ports, see published_ports_firewall.py.
+# The agent's: the firewall rules for published ports, see agent/features/ports/.
 PORTS = Path("/etc/nodeagent/ports")
 NFT = Path("/usr/sbin/nft")
 # The agent's: the tunnel for overlay networks, see agent/features/encryption/step.py.

@@ -23,8 +23,8 @@ from nodeagent.laptop.ssh.remote_verbs import (
 )
 from nodeagent.laptop.ssh.timeouts_and_retries import COMMAND_TIMEOUT_S
 from nodeagent.shared.backups import file_names
-from nodeagent.shared.backups.listing import BackupListing
 from nodeagent.shared.records.backup_records import MissingVolume
+from nodeagent.shared.reports.backup_list import BackupListing
 
 HAS_FILE = 'test -f "$1"'
 PRINT_FILE = 'exec cat "$1"'

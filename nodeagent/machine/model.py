@@ -19,7 +19,7 @@ from typing import Any, Literal
 
 from nodeagent.core.errors import Secret
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.machine.consul.service_names import service_id
+from nodeagent.machine.consul.reserved_service_names import service_id
 
 JsonObject = dict[str, Any]  # from another program's response, or from a file
 

@@ -40,7 +40,10 @@ from nodeagent.core.errors import AccessDenied, HostError, NoAnswer, Secret
 from nodeagent.machine.consul import client as adapter
 from nodeagent.machine.consul.client import TIMEOUT_S, LocalConsul
 from nodeagent.machine.consul.protocol import ConsulAgent
-from nodeagent.machine.consul.service_names import CONTAINER_ID_PREFIX, DEFINITION_DIGEST_KEY
+from nodeagent.machine.consul.reserved_service_names import (
+    CONTAINER_ID_PREFIX,
+    DEFINITION_DIGEST_KEY,
+)
 from nodeagent.machine.consul.services import CHECK_META_KEY, parse_service
 from nodeagent.machine.docker.published_ports_from_disk import PublishedPort, RunningContainer
 from nodeagent.machine.model import (

@@ -1,4 +1,4 @@
-"""Recognises an ordinary boot, at which `cloned_disk.py` would find nothing to do.
+"""Recognises an ordinary boot, at which `set_cloned_state_aside.py` would find nothing to do.
 
 The Engine, Consul and the agent all wait for that check, and loading the spec and the steps for it
 takes most of its time. So this module imports neither. It never decides that a disk is a copy: any

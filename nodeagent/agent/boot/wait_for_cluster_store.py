@@ -5,7 +5,7 @@ same time. The Engine would then start its containers before their networks exis
 again. An Engine that was upgraded past 20.10 has no cluster store, and does not start with the
 options for one, so they are removed from daemon.json first.
 
-The unit's drop-in, `DROP_IN` in agent/steps/classic/engine_port.py, says when this is called.
+The unit's drop-in, `DROP_IN` in agent/steps/classic/engine_tls_port.py, says when this is called.
 """
 
 from __future__ import annotations

@@ -18,7 +18,7 @@ from typing import Any
 from nodeagent.agent.converge.plan import AnyStep
 from nodeagent.agent.converge.swarm_changes import CLUSTER_LABEL
 from nodeagent.agent.features.drain.request_drain import DrainClient
-from nodeagent.agent.steps.classic import engine_port, swarm_containers
+from nodeagent.agent.steps.classic import engine_tls_port, swarm_containers
 from nodeagent.agent.steps.consul import consul_config
 from nodeagent.agent.steps.disruption.observe_quorums_and_data import own_swarm_view
 from nodeagent.agent.steps.engine import apply_options as engine
@@ -200,7 +200,7 @@ def _with_classic_steps(spec: NodeSpec, host: Host, state: DepartureState) -> De
         return state
     native_spec = as_native_spec(spec)
     classic_steps = []
-    for step in (engine_port.STEP, engine.STEP):
+    for step in (engine_tls_port.STEP, engine.STEP):
         step_state = step.observe(native_spec, host)
         classic_steps.append((step, step_state))
     return replace(state, classic_steps=tuple(classic_steps))

@@ -11,8 +11,7 @@ from nodeagent.agent.converge.cycle import Cycle
 from nodeagent.agent.features.drain.request_drain import DrainClient, ReportProgress
 from nodeagent.agent.steps.node import resolve_spec
 from nodeagent.core import paths, port_numbers
-from nodeagent.core.errors import HostError, RefusedError, Secret
-from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.core.errors import HostError, RefusedError
 from nodeagent.machine import polling
 from nodeagent.machine.model import Op
 from nodeagent.machine.protocols import Host
@@ -24,7 +23,6 @@ from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.spec.address import node_address
 from nodeagent.spec.spec import Spec
 
-SWARM_LEADER_TIMEOUT_S = 90.0  # for the Swarm's managers to elect a leader
 CONSUL_LEADER_TIMEOUT_S = 20.0  # for Consul's servers to elect a leader
 POLL_S = 0.5
 
@@ -53,39 +51,6 @@ def adoption_record(spec: Spec, host: Host) -> Adoption:
     if not is_our_consul_running and any(map(host.network.can_connect, endpoints)):
         raise RefusedError("Consul's ports are taken: give all nodes `consul: {port_offset: 1000}`")
     return Adoption(info.swarm.node_id, address)
-
-
-@frozen_dataclass
-class Autolock:
-    """Unlocks a manager that a command restarts. The key is held only in that command's memory."""
-
-    host: Host
-    key: Secret = Secret("")
-
-    @classmethod
-    def with_unlock_key(cls, host: Host) -> Autolock:
-        """Fetch the unlock key, waiting for a leader: another manager may just have restarted."""
-        for _ in polling.attempts(host.clock, interval_s=POLL_S, timeout_s=SWARM_LEADER_TIMEOUT_S):
-            with contextlib.suppress(HostError):
-                info = host.engine.info()
-                if info is None or not info.swarm.is_manager:
-                    break
-                return cls(host, host.engine.swarm_unlock_key())
-        return cls(host)
-
-    def unlock(self) -> None:
-        """Unlock a restarted Engine; return when it is unlocked, or after a timeout."""
-        if not self.key.reveal():
-            return
-        for _ in polling.attempts(
-            self.host.clock, interval_s=POLL_S, timeout_s=SWARM_LEADER_TIMEOUT_S
-        ):
-            with contextlib.suppress(HostError):
-                info = self.host.engine.info()
-                if info is None or info.swarm.state in ("active", "inactive"):
-                    return
-                if info.swarm.state == "locked":
-                    self.host.engine.swarm_unlock(self.key)
 
 
 def can_be_drained(drainer: DrainClient) -> bool:

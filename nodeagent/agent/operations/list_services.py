@@ -15,7 +15,7 @@ from nodeagent.core.control_characters import one_line_each
 from nodeagent.core.errors import HostError
 from nodeagent.core.json_text import nested_object
 from nodeagent.core.wrap_text import wrap_paragraph, wrap_row
-from nodeagent.machine.consul.service_names import RESERVED_SERVICE_NAMES
+from nodeagent.machine.consul.reserved_service_names import RESERVED_SERVICE_NAMES
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.probes.protocol import Probes
 from nodeagent.shared.reports.node_status import SCHEMA_VERSION, STATE_SYMBOLS

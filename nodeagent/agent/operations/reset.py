@@ -13,7 +13,7 @@ from dataclasses import replace
 from importlib import resources
 from pathlib import Path
 
-from nodeagent.agent.boot.cloned_disk import QUARANTINE_DIRECTORY_NAME
+from nodeagent.agent.boot.set_cloned_state_aside import QUARANTINE_DIRECTORY_NAME
 from nodeagent.agent.converge.changes import (
     Change,
     DaemonReload,

@@ -6,8 +6,7 @@ there, and records the serial. The next phase begins when every node has done so
 therefore be killed at any time: the cluster works with both keys, and the same command continues
 from the phase in Consul.
 
-The Swarm generates its own join tokens, and they are replaced in one step. `forget` revokes one
-node's tokens.
+The Swarm generates its own join tokens, and they are replaced in one step.
 """
 
 from __future__ import annotations
@@ -17,12 +16,11 @@ from dataclasses import replace
 
 from nodeagent.agent.converge.swarm_changes import PublishSwarm
 from nodeagent.agent.steps.members import members_state
-from nodeagent.agent.steps.secrets import forget_node_name
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError, Secret, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine import polling
-from nodeagent.machine.consul.service_names import NODE_SERVICE
+from nodeagent.machine.consul.reserved_service_names import NODE_SERVICE
 from nodeagent.machine.model import ABSENT, Entry, KeyringAction, Op
 from nodeagent.machine.protocols import Host
 from nodeagent.shared.records import kv_keys, swarm_record
@@ -106,22 +104,6 @@ class Rotation:
                 return
             state = entries.get(keys.state, state)
         raise HostError("publish", "the join tokens", "others keep writing the record")
-
-    def forget(self, node: str) -> None:
-        """Revoke a node's tokens, so that a machine of this name can request new ones.
-
-        Raises UsageError where no machine of this name has any.
-        """
-        consul = self.host.consul
-        entries = consul.get(self.spec.key_prefix)
-        tokens = consul.tokens()
-        policies = consul.policies()
-        changes = forget_node_name.forget_node(self.spec, node, entries, tokens, policies)
-        if not changes:
-            raise UsageError(f"no machine named {node} has a token")
-        for change in changes:
-            self.say(str(change))
-            change.apply(self.host)
 
     def _latest_secrets(self) -> ServerSecrets:
         """Return the servers' secrets: this node's, or those in Consul if they are newer."""

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from fnmatch import fnmatch
 from pathlib import Path
 
-from nodeagent.agent.boot.cloned_disk import QUARANTINE_DIRECTORY_NAME
+from nodeagent.agent.boot.set_cloned_state_aside import QUARANTINE_DIRECTORY_NAME
 from nodeagent.agent.converge.changes import StopUnit
 from nodeagent.agent.converge.cycle import Apply, apply_change
 from nodeagent.agent.operations import reset

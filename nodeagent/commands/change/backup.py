@@ -24,14 +24,15 @@ from nodeagent.commands.root_check import require_root
 from nodeagent.commands.verb_parser import FormerOption, add_verb
 from nodeagent.core import json_records, paths
 from nodeagent.core.errors import Exit, HostError, RefusedError, UsageError
+from nodeagent.shared.reports import backup_list
 
 if TYPE_CHECKING:
     from nodeagent.agent.features.backups.replicate_and_run_commands import BackupJob
     from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
+    from nodeagent.shared.backups.check_before_restore import RestoreSource
     from nodeagent.shared.backups.contents import Backup
-    from nodeagent.shared.backups.listing import BackupListing
-    from nodeagent.shared.backups.restore_source import RestoreSource
     from nodeagent.shared.records.backup_records import MissingVolume
+    from nodeagent.shared.reports.backup_list import BackupListing
 
 NOW_TIMEOUT_S = 600.0  # how long --now waits for other work on the backups to end
 RETRY_S = 0.2
@@ -97,9 +98,9 @@ def run(arguments: argparse.Namespace) -> int:
     elif arguments.now:
         _take_now()
     else:
-        from nodeagent.agent.features.backups import list_backups
+        from nodeagent.agent.features.backups import read_stored_backups
 
-        _print_list(list_backups.read(local_backup_job()), is_json=arguments.json)
+        _print_list(read_stored_backups.read(local_backup_job()), is_json=arguments.json)
     return Exit.OK
 
 
@@ -211,12 +212,11 @@ def _say_missing_volumes(volumes: Sequence[MissingVolume] | None) -> None:
 
 
 def _print_list(listed: BackupListing, *, is_json: bool) -> None:
-    from nodeagent.agent.features.backups import list_backups
 
     if is_json:
         print(json.dumps({"schema_version": 1, **json_records.to_json(listed)}, indent=2))
     else:
-        _print_wrapped(list_backups.lines(listed, time.time()))
+        _print_wrapped(backup_list.lines(listed, time.time()))
 
 
 def _show_backup(arguments: argparse.Namespace) -> None:
@@ -315,7 +315,7 @@ def open_restore_source(path: Path, cluster: str, secrets_file: Path | None) -> 
     from nodeagent.machine.linux.files import LocalFiles
     from nodeagent.machine.pki.keys_and_certificates import LocalPki
     from nodeagent.shared.backups import contents
-    from nodeagent.shared.backups.restore_source import open_local_file
+    from nodeagent.shared.backups.check_before_restore import open_local_file
 
     files = LocalFiles()
     if not files.exists(path):

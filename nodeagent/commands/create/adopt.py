@@ -28,7 +28,7 @@ from nodeagent.machine.ssh.login import Login
 
 if TYPE_CHECKING:
     from nodeagent.agent.converge.cycle import Cycle
-    from nodeagent.agent.operations.adopt_node import Autolock
+    from nodeagent.agent.operations.unlock_manager import Autolock
     from nodeagent.laptop.machine_lists.machine_list import Target
 
 READY_TIMEOUT_S = 900.0  # for a node to get the restart lock, restart its Engine and be ready
@@ -66,7 +66,7 @@ def run(arguments: argparse.Namespace) -> int:
         return _run_over_ssh(arguments)
     if arguments.options or arguments.as_found:
         require_root("adopt")
-        from nodeagent.agent.operations.adopt_node import Autolock
+        from nodeagent.agent.operations.unlock_manager import Autolock
         from nodeagent.machine.local_host import local_host
 
         _switch_options(Autolock.with_unlock_key(local_host()), is_as_found=arguments.as_found)

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from nodeagent.laptop.directory.cluster_directory import ClusterDirectory
     from nodeagent.laptop.machine_lists.machine_list import Target
     from nodeagent.laptop.push.lock import PushLock
-    from nodeagent.shared.backups.restore_source import RestoreSource
+    from nodeagent.shared.backups.check_before_restore import RestoreSource
 
 
 def add_to(verbs: Any) -> None:

@@ -1,7 +1,7 @@
 """The internal verbs that systemd runs before daemons start: `before-engine`, `before-daemons`.
 
-`nodeagent-identity.service` runs `before-daemons` at boot (`agent/boot/cloned_disk.py`). A drop-in
-of docker.service runs `before-engine` before each start of a classic Swarm's Engine
+`nodeagent-identity.service` runs `before-daemons` at boot (`agent/boot/set_cloned_state_aside.py`).
+A drop-in of docker.service runs `before-engine` before each start of a classic Swarm's Engine
 (`agent/boot/wait_for_cluster_store.py`). The daemons start even if these verbs fail.
 """
 
@@ -55,10 +55,10 @@ def run_before_daemons(arguments: argparse.Namespace) -> int:
         log.info("this machine has the ids and the address that its disk records")
         return Exit.OK
 
-    from nodeagent.agent.boot import cloned_disk
+    from nodeagent.agent.boot import set_cloned_state_aside
     from nodeagent.machine.local_host import local_host
     from nodeagent.spec import spec
 
     node_spec = spec.load(arguments.spec, spec.Spec)
-    cloned_disk.prepare(node_spec, local_host())
+    set_cloned_state_aside.prepare(node_spec, local_host())
     return Exit.OK

@@ -21,7 +21,7 @@ def run(_arguments: argparse.Namespace) -> int:
 
     Workers have written a part of the input, so it is read without root's privileges.
     """
-    from nodeagent.diagnose.service_failures.reason_codes import answer
+    from nodeagent.diagnose.service_failures.record_for_workers import answer
     from nodeagent.machine.process.privileges import become_nobody
 
     become_nobody(LIMIT_S)

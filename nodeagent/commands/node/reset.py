@@ -48,7 +48,7 @@ def run(arguments: argparse.Namespace) -> int:
     require_root("reset")
     from nodeagent.agent.converge import pause
     from nodeagent.agent.operations import reset
-    from nodeagent.agent.operations.adopt_node import Autolock
+    from nodeagent.agent.operations.unlock_manager import Autolock
     from nodeagent.machine.local_host import local_host
 
     host = local_host()

@@ -1,7 +1,7 @@
 """The verb `secrets` and its sub-verbs: `new`, `rotate` and `forget`.
 
 `new` works anywhere and writes a file. The other two change the running cluster whose server they
-run on, through `agent/operations/rotate_keys.py`.
+run on.
 """
 
 from __future__ import annotations
@@ -18,7 +18,8 @@ from nodeagent.core import paths
 from nodeagent.core.errors import Exit, UsageError
 
 if TYPE_CHECKING:
-    from nodeagent.agent.operations import rotate_keys
+    from nodeagent.machine.protocols import Host
+    from nodeagent.spec.spec import Spec
 
 
 def add_to(verbs: Any) -> None:
@@ -106,14 +107,17 @@ def run_new(arguments: argparse.Namespace) -> int:
 
 def run_rotate(arguments: argparse.Namespace) -> int:
     """Rotate one kind of keys on all nodes; returns when no node uses the old one."""
-    rotation = _make_rotation("secrets rotate", arguments.without)
+    spec, host = _secured_server("secrets rotate")
+    from nodeagent.agent.operations.rotate_keys import Rotation
+
+    rotation = Rotation(spec, host, _say, arguments.without)
     if arguments.what == "swarm":
         rotation.rotate_swarm()
         return Exit.OK
     if arguments.what == "wireguard":
         from nodeagent.agent.features.encryption import switch_cluster
 
-        switch_cluster.rotate_keys(rotation.spec, rotation.host)
+        switch_cluster.rotate_keys(spec, host)
         print("each live node has a new key for WireGuard")
         return Exit.OK
     rotation.rotate(arguments.what)
@@ -126,28 +130,29 @@ def run_rotate(arguments: argparse.Namespace) -> int:
 
 def run_forget(arguments: argparse.Namespace) -> int:
     """Take the tokens of a lost node out of Consul."""
-    rotation = _make_rotation("secrets forget")
+    spec, host = _secured_server("secrets forget")
+    from nodeagent.agent.steps.secrets.forget_node_name import forget_now
+
     question = f"Revoke the tokens of {arguments.node}? If it still runs, Consul will refuse it."
     confirm(question, is_confirmed=arguments.yes)
-    rotation.forget(arguments.node)
+    forget_now(spec, host, arguments.node, _say)
     return Exit.OK
 
 
-def _make_rotation(verb: str, without: list[str] | None = None) -> rotate_keys.Rotation:
-    """Return a `Rotation` for this server's cluster, which does not wait for the nodes `without`.
+def _secured_server(verb: str) -> tuple[Spec, Host]:
+    """Return this node's spec and host.
 
     Raises NotRootError, and UsageError anywhere but on a server of a secured cluster.
     """
     require_root(verb)
-    from nodeagent.agent.operations import rotate_keys as rotate
     from nodeagent.machine.local_host import local_host
     from nodeagent.spec import spec
 
     node = spec.load(paths.SPEC, spec.Spec)
     if not (node.is_server and node.is_secured):
         raise UsageError("only a server of a secured cluster can do that: run it on one")
+    return node, local_host()
 
-    def say(line: str) -> None:
-        print(line, flush=True)
 
-    return rotate.Rotation(node, local_host(), say, without or ())
+def _say(line: str) -> None:
+    print(line, flush=True)

@@ -18,7 +18,7 @@ from nodeagent.diagnose.collect import Context, FactSource
 from nodeagent.diagnose.consul.query import HTTP, MAX_TEXT, query_consul
 from nodeagent.diagnose.units.journal_and_process_facts import ProcessFacts, read_process
 from nodeagent.machine.consul import responses as consul_responses
-from nodeagent.machine.consul.service_names import (
+from nodeagent.machine.consul.reserved_service_names import (
     CONTAINER_ID_PREFIX,
     NODE_SERVICE,
     is_node_service_id,

@@ -51,7 +51,7 @@ from nodeagent.laptop.user_data import cloud_config
 from nodeagent.laptop.user_data.cloud_config import StagedFile, with_setting
 from nodeagent.machine.protocols import Clock, Pki, RemoteShell, Web
 from nodeagent.shared import baked_settings
-from nodeagent.shared.backups.restore_source import RestoreSource
+from nodeagent.shared.backups.check_before_restore import RestoreSource
 from nodeagent.shared.reports import port_access
 from nodeagent.spec import edit_in_place, secrets_file, spec
 from nodeagent.spec.keys_and_defaults.agent import Agent

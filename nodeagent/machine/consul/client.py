@@ -25,7 +25,7 @@ from nodeagent.core import json_text, paths, port_numbers
 from nodeagent.core.errors import AccessDenied, HostError, NoAnswer, Secret
 from nodeagent.machine.consul import responses as consul_responses
 from nodeagent.machine.consul.protocol import KeysCallback
-from nodeagent.machine.consul.service_names import is_node_service_id
+from nodeagent.machine.consul.reserved_service_names import is_node_service_id
 from nodeagent.machine.consul.services import (
     nodes_with_service,
     parse_service,

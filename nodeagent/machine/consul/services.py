@@ -11,7 +11,7 @@ import re
 from collections.abc import Iterable
 
 from nodeagent.core.json_text import nested_object
-from nodeagent.machine.consul.service_names import (
+from nodeagent.machine.consul.reserved_service_names import (
     DEFINITION_DIGEST_KEY,
     is_published_port_id,
     service_id,

@@ -1,7 +1,8 @@
 """Queries the managers of a classic Swarm, which serve the Docker API on a port of their own.
 
 A manager requires mutual TLS. This node presents the certificate of its Engine's port
-(`agent/steps/classic/engine_port.py`), and checks the manager's address against its certificate.
+(`agent/steps/classic/engine_tls_port.py`), and checks the manager's address against its
+certificate.
 """
 
 from __future__ import annotations

@@ -160,7 +160,7 @@ class KvKeys:
         return f"{self.node_prefix(node)}volume-grant"
 
     def move_record(self, service_id: str) -> str:
-        """The last update of this service by a server (saved_rollback_specs.py)."""
+        """The last update of this service by a server (move_record.py)."""
         return f"{self.moves}{service_id}"
 
     def refused_update(self, service_id: str) -> str:

@@ -10,7 +10,7 @@ import pytest
 
 from nodeagent.agent.converge.changes import Change
 from nodeagent.agent.converge.cycle import apply_change
-from nodeagent.agent.features.disk import image_ref_hashes
+from nodeagent.agent.features.disk import image_ref_hashes, images_in_use
 from nodeagent.agent.features.drain import service_with_tasks
 from nodeagent.agent.features.earlier_releases.legacy_move_label import MOVE_LABEL
 from nodeagent.machine.protocols import Host
@@ -292,7 +292,7 @@ def test_a_rollback_after_any_number_of_moves_brings_the_version_before() -> Non
         recorded = service_with_tasks.collect(
             services, (), KEYS, shop["server11"].host.consul.get(KEYS.moves)
         )
-        assert image_ref_hashes.hash_reference("web:2") in image_ref_hashes.hash_service_images(
+        assert image_ref_hashes.hash_reference("web:2") in images_in_use.hash_service_images(
             recorded
         ), "its image is kept"
         assert roll_back(shop) == second

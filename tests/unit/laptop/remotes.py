@@ -24,7 +24,7 @@ from nodeagent.laptop.user_data import cloud_config
 from nodeagent.machine.protocols import RemoteSession
 from nodeagent.machine.ssh.host_keys import HostKeyMismatch
 from nodeagent.machine.ssh.login import RemoteResult
-from nodeagent.shared.backups.restore_source import RestoreSource
+from nodeagent.shared.backups.check_before_restore import RestoreSource
 from nodeagent.spec import cluster_secrets, secrets_file, spec
 from nodeagent.spec.spec import Role, Spec
 from tests.unit.fakes import PKI, FakeClock, FakeFiles, FakeWeb

@@ -45,7 +45,7 @@ ALLOWED = {
     "agent/converge/swarm_changes.py RemoveSwarmNode": "the node is down, or has left",
     "agent/features/drain/on_shutdown_or_termination.py ShutdownDrain": _NO_DAEMON,
     "agent/features/overlay_fdb/start_on_affected_engines.py FdbRepairTimer": _NO_DAEMON,
-    "agent/features/ports/published_ports_firewall.py _RemoveTables": _NO_DAEMON,
+    "agent/features/ports/step.py _RemoveTables": _NO_DAEMON,
     "agent/features/updates/job.py UpdateJob": "a server has asked for its update slot",
     "agent/features/volumes/consistent_copy.py Copier": _NO_DAEMON,
     "agent/operations/adopt_node.py": _NO_DAEMON,

@@ -13,7 +13,7 @@ from pathlib import Path
 from subprocess import TimeoutExpired
 from typing import TYPE_CHECKING
 
-from nodeagent.agent.boot import cloned_disk, wait_for_cluster_store
+from nodeagent.agent.boot import set_cloned_state_aside, wait_for_cluster_store
 from nodeagent.agent.features.updates.job import UpdateJob
 from nodeagent.agent.steps.node import dns, metadata_block
 from nodeagent.core import paths
@@ -96,7 +96,7 @@ class FakeSystemd:
             return
         self._require_disks(name)
         if name == paths.IDENTITY_UNIT:  # a program that ends at once: it is inactive again
-            cloned_disk.prepare(self.machine.spec, self.machine.host)
+            set_cloned_state_aside.prepare(self.machine.spec, self.machine.host)
             return
         invocation = f"run-{next(self.machine.world.ids)}"
         self.machine.clock.t += 0.01

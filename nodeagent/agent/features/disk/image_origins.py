@@ -59,11 +59,6 @@ class ImageOrigins:
         new_images = [image for image in images if image.id not in classified_ids]
         return [image for image in new_images if image.is_pulled or image.tags or image.digests]
 
-    def unused(self, images: Iterable[StoredImage]) -> list[StoredImage]:
-        """Return the Swarm's images that nothing on this node uses, the oldest first."""
-        free_images = {image.id: image for image in images if not image.is_in_use}
-        return [free_images[id_] for id_ in self.pulled_by_swarm if id_ in free_images]
-
     def updated(
         self,
         images: Sequence[StoredImage],

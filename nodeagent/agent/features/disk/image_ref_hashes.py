@@ -11,9 +11,7 @@ import hashlib
 import re
 from collections.abc import Iterable
 
-from nodeagent.agent.features.drain.service_with_tasks import Workload
 from nodeagent.machine.docker.image_list_remove_protocol import StoredImage
-from nodeagent.machine.swarm.services import SwarmService
 
 RefHashes = frozenset[str]
 
@@ -45,12 +43,3 @@ def hash_images(images: Iterable[StoredImage]) -> RefHashes:
         # containerd's store finds an image by its digest also when it has no name left.
         names += [image.id, f"@{image.id}", *image.tags, *image.digests]
     return frozenset(map(hash_reference, names))
-
-
-def hash_service_images(workloads: Iterable[Workload]) -> RefHashes:
-    """Return the hashes of the images that services use, or would use after a rollback."""
-    names = []
-    for workload in workloads:
-        for service in (workload.service, SwarmService.with_spec(workload.previous_spec)):
-            names.append(service.template.image)
-    return frozenset(map(hash_reference, filter(None, names)))

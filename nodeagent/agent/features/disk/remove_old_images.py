@@ -2,7 +2,7 @@
 
 An image is removed only if the Swarm has pulled it (image_origins.py), no container uses it, and no
 service names it, now or after a rollback. A manager lists the services itself, and a worker queries
-the servers (in_use_query.py). Without a recent answer nothing is removed.
+the servers (images_in_use.py). Without a recent answer nothing is removed.
 
 The step never waits and never blocks: a node that is short of disk space is still ready. With
 `keep_free: never` it still records the origin of each image, which cannot be determined later.
@@ -10,16 +10,16 @@ The step never waits and never blocks: a node that is short of disk space is sti
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import field, replace
 
 from nodeagent.agent.converge.changes import Change
 from nodeagent.agent.converge.consul_changes import DeleteKeys, UpdateRecord
 from nodeagent.agent.converge.plan import Plan, Step, change, done
-from nodeagent.agent.features.disk import image_origins, image_ref_hashes, in_use_query
+from nodeagent.agent.features.disk import image_origins, image_ref_hashes, images_in_use
 from nodeagent.agent.features.disk.image_origins import ImageOrigins
 from nodeagent.agent.features.disk.image_ref_hashes import RefHashes
-from nodeagent.agent.features.disk.in_use_query import InUseQuery
+from nodeagent.agent.features.disk.images_in_use import InUseQuery
 from nodeagent.agent.features.drain import service_with_tasks
 from nodeagent.agent.steps.node import check_data_mounts
 from nodeagent.core.frozen_dataclass import frozen_dataclass
@@ -81,7 +81,7 @@ def observe(spec: NodeSpec, host: Host) -> ImageGcState | None:
         return None
     keys = KvKeys(spec.key_prefix)
     node = host.network.hostname()
-    own_key = in_use_query.query_key(keys, node)
+    own_key = images_in_use.query_key(keys, node)
     containerd_root = check_data_mounts.parse_containerd_root(
         host.files.read(check_data_mounts.CONTAINERD_CONFIG)
     )
@@ -95,13 +95,13 @@ def observe(spec: NodeSpec, host: Host) -> ImageGcState | None:
     )
     if not (spec.is_server and info.swarm.is_manager):
         return state
-    entries = host.consul.get(in_use_query.nodes_prefix(keys))
-    state = replace(state, open_queries=in_use_query.unanswered(keys, entries))
+    entries = host.consul.get(images_in_use.nodes_prefix(keys))
+    state = replace(state, open_queries=images_in_use.unanswered(keys, entries))
     if state.open_queries or _images_to_query(spec, state):
         # This comes last, so that the list has every service that has pulled one of these images.
         services = host.engine.swarm_services()
         with_records = service_with_tasks.collect(services, (), keys, host.consul.get(keys.moves))
-        state = replace(state, in_use=image_ref_hashes.hash_service_images(with_records))
+        state = replace(state, in_use=images_in_use.hash_service_images(with_records))
     return state
 
 
@@ -109,7 +109,7 @@ def diff(spec: NodeSpec, state: ImageGcState | None) -> Plan:
     if state is None:
         return done("images are removed only in a native Swarm")
     keys = KvKeys(spec.key_prefix)
-    answers = in_use_query.answers(keys, state.open_queries, state.in_use or RefHashes())
+    answers = images_in_use.answers(keys, state.open_queries, state.in_use or RefHashes())
     local_plan = _plan_local_images(spec, state)
     changes = (*answers, *local_plan.changes)
     return change(*changes) if changes else local_plan
@@ -120,7 +120,7 @@ def _plan_local_images(spec: NodeSpec, state: ImageGcState) -> Plan:
 
     The origins are recorded last, because that fails on a full disk.
     """
-    key = in_use_query.query_key(KvKeys(spec.key_prefix), state.node)
+    key = images_in_use.query_key(KvKeys(spec.key_prefix), state.node)
     to_query = _images_to_query(spec, state)
     if not to_query and state.own_query != ABSENT:
         return change(DeleteKeys((key,), "withdraw the query about this node's images"))
@@ -128,7 +128,7 @@ def _plan_local_images(spec: NodeSpec, state: ImageGcState) -> Plan:
     store = state.store
     query = _covering_query(to_query, state)
     new_origins = _updated_origins(state.origins, store, query, state.now)
-    unused = new_origins.unused(store.images)
+    unused = _unused_images(new_origins, store.images)
     changes: list[Change] = []
     if query is not None and query.allows_removal(state.now):
         unneeded = [image for image in unused if query.is_unneeded(image)]
@@ -167,7 +167,7 @@ def _images_to_query(spec: NodeSpec, state: ImageGcState) -> list[StoredImage]:
     new_origins = state.origins.updated(store.images)
     images = new_origins.unclassified(store.images)
     if _shortfall_bytes(spec, store) > 0:
-        images += new_origins.unused(store.images)
+        images += _unused_images(new_origins, store.images)
     return images[:MAX_QUERIED]
 
 
@@ -229,3 +229,9 @@ def _format_names(images: Sequence[StoredImage]) -> str:
 
 
 STEP = Step("room", requires=("swarm",), observe=observe, diff=diff, is_vital=False)
+
+
+def _unused_images(origins: ImageOrigins, images: Iterable[StoredImage]) -> list[StoredImage]:
+    """Return the Swarm's images that nothing on this node uses, the oldest first."""
+    free_images = {image.id: image for image in images if not image.is_in_use}
+    return [free_images[id_] for id_ in origins.pulled_by_swarm if id_ in free_images]

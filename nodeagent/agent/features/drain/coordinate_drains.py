@@ -28,7 +28,7 @@ from nodeagent.agent.features.drain import (
     service_with_tasks,
     which_tasks_move,
 )
-from nodeagent.agent.features.drain.saved_rollback_specs import MoveRecord
+from nodeagent.agent.features.drain.move_record import MoveRecord
 from nodeagent.agent.features.drain.service_with_tasks import Workload
 from nodeagent.agent.features.earlier_releases import legacy_move_label, legacy_moves
 from nodeagent.agent.steps.disruption.observe_quorums_and_data import (

@@ -15,9 +15,10 @@ from typing import Annotated
 from nodeagent.agent.converge.changes import Change
 from nodeagent.agent.converge.consul_changes import UpdateRecord
 from nodeagent.agent.converge.plan import Plan, change, done
-from nodeagent.agent.features.drain import force_update, which_tasks_move
-from nodeagent.agent.features.drain.saved_rollback_specs import BALANCE
+from nodeagent.agent.features.drain import force_update_and_rollback, which_tasks_move
+from nodeagent.agent.features.drain.move_record import BALANCE
 from nodeagent.agent.features.drain.service_with_tasks import Workload
+from nodeagent.agent.features.drain.which_tasks_move import is_start_first
 from nodeagent.core import json_records
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import Entry
@@ -96,7 +97,9 @@ class Rebalancer:
             reason = f"spread the tasks of {workload.name}"
             return change(
                 self._write_record(record, f"record that {workload.name} is spread"),
-                *force_update.replace_tasks(self.keys, workload, [BALANCE], self.now, reason),
+                *force_update_and_rollback.replace_tasks(
+                    self.keys, workload, [BALANCE], self.now, reason
+                ),
             )
         if tried != record.tried:
             return change(
@@ -114,7 +117,7 @@ def _is_uneven(workload: Workload, usable: Mapping[str, SwarmNode], load: Counte
     The Swarm takes the node with the fewest tasks of the service, then with the fewest of all.
     """
     suitable = [id_ for id_, node in usable.items() if workload.may_run_on(node)]
-    if not suitable or not workload.is_start_first:
+    if not suitable or not is_start_first(workload):
         return False
     running = workload.running_by_node
     ordered = sorted(suitable, key=lambda id_: (running[id_], load[id_], id_))

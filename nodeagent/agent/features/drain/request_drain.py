@@ -13,7 +13,7 @@ from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine import polling
-from nodeagent.machine.consul.service_names import NODE_SERVICE
+from nodeagent.machine.consul.reserved_service_names import NODE_SERVICE
 from nodeagent.machine.model import ABSENT, Op
 from nodeagent.machine.protocols import Host
 from nodeagent.shared.drain_timeouts import (

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 
 from nodeagent.agent.converge.changes import Change
 from nodeagent.agent.converge.consul_changes import DeleteKeys
-from nodeagent.agent.features.drain import force_update, saved_rollback_specs
+from nodeagent.agent.features.drain import force_update_and_rollback, move_record
 from nodeagent.agent.features.drain.service_with_tasks import Workload
 from nodeagent.agent.features.drain.which_tasks_move import NO_SUITABLE_NODE, Drain
 from nodeagent.agent.features.earlier_releases import legacy_moves
@@ -19,7 +19,7 @@ def plan(keys: KvKeys, workload: Workload, drains: Sequence[Drain], now: float) 
     """Return the next update of one service, if it needs any."""
     is_move_wanted = _is_move_wanted(workload, drains, now)
     return (
-        force_update.follow_up(keys, workload, is_move_wanted=is_move_wanted)
+        force_update_and_rollback.follow_up(keys, workload, is_move_wanted=is_move_wanted)
         or legacy_moves.plan(keys, workload, now)
         or _move_off_drained_nodes(keys, workload, drains, now)
     )
@@ -64,7 +64,7 @@ def _move_off_drained_nodes(
     names = ", ".join(sorted(drain.node.name for drain in leaving))
     causes = [drain.cause for drain in leaving]
     reason = f"move the tasks of {workload.name} off {names}"
-    return force_update.replace_tasks(keys, workload, causes, now, reason)
+    return force_update_and_rollback.replace_tasks(keys, workload, causes, now, reason)
 
 
 def _is_move_wanted(workload: Workload, drains: Sequence[Drain], now: float) -> bool:
@@ -73,11 +73,11 @@ def _is_move_wanted(workload: Workload, drains: Sequence[Drain], now: float) -> 
     On a node that is drained by force, a new task that is merely slow is not cancelled.
     """
     record = workload.record
-    if record is None or saved_rollback_specs.PORTS in record.causes:
+    if record is None or move_record.PORTS in record.causes:
         return True  # it is the owner's update, and ends as they have configured
     if workload.has_move_failed:
         return False
-    if saved_rollback_specs.BALANCE in record.causes:
+    if move_record.BALANCE in record.causes:
         return not workload.has_no_suitable_node and abs(now - record.since) < MOVE_TIMEOUT_S
     for drain in drains:
         if drain.cordon is None or drain.is_stopped or not drain.has_moved(workload):

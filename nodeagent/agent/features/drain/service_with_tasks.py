@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable
 
-from nodeagent.agent.features.drain.saved_rollback_specs import MoveRecord
+from nodeagent.agent.features.drain.move_record import MoveRecord
 from nodeagent.agent.features.earlier_releases import legacy_move_label
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import ABSENT, Entries, Entry, JsonObject
@@ -48,18 +48,6 @@ class Workload:
     def as_owner_wrote(self) -> SwarmService:
         """The service's spec, without what release 0.2.0 has changed in it for a move."""
         return SwarmService.with_spec(legacy_move_label.owners_spec(self.service.spec))
-
-    @property
-    def is_start_first(self) -> bool:
-        """Whether it has `order: start-first`, so that a replica may run twice for a while.
-
-        A task that the Swarm would not restart is a job: it must not be repeated, and does not
-        count.
-        """
-        service = self.as_owner_wrote
-        if service.template.restart_condition == "none":
-            return False
-        return service.is_replicated and service.update_order == "start-first"
 
     @property
     def wanted_tasks(self) -> list[SwarmTask]:

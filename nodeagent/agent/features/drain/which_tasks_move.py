@@ -93,7 +93,7 @@ class Drain:
             has_gap = has_gap or self._would_lose_a_replica(workload)
             is_unmovable = workload.name in self.cordon.unmovable
             is_given_up = is_unmovable or self._stays_with_its_data(workload)
-            if has_gap and workload.is_start_first and not is_given_up:
+            if has_gap and is_start_first(workload) and not is_given_up:
                 found.append(workload)
         return found
 
@@ -165,3 +165,15 @@ def _keeps_its_tasks(node: SwarmNode) -> bool:
     if node.availability == "pause":
         return CORDON_LABEL not in node.labels
     return is_usable(node)
+
+
+def is_start_first(workload: Workload) -> bool:
+    """Whether it has `order: start-first`, so that a replica may run twice for a while.
+
+    A task that the Swarm would not restart is a job: it must not be repeated, and does not
+    count.
+    """
+    service = workload.as_owner_wrote
+    if service.template.restart_condition == "none":
+        return False
+    return service.is_replicated and service.update_order == "start-first"

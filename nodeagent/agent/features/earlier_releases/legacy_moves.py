@@ -11,8 +11,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from nodeagent.agent.converge.changes import Change
-from nodeagent.agent.features.drain import force_update
-from nodeagent.agent.features.drain.saved_rollback_specs import PORTS
+from nodeagent.agent.features.drain import force_update_and_rollback
+from nodeagent.agent.features.drain.move_record import PORTS
 from nodeagent.agent.features.drain.service_with_tasks import Workload
 from nodeagent.agent.features.earlier_releases import legacy_move_label
 from nodeagent.core import json_text
@@ -33,7 +33,7 @@ def plan(keys: KvKeys, workload: Workload, now: float) -> list[Change]:
     if is_tried or not workload.may_be_updated or not _has_outdated_ports(workload):
         return []
     reason = f"replace the tasks of {workload.name}, which have the ports of an earlier version"
-    return force_update.replace_tasks(keys, workload, [PORTS], now, reason)
+    return force_update_and_rollback.replace_tasks(keys, workload, [PORTS], now, reason)
 
 
 def is_moving_off(workload: Workload, node_id: str) -> bool:
@@ -59,7 +59,7 @@ def _remove_label(keys: KvKeys, workload: Workload, now: float) -> list[Change]:
     spec = legacy_move_label.owners_spec(service.spec)
     if service.is_rolled_back and service.previous == spec and workload.previous_spec:
         reason = f"roll {workload.name} back, as its owner asks"
-        return [force_update.update(keys, workload, workload.previous_spec, reason)]
+        return [force_update_and_rollback.update(keys, workload, workload.previous_spec, reason)]
     if workload.is_being_deployed:  # any update would resume that deployment
         return []
     running_slots = {task.slot for task in workload.running_tasks}
@@ -70,7 +70,11 @@ def _remove_label(keys: KvKeys, workload: Workload, now: float) -> list[Change]:
         is_starting = task.slot in running_slots and bool(task.node_id) and not task.is_running
         if is_starting and _move_age_s(legacy_move_label.read(service.spec), now) < MOVE_TIMEOUT_S:
             return []
-    return [force_update.update(keys, workload, spec, f"give {workload.name} its own spec back")]
+    return [
+        force_update_and_rollback.update(
+            keys, workload, spec, f"give {workload.name} its own spec back"
+        )
+    ]
 
 
 def _move_age_s(label: JsonObject, now: float) -> float:

@@ -28,7 +28,7 @@ from nodeagent.agent.converge.plan import Plan, Step, change, done, wait
 from nodeagent.agent.features.encryption import keys_and_peers, switch_cluster
 from nodeagent.agent.features.encryption.keys_and_peers import INTERFACE, CreateKey
 from nodeagent.agent.features.encryption.switch_cluster import ClusterState
-from nodeagent.agent.features.ports import published_ports_firewall
+from nodeagent.agent.features.ports import step as ports_step
 from nodeagent.agent.steps.node import ensure_unit
 from nodeagent.agent.steps.swarm import native_or_classic, overlay_mtu
 from nodeagent.core import json_records, json_text, paths, port_numbers
@@ -107,9 +107,7 @@ def observe(spec: NodeSpec, host: Host) -> EncryptionState:
         public_keys=keys_and_peers.public_keys(files),
         installer=None if has_packages else host.systemd.unit(paths.WIREGUARD_PACKAGES_UNIT),
         is_new=not files.exists(paths.SWARM_MODE),
-        firewall_plan=published_ports_firewall.diff(
-            spec, published_ports_firewall.observe(spec, host)
-        ),
+        firewall_plan=ports_step.diff(spec, ports_step.observe(spec, host)),
     )
     state = replace(
         state, problem=_other_data_path(host, state), kernel=_observe_kernel(host, state)

@@ -15,8 +15,7 @@ from nodeagent.core.short_text import safe_line
 from nodeagent.shared.records import worker_records
 from nodeagent.shared.records.worker_records import Name
 
-REFRESH_S = 240.0  # after which servers write a record again that has failures
-EXPIRY_S = 600.0  # after which nobody believes it
+EXPIRY_S = 600.0  # after which nobody believes a record
 
 MAX_NUMBER = 2**32 - 1  # in a report
 

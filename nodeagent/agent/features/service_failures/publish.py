@@ -18,11 +18,7 @@ from dataclasses import dataclass, field, replace
 
 from nodeagent.agent.features.earlier_releases.legacy_failure_record import parse_legacy_record
 from nodeagent.agent.features.service_failures import read_swarm, task_requests
-from nodeagent.agent.features.service_failures.consul_records import (
-    REFRESH_S,
-    FailureRecord,
-    ListedFailure,
-)
+from nodeagent.agent.features.service_failures.consul_records import FailureRecord, ListedFailure
 from nodeagent.agent.features.service_failures.explanation_input import (
     ExplanationRequest,
     TaskReport,
@@ -33,6 +29,7 @@ from nodeagent.agent.features.service_failures.explanation_intervals import (
     MAX_INTERVAL_S,
     MIN_INTERVAL_S,
     MIN_REWRITE_S,
+    REFRESH_S,
     backoff_s,
 )
 from nodeagent.agent.features.service_failures.notice_failures import list_symptoms, looks_healthy

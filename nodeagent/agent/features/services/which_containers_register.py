@@ -19,7 +19,7 @@ from nodeagent.agent.features.services.names_and_tags import (
     NAME,
 )
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.machine.consul.service_names import (
+from nodeagent.machine.consul.reserved_service_names import (
     CONTAINER_ID_PREFIX,
     DEFINITION_DIGEST_KEY,
     INGRESS_ID_PREFIX,

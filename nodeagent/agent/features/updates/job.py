@@ -9,23 +9,25 @@ from __future__ import annotations
 
 import contextlib
 import logging
-from collections.abc import Iterator
 from dataclasses import dataclass, replace
 
 from nodeagent import __version__
 from nodeagent.agent.converge.changes import fetch_from_servers
 from nodeagent.agent.converge.consul_binary_changes import PullArchive
-from nodeagent.agent.features.updates import package_selection
-from nodeagent.agent.features.updates.package_selection import ENGINE_PACKAGES, DuePackages
+from nodeagent.agent.features.updates import which_updates_are_due
 from nodeagent.agent.features.updates.phases_and_timeouts import CONSUL_TIMEOUT_S
-from nodeagent.agent.features.updates.rolling_update import numbers_of_release
+from nodeagent.agent.features.updates.which_updates_are_due import (
+    ENGINE_PACKAGES,
+    DuePackages,
+    DueUpdates,
+    numbers_of_release,
+)
 from nodeagent.agent.steps.consul import consul_config
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
-from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.versions import version_numbers
 from nodeagent.machine import polling
-from nodeagent.machine.linux.apt_protocol import PackageManager, Upgrade
+from nodeagent.machine.linux.apt_protocol import PackageManager
 from nodeagent.machine.model import ABSENT
 from nodeagent.machine.protocols import Host
 from nodeagent.shared.records.kv_keys import KvKeys
@@ -40,27 +42,6 @@ from nodeagent.spec.keys_and_defaults.top_level import server_names
 from nodeagent.spec.spec import NodeSpec
 
 log = logging.getLogger(__name__)
-
-
-@frozen_dataclass
-class DueUpdates:
-    """The updates that this machine can have, of those that the spec asks for."""
-
-    packages: tuple[Upgrade, ...] = ()
-    held: tuple[str, ...] = ()
-    restarts_engine: bool = False  # it still runs binaries that an earlier update has replaced
-    consul: str = ""  # the image, if its tag points to a newer one by now
-    nodeagent: str = ""  # the newest release, as `VERSION SHA256`, if it is newer than this one
-
-    def descriptions(self) -> Iterator[str]:
-        """Yield one line for each update, as the node reports and logs it."""
-        yield from map(str, self.packages)
-        if self.restarts_engine:
-            yield "restart of the updated Engine"
-        if self.consul:
-            yield self.consul
-        if self.nodeagent:
-            yield f"nodeagent {__version__} to {self.nodeagent.partition(' ')[0]}"
 
 
 @dataclass
@@ -114,7 +95,7 @@ class UpdateJob:
         packages = DuePackages()
         restarts_engine = False
         if "security" in wanted or "engine" in wanted:
-            packages = package_selection.select_upgrades(self.spec.updates, self.updater)
+            packages = which_updates_are_due.select_upgrades(self.spec.updates, self.updater)
             self.updater.fetch(packages.upgrades)
             restarts_engine = self._is_engine_outdated()
         return DueUpdates(
@@ -252,7 +233,7 @@ class UpdateJob:
         """Return an error text if packages are still due, so that they are not tried for ever."""
         if not due.packages:
             return ""
-        still_due = package_selection.select_upgrades(self.spec.updates, self.updater)
+        still_due = which_updates_are_due.select_upgrades(self.spec.updates, self.updater)
         left = {upgrade.name for upgrade in still_due.upgrades}
         names = [package.name for package in due.packages if package.name in left]
         return f"apt-get has left {', '.join(names)} as it was" if names else ""

@@ -17,17 +17,19 @@ from nodeagent.agent.features.updates import schedule_and_window
 from nodeagent.agent.features.updates.phases_and_timeouts import advance_slot
 from nodeagent.agent.features.updates.rolling_update_state import (
     RollingUpdateState,
-    _is_forced,
+    is_forced,
     objection_to_update,
     open_requests,
     write_slot,
 )
 from nodeagent.agent.features.updates.schedule_and_window import WINDOW_DELAY_S
+from nodeagent.agent.features.updates.which_updates_are_due import (
+    choose_release,
+)
 from nodeagent.agent.steps.disruption.observe_quorums_and_data import swarm_local_data
 from nodeagent.agent.steps.members import choose_acting_server
 from nodeagent.agent.steps.members.members_state import MembersState, node_names
 from nodeagent.agent.steps.swarm import native_or_classic
-from nodeagent.core.versions import version_numbers
 from nodeagent.machine.protocols import Host
 from nodeagent.shared import swarm_nodes
 from nodeagent.shared.disruption import quorum_and_data_rules
@@ -79,7 +81,7 @@ def observe_cluster(spec: NodeSpec, host: Host, cluster: MembersState) -> Rollin
 
 def plan(spec: NodeSpec, state: RollingUpdateState) -> list[Change]:
     """Return the changes that advance the current slot, or begin the next one."""
-    newest_release = _newest_release(spec, state.cluster, state.slot.release)
+    newest_release = choose_release(spec, state.cluster, state.slot.release)
     if newest_release != state.slot.release:
         slot = replace(state.slot, release=newest_release)
         return [write_slot(spec, state, slot, "publish the servers' newest release of nodeagent")]
@@ -89,25 +91,6 @@ def plan(spec: NodeSpec, state: RollingUpdateState) -> list[Change]:
     if state.slot.node:
         return list(advance_slot(spec, state))
     return list(_begin_next_slot(spec, state))
-
-
-def _newest_release(spec: NodeSpec, cluster: MembersState, chosen: str) -> str:
-    """Return the newest nodeagent that any server offers to all nodes, as `VERSION SHA256`.
-
-    Only servers can write the keys that are read here: whoever chooses the release has all machines
-    run their program. Nothing says which of two builds of one version is newer. So the one that was
-    `chosen` stays while a server has it, and all nodes get the same.
-    """
-    keys = KvKeys(spec.key_prefix)
-    releases = [cluster.entry(keys.release(node)).value for node in cluster.voters]
-    if chosen in releases:
-        releases.insert(0, chosen)  # of equals, max takes the first
-    return max(releases, key=numbers_of_release, default="")
-
-
-def numbers_of_release(release: str) -> tuple[int, ...]:
-    """Return what a release, as `VERSION SHA256`, is compared by."""
-    return version_numbers(release.partition(" ")[0])
 
 
 # -- requests from `nodeagent update --now`
@@ -168,7 +151,7 @@ def _begin_next_slot(spec: NodeSpec, state: RollingUpdateState) -> Iterator[Chan
         else "",
         missing_tasks=state.missing_tasks,
         problem="",
-        is_forced=_is_forced(state, node),
+        is_forced=is_forced(state, node),
     )
     yield write_slot(spec, state, slot, f"give {node} the update slot")
 

@@ -59,7 +59,7 @@ def open_requests(state: RollingUpdateState, node: str) -> list[str]:
     return [slot.requests.get(requester, "") for requester in requesters]
 
 
-def _is_forced(state: RollingUpdateState, node: str) -> bool:
+def is_forced(state: RollingUpdateState, node: str) -> bool:
     return any(request.endswith(FORCED_SUFFIX) for request in open_requests(state, node))
 
 
@@ -80,6 +80,4 @@ def objection_to_update(
         servers=spec.servers,
     )
     disruption = disruption_of_update(stops_containers=state.reports[node].stops_containers)
-    return quorum_and_data_rules.objection(
-        view, node, disruption, is_forced=_is_forced(state, node)
-    )
+    return quorum_and_data_rules.objection(view, node, disruption, is_forced=is_forced(state, node))

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from pathlib import Path
 
-from nodeagent.agent.features.updates.package_selection import ENGINE_PACKAGES
+from nodeagent.agent.features.updates.which_updates_are_due import ENGINE_PACKAGES
 from nodeagent.core import paths
 
 _REASON = f"Put here by nodeagent, for `updates` in {paths.SPEC}; `nodeagent reset` removes it."

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 
-from nodeagent.agent.features.volumes.repository_passwords import repository_name
+from nodeagent.agent.features.volumes.repository_names_and_passwords import repository_name
 from nodeagent.core import json_records
 from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass

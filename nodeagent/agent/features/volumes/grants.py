@@ -11,7 +11,7 @@ from nodeagent.agent.converge.consul_changes import UpdateRecord
 from nodeagent.agent.features.volumes import hold_services
 from nodeagent.agent.features.volumes.cluster_records import ClusterRecords
 from nodeagent.agent.features.volumes.hold_services import Swarm
-from nodeagent.agent.features.volumes.repository_passwords import password
+from nodeagent.agent.features.volumes.repository_names_and_passwords import password
 from nodeagent.core import json_records
 from nodeagent.machine.model import ABSENT, JsonObject
 from nodeagent.shared.backups.volume_labels import backed_up_mounts, backup_labels, is_source_of

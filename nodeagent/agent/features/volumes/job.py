@@ -12,8 +12,8 @@ from typing import Any
 
 from nodeagent.agent.features.backups import retention
 from nodeagent.agent.features.volumes import (
+    install_and_configure_restic,
     node_files,
-    open_repository,
     schedule,
     select_volumes,
 )
@@ -82,7 +82,7 @@ class VolumeJob:
             has_stored_all = self._back_up_all(grant)
         except HostError as error:
             log.warning("%s", _describe(error))
-            problem = open_repository.problem_in(error)
+            problem = install_and_configure_restic.problem_in(error)
             self._update(is_running=False, error=_describe(error), problem=problem)
             return
         attempts = 0 if has_stored_all else self.report.attempts
@@ -107,7 +107,7 @@ class VolumeJob:
             try:
                 self._back_up_group(restic, group.names, volumes, labels)
             except HostError as error:
-                if open_repository.problem_in(error):
+                if install_and_configure_restic.problem_in(error):
                     raise
                 restic.prepare()  # which raises if the repository is the cause
                 has_stored_all = False
@@ -180,7 +180,9 @@ class VolumeJob:
         return self.engine.containers()
 
     def _restic(self, name: str, password: str, grant: Grant) -> Restic:
-        return open_repository.restic_for(self.spec, self.host, name, password, grant.credentials)
+        return install_and_configure_restic.restic_for(
+            self.spec, self.host, name, password, grant.credentials
+        )
 
     def _save_result(self, order_id: str, result: RestoreResult) -> None:
         results = {**self.report.restores, order_id: replace(result, at=self.host.clock.now())}

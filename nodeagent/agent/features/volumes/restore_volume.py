@@ -7,13 +7,15 @@ kill, the inode of the volume's directory shows whether the exchange has happene
 
 from __future__ import annotations
 
+import math
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
 from nodeagent.agent.features.volumes import select_volumes, snapshot_tags
 from nodeagent.agent.features.volumes.consistent_copy import MIN_FREE_BYTES
+from nodeagent.core.durations import DAY_S
 from nodeagent.core.errors import HostError
 from nodeagent.core.sizes import format_size
 from nodeagent.machine.protocols import Host
@@ -24,6 +26,9 @@ from nodeagent.machine.volumes.restic import Restic, Snapshot
 from nodeagent.shared.backups.contents import format_time
 from nodeagent.shared.backups.volume_labels import is_source_of
 from nodeagent.shared.records.volume_records import GrantedOrder, RestoreResult
+
+#: A consistent snapshot is restored in place of a newer one that is not, up to this much newer.
+PREFER_CONSISTENT_S = DAY_S
 
 _VOLUME_NAME = re.compile(r"[a-zA-Z0-9][\w.-]+", re.ASCII)  # moby daemon/names
 _CONSEQUENCES = {
@@ -50,7 +55,7 @@ class VolumeRestore:
         if order.volume and not mounts:  # its service is gone
             mounts = [Mount({"Source": order.volume})]
         places = {}
-        for name, snapshot in snapshot_tags.choose(self.restic.snapshots(), order.before).items():
+        for name, snapshot in choose_snapshots(self.restic.snapshots(), order.before).items():
             mount = next((each for each in mounts if is_source_of(each.source, name)), None)
             if mount is not None and order.volume in ("", name):
                 places[name] = self._find_place(name, mount)
@@ -124,3 +129,34 @@ class VolumeRestore:
     def _record(self, result: RestoreResult) -> None:
         self.result = result
         self.save(result)
+
+
+def choose_snapshots(snapshots: Sequence[Snapshot], before: float) -> dict[str, Snapshot]:
+    """Return the snapshot to restore for each volume; with `before`, none that is later.
+
+    One whose group was not stored whole is left out, or a database could get the log of another
+    hour.
+    """
+    stored = {
+        (snapshot_tags.volume(each), each.taken_at, snapshot_tags.consistency(each))
+        for each in snapshots
+    }
+
+    def is_usable(snapshot: Snapshot) -> bool:
+        others = snapshot_tags.others_in_group(snapshot)
+        is_whole = all(
+            (name, snapshot.taken_at, snapshot_tags.consistency(snapshot)) in stored
+            for name in others
+        )
+        return is_whole and snapshot.taken_at <= (before or math.inf)
+
+    def rank(snapshot: Snapshot) -> float:
+        is_inconsistent = snapshot_tags.consistency(snapshot) == "inconsistent"
+        return snapshot.taken_at - (PREFER_CONSISTENT_S if is_inconsistent else 0)
+
+    best_last = sorted(filter(is_usable, snapshots), key=rank)
+    return {
+        snapshot_tags.volume(snapshot): snapshot
+        for snapshot in best_last
+        if snapshot_tags.volume(snapshot)
+    }

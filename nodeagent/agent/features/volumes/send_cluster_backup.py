@@ -6,9 +6,12 @@ import contextlib
 from pathlib import Path
 
 from nodeagent.agent.features.backups import retention
-from nodeagent.agent.features.volumes import open_repository
+from nodeagent.agent.features.volumes import install_and_configure_restic
 from nodeagent.agent.features.volumes.cluster_records import ClusterRecords
-from nodeagent.agent.features.volumes.repository_passwords import CLUSTER_REPOSITORY, password
+from nodeagent.agent.features.volumes.repository_names_and_passwords import (
+    CLUSTER_REPOSITORY,
+    password,
+)
 from nodeagent.core.errors import HostError
 from nodeagent.machine.protocols import Host
 from nodeagent.shared.backups import file_names
@@ -20,7 +23,9 @@ def send(spec: NodeSpec, host: Host, secrets: ServerSecrets, backup: Path) -> No
     """Raises HostError."""
     credentials = ClusterRecords.read(spec, host).credentials
     own_password = password(secrets, CLUSTER_REPOSITORY)
-    restic = open_repository.restic_for(spec, host, CLUSTER_REPOSITORY, own_password, credentials)
+    restic = install_and_configure_restic.restic_for(
+        spec, host, CLUSTER_REPOSITORY, own_password, credentials
+    )
     restic.prepare()
     taken_at = file_names.taken_at(backup.name) or host.clock.now()
     if not restic.back_up(backup, spec.cluster, taken_at, ())[1]:

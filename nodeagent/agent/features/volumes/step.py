@@ -15,7 +15,7 @@ from nodeagent.agent.converge.plan import Plan, Step, change, done
 from nodeagent.agent.features.volumes import grants, hold_services, node_files
 from nodeagent.agent.features.volumes.cluster_records import ClusterRecords
 from nodeagent.agent.features.volumes.hold_services import Swarm
-from nodeagent.agent.features.volumes.repository_passwords import repository_name
+from nodeagent.agent.features.volumes.repository_names_and_passwords import repository_name
 from nodeagent.agent.steps.secrets.secret_files import read_node_secrets
 from nodeagent.core import json_records, paths
 from nodeagent.core.errors import Secret

@@ -11,7 +11,7 @@ import contextlib
 import json
 from pathlib import Path
 
-from nodeagent.agent.operations.rotate_keys import Rotation
+from nodeagent.agent.steps.secrets.forget_node_name import forget_now
 from nodeagent.core import json_text, paths, port_numbers
 from nodeagent.core.errors import HostError, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
@@ -163,9 +163,8 @@ class ForgetServer:
 
     def apply(self, host: Host) -> None:
         if self.spec.is_secured:
-            rotation = Rotation(self.spec, host, lambda _line: None)
             with contextlib.suppress(UsageError):  # it has no tokens
-                rotation.forget(self.name)
+                forget_now(self.spec, host, self.name, lambda _line: None)
         members = {member.name for member in host.consul.members()}
         if self.name in members:
             host.consul.force_leave(self.name)

@@ -20,7 +20,7 @@ from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine import polling
 from nodeagent.machine.consul import log as consul_log
-from nodeagent.machine.consul.service_names import MANAGER_SERVICE
+from nodeagent.machine.consul.reserved_service_names import MANAGER_SERVICE
 from nodeagent.machine.model import Member, Raft, RaftPeer, SwarmInfo
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.nodes import SwarmNode

@@ -29,7 +29,7 @@ from nodeagent.agent.converge.changes import (
 from nodeagent.agent.converge.consul_changes import ReleaseLock
 from nodeagent.agent.converge.grace_period import GracePeriod
 from nodeagent.agent.converge.plan import Plan, block, change, done, wait
-from nodeagent.agent.steps.classic import engine_port
+from nodeagent.agent.steps.classic import engine_tls_port
 from nodeagent.agent.steps.classic.introduce_engines import IntroduceEngine
 from nodeagent.agent.steps.consul import consul_config
 from nodeagent.agent.steps.engine.engine_state import PendingAction, awaits_restart
@@ -129,7 +129,7 @@ def observe(spec: NodeSpec, host: Host) -> MembershipState:
         address=node_address(spec, host),
         engine=host.engine.info(),
         containers=existing_containers(host) if state.system_engine_answers else {},
-        token=engine_port.read_engine_token(host),
+        token=engine_tls_port.read_engine_token(host),
         tls_digest=_certificates_digest(host),
     )
     state = _with_swarm_status(host, state)

@@ -21,7 +21,11 @@ from nodeagent.agent.steps.swarm import native_or_classic, overlay_mtu
 from nodeagent.core import json_records, paths, port_numbers
 from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.machine.consul.service_names import ENGINE_SERVICE, MANAGER_SERVICE, NODE_SERVICE
+from nodeagent.machine.consul.reserved_service_names import (
+    ENGINE_SERVICE,
+    MANAGER_SERVICE,
+    NODE_SERVICE,
+)
 from nodeagent.machine.model import ABSENT, EngineInfo, ManagerInfo, Service
 from nodeagent.machine.protocols import Files, Host
 from nodeagent.shared.records.adoption import Adoption

@@ -10,12 +10,14 @@ from __future__ import annotations
 from nodeagent.agent.converge.changes import KEEP_MODE, RemoveFile, RestartUnit, WriteFile
 from nodeagent.agent.converge.plan import Plan, Step, block, change, done, wait
 from nodeagent.agent.steps.engine import config_rollback, data_root_and_storage_driver
+from nodeagent.agent.steps.engine.block_unsupported_engine import (
+    block_if_too_old,
+    block_if_unusable,
+)
 from nodeagent.agent.steps.engine.engine_state import EngineState, observe
-from nodeagent.agent.steps.node import ensure_unit
 from nodeagent.agent.steps.swarm import overlay_mtu
 from nodeagent.core import paths
 from nodeagent.machine.docker import dockerd_command_line
-from nodeagent.machine.docker.oldest_supported_engine import MIN_ENGINE_VERSION
 from nodeagent.shared.reason_codes import ReasonCode
 from nodeagent.spec import daemon_json_merge, daemon_json_start_failures, dockerd_flags
 from nodeagent.spec.daemon_json_merge import EngineOptionsRecord, Options
@@ -29,7 +31,7 @@ def diff(spec: NodeSpec, state: EngineState) -> Plan:
     file has the merged options already, there is nothing to write, and
     `config_rollback.activate_file` verifies that the Engine runs with them.
     """
-    unusable = _block_if_unusable(state)
+    unusable = block_if_unusable(state)
     if unusable is not None:
         return unusable
     try:
@@ -48,7 +50,7 @@ def diff(spec: NodeSpec, state: EngineState) -> Plan:
         return block(
             f"{paths.DAEMON_JSON} cannot be read: {error}", fix=f"correct {paths.DAEMON_JSON}"
         )
-    obstacle = data_root_and_storage_driver.revert_if_unsafe(state, record) or _block_if_too_old(
+    obstacle = data_root_and_storage_driver.revert_if_unsafe(state, record) or block_if_too_old(
         state
     )
     if obstacle is not None:
@@ -65,38 +67,6 @@ def diff(spec: NodeSpec, state: EngineState) -> Plan:
     if state.candidate is not None:
         return change(RemoveFile(paths.OPTIONS_CANDIDATE))
     return config_rollback.activate_file(state, record)
-
-
-def _block_if_unusable(state: EngineState) -> Plan | None:
-    """Block if this machine has no Engine that nodeagent can configure; else return None."""
-    if state.unit.load == "masked":
-        fix = ensure_unit.unmask_command(paths.ENGINE_UNIT, state.unit.enabled)
-        return block("docker.service is masked", fix=fix)
-    if state.has_snap:
-        return block(
-            "the Docker Engine here is the docker snap, which takes no options from "
-            f"{paths.DAEMON_JSON}",
-            fix="snap stop --disable docker; apt-get install docker.io (the snap's containers "
-            "stop, and their data stays in /var/snap/docker)",
-        )
-    if not state.unit.exists:
-        return block(
-            "no Docker Engine is installed (there is no docker.service)",
-            fix="apt-get install docker.io",
-        )
-    return None
-
-
-def _block_if_too_old(state: EngineState) -> Plan | None:
-    """Block if the installed or the running Engine is too old; the two may differ."""
-    running = state.info.version if state.info else ""
-    for version in (state.version, running):
-        if version and dockerd_command_line.major_minor(version) < MIN_ENGINE_VERSION:
-            return block(
-                f"Docker Engine {version} is too old",
-                fix=f"install {MIN_ENGINE_VERSION[0]}.{MIN_ENGINE_VERSION[1]} or newer",
-            )
-    return None
 
 
 def _merge_options(

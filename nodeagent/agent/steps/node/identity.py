@@ -6,8 +6,9 @@ node keeps an `IdentityRecord` in identity.json, and compares it with the machin
 (docs/decisions/0014).
 
 This step only detects a copy, and stops the daemons that use the copied state. That state is moved
-away at boot, before any daemon starts, by nodeagent-identity.service (agent/boot/cloned_disk.py).
-`diagnose` also calls `IdentityRecord.is_same_machine`, so that all three agree on what a copy is.
+away at boot, before any daemon starts, by nodeagent-identity.service
+(agent/boot/set_cloned_state_aside.py). `diagnose` also calls `IdentityRecord.is_same_machine`, so
+that all three agree on what a copy is.
 
 identity.json is kept across upgrades and downgrades. A new field needs a default, for the files
 that older releases wrote; older releases ignore fields that they do not know.

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from nodeagent.agent.steps.classic import swarm_containers
-from nodeagent.machine.consul.service_names import (
+from nodeagent.machine.consul.reserved_service_names import (
     ENGINE_SERVICE,
     NODE_SERVICE,
     RESERVED_SERVICE_NAMES,

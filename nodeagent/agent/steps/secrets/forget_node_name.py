@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 from nodeagent.agent.converge.changes import Change
 from nodeagent.agent.converge.consul_changes import (
@@ -19,12 +19,31 @@ from nodeagent.agent.steps.secrets.acl_tokens import (
     engine_token_holder,
     node_token_holder,
 )
+from nodeagent.core.errors import UsageError
 from nodeagent.machine.model import (
     Entries,
     Token,
 )
+from nodeagent.machine.protocols import Host
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.spec.spec import Spec
+
+
+def forget_now(spec: Spec, host: Host, node: str, say: Callable[[str], None]) -> None:
+    """Revoke a node's tokens, so that a machine of this name can request new ones.
+
+    Raises UsageError where no machine of this name has any.
+    """
+    consul = host.consul
+    entries = consul.get(spec.key_prefix)
+    tokens = consul.tokens()
+    policies = consul.policies()
+    changes = forget_node(spec, node, entries, tokens, policies)
+    if not changes:
+        raise UsageError(f"no machine named {node} has a token")
+    for change in changes:
+        say(str(change))
+        change.apply(host)
 
 
 def forget_node(

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from nodeagent.agent.boot import cloned_disk
+from nodeagent.agent.boot import set_cloned_state_aside
 from nodeagent.agent.boot.unchanged_machine import is_as_recorded
 from nodeagent.agent.steps.node.identity import IdentityRecord
 from nodeagent.core import paths
@@ -49,5 +49,5 @@ def test_no_copy_passes_for_an_ordinary_boot(machine: Machine) -> None:
     for machine_id, instance, product in ids:
         record = replace(RECORD, machine_id=machine_id, instance=instance, product=product)
         if boot(machine, record.dump()):
-            state = cloned_disk.observe(machine.spec, machine.host)
+            state = set_cloned_state_aside.observe(machine.spec, machine.host)
             assert state.machine.copied_from(machine.spec) is None, record

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from nodeagent.agent.boot.cloned_disk import QUARANTINE_DIRECTORY_NAME
+from nodeagent.agent.boot.set_cloned_state_aside import QUARANTINE_DIRECTORY_NAME
 from nodeagent.agent.converge.cycle import run_cycle
 from nodeagent.agent.leave import leave_cluster
 from nodeagent.agent.operations.reset import refuse_losses, reset

@@ -13,6 +13,7 @@ from nodeagent.agent.operations.rotate_keys import Rotation
 from nodeagent.agent.step_order import STEPS
 from nodeagent.agent.steps.consul import quorum
 from nodeagent.agent.steps.secrets import acl_tokens, admit_workers
+from nodeagent.agent.steps.secrets.forget_node_name import forget_now
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError, UsageError
 from nodeagent.machine.model import Entry, Op
@@ -351,7 +352,7 @@ def test_a_node_that_was_forgotten_is_admitted_anew() -> None:
     cycle = run_cycle(again.spec, again.host, STEPS, lambda _: None)
     assert "a machine named worker21 has a token already" in cycle.message
     command, lines = rotation(world)
-    command.forget("worker21")
+    forget_now(command.spec, command.host, "worker21", command.say)
     name = "nodeagent-demo-node-worker21"
     assert lines[0].startswith("delete Consul's token for nodeagent ")
     assert " node worker21 " in lines[0]
@@ -361,7 +362,7 @@ def test_a_node_that_was_forgotten_is_admitted_anew() -> None:
     ]
     converge(world)
     with pytest.raises(UsageError, match="no machine named nobody"):
-        command.forget("nobody")
+        forget_now(command.spec, command.host, "nobody", command.say)
 
 
 def test_a_server_that_began_from_older_secrets_writes_over_none(

@@ -10,12 +10,12 @@ from typing import Any
 import pytest
 
 from nodeagent.agent.converge.cycle import run_cycle
-from nodeagent.agent.steps.classic import engine_port
+from nodeagent.agent.steps.classic import engine_tls_port
 from nodeagent.core import paths
 from nodeagent.diagnose import run_checks
 from nodeagent.machine.model import CommandWord
 from nodeagent.shared.findings import Verdict
-from tests.unit.agent.steps.classic.test_engine_port import STEPS, converged, signed
+from tests.unit.agent.steps.classic.test_engine_tls_port import STEPS, converged, signed
 from tests.unit.diagnose.cases import Case
 from tests.unit.diagnose.cases.engine import options, plus
 from tests.unit.diagnose.test_diagnose import facts_of
@@ -80,9 +80,9 @@ def test_a_certificate_for_another_address_is_named() -> None:
 @pytest.mark.parametrize("flags", [(), ("-H", "unix:///run/docker.sock")], ids=["none", "other"])
 def test_an_engine_that_takes_no_sockets_from_systemd_is_named(flags: tuple[str, ...]) -> None:
     machine = converged()
-    state = engine_port.observe(machine.spec, machine.host)
+    state = engine_tls_port.observe(machine.spec, machine.host)
     command = tuple(CommandWord(text, "docker.service") for text in ("/usr/sbin/dockerd", *flags))
-    plan = engine_port.diff(
+    plan = engine_tls_port.diff(
         machine.spec, replace(state, engine=replace(state.engine, command=command))
     )
     step = {

@@ -14,11 +14,11 @@ from nodeagent.core.versions import version_numbers
 from nodeagent.machine.backup.protocol import BackupTools
 from nodeagent.machine.protocols import Host
 from nodeagent.shared.backups import contents
-from nodeagent.shared.backups.contents import Backup
-from nodeagent.shared.backups.restore_source import (
+from nodeagent.shared.backups.check_before_restore import (
     check_cluster,
     newer_keys,
 )
+from nodeagent.shared.backups.contents import Backup
 from nodeagent.spec.cluster_secrets import ServerSecrets
 from nodeagent.spec.spec import NodeSpec
 

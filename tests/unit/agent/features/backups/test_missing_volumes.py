@@ -6,15 +6,15 @@ from dataclasses import replace
 from unittest.mock import Mock
 
 from nodeagent.agent.converge.cycle import Cycle
-from nodeagent.agent.features.backups import list_backups
+from nodeagent.agent.features.backups import read_stored_backups
 from nodeagent.agent.features.backups.replicate_and_run_commands import BackupJob
 from nodeagent.agent.features.backups.schedule_and_retry import BackupTimer
 from nodeagent.core import json_records, paths
 from nodeagent.diagnose.swarm.missing_or_old_backups import CHECKS
 from nodeagent.shared.backups import contents
-from nodeagent.shared.backups.listing import BackupListing
 from nodeagent.shared.findings import Facts
-from nodeagent.shared.reports import diagnose_report
+from nodeagent.shared.reports import backup_list, diagnose_report
+from nodeagent.shared.reports.backup_list import BackupListing
 from tests.unit.agent.features.backups.test_backup_file import sample_backup
 from tests.unit.clusters.shop import Shop
 from tests.unit.fakes import Machine
@@ -34,17 +34,17 @@ def with_database() -> dict[str, Machine]:
 
 
 def list_on(machine: Machine) -> BackupListing:
-    return list_backups.read(BackupJob(machine.spec, machine.host, Mock()))
+    return read_stored_backups.read(BackupJob(machine.spec, machine.host, Mock()))
 
 
 def test_a_server_lists_missing_volumes_and_a_worker_gives_no_names() -> None:
     machines = with_database()
     on_server, on_worker = list_on(machines["server11"]), list_on(machines["worker21"])
-    assert SENTENCE in list_backups.lines(on_server, 0)
+    assert SENTENCE in backup_list.lines(on_server, 0)
     assert json_records.to_json(on_server)["not_backed_up"] == [
         {"service": "db", "kind": "volume", "source": "shop_data"}
     ]
-    assert "volumes are in no backup" in list_backups.lines(on_worker, 0)
+    assert "volumes are in no backup" in backup_list.lines(on_worker, 0)
 
 
 def test_diagnose_names_missing_volumes_as_no_fault() -> None:

@@ -11,7 +11,7 @@ import pytest
 
 from nodeagent.agent.converge import pause
 from nodeagent.agent.converge.cycle import Cycle
-from nodeagent.agent.features.backups import list_backups, retention
+from nodeagent.agent.features.backups import read_stored_backups, retention
 from nodeagent.agent.features.backups.replicate_and_run_commands import BackupJob
 from nodeagent.agent.features.backups.schedule_and_retry import FIRST_BACKUP_DELAY_S, BackupTimer
 from nodeagent.core import json_records, paths
@@ -78,7 +78,7 @@ def test_a_smaller_size_is_announced_for_a_week_before_it_deletes(is_upgraded_to
         starts(server, BackupIndex(stored, now), 1, size=size, every="never")
         job = BackupJob(replace(server.spec, backups=Backups(size=size)), server.host, tools)
         job.replicate()
-        warning = list_backups.read(job).message.partition("; ")[2]
+        warning = read_stored_backups.read(job).message.partition("; ")[2]
         return len(server.files.names(paths.BACKUPS)), warning.partition(",")[0]
 
     if not is_upgraded_too:

@@ -14,11 +14,11 @@ from nodeagent.agent.converge.cycle import StepResult, run_cycle
 from nodeagent.agent.features.disk import (
     image_origins,
     image_ref_hashes,
-    in_use_query,
+    images_in_use,
     remove_old_images,
 )
 from nodeagent.agent.features.disk.image_origins import ImageOrigins
-from nodeagent.agent.features.disk.in_use_query import InUseQuery
+from nodeagent.agent.features.disk.images_in_use import InUseQuery
 from nodeagent.agent.features.drain.service_with_tasks import Workload
 from nodeagent.agent.features.earlier_releases.legacy_move_label import MOVE_LABEL
 from nodeagent.core.errors import HostError
@@ -91,7 +91,7 @@ MOVED = {**spec_with("app:2"), "Labels": {MOVE_LABEL: json.dumps({"previous": sp
 def test_the_images_that_a_service_needs_are_recognised(
     swarm_service: SwarmService, stored: StoredImage, is_needed: bool
 ) -> None:
-    needed = image_ref_hashes.hash_service_images([Workload(swarm_service, ())])
+    needed = images_in_use.hash_service_images([Workload(swarm_service, ())])
     assert bool(needed & image_ref_hashes.hash_images([stored])) == is_needed
 
 
@@ -120,7 +120,7 @@ def test_a_new_image_counts_as_pulled_by_the_swarm_or_as_added_by_hand(
 ) -> None:
     new = image("app:1", **fields)
     asked = frozenset() if services is None else image_ref_hashes.hash_images([new])
-    needed = image_ref_hashes.hash_service_images(Workload(each, ()) for each in services or ())
+    needed = images_in_use.hash_service_images(Workload(each, ()) for each in services or ())
     found = ImageOrigins().updated([new], asked, needed)
     assert (new.id in found.pulled_by_swarm, new.id in found.added_manually) == (
         origin == "swarm",
@@ -277,7 +277,9 @@ def test_an_answer_is_not_polled_for_ever(age_s: int, is_pending: bool) -> None:
 )
 def test_servers_pass_over_what_is_no_query(text: str) -> None:
     keys = KvKeys("demo/")
-    assert in_use_query.unanswered(keys, {in_use_query.query_key(keys, "w"): Entry(text, 1)}) == {}
+    assert (
+        images_in_use.unanswered(keys, {images_in_use.query_key(keys, "w"): Entry(text, 1)}) == {}
+    )
 
 
 def round_of(machine: Machine, paused: str = "") -> StepResult:
@@ -300,7 +302,7 @@ def short_of_space(name: str) -> tuple[Machine, Machine]:
 def test_a_worker_removes_by_a_servers_answer_and_leaves_no_key() -> None:
     server, worker = short_of_space("worker21")
     server.spec = replace(server.spec, disk=Disk(keep_free="never"))
-    key = in_use_query.query_key(KvKeys(worker.spec.key_prefix), worker.name)
+    key = images_in_use.query_key(KvKeys(worker.spec.key_prefix), worker.name)
     assert round_of(worker).is_pending
     assert worker.engine_images.images == list(IMAGES)
     round_of(server)
@@ -340,6 +342,6 @@ def test_an_image_that_no_server_explains_in_time_stays_for_good() -> None:
     worker = ready_cluster().machines["worker21"]
     worker.engine_images.images = [ONE]
     round_of(worker)
-    worker.clock.wait(in_use_query.MAX_ANSWER_AGE_S + 1)
+    worker.clock.wait(images_in_use.MAX_ANSWER_AGE_S + 1)
     round_of(worker)
     assert ImageOrigins.parse(worker.files.read(image_origins.FILE)) == BY_HAND

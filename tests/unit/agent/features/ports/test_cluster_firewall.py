@@ -7,7 +7,8 @@ from dataclasses import replace
 
 import pytest
 
-from nodeagent.agent.features.ports import cluster_firewall, published_ports_firewall
+from nodeagent.agent.features.ports import cluster_firewall
+from nodeagent.agent.features.ports import step as ports_step
 from nodeagent.agent.features.ports.send_knocks import PortKnocker
 from nodeagent.core import json_records, paths
 from nodeagent.core.errors import HostError, SpecError
@@ -54,7 +55,7 @@ def knocked_at(machine: Machine) -> set[str]:
 
 def test_an_upgrade_closes_nothing() -> None:
     worker = ready_cluster().machines["worker21"]
-    assert published_ports_firewall.observe(worker.spec, worker.host) is None
+    assert ports_step.observe(worker.spec, worker.host) is None
 
 
 def test_all_members_pass_also_one_whose_consul_is_down_and_while_this_ones_is() -> None:
@@ -63,12 +64,10 @@ def test_all_members_pass_also_one_whose_consul_is_down_and_while_this_ones_is()
     stop_consul(world.machines["server13"])
     converge(world, worker)
     assert cluster_firewall.recorded_members(worker.host) == ALL
-    assert "chain published" not in (worker.files.read(published_ports_firewall.RULES) or "")
-    assert worker.files.is_private(published_ports_firewall.RULES)
+    assert "chain published" not in (worker.files.read(ports_step.RULES) or "")
+    assert worker.files.is_private(ports_step.RULES)
     stop_consul(worker)
-    assert published_ports_firewall.diff(
-        worker.spec, published_ports_firewall.observe(worker.spec, worker.host)
-    ).is_done
+    assert ports_step.diff(worker.spec, ports_step.observe(worker.spec, worker.host)).is_done
     assert knocked_at(worker) == ALL
 
 
@@ -76,7 +75,7 @@ def test_a_node_that_runs_closes_nothing_before_it_knows_the_others() -> None:
     worker = closing(ready_cluster().machines["worker21"])
     stop_consul(worker)
     with pytest.raises(HostError, match="Consul has no leader"):
-        published_ports_firewall.observe(worker.spec, worker.host)
+        ports_step.observe(worker.spec, worker.host)
 
 
 def test_a_new_node_begins_with_the_servers_and_forgets_one_that_is_no_member() -> None:

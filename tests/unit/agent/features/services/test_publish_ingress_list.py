@@ -20,7 +20,7 @@ from nodeagent.agent.features.services.publish_ingress_list import (
 from nodeagent.agent.features.services.register_containers import GRACE_S
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
-from nodeagent.machine.consul.service_names import INGRESS_ID_PREFIX
+from nodeagent.machine.consul.reserved_service_names import INGRESS_ID_PREFIX
 from nodeagent.machine.docker.published_ports_from_disk import (
     PublishedPort,
     RunningContainer,

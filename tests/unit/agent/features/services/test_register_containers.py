@@ -14,7 +14,7 @@ from nodeagent.agent.features.services.register_containers import GRACE_S, RESYN
 from nodeagent.agent.steps.secrets import acl_policies, acl_tokens
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
-from nodeagent.machine.consul.service_names import CONTAINER_ID_PREFIX
+from nodeagent.machine.consul.reserved_service_names import CONTAINER_ID_PREFIX
 from nodeagent.machine.docker.published_ports_from_disk import (
     ContainersCallback,
     PublishedPort,

@@ -7,10 +7,10 @@ import pytest
 from nodeagent.agent.features.volumes import (
     request_backup_or_restore,
     select_volumes,
-    snapshot_tags,
 )
 from nodeagent.agent.features.volumes.cluster_records import ClusterRecords, LiveNode
 from nodeagent.agent.features.volumes.request_backup_or_restore import RestoreRequest
+from nodeagent.agent.features.volumes.restore_volume import choose_snapshots
 from nodeagent.core import json_records
 from nodeagent.core.errors import RefusedError, SpecError
 from nodeagent.machine.model import Entry
@@ -93,7 +93,7 @@ GOOD = snapshot("10T10", "consistent")
     ],
 )
 def test_which_snapshot_is_restored(others: list[Snapshot], before: float, chosen: str) -> None:
-    assert snapshot_tags.choose([*others, GOOD], before)["db"].id == chosen
+    assert choose_snapshots([*others, GOOD], before)["db"].id == chosen
 
 
 def test_the_backup_of_an_empty_volume_is_never_taken_for_that_of_the_lost_node() -> None:

@@ -10,7 +10,7 @@ import pytest
 from nodeagent.agent.features.volumes import hold_services, node_files
 from nodeagent.agent.features.volumes.cluster_records import ClusterRecords
 from nodeagent.agent.features.volumes.hold_services import Swarm
-from nodeagent.agent.features.volumes.repository_passwords import password
+from nodeagent.agent.features.volumes.repository_names_and_passwords import password
 from nodeagent.core import json_records, paths
 from nodeagent.core.errors import Secret
 from nodeagent.machine.model import Entry

@@ -11,12 +11,12 @@ import pytest
 
 from nodeagent.agent.converge.changes import Change
 from nodeagent.agent.converge.cycle import Cycle, apply_change, preview, run_cycle
-from nodeagent.agent.operations.rotate_keys import Rotation
 from nodeagent.agent.step_order import STEPS
 from nodeagent.agent.steps.members import manage_members
 from nodeagent.agent.steps.members.members_state import MembersState
 from nodeagent.agent.steps.members.reaper_grace_period import Absence
 from nodeagent.agent.steps.secrets import acl_tokens
+from nodeagent.agent.steps.secrets.forget_node_name import forget_now
 from nodeagent.core import durations
 from nodeagent.core.errors import HostError
 from nodeagent.machine.model import Entry, Member, Op, Service
@@ -747,7 +747,7 @@ def test_a_worker_rebuilt_under_its_name_waits_for_one_command() -> None:
     assert "a machine named worker21 has a token already" in blocked.message
     assert "nodeagent secrets forget" in blocked.message
     host = world.machines["server12"].host
-    Rotation(SPEC, host, lambda _: None).forget("worker21")
+    forget_now(SPEC, host, "worker21", print)
     rounds(world, 8)
     assert cycle(again).is_ready
     nodes = world.machines["server11"].host.engine.swarm_nodes()

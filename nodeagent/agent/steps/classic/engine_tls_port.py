@@ -6,7 +6,7 @@ starts, so each change ends in a restart, which the step `restart` performs one 
 native Swarm this step removes the port again.
 
 The certificates are issued by a CA for Engines' ports, which derives from the cluster's. A server
-issues its own. A worker has one signed by a server (engine_credentials.py), which gives it no
+issues its own. A worker has one signed by a server (signing_requests.py), which gives it no
 access to other Engines.
 
 The port must never be open without TLS. So the socket unit is written last and removed first, and

@@ -9,17 +9,19 @@ the time, and each write would wake all of them.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
 from typing import Annotated
 
 from nodeagent.agent.converge.consul_changes import UpdateRecord
 from nodeagent.agent.features.disk import image_ref_hashes
-from nodeagent.agent.features.disk.image_ref_hashes import RefHashes
+from nodeagent.agent.features.disk.image_ref_hashes import RefHashes, hash_reference
+from nodeagent.agent.features.drain.service_with_tasks import Workload
 from nodeagent.core import json_records
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.docker.image_list_remove_protocol import StoredImage
 from nodeagent.machine.model import Entries, Entry
+from nodeagent.machine.swarm.services import SwarmService
 from nodeagent.shared.records.kv_keys import KvKeys
 
 MAX_ANSWER_AGE_S = 20.0  # from the query: how long an answer is awaited, and allows a removal
@@ -110,3 +112,12 @@ def answers(
             answer = replace(query, needed=query.hashes & in_use)
             reason = f"report to {node} which of its images services need"
             yield UpdateRecord(query_key(keys, node), answer.dump(), entry.index, reason)
+
+
+def hash_service_images(workloads: Iterable[Workload]) -> RefHashes:
+    """Return the hashes of the images that services use, or would use after a rollback."""
+    names = []
+    for workload in workloads:
+        for service in (workload.service, SwarmService.with_spec(workload.previous_spec)):
+            names.append(service.template.image)
+    return frozenset(map(hash_reference, filter(None, names)))

@@ -11,7 +11,7 @@ import pytest
 from nodeagent.agent.converge.changes import Change
 from nodeagent.agent.converge.cycle import run_cycle, undo_steps
 from nodeagent.agent.converge.plan import AnyStep
-from nodeagent.agent.steps.classic import check_port_certificate, engine_port
+from nodeagent.agent.steps.classic import check_port_certificate, engine_tls_port
 from nodeagent.agent.steps.engine import apply_options as engine
 from nodeagent.agent.steps.engine.engine_state import PendingAction
 from nodeagent.agent.steps.secrets import secret_files
@@ -29,7 +29,7 @@ from tests.unit.fakes import NOW, PKI, Machine, World, make_spec, server_secrets
 DAY, HOUR = 86400.0, 3600.0
 CLASSIC = "20.10.5+dfsg1"
 STEPS = tuple(
-    replace(step, requires=()) for step in (secret_files.STEP, engine_port.STEP, engine.STEP)
+    replace(step, requires=()) for step in (secret_files.STEP, engine_tls_port.STEP, engine.STEP)
 )
 NEW = cluster_secrets.new(PKI, NOW)  # another cluster's, or what comes by a rotation
 SPREAD = replace(
@@ -89,7 +89,7 @@ def with_answer(machine: Machine) -> None:
 
 def plan(machine: Machine) -> list[str]:
     return plan_lines(
-        engine_port.diff(machine.spec, engine_port.observe(machine.spec, machine.host))
+        engine_tls_port.diff(machine.spec, engine_tls_port.observe(machine.spec, machine.host))
     )
 
 
@@ -145,7 +145,9 @@ def test_a_servers_first_boot_opens_the_engines_port_with_tls() -> None:
     run_cycle(machine.spec, machine.host, STEPS[:1], lambda _: None)
     steps = []
     for _ in range(4):
-        next_plan = engine_port.diff(machine.spec, engine_port.observe(machine.spec, machine.host))
+        next_plan = engine_tls_port.diff(
+            machine.spec, engine_tls_port.observe(machine.spec, machine.host)
+        )
         steps.append(plan_lines(next_plan))
         for change in next_plan.changes:
             change.apply(machine.host)
@@ -187,7 +189,7 @@ def test_the_engine_is_given_the_files_for_its_port() -> None:
     assert shown is not None
     texts = machine.files.texts
     assert shown.certificate == texts[paths.ENGINE_CERTIFICATE]
-    assert Secret(shown.token) == engine_port.read_engine_token(machine.host)
+    assert Secret(shown.token) == engine_tls_port.read_engine_token(machine.host)
     own = NodeTokens.parse(texts[paths.NODE_TOKEN])
     assert shown.token != own.recovery.reveal()
     secret_files = [*machine.files.modes]
@@ -195,18 +197,18 @@ def test_the_engine_is_given_the_files_for_its_port() -> None:
     assert len(secret_files) == 2
     for path in (*secret_files, paths.ENGINE_ENVIRONMENT):
         assert machine.files.modes[path] == 0o600, path
-    assert "PRIVATE KEY" not in repr(engine_port.observe(machine.spec, machine.host))
-    assert shown.token not in repr(engine_port.observe(machine.spec, machine.host))
+    assert "PRIVATE KEY" not in repr(engine_tls_port.observe(machine.spec, machine.host))
+    assert shown.token not in repr(engine_tls_port.observe(machine.spec, machine.host))
 
 
 def test_no_token_before_there_is_one() -> None:
     machine = node()
-    assert engine_port.read_engine_token(machine.host) is None
+    assert engine_tls_port.read_engine_token(machine.host) is None
 
 
 def test_no_two_engines_have_the_same_token() -> None:
     tokens = [
-        engine_port.read_engine_token(converged(role).host) for role in ("server", "worker") * 2
+        engine_tls_port.read_engine_token(converged(role).host) for role in ("server", "worker") * 2
     ]
     assert len(set(tokens)) == 4
     assert None not in tokens
@@ -468,7 +470,7 @@ def test_a_change_of_what_the_engine_reads_restarts_it_once() -> None:
         shown = machine.systemd.port
         assert shown is not None
         assert shown.certificate == machine.files.texts[paths.ENGINE_CERTIFICATE]
-        assert Secret(shown.token) == engine_port.read_engine_token(machine.host)
+        assert Secret(shown.token) == engine_tls_port.read_engine_token(machine.host)
 
 
 def test_a_new_address_is_where_the_port_is_after_the_restart() -> None:
@@ -582,7 +584,7 @@ def test_the_port_is_opened_though_killed_after_any_change(start: str, rude: str
             assert not shown.is_plain
             assert shown.certificate == texts[paths.ENGINE_CERTIFICATE]
             assert shown.authorities == texts[paths.ENGINE_AUTHORITIES]
-            assert Secret(shown.token) == engine_port.read_engine_token(machine.host)
+            assert Secret(shown.token) == engine_tls_port.read_engine_token(machine.host)
             assert shown.address == f"{machine.address}:2376"
 
     assert killed_at_each_change(scenario) > 4
@@ -637,7 +639,7 @@ def test_in_a_native_swarm_the_engine_port_is_removed(role: str) -> None:
 def test_undo_restarts_the_engine_and_leaves_nothing(role: str) -> None:
     for count in range(40):
         machine = converged(role)
-        steps: tuple[AnyStep, ...] = (engine.STEP, engine_port.STEP)
+        steps: tuple[AnyStep, ...] = (engine.STEP, engine_tls_port.STEP)
         undone = tuple(
             replace(step, requires=(), diff=step.undo, undo=None) for step in steps if step.undo
         )
@@ -664,4 +666,4 @@ def test_secrets_that_have_gone_are_missed_and_not_died_of() -> None:
     machine = converged()
     machine.files.remove(paths.NODE_TOKEN)
     with pytest.raises(HostError, match="node-token"):
-        engine_port.observe(machine.spec, machine.host)
+        engine_tls_port.observe(machine.spec, machine.host)

@@ -1,23 +1,18 @@
-"""The volumes in the list that `nodeagent backup` prints, with what is wrong with them."""
+"""Reads each volume's last backup, and what is wrong with it, for `nodeagent backup`."""
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from dataclasses import replace
 
 from nodeagent.agent.features.volumes import hold_services, node_files
 from nodeagent.agent.features.volumes.cluster_records import ClusterRecords
-from nodeagent.core.control_characters import one_line
-from nodeagent.core.durations import format_duration
 from nodeagent.core.errors import HostError
-from nodeagent.core.sizes import format_size
 from nodeagent.machine.protocols import Host
-from nodeagent.shared.backups.listing import BackupListing, ListedVolume
 from nodeagent.shared.records.volume_records import Repository, VolumeState
+from nodeagent.shared.reports.backup_list import BackupListing, ListedVolume
 from nodeagent.spec.spec import NodeSpec
-
-_KINDS = {"consistent": "consistent", "dump": "with a dump", "inconsistent": "NOT consistent"}
 
 
 def add_to(listing: BackupListing, spec: NodeSpec, host: Host) -> BackupListing:
@@ -75,21 +70,3 @@ def _describe_restores(records: ClusterRecords, host: Host) -> Iterator[str]:
             "to start without them: docker service update --detach --constraint-rm "
             f"{hold_services.constraint(service.name)} {service.name}"
         )
-
-
-def lines(volumes: Sequence[ListedVolume], now: float) -> Iterator[str]:
-    """Yield a table, whose rows are indented, and then the problems."""
-    if not volumes:
-        return
-    rows = [("VOLUME", "NODE", "SIZE", "AGE", "BACKUP")]
-    for each in volumes:
-        node = f"{each.node} (lost)" if each.is_lost else each.node
-        age = format_duration(max(now - each.taken_at, 0))
-        last = (format_size(each.size), age, _KINDS.get(each.consistency, ""))
-        rows.append((one_line(each.name), node, *(last if each.taken_at else ("-", "-", "none"))))
-    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    yield "volumes:"
-    for row in rows:
-        yield "  " + "  ".join(map(str.ljust, row, widths)).rstrip()
-    for each in volumes:
-        yield from (f"{each.name} on {each.node}: {problem}" for problem in each.problems)

@@ -18,9 +18,10 @@ from nodeagent.agent.converge.changes import Change
 from nodeagent.agent.converge.cycle import Cycle, run_cycle
 from nodeagent.agent.operations.rotate_keys import Rotation
 from nodeagent.agent.step_order import STEPS
-from nodeagent.agent.steps.classic import engine_credentials, engine_port, swarm_containers
+from nodeagent.agent.steps.classic import engine_tls_port, signing_requests, swarm_containers
 from nodeagent.agent.steps.engine.engine_state import PendingAction
 from nodeagent.agent.steps.secrets import acl_tokens
+from nodeagent.agent.steps.secrets.forget_node_name import forget_now
 from nodeagent.core import paths
 from nodeagent.core.errors import Secret, UsageError
 from nodeagent.machine.model import Entry, Op, Service
@@ -29,7 +30,7 @@ from nodeagent.shared.records import kv_keys
 from nodeagent.spec import cluster_secrets, secrets_file
 from nodeagent.spec.cluster_secrets import PURPOSES, NodeTokens, ServerSecrets
 from nodeagent.spec.credential_requests import EngineRequest, request_id
-from tests.unit.agent.steps.classic.test_engine_port import SPREAD
+from tests.unit.agent.steps.classic.test_engine_tls_port import SPREAD
 from tests.unit.agent.steps.secrets.test_admit_workers import denied
 from tests.unit.branches import Apply, Killed, killed_at_each_change
 from tests.unit.expect import plan_lines
@@ -101,9 +102,7 @@ def worker(world: World) -> Machine:
 
 def plan(machine: Machine) -> list[str]:
     return plan_lines(
-        engine_credentials.diff(
-            machine.spec, engine_credentials.observe(machine.spec, machine.host)
-        )
+        signing_requests.diff(machine.spec, signing_requests.observe(machine.spec, machine.host))
     )
 
 
@@ -192,7 +191,7 @@ def test_a_worker_keeps_its_key_to_itself() -> None:
     token = shown(worker(world))[2]
     assert token not in "".join(entry.value for entry in world.kv.values())
     for machine in world.machines.values():
-        state = repr(engine_credentials.observe(machine.spec, machine.host))
+        state = repr(signing_requests.observe(machine.spec, machine.host))
         for secret in (middle, token, server_secrets().cluster_key.reveal()):
             assert secret not in state
 
@@ -392,9 +391,9 @@ def killed_after(count: int) -> Callable[[World], None]:
     def change(world: World) -> None:
         ask()(world)
         host = server(world).host
-        for change_ in engine_credentials.diff(
-            SPEC, engine_credentials.observe(SPEC, host)
-        ).changes[:count]:
+        for change_ in signing_requests.diff(SPEC, signing_requests.observe(SPEC, host)).changes[
+            :count
+        ]:
             change_.apply(host)
 
     return change
@@ -421,7 +420,7 @@ def with_another_token(world: World) -> None:
     converge_server(world)
     later = request(secret=Secret("another"))
     put(world, KEYS.engine_request("worker22"), later.dump())
-    run = engine_credentials.diff(SPEC, engine_credentials.observe(SPEC, server(world).host))
+    run = signing_requests.diff(SPEC, signing_requests.observe(SPEC, server(world).host))
     for change in run.changes:
         change.apply(server(world).host)
 
@@ -546,7 +545,7 @@ def test_several_servers_answer_once_and_alike() -> None:
     world = cluster()
     ask()(world)
     plans = [
-        engine_credentials.diff(SPEC, engine_credentials.observe(SPEC, server(world).host))
+        signing_requests.diff(SPEC, signing_requests.observe(SPEC, server(world).host))
         for _ in range(2)
     ]
     for next_plan in plans:
@@ -572,12 +571,12 @@ def test_a_server_that_made_itself_another_token_has_one() -> None:
     own = NodeTokens.parse(machine.files.texts[paths.NODE_TOKEN])
     text = replace(own, recovery=Secret("other")).dump().reveal()
     machine.files.write(paths.NODE_TOKEN, text, 0o600)
-    state = engine_credentials.observe(SPEC, machine.host)
+    state = signing_requests.observe(SPEC, machine.host)
     for _ in range(3):
-        for change in engine_credentials.diff(SPEC, state).changes:
+        for change in signing_requests.diff(SPEC, state).changes:
             change.apply(machine.host)
-        state = engine_credentials.observe(SPEC, machine.host)
-    assert plan_lines(engine_credentials.diff(SPEC, state)) == [DONE]
+        state = signing_requests.observe(SPEC, machine.host)
+    assert plan_lines(signing_requests.diff(SPEC, state)) == [DONE]
     assert engine_tokens(world)["server11"] != before["server11"]
 
 
@@ -636,7 +635,7 @@ def moved_with_a_new_key(world: World) -> None:
     moved(world)
     host = worker(world).host
     spec = worker(world).spec
-    for change in engine_credentials.diff(spec, engine_credentials.observe(spec, host)).changes:
+    for change in signing_requests.diff(spec, signing_requests.observe(spec, host)).changes:
         change.apply(host)
 
 
@@ -858,8 +857,7 @@ def test_a_node_that_is_forgotten_has_no_token_for_its_engine() -> None:
     worker(world).lose_power()
     said_: list[str] = []
     tokens = sorted(world.tokens.values(), key=lambda known: "engine" in known.description)
-    command = Rotation(SPEC, server(world).host, said_.append)
-    command.forget("worker21")
+    forget_now(SPEC, server(world).host, "worker21", said_.append)
     assert [line for line in said_ if "token" in line] == [
         f"delete Consul's token for {token.description}"
         for token in tokens
@@ -868,7 +866,7 @@ def test_a_node_that_is_forgotten_has_no_token_for_its_engine() -> None:
     cycle(server(world))
     assert engine_tokens(world).keys() == {"server11"}
     with pytest.raises(UsageError, match="no machine named worker21"):
-        command.forget("worker21")
+        forget_now(SPEC, server(world).host, "worker21", said_.append)
     world.machines.pop("worker21")
     add(world, "worker", 21)
     converge(world)
@@ -879,8 +877,8 @@ def test_a_token_that_was_made_for_a_node_while_it_was_forgotten_goes() -> None:
     """A server had observed before, and acts afterwards."""
     world = cluster()
     ask()(world)
-    late = engine_credentials.diff(SPEC, engine_credentials.observe(SPEC, server(world).host))
-    Rotation(SPEC, server(world).host, lambda _: None).forget("worker22")
+    late = signing_requests.diff(SPEC, signing_requests.observe(SPEC, server(world).host))
+    forget_now(SPEC, server(world).host, "worker22", print)
     world.machines.pop("worker22")
     for change in late.changes:
         change.apply(server(world).host)
@@ -910,4 +908,4 @@ def test_the_servers_secrets_say_all_and_a_workers_say_nothing_of_these_cas() ->
     seeds = [seed.reveal() for seed, _ in cluster_secrets.engine_authorities(kept, PKI)]
     assert len(seeds) == 1
     assert seeds[0] not in secrets_file.dump(worker_secrets()).reveal()
-    assert engine_port.read_engine_token(worker(cluster()).host) is not None
+    assert engine_tls_port.read_engine_token(worker(cluster()).host) is not None

@@ -1,21 +1,20 @@
-"""The list that `nodeagent backup` prints: the backups of the cluster, and those on this node."""
+"""Reads the backups of the cluster, and those on this node, for `nodeagent backup`."""
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator
 from dataclasses import replace
 
 from nodeagent.agent.features.backups import saved_state
 from nodeagent.agent.features.backups.collect_status import summarise
 from nodeagent.agent.features.backups.replicate_and_run_commands import BackupJob
-from nodeagent.agent.features.volumes import list_volumes
+from nodeagent.agent.features.volumes import read_backup_state
 from nodeagent.agent.features.volumes.cluster_records import backed_up_volumes
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.shared.backups import file_names, missing_volumes, status_message
-from nodeagent.shared.backups.listing import BackupListing, ListedBackup
 from nodeagent.shared.records.backup_records import BackupIndex
+from nodeagent.shared.reports.backup_list import BackupListing, ListedBackup
 
 
 def read(job: BackupJob) -> BackupListing:
@@ -43,23 +42,4 @@ def read(job: BackupJob) -> BackupListing:
     failures = {name: failure.error for name, failure in index.failures.items()}
     missing = missing_volumes.in_swarm(job.host, backed_up_volumes(job.spec, job.host))
     listing = BackupListing(message, backups, list(index.replica_holders), failures, missing)
-    return list_volumes.add_to(listing, job.spec, job.host)
-
-
-def lines(listing: BackupListing, now: float) -> Iterator[str]:
-    """Yield the list as text. The rows of its table are indented, and the messages are not."""
-    yield f"backups: {listing.message}"
-    for backup in listing.backups:
-        flags = [
-            flag for flag, is_set in (("here", backup.is_here), ("sent", backup.is_sent)) if is_set
-        ]
-        yield f"  {backup.name}  {-(-backup.size // 1024):7} KiB  {', '.join(flags)}".rstrip()
-    if listing.backups:
-        replica_holders = "".join(f" and {name}" for name in listing.replica_holders)
-        yield f"kept in {paths.BACKUPS} on all servers{replica_holders}"
-    yield from list_volumes.lines(listing.stored_volumes, now)
-    for name, failure in listing.failures.items():
-        yield f"{name}: {failure}"
-    yield from listing.notes
-    if listing.volumes or not listing.stored_volumes:
-        yield from filter(None, [missing_volumes.sentence(listing.volumes)])
+    return read_backup_state.add_to(listing, job.spec, job.host)

@@ -13,7 +13,7 @@ from dataclasses import replace
 from nodeagent.agent.converge.changes import Change
 from nodeagent.agent.converge.consul_changes import UpdateRecord
 from nodeagent.agent.converge.service_and_node_updates import UpdateService
-from nodeagent.agent.features.drain.saved_rollback_specs import MoveRecord, spec_digest
+from nodeagent.agent.features.drain.move_record import MoveRecord, spec_digest
 from nodeagent.agent.features.drain.service_with_tasks import Workload
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.swarm.services import with_force_update

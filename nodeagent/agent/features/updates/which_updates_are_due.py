@@ -1,4 +1,4 @@
-"""Selects the packages that a machine upgrades, of all that its package sources offer.
+"""Selects the packages that a machine upgrades, and the release of nodeagent.
 
 The Engine stays within its major version until the spec names another: Docker 29 dropped the API
 versions that many programs used. So do containerd and runc, which come with it.
@@ -6,12 +6,17 @@ versions that many programs used. So do containerd and runc, which come with it.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import replace
 
+from nodeagent import __version__
+from nodeagent.agent.steps.members.members_state import MembersState
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.versions import version_numbers
 from nodeagent.machine.linux.apt_protocol import PackageManager, Upgrade
+from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.spec.keys_and_defaults.updates import Updates
+from nodeagent.spec.spec import NodeSpec
 
 #: Packages whose update restarts an Engine, in Debian, Ubuntu and from Docker.
 ENGINE_PACKAGES = (
@@ -77,3 +82,43 @@ def major(version: str) -> int:
 def without_epoch(version: str) -> str:
     """Return a version without the number that Debian sorts by first (deb-version(7))."""
     return version.rpartition(":")[2]
+
+
+def choose_release(spec: NodeSpec, cluster: MembersState, chosen: str) -> str:
+    """Return the newest nodeagent that any server offers to all nodes, as `VERSION SHA256`.
+
+    Only servers can write the keys that are read here: whoever chooses the release has all machines
+    run their program. Nothing says which of two builds of one version is newer. So the one that was
+    `chosen` stays while a server has it, and all nodes get the same.
+    """
+    keys = KvKeys(spec.key_prefix)
+    releases = [cluster.entry(keys.release(node)).value for node in cluster.voters]
+    if chosen in releases:
+        releases.insert(0, chosen)  # of equals, max takes the first
+    return max(releases, key=numbers_of_release, default="")
+
+
+def numbers_of_release(release: str) -> tuple[int, ...]:
+    """Return what a release, as `VERSION SHA256`, is compared by."""
+    return version_numbers(release.partition(" ")[0])
+
+
+@frozen_dataclass
+class DueUpdates:
+    """The updates that this machine can have, of those that the spec asks for."""
+
+    packages: tuple[Upgrade, ...] = ()
+    held: tuple[str, ...] = ()
+    restarts_engine: bool = False  # it still runs binaries that an earlier update has replaced
+    consul: str = ""  # the image, if its tag points to a newer one by now
+    nodeagent: str = ""  # the newest release, as `VERSION SHA256`, if it is newer than this one
+
+    def descriptions(self) -> Iterator[str]:
+        """Yield one line for each update, as the node reports and logs it."""
+        yield from map(str, self.packages)
+        if self.restarts_engine:
+            yield "restart of the updated Engine"
+        if self.consul:
+            yield self.consul
+        if self.nodeagent:
+            yield f"nodeagent {__version__} to {self.nodeagent.partition(' ')[0]}"

@@ -1,7 +1,7 @@
 """The step `signing`: gives each Engine of a classic Swarm a Consul token and a certificate.
 
 The Engine's port presents the certificate, and the Engine uses the token to store its networks in
-Consul. A server creates its own token and issues its own certificate (engine_port.py). A worker
+Consul. A server creates its own token and issues its own certificate (engine_tls_port.py). A worker
 generates a key and writes a request to a KV key that only it can write, with the secret of its
 token sealed for the servers. Any server compares the name and the address with Consul's members,
 creates the token and signs the certificate.

@@ -1,0 +1,96 @@
+"""The list of backups and volumes that `nodeagent backup` prints, as text and as JSON."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Annotated
+
+from nodeagent.core import json_records, paths
+from nodeagent.core.control_characters import one_line
+from nodeagent.core.durations import format_duration
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.core.sizes import format_size
+from nodeagent.shared.backups import missing_volumes
+from nodeagent.shared.records.backup_records import MissingVolume
+
+_KINDS = {"consistent": "consistent", "dump": "with a dump", "inconsistent": "NOT consistent"}
+
+
+@frozen_dataclass
+class ListedBackup:
+    """One backup in the list; the fields are keys of `--json`."""
+
+    name: str
+    taken_at: float  # in s since 1970
+    size: int  # in bytes
+    is_here: bool
+    is_sent: bool
+
+
+@frozen_dataclass
+class ListedVolume:
+    """A volume of one machine, and its last backup; the fields are keys of `--json`."""
+
+    name: str
+    node: str
+    repository: str
+    is_lost: bool  # that machine is no live node
+    services: tuple[str, ...]
+    taken_at: float  # in s since 1970; 0: it has no backup yet
+    size: int  # in bytes
+    consistency: str
+    paused_s: float
+    problems: list[str]
+
+
+@frozen_dataclass
+class BackupListing:
+    """The list as `--json` prints it."""
+
+    message: Annotated[str, json_records.Key("sentence")]
+    backups: list[ListedBackup]  # the newest first
+    # The workers that have copies, in addition to all servers.
+    replica_holders: Annotated[list[str], json_records.Key("keepers")]
+    failures: dict[str, str]
+    # None: the node cannot list the services, or has a release without this key.
+    volumes: Annotated[tuple[MissingVolume, ...] | None, json_records.Key("not_backed_up")] = None
+    # On a worker, only its own.
+    stored_volumes: Annotated[tuple[ListedVolume, ...], json_records.Key("volumes")] = ()
+    notes: tuple[str, ...] = ()  # on restores of volumes that are not done
+
+
+def lines(listing: BackupListing, now: float) -> Iterator[str]:
+    """Yield the list as text. The rows of its table are indented, and the messages are not."""
+    yield f"backups: {listing.message}"
+    for backup in listing.backups:
+        flags = [
+            flag for flag, is_set in (("here", backup.is_here), ("sent", backup.is_sent)) if is_set
+        ]
+        yield f"  {backup.name}  {-(-backup.size // 1024):7} KiB  {', '.join(flags)}".rstrip()
+    if listing.backups:
+        replica_holders = "".join(f" and {name}" for name in listing.replica_holders)
+        yield f"kept in {paths.BACKUPS} on all servers{replica_holders}"
+    yield from _volume_lines(listing.stored_volumes, now)
+    for name, failure in listing.failures.items():
+        yield f"{name}: {failure}"
+    yield from listing.notes
+    if listing.volumes or not listing.stored_volumes:
+        yield from filter(None, [missing_volumes.sentence(listing.volumes)])
+
+
+def _volume_lines(volumes: Sequence[ListedVolume], now: float) -> Iterator[str]:
+    """Yield a table, whose rows are indented, and then the problems."""
+    if not volumes:
+        return
+    rows = [("VOLUME", "NODE", "SIZE", "AGE", "BACKUP")]
+    for each in volumes:
+        node = f"{each.node} (lost)" if each.is_lost else each.node
+        age = format_duration(max(now - each.taken_at, 0))
+        last = (format_size(each.size), age, _KINDS.get(each.consistency, ""))
+        rows.append((one_line(each.name), node, *(last if each.taken_at else ("-", "-", "none"))))
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    yield "volumes:"
+    for row in rows:
+        yield "  " + "  ".join(map(str.ljust, row, widths)).rstrip()
+    for each in volumes:
+        yield from (f"{each.name} on {each.node}: {problem}" for problem in each.problems)
