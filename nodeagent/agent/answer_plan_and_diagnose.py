@@ -12,9 +12,8 @@ from pathlib import Path
 
 from nodeagent.agent.converge import cycle
 from nodeagent.agent.converge.changes import EnableUnit
-from nodeagent.agent.converge.cycle import StepResult, run_cycle
-from nodeagent.agent.converge.plan import AnyStep
-from nodeagent.agent.reporting.plan_report import plan_row
+from nodeagent.agent.converge.cycle import Preview, StepResult, run_cycle
+from nodeagent.agent.converge.plan import AnyStep, Plan
 from nodeagent.agent.step_order import STEPS
 from nodeagent.agent.steps.node import resolve_spec
 from nodeagent.agent.steps.node.identity import recorded_role
@@ -22,6 +21,7 @@ from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.machine import local_host
 from nodeagent.machine.host_wrappers import without_sd_notify
+from nodeagent.machine.model import JsonObject
 from nodeagent.machine.process.steps_socket import StepCallback
 from nodeagent.machine.protocols import Host
 from nodeagent.spec.spec import NodeSpec
@@ -66,3 +66,18 @@ def report_plans(report: StepCallback, spec_path: Path = paths.SPEC) -> None:
     spec = resolve_spec.load(host, spec_path)
     for preview in cycle.preview(spec, host, current_steps(spec, host)):
         report(plan_row(preview))
+
+
+def plan_row(preview: Preview) -> JsonObject:
+    """Return what a cycle would do in one step, for `nodeagent plan`."""
+    plan = preview.plan or Plan()
+    return {
+        "name": preview.name,
+        "summary": plan.summary,
+        "changes": [str(change) for change in plan.changes],
+        "waits_for": plan.waits_for,
+        "blocked": plan.blocked,
+        "fix": plan.fix,
+        "is_known": preview.plan is not None,
+        "error": preview.error,
+    }

@@ -3,13 +3,10 @@
 from __future__ import annotations
 
 import argparse
-import contextlib
 from collections.abc import Callable, Mapping, Sequence
-from pathlib import Path
 from typing import Any, NamedTuple, NoReturn
 
 from nodeagent.commands.verbs import INTERNAL_VERBS, VERBS
-from nodeagent.core import paths
 
 Run = Callable[[argparse.Namespace], int]  # runs a verb and returns its exit code
 
@@ -155,23 +152,3 @@ def add_verb(verbs: Any, name: str, run: Run | None, *, example: str, about: str
     )
     parser.set_defaults(run=run)
     return parser
-
-
-def add_spec_option(parser: argparse.ArgumentParser) -> None:
-    """Add `--spec`, for verbs that work on this node by its spec."""
-    parser.add_argument(
-        "--spec",
-        type=Path,
-        metavar="FILE",
-        default=paths.SPEC,
-        help=f"the spec; default {paths.SPEC}",
-    )
-
-
-def seconds(text: str) -> float:
-    """Read a time from the command line: finite and above 0, or argparse reports a mistake."""
-    with contextlib.suppress(ValueError):
-        value = float(text)
-        if 0 < value < float("inf"):
-            return value
-    raise argparse.ArgumentTypeError(f"{text!r}: a number of seconds above 0 is needed")

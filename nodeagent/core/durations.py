@@ -1,4 +1,6 @@
-"""Parses and formats durations."""
+"""Parses and formats durations, and formats points in time."""
+
+import time
 
 MINUTE_S = 60
 HOUR_S = 3600
@@ -22,3 +24,8 @@ def format_duration(duration_s: float) -> str:
     if duration_s >= MINUTE_S:
         return f"{duration_s // MINUTE_S:.0f} min"
     return f"{duration_s // 1:.0f} s"
+
+
+def format_time(at: float) -> str:
+    """Return a time in s since 1970 as `2026-12-24 18:00:00 UTC`."""
+    return time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(at))

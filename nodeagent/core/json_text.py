@@ -14,7 +14,8 @@ import re
 from collections.abc import Callable, Iterator
 from typing import Any
 
-MAX_LEVELS = 50  # of nested objects and arrays; a container's file has 7
+from nodeagent.core.file_limits import MAX_LEVELS
+
 MAX_DIGITS = 19  # as many as 64 bits can need
 MAX_TIME_S = 1e11  # about 3,000 years after 1970; a later time is invalid
 

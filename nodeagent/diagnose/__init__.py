@@ -14,7 +14,6 @@ is unknown if a fact that it needs is. The subjects share these files:
 | `startup_grace_periods.py` | decides whether the node is still coming up |
 | `root_cause.py` | separates the root cause from its consequences |
 | `safe_advice.py` | keeps fixes from taking a running Engine down |
-| `concurrent_changes.py` | repeats a diagnosis during which the agent changed the node |
 | `bundle.py` | facts in a file, to be checked on another machine |
 
 The types of findings are in shared/findings.py, and shared/reports/ formats the verdict.

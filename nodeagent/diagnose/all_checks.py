@@ -60,9 +60,9 @@ from nodeagent.diagnose.engine import (
     journal,
     leaked_ports,
     proxy_and_warnings,
+    read_unit,
     socket_and_api_version,
     storage_driver,
-    unit_and_flags,
     version_too_old_or_new,
 )
 from nodeagent.diagnose.engine.daemon_json import (
@@ -113,8 +113,8 @@ from nodeagent.diagnose.swarm import (
 )
 from nodeagent.diagnose.units import (
     details_facts,
+    docker_consul_and_agent,
     journal_and_process_facts,
-    required_units,
 )
 from nodeagent.diagnose.use import (
     apt_sources,
@@ -168,7 +168,7 @@ SOURCES: tuple[FactSource[Any], ...] = (
     ports_taken.CONSUL_INGRESS,
     dns_port.CONSUL_DNS,
     container_services.EXPECTED_SERVICES,
-    unit_and_flags.ENGINE_SERVICE,
+    read_unit.ENGINE_SERVICE,
     installed_dockerd.PROGRAM,
     docker_info.INFO,
     journal.LOG,
@@ -243,7 +243,7 @@ CHECKS: tuple[Check, ...] = (
     *node_reachability.CHECKS,
     *dns_servers.CHECKS,
     *cloud_init.CHECKS,
-    *required_units.CHECKS,
+    *docker_consul_and_agent.CHECKS,
     *config_changed.CHECKS,
     *data_directory.CHECKS,
     *ports_taken.CHECKS,

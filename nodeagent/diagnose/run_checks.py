@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import contextlib
 import difflib
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
+from nodeagent.core import json_text, paths
 from nodeagent.core.errors import HostError
 from nodeagent.core.redaction import Redactor
 from nodeagent.diagnose.all_checks import CHECKS, SOURCES
@@ -21,7 +22,10 @@ from nodeagent.diagnose.root_cause import judge
 from nodeagent.diagnose.safe_advice import ENGINE_CONFIG_CHECKS, protect_running_engine
 from nodeagent.diagnose.service_failures.connections.read_recent_logs import TROUBLE
 from nodeagent.diagnose.service_failures.read_services import SERVICES
+from nodeagent.machine.protocols import Files
 from nodeagent.shared.findings import Check, Facts, Verdict, matches
+
+MAX_ATTEMPTS = 4  # so that a fault is reported even if the agent never stops changing things
 
 
 def collect_facts(
@@ -97,3 +101,34 @@ def suggest_name(name: str) -> str:
     if not close_names:
         return "nodeagent diagnose --list names all"
     return f"did you mean {close_names[0]}?"
+
+
+def diagnose_until_stable(
+    diagnose_once: Callable[[], tuple[Facts, Verdict]], files: Files, *, is_root: bool = False
+) -> tuple[Facts, Verdict]:
+    """Call `diagnose_once` until it finds no fault, or the agent made no progress during the call.
+
+    Facts are collected while the agent runs, without its lock. A file may be missing when it is
+    read, and its step may be done a moment later. Together, these facts look like a fault.
+
+    An incomplete result gets one more attempt: a source may have been late only because systemd or
+    the processors were busy for a moment. Without root it would be incomplete again. Return the
+    result of the last call.
+    """
+    for attempt in range(MAX_ATTEMPTS):
+        before = _step_states(files)
+        facts, verdict = diagnose_once()
+        if is_root and attempt == 0 and verdict.outcome == "incomplete":
+            continue
+        if verdict.outcome in ("ok", "converging") or _step_states(files) == before:
+            break
+    return facts, verdict
+
+
+def _step_states(files: Files) -> list[str]:
+    """Return the state of each step, or the change it is making; [] if the status is unreadable."""
+    try:
+        steps = json_text.parse(files.read(paths.STATUS) or "")["steps"].values()
+        return [step["sentence" if step["state"] == "changing" else "state"] for step in steps]
+    except (HostError, ValueError, TypeError, KeyError, AttributeError):
+        return []

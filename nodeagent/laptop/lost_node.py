@@ -1,14 +1,16 @@
-"""Asks the servers whether a node that its owner calls destroyed is down, and what data it had."""
+"""Asks the servers about a node that is lost or removed: whether it is down, and about its data."""
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Iterator, Sequence
 
 from nodeagent.core.control_characters import one_line
 from nodeagent.core.errors import HostError, RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.laptop import disruption
+from nodeagent.laptop import disruption, download_backup
 from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
+from nodeagent.laptop.ssh.remote_verbs import command_here
 from nodeagent.machine import polling
 from nodeagent.machine.docker.responses import parse_swarm_node, parse_swarm_service
 from nodeagent.machine.model import short_hostname
@@ -85,3 +87,16 @@ def confirm_down(cluster: RemoteCluster, name: str) -> LostNode:
         f"the cluster says that {name} is running, so nothing was changed: if you have just "
         "destroyed it, run this again in a minute"
     )
+
+
+def describe_backups_of(cluster: RemoteCluster, name: str, onto: str = "NODE") -> Iterator[str]:
+    """Yield lines that say how the volumes of a machine that is removed get onto another one."""
+    section = (cluster.directory.cluster_yaml().content or {}).get("backups")
+    if not isinstance(section, dict) or not section.get("volumes"):
+        return
+    with contextlib.suppress(HostError):
+        for volume in download_backup.read_listing(cluster)[1].stored_volumes:
+            if volume.node == name.lower() and volume.taken_at:
+                options = (f"volume/{volume.name}", "--from", volume.repository, "--node", onto)
+                yield f"To restore the last backup of its volume {volume.name} on another machine:"
+                yield f"  {command_here(cluster, 'backup', '--restore-object', *options)}"

@@ -13,7 +13,7 @@ from dataclasses import replace
 from nodeagent.core.control_characters import one_line
 from nodeagent.core.errors import HostError, NodeagentError, RefusedError, WrongMachine
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.laptop import disruption, lost_node, volumes
+from nodeagent.laptop import disruption, lost_node
 from nodeagent.laptop.directory import write_cluster_yaml
 from nodeagent.laptop.fetch_status import find_server, listed_servers
 from nodeagent.laptop.machine_lists.machine_list import Target
@@ -69,7 +69,7 @@ def remove_machine(pusher: Pusher, request: RemoveRequest, held: PushLock | None
         if request.is_destroyed:
             states.pop(machine, None)
         cluster.say(_describe(machine, is_destroyed=request.is_destroyed))
-        for line in volumes.describe_backups_of(cluster, machine.name):
+        for line in lost_node.describe_backups_of(cluster, machine.name):
             cluster.say(line)
         removal = _Removal(pusher, lock, request, machine, states, has_answered)
         if not request.is_destroyed:  # only a server can tell what the removal does to services
@@ -99,7 +99,7 @@ def _remove_unlisted(pusher: Pusher, request: RemoveRequest) -> None:
     with push_lock.hold(cluster, is_plan=request.is_plan) as lock:
         lost = lost_node.confirm_down(cluster, request.name)
         cluster.say(f"{lost.name}: is down and not on the list; it is removed from the cluster")
-        for line in (*lost.describe_data(), *volumes.describe_backups_of(cluster, lost.name)):
+        for line in (*lost.describe_data(), *lost_node.describe_backups_of(cluster, lost.name)):
             cluster.say(line)
         if request.is_plan or not lost.entries:
             return

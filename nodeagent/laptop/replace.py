@@ -12,7 +12,7 @@ from collections.abc import Callable
 
 from nodeagent.core.errors import Exit, RefusedError, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.laptop import lost_node, volumes
+from nodeagent.laptop import lost_node
 from nodeagent.laptop.bootstrap.machine_facts import MachineFacts
 from nodeagent.laptop.machine_lists.machine_list import Target
 from nodeagent.laptop.push import lock as push_lock
@@ -134,7 +134,7 @@ def _check_directory(pusher: Pusher, new: Target) -> Target:
 def _describe_data(cluster: RemoteCluster, lost: lost_node.LostNode) -> list[str]:
     """Return the lines that say which data was on the old machine, and how to restore it."""
     lines = list(lost.describe_data())
-    restores = list(volumes.describe_backups_of(cluster, lost.name, onto=lost.name))
+    restores = list(lost_node.describe_backups_of(cluster, lost.name, onto=lost.name))
     if lines:
         lines.append("A task that starts on the new machine does not find that data.")
     if lines and not restores:

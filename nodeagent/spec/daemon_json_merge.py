@@ -21,9 +21,9 @@ from dataclasses import field, replace
 from pathlib import Path
 from typing import Annotated, Any
 
-from nodeagent.core import json_records, paths, port_numbers
+from nodeagent.core import file_limits, json_records, paths, port_numbers
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.spec import document, file_size_limits
+from nodeagent.spec import document
 from nodeagent.spec.dockerd_flags import (
     Command,
     DockerdFlag,
@@ -162,7 +162,7 @@ def parse(text: str | None) -> Options:
     if not text.strip():
         return {}
     try:
-        options = document.load_json(text, file_size_limits.JSON_FILE, _object_without_duplicates)
+        options = document.load_json(text, file_limits.JSON_FILE, _object_without_duplicates)
     except json.JSONDecodeError as error:
         raise ValueError(f"line {error.lineno}: {error.msg}") from None
     if not isinstance(options, dict):

@@ -18,18 +18,18 @@ import yaml
 
 from nodeagent.core import json_text
 from nodeagent.core.errors import Problem, SpecError
-from nodeagent.machine.terminal import input_file
-from nodeagent.spec import yaml_syntax_errors
-from nodeagent.spec.file_size_limits import (
+from nodeagent.core.file_limits import (
     ANY_YAML,
     MACHINE_LIST,
+    MAX_LEVELS,
+    MAX_VALUES,
+    MAX_YAML_VALUES,
     SPEC,
     SizeLimit,
 )
+from nodeagent.machine.terminal import input_file
+from nodeagent.spec import yaml_syntax_errors
 
-MAX_LEVELS = json_text.MAX_LEVELS
-MAX_VALUES = 200_000  # keys, lists and mappings count, too
-MAX_YAML_VALUES = 50_000  # PyYAML needs two seconds for so many
 _MAX_NUMBER_LENGTH = 1000  # Python does not write an integer of more than 4,300 digits
 _INTEGER_TAG = "tag:yaml.org,2002:int"
 

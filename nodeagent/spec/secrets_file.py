@@ -14,7 +14,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from nodeagent.core import paths
+from nodeagent.core import file_limits, paths
 from nodeagent.core.errors import HostError, Problem, Secret, SpecError
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.protocols import Files, Pki
@@ -24,7 +24,7 @@ from nodeagent.machine.terminal.input_file import (
     display_name,
     is_zero_filled,
 )
-from nodeagent.spec import document, file_size_limits
+from nodeagent.spec import document
 from nodeagent.spec.cluster_secrets import (
     PURPOSES,
     Secrets,
@@ -71,7 +71,7 @@ def load(file: Path, role: Role, files: Files, pki: Pki) -> Secrets:
     """
     if file == STANDARD_INPUT:
         try:
-            text = document.read_bytes(file, file_size_limits.JSON_FILE).decode(
+            text = document.read_bytes(file, file_limits.JSON_FILE).decode(
                 "utf-8", "surrogateescape"
             )
         except document.LimitError as error:
@@ -155,7 +155,7 @@ def _parse_object(text: str, role: Role) -> JsonObject:
             raise _InvalidSecrets("", "is empty")
         if is_zero_filled(data):
             raise _InvalidSecrets("", "holds only zero bytes, as a file may after a power cut")
-        content = document.load_json(decode(data), file_size_limits.JSON_FILE)
+        content = document.load_json(decode(data), file_limits.JSON_FILE)
     except UnicodeError:
         raise _InvalidSecrets("", "is not text in UTF-8 or UTF-16") from None
     if not isinstance(content, dict):

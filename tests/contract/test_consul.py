@@ -30,11 +30,11 @@ from nodeagent.agent.features.services.which_containers_register import (
     PublishedService,
     derive_services,
 )
-from nodeagent.agent.operations import list_services
 from nodeagent.agent.steps.classic import swarm_containers
 from nodeagent.agent.steps.consul import saved_voter_names
 from nodeagent.agent.steps.secrets import acl_policies, acl_tokens
 from nodeagent.agent.steps.secrets.secret_files import certificate_names
+from nodeagent.commands.node import services
 from nodeagent.core import paths
 from nodeagent.core.errors import AccessDenied, HostError, NoAnswer, Secret
 from nodeagent.machine.consul import client as adapter
@@ -749,7 +749,7 @@ def test_an_invalid_service_name_hides_no_other(real_rig: Rig) -> None:
         real_rig.agent.register_container(entry)
 
     def is_listed() -> bool | Waiting:
-        listed = list_services.read(Nobody())["services"]
+        listed = services.read(Nobody())["services"]
         endpoints = {
             each["name"]: [found["place"] for found in each["instances"]] for each in listed
         }
@@ -758,7 +758,7 @@ def test_an_invalid_service_name_hides_no_other(real_rig: Rig) -> None:
         return (is_complete and endpoints["web"] == [own_endpoint]) or Waiting(endpoints)
 
     wait_until(is_listed, CONVERGE_S, "a list of all services")
-    assert "shop//web: nobody finds" in list_services.format_table(list_services.read(Nobody()), 80)
+    assert "shop//web: nobody finds" in services.format_table(services.read(Nobody()), 80)
     for id_ in real_rig.agent.container_services():
         real_rig.agent.deregister(id_)
 

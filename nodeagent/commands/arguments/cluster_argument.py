@@ -12,9 +12,6 @@ if TYPE_CHECKING:
     from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
     from nodeagent.machine.protocols import RemoteShell
 
-PLAN_HELP = "show what would be done; change nothing"
-PLAN_ENDING = "Nothing was changed. To do it, leave out --plan."
-
 
 def add_cluster_argument(parser: argparse.ArgumentParser, *, is_optional: bool = False) -> None:
     """Add CLUSTER, as `directory`. A verb for which it is optional works on this node otherwise."""

@@ -14,12 +14,13 @@ def read_machine_list(file: Path) -> str:
     Bytes that cannot be decoded are replaced. Names and addresses are ASCII, so a spreadsheet may
     have its notes in any code page.
     """
+    from nodeagent.core import file_limits
     from nodeagent.machine.terminal import input_file
-    from nodeagent.spec import document, file_size_limits
+    from nodeagent.spec import document
 
     file_name = input_file.display_name(file)
     try:
-        data = document.read_bytes(file, file_size_limits.MACHINE_LIST)
+        data = document.read_bytes(file, file_limits.MACHINE_LIST)
     except OSError as error:
         raise UsageError(f"{file_name} cannot be read: {error.strerror}") from error
     except document.LimitError as error:

@@ -6,12 +6,8 @@ import argparse
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from nodeagent.commands.arguments.cluster_argument import (
-    PLAN_ENDING,
-    PLAN_HELP,
-    add_cluster_argument,
-    open_cluster,
-)
+from nodeagent.commands.arguments.cluster_argument import add_cluster_argument, open_cluster
+from nodeagent.commands.arguments.common_flags import PLAN_ENDING, PLAN_HELP
 from nodeagent.commands.arguments.release_argument import release_finder
 from nodeagent.commands.change.push import make_pusher
 from nodeagent.commands.confirm import confirm

@@ -20,11 +20,10 @@ from nodeagent.commands.arguments.node_or_cluster import (
     refuse_options,
 )
 from nodeagent.commands.change import restore_volume
-from nodeagent.commands.root_check import require_root
+from nodeagent.commands.require_root_or_linux import require_root
 from nodeagent.commands.verb_parser import FormerOption, add_verb
 from nodeagent.core import json_records, paths
 from nodeagent.core.errors import Exit, HostError, RefusedError, UsageError
-from nodeagent.shared.reports import backup_list
 
 if TYPE_CHECKING:
     from nodeagent.agent.features.backups.replicate_and_run_commands import BackupJob
@@ -212,6 +211,7 @@ def _say_missing_volumes(volumes: Sequence[MissingVolume] | None) -> None:
 
 
 def _print_list(listed: BackupListing, *, is_json: bool) -> None:
+    from nodeagent.shared.reports import backup_list
 
     if is_json:
         print(json.dumps({"schema_version": 1, **json_records.to_json(listed)}, indent=2))

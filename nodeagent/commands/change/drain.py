@@ -7,14 +7,15 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from nodeagent.commands.arguments.cluster_argument import add_cluster_argument, open_cluster
+from nodeagent.commands.arguments.common_flags import seconds
 from nodeagent.commands.arguments.node_or_cluster import (
     is_cluster_directory,
     is_node,
     not_a_cluster_error,
 )
 from nodeagent.commands.messages import say
-from nodeagent.commands.root_check import require_root
-from nodeagent.commands.verb_parser import add_verb, seconds
+from nodeagent.commands.require_root_or_linux import require_root
+from nodeagent.commands.verb_parser import add_verb
 from nodeagent.core import paths
 from nodeagent.core.errors import Exit, RefusedError, UsageError
 from nodeagent.shared.drain_timeouts import MAX_MOVE_TIMEOUT_S, MOVE_TIMEOUT_S

@@ -7,14 +7,11 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from nodeagent.commands.arguments.cluster_argument import (
-    PLAN_ENDING,
-    add_cluster_argument,
-    open_cluster,
-)
+from nodeagent.commands.arguments.cluster_argument import add_cluster_argument, open_cluster
+from nodeagent.commands.arguments.common_flags import PLAN_ENDING, seconds
 from nodeagent.commands.arguments.release_argument import release_finder
 from nodeagent.commands.messages import say
-from nodeagent.commands.verb_parser import add_verb, seconds
+from nodeagent.commands.verb_parser import add_verb
 from nodeagent.core.errors import Exit
 from nodeagent.laptop.ssh.timeouts_and_retries import PUSH_TIMEOUT_S
 

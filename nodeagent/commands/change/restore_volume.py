@@ -9,7 +9,7 @@ import time
 
 from nodeagent.commands.arguments.cluster_argument import open_cluster
 from nodeagent.commands.messages import say
-from nodeagent.commands.root_check import require_root
+from nodeagent.commands.require_root_or_linux import require_root
 from nodeagent.core.durations import DAY_S, MINUTE_S
 from nodeagent.core.errors import Exit, RefusedError, UsageError
 

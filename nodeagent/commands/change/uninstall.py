@@ -7,11 +7,8 @@ import shlex
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from nodeagent.commands.arguments.cluster_argument import (
-    PLAN_HELP,
-    add_cluster_argument,
-    open_cluster,
-)
+from nodeagent.commands.arguments.cluster_argument import add_cluster_argument, open_cluster
+from nodeagent.commands.arguments.common_flags import PLAN_HELP
 from nodeagent.commands.change.push import make_pusher
 from nodeagent.commands.confirm import can_ask, confirm
 from nodeagent.commands.create.bootstrap import make_bootstrap

@@ -8,7 +8,7 @@ import sys
 from typing import TYPE_CHECKING, Any
 
 from nodeagent.commands.arguments.cluster_argument import add_cluster_argument, open_cluster
-from nodeagent.commands.root_check import require_root
+from nodeagent.commands.require_root_or_linux import require_root
 from nodeagent.commands.verb_parser import FormerOption, add_verb
 from nodeagent.core import paths
 from nodeagent.core.errors import Exit, RefusedError, UsageError

@@ -11,7 +11,7 @@ import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from nodeagent.commands.arguments.cluster_argument import PLAN_ENDING
+from nodeagent.commands.arguments.common_flags import PLAN_ENDING
 from nodeagent.commands.arguments.machines_argument import read_machine_list
 from nodeagent.commands.arguments.release_argument import release_finder
 from nodeagent.commands.change.drain import make_drain_client
@@ -19,7 +19,8 @@ from nodeagent.commands.confirm import confirm
 from nodeagent.commands.create.bootstrap import check_cluster_name, make_bootstrap
 from nodeagent.commands.create.print_next_steps import print_next_steps
 from nodeagent.commands.messages import say
-from nodeagent.commands.root_check import require_root
+from nodeagent.commands.node import apply
+from nodeagent.commands.require_root_or_linux import require_root
 from nodeagent.commands.run_or_query_steps import make_loop
 from nodeagent.commands.verb_parser import add_verb
 from nodeagent.core import paths
@@ -154,7 +155,6 @@ def _switch_options(autolock: Autolock, *, is_as_found: bool) -> None:
     """Switch this node to its spec's options or back, and unlock its Engine after the restart."""
     from nodeagent.agent.converge import pause
     from nodeagent.agent.operations import adopt_node
-    from nodeagent.shared.reports import node_status
 
     def is_finished(cycle: Cycle) -> bool:
         is_locked = any(result.code == "swarm-locked" for result in cycle.results)
@@ -164,7 +164,7 @@ def _switch_options(autolock: Autolock, *, is_as_found: bool) -> None:
 
     def converge() -> Cycle:
         arguments = argparse.Namespace(spec=paths.SPEC, verb="adopt")
-        return make_loop(arguments, node_status.ProgressPrinter(sys.stdout)).run(
+        return make_loop(arguments, apply.ProgressPrinter(sys.stdout)).run(
             is_finished, READY_TIMEOUT_S
         )
 

@@ -10,7 +10,8 @@ import argparse
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from nodeagent.commands.arguments.cluster_argument import PLAN_ENDING, open_cluster
+from nodeagent.commands.arguments.cluster_argument import open_cluster
+from nodeagent.commands.arguments.common_flags import PLAN_ENDING
 from nodeagent.commands.arguments.machines_argument import read_machine_list
 from nodeagent.commands.arguments.release_argument import release_finder
 from nodeagent.commands.change.backup import open_restore_source

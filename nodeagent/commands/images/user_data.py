@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from nodeagent.commands.change.backup import open_restore_source
-from nodeagent.commands.root_check import require_root
+from nodeagent.commands.require_root_or_linux import require_root
 from nodeagent.commands.verb_parser import add_verb
 from nodeagent.core import paths
 from nodeagent.core.errors import Exit, UsageError

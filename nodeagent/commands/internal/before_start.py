@@ -11,8 +11,9 @@ import argparse
 import logging
 from typing import Any
 
-from nodeagent.commands.root_check import require_root
-from nodeagent.commands.verb_parser import add_spec_option, add_verb
+from nodeagent.commands.arguments.common_flags import add_spec_option
+from nodeagent.commands.require_root_or_linux import require_root
+from nodeagent.commands.verb_parser import add_verb
 from nodeagent.core.errors import Exit
 
 log = logging.getLogger(__name__)

@@ -9,7 +9,7 @@ from typing import Any, NoReturn
 
 from nodeagent.commands.change.drain import make_drain_client
 from nodeagent.commands.messages import say
-from nodeagent.commands.root_check import require_root
+from nodeagent.commands.require_root_or_linux import require_root
 from nodeagent.commands.verb_parser import add_verb
 from nodeagent.core.errors import Exit
 

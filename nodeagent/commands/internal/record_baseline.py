@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 from typing import TYPE_CHECKING, Any
 
-from nodeagent.commands.root_check import require_root
+from nodeagent.commands.require_root_or_linux import require_root
 from nodeagent.commands.run_or_query_steps import query_step_states
 from nodeagent.commands.verb_parser import add_verb
 from nodeagent.core import paths

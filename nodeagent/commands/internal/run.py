@@ -6,9 +6,10 @@ import argparse
 import gc
 from typing import TYPE_CHECKING, Any
 
-from nodeagent.commands.root_check import require_root
+from nodeagent.commands.arguments.common_flags import add_spec_option
+from nodeagent.commands.require_root_or_linux import require_root
 from nodeagent.commands.run_or_query_steps import make_loop, require_spec_file
-from nodeagent.commands.verb_parser import add_spec_option, add_verb
+from nodeagent.commands.verb_parser import add_verb
 from nodeagent.core.errors import Exit, SpecError
 
 if TYPE_CHECKING:

@@ -4,24 +4,22 @@ from __future__ import annotations
 
 import argparse
 import json
-import re
 import textwrap
-import time
-from datetime import datetime, timezone
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from nodeagent.commands.arguments.cluster_argument import add_cluster_argument, open_cluster
+from nodeagent.commands.arguments.common_flags import parse_time
 from nodeagent.commands.arguments.node_or_cluster import (
     add_node_option,
     check_node_option,
     refuse_options,
 )
 from nodeagent.commands.internal.record_baseline import make_context, record_under_lock
-from nodeagent.commands.root_check import require_root
+from nodeagent.commands.require_root_or_linux import require_root
 from nodeagent.commands.verb_parser import FormerOption, add_verb
-from nodeagent.core.durations import duration_s
 from nodeagent.core.errors import Exit, HostError, UsageError
+from nodeagent.shared.reports import node_changes
 
 if TYPE_CHECKING:
     from nodeagent.diagnose.baseline.digest_for_peers import BaselineDigest
@@ -83,30 +81,16 @@ def add_like_option(parser: Any) -> None:
     )
 
 
-def parse_time(text: str) -> float:
-    """Read `3d`, `2026-12-24`, `2026-12-24 18:00` (in UTC) or `@SECONDS`, as s since 1970."""
-    span = re.fullmatch(r"(\d{1,6}) ?([mhdw])", text)
-    if span:
-        return max(time.time() - duration_s(span[1] + span[2]), 1.0)
-    if re.fullmatch(r"@\d{1,11}", text):
-        return float(text[1:])
-    try:
-        moment = datetime.fromisoformat(text.removesuffix("Z").removesuffix(" UTC"))
-    except ValueError:
-        forms = "a span such as 90m, 2h, 3d or 1w, or a time such as '2026-12-24 18:00', is needed"
-        raise argparse.ArgumentTypeError(f"{text!r}: {forms}") from None
-    return max(moment.replace(tzinfo=moment.tzinfo or timezone.utc).timestamp(), 1.0)
-
-
 def read_digest(path: Path) -> BaselineDigest:
     """Read a file that `--digest` printed; raises UsageError if it is unreadable or invalid."""
+    from nodeagent.core import file_limits
     from nodeagent.diagnose.baseline.digest_for_peers import BaselineDigest
     from nodeagent.machine.terminal import input_file
-    from nodeagent.spec import document, file_size_limits
+    from nodeagent.spec import document
 
     try:
         digest = BaselineDigest.parse(
-            input_file.decode(document.read_bytes(path, file_size_limits.REPORT))
+            input_file.decode(document.read_bytes(path, file_limits.REPORT))
         )
     except (OSError, ValueError) as error:
         reason = getattr(error, "strerror", error)
@@ -227,13 +211,12 @@ def _print_changes(context: Context, arguments: argparse.Namespace) -> None:
 def _print_list(nodes: list[NodeChanges], *, is_json: bool) -> None:
     from nodeagent.core.redaction import Redactor
     from nodeagent.core.wrap_text import columns
-    from nodeagent.diagnose.baseline import change_list
 
     listed: JsonObject = Redactor().value({"schema_version": 1, "nodes": nodes})
     if is_json:
         print(json.dumps(listed, indent=2))
         return
     width = max(columns(), 40)
-    indent = " " * change_list.TIME_COLUMNS
-    for line in change_list.format_lines(listed["nodes"]):
+    indent = " " * node_changes.TIME_COLUMNS
+    for line in node_changes.format_lines(listed["nodes"]):
         print(textwrap.fill(line, width, subsequent_indent=indent, break_on_hyphens=False))

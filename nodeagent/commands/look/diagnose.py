@@ -16,11 +16,12 @@ import json
 import math
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from nodeagent.commands.arguments.common_flags import seconds
 from nodeagent.commands.arguments.node_or_cluster import (
     add_node_option,
     check_node_option,
@@ -29,7 +30,7 @@ from nodeagent.commands.arguments.node_or_cluster import (
     refuse_options,
 )
 from nodeagent.commands.look.changes import add_like_option, read_digest
-from nodeagent.commands.verb_parser import add_verb, seconds
+from nodeagent.commands.verb_parser import add_verb
 from nodeagent.core import paths
 from nodeagent.core.errors import Exit, UsageError
 
@@ -38,6 +39,13 @@ if TYPE_CHECKING:
     from nodeagent.shared.findings import Facts, Outcome, Verdict
     from nodeagent.shared.reports.diagnose_service_report import ServiceVerdict
 
+EXIT_CODES: Mapping[Outcome, Exit] = {
+    "ok": Exit.OK,
+    "converging": Exit.OK,
+    "fail": Exit.BLOCKED,
+    "warn": Exit.WARNINGS,
+    "incomplete": Exit.INCOMPLETE,
+}
 INTERVAL_S = 2.0  # between two diagnoses with --wait
 
 
@@ -127,8 +135,6 @@ def run(arguments: argparse.Namespace) -> int:
 
     Raises UsageError when a check or a service does not exist, or a bundle cannot be read.
     """
-    from nodeagent.shared.reports import diagnose_report
-
     _tell_cluster_from_service(arguments)
     check_node_option(arguments)
     if arguments.service is not None:
@@ -150,7 +156,7 @@ def run(arguments: argparse.Namespace) -> int:
     if arguments.bundle:
         _write_bundle(arguments, facts, took_s)
         if arguments.bundle == Path("-"):  # it is on standard output, and nothing may follow it
-            return diagnose_report.EXIT_CODES[verdict.outcome]
+            return EXIT_CODES[verdict.outcome]
     if service_verdict is not None:
         from nodeagent.commands.look.diagnose_over_ssh import print_service_verdict
 
@@ -176,11 +182,9 @@ def _tell_cluster_from_service(arguments: argparse.Namespace) -> None:
 
 
 def _exit_code(arguments: argparse.Namespace, outcome: Outcome) -> Exit:
-    from nodeagent.shared.reports import diagnose_report
-
     if outcome == "warn" and arguments.fail_on == "warn":
         return Exit.BLOCKED
-    return diagnose_report.EXIT_CODES[outcome]
+    return EXIT_CODES[outcome]
 
 
 def _refuse_unknown_checks(arguments: argparse.Namespace) -> None:
@@ -220,11 +224,10 @@ def _collect_and_judge(
     # Before the other imports, which take about as long as the container.
     container_probe = None if arguments.facts else ContainerProbe()
 
-    from nodeagent.commands.root_check import require_linux
+    from nodeagent.commands.require_root_or_linux import require_linux
     from nodeagent.commands.run_or_query_steps import query_step_states
     from nodeagent.diagnose import run_checks
     from nodeagent.diagnose.collect import Comparison, Context
-    from nodeagent.diagnose.concurrent_changes import diagnose_until_stable
     from nodeagent.machine.linux.files import LocalFiles
     from nodeagent.machine.probes.local_probes import LocalProbes
     from nodeagent.shared.reports import diagnose_report
@@ -260,7 +263,9 @@ def _collect_and_judge(
         began = time.monotonic()
         if bundled_facts is None:
             is_root = LocalProbes().is_root()
-            facts, verdict = diagnose_until_stable(diagnose_once, LocalFiles(), is_root=is_root)
+            facts, verdict = run_checks.diagnose_until_stable(
+                diagnose_once, LocalFiles(), is_root=is_root
+            )
         else:
             facts, verdict = diagnose_once()
         service_verdict = None
@@ -286,12 +291,13 @@ def _wait_for_next_attempt(deadline: float) -> None:
 
 def _read_bundle(path: Path) -> Facts:
     """Return the facts that `--bundle` wrote; raises UsageError if the file is no bundle."""
+    from nodeagent.core import file_limits
     from nodeagent.diagnose import bundle
     from nodeagent.machine.terminal import input_file
-    from nodeagent.spec import document, file_size_limits
+    from nodeagent.spec import document
 
     try:
-        text = input_file.decode(document.read_bytes(path, file_size_limits.REPORT))
+        text = input_file.decode(document.read_bytes(path, file_limits.REPORT))
         return bundle.read_facts(text)
     except (OSError, ValueError) as error:
         not_a_bundle = f"is not what diagnose --bundle writes ({error})"

@@ -17,8 +17,9 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from nodeagent.commands.arguments.cluster_argument import add_cluster_argument, open_cluster
+from nodeagent.commands.arguments.common_flags import seconds
 from nodeagent.commands.arguments.node_or_cluster import add_node_option, check_node_option
-from nodeagent.commands.verb_parser import add_verb, seconds
+from nodeagent.commands.verb_parser import add_verb
 from nodeagent.core.errors import Exit, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 

@@ -11,7 +11,7 @@ import os
 import sys
 from typing import TYPE_CHECKING, Any
 
-from nodeagent.commands.root_check import require_root
+from nodeagent.commands.require_root_or_linux import require_root
 from nodeagent.commands.verb_parser import add_verb
 from nodeagent.core import json_text, paths, port_numbers
 from nodeagent.core.errors import Exit, HostError

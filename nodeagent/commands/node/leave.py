@@ -13,10 +13,12 @@ import sys
 import time
 from typing import Any
 
+from nodeagent.commands.arguments.common_flags import add_spec_option, seconds
 from nodeagent.commands.change.drain import make_drain_client
-from nodeagent.commands.root_check import require_root
+from nodeagent.commands.node import apply
+from nodeagent.commands.require_root_or_linux import require_root
 from nodeagent.commands.run_or_query_steps import exit_code, make_loop
-from nodeagent.commands.verb_parser import add_spec_option, add_verb, seconds
+from nodeagent.commands.verb_parser import add_verb
 from nodeagent.core.errors import HostError, SpecError
 
 
@@ -56,7 +58,6 @@ def run(arguments: argparse.Namespace) -> int:
     require_root("leave")
     from nodeagent.agent.converge import pause
     from nodeagent.agent.leave import leave_cluster
-    from nodeagent.shared.reports import node_status
 
     attempt = str(time.time_ns())
     step = leave_cluster.leave_step(
@@ -64,7 +65,7 @@ def run(arguments: argparse.Namespace) -> int:
         is_forced=arguments.force,
         attempt=attempt,
     )
-    loop = make_loop(arguments, node_status.ProgressPrinter(sys.stdout), steps=(step,))
+    loop = make_loop(arguments, apply.ProgressPrinter(sys.stdout), steps=(step,))
     pause.refuse_if_paused(loop.host.files)
     last_cycle = loop.run(until=lambda cycle: cycle.is_final, deadline_s=arguments.timeout)
     if not last_cycle.is_ready:

@@ -12,7 +12,7 @@ from typing import Any
 
 from nodeagent.commands.confirm import confirm
 from nodeagent.commands.create.adopt import prepare_for_reset
-from nodeagent.commands.root_check import require_root
+from nodeagent.commands.require_root_or_linux import require_root
 from nodeagent.commands.run_or_query_steps import exit_code
 from nodeagent.commands.verb_parser import add_verb
 from nodeagent.core import paths

@@ -2,20 +2,17 @@
 
 from __future__ import annotations
 
-import time
-from collections.abc import Iterator
-
 from nodeagent.core.errors import UsageError
 from nodeagent.diagnose.baseline import changes_as_json, choose_baseline, digest_for_peers
 from nodeagent.diagnose.baseline.changes_as_json import ReportedChange
-from nodeagent.diagnose.baseline.describe_change import format_time
 from nodeagent.diagnose.collect import Context
 from nodeagent.machine.model import short_hostname
 from nodeagent.machine.protocols import Host
 from nodeagent.shared.records.kv_keys import KvKeys
-from nodeagent.shared.reports.node_changes import ListedChange, NodeChanges
-
-TIME_COLUMNS = 16
+from nodeagent.shared.reports.node_changes import (
+    ListedChange,
+    NodeChanges,
+)
 
 
 def local_changes(context: Context, since: float | None) -> NodeChanges:
@@ -72,26 +69,3 @@ def cluster_changes(context: Context, host: Host, since: float | None) -> list[N
             )
         )
     return nodes
-
-
-def format_lines(nodes: list[NodeChanges]) -> Iterator[str]:
-    """Yield a heading for each node, and a line for each change, the oldest first."""
-    if not nodes:
-        yield "no node has published its changes yet"
-    for position, node in enumerate(nodes):
-        count = len(node["changes"])
-        count_text = {0: "no changes", 1: "1 change"}.get(count, f"{count} changes")
-        against = {
-            "well": f"since it was last seen healthy, {format_time(node['since'])}",
-            "time": f"since {format_time(node['since'])}",
-            "sibling": f"against {node['sibling']}, which is healthy",
-            "told": "in its last snapshots",
-        }
-        if position:
-            yield ""
-        yield f"{node['node']}: {count_text} {against[node['compared_with']]}"
-        if node["left_out"]:
-            yield f"  {node['left_out']} older ones: there, nodeagent changes --since 6w"
-        for row in node["changes"]:
-            when = time.strftime("%b %d %H:%M", time.gmtime(row["at"])) if row["at"] else ""
-            yield f"  {when:{TIME_COLUMNS - 2}}{row['sentence']}"

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import difflib
-import time
 
 from nodeagent.core.short_text import shorten
 from nodeagent.diagnose.baseline.capture_files import EMPTY_TEXT
@@ -74,8 +73,3 @@ def _changed_lines(before: str, after: str) -> str:
             lines.append(f"{line[0]}{text}")
     lines.sort(key=lambda line: line[0])  # added lines first
     return "; ".join(lines[:MAX_LINES])
-
-
-def format_time(at: float) -> str:
-    """Return a time in s since 1970 as `2026-12-24 18:00:00 UTC`."""
-    return time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(at))

@@ -21,9 +21,16 @@ from nodeagent.diagnose.engine.ingress_sandbox import ingress_addresses
 from nodeagent.diagnose.engine.query import try_engine_query
 from nodeagent.diagnose.network.firewall import read_rules
 from nodeagent.machine.consul import log as consul_log
-from nodeagent.machine.consul import responses as consul_responses
 from nodeagent.machine.swarm.services import SwarmService
 from nodeagent.shared.findings import Check, Facts, Finding, failure
+
+PORTS = (
+    port_numbers.CONSUL_RPC_PORT,
+    port_numbers.CONSUL_GOSSIP_PORT,
+    port_numbers.CONSUL_HTTP_PORT,
+    port_numbers.CONSUL_GRPC_TLS_PORT,
+    port_numbers.CONSUL_DNS_PORT,
+)
 
 # A port that the Engine publishes, and the address to which it is forwarded.
 _DNAT_RULE = re.compile(r"(?m)^-A DOCKER\S* .*--dport (\d+) .*-j DNAT --to-destination ([\d.]+)")
@@ -41,7 +48,7 @@ def _read_ingress(context: Context) -> dict[str, str]:
         return {}
     names: dict[str, str] = {}
     for port, address in _DNAT_RULE.findall(rules):
-        if int(port) in consul_responses.PORTS and address in context.cached(ingress_addresses):
+        if int(port) in PORTS and address in context.cached(ingress_addresses):
             names[port] = ""
     if not names:
         return {}

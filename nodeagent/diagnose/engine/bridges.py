@@ -12,8 +12,8 @@ from nodeagent.diagnose.engine.findings import BROKEN_WITHOUT_SWARM, REQUIRES_SO
 from nodeagent.diagnose.engine.query import (
     try_engine_query,
 )
+from nodeagent.diagnose.engine.read_unit import flag_value, is_engine_running
 from nodeagent.diagnose.engine.socket_and_api_version import PING
-from nodeagent.diagnose.engine.unit_and_flags import flag_value, is_engine_running
 from nodeagent.diagnose.network.cluster_address import BRIDGE_NAMES, INTERFACES
 from nodeagent.machine.model import JsonObject
 from nodeagent.shared.findings import Facts, Finding, failure, post_startup_check

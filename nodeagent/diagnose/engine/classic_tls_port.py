@@ -16,7 +16,7 @@ from nodeagent.diagnose.engine.findings import (
     RESTART_ENGINE,
     RESUME_AND_APPLY,
 )
-from nodeagent.diagnose.engine.unit_and_flags import ENGINE_SERVICE
+from nodeagent.diagnose.engine.read_unit import ENGINE_SERVICE
 from nodeagent.machine.docker.dockerd_command_line import CONSUL_TOKEN_VARIABLE
 from nodeagent.machine.model import JsonObject
 from nodeagent.shared.findings import Check, Facts, Finding, failure, post_startup_check

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 from nodeagent.core import paths
 from nodeagent.diagnose.engine.findings import BROKEN_WITHOUT_ENGINE
-from nodeagent.diagnose.engine.unit_and_flags import ENGINE_SERVICE
+from nodeagent.diagnose.engine.read_unit import ENGINE_SERVICE
 from nodeagent.shared.findings import Facts, Finding, failure, post_startup_check
 
 

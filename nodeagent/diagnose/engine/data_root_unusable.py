@@ -14,7 +14,7 @@ from nodeagent.diagnose.engine.findings import (
     Commands,
     with_start_if_down,
 )
-from nodeagent.diagnose.engine.unit_and_flags import is_engine_running
+from nodeagent.diagnose.engine.read_unit import is_engine_running
 from nodeagent.shared.findings import Check, Facts, Finding, failure, warning
 from nodeagent.spec.daemon_json_merge import DEFAULT_DATA_ROOT
 

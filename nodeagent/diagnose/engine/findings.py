@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from nodeagent.diagnose.engine.unit_and_flags import is_engine_running
+from nodeagent.diagnose.engine.read_unit import is_engine_running
 from nodeagent.shared.findings import Facts
 
 Commands = tuple[str, ...]  # of a fix, to be copied into a shell

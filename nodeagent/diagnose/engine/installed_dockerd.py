@@ -10,7 +10,7 @@ from nodeagent.core.errors import HostError
 from nodeagent.core.short_text import shorten
 from nodeagent.diagnose.collect import Context, FactSource, since_boot_s
 from nodeagent.diagnose.engine.daemon_json.read_file import CLOCK_TOLERANCE_S
-from nodeagent.diagnose.engine.unit_and_flags import show_unit
+from nodeagent.diagnose.engine.read_unit import show_unit
 from nodeagent.machine.docker import dockerd_command_line
 from nodeagent.machine.docker.dockerd import Dockerd
 from nodeagent.machine.docker.dockerd_command_line import VALIDATE_SINCE, major_minor

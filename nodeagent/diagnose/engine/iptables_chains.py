@@ -16,7 +16,7 @@ from nodeagent.diagnose.engine.bridges import bridge_addresses
 from nodeagent.diagnose.engine.daemon_json.read_file import daemon_json_options
 from nodeagent.diagnose.engine.docker_info import running_info
 from nodeagent.diagnose.engine.findings import BROKEN_WITHOUT_SWARM, REQUIRES_SOCKET, RESTART_ENGINE
-from nodeagent.diagnose.engine.unit_and_flags import (
+from nodeagent.diagnose.engine.read_unit import (
     dockerd_flags_by_name,
     flag_value,
     is_engine_running,

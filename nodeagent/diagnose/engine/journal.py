@@ -10,7 +10,7 @@ from nodeagent.core import paths
 from nodeagent.core.short_text import shorten
 from nodeagent.diagnose.collect import Context, FactSource
 from nodeagent.diagnose.engine.daemon_json.read_file import CLOCK_TOLERANCE_S, OPTIONS_FILE
-from nodeagent.diagnose.engine.unit_and_flags import is_engine_running, unit_event_time
+from nodeagent.diagnose.engine.read_unit import is_engine_running, unit_event_time
 from nodeagent.machine.docker.timestamps import parse_timestamp
 from nodeagent.shared.findings import Facts
 

@@ -22,7 +22,7 @@ from nodeagent.diagnose.engine.findings import (
     Commands,
 )
 from nodeagent.diagnose.engine.query import SOCKET
-from nodeagent.diagnose.engine.unit_and_flags import is_engine_running
+from nodeagent.diagnose.engine.read_unit import is_engine_running
 from nodeagent.shared.findings import Check, Facts, Finding, failure, post_startup_check
 
 PING_TIMEOUT_S = 1.1  # longer than a busy machine needs: a slower Engine counts as hung

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from nodeagent.diagnose.engine.daemon_json.read_file import daemon_json_options
 from nodeagent.diagnose.engine.docker_info import INFO
 from nodeagent.diagnose.engine.find_data_root import DATA_ROOT
-from nodeagent.diagnose.engine.unit_and_flags import dockerd_flags_by_name
+from nodeagent.diagnose.engine.read_unit import dockerd_flags_by_name
 from nodeagent.shared.findings import Check, Facts, Finding, warning
 
 

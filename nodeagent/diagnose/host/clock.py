@@ -8,9 +8,8 @@ from typing import Any, TypedDict
 
 from nodeagent.core import paths
 from nodeagent.core.dns_and_metadata_addresses import METADATA_ADDRESS
-from nodeagent.core.durations import format_duration
+from nodeagent.core.durations import format_duration, format_time
 from nodeagent.core.errors import HostError
-from nodeagent.diagnose.baseline.describe_change import format_time
 from nodeagent.diagnose.collect import Context, FactSource
 from nodeagent.diagnose.common_facts import CLOCK
 from nodeagent.diagnose.engine.find_data_root import data_root

@@ -15,13 +15,13 @@ from nodeagent.core import paths
 from nodeagent.diagnose.collect import Context, FactSource, parse_json_object
 from nodeagent.diagnose.common_facts import CLOCK, IDENTITY
 from nodeagent.diagnose.host.machine_id_and_hostname import is_copied_disk
+from nodeagent.diagnose.startup_grace_periods import CLOUD_INIT_GRACE_S
 from nodeagent.diagnose.units.journal_and_process_facts import JOBS
 from nodeagent.shared.findings import Check, Facts, Finding, failure, note, warning
 
 # Errors of the modules that run the user-data's runcmd and scripts. ci.userdata reports these, and
 # ci.status all others.
 USER_SCRIPT_ERROR = re.compile(r"scripts[-_](user|per[-_]boot)|[Uu]ser-?data")
-MAX_RUN_S = 600.0  # to install what user-data asks for, from slow mirrors
 SHOW_OUTPUT = "tail -n 50 /var/log/cloud-init-output.log"
 STATUS_FILE = "/run/cloud-init/status.json"
 
@@ -122,7 +122,7 @@ def _check_status(facts: Facts) -> Iterator[Finding]:
             evidence=(STATUS_FILE, *errors[1:3]),
             look=(SHOW_OUTPUT,),
         )
-    elif cloud_init and not cloud_init["is_over"] and up_s > MAX_RUN_S:
+    elif cloud_init and not cloud_init["is_over"] and up_s > CLOUD_INIT_GRACE_S:
         evidence = [f"{STATUS_FILE}: stage {cloud_init['stage'] or 'none'}"]
         jobs = facts.known(JOBS)
         if jobs:

@@ -25,6 +25,7 @@ from nodeagent.core.sizes import MIB
 
 NEAR_SHARE = 0.9  # of a limit: a lower use is not recorded, unless something was refused
 RECENT_S = 300.0  # an error or a kill that is older says nothing of now
+REFUSAL_WARNS_S = 3600.0  # how long a limit that was reached stays a warning
 
 # The Engine's libnetwork/ipamapi/contract.go (since 27) and network.go, and its endpoint.go.
 _NO_SUBNET = r"have been fully subnetted|non-overlapping IPv4 address pool"

@@ -18,8 +18,8 @@ from nodeagent.diagnose.engine.containers import (
     container_title,
     read_containers,
 )
+from nodeagent.diagnose.engine.read_container_logs import read_log_tails, written_at
 from nodeagent.diagnose.limits.kinds_and_thresholds import LIMITS, RECENT_S
-from nodeagent.diagnose.use.read_log_tails import read_log_tails, written_at
 from nodeagent.machine.docker.json_file_log import parse_record
 from nodeagent.machine.docker.published_ports_from_disk import CONFIG_FILE
 from nodeagent.machine.docker.stored_containers import StoredContainer

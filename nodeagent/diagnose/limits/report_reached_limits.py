@@ -13,9 +13,14 @@ from nodeagent.core import paths
 from nodeagent.core.sizes import format_size
 from nodeagent.diagnose.host.disks import BROKEN_WITHOUT_DISK
 from nodeagent.diagnose.host.forwarding_sysctls import KERNEL_SETTINGS
-from nodeagent.diagnose.host.memory import RECENT_OOM_KILL_S
 from nodeagent.diagnose.limits.how_to_raise import advise
-from nodeagent.diagnose.limits.kinds_and_thresholds import LIMITS, RECENT_S, Usage, is_near
+from nodeagent.diagnose.limits.kinds_and_thresholds import (
+    LIMITS,
+    RECENT_S,
+    REFUSAL_WARNS_S,
+    Usage,
+    is_near,
+)
 from nodeagent.diagnose.limits.select_daemons_and_containers import (
     CONTAINER_LIMITS,
     CONTAINER_SPACES,
@@ -100,7 +105,7 @@ def _severity(usage: Usage) -> Severity:
         return "fail"
     if is_full:
         return "warn" if usage.kind in SELDOM_NEEDED else "fail"
-    return "warn" if age_s is not None and age_s <= RECENT_OOM_KILL_S else "info"
+    return "warn" if age_s is not None and age_s <= REFUSAL_WARNS_S else "info"
 
 
 def _make_finding(usage: Usage) -> Finding:

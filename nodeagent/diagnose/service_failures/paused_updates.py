@@ -8,6 +8,7 @@ from dataclasses import replace
 from nodeagent.agent.features.service_failures.swarm_lookup import Swarm
 from nodeagent.core.durations import HOUR_S
 from nodeagent.diagnose.service_failures import tasks_that_keep_ending
+from nodeagent.diagnose.service_failures.failed_task import settings_and_remedies
 from nodeagent.diagnose.service_failures.failure_types import (
     Explanation,
     ServiceFailure,
@@ -66,10 +67,10 @@ def _with_way_out(
     swarm: Swarm, service: SwarmService, explanation: Explanation, has_old_tasks: bool
 ) -> Explanation:
     """Have the fix end the pause: any update resumes, even one that changes nothing."""
-    if not explanation.fix and tasks_that_keep_ending.can_roll_back(swarm, service):
+    if not explanation.fix and settings_and_remedies.can_roll_back(swarm, service):
         return replace(explanation, fix=(rollback_command(service.name),))
     if explanation.fix and has_old_tasks:
-        return tasks_that_keep_ending.with_new_tasks(service, explanation)
+        return settings_and_remedies.with_new_tasks(service, explanation)
     return explanation
 
 
@@ -93,7 +94,7 @@ def explain_rollback(swarm: Swarm, service: SwarmService) -> list[ServiceFailure
     for failure in found:
         # The spec that has failed is gone, so no update of the present one mends it.
         explanation = failure.explanation
-        updates = list(filter(tasks_that_keep_ending.updates_service, explanation.fix))
+        updates = list(filter(settings_and_remedies.updates_service, explanation.fix))
         evidence = (
             *explanation.evidence,
             "the update has to be deployed again once that is mended",

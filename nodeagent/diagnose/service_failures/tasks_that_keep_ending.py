@@ -15,8 +15,13 @@ from nodeagent.agent.features.service_failures.crash_loops import (
     unresolved_failures,
 )
 from nodeagent.agent.features.service_failures.swarm_lookup import Swarm
-from nodeagent.core.durations import DAY_S, format_duration
+from nodeagent.core.durations import format_duration
 from nodeagent.diagnose.service_failures.failed_task.choose_explanation import explain_failed_task
+from nodeagent.diagnose.service_failures.failed_task.settings_and_remedies import (
+    can_roll_back,
+    updates_service,
+    with_new_tasks,
+)
 from nodeagent.diagnose.service_failures.failure_types import (
     Explanation,
     FailedTask,
@@ -231,33 +236,3 @@ def merge_nodes(failures: Iterable[ServiceFailure]) -> list[ServiceFailure]:
         )
         merged.append(replace(same[0], explanation=explanation))
     return merged
-
-
-def updates_service(command: str) -> bool:
-    return "docker service update " in command or "docker service rollback " in command
-
-
-def with_new_tasks(service: SwarmService, explanation: Explanation, *flags: str) -> Explanation:
-    """Add the update without which the Swarm would not try again, unless the fix has one."""
-    if any(map(updates_service, explanation.fix)):
-        return explanation
-    return replace(explanation, fix=(*explanation.fix, update_command(service.name, *flags)))
-
-
-def can_roll_back(swarm: Swarm, service: SwarmService) -> bool:
-    """Whether a recent update has brought the failure, and the spec before is not known to fail."""
-    previous = service.previous_template
-    if not previous or service.is_rolled_back:
-        return False
-    if previous.is_same_as(service.template, but_for="ForceUpdate"):
-        return False  # it was scaled, restarted, or moved by a drain
-    updated_at = service.update_started_at or service.updated_at
-    if swarm.now - updated_at > DAY_S and not (service.is_paused or service.is_updating):
-        return False
-    current = filter(service.is_current, swarm.tasks_of(service))
-    if any(task.has_run and task.lifetime_s > STABLE_S for task in current):
-        return False
-    earlier = [task for task in swarm.tasks_of(service) if task.template.is_same_as(previous)]
-    if any(map(swarm.is_running, earlier)):
-        return True
-    return not any(task.has_ended or not task.node_id for task in earlier[-2:])

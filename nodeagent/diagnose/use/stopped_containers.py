@@ -8,12 +8,12 @@ from collections.abc import Iterator
 
 from nodeagent.agent.steps.node.dns import ADDRESS
 from nodeagent.core.control_characters import sanitize
+from nodeagent.core.durations import format_time
 from nodeagent.core.json_text import nested_object
 from nodeagent.core.redaction import redact
 from nodeagent.core.short_text import safe_line
 from nodeagent.diagnose.baseline.choose_baseline import find_baseline
 from nodeagent.diagnose.baseline.compare_snapshots import Item
-from nodeagent.diagnose.baseline.describe_change import format_time
 from nodeagent.diagnose.collect import Context, FactSource
 from nodeagent.diagnose.common_facts import CLOCK
 from nodeagent.diagnose.engine.containers import read_containers

@@ -18,10 +18,14 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.progress import Progress
 from nodeagent.laptop import encryption
 from nodeagent.laptop.adoption import inspect_machine
-from nodeagent.laptop.adoption.assess_swarm import CONSUL_PORTS, AdoptionCandidate, SwarmSurvey
+from nodeagent.laptop.adoption.check_and_describe_plan import (
+    CONSUL_PORTS,
+    AdoptionCandidate,
+    SwarmSurvey,
+)
 from nodeagent.laptop.adoption.inspect_machine import SwarmMachineFacts
 from nodeagent.laptop.bootstrap.bootstrap import Bootstrap, BootstrapRequest
-from nodeagent.laptop.directory import add_nodes, cluster_key
+from nodeagent.laptop.directory import cluster_key, record_nodes
 from nodeagent.laptop.machine_lists import machine_list
 from nodeagent.laptop.machine_lists.machine_list import Target
 from nodeagent.laptop.ssh.parallel import in_parallel
@@ -152,7 +156,7 @@ class Adopter:
         script = f"cat {paths.SPEC}"
         text = self.ssh.shell.run(server.ssh, script, timeout_s=COMMAND_TIMEOUT_S)
         servers_spec = spec.parse(text, f"{server.name}:{paths.SPEC}", Spec)
-        add_nodes.complete_directory(self.ssh.directory, servers_spec, nodes)
+        record_nodes.complete_directory(self.ssh.directory, servers_spec, nodes)
         listed = self.ssh.directory.machines()
         names = {machine.name for machine in listed}
         new_nodes = [node for node in nodes if node.name not in names]
@@ -161,7 +165,7 @@ class Adopter:
     def _new_cluster(self, survey: SwarmSurvey, request: BootstrapRequest) -> Cluster:
         """Return the cluster file: the owner's cluster.yaml, completed with what was found."""
         defaults = survey.cluster(self.name)
-        cluster = self.ssh.cluster(request, defaults)
+        cluster = self.ssh.new_settings(request).complete(defaults)
         if cluster.consul.port_offset is None:  # even if the file has other `consul` keys
             consul = replace(cluster.consul, port_offset=defaults.consul.port_offset)
             cluster = replace(cluster, consul=consul)

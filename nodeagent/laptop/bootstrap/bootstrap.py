@@ -11,36 +11,40 @@ release.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import cached_property, partial
 from pathlib import Path
-from typing import Any
 
 import yaml
 
 from nodeagent.core import paths
-from nodeagent.core.errors import RefusedError, UsageError
+from nodeagent.core.errors import RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.laptop import encryption, volumes
+from nodeagent.laptop import encryption, push_restic_credentials
 from nodeagent.laptop.bootstrap import (
     machine_addresses,
     preflight,
     publicly_reachable_ports,
     refuse_other_cluster,
 )
+from nodeagent.laptop.bootstrap.cluster_yaml_defaults import (
+    NewClusterSettings,
+    Sections,
+    baked_sections,
+)
 from nodeagent.laptop.bootstrap.machine_addresses import check_owners_address
 from nodeagent.laptop.bootstrap.machine_facts import FactsByName, MachineFacts
 from nodeagent.laptop.directory import (
-    add_nodes,
     fingerprints,
+    record_nodes,
     renew_keys_and_user_data,
     write_cluster_yaml,
     write_keys_and_user_data,
 )
-from nodeagent.laptop.directory.add_nodes import as_listed, not_among, servers_among
 from nodeagent.laptop.directory.cluster_directory import ClusterDirectory
 from nodeagent.laptop.directory.read_cluster_yaml import ClusterYaml, StrictCheck
+from nodeagent.laptop.directory.record_nodes import as_listed, not_among, servers_among
 from nodeagent.laptop.machine_lists import machine_list
 from nodeagent.laptop.machine_lists.machine_list import Target
 from nodeagent.laptop.push import edited_files
@@ -50,17 +54,14 @@ from nodeagent.laptop.ssh.refuse_wrong_machine import CheckedShell
 from nodeagent.laptop.user_data import cloud_config
 from nodeagent.laptop.user_data.cloud_config import StagedFile, with_setting
 from nodeagent.machine.protocols import Clock, Pki, RemoteShell, Web
-from nodeagent.shared import baked_settings
 from nodeagent.shared.backups.check_before_restore import RestoreSource
 from nodeagent.shared.reports import port_access
 from nodeagent.spec import edit_in_place, secrets_file, spec
 from nodeagent.spec.keys_and_defaults.agent import Agent
-from nodeagent.spec.keys_and_defaults.consul import FIRST_CONSUL_IMAGE, NEW_CONSUL_IMAGE, Consul
 from nodeagent.spec.keys_and_defaults.restore import Restore
 from nodeagent.spec.keys_and_defaults.top_level import Cluster
 from nodeagent.spec.spec import Role, Spec
 
-Sections = Mapping[str, Any]  # of a cluster file
 FilesByRole = dict[Role, tuple[StagedFile, ...]]
 
 
@@ -112,7 +113,7 @@ class Bootstrap:
         """
         self.directory.check_own_cloud_config()
         self.directory.cluster_name()  # it refuses a cluster.yaml past a limit, before any login
-        credentials = volumes.read_credentials(self.directory)
+        credentials = push_restic_credentials.read_credentials(self.directory)
         self.shell.add_targets(request.targets)
         facts = self.installer.inspect_all(request.targets)
         requested_names = set(facts)
@@ -129,7 +130,7 @@ class Bootstrap:
         if running_servers:
             if self.directory.has_other_key():
                 raise self.directory.other_key_error()
-            add_nodes.check_cluster_yaml(
+            record_nodes.check_cluster_yaml(
                 self.directory, running_servers[0], nodes, facts, is_plan=request.is_plan
             )
         new_nodes = []
@@ -140,7 +141,7 @@ class Bootstrap:
         if request.is_plan:
             return bool(running_servers)
         if running_servers:
-            add_nodes.add_nodes(self.directory, [*nodes, *new_nodes], facts, running_servers[0])
+            record_nodes.add_nodes(self.directory, [*nodes, *new_nodes], facts, running_servers[0])
         unfinished = [node for node in nodes if facts[node.name].lacks_packages]
         in_parallel(lambda target: self.installer.install(target, ()), unfinished)
         requested = [target for target in request.targets if target.name in requested_names]
@@ -148,8 +149,10 @@ class Bootstrap:
         server = as_listed((running_servers or request.servers)[0], facts)
         cluster = self.write_user_data(server)
         # `add` leaves them to `push`.
-        if request.may_create and volumes.are_new(credentials, cluster, self.shell, server):
-            volumes.store(credentials, cluster, self.shell, server)
+        if request.may_create and push_restic_credentials.are_new(
+            credentials, cluster, self.shell, server
+        ):
+            push_restic_credentials.store(credentials, cluster, self.shell, server)
         addresses = [node.address for node in new_nodes]
         for line in publicly_reachable_ports.report(self.shell, cluster, requested, addresses):
             self.say(line)
@@ -205,7 +208,7 @@ class Bootstrap:
             staged = self._with_new_server_count(staged, cluster, [*running_servers, *targets])
         else:
             targets = self._with_addresses(targets, facts, self.directory.cluster_yaml().address)
-            cluster = self._settings_for_first_nodes(request, targets, facts)
+            cluster = self.new_settings(request).for_first_nodes(targets, facts)
         for target in targets:
             self.directory.check_node_yaml(
                 facts[target.name].hostname, cluster, self.check_strictly
@@ -251,22 +254,15 @@ class Bootstrap:
             self.say(f"The list of the earlier machines is kept as {copy}.")
         directory.write_machines(machines)
 
-    def _settings_for_first_nodes(
-        self, request: BootstrapRequest, targets: Sequence[Target], facts: FactsByName
-    ) -> Cluster:
-        detected = _new_cluster(request.name, targets, facts)
-        cluster = self.cluster(request, detected, _baked_sections(targets, facts))
-        is_selected = (
-            machine_addresses.resolve(cluster.address, facts[each.name]) == each.address
-            for each in targets
+    def new_settings(self, request: BootstrapRequest) -> NewClusterSettings:
+        return NewClusterSettings(
+            self.directory,
+            request.name,
+            request.servers,
+            request.source,
+            self.say,
+            self.check_strictly,
         )
-        if not any(is_selected):  # cluster.yaml has the network of an earlier cluster
-            cluster = replace(cluster, address=detected.address)
-        if request.source is None:  # a restore keeps it: surviving workers may not port-knock
-            cluster = publicly_reachable_ports.with_closed_ports(cluster, targets)
-            written_keys = self.directory.cluster_yaml().dotted_keys
-            cluster = encryption.for_new_cluster(cluster, written_keys, targets, facts, self.say)
-        return cluster
 
     def _with_new_server_count(
         self, staged: FilesByRole, cluster: Cluster, targets: Sequence[Target]
@@ -330,7 +326,7 @@ class Bootstrap:
     def _install_all(
         self, targets: Sequence[Target], facts: FactsByName, staged: FilesByRole, cluster: Cluster
     ) -> None:
-        images = _baked_sections(targets, facts)
+        images = baked_sections(targets, facts)
         files: dict[str, Sequence[StagedFile]] = {}
         for target in targets:
             own_yaml = self.directory.node_yaml(facts[target.name].hostname)
@@ -433,53 +429,6 @@ class Bootstrap:
             staged[role] = cloud_config.staged_files(cluster, role, secrets_json)
         return staged
 
-    def cluster(
-        self,
-        request: BootstrapRequest,
-        detected: Cluster,
-        images: Mapping[str, Sections] | None = None,
-    ) -> Cluster:
-        """Return the new cluster's file: the owner's cluster.yaml, completed with defaults.
-
-        The defaults come from the backup, or else from the settings that the machines' images were
-        baked with, and last from `detected`.
-        """
-        cluster_yaml = self.directory.cluster_yaml()
-        defaults = spec.dump(detected)
-        if request.source is not None:
-            defaults = _settings_from_backup(request.source, defaults)
-        elif images:
-            defaults |= self._settings_from_image(request, images, cluster_yaml)
-        cluster = cluster_yaml.parse(defaults)
-        former_servers = servers_among(self.directory.machines())
-        if former_servers and set(cluster.join) == {server.address for server in former_servers}:
-            # Both keys were written for the servers of an earlier cluster in this directory.
-            cluster = replace(cluster, servers=detected.servers, join=detected.join)
-        self.check_strictly(cluster, str(cluster_yaml.path), cluster_yaml.lines)
-        servers = len(request.servers)
-        if cluster.cluster != request.name or cluster.servers != servers:
-            raise UsageError(
-                f"{cluster_yaml.path} is about cluster {cluster.cluster} with {cluster.servers} "
-                f"servers, and the list has {servers} for {request.name}: correct one of them"
-            )
-        return cluster
-
-    def _settings_from_image(
-        self, request: BootstrapRequest, images: Mapping[str, Sections], cluster_yaml: ClusterYaml
-    ) -> Sections:
-        """Return the baked settings of a server's image that cluster.yaml does not set.
-
-        Workers' images are ignored: otherwise root on a worker could choose what the servers run.
-        """
-        server = next((server.name for server in request.servers if server.name in images), None)
-        if server is None:
-            return {}
-        keys_in_file = cluster_yaml.content or {}
-        inherited = {key: value for key, value in images[server].items() if key not in keys_in_file}
-        if inherited:
-            self.say(f"{server}: the cluster takes from its baked image: {', '.join(inherited)}")
-        return inherited
-
     def _warn_of_differences(
         self, target: Target, facts: MachineFacts, image: Sections, files: Sequence[StagedFile]
     ) -> None:
@@ -520,34 +469,3 @@ def _with_own_settings(files: Sequence[StagedFile], own_yaml: ClusterYaml) -> Se
         edit_in_place.overlay(node_yaml.text, own_yaml.text), str(own_yaml.path), Spec
     )
     return (replace(node_yaml, text=yaml.safe_dump(spec.dump(node), sort_keys=False)), *others)
-
-
-def _new_cluster(name: str, targets: Sequence[Target], facts: FactsByName) -> Cluster:
-    servers = tuple(server.address for server in servers_among(targets))
-    return Cluster(
-        cluster=name,
-        servers=len(servers),
-        address=machine_addresses.common_address(targets, facts),
-        join=servers,
-        consul=Consul(image=NEW_CONSUL_IMAGE),
-    )
-
-
-def _baked_sections(targets: Iterable[Target], facts: FactsByName) -> dict[str, Sections]:
-    """Return what the images of these machines were baked with, by name; raises SpecError."""
-    images: dict[str, Sections] = {}
-    for target in targets:
-        text = facts[target.name].baked
-        if text:
-            images[target.name] = baked_settings.parse(text, target.name)
-    return images
-
-
-def _settings_from_backup(source: RestoreSource, defaults: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the cluster file in a backup, with `servers`, `address` and `join` from `defaults`."""
-    saved = spec.dump(spec.parse(source.backup.spec, "the backup's node.yaml", Spec))
-    for key in ("role", "restore"):
-        saved.pop(key, None)
-    # The default image of a node's spec differs from that of a cluster file.
-    saved["consul"] = {"image": FIRST_CONSUL_IMAGE, **saved.get("consul", {})}
-    return saved | {key: defaults[key] for key in ("servers", "address", "join")}

@@ -11,14 +11,14 @@ from typing import get_args
 
 import yaml
 
-from nodeagent.core import json_text
+from nodeagent.core import file_limits, json_text
 from nodeagent.core.control_characters import one_line
 from nodeagent.core.errors import HostError, SpecError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import Interface, short_hostname
 from nodeagent.machine.ssh import remote_programs
 from nodeagent.machine.ssh.remote_script import script_for
-from nodeagent.spec import document, file_size_limits
+from nodeagent.spec import document
 from nodeagent.spec.address import interface_with_address
 from nodeagent.spec.keys_and_defaults import top_level
 from nodeagent.spec.spec import Role
@@ -72,7 +72,7 @@ def top_level_value(text: str, key: str) -> str:
     The spec is not validated, since it may be of a newer release. If it is not even YAML, each line
     that is not indented is read by itself.
     """
-    text = text[: file_size_limits.SPEC.max_bytes]
+    text = text[: file_limits.SPEC.max_bytes]
     words = _top_level_words(text)
     if words is None:
         lines = [line for line in text.splitlines() if line.startswith(key)]

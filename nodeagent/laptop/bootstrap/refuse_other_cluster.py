@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from nodeagent.core.errors import RefusedError
-from nodeagent.laptop.directory.add_nodes import servers_among
 from nodeagent.laptop.directory.cluster_directory import ClusterDirectory
+from nodeagent.laptop.directory.record_nodes import servers_among
 from nodeagent.laptop.machine_lists.machine_list import Target
 from nodeagent.laptop.ssh.install_and_wait import SshInstaller
 

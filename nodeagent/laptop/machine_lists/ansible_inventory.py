@@ -13,8 +13,9 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from nodeagent.laptop.machine_lists.column_headings import kind_of, says_address
-from nodeagent.laptop.machine_lists.rows_and_limits import (
+from nodeagent.core.file_limits import MAX_GROUPS
+from nodeagent.laptop.machine_lists.column_and_variable_names import kind_of, says_address
+from nodeagent.laptop.machine_lists.rows_and_cells import (
     Cell,
     Kind,
     Row,
@@ -33,7 +34,6 @@ Variables = dict[str, str]
 
 SECTION = re.compile(r"\[([^\s:\]\[\"{,]+)(?::(\w+))?\]\s*(?:[#;].*)?")
 HOST_RANGE = re.compile(r"\[(?:([0-9]{0,9}):([0-9]{1,9})|([a-z]):([a-z]))(?::([1-9][0-9]{0,8}))?\]")
-MAX_GROUPS = 500
 _MAX_HOST_LENGTH = 300
 _SSH_CONNECTIONS = ("ssh", "smart", "paramiko", "paramiko_ssh")
 # Where both are set, Ansible takes the `ansible_ssh_` form.

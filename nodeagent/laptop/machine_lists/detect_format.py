@@ -8,15 +8,15 @@ from collections.abc import Sequence
 from typing import Any
 
 from nodeagent.core.errors import UsageError
+from nodeagent.core.file_limits import MACHINE_LIST
 from nodeagent.laptop.machine_lists import (
     ansible_inventory,
     find_machines_in_json,
     parse_csv_and_text,
     parse_json_yaml_terraform,
 )
-from nodeagent.laptop.machine_lists.rows_and_limits import Row
+from nodeagent.laptop.machine_lists.rows_and_cells import Row
 from nodeagent.spec.document import LimitError, ValueCounter, check_size
-from nodeagent.spec.file_size_limits import MACHINE_LIST
 
 _TABLE_VALUE = re.compile(r"[^\s,;|]+|[,;|\t](?= *[,;|\t])|\n")  # a word, an empty cell or a line
 _COLOUR = re.compile(r"\x1b\[[0-9;]{0,20}m")

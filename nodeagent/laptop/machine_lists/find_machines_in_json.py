@@ -12,9 +12,9 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from nodeagent.laptop.machine_lists.column_headings import kind_of, says_address
+from nodeagent.laptop.machine_lists.column_and_variable_names import kind_of, says_address
 from nodeagent.laptop.machine_lists.roles import role_word
-from nodeagent.laptop.machine_lists.rows_and_limits import (
+from nodeagent.laptop.machine_lists.rows_and_cells import (
     ADDRESS_KINDS,
     NAME_KINDS,
     Cell,

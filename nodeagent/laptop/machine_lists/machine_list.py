@@ -12,11 +12,11 @@ from dataclasses import replace
 from nodeagent.core.errors import UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop.machine_lists import (
-    column_headings,
+    column_and_variable_names,
     detect_format,
     name_login_and_address,
     roles,
-    rows_and_limits,
+    rows_and_cells,
 )
 from nodeagent.laptop.machine_lists.name_login_and_address import ListedMachine
 from nodeagent.machine.ssh.login import Login
@@ -24,7 +24,7 @@ from nodeagent.spec.keys_and_defaults.top_level import MAX_SERVERS
 from nodeagent.spec.spec import Role
 from nodeagent.spec.value_types import format_value
 
-LINE_FORMAT = rows_and_limits.LINE_FORMAT
+LINE_FORMAT = rows_and_cells.LINE_FORMAT
 LOGIN = name_login_and_address.LOGIN
 SERVER_NAME = roles.SERVER_NAME
 # Such a name does not make a server: in a list that also has a `server1`, it is a worker's.
@@ -138,11 +138,11 @@ def _roles_by_option(
     words_by_name = {_name_for(word.strip()): word for word in servers}
     names_by_machine = []
     for machine in machines:
-        ip_addresses = filter(rows_and_limits.ip_version, (machine.login.host, machine.address))
+        ip_addresses = filter(rows_and_cells.ip_version, (machine.login.host, machine.address))
         names_by_machine.append({machine.name.lower(), *map(_name_for, ip_addresses)})
     for name, word in words_by_name.items():
         count = sum(name in names for names in names_by_machine)
-        is_shared_address = count > 1 and rows_and_limits.ip_version(word.strip())
+        is_shared_address = count > 1 and rows_and_cells.ip_version(word.strip())
         if count == 0 or is_shared_address:
             problem = f"several machines at {word}" if count else f"no {format_value(word)}"
             raise UsageError(f"the list has {problem}: correct --servers, or the list")
@@ -154,7 +154,7 @@ def _roles_by_option(
 
 def _name_for(host: str) -> str:
     """Return the name in lower case that a machine has if it is listed as this host."""
-    if rows_and_limits.ip_version(host):
+    if rows_and_cells.ip_version(host):
         return "ip-" + "-".join(re.findall("[0-9a-f]+", host.lower()))
     return host.partition(".")[0].replace("_", "-").lower()
 
@@ -164,8 +164,8 @@ def _with_name(machine: ListedMachine, decision: roles.Decision) -> ListedMachin
     if machine.name:
         return machine
     host = machine.login.host
-    if not decision.is_stated or not rows_and_limits.ip_version(host):
-        raise rows_and_limits.refusal(
+    if not decision.is_stated or not rows_and_cells.ip_version(host):
+        raise rows_and_cells.refusal(
             machine.row.line,
             f"{host} has no name, so its role is not clear: give each machine one, as in "
             f"`server1 {host}`, or name the servers with --servers ADDRESS,ADDRESS,…",
@@ -193,15 +193,15 @@ def _check_each_is_listed_once(machines: Sequence[ListedMachine]) -> None:
                 )
                 if not re.search("[.:]", login.host):
                     problem += ". If that is no SSH alias, head its column `user`, `role` or `note`"
-                raise rows_and_limits.refusal(line, problem)
+                raise rows_and_cells.refusal(line, problem)
         if by_name.setdefault(machine.name.lower(), machine) is not machine:
             problem = f"two machines are called {machine.name}: delete one, or rename it"
-            raise rows_and_limits.refusal(line, problem)
+            raise rows_and_cells.refusal(line, problem)
         if machine.address == login.host:
             continue  # the spec's `address` may select another one
         other = by_address.setdefault(machine.address, machine)
         if other is not machine:
-            raise rows_and_limits.refusal(
+            raise rows_and_cells.refusal(
                 line,
                 f"{other.name} and {machine.name} both have {machine.address} in the cluster's "
                 "network: give each one that only it has",
@@ -210,7 +210,7 @@ def _check_each_is_listed_once(machines: Sequence[ListedMachine]) -> None:
 
 def dump(targets: Sequence[Target]) -> str:
     """Return a table of these machines, which `parse_lines` reads back to the same ones."""
-    table = [column_headings.TABLE_HEADINGS]
+    table = [column_and_variable_names.TABLE_HEADINGS]
     for target in targets:
         role = "unclear" if target.is_role_unclear else target.role
         table.append((target.name, target.ssh, target.address, role))

@@ -6,8 +6,9 @@ import ipaddress
 import re
 from collections.abc import Iterator, Sequence
 
+from nodeagent.core.file_limits import MAX_ADDRESSES
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.laptop.machine_lists.rows_and_limits import (
+from nodeagent.laptop.machine_lists.rows_and_cells import (
     ADDRESS_KINDS,
     LINE_FORMAT,
     NAME_KINDS,
@@ -22,7 +23,6 @@ from nodeagent.machine.ssh.login import Login
 from nodeagent.spec.address import private_range
 from nodeagent.spec.value_types import NODE_NAME_PATTERN, format_value
 
-MAX_ADDRESSES = 100  # of one machine
 # ssh would take a user or a host that begins with a dash for an option.
 _USER = re.compile(r"\w[\w.-]*", re.ASCII)
 # [USER@]HOST[:PORT]. With a port, an IPv6 address is in brackets.

@@ -12,9 +12,13 @@ import re
 from collections.abc import Iterator, Sequence
 
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.laptop.machine_lists.column_headings import TABLE_HEADINGS, kind_of, says_address
+from nodeagent.laptop.machine_lists.column_and_variable_names import (
+    TABLE_HEADINGS,
+    kind_of,
+    says_address,
+)
 from nodeagent.laptop.machine_lists.roles import RoleWord, role_word
-from nodeagent.laptop.machine_lists.rows_and_limits import (
+from nodeagent.laptop.machine_lists.rows_and_cells import (
     ADDRESS_KINDS,
     NAME_KINDS,
     Cell,

@@ -14,9 +14,10 @@ from typing import Any, NamedTuple
 
 import yaml
 
+from nodeagent.core import file_limits
 from nodeagent.core.errors import SpecError, UsageError
-from nodeagent.laptop.machine_lists.rows_and_limits import refusal
-from nodeagent.spec import document, file_size_limits
+from nodeagent.laptop.machine_lists.rows_and_cells import refusal
+from nodeagent.spec import document
 from nodeagent.spec.value_types import format_value
 
 
@@ -32,7 +33,7 @@ def _to_dict(pairs: Iterable[tuple[str, Any]]) -> dict[str, Any]:
 def parse_json(text: str) -> Any:
     """Return the value in JSON, or in Terraform's similar notation; raises UsageError."""
     try:
-        return document.load_json(text, file_size_limits.MACHINE_LIST, _to_dict)
+        return document.load_json(text, file_limits.MACHINE_LIST, _to_dict)
     except document.LimitError:
         raise
     except ValueError:
@@ -45,7 +46,7 @@ def parse_json(text: str) -> Any:
 def parse_yaml(text: str) -> Any:
     """Return the value in a YAML text, with every scalar as a string or None; raises UsageError."""
     try:
-        tree = document.compose(text, limit=file_size_limits.ANY_YAML)
+        tree = document.compose(text, limit=file_limits.ANY_YAML)
     except SpecError as error:
         problem = error.problems[0]
         fix = problem.hint or "correct it"

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from typing import Literal, NamedTuple
 
 from nodeagent.laptop.machine_lists.name_login_and_address import ListedMachine
-from nodeagent.laptop.machine_lists.rows_and_limits import Kind, Row, refusal
+from nodeagent.laptop.machine_lists.rows_and_cells import Kind, Row, refusal
 from nodeagent.spec.value_types import format_value
 
 # A name that says "server" and nothing else. In `webserver1` or `db-server` the word means

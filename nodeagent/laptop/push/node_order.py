@@ -6,11 +6,14 @@ from collections.abc import Sequence
 
 from nodeagent.laptop.push.plan import NodePlan
 
+# Only the agent reads these sections of a spec. No daemon, firewall rule or label depends on them.
+_AGENT_SECTIONS = ("backups", "balance", "diagnose", "disk", "reaper", "updates")
+
 
 def can_run_in_parallel(plans: Sequence[NodePlan]) -> bool:
     """Whether there are nodes to change, and those after the first need not take turns."""
     changing = [plan for plan in plans if plan.has_work]
-    return bool(changing) and all(plan.concerns_only_agent for plan in changing)
+    return bool(changing) and all(_concerns_only_agent(plan) for plan in changing)
 
 
 def in_order(plans: Sequence[NodePlan]) -> list[NodePlan]:
@@ -42,3 +45,12 @@ def in_order(plans: Sequence[NodePlan]) -> list[NodePlan]:
         )
 
     return sorted(plans, key=rank)
+
+
+def _concerns_only_agent(plan: NodePlan) -> bool:
+    """Whether the node is ready, and gets nothing but settings of the agent's own work."""
+    state = plan.state
+    if state.status.state != "ready" or state.is_drained_by_push or plan.disruptions:
+        return False
+    changed_sections = {change.key[0] for change in plan.merge.changes}
+    return state.spec == plan.old_text and changed_sections.issubset(_AGENT_SECTIONS)

@@ -29,9 +29,6 @@ from nodeagent.spec.flat_settings import Key
 from nodeagent.spec.keys_and_defaults.top_level import Cluster
 from nodeagent.spec.spec import Spec
 
-# Only the agent reads these sections of a spec. No daemon, firewall rule or label depends on them.
-_AGENT_SECTIONS = ("backups", "balance", "diagnose", "disk", "reaper", "updates")
-
 
 @frozen_dataclass
 class Release:
@@ -120,15 +117,6 @@ class NodePlan:
         old, new = self.present, self.new
         is_changed = (old.consul, old.role, old.swarm) != (new.consul, new.role, new.swarm)
         return is_changed or self.release is not None
-
-    @property
-    def concerns_only_agent(self) -> bool:
-        """Whether the node is ready, and gets nothing but settings of the agent's own work."""
-        state = self.state
-        if state.status.state != "ready" or state.is_drained_by_push or self.disruptions:
-            return False
-        changed_sections = {change.key[0] for change in self.merge.changes}
-        return state.spec == self.old_text and changed_sections.issubset(_AGENT_SECTIONS)
 
     @property
     def can_be_drained(self) -> bool:

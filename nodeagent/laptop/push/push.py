@@ -15,7 +15,7 @@ from nodeagent.core.control_characters import one_line
 from nodeagent.core.errors import NodeagentError, RefusedError, SpecError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.versions import version_numbers
-from nodeagent.laptop import disruption, volumes
+from nodeagent.laptop import disruption, push_restic_credentials
 from nodeagent.laptop.bootstrap import preflight
 from nodeagent.laptop.directory import renew_keys_and_user_data, write_cluster_yaml
 from nodeagent.laptop.directory.read_cluster_yaml import StrictCheck
@@ -90,7 +90,7 @@ class Pusher:
         rolled back, and HostError.
         """
         self.cluster.directory.check_files()
-        credentials = volumes.read_credentials(self.cluster.directory)
+        credentials = push_restic_credentials.read_credentials(self.cluster.directory)
         left_out = [self.cluster.machine(name) for name in request.left_out]
         self.cluster.connect(left_out)
         with push_lock.hold(self.cluster, left_out, is_plan=request.is_plan) as lock:
@@ -249,13 +249,17 @@ class Pusher:
         states = {plan.machine: plan.state for plan in rollout.plans}
         servers = self.running_servers(states)
         server = max(servers, key=lambda each: states[each].status.state == "ready")
-        are_new = volumes.are_new(credentials, rollout.cluster, self.cluster.shell, server)
+        are_new = push_restic_credentials.are_new(
+            credentials, rollout.cluster, self.cluster.shell, server
+        )
         if are_new:
             verb = "would get" if is_plan else "gets"
             self.cluster.say(f"The cluster {verb} new credentials: {', '.join(credentials.files)}")
             if not is_plan:
                 self.cluster.directory.ignore_keys_in_git()
-                volumes.store(credentials, rollout.cluster, self.cluster.shell, server)
+                push_restic_credentials.store(
+                    credentials, rollout.cluster, self.cluster.shell, server
+                )
         return are_new
 
     def _show(self, plans: Sequence[NodePlan]) -> None:

@@ -19,19 +19,12 @@ from typing import Any
 
 import yaml
 
-from nodeagent.core import paths, port_numbers
+from nodeagent.core import file_limits, paths, port_numbers
 from nodeagent.core.errors import Secret, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop.user_data import apt_packages
 from nodeagent.machine.protocols import Pki
-from nodeagent.spec import (
-    cluster_secrets,
-    document,
-    file_size_limits,
-    secrets_file,
-    spec,
-    yaml_nodes,
-)
+from nodeagent.spec import cluster_secrets, document, secrets_file, spec, yaml_nodes
 from nodeagent.spec.cluster_secrets import ServerSecrets
 from nodeagent.spec.keys_and_defaults.agent import Agent
 from nodeagent.spec.keys_and_defaults.restore import Restore
@@ -39,7 +32,7 @@ from nodeagent.spec.keys_and_defaults.top_level import Cluster, server_names
 from nodeagent.spec.spec import Role, Spec
 
 # https://docs.digitalocean.com/reference/api: user_data "may not exceed 64 KiB".
-MAX_BYTES = file_size_limits.USER_DATA.max_bytes
+MAX_BYTES = file_limits.USER_DATA.max_bytes
 GENERATED_MARKER = "made by `nodeagent user-data`"  # by which later calls recognise their files
 MARKER_WITHIN = 200  # characters from the beginning of such a file
 HEADER = f"""\
@@ -235,9 +228,7 @@ def is_staged_path(path: str) -> bool:
 
 def load_yaml(user_data: str) -> Any:
     """Return the value in user-data as cloud-init reads it; raises SpecError."""
-    return document.load(
-        user_data, "the user-data", file_size_limits.ANY_YAML, document.StandardLoader
-    )
+    return document.load(user_data, "the user-data", file_limits.ANY_YAML, document.StandardLoader)
 
 
 def dump_yaml(config: object) -> str:

@@ -20,11 +20,11 @@ from typing import Any
 
 import yaml
 
-from nodeagent.core import paths
+from nodeagent.core import file_limits, paths
 from nodeagent.core.errors import Problem, SpecError
 from nodeagent.laptop.user_data import cloud_config
 from nodeagent.machine.terminal import input_file
-from nodeagent.spec import document, file_size_limits
+from nodeagent.spec import document
 
 # cloud-init's module `scripts_user` runs the files of this directory in the order of their names,
 # whether or not one fails: a script in user-data is `part-NNN`, and `runcmd` has that name.
@@ -60,7 +60,7 @@ def read_own(file: Path) -> str:
     """Return the text of the owner's user-data; raises SpecError if it cannot be merged."""
     name = input_file.display_name(file)
     try:
-        own = input_file.decode(document.read_bytes(file, file_size_limits.USER_DATA))
+        own = input_file.decode(document.read_bytes(file, file_limits.USER_DATA))
     except document.LimitError as error:
         raise error.in_file(name) from None
     except OSError as error:
@@ -133,7 +133,7 @@ def _merge_keys(ours: dict[str, Any], own: dict[str, Any]) -> dict[str, Any]:
 def _parse_own(own: str, name: str) -> tuple[str, dict[str, Any] | str]:
     """Return its MIME type, and the keys of a cloud-config or else the text; raises SpecError."""
     try:
-        document.check_size(own, file_size_limits.USER_DATA)
+        document.check_size(own, file_limits.USER_DATA)
     except document.LimitError as error:
         raise error.in_file(name) from None
     if re.search(r"[\ud800-\udfff]", own):
@@ -156,7 +156,7 @@ def _parse_own(own: str, name: str) -> tuple[str, dict[str, Any] | str]:
 
 
 def _parse_cloud_config(text: str, name: str) -> dict[str, Any]:
-    tree = document.compose(text, name, file_size_limits.USER_DATA, document.StandardLoader)
+    tree = document.compose(text, name, file_limits.USER_DATA, document.StandardLoader)
     # Constructing a tree resolves its merge keys in place, so the keys are taken before.
     key_nodes = [key for key, _ in tree.value] if isinstance(tree, yaml.MappingNode) else []
     config = None if tree is None else document.construct(tree, name)

@@ -14,14 +14,6 @@ from nodeagent.core import port_numbers
 from nodeagent.core.json_text import nested_object
 from nodeagent.machine.model import JsonObject, Member
 
-PORTS = (
-    port_numbers.CONSUL_RPC_PORT,
-    port_numbers.CONSUL_GOSSIP_PORT,
-    port_numbers.CONSUL_HTTP_PORT,
-    port_numbers.CONSUL_GRPC_TLS_PORT,
-    port_numbers.CONSUL_DNS_PORT,
-)
-
 # How Consul reports a node whose gossip is encrypted with a key that is not in its keyring.
 WRONG_GOSSIP_KEY = "keys could decrypt"
 

@@ -27,7 +27,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from nodeagent.core.errors import HostError
-from nodeagent.machine.terminal.input_file import MAX_BYTES
+from nodeagent.core.file_limits import MAX_BYTES
 
 if TYPE_CHECKING:  # the verb `status` imports this module, and has to start quickly
     from nodeagent.machine.model import FileStatus

@@ -10,7 +10,6 @@ import sys
 from pathlib import Path
 
 STANDARD_INPUT = Path("-")
-MAX_BYTES = 64 << 20  # of any file that is read whole; spec/document.py has lower limits
 
 
 def display_name(file: Path) -> str:

@@ -10,7 +10,6 @@ from collections.abc import Mapping, Sequence
 
 from nodeagent import __version__
 from nodeagent.core.control_characters import one_line, trusted
-from nodeagent.core.errors import Exit
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.wrap_text import wrap_advice
 from nodeagent.machine.model import JsonObject
@@ -33,13 +32,6 @@ OUTCOME_LABELS: Mapping[Outcome, str] = {
     "warn": "WARN",
     "fail": "BROKEN",
     "incomplete": "INCOMPLETE",
-}
-EXIT_CODES: Mapping[Outcome, Exit] = {
-    "ok": Exit.OK,
-    "converging": Exit.OK,
-    "fail": Exit.BLOCKED,
-    "warn": Exit.WARNINGS,
-    "incomplete": Exit.INCOMPLETE,
 }
 # The checks whose notes are shown without --all.
 ALWAYS_SHOWN_NOTES = ("ag.paused", "use.aside", "swarm.backups")

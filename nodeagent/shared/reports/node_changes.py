@@ -1,8 +1,14 @@
-"""The changes of a node, as `nodeagent changes --json` prints them."""
+"""The changes of a node, as `nodeagent changes` prints them: as text, and as JSON."""
 
 from __future__ import annotations
 
+import time
+from collections.abc import Iterator
 from typing import TypedDict
+
+from nodeagent.core.durations import format_time
+
+TIME_COLUMNS = 16
 
 
 class ListedChange(TypedDict):
@@ -21,3 +27,26 @@ class NodeChanges(TypedDict):
     since: float  # 0: there is nothing to compare with
     changes: list[ListedChange]
     left_out: int  # the number of older changes, which only the node itself has
+
+
+def format_lines(nodes: list[NodeChanges]) -> Iterator[str]:
+    """Yield a heading for each node, and a line for each change, the oldest first."""
+    if not nodes:
+        yield "no node has published its changes yet"
+    for position, node in enumerate(nodes):
+        count = len(node["changes"])
+        count_text = {0: "no changes", 1: "1 change"}.get(count, f"{count} changes")
+        against = {
+            "well": f"since it was last seen healthy, {format_time(node['since'])}",
+            "time": f"since {format_time(node['since'])}",
+            "sibling": f"against {node['sibling']}, which is healthy",
+            "told": "in its last snapshots",
+        }
+        if position:
+            yield ""
+        yield f"{node['node']}: {count_text} {against[node['compared_with']]}"
+        if node["left_out"]:
+            yield f"  {node['left_out']} older ones: there, nodeagent changes --since 6w"
+        for row in node["changes"]:
+            when = time.strftime("%b %d %H:%M", time.gmtime(row["at"])) if row["at"] else ""
+            yield f"  {when:{TIME_COLUMNS - 2}}{row['sentence']}"

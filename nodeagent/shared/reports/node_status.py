@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TextIO
+from typing import TYPE_CHECKING, Any
 
 from nodeagent.core import json_text, paths
 from nodeagent.core.errors import HostError
@@ -185,22 +185,3 @@ def status_line(status: Status | None) -> str:
     if not status["is_running"]:
         return "nodeagent is not running"
     return str(status["sentence"])
-
-
-class ProgressPrinter:
-    """A listener that prints a line whenever a step's state or message changes."""
-
-    def __init__(self, out: TextIO) -> None:
-        self._out = out
-        self._printed: dict[str, tuple[str, str]] = {}  # by step: its state and message
-
-    def __call__(self, body: Status, elapsed_s: float) -> None:
-        for name, step in body["steps"].items():
-            state = step["state"]
-            message = step["sentence"]
-            is_printed = self._printed.get(name) == (state, message)
-            if is_printed or state == "held":
-                continue
-            self._printed[name] = (state, message)
-            line = f"{elapsed_s:6.1f} s  {STATE_SYMBOLS[state]:2}  {name:9} {message}"
-            print(line, file=self._out, flush=True)

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from nodeagent.agent.operations import list_services
 from nodeagent.cli import main
+from nodeagent.commands.node import services
 from nodeagent.core.errors import Exit, HostError
 from nodeagent.diagnose import bundle
 from nodeagent.machine.probes.local_probes import LocalProbes
@@ -69,7 +69,7 @@ def test_what_a_worker_writes_into_consul_cannot_control_the_terminal(
             cluster_status.MEMBERS_URL: [{"Node": f"worker1{BAD}", "Status": "passing"}],
             cluster_status.AGENTS_URL: [hostile],
             cluster_status.SERVICES_URL: {f"web{BAD}": []},
-            f"{list_services.CONSUL_API}/catalog/services?stale": {f"web{BAD}": []},
+            f"{services.CONSUL_API}/catalog/services?stale": {f"web{BAD}": []},
         }
         if "/health/service/web" in url:
             hostile["Service"].update(Service=f"web{BAD}", Address="", Port=80)

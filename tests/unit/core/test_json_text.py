@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from nodeagent.core import json_text
+from nodeagent.core import file_limits, json_text
 
 GARBLED = {
     "nothing": "",
@@ -31,13 +31,13 @@ def test_a_garbled_text_is_a_value_error(text: str | bytes) -> None:
 
 
 def test_what_programs_write_is_read() -> None:
-    deep = "[" * json_text.MAX_LEVELS + "]" * json_text.MAX_LEVELS
+    deep = "[" * file_limits.MAX_LEVELS + "]" * file_limits.MAX_LEVELS
     for text in ('{"a": [1, -2.5e3, null, true, "é"]}', str(2**63 - 1), str(-(2**63)), deep):
         assert json.dumps(json_text.parse(text)) == json.dumps(json.loads(text))
 
 
 def test_json_nested_one_level_too_deep_is_refused() -> None:
-    levels = json_text.MAX_LEVELS + 1
+    levels = file_limits.MAX_LEVELS + 1
     with pytest.raises(ValueError, match="more than 50 levels"):
         json_text.parse("[" * levels + "]" * levels)
 

@@ -10,7 +10,7 @@ from nodeagent.core import error_texts, paths
 from nodeagent.diagnose import daemon_exit_log_patterns
 from nodeagent.diagnose.limits import log_errors
 from nodeagent.diagnose.service_failures.failed_task import start_errors
-from nodeagent.diagnose.service_failures.failed_task.log_patterns import trouble_in_log
+from nodeagent.diagnose.service_failures.log_patterns import trouble_in_log
 from nodeagent.diagnose.use import container_start
 
 # For each fault: the kind of a task's error, the kind of a task's log line, and words of the cause

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from nodeagent.core import file_limits
 from nodeagent.core.errors import HostError, NodeagentError, SpecError
 from nodeagent.laptop.directory.read_cluster_yaml import ClusterYaml
 from nodeagent.laptop.machine_lists import machine_list
@@ -58,7 +59,7 @@ def test_yaml_past_a_limit_is_refused(reader: str, case: str) -> None:
     assert "\n" not in str(raised.value)
 
 
-TINY_VALUES = "1," * document.MAX_VALUES + "1"
+TINY_VALUES = "1," * file_limits.MAX_VALUES + "1"
 OTHER_TEXTS: dict[str, tuple[Read, str, str]] = {
     "JSON": (machine_list.parse_lines, f'{{"a": [{TINY_VALUES}]}}', "200000 values"),
     "Terraform": (machine_list.parse_lines, f"a = [{TINY_VALUES}]", "200000 values"),

@@ -30,7 +30,7 @@ from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.spec.spec import NodeSpec
 
 QUERY_INTERVAL_S = 300.0  # for images that services needed: each query wakes all servers
-MAX_QUERIED = 200  # images in one query, which keeps it below `in_use_query.MAX_CHARACTERS`
+MAX_QUERIED = 200  # images in one query, which keeps it below `images_in_use.MAX_CHARACTERS`
 MAX_REMOVED = 10  # images, before the age of the answer is checked again
 MAX_NAMED = 5  # images in one message
 

@@ -11,7 +11,7 @@ from nodeagent.diagnose.engine.daemon_json.start_failure import start_failure_fi
 from nodeagent.diagnose.engine.find_data_root import DATA_ROOT
 from nodeagent.diagnose.engine.findings import Commands
 from nodeagent.diagnose.engine.installed_dockerd import installed_version, installed_version_number
-from nodeagent.diagnose.engine.unit_and_flags import dockerd_flags_by_name, flag_value
+from nodeagent.diagnose.engine.read_unit import dockerd_flags_by_name, flag_value
 from nodeagent.shared.findings import Check, Facts, Finding
 from nodeagent.spec import daemon_json_start_failures
 from nodeagent.spec.daemon_json_schema import REMOVED_IN

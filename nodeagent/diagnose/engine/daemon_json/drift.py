@@ -18,7 +18,7 @@ from nodeagent.diagnose.engine.daemon_json.read_file import (
 from nodeagent.diagnose.engine.docker_info import INFO, running_options
 from nodeagent.diagnose.engine.findings import RESTART_ENGINE, RESUME_AND_APPLY
 from nodeagent.diagnose.engine.journal import engine_log
-from nodeagent.diagnose.engine.unit_and_flags import (
+from nodeagent.diagnose.engine.read_unit import (
     dockerd_flags_by_name,
     is_engine_running,
     unit_event_time,

@@ -25,7 +25,7 @@ from nodeagent.diagnose.engine.installed_dockerd import (
     validation_error,
 )
 from nodeagent.diagnose.engine.journal import search_exit_log
-from nodeagent.diagnose.engine.unit_and_flags import flag_value
+from nodeagent.diagnose.engine.read_unit import flag_value
 from nodeagent.diagnose.network.cluster_address import INTERFACES, interface_addresses
 from nodeagent.shared.findings import Check, Facts, Finding
 from nodeagent.spec import daemon_json_start_failures

@@ -11,14 +11,14 @@ import re
 from collections import Counter
 from typing import Any, TypedDict
 
-from nodeagent.core import paths
+from nodeagent.core import file_limits, paths
 from nodeagent.core.errors import HostError
 from nodeagent.core.redaction import redact_options
 from nodeagent.diagnose.collect import Context, FactSource
-from nodeagent.diagnose.engine.unit_and_flags import is_engine_running, unit_event_time
+from nodeagent.diagnose.engine.read_unit import is_engine_running, unit_event_time
 from nodeagent.machine.model import JsonObject
 from nodeagent.shared.findings import Facts
-from nodeagent.spec import document, file_size_limits
+from nodeagent.spec import document
 from nodeagent.spec.daemon_json_merge import EngineOptionsRecord, Options
 
 # Options whose value is a file that has to be there.
@@ -105,7 +105,7 @@ def parse_daemon_json(text: str) -> OptionsFile:
         return dict(pairs)
 
     try:
-        options = document.load_json(without_bom, file_size_limits.JSON_FILE, record_duplicates)
+        options = document.load_json(without_bom, file_limits.JSON_FILE, record_duplicates)
         file["options"] = redact_options(options)
     except json.JSONDecodeError as error:
         file["problem"] = _syntax_error(without_bom, error)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from nodeagent.diagnose.engine.daemon_json.read_file import DAEMON_JSON
 from nodeagent.diagnose.engine.findings import Commands, with_start_if_down
-from nodeagent.diagnose.engine.unit_and_flags import is_engine_running
+from nodeagent.diagnose.engine.read_unit import is_engine_running
 from nodeagent.shared.findings import Facts, Finding, failure
 
 EDIT_DAEMON_JSON = (f"sudoedit {DAEMON_JSON}",)  # only the owner knows what was meant

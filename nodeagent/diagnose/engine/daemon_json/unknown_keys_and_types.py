@@ -17,7 +17,7 @@ from nodeagent.diagnose.engine.daemon_json.read_file import (
 from nodeagent.diagnose.engine.daemon_json.start_failure import start_failure_finding
 from nodeagent.diagnose.engine.findings import with_start_if_down
 from nodeagent.diagnose.engine.installed_dockerd import installed_version, validation_error
-from nodeagent.diagnose.engine.unit_and_flags import dockerd_flags_by_name
+from nodeagent.diagnose.engine.read_unit import dockerd_flags_by_name
 from nodeagent.machine.docker import dockerd_command_line
 from nodeagent.shared.findings import Check, Facts, Finding, warning
 from nodeagent.spec import daemon_json_schema, daemon_json_start_failures

@@ -10,16 +10,16 @@ from nodeagent.core.errors import HostError
 from nodeagent.diagnose.collect import Context, map_concurrently
 from nodeagent.diagnose.engine.query import query_engine
 from nodeagent.diagnose.service_failures.connections import (
-    parse_log_lines,
+    hosts_and_ports_in_logs,
     socket_and_mounts,
     try_peers,
 )
+from nodeagent.diagnose.service_failures.connections.hosts_and_ports_in_logs import Endpoint, Line
 from nodeagent.diagnose.service_failures.connections.inventory import (
     Container,
     odd_variables_of,
     read_inventory,
 )
-from nodeagent.diagnose.service_failures.connections.parse_log_lines import Endpoint, Line
 from nodeagent.diagnose.service_failures.connections.read_recent_logs import (
     RECENT_S,
     TAIL_LINES,
@@ -29,7 +29,7 @@ from nodeagent.diagnose.service_failures.connections.read_recent_logs import (
 )
 from nodeagent.diagnose.service_failures.connections.try_peers import Client
 from nodeagent.diagnose.service_failures.connections.word_findings import WORDINGS
-from nodeagent.diagnose.service_failures.failed_task.log_patterns import LogTrouble, trouble_in_log
+from nodeagent.diagnose.service_failures.log_patterns import LogTrouble, trouble_in_log
 from nodeagent.diagnose.use.ports_without_listener import STARTUP_S
 
 MAX_ENDPOINTS = 3  # of one log
@@ -41,7 +41,9 @@ def examine_logs(context: Context, logs: Sequence[Log]) -> list[Trouble]:
     now = context.probes.clock()["now"]
     lines_by_writer: dict[str, list[Line]] = {}  # by the id of a container or a task
     for log in logs:
-        for line in parse_log_lines.parse_lines(_text_with_times(context, log), now - RECENT_S):
+        for line in hosts_and_ports_in_logs.parse_lines(
+            _text_with_times(context, log), now - RECENT_S
+        ):
             lines_by_writer.setdefault(log.container_id or line.task_id, []).append(line)
     suspects = {
         writer: lines[-TAIL_LINES:]
@@ -80,7 +82,7 @@ def _text_with_times(context: Context, log: Log) -> str:
 
 def _has_hint(lines: Sequence[Line]) -> bool:
     return any(
-        parse_log_lines.failed_endpoints(text) is not None or trouble_in_log([text])
+        hosts_and_ports_in_logs.failed_endpoints(text) is not None or trouble_in_log([text])
         for text in {line.text for line in lines}
     )
 
@@ -96,7 +98,9 @@ def _examine(client: Client, lines: Sequence[Line], now: float) -> Trouble | Non
 
 def _logged_trouble(client: Client, lines: Sequence[Line], now: float) -> Trouble | None:
     """Return a task's own error, where no more is known about it."""
-    repeated = parse_log_lines.repeated_trouble(lines, now) if client.container.is_task else None
+    repeated = (
+        hosts_and_ports_in_logs.repeated_trouble(lines, now) if client.container.is_task else None
+    )
     if repeated is None:
         return None
     logged, persists = repeated
@@ -125,11 +129,11 @@ def _with_cause_in_spec(client: Client, logged: LogTrouble, log: str) -> LogTrou
 
 
 def _unreached_peer(client: Client, lines: Sequence[Line], now: float) -> Trouble | None:
-    configured = parse_log_lines.endpoints_in_environment(client.container.environment)
+    configured = hosts_and_ports_in_logs.endpoints_in_environment(client.container.environment)
     lines_by_endpoint: dict[Endpoint, list[Line]] = {}
     logged_hosts: set[str] = set()
     for line in lines:
-        logged = parse_log_lines.failed_endpoints(line.text)
+        logged = hosts_and_ports_in_logs.failed_endpoints(line.text)
         if logged is not None:
             logged_hosts.update(each.host for each in logged)
             for endpoint in set(_completed(client, logged, configured)):
@@ -140,7 +144,7 @@ def _unreached_peer(client: Client, lines: Sequence[Line], now: float) -> Troubl
         return endpoint.host in logged_hosts, bool(endpoint.port), last_at
 
     for endpoint in sorted(lines_by_endpoint, key=priority, reverse=True)[:MAX_ENDPOINTS]:
-        is_ongoing = parse_log_lines.is_ongoing(lines_by_endpoint[endpoint], now)
+        is_ongoing = hosts_and_ports_in_logs.is_ongoing(lines_by_endpoint[endpoint], now)
         if (
             client.network_of(endpoint.host) and client.inventory.services
         ):  # a manager knows when tasks began

@@ -4,27 +4,25 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from nodeagent.diagnose.collect import Context, parse_json_object
-from nodeagent.diagnose.engine.containers import container_directory
+from nodeagent.diagnose.collect import Context
+from nodeagent.diagnose.engine.read_container_logs import read_log_tails
 from nodeagent.diagnose.service_failures.connections import try_peers
+from nodeagent.diagnose.service_failures.connections.hosts_and_ports_in_logs import (
+    Endpoint,
+    endpoints_in_environment,
+)
 from nodeagent.diagnose.service_failures.connections.inventory import (
     Container,
     odd_variables_of,
     read_inventory,
     read_networks,
 )
-from nodeagent.diagnose.service_failures.connections.parse_log_lines import (
-    Endpoint,
-    endpoints_in_environment,
-)
 from nodeagent.diagnose.service_failures.connections.read_recent_logs import Trouble
 from nodeagent.diagnose.service_failures.peer_resolver import PeerResolver, names_of
 from nodeagent.diagnose.service_failures.variables import odd_variables
 from nodeagent.diagnose.use.ports_without_listener import STARTUP_S
-from nodeagent.diagnose.use.read_log_tails import read_log_tails
 from nodeagent.machine.swarm.services import SwarmService
 
-DNS_PORT = 53
 MIN_SHARED = 5  # variables that two services have in common, if they have one env_file
 
 
@@ -112,15 +110,6 @@ def examine_passwords(context: Context, task: Container) -> Iterator[Trouble]:
             trouble: Trouble = {"kind": "variable", "detail": detail, "advice": odd.advice}
             yield client.complete({**trouble, "is_inferred": True})
             return
-
-
-def examine_dns_servers(context: Context, task: Container) -> Iterator[Trouble]:
-    """Yield the DNS server of a task on this node, if an overlay network's subnet hides it."""
-    path = f"{container_directory(context, task.container_id)}/hostconfig.json"
-    for server in (parse_json_object(context.read_text(path)).get("Dns") or ())[:1]:
-        client = try_peers.Client(context, context.cached(read_inventory), task)
-        if network := try_peers.hiding_network(client, server, DNS_PORT):
-            yield client.complete({"kind": "dns-hidden", "host": server, "detail": network})
 
 
 def examine_localhost(context: Context, task: Container) -> Iterator[Trouble]:

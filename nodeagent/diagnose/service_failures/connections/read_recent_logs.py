@@ -16,9 +16,9 @@ from nodeagent.core.errors import HostError
 from nodeagent.diagnose.collect import Context, FactSource, map_concurrently
 from nodeagent.diagnose.engine.containers import read_containers
 from nodeagent.diagnose.engine.query import query_engine
+from nodeagent.diagnose.engine.read_container_logs import read_log_tails
 from nodeagent.diagnose.service_failures.failed_task.last_log_lines import LOG_TIMEOUT_S
 from nodeagent.diagnose.service_failures.read_services import list_services
-from nodeagent.diagnose.use.read_log_tails import read_log_tails
 
 RECENT_S = 120.0
 TAIL_LINES = 30
@@ -95,7 +95,7 @@ def _examine_settings(context: Context, explained: Collection[str]) -> Iterator[
     if not (services or tasks) or not context.is_active(paths.ENGINE_UNIT):
         return
     from nodeagent.diagnose.service_failures.connections import (
-        examine_routes,
+        examine_routes_and_dns,
         examine_settings,
         examine_volumes,
         inventory,
@@ -109,11 +109,11 @@ def _examine_settings(context: Context, explained: Collection[str]) -> Iterator[
             task = inventory.local_container(context, stored)
             yield from examine_volumes.examine_anonymous(context, task)
             yield from examine_settings.examine_localhost(context, task)
-            yield from examine_settings.examine_dns_servers(context, task)
+            yield from examine_routes_and_dns.examine_dns_servers(context, task)
             if task.name not in explained:
                 unexplained.append(task)
                 yield from examine_settings.examine_passwords(context, task)
-    yield from examine_routes.examine_routes(context, unexplained)
+    yield from examine_routes_and_dns.examine_routes(context, unexplained)
 
 
 def _remote_logs(context: Context) -> list[Log]:

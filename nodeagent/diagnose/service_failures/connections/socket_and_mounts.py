@@ -6,7 +6,7 @@ import posixpath
 import re
 from collections.abc import Sequence
 
-from nodeagent.diagnose.service_failures.connections.parse_log_lines import (
+from nodeagent.diagnose.service_failures.connections.hosts_and_ports_in_logs import (
     Line,
     is_about_request,
     is_ongoing,
@@ -14,7 +14,7 @@ from nodeagent.diagnose.service_failures.connections.parse_log_lines import (
 from nodeagent.diagnose.service_failures.connections.read_recent_logs import Trouble
 from nodeagent.diagnose.service_failures.connections.try_peers import Client
 from nodeagent.diagnose.service_failures.failed_task.add_mount_details import innermost_target
-from nodeagent.diagnose.service_failures.failed_task.log_patterns import trouble_in_log
+from nodeagent.diagnose.service_failures.log_patterns import trouble_in_log
 from nodeagent.machine.swarm.task_template import SECRETS_DIRECTORY
 
 _NO_MANAGER = "not a swarm manager"  # moby daemon/cluster/cluster.go, `errNoManager`

@@ -11,8 +11,8 @@ from ipaddress import ip_address, ip_network
 
 from nodeagent.diagnose.collect import Context
 from nodeagent.diagnose.service_failures.connections import connect_as_container
+from nodeagent.diagnose.service_failures.connections.hosts_and_ports_in_logs import Endpoint
 from nodeagent.diagnose.service_failures.connections.inventory import Container, Inventory
-from nodeagent.diagnose.service_failures.connections.parse_log_lines import Endpoint
 from nodeagent.diagnose.service_failures.connections.read_recent_logs import Trouble
 from nodeagent.diagnose.service_failures.peer_resolver import PeerResolver
 from nodeagent.diagnose.use.ports_without_listener import (

@@ -11,10 +11,10 @@ from pathlib import PurePosixPath
 
 from nodeagent.agent.features.service_failures.explanation_input import MountSource
 from nodeagent.agent.features.service_failures.shorten_error_text import printable
-from nodeagent.diagnose.service_failures.failed_task.log_patterns import trouble_in_log
 from nodeagent.diagnose.service_failures.failed_task.settings_and_remedies import TaskContext
 from nodeagent.diagnose.service_failures.failed_task.volume_options import outdated_volumes
 from nodeagent.diagnose.service_failures.failure_types import Explanation
+from nodeagent.diagnose.service_failures.log_patterns import trouble_in_log
 from nodeagent.machine.swarm.task_template import FileReference, Mount
 
 FULL_PERCENT = 98

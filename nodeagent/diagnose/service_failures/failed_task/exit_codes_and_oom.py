@@ -10,12 +10,12 @@ from nodeagent.agent.features.service_failures.shorten_error_text import excerpt
 from nodeagent.core.sizes import MIB
 from nodeagent.diagnose.limits.how_to_raise import RAISE_FACTOR
 from nodeagent.diagnose.service_failures.failed_task.add_mount_details import mount_with
-from nodeagent.diagnose.service_failures.failed_task.log_patterns import LogTrouble, trouble_in_log
 from nodeagent.diagnose.service_failures.failed_task.settings_and_remedies import (
     DIAGNOSE,
     TaskContext,
 )
 from nodeagent.diagnose.service_failures.failure_types import Explanation
+from nodeagent.diagnose.service_failures.log_patterns import LogTrouble, trouble_in_log
 from nodeagent.machine.swarm.task_template import Mount
 
 MIN_PROPOSED_LIMIT_MIB = 64  # runc itself needs some while it starts the container

@@ -9,10 +9,10 @@ import re
 
 from nodeagent.agent.features.service_failures.shorten_error_text import excerpt, printable
 from nodeagent.diagnose.engine.error_text import innermost_error
-from nodeagent.diagnose.service_failures.failed_task.log_patterns import LogTrouble, trouble_in_log
 from nodeagent.diagnose.service_failures.failed_task.settings_and_remedies import TaskContext
 from nodeagent.diagnose.service_failures.failed_task.unreachable_peer import UNRESOLVED
 from nodeagent.diagnose.service_failures.failure_types import Explanation
+from nodeagent.diagnose.service_failures.log_patterns import LogTrouble, trouble_in_log
 
 # A task counts as running at its first good check, so a long start period delays nothing.
 LONG_START_PERIOD_S = 300

@@ -5,11 +5,17 @@ from __future__ import annotations
 import re
 import shlex
 from collections.abc import Iterable
+from dataclasses import replace
 from string import Template
 from typing import Any
 
+from nodeagent.agent.features.service_failures.crash_loops import (
+    STABLE_S,
+)
 from nodeagent.agent.features.service_failures.explanation_input import TaskReport
 from nodeagent.agent.features.service_failures.shorten_error_text import excerpt, printable
+from nodeagent.agent.features.service_failures.swarm_lookup import Swarm
+from nodeagent.core.durations import DAY_S
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.diagnose.engine.error_text import innermost_error
 from nodeagent.diagnose.service_failures.failure_types import (
@@ -198,3 +204,33 @@ def _without_empty_values(value: Any) -> Any:
         members = {key: _without_empty_values(member) for key, member in value.items()}
         value = {key: member for key, member in members.items() if member is not None}
     return value or None
+
+
+def updates_service(command: str) -> bool:
+    return "docker service update " in command or "docker service rollback " in command
+
+
+def with_new_tasks(service: SwarmService, explanation: Explanation, *flags: str) -> Explanation:
+    """Add the update without which the Swarm would not try again, unless the fix has one."""
+    if any(map(updates_service, explanation.fix)):
+        return explanation
+    return replace(explanation, fix=(*explanation.fix, update_command(service.name, *flags)))
+
+
+def can_roll_back(swarm: Swarm, service: SwarmService) -> bool:
+    """Whether a recent update has brought the failure, and the spec before is not known to fail."""
+    previous = service.previous_template
+    if not previous or service.is_rolled_back:
+        return False
+    if previous.is_same_as(service.template, but_for="ForceUpdate"):
+        return False  # it was scaled, restarted, or moved by a drain
+    updated_at = service.update_started_at or service.updated_at
+    if swarm.now - updated_at > DAY_S and not (service.is_paused or service.is_updating):
+        return False
+    current = filter(service.is_current, swarm.tasks_of(service))
+    if any(task.has_run and task.lifetime_s > STABLE_S for task in current):
+        return False
+    earlier = [task for task in swarm.tasks_of(service) if task.template.is_same_as(previous)]
+    if any(map(swarm.is_running, earlier)):
+        return True
+    return not any(task.has_ended or not task.node_id for task in earlier[-2:])

@@ -6,13 +6,13 @@ import re
 from dataclasses import replace
 
 from nodeagent.agent.features.service_failures.shorten_error_text import printable
-from nodeagent.diagnose.service_failures.failed_task.log_patterns import (
+from nodeagent.diagnose.service_failures.failed_task.settings_and_remedies import TaskContext
+from nodeagent.diagnose.service_failures.failure_types import Explanation
+from nodeagent.diagnose.service_failures.log_patterns import (
     MAX_LINE_LENGTH,
     MAX_LINES,
     trouble_in_log,
 )
-from nodeagent.diagnose.service_failures.failed_task.settings_and_remedies import TaskContext
-from nodeagent.diagnose.service_failures.failure_types import Explanation
 from nodeagent.diagnose.service_failures.peer_resolver import PeerResolver, names_of
 
 UNRESOLVED = "log-name-unresolved"

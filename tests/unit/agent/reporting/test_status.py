@@ -12,20 +12,17 @@ from typing import Any
 import pytest
 
 from nodeagent import __version__
+from nodeagent.agent.answer_plan_and_diagnose import plan_row
 from nodeagent.agent.converge.cycle import Cycle, StepResult, preview
 from nodeagent.agent.converge.plan import AnyStep, Plan, Step, block, change, done, wait
-from nodeagent.agent.reporting.plan_report import plan_json, plan_row, plan_text
 from nodeagent.agent.reporting.status_file import StatusFile
 from nodeagent.agent.step_order import STEPS
+from nodeagent.commands.node.apply import ProgressPrinter
+from nodeagent.commands.node.plan import plan_json, plan_text
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.machine.protocols import Host
-from nodeagent.shared.reports.node_status import (
-    ProgressPrinter,
-    read_status,
-    status_line,
-    status_text,
-)
+from nodeagent.shared.reports.node_status import read_status, status_line, status_text
 from nodeagent.spec.spec import NodeSpec
 from tests.unit.expect import assert_golden
 from tests.unit.fakes import FakeClock, FakeFiles, Machine, World, make_spec

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from nodeagent.commands.look.changes import parse_time
+from nodeagent.commands.arguments.common_flags import parse_time
 from nodeagent.core import paths
 from nodeagent.core.errors import RefusedError, UsageError
 from nodeagent.diagnose.baseline import change_list, choose_baseline, record_baseline
@@ -23,6 +23,7 @@ from nodeagent.diagnose.collect import Comparison, Context
 from nodeagent.machine.model import Op
 from nodeagent.shared.findings import Check, Result, Status, Verdict
 from nodeagent.shared.records.kv_keys import KvKeys
+from nodeagent.shared.reports import node_changes
 from tests.unit.clusters.native import ready_cluster
 from tests.unit.diagnose.probes import FakeProbes
 from tests.unit.fakes import Machine, World
@@ -153,7 +154,7 @@ def test_changes_are_listed_on_their_node_and_on_a_server(server: Node, worker: 
     )
     listed = {"schema_version": 1, "nodes": [here, published]}
     jsonschema.validate(listed, json.loads(SCHEMA.read_text("utf-8")))
-    lines = list(change_list.format_lines([here]))
+    lines = list(node_changes.format_lines([here]))
     assert lines[0].startswith(f"{worker.name}: 3 changes since it was last seen healthy, 20")
     assert lines[3].strip() == "firewall: iptables -t filter -A INPUT --dport 99 -j DROP is new"
     with pytest.raises(UsageError, match="only a server"):

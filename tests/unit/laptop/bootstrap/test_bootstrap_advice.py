@@ -328,8 +328,13 @@ def test_every_refusal_has_a_case() -> None:
         frame = traceback.extract_tb(refusal(fault)[1].__traceback__)[-1]
         met.add((Path(frame.filename).name, frame.lineno))
     raised = set()
-    modules = ("bootstrap", "add_nodes", "machine_addresses", "preflight", "machine_list")
-    for name in (*modules, "publicly_reachable_ports", "refuse_other_cluster"):
+    modules = ("bootstrap", "record_nodes", "machine_addresses", "preflight", "machine_list")
+    for name in (
+        *modules,
+        "publicly_reachable_ports",
+        "refuse_other_cluster",
+        "cluster_yaml_defaults",
+    ):
         [file] = Path(machine_list.__file__).parents[1].rglob(f"{name}.py")
         for node in ast.walk(ast.parse(file.read_text("utf-8"))):
             if isinstance(node, ast.Raise) and re.match("raise (Refused|Usage)", ast.unparse(node)):

@@ -11,6 +11,7 @@ import pytest
 
 from nodeagent import cli
 from nodeagent.cli import main
+from nodeagent.commands.look import diagnose
 from nodeagent.core import paths
 from nodeagent.core.errors import Exit
 from nodeagent.diagnose import run_checks
@@ -217,7 +218,7 @@ def test_a_machine_that_consul_misses_has_failed(machines: Machines, capfd: Out)
 def test_one_nodes_report_is_its_own(fault: str, machines: Machines, capfd: Out) -> None:
     break_nodes(machines, worker1=fault)
     own = json.loads(report_of(fault).output)
-    exit_code = diagnose_report.EXIT_CODES[own["verdict"]["outcome"]]
+    exit_code = diagnose.EXIT_CODES[own["verdict"]["outcome"]]
     assert main(["diagnose", "demo", "--node", "worker1"]) == exit_code
     assert " ".join(capfd.readouterr().out.split()).startswith(own["verdict"]["sentence"])
     main(["diagnose", "demo", "--node", "worker1", "--json"])

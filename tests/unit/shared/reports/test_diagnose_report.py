@@ -6,6 +6,7 @@ import json
 
 import pytest
 
+from nodeagent.commands.look import diagnose
 from nodeagent.core import paths
 from nodeagent.diagnose import run_checks, startup_grace_periods
 from nodeagent.diagnose.collect import Context
@@ -36,9 +37,7 @@ def test_checks_that_could_not_be_made_give_0_only_on_a_node_that_is_starting(
     statuses: tuple[Status, ...], is_coming_up: bool, exit_code: int
 ) -> None:
     results = tuple(Result(CHECK, status) for status in statuses)
-    assert (
-        diagnose_report.EXIT_CODES[Verdict(results, is_coming_up=is_coming_up).outcome] == exit_code
-    )
+    assert diagnose.EXIT_CODES[Verdict(results, is_coming_up=is_coming_up).outcome] == exit_code
 
 
 @pytest.mark.parametrize(

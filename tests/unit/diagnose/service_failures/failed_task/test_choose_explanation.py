@@ -15,8 +15,8 @@ import pytest
 from nodeagent.agent.features.service_failures.explanation_input import TaskReport
 from nodeagent.agent.features.service_failures.task_report import make_task_report
 from nodeagent.diagnose.service_failures.failed_task.choose_explanation import explain_failed_task
-from nodeagent.diagnose.service_failures.failed_task.log_patterns import trouble_in_log
 from nodeagent.diagnose.service_failures.failure_types import Explanation, FailedTask
+from nodeagent.diagnose.service_failures.log_patterns import trouble_in_log
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask

@@ -1,18 +1,13 @@
-"""The owner's side of the backups of volumes: their credentials, and advice on a lost node's."""
+"""Reads restic's credentials from the cluster's directory, and stores them on the cluster."""
 
 from __future__ import annotations
 
-import contextlib
 import hashlib
-from collections.abc import Iterator
 
 from nodeagent.core import json_records, paths
-from nodeagent.core.errors import HostError, Problem, SpecError
-from nodeagent.laptop import download_backup
+from nodeagent.core.errors import Problem, SpecError
 from nodeagent.laptop.directory.cluster_directory import ClusterDirectory
 from nodeagent.laptop.machine_lists.machine_list import Target
-from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
-from nodeagent.laptop.ssh.remote_verbs import command_here
 from nodeagent.laptop.ssh.timeouts_and_retries import COMMAND_TIMEOUT_S
 from nodeagent.machine.protocols import RemoteShell
 from nodeagent.shared.backups import restic_credentials
@@ -56,16 +51,3 @@ def store(credentials: Credentials, cluster: Cluster, shell: RemoteShell, server
     key = KvKeys(cluster.key_prefix).volume_credentials
     content = json_records.dump(credentials).encode()
     shell.run(server.ssh, PUT_SCRIPT, key, stdin=content, timeout_s=COMMAND_TIMEOUT_S)
-
-
-def describe_backups_of(cluster: RemoteCluster, name: str, onto: str = "NODE") -> Iterator[str]:
-    """Yield lines that say how the volumes of a machine that is removed get onto another one."""
-    section = (cluster.directory.cluster_yaml().content or {}).get("backups")
-    if not isinstance(section, dict) or not section.get("volumes"):
-        return
-    with contextlib.suppress(HostError):
-        for volume in download_backup.read_listing(cluster)[1].stored_volumes:
-            if volume.node == name.lower() and volume.taken_at:
-                options = (f"volume/{volume.name}", "--from", volume.repository, "--node", onto)
-                yield f"To restore the last backup of its volume {volume.name} on another machine:"
-                yield f"  {command_here(cluster, 'backup', '--restore-object', *options)}"

@@ -4,14 +4,10 @@ from __future__ import annotations
 
 import os
 import sys
-from typing import TYPE_CHECKING
 
 from nodeagent.commands.verbs import VERBS
 from nodeagent.core import paths
 from nodeagent.core.errors import NotRootError, UsageError
-
-if TYPE_CHECKING:
-    pass
 
 
 def require_root(verb: str) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import re
 
-from nodeagent.laptop.machine_lists.rows_and_limits import Kind
+from nodeagent.laptop.machine_lists.rows_and_cells import Kind
 
 # Of the list in a cluster's directory.
 TABLE_HEADINGS: tuple[str, ...] = ("NAME", "LOGIN", "ADDRESS", "ROLE")

@@ -7,7 +7,8 @@ from typing import Any
 
 import pytest
 
-from nodeagent.agent.operations import list_services
+from nodeagent.commands.node import services
+from nodeagent.commands.node.services import CONSUL_API
 from nodeagent.core.errors import HostError
 from nodeagent.machine.probes.protocol import HttpResponse
 from tests.unit.agent.reporting.test_status import assert_fits
@@ -39,7 +40,7 @@ def instance(
 def probes(**services: list[dict[str, Any]]) -> FakeProbes:
     own = {"consul": [], "nodeagent": ["server"], "docker-engine": [], "swarm-manager": []}
     answers = {
-        f"{list_services.CONSUL_API}/health/service/{name.replace('/', '%2F')}?stale": HttpResponse(
+        f"{CONSUL_API}/health/service/{name.replace('/', '%2F')}?stale": HttpResponse(
             200, {}, instances
         )
         for name, instances in services.items()
@@ -47,14 +48,14 @@ def probes(**services: list[dict[str, Any]]) -> FakeProbes:
     names = {**own, **{key: [] for key in services}}
     return FakeProbes(
         answers={
-            f"{list_services.CONSUL_API}/catalog/services?stale": HttpResponse(200, {}, names),
+            f"{CONSUL_API}/catalog/services?stale": HttpResponse(200, {}, names),
             **answers,
         }
     )
 
 
 def test_services_of_all_nodes_are_listed_in_one_table() -> None:
-    listed = list_services.read(
+    listed = services.read(
         probes(
             **{
                 "web": [
@@ -78,16 +79,16 @@ def test_services_of_all_nodes_are_listed_in_one_table() -> None:
         )
     )
     assert_fits(listed, "services.schema.json")
-    text = list_services.format_table(listed, 80)
+    text = services.format_table(listed, 80)
     assert max(map(len, text.splitlines())) <= 80
     assert_golden("services.txt", text)
     assert_golden("services.json", json.dumps(listed, indent=2) + "\n")
 
 
 def test_a_cluster_without_services_says_so() -> None:
-    listed = list_services.read(probes())
+    listed = services.read(probes())
     assert_fits(listed, "services.schema.json")
-    assert list_services.format_table(listed, 80).startswith("no container publishes a port")
+    assert services.format_table(listed, 80).startswith("no container publishes a port")
 
 
 @pytest.mark.parametrize("status", [301, 400])
@@ -95,11 +96,11 @@ def test_a_name_that_consul_cannot_be_asked_for_hides_no_other(status: int) -> N
     """Root on any worker may register it."""
     name = "shop//web\x1b[2J"
     answers = probes(**{"web": [instance(21, 80)], name: []})
-    refused = f"{list_services.CONSUL_API}/health/service/shop%2F%2Fweb%1B%5B2J?stale"
+    refused = f"{CONSUL_API}/health/service/shop%2F%2Fweb%1B%5B2J?stale"
     answers.answers[refused] = HttpResponse(status, {}, "Moved Permanently")
-    listed = list_services.read(answers)
+    listed = services.read(answers)
     assert_fits(listed, "services.schema.json")
-    assert list_services.format_table(listed, 80).splitlines() == [
+    assert services.format_table(listed, 80).splitlines() == [
         "  !!  shop//web[2J: nobody finds a service of this name",
         "  ok  web  10.10.0.21:80          worker21",
     ]
@@ -108,6 +109,6 @@ def test_a_name_that_consul_cannot_be_asked_for_hides_no_other(status: int) -> N
 def test_without_consul_there_is_no_answer() -> None:
     refusal = HttpResponse(500, {}, "No cluster leader")
     silent = probes()
-    silent.answers[f"{list_services.CONSUL_API}/catalog/services?stale"] = refusal
+    silent.answers[f"{CONSUL_API}/catalog/services?stale"] = refusal
     with pytest.raises(HostError, match="500 No cluster leader"):
-        list_services.read(silent)
+        services.read(silent)

@@ -1,9 +1,21 @@
-"""How large each kind of a user's file may be: a spec, user-data, a list of machines."""
+"""The limits of a user's files, such as a spec, user-data or a list of machines."""
 
 from __future__ import annotations
 
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.machine.terminal import input_file
+
+MAX_BYTES = 64 << 20  # of any file that is read whole
+
+# In YAML and JSON
+MAX_LEVELS = 50  # of nested objects and arrays; a container's file has 7
+MAX_VALUES = 200_000  # keys, lists and mappings count, too
+MAX_YAML_VALUES = 50_000  # PyYAML needs two seconds for so many
+
+# In a list of machines
+MAX_MACHINES = 2000
+MAX_ADDRESSES = 100  # of one machine
+MAX_GROUPS = 500  # of an Ansible inventory
+MAX_LINE_LENGTH = 10_000  # in a table or an INI file
 
 
 @frozen_dataclass
@@ -19,5 +31,5 @@ SPEC = SizeLimit(64 * 1024, "a spec has a few hundred: is this the right file?")
 USER_DATA = SizeLimit(64 * 1024, "providers take no more: have the machine download large files")
 JSON_FILE = SizeLimit(1_000_000)  # secrets.json and daemon.json
 MACHINE_LIST = SizeLimit(4_000_000)  # hcloud's JSON has several thousand bytes for each machine
-REPORT = SizeLimit(input_file.MAX_BYTES)  # what `diagnose --bundle` and `changes --digest` write
+REPORT = SizeLimit(MAX_BYTES)  # what `diagnose --bundle` and `changes --digest` write
 ANY_YAML = SizeLimit(1_000_000, "write it as JSON")  # also with its aliases written out

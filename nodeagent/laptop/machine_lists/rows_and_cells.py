@@ -9,11 +9,10 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from nodeagent.core.errors import UsageError
+from nodeagent.core.file_limits import MAX_LINE_LENGTH, MAX_MACHINES
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.ssh.login import Login
 
-MAX_MACHINES = 2000
-MAX_LINE_LENGTH = 10_000  # in a table or an INI file
 LINE_FORMAT = "NAME [USER@]HOST[:PORT] [ADDRESS] [ROLE]"
 
 

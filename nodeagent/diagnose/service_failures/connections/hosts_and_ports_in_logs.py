@@ -9,7 +9,7 @@ from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from nodeagent.core.redaction import is_secret_name
-from nodeagent.diagnose.service_failures.failed_task.log_patterns import LogTrouble, trouble_in_log
+from nodeagent.diagnose.service_failures.log_patterns import LogTrouble, trouble_in_log
 from nodeagent.machine.docker.json_file_log import parse_record
 from nodeagent.machine.docker.timestamps import parse_timestamp
 
