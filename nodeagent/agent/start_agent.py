@@ -28,7 +28,7 @@ from nodeagent.agent.features.services import external_dns
 from nodeagent.agent.features.services.external_dns import Relay
 from nodeagent.agent.features.services.publish_ingress_list import IngressPublisher
 from nodeagent.agent.features.services.register_containers import Registrar
-from nodeagent.agent.features.volumes.schedule import VolumesTimer
+from nodeagent.agent.features.volumes.schedule_and_priority import VolumesTimer
 from nodeagent.agent.main_loop import Loop
 from nodeagent.agent.reporting import record_timeline
 from nodeagent.agent.serve_program_and_images import FileListener

@@ -8,11 +8,11 @@ is unknown if a fact that it needs is. The subjects share these files:
 
 | file | contents |
 |---|---|
-| `run_checks.py` | the entry point: collects facts, and turns them into a verdict |
+| `diagnose_node.py` | the entry point: collects facts, and turns them into a verdict |
 | `all_checks.py` | every source of facts and every check, causes before consequences |
 | `collect.py` | runs the sources, each of which reads one part of this machine as plain JSON |
 | `startup_grace_periods.py` | decides whether the node is still coming up |
-| `root_cause.py` | separates the root cause from its consequences |
+| `run_checks_and_find_cause.py` | runs the checks, and tells the cause from its consequences |
 | `safe_advice.py` | keeps fixes from taking a running Engine down |
 | `bundle.py` | facts in a file, to be checked on another machine |
 

@@ -97,7 +97,7 @@ from nodeagent.diagnose.network import (
 )
 from nodeagent.diagnose.network.firewall import blocked_ports, read_rules
 from nodeagent.diagnose.service_failures import read_services, report_findings
-from nodeagent.diagnose.service_failures.connections import read_recent_logs, word_findings
+from nodeagent.diagnose.service_failures.connections import messages_and_fixes, read_recent_logs
 from nodeagent.diagnose.swarm import (
     classic_swarm,
     forgotten_service_names,
@@ -306,5 +306,5 @@ CHECKS: tuple[Check, ...] = (
     *apt_sources.CHECKS,
     *drained_or_in_maintenance.CHECKS,
     *ports_without_listener.CHECKS,
-    *word_findings.CHECKS,
+    *messages_and_fixes.CHECKS,
 )

@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Any
 from nodeagent.core import json_text, paths
 from nodeagent.core.errors import CommandFailed, HostError, NodeagentError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.diagnose.total_time_limits import (
+from nodeagent.diagnose.timeouts import (
     DEEP_TIMEOUT_S,
     SLOW_TIMEOUT_S,
     SYSTEMD_TIMEOUT_S,

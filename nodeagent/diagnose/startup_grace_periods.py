@@ -1,8 +1,8 @@
 """Decides whether a node is still coming up, and for how long it may.
 
 While it is, a check that needs time to converge is reported as converging, not as failed
-(root_cause.py). If that lasts too long, a broken node looks healthy; if it ends too early, a node
-that boots slowly looks broken.
+(run_checks_and_find_cause.py). If that lasts too long, a broken node looks healthy; if it ends too
+early, a node that boots slowly looks broken.
 """
 
 from __future__ import annotations

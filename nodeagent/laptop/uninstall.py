@@ -14,7 +14,7 @@ from nodeagent.core.control_characters import one_line
 from nodeagent.core.errors import Exit, HostError, RefusedError
 from nodeagent.core.progress import Progress
 from nodeagent.laptop import disruption, encryption
-from nodeagent.laptop.directory import cluster_key
+from nodeagent.laptop.directory import renew_secrets_json
 from nodeagent.laptop.machine_lists.machine_list import Target
 from nodeagent.laptop.ssh import node_state
 from nodeagent.laptop.ssh.install_and_wait import failure_cause
@@ -37,7 +37,9 @@ RESET_SCRIPT = f"""{STOP_SCRIPT} || exit
 
 def save_keys(cluster: RemoteCluster, machines: Sequence[Target], pki: Pki) -> None:
     """Raise RefusedError unless the directory has, or now gets, the keys of these machines."""
-    for notice in cluster_key.save_before_reset(cluster.directory, cluster.shell, machines, pki):
+    for notice in renew_secrets_json.save_before_reset(
+        cluster.directory, cluster.shell, machines, pki
+    ):
         cluster.say(notice)
 
 

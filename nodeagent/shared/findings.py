@@ -1,6 +1,7 @@
 """The data model of `diagnose`: facts, checks, findings, results and the verdict.
 
-root_cause.py turns facts and checks into a verdict. Nothing here knows where facts come from.
+run_checks_and_find_cause.py turns facts and checks into a verdict. Nothing here knows where facts
+come from.
 """
 
 from __future__ import annotations

@@ -197,7 +197,6 @@ ROLE = ValueType(
 BOOLEAN = ValueType("true or false", {"enum": [True, False]}, hint="one of the two, without quotes")
 # For a value that stands where a section of keys is expected: no value is valid.
 SECTION = ValueType("a mapping of keys to values", {"enum": []})
-DURATION = string_matching(r"[1-9][0-9]{0,4}[mhd]", "a duration such as 30d, 12h or 5m")
 IMAGE = string_matching(r"[a-z0-9][A-Za-z0-9_./:@-]*", "an image reference, such as NAME:TAG")
 LOCATION = string_matching(r"(https?://\S+|/\S+)", "an absolute path, or an http(s) URL")
 SHA256 = ValueType(

@@ -15,9 +15,14 @@ from collections.abc import Callable, Collection
 from dataclasses import replace
 
 from nodeagent.agent.converge.swarm_changes import PublishSwarm
+from nodeagent.agent.features.encryption.switch_cluster import (
+    ClusterState,
+    wait_for_nodes,
+    write_record,
+)
 from nodeagent.agent.steps.members import members_state
 from nodeagent.core import paths
-from nodeagent.core.errors import HostError, Secret, UsageError
+from nodeagent.core.errors import HostError, RefusedError, Secret, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine import polling
 from nodeagent.machine.consul.reserved_service_names import NODE_SERVICE
@@ -235,3 +240,25 @@ def _without_old_key(current: ServerSecrets) -> ServerSecrets:
         rotating="",
         phase="",
     )
+
+
+def rotate_wireguard(spec: Spec, host: Host) -> None:
+    """Have each node replace its key; one that is down does so when it is back."""
+    cluster = ClusterState.read(spec, host)
+    record = cluster.record
+    if record is None:
+        raise RefusedError("the cluster has no WireGuard keys: network.encryption is off")
+    generation = record.generation + 1
+
+    def obstacle(cluster: ClusterState) -> tuple[str, bool]:
+        record = cluster.record
+        if record is not None and record.generation < generation:
+            write_record(cluster, replace(record, generation=generation), "").apply(host)
+        for node in sorted(cluster.alive):
+            report = cluster.report(node)
+            peer = record.peers.get(node) if record else None
+            if report.generation < generation or not peer or peer.public_key != report.public_key:
+                return f"{node} has no new key", False
+        return "", False
+
+    wait_for_nodes(spec, host, obstacle, "the rotation has not ended")

@@ -148,13 +148,13 @@ def _run_over_ssh(arguments: argparse.Namespace) -> None:
 
 def _download(cluster: RemoteCluster, name: str, directory: Path) -> None:
     from nodeagent.laptop import download_backup
-    from nodeagent.laptop.directory import cluster_key
+    from nodeagent.laptop.directory import renew_secrets_json
     from nodeagent.machine.pki.keys_and_certificates import LocalPki
     from nodeagent.machine.process.command_output import receive_file
 
     path = download_backup.download(cluster, name, directory, receive_file)
     print(path, flush=True)
-    print(cluster_key.describe_for_backup(cluster.directory, LocalPki()), file=sys.stderr)
+    print(renew_secrets_json.describe_for_backup(cluster.directory, LocalPki()), file=sys.stderr)
     _say_missing_volumes(download_backup.read_missing_volumes(cluster))
 
 

@@ -87,7 +87,7 @@ def _uninstall(
 ) -> None:
     from nodeagent.laptop import remove, uninstall
     from nodeagent.laptop.adoption.adopt_swarm import Adopter
-    from nodeagent.laptop.directory import cluster_key
+    from nodeagent.laptop.directory import renew_secrets_json
     from nodeagent.machine.pki.keys_and_certificates import LocalPki
 
     directory = cluster.directory
@@ -102,5 +102,5 @@ def _uninstall(
 
     pki = LocalPki()
     uninstall.uninstall(cluster, nodes, pki, remove_node=remove_node, undo_adoption=undo_adoption)
-    key = ", with the cluster's key" if cluster_key.is_saved(directory, pki) else ""
+    key = ", with the cluster's key" if renew_secrets_json.is_saved(directory, pki) else ""
     say(f"nodeagent is off all these machines. {directory.path} stays{key}.")

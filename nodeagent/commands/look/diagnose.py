@@ -192,18 +192,18 @@ def _refuse_unknown_checks(arguments: argparse.Namespace) -> None:
     if arguments.explain:
         names.append(arguments.explain)
     for name in names:
-        from nodeagent.diagnose import run_checks  # slow, and not needed yet without a name
+        from nodeagent.diagnose import diagnose_node
 
-        if not run_checks.find_checks(name):
-            raise UsageError(f"no check is called {name!r} ({run_checks.suggest_name(name)})")
+        if not diagnose_node.find_checks(name):
+            raise UsageError(f"no check is called {name!r} ({diagnose_node.suggest_name(name)})")
 
 
 def _print_checks(arguments: argparse.Namespace) -> None:
     """Print the page of one check or more, or the list of all."""
-    from nodeagent.diagnose import check_pages, run_checks
+    from nodeagent.diagnose import check_pages, diagnose_node
 
     if arguments.explain:
-        for check in run_checks.find_checks(arguments.explain):
+        for check in diagnose_node.find_checks(arguments.explain):
             sys.stdout.write(check_pages.check_page(check))
     elif arguments.json:
         print(json.dumps(check_pages.check_list_as_json(), indent=2))
@@ -226,7 +226,7 @@ def _collect_and_judge(
 
     from nodeagent.commands.require_root_or_linux import require_linux
     from nodeagent.commands.run_or_query_steps import query_step_states
-    from nodeagent.diagnose import run_checks
+    from nodeagent.diagnose import diagnose_node
     from nodeagent.diagnose.collect import Comparison, Context
     from nodeagent.machine.linux.files import LocalFiles
     from nodeagent.machine.probes.local_probes import LocalProbes
@@ -254,16 +254,16 @@ def _collect_and_judge(
             )
             # Another fault must not end the wait for the facts about a service.
             wait_for_all = bool(arguments.bundle or arguments.service)
-            facts = run_checks.collect_facts(
+            facts = diagnose_node.collect_facts(
                 context, only=arguments.only, wait_for_all=wait_for_all
             )
-        return facts, run_checks.diagnose(facts, only=arguments.only)
+        return facts, diagnose_node.diagnose(facts, only=arguments.only)
 
     while True:
         began = time.monotonic()
         if bundled_facts is None:
             is_root = LocalProbes().is_root()
-            facts, verdict = run_checks.diagnose_until_stable(
+            facts, verdict = diagnose_node.diagnose_until_stable(
                 diagnose_once, LocalFiles(), is_root=is_root
             )
         else:
@@ -307,7 +307,7 @@ def _read_bundle(path: Path) -> Facts:
 
 def _write_bundle(arguments: argparse.Namespace, facts: Facts, took_s: float) -> None:
     """Write the facts and their verdict to a file for root alone, or to standard output for `-`."""
-    from nodeagent.diagnose import bundle, run_checks
+    from nodeagent.diagnose import bundle, diagnose_node
     from nodeagent.machine.linux.files import LocalFiles
     from nodeagent.shared.reports import diagnose_report
 
@@ -315,7 +315,7 @@ def _write_bundle(arguments: argparse.Namespace, facts: Facts, took_s: float) ->
     if not arguments.with_logs:
         facts = bundle.without_application_logs(facts)
         logs = "without applications' logs (--with-logs adds them)"
-    verdict = run_checks.diagnose(facts, only=arguments.only)
+    verdict = diagnose_node.diagnose(facts, only=arguments.only)
     text = bundle.pack(facts, diagnose_report.as_json(verdict, facts, took_s))
     if path == Path("-"):
         sys.stdout.write(text)

@@ -40,19 +40,19 @@ def diagnose_over_ssh(arguments: argparse.Namespace) -> Outcome:
 
 
 def _diagnose_cluster(arguments: argparse.Namespace, cluster: RemoteCluster) -> Outcome:
-    from nodeagent.laptop.diagnosis import cluster_report, node_reports
+    from nodeagent.laptop.diagnosis import cluster_report, fetch_reports
     from nodeagent.laptop.diagnosis.cluster_verdict import judge_cluster, judge_cluster_service
     from nodeagent.laptop.ssh.remote_verbs import command_here
 
     progress = _Progress(is_shown=arguments.wait)
     for _ in _attempts(arguments, cluster):
         began = cluster.clock.monotonic()
-        reports = node_reports.diagnose_all(cluster, options=_node_options(arguments))
+        reports = fetch_reports.diagnose_all(cluster, options=_node_options(arguments))
         took_s = cluster.clock.monotonic() - began
         if arguments.service is None:
             verdict = judge_cluster(reports, with_notes=arguments.all)
         else:
-            reports = node_reports.with_servers_advice(cluster, reports, arguments.service)
+            reports = fetch_reports.with_servers_advice(cluster, reports, arguments.service)
             verdict = judge_cluster_service(reports, arguments.service)
         if verdict.outcome == "ok":
             break
@@ -73,15 +73,15 @@ def _diagnose_node(
     arguments: argparse.Namespace, cluster: RemoteCluster, machine: Target
 ) -> Outcome:
     """Raises HostError if the node gives no report in the last attempt."""
-    from nodeagent.laptop.diagnosis import cluster_report, node_reports
+    from nodeagent.laptop.diagnosis import cluster_report, fetch_reports
     from nodeagent.laptop.ssh.remote_verbs import command_here
     from nodeagent.shared.reports import diagnose_report
 
     progress = _Progress(is_shown=arguments.wait)
-    answer: node_reports.NodeReport | HostError
+    answer: fetch_reports.NodeReport | HostError
     for _ in _attempts(arguments, cluster):
         try:
-            answer = node_reports.diagnose_node(cluster, machine, options=_node_options(arguments))
+            answer = fetch_reports.diagnose_node(cluster, machine, options=_node_options(arguments))
         except HostError as error:
             answer = error
             progress.show(str(error))

@@ -49,7 +49,7 @@ def run(arguments: argparse.Namespace) -> int:
     """
     require_root("recover")
     from nodeagent.agent.converge import cycle, pause
-    from nodeagent.agent.operations.recover import lost_quorum
+    from nodeagent.agent.operations.recover import lost_quorum, print_and_apply_plan
     from nodeagent.agent.steps.node import resolve_spec
     from nodeagent.machine.local_host import local_host
 
@@ -61,7 +61,7 @@ def run(arguments: argparse.Namespace) -> int:
     spec = resolve_spec.load(host)
     if not spec.is_server:
         raise UsageError("only a server can recover the cluster: run it on one")
-    copies = lost_quorum.new_copies_directory(host.clock.now())
+    copies = print_and_apply_plan.new_copies_directory(host.clock.now())
     gone_servers = tuple(dict.fromkeys(arguments.gone))
     request = lost_quorum.RecoveryRequest(copies, gone_servers, arguments.rejoin)
 
@@ -70,7 +70,7 @@ def run(arguments: argparse.Namespace) -> int:
 
     if arguments.yes:
         pause.refuse_if_paused(host.files)
-        lost_quorum.recover(spec, host, request, say, cycle.apply_change)
+        print_and_apply_plan.recover(spec, host, request, say, cycle.apply_change)
     else:
-        lost_quorum.show_plan(spec, host, request, say)
+        print_and_apply_plan.show_plan(spec, host, request, say)
     return Exit.OK

@@ -108,16 +108,14 @@ def run_new(arguments: argparse.Namespace) -> int:
 def run_rotate(arguments: argparse.Namespace) -> int:
     """Rotate one kind of keys on all nodes; returns when no node uses the old one."""
     spec, host = _secured_server("secrets rotate")
-    from nodeagent.agent.operations.rotate_keys import Rotation
+    from nodeagent.agent.operations.rotate_keys import Rotation, rotate_wireguard
 
     rotation = Rotation(spec, host, _say, arguments.without)
     if arguments.what == "swarm":
         rotation.rotate_swarm()
         return Exit.OK
     if arguments.what == "wireguard":
-        from nodeagent.agent.features.encryption import switch_cluster
-
-        switch_cluster.rotate_keys(spec, host)
+        rotate_wireguard(spec, host)
         print("each live node has a new key for WireGuard")
         return Exit.OK
     rotation.rotate(arguments.what)

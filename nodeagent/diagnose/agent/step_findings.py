@@ -1,6 +1,7 @@
 """Derives findings from the agent's steps: their states, and the changes that are pending.
 
-Checks use this module. So does root_cause.py, because pending work of the agent is not a fault.
+Checks use this module. So does run_checks_and_find_cause.py, because pending work of the agent is
+not a fault.
 """
 
 from __future__ import annotations

@@ -13,7 +13,7 @@ from typing import TypedDict, cast
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError, SpecError
 from nodeagent.diagnose.collect import Context, FactSource
-from nodeagent.diagnose.total_time_limits import TOTAL_TIMEOUT_S
+from nodeagent.diagnose.timeouts import TOTAL_TIMEOUT_S
 from nodeagent.machine.model import JsonObject
 from nodeagent.shared.reason_codes import ReasonCode
 

@@ -60,15 +60,15 @@ def _run_checks(context: Context) -> tuple[Verdict, tuple[str, ...]]:
 
     The imports are local because most hourly runs do not need them.
     """
-    from nodeagent.diagnose import all_checks, run_checks
+    from nodeagent.diagnose import all_checks, diagnose_node
     from nodeagent.diagnose.use import probes_since_baseline
 
-    facts = run_checks.collect_facts(context)
+    facts = diagnose_node.collect_facts(context)
     passed_probes: list[str] = []
     for source in all_checks.BASELINE_PROBES:
         passed_probes += (facts.known(source) or probes_since_baseline.NO_RESULTS)["worked"]
-    own_facts = run_checks.without_failures_elsewhere(facts)
-    return run_checks.diagnose(own_facts), tuple(passed_probes)
+    own_facts = diagnose_node.without_failures_elsewhere(facts)
+    return diagnose_node.diagnose(own_facts), tuple(passed_probes)
 
 
 def is_healthy_verdict(verdict: Verdict) -> bool:

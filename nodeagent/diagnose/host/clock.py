@@ -16,7 +16,7 @@ from nodeagent.diagnose.engine.find_data_root import data_root
 from nodeagent.diagnose.host.disks import JOURNAL
 from nodeagent.diagnose.host.kernel_modules_and_cgroups import KERNEL
 from nodeagent.diagnose.network.ports_taken_or_exposed import LISTENERS
-from nodeagent.diagnose.root_cause import BROKEN_WITHOUT_CLUSTER
+from nodeagent.diagnose.run_checks_and_find_cause import BROKEN_WITHOUT_CLUSTER
 from nodeagent.shared.findings import Facts, Finding, failure, post_startup_check, warning
 
 # Files that daemons of a node write to all the time: the newest is a lower bound for the time.

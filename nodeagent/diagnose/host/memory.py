@@ -11,7 +11,7 @@ from typing import TypedDict
 from nodeagent.core.sizes import format_size
 from nodeagent.diagnose.collect import Context, FactSource
 from nodeagent.diagnose.common_facts import CLOCK, UNITS
-from nodeagent.diagnose.root_cause import BROKEN_WITHOUT_CLUSTER
+from nodeagent.diagnose.run_checks_and_find_cause import BROKEN_WITHOUT_CLUSTER
 from nodeagent.shared.findings import Check, Facts, Finding, warning
 
 # The kernel's two lines on each kill, of mm/oom_kill.c: which limit was reached and by whom, then

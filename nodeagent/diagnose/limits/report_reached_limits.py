@@ -26,7 +26,7 @@ from nodeagent.diagnose.limits.select_daemons_and_containers import (
     CONTAINER_SPACES,
     NODE_LIMITS,
 )
-from nodeagent.diagnose.root_cause import BROKEN_WITHOUT_CLUSTER
+from nodeagent.diagnose.run_checks_and_find_cause import BROKEN_WITHOUT_CLUSTER
 from nodeagent.machine.model import JsonObject
 from nodeagent.shared.findings import Advice, Check, CheckPatterns, Facts, Finding, Severity
 

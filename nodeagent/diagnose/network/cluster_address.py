@@ -11,7 +11,7 @@ from nodeagent.core import paths
 from nodeagent.diagnose.collect import Context, FactSource
 from nodeagent.diagnose.common_facts import IDENTITY
 from nodeagent.diagnose.engine.findings import Commands
-from nodeagent.diagnose.root_cause import BROKEN_WITHOUT_CLUSTER
+from nodeagent.diagnose.run_checks_and_find_cause import BROKEN_WITHOUT_CLUSTER
 from nodeagent.shared.findings import Facts, Finding, failure, post_startup_check
 from nodeagent.spec.address import NoAddress, cluster_address
 

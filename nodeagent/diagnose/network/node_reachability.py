@@ -26,7 +26,7 @@ from nodeagent.diagnose.network.cluster_address import (
 from nodeagent.diagnose.network.firewall.read_rules import (
     T,
 )
-from nodeagent.diagnose.root_cause import BROKEN_WITHOUT_CLUSTER
+from nodeagent.diagnose.run_checks_and_find_cause import BROKEN_WITHOUT_CLUSTER
 from nodeagent.machine.consul import responses as consul_responses
 from nodeagent.machine.model import JsonObject
 from nodeagent.shared.findings import Facts, Finding, failure, post_startup_check, warning

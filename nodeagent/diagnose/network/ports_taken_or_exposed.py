@@ -17,7 +17,7 @@ from nodeagent.diagnose.network.cluster_address import (
     cluster_address_of,
     interface_addresses,
 )
-from nodeagent.diagnose.root_cause import BROKEN_WITHOUT_CLUSTER
+from nodeagent.diagnose.run_checks_and_find_cause import BROKEN_WITHOUT_CLUSTER
 from nodeagent.machine.linux import cgroups
 from nodeagent.shared.findings import Check, Facts, Finding, failure, warning
 

@@ -18,7 +18,7 @@ from nodeagent.diagnose.network.cluster_address import (
 )
 from nodeagent.diagnose.network.dns_servers import RESOLVER
 from nodeagent.diagnose.network.node_reachability import PEERS, peer_addresses
-from nodeagent.diagnose.root_cause import BROKEN_WITHOUT_CLUSTER
+from nodeagent.diagnose.run_checks_and_find_cause import BROKEN_WITHOUT_CLUSTER
 from nodeagent.machine.linux.routes import ROUTE_TABLE, parse_routes
 from nodeagent.shared.findings import Facts, Finding, failure, post_startup_check, warning
 

@@ -23,7 +23,7 @@ from nodeagent.diagnose.engine.findings import REQUIRES_ENGINE
 from nodeagent.diagnose.network.mtu import VXLAN_OVERHEAD_BYTES, check_mtu, overlay_mtu_advice
 from nodeagent.diagnose.network.node_reachability import PEERS, Peers
 from nodeagent.diagnose.swarm.nodes_down import MAX_NAMES
-from nodeagent.diagnose.total_time_limits import DEEP_TIMEOUT_S
+from nodeagent.diagnose.timeouts import DEEP_TIMEOUT_S
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.probes.protocol import Probes
 from nodeagent.shared.findings import (

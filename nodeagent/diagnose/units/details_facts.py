@@ -20,7 +20,7 @@ from nodeagent.diagnose.collect import (
     map_concurrently,
     since_boot_s,
 )
-from nodeagent.diagnose.total_time_limits import SLOW_TIMEOUT_S
+from nodeagent.diagnose.timeouts import SLOW_TIMEOUT_S
 from nodeagent.machine.systemd.show_output import parse_show
 
 RECENT_CHANGE_S = 60.0  # a unit that has run for longer has stopped failing

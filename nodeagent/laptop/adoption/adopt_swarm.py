@@ -18,14 +18,10 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.progress import Progress
 from nodeagent.laptop import encryption
 from nodeagent.laptop.adoption import inspect_machine
-from nodeagent.laptop.adoption.check_and_describe_plan import (
-    CONSUL_PORTS,
-    AdoptionCandidate,
-    SwarmSurvey,
-)
+from nodeagent.laptop.adoption.check_and_describe_plan import AdoptionCandidate, SwarmSurvey
 from nodeagent.laptop.adoption.inspect_machine import SwarmMachineFacts
 from nodeagent.laptop.bootstrap.bootstrap import Bootstrap, BootstrapRequest
-from nodeagent.laptop.directory import cluster_key, record_nodes
+from nodeagent.laptop.directory import record_nodes, renew_secrets_json
 from nodeagent.laptop.machine_lists import machine_list
 from nodeagent.laptop.machine_lists.machine_list import Target
 from nodeagent.laptop.ssh.parallel import in_parallel
@@ -36,8 +32,14 @@ from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.shared import swarm_nodes
 from nodeagent.shared.records.adoption import Adoption
 from nodeagent.spec import spec
+from nodeagent.spec.keys_and_defaults.consul import NEW_CONSUL_IMAGE, Consul
+from nodeagent.spec.keys_and_defaults.swarm import Swarm
 from nodeagent.spec.keys_and_defaults.top_level import Cluster
 from nodeagent.spec.spec import Spec
+
+CONSUL_PORTS = (8300, 8301, 8500, 8503, 8600)
+PORT_OFFSETS = (0, 1000, 2000, 3000)
+ALTERNATIVE_DOMAIN = "nodeagent"  # used if the owner runs a Consul, which keeps its own domain
 
 NODE_TIMEOUT_S = 1500.0  # for one node to be drained, to restart its Engine and to be ready
 
@@ -164,7 +166,7 @@ class Adopter:
 
     def _new_cluster(self, survey: SwarmSurvey, request: BootstrapRequest) -> Cluster:
         """Return the cluster file: the owner's cluster.yaml, completed with what was found."""
-        defaults = survey.cluster(self.name)
+        defaults = default_cluster(survey, self.name)
         cluster = self.ssh.new_settings(request).complete(defaults)
         if cluster.consul.port_offset is None:  # even if the file has other `consul` keys
             consul = replace(cluster.consul, port_offset=defaults.consul.port_offset)
@@ -222,7 +224,9 @@ class Adopter:
         adopted = [member.target for member in self._adopted_members(survey)]
         ssh = self.ssh
         encryption.check_is_off(ssh.directory)
-        for notice in cluster_key.save_before_reset(ssh.directory, ssh.shell, adopted, ssh.pki):
+        for notice in renew_secrets_json.save_before_reset(
+            ssh.directory, ssh.shell, adopted, ssh.pki
+        ):
             ssh.say(notice)
         for member in self._adopted_members(survey):
             self._run_on_member(
@@ -309,3 +313,25 @@ def _is_address_unambiguous(survey: SwarmSurvey, member: AdoptionCandidate) -> b
     """Whether the cluster's network selects exactly one of this machine's addresses."""
     networks = Counter(member.facts.addresses.values())
     return survey.is_in_one_network and networks[member.facts.addresses[member.target.address]] == 1
+
+
+def default_cluster(survey: SwarmSurvey, name: str) -> Cluster:
+    """Return a cluster file for these machines; raises RefusedError if no ports are free."""
+    used_ports = {port for member in survey.new_members for port in member.facts.ports}
+    free_offsets = [
+        n for n in PORT_OFFSETS if used_ports.isdisjoint(port + n for port in CONSUL_PORTS)
+    ]
+    if not free_offsets:
+        raise RefusedError(
+            f"Consul's ports are taken: write {name}/cluster.yaml with consul.port_offset"
+        )
+    first = survey.servers[0]
+    return Cluster(
+        cluster=name,
+        servers=len(survey.servers),
+        address=first.facts.addresses[first.target.address],
+        join=tuple(server.target.address for server in survey.servers),
+        domain=ALTERNATIVE_DOMAIN if free_offsets[0] else Cluster.domain,
+        consul=Consul(image=NEW_CONSUL_IMAGE, port_offset=free_offsets[0] or None),
+        swarm=Swarm(mode="native"),
+    )

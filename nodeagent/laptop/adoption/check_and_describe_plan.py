@@ -18,14 +18,8 @@ from nodeagent.machine.docker.oldest_supported_engine import MIN_ENGINE_VERSION
 from nodeagent.machine.release.supported_pythons_and_processors import MIN_PYTHON, MIN_PYTHON_TEXT
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.spec import daemon_json_merge
-from nodeagent.spec.keys_and_defaults.consul import NEW_CONSUL_IMAGE, Consul
-from nodeagent.spec.keys_and_defaults.swarm import Swarm
 from nodeagent.spec.keys_and_defaults.top_level import MAX_SERVERS, Cluster
 from nodeagent.spec.value_types import NODE_NAME_PATTERN
-
-CONSUL_PORTS = (8300, 8301, 8500, 8503, 8600)
-PORT_OFFSETS = (0, 1000, 2000, 3000)
-ALTERNATIVE_DOMAIN = "nodeagent"  # used if the owner runs a Consul, which keeps its own domain
 
 
 @frozen_dataclass
@@ -84,27 +78,6 @@ class SwarmSurvey:
             obstacles.append(f"a cluster has {MAX_SERVERS} servers at most: docker node demote")
         if obstacles:
             raise RefusedError("; ".join(obstacles))
-
-    def cluster(self, name: str) -> Cluster:
-        """Return a cluster file for these machines; raises RefusedError if no ports are free."""
-        used_ports = {port for member in self.new_members for port in member.facts.ports}
-        free_offsets = [
-            n for n in PORT_OFFSETS if used_ports.isdisjoint(port + n for port in CONSUL_PORTS)
-        ]
-        if not free_offsets:
-            raise RefusedError(
-                f"Consul's ports are taken: write {name}/cluster.yaml with consul.port_offset"
-            )
-        first = self.servers[0]
-        return Cluster(
-            cluster=name,
-            servers=len(self.servers),
-            address=first.facts.addresses[first.target.address],
-            join=tuple(server.target.address for server in self.servers),
-            domain=ALTERNATIVE_DOMAIN if free_offsets[0] else Cluster.domain,
-            consul=Consul(image=NEW_CONSUL_IMAGE, port_offset=free_offsets[0] or None),
-            swarm=Swarm(mode="native"),
-        )
 
     def describe(self, cluster: Cluster | None) -> Iterator[str]:
         """Yield the report of what was found and what will change, paragraph by paragraph.

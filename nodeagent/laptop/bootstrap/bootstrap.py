@@ -38,7 +38,7 @@ from nodeagent.laptop.bootstrap.machine_facts import FactsByName, MachineFacts
 from nodeagent.laptop.directory import (
     fingerprints,
     record_nodes,
-    renew_keys_and_user_data,
+    renew_user_data,
     write_cluster_yaml,
     write_keys_and_user_data,
 )
@@ -343,7 +343,7 @@ class Bootstrap:
 
     def write_user_data(self, server: Target) -> Spec:
         """Write the user-data that this server generates, and return the spec that it has."""
-        user_data = renew_keys_and_user_data.renew_user_data(
+        user_data = renew_user_data.renew_user_data(
             self.directory, self.installer, server, self.pki
         )
         node_yaml = cloud_config.parse_files(user_data)[0].text
@@ -384,7 +384,7 @@ class Bootstrap:
         staged: FilesByRole = {}
         roles = {target.role for target in targets}
         for role in sorted(roles):
-            user_data = renew_keys_and_user_data.fetch_user_data(
+            user_data = renew_user_data.fetch_user_data(
                 self.directory, self.installer, server, role
             )
             staged[role] = parse_user_data(user_data, server)

@@ -14,7 +14,7 @@ from nodeagent.laptop.diagnosis.cluster_verdict import (
     ClusterFinding,
     ClusterVerdict,
 )
-from nodeagent.laptop.diagnosis.node_reports import NodeReport
+from nodeagent.laptop.diagnosis.fetch_reports import NodeReport
 from nodeagent.laptop.diagnosis.worker_report import LEFT_OUT
 from nodeagent.laptop.machine_lists.machine_list import Target
 from nodeagent.laptop.ssh.remote_verbs import describe_error

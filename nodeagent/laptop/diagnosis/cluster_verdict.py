@@ -20,7 +20,7 @@ from dataclasses import dataclass, field, replace
 from nodeagent.core.control_characters import one_line
 from nodeagent.core.errors import HostError, LoginError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.laptop.diagnosis.node_reports import ClusterReports
+from nodeagent.laptop.diagnosis.fetch_reports import ClusterReports
 from nodeagent.laptop.fetch_status import ClusterState, NodeState
 from nodeagent.laptop.machine_lists.machine_list import Target
 from nodeagent.laptop.ssh.remote_verbs import VerbFailed, describe_error

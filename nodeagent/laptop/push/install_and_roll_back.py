@@ -19,7 +19,7 @@ from nodeagent.core.control_characters import one_line
 from nodeagent.core.errors import Exit, HostError, NodeagentError, RefusedError, Secret
 from nodeagent.core.progress import Progress
 from nodeagent.laptop import disruption
-from nodeagent.laptop.directory import renew_keys_and_user_data
+from nodeagent.laptop.directory import renew_user_data
 from nodeagent.laptop.machine_lists.machine_list import Target
 from nodeagent.laptop.push import edited_files, outdated_copy
 from nodeagent.laptop.push.lock import PushLock
@@ -200,7 +200,7 @@ class NodePush:
         """Return the text of secrets.json for a node that becomes a server."""
         server = next(server for server in self.servers if server != self.plan.machine)
         user_data = self.cluster.installer.fetch_user_data(server, "server")
-        return Secret(renew_keys_and_user_data.secrets_in_user_data(user_data))
+        return Secret(renew_user_data.secrets_in_user_data(user_data))
 
     def _wait_ready(self) -> str:
         """Wait until the node is ready; return its status if it is blocked or late, else ""."""

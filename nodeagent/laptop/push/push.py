@@ -17,7 +17,7 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.versions import version_numbers
 from nodeagent.laptop import disruption, push_restic_credentials
 from nodeagent.laptop.bootstrap import preflight
-from nodeagent.laptop.directory import renew_keys_and_user_data, write_cluster_yaml
+from nodeagent.laptop.directory import renew_user_data, write_cluster_yaml
 from nodeagent.laptop.directory.read_cluster_yaml import StrictCheck
 from nodeagent.laptop.machine_lists.machine_list import Target
 from nodeagent.laptop.push import describe_plan, node_order, outdated_copy, refused_changes
@@ -215,9 +215,7 @@ class Pusher:
             return
         server = min(servers, key=lambda plan: len(plan.merge.local_edits)).machine
         directory = self.cluster.directory
-        renew_keys_and_user_data.renew_user_data(
-            directory, self.cluster.installer, server, self.pki
-        )
+        renew_user_data.renew_user_data(directory, self.cluster.installer, server, self.pki)
 
     def _plan(self, request: PushRequest) -> Rollout:
         """Read the directory and the nodes, and show what a push would change."""

@@ -11,8 +11,8 @@ from nodeagent.laptop.push import spec_merge
 from nodeagent.laptop.push.describe_plan import format_setting
 from nodeagent.laptop.push.plan import NodePlan
 from nodeagent.machine.consul.responses import majority
-from nodeagent.shared import consul_compatibility
-from nodeagent.shared.consul_compatibility import format_version
+from nodeagent.shared import parse_consul_version
+from nodeagent.shared.parse_consul_version import format_version
 from nodeagent.spec import (
     flat_settings,
 )
@@ -54,8 +54,8 @@ def check_server_count(
 
 
 def _check_consul_version(plan: NodePlan, directory: ClusterDirectory) -> None:
-    old = consul_compatibility.requested_version(plan.old.consul)
-    new = consul_compatibility.requested_version(plan.new.consul)
+    old = parse_consul_version.requested_version(plan.old.consul)
+    new = parse_consul_version.requested_version(plan.new.consul)
     if old is not None and new is not None and new < old:
         key = "archive" if plan.old.consul.runtime == "binary" else "image"
         raise RefusedError(

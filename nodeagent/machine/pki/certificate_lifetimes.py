@@ -1,11 +1,10 @@
-"""How long each kind of certificate is valid, and when it is renewed."""
+"""How long each kind of certificate is valid, and when it is renewed.
+
+A Consul server's lifetime is `consul.certificate_lifetime` in the spec.
+"""
 
 from nodeagent.core.durations import DAY_S, HOUR_S
 
-# A Consul server's, unless the spec has `consul.certificate_lifetime`; written as in the spec.
-# Consul 2 logs a warning every hour in a certificate's last 30 days, so it is renewed before them
-# (https://developer.hashicorp.com/consul/docs/monitor/telemetry/certificate-expiration).
-DEFAULT_SERVER_CERTIFICATE_LIFETIME = "90d"
 # The lifetime of the certificate on an Engine's port. Renewing it takes a restart of the Engine.
 ENGINE_CERTIFICATE_LIFETIME_S = 365 * DAY_S
 # As in SwarmKit (ca/certificates.go, RootCAExpiration).

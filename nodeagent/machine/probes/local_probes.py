@@ -29,6 +29,12 @@ from nodeagent.machine.clock import SystemClock
 from nodeagent.machine.linux import boltdb
 from nodeagent.machine.network.api_error_types import REQUEST_ERRORS
 from nodeagent.machine.probes import http_get
+from nodeagent.machine.probes.connect_and_command_timeouts import (
+    COMMAND_TIMEOUT_S,
+    NETWORK_TIMEOUT_S,
+    timeout_factor_for_own_wait,
+    timeout_factor_for_pressure,
+)
 from nodeagent.machine.probes.probe_container import ContainerProbe
 from nodeagent.machine.probes.protocol import (
     ContainerRun,
@@ -37,12 +43,6 @@ from nodeagent.machine.probes.protocol import (
     Space,
     Stat,
     WriteTarget,
-)
-from nodeagent.machine.probes.timeouts import (
-    COMMAND_TIMEOUT_S,
-    NETWORK_TIMEOUT_S,
-    timeout_factor_for_own_wait,
-    timeout_factor_for_pressure,
 )
 from nodeagent.machine.process.subprocesses import version_output
 

@@ -13,7 +13,10 @@ from typing import Any, Protocol
 
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import JsonObject
-from nodeagent.machine.probes.timeouts import COMMAND_TIMEOUT_S, NETWORK_TIMEOUT_S
+from nodeagent.machine.probes.connect_and_command_timeouts import (
+    COMMAND_TIMEOUT_S,
+    NETWORK_TIMEOUT_S,
+)
 
 # The label of the container that `run_container` starts. Its value is the caller's process id.
 PROBE_LABEL = "nodeagent.probe"

@@ -13,7 +13,6 @@ from __future__ import annotations
 import os
 import re
 import selectors
-import shlex
 import socket
 import subprocess
 import sys
@@ -27,7 +26,8 @@ from nodeagent.core.errors import HostError, LoginError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.process import subprocesses
 from nodeagent.machine.ssh.host_keys import KnownHosts
-from nodeagent.machine.ssh.login import DEFAULT_USER, Login, RemoteResult
+from nodeagent.machine.ssh.login import Login, RemoteResult
+from nodeagent.machine.ssh.remote_script import remote_command
 from nodeagent.machine.ssh.session import SshSession
 
 CONNECT_TIMEOUT_S = 10
@@ -239,15 +239,6 @@ class SshClient:
         except OSError:
             return False
         return True
-
-
-def remote_command(destination: str, script: str, arguments: Sequence[str]) -> str:
-    """Return the command line for the machine's login shell; all quoting is done here."""
-    if destination.startswith(f"{DEFAULT_USER}@"):
-        return shlex.join(["sh", "-c", script, "sh", *arguments])
-    # sudo's `secure_path` may lack the directory of the command `nodeagent`, as in Debian sid.
-    script = f'PATH="$PATH:/usr/local/bin"; {script}'
-    return shlex.join(["sudo", "-n", "sh", "-c", script, "sh", *arguments])
 
 
 def _parse_file_list(setting: str) -> tuple[str, ...]:

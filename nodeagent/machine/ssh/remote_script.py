@@ -1,13 +1,15 @@
-"""Turns a function of remote_programs.py into a script for `python3 -` on another machine."""
+"""Builds what runs on another machine: the command line, and scripts of remote_programs.py."""
 
 from __future__ import annotations
 
 import inspect
 import re
-from collections.abc import Callable
+import shlex
+from collections.abc import Callable, Sequence
 
 from nodeagent.core import paths
 from nodeagent.machine.ssh import remote_programs
+from nodeagent.machine.ssh.login import DEFAULT_USER
 
 
 def script_for(program: Callable[[], object]) -> str:
@@ -19,3 +21,12 @@ def script_for(program: Callable[[], object]) -> str:
         paths_class += f"    {name} = {str(getattr(paths, name))!r}\n"
     source = source.replace("from nodeagent.core import paths\n", paths_class)
     return f"{source}\nprint(json.dumps({program.__name__}()))\n"
+
+
+def remote_command(destination: str, script: str, arguments: Sequence[str]) -> str:
+    """Return the command line for the machine's login shell; all quoting is done here."""
+    if destination.startswith(f"{DEFAULT_USER}@"):
+        return shlex.join(["sh", "-c", script, "sh", *arguments])
+    # sudo's `secure_path` may lack the directory of the command `nodeagent`, as in Debian sid.
+    script = f'PATH="$PATH:/usr/local/bin"; {script}'
+    return shlex.join(["sudo", "-n", "sh", "-c", script, "sh", *arguments])

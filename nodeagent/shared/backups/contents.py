@@ -20,7 +20,7 @@ from nodeagent.machine.protocols import Pki
 from nodeagent.machine.swarm.raft_store import SwarmStore
 from nodeagent.machine.swarm.services import SwarmService
 from nodeagent.shared.backups import missing_volumes
-from nodeagent.shared.backups.volume_labels import backed_up_mounts
+from nodeagent.shared.backups.mounts_to_back_up import backed_up_mounts
 from nodeagent.shared.records.backup_records import FormerNode
 from nodeagent.spec.cluster_secrets import Secrets, ServerSecrets
 

@@ -9,7 +9,7 @@ from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.services import SwarmService
-from nodeagent.shared.backups.volume_labels import is_source_of
+from nodeagent.shared.backups.mounts_to_back_up import is_source_of
 from nodeagent.shared.disruption.mounts_that_count_as_data import local_mounts
 from nodeagent.shared.records.backup_records import MissingVolume
 

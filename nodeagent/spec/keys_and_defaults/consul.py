@@ -6,9 +6,14 @@ from typing import Literal
 
 from nodeagent.core.durations import duration_s
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.machine.pki.certificate_lifetimes import DEFAULT_SERVER_CERTIFICATE_LIFETIME
 from nodeagent.spec import value_types
 from nodeagent.spec.key_definition import spec_key
+
+# Consul 2 logs a warning every hour in a certificate's last 30 days, so it is renewed before them
+# (https://developer.hashicorp.com/consul/docs/monitor/telemetry/certificate-expiration).
+DEFAULT_SERVER_CERTIFICATE_LIFETIME = "90d"
+
+DURATION = value_types.string_matching(r"[1-9][0-9]{0,4}[mhd]", "a duration such as 30d, 12h or 5m")
 
 # In a node's spec, the default image stays that of the first release: if it changed, an upgrade of
 # the agent would replace every Consul. In a cluster file the default is the new image, because new
@@ -58,7 +63,7 @@ class Consul:
         None,
     )
     certificate_lifetime: str = spec_key(
-        value_types.DURATION,
+        DURATION,
         "how long a server's certificate is valid; renewed at half of it",
         DEFAULT_SERVER_CERTIFICATE_LIFETIME,
     )

@@ -27,7 +27,7 @@ from nodeagent.agent.reporting.health_reports import HealthReports, catalogue_st
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.core.redaction import redact
-from nodeagent.diagnose import run_checks
+from nodeagent.diagnose import diagnose_node
 from nodeagent.diagnose.baseline.compare_snapshots import Item
 from nodeagent.diagnose.baseline.digest_for_peers import BaselineDigest
 from nodeagent.diagnose.collect import Context
@@ -250,7 +250,7 @@ def collect_facts(swarm: FailingSwarm, node: str, monkeypatch: pytest.MonkeyPatc
         probes.files[f"{folder}/hostconfig.json"] = json.dumps(host_config)
     context = Context(probes)
     context.__dict__["spec"] = machine.spec
-    return run_checks.collect_facts(context, wait_for_all=True)
+    return diagnose_node.collect_facts(context, wait_for_all=True)
 
 
 def explanation_in(facts: Facts) -> str:

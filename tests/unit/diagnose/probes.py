@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from nodeagent.core.errors import HostError
+from nodeagent.machine.probes.connect_and_command_timeouts import COMMAND_TIMEOUT_S
 from nodeagent.machine.probes.protocol import (
     ContainerRun,
     HttpResponse,
@@ -19,7 +20,6 @@ from nodeagent.machine.probes.protocol import (
     Stat,
     WriteTarget,
 )
-from nodeagent.machine.probes.timeouts import COMMAND_TIMEOUT_S
 
 _NOW = 1.7e9  # in seconds since 1970
 

@@ -17,11 +17,11 @@ from nodeagent.agent.leave import leave_cluster
 from nodeagent.agent.step_order import STEPS
 from nodeagent.core import paths
 from nodeagent.core.wrap_text import wrap_command
-from nodeagent.diagnose import check_pages, daemon_exit_log_patterns, run_checks
+from nodeagent.diagnose import check_pages, daemon_exit_log_patterns, diagnose_node
 from nodeagent.diagnose.agent.step_findings import STEP_LAYERS
 from nodeagent.diagnose.all_checks import CHECKS, SOURCES
 from nodeagent.diagnose.collect import Context
-from nodeagent.diagnose.root_cause import judge
+from nodeagent.diagnose.run_checks_and_find_cause import judge
 from nodeagent.shared.findings import LAYERS, Check, Facts, Finding, NotKnownError, Verdict
 from nodeagent.shared.reports import diagnose_report
 from tests.unit.diagnose import cases
@@ -72,12 +72,12 @@ def facts_of(case: Case) -> Facts:
 def judged(case: Case) -> tuple[Facts, Verdict]:
     """Return the facts of a case and the verdict on them, which tests share and must not change."""
     facts = facts_of(case)
-    return facts, run_checks.diagnose(facts)
+    return facts, diagnose_node.diagnose(facts)
 
 
 @pytest.mark.parametrize("role", ["server", "worker", "classic"])
 def test_a_healthy_node_has_no_findings(role: str) -> None:
-    verdict = run_checks.diagnose(healthy(role))
+    verdict = diagnose_node.diagnose(healthy(role))
     assert verdict.root_cause is None, diagnose_report.headline(verdict)
     assert verdict.outcome == "ok", [each for each in verdict.results if each.status == "unknown"]
 
@@ -90,7 +90,7 @@ def test_a_paused_node_is_reported_as_paused_and_not_blamed() -> None:
         services[name] = {**services[name], "status": "critical", "output": said}
     facts.sources["consul.led"] = {**facts["consul.led"], "services": services}
     facts.sources["status"] = {**facts["status"], "state": "paused", "paused": said}
-    verdict = run_checks.diagnose(facts)
+    verdict = diagnose_node.diagnose(facts)
     assert verdict.outcome == "ok"
     [paused] = [each for each in verdict.results if each.check.id == "ag.paused"]
     assert paused.status == "info"
@@ -100,10 +100,10 @@ def test_a_node_that_is_drained_for_its_updates_is_not_blamed() -> None:
     facts = healthy("server")
     for node in facts["swarm.nodes"]:
         node["availability"] = "drain"
-    assert run_checks.diagnose(facts).outcome == "warn"
+    assert diagnose_node.diagnose(facts).outcome == "warn"
     message = "this node's tasks to move to others, before it is updated"
     facts.sources["steps"] = [step("updates", "waiting", message)]
-    assert run_checks.diagnose(facts).outcome == "ok"
+    assert diagnose_node.diagnose(facts).outcome == "ok"
 
 
 @pytest.mark.parametrize("case", ALL, ids=lambda case: f"{case.check}-{case.name}")
@@ -122,10 +122,10 @@ def test_the_first_finding_is_the_cause(case: Case) -> None:
 )
 def test_a_single_check_is_not_ok_without_what_it_requires(check: str) -> None:
     [case] = [each for each in ALL if each.name == "refused" and each.check == "consul.http"]
-    verdict = run_checks.diagnose(facts_of(case), only=[check])
+    verdict = diagnose_node.diagnose(facts_of(case), only=[check])
     assert [result.status for result in verdict.results] == ["fail", "skipped"]
     assert verdict.results[1].reason == "consul.http"
-    on_healthy_node = run_checks.diagnose(healthy("server"), only=[check])
+    on_healthy_node = diagnose_node.diagnose(healthy("server"), only=[check])
     assert [result.check.id for result in on_healthy_node.results] == [check]
 
 
@@ -133,7 +133,7 @@ def test_what_an_engine_has_started_with_is_not_called_impossible() -> None:
     for written, outcome in ((1.0, "ok"), (4e9, "fail")):
         odd = {"log-driver": "syslogs"}
         facts = facts_of(Case("", "", "", {"engine.file": plus(options=odd, mtime_s=written)}))
-        assert run_checks.diagnose(facts, only=["eng.cfg.logopts"]).outcome == outcome
+        assert diagnose_node.diagnose(facts, only=["eng.cfg.logopts"]).outcome == outcome
 
 
 @pytest.mark.parametrize(("reloaded_s", "outcome"), [(50, "ok"), (200, "warn")])
@@ -146,7 +146,7 @@ def test_an_engine_that_was_reloaded_has_read_its_file(reloaded_s: float, outcom
         "units": unit("docker.service", StateChangeTimestampMonotonic=at),
     }
     facts = facts_of(Case("", "", "", changes))
-    assert run_checks.diagnose(facts, only=["eng.cfg.drift"]).outcome == outcome
+    assert diagnose_node.diagnose(facts, only=["eng.cfg.drift"]).outcome == outcome
 
 
 def test_an_option_is_unknown_only_to_engines_from_before_it() -> None:
@@ -154,7 +154,7 @@ def test_an_option_is_unknown_only_to_engines_from_before_it() -> None:
     for version, outcome in (("29.2.0", "ok"), ("29.1.0", "fail"), ("28.5.1", "fail")):
         new["engine.program"] = plus(version=version)
         facts = facts_of(Case("", "", "", new))
-        assert run_checks.diagnose(facts, only=["eng.cfg.unknown"]).outcome == outcome
+        assert diagnose_node.diagnose(facts, only=["eng.cfg.unknown"]).outcome == outcome
 
 
 @pytest.mark.parametrize(
@@ -168,7 +168,7 @@ def test_options_that_the_engine_takes_are_not_blamed_for_its_end(options: dict[
         "engine.program": plus(version="30.1.0", refusal=""),
         "engine.file": fresh(**options),
     }
-    results = run_checks.diagnose(facts_of(Case("", "", "", died)), only=["eng.cfg.*"]).results
+    results = diagnose_node.diagnose(facts_of(Case("", "", "", died)), only=["eng.cfg.*"]).results
     assert [each.check.id for each in results if each.status == "fail"] == []
 
 
@@ -176,7 +176,7 @@ def test_options_that_the_engine_takes_are_not_blamed_for_its_end(options: dict[
 def test_an_engine_with_nftables_needs_no_chains_in_iptables(backend: str) -> None:
     changes = {"engine.info": plus(firewall=backend), "engine.firewall": NO_RULES}
     facts = facts_of(Case("", "", "", changes))
-    assert run_checks.diagnose(facts, only=["eng.iptables"]).outcome == "ok"
+    assert diagnose_node.diagnose(facts, only=["eng.iptables"]).outcome == "ok"
 
 
 @pytest.mark.parametrize("case", ALL, ids=lambda case: f"{case.check}-{case.name}")
@@ -184,7 +184,7 @@ def test_findings_explain_checks_that_there_are(case: Case) -> None:
     _, verdict = judged(case)
     for result in verdict.results:
         for name in result.finding.explains if result.finding else ():
-            assert run_checks.find_checks(name), name
+            assert diagnose_node.find_checks(name), name
 
 
 @pytest.mark.parametrize(
@@ -198,7 +198,7 @@ def test_an_agent_that_waits_for_consul_is_no_second_failure(
     changes: dict[str, Any], cause: str
 ) -> None:
     waits = stuck("waiting", state="waiting", sentence="Consul's quorum: 1 of 3 servers are alive")
-    verdict = run_checks.diagnose(facts_of(Case("", "", "", {**changes, **waits})))
+    verdict = diagnose_node.diagnose(facts_of(Case("", "", "", {**changes, **waits})))
     assert [each.check.id for each in verdict.results if each.status == "fail"] == [cause]
 
 
@@ -211,7 +211,7 @@ def test_an_agent_that_waits_for_consul_is_no_second_failure(
     ids=["missing", "invalid"],
 )
 def test_only_a_missing_spec_is_to_be_installed(spec: dict[str, Any], advice: str) -> None:
-    [result] = run_checks.diagnose(Facts({"spec": spec}, {}), only=["run.spec"]).results
+    [result] = diagnose_node.diagnose(Facts({"spec": spec}, {}), only=["run.spec"]).results
     assert result.finding is not None
     assert (result.finding.fix or result.finding.evidence)[0].startswith(advice)
 
@@ -254,11 +254,11 @@ def test_no_check_crashes_on_any_single_fact_that_is_missing_or_null() -> None:
         facts = healthy(role)
         for source in facts:
             others = {name: value for name, value in facts.sources.items() if name != source}
-            verdict = run_checks.diagnose(Facts(others, {**facts.unknown, source: "no answer"}))
+            verdict = diagnose_node.diagnose(Facts(others, {**facts.unknown, source: "no answer"}))
             assert [each for each in verdict.results if each.status == "crash"] == [], source
             empty: object
             for empty in (None, {}, []):
-                run_checks.diagnose(Facts({**others, source: empty}, facts.unknown))
+                diagnose_node.diagnose(Facts({**others, source: empty}, facts.unknown))
 
 
 @pytest.fixture(scope="module")
@@ -479,7 +479,7 @@ def test_no_advice_takes_an_owners_drop_in_away(line: str) -> None:
         return units | {paths.ENGINE_UNIT: units[paths.ENGINE_UNIT] | state}
 
     changes = {"units": failed, "units.logs": {paths.ENGINE_UNIT: [line]}}
-    first = run_checks.diagnose(facts_of(Case("", "", "", changes))).root_cause
+    first = diagnose_node.diagnose(facts_of(Case("", "", "", changes))).root_cause
     assert first is not None
     assert first.finding is not None
     assert first.check.id == "unit.docker"
@@ -495,7 +495,7 @@ def test_a_consul_that_does_not_start_is_judged_by_its_last_start() -> None:
     log = consul["consul.log"]
     entries = [{**log["entries"][0], "text": keyring, "at": log["last"] - 40}, *log["entries"]]
     changes = {**consul, "consul.log": {**log, "entries": entries}}
-    first = run_checks.diagnose(facts_of(Case("", "", "", changes))).root_cause
+    first = diagnose_node.diagnose(facts_of(Case("", "", "", changes))).root_cause
     assert first is not None
     assert first.finding is not None
     assert "PEM" in first.finding.cause, first.finding
@@ -504,7 +504,7 @@ def test_a_consul_that_does_not_start_is_judged_by_its_last_start() -> None:
 def test_only_a_node_that_gossip_does_not_know_is_to_be_removed() -> None:
     def fix(**values: str) -> tuple[str, ...]:
         facts = facts_of(Case("", "", "", swarm_node(state="down", **values)))
-        cause = run_checks.diagnose(facts, only=["swarm.nodes"]).root_cause
+        cause = diagnose_node.diagnose(facts, only=["swarm.nodes"]).root_cause
         assert cause is not None
         assert cause.finding is not None
         return cause.finding.commands
@@ -519,7 +519,9 @@ def test_a_machine_that_was_renamed_is_no_failed_member() -> None:
     def is_blamed(address: str) -> bool:
         other = {**member(1, "failed"), "name": "other", "address": address}
         changes = {"consul.agent": lambda old: {**old, "members": [*old["members"], other]}}
-        results = run_checks.diagnose(facts_of(Case("", "", "", changes)), only=["consul.members"])
+        results = diagnose_node.diagnose(
+            facts_of(Case("", "", "", changes)), only=["consul.members"]
+        )
         return results.outcome != "ok"
 
     agent = facts_of(Case("", "", "", {}))["consul.agent"]
@@ -536,7 +538,7 @@ def test_what_kept_consul_from_starting_is_over_when_it_was_started_anew() -> No
 
     def is_blamed(**status: int) -> bool:
         changes = {**consul, "consul.log": log, "consul.status": alter(**status)}
-        results = run_checks.diagnose(facts_of(Case("", "", "", changes)), only=["consul.disk"])
+        results = diagnose_node.diagnose(facts_of(Case("", "", "", changes)), only=["consul.disk"])
         return results.outcome == "fail"
 
     assert is_blamed(restarts=3, age_s=1)
@@ -549,7 +551,9 @@ def test_a_unit_that_systemd_is_about_to_start_is_not_blamed() -> None:
     def outcome(**changes: str) -> str:
         state = unit(paths.ENGINE_UNIT, StateChangeTimestampMonotonic="9999000000", **changes)
         found = {"units": state, "units.logs": {paths.ENGINE_UNIT: []}, "clock": at_10_000_s}
-        return run_checks.diagnose(facts_of(Case("", "", "", found)), only=["unit.docker"]).outcome
+        return diagnose_node.diagnose(
+            facts_of(Case("", "", "", found)), only=["unit.docker"]
+        ).outcome
 
     def at_10_000_s(clock: dict[str, Any]) -> dict[str, Any]:
         return {**clock, "uptime_s": 10_000.0}
@@ -566,7 +570,9 @@ def test_what_the_agent_is_about_to_write_is_not_missed_yet() -> None:
 
     def outcome(*steps: dict[str, str], **agent: bool) -> str:
         changes = {**missing, "steps": list(steps), "agent": lambda facts: {**facts, **agent}}
-        results = run_checks.diagnose(facts_of(Case("", "", "", changes)), only=["consul.config"])
+        results = diagnose_node.diagnose(
+            facts_of(Case("", "", "", changes)), only=["consul.config"]
+        )
         return results.outcome
 
     assert outcome(to_come) == "converging"
@@ -578,14 +584,14 @@ def test_what_the_agent_is_about_to_write_is_not_missed_yet() -> None:
     # Nor has systemd answered, so that nothing is known of the agent but that the boot is young.
     boot = {"progress": {"is_coming_up": True, "waits_for": "systemd"}, "units": GONE}
     busy = facts_of(Case("", "", "", {**missing, **boot, "steps": [late]}))
-    assert run_checks.diagnose(busy, only=["consul.config"]).outcome == "converging"
+    assert diagnose_node.diagnose(busy, only=["consul.config"]).outcome == "converging"
 
 
 @pytest.mark.parametrize(("name", "outcome"), [("room", "ok"), ("services", "converging")])
 def test_a_new_image_is_nothing_to_wait_for(name: str, outcome: str) -> None:
     due = {"name": name, "state": "due", "sentence": "note something", "fix": ""}
     case = Case("", "", "", {"steps": [due]})
-    assert run_checks.diagnose(facts_of(case)).outcome == outcome
+    assert diagnose_node.diagnose(facts_of(case)).outcome == outcome
 
 
 def test_a_port_that_answers_again_is_not_blamed_by_an_old_health_check_of_consuls() -> None:
@@ -605,7 +611,9 @@ def test_a_port_that_answers_again_is_not_blamed_by_an_old_health_check_of_consu
             "consul.led": alter(services=lambda old: {**old, **critical}),
             "net.ports": list(listeners),
         }
-        results = run_checks.diagnose(facts_of(Case("", "", "", changes)), only=["consul.services"])
+        results = diagnose_node.diagnose(
+            facts_of(Case("", "", "", changes)), only=["consul.services"]
+        )
         return [result.finding.cause for result in results.results if result.finding]
 
     assert causes(listener) == []
@@ -617,7 +625,7 @@ def test_what_consul_said_before_it_was_repaired_is_over() -> None:
 
     def outcome(age_s: int) -> str:
         changes = {**said, "consul.status": alter(age_s=age_s)}
-        return run_checks.diagnose(
+        return diagnose_node.diagnose(
             facts_of(Case("", "", "", changes)), only=["consul.disk"]
         ).outcome
 
@@ -627,7 +635,7 @@ def test_what_consul_said_before_it_was_repaired_is_over() -> None:
 
 def test_restarts_of_consul_are_no_elections_that_somebody_called() -> None:
     changes = {"consul.log": alter(entries=[elections(ELECTION)])}
-    verdict = run_checks.diagnose(facts_of(Case("", "", "", changes)), only=["consul.elections"])
+    verdict = diagnose_node.diagnose(facts_of(Case("", "", "", changes)), only=["consul.elections"])
     assert verdict.outcome == "ok"
 
 
@@ -647,7 +655,7 @@ def test_repeated_requests_for_votes_are_blamed_only_while_they_last(
     entry = elections(f"{ELECTION}10.10.0.12:8300")
     entry["times"] = [NOW - age_s for age_s in ages_s]
     changes = {"consul.log": alter(entries=[entry])}
-    verdict = run_checks.diagnose(facts_of(Case("", "", "", changes)), only=["consul.elections"])
+    verdict = diagnose_node.diagnose(facts_of(Case("", "", "", changes)), only=["consul.elections"])
     assert (verdict.outcome != "ok") == is_blamed
 
 
@@ -659,7 +667,7 @@ def test_an_engine_that_apt_has_yet_to_install_is_waited_for(
         "units": unit("docker.service", LoadState="not-found", ActiveState="inactive"),
         "progress": {"is_coming_up": True, "waits_for": "apt", "is_installing": is_installing},
     }
-    assert run_checks.diagnose(facts_of(Case("", "", "", changes))).outcome == outcome
+    assert diagnose_node.diagnose(facts_of(Case("", "", "", changes))).outcome == outcome
 
 
 def test_every_step_has_a_layer() -> None:
@@ -671,7 +679,7 @@ def test_every_step_has_a_layer() -> None:
 def test_a_consul_that_is_restarted_may_refuse_for_a_moment(age_s: float, outcome: str) -> None:
     agent = {"http": "refused", "listener": {}, "unit_age_s": age_s}
     facts = facts_of(Case("", "", "", {"consul.agent": agent, "consul.led": {}}))
-    assert run_checks.diagnose(facts).outcome == outcome
+    assert diagnose_node.diagnose(facts).outcome == outcome
 
 
 @pytest.mark.parametrize(("others", "outcome"), [((), "converging"), (("failed",) * 2, "fail")])
@@ -681,7 +689,7 @@ def test_a_server_that_has_just_started_has_met_nobody_yet(
     members = [member(number, status) for number, status in enumerate(("alive", *others), 1)]
     changes = trio(1)
     changes["consul.agent"] |= {"members": members, "unit_age_s": 0.3}
-    verdict = run_checks.diagnose(facts_of(Case("", "", "", changes)), only=["consul.quorum"])
+    verdict = diagnose_node.diagnose(facts_of(Case("", "", "", changes)), only=["consul.quorum"])
     assert verdict.outcome == outcome
 
 
@@ -696,7 +704,7 @@ def test_a_new_node_that_was_ready_does_not_wait_for_failed_servers(
     agent["self"] = {**agent["self"], "server": is_server}
     changes["status"] = plus(ready_s=ready_s)
     changes["progress"] = {"is_coming_up": True, "waits_for": "Consul's quorum"}
-    assert run_checks.diagnose(facts_of(Case("", "", "", changes))).outcome == outcome
+    assert diagnose_node.diagnose(facts_of(Case("", "", "", changes))).outcome == outcome
 
 
 @pytest.mark.parametrize(("third", "is_lost"), [("failed", True), ("alive", False)])
@@ -707,7 +715,7 @@ def test_a_lost_quorum_is_found_while_consul_does_not_describe_itself(
     changes = trio(1)
     members = [member(1, "alive"), member(2, "failed"), member(3, third)]
     changes["consul.agent"] |= {"self": None, "errors": {"self": "timeout"}, "members": members}
-    verdict = run_checks.diagnose(facts_of(Case("", "", "", changes)), only=["consul.quorum"])
+    verdict = diagnose_node.diagnose(facts_of(Case("", "", "", changes)), only=["consul.quorum"])
     assert ("quorum is lost: 1 of 3" in diagnose_report.headline(verdict)) == is_lost
 
 
@@ -716,7 +724,7 @@ def test_a_token_is_not_blamed_for_a_time_without_servers(ago_s: float, outcome:
     changes = log("agent: Coordinate update blocked by ACLs: accessorID=")
     gone = log('agent.client: RPC failed to server: error="No cluster leader"', ago_s=ago_s)
     changes["consul.log"]["entries"][:0] = gone["consul.log"]["entries"]
-    verdict = run_checks.diagnose(
+    verdict = diagnose_node.diagnose(
         facts_of(Case("", "", "", changes, "server")), only=["consul.acl"]
     )
     assert verdict.outcome == outcome
@@ -739,7 +747,7 @@ def test_consul_may_miss_the_port_of_an_engine_that_starts(engine: str, outcome:
         "consul.led": alter(services={"nodeagent:swarm-manager": refused}),
         "units": unit(paths.ENGINE_UNIT, ActiveState=engine),
     }
-    verdict = run_checks.diagnose(facts_of(Case("", "", "", changes)), only=["consul.services"])
+    verdict = diagnose_node.diagnose(facts_of(Case("", "", "", changes)), only=["consul.services"])
     assert verdict.outcome == outcome
 
 
@@ -758,6 +766,6 @@ def test_the_changes_are_waited_for_where_only_they_name_the_cause(
         answers.append(decide(facts))
         return facts
 
-    monkeypatch.setattr(run_checks, "collect", collect)
-    run_checks.collect_facts(Context(FakeProbes()))
+    monkeypatch.setattr(diagnose_node, "collect", collect)
+    diagnose_node.collect_facts(Context(FakeProbes()))
     assert answers == [is_enough]

@@ -20,7 +20,7 @@ import pytest
 
 import nodeagent
 from nodeagent.core import paths
-from nodeagent.diagnose import run_checks, safe_advice
+from nodeagent.diagnose import diagnose_node, safe_advice
 from nodeagent.shared.command_risk import worst_risk
 from nodeagent.shared.findings import Check, Facts, Finding, Result, Verdict
 from tests.unit.diagnose.cases import Case
@@ -230,7 +230,7 @@ def test_a_full_disk_has_no_fix_unless_a_log_on_it_is_the_cause() -> None:
 
 def first_fix(changes: dict[str, Any], check: str, role: str = "server") -> str:
     facts = facts_of(Case("", check, "", changes, role))
-    results = run_checks.diagnose(facts, only=[check]).results
+    results = diagnose_node.diagnose(facts, only=[check]).results
     found = [each for each in results if each.check.id == check]
     assert found[0].finding is not None, found
     return "\n".join(found[0].finding.fix)
@@ -244,7 +244,7 @@ def test_no_engine_is_restarted_that_would_not_start() -> None:
     facts = facts_of(Case("", "", "", {**flushed, **misspelt}))
 
     def advice(*only: str) -> tuple[tuple[str, ...], tuple[str, ...]]:
-        results = run_checks.diagnose(facts, only=only).results
+        results = diagnose_node.diagnose(facts, only=only).results
         [finding] = [each.finding for each in results if each.check.id == "eng.iptables"]
         assert finding is not None
         return finding.fix, finding.look
@@ -305,7 +305,7 @@ def test_containers_are_started_only_after_a_fix_that_stops_the_engine(
 
 def test_no_engine_of_a_classic_swarm_is_restarted_after_its_upgrade() -> None:
     facts = facts_of(Case("", "", "", {"engine.program": plus(version="26.1.5")}, "classic"))
-    results = run_checks.diagnose(facts, only=["eng.version"]).results
+    results = diagnose_node.diagnose(facts, only=["eng.version"]).results
     assert [(each.finding.fix, each.finding.look) for each in results if each.finding] == [
         ((), ("apt-cache policy docker.io docker-ce",))
     ]
@@ -314,7 +314,7 @@ def test_no_engine_of_a_classic_swarm_is_restarted_after_its_upgrade() -> None:
 def test_no_engine_is_restarted_into_an_empty_directory() -> None:
     moved = {"engine.root": plus(path="/data", entries=0), "engine.file": fresh(data_root="/data")}
     facts = facts_of(Case("", "", "", moved))
-    for result in run_checks.diagnose(facts, only=["eng.*"]).results:
+    for result in diagnose_node.diagnose(facts, only=["eng.*"]).results:
         if result.is_open and result.finding is not None:
             assert "restart" not in " ".join(result.finding.fix), result
 
@@ -358,7 +358,7 @@ def test_an_overlay_that_is_given_the_underlay_mtu_is_healthy(mtu: int) -> None:
         "engine.file": at("options", **underlay_mtu_option(mtu)),
     }
     facts = facts_of(Case("", "", "", changes))
-    assert run_checks.diagnose(facts, only=["host.net.mtu"]).outcome == "ok"
+    assert diagnose_node.diagnose(facts, only=["host.net.mtu"]).outcome == "ok"
 
 
 # -- the agent's steps, whose advice `status` prints
@@ -435,7 +435,7 @@ def test_what_others_have_named_is_no_command_in_any_advice() -> None:
         commands = " ".join(commands_of(verdict))
         for word in set(words_in(dump)) & set(re.split(r"[\s'\"=,;:]+", commands)) - {""}:
             try:
-                found = commands_of(run_checks.diagnose(Facts.load(replaced(dump, word))))
+                found = commands_of(diagnose_node.diagnose(Facts.load(replaced(dump, word))))
             except ValueError:  # what should be a number is none
                 continue
             for command in found:

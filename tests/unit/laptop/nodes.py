@@ -18,7 +18,7 @@ from nodeagent.core import paths
 from nodeagent.core.errors import Exit, HostError, LoginError, Secret
 from nodeagent.laptop import disruption, remove, uninstall
 from nodeagent.laptop.bootstrap import machine_facts
-from nodeagent.laptop.directory import cluster_key
+from nodeagent.laptop.directory import renew_secrets_json
 from nodeagent.laptop.directory.cluster_directory import ClusterDirectory
 from nodeagent.laptop.machine_lists.machine_list import Target
 from nodeagent.laptop.push import lock as push_lock
@@ -196,7 +196,9 @@ class Shell:
             RUN_NODEAGENT: self.model.cluster_status,
             disruption.CLUSTER_SCRIPT: lambda: self.model.servers_report(node),
             disruption.STORAGE_SCRIPT: lambda: json.dumps({"mounts": "", "volumes": []}),
-            cluster_key.READ_SCRIPT: lambda: node.secrets if "cluster_key" in node.secrets else "",
+            renew_secrets_json.READ_SCRIPT: lambda: (
+                node.secrets if "cluster_key" in node.secrets else ""
+            ),
             install_and_wait.STATUS_SCRIPT: lambda: node.status,
             f"cat {paths.SPEC}": lambda: node.spec,
         }

@@ -53,7 +53,7 @@ WITHOUT_UNDRAIN = node_scripts.FINISH_SCRIPT.replace("nodeagent drain --back", "
 UNGUARDED: dict[str, tuple[str, dict[str, object]]] = {
     "data": ("data", {"laptop.disruption.check": nothing}),
     "quorum": ("quorum", {"shared.disruption.quorum_and_data_rules._quorums_of": lambda *_: {}}),
-    "keys": ("last key", {"laptop.directory.cluster_key.save_before_reset": lambda *_: []}),
+    "keys": ("last key", {"laptop.directory.renew_secrets_json.save_before_reset": lambda *_: []}),
     "identity": ("wrong machine", {"laptop.ssh.refuse_wrong_machine.CheckedShell._check": nothing}),
     "message": ("drained", {"laptop.ssh.node_state.describe_drained": nothing}),
     "undrain": (

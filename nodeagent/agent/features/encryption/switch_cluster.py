@@ -130,19 +130,19 @@ def next_change(cluster: ClusterState, vxlan_port: int) -> Change | None:
         first: Phase = max(["connecting", *phases], key=PHASES.index)
         generation = max(cluster.report(server).generation for server in cluster.servers)
         new = Tunnels(first, vxlan_port, generation, _peers(cluster, {}))
-        return _write(cluster, new, "have all nodes connect through WireGuard")
+        return write_record(cluster, new, "have all nodes connect through WireGuard")
     new = replace(old, peers=_peers(cluster, old.peers), vxlan_port=vxlan_port or old.vxlan_port)
     if new != old:
-        return _write(cluster, new, "update the list of WireGuard's peers")
+        return write_record(cluster, new, "update the list of WireGuard's peers")
     if goal in (None, old.phase) or cluster.obstacle()[0]:
         return None
     phase = PHASES[PHASES.index(old.phase) + (1 if goal == "on" else -1)]
     if phase == "off":
         return DeleteKeys((cluster.key,), "have all nodes remove WireGuard's interface")
-    return _write(cluster, replace(old, phase=phase), f"take encryption to the phase {phase}")
+    return write_record(cluster, replace(old, phase=phase), f"take encryption to the phase {phase}")
 
 
-def _write(cluster: ClusterState, record: Tunnels, reason: str) -> Change:
+def write_record(cluster: ClusterState, record: Tunnels, reason: str) -> Change:
     text = json.dumps(worker_records.to_json(record))
     return UpdateRecord(cluster.key, text, cluster.entry.index, reason)
 
@@ -179,33 +179,11 @@ def wait_until_switched(spec: Spec, host: Host) -> Phase:
         text, is_handshake = cluster.obstacle()
         return text or "the nodes to take the next step", is_handshake
 
-    _wait(spec, host, obstacle, f"encryption is not turned {goal}")
+    wait_for_nodes(spec, host, obstacle, f"encryption is not turned {goal}")
     return goal
 
 
-def rotate_keys(spec: Spec, host: Host) -> None:
-    """Have each node replace its key; one that is down does so when it is back."""
-    cluster = ClusterState.read(spec, host)
-    record = cluster.record
-    if record is None:
-        raise RefusedError("the cluster has no WireGuard keys: network.encryption is off")
-    generation = record.generation + 1
-
-    def obstacle(cluster: ClusterState) -> tuple[str, bool]:
-        record = cluster.record
-        if record is not None and record.generation < generation:
-            _write(cluster, replace(record, generation=generation), "").apply(host)
-        for node in sorted(cluster.alive):
-            report = cluster.report(node)
-            peer = record.peers.get(node) if record else None
-            if report.generation < generation or not peer or peer.public_key != report.public_key:
-                return f"{node} has no new key", False
-        return "", False
-
-    _wait(spec, host, obstacle, "the rotation has not ended")
-
-
-def _wait(
+def wait_for_nodes(
     spec: Spec, host: Host, obstacle: Callable[[ClusterState], tuple[str, bool]], failure: str
 ) -> None:
     last_text, since_s = "", 0.0

@@ -17,9 +17,11 @@ from nodeagent.agent.converge.consul_binary_changes import PullArchive
 from nodeagent.agent.features.updates import which_updates_are_due
 from nodeagent.agent.features.updates.phases_and_timeouts import CONSUL_TIMEOUT_S
 from nodeagent.agent.features.updates.which_updates_are_due import (
-    ENGINE_PACKAGES,
     DuePackages,
     DueUpdates,
+    boot_needing_reboot,
+    is_engine_outdated,
+    newer_consul,
     numbers_of_release,
 )
 from nodeagent.agent.steps.consul import consul_config
@@ -79,7 +81,7 @@ class UpdateJob:
                 stops_containers=bool(due.packages) or due.restarts_engine,
                 check_error="",
                 retry_after_s=0.0,
-                boot_needing_reboot=self._boot_needing_reboot(),
+                boot_needing_reboot=boot_needing_reboot(self.host, self.updater),
             )
         self._save(replace(checked, checked_at=self.host.clock.now(), check_serial=check_serial))
 
@@ -97,36 +99,14 @@ class UpdateJob:
         if "security" in wanted or "engine" in wanted:
             packages = which_updates_are_due.select_upgrades(self.spec.updates, self.updater)
             self.updater.fetch(packages.upgrades)
-            restarts_engine = self._is_engine_outdated()
+            restarts_engine = is_engine_outdated(self.host, self.updater)
         return DueUpdates(
             packages=packages.upgrades,
             held=packages.held,
             restarts_engine=restarts_engine,
-            consul=self._newer_consul() if "consul" in wanted else "",
+            consul=newer_consul(self.spec, self.host) if "consul" in wanted else "",
             nodeagent=self._newer_nodeagent() if "nodeagent" in wanted else "",
         )
-
-    def _is_engine_outdated(self) -> bool:
-        """Whether the Engine was started before one of its packages was installed.
-
-        Debian's package leaves the restart to the owner. The Engine's version does not show a
-        patch of the distribution's, or a newer containerd or runc.
-        """
-        engine = self.host.systemd.unit(paths.ENGINE_UNIT)
-        return self.updater.was_installed_since(ENGINE_PACKAGES, engine.started_at_s)
-
-    def _newer_consul(self) -> str:
-        """Return Consul's image if its registry has a newer one; "" if not, or for an archive."""
-        consul = self.spec.consul
-        if consul.runtime == "binary" or consul.archive:
-            return ""
-        if consul.runtime == "unit":
-            binary_source = self.host.files.read(paths.CONSUL_BINARY_SOURCE) or ""
-            own_id = binary_source.partition(" ")[2]
-            return consul.image if self.host.images.id(consul.image) != own_id else ""
-        engine = self.host.system_engine
-        engine.pull_image(consul.image, lambda: None)
-        return consul.image if engine.has_outdated_image(consul_config.CONTAINER) else ""
 
     def _newer_nodeagent(self) -> str:
         """Return the newest release that the servers offer to all nodes, if this one is older.
@@ -145,16 +125,6 @@ class UpdateJob:
     def _read_slot(self) -> UpdateSlot:
         key = KvKeys(self.spec.key_prefix).update_slot
         return UpdateSlot.parse(self.host.consul.get(key).get(key, ABSENT).value)
-
-    def _boot_needing_reboot(self) -> str:
-        """Return the id of this boot if the machine needs a reboot; else "".
-
-        Some packages request one. Debian's kernels do not, unless unattended-upgrades is installed.
-        """
-        is_requested = self.host.files.exists(paths.REBOOT_REQUIRED)
-        if not is_requested and not self.updater.has_new_kernel():
-            return ""
-        return (self.host.files.read(paths.BOOT_ID) or "").strip()
 
     # -- installing
 
@@ -177,7 +147,7 @@ class UpdateJob:
             error = str(failure)
             log.warning("%s", error)
         self._save_in_history(replace(update, ended_at=self.host.clock.now(), error=error))
-        boot_id = self._boot_needing_reboot()
+        boot_id = boot_needing_reboot(self.host, self.updater)
         self._save(replace(self._state, last_slot=slot_number, due=(), boot_needing_reboot=boot_id))
 
     def _save_in_history(self, update: UpdateHistoryEntry) -> None:
@@ -192,7 +162,7 @@ class UpdateJob:
         for description in due.descriptions():
             log.info("update %s", description)
         self.updater.install(due.packages)
-        if (due.packages or due.restarts_engine) and self._is_engine_outdated():
+        if (due.packages or due.restarts_engine) and is_engine_outdated(self.host, self.updater):
             self.host.systemd.restart(paths.ENGINE_UNIT)
         if due.consul:
             self._update_consul(due.consul)

@@ -1,4 +1,4 @@
-"""Selects the packages that a machine upgrades, and the release of nodeagent.
+"""Decides what a machine updates: packages, Consul and nodeagent, and whether it needs a reboot.
 
 The Engine stays within its major version until the spec names another: Docker 29 dropped the API
 versions that many programs used. So do containerd and runc, which come with it.
@@ -10,10 +10,13 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from nodeagent import __version__
+from nodeagent.agent.steps.consul import consul_config
 from nodeagent.agent.steps.members.members_state import MembersState
+from nodeagent.core import paths
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.versions import version_numbers
 from nodeagent.machine.linux.apt_protocol import PackageManager, Upgrade
+from nodeagent.machine.protocols import Host
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.spec.keys_and_defaults.updates import Updates
 from nodeagent.spec.spec import NodeSpec
@@ -122,3 +125,38 @@ class DueUpdates:
             yield self.consul
         if self.nodeagent:
             yield f"nodeagent {__version__} to {self.nodeagent.partition(' ')[0]}"
+
+
+def is_engine_outdated(host: Host, updater: PackageManager) -> bool:
+    """Whether the Engine was started before one of its packages was installed.
+
+    Debian's package leaves the restart to the owner. The Engine's version does not show a
+    patch of the distribution's, or a newer containerd or runc.
+    """
+    engine = host.systemd.unit(paths.ENGINE_UNIT)
+    return updater.was_installed_since(ENGINE_PACKAGES, engine.started_at_s)
+
+
+def newer_consul(spec: NodeSpec, host: Host) -> str:
+    """Return Consul's image if its registry has a newer one; "" if not, or for an archive."""
+    consul = spec.consul
+    if consul.runtime == "binary" or consul.archive:
+        return ""
+    if consul.runtime == "unit":
+        binary_source = host.files.read(paths.CONSUL_BINARY_SOURCE) or ""
+        own_id = binary_source.partition(" ")[2]
+        return consul.image if host.images.id(consul.image) != own_id else ""
+    engine = host.system_engine
+    engine.pull_image(consul.image, lambda: None)
+    return consul.image if engine.has_outdated_image(consul_config.CONTAINER) else ""
+
+
+def boot_needing_reboot(host: Host, updater: PackageManager) -> str:
+    """Return the id of this boot if the machine needs a reboot; else "".
+
+    Some packages request one. Debian's kernels do not, unless unattended-upgrades is installed.
+    """
+    is_requested = host.files.exists(paths.REBOOT_REQUIRED)
+    if not is_requested and not updater.has_new_kernel():
+        return ""
+    return (host.files.read(paths.BOOT_ID) or "").strip()

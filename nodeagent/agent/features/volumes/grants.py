@@ -14,7 +14,7 @@ from nodeagent.agent.features.volumes.hold_services import Swarm
 from nodeagent.agent.features.volumes.repository_names_and_passwords import password
 from nodeagent.core import json_records
 from nodeagent.machine.model import ABSENT, JsonObject
-from nodeagent.shared.backups.volume_labels import backed_up_mounts, backup_labels, is_source_of
+from nodeagent.shared.backups.mounts_to_back_up import backed_up_mounts, backup_labels, is_source_of
 from nodeagent.shared.records.volume_records import (
     Grant,
     GrantedOrder,

@@ -17,7 +17,7 @@ from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.raft_store import SwarmStore
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask, without_constraint
-from nodeagent.shared.backups.volume_labels import backed_up_mounts, is_source_of
+from nodeagent.shared.backups.mounts_to_back_up import backed_up_mounts, is_source_of
 from nodeagent.shared.records.backup_records import FormerNode
 from nodeagent.shared.records.volume_records import RestoreOrder
 

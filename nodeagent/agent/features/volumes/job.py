@@ -12,15 +12,15 @@ from typing import Any
 
 from nodeagent.agent.features.backups import retention
 from nodeagent.agent.features.volumes import (
+    find_and_group_volumes,
     install_and_configure_restic,
     node_files,
-    schedule,
-    select_volumes,
+    schedule_and_priority,
 )
 from nodeagent.agent.features.volumes.dump_and_back_up import GroupBackup
+from nodeagent.agent.features.volumes.find_and_group_volumes import Labels, VolumeGroup
 from nodeagent.agent.features.volumes.restore_volume import VolumeRestore
-from nodeagent.agent.features.volumes.schedule import PRUNE_INTERVAL_S
-from nodeagent.agent.features.volumes.select_volumes import Labels, VolumeGroup
+from nodeagent.agent.features.volumes.schedule_and_priority import PRUNE_INTERVAL_S
 from nodeagent.agent.steps.disruption.observe_quorums_and_data import own_shared_storage
 from nodeagent.core import json_records, paths
 from nodeagent.core.errors import HostError
@@ -63,9 +63,9 @@ class VolumeJob:
         files = self.host.files
         while not files.exists(paths.PAUSED) and (grant := node_files.read_grant(files)):
             now = self.host.clock.now()
-            if granted := schedule.due_order(self.spec, grant, self.report, now):
+            if granted := schedule_and_priority.due_order(self.spec, grant, self.report, now):
                 self._restore(grant, granted)
-            elif schedule.is_backup_due(self.spec, grant, self.report, now):
+            elif schedule_and_priority.is_backup_due(self.spec, grant, self.report, now):
                 self._back_up(grant)
             else:
                 return
@@ -75,7 +75,7 @@ class VolumeJob:
             started_at=self.host.clock.now(),
             is_running=True,
             attempts=self.report.attempts + 1,
-            settings=schedule.settings_digest(self.spec, grant),
+            settings=schedule_and_priority.settings_digest(self.spec, grant),
             requested_at=grant.requested_at,
         )
         try:
@@ -91,9 +91,9 @@ class VolumeJob:
     def _back_up_all(self, grant: Grant) -> bool:
         """Return whether each volume was stored; raises HostError if the repository fails."""
         containers, volumes = self._containers(), self.engine.volumes_by_name()
-        labels = select_volumes.labels_by_service(containers, grant.labels)
+        labels = find_and_group_volumes.labels_by_service(containers, grant.labels)
         shared, now = own_shared_storage(self.host), self.host.clock.now()
-        states = select_volumes.select(
+        states = find_and_group_volumes.select(
             self.report.volumes, containers, volumes, labels, shared, now
         )
         self._update(volumes=states)
@@ -103,7 +103,7 @@ class VolumeJob:
         restic = self._restic(grant.repository, grant.password, grant)
         restic.prepare()
         has_stored_all = True
-        for group in select_volumes.groups(names, containers):
+        for group in find_and_group_volumes.groups(names, containers):
             try:
                 self._back_up_group(restic, group.names, volumes, labels)
             except HostError as error:
@@ -125,7 +125,7 @@ class VolumeJob:
         """The containers are listed again, since the groups before may have taken hours."""
         writers = [
             writer
-            for part in select_volumes.groups(names, self._containers())
+            for part in find_and_group_volumes.groups(names, self._containers())
             for writer in part.writers
         ]
         stored = GroupBackup(
@@ -135,7 +135,7 @@ class VolumeJob:
             self.spec.backups.volumes.max_pause_s,
             {name: _directory(name, volumes) for name in names},
             tuple(writer.id for writer in writers),
-            select_volumes.dump_commands(VolumeGroup(names, tuple(writers)), labels),
+            find_and_group_volumes.dump_commands(VolumeGroup(names, tuple(writers)), labels),
         ).run()
         for name, result in stored.results.items():
             self._update_volume(
@@ -163,7 +163,7 @@ class VolumeJob:
             lines = VolumeRestore(self.host, self.engine, restic, granted, result, save).run()
         except HostError as error:
             result = self.report.restores.get(order.id, RestoreResult())
-            settings = schedule.settings_digest(self.spec, grant)
+            settings = schedule_and_priority.settings_digest(self.spec, grant)
             save(replace(result, state="failed", message=_describe(error), settings=settings))
             return
         known = {state.name for state in self.report.volumes}
@@ -203,7 +203,7 @@ class VolumeJob:
 
 
 def _directory(name: str, volumes: Mapping[str, Volume]) -> Path:
-    if select_volumes.is_bind(name):
+    if find_and_group_volumes.is_bind(name):
         return directories.resolve(Path(name))
     volume = volumes[name]
     if volume.is_device and not directories.is_mount_point(volume.path):

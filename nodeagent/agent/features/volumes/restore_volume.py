@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from nodeagent.agent.features.volumes import select_volumes, snapshot_tags
+from nodeagent.agent.features.volumes import find_and_group_volumes, snapshot_tags
 from nodeagent.agent.features.volumes.consistent_copy import MIN_FREE_BYTES
 from nodeagent.core.durations import DAY_S
 from nodeagent.core.errors import HostError
@@ -24,7 +24,7 @@ from nodeagent.machine.volumes import directories
 from nodeagent.machine.volumes.containers import VolumeEngine
 from nodeagent.machine.volumes.restic import Restic, Snapshot
 from nodeagent.shared.backups.contents import format_time
-from nodeagent.shared.backups.volume_labels import is_source_of
+from nodeagent.shared.backups.mounts_to_back_up import is_source_of
 from nodeagent.shared.records.volume_records import GrantedOrder, RestoreResult
 
 #: A consistent snapshot is restored in place of a newer one that is not, up to this much newer.
@@ -65,7 +65,7 @@ class VolumeRestore:
         return {name: self._exchange(name, place) for name, place in places.items()}
 
     def _find_place(self, name: str, mount: Mount) -> Path:
-        if select_volumes.is_bind(name):
+        if find_and_group_volumes.is_bind(name):
             path = directories.resolve(Path(name))
         elif _VOLUME_NAME.fullmatch(name):
             volume = self.engine.volumes_by_name().get(name)
@@ -118,7 +118,7 @@ class VolumeRestore:
             if not stored_names:
                 raise HostError("restore", name, "its download was removed")
             directories.exchange(aside / stored_names[0], place)
-        for container in select_volumes.users(name, self.engine.containers()):
+        for container in find_and_group_volumes.users(name, self.engine.containers()):
             self.engine.restart(container)
         former = [aside / each for each in host.files.names(aside)]
         if all(map(directories.is_empty, former)):

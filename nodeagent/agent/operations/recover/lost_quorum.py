@@ -9,21 +9,17 @@ from servers that are cut off. So the operator names those that are gone (`Recov
 and nothing is done if the observed state contradicts that.
 
 The code is built like a step: `observe` (recovery_state.py) reads, `diff` returns a plan, and
-`_RecoveryRun` applies the plan's changes (recovery_changes.py) and repeats until it is done. The
-only state between two rounds is on the disk and in the cluster, so a run that was killed is simply
-run again.
+print_and_apply_plan.py applies the plan's changes (recovery_changes.py) and repeats until it is
+done. The only state between two rounds is on the disk and in the cluster, so a run that was killed
+is simply run again.
 """
 
 from __future__ import annotations
 
-import time
-from collections.abc import Callable, Iterator
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from pathlib import Path
 
 from nodeagent.agent.converge.changes import Change, RemoveContainer, StartUnit, StopUnit
-from nodeagent.agent.converge.cycle import Apply, run_cycle
-from nodeagent.agent.converge.pause import between_rounds
 from nodeagent.agent.converge.plan import Plan, block, change, done, wait
 from nodeagent.agent.converge.swarm_changes import ChangeSwarmNode, RemoveSwarmNode
 from nodeagent.agent.operations.recover.recovery_changes import (
@@ -39,29 +35,13 @@ from nodeagent.agent.operations.recover.recovery_changes import (
 from nodeagent.agent.operations.recover.recovery_state import (
     UNKNOWN_SWARM_STATE,
     RecoveryState,
-    observe,
 )
 from nodeagent.agent.steps.consul import consul_config
-from nodeagent.agent.steps.consul import run_consul as consul
-from nodeagent.agent.steps.members.report_lost_acl_tokens import NEW_TOKEN_COMMAND
 from nodeagent.core import paths, port_numbers
-from nodeagent.core.errors import HostError, RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.machine import polling
 from nodeagent.machine.consul.responses import majority
 from nodeagent.machine.model import Raft, SwarmInfo
-from nodeagent.machine.protocols import Host
 from nodeagent.spec.spec import NodeSpec
-
-Say = Callable[[str], None]  # shows a line to the operator
-
-# For the whole run. The Engine needs most of it: it takes up to 90 s to stop, and then has to
-# start.
-TIMEOUT_S = 600.0
-WHICH_SERVER_TO_RECOVER = (
-    "Of the servers that answer, recover the one whose log ends at the highest term, then at the "
-    "highest index, then the one whose name comes first: compare what each says of itself here."
-)
 
 
 @frozen_dataclass
@@ -205,7 +185,7 @@ def _continue_with_leader(spec: NodeSpec, state: RecoveryState, request: Recover
         return change(*changes)
     if not is_under_way:
         return block(
-            f"Consul has a leader, {_without_port(state.leader)}: its quorum is not lost",
+            f"Consul has a leader, {without_port(state.leader)}: its quorum is not lost",
             fix="nodeagent status says what is wrong, if anything is",
         )
     return _final_plan(state, request)
@@ -233,8 +213,8 @@ def _final_plan(state: RecoveryState, request: RecoveryRequest) -> Plan:
         return done(f"Consul has a leader{swarm}")
     if request.gone:
         return wait("the Swarm's managers to elect a leader")
-    gone = _silent_servers(state) or ("NAME",)
-    return block("the Swarm has no leader yet", fix=f"go on with {_recover_command(gone)}")
+    gone = find_silent_servers(state) or ("NAME",)
+    return block("the Swarm has no leader yet", fix=f"go on with {recover_command(gone)}")
 
 
 def _has_no_manager_quorum(state: RecoveryState, request: RecoveryRequest) -> bool:
@@ -317,7 +297,7 @@ def _rejoin(spec: NodeSpec, state: RecoveryState, request: RecoveryRequest) -> P
         return change(StopEngine(), move_swarm_away, StartUnit(paths.ENGINE_UNIT))
     if not state.copies:
         return block(
-            f"this server follows Consul's leader {_without_port(state.leader)}",
+            f"this server follows Consul's leader {without_port(state.leader)}",
             fix="nodeagent status says more",
         )
     return done("the agent does the rest")
@@ -335,7 +315,7 @@ def _rejoin_consul(spec: NodeSpec, state: RecoveryState, request: RecoveryReques
     return change(_stop_consul(spec), DisableConsulBootstrap(), move_raft_away)
 
 
-def _silent_servers(state: RecoveryState) -> tuple[str, ...]:
+def find_silent_servers(state: RecoveryState) -> tuple[str, ...]:
     """Return the servers that do not answer, and may be gone for good."""
     voters = {peer.name for peer in state.other_voters}
     servers = voters | state.managers | state.recorded_servers
@@ -343,83 +323,17 @@ def _silent_servers(state: RecoveryState) -> tuple[str, ...]:
     return tuple(sorted(servers - state.answering - alive))
 
 
-def _without_port(leader: str) -> str:
+def without_port(leader: str) -> str:
     """Return the leader's address without its port."""
     return leader.partition(":")[0]
 
 
-def _recover_command(gone: tuple[str, ...]) -> str:
+def recover_command(gone: tuple[str, ...]) -> str:
     options = [f"--gone {name}" for name in gone]
     return " ".join(["sudo nodeagent recover --yes", *options])
 
 
-def evidence(state: RecoveryState) -> Iterator[str]:
-    """Yield the facts that the plan is based on: a line for each server, and one for the Swarm."""
-    if state.raft is None:
-        if state.database_error:
-            yield f"Consul cannot read its database here: {state.database_error}"
-        else:
-            yield "Consul does not answer here: systemctl start nodeagent"
-        return
-    leader = _without_port(state.leader) or "none"
-    yield f"Consul's leader: {leader}"
-    peers = sorted(state.raft.peers, key=lambda peer: peer.name)
-    for peer in peers:
-        if peer.address == state.address:
-            log = f"its log ends at term {state.raft.term}, index {state.raft.index}"
-            status = f"this server; {log}"
-        elif peer.name in state.answering:
-            status = "answers"
-        else:
-            status = "answers neither gossip nor connections"
-        yield f"  {peer.name} at {peer.address}: {status}"
-    if state.is_native and state.swarm is not None:
-        yield f"Swarm: {state.swarm.error or state.swarm.state}"
-
-
-def show_plan(spec: NodeSpec, host: Host, request: RecoveryRequest, say: Say) -> None:
-    """Print the cluster's state and what `recover` would do, and change nothing.
-
-    If the request names nobody, all servers that do not answer are assumed to be gone. Raises
-    RefusedError when `recover` would refuse.
-    """
-    state = observe(spec, host, request.copies_directory)
-    for line in evidence(state):
-        say(line)
-    names_nobody = not request.gone and not request.rejoin
-    if names_nobody and not _is_cluster_intact(state):
-        silent_servers = _silent_servers(state)
-        request = replace(request, gone=silent_servers)
-    plan = diff(spec, state, request)
-    _refuse_if_blocked(plan, state)
-    if plan.is_done:
-        say(f"Nothing is left to do: {plan.summary}")
-        return
-
-    changes = [*plan.changes]
-    is_to_lead = not request.rejoin and not state.leader
-    if state.raft is not None and is_to_lead:
-        say(WHICH_SERVER_TO_RECOVER)
-        changes += _later_changes(spec, state, state.raft, request)
-    say("It would:")
-    if plan.waits_for:
-        say(f"  wait for {plan.waits_for}")
-    for planned in changes:
-        say(f"  {planned}")
-    command = _recover_command(request.gone)
-    if request.rejoin:
-        command += " --rejoin"
-    say(f"Nothing is done yet: {command}")
-
-
-def _is_cluster_intact(state: RecoveryState) -> bool:
-    """Whether nothing of the cluster is lost: it has a leader and several servers."""
-    if not state.leader or state.has_lost_swarm:
-        return False
-    return bool(state.other_voters)
-
-
-def _later_changes(
+def later_changes(
     spec: NodeSpec, state: RecoveryState, raft: Raft, request: RecoveryRequest
 ) -> list[Change]:
     """Return the changes that will remain once this server leads Consul alone."""
@@ -431,95 +345,3 @@ def _later_changes(
     alone = replace(state, raft=raft_without_peers, in_consul=set(request.gone))
     changes += _forget_gone_servers(spec, alone, request)
     return changes
-
-
-def recover(spec: NodeSpec, host: Host, request: RecoveryRequest, say: Say, apply: Apply) -> None:
-    """Recover or rejoin, printing each change before it is made, and then what to do next.
-
-    The agent runs no round meanwhile. Raises RefusedError if it must not be done, and HostError if
-    it is not done after ten minutes. Running it again continues from there.
-    """
-    run = _RecoveryRun(spec, host, request, say, apply)
-    with between_rounds(host):
-        plan = run.run_until_done()
-    copies_directory = paths.RECOVERY_COPIES
-    if run.state is not None and run.state.copies:
-        copies_directory = request.copies_directory
-    say(f"done: {plan.summary}; what was there before is in {copies_directory}")
-    if spec.servers == 1:
-        say(f"Next, on each worker that is not ready: sudo {NEW_TOKEN_COMMAND}")
-    elif not request.rejoin:
-        say("Next, on each other server that survived: sudo nodeagent recover --yes --rejoin")
-        say(f"Then boot new servers with the same user-data, until there are {spec.servers}.")
-
-
-@dataclass
-class _RecoveryRun:
-    """Observes, plans and applies changes in a loop, without printing a line twice in a row."""
-
-    spec: NodeSpec
-    host: Host
-    request: RecoveryRequest
-    say: Say
-    apply: Apply
-    last_change: str = ""  # that was printed
-    last_wait: str = ""  # that was printed
-    has_printed_evidence: bool = False
-    state: RecoveryState | None = None  # of the last round that could observe it
-
-    def run_until_done(self) -> Plan:
-        """Return the last plan, which is done. Raises HostError after `TIMEOUT_S`."""
-        for _ in polling.attempts(self.host.clock, interval_s=1, timeout_s=TIMEOUT_S):
-            try:
-                plan = self._run_round()
-            except HostError as error:
-                plan = wait(f"a transient error to end: {error}")
-            if plan.is_done:
-                return plan
-            if plan.waits_for not in ("", self.last_wait):
-                self.last_wait = plan.waits_for
-                self.say(f"waiting for {plan.waits_for}")
-        raise HostError("recover", "the cluster", f"still waiting for {plan.waits_for}")
-
-    def _run_round(self) -> Plan:
-        """Apply the changes that are possible now, and return their plan."""
-        # The step starts Consul as the agent would, also after a run that was killed.
-        consul_step = replace(consul.STEP, requires=())
-        steps = (consul_step,)
-        cycle = run_cycle(self.spec, self.host, steps, lambda _result: None, self._print_and_apply)
-        consul_result = cycle.results[0]
-
-        state = observe(self.spec, self.host, self.request.copies_directory)
-        self.state = state
-        plan = diff(self.spec, state, self.request)
-        has_failed = consul_result.state in ("blocked", "failing")
-        if state.raft is None and has_failed and plan.waits_for:
-            plan = wait(f"Consul, which is {cycle.message}")
-        if not self.has_printed_evidence:
-            self.has_printed_evidence = True
-            lines = evidence(state)
-            self.say("\n".join(lines))
-        _refuse_if_blocked(plan, state)
-        for planned in plan.changes:
-            self._print_and_apply(planned, self.host)
-        return plan
-
-    def _print_and_apply(self, planned: Change, host: Host) -> None:
-        """Print a change, unless it is a retry, and apply it."""
-        message = str(planned)
-        if message != self.last_change:
-            self.last_change = message
-            self.say(message)
-        self.apply(planned, host)
-
-
-def _refuse_if_blocked(plan: Plan, state: RecoveryState) -> None:
-    if plan.blocked:
-        so_far = "no more" if state.copies else "nothing"
-        raise RefusedError(f"{so_far} is done: {plan.blocked}; {plan.fix}")
-
-
-def new_copies_directory(now: float) -> Path:
-    """Return the directory for the copies of a run that begins at `now`, in s since 1970."""
-    utc = time.gmtime(now)
-    return paths.RECOVERY_COPIES / time.strftime("%Y-%m-%dT%H%M%SZ", utc)

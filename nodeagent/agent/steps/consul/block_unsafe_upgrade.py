@@ -1,4 +1,9 @@
-"""Keeps a server from an upgrade of Consul that is too large, or too early for the others."""
+"""Keeps a server from an upgrade of Consul that is too large, or too early for the others.
+
+Each node installs the version in its spec by itself, one after another, so for a while both
+versions run. All limits here concern servers, because workers only forward requests to them. The
+test campaign `upgrades` upgrades whole clusters.
+"""
 
 from __future__ import annotations
 
@@ -6,19 +11,20 @@ from collections.abc import Iterable
 
 from nodeagent.agent.converge.plan import Plan, block, wait
 from nodeagent.machine.model import Member
-from nodeagent.shared.consul_compatibility import (
-    INTERMEDIATE_VERSION,
-    MAX_VERSION_JUMP,
-    READS_NEW_RECORDS,
-    WRITES_NEW_RECORDS,
-    Version,
-    format_version,
-    furthest_upgrade,
-    parse,
-    requested_version,
-    skips_too_many_versions,
-)
+from nodeagent.shared.parse_consul_version import Version, format_version, parse, requested_version
 from nodeagent.spec.keys_and_defaults.consul import Consul
+
+# With ACLs enabled, a new leader writes a Raft record of a type (31) that a server older than 1.9
+# cannot read. That server panics at once and at each start, until it is upgraded, too.
+WRITES_NEW_RECORDS: Version = (1, 14)
+READS_NEW_RECORDS: Version = (1, 9)
+# HashiCorp's next version for upgrades from 1.8 and 1.9; it has run in a cluster with 1.8.7, and
+# with 1.20.
+INTERMEDIATE_VERSION = "1.10.12"
+# "Each upgrade should jump at most 2 major versions", as HashiCorp calls 1.21, 1.22 and 2.0
+# (https://developer.hashicorp.com/consul/docs/upgrade/instructions).
+MAX_VERSION_JUMP = 2
+LAST_1_X_VERSION: Version = (1, 22)
 
 
 def check_upgrade_path(
@@ -76,3 +82,20 @@ def _other_server_versions(node: str, members: Iterable[Member]) -> dict[str, Ve
         if member.server and member.alive and member.name != node and version is not None:
             versions[member.name] = version
     return versions
+
+
+def furthest_upgrade(version: Version) -> Version:
+    """Return the newest version to which HashiCorp supports an upgrade from this one."""
+    for _ in range(MAX_VERSION_JUMP):
+        version = (2, 0) if version == LAST_1_X_VERSION else (version[0], version[1] + 1)
+    return version
+
+
+def skips_too_many_versions(version: Version, target: Version) -> bool:
+    """Whether an upgrade skips more versions than HashiCorp supports.
+
+    It is not known yet which will be the last 2.x, so an upgrade from 2.x to 3.x passes.
+    """
+    if version > LAST_1_X_VERSION and version[0] < target[0]:
+        return False
+    return target > furthest_upgrade(version)

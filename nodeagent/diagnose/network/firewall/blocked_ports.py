@@ -23,7 +23,7 @@ from nodeagent.diagnose.network.firewall.read_rules import FIREWALL, Firewall
 from nodeagent.diagnose.network.firewall.rule_conditions import Packet, Tables
 from nodeagent.diagnose.network.firewall.trace_packet import find_dropping_rule, parse_firewall
 from nodeagent.diagnose.network.node_reachability import peer_addresses
-from nodeagent.diagnose.root_cause import BROKEN_WITHOUT_CLUSTER
+from nodeagent.diagnose.run_checks_and_find_cause import BROKEN_WITHOUT_CLUSTER
 from nodeagent.shared.findings import Check, Facts, Finding, failure
 
 Port = tuple[str, int]  # tcp | udp, and the number

@@ -20,6 +20,7 @@ from nodeagent.diagnose.service_failures.connections.inventory import (
     odd_variables_of,
     read_inventory,
 )
+from nodeagent.diagnose.service_failures.connections.messages_and_fixes import WORDINGS
 from nodeagent.diagnose.service_failures.connections.read_recent_logs import (
     RECENT_S,
     TAIL_LINES,
@@ -28,7 +29,6 @@ from nodeagent.diagnose.service_failures.connections.read_recent_logs import (
     is_thorough,
 )
 from nodeagent.diagnose.service_failures.connections.try_peers import Client
-from nodeagent.diagnose.service_failures.connections.word_findings import WORDINGS
 from nodeagent.diagnose.service_failures.log_patterns import LogTrouble, trouble_in_log
 from nodeagent.diagnose.use.ports_without_listener import STARTUP_S
 

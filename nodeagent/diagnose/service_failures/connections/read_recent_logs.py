@@ -35,7 +35,7 @@ class Log(NamedTuple):
 class Trouble(TypedDict, total=False):
     """Why a running container cannot do what it tries. The kind decides on the other keys."""
 
-    kind: str  # a key of WORDINGS in word_findings.py
+    kind: str  # a key of WORDINGS in messages_and_fixes.py
     client: str  # the name of a service or a container
     is_service: bool
     node: str

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from nodeagent.diagnose import run_checks
+from nodeagent.diagnose import diagnose_node
 from nodeagent.diagnose.baseline import link_changes_to_findings
 from nodeagent.diagnose.baseline.compare_snapshots import Difference, Item
 from nodeagent.shared.findings import Check, Facts, Finding, Result, Verdict
@@ -36,7 +36,7 @@ READ_ONLY = Difference("mount", "/srv", Item("/dev/b ext4 rw"), Item("/dev/b ext
 
 
 def verdict_of(changes: dict[str, Any]) -> Verdict:
-    return run_checks.diagnose(facts_of(Case("", "", "", changes)))
+    return diagnose_node.diagnose(facts_of(Case("", "", "", changes)))
 
 
 def first(changes: dict[str, Any]) -> Finding:

@@ -11,7 +11,7 @@ import pytest
 
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
-from nodeagent.diagnose import all_checks, run_checks
+from nodeagent.diagnose import all_checks, diagnose_node
 from nodeagent.diagnose.collect import Context, FactSource
 from nodeagent.diagnose.consul.query import query_consul
 from nodeagent.machine.probes.protocol import HttpResponse
@@ -42,7 +42,7 @@ def ok(body: Any) -> HttpResponse:
 
 @pytest.mark.parametrize("case", CASES, ids=lambda case: f"{case.check}-{case.name}")
 def test_no_check_crashes_on_the_facts_of_another_checks_case(case: Case) -> None:
-    for result in run_checks.diagnose(facts_of(case)).results:
+    for result in diagnose_node.diagnose(facts_of(case)).results:
         assert result.finding is None or "this check crashed" not in result.finding.cause
 
 

@@ -16,7 +16,7 @@ from nodeagent.diagnose.limits.select_daemons_and_containers import (
     CONTAINER_SPACES,
     NODE_LIMITS,
 )
-from nodeagent.diagnose.root_cause import judge
+from nodeagent.diagnose.run_checks_and_find_cause import judge
 from nodeagent.machine.probes.protocol import HttpResponse, Space, Stat
 from nodeagent.shared.findings import Check, Facts, failure
 from tests.unit.diagnose.cases.limits import TASK, reached

@@ -12,10 +12,10 @@ import pytest
 
 from nodeagent.cli import main
 from nodeagent.core.errors import Exit
-from nodeagent.diagnose import run_checks
+from nodeagent.diagnose import diagnose_node
 from nodeagent.diagnose.collect import Context
 from nodeagent.diagnose.service_failures import read_services
-from nodeagent.laptop.diagnosis import cluster_report, cluster_verdict, node_reports
+from nodeagent.laptop.diagnosis import cluster_report, cluster_verdict, fetch_reports
 from nodeagent.laptop.fetch_status import ClusterState
 from nodeagent.laptop.machine_lists.machine_list import Target
 from nodeagent.shared.findings import Facts
@@ -66,10 +66,10 @@ def test_diagnose_with_a_name_judges_only_that_service_or_stack(
 
 
 def test_a_failure_elsewhere_neither_is_nor_hides_a_fault_of_this_node() -> None:
-    own_facts = run_checks.without_failures_elsewhere(facts_with(ELSEWHERE))
-    assert run_checks.diagnose(own_facts).outcome == "ok"
+    own_facts = diagnose_node.without_failures_elsewhere(facts_with(ELSEWHERE))
+    assert diagnose_node.diagnose(own_facts).outcome == "ok"
     closed = {"try.ports": failed("port 8080 of container web", "refused")} | container()
-    results = run_checks.diagnose(facts_with(ELSEWHERE | closed)).results
+    results = diagnose_node.diagnose(facts_with(ELSEWHERE | closed)).results
     assert [each.check.id for each in results if each.is_fault] == ["use.tasks", "use.ports"]
 
 
@@ -80,8 +80,8 @@ def test_a_service_that_is_starting_is_waited_for_and_keeps_no_baseline_back() -
         "is_transient": True,
     }
     facts = facts_with(starting)
-    assert run_checks.diagnose(facts).waits_for == "service web to start its tasks"
-    assert run_checks.diagnose(run_checks.without_failures_elsewhere(facts)).outcome == "ok"
+    assert diagnose_node.diagnose(facts).waits_for == "service web to start its tasks"
+    assert diagnose_node.diagnose(diagnose_node.without_failures_elsewhere(facts)).outcome == "ok"
 
 
 @pytest.mark.parametrize(("node", "is_advised"), [("server-d1", False), ("worker1", True)])
@@ -89,7 +89,7 @@ def test_diagnose_does_not_advise_itself(node: str, *, is_advised: bool) -> None
     changes = failing(node)
     explanation = changes["meant.services"]["failures"][0]["failure"]["explanation"]
     explanation["look"] = [f"nodeagent diagnose  # on {node}"]
-    cause = run_checks.diagnose(facts_with(changes)).root_cause
+    cause = diagnose_node.diagnose(facts_with(changes)).root_cause
     assert cause is not None
     assert cause.finding is not None
     assert bool(cause.finding.look) == is_advised
@@ -115,8 +115,8 @@ def test_a_clusters_verdict_names_a_failing_service_once(
     for name, changes in (("server1", ELSEWHERE), ("worker1", worker)):
         diagnose(changes, tmp_path, "--json")
         machine = Target(name=name, ssh=name, address="", role="server")
-        by_machine[machine] = node_reports._parse_report(json.loads(capfd.readouterr().out))
-    reports = node_reports.ClusterReports(by_machine, ClusterState(""))
+        by_machine[machine] = fetch_reports._parse_report(json.loads(capfd.readouterr().out))
+    reports = fetch_reports.ClusterReports(by_machine, ClusterState(""))
     verdict = cluster_verdict.judge_cluster(reports, with_notes=False)
     if word:
         verdict = cluster_verdict.judge_cluster_service(reports, word)
@@ -168,14 +168,14 @@ def test_a_workers_fix_for_a_service_reaches_the_laptop_through_a_server(
     server = Target(name="server1", ssh="server1", address="", role="server")
     worker = Target(name="worker1", ssh="worker1", address="", role="worker")
     by_machine: dict[Target, Any] = {
-        server: node_reports.parse_report_of(server, plain),
-        worker: node_reports.parse_report_of(worker, plain | {"checks": [row]}),
+        server: fetch_reports.parse_report_of(server, plain),
+        worker: fetch_reports.parse_report_of(worker, plain | {"checks": [row]}),
     }
     passed_on = plain | {"checks": [row | {"nodes": ["worker1"]}]}
-    answer = Mock(return_value=node_reports.parse_report_of(server, passed_on))
-    monkeypatch.setattr(node_reports, "diagnose_node", answer)
-    reports = node_reports.ClusterReports(by_machine, ClusterState(""))
-    reports = node_reports.with_servers_advice(Mock(), reports, "shop_db")
+    answer = Mock(return_value=fetch_reports.parse_report_of(server, passed_on))
+    monkeypatch.setattr(fetch_reports, "diagnose_node", answer)
+    reports = fetch_reports.ClusterReports(by_machine, ClusterState(""))
+    reports = fetch_reports.with_servers_advice(Mock(), reports, "shop_db")
     [finding] = cluster_verdict.judge_cluster_service(reports, "shop_db").findings
     assert (finding.names, list(finding.finding.fix)) == (["worker1"], fix)
     assert diagnose(ELSEWHERE, tmp_path, "--json", *answer.call_args.kwargs["options"]) == Exit.OK

@@ -10,7 +10,7 @@ import pytest
 
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
-from nodeagent.diagnose import run_checks
+from nodeagent.diagnose import diagnose_node
 from nodeagent.diagnose.collect import Context
 from nodeagent.diagnose.engine.container_crash_loops import RESTART_LOOPS
 from nodeagent.diagnose.engine.damaged_image_layers import DAMAGED_IMAGES
@@ -100,7 +100,9 @@ def test_a_damaged_image_is_a_failure_once_the_engine_could_not_mount_it(
     line: str, status: str
 ) -> None:
     changes = damage() | {"engine.log": lambda log: {**log, "lines": [line]}}
-    cause = run_checks.diagnose(facts_of(Case("", "", "", changes)), only=["use.images"]).root_cause
+    cause = diagnose_node.diagnose(
+        facts_of(Case("", "", "", changes)), only=["use.images"]
+    ).root_cause
     assert cause is not None
     assert cause.finding is not None
     assert cause.status == status

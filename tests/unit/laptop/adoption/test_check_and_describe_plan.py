@@ -10,7 +10,7 @@ import pytest
 
 from nodeagent.core.errors import HostError, RefusedError
 from nodeagent.laptop.adoption import inspect_machine
-from nodeagent.laptop.adoption.adopt_swarm import Adopter
+from nodeagent.laptop.adoption.adopt_swarm import Adopter, default_cluster
 from nodeagent.laptop.adoption.check_and_describe_plan import AdoptionCandidate, SwarmSurvey
 from nodeagent.laptop.machine_lists.machine_list import Target
 from nodeagent.machine.swarm.nodes import SwarmNode
@@ -73,7 +73,7 @@ def test_each_obstacle_to_an_adoption_is_named(changes: dict[str, Any], expected
 def test_consul_gets_ports_that_are_free(
     taken: tuple[int, ...], offset: int | None, domain: str
 ) -> None:
-    cluster = survey(ports=frozenset({2377, *taken})).cluster("demo")
+    cluster = default_cluster(survey(ports=frozenset({2377, *taken})), "demo")
     assert (cluster.consul.port_offset, cluster.domain) == (offset, domain)
 
 
@@ -81,7 +81,7 @@ def test_a_manager_that_is_gone_is_no_obstacle_and_the_owners_options_are_known(
     gone = replace(ENTRY, id="2", name="birch\x1b[2J", state="down", is_reachable=False)
     found = survey(gone, daemon_json='{"log-driver": "journald"}')
     found.check()
-    said = list(found.describe(found.cluster("demo")))
+    said = list(found.describe(default_cluster(found, "demo")))
     assert "  alder: dns" in said
     assert said[-1].endswith("If it is gone for good: docker node demote 2")
     assert "\x1b" not in "".join(said)

@@ -4,10 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from nodeagent.agent.features.volumes import (
-    request_backup_or_restore,
-    select_volumes,
-)
+from nodeagent.agent.features.volumes import find_and_group_volumes, request_backup_or_restore
 from nodeagent.agent.features.volumes.cluster_records import ClusterRecords, LiveNode
 from nodeagent.agent.features.volumes.request_backup_or_restore import RestoreRequest
 from nodeagent.agent.features.volumes.restore_volume import choose_snapshots
@@ -16,8 +13,8 @@ from nodeagent.core.errors import RefusedError, SpecError
 from nodeagent.machine.model import Entry
 from nodeagent.machine.volumes.containers import ListedContainer, Volume
 from nodeagent.machine.volumes.restic import Snapshot, address_below
+from nodeagent.shared.backups.mounts_to_back_up import BINDS_LABEL, is_source_of
 from nodeagent.shared.backups.restic_credentials import parse_variables
-from nodeagent.shared.backups.volume_labels import BINDS_LABEL, is_source_of
 from nodeagent.shared.disruption.mounts_that_count_as_data import DISPOSABLE_LABEL, NOTHING_SHARED
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.records.volume_records import Repository, VolumeReport, VolumeState
@@ -47,9 +44,9 @@ def test_the_volumes_of_tasks_are_backed_up_for_as_long_as_they_exist() -> None:
     volumes = {name: Volume({"Name": name}) for name in ("tables", "cache", "standalone", "idle")}
     volumes["nfs"] = Volume({"Options": {"type": "nfs"}})
     of_services = {"files": {BINDS_LABEL: "true"}, "cache": {DISPOSABLE_LABEL: "true"}}
-    labels = select_volumes.labels_by_service(containers, of_services)
+    labels = find_and_group_volumes.labels_by_service(containers, of_services)
     known = [VolumeState(name, (), 1, taken_at=2) for name in ("idle", "removed", "cache")]
-    states = select_volumes.select(known, containers, volumes, labels, NOTHING_SHARED, 3)
+    states = find_and_group_volumes.select(known, containers, volumes, labels, NOTHING_SHARED, 3)
     assert {state.name: state.is_active for state in states} == {
         **dict.fromkeys(("/srv/files", "idle", "tables"), True),
         **dict.fromkeys(("cache", "removed"), False),
@@ -62,7 +59,7 @@ def test_volumes_that_share_a_writer_are_copied_in_one_pause() -> None:
         task("archiver", "log", "archive"),
         task("reader", "tables", "other", is_writable=False),
     ]
-    groups = select_volumes.groups(["archive", "tables", "other", "log"], containers)
+    groups = find_and_group_volumes.groups(["archive", "tables", "other", "log"], containers)
     assert [(sorted(each.names), sorted(w.id for w in each.writers)) for each in groups] == [
         (["other"], []),
         (["archive", "log", "tables"], ["archiver", "db"]),

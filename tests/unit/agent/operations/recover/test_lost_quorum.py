@@ -15,10 +15,10 @@ import pytest
 
 from nodeagent.agent.converge.changes import Change
 from nodeagent.agent.converge.cycle import apply_change, run_cycle
-from nodeagent.agent.operations.recover.lost_quorum import (
+from nodeagent.agent.operations.recover.lost_quorum import RecoveryRequest
+from nodeagent.agent.operations.recover.print_and_apply_plan import (
     TIMEOUT_S,
     WHICH_SERVER_TO_RECOVER,
-    RecoveryRequest,
     recover,
     show_plan,
 )

@@ -6,7 +6,7 @@ import dataclasses
 
 from nodeagent.core import json_text, paths
 from nodeagent.core.errors import HostError, Secret
-from nodeagent.laptop.directory import cluster_key, write_keys_and_user_data
+from nodeagent.laptop.directory import renew_secrets_json, write_keys_and_user_data
 from nodeagent.laptop.directory.cluster_directory import ClusterDirectory
 from nodeagent.laptop.machine_lists.machine_list import Target
 from nodeagent.laptop.ssh.install_and_wait import SshInstaller
@@ -35,7 +35,7 @@ def renew_user_data(
         for_workers = fetch_user_data(directory, installer, server, "worker")
         texts = {worker_file: directory.with_own_cloud_config(for_workers), **texts}
     directory.ignore_keys_in_git()
-    notice = cluster_key.renew(directory, secrets_in_user_data(for_servers), pki)
+    notice = renew_secrets_json.renew(directory, secrets_in_user_data(for_servers), pki)
     if notice:
         installer.say(notice)
     write_keys_and_user_data.replace_user_data(texts, directory.files)

@@ -1,4 +1,4 @@
-"""How long `diagnose` waits for all its facts; machine/probes/timeouts.py has single probes."""
+"""How long `diagnose` waits for all its facts; machine/probes/ has the limits of single probes."""
 
 from __future__ import annotations
 

@@ -18,7 +18,7 @@ from nodeagent.diagnose.baseline.choose_baseline import CHANGES
 from nodeagent.diagnose.baseline.link_changes_to_findings import needs_changes, with_changes
 from nodeagent.diagnose.collect import Context, collect
 from nodeagent.diagnose.common_facts import SPEC
-from nodeagent.diagnose.root_cause import judge
+from nodeagent.diagnose.run_checks_and_find_cause import judge
 from nodeagent.diagnose.safe_advice import ENGINE_CONFIG_CHECKS, protect_running_engine
 from nodeagent.diagnose.service_failures.connections.read_recent_logs import TROUBLE
 from nodeagent.diagnose.service_failures.read_services import SERVICES

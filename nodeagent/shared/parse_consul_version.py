@@ -1,9 +1,4 @@
-"""Says which versions of Consul can run in one cluster while it is upgraded.
-
-Each node installs the version in its spec by itself, one after another, so for a while both
-versions run. All limits here concern servers, because workers only forward requests to them. The
-test campaign `upgrades` upgrades whole clusters.
-"""
+"""Parses and compares versions of Consul: the one that runs, and the one in the spec."""
 
 from __future__ import annotations
 
@@ -13,20 +8,9 @@ from nodeagent.spec.keys_and_defaults.consul import Consul
 
 Version = tuple[int, int]  # major and minor: all patch releases of a minor version are compatible
 
-# With ACLs enabled, a new leader writes a Raft record of a type (31) that a server older than 1.9
-# cannot read. That server panics at once and at each start, until it is upgraded, too.
-WRITES_NEW_RECORDS: Version = (1, 14)
-READS_NEW_RECORDS: Version = (1, 9)
 # From this version on, Consul answers NXDOMAIN to reverse lookups (in-addr.arpa) of addresses that
 # it does not know. If it has recursors, it queries them first.
 ANSWERS_REVERSE_LOOKUPS: Version = (1, 17)
-# HashiCorp's next version for upgrades from 1.8 and 1.9; it has run in a cluster with 1.8.7, and
-# with 1.20.
-INTERMEDIATE_VERSION = "1.10.12"
-# "Each upgrade should jump at most 2 major versions", as HashiCorp calls 1.21, 1.22 and 2.0
-# (https://developer.hashicorp.com/consul/docs/upgrade/instructions).
-MAX_VERSION_JUMP = 2
-LAST_1_X_VERSION: Version = (1, 22)
 
 
 def parse(text: str) -> Version | None:
@@ -44,23 +28,6 @@ def format_version(version: Version) -> str:
 def official_image(version: Version) -> str:
     """Return HashiCorp's image with the newest patch of this version."""
     return f"hashicorp/consul:{format_version(version)}"
-
-
-def furthest_upgrade(version: Version) -> Version:
-    """Return the newest version to which HashiCorp supports an upgrade from this one."""
-    for _ in range(MAX_VERSION_JUMP):
-        version = (2, 0) if version == LAST_1_X_VERSION else (version[0], version[1] + 1)
-    return version
-
-
-def skips_too_many_versions(version: Version, target: Version) -> bool:
-    """Whether an upgrade skips more versions than HashiCorp supports.
-
-    It is not known yet which will be the last 2.x, so an upgrade from 2.x to 3.x passes.
-    """
-    if version > LAST_1_X_VERSION and version[0] < target[0]:
-        return False
-    return target > furthest_upgrade(version)
 
 
 def image_tag(image: str) -> str:
