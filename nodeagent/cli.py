@@ -22,7 +22,7 @@ import sys
 from collections.abc import Sequence
 from typing import ClassVar, TextIO
 
-from nodeagent.commands.main_parser_help_and_version import make_parser, with_current_verb
+from nodeagent.commands.main_parser_and_help import make_parser, with_current_verb
 from nodeagent.core.errors import Exit, HostError, NodeagentError
 from nodeagent.machine.terminal import standard_streams
 

@@ -1,4 +1,4 @@
-"""What the verbs' command lines share: the parser class, `--spec`, and the type for seconds."""
+"""The parser class that all verbs share, and `add_verb`."""
 
 from __future__ import annotations
 

@@ -110,8 +110,8 @@ GROUPS = {
             "create.validate_and_schema", "write the JSON Schema of node.yaml to stdout"
         ),
         "completion": Verb("other.completion", "print the script for tab completion in a shell"),
-        "version": Verb("main_parser_help_and_version", "show the version of nodeagent"),
-        "help": Verb("main_parser_help_and_version", "list the verbs, or show the options of one"),
+        "version": Verb("other.help_and_version", "show the version of nodeagent"),
+        "help": Verb("other.help_and_version", "list the verbs, or show the options of one"),
     },
 }
 

@@ -7,7 +7,7 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 MAX_BYTES = 64 << 20  # of any file that is read whole
 
 # In YAML and JSON
-MAX_LEVELS = 50  # of nested objects and arrays; a container's file has 7
+MAX_LEVELS = 50  # of nesting, also in other programs' JSON; a container's file has 7
 MAX_VALUES = 200_000  # keys, lists and mappings count, too
 MAX_YAML_VALUES = 50_000  # PyYAML needs two seconds for so many
 

@@ -1,1 +1,1 @@
-"""What a person runs once on a node: `recover`, `reset`, `bake`, and the lists of the cluster."""
+"""What a person runs once on a node: `recover`, `reset`, `bake`, and the list of due updates."""

@@ -6,7 +6,8 @@ there, and records the serial. The next phase begins when every node has done so
 therefore be killed at any time: the cluster works with both keys, and the same command continues
 from the phase in Consul.
 
-The Swarm generates its own join tokens, and they are replaced in one step.
+The Swarm generates its own join tokens, and they are replaced in one step. For WireGuard, each
+node replaces its own key.
 """
 
 from __future__ import annotations

@@ -22,18 +22,17 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.redaction import redact
 from nodeagent.machine.process.output_lines import Event
 
-_TIMESTAMP = re.compile(r"([0-9]{1,11}\.[0-9]+) ")  # as --output=short-unix has it
-_REMARK = "-- "  # begins journalctl's own lines, such as `-- No entries --`
-_CURSOR = re.compile(r"-- cursor: ([0-9a-z=;]{1,500})")
-#: Runs a command line on each of these nodes at once, and yields the events with the node's name.
-RunCommands = Callable[[Mapping[str, Sequence[str]]], Iterable[tuple[str, Event]]]
-
-
 UNITS = {"agent": paths.AGENT_UNIT, "consul": paths.CONSUL_UNIT, "docker": paths.ENGINE_UNIT}
 DEFAULT_LINES = 30
 MAX_LINES = 100_000  # of each node; they are merged in memory
 RUN_COMMAND = 'exec "$@"'
 THIS_MACHINE = "this machine"
+
+_TIMESTAMP = re.compile(r"([0-9]{1,11}\.[0-9]+) ")  # as --output=short-unix has it
+_REMARK = "-- "  # begins journalctl's own lines, such as `-- No entries --`
+_CURSOR = re.compile(r"-- cursor: ([0-9a-z=;]{1,500})")
+#: Runs a command line on each of these nodes at once, and yields the events with the node's name.
+RunCommands = Callable[[Mapping[str, Sequence[str]]], Iterable[tuple[str, Event]]]
 
 
 def add_to(verbs: Any) -> None:
@@ -157,7 +156,7 @@ class _Entry(NamedTuple):
 
 
 def log_lines(
-    run: RunCommands, nodes: Sequence[str], query: LogQuery
+    run_commands: RunCommands, nodes: Sequence[str], query: LogQuery
 ) -> Iterator[str | tuple[str, HostError]]:
     """Yield the lines to print, and each node that has failed with its error.
 
@@ -168,7 +167,7 @@ def log_lines(
     prefixes = {node: f"{node:{width}}  " if len(nodes) > 1 else "" for node in nodes}
     entries: dict[str, deque[_Entry]] = {node: deque(maxlen=query.max_entries) for node in nodes}
     cursors = dict.fromkeys(nodes, "")  # of the nodes that have not failed
-    for node, line in _lines_and_errors(run(dict.fromkeys(nodes, query.command()))):
+    for node, line in _lines_and_errors(run_commands(dict.fromkeys(nodes, query.command()))):
         if isinstance(line, HostError):
             del cursors[node]
             yield node, line
@@ -183,7 +182,7 @@ def log_lines(
     if not query.follows:
         return
     commands = {node: query.follow_command(cursor) for node, cursor in cursors.items()}
-    for node, line in _lines_and_errors(run(commands)):
+    for node, line in _lines_and_errors(run_commands(commands)):
         if isinstance(line, HostError):
             yield node, line
         elif not line.startswith(_REMARK):

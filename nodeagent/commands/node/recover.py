@@ -3,7 +3,7 @@
 Consul and the Swarm's managers need a majority to decide anything. When most servers are gone and
 will not be back, an operator names them here, and the one that is left starts again alone, with all
 data it has. Other survivors then `--rejoin` it. The work is done in
-`agent/operations/recover/lost_quorum.py`.
+`agent/operations/recover/`.
 """
 
 from __future__ import annotations

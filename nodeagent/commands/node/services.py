@@ -11,19 +11,20 @@ import argparse
 import json
 import sys
 import urllib.parse
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from nodeagent.commands.require_root_or_linux import require_linux
 from nodeagent.commands.verb_parser import add_verb
-from nodeagent.core import port_numbers
+from nodeagent.core import port_numbers, wrap_text
 from nodeagent.core.control_characters import one_line_each
 from nodeagent.core.errors import Exit, HostError
 from nodeagent.core.json_text import nested_object
-from nodeagent.core.wrap_text import columns, wrap_paragraph, wrap_row
 from nodeagent.machine.consul.reserved_service_names import RESERVED_SERVICE_NAMES
-from nodeagent.machine.model import JsonObject
-from nodeagent.machine.probes.protocol import Probes
 from nodeagent.shared.reports.node_status import SCHEMA_VERSION, STATE_SYMBOLS
+
+if TYPE_CHECKING:
+    from nodeagent.machine.model import JsonObject
+    from nodeagent.machine.probes.protocol import Probes
 
 CONSUL_API = f"http://127.0.0.1:{port_numbers.CONSUL_HTTP_PORT}/v1"
 MAX_INVALID_NAME_LENGTH = 80  # characters shown of an invalid service name
@@ -58,7 +59,7 @@ def run(arguments: argparse.Namespace) -> int:
     if arguments.json:
         print(json.dumps(listed, indent=2))
     else:
-        sys.stdout.write(format_table(listed, columns()))
+        sys.stdout.write(format_table(listed, wrap_text.columns()))
     return Exit.OK
 
 
@@ -115,7 +116,7 @@ def format_table(listed: JsonObject, columns: int) -> str:
     """Return the result of `read` as a table for a terminal `columns` wide."""
     services = listed["services"]
     if not services:
-        return "\n".join(wrap_paragraph(NO_SERVICES_MESSAGE, columns)) + "\n"
+        return "\n".join(wrap_text.wrap_paragraph(NO_SERVICES_MESSAGE, columns)) + "\n"
     names = [service["name"] for service in services if service["instances"]]
     name_width = min(max(map(len, names), default=0), 24)
     lines = []
@@ -123,7 +124,7 @@ def format_table(listed: JsonObject, columns: int) -> str:
         name = service["name"]
         if not service["instances"]:
             head = f"  {STATE_SYMBOLS['failing']}  "
-            lines += wrap_row(
+            lines += wrap_text.wrap_row(
                 head,
                 f"{name[:MAX_INVALID_NAME_LENGTH]}: nobody finds a service of this name",
                 "",
@@ -136,6 +137,6 @@ def format_table(listed: JsonObject, columns: int) -> str:
             head = f"  {symbol}  {name:{name_width}}  {instance['place']:21}  "
             image = instance["image"].rpartition("/")[2]
             details = f"{instance['node']}  {image}".strip()
-            lines += wrap_row(head, details, "", columns)
+            lines += wrap_text.wrap_row(head, details, "", columns)
             name = ""  # shown only for the first instance
     return "\n".join(lines) + "\n"

@@ -10,7 +10,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from nodeagent.commands.main_parser_help_and_version import make_parser
+from nodeagent.commands.main_parser_and_help import make_parser
 from nodeagent.commands.verb_parser import Parser, add_verb
 from nodeagent.commands.verbs import PUBLIC_VERBS
 from nodeagent.core.errors import Exit

@@ -1,4 +1,4 @@
-"""Describes a difference in one line, and formats times for people."""
+"""Describes a difference in one line."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Decides whether a running Swarm can be adopted, derives its cluster file, and describes it."""
+"""Decides whether a running Swarm can be adopted, and describes the plan."""
 
 from __future__ import annotations
 

@@ -19,7 +19,7 @@ from nodeagent.core.json_records import Key, Seconds
 class StoredBackup:
     """The file of one backup."""
 
-    name: str  # see agent/features/backups/file_names.py
+    name: str  # see shared/backups/file_names.py
     sha256: str
     size: int  # in bytes
     is_sent: bool = False  # the command `backups.send` has succeeded for it

@@ -70,9 +70,6 @@ def labels_error_hint(value: Any) -> str | None:
     return None
 
 
-_IPV4 = r"((25[0-5]|2[0-4][0-9]|1?[0-9]?[0-9])(\.(?!$)|$)){4}"
-_LABEL = r"[A-Za-z0-9_][A-Za-z0-9_-]{0,62}"
-_HOST = rf"(?![0-9.]+$)(?=.{{1,253}}$){_LABEL}(\.{_LABEL})*\.?"
 NAME = value_types.string_matching(
     r"[a-z0-9]([a-z0-9-]{0,38}[a-z0-9])?", "up to 40 lower-case letters, digits and inner dashes"
 )
@@ -92,6 +89,9 @@ ADDRESS = value_types.ValueType(
     {"type": "string", "minLength": 1},
     _address_hint,
 )
+_IPV4 = r"((25[0-5]|2[0-4][0-9]|1?[0-9]?[0-9])(\.(?!$)|$)){4}"
+_DNS_LABEL = r"[A-Za-z0-9_][A-Za-z0-9_-]{0,62}"
+_HOST = rf"(?![0-9.]+$)(?=.{{1,253}}$){_DNS_LABEL}(\.{_DNS_LABEL})*\.?"
 AUTO_JOIN = "provider="  # what Consul's cloud auto-join strings begin with
 JOIN_ENTRY = value_types.string_matching(
     rf"{AUTO_JOIN}.+|{_IPV4}|{_HOST}", "an IPv4 address, a DNS name or provider=…"

@@ -21,7 +21,7 @@ from typing import Any
 import pytest
 import yaml
 
-from nodeagent.commands.main_parser_help_and_version import make_parser
+from nodeagent.commands.main_parser_and_help import make_parser
 from nodeagent.core.errors import Exit, NodeagentError
 from nodeagent.laptop import uninstall
 from nodeagent.laptop.machine_lists import machine_list

@@ -1,16 +1,13 @@
-"""The parser of the whole command line, and `help` and `version`, as verbs and as flags."""
+"""The parser of the whole command line, and the text of `nodeagent --help`."""
 
 from __future__ import annotations
 
-import argparse
 from collections.abc import Sequence
 from importlib import import_module
-from typing import Any
 
 from nodeagent import __build__, __version__
-from nodeagent.commands.verb_parser import Parser, add_verb
+from nodeagent.commands.verb_parser import Parser
 from nodeagent.commands.verbs import FORMER_NAMES, GROUPS, PUBLIC_VERBS, VERBS
-from nodeagent.core.errors import Exit
 
 USAGE = "nodeagent [-v] VERB ..."
 SUMMARY = "Creates and manages a Docker Swarm cluster, with Consul, on Linux machines."
@@ -84,29 +81,3 @@ def version_line() -> str:
     """Return what `version` and `--version` print."""
     build = f" (build {__build__})" if __build__ else ""
     return f"nodeagent {__version__}{build}"
-
-
-def add_to(verbs: Any) -> None:
-    add_verb(verbs, "version", run_version, example="nodeagent version")
-    parser = add_verb(verbs, "help", run_help, example="nodeagent help bootstrap")
-    about = "a verb, such as push or secrets rotate; left out, list all"
-    parser.add_argument("names", nargs="*", metavar="VERB", help=about)
-
-
-def run_version(_arguments: argparse.Namespace) -> int:
-    print(version_line())
-    return Exit.OK
-
-
-def run_help(arguments: argparse.Namespace) -> int:
-    """Print a verb's help, and ignore the verb's own arguments: `help push demo` works, too."""
-    names = with_current_verb(arguments.names)
-    parser = make_parser(names)
-    for name in names:
-        if not parser.verb_names():
-            break
-        if name not in parser.verb_parsers():
-            parser.error(parser.unknown_verb_message(name))
-        parser = parser.verb_parsers()[name]
-    parser.print_help()
-    return Exit.OK
