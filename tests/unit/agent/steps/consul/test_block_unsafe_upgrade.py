@@ -151,5 +151,5 @@ def test_consuls_version_is_read_from_the_images_tag(
 
 
 def test_docs_name_the_step_between() -> None:
-    page = (Path(__file__).parents[3] / "docs" / "upgrade.md").read_text("utf-8")
+    page = (Path(__file__).parents[5] / "docs" / "upgrade.md").read_text("utf-8")
     assert f"hashicorp/consul:{block_unsafe_upgrade.INTERMEDIATE_VERSION}" in page
