@@ -192,7 +192,8 @@ print(clients())
 resolver.CONSUL = resolver.CONSUL_LINK_LOCAL = ("127.0.0.1", {closed_port})
 with contextlib.suppress(HostError):
     host.resolver.consul_servers("consul")
-print({{"cryptography", "nacl", "dns.resolver"}} & set(sys.modules))
+unneeded = {{"cryptography", "nacl", "dns.resolver", "nodeagent.machine.consul.tls_handshake"}}
+print(unneeded & set(sys.modules))
 """
     ran = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True)
     assert ran.stderr == ""

@@ -33,7 +33,6 @@ from nodeagent.machine.consul.services import (
     registered_containers,
     services_by_node,
 )
-from nodeagent.machine.consul.tls_handshake import certificate_error
 from nodeagent.machine.model import (
     ConsulSelf,
     Entries,
@@ -56,6 +55,8 @@ from nodeagent.machine.network.api_error_types import (
     ApiError,
     error_status,
 )
+from nodeagent.machine.process.helper_process import OutOfProcess
+from nodeagent.machine.process.startup_warmup import PKI_PROCESS
 
 if TYPE_CHECKING:
     from nodeagent.machine.consul.sdk import ConsulClient, ConsulConnections
@@ -330,7 +331,9 @@ class LocalConsul:
         return ""
 
     def probe_tls(self, address: str, name: str) -> str:
-        return certificate_error(self._config, address, name)
+        module = "nodeagent.machine.consul.tls_handshake"
+        handshake = OutOfProcess(module, "TlsHandshake", process=PKI_PROCESS)
+        return str(handshake.certificate_error(self._config, address, name))
 
     # -- keys and sessions
 

@@ -15,27 +15,30 @@ RPC_TLS = b"\x03"  # consul agent/pool: the first byte selects the protocol
 TIMEOUT_S = 0.3  # short, because it is tried in every round without a leader
 
 
-def certificate_error(config_directory: Path, address: str, server_name: str) -> str:
-    """Return why the handshake fails because of a certificate; "" if it does not.
+class TlsHandshake:
+    """Runs in a helper process: a handshake would leave 1.7 MB in the agent's memory."""
 
-    `config_directory` has this node's certificate and CAs. The server's certificate must be valid
-    for the DNS name `server_name`.
-    """
-    rpc = (address, port_numbers.CONSUL_RPC_PORT)
-    try:
-        authorities = config_directory / paths.CONSUL_AUTHORITIES.name
-        context = ssl.create_default_context(cafile=str(authorities))
-        # With TLS 1.3, the server would refuse our certificate only some time after the handshake.
-        context.maximum_version = ssl.TLSVersion.TLSv1_2
-        context.load_cert_chain(config_directory / paths.CONSUL_CERTIFICATE.name)
-        with socket.create_connection(rpc, TIMEOUT_S) as plain:
-            plain.sendall(RPC_TLS)
-            encrypted = context.wrap_socket(plain, server_hostname=server_name)
-            encrypted.close()
-    except ssl.SSLCertVerificationError as error:
-        return f"its certificate is refused here: {error.verify_message}"
-    except ssl.SSLError as error:
-        return f"it refuses this node's certificate: {error.reason}"
-    except OSError:
-        pass  # nothing listens there, or this node has no certificate yet
-    return ""
+    def certificate_error(self, config_directory: Path, address: str, server_name: str) -> str:
+        """Return why the handshake fails because of a certificate; "" if it does not.
+
+        `config_directory` has this node's certificate and CAs. The server's certificate must be
+        valid for the DNS name `server_name`.
+        """
+        rpc = (address, port_numbers.CONSUL_RPC_PORT)
+        try:
+            authorities = config_directory / paths.CONSUL_AUTHORITIES.name
+            context = ssl.create_default_context(cafile=str(authorities))
+            # With TLS 1.3, the server would refuse our certificate only after the handshake.
+            context.maximum_version = ssl.TLSVersion.TLSv1_2
+            context.load_cert_chain(config_directory / paths.CONSUL_CERTIFICATE.name)
+            with socket.create_connection(rpc, TIMEOUT_S) as plain:
+                plain.sendall(RPC_TLS)
+                encrypted = context.wrap_socket(plain, server_hostname=server_name)
+                encrypted.close()
+        except ssl.SSLCertVerificationError as error:
+            return f"its certificate is refused here: {error.verify_message}"
+        except ssl.SSLError as error:
+            return f"it refuses this node's certificate: {error.reason}"
+        except OSError:
+            pass  # nothing listens there, or this node has no certificate yet
+        return ""
