@@ -16,6 +16,7 @@ to an outside system has a timeout. So a loop that hangs is killed and restarted
 from __future__ import annotations
 
 import logging
+import os
 import random
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -27,7 +28,7 @@ from nodeagent.agent.converge.cycle import Apply, Cycle, QuietRetries, StepResul
 from nodeagent.agent.converge.plan import AnyStep
 from nodeagent.agent.reporting.health_reports import HealthReports
 from nodeagent.agent.reporting.record_timeline import Timeline
-from nodeagent.agent.reporting.status_file import StatusFile
+from nodeagent.agent.reporting.status_file import Listener, StatusFile
 from nodeagent.agent.round_intervals import (
     IDLE_INTERVAL_S,
     CachedCycle,
@@ -36,6 +37,7 @@ from nodeagent.agent.round_intervals import (
     poll_interval_s,
     retry_interval_s,
 )
+from nodeagent.agent.step_order import STEPS
 from nodeagent.agent.steps.node import resolve_spec
 from nodeagent.agent.steps.node.identity import former_name, recorded_role
 from nodeagent.agent.wakeups import watchers
@@ -43,6 +45,7 @@ from nodeagent.agent.wakeups.pending_wakeups import Wakeups
 from nodeagent.agent.wakeups.wakeup_rate_limit import RateLimit
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError, SpecError
+from nodeagent.machine import local_host
 from nodeagent.machine.protocols import Host
 from nodeagent.spec import spec as spec_module
 from nodeagent.spec.spec import NodeSpec, Spec
@@ -319,3 +322,23 @@ class Loop:
             if is_paused and not self.host.files.exists(paths.PAUSED):
                 break
         return was_woken
+
+
+def local_loop(
+    spec_path: Path, listener: Listener | None = None, steps: Sequence[AnyStep] = STEPS
+) -> Loop:
+    """Return the loop on this machine; with a node's steps, it also handles a change of role.
+
+    The agent writes its status to a file. A verb such as `apply` has a `listener` instead, which is
+    called whenever the status changes.
+    """
+    host = local_host.local_host()
+    status_file = StatusFile(
+        files=host.files if listener is None else None,
+        clock=host.clock,
+        pid=os.getpid(),
+        node=host.network.hostname(),
+        steps=[step.name for step in steps],
+        listener=listener,
+    )
+    return Loop(host, steps, status_file, spec_path, may_change_role=steps is STEPS)

@@ -18,16 +18,22 @@ class Verb(NamedTuple):
 #: The verbs that people type, by the title of their group.
 GROUPS = {
     "create a cluster": {
-        "bootstrap": Verb("create.bootstrap", "create a cluster from existing machines, over SSH"),
-        "adopt": Verb("create.adopt", "turn a running Swarm into a cluster, without disturbing it"),
+        "bootstrap": Verb(
+            "create.bootstrap_flags", "create a cluster from existing machines, over SSH"
+        ),
+        "adopt": Verb(
+            "create.adopt_flags", "turn a running Swarm into a cluster, without disturbing it"
+        ),
         "validate": Verb(
             "create.validate_and_schema", "check a spec, a cluster file or a list of machines"
         ),
     },
     "change a cluster": {
-        "push": Verb("change.push", "give all nodes what the cluster's directory says"),
+        "push": Verb("change.push_flags", "give all nodes what the cluster's directory says"),
         "add": Verb("change.add", "add a machine to a cluster, over SSH"),
-        "remove": Verb("change.remove", "take a machine out of a cluster, and nodeagent off it"),
+        "remove": Verb(
+            "change.remove_flags", "take a machine out of a cluster, and nodeagent off it"
+        ),
         "drain": Verb(
             "change.drain",
             "move a node's tasks to others without downtime, or end its drain",
@@ -43,7 +49,7 @@ GROUPS = {
             "list, take or download backups, or restore an object from one",
             takes_cluster=True,
         ),
-        "uninstall": Verb("change.uninstall", "take nodeagent off all machines of a cluster"),
+        "uninstall": Verb("change.uninstall_flags", "take nodeagent off all machines of a cluster"),
     },
     "look at a cluster": {
         "status": Verb(
@@ -82,26 +88,27 @@ GROUPS = {
             "print this node's Consul (and classic Swarm) as a Compose file",
         ),
         "recover": Verb(
-            "node.recover", "continue with only this server after losing quorum for good"
+            "node.recover_flags", "continue with only this server after losing quorum for good"
         ),
-        "install": Verb("node.install", "put the program, its units and a spec in place"),
-        "leave": Verb("node.leave", "take this node out of its cluster"),
+        "install": Verb("node.install_flags", "put the program, its units and a spec in place"),
+        "leave": Verb("node.leave_flags", "take this node out of its cluster"),
         "reset": Verb(
-            "node.reset", "remove nodeagent and all it made, and restore the owner's files"
+            "node.reset_flags", "remove nodeagent and all it made, and restore the owner's files"
         ),
     },
     "user-data and images": {
         "user-data": Verb("images.user_data", "write cloud-init user-data for new machines"),
         "bake": Verb(
-            "images.bake_seal_verify",
+            "images.bake_seal_verify_flags",
             "install what all nodes share on a machine that becomes an image",
         ),
         "seal": Verb(
-            "images.bake_seal_verify",
+            "images.bake_seal_verify_flags",
             "remove from a machine what must not be cloned with its image",
         ),
         "verify-image": Verb(
-            "images.bake_seal_verify", "list what an image still has of the machine it was made on"
+            "images.bake_seal_verify_flags",
+            "list what an image still has of the machine it was made on",
         ),
     },
     "other": {
@@ -118,57 +125,55 @@ GROUPS = {
 #: The verbs that only the agent and systemd run. No help lists them, and none is ever suggested.
 INTERNAL_VERBS = {
     "run": Verb(
-        "internal.run",
+        "internal_verbs",
         "make this node what its spec says, continuously; the systemd unit starts it",
     ),
     "before-engine": Verb(
-        "internal.before_start",
+        "internal_verbs",
         "delay a classic Swarm's Engine until its store is up; docker.service runs it",
     ),
     "before-daemons": Verb(
-        "internal.before_start",
+        "internal_verbs",
         "move away the state of a cloned disk; nodeagent-identity.service runs it",
     ),
     "update-here": Verb(
-        "internal.update_job", "check for and apply updates here; nodeagent-update.service runs it"
+        "internal_verbs", "check for and apply updates here; nodeagent-update.service runs it"
     ),
     "backup-here": Verb(
-        "internal.backup_job", "take, copy and send the backups that are due; the agent runs it"
+        "internal_verbs", "take, copy and send the backups that are due; the agent runs it"
     ),
     "restore-here": Verb(
-        "internal.backup_job", "restore the cluster on this new server; the agent runs it"
+        "internal_verbs", "restore the cluster on this new server; the agent runs it"
     ),
     "volumes-here": Verb(
-        "internal.volumes_job", "back up and restore this node's volumes; the agent runs it"
+        "internal_verbs", "back up and restore this node's volumes; the agent runs it"
     ),
     "unpause-containers": Verb(
-        "internal.volumes_job", "end the pause for a backup of volumes; a timer runs it"
+        "internal_verbs", "end the pause for a backup of volumes; a timer runs it"
     ),
     "send-to-restic": Verb(
-        "internal.volumes_job", "store a backup beside those of the volumes; the agent runs it"
+        "internal_verbs", "store a backup beside those of the volumes; the agent runs it"
     ),
     "wait-for-volumes": Verb(
-        "internal.volumes_job", "wait until a restored cluster has its volumes; bootstrap runs it"
+        "internal_verbs", "wait until a restored cluster has its volumes; bootstrap runs it"
     ),
     "install-wireguard": Verb(
-        "internal.encryption", "install the packages for encryption; the agent runs it"
+        "internal_verbs", "install the packages for encryption; the agent runs it"
     ),
     "wait-for-encryption": Verb(
-        "internal.encryption", "wait until encryption is as the spec says; push runs it"
+        "internal_verbs", "wait until encryption is as the spec says; push runs it"
     ),
     "record-baseline": Verb(
-        "internal.record_baseline",
+        "internal_verbs",
         "record a snapshot of this node's configuration; the agent runs it",
     ),
     "explain-failures": Verb(
-        "internal.explain_failures",
+        "internal_verbs",
         "print the reason codes of failing services; the agent runs it",
     ),
-    "going-down": Verb(
-        "internal.drain_on_shutdown", "move this node's tasks at its shutdown; systemd runs it"
-    ),
+    "going-down": Verb("internal_verbs", "move this node's tasks at its shutdown; systemd runs it"),
     "repair-fdb": Verb(
-        "internal.repair_fdb", "restore missing VXLAN forwarding (FDB) entries; the agent runs it"
+        "internal_verbs", "restore missing VXLAN forwarding (FDB) entries; the agent runs it"
     ),
 }
 

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import sys
 from functools import partial
 from pathlib import Path
 from typing import BinaryIO
 
 from nodeagent.core import json_records, paths
 from nodeagent.core.errors import HostError, RefusedError, UsageError
+from nodeagent.laptop.directory import renew_secrets_json
 from nodeagent.laptop.fetch_status import find_server
 from nodeagent.laptop.machine_lists.machine_list import Target
 from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
@@ -22,6 +23,8 @@ from nodeagent.laptop.ssh.remote_verbs import (
     servers_first,
 )
 from nodeagent.laptop.ssh.timeouts_and_retries import COMMAND_TIMEOUT_S
+from nodeagent.machine.pki.keys_and_certificates import LocalPki
+from nodeagent.machine.process.command_output import receive_file
 from nodeagent.shared.backups import file_names
 from nodeagent.shared.records.backup_records import MissingVolume
 from nodeagent.shared.reports.backup_list import BackupListing
@@ -29,8 +32,12 @@ from nodeagent.shared.reports.backup_list import BackupListing
 HAS_FILE = 'test -f "$1"'
 PRINT_FILE = 'exec cat "$1"'
 
-#: Has a function write a file, and keeps it if its SHA-256 is accepted; returns whether it was.
-ReceiveFile = Callable[[Path, Callable[[BinaryIO], None], Callable[[str], bool]], bool]
+
+def run(cluster: RemoteCluster, name: str, directory: Path) -> None:
+    """Download a backup, without a name the newest; print its path, and which key opens it."""
+    path = download(cluster, name or newest_name(cluster), directory)
+    print(path, flush=True)
+    print(renew_secrets_json.describe_for_backup(cluster.directory, LocalPki()), file=sys.stderr)
 
 
 def read_listing(cluster: RemoteCluster) -> tuple[Target, BackupListing]:
@@ -75,7 +82,7 @@ def newest_name(cluster: RemoteCluster) -> str:
     return names[-1]
 
 
-def download(cluster: RemoteCluster, name: str, directory: Path, receive: ReceiveFile) -> Path:
+def download(cluster: RemoteCluster, name: str, directory: Path) -> Path:
     """Copy a backup into a directory, from any machine that has an intact copy; return its path.
 
     The end of a backup's name is the start of its SHA-256. Raises NoMachineAnswers.
@@ -105,7 +112,7 @@ def download(cluster: RemoteCluster, name: str, directory: Path, receive: Receiv
 
     while True:
         machine, _ = first_answer(check_has_copy, servers_first(cluster.machines))
-        if receive(target, partial(write_copy, machine), is_intact):
+        if receive_file(target, partial(write_copy, machine), is_intact):
             return target
         failures.setdefault(machine, VerbFailed(machine, "its copy has the wrong SHA-256"))
         cluster.say(describe_error(machine, failures[machine]))

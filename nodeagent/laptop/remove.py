@@ -20,14 +20,15 @@ from nodeagent.laptop.machine_lists.machine_list import Target
 from nodeagent.laptop.push import install_and_roll_back, node_scripts
 from nodeagent.laptop.push import lock as push_lock
 from nodeagent.laptop.push import plan as push_plan
+from nodeagent.laptop.push.describe_plan import PLAN_ENDING
 from nodeagent.laptop.push.lock import PushLock
 from nodeagent.laptop.push.push import Pusher, Rollout
 from nodeagent.laptop.ssh import node_state
 from nodeagent.laptop.ssh.install_and_wait import failure_cause
+from nodeagent.laptop.ssh.leave_and_reset import leave_and_reset, save_keys
 from nodeagent.laptop.ssh.node_state import NodeState
 from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
 from nodeagent.laptop.ssh.remote_verbs import run_verb
-from nodeagent.laptop.uninstall import leave_and_reset, save_keys
 from nodeagent.machine import polling
 from nodeagent.machine.ssh.login import RemoteResult
 from nodeagent.shared.records.kv_keys import KvKeys
@@ -45,6 +46,12 @@ class RemoveRequest:
     is_plan: bool = False
     is_forced: bool = False  # go on in spite of data on the node
     confirm: Callable[[str], None] = lambda _question: None  # raises RefusedError for a no
+
+
+def run(pusher: Pusher, request: RemoveRequest) -> None:
+    """Do what `remove_machine` does, and say how that has ended."""
+    remove_machine(pusher, request)
+    pusher.cluster.say(PLAN_ENDING if request.is_plan else f"{request.name} is removed.")
 
 
 def remove_machine(pusher: Pusher, request: RemoveRequest, held: PushLock | None = None) -> None:

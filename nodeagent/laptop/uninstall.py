@@ -7,58 +7,85 @@ interruption, so this does too.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Mapping, Sequence
+import shlex
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
 
-from nodeagent.core import paths
 from nodeagent.core.control_characters import one_line
 from nodeagent.core.errors import Exit, HostError, RefusedError
+from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.progress import Progress
-from nodeagent.laptop import disruption, encryption
+from nodeagent.laptop import disruption, encryption, remove
+from nodeagent.laptop.adoption.adopt_swarm import Adopter
+from nodeagent.laptop.bootstrap.bootstrap import Bootstrap
 from nodeagent.laptop.directory import renew_secrets_json
 from nodeagent.laptop.machine_lists.machine_list import Target
+from nodeagent.laptop.push import lock as push_lock
+from nodeagent.laptop.push.lock import PushLock
+from nodeagent.laptop.push.push import Pusher
 from nodeagent.laptop.ssh import node_state
-from nodeagent.laptop.ssh.install_and_wait import failure_cause
+from nodeagent.laptop.ssh.leave_and_reset import (
+    RESET_SCRIPT,
+    STOP_SCRIPT,
+    run_script,
+    save_keys,
+)
 from nodeagent.laptop.ssh.node_state import NodeState
 from nodeagent.laptop.ssh.parallel import in_parallel
 from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
-from nodeagent.machine.protocols import Pki
+from nodeagent.machine.network.http_download import WebFetcher
+from nodeagent.machine.terminal.confirm import can_ask, confirm
 from nodeagent.shared.disruption.quorum_and_data_rules import Disruption
 
-SCRIPT_TIMEOUT_S = 900.0  # longer than `nodeagent leave` waits by itself
-LEAVE_SCRIPT = f"[ ! -e {paths.IDENTITY} ] || nodeagent leave --timeout 600"
-STOP_SCRIPT = (
-    f"[ ! -e {paths.UNITS / paths.AGENT_UNIT} ] || systemctl disable --now {paths.AGENT_UNIT}"
-)
-# The arguments are those of `reset`. The launcher is the last file that it removes.
-RESET_SCRIPT = f"""{STOP_SCRIPT} || exit
-[ ! -x {paths.LAUNCHER} ] || exec {paths.LAUNCHER} reset --drop-secrets "$@"
-"""
+
+@frozen_dataclass
+class UninstallRequest:
+    """The arguments of one `nodeagent uninstall`."""
+
+    left_out: Sequence[str] = ()  # names of nodes
+    is_plan: bool = False
+    is_confirmed: bool = False  # --yes
+    is_forced: bool = False  # go on in spite of data on a node
 
 
-def save_keys(cluster: RemoteCluster, machines: Sequence[Target], pki: Pki) -> None:
-    """Raise RefusedError unless the directory has, or now gets, the keys of these machines."""
-    for notice in renew_secrets_json.save_before_reset(
-        cluster.directory, cluster.shell, machines, pki
-    ):
-        cluster.say(notice)
+def run(pusher: Pusher, request: UninstallRequest) -> Exit:
+    """Say what would be removed, ask, and remove it. A script without --yes gets only the plan."""
+    cluster = pusher.cluster
+    directory = cluster.directory
+    left_out = [cluster.machine(name) for name in request.left_out]
+    is_plan = request.is_plan or not (request.is_confirmed or can_ask())
+    with push_lock.hold(cluster, left_out, is_plan=is_plan) as lock:
+        states = node_state.read_required_states(cluster, request.left_out)
+        nodes = {machine: state for machine, state in states.items() if state.is_installed}
+        if not nodes:
+            cluster.say(f"No machine in {directory.machines_file} has nodeagent.")
+            return Exit.OK
+        for paragraph in describe_uninstall(cluster, nodes, is_confirmed=request.is_confirmed):
+            cluster.say(paragraph)
+        check(cluster, nodes, is_forced=request.is_forced)
+        if is_plan:
+            cluster.say(f"Nothing was changed. To do it: {_command_to_do_it(cluster, request)}")
+            return Exit.OK if request.is_plan else Exit.BLOCKED
+
+        question = f"Uninstall cluster {directory.cluster_name()}? This cannot be undone."
+        confirm(question, is_confirmed=request.is_confirmed)
+        save_keys(cluster, list(nodes), pusher.pki)
+        if _adopted(nodes):
+            _undo_adoption(pusher, nodes, lock, is_forced=request.is_forced)
+        else:
+            _reset_all(cluster, list(nodes))
+    key = ", with the cluster's key" if renew_secrets_json.is_saved(directory, pusher.pki) else ""
+    cluster.say(f"nodeagent is off all these machines. {directory.path} stays{key}.")
+    return Exit.OK
 
 
-def leave_and_reset(cluster: RemoteCluster, machine: Target, pki: Pki) -> None:
-    save_keys(cluster, [machine], pki)
-    cluster.say(Progress.of(machine.name, "leave the cluster"))
-    _run(cluster, machine, LEAVE_SCRIPT)
-    cluster.say(Progress.of(machine.name, "remove nodeagent"))
-    _run(cluster, machine, RESET_SCRIPT)
-
-
-def _run(cluster: RemoteCluster, machine: Target, script: str, *arguments: str) -> None:
-    """Run a script; raises RefusedError if the owner has to act there, and else HostError."""
-    result = cluster.shell.call(machine.ssh, script, *arguments, timeout_s=SCRIPT_TIMEOUT_S)
-    cause = failure_cause(result)
-    if result.exit_code == Exit.BLOCKED:
-        raise RefusedError(f"on {machine.name} ({machine.login.command_line()}): {cause}")
-    if result.exit_code != 0:
-        raise HostError("go on with", machine.name, cause, "run this again")
+def _command_to_do_it(cluster: RemoteCluster, request: UninstallRequest) -> str:
+    words = ["nodeagent", "uninstall", str(cluster.directory.path)]
+    for name in request.left_out:
+        words += ["--without", name]
+    if request.is_forced:
+        words.append("--force")
+    return shlex.join([*words, "--yes"])
 
 
 def describe_uninstall(
@@ -148,29 +175,27 @@ def check(cluster: RemoteCluster, states: Mapping[Target, NodeState], *, is_forc
     disruption.check(cluster, planned, is_forced=is_forced)
 
 
-def uninstall(
-    cluster: RemoteCluster,
-    states: Mapping[Target, NodeState],
-    pki: Pki,
-    *,
-    remove_node: Callable[[Target], None],
-    undo_adoption: Callable[[Sequence[Target]], None],
+def _undo_adoption(
+    pusher: Pusher, states: Mapping[Target, NodeState], lock: PushLock, *, is_forced: bool
 ) -> None:
-    """Take nodeagent off these nodes, after `check`; the directory keeps the newest keys.
+    """Remove the nodes that joined later, which lowers `servers`, and then release the others."""
+    cluster = pusher.cluster
+    directory = cluster.directory
+    for machine in _joined_later(states):
+        remaining = replace(cluster, machines=directory.machines())
+        request = remove.RemoveRequest(machine.name, is_forced=is_forced)
+        remove.remove_machine(replace(pusher, cluster=remaining), request, lock)
+    ssh = Bootstrap(directory, cluster.client, WebFetcher(), pusher.pki, cluster.clock, cluster.say)
+    adopter = Adopter(ssh, directory.cluster_name(), cluster.say)
+    adopter.undo_adoption(adopter.survey(_adopted(states), finds_others=False))
 
-    In an adopted Swarm, `remove_node` does what `nodeagent remove` does, which lowers `servers`.
-    """
-    save_keys(cluster, list(states), pki)
-    if _adopted(states):
-        for machine in _joined_later(states):
-            remove_node(machine)
-        undo_adoption(_adopted(states))
-        return
+
+def _reset_all(cluster: RemoteCluster, machines: Sequence[Target]) -> None:
     # All agents stop first, or the last ones would try to repair the cluster.
-    in_parallel(lambda each: _run(cluster, each, STOP_SCRIPT), list(states))
+    in_parallel(lambda each: run_script(cluster, each, STOP_SCRIPT), machines)
 
     def reset(machine: Target) -> None:
-        _run(cluster, machine, RESET_SCRIPT, "--force")
+        run_script(cluster, machine, RESET_SCRIPT, "--force")
         cluster.say(Progress.of(machine.name, "nodeagent is removed"))
 
-    in_parallel(reset, list(states))
+    in_parallel(reset, machines)

@@ -169,7 +169,7 @@ def _normalize_size(text: str) -> str:
     return text.lower().replace(" ", "").rstrip("ib")
 
 
-# The types that several sections share; any other stands beside its key in keys_and_defaults/.
+# The types that are not particular to one key; the others are in keys_and_defaults/.
 
 NETWORK = ValueType(
     "a network such as 192.0.2.0/24, or an address",

@@ -173,11 +173,11 @@ def test_only_the_typed_verb_is_loaded(argv: list[str], modules: list[str]) -> N
 def test_where_the_agent_reports_its_steps_nothing_heavy_is_loaded(tmp_path: Path) -> None:
     script = (
         "import sys; from pathlib import Path; from nodeagent.core import paths\n"
-        "from nodeagent.commands import run_or_query_steps\n"
+        "from nodeagent.diagnose.agent import query_steps\n"
         "from nodeagent.machine.process import steps_socket\n"
         f"paths.STEPS_SOCKET = Path({str(tmp_path / 'steps.sock')!r}); rows = []\n"
         "steps_socket.serve(paths.STEPS_SOCKET, lambda report: report({'name': 'dns'}))\n"
-        "run_or_query_steps.query_step_states(rows.append)\n"
+        "query_steps.query_step_states(rows.append)\n"
         f"print(rows, [name for name in {HEAVY!r} if name in sys.modules])"
     )
     assert command("-c", script).stdout.splitlines()[-1] == "[{'name': 'dns'}] []"
@@ -187,8 +187,9 @@ def after_run(spec: Path, expression: str) -> str:
     """Exit code and value, in a new process whose `run` ends before its first round."""
     script = (
         "import sys; from pathlib import Path; from nodeagent import cli\n"
-        "from nodeagent.core import paths; from nodeagent.commands.internal import run\n"
-        "run.require_root = lambda _: None; paths.AGENT_LOCK = Path('/dev/null/alive')\n"
+        "from nodeagent.core import paths; from nodeagent.commands import internal_verbs\n"
+        "internal_verbs.require_root = lambda _: None\n"
+        "paths.AGENT_LOCK = Path('/dev/null/alive')\n"
         f"code = cli.main(['run', '--spec', {str(spec)!r}])\n"
         "from nodeagent.machine.process import startup_warmup\n"
         f"print(int(code), {expression})"

@@ -28,7 +28,12 @@ from nodeagent.agent.converge.changes import (
 )
 from nodeagent.agent.converge.plan import AnyStep, Plan, Step
 from nodeagent.core.control_characters import one_line
-from nodeagent.core.errors import HostError, RetryPostponed, without_tokens
+from nodeagent.core.errors import (
+    Exit,
+    HostError,
+    RetryPostponed,
+    without_tokens,
+)
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.redaction import redact
 from nodeagent.machine.host_wrappers import cached_consul, cached_host, with_markers_in_memory
@@ -406,3 +411,16 @@ def preview(spec: NodeSpec, host: Host, steps: Sequence[AnyStep]) -> Iterator[Pr
                 failure = _describe_bug(error)
         plans[step.name] = plan
         yield Preview(step.name, plan, failure)
+
+
+def exit_code(cycle: Cycle) -> Exit:
+    """Return how a verb ends after its last cycle.
+
+    A failure counts as waiting, because it may be transient: only what needs an operator is
+    BLOCKED.
+    """
+    if cycle.is_ready:
+        return Exit.OK
+    if cycle.is_blocked:
+        return Exit.BLOCKED
+    return Exit.WAITING

@@ -3,12 +3,24 @@
 from __future__ import annotations
 
 import contextlib
+import os
+import sys
 from collections.abc import Callable
 from dataclasses import replace
+from pathlib import Path
 
+from nodeagent.agent.converge import pause
 from nodeagent.agent.converge.changes import DisableUnit
 from nodeagent.agent.converge.cycle import Cycle
-from nodeagent.agent.features.drain.request_drain import DrainClient, ReportProgress
+from nodeagent.agent.features.drain.request_drain import (
+    DrainClient,
+    ReportProgress,
+    local_drain_client,
+)
+from nodeagent.agent.install import install
+from nodeagent.agent.main_loop import local_loop
+from nodeagent.agent.operations.unlock_manager import Autolock
+from nodeagent.agent.reporting.print_progress import ProgressPrinter
 from nodeagent.agent.steps.node import resolve_spec
 from nodeagent.core import paths, port_numbers
 from nodeagent.core.errors import HostError, RefusedError
@@ -21,10 +33,57 @@ from nodeagent.shared.records import drain_records
 from nodeagent.shared.records.adoption import Adoption
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.spec.address import node_address
-from nodeagent.spec.spec import Spec
+from nodeagent.spec.spec import Spec, load
 
 CONSUL_LEADER_TIMEOUT_S = 20.0  # for Consul's servers to elect a leader
+READY_TIMEOUT_S = 900.0  # for a node to get the restart lock, restart its Engine and be ready
 POLL_S = 0.5
+
+
+def adopt(
+    host: Host, spec_file: Path, secrets_file: Path | None, say: ReportProgress, *, is_plan: bool
+) -> None:
+    """Record the adoption, and install: the agent does the rest."""
+    os.umask(0o022)  # as `install`
+    node = load(spec_file, Spec)
+    adoption = adoption_record(node, host)
+    say(
+        f"This machine becomes a {node.role} of cluster {node.cluster} at {adoption.address}, and "
+        "gets nodeagent and a Consul. Its Engine, with its options and its role in the Swarm, "
+        "stays as it is until `nodeagent adopt --options`."
+    )
+    if not is_plan:
+        host.files.make_private_directory(paths.STATE)
+        host.files.write(paths.ADOPTED, adoption.dump(), 0o600)
+        install.install(host, spec_file, secrets_file)
+
+
+def switch_and_unlock(autolock: Autolock, say: ReportProgress, *, is_as_found: bool) -> None:
+    """Switch this node to its spec's options or back, and unlock its Engine after the restart."""
+
+    def is_finished(cycle: Cycle) -> bool:
+        is_locked = any(result.code == "swarm-locked" for result in cycle.results)
+        was_locked = is_locked and bool(autolock.key.reveal())
+        autolock.unlock()
+        return cycle.is_ready or (cycle.is_blocked and not was_locked)
+
+    def converge() -> Cycle:
+        loop = local_loop(paths.SPEC, ProgressPrinter(sys.stdout))
+        return loop.run(is_finished, READY_TIMEOUT_S)
+
+    pause.refuse_if_paused(autolock.host.files)
+    switch_options(local_drain_client(), converge, say, is_as_found=is_as_found)
+
+
+def prepare_for_reset(autolock: Autolock, say: ReportProgress) -> None:
+    """Prepare an adopted node for `reset`: if possible, drain it and revert its options first."""
+    if not autolock.host.files.exists(paths.SPEC):
+        return
+    drainer = local_drain_client()
+    adoption = Adoption.read(autolock.host.files)
+    if adoption is not None and not adoption.is_as_found and can_be_drained(drainer):
+        switch_and_unlock(autolock, say, is_as_found=True)
+    release(drainer.spec, autolock.host)
 
 
 def adoption_record(spec: Spec, host: Host) -> Adoption:

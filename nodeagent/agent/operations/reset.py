@@ -9,11 +9,14 @@ program itself is removed last, so until then the command can be repeated, for e
 from __future__ import annotations
 
 import logging
+import sys
+from collections.abc import Callable
 from dataclasses import replace
 from importlib import resources
 from pathlib import Path
 
 from nodeagent.agent.boot.set_cloned_state_aside import QUARANTINE_DIRECTORY_NAME
+from nodeagent.agent.converge import pause
 from nodeagent.agent.converge.changes import (
     Change,
     DaemonReload,
@@ -23,21 +26,31 @@ from nodeagent.agent.converge.changes import (
     RemoveTree,
     StartUnit,
 )
-from nodeagent.agent.converge.cycle import Apply, Cycle, ProgressCallback, apply_change, undo_steps
+from nodeagent.agent.converge.cycle import (
+    Apply,
+    Cycle,
+    ProgressCallback,
+    apply_change,
+    exit_code,
+    undo_steps,
+)
 from nodeagent.agent.converge.swarm_changes import LeaveSwarm
 from nodeagent.agent.features.encryption import step as encryption
 from nodeagent.agent.install import host_firewall
 from nodeagent.agent.leave import observe_before_leaving
+from nodeagent.agent.operations import adopt_node
+from nodeagent.agent.operations.unlock_manager import Autolock
 from nodeagent.agent.step_order import STEPS
 from nodeagent.agent.steps.classic import swarm_containers
 from nodeagent.agent.steps.consul import consul_config
 from nodeagent.agent.steps.node import resolve_spec
 from nodeagent.agent.steps.swarm import native_or_classic
 from nodeagent.core import paths
-from nodeagent.core.errors import HostError, RefusedError
+from nodeagent.core.errors import Exit, HostError, RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.systemd import systemd_run
+from nodeagent.machine.terminal.confirm import confirm
 from nodeagent.spec import secrets_file, spec
 from nodeagent.spec.keys_and_defaults.ports import Ports
 from nodeagent.spec.keys_and_defaults.updates import Updates
@@ -68,6 +81,52 @@ _OWN_DIRECTORIES = (
     paths.SPEC.parent,
     paths.RUN,
 )
+
+
+@frozen_dataclass
+class ResetRequest:
+    """The arguments of one `nodeagent reset`."""
+
+    force: bool
+    drop_secrets: bool
+    is_confirmed: bool  # --yes
+
+
+def run(host: Host, request: ResetRequest, say: Callable[[str], None]) -> Exit:
+    """Print what became of each of the owner's files, and return 0 when all are restored.
+
+    Raises RefusedError while the agent runs or the node is paused, and where something would be
+    lost that the given options do not allow.
+    """
+    pause.refuse_if_paused(host.files)
+    _confirm_losses(set(losses(host).values()), request)
+    autolock = Autolock(host)
+    if is_adopted(host):
+        refuse_losses(host, force=request.force, drop_secrets=request.drop_secrets)
+        autolock = Autolock.with_unlock_key(host)
+        adopt_node.prepare_for_reset(autolock, say)
+    with host.files.try_lock(paths.AGENT_LOCK) as is_acquired:
+        if not is_acquired:
+            hint = "systemctl disable --now nodeagent"
+            raise RefusedError(f"the agent is running and would create it all again: {hint}")
+        refuse_losses(host, force=request.force, drop_secrets=request.drop_secrets)
+        cycle = reset(host, lambda _result: autolock.unlock())
+    for result in cycle.results:
+        print(f"{result.name}: {result.message}")
+    if not cycle.is_ready:
+        print(f"nodeagent: {cycle.message}", file=sys.stderr)
+    return exit_code(cycle)
+
+
+def _confirm_losses(needed_options: set[str], request: ResetRequest) -> None:
+    """Ask on a terminal if the options allow a loss. If one is missing, a refusal follows."""
+    is_given = {"--force": request.force, "--drop-secrets": request.drop_secrets}
+    if not needed_options or not all(is_given[option] for option in needed_options):
+        return
+    lost = "this node's data of the cluster, and its backups"
+    if "--drop-secrets" in needed_options:
+        lost += f", and {paths.SECRETS}, which may be the last copy of the cluster's key"
+    confirm(f"This deletes {lost}. Go on?", is_confirmed=request.is_confirmed)
 
 
 def losses(host: Host) -> dict[str, str]:

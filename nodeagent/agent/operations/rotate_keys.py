@@ -14,6 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection
 from dataclasses import replace
+from typing import Literal
 
 from nodeagent.agent.converge.swarm_changes import PublishSwarm
 from nodeagent.agent.features.encryption.switch_cluster import (
@@ -53,6 +54,20 @@ class Rotation:
     host: Host
     say: Callable[[str], None]
     without: Collection[str] = ()
+
+    def run(self, kind: Purpose | Literal["swarm", "wireguard"]) -> None:
+        """Rotate one kind of keys, and say what the owner has to do next."""
+        if kind == "swarm":
+            self.rotate_swarm()
+        elif kind == "wireguard":
+            rotate_wireguard(self.spec, self.host)
+            self.say("each live node has a new key for WireGuard")
+        else:
+            self.rotate(kind)
+            self.say(
+                f"{paths.SECRETS} of every server holds the new keys: copy it to where user-data "
+                "is generated; older user-data does not work for new machines"
+            )
 
     def rotate(self, purpose: Purpose) -> None:
         """Replace the key of this purpose on every node, so that the old one is worthless.

@@ -7,6 +7,7 @@ new file that the program writes on nodes has to be added there, unless clones m
 
 from __future__ import annotations
 
+import json
 import logging
 from collections.abc import Iterable, Iterator, Mapping
 from fnmatch import fnmatch
@@ -20,7 +21,7 @@ from nodeagent.agent.steps.engine import reset_network_database
 from nodeagent.agent.steps.node import identity
 from nodeagent.agent.steps.swarm import native_or_classic
 from nodeagent.core import paths
-from nodeagent.core.errors import HostError, RefusedError
+from nodeagent.core.errors import Exit, HostError, RefusedError, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.protocols import Host
 
@@ -245,6 +246,7 @@ def seal(host: Host, *, force: bool = False, apply: Apply = apply_change) -> Non
         apply(leftover, host)
     apply(RunBestEffort("sync"), host)  # or fstrim would miss the blocks that were just freed
     apply(RunBestEffort("systemctl start fstrim.service"), host)  # does nothing in a container
+    print("sealed: power it off and make the image; if it boots before, seal it again")
 
 
 def _refuse_losses(host: Host) -> None:
@@ -257,3 +259,26 @@ def _refuse_losses(host: Host) -> None:
     if losses:
         reasons = "; ".join(losses)
         raise RefusedError(f"{reasons}; or, if nobody needs any of it: nodeagent seal --force")
+
+
+def verify(host: Host, root: Path | None, *, is_json: bool) -> Exit:
+    """Return 0 when the image is fit to be cloned, and 3 when something must be removed first.
+
+    An image that is mounted at `root` is only read: none of its programs is run.
+    """
+    if root is not None:
+        host.files.chroot(root)
+    if not host.files.names(Path("/etc")):
+        raise UsageError(f"{root} has no /etc: mount the image's root file system there")
+    found = [
+        {"path": str(leftover.path), "why": leftover.reason, "fix": leftover.fix(root)}
+        for leftover in leftovers(host)
+    ]
+    if is_json:
+        print(json.dumps({"schema_version": 1, "leftovers": found}, indent=2))
+    else:
+        for leftover in found:
+            print(f"{leftover['path']}: {leftover['why']} ({leftover['fix']})")
+        count = len(found)
+        print(f"{count} things must not be cloned" if count else "fit to be cloned")
+    return Exit.BLOCKED if found else Exit.OK

@@ -10,9 +10,9 @@ from pathlib import Path
 
 from nodeagent.core import paths
 from nodeagent.core.durations import duration_s
+from nodeagent.core.errors import UsageError
 
 PLAN_HELP = "show what would be done; change nothing"
-PLAN_ENDING = "Nothing was changed. To do it, leave out --plan."
 
 
 def add_spec_option(parser: argparse.ArgumentParser) -> None:
@@ -50,3 +50,11 @@ def parse_time(text: str) -> float:
         forms = "a span such as 90m, 2h, 3d or 1w, or a time such as '2026-12-24 18:00', is needed"
         raise argparse.ArgumentTypeError(f"{text!r}: {forms}") from None
     return max(moment.replace(tzinfo=moment.tzinfo or timezone.utc).timestamp(), 1.0)
+
+
+def require_spec_file(arguments: argparse.Namespace) -> None:
+    """Raise UsageError if the spec is to come from standard input."""
+    from nodeagent.machine.terminal.input_file import STANDARD_INPUT
+
+    if arguments.spec == STANDARD_INPUT:
+        raise UsageError("--spec needs a file here, because every round reads it again")

@@ -7,15 +7,14 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from nodeagent.commands.arguments.cluster_argument import add_cluster_argument, open_cluster
-from nodeagent.commands.arguments.common_flags import PLAN_ENDING, PLAN_HELP
+from nodeagent.commands.arguments.common_flags import PLAN_HELP
 from nodeagent.commands.arguments.release_argument import release_finder
-from nodeagent.commands.change.push import make_pusher
-from nodeagent.commands.confirm import confirm
-from nodeagent.commands.create.bootstrap import make_nodes
-from nodeagent.commands.create.print_next_steps import print_docker_context
+from nodeagent.commands.change.push_flags import make_pusher
+from nodeagent.commands.create.bootstrap_flags import make_bootstrap
 from nodeagent.commands.messages import say
 from nodeagent.commands.verb_parser import add_verb
 from nodeagent.core.errors import Exit, HostError, UsageError
+from nodeagent.machine.terminal.confirm import confirm
 
 if TYPE_CHECKING:
     from nodeagent.laptop.machine_lists.machine_list import Target
@@ -43,7 +42,8 @@ def add_to(verbs: Any) -> None:
 
 def run(arguments: argparse.Namespace) -> int:
     """Make a machine a node and list it; one that is a node already is only listed."""
-    from nodeagent.laptop.bootstrap.bootstrap import BootstrapRequest
+    from nodeagent.laptop.bootstrap.bootstrap import BootstrapRequest, add_machines
+    from nodeagent.laptop.push.describe_plan import PLAN_ENDING
     from nodeagent.laptop.replace import ReplaceRequest, replace_machine
     from nodeagent.machine.ssh.host_keys import HostKeyMismatch
 
@@ -60,7 +60,7 @@ def run(arguments: argparse.Namespace) -> int:
         is_plan=arguments.plan,
         may_create=False,
     )
-    add = partial(make_nodes, directory.path, request)
+    add = partial(add_machines, make_bootstrap(directory.path), request)
     if arguments.replace:
         ask = partial(confirm, is_confirmed=arguments.yes)
         replace_machine(make_pusher(cluster), ReplaceRequest(target, add, arguments.plan, ask))
@@ -87,11 +87,12 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 def _print_context_if_outdated(cluster: RemoteCluster, old: Target, new: Target) -> None:
+    from nodeagent.laptop.bootstrap.print_next_steps import print_docker_context
     from nodeagent.machine.docker.client_context import context_host
 
     name = cluster.directory.cluster_name()
     if old.role == "server" and context_host(name) == old.login.url:
-        print_docker_context(name, new.login)
+        print_docker_context(name, new.login, say)
 
 
 def _parse_target(arguments: argparse.Namespace, role: str | None) -> Target:

@@ -27,7 +27,6 @@ from nodeagent.core.errors import Exit, HostError, RefusedError, UsageError
 
 if TYPE_CHECKING:
     from nodeagent.agent.features.backups.replicate_and_run_commands import BackupJob
-    from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
     from nodeagent.shared.backups.check_before_restore import RestoreSource
     from nodeagent.shared.backups.contents import Backup
     from nodeagent.shared.records.backup_records import MissingVolume
@@ -127,7 +126,8 @@ def _run_over_ssh(arguments: argparse.Namespace) -> None:
     cluster = open_cluster(arguments.directory)
     name = download_backup.listed_name(cluster, arguments.file) if arguments.file else ""
     if arguments.download is not None:
-        _download(cluster, name or download_backup.newest_name(cluster), arguments.download)
+        download_backup.run(cluster, name, arguments.download)
+        _say_missing_volumes(download_backup.read_missing_volumes(cluster))
         return
     words = [str(paths.BACKUPS / name)] if name else []
     if arguments.restore_object is not None:
@@ -144,18 +144,6 @@ def _run_over_ssh(arguments: argparse.Namespace) -> None:
     if not arguments.json:
         print(f"on {machine.name}:")
     _print_list(listed, is_json=arguments.json)
-
-
-def _download(cluster: RemoteCluster, name: str, directory: Path) -> None:
-    from nodeagent.laptop import download_backup
-    from nodeagent.laptop.directory import renew_secrets_json
-    from nodeagent.machine.pki.keys_and_certificates import LocalPki
-    from nodeagent.machine.process.command_output import receive_file
-
-    path = download_backup.download(cluster, name, directory, receive_file)
-    print(path, flush=True)
-    print(renew_secrets_json.describe_for_backup(cluster.directory, LocalPki()), file=sys.stderr)
-    _say_missing_volumes(download_backup.read_missing_volumes(cluster))
 
 
 def local_backup_job() -> BackupJob:

@@ -62,7 +62,9 @@ def run(arguments: argparse.Namespace) -> int:
         raise RefusedError(f"--timeout is {MAX_MOVE_TIMEOUT_S} at most")
     if directory is not None:
         return _drain_over_ssh(arguments, directory, node_name)
-    drainer = make_drain_client(node_name)
+    from nodeagent.agent.features.drain.request_drain import local_drain_client
+
+    drainer = local_drain_client(node_name)
     _check_can_drain(drainer)
     if arguments.back:
         return _end_drain(drainer)
@@ -115,18 +117,6 @@ def _drain_over_ssh(arguments: argparse.Namespace, directory: Path, node: str | 
         is_forced=arguments.force,
         timeout_s=arguments.timeout,
     )
-
-
-def make_drain_client(node: str | None = None) -> DrainClient:
-    """Return the drain client for a node; by default, for this one."""
-    from nodeagent.agent.features.drain.request_drain import DrainClient
-    from nodeagent.machine.local_host import local_host
-    from nodeagent.machine.model import short_hostname
-    from nodeagent.spec import spec
-
-    host = local_host()
-    name = short_hostname(node) if node else host.network.hostname()
-    return DrainClient(spec.load(paths.SPEC, spec.Spec), host, name)
 
 
 def _check_can_drain(drainer: DrainClient) -> None:

@@ -15,7 +15,6 @@ from nodeagent.commands.arguments.node_or_cluster import (
     check_node_option,
     refuse_options,
 )
-from nodeagent.commands.internal.record_baseline import make_context, record_under_lock
 from nodeagent.commands.require_root_or_linux import require_root
 from nodeagent.commands.verb_parser import FormerOption, add_verb
 from nodeagent.core.errors import Exit, HostError, UsageError
@@ -112,6 +111,8 @@ def run(arguments: argparse.Namespace) -> int:
     require_root("changes")
     if arguments.record_baseline:
         return _accept_as_baseline()
+    from nodeagent.diagnose.baseline.record_baseline import make_context
+
     context = make_context(peer=read_digest(arguments.like) if arguments.like else None)
     if arguments.digest:
         print(_own_digest(context))
@@ -157,6 +158,7 @@ def _run_over_ssh(arguments: argparse.Namespace) -> None:
 
 def _accept_as_baseline() -> int:
     """Accept the node's present state as its baseline, if it is healthy; return the exit code."""
+    from nodeagent.diagnose.baseline.record_baseline import record_under_lock
     from nodeagent.shared.reports import diagnose_report
 
     verdict = record_under_lock(ignores_baseline=True)

@@ -225,8 +225,8 @@ def _collect_and_judge(
     container_probe = None if arguments.facts else ContainerProbe()
 
     from nodeagent.commands.require_root_or_linux import require_linux
-    from nodeagent.commands.run_or_query_steps import query_step_states
     from nodeagent.diagnose import diagnose_node
+    from nodeagent.diagnose.agent.query_steps import query_step_states
     from nodeagent.diagnose.collect import Comparison, Context
     from nodeagent.machine.linux.files import LocalFiles
     from nodeagent.machine.probes.local_probes import LocalProbes
@@ -386,7 +386,7 @@ def _with_task_nodes(
         return own
     if arguments.facts:
         return replace(own, not_examined="its containers on other nodes")
-    from nodeagent.commands.look.diagnose_task_nodes import with_task_nodes
+    from nodeagent.diagnose.service_failures.ask_task_nodes import with_task_nodes
     from nodeagent.machine.local_host import local_host
     from nodeagent.shared.records.kv_keys import KvKeys
     from nodeagent.spec.spec import Spec, load

@@ -8,13 +8,12 @@ from __future__ import annotations
 
 import argparse
 import sys
-from typing import Any, TextIO
+from typing import Any
 
-from nodeagent.commands.arguments.common_flags import add_spec_option, seconds
+from nodeagent.agent.reporting.print_progress import ProgressPrinter
+from nodeagent.commands.arguments.common_flags import add_spec_option, require_spec_file, seconds
 from nodeagent.commands.require_root_or_linux import require_root
-from nodeagent.commands.run_or_query_steps import exit_code, make_loop
 from nodeagent.commands.verb_parser import add_verb
-from nodeagent.shared.reports.node_status import STATE_SYMBOLS, Status
 
 
 def add_to(verbs: Any) -> None:
@@ -47,29 +46,13 @@ def run(arguments: argparse.Namespace) -> int:
 
         return show_plans(arguments.spec, is_json=False)
     from nodeagent.agent.converge import pause
+    from nodeagent.agent.converge.cycle import exit_code
+    from nodeagent.agent.main_loop import local_loop
 
-    loop = make_loop(arguments, ProgressPrinter(sys.stdout))
+    require_spec_file(arguments)
+    loop = local_loop(arguments.spec, ProgressPrinter(sys.stdout))
     pause.refuse_if_paused(loop.host.files)
     last_cycle = loop.run(until=lambda cycle: cycle.is_final, deadline_s=arguments.timeout)
     plural = "" if loop.changes_made == 1 else "s"
     print(f"{last_cycle.message} ({loop.changes_made} change{plural} made)")
     return exit_code(last_cycle)
-
-
-class ProgressPrinter:
-    """A listener that prints a line whenever a step's state or message changes."""
-
-    def __init__(self, out: TextIO) -> None:
-        self._out = out
-        self._printed: dict[str, tuple[str, str]] = {}  # by step: its state and message
-
-    def __call__(self, body: Status, elapsed_s: float) -> None:
-        for name, step in body["steps"].items():
-            state = step["state"]
-            message = step["sentence"]
-            is_printed = self._printed.get(name) == (state, message)
-            if is_printed or state == "held":
-                continue
-            self._printed[name] = (state, message)
-            line = f"{elapsed_s:6.1f} s  {STATE_SYMBOLS[state]:2}  {name:9} {message}"
-            print(line, file=self._out, flush=True)

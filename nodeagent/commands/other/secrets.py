@@ -11,11 +11,11 @@ import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from nodeagent.commands.confirm import confirm
 from nodeagent.commands.require_root_or_linux import require_root
 from nodeagent.commands.verb_parser import add_verb
 from nodeagent.core import paths
 from nodeagent.core.errors import Exit, UsageError
+from nodeagent.machine.terminal.confirm import confirm
 
 if TYPE_CHECKING:
     from nodeagent.machine.protocols import Host
@@ -108,21 +108,9 @@ def run_new(arguments: argparse.Namespace) -> int:
 def run_rotate(arguments: argparse.Namespace) -> int:
     """Rotate one kind of keys on all nodes; returns when no node uses the old one."""
     spec, host = _secured_server("secrets rotate")
-    from nodeagent.agent.operations.rotate_keys import Rotation, rotate_wireguard
+    from nodeagent.agent.operations.rotate_keys import Rotation
 
-    rotation = Rotation(spec, host, _say, arguments.without)
-    if arguments.what == "swarm":
-        rotation.rotate_swarm()
-        return Exit.OK
-    if arguments.what == "wireguard":
-        rotate_wireguard(spec, host)
-        print("each live node has a new key for WireGuard")
-        return Exit.OK
-    rotation.rotate(arguments.what)
-    print(
-        f"{paths.SECRETS} of every server holds the new keys: copy it to where user-data is "
-        "generated; older user-data does not work for new machines"
-    )
+    Rotation(spec, host, _say, arguments.without).run(arguments.what)
     return Exit.OK
 
 

@@ -4,20 +4,28 @@ from __future__ import annotations
 
 import contextlib
 from dataclasses import replace
+from typing import Any
 
 from nodeagent.core import paths
 from nodeagent.core.durations import DAY_S
 from nodeagent.core.errors import HostError
+from nodeagent.diagnose.agent.query_steps import query_step_states
 from nodeagent.diagnose.baseline import changes_as_json, choose_baseline, digest_for_peers
 from nodeagent.diagnose.baseline.compare_snapshots import compare
 from nodeagent.diagnose.baseline.digest_for_peers import BaselineDigest
 from nodeagent.diagnose.baseline.snapshot_history import SnapshotHistory
-from nodeagent.diagnose.collect import Context
+from nodeagent.diagnose.collect import Comparison, Context
+from nodeagent.machine import local_host, polling
+from nodeagent.machine.host_wrappers import without_sd_notify
 from nodeagent.machine.model import ABSENT, Op, short_hostname
+from nodeagent.machine.probes.local_probes import LocalProbes
 from nodeagent.machine.protocols import Host
 from nodeagent.shared.findings import Verdict
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.spec.spec import Spec
+
+TIMEOUT_FACTOR = 5.0  # multiplies the probes' timeouts: a snapshot has to be complete, not quick
+LOCK_TIMEOUT_S = 120.0  # as long as the agent lets this verb run
 
 MAX_AGE_S = DAY_S  # after which the active probes run again, and a digest is replaced
 OFFERING_WORKERS = 3  # the first ones by name offer their digests
@@ -124,3 +132,27 @@ def _rewrite_workers_digest(host: Host, keys: KvKeys) -> None:
     digest = BaselineDigest.parse(entry.value)
     if digest is not None and digest.dump() != entry.value:
         host.consul.transact(Op("cas", key, digest.dump(), index=entry.index))
+
+
+def make_context(**comparison: Any) -> Context:
+    """Return a context for inspecting this machine; the keywords are those of `Comparison`."""
+    probes = LocalProbes()
+    probes.timeout_factor = TIMEOUT_FACTOR
+    return Context(probes, ask_steps=query_step_states, comparison=Comparison(**comparison))
+
+
+def record_under_lock(*, ignores_baseline: bool) -> Verdict | None:
+    """Record a snapshot; return the verdict if the node is unhealthy, else None.
+
+    With `ignores_baseline`, the present state is accepted as intended: a probe that passed before
+    and fails now does not count. Raises HostError.
+    """
+    host = without_sd_notify(local_host.local_host())
+    if not host.files.exists(paths.IDENTITY):
+        raise HostError("record", "a snapshot", "this machine is no node yet")
+    lock = paths.SNAPSHOTS_LOCK
+    locked = HostError("record", "a snapshot", f"another nodeagent holds {lock}")
+    with polling.file_lock(host, lock, timeout_s=LOCK_TIMEOUT_S, on_timeout=locked):
+        context = make_context(ignores_baseline=ignores_baseline, runs_all_probes=True)
+        verdict = record_snapshot(context, host)
+    return None if verdict is None or is_healthy_verdict(verdict) else verdict

@@ -21,14 +21,17 @@ from nodeagent.laptop.adoption import inspect_machine
 from nodeagent.laptop.adoption.check_and_describe_plan import AdoptionCandidate, SwarmSurvey
 from nodeagent.laptop.adoption.inspect_machine import SwarmMachineFacts
 from nodeagent.laptop.bootstrap.bootstrap import Bootstrap, BootstrapRequest
+from nodeagent.laptop.bootstrap.print_next_steps import print_next_steps
 from nodeagent.laptop.directory import record_nodes, renew_secrets_json
 from nodeagent.laptop.machine_lists import machine_list
 from nodeagent.laptop.machine_lists.machine_list import Target
+from nodeagent.laptop.push.describe_plan import PLAN_ENDING
 from nodeagent.laptop.ssh.parallel import in_parallel
 from nodeagent.laptop.ssh.timeouts_and_retries import COMMAND_TIMEOUT_S
 from nodeagent.laptop.user_data import cloud_config
 from nodeagent.laptop.user_data.cloud_config import StagedFile
 from nodeagent.machine.swarm.nodes import SwarmNode
+from nodeagent.machine.terminal.confirm import confirm
 from nodeagent.shared import swarm_nodes
 from nodeagent.shared.records.adoption import Adoption
 from nodeagent.spec import spec
@@ -136,6 +139,7 @@ class Adopter:
         for paragraph in survey.describe(cluster):
             self.print_paragraph(paragraph)
         if is_plan:
+            self.ssh.say(PLAN_ENDING)
             return
 
         targets = [member.target for member in survey.new_members]
@@ -152,6 +156,8 @@ class Adopter:
             self.ssh.installer.wait_ready([member.target for member in group])
         self.ssh.write_user_data(request.servers[0])
         self._write_directory(all_targets, request.servers[0])
+        self.ssh.say("The nodes are ready.")
+        print_next_steps(self.ssh.directory, self.ssh.say)
 
     def _write_directory(self, nodes: Sequence[Target], server: Target) -> None:
         """Write cluster.yaml from this server's spec, and add the nodes to the list."""
@@ -212,6 +218,15 @@ class Adopter:
         """Apply the spec's options to the adopted nodes, one node at a time."""
         for member in self._adopted_members(survey):
             self._run_on_member(member, "give it its options", "nodeagent adopt --options")
+        self.print_paragraph(survey.describe_applied_options())
+
+    def ask_and_undo_adoption(self, survey: SwarmSurvey, *, is_confirmed: bool) -> None:
+        names = ", ".join(member.name for member in survey.members if member.facts.is_adopted)
+        if names:
+            question = f"Remove nodeagent, Consul's data and the backups from {names}?"
+            confirm(question, is_confirmed=is_confirmed)
+        self.undo_adoption(survey)
+        self.print_paragraph(survey.describe_removal())
 
     def undo_adoption(self, survey: SwarmSurvey) -> None:
         """Restore every node's original options while the cluster runs, then remove nodeagent."""

@@ -19,7 +19,7 @@ from pathlib import Path
 import yaml
 
 from nodeagent.core import paths
-from nodeagent.core.errors import RefusedError
+from nodeagent.core.errors import Exit, RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop import encryption, push_restic_credentials
 from nodeagent.laptop.bootstrap import (
@@ -35,6 +35,7 @@ from nodeagent.laptop.bootstrap.cluster_yaml_defaults import (
 )
 from nodeagent.laptop.bootstrap.machine_addresses import check_owners_address
 from nodeagent.laptop.bootstrap.machine_facts import FactsByName, MachineFacts
+from nodeagent.laptop.bootstrap.print_next_steps import print_next_steps
 from nodeagent.laptop.directory import (
     fingerprints,
     record_nodes,
@@ -45,12 +46,18 @@ from nodeagent.laptop.directory import (
 from nodeagent.laptop.directory.cluster_directory import ClusterDirectory
 from nodeagent.laptop.directory.read_cluster_yaml import ClusterYaml, StrictCheck
 from nodeagent.laptop.directory.record_nodes import as_listed, not_among, servers_among
+from nodeagent.laptop.fetch_status import find_server
 from nodeagent.laptop.machine_lists import machine_list
 from nodeagent.laptop.machine_lists.machine_list import Target
 from nodeagent.laptop.push import edited_files
+from nodeagent.laptop.push.describe_plan import PLAN_ENDING
+from nodeagent.laptop.push.lock import PushLock
+from nodeagent.laptop.push.push import Pusher
 from nodeagent.laptop.ssh.install_and_wait import SshInstaller, parse_user_data
 from nodeagent.laptop.ssh.parallel import in_parallel
 from nodeagent.laptop.ssh.refuse_wrong_machine import CheckedShell
+from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
+from nodeagent.laptop.ssh.remote_verbs import relay_verb
 from nodeagent.laptop.user_data import cloud_config
 from nodeagent.laptop.user_data.cloud_config import StagedFile, with_setting
 from nodeagent.machine.protocols import Clock, Pki, RemoteShell, Web
@@ -84,6 +91,43 @@ class BootstrapRequest:
         return servers_among(self.targets)
 
 
+def run(bootstrap: Bootstrap, request: BootstrapRequest) -> int:
+    """Make the cluster, wait for its encryption and its volumes, and return the exit code."""
+    directory, say = bootstrap.directory, bootstrap.say
+    is_encryption_demanded = encryption.is_in_settings(directory)
+    add_machines(bootstrap, request)
+    if request.is_plan:
+        say(PLAN_ENDING)
+        return Exit.OK
+    count = len(request.targets)
+    say("The node is ready." if count == 1 else f"All {count} nodes are ready.")
+    cluster = bootstrap.listed_cluster()
+    exit_code: int = Exit.OK
+    if encryption.is_in_settings(directory):
+        outcome = encryption.wait_until_switched(cluster)
+        exit_code = outcome if is_encryption_demanded else Exit.OK
+    if request.source and any(node.repository for node in request.source.backup.manifest.nodes):
+        say("The nodes are restoring the volumes. They go on if you interrupt this.")
+        exit_code = relay_verb(cluster, find_server(cluster)[0], "wait-for-volumes") or exit_code
+    print_next_steps(directory, say)
+    return exit_code
+
+
+def add_machines(
+    bootstrap: Bootstrap, request: BootstrapRequest, held: PushLock | None = None
+) -> None:
+    """Make the request's machines nodes, and tell those that ran before about new servers.
+
+    `held` is the cluster's lock, if the caller has it.
+    """
+    directory = bootstrap.directory
+    had_cluster = bootstrap.run(request)
+    has_node_files = directory.files.exists(directory.path / "nodes")  # which may need a push
+    if (had_cluster or has_node_files) and not request.is_plan:
+        pusher = Pusher(bootstrap.listed_cluster(), bootstrap.pki, bootstrap.check_strictly)
+        pusher.push_servers(held)
+
+
 @frozen_dataclass
 class Bootstrap:
     """Turns machines into nodes; `say` prints a line of progress."""
@@ -104,6 +148,11 @@ class Bootstrap:
     def installer(self) -> SshInstaller:
         reword = partial(edited_files.for_new_node, self.directory)
         return SshInstaller(self.shell, self.clock, self.say, reword)
+
+    def listed_cluster(self) -> RemoteCluster:
+        """Return the cluster with the machines that its directory lists by now."""
+        machines = self.directory.machines()
+        return RemoteCluster(self.directory, machines, self.client, self.clock, self.say)
 
     def run(self, request: BootstrapRequest) -> bool:
         """Make all of the request's machines ready nodes; return whether the cluster ran before.

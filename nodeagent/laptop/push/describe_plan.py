@@ -11,6 +11,8 @@ from nodeagent.spec import (
     flat_settings,
 )
 
+PLAN_ENDING = "Nothing was changed. To do it, leave out --plan."
+
 
 def describe(plans: Sequence[NodePlan]) -> Iterator[str]:
     """Yield the lines that show the plans; nodes with the same plan are shown together."""

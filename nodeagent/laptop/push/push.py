@@ -12,10 +12,15 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 
 from nodeagent.core.control_characters import one_line
-from nodeagent.core.errors import NodeagentError, RefusedError, SpecError
+from nodeagent.core.errors import (
+    Exit,
+    NodeagentError,
+    RefusedError,
+    SpecError,
+)
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.versions import version_numbers
-from nodeagent.laptop import disruption, push_restic_credentials
+from nodeagent.laptop import disruption, encryption, push_restic_credentials
 from nodeagent.laptop.bootstrap import preflight
 from nodeagent.laptop.directory import renew_user_data, write_cluster_yaml
 from nodeagent.laptop.directory.read_cluster_yaml import StrictCheck
@@ -371,6 +376,31 @@ class Pusher:
                 f"{', '.join(behind)}: may lack settings of {path}; see "
                 f"nodeagent push {path} --plan"
             )
+
+
+def run(pusher: Pusher, request: PushRequest) -> int:
+    """Push, say how that has ended, and return the exit code; raises as `Pusher.push` does."""
+    cluster = pusher.cluster
+    path = cluster.directory.path
+    rollout = pusher.push(request)
+    changed = rollout.changing
+    is_encrypted = encryption.is_in_settings(cluster.directory)
+    has_changes = bool(changed) or rollout.has_new_credentials
+    if has_changes and request.is_plan:
+        cluster.say(describe_plan.PLAN_ENDING)
+    elif changed:
+        nodes = "1 node is" if len(changed) == 1 else f"{len(changed)} nodes are"
+        cluster.say(f"{nodes} changed and ready, and the user-data in {path} is renewed.")
+    elif rollout.has_new_credentials:
+        cluster.say("The credentials are stored, and the servers pass them on to the nodes.")
+    elif is_encrypted and not encryption.is_on(cluster):
+        cluster.say("The nodes have these settings already, and are still turning encryption on.")
+    else:
+        cluster.say("There is nothing to change on the nodes.")
+    was_encrypted = any(plan.old.network.is_encrypted for plan in changed)
+    if not request.is_plan and (was_encrypted or is_encrypted):
+        return encryption.wait_until_switched(cluster)
+    return Exit.OK
 
 
 def _with_releases(plans: Sequence[NodePlan], request: PushRequest) -> list[NodePlan]:

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from nodeagent.agent.converge.cycle import Cycle, run_cycle
-from nodeagent.agent.features.drain import rebalance, request_drain
+from nodeagent.agent.features.drain import on_shutdown_or_termination, rebalance, request_drain
 from nodeagent.agent.features.drain.on_shutdown_or_termination import SHUTDOWN_UNIT, ShutdownDrain
 from nodeagent.agent.leave import leave_cluster
 from nodeagent.core import paths
@@ -113,7 +113,7 @@ def test_a_worker_that_makes_all_servers_look_old_stops_no_drain() -> None:
 
 def go_down(shop: Shop, name: str, why: str) -> None:
     drainer = shop.drainer(name)
-    request = request_drain.request_shutdown_drain(drainer, why)
+    request = on_shutdown_or_termination.request_shutdown_drain(drainer, why)
     if request is not None:
         assert drainer.wait_for_drain(request, lambda _: None).state == "done"
     shop[name].lose_power()
@@ -197,7 +197,10 @@ def test_a_shutdown_that_needs_no_drain_requests_none(state: str) -> None:
     if state == "paused":
         shop.create("web", "worker21", UpdateConfig=START_FIRST)
         shop["worker21"].files.write(paths.PAUSED, "", None)
-    assert request_drain.request_shutdown_drain(shop.drainer("worker21"), "shutdown") is None
+    assert (
+        on_shutdown_or_termination.request_shutdown_drain(shop.drainer("worker21"), "shutdown")
+        is None
+    )
     assert KEYS.drain_request("worker21") not in shop.world.kv
 
 
@@ -228,7 +231,7 @@ def test_a_disposable_machine_is_removed_from_the_cluster(
     shop.configure(machine=machine)
     shop.round()
     if why:
-        request_drain.request_shutdown_drain(shop.drainer("worker21"), why)
+        on_shutdown_or_termination.request_shutdown_drain(shop.drainer("worker21"), why)
     shop["worker21"].lose_power()
     listed_s = 0
     while "worker21" in shop.nodes and listed_s < 300:

@@ -108,7 +108,8 @@ def test_a_former_name_of_a_verb_works_and_is_in_no_help(
     former_name: str, name: str, capfd: Out, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A running agent of an earlier release calls the new program by these names."""
-    monkeypatch.setattr(f"nodeagent.commands.{verbs.VERBS[name].module}.run", lambda _: 42)
+    function = f"run_{name}".replace("-", "_")
+    monkeypatch.setattr(f"nodeagent.commands.internal_verbs.{function}", lambda _: 42)
     assert main([former_name]) == main(["--verbose", former_name]) == main([name]) == 42
     assert shown(capfd, former_name, "--help") == shown(capfd, name, "--help")
     for parser in (cli.make_parser(), *parsers().values()):

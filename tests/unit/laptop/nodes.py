@@ -16,7 +16,7 @@ from typing import Any, BinaryIO
 
 from nodeagent.core import paths
 from nodeagent.core.errors import Exit, HostError, LoginError, Secret
-from nodeagent.laptop import disruption, remove, uninstall
+from nodeagent.laptop import disruption, remove
 from nodeagent.laptop.bootstrap import machine_facts
 from nodeagent.laptop.directory import renew_secrets_json
 from nodeagent.laptop.directory.cluster_directory import ClusterDirectory
@@ -25,7 +25,7 @@ from nodeagent.laptop.push import lock as push_lock
 from nodeagent.laptop.push import node_scripts, outdated_copy
 from nodeagent.laptop.push.plan import Release
 from nodeagent.laptop.push.push import Pusher, PushRequest
-from nodeagent.laptop.ssh import install_and_wait, machine_identity, node_state
+from nodeagent.laptop.ssh import install_and_wait, leave_and_reset, machine_identity, node_state
 from nodeagent.laptop.ssh.node_state import spec_digest
 from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
 from nodeagent.laptop.ssh.remote_verbs import RUN_NODEAGENT
@@ -225,13 +225,13 @@ class Shell:
                 node.reported["lacks_nft"] = False
             case outdated_copy.RECORD_SCRIPT:
                 node.serials_json = stdin.decode()
-            case uninstall.STOP_SCRIPT:
+            case leave_and_reset.STOP_SCRIPT:
                 node.is_running = False
-            case uninstall.LEAVE_SCRIPT:
+            case leave_and_reset.LEAVE_SCRIPT:
                 if node.refuses_leave or (node.is_member and not self.model.has_quorum("consul")):
                     return Exit.BLOCKED
                 self.model.leave(node)
-            case uninstall.RESET_SCRIPT:
+            case leave_and_reset.RESET_SCRIPT:
                 blank = Node(node.hostname, node.address, is_installed=False, is_member=False)
                 vars(node).update(vars(blank), lock_session=node.lock_session)
             case _:

@@ -23,10 +23,10 @@ import yaml
 
 from nodeagent.commands.main_parser_and_help import make_parser
 from nodeagent.core.errors import Exit, NodeagentError
-from nodeagent.laptop import uninstall
 from nodeagent.laptop.machine_lists import machine_list
 from nodeagent.laptop.machine_lists.machine_list import Target
 from nodeagent.laptop.push import node_scripts, outdated_copy
+from nodeagent.laptop.ssh import leave_and_reset
 from nodeagent.laptop.user_data import cloud_config
 from nodeagent.machine.protocols import Files
 from nodeagent.spec import edit_in_place, spec
@@ -383,11 +383,15 @@ class Sequencer:
 
     def _judge_change(self, command: _Command, node: Node, script: str) -> None:
         harms, name = self.model.harms, node.hostname
-        is_reset = script in (uninstall.LEAVE_SCRIPT, uninstall.STOP_SCRIPT, uninstall.RESET_SCRIPT)
+        is_reset = script in (
+            leave_and_reset.LEAVE_SCRIPT,
+            leave_and_reset.STOP_SCRIPT,
+            leave_and_reset.RESET_SCRIPT,
+        )
         is_named = name in (command.may_reset if is_reset else command.may_change)
         if not is_named or node is not self.model.nodes[name]:
             harms.append(f"wrong machine: {name} is changed by {command.words}")
-        if script == uninstall.RESET_SCRIPT and node.secrets == keys_of("demo"):
+        if script == leave_and_reset.RESET_SCRIPT and node.secrets == keys_of("demo"):
             others = [each.secrets for each in self.model.nodes.values() if each is not node]
             others += [copy.laptop.read("secrets.json") for copy in self.copies]
             if keys_of("demo") not in others:

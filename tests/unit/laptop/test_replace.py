@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from nodeagent.commands.create.print_next_steps import print_next_steps
 from nodeagent.core.errors import Exit
+from nodeagent.laptop.bootstrap.print_next_steps import print_next_steps
 from nodeagent.laptop.push import lock as push_lock
 from nodeagent.laptop.ssh import install_and_wait
 from tests.unit.laptop.cluster_model import Node, Service
@@ -215,5 +215,5 @@ def test_a_docker_context_that_exists_is_updated(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], host: str | None, verb: str
 ) -> None:
     monkeypatch.setattr(CONTEXT_HOST, lambda _name: host)
-    print_next_steps(Laptop().directory)
+    print_next_steps(Laptop().directory, print)
     assert f"  docker context {verb} demo --docker host=ssh://root@alder" in capsys.readouterr().out

@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from unittest.mock import patch
 
 import pytest
 
 from nodeagent.core.errors import RefusedError
 from nodeagent.laptop import uninstall
-from nodeagent.laptop.machine_lists.machine_list import Target
-from nodeagent.laptop.ssh import node_state
 from nodeagent.shared.records.adoption import Adoption
-from tests.unit.fakes import PKI
 from tests.unit.laptop.nodes import Laptop
 
 
@@ -23,22 +20,11 @@ def adopted(name: str) -> Laptop:
 
 def run(laptop: Laptop) -> list[str]:
     """Return the nodes whose adoption is undone at the end."""
-    cluster = laptop.pusher.cluster
-    states = node_state.read_required_states(cluster, ())
-    undone: list[str] = []
-
-    def undo_adoption(machines: Sequence[Target]) -> None:
-        undone.extend(machine.name for machine in machines)
-
-    uninstall.check(cluster, states, is_forced=False)
-    uninstall.uninstall(
-        cluster,
-        states,
-        PKI,
-        remove_node=lambda machine: laptop.remove(machine.name),
-        undo_adoption=undo_adoption,
-    )
-    return undone
+    with patch.object(uninstall, "Adopter", autospec=True) as adopter_class:
+        uninstall.run(laptop.pusher, uninstall.UninstallRequest(is_confirmed=True))
+    adopter = adopter_class.return_value
+    adopter.undo_adoption.assert_called_once_with(adopter.survey.return_value)
+    return [machine.name for machine in adopter.survey.call_args.args[0]]
 
 
 def test_later_servers_leave_and_the_manager_counts_only_itself() -> None:

@@ -338,14 +338,12 @@ def test_a_step_module_is_observe_and_diff_and_diff_is_pure() -> None:
 @pytest.mark.parametrize("code", [code for code in typing.get_args(ReasonCode) if code])
 def test_each_reason_code_is_given_and_read(code: str) -> None:
     """The cases of `diagnose` write codes by hand, and pass even if no step gives them."""
-    folders = {file.partition("/")[0] for file, text in SOURCES.items() if f'"{code}"' in text}
-    is_given = (
-        SOURCES["shared/disruption/quorum_and_data_rules.py"].count(f'"{code}"')
-        or "agent" in folders
-    )
-    assert is_given, "no plan has it"
-    is_read_by_status = f'"{code}"' in SOURCES["shared/reports/node_status.py"]
-    assert is_read_by_status or folders & {"diagnose", "commands"}, "nothing depends on it"
+    files = {file for file, text in SOURCES.items() if f'"{code}"' in text}
+    readers = ("diagnose/", "commands/", "agent/operations/adopt_node", "shared/reports/")
+    reading = {file for file in files if file.startswith(readers)}
+    givers = ("agent/", "shared/disruption/quorum_and_data_rules.py")
+    assert any(file.startswith(givers) for file in files - reading), "no plan has it"
+    assert reading, "nothing depends on it"
 
 
 def parameters_of(function: Any) -> list[str]:

@@ -56,7 +56,7 @@ ALLOWED = {
     "agent/operations/recover/lost_quorum.py": _LOST,
     "agent/operations/recover/recovery_changes.py": _LOST,
     "laptop/push/node_scripts.py": "`push` has asked, and the node's own verbs ask again",
-    "laptop/uninstall.py": "`leave` asks on the node, or the whole cluster is removed",
+    "laptop/ssh/leave_and_reset.py": "`leave` asks on the node, or the whole cluster is removed",
     "agent/operations/reset.py": "the node has left, or the owner has added --force",
 }
 

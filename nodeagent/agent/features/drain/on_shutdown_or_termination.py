@@ -3,25 +3,42 @@
 from __future__ import annotations
 
 import logging
+import math
+import signal
+import sys
 import threading
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from typing import NoReturn
 
 from nodeagent.agent.converge.changes import StartTransientUnit
 from nodeagent.agent.converge.cycle import Cycle
-from nodeagent.agent.features.drain import request_drain
+from nodeagent.agent.features.drain.request_drain import (
+    DrainClient,
+    ReportProgress,
+    local_drain_client,
+)
 from nodeagent.core import paths
-from nodeagent.core.errors import HostError
+from nodeagent.core.errors import Exit, HostError
 from nodeagent.machine.model import TerminationNotice
 from nodeagent.machine.network import retry_backoff
 from nodeagent.machine.protocols import Host
-from nodeagent.shared import drain_timeouts
+from nodeagent.machine.provider.termination_notices import TerminationNoticePoller
+from nodeagent.shared.drain_timeouts import (
+    GIVE_UP_S,
+    SHUTDOWN_MOVE_TIMEOUT_S,
+    STOP_CONTAINERS_S,
+    STOP_OLD_TASKS_S,
+)
 from nodeagent.shared.records import drain_records
+from nodeagent.shared.records.drain_records import DrainRequest
 from nodeagent.spec.spec import NodeSpec
 
 log = logging.getLogger(__name__)
 
 NOTICE_POLL_S = 2.0  # between two queries; the shortest notice period is 30 s
+MIN_WAIT_S = 2.0  # to notify the servers, however near a provider's deadline is
+MAX_WAIT_S = 3600.0  # systemd ends the wait sooner
 
 # Succeeds if the node has tasks, or if the Engine's client is missing, fails or hangs. Without
 # tasks a reboot needs no drain, so it waits neither for Python nor for the metadata service.
@@ -40,7 +57,7 @@ _EXEC_STOP_SCRIPT = (
     f"{_MAY_HAVE_TASKS} || exit 0; "
     f"exec {paths.LAUNCHER} going-down --reboot"
 )
-_STOP_TIMEOUT_S = drain_timeouts.SHUTDOWN_MOVE_TIMEOUT_S + drain_timeouts.STOP_OLD_TASKS_S + 10
+_STOP_TIMEOUT_S = SHUTDOWN_MOVE_TIMEOUT_S + STOP_OLD_TASKS_S + 10
 #: This unit has no process. systemd stops it before the units in its `After=`, and waits for it.
 SHUTDOWN_UNIT = StartTransientUnit(
     paths.SHUTDOWN_DRAIN_UNIT,
@@ -112,7 +129,7 @@ class ShutdownDrain:
         if notice.reason and notice.reason != self._notice_reason:
             log.warning("the provider takes this machine away: %s", notice.reason)
             self._notice_reason = notice.reason
-        client = request_drain.DrainClient(self._spec, self.host, self.host.network.hostname())
+        client = DrainClient(self._spec, self.host, self.host.network.hostname())
         try:
             request = client.current_request()
             if notice.reason:
@@ -123,7 +140,7 @@ class ShutdownDrain:
                     or not is_own
                     or request.reason not in drain_records.SHUTDOWN_REASONS
                 ):
-                    request_drain.request_shutdown_drain(
+                    request_shutdown_drain(
                         client, drain_records.TERMINATION_NOTICE, notice.deadline
                     )
             elif request and request.reason == drain_records.TERMINATION_NOTICE:
@@ -133,3 +150,56 @@ class ShutdownDrain:
         except HostError as error:
             log.debug("%s", error)
         return True
+
+
+def request_shutdown_drain(
+    client: DrainClient, reason: str, deadline: float = math.inf
+) -> DrainRequest | None:
+    """Request a drain because this machine shuts down; return the request to wait for, if any.
+
+    An earlier request stays in force: a node that its owner has drained is still drained after a
+    reboot. `deadline` is when the provider cuts the power, in s since 1970.
+    """
+    host = client.host
+    if host.files.exists(paths.PAUSED) or not host.systemd.unit(paths.ENGINE_UNIT).is_active:
+        return None
+    has_tasks = host.engine.has_tasks()
+    is_leaving_for_good = client.spec.is_disposable and reason != drain_records.REBOOT
+    if not (has_tasks or is_leaving_for_good) or not client.is_drain_supported():
+        return None
+    request = client.current_request()
+    has_own_request = request is not None and request.machine_id == client.machine_id()
+    if not has_own_request or (
+        is_leaving_for_good and request and request.reason not in drain_records.SHUTDOWN_REASONS
+    ):
+        host.files.write(paths.DRAINED_AT_SHUTDOWN, host.files.read(paths.BOOT_ID) or "", 0o600)
+        left_s = deadline - host.clock.now() - STOP_CONTAINERS_S - GIVE_UP_S
+        timeout_s = int(max(min(left_s, SHUTDOWN_MOVE_TIMEOUT_S), 0))
+        request = client.request_drain(reason, timeout_s, is_forced=True)
+    return request if has_tasks else None
+
+
+def drain_at_shutdown(say: ReportProgress, *, is_reboot: bool) -> None:
+    """Return when the tasks have moved, or the machine cannot wait any longer (`going-down`)."""
+    drainer = local_drain_client()
+    # The agent may not know yet: Google's termination notice comes together with the shutdown.
+    termination = TerminationNoticePoller().poll_at_shutdown(with_azure=drainer.spec.is_disposable)
+    if termination.reason:
+        say(f"the provider takes this machine away: {termination.reason}")
+        left_s = termination.deadline - drainer.host.clock.now() - STOP_CONTAINERS_S
+        _exit_after(left_s, say)
+    reason = drain_records.REBOOT if is_reboot else drain_records.SHUTDOWN
+    request = request_shutdown_drain(drainer, reason, termination.deadline)
+    if request is not None:
+        say(drainer.wait_for_drain(request, say).message)
+
+
+def _exit_after(seconds: float, say: ReportProgress) -> None:
+    """End this process by a timer, which also interrupts a call to Consul or the Engine."""
+
+    def exit_(*_: object) -> NoReturn:
+        say("the provider's deadline is near: the Engine now stops the remaining containers")
+        sys.exit(Exit.OK)
+
+    signal.signal(signal.SIGALRM, exit_)
+    signal.setitimer(signal.ITIMER_REAL, max(min(seconds, MAX_WAIT_S), MIN_WAIT_S))

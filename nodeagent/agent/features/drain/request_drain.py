@@ -6,28 +6,24 @@ work (`coordinate_drains.py`).
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable
 
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.machine import polling
+from nodeagent.machine import local_host, polling
 from nodeagent.machine.consul.reserved_service_names import NODE_SERVICE
-from nodeagent.machine.model import ABSENT, Op
+from nodeagent.machine.model import ABSENT, Op, short_hostname
 from nodeagent.machine.protocols import Host
 from nodeagent.shared.drain_timeouts import (
-    GIVE_UP_S,
     NO_RESPONSE_TIMEOUT_S,
-    SHUTDOWN_MOVE_TIMEOUT_S,
-    STOP_CONTAINERS_S,
     STOP_OLD_TASKS_S,
     UNDRAIN_TIMEOUT_S,
 )
 from nodeagent.shared.records import drain_records
 from nodeagent.shared.records.drain_records import DrainRequest, DrainStatus
 from nodeagent.shared.records.kv_keys import KvKeys
-from nodeagent.spec.spec import Spec
+from nodeagent.spec.spec import Spec, load
 
 POLL_INTERVAL_S = 0.1
 
@@ -119,28 +115,8 @@ class DrainClient:
         return self.host.consul.get(key).get(key, ABSENT).value
 
 
-def request_shutdown_drain(
-    client: DrainClient, reason: str, deadline: float = math.inf
-) -> DrainRequest | None:
-    """Request a drain because this machine shuts down; return the request to wait for, if any.
-
-    An earlier request stays in force: a node that its owner has drained is still drained after a
-    reboot. `deadline` is when the provider cuts the power, in s since 1970.
-    """
-    host = client.host
-    if host.files.exists(paths.PAUSED) or not host.systemd.unit(paths.ENGINE_UNIT).is_active:
-        return None
-    has_tasks = host.engine.has_tasks()
-    is_leaving_for_good = client.spec.is_disposable and reason != drain_records.REBOOT
-    if not (has_tasks or is_leaving_for_good) or not client.is_drain_supported():
-        return None
-    request = client.current_request()
-    has_own_request = request is not None and request.machine_id == client.machine_id()
-    if not has_own_request or (
-        is_leaving_for_good and request and request.reason not in drain_records.SHUTDOWN_REASONS
-    ):
-        host.files.write(paths.DRAINED_AT_SHUTDOWN, host.files.read(paths.BOOT_ID) or "", 0o600)
-        left_s = deadline - host.clock.now() - STOP_CONTAINERS_S - GIVE_UP_S
-        timeout_s = int(max(min(left_s, SHUTDOWN_MOVE_TIMEOUT_S), 0))
-        request = client.request_drain(reason, timeout_s, is_forced=True)
-    return request if has_tasks else None
+def local_drain_client(node: str | None = None) -> DrainClient:
+    """Return the drain client for a node; by default, for this one."""
+    host = local_host.local_host()
+    name = short_hostname(node) if node else host.network.hostname()
+    return DrainClient(load(paths.SPEC, Spec), host, name)

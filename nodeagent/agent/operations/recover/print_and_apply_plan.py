@@ -5,11 +5,12 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 
 from nodeagent.agent.converge.changes import Change
-from nodeagent.agent.converge.cycle import Apply, run_cycle
-from nodeagent.agent.converge.pause import between_rounds
+from nodeagent.agent.converge.cycle import Apply, apply_change, run_cycle
+from nodeagent.agent.converge.pause import between_rounds, refuse_if_paused
 from nodeagent.agent.converge.plan import Plan, wait
 from nodeagent.agent.operations.recover.lost_quorum import (
     RecoveryRequest,
@@ -25,8 +26,9 @@ from nodeagent.agent.operations.recover.recovery_state import (
 )
 from nodeagent.agent.steps.consul import run_consul as consul
 from nodeagent.agent.steps.members.report_lost_acl_tokens import NEW_TOKEN_COMMAND
+from nodeagent.agent.steps.node import resolve_spec
 from nodeagent.core import paths
-from nodeagent.core.errors import HostError, RefusedError
+from nodeagent.core.errors import HostError, RefusedError, UsageError
 from nodeagent.machine import polling
 from nodeagent.machine.protocols import Host
 from nodeagent.spec.spec import NodeSpec
@@ -39,6 +41,19 @@ WHICH_SERVER_TO_RECOVER = (
     "Of the servers that answer, recover the one whose log ends at the highest term, then at the "
     "highest index, then the one whose name comes first: compare what each says of itself here."
 )
+
+
+def run(host: Host, request: RecoveryRequest, *, is_plan: bool) -> None:
+    """Show the plan, or recover; raises UsageError on a worker."""
+    spec = resolve_spec.load(host)
+    if not spec.is_server:
+        raise UsageError("only a server can recover the cluster: run it on one")
+    say = partial(print, flush=True)
+    if is_plan:
+        show_plan(spec, host, request, say)
+    else:
+        refuse_if_paused(host.files)
+        recover(spec, host, request, say, apply_change)
 
 
 def evidence(state: RecoveryState) -> Iterator[str]:

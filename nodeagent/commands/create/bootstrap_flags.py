@@ -1,8 +1,4 @@
-"""The verb `bootstrap`: turn existing machines into a cluster, over SSH.
-
-It runs on the owner's computer and needs no root there. It prints its progress; the work is done in
-`laptop/bootstrap/bootstrap.py`.
-"""
+"""The flags of `bootstrap`. What it does and prints is in `laptop/bootstrap/bootstrap.py`."""
 
 from __future__ import annotations
 
@@ -10,23 +6,17 @@ import argparse
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from nodeagent.commands.arguments.cluster_argument import open_cluster
-from nodeagent.commands.arguments.common_flags import PLAN_ENDING
 from nodeagent.commands.arguments.machines_argument import read_machine_list
 from nodeagent.commands.arguments.release_argument import release_finder
 from nodeagent.commands.change.backup import open_restore_source
-from nodeagent.commands.change.push import make_pusher
-from nodeagent.commands.create.print_next_steps import print_next_steps
 from nodeagent.commands.messages import say
 from nodeagent.commands.verb_parser import add_verb
-from nodeagent.core.errors import Exit, UsageError
+from nodeagent.core.errors import UsageError
 
 if TYPE_CHECKING:
-    from nodeagent.laptop.bootstrap.bootstrap import Bootstrap, BootstrapRequest
+    from nodeagent.laptop.bootstrap.bootstrap import Bootstrap
     from nodeagent.laptop.directory.cluster_directory import ClusterDirectory
     from nodeagent.laptop.machine_lists.machine_list import Target
-    from nodeagent.laptop.push.lock import PushLock
-    from nodeagent.shared.backups.check_before_restore import RestoreSource
 
 
 def add_to(verbs: Any) -> None:
@@ -67,8 +57,7 @@ def run(arguments: argparse.Namespace) -> int:
     Raises UsageError for a name or a list of machines that cannot be used, and what
     `Bootstrap.run` raises.
     """
-    from nodeagent.laptop import encryption
-    from nodeagent.laptop.bootstrap.bootstrap import BootstrapRequest
+    from nodeagent.laptop.bootstrap import bootstrap
     from nodeagent.laptop.directory.cluster_directory import ClusterDirectory
     from nodeagent.machine.linux.files import LocalFiles
 
@@ -80,7 +69,7 @@ def run(arguments: argparse.Namespace) -> int:
     if arguments.restore is not None:
         source = open_restore_source(arguments.restore, name, directory.secrets_file)
     find_program = release_finder(arguments.program)
-    request = BootstrapRequest(
+    request = bootstrap.BootstrapRequest(
         name,
         targets,
         find_program,
@@ -89,31 +78,7 @@ def run(arguments: argparse.Namespace) -> int:
         arguments.plan,
         are_destroyed=arguments.destroyed,
     )
-    is_encryption_demanded = encryption.is_in_settings(directory)
-    make_nodes(directory.path, request)
-    if arguments.plan:
-        say(PLAN_ENDING)
-        return Exit.OK
-    say("The node is ready." if len(targets) == 1 else f"All {len(targets)} nodes are ready.")
-    exit_code: int = Exit.OK
-    if encryption.is_in_settings(directory):
-        outcome = encryption.wait_until_switched(open_cluster(directory.path))
-        exit_code = outcome if is_encryption_demanded else Exit.OK
-    if source is not None:
-        exit_code = _wait_for_volumes(directory, source) or exit_code
-    print_next_steps(directory)
-    return exit_code
-
-
-def _wait_for_volumes(directory: ClusterDirectory, source: RestoreSource) -> int:
-    from nodeagent.laptop.fetch_status import find_server
-    from nodeagent.laptop.ssh.remote_verbs import relay_verb
-
-    if not any(node.repository for node in source.backup.manifest.nodes):
-        return Exit.OK
-    say("The nodes are restoring the volumes. They go on if you interrupt this.")
-    cluster = open_cluster(directory.path)
-    return relay_verb(cluster, find_server(cluster)[0], "wait-for-volumes")
+    return bootstrap.run(make_bootstrap(directory.path), request)
 
 
 def _read_targets(arguments: argparse.Namespace, directory: ClusterDirectory) -> tuple[Target, ...]:
@@ -126,18 +91,6 @@ def _read_targets(arguments: argparse.Namespace, directory: ClusterDirectory) ->
     if directory.machines():  # the servers may be in the directory's list
         return machine_list.parse_lines(text, servers)
     return machine_list.parse(text, servers)
-
-
-def make_nodes(path: Path, request: BootstrapRequest, held: PushLock | None = None) -> None:
-    """Make the request's machines nodes, and tell those that ran before about new servers.
-
-    `held` is the cluster's lock, if the caller has it.
-    """
-    bootstrap = make_bootstrap(path)
-    had_cluster = bootstrap.run(request)
-    has_node_files = bootstrap.directory.files.exists(path / "nodes")  # which may need a push
-    if (had_cluster or has_node_files) and not request.is_plan:
-        make_pusher(open_cluster(path, bootstrap.client)).push_servers(held)
 
 
 def check_cluster_name(name: str) -> None:

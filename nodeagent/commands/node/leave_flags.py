@@ -1,4 +1,4 @@
-"""The verb `leave`: take this node out of its cluster.
+"""The flags of `leave`, which takes this node out of its cluster.
 
 It is the agent's loop with one step in place of all others, `agent/leave/leave_cluster.py`.
 That step drains the node and takes it out of the Swarm and out of Consul. Each round starts from
@@ -13,11 +13,9 @@ import sys
 import time
 from typing import Any
 
-from nodeagent.commands.arguments.common_flags import add_spec_option, seconds
-from nodeagent.commands.change.drain import make_drain_client
-from nodeagent.commands.node import apply
+from nodeagent.agent.reporting.print_progress import ProgressPrinter
+from nodeagent.commands.arguments.common_flags import add_spec_option, require_spec_file, seconds
 from nodeagent.commands.require_root_or_linux import require_root
-from nodeagent.commands.run_or_query_steps import exit_code, make_loop
 from nodeagent.commands.verb_parser import add_verb
 from nodeagent.core.errors import HostError, SpecError
 
@@ -57,7 +55,10 @@ def run(arguments: argparse.Namespace) -> int:
     """
     require_root("leave")
     from nodeagent.agent.converge import pause
+    from nodeagent.agent.converge.cycle import exit_code
+    from nodeagent.agent.features.drain.request_drain import local_drain_client
     from nodeagent.agent.leave import leave_cluster
+    from nodeagent.agent.main_loop import local_loop
 
     attempt = str(time.time_ns())
     step = leave_cluster.leave_step(
@@ -65,12 +66,13 @@ def run(arguments: argparse.Namespace) -> int:
         is_forced=arguments.force,
         attempt=attempt,
     )
-    loop = make_loop(arguments, apply.ProgressPrinter(sys.stdout), steps=(step,))
+    require_spec_file(arguments)
+    loop = local_loop(arguments.spec, ProgressPrinter(sys.stdout), steps=(step,))
     pause.refuse_if_paused(loop.host.files)
     last_cycle = loop.run(until=lambda cycle: cycle.is_final, deadline_s=arguments.timeout)
     if not last_cycle.is_ready:
         print(last_cycle.message)
     if last_cycle.is_blocked:
         with contextlib.suppress(HostError, SpecError):  # either may be why it is blocked
-            make_drain_client().cancel_if_stopped(attempt)
+            local_drain_client().cancel_if_stopped(attempt)
     return exit_code(last_cycle)

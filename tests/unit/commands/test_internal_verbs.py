@@ -10,7 +10,8 @@ import pytest
 
 from nodeagent import cli
 from nodeagent.agent.install import program_and_launcher
-from nodeagent.commands.internal import record_baseline
+from nodeagent.commands import internal_verbs
+from nodeagent.diagnose.baseline import record_baseline
 
 
 @pytest.mark.parametrize("is_release", [True, False], ids=["a release", "the owner's checkout"])
@@ -22,9 +23,9 @@ def test_what_is_not_compiled_for_this_python_is_compiled(
         sys.executable, tmp_path, tmp_path, is_self_contained=is_release
     )
     monkeypatch.setattr(program_and_launcher, "running_program", lambda: program)
-    monkeypatch.setattr(record_baseline, "require_root", lambda _verb: None)
+    monkeypatch.setattr(internal_verbs, "require_root", lambda _verb: None)
     monkeypatch.setattr(record_baseline, "record_under_lock", lambda **_: None)
-    record_baseline.run(argparse.Namespace())
+    internal_verbs.run_record_baseline(argparse.Namespace())
     compiled = tmp_path / f"__pycache__/module.{sys.implementation.cache_tag}.pyc"
     assert compiled.exists() == is_release
 

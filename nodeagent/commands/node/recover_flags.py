@@ -1,10 +1,4 @@
-"""The verb `recover`: continue from one server after the quorum was lost for good.
-
-Consul and the Swarm's managers need a majority to decide anything. When most servers are gone and
-will not be back, an operator names them here, and the one that is left starts again alone, with all
-data it has. Other survivors then `--rejoin` it. The work is done in
-`agent/operations/recover/`.
-"""
+"""The flags of `recover`. What it does and prints is in `agent/operations/recover/`."""
 
 from __future__ import annotations
 
@@ -48,9 +42,7 @@ def run(arguments: argparse.Namespace) -> int:
     paused.
     """
     require_root("recover")
-    from nodeagent.agent.converge import cycle, pause
     from nodeagent.agent.operations.recover import lost_quorum, print_and_apply_plan
-    from nodeagent.agent.steps.node import resolve_spec
     from nodeagent.machine.local_host import local_host
 
     if arguments.rejoin and arguments.gone:
@@ -58,19 +50,8 @@ def run(arguments: argparse.Namespace) -> int:
             "--rejoin is for servers that survived, and --gone for the server that recovers first"
         )
     host = local_host()
-    spec = resolve_spec.load(host)
-    if not spec.is_server:
-        raise UsageError("only a server can recover the cluster: run it on one")
     copies = print_and_apply_plan.new_copies_directory(host.clock.now())
     gone_servers = tuple(dict.fromkeys(arguments.gone))
     request = lost_quorum.RecoveryRequest(copies, gone_servers, arguments.rejoin)
-
-    def say(line: str) -> None:
-        print(line, flush=True)
-
-    if arguments.yes:
-        pause.refuse_if_paused(host.files)
-        print_and_apply_plan.recover(spec, host, request, say, cycle.apply_change)
-    else:
-        print_and_apply_plan.show_plan(spec, host, request, say)
+    print_and_apply_plan.run(host, request, is_plan=not arguments.yes)
     return Exit.OK

@@ -1,4 +1,4 @@
-"""The verbs for images: `bake`, `seal` and `verify-image`.
+"""The flags of the verbs for images: `bake`, `seal` and `verify-image`.
 
 A machine becomes an image in that order: `bake` installs what all nodes of a cluster share, `seal`
 removes what is specific to one machine, and `verify-image` checks whether any of that is left, even
@@ -9,13 +9,12 @@ in an image that was made without the other two. The work is done in
 from __future__ import annotations
 
 import argparse
-import json
 from pathlib import Path
 from typing import Any
 
 from nodeagent.commands.require_root_or_linux import require_root
 from nodeagent.commands.verb_parser import add_verb
-from nodeagent.core.errors import Exit, UsageError
+from nodeagent.core.errors import Exit
 
 
 def add_to(verbs: Any) -> None:
@@ -79,34 +78,12 @@ def run_seal(arguments: argparse.Namespace) -> int:
     from nodeagent.machine.local_host import local_host
 
     seal_image.seal(local_host(), force=arguments.force)
-    print("sealed: power it off and make the image; if it boots before, seal it again")
     return Exit.OK
 
 
 def run_verify(arguments: argparse.Namespace) -> int:
-    """Return 0 when the image is fit to be cloned, and 3 when something must be removed first.
-
-    An image that is mounted at `--root` is only read: none of its programs is run.
-    """
     require_root("verify-image")
     from nodeagent.agent.operations import seal_image
     from nodeagent.machine.local_host import local_host
 
-    host = local_host()
-    root = arguments.root
-    if root is not None:
-        host.files.chroot(root)
-    if not host.files.names(Path("/etc")):
-        raise UsageError(f"{root} has no /etc: mount the image's root file system there")
-    leftovers = [
-        {"path": str(leftover.path), "why": leftover.reason, "fix": leftover.fix(root)}
-        for leftover in seal_image.leftovers(host)
-    ]
-    if arguments.json:
-        print(json.dumps({"schema_version": 1, "leftovers": leftovers}, indent=2))
-    else:
-        for leftover in leftovers:
-            print(f"{leftover['path']}: {leftover['why']} ({leftover['fix']})")
-        count = len(leftovers)
-        print(f"{count} things must not be cloned" if count else "fit to be cloned")
-    return Exit.BLOCKED if leftovers else Exit.OK
+    return seal_image.verify(local_host(), arguments.root, is_json=arguments.json)

@@ -1,4 +1,4 @@
-"""The verb `remove`: take a machine out of a cluster, and nodeagent off it, over SSH."""
+"""The flags of `remove`. What it does and prints is in `laptop/remove.py`."""
 
 from __future__ import annotations
 
@@ -7,12 +7,11 @@ from functools import partial
 from typing import Any
 
 from nodeagent.commands.arguments.cluster_argument import add_cluster_argument, open_cluster
-from nodeagent.commands.arguments.common_flags import PLAN_ENDING, PLAN_HELP
-from nodeagent.commands.change.push import make_pusher
-from nodeagent.commands.confirm import confirm
-from nodeagent.commands.messages import say
+from nodeagent.commands.arguments.common_flags import PLAN_HELP
+from nodeagent.commands.change.push_flags import make_pusher
 from nodeagent.commands.verb_parser import add_verb
 from nodeagent.core.errors import Exit
+from nodeagent.machine.terminal.confirm import confirm
 
 
 def add_to(verbs: Any) -> None:
@@ -38,6 +37,5 @@ def run(arguments: argparse.Namespace) -> int:
         is_forced=arguments.force,
         confirm=partial(confirm, is_confirmed=arguments.yes),
     )
-    remove.remove_machine(make_pusher(cluster), request)
-    say(PLAN_ENDING if arguments.plan else f"{arguments.node} is removed.")
+    remove.run(make_pusher(cluster), request)
     return Exit.OK

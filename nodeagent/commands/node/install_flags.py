@@ -1,8 +1,4 @@
-"""The verb `install`: put the program, its systemd units and a spec in place.
-
-The user-data of new machines runs this verb, and so does an upgrade: what is already correct is
-left unchanged. The work is done in `agent/install/install.py`.
-"""
+"""The flags of `install`. What it does and prints is in `agent/install/install.py`."""
 
 from __future__ import annotations
 

@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
-from nodeagent.commands.messages import say
+from nodeagent.laptop.directory.cluster_directory import ClusterDirectory
+from nodeagent.machine.docker import client_context
 from nodeagent.machine.ssh.login import DEFAULT_USER, Login
 
-if TYPE_CHECKING:
-    from nodeagent.laptop.directory.cluster_directory import ClusterDirectory
 
-
-def print_next_steps(directory: ClusterDirectory) -> None:
+def print_next_steps(directory: ClusterDirectory, say: Callable[[str], None]) -> None:
     """Say what the files in a cluster's directory are for, and how to use Docker from here."""
     if directory.files.exists(directory.secrets_file):
         say(f"Keep {directory.secrets_file} safe: it is the cluster's key.")
@@ -20,16 +18,15 @@ def print_next_steps(directory: ClusterDirectory) -> None:
     push = f"nodeagent push {directory.path}"
     say(f"To change settings, edit {directory.cluster_yaml().path} and run: {push}")
     login = next(machine for machine in directory.machines() if machine.role == "server").login
-    print_docker_context(directory.cluster_name(), login)
+    print_docker_context(directory.cluster_name(), login, say)
 
 
-def print_docker_context(name: str, login: Login) -> None:
+def print_docker_context(name: str, login: Login, say: Callable[[str], None]) -> None:
     """Say how the Docker context of this name comes to reach a server; it may exist already."""
-    from nodeagent.machine.docker.client_context import context_host
 
     if login.user != DEFAULT_USER:
         say(f"Docker's client does not use sudo, so {login.user} has to be allowed to use Docker:")
         say(f"  {login.command_line(f'usermod -aG docker {login.user}')}")
     say(f"For Docker's client on this computer, log in once ({login.command_line()}), then:")
-    verb = "create" if context_host(name) is None else "update"
+    verb = "create" if client_context.context_host(name) is None else "update"
     say(f"  docker context {verb} {name} --docker host={login.url}")

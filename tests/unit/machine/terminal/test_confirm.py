@@ -7,8 +7,8 @@ import sys
 
 import pytest
 
-from nodeagent.commands.confirm import confirm
 from nodeagent.core.errors import RefusedError
+from nodeagent.machine.terminal.confirm import confirm
 
 
 class Terminal(io.StringIO):

@@ -1,4 +1,4 @@
-"""The verb `push`: bring the edits in a cluster's directory to its nodes."""
+"""The flags of `push`. What it does and prints is in `laptop/push/push.py`."""
 
 from __future__ import annotations
 
@@ -8,11 +8,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from nodeagent.commands.arguments.cluster_argument import add_cluster_argument, open_cluster
-from nodeagent.commands.arguments.common_flags import PLAN_ENDING, seconds
+from nodeagent.commands.arguments.common_flags import seconds
 from nodeagent.commands.arguments.release_argument import release_finder
-from nodeagent.commands.messages import say
 from nodeagent.commands.verb_parser import add_verb
-from nodeagent.core.errors import Exit
 from nodeagent.laptop.ssh.timeouts_and_retries import PUSH_TIMEOUT_S
 
 if TYPE_CHECKING:
@@ -42,12 +40,11 @@ def add_to(verbs: Any) -> None:
 
 def run(arguments: argparse.Namespace) -> int:
     """Return 0 when all nodes have their settings; raises RefusedError if the push has stopped."""
-    from nodeagent.laptop import encryption
-    from nodeagent.laptop.push.push import PushRequest
+    from nodeagent.laptop.push import push
 
     cluster = open_cluster(arguments.directory)
     has_program = arguments.program is not None
-    request = PushRequest(
+    request = push.PushRequest(
         is_plan=arguments.plan,
         overwrite=arguments.overwrite,
         left_out=arguments.without,
@@ -58,25 +55,7 @@ def run(arguments: argparse.Namespace) -> int:
         may_downgrade=has_program,
         is_forced=arguments.force,
     )
-    rollout = make_pusher(cluster).push(request)
-    changed = rollout.changing
-    is_encrypted = encryption.is_in_settings(cluster.directory)
-    has_changes = bool(changed) or rollout.has_new_credentials
-    if has_changes and arguments.plan:
-        say(PLAN_ENDING)
-    elif changed:
-        nodes = "1 node is" if len(changed) == 1 else f"{len(changed)} nodes are"
-        say(f"{nodes} changed and ready, and the user-data in {arguments.directory} is renewed.")
-    elif rollout.has_new_credentials:
-        say("The credentials are stored, and the servers pass them on to the nodes.")
-    elif is_encrypted and not encryption.is_on(cluster):
-        say("The nodes have these settings already, and are still turning encryption on.")
-    else:
-        say("There is nothing to change on the nodes.")
-    was_encrypted = any(plan.old.network.is_encrypted for plan in changed)
-    if not arguments.plan and (was_encrypted or is_encrypted):
-        return encryption.wait_until_switched(cluster)
-    return Exit.OK
+    return push.run(make_pusher(cluster), request)
 
 
 def make_pusher(cluster: RemoteCluster) -> Pusher:

@@ -1,0 +1,295 @@
+"""The verbs that people do not type; `verbs.py` says what runs each of them.
+
+Each gives this machine's adapters to the module that does the work.
+"""
+
+from __future__ import annotations
+
+import argparse
+import gc
+import logging
+import os
+import sys
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from nodeagent.commands.arguments.common_flags import add_spec_option, require_spec_file
+from nodeagent.commands.require_root_or_linux import require_root
+from nodeagent.commands.verb_parser import Parser, Run, add_verb
+from nodeagent.core import paths
+from nodeagent.core.errors import Exit, HostError, RefusedError, SpecError
+
+if TYPE_CHECKING:
+    from nodeagent.spec.spec import Spec
+
+log = logging.getLogger(__name__)
+
+EXPLAIN_LIMIT_S = 25  # the agent waits for 30 s
+
+
+def add_to(verbs: Any) -> None:
+    def add(name: str, run: Run, example: str = "") -> Parser:
+        return add_verb(verbs, name, run, example=example or f"sudo nodeagent {name}")
+
+    parser = add("run", run_agent, "systemctl start nodeagent")
+    add_spec_option(parser)
+    example = "systemctl restart nodeagent-identity.service"
+    parser = add("before-daemons", run_before_daemons, example)
+    add_spec_option(parser)
+
+    parser = add("going-down", run_going_down, "sudo nodeagent going-down --reboot")
+    parser.add_argument("--reboot", action="store_true", help="the machine comes back at once")
+
+    parser = add("volumes-here", run_volumes_here)
+    about = "only remove the copies that a killed job has left"
+    parser.add_argument("--tidy", action="store_true", help=about)
+
+    example = "sudo nodeagent unpause-containers 4c01db0b339c"
+    parser = add("unpause-containers", run_unpause_containers, example)
+    parser.add_argument("ids", nargs="*", metavar="ID", help="the id of a container")
+
+    parser = add("send-to-restic", run_send_to_restic, "sudo nodeagent send-to-restic demo.backup")
+    parser.add_argument("file", type=Path, metavar="FILE", help="a backup of the cluster")
+
+    add("before-engine", run_before_engine, "systemctl restart docker.service")
+    add("update-here", run_update_here, "systemctl start nodeagent-update.service")
+    add("backup-here", run_backup_here)
+    add("restore-here", run_restore_here)
+    add("wait-for-volumes", run_wait_for_volumes)
+    add("install-wireguard", run_install_wireguard)
+    add("wait-for-encryption", run_wait_for_encryption)
+    add("record-baseline", run_record_baseline)
+    add("explain-failures", run_explain_failures, "nodeagent explain-failures")
+    add("repair-fdb", run_repair_fdb)
+
+
+def _load_spec(arguments: argparse.Namespace) -> Spec:
+    """Return the spec. A SpecError is reported to systemd, too."""
+    from nodeagent.spec import spec
+
+    require_spec_file(arguments)
+    try:
+        return spec.load(arguments.spec, spec.Spec)
+    except SpecError as error:
+        from nodeagent.machine.local_host import local_host
+
+        local_host().systemd.notify(STATUS=f"blocked: {error.message}")
+        raise
+
+
+def run_agent(arguments: argparse.Namespace) -> int:
+    """Run the agent until systemd stops it.
+
+    Raises HostError when another agent runs here, and SpecError when the spec is wrong. The unit
+    then stays failed (RestartPreventExitStatus=), because only an edit helps.
+    """
+    require_root("run")
+    gc.disable()  # imported objects stay, and scanning them for garbage takes a tenth of the time
+    from nodeagent.machine.process import startup_warmup
+
+    node_spec = _load_spec(arguments)  # first: an image may boot before cloud-init writes one
+    startup_warmup.start()
+    from nodeagent.agent import main_loop, start_agent
+
+    start_agent.run(main_loop.local_loop(arguments.spec), node_spec)
+    return Exit.OK
+
+
+def run_before_engine(_arguments: argparse.Namespace) -> int:
+    """Return 0 when the Engine may start; it is delayed by a minute at most."""
+    require_root("before-engine")
+    from nodeagent.agent.boot import wait_for_cluster_store
+    from nodeagent.machine.local_host import local_host
+
+    wait_for_cluster_store.prepare(local_host())
+    return Exit.OK
+
+
+def run_before_daemons(arguments: argparse.Namespace) -> int:
+    """Return 0 when the daemons will find no other machine's state; else raises HostError."""
+    require_root("before-daemons")
+    from nodeagent.agent.boot import unchanged_machine
+    from nodeagent.machine.linux.files import LocalFiles
+    from nodeagent.machine.network.local_network import LocalNetwork
+
+    if unchanged_machine.is_as_recorded(LocalFiles(), LocalNetwork()):
+        log.info("this machine has the ids and the address that its disk records")
+        return Exit.OK
+
+    from nodeagent.agent.boot import set_cloned_state_aside
+    from nodeagent.machine.local_host import local_host
+    from nodeagent.spec import spec
+
+    node_spec = spec.load(arguments.spec, spec.Spec)
+    set_cloned_state_aside.prepare(node_spec, local_host())
+    return Exit.OK
+
+
+def run_going_down(arguments: argparse.Namespace) -> int:
+    """Return 0 when the tasks have moved, or the machine cannot wait any longer."""
+    require_root("going-down")
+    from nodeagent.agent.features.drain.on_shutdown_or_termination import drain_at_shutdown
+    from nodeagent.commands.messages import say
+
+    drain_at_shutdown(say, is_reboot=arguments.reboot)
+    return Exit.OK
+
+
+def run_update_here(_arguments: argparse.Namespace) -> int:
+    """Return 0 once it has checked for updates, whether or not they succeeded."""
+    require_root("update-here")
+    from nodeagent.agent.features.updates.job import UpdateJob
+    from nodeagent.commands.change.update import spec_with_updates
+    from nodeagent.machine.linux.apt import Apt
+    from nodeagent.machine.local_host import local_host
+
+    host = local_host()
+    spec = spec_with_updates(host)
+    UpdateJob(spec, host, Apt(host.clock)).run()
+    return Exit.OK
+
+
+def run_backup_here(_arguments: argparse.Namespace) -> int:
+    from nodeagent.commands.change.backup import local_backup_job
+
+    job = local_backup_job()
+    with job.host.files.try_lock(paths.BACKUP_LOCK) as is_ours:
+        if is_ours:
+            job.run_due_tasks()
+    return Exit.OK
+
+
+def run_restore_here(_arguments: argparse.Namespace) -> int:
+    from nodeagent.agent.converge.cycle import apply_change
+    from nodeagent.agent.features.backups.restore.whole_cluster import Restorer
+    from nodeagent.commands.change.backup import local_backup_job
+
+    job = local_backup_job()
+    if not job.spec.is_server:
+        raise RefusedError("only servers restore a cluster: workers come back by themselves")
+    Restorer(job.host, job.tools, apply_change).run(lambda: local_backup_job().spec)
+    return Exit.OK
+
+
+def run_volumes_here(arguments: argparse.Namespace) -> int:
+    from nodeagent.agent.features.volumes import consistent_copy
+    from nodeagent.agent.features.volumes.job import VolumeJob
+    from nodeagent.commands.change.backup import local_backup_job
+    from nodeagent.machine.volumes.containers import VolumeEngine
+
+    local = local_backup_job()
+    with local.host.files.try_lock(paths.VOLUMES_LOCK) as is_ours:
+        if is_ours:
+            consistent_copy.remove_copies(local.host)  # there may be some after a power cut, too
+        if is_ours and not arguments.tidy:
+            VolumeJob(local.spec, local.host, VolumeEngine()).run_due_tasks()
+    return Exit.OK
+
+
+def run_unpause_containers(arguments: argparse.Namespace) -> int:
+    require_root("unpause-containers")
+    from nodeagent.machine.volumes.containers import VolumeEngine
+
+    VolumeEngine().unpause(arguments.ids)
+    return Exit.OK
+
+
+def run_send_to_restic(arguments: argparse.Namespace) -> int:
+    from nodeagent.agent.features.backups.take_backup import load_node_secrets
+    from nodeagent.agent.features.volumes import send_cluster_backup
+    from nodeagent.commands.change.backup import local_backup_job
+    from nodeagent.spec.cluster_secrets import ServerSecrets
+
+    local = local_backup_job()
+    secrets = load_node_secrets(local.spec, local.host)
+    if not isinstance(secrets, ServerSecrets) or not local.spec.backups.volumes.repository:
+        raise RefusedError("only a server with backups.volumes.repository sends backups to restic")
+    send_cluster_backup.send(local.spec, local.host, secrets, Path(os.path.abspath(arguments.file)))
+    return Exit.OK
+
+
+def run_wait_for_volumes(_arguments: argparse.Namespace) -> int:
+    from nodeagent.agent.features.volumes import request_backup_or_restore
+    from nodeagent.commands.change.backup import local_backup_job
+
+    local = local_backup_job()
+    request_backup_or_restore.wait_for_restored_cluster(local.spec, local.host, print)
+    return Exit.OK
+
+
+def run_install_wireguard(_arguments: argparse.Namespace) -> int:
+    require_root("install-wireguard")
+    from nodeagent.agent.features.encryption.step import PACKAGES
+    from nodeagent.machine.clock import SystemClock
+    from nodeagent.machine.linux.apt import Apt
+    from nodeagent.machine.linux.files import LocalFiles
+
+    Apt(SystemClock()).install_missing(PACKAGES)
+    for program in (paths.WG, paths.NFT):
+        if not LocalFiles().exists(program):  # or the agent would start this again at once
+            raise HostError("find", program, "it is installed in another directory")
+    return Exit.OK
+
+
+def run_wait_for_encryption(_arguments: argparse.Namespace) -> int:
+    require_root("wait-for-encryption")
+    from nodeagent.agent.features.encryption import switch_cluster
+    from nodeagent.machine.local_host import local_host
+    from nodeagent.shared.reports.encryption_status import MESSAGES
+    from nodeagent.spec import spec
+
+    print(
+        MESSAGES[switch_cluster.wait_until_switched(spec.load(paths.SPEC, spec.Spec), local_host())]
+    )
+    return Exit.OK
+
+
+def run_record_baseline(_arguments: argparse.Namespace) -> int:
+    """Return 0, whether the node is healthy or not."""
+    require_root("record-baseline")
+    from nodeagent.diagnose.baseline.record_baseline import record_under_lock
+
+    _compile_missing_bytecode()
+    record_under_lock(ignores_baseline=False)
+    return Exit.OK
+
+
+def _compile_missing_bytecode() -> None:
+    """Compile the modules that lack bytecode, which the agent cannot do itself.
+
+    That is needed after a power cut during the first boot, or with a newer Python.
+    """
+    from nodeagent.agent.install.program_and_launcher import running_program
+    from nodeagent.machine.local_host import local_host
+
+    program = running_program()
+    if program.is_self_contained:
+        local_host().files.compile(program.source)
+
+
+def run_explain_failures(_arguments: argparse.Namespace) -> int:
+    """Read the Swarm's state from standard input, and print the reason codes of its failures.
+
+    Workers have written a part of the input, so it is read without root's privileges.
+    """
+    from nodeagent.diagnose.service_failures.record_for_workers import answer
+    from nodeagent.machine.process.privileges import become_nobody
+
+    become_nobody(EXPLAIN_LIMIT_S)
+    try:
+        print(answer(sys.stdin.read()))
+    except ValueError as error:
+        raise HostError("read", "the Swarm's state", error) from error
+    return Exit.OK
+
+
+def run_repair_fdb(_arguments: argparse.Namespace) -> int:
+    """Run until the process is stopped; return 0 when the node is paused."""
+    require_root("repair-fdb")
+    from nodeagent.agent.features.overlay_fdb.repair import FdbRepairer
+    from nodeagent.machine.clock import SystemClock
+    from nodeagent.machine.linux.files import LocalFiles
+    from nodeagent.machine.swarm.overlay_netlink import KernelOverlays
+
+    FdbRepairer(KernelOverlays(), LocalFiles(), SystemClock()).run()
+    return Exit.OK
