@@ -28,7 +28,7 @@ from nodeagent.agent.converge.cycle import Apply, Cycle, QuietRetries, StepResul
 from nodeagent.agent.converge.plan import AnyStep
 from nodeagent.agent.reporting.health_reports import HealthReports
 from nodeagent.agent.reporting.record_timeline import Timeline
-from nodeagent.agent.reporting.status_file import Listener, StatusFile
+from nodeagent.agent.reporting.write_status_json import Listener, StatusFile
 from nodeagent.agent.round_intervals import (
     IDLE_INTERVAL_S,
     CachedCycle,

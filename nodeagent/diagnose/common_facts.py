@@ -38,7 +38,7 @@ class SpecFacts(TypedDict, total=False):
 
 
 class AgentStatus(TypedDict, total=False):
-    """The part of the agent's last status (agent/reporting/status_file.py) that checks read."""
+    """What checks read of the agent's last status (agent/reporting/write_status_json.py)."""
 
     state: str
     sentence: str

@@ -22,7 +22,7 @@ from nodeagent.laptop.ssh.remote_verbs import (
     query_json,
     servers_first,
 )
-from nodeagent.laptop.ssh.timeouts_and_retries import COMMAND_TIMEOUT_S
+from nodeagent.laptop.timeouts_and_retries import COMMAND_TIMEOUT_S
 from nodeagent.machine.pki.keys_and_certificates import LocalPki
 from nodeagent.machine.process.command_output import receive_file
 from nodeagent.shared.backups import file_names

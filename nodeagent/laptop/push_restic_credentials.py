@@ -8,7 +8,7 @@ from nodeagent.core import json_records, paths
 from nodeagent.core.errors import Problem, SpecError
 from nodeagent.laptop.directory.cluster_directory import ClusterDirectory
 from nodeagent.laptop.machine_lists.machine_list import Target
-from nodeagent.laptop.ssh.timeouts_and_retries import COMMAND_TIMEOUT_S
+from nodeagent.laptop.timeouts_and_retries import COMMAND_TIMEOUT_S
 from nodeagent.machine.protocols import RemoteShell
 from nodeagent.shared.backups import restic_credentials
 from nodeagent.shared.backups.restic_credentials import MAX_CHARACTERS, PREFIX, VARIABLES_FILE

@@ -227,7 +227,12 @@ def test_what_runs_before_the_agent_loads_only_the_steps_it_needs(module: str) -
 
 @pytest.mark.parametrize(
     "module",
-    ["local_host", "probes.local_probes", "backup.snapshot_and_send", "swarm.overlay_netlink"],
+    [
+        "local_host",
+        "probes.local_probes",
+        "backup.snapshots_and_shell_commands",
+        "swarm.overlay_netlink",
+    ],
 )
 def test_importing_an_adapter_loads_no_client_library(module: str) -> None:
     """The verbs that systemd runs before the daemons delay their start."""

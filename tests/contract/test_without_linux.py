@@ -39,7 +39,7 @@ LINUX_ADAPTERS = {
     "image_registry.py",
     "local_network.py",
     "overlay_netlink.py",
-    "snapshot_and_send.py",  # to write a backup, not to read one
+    "snapshots_and_shell_commands.py",  # to write a backup, not to read one
     "systemctl.py",
     "write_probe.py",
 }

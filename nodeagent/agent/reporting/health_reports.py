@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 
 from nodeagent.agent.converge.cycle import Cycle
 from nodeagent.agent.reporting import prometheus_metrics
-from nodeagent.agent.reporting.status_file import StatusFile
+from nodeagent.agent.reporting.write_status_json import StatusFile
 from nodeagent.agent.steps.consul import register_node_services
 from nodeagent.agent.steps.consul import run_consul as consul
 from nodeagent.agent.steps.engine import apply_options as engine

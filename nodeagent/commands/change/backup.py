@@ -151,7 +151,7 @@ def local_backup_job() -> BackupJob:
     require_root("backup")
     from nodeagent.agent.features.backups.replicate_and_run_commands import BackupJob
     from nodeagent.agent.steps.node import resolve_spec
-    from nodeagent.machine.backup.snapshot_and_send import LocalBackupTools
+    from nodeagent.machine.backup.snapshots_and_shell_commands import LocalBackupTools
     from nodeagent.machine.host_wrappers import without_sd_notify
     from nodeagent.machine.local_host import local_host
 
@@ -209,10 +209,10 @@ def _print_list(listed: BackupListing, *, is_json: bool) -> None:
 
 def _show_backup(arguments: argparse.Namespace) -> None:
     """Print what is in a backup, and with --unpack write its files to a directory."""
-    from nodeagent.shared.backups import contents
+    from nodeagent.shared.reports import backup_description
 
     backup = _open_backup(arguments, _candidate_paths(arguments)[0])
-    _print_wrapped(contents.describe(backup))
+    _print_wrapped(backup_description.describe(backup))
     if arguments.unpack is not None:
         if not backup.files:
             raise RefusedError(
@@ -238,7 +238,7 @@ def _parse_object(text: str | None) -> tuple[str, str]:
 
 def _restore_object(arguments: argparse.Namespace, kind: str, name: str) -> None:
     from nodeagent.agent.features.backups.restore import one_service_or_secret
-    from nodeagent.shared.backups import contents
+    from nodeagent.shared.reports import backup_description
 
     job = local_backup_job()
     if not job.spec.is_server:
@@ -248,7 +248,9 @@ def _restore_object(arguments: argparse.Namespace, kind: str, name: str) -> None
             one_service_or_secret.create_from_backup(kind, name, backup, job.tools, print)
             if kind == "service":
                 _print_wrapped(
-                    contents.describe_volumes(backup, [backup.objects_by_name(kind)[name]])
+                    backup_description.describe_volumes(
+                        backup, [backup.objects_by_name(kind)[name]]
+                    )
                 )
             return
     raise RefusedError(f"no backup here has a {kind} {name}: name an older FILE, if you have one")
@@ -281,7 +283,7 @@ def _candidate_paths(arguments: argparse.Namespace) -> list[Path]:
 
 def _open_backup(arguments: argparse.Namespace, path: Path, into: Path | None = None) -> Backup:
     """Open a backup with the keys of --secrets, or else with this server's own."""
-    from nodeagent.machine.backup.snapshot_and_send import LocalBackupTools
+    from nodeagent.machine.backup.snapshots_and_shell_commands import LocalBackupTools
     from nodeagent.machine.linux.files import LocalFiles
     from nodeagent.machine.pki.keys_and_certificates import LocalPki
     from nodeagent.shared.backups import contents
@@ -299,17 +301,17 @@ def _open_backup(arguments: argparse.Namespace, path: Path, into: Path | None = 
 
 def open_restore_source(path: Path, cluster: str, secrets_file: Path | None) -> RestoreSource:
     """Open the backup that a cluster is to be restored from, and describe it on stderr."""
-    from nodeagent.machine.backup.snapshot_and_send import LocalBackupTools
+    from nodeagent.machine.backup.snapshots_and_shell_commands import LocalBackupTools
     from nodeagent.machine.linux.files import LocalFiles
     from nodeagent.machine.pki.keys_and_certificates import LocalPki
-    from nodeagent.shared.backups import contents
     from nodeagent.shared.backups.check_before_restore import open_local_file
+    from nodeagent.shared.reports import backup_description
 
     files = LocalFiles()
     if not files.exists(path):
         raise UsageError(f"there is no file {path}: name a backup of the cluster")
     opened = open_local_file(path, cluster, secrets_file, LocalBackupTools(), files, LocalPki())
-    _print_wrapped(contents.describe(opened.backup), sys.stderr)
+    _print_wrapped(backup_description.describe(opened.backup), sys.stderr)
     return opened
 
 

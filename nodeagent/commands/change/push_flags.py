@@ -11,7 +11,7 @@ from nodeagent.commands.arguments.cluster_argument import add_cluster_argument, 
 from nodeagent.commands.arguments.common_flags import seconds
 from nodeagent.commands.arguments.release_argument import release_finder
 from nodeagent.commands.verb_parser import add_verb
-from nodeagent.laptop.ssh.timeouts_and_retries import PUSH_TIMEOUT_S
+from nodeagent.laptop.timeouts_and_retries import PUSH_TIMEOUT_S
 
 if TYPE_CHECKING:
     from nodeagent.laptop.push.plan import Release

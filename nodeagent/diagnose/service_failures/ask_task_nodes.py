@@ -9,13 +9,19 @@ import urllib.parse
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import replace
 
-from nodeagent.agent.features.service_failures import node_diagnosis
-from nodeagent.agent.features.service_failures.node_diagnosis import NodeDiagnosis, NodeFinding
-from nodeagent.agent.features.service_failures.size_limits import MAX_EXAMINED
+from nodeagent.agent.features.service_failures.node_diagnosis import (
+    DIAGNOSE_S,
+    NodeDiagnosis,
+    NodeFinding,
+)
+from nodeagent.agent.features.service_failures.size_limits import (
+    MAX_EXAMINED,
+)
 from nodeagent.core.errors import HostError
 from nodeagent.core.short_text import safe_line
 from nodeagent.diagnose.service_failures.failure_types import join_names, on_node
-from nodeagent.machine.model import short_hostname
+from nodeagent.machine import polling
+from nodeagent.machine.model import ABSENT, Op, short_hostname
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.services import SwarmTask
 from nodeagent.shared.findings import Check, Finding, Result, Verdict
@@ -26,6 +32,9 @@ from nodeagent.shared.reports.diagnose_service_report import (
     ServiceVerdict,
     select_results,
 )
+
+ACKNOWLEDGE_S = 5.0  # an agent of an earlier release never does
+POLL_S = 0.25
 
 MAX_ASKED_NODES = 20
 
@@ -47,7 +56,7 @@ def with_task_nodes(
     try:
         services_by_node = _services_by_node(host, own.names)
         nodes = sorted(services_by_node)
-        answers = node_diagnosis.ask(host, keys, nodes[:MAX_ASKED_NODES]) if nodes else {}
+        answers = ask(host, keys, nodes[:MAX_ASKED_NODES]) if nodes else {}
     except HostError as error:
         nodes, answers, unknown = [], {}, f"the nodes of its tasks could not be asked: {error}"
     for node in nodes:
@@ -117,3 +126,25 @@ def _finding(node: str, found: NodeFinding) -> Finding:
         is_elsewhere=True,
         confidence="proved" if found.confidence == "proved" else "likely",
     )
+
+
+def ask(host: Host, keys: KvKeys, nodes: Collection[str]) -> dict[str, NodeDiagnosis]:
+    """Return the answers of the nodes whose agents take the request; raises HostError."""
+    request_keys = [keys.diagnosis_request(node) for node in nodes]
+    host.consul.transact(*(Op("set", key, str(host.clock.now())) for key in request_keys))
+    requests = host.consul.get(*request_keys)
+    answers: dict[str, NodeDiagnosis] = {}
+    for waited_s in polling.attempts(host.clock, interval_s=POLL_S, timeout_s=DIAGNOSE_S):
+        entries = host.consul.get(*map(keys.diagnosis, nodes))
+        for node in nodes:
+            answer = NodeDiagnosis.parse(entries.get(keys.diagnosis(node), ABSENT).value)
+            is_new = (
+                answer.request_index >= requests.get(keys.diagnosis_request(node), ABSENT).index
+            )
+            is_busy = answer.request_index > 0 and not answer.is_done  # with an earlier request
+            if (is_new or is_busy) and not answers.get(node, NodeDiagnosis()).is_done:
+                answers[node] = answer
+        has_all = len(answers) == len(nodes) or waited_s > ACKNOWLEDGE_S
+        if has_all and all(answer.is_done for answer in answers.values()):
+            break
+    return answers

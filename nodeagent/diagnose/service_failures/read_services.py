@@ -21,10 +21,7 @@ from nodeagent.agent.features.service_failures.consul_records import (
 )
 from nodeagent.agent.features.service_failures.crash_loops import may_complete
 from nodeagent.agent.features.service_failures.explanation_input import TaskReport
-from nodeagent.agent.features.service_failures.size_limits import (
-    ENGINE_LOG_LINES,
-    MAX_EXPLAINED_ON_WORKER,
-)
+from nodeagent.agent.features.service_failures.size_limits import ENGINE_LOG_LINES
 from nodeagent.core import json_records, paths
 from nodeagent.core.errors import HostError
 from nodeagent.diagnose.baseline.choose_baseline import read_consul_key
@@ -42,6 +39,8 @@ from nodeagent.machine.docker.timestamps import parse_timestamp
 from nodeagent.machine.model import JsonObject, short_hostname
 from nodeagent.machine.swarm.services import SwarmService
 from nodeagent.shared.records.kv_keys import KvKeys
+
+MAX_EXPLAINED_ON_WORKER = 5  # services, each with a call of its own
 
 if TYPE_CHECKING:
     from nodeagent.diagnose.service_failures.on_worker import OwnTask

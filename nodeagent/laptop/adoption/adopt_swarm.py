@@ -19,6 +19,10 @@ from nodeagent.core.progress import Progress
 from nodeagent.laptop import encryption
 from nodeagent.laptop.adoption import inspect_machine
 from nodeagent.laptop.adoption.check_and_describe_plan import AdoptionCandidate, SwarmSurvey
+from nodeagent.laptop.adoption.cluster_yaml_defaults import (
+    CONSUL_PORTS,
+    default_cluster,
+)
 from nodeagent.laptop.adoption.inspect_machine import SwarmMachineFacts
 from nodeagent.laptop.bootstrap.bootstrap import Bootstrap, BootstrapRequest
 from nodeagent.laptop.bootstrap.print_next_steps import print_next_steps
@@ -27,7 +31,7 @@ from nodeagent.laptop.machine_lists import machine_list
 from nodeagent.laptop.machine_lists.machine_list import Target
 from nodeagent.laptop.push.describe_plan import PLAN_ENDING
 from nodeagent.laptop.ssh.parallel import in_parallel
-from nodeagent.laptop.ssh.timeouts_and_retries import COMMAND_TIMEOUT_S
+from nodeagent.laptop.timeouts_and_retries import COMMAND_TIMEOUT_S
 from nodeagent.laptop.user_data import cloud_config
 from nodeagent.laptop.user_data.cloud_config import StagedFile
 from nodeagent.machine.swarm.nodes import SwarmNode
@@ -35,14 +39,8 @@ from nodeagent.machine.terminal.confirm import confirm
 from nodeagent.shared import swarm_nodes
 from nodeagent.shared.records.adoption import Adoption
 from nodeagent.spec import spec
-from nodeagent.spec.keys_and_defaults.consul import NEW_CONSUL_IMAGE, Consul
-from nodeagent.spec.keys_and_defaults.swarm import Swarm
 from nodeagent.spec.keys_and_defaults.top_level import Cluster
 from nodeagent.spec.spec import Spec
-
-CONSUL_PORTS = (8300, 8301, 8500, 8503, 8600)
-PORT_OFFSETS = (0, 1000, 2000, 3000)
-ALTERNATIVE_DOMAIN = "nodeagent"  # used if the owner runs a Consul, which keeps its own domain
 
 NODE_TIMEOUT_S = 1500.0  # for one node to be drained, to restart its Engine and to be ready
 
@@ -328,25 +326,3 @@ def _is_address_unambiguous(survey: SwarmSurvey, member: AdoptionCandidate) -> b
     """Whether the cluster's network selects exactly one of this machine's addresses."""
     networks = Counter(member.facts.addresses.values())
     return survey.is_in_one_network and networks[member.facts.addresses[member.target.address]] == 1
-
-
-def default_cluster(survey: SwarmSurvey, name: str) -> Cluster:
-    """Return a cluster file for these machines; raises RefusedError if no ports are free."""
-    used_ports = {port for member in survey.new_members for port in member.facts.ports}
-    free_offsets = [
-        n for n in PORT_OFFSETS if used_ports.isdisjoint(port + n for port in CONSUL_PORTS)
-    ]
-    if not free_offsets:
-        raise RefusedError(
-            f"Consul's ports are taken: write {name}/cluster.yaml with consul.port_offset"
-        )
-    first = survey.servers[0]
-    return Cluster(
-        cluster=name,
-        servers=len(survey.servers),
-        address=first.facts.addresses[first.target.address],
-        join=tuple(server.target.address for server in survey.servers),
-        domain=ALTERNATIVE_DOMAIN if free_offsets[0] else Cluster.domain,
-        consul=Consul(image=NEW_CONSUL_IMAGE, port_offset=free_offsets[0] or None),
-        swarm=Swarm(mode="native"),
-    )

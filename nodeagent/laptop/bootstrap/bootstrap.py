@@ -49,7 +49,7 @@ from nodeagent.laptop.directory.record_nodes import as_listed, not_among, server
 from nodeagent.laptop.fetch_status import find_server
 from nodeagent.laptop.machine_lists import machine_list
 from nodeagent.laptop.machine_lists.machine_list import Target
-from nodeagent.laptop.push import edited_files
+from nodeagent.laptop.push import file_names_in_errors
 from nodeagent.laptop.push.describe_plan import PLAN_ENDING
 from nodeagent.laptop.push.lock import PushLock
 from nodeagent.laptop.push.push import Pusher
@@ -146,7 +146,7 @@ class Bootstrap:
 
     @cached_property
     def installer(self) -> SshInstaller:
-        reword = partial(edited_files.for_new_node, self.directory)
+        reword = partial(file_names_in_errors.for_new_node, self.directory)
         return SshInstaller(self.shell, self.clock, self.say, reword)
 
     def listed_cluster(self) -> RemoteCluster:
@@ -335,7 +335,7 @@ class Bootstrap:
         spec_location = str(self.directory.cluster_yaml().path)
         if any(facts[server.name].is_node for server in request.servers):
             spec_location += f" and run `nodeagent push {self.directory.path}`"
-        encryption.check_machines(cluster, targets, facts, spec_location)
+        preflight.check_wireguard(cluster, targets, facts, spec_location)
         if cluster.ports.is_cluster_closed:
             preflight.check_nftables(targets, facts, spec_location)
         elif not request.may_be_open:

@@ -8,12 +8,14 @@ from typing import Any
 
 from nodeagent.core.errors import UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.laptop import encryption
 from nodeagent.laptop.bootstrap import (
     machine_addresses,
-    publicly_reachable_ports,
 )
 from nodeagent.laptop.bootstrap.machine_facts import FactsByName
+from nodeagent.laptop.bootstrap.preflight import (
+    why_cannot_encrypt,
+)
+from nodeagent.laptop.bootstrap.publicly_reachable_ports import can_close
 from nodeagent.laptop.directory.cluster_directory import ClusterDirectory
 from nodeagent.laptop.directory.read_cluster_yaml import ClusterYaml, StrictCheck
 from nodeagent.laptop.directory.record_nodes import servers_among
@@ -21,6 +23,7 @@ from nodeagent.laptop.machine_lists.machine_list import Target
 from nodeagent.shared import baked_settings
 from nodeagent.shared.backups.check_before_restore import RestoreSource
 from nodeagent.spec import spec
+from nodeagent.spec.address import is_public
 from nodeagent.spec.keys_and_defaults.consul import FIRST_CONSUL_IMAGE, NEW_CONSUL_IMAGE, Consul
 from nodeagent.spec.keys_and_defaults.top_level import Cluster
 from nodeagent.spec.spec import Spec
@@ -49,9 +52,9 @@ class NewClusterSettings:
         if not any(is_selected):  # cluster.yaml has the network of an earlier cluster
             cluster = replace(cluster, address=detected.address)
         if self.source is None:  # a restore keeps it: surviving workers may not port-knock
-            cluster = publicly_reachable_ports.with_closed_ports(cluster, targets)
+            cluster = with_closed_ports(cluster, targets)
             written_keys = self.directory.cluster_yaml().dotted_keys
-            cluster = encryption.for_new_cluster(cluster, written_keys, targets, facts, self.say)
+            cluster = _with_encryption(cluster, written_keys, targets, facts, self.say)
         return cluster
 
     def complete(
@@ -130,3 +133,32 @@ def _settings_from_backup(source: RestoreSource, defaults: Mapping[str, Any]) ->
     # The default image of a node's spec differs from that of a cluster file.
     saved["consul"] = {"image": FIRST_CONSUL_IMAGE, **saved.get("consul", {})}
     return saved | {key: defaults[key] for key in ("servers", "address", "join")}
+
+
+def _with_encryption(
+    cluster: Cluster,
+    written_keys: Sequence[str],
+    targets: Sequence[Target],
+    facts: FactsByName,
+    say: Callable[[str], None],
+) -> Cluster:
+    """Turn encryption on for public addresses, and fit the MTU, unless the owner has decided."""
+    network = cluster.network
+    is_possible = cluster.is_secured and cluster.swarm.mode != "classic"
+    is_needed = any(is_public(target.address) for target in targets)
+    if network.encryption is None and is_needed and is_possible:
+        if lack := why_cannot_encrypt(targets, facts):
+            say(f"{lack}, so the containers' traffic between the nodes will not be encrypted.")
+        else:
+            network = replace(network, encryption="wireguard")
+    if network.is_encrypted and "network.fit_mtu" not in written_keys:
+        network = replace(network, fit_mtu=True)
+    return replace(cluster, network=network)
+
+
+def with_closed_ports(cluster: Cluster, targets: Sequence[Target]) -> Cluster:
+    """Close the ports of a new cluster on public addresses, unless `ports.cluster` is set."""
+    has_public_address = any(is_public(target.address) for target in targets)
+    if has_public_address and cluster.ports.cluster is None and can_close(cluster):
+        return replace(cluster, ports=replace(cluster.ports, cluster="closed"))
+    return cluster

@@ -13,10 +13,11 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from nodeagent.core.errors import RefusedError
-from nodeagent.laptop.bootstrap.machine_facts import FactsByName
+from nodeagent.laptop.bootstrap.machine_facts import FactsByName, MachineFacts
 from nodeagent.laptop.machine_lists.machine_list import Target
 from nodeagent.machine.release.inspect_file import release_processor
 from nodeagent.machine.release.supported_pythons_and_processors import MIN_PYTHON, MIN_PYTHON_TEXT
+from nodeagent.spec.keys_and_defaults.top_level import Cluster
 from nodeagent.spec.value_types import NODE_NAME_PATTERN
 
 MIN_LINUX_FOR_CLOSED_PORTS = (5, 13)  # the first with nftables tables that a process owns
@@ -111,3 +112,29 @@ def check_processor(name: str, processor: str, program: Path) -> None:
             f"{name} has another kind of processor ({processor}) than {program.name} "
             "is for: name its file with --program"
         )
+
+
+def check_wireguard(
+    cluster: Cluster, targets: Sequence[Target], facts: FactsByName, spec_location: str
+) -> None:
+    """Refuse a machine that cannot encrypt as the cluster does; the fix names `spec_location`."""
+    if cluster.network.is_encrypted and (lack := why_cannot_encrypt(targets, facts)):
+        raise RefusedError(
+            f"{lack}: create it from another image, or set network.encryption to off in "
+            f"{spec_location}"
+        )
+
+
+def why_cannot_encrypt(targets: Sequence[Target], facts: FactsByName) -> str:
+    lacks = (
+        f"{each.name} {lack}" for each in targets if (lack := _lack_for_wireguard(facts[each.name]))
+    )
+    return next(lacks, "")
+
+
+def _lack_for_wireguard(machine: MachineFacts) -> str:
+    if not machine.has_wireguard:
+        return "has no WireGuard in its kernel"
+    if machine.linux < MIN_LINUX_FOR_CLOSED_PORTS:
+        return "has a Linux before {}.{}".format(*MIN_LINUX_FOR_CLOSED_PORTS)
+    return "" if machine.can_have_nft else "has neither nftables nor apt"

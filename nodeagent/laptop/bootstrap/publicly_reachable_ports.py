@@ -1,10 +1,9 @@
-"""Checks what outsiders can reach of a cluster, so that `bootstrap` can close, refuse or warn."""
+"""Checks what outsiders can reach of a cluster, so that `bootstrap` can refuse or warn."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import replace
 
 from nodeagent.core import port_numbers
 from nodeagent.core.errors import RefusedError
@@ -19,15 +18,7 @@ PROBED_PORT = port_numbers.SWARM_MANAGER_PORT  # nothing listens on it before th
 MAX_PARALLEL_PROBES = 32  # at the same time
 
 
-def with_closed_ports(cluster: Cluster, targets: Sequence[Target]) -> Cluster:
-    """Close the ports of a new cluster on public addresses, unless `ports.cluster` is set."""
-    has_public_address = any(is_public(target.address) for target in targets)
-    if has_public_address and cluster.ports.cluster is None and _can_close(cluster):
-        return replace(cluster, ports=replace(cluster.ports, cluster="closed"))
-    return cluster
-
-
-def _can_close(cluster: Cluster) -> bool:
+def can_close(cluster: Cluster) -> bool:
     """Whether the spec would allow `ports.cluster: closed`."""
     return cluster.is_secured and bool(server_names(cluster.join))
 
@@ -48,7 +39,7 @@ def check_firewall(
     exposed = _reachable_names(shell, targets, outside.__getitem__)
     if exposed:
         closing = (
-            f", or set ports.cluster to closed in {spec_location}" if _can_close(cluster) else ""
+            f", or set ports.cluster to closed in {spec_location}" if can_close(cluster) else ""
         )
         raise RefusedError(
             f"{exposed} can be reached from here on port {PROBED_PORT}: first create a firewall "

@@ -9,7 +9,7 @@ from nodeagent.core.errors import RefusedError, SpecError
 from nodeagent.laptop.directory import fingerprints, write_keys_and_user_data
 from nodeagent.laptop.directory.cluster_directory import ClusterDirectory
 from nodeagent.laptop.machine_lists.machine_list import Target
-from nodeagent.laptop.ssh.timeouts_and_retries import COMMAND_TIMEOUT_S
+from nodeagent.laptop.timeouts_and_retries import COMMAND_TIMEOUT_S
 from nodeagent.machine.protocols import Pki, RemoteShell
 from nodeagent.spec import secrets_file
 from nodeagent.spec.cluster_secrets import ServerSecrets

@@ -26,7 +26,6 @@ from nodeagent.spec.value_types import format_value
 
 LINE_FORMAT = rows_and_cells.LINE_FORMAT
 LOGIN = name_login_and_address.LOGIN
-SERVER_NAME = roles.SERVER_NAME
 # Such a name does not make a server: in a list that also has a `server1`, it is a worker's.
 _MANAGER_NAME = re.compile(r"(.*-)?(manager|master)-?[0-9]*", re.IGNORECASE)
 

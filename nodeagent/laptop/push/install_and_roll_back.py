@@ -21,7 +21,7 @@ from nodeagent.core.progress import Progress
 from nodeagent.laptop import disruption
 from nodeagent.laptop.directory import renew_user_data
 from nodeagent.laptop.machine_lists.machine_list import Target
-from nodeagent.laptop.push import edited_files, outdated_copy
+from nodeagent.laptop.push import file_names_in_errors, outdated_copy
 from nodeagent.laptop.push.lock import PushLock
 from nodeagent.laptop.push.node_scripts import (
     BEGIN_SCRIPT,
@@ -135,7 +135,7 @@ class NodePush:
         if result.exit_code != 0:
             hint = "; if its nodeagent is too old for that, add --upgrade"
             hint = hint if result.exit_code == Exit.BAD_SPEC else "; push again"
-            cause = edited_files.in_place_of_spec(
+            cause = file_names_in_errors.in_place_of_spec(
                 failure_cause(result), self.cluster.directory, plan
             )
             raise RefusedError(f"{plan.machine.name} was not changed: {cause}{hint}")
@@ -246,7 +246,7 @@ class NodePush:
         plan = self.plan
         name = plan.machine.name
         directory = self.cluster.directory
-        problem = edited_files.in_place_of_spec(problem, directory, plan)
+        problem = file_names_in_errors.in_place_of_spec(problem, directory, plan)
         self._show_progress("roll back")
         old_release = ""
         digest = plan.state.confirmed_release
@@ -267,7 +267,7 @@ class NodePush:
             )
         self._finish(plan.old_text)
         restored = "spec and release" if old_release else "spec"
-        files = edited_files.describe(directory, plan) or directory.path
+        files = file_names_in_errors.describe(directory, plan) or directory.path
         raise RefusedError(
             f"the push has stopped at {name}: {problem}. It has its old {restored} back and is "
             f"ready; correct the settings in {files}, and push again"

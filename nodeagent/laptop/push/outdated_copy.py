@@ -26,7 +26,7 @@ from nodeagent.laptop.push.lock import PushLock
 from nodeagent.laptop.push.plan import NodePlan
 from nodeagent.laptop.ssh.parallel import in_parallel
 from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
-from nodeagent.laptop.ssh.timeouts_and_retries import COMMAND_TIMEOUT_S
+from nodeagent.laptop.timeouts_and_retries import COMMAND_TIMEOUT_S
 from nodeagent.spec import flat_settings
 
 FILE_HEADER = "# The last push that this directory has seen. nodeagent writes this; commit it.\n"

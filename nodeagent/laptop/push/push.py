@@ -35,7 +35,7 @@ from nodeagent.laptop.ssh import node_state
 from nodeagent.laptop.ssh.node_state import NodeState
 from nodeagent.laptop.ssh.parallel import in_parallel
 from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
-from nodeagent.laptop.ssh.timeouts_and_retries import PUSH_TIMEOUT_S
+from nodeagent.laptop.timeouts_and_retries import PUSH_TIMEOUT_S
 from nodeagent.machine.protocols import Pki
 from nodeagent.shared.records.volume_records import Credentials
 from nodeagent.spec.keys_and_defaults.top_level import Cluster

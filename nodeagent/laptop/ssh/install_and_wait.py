@@ -21,7 +21,7 @@ from nodeagent.laptop.bootstrap import machine_facts
 from nodeagent.laptop.bootstrap.machine_facts import MachineFacts
 from nodeagent.laptop.machine_lists.machine_list import Target
 from nodeagent.laptop.ssh.parallel import in_parallel
-from nodeagent.laptop.ssh.timeouts_and_retries import (
+from nodeagent.laptop.timeouts_and_retries import (
     BLOCKED_TIMEOUT_S,
     COMMAND_TIMEOUT_S,
     INSTALL_TIMEOUT_S,

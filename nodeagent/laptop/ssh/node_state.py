@@ -15,7 +15,7 @@ from nodeagent.laptop.bootstrap.machine_facts import top_level_value
 from nodeagent.laptop.machine_lists.machine_list import Target
 from nodeagent.laptop.ssh.install_and_wait import NodeStatus
 from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
-from nodeagent.laptop.ssh.timeouts_and_retries import COMMAND_TIMEOUT_S
+from nodeagent.laptop.timeouts_and_retries import COMMAND_TIMEOUT_S
 from nodeagent.machine.ssh import remote_programs
 from nodeagent.machine.ssh.remote_script import script_for
 from nodeagent.shared.records.adoption import Adoption

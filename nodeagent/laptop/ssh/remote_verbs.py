@@ -19,7 +19,7 @@ from nodeagent.core.errors import Exit, HostError, WrongMachine
 from nodeagent.laptop.machine_lists.machine_list import Target
 from nodeagent.laptop.ssh.install_and_wait import relayed_line
 from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
-from nodeagent.laptop.ssh.timeouts_and_retries import (
+from nodeagent.laptop.timeouts_and_retries import (
     CHANGE_TIMEOUT_S,
     COMMAND_TIMEOUT_S,
     HEAD_START_S,

@@ -1,4 +1,4 @@
-"""The contents of a backup, and how it is opened and described.
+"""The contents of a backup, and how it is opened.
 
 Every later release has to read these parts, so add to them and never change them.
 """
@@ -6,8 +6,7 @@ Every later release has to read these parts, so add to them and never change the
 from __future__ import annotations
 
 import json
-import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import field
 from pathlib import Path
 
@@ -18,14 +17,10 @@ from nodeagent.machine.backup.protocol import BackupTools
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.protocols import Pki
 from nodeagent.machine.swarm.raft_store import SwarmStore
-from nodeagent.machine.swarm.services import SwarmService
-from nodeagent.shared.backups import missing_volumes
-from nodeagent.shared.backups.mounts_to_back_up import backed_up_mounts
 from nodeagent.shared.records.backup_records import FormerNode
 from nodeagent.spec.cluster_secrets import Secrets, ServerSecrets
 
 OBJECT_KINDS = ("service", "secret", "config", "network")  # the Swarm objects that have a name
-MAX_NAMES = 12  # of one kind, in a description
 
 
 @frozen_dataclass
@@ -112,46 +107,3 @@ def read(tools: BackupTools, path: Path, key: bytes, into: Path | None = None) -
         )
     except (ValueError, TypeError, KeyError, AttributeError) as error:
         raise RefusedError(f"{path} lacks a part of a backup: take another one") from error
-
-
-def format_time(at: float) -> str:
-    return time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(at))
-
-
-def describe(backup: Backup) -> Iterator[str]:
-    """Yield lines that say when a backup was taken, what it has of each kind, and what not."""
-    manifest = backup.manifest
-    yield f"backup of cluster {manifest.cluster}, from {format_time(manifest.taken_at)}"
-    versions = f"nodeagent {manifest.nodeagent}, Engine {manifest.engine}, Consul {manifest.consul}"
-    yield f"taken on {manifest.node}: {versions}"
-    names_by_kind = {
-        "server": [node.name for node in manifest.nodes if node.is_server],
-        "worker": [node.name for node in manifest.nodes if not node.is_server],
-        **{kind: list(backup.objects_by_name(kind)) for kind in OBJECT_KINDS},
-        "file": list(backup.files),
-    }
-    for kind, names in names_by_kind.items():
-        shown_names = sorted(names)[:MAX_NAMES]
-        if len(names) > len(shown_names):
-            shown_names.append("…")
-        if names:
-            yield f"{len(names)} {kind}{'s' if len(names) > 1 else ''}: {', '.join(shown_names)}"
-    yield from describe_volumes(backup, backup.objects_by_name("service").values())
-
-
-def describe_volumes(backup: Backup, services: Iterable[JsonObject]) -> Iterator[str]:
-    """Yield lines that say where the volumes of these services of a backup are, if anywhere."""
-    parsed = [SwarmService(service) for service in services]
-    with_data = {name for node in backup.manifest.nodes for name in node.services_with_data}
-    in_restic = [
-        mount.source
-        for service in parsed
-        if service.name in with_data
-        for mount in backed_up_mounts(service)
-    ]
-    if in_restic:
-        yield f"volumes are in restic: {', '.join(dict.fromkeys(in_restic))}"
-    volumes = missing_volumes.of_services(parsed, in_restic)
-    if volumes:
-        consequence = "on new machines, these services start with empty volumes"
-        yield f"{missing_volumes.sentence(volumes)}; {consequence}"

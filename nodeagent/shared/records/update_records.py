@@ -19,7 +19,6 @@ from nodeagent.core import json_records
 from nodeagent.core.control_characters import one_line
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 
-MAX_HISTORY_ENTRIES = 10
 FORCED_SUFFIX = " force"  # ends a request of `nodeagent update --now --force`
 _MAX_LINES = 100
 _MAX_LINE_LENGTH = 200

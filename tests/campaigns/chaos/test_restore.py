@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from nodeagent.core import paths
-from nodeagent.machine.backup.snapshot_and_send import LocalBackupTools
+from nodeagent.machine.backup.snapshots_and_shell_commands import LocalBackupTools
 from nodeagent.machine.pki.keys_and_certificates import LocalPki
 from nodeagent.machine.swarm import protobuf
 from nodeagent.shared.backups import contents

@@ -12,7 +12,7 @@ from typing import Any
 import yaml
 
 from nodeagent.core import paths
-from nodeagent.machine.backup.snapshot_and_send import LocalBackupTools
+from nodeagent.machine.backup.snapshots_and_shell_commands import LocalBackupTools
 from nodeagent.machine.pki.keys_and_certificates import LocalPki
 from nodeagent.shared.backups import contents
 from tests.lab.clusters import cluster

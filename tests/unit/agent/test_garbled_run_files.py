@@ -10,7 +10,7 @@ import pytest
 
 from nodeagent.agent.converge import pause
 from nodeagent.agent.converge.cycle import Cycle, StepResult
-from nodeagent.agent.reporting import record_timeline, status_file
+from nodeagent.agent.reporting import record_timeline, write_status_json
 from nodeagent.commands.node import timeline_chart
 from nodeagent.core import paths
 from nodeagent.machine.protocols import Files
@@ -45,7 +45,7 @@ SHOWN: dict[Path, Callable[[Files], str]] = {
 def written(machine: Machine) -> Machine:
     """A machine whose agent has written each of these files."""
     host = machine.host
-    file = status_file.StatusFile(host.files, host.clock, 1, "server11", ["quorum", "swarm"])
+    file = write_status_json.StatusFile(host.files, host.clock, 1, "server11", ["quorum", "swarm"])
     boot = record_timeline.Timeline(host, "key")
     boot.begin_round()
     for result in READY.results:

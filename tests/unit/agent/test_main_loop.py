@@ -20,7 +20,7 @@ from nodeagent.agent.diagnose_when_stuck import STUCK_S
 from nodeagent.agent.main_loop import RESUME_POLL_S, WATCHDOG_INTERVAL_S, Loop
 from nodeagent.agent.reporting import record_timeline
 from nodeagent.agent.reporting.record_timeline import Timeline
-from nodeagent.agent.reporting.status_file import StatusFile
+from nodeagent.agent.reporting.write_status_json import StatusFile
 from nodeagent.agent.round_intervals import (
     BACKOFF_FACTOR,
     IDLE_INTERVAL_S,
@@ -308,7 +308,7 @@ def test_a_status_file_that_cannot_be_written_stops_nothing(
 ) -> None:
     agent = rig(fixed(done("fine")))
     agent.loop.status.files = FullDisk()
-    with caplog.at_level(logging.WARNING, "nodeagent.agent.reporting.status_file"):
+    with caplog.at_level(logging.WARNING, "nodeagent.agent.reporting.write_status_json"):
         assert agent.run(2).is_ready
     agent.loop.status.files = agent.machine.files
     agent.run(agent.cycles + 1)

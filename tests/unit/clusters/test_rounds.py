@@ -14,7 +14,7 @@ import pytest
 from nodeagent.agent.converge.changes import Change
 from nodeagent.agent.converge.cycle import Cycle, run_cycle
 from nodeagent.agent.main_loop import Loop
-from nodeagent.agent.reporting.status_file import StatusFile
+from nodeagent.agent.reporting.write_status_json import StatusFile
 from nodeagent.agent.round_intervals import MAX_RETRY_S
 from nodeagent.agent.step_order import STEPS
 from nodeagent.agent.wakeups.key_changes import STEPS_FOR_TOKEN_REQUEST

@@ -18,7 +18,7 @@ from nodeagent import __version__, cli
 from nodeagent.agent import diagnose_when_stuck
 from nodeagent.agent.converge.cycle import Cycle, StepResult
 from nodeagent.agent.install import install
-from nodeagent.agent.reporting.status_file import StatusFile
+from nodeagent.agent.reporting.write_status_json import StatusFile
 from nodeagent.agent.step_order import STEPS
 from nodeagent.cli import main
 from nodeagent.commands import main_parser_and_help, verbs

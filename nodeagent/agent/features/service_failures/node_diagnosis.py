@@ -6,14 +6,12 @@ the index of that key. Both keys stay, so that several questions at once cannot 
 
 from __future__ import annotations
 
-from collections.abc import Collection
 from dataclasses import replace
 
 from nodeagent.agent.features.service_failures.size_limits import MAX_FINDINGS, MAX_REPORTS_BYTES
 from nodeagent.core import json_records, json_text, paths
 from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.machine import polling
 from nodeagent.machine.model import ABSENT, Op
 from nodeagent.machine.process import subprocesses
 from nodeagent.machine.protocols import Host
@@ -22,9 +20,7 @@ from nodeagent.shared.findings import JsonResult
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.reports.diagnose_service_report import TASKS_CHECK
 
-ACKNOWLEDGE_S = 5.0  # an agent of an earlier release never does
 DIAGNOSE_S = 40
-POLL_S = 0.25
 _CHECKS_OF_RUNNING_TASKS = ("use.limits", "use.listeners", "use.connections")
 
 
@@ -52,28 +48,6 @@ class NodeDiagnosis:
     def parse(cls, text: str) -> NodeDiagnosis:
         parsed = json_records.parse(cls, text) if len(text) <= MAX_REPORTS_BYTES else None
         return parsed or cls()
-
-
-def ask(host: Host, keys: KvKeys, nodes: Collection[str]) -> dict[str, NodeDiagnosis]:
-    """Return the answers of the nodes whose agents take the request; raises HostError."""
-    request_keys = [keys.diagnosis_request(node) for node in nodes]
-    host.consul.transact(*(Op("set", key, str(host.clock.now())) for key in request_keys))
-    requests = host.consul.get(*request_keys)
-    answers: dict[str, NodeDiagnosis] = {}
-    for waited_s in polling.attempts(host.clock, interval_s=POLL_S, timeout_s=DIAGNOSE_S):
-        entries = host.consul.get(*map(keys.diagnosis, nodes))
-        for node in nodes:
-            answer = NodeDiagnosis.parse(entries.get(keys.diagnosis(node), ABSENT).value)
-            is_new = (
-                answer.request_index >= requests.get(keys.diagnosis_request(node), ABSENT).index
-            )
-            is_busy = answer.request_index > 0 and not answer.is_done  # with an earlier request
-            if (is_new or is_busy) and not answers.get(node, NodeDiagnosis()).is_done:
-                answers[node] = answer
-        has_all = len(answers) == len(nodes) or waited_s > ACKNOWLEDGE_S
-        if has_all and all(answer.is_done for answer in answers.values()):
-            break
-    return answers
 
 
 def answer_request(host: Host, keys: KvKeys, node: str) -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 # Each node reads the servers' record in each round, so it has to be small.
 MAX_FAILURES = 100
 MAX_NODES = 20
-MAX_EXPLAINED_ON_WORKER = 5  # services, each with a call of its own
 
 MAX_REQUESTS = 40  # the answers are read in one transaction, for which Consul allows 64 keys
 MAX_REQUESTS_PER_SERVICE = 8

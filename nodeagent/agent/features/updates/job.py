@@ -34,7 +34,6 @@ from nodeagent.machine.model import ABSENT
 from nodeagent.machine.protocols import Host
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.records.update_records import (
-    MAX_HISTORY_ENTRIES,
     NEVER_RUN,
     UpdateHistoryEntry,
     UpdateJobState,
@@ -42,6 +41,8 @@ from nodeagent.shared.records.update_records import (
 )
 from nodeagent.spec.keys_and_defaults.top_level import server_names
 from nodeagent.spec.spec import NodeSpec
+
+MAX_HISTORY_ENTRIES = 10
 
 log = logging.getLogger(__name__)
 

@@ -15,10 +15,10 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine import polling
 from nodeagent.machine.model import Op
 from nodeagent.machine.protocols import Host
-from nodeagent.shared.backups.contents import format_time
 from nodeagent.shared.backups.mounts_to_back_up import backed_up_mounts, is_source_of
 from nodeagent.shared.disruption.quorum_and_data_rules import data_objection
 from nodeagent.shared.records.volume_records import Repository, RestoreOrder
+from nodeagent.shared.reports.backup_description import format_time
 from nodeagent.spec.spec import NodeSpec
 
 POLL_S = 0.5

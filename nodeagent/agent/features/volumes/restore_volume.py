@@ -23,9 +23,9 @@ from nodeagent.machine.swarm.task_template import Mount
 from nodeagent.machine.volumes import directories
 from nodeagent.machine.volumes.containers import VolumeEngine
 from nodeagent.machine.volumes.restic import Restic, Snapshot
-from nodeagent.shared.backups.contents import format_time
 from nodeagent.shared.backups.mounts_to_back_up import is_source_of
 from nodeagent.shared.records.volume_records import GrantedOrder, RestoreResult
+from nodeagent.shared.reports.backup_description import format_time
 
 #: A consistent snapshot is restored in place of a newer one that is not, up to this much newer.
 PREFER_CONSISTENT_S = DAY_S

@@ -11,7 +11,7 @@ from nodeagent import cli
 from nodeagent.agent.converge import pause
 from nodeagent.agent.converge.cycle import run_cycle
 from nodeagent.agent.main_loop import Loop
-from nodeagent.agent.reporting.status_file import StatusFile
+from nodeagent.agent.reporting.write_status_json import StatusFile
 from nodeagent.agent.step_order import STEPS
 from nodeagent.cli import main
 from nodeagent.core import paths

@@ -17,7 +17,7 @@ from nodeagent.agent.leave.change_role_or_hostname import change_role
 from nodeagent.agent.leave.leave_cluster import diff, leave_step
 from nodeagent.agent.leave.observe_before_leaving import DepartureState
 from nodeagent.agent.main_loop import Loop
-from nodeagent.agent.reporting.status_file import StatusFile
+from nodeagent.agent.reporting.write_status_json import StatusFile
 from nodeagent.agent.step_order import STEPS
 from nodeagent.agent.steps.node import identity
 from nodeagent.agent.steps.node.identity import former_name

@@ -16,7 +16,7 @@ from nodeagent.agent.answer_plan_and_diagnose import plan_row
 from nodeagent.agent.converge.cycle import Cycle, StepResult, preview
 from nodeagent.agent.converge.plan import AnyStep, Plan, Step, block, change, done, wait
 from nodeagent.agent.reporting.print_progress import ProgressPrinter
-from nodeagent.agent.reporting.status_file import StatusFile
+from nodeagent.agent.reporting.write_status_json import StatusFile
 from nodeagent.agent.step_order import STEPS
 from nodeagent.commands.node.plan import plan_json, plan_text
 from nodeagent.core import paths

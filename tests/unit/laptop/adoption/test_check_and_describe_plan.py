@@ -10,8 +10,9 @@ import pytest
 
 from nodeagent.core.errors import HostError, RefusedError
 from nodeagent.laptop.adoption import inspect_machine
-from nodeagent.laptop.adoption.adopt_swarm import Adopter, default_cluster
+from nodeagent.laptop.adoption.adopt_swarm import Adopter
 from nodeagent.laptop.adoption.check_and_describe_plan import AdoptionCandidate, SwarmSurvey
+from nodeagent.laptop.adoption.cluster_yaml_defaults import default_cluster
 from nodeagent.laptop.machine_lists.machine_list import Target
 from nodeagent.machine.swarm.nodes import SwarmNode
 

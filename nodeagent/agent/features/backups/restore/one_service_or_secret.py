@@ -15,7 +15,8 @@ from nodeagent.core.errors import RefusedError
 from nodeagent.machine.backup.protocol import BackupTools
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.swarm.raft_store import SwarmStore
-from nodeagent.shared.backups.contents import Backup, format_time, index_by_name
+from nodeagent.shared.backups.contents import Backup, index_by_name
+from nodeagent.shared.reports.backup_description import format_time
 
 _NETWORK_KEYS = (
     "Name",

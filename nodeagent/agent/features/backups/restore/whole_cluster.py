@@ -39,7 +39,6 @@ from nodeagent.machine.model import ABSENT, Entries, Entry, Member, SwarmInfo, T
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.shared import swarm_nodes
-from nodeagent.shared.backups import contents
 from nodeagent.shared.backups.contents import Backup
 from nodeagent.shared.records.backup_records import (
     BackupClaim,
@@ -48,6 +47,7 @@ from nodeagent.shared.records.backup_records import (
     RestoreRecord,
 )
 from nodeagent.shared.records.kv_keys import KvKeys
+from nodeagent.shared.reports import backup_description
 from nodeagent.spec.address import node_address
 from nodeagent.spec.spec import NodeSpec
 
@@ -179,7 +179,7 @@ class Restorer:
                 sha256,
                 fetch_backup.open_on_server(spec, self.host, self.tools, servers),
             )
-            for line in contents.describe(self._backup[1]):
+            for line in backup_description.describe(self._backup[1]):
                 log.info("%s", line)
         return self._backup[1]
 

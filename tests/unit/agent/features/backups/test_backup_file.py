@@ -10,9 +10,13 @@ import pytest
 
 from nodeagent.core.errors import HostError, RefusedError
 from nodeagent.machine.backup import file_format
-from nodeagent.machine.backup.snapshot_and_send import LocalBackupTools, is_whole_snapshot
+from nodeagent.machine.backup.snapshots_and_shell_commands import (
+    LocalBackupTools,
+    is_whole_snapshot,
+)
 from nodeagent.machine.pki.keys_and_certificates import LocalPki
 from nodeagent.shared.backups import contents
+from nodeagent.shared.reports import backup_description
 from nodeagent.spec import secrets_file
 
 KEY = bytes(range(32))
@@ -107,7 +111,7 @@ def test_each_format_has_a_file_that_stays() -> None:
         assert backup.store is not None
         [secret] = backup.objects_by_name("secret").values()
         assert backup.store.data("secret", secret["ID"]) == b"hush\n"
-        assert list(contents.describe(backup))[2:] == [
+        assert list(backup_description.describe(backup))[2:] == [
             "1 server: server-z1",
             "1 worker: worker-z1",
             "2 services: shop_db, shop_web",
