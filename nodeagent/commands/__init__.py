@@ -1,7 +1,8 @@
 """The verbs that people type, in the groups of `--help`: a file for each, or for a few together.
 
-Where one of the three programs has a module for a verb, that module also has what the verb refuses,
-asks and prints. The file here then only reads the command line, and its name ends in `_flags`.
+A file whose name ends in `_flags` reads the command line, and calls a module of one of the three
+programs. That module has what the verb does, refuses and prints. The other files have the verb's
+output, too.
 
 `cli.py` imports the file and calls its `add_to(verbs)`, which adds the verb's parser and names the
 function that runs it. That function gets the parsed arguments and returns an exit code. Everything

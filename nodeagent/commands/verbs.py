@@ -91,7 +91,7 @@ GROUPS = {
             "node.recover_flags", "continue with only this server after losing quorum for good"
         ),
         "install": Verb("node.install_flags", "put the program, its units and a spec in place"),
-        "leave": Verb("node.leave_flags", "take this node out of its cluster"),
+        "leave": Verb("node.leave", "take this node out of its cluster"),
         "reset": Verb(
             "node.reset_flags", "remove nodeagent and all it made, and restore the owner's files"
         ),

@@ -7,21 +7,61 @@ as `diagnose --json` prints it, and `facts`, which `diagnose --facts FILE` reads
 from __future__ import annotations
 
 import json
+import sys
+from collections.abc import Sequence
 from dataclasses import replace
+from pathlib import Path
 from typing import Any, cast
 
-from nodeagent.core import json_records, json_text
+from nodeagent.core import file_limits, json_records, json_text
+from nodeagent.core.errors import UsageError
 from nodeagent.core.redaction import Redactor
+from nodeagent.diagnose import diagnose_node
 from nodeagent.diagnose.service_failures.failure_types import ServiceFailure
 from nodeagent.diagnose.service_failures.on_worker import describe_code
 from nodeagent.diagnose.service_failures.read_services import SERVICES
 from nodeagent.diagnose.use.stopped_containers import CONTAINERS
+from nodeagent.machine.linux.files import LocalFiles
 from nodeagent.machine.model import JsonObject
+from nodeagent.machine.terminal import input_file
 from nodeagent.shared.findings import Facts
+from nodeagent.shared.reports import diagnose_report
+from nodeagent.spec import document
 
 FORMAT = 1  # of the object around facts and verdict, which have versions of their own
 LEFT_OUT = "what the application has printed is only in a bundle that was made --with-logs"
 _CAUSES_WITHOUT_OUTPUT = ("exit-code", "exit-zero", "signal", "killed", "out-of-memory")
+
+
+def write(path: Path, facts: Facts, took_s: float, *, only: Sequence[str], with_logs: bool) -> None:
+    """Write the facts and their verdict to a file for root alone, or to standard output for `-`."""
+    logs = "with applications' logs"
+    if not with_logs:
+        facts = without_application_logs(facts)
+        logs = "without applications' logs (--with-logs adds them)"
+    verdict = diagnose_node.diagnose(facts, only=only)
+    text = pack(facts, diagnose_report.as_json(verdict, facts, took_s))
+    if path == Path("-"):
+        sys.stdout.write(text)
+    else:
+        LocalFiles().write(path, text, 0o600)
+    name = "the bundle" if path == Path("-") else path
+    print(
+        f"{name}: facts and verdict, {logs}. Only what looks like a secret is redacted, "
+        "so read it before you share it.",
+        file=sys.stderr,
+    )
+
+
+def read(path: Path) -> Facts:
+    """Return the facts that `--bundle` wrote; raises UsageError if the file is no bundle."""
+    try:
+        text = input_file.decode(document.read_bytes(path, file_limits.REPORT))
+        return read_facts(text)
+    except (OSError, ValueError) as error:
+        not_a_bundle = f"is not what diagnose --bundle writes ({error})"
+        reason = getattr(error, "strerror", not_a_bundle)
+        raise UsageError(f"{input_file.display_name(path)}: {reason}") from error
 
 
 def pack(facts: Facts, verdict: JsonObject) -> str:

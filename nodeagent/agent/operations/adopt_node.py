@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import os
 import sys
 from collections.abc import Callable
 from dataclasses import replace
@@ -44,7 +43,6 @@ def adopt(
     host: Host, spec_file: Path, secrets_file: Path | None, say: ReportProgress, *, is_plan: bool
 ) -> None:
     """Record the adoption, and install: the agent does the rest."""
-    os.umask(0o022)  # as `install`
     node = load(spec_file, Spec)
     adoption = adoption_record(node, host)
     say(

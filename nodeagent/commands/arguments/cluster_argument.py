@@ -10,7 +10,6 @@ from nodeagent.core.errors import UsageError
 
 if TYPE_CHECKING:
     from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
-    from nodeagent.machine.protocols import RemoteShell
 
 
 def add_cluster_argument(parser: argparse.ArgumentParser, *, is_optional: bool = False) -> None:
@@ -22,11 +21,8 @@ def add_cluster_argument(parser: argparse.ArgumentParser, *, is_optional: bool =
     parser.add_argument("directory", type=Path, metavar="CLUSTER", nargs=nargs, help=about)
 
 
-def open_cluster(path: Path, client: RemoteShell | None = None) -> RemoteCluster:
-    """Return the cluster of this directory; raises UsageError if it lists no machines.
-
-    `client` is one that has connections to them already.
-    """
+def open_cluster(path: Path) -> RemoteCluster:
+    """Return the cluster of this directory; raises UsageError if it lists no machines."""
     from nodeagent.commands.messages import say, say_on_stderr
     from nodeagent.laptop.directory.cluster_directory import ClusterDirectory
     from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
@@ -43,5 +39,5 @@ def open_cluster(path: Path, client: RemoteShell | None = None) -> RemoteCluster
             f"{path} has no list of machines; this adds it, and changes no node that runs: "
             f"nodeagent bootstrap {path} MACHINES"
         )
-    client = client or SshClient(directory.known_hosts_file)
+    client = SshClient(directory.known_hosts_file)
     return RemoteCluster(directory, machines, client, SystemClock(), say, say_on_stderr)

@@ -59,7 +59,7 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 def make_pusher(cluster: RemoteCluster) -> Pusher:
-    from nodeagent.commands.arguments.spec_argument import check_strictly
+    from nodeagent.commands.arguments.validate_spec import check_strictly
     from nodeagent.laptop.push.push import Pusher
     from nodeagent.machine.pki.keys_and_certificates import LocalPki
 

@@ -7,6 +7,7 @@ this machine alone (`agent/operations/adopt_node.py`).
 from __future__ import annotations
 
 import argparse
+import os
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -57,6 +58,8 @@ def run(arguments: argparse.Namespace) -> int:
     if not is_switch and (arguments.spec_file is None or arguments.back):
         raise UsageError("name a cluster and a manager; or, for this machine, --spec node.yaml")
     require_root("adopt")
+    if not is_switch:
+        os.umask(0o022)  # as `install`
     from nodeagent.agent.operations import adopt_node
     from nodeagent.agent.operations.unlock_manager import Autolock
     from nodeagent.machine.local_host import local_host

@@ -103,7 +103,7 @@ def check_cluster_name(name: str) -> None:
 
 def make_bootstrap(path: Path) -> Bootstrap:
     """Return a `Bootstrap` with real adapters, and create the cluster's private directory."""
-    from nodeagent.commands.arguments.spec_argument import check_strictly
+    from nodeagent.commands.arguments.validate_spec import check_strictly
     from nodeagent.laptop.bootstrap.bootstrap import Bootstrap
     from nodeagent.laptop.directory.cluster_directory import ClusterDirectory
     from nodeagent.machine.clock import SystemClock

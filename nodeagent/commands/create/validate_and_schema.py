@@ -2,7 +2,7 @@
 
 `validate` takes a spec, a cluster file, a cluster's directory or a list of machines. Both verbs
 work on any machine and without root. `validate` reads a file as strictly as the verbs that make new
-machines (`spec_argument.py`), so what it accepts, they accept.
+machines (`validate_spec.py`), so what it accepts, they accept.
 """
 
 from __future__ import annotations
@@ -151,11 +151,11 @@ def _validate_file(file: Path, arguments: argparse.Namespace) -> None:
 
 def _load_spec_or_cluster(file: Path) -> Cluster:
     """Read a node's spec, or a cluster file if it has no role and is not named like a spec."""
-    from nodeagent.commands.arguments import spec_argument
+    from nodeagent.commands.arguments import validate_spec
     from nodeagent.spec import spec
 
     try:
-        return spec_argument.load(file, spec.Spec)
+        return validate_spec.load(file, spec.Spec)
     except SpecError as error:
         lacks_role = any(each.path == "role" and each.line is None for each in error.problems)
         if not lacks_role:
@@ -176,13 +176,13 @@ def _load_spec_or_cluster(file: Path) -> Cluster:
 
 def _load_cluster_file(file: Path) -> Cluster:
     """Read a cluster file. For a partial one, the error says who needs the missing keys."""
-    from nodeagent.commands.arguments import spec_argument
+    from nodeagent.commands.arguments import validate_spec
     from nodeagent.laptop.directory.read_cluster_yaml import ClusterYaml
     from nodeagent.spec import document
     from nodeagent.spec.keys_and_defaults.top_level import Cluster
 
     try:
-        return spec_argument.load(file, Cluster)
+        return validate_spec.load(file, Cluster)
     except SpecError:
         if not _can_be_read_again(file):
             raise
@@ -225,7 +225,7 @@ def _problems_in(file: ClusterYaml, defaults: Mapping[str, Any]) -> list[Problem
 
 def _validate_directory(path: Path, arguments: argparse.Namespace) -> None:
     """Check those of cluster.yaml, machines.txt and nodes/*.yaml that exist."""
-    from nodeagent.commands.arguments import spec_argument
+    from nodeagent.commands.arguments import validate_spec
     from nodeagent.laptop.directory.cluster_directory import ClusterDirectory
     from nodeagent.machine.linux.files import LocalFiles
     from nodeagent.spec import spec
@@ -252,7 +252,7 @@ def _validate_directory(path: Path, arguments: argparse.Namespace) -> None:
         problems.append(Problem(str(path), None, "", message, "name a cluster's, or a file"))
     if problems:
         raise SpecError(tuple(problems))
-    directory.check_settings(cluster, spec_argument.check_strictly)
+    directory.check_settings(cluster, validate_spec.check_strictly)
     directory.check_own_cloud_config()
     if arguments.must_try_files:
         verify_file_digests(cluster, str(cluster_yaml.path))
@@ -301,11 +301,11 @@ def verify_file_digests(cluster: Cluster, file_name: str) -> None:
 
     Raises SpecError where the spec has another digest, and HostError where a file cannot be had.
     """
-    from nodeagent.commands.arguments import spec_argument
+    from nodeagent.commands.arguments import validate_spec
     from nodeagent.machine.network.http_download import WebFetcher
 
     problems = []
-    for file in spec_argument.named_files(cluster):
+    for file in validate_spec.named_files(cluster):
         if file.location is None:
             continue
         digest = WebFetcher().digest(file.location)

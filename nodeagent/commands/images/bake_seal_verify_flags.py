@@ -59,11 +59,11 @@ def run_bake(arguments: argparse.Namespace) -> int:
     """Return 0 when all is in place; raises RefusedError or HostError when it cannot be."""
     require_root("bake")
     from nodeagent.agent.operations import bake_image
-    from nodeagent.commands.arguments import spec_argument
+    from nodeagent.commands.arguments import validate_spec
     from nodeagent.machine.local_host import local_host
     from nodeagent.spec.keys_and_defaults.top_level import Cluster
 
-    cluster = spec_argument.load(arguments.cluster, Cluster)
+    cluster = validate_spec.load(arguments.cluster, Cluster)
     bake_image.bake(cluster, local_host())
     return Exit.OK
 

@@ -74,7 +74,7 @@ def role_name(word: str) -> str:
 def run(arguments: argparse.Namespace) -> int:
     """Write user-data; raises UsageError where the options do not go together."""
     from nodeagent.agent.operations import spec_from_running_cluster
-    from nodeagent.commands.arguments import spec_argument
+    from nodeagent.commands.arguments import validate_spec
     from nodeagent.laptop.directory import write_keys_and_user_data
     from nodeagent.machine.network.http_download import WebFetcher
     from nodeagent.spec import spec
@@ -96,7 +96,7 @@ def run(arguments: argparse.Namespace) -> int:
         if secrets_file is None and cluster.is_secured:
             secrets_file = paths.SECRETS
     else:
-        cluster_file = spec_argument.load(arguments.cluster, Cluster, default_image="")
+        cluster_file = validate_spec.load(arguments.cluster, Cluster, default_image="")
         cluster = spec_from_running_cluster.with_agent_digest(cluster_file, WebFetcher())
         location = arguments.restore or cluster.restore.archive
         secrets_here = secrets_file or Path(write_keys_and_user_data.SECRETS_FILE_NAME)

@@ -154,7 +154,11 @@ def run(arguments: argparse.Namespace) -> int:
 
     facts, verdict, service_verdict, took_s = _collect_and_judge(arguments)
     if arguments.bundle:
-        _write_bundle(arguments, facts, took_s)
+        from nodeagent.diagnose import bundle
+
+        bundle.write(
+            arguments.bundle, facts, took_s, only=arguments.only, with_logs=arguments.with_logs
+        )
         if arguments.bundle == Path("-"):  # it is on standard output, and nothing may follow it
             return EXIT_CODES[verdict.outcome]
     if service_verdict is not None:
@@ -232,10 +236,13 @@ def _collect_and_judge(
     from nodeagent.machine.probes.local_probes import LocalProbes
     from nodeagent.shared.reports import diagnose_report
 
-    if not arguments.facts:
+    bundled_facts = None
+    if arguments.facts:
+        from nodeagent.diagnose import bundle
+
+        bundled_facts = bundle.read(arguments.facts)  # only once, for the file may be a pipe
+    else:
         require_linux("diagnose")
-    # Read once, for the file may be a pipe.
-    bundled_facts = _read_bundle(arguments.facts) if arguments.facts else None
     comparison = Comparison(peer=read_digest(arguments.like) if arguments.like else None)
     deadline = time.monotonic()
     if arguments.wait and bundled_facts is None:  # the facts in a file do not change
@@ -287,46 +294,6 @@ def _wait_for_next_attempt(deadline: float) -> None:
 
     left_s = max(deadline - time.monotonic(), 0)
     SystemClock().wait(min(INTERVAL_S, left_s))
-
-
-def _read_bundle(path: Path) -> Facts:
-    """Return the facts that `--bundle` wrote; raises UsageError if the file is no bundle."""
-    from nodeagent.core import file_limits
-    from nodeagent.diagnose import bundle
-    from nodeagent.machine.terminal import input_file
-    from nodeagent.spec import document
-
-    try:
-        text = input_file.decode(document.read_bytes(path, file_limits.REPORT))
-        return bundle.read_facts(text)
-    except (OSError, ValueError) as error:
-        not_a_bundle = f"is not what diagnose --bundle writes ({error})"
-        reason = getattr(error, "strerror", not_a_bundle)
-        raise UsageError(f"{input_file.display_name(path)}: {reason}") from error
-
-
-def _write_bundle(arguments: argparse.Namespace, facts: Facts, took_s: float) -> None:
-    """Write the facts and their verdict to a file for root alone, or to standard output for `-`."""
-    from nodeagent.diagnose import bundle, diagnose_node
-    from nodeagent.machine.linux.files import LocalFiles
-    from nodeagent.shared.reports import diagnose_report
-
-    path, logs = arguments.bundle, "with applications' logs"
-    if not arguments.with_logs:
-        facts = bundle.without_application_logs(facts)
-        logs = "without applications' logs (--with-logs adds them)"
-    verdict = diagnose_node.diagnose(facts, only=arguments.only)
-    text = bundle.pack(facts, diagnose_report.as_json(verdict, facts, took_s))
-    if path == Path("-"):
-        sys.stdout.write(text)
-    else:
-        LocalFiles().write(path, text, 0o600)
-    name = "the bundle" if path == Path("-") else path
-    print(
-        f"{name}: facts and verdict, {logs}. Only what looks like a secret is redacted, "
-        "so read it before you share it.",
-        file=sys.stderr,
-    )
 
 
 def _print_verdict(

@@ -467,7 +467,7 @@ def use_simulated_adapters(monkeypatch: pytest.MonkeyPatch, directory: Path) -> 
     monkeypatch.setattr("nodeagent.machine.clock.SystemClock", FakeClock)
     monkeypatch.setattr("nodeagent.machine.pki.keys_and_certificates.LocalPki", lambda: PKI)
     monkeypatch.setattr(
-        "nodeagent.commands.arguments.spec_argument.check_strictly", lambda *_: None
+        "nodeagent.commands.arguments.validate_spec.check_strictly", lambda *_: None
     )
     monkeypatch.setattr("nodeagent.laptop.ssh.remote_verbs.HEAD_START_S", 60)
     monkeypatch.setattr("concurrent.futures.ThreadPoolExecutor", _InTurn)

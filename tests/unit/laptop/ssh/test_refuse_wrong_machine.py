@@ -196,7 +196,7 @@ def test_no_verb_reaches_a_machine_past_the_check() -> None:
         if file.name != "refuse_wrong_machine.py" and re.search(r"SshClient|\._?client\b", text):
             uses |= {ast.unparse(parent) for parent in _users_of_the_client(ast.parse(text))}
     assert {re.split(r"[(.]", use)[0] for use in uses} == {
-        *("CheckedShell", "RemoteCluster", "Bootstrap", "open_cluster"),
+        *("CheckedShell", "RemoteCluster", "Bootstrap"),
     }
 
 

@@ -1,4 +1,4 @@
-"""The flags of `leave`, which takes this node out of its cluster.
+"""The verb `leave`: take this node out of its cluster.
 
 It is the agent's loop with one step in place of all others, `agent/leave/leave_cluster.py`.
 That step drains the node and takes it out of the Swarm and out of Consul. Each round starts from
