@@ -75,6 +75,11 @@ def a_new_worker(lab: Rig) -> None:
     lab.shell.remotes[WORKER] = a_machine()
 
 
+def with_wireguard(lab: Rig) -> None:
+    for login in lab.shell.remotes:
+        lab.shell.remotes[login] = a_machine(has_wireguard=True)
+
+
 def take_out(pattern: str) -> Follow:
     def follow(lab: Rig, message: str) -> None:
         [name] = re.findall(pattern, message)
@@ -84,10 +89,10 @@ def take_out(pattern: str) -> Follow:
 
 
 def set_key(lab: Rig, message: str) -> None:
-    """`set ports.cluster to VALUE in FILE`, and push that if the message says so."""
-    [value] = re.findall(rf"set ports\.cluster to (\w+) in {OWNERS_FILE}", message)
+    """`set SECTION.KEY to VALUE in FILE`, and push that if the message says so."""
+    [(section, key, value)] = re.findall(rf"set (\w+)\.(\w+) to (\w+) in {OWNERS_FILE}", message)
     content = yaml.safe_load(lab.files.read(OWNERS_FILE) or "{}")
-    lab.write(yaml.safe_dump(content | {"ports": {"cluster": value}}))
+    lab.write(yaml.safe_dump(content | {section: {key: value}}))
     if "nodeagent push demo" in message:
         push(lab, message)
 
@@ -160,6 +165,7 @@ UNCLEAR = listing(LIST.replace("server1", "webserver1").replace("worker1", "mana
 NO_SERVER = listing(LIST.replace("server1", "one"))
 NO_NFT = each(listing(PUBLIC_LIST), no_firewall, worker(can_have_nft=False))
 OLD_LINUX = each(listing(PUBLIC_LIST), worker(linux=["5", "10"]))
+NO_WIREGUARD = owners("network: {encryption: wireguard}")
 LEFT_OPEN = each(listing(PUBLIC_LIST), no_firewall, owners("ports: {cluster: open}"))
 EDITED = each(running, owners("balance: true"))
 SHARED = [["eth0", f"{WORKER}/24"], ["eth1", "10.0.0.1/16"], ["wg0", "10.8.0.2/24"]]
@@ -233,6 +239,8 @@ CASES: dict[str, tuple[Fault, str, Follow]] = {
         "create a firewall and set ports.cluster to open",
         set_key_behind_a_firewall,
     ),
+    "no-wireguard": (NO_WIREGUARD, "create it from another image", then(with_wireguard)),
+    "no-wireguard-off": (NO_WIREGUARD, "set network.encryption to off", set_key),
     "old-linux": (OLD_LINUX, "create it from a newer image", then(a_new_worker)),
     "other-servers-in-the-file": (owners("servers: 3"), "correct one", then(owners("servers: 1"))),
     "a-typing-error": (
@@ -333,7 +341,7 @@ def test_every_refusal_has_a_case() -> None:
         *modules,
         "publicly_reachable_ports",
         "refuse_other_cluster",
-        "cluster_yaml_defaults",
+        "bootstrap/cluster_yaml_defaults",
     ):
         [file] = Path(machine_list.__file__).parents[1].rglob(f"{name}.py")
         for node in ast.walk(ast.parse(file.read_text("utf-8"))):
