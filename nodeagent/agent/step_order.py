@@ -10,6 +10,7 @@ from nodeagent.agent.features.drain import coordinate_drains as drain
 from nodeagent.agent.features.encryption import step as encryption
 from nodeagent.agent.features.ports import step as ports
 from nodeagent.agent.features.updates import step as updates
+from nodeagent.agent.features.volumes import awaited
 from nodeagent.agent.features.volumes import step as volumes
 from nodeagent.agent.steps.classic import engine_tls_port, signing_requests
 from nodeagent.agent.steps.consul import quorum, register_node_services
@@ -43,6 +44,7 @@ _LATER_STEPS: tuple[AnyStep, ...] = (
     admit_workers.STEP,
     signing_requests.STEP,
     encryption.STEP,
+    awaited.STEP,
     swarm.STEP,
     register_node_services.STEP,
     manage_members.STEP,

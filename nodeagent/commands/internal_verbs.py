@@ -55,7 +55,11 @@ def add_to(verbs: Any) -> None:
     add("update-here", run_update_here, "systemctl start nodeagent-update.service")
     add("backup-here", run_backup_here)
     add("restore-here", run_restore_here)
-    add("wait-for-volumes", run_wait_for_volumes)
+    parser = add("wait-for-volumes", run_wait_for_volumes)
+    about = "what the owner calls the cluster's directory, for the commands in messages"
+    parser.add_argument("--directory", metavar="NAME", help=about)
+    add("block-volumes", run_block_volumes)
+    add("try-storage", run_try_storage, "sudo nodeagent try-storage")
     add("install-wireguard", run_install_wireguard)
     add("wait-for-encryption", run_wait_for_encryption)
     add("record-baseline", run_record_baseline)
@@ -195,25 +199,43 @@ def run_unpause_containers(arguments: argparse.Namespace) -> int:
 
 
 def run_send_to_restic(arguments: argparse.Namespace) -> int:
-    from nodeagent.agent.features.backups.take_backup import load_node_secrets
     from nodeagent.agent.features.volumes import send_cluster_backup
     from nodeagent.commands.change.backup import local_backup_job
-    from nodeagent.spec.cluster_secrets import ServerSecrets
 
     local = local_backup_job()
-    secrets = load_node_secrets(local.spec, local.host)
-    if not isinstance(secrets, ServerSecrets) or not local.spec.backups.volumes.repository:
-        raise RefusedError("only a server with backups.volumes.repository sends backups to restic")
-    send_cluster_backup.send(local.spec, local.host, secrets, Path(os.path.abspath(arguments.file)))
+    send_cluster_backup.send(local.spec, local.host, Path(os.path.abspath(arguments.file)))
     return Exit.OK
 
 
-def run_wait_for_volumes(_arguments: argparse.Namespace) -> int:
-    from nodeagent.agent.features.volumes import request_backup_or_restore
+def run_try_storage(_arguments: argparse.Namespace) -> int:
+    """Standard input has a line with the address, and then any new credentials."""
+    from nodeagent.agent.features.volumes import send_cluster_backup
     from nodeagent.commands.change.backup import local_backup_job
 
     local = local_backup_job()
-    request_backup_or_restore.wait_for_restored_cluster(local.spec, local.host, print)
+    address, _, credentials = sys.stdin.read().partition("\n")
+    send_cluster_backup.try_storage(local.spec, local.host, address, credentials)
+    return Exit.OK
+
+
+def run_wait_for_volumes(arguments: argparse.Namespace) -> int:
+    from nodeagent.agent.operations.restore import follow
+    from nodeagent.commands.change.backup import local_backup_job
+    from nodeagent.commands.messages import say
+    from nodeagent.shared.backups import holds
+
+    local = local_backup_job()
+    directory = arguments.directory or holds.directory_name(local.spec)
+    follow.until_cluster_is_restored(local.spec, local.host, directory, say)
+    return Exit.OK
+
+
+def run_block_volumes(_arguments: argparse.Namespace) -> int:
+    from nodeagent.agent.features.volumes import awaited
+    from nodeagent.commands.change.backup import local_backup_job
+
+    local = local_backup_job()
+    awaited.BlockVolumes(tuple(awaited.observe(local.spec, local.host).awaited)).apply(local.host)
     return Exit.OK
 
 

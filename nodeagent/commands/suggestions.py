@@ -27,7 +27,6 @@ SYNONYMS = {
     "diff": ("push --plan",),
     "upgrade": ("push --upgrade",),
     "downgrade": ("push --program",),
-    "restore": ("backup --restore-object", "bootstrap --restore"),
     "undrain": ("drain --back",),
     "uncordon": ("drain --back",),
     "unadopt": ("adopt --back",),

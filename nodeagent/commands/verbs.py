@@ -46,7 +46,12 @@ GROUPS = {
         ),
         "backup": Verb(
             "change.backup",
-            "list, take or download backups, or restore an object from one",
+            "show the state of the backups, take one, or download one",
+            takes_cluster=True,
+        ),
+        "restore": Verb(
+            "change.restore",
+            "list what can be restored, or restore a service or the cluster",
             takes_cluster=True,
         ),
         "uninstall": Verb("change.uninstall_flags", "take nodeagent off all machines of a cluster"),
@@ -155,7 +160,13 @@ INTERNAL_VERBS = {
         "internal_verbs", "store a backup beside those of the volumes; the agent runs it"
     ),
     "wait-for-volumes": Verb(
-        "internal_verbs", "wait until a restored cluster has its volumes; bootstrap runs it"
+        "internal_verbs", "wait until a restored cluster has its volumes; restore runs it"
+    ),
+    "block-volumes": Verb(
+        "internal_verbs", "keep containers from mounting awaited volumes; the agent runs it"
+    ),
+    "try-storage": Verb(
+        "internal_verbs", "read and write the storage for backups; push and bootstrap run it"
     ),
     "install-wireguard": Verb(
         "internal_verbs", "install the packages for encryption; the agent runs it"

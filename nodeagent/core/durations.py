@@ -29,3 +29,8 @@ def format_duration(duration_s: float) -> str:
 def format_time(at: float) -> str:
     """Return a time in s since 1970 as `2026-12-24 18:00:00 UTC`."""
     return time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(at))
+
+
+def exact_time(at: float) -> str:
+    """Return a time as `2026-12-24T18:00:00`, in UTC, which is one word for `restore --at`."""
+    return time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(at))

@@ -94,6 +94,7 @@ BACKUP_UNIT = "nodeagent-backup.service"  # likewise, as the next two
 RESTORE_UNIT = "nodeagent-restore.service"
 REDIRECT_UNIT = "nodeagent-redirect.service"
 VOLUMES_UNIT = "nodeagent-volumes.service"  # transient
+BLOCK_VOLUMES_UNIT = "nodeagent-block-volumes.service"  # transient
 UNPAUSE_UNIT_PREFIX = "nodeagent-unpause-"  # of transient timers, and of their services
 DNS_UNIT = "nodeagent-dns.service"
 IDENTITY_UNIT = "nodeagent-identity.service"
@@ -157,6 +158,8 @@ VOLUMES = STATE / "volumes"
 VOLUMES_SECRET = VOLUMES / "secret"  # from which the name of its repository is derived
 VOLUMES_GRANT = VOLUMES / "grant.json"  # with that repository's password and credentials
 VOLUMES_REPORT = VOLUMES / "report.json"
+BLOCKED_VOLUMES = VOLUMES / "blocked.json"  # those that await a restore
+KNOWN_REPOSITORIES = VOLUMES / "repositories"  # an empty file for each that this node has opened
 RESTIC_CACHE = VOLUMES / "cache"
 
 # Persistent state: `nodeagent push`, which writes these over SSH (laptop/push/)
@@ -195,6 +198,7 @@ CONSUL_AUTHORITIES = CONSUL / "config" / "ca.pem"
 CONSUL_CERTIFICATE = CONSUL / "config" / "node.pem"  # followed by its private key
 CONSUL_CANDIDATE = CONSUL / "config" / "candidate" / "consul.json"  # to be validated before use
 CONSUL_DATA = CONSUL / "data"
+CONSUL_NODE_ID = CONSUL_DATA / "node-id"
 CONSUL_KEYRING = CONSUL_DATA / "serf" / "local.keyring"
 CONSUL_MEMBERS = CONSUL_DATA / "serf" / "local.snapshot"  # the gossip members that it has seen
 CONSUL_TOKENS = CONSUL / "tokens.json"  # the tokens that this program sends to Consul
@@ -214,7 +218,9 @@ AGENT_LOCK = RUN / "alive"  # locked by the agent as long as it runs
 SNAPSHOTS_LOCK = RUN / "pictures-lock"  # locked while SNAPSHOTS is updated
 BACKUP_LOCK = RUN / "backup-lock"  # locked while BACKUPS is updated
 VOLUMES_LOCK = RUN / "volumes-lock"  # locked while volumes are backed up or restored
-VOLUME_CREDENTIALS = RUN / "restic"  # the files of the grant, for restic and ssh
+EXCHANGE_LOCK = RUN / "exchange-lock"  # locked while a volume's directory is moved
+# Of a directory with the credentials, while restic runs. A machine need not have RUN for that.
+RESTIC_FILES_PREFIX = Path("/run/nodeagent-restic-")
 BACKUP_SUMMARY = RUN / "backups.json"  # for `status --cluster` and `diagnose`
 RESTORE_PROGRESS = RUN / "restore.json"  # what the restore is waiting for
 RESTORE_SEEN = RUN / "restore-seen"  # the restore for which a restart of the Engine is planned

@@ -91,12 +91,15 @@ def confirm_down(cluster: RemoteCluster, name: str) -> LostNode:
 
 def describe_backups_of(cluster: RemoteCluster, name: str, onto: str = "NODE") -> Iterator[str]:
     """Yield lines that say how the volumes of a machine that is removed get onto another one."""
-    section = (cluster.directory.cluster_yaml().content or {}).get("backups")
-    if not isinstance(section, dict) or not section.get("volumes"):
+    if not cluster.directory.storage_address():
         return
+    together: dict[tuple[str, tuple[str, ...]], list[str]] = {}
     with contextlib.suppress(HostError):
         for volume in download_backup.read_listing(cluster)[1].stored_volumes:
             if volume.node == name.lower() and volume.taken_at:
-                options = (f"volume/{volume.name}", "--from", volume.repository, "--node", onto)
-                yield f"To restore the last backup of its volume {volume.name} on another machine:"
-                yield f"  {command_here(cluster, 'backup', '--restore-object', *options)}"
+                users = volume.services or (f"volume/{volume.name}",)
+                together.setdefault((volume.repository, users), []).append(volume.name)
+    for (repository, users), names in together.items():
+        subject = users[0] if names[1:] else f"volume/{names[0]}"
+        yield f"To restore the last backup of {' and '.join(names)}:"
+        yield f"  {command_here(cluster, 'restore', subject, '--from', repository, '--node', onto)}"

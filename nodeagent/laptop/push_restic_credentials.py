@@ -1,14 +1,16 @@
-"""Reads restic's credentials from the cluster's directory, and stores them on the cluster."""
+"""Reads restic's credentials from the cluster's directory, tries them, and stores them."""
 
 from __future__ import annotations
 
 import hashlib
 
 from nodeagent.core import json_records, paths
-from nodeagent.core.errors import Problem, SpecError
+from nodeagent.core.errors import Exit, HostError, Problem, SpecError
 from nodeagent.laptop.directory.cluster_directory import ClusterDirectory
 from nodeagent.laptop.machine_lists.machine_list import Target
-from nodeagent.laptop.timeouts_and_retries import COMMAND_TIMEOUT_S
+from nodeagent.laptop.ssh.install_and_wait import failure_cause
+from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
+from nodeagent.laptop.timeouts_and_retries import COMMAND_TIMEOUT_S, READY_TIMEOUT_S
 from nodeagent.machine.protocols import RemoteShell
 from nodeagent.shared.backups import restic_credentials
 from nodeagent.shared.backups.restic_credentials import MAX_CHARACTERS, PREFIX, VARIABLES_FILE
@@ -18,6 +20,7 @@ from nodeagent.spec import document
 from nodeagent.spec.keys_and_defaults.top_level import Cluster
 
 DIGEST_SCRIPT = f'{paths.LAUNCHER} consul kv get "$1" 2>/dev/null | sha256sum'
+TRY_SCRIPT = f"exec {paths.LAUNCHER} try-storage"  # the address may have a password, too
 PUT_SCRIPT = f'exec {paths.LAUNCHER} consul kv put "$1" -'
 
 
@@ -51,3 +54,36 @@ def store(credentials: Credentials, cluster: Cluster, shell: RemoteShell, server
     key = KvKeys(cluster.key_prefix).volume_credentials
     content = json_records.dump(credentials).encode()
     shell.run(server.ssh, PUT_SCRIPT, key, stdin=content, timeout_s=COMMAND_TIMEOUT_S)
+
+
+def try_storage(
+    cluster: RemoteCluster, server: Target, address: str, credentials: Credentials
+) -> None:
+    """Have a server read and write the storage; raises HostError with restic's words.
+
+    Without credentials, it takes those that the cluster has.
+    """
+    cluster.say(f"{server.name}: trying the storage")
+    content = json_records.dump(credentials).encode() if credentials.files else b""
+    result = cluster.shell.call(
+        server.ssh, TRY_SCRIPT, stdin=f"{address}\n".encode() + content, timeout_s=READY_TIMEOUT_S
+    )
+    if result.exit_code == Exit.USAGE:
+        cluster.say(f"{server.name}: has an earlier release, and cannot try it")
+    elif result.exit_code != 0:
+        path = cluster.directory.path
+        files = f"backups.volumes.repository in {path}/cluster.yaml, or {path}/{VARIABLES_FILE}"
+        hint = f"correct {files}, and run: nodeagent push {path}"
+        raise HostError("use", "the storage", failure_cause(result), hint)
+
+
+def report_storage(cluster: RemoteCluster, server: Target) -> None:
+    """For a cluster that is ready: try its storage, or say that it has none; raises HostError."""
+    directory = cluster.directory
+    if address := directory.storage_address():
+        try_storage(cluster, server, address, Credentials({}))
+    else:
+        cluster.say(
+            "Volumes have no backups until you set backups.volumes.repository in "
+            f"{directory.cluster_yaml().path}."
+        )

@@ -71,7 +71,7 @@ def _check_against_list(cluster: RemoteCluster, old: Target | None, new: Target)
             f"--role, and change it afterwards in {machines_file}"
         )
     if cluster.servers == [old]:
-        restore = command_here(cluster, "bootstrap", "--restore", "FILE")
+        restore = command_here(cluster, "restore", "--machines", "FILE")
         raise RefusedError(
             f"{old.name} is the only server, so a new one needs the cluster's backup: {restore}"
         )
@@ -135,9 +135,10 @@ def _describe_data(cluster: RemoteCluster, lost: lost_node.LostNode) -> list[str
     """Return the lines that say which data was on the old machine, and how to restore it."""
     lines = list(lost.describe_data())
     restores = list(lost_node.describe_backups_of(cluster, lost.name, onto=lost.name))
-    if lines:
+    if restores:
+        lines.append("No task starts on the new machine without a volume that has a backup.")
+    elif lines:
         lines.append("A task that starts on the new machine does not find that data.")
-    if lines and not restores:
         lines.append(f"nodeagent has no backup of the volumes of {lost.name}.")
     return lines + restores
 

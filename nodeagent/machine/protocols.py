@@ -30,7 +30,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from pathlib import Path
 from threading import Event
-from typing import BinaryIO, Protocol
+from typing import IO, Protocol
 
 from nodeagent.core.errors import Secret
 from nodeagent.core.frozen_dataclass import frozen_dataclass
@@ -444,7 +444,12 @@ class RemoteShell(Protocol):
         """As `run`, but a script that fails is no error: the result has its exit code."""
 
     def attach(
-        self, machine: str, script: str, *arguments: str, output: BinaryIO | None = None
+        self,
+        machine: str,
+        script: str,
+        *arguments: str,
+        output: IO[bytes] | None = None,
+        stdin: IO[bytes] | None = None,
     ) -> int:
         """Run a script whose output goes straight to the user, or to a file; return its exit code.
 

@@ -52,6 +52,7 @@ from nodeagent.machine.protocols import Host
 from nodeagent.machine.systemd import systemd_run
 from nodeagent.machine.terminal.confirm import confirm
 from nodeagent.spec import secrets_file, spec
+from nodeagent.spec.keys_and_defaults.backups import Backups
 from nodeagent.spec.keys_and_defaults.ports import Ports
 from nodeagent.spec.keys_and_defaults.updates import Updates
 from nodeagent.spec.spec import NodeSpec, Spec
@@ -191,8 +192,9 @@ def reset(host: Host, progress: ProgressCallback, apply: Apply = apply_change) -
         node = observe_before_leaving.as_native_spec(
             NodeSpec(resolve_spec.with_address(written, host))
         )
-        # There may be no servers to assign update slots, or to list the nodes for closed ports.
-        node = replace(node, updates=Updates(), ports=Ports())
+        # There may be no servers to assign update slots, to list the nodes for closed ports, or to
+        # say which volumes are awaited.
+        node = replace(node, updates=Updates(), ports=Ports(), backups=Backups())
         cycle = undo_steps(node, host, STEPS, progress, apply)
     if cycle.is_ready:
         for change in _own_file_removals(host):

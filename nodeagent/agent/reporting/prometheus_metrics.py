@@ -95,6 +95,7 @@ def render_backups(summary: BackupSummary, report: VolumeReport, now: float) -> 
     volumes = [({"volume": each.name}, each) for each in report.volumes if each.is_active]
     overdue = report.overdue(summary.every_s, now)
     problems: list[Sample] = [({"problem": report.problem or "other"}, 1)] if report.error else []
+    problems += [({"problem": "damaged"}, 1)] if report.maintenance.damage else []
     lines = [
         *_family(
             "backup_sent_timestamp_seconds",
@@ -118,7 +119,7 @@ def render_backups(summary: BackupSummary, report: VolumeReport, now: float) -> 
         ),
         *_family(
             "volume_backups_failing",
-            "1 while this node's repository is unreachable, full or locked, or its job fails.",
+            "1 while this node's repository is unreachable, full, locked, damaged or failing.",
             problems,
         ),
     ]

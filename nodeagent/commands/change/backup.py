@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import argparse
-import contextlib
 import json
 import os
 import sys
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TextIO
 
@@ -19,7 +18,7 @@ from nodeagent.commands.arguments.node_or_cluster import (
     not_a_cluster_error,
     refuse_options,
 )
-from nodeagent.commands.change import restore_volume
+from nodeagent.commands.messages import say
 from nodeagent.commands.require_root_or_linux import require_root
 from nodeagent.commands.verb_parser import FormerOption, add_verb
 from nodeagent.core import json_records, paths
@@ -44,19 +43,14 @@ VOLUME = "volume"  # a KIND of --restore-object
 
 
 def add_to(verbs: Any) -> None:
-    parser = add_verb(
-        verbs, "backup", run, example="sudo nodeagent backup --restore-object secret/db"
-    )
+    parser = add_verb(verbs, "backup", run, example="nodeagent backup demo --now")
     parser.allows_options_between_positionals = True
     add_cluster_argument(parser, is_optional=True)
     about = "a backup, by its path or its name in the list; alone, say what is in it"
     parser.add_argument("file", type=Path, metavar="FILE", nargs="?", help=about)
     actions = parser.add_mutually_exclusive_group()
     actions.add_argument("--now", action="store_true", help="take one, on a server, and send it")
-    about = (
-        "create a service, secret, config or network again that has been removed; from FILE, or "
-        "from the newest backup that has it. Or restore a volume from restic"
-    )
+    about = "the same as nodeagent restore KIND/NAME; an object can come from FILE"
     actions.add_argument("--restore-object", metavar="KIND/NAME", help=about)
     parser.usage = USAGE
     parser.former_options = (FormerOption("--bring-back", "--b", "--restore-object"),)
@@ -76,20 +70,20 @@ def add_to(verbs: Any) -> None:
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """Return 0; raises UsageError where the options do not go together."""
+    """Return the exit code; raises UsageError where the options do not go together."""
     _assign_single_word(arguments)
     if arguments.file is not None and (arguments.now or arguments.json):
         raise UsageError("--now and --json take no FILE: leave it out")
     kind, name = _parse_object(arguments.restore_object)
-    if kind == VOLUME:
-        return restore_volume.run(arguments, name)
-    if arguments.node or arguments.source or arguments.at:
+    if kind == VOLUME and (arguments.file is not None or arguments.secrets_file is not None):
+        raise UsageError("a volume comes from restic: leave out FILE and --secrets")
+    if kind != VOLUME and (arguments.node or arguments.source or arguments.at):
         raise UsageError("--node, --from and --at are for --restore-object volume/NAME")
     if arguments.directory is not None:
-        _run_over_ssh(arguments)
-    elif arguments.download is not None:
+        return _run_over_ssh(arguments, kind)
+    if arguments.download is not None:
         raise UsageError("--download needs a cluster's directory: name it before the option")
-    elif arguments.restore_object is not None:
+    if arguments.restore_object is not None:
         _restore_object(arguments, kind, name)
     elif arguments.file is not None or arguments.unpack is not None:
         _show_backup(arguments)
@@ -98,7 +92,7 @@ def run(arguments: argparse.Namespace) -> int:
     else:
         from nodeagent.agent.features.backups import read_stored_backups
 
-        _print_list(read_stored_backups.read(local_backup_job()), is_json=arguments.json)
+        return _print_list(read_stored_backups.read(local_backup_job()), is_json=arguments.json)
     return Exit.OK
 
 
@@ -114,10 +108,10 @@ def _assign_single_word(arguments: argparse.Namespace) -> None:
     arguments.directory, arguments.file = None, word
 
 
-def _run_over_ssh(arguments: argparse.Namespace) -> None:
+def _run_over_ssh(arguments: argparse.Namespace, kind: str) -> int:
     from nodeagent.laptop import download_backup
     from nodeagent.laptop.fetch_status import find_server
-    from nodeagent.laptop.ssh.remote_verbs import run_verb, say_output
+    from nodeagent.laptop.ssh.remote_verbs import follow_verb, run_verb, say_output
 
     refuse_options(
         {"--unpack": arguments.unpack, "--secrets": arguments.secrets_file},
@@ -128,10 +122,14 @@ def _run_over_ssh(arguments: argparse.Namespace) -> None:
     if arguments.download is not None:
         download_backup.run(cluster, name, arguments.download)
         _say_missing_volumes(download_backup.read_missing_volumes(cluster))
-        return
+        return Exit.OK
     words = [str(paths.BACKUPS / name)] if name else []
     if arguments.restore_object is not None:
         words.append(f"--bring-back={arguments.restore_object}")  # the name that all releases know
+    if kind in (VOLUME, "service"):  # these take long, and can be refused in several lines
+        options = {"--node": arguments.node, "--from": arguments.source, "--at": arguments.at}
+        words += [f"{option}={value}" for option, value in options.items() if value]
+        return follow_verb(cluster, find_server(cluster)[0], "backup", *words)
     if arguments.now:
         words.append("--now")
     if words:
@@ -139,16 +137,16 @@ def _run_over_ssh(arguments: argparse.Namespace) -> None:
         say_output(cluster, server, run_verb(cluster, server, "backup", *words))
         if arguments.now:
             _say_missing_volumes(download_backup.read_missing_volumes(cluster))
-        return
+        return Exit.OK
     machine, listed = download_backup.read_listing(cluster)
     if not arguments.json:
         print(f"on {machine.name}:")
-    _print_list(listed, is_json=arguments.json)
+    return _print_list(listed, is_json=arguments.json)
 
 
-def local_backup_job() -> BackupJob:
+def local_backup_job(verb: str = "backup") -> BackupJob:
     """Return this node's backup job, with the spec as the agent resolves it."""
-    require_root("backup")
+    require_root(verb)
     from nodeagent.agent.features.backups.replicate_and_run_commands import BackupJob
     from nodeagent.agent.steps.node import resolve_spec
     from nodeagent.machine.backup.snapshots_and_shell_commands import LocalBackupTools
@@ -161,28 +159,29 @@ def local_backup_job() -> BackupJob:
 
 def _take_now() -> None:
     """Take a backup and send it; raises HostError also if one of the spec's commands fails."""
-    from nodeagent.agent.features.backups.shared_index import BEFORE_COMMAND, SEND_COMMAND
-    from nodeagent.agent.features.volumes import request_backup_or_restore
-    from nodeagent.agent.features.volumes.cluster_records import backed_up_volumes
+    from nodeagent.agent.features.backups.shared_index import COMMANDS
+    from nodeagent.agent.features.volumes import cluster_records, request_backup
     from nodeagent.machine import polling
     from nodeagent.shared.backups import missing_volumes
 
     job = local_backup_job()
     if not job.spec.is_server:
         raise RefusedError("only servers take backups: run it on one")
+    if job.spec.rehearsal:
+        raise RefusedError("a rehearsal takes no backups: they could be taken for the cluster's")
     problems = []
     if job.spec.backups.volumes.repository:  # first, so that the cluster's backup knows of them
-        problems = request_backup_or_restore.back_up_now(job.spec, job.host)
+        problems = request_backup.back_up_now(job.spec, job.host)
     for _ in polling.attempts(job.host.clock, interval_s=RETRY_S, timeout_s=NOW_TIMEOUT_S):
         with job.host.files.try_lock(paths.BACKUP_LOCK) as is_ours:
             taken = job.take() if is_ours else None
             if taken is not None:
                 print(paths.BACKUPS / taken.name, flush=True)
-                _say_missing_volumes(
-                    missing_volumes.in_swarm(job.host, backed_up_volumes(job.spec, job.host))
-                )
+                records = cluster_records.read_if_possible(job.spec, job.host)
+                backed_up = cluster_records.backed_up_volumes(records)
+                _say_missing_volumes(missing_volumes.in_swarm(job.host, backed_up))
                 failures = job.send().failures
-                for command in failures.keys() & {BEFORE_COMMAND, SEND_COMMAND}:
+                for command in failures.keys() & COMMANDS:
                     raise HostError("run", command, failures[command].error)
                 if problems:
                     raise HostError("back up", "all volumes", "; ".join(problems))
@@ -198,13 +197,15 @@ def _say_missing_volumes(volumes: Sequence[MissingVolume] | None) -> None:
         _print_wrapped([sentence], sys.stderr)
 
 
-def _print_list(listed: BackupListing, *, is_json: bool) -> None:
+def _print_list(listed: BackupListing, *, is_json: bool) -> int:
+    """Return the exit code. A script that asks for JSON finds any failures in that."""
     from nodeagent.shared.reports import backup_list
 
     if is_json:
         print(json.dumps({"schema_version": 1, **json_records.to_json(listed)}, indent=2))
-    else:
-        _print_wrapped(backup_list.lines(listed, time.time()))
+        return Exit.OK
+    _print_wrapped(backup_list.lines(listed, time.time()))
+    return Exit.WARNINGS if listed.failures else Exit.OK
 
 
 def _show_backup(arguments: argparse.Namespace) -> None:
@@ -237,30 +238,23 @@ def _parse_object(text: str | None) -> tuple[str, str]:
 
 
 def _restore_object(arguments: argparse.Namespace, kind: str, name: str) -> None:
-    from nodeagent.agent.features.backups.restore import one_service_or_secret
-    from nodeagent.shared.reports import backup_description
+    """Do what `nodeagent restore` does, without asking."""
+    from nodeagent.agent.operations.restore.plan_volumes import RestoreRequest
+    from nodeagent.agent.operations.restore.restore import Restore
+    from nodeagent.shared.backups import holds
+    from nodeagent.shared.backups.choice import Selection
 
+    selection = Selection.parse(arguments.at, filter(None, [arguments.source]))
     job = local_backup_job()
-    if not job.spec.is_server:
-        raise RefusedError("only a server can change the Swarm: run it on one")
-    for backup in _readable_backups(arguments):
-        if name in backup.objects_by_name(kind) or arguments.file is not None:
-            one_service_or_secret.create_from_backup(kind, name, backup, job.tools, print)
-            if kind == "service":
-                _print_wrapped(
-                    backup_description.describe_volumes(
-                        backup, [backup.objects_by_name(kind)[name]]
-                    )
-                )
-            return
-    raise RefusedError(f"no backup here has a {kind} {name}: name an older FILE, if you have one")
-
-
-def _readable_backups(arguments: argparse.Namespace) -> Iterator[Backup]:
-    """Yield the backup FILE, or else those of this node that can be opened, the newest first."""
-    for path in _candidate_paths(arguments):
-        with contextlib.suppress(*(() if arguments.file else (RefusedError,))):
-            yield _open_backup(arguments, path)
+    directory = holds.directory_name(job.spec)
+    request = RestoreRequest(kind, name, directory, selection, arguments.node.lower())
+    if kind == "service" and any(each.name == name for each in job.host.engine.swarm_services()):
+        raise RefusedError(
+            f"the Swarm has a service {name}: remove it first, if it is to be replaced. To "
+            f"restore its volumes, run: {holds.command(directory, name)}"
+        )
+    given = _open_backup(arguments, _candidate_paths(arguments)[0]) if arguments.file else None
+    Restore(job.spec, job.host, job.tools, request, say, given_backup=given).run()
 
 
 def _candidate_paths(arguments: argparse.Namespace) -> list[Path]:

@@ -3,18 +3,19 @@
 from __future__ import annotations
 
 import argparse
+from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from nodeagent.commands.arguments.machines_argument import read_machine_list
 from nodeagent.commands.arguments.release_argument import release_finder
-from nodeagent.commands.change.backup import open_restore_source
 from nodeagent.commands.messages import say
 from nodeagent.commands.verb_parser import add_verb
 from nodeagent.core.errors import UsageError
 
 if TYPE_CHECKING:
-    from nodeagent.laptop.bootstrap.bootstrap import Bootstrap
+    from nodeagent.laptop.bootstrap.bootstrap import Bootstrap, BootstrapRequest
     from nodeagent.laptop.directory.cluster_directory import ClusterDirectory
     from nodeagent.laptop.machine_lists.machine_list import Target
 
@@ -43,7 +44,7 @@ def add_to(verbs: Any) -> None:
     parser.add_argument("--program", type=Path, metavar="FILE", help=about)
     about = "continue without a firewall between here and the cluster"
     parser.add_argument("--open", action="store_true", dest="may_be_open", help=about)
-    about = "restore the cluster from this backup, which NAME/secrets.json decrypts"
+    about = "restore the cluster from this backup: the same as restore --file"
     parser.add_argument("--restore", type=Path, metavar="FILE", help=about)
     about = "log in to the machines and show what would be done; change nothing there"
     parser.add_argument("--plan", action="store_true", help=about)
@@ -63,22 +64,27 @@ def run(arguments: argparse.Namespace) -> int:
 
     directory = ClusterDirectory(Path(arguments.name), LocalFiles())
     name = directory.cluster_name() if directory.machines() else arguments.name.rstrip("/")
+    request = read_request(arguments, directory, name)
+    if arguments.restore is not None:
+        from nodeagent.commands.change.restore import make_cluster_restore
+
+        return make_cluster_restore(arguments, directory, request, arguments.restore).run()
+    request = replace(request, are_destroyed=arguments.destroyed)
+    return bootstrap.run(make_bootstrap(directory.path), request)
+
+
+def read_request(
+    arguments: argparse.Namespace, directory: ClusterDirectory, name: str
+) -> BootstrapRequest:
+    """Return what the options say that `bootstrap` and `restore --machines` share."""
+    from nodeagent.laptop.bootstrap.bootstrap import BootstrapRequest
+
     check_cluster_name(name)
     targets = _read_targets(arguments, directory)
-    source = None
-    if arguments.restore is not None:
-        source = open_restore_source(arguments.restore, name, directory.secrets_file)
     find_program = release_finder(arguments.program)
-    request = bootstrap.BootstrapRequest(
-        name,
-        targets,
-        find_program,
-        arguments.may_be_open,
-        source,
-        arguments.plan,
-        are_destroyed=arguments.destroyed,
+    return BootstrapRequest(
+        name, targets, find_program, arguments.may_be_open, is_plan=arguments.plan
     )
-    return bootstrap.run(make_bootstrap(directory.path), request)
 
 
 def _read_targets(arguments: argparse.Namespace, directory: ClusterDirectory) -> tuple[Target, ...]:
@@ -101,7 +107,7 @@ def check_cluster_name(name: str) -> None:
         raise UsageError(f"{name!r} cannot name a cluster; allowed: {NAME.expected}")
 
 
-def make_bootstrap(path: Path) -> Bootstrap:
+def make_bootstrap(path: Path, say: Callable[[str], None] = say) -> Bootstrap:
     """Return a `Bootstrap` with real adapters, and create the cluster's private directory."""
     from nodeagent.commands.arguments.validate_spec import check_strictly
     from nodeagent.laptop.bootstrap.bootstrap import Bootstrap

@@ -35,6 +35,7 @@ STEP_LAYERS = {
     "updates": "engine",
     "signing": "swarm",
     "encryption": "swarm",
+    "awaited": "swarm",
     "swarm": "swarm",
     "services": "swarm",
     "members": "swarm",

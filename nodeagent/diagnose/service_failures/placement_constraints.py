@@ -18,6 +18,7 @@ from nodeagent.machine.swarm.constraints import (
 )
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService
+from nodeagent.shared.backups import holds
 from nodeagent.shared.disruption.mounts_that_count_as_data import local_mounts
 from nodeagent.shared.findings import Advice
 
@@ -30,11 +31,15 @@ def unmet_constraints(swarm: Swarm, service: SwarmService, node: SwarmNode) -> I
         cause = f"no node meets its constraint {constraint.text}"
         if any(constraint.is_met_by(other) for other in swarm.nodes):
             cause = f"no node that meets its constraint {constraint.text} meets the others too"
+        notes = tuple(_notes(swarm, service))
+        if constraint.text == holds.constraint(service.name):
+            cause = "it waits for its volumes to be restored"
+            notes = ("nodeagent status on a server says how to restore them, or to start it empty",)
         yield Obstacle(
             kind="constraint",
             cause=cause,
             detail=f"does not meet {constraint.text}: {_describe_value(constraint, node)}",
-            advice=Advice(notes=tuple(_notes(swarm, service))),
+            advice=Advice(notes=notes),
         )
 
 

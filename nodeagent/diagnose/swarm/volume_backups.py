@@ -11,10 +11,10 @@ from nodeagent.diagnose.collect import Context, FactSource
 from nodeagent.diagnose.common_facts import BACKUPS, CLOCK
 from nodeagent.shared.findings import Check, Facts, Finding, warning
 from nodeagent.shared.records.backup_records import BackupSummary
-from nodeagent.shared.records.volume_records import VolumeReport
+from nodeagent.shared.records.volume_records import NEW_REPOSITORY, VolumeReport
 
 _CAUSES = {
-    "unreachable": "the repository for this node's volumes is unreachable",
+    "unreachable": "restic cannot open the repository for this node's volumes",
     "full": "the repository for this node's volumes is full",
     "locked": "the repository for this node's volumes is locked by another restic",
     "": "the last backup of this node's volumes has failed",
@@ -35,6 +35,12 @@ REPORT = FactSource("swarm.volumes", _read_report)
 
 def _check_volume_backups(facts: Facts) -> Iterator[Finding]:
     report = VolumeReport.parse(facts.if_collected(REPORT, ""))
+    if damage := report.maintenance.damage:
+        yield warning(
+            cause="the repository for this node's volumes is damaged, and new backups may be too",
+            evidence=(damage, f"this begins another repository: {NEW_REPOSITORY}"),
+            is_persistent=True,
+        )
     if report.error:
         cause = _CAUSES[report.problem]
         yield warning(cause=cause, evidence=(report.error,), is_persistent=True)

@@ -57,7 +57,7 @@ from nodeagent.laptop.ssh.install_and_wait import SshInstaller, parse_user_data
 from nodeagent.laptop.ssh.parallel import in_parallel
 from nodeagent.laptop.ssh.refuse_wrong_machine import CheckedShell
 from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
-from nodeagent.laptop.ssh.remote_verbs import relay_verb
+from nodeagent.laptop.ssh.remote_verbs import follow_verb
 from nodeagent.laptop.user_data import cloud_config
 from nodeagent.laptop.user_data.cloud_config import StagedFile, with_setting
 from nodeagent.machine.protocols import Clock, Pki, RemoteShell, Web
@@ -106,9 +106,18 @@ def run(bootstrap: Bootstrap, request: BootstrapRequest) -> int:
     if encryption.is_in_settings(directory):
         outcome = encryption.wait_until_switched(cluster)
         exit_code = outcome if is_encryption_demanded else Exit.OK
-    if request.source and any(node.repository for node in request.source.backup.manifest.nodes):
-        say("The nodes are restoring the volumes. They go on if you interrupt this.")
-        exit_code = relay_verb(cluster, find_server(cluster)[0], "wait-for-volumes") or exit_code
+    if request.source is not None:
+        server, _ = find_server(cluster)
+        # A release from before the verb `restore` has no options here.
+        options = [] if str(directory.path) == request.name else [f"--directory={directory.path}"]
+        exit_code = follow_verb(cluster, server, "wait-for-volumes", *options) or exit_code
+        if exit_code:  # its way on is to be the last thing on the screen
+            return exit_code
+    if request.source is not None and directory.is_rehearsal():
+        say(f"The rehearsal has succeeded. To look at it: nodeagent status {directory.path}")
+        say(f"To end it, destroy its machines, or run: nodeagent uninstall {directory.path}")
+        return exit_code
+    push_restic_credentials.report_storage(cluster, (request.servers or cluster.servers)[0])
     print_next_steps(directory, say)
     return exit_code
 
@@ -168,6 +177,7 @@ class Bootstrap:
         requested_names = set(facts)
         targets = (*self._find_listed_nodes(request, facts), *request.targets)
         preflight.check_machines(targets, facts)
+        preflight.check_rehearsal(targets, facts, is_rehearsal=self.directory.is_rehearsal())
         request = replace(request, targets=self._with_roles(targets, facts))
         nodes = [target for target in request.targets if facts[target.name].is_node]
         running_servers = [server for server in request.servers if server in nodes]
@@ -457,7 +467,9 @@ class Bootstrap:
         if request.source is not None:
             keys = request.source.keys
             sha256 = request.source.sha256
-            cluster = replace(cluster, restore=Restore(sha256=sha256))
+            at, sources = request.source.selection.at, request.source.selection.sources
+            restore = Restore(sha256=sha256, at=f"{at} UTC" if at else None, sources=sources)
+            cluster = replace(cluster, restore=restore)
             self.installer.upload(server, request.source.path, paths.RESTORE_FILES / sha256, sha256)
         elif cluster.is_secured:
             file, files = self.directory.secrets_file, self.directory.files

@@ -128,7 +128,7 @@ def baked_sections(targets: Iterable[Target], facts: FactsByName) -> dict[str, S
 def _settings_from_backup(source: RestoreSource, defaults: Mapping[str, Any]) -> dict[str, Any]:
     """Return the cluster file in a backup, with `servers`, `address` and `join` from `defaults`."""
     saved = spec.dump(spec.parse(source.backup.spec, "the backup's node.yaml", Spec))
-    for key in ("role", "restore"):
+    for key in ("role", "restore", "rehearsal"):
         saved.pop(key, None)
     # The default image of a node's spec differs from that of a cluster file.
     saved["consul"] = {"image": FIRST_CONSUL_IMAGE, **saved.get("consul", {})}

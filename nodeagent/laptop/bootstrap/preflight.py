@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from nodeagent.core.errors import RefusedError
-from nodeagent.laptop.bootstrap.machine_facts import FactsByName, MachineFacts
+from nodeagent.laptop.bootstrap.machine_facts import FactsByName, MachineFacts, top_level_value
 from nodeagent.laptop.machine_lists.machine_list import Target
 from nodeagent.machine.release.inspect_file import release_processor
 from nodeagent.machine.release.supported_pythons_and_processors import MIN_PYTHON, MIN_PYTHON_TEXT
@@ -38,6 +38,17 @@ def check_machines(targets: Sequence[Target], facts: FactsByName) -> None:
             raise RefusedError(
                 f"{one.name} and {other.name} are the same machine: correct the address of one, "
                 "or take it out of the list"
+            )
+
+
+def check_rehearsal(targets: Sequence[Target], facts: FactsByName, *, is_rehearsal: bool) -> None:
+    """Keep the nodes of a cluster and of its rehearsal apart, which have the same name and keys."""
+    for target in targets:
+        spec = facts[target.name].spec
+        if spec and is_rehearsal != (top_level_value(spec, "rehearsal").lower() == "true"):
+            of_what = "the cluster itself" if is_rehearsal else "a rehearsal"
+            raise RefusedError(
+                f"{target.name} is a node of {of_what}: list a new machine in its place"
             )
 
 

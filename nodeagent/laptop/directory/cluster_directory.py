@@ -12,6 +12,7 @@ import re
 import shlex
 from collections.abc import Sequence
 from pathlib import Path
+from typing import Any
 
 from nodeagent.core.errors import RefusedError, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
@@ -94,6 +95,20 @@ class ClusterDirectory:
 
     def has_security_off(self) -> bool:
         return (self.cluster_yaml().content or {}).get("security") in ("off", False)
+
+    def is_rehearsal(self) -> bool:
+        return (self.cluster_yaml().content or {}).get("rehearsal") is True
+
+    def volumes_settings(self) -> dict[str, Any]:
+        """Return the section `backups.volumes` of cluster.yaml; {} if it has no such mapping."""
+        section: Any = self.cluster_yaml().content
+        for key in ("backups", "volumes"):
+            section = section.get(key) if isinstance(section, dict) else None
+        return section if isinstance(section, dict) else {}
+
+    def storage_address(self) -> str:
+        """Return `backups.volumes.repository` in cluster.yaml; "" if it has none."""
+        return str(self.volumes_settings().get("repository") or "")
 
     def fingerprints(self) -> Fingerprints:
         """Return those of the cluster's keys; none without security, or if they are not known.

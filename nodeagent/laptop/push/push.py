@@ -248,13 +248,23 @@ class Pusher:
     def _push_credentials(
         self, credentials: Credentials, rollout: Rollout, *, is_plan: bool
     ) -> bool:
-        """Return whether they are new. They come before the specs, for a node's first backup."""
+        """Return whether they are new. They come before the specs, for a node's first backup.
+
+        Nothing is written before storage that is new, or has new credentials, has been tried.
+        """
         states = {plan.machine: plan.state for plan in rollout.plans}
         servers = self.running_servers(states)
         server = max(servers, key=lambda each: states[each].status.state == "ready")
         are_new = push_restic_credentials.are_new(
             credentials, rollout.cluster, self.cluster.shell, server
         )
+        address = rollout.cluster.backups.volumes.repository
+        has_moved = any(
+            plan.old.backups.volumes.repository != plan.new.backups.volumes.repository
+            for plan in rollout.plans
+        )
+        if address and (are_new or has_moved) and not is_plan:
+            push_restic_credentials.try_storage(self.cluster, server, address, credentials)
         if are_new:
             verb = "would get" if is_plan else "gets"
             self.cluster.say(f"The cluster {verb} new credentials: {', '.join(credentials.files)}")

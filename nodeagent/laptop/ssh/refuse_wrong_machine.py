@@ -14,7 +14,7 @@ import contextlib
 import threading
 from collections.abc import Callable, Iterable, Iterator
 from functools import cached_property
-from typing import BinaryIO
+from typing import IO
 
 from nodeagent.core.errors import HostError, LoginError, WrongMachine
 from nodeagent.laptop.directory import fingerprints
@@ -71,10 +71,15 @@ class CheckedShell:
             return self._client.call(machine, script, *arguments, stdin=stdin, timeout_s=timeout_s)
 
     def attach(
-        self, machine: str, script: str, *arguments: str, output: BinaryIO | None = None
+        self,
+        machine: str,
+        script: str,
+        *arguments: str,
+        output: IO[bytes] | None = None,
+        stdin: IO[bytes] | None = None,
     ) -> int:
         with self._checked(machine):
-            return self._client.attach(machine, script, *arguments, output=output)
+            return self._client.attach(machine, script, *arguments, output=output, stdin=stdin)
 
     def open_session(self, machine: str, script: str, *arguments: str) -> RemoteSession:
         with self._checked(machine):

@@ -11,7 +11,7 @@ import shlex
 import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, wait
-from typing import Any, TypeVar
+from typing import IO, Any, BinaryIO, TypeVar
 
 from nodeagent.core import json_text, paths
 from nodeagent.core.control_characters import one_line, one_line_each
@@ -24,6 +24,7 @@ from nodeagent.laptop.timeouts_and_retries import (
     COMMAND_TIMEOUT_S,
     HEAD_START_S,
 )
+from nodeagent.machine.process.command_output import merge_lines
 from nodeagent.machine.ssh.login import RemoteResult
 
 RUN_NODEAGENT = f'exec {paths.LAUNCHER} "$@"'  # sudo's PATH may lack /usr/local/bin
@@ -120,6 +121,27 @@ def relay_verb(cluster: RemoteCluster, machine: Target, *words: str) -> int:
     if output := result.output + result.errors:
         say_output(cluster, machine, output)
     return result.exit_code
+
+
+def follow_verb(
+    cluster: RemoteCluster, machine: Target, *words: str, stdin: IO[bytes] | None = None
+) -> int:
+    """Run a verb that takes long, print each of its lines as it comes, and return its exit code."""
+
+    def attach(output: BinaryIO) -> int:
+        return cluster.shell.attach(machine.ssh, RUN_NODEAGENT, *words, output=output, stdin=stdin)
+
+    exit_code: int = Exit.WAITING
+    for _, event in merge_lines({machine.name: attach}):
+        if isinstance(event, HostError):
+            raise may_have_begun(machine, words[0], event) from event
+        if isinstance(event, int):
+            exit_code = event
+        elif "--json" in words:
+            print(one_line(event))
+        else:
+            cluster.say(one_line(event))
+    return exit_code
 
 
 def _call_verb(cluster: RemoteCluster, machine: Target, words: Sequence[str]) -> RemoteResult:

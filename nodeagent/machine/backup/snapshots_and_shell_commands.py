@@ -4,23 +4,20 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
-import io
 import os
 import signal
 import socket
 import ssl
 import subprocess
-import tarfile
 import tempfile
 import time
-import zlib
 from collections.abc import Callable, Collection, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from nodeagent.core import paths, port_numbers
 from nodeagent.core.errors import HostError
-from nodeagent.machine.backup import file_format
+from nodeagent.machine.backup import consul_snapshot, file_format
 from nodeagent.machine.consul.client import LocalConsul
 from nodeagent.machine.docker.engine import JOIN_TIMEOUT_S, DockerDaemon, listen_address
 from nodeagent.machine.model import JsonObject, Member
@@ -133,7 +130,7 @@ class LocalBackupTools:
 
     def consul_snapshot(self) -> bytes:
         snapshot = self._consul.snapshot()
-        if not is_whole_snapshot(snapshot):  # a truncated one has the status 200 too
+        if not consul_snapshot.is_whole(snapshot):  # a truncated one has the status 200 too
             raise HostError("take a snapshot of", "Consul", "its checksums are wrong")
         return snapshot
 
@@ -222,21 +219,6 @@ class LocalBackupTools:
                     output.readline()
                 last_lines = output.read().decode("utf-8", "replace").strip().splitlines()[-1:]
                 raise OSError(": ".join([f"exit code {code}", *last_lines]))
-
-
-def is_whole_snapshot(snapshot: bytes) -> bool:
-    """Whether a Consul snapshot's files match its SHA256SUMS (consul snapshot/archive.go)."""
-    files = {}
-    try:
-        with tarfile.open(fileobj=io.BytesIO(snapshot), mode="r:gz") as archive:
-            for entry in archive:
-                source = archive.extractfile(entry)
-                files[entry.name] = source.read() if source else b""
-    except (tarfile.TarError, EOFError, OSError, zlib.error):
-        return False
-    sums = files.pop("SHA256SUMS", b"").decode("latin-1").splitlines()
-    actual = [f"{hashlib.sha256(content).hexdigest()}  {name}" for name, content in files.items()]
-    return "state.bin" in files and sorted(sums) == sorted(actual)
 
 
 def _addresses_passing(

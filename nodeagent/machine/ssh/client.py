@@ -20,7 +20,7 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import IO, BinaryIO
+from typing import IO
 
 from nodeagent.core.errors import HostError, LoginError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
@@ -118,7 +118,12 @@ class SshClient:
         raise LoginError("log in to", machine, result.last_line[:MAX_MESSAGE_CHARACTERS], hint)
 
     def attach(
-        self, machine: str, script: str, *arguments: str, output: BinaryIO | None = None
+        self,
+        machine: str,
+        script: str,
+        *arguments: str,
+        output: IO[bytes] | None = None,
+        stdin: IO[bytes] | None = None,
     ) -> int:
         """Run a script whose output goes straight to the user, or to a file; return its exit code.
 
@@ -127,7 +132,7 @@ class SshClient:
         """
         command = self._ssh_command(machine, script, arguments)
         try:
-            exit_code = _run_with_sanitized_errors(command, output)
+            exit_code = _run_with_sanitized_errors(command, output, stdin)
         except OSError as error:
             raise HostError("run", "ssh", error) from error
         if exit_code == SSH_ERROR_EXIT_CODE:
@@ -247,13 +252,15 @@ def _parse_file_list(setting: str) -> tuple[str, ...]:
     return tuple(file for file in files if file not in ("", "none"))
 
 
-def _run_with_sanitized_errors(command: Sequence[str], output: BinaryIO | None) -> int:
+def _run_with_sanitized_errors(
+    command: Sequence[str], output: IO[bytes] | None, stdin: IO[bytes] | None
+) -> int:
     """Run a program, and return its exit code. Its errors pass through our standard error.
 
     That stream removes the escape sequences that a machine may send.
     """
     with subprocess.Popen(
-        command, stdin=subprocess.DEVNULL, stdout=output, stderr=subprocess.PIPE
+        command, stdin=stdin or subprocess.DEVNULL, stdout=output, stderr=subprocess.PIPE
     ) as process:
         assert process.stderr is not None
         while line := process.stderr.readline(CHUNK_BYTES):

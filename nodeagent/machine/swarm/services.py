@@ -146,10 +146,9 @@ def with_force_update(spec: JsonObject, value: int) -> JsonObject:
     return {**spec, "TaskTemplate": {**nested_object(spec, "TaskTemplate"), "ForceUpdate": value}}
 
 
-def without_constraint(service: SwarmService, constraint: str) -> JsonObject:
-    """Return a service's spec without this placement constraint."""
-    others = [each for each in service.template.constraints if each != constraint]
-    placement = {**nested_object(service.template.data, "Placement"), "Constraints": others}
+def with_constraints(service: SwarmService, constraints: list[str]) -> JsonObject:
+    """Return a service's spec with these placement constraints, and no others."""
+    placement = {**nested_object(service.template.data, "Placement"), "Constraints": constraints}
     return {**service.spec, "TaskTemplate": {**service.template.data, "Placement": placement}}
 
 

@@ -17,6 +17,18 @@ from nodeagent.machine.swarm.services import SwarmService
 from nodeagent.machine.swarm.task_template import Mount
 
 MAX_OUTPUT_BYTES = 1 << 16  # of a command; one that prints more is printing its dump
+_FRAME_HEADER_BYTES = 8
+# Runs $1 so that it fails if any command of a pipe does. The dash of Debian 12 cannot.
+_WITH_PIPEFAIL = """
+for shell in sh bash; do
+    $shell -o pipefail -c : 2>/dev/null && exec $shell -o pipefail -c "$1"
+done
+sh -c "$1" || exit
+case $1 in *[!\\|]\\|[!\\|]*)
+    echo "no shell here has pipefail, so it is not known that its pipe has worked"
+    exit 1
+esac
+"""
 _ANONYMOUS_VOLUME = re.compile(r"[0-9a-f]{64}")
 
 
@@ -108,6 +120,11 @@ class VolumeEngine(DockerDaemon):
             )
             return Volume(created)
 
+    def remove_volume(self, name: str) -> None:
+        """Remove a volume, unless a container has it."""
+        with self._call(f"remove the volume {name} on") as client, _ignore_other_state():
+            client.remove_volume(name)
+
     def containers(self) -> list[ListedContainer]:
         """Return all containers, the oldest first."""
         with self._call("list the containers of", JOIN_TIMEOUT_S) as client:
@@ -143,16 +160,24 @@ class VolumeEngine(DockerDaemon):
                 client.restart(container.id)
 
     def run_in(self, container_id: str, command: str, timeout_s: float) -> None:
-        """Run a shell command in a container; raises HostError if it fails or prints its dump."""
-        output = b""
+        """Run a shell command in a container; raises HostError if it fails or prints its dump.
+
+        It has no terminal, on which a client would wait for a password.
+        """
+        stream = b""
         with self._call("run the dump in a container of", timeout_s) as client:
-            exec_id = client.exec_create(container_id, ["sh", "-c", command], tty=True)["Id"]
+            words = ["sh", "-c", _WITH_PIPEFAIL, "sh", command]
+            exec_id = client.exec_create(container_id, words)["Id"]
             url = f"{client.base_url}/v{client.api_version}/exec/{exec_id}/start"
-            for chunk in client.post(url, json={"Tty": True}, stream=True).iter_content(1024):
-                output += chunk
-                if len(output) > MAX_OUTPUT_BYTES:
+            for chunk in client.post(url, json={}, stream=True).iter_content(1024):
+                stream += chunk
+                if len(stream) > MAX_OUTPUT_BYTES:
                     raise HostError("run", "the dump", "it has to write into a volume, not print")
             code = client.exec_inspect(exec_id)["ExitCode"]
+        output = b""
+        while stream:  # the Engine sends frames, whose header ends with their length
+            end = _FRAME_HEADER_BYTES + int.from_bytes(stream[4:_FRAME_HEADER_BYTES], "big")
+            output, stream = output + stream[_FRAME_HEADER_BYTES:end], stream[end:]
         if code != 0:
             last_lines = output.decode("utf-8", "replace").strip().splitlines()[-1:]
             raise HostError("run", "the dump", ": ".join([f"exit code {code}", *last_lines]))

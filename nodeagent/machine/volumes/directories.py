@@ -10,6 +10,7 @@ import contextlib
 import ctypes
 import os
 import stat
+import struct
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import NamedTuple
@@ -23,6 +24,7 @@ from nodeagent.machine.process.subprocesses import run, run_to_end
 _RSYNC = ("rsync", "-aHAXS", "--numeric-ids", "--delete", "--modify-window=-1")
 _FILES_VANISHED = 24  # rsync's exit code
 _AT_FDCWD, _RENAME_EXCHANGE = -100, 2  # renameat2(2)
+_STATX_BTIME, _STATX_BYTES, _BTIME_OFFSET = 0x800, 256, 80  # statx(2)
 _BLOCK_BYTES = 512  # the unit of `st_blocks`
 
 
@@ -49,6 +51,27 @@ def changes_since(top: Path, since: float) -> frozenset[ChangedFile]:
 def size(top: Path) -> int:
     """Return the bytes that it takes on the disk."""
     return sum(status.st_blocks * _BLOCK_BYTES for _, status in _walk(top))
+
+
+def content_size(top: Path) -> int:
+    """Return the bytes in its files, without their holes."""
+    files = (status for _, status in _walk(top) if stat.S_ISREG(status.st_mode))
+    return sum(min(status.st_size, status.st_blocks * _BLOCK_BYTES) for status in files)
+
+
+def created(path: Path) -> str:
+    """Return when it was created, in s since 1970; a rename does not change that.
+
+    An inode's number would not do, since the next directory gets that of one that was removed. It
+    is taken only where the file system records no such time, as `0.NUMBER`.
+    """
+    status = ctypes.create_string_buffer(_STATX_BYTES)
+    if ctypes.CDLL(None, use_errno=True).statx(_AT_FDCWD, bytes(path), 0, _STATX_BTIME, status):
+        raise HostError("read", path, os.strerror(ctypes.get_errno()))
+    if not struct.unpack_from("I", status)[0] & _STATX_BTIME:
+        return f"0.{inode(path)}"
+    seconds, nanoseconds = struct.unpack_from("qI", status, _BTIME_OFFSET)
+    return f"{seconds}.{nanoseconds:09}"
 
 
 def _walk(top: Path) -> Iterator[tuple[str, os.stat_result]]:

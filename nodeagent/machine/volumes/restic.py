@@ -2,28 +2,52 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
+import platform
 import re
+import secrets
 import shlex
+import tempfile
 import time
 import urllib.parse
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import field
 from pathlib import Path
+from typing import IO
 
-from nodeagent.core import json_text
-from nodeagent.core.durations import DAY_S
+from nodeagent.core import json_text, paths
+from nodeagent.core.durations import DAY_S, MINUTE_S
 from nodeagent.core.errors import CommandFailed, HostError, Secret
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.json_view import JsonView, attribute, number, text, texts
 from nodeagent.core.redaction import REDACTED, is_secret_name, redact
+from nodeagent.core.versions import version_numbers
 from nodeagent.machine.docker.timestamps import read_time
-from nodeagent.machine.process.subprocesses import run_to_end
+from nodeagent.machine.volumes import restic_process
+from nodeagent.machine.volumes.restic_process import Call, Outcome
 
 TIMEOUT_S = DAY_S  # for a transfer; the next attempt does not repeat what this one has sent
-OPEN_TIMEOUT_S = 60  # since 0.17, restic retries each request for a quarter of an hour
+OPEN_TIMEOUT_S = 30  # since 0.17, restic retries each request for a quarter of an hour
+LIST_TIMEOUT_S = 10 * MINUTE_S
+STALE_LOCK_S = 30 * MINUTE_S  # restic internal/restic/lock.go; it renews its locks every 5 minutes
+SSH_KEY_FILE = "restic.ssh-key"
+KNOWN_HOSTS_FILE = "restic.known_hosts"
+# ssh is to ask nothing, and to end when the server is gone.
+_SSH_OPTIONS = ("-oBatchMode=yes", "-oConnectTimeout=20", "-oServerAliveInterval=20")
 _SOME_FILES_UNREAD = 3  # the exit code of a backup that has made its snapshot nevertheless
 _BUCKET_THEN_PATH = ("b2", "azure", "gs", "swift")  # their addresses are KIND:BUCKET:PATH
+_PACKAGES_BY_KIND = {"sftp": {"ssh": "openssh-client"}, "rclone": {"rclone": "rclone"}}
 _SYSTEM_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
+# How the kernel, SFTP, rest-server, S3, B2, Google, Azure and Swift say that a file is not there.
+_NO_REPOSITORY = re.compile(
+    r"(?i)repository does not exist|unable to open config file: (?!.*(lookup|dial tcp))"
+    r".*(no such file|does ?n[o']t exist|\b404\b|not ?found)"
+)
+
+
+class NoRepository(CommandFailed):
+    """The storage has answered that there is no repository at the address."""
 
 
 class Snapshot(JsonView):
@@ -32,6 +56,13 @@ class Snapshot(JsonView):
     id = text("id")
     taken_at = attribute("time", read_time)
     tags = texts("tags")
+    size = number("summary.total_bytes_processed", -1)  # restic records it since 0.17
+    _paths = texts("paths")
+
+    @property
+    def name(self) -> str:
+        """The name of the one file or directory that it has."""
+        return "".join(self._paths[:1]).rpartition("/")[2]
 
 
 class BackupResult(JsonView):
@@ -45,39 +76,76 @@ class _Statistics(JsonView):
     size = number("total_size")
 
 
+class _Lock(JsonView):
+    renewed_at = attribute("time", read_time)
+    hostname = text("hostname")
+    pid = number("pid")
+
+    @property
+    def is_stale(self) -> bool:
+        if self.hostname != platform.node():
+            return time.time() - self.renewed_at > STALE_LOCK_S
+        with contextlib.suppress(OSError):
+            return not Path(f"/proc/{self.pid}/comm").read_text().startswith("restic")
+        return True
+
+
 @frozen_dataclass
 class Restic:
     """A repository, and what opens it. Every method raises HostError."""
 
     address: str
     password: Secret
-    variables: Mapping[str, Secret]  # the credentials of the storage
-    cache: Path
-    ssh_options: tuple[str, ...] = ()  # for an address that begins with `sftp:`
+    # The credentials of the storage. A variable whose value is the name of a file gets its path.
+    variables: Mapping[str, Secret] = field(default_factory=dict)
+    files: Mapping[str, str] = field(default_factory=dict, repr=False)
+    cache: Path | None = None
+    is_read_only: bool = False
+    run_process: Callable[[Call, IO[bytes]], Outcome] = restic_process.run
 
-    def prepare(self) -> None:
-        """Remove the locks of processes that were killed; create the repository if it is new."""
+    # -- writing
+
+    def create(self) -> None:
+        """Only after NoRepository: up to 0.14, this replaces a repository that it cannot read."""
+        self._run("init", timeout_s=OPEN_TIMEOUT_S)
+
+    def remove_stale_locks(self) -> None:
+        """Open the repository, and remove the locks of processes that were killed.
+
+        A plain `restic unlock` sends SIGHUP to the process id in a lock, which may be another
+        program's by now.
+        """
+        lock_ids = self._list("locks")
+        if lock_ids and all(map(self._is_stale, lock_ids)):
+            self._run("unlock", "--remove-all", timeout_s=OPEN_TIMEOUT_S)
+
+    def _is_stale(self, lock_id: str) -> bool:
         try:
-            self._run("unlock", timeout_s=OPEN_TIMEOUT_S)
-        except CommandFailed as error:
-            try:
-                self._run("init", timeout_s=OPEN_TIMEOUT_S)  # which never replaces a repository
-            except CommandFailed as init_error:
-                is_there = "already" in init_error.output
-                raise (error if is_there else init_error) from None
+            output = self._run("cat", "--no-lock", "lock", lock_id, timeout_s=OPEN_TIMEOUT_S)
+        except HostError:  # it was released meanwhile, or its process was killed while it wrote it
+            return set(self._list("locks")) == {lock_id}
+        return _Lock(_parse_json(output)).is_stale
+
+    def try_writing(self) -> None:
+        """Have restic write a lock, and remove it again."""
+        self._run("list", "snapshots", timeout_s=OPEN_TIMEOUT_S)
 
     def back_up(
-        self, path: Path, host: str, at: float, tags: Iterable[str]
+        self, path: Path, host: str, at: float, tags: Iterable[str], parent_id: str = ""
     ) -> tuple[BackupResult, bool]:
-        """Store a file or directory under its last name; also return whether all could be read."""
+        """Store a file or directory under its last name; also return whether all could be read.
+
+        Files that seem unchanged since the snapshot `parent_id` are not read again.
+        """
         timestamp = time.strftime("%Y-%m-%d %H:%M:%S", time.gmtime(at))
         options = [f"--host={host}", f"--time={timestamp}", *(f"--tag={tag}" for tag in tags)]
+        options.append(f"--parent={parent_id}" if parent_id else "--force")
         code, output = self._call(
             *("backup", "--json", "--quiet", "--cleanup-cache", *options, "--", path.name),
             directory=path.parent,
             allowed_codes=(0, _SOME_FILES_UNREAD),
         )
-        result = BackupResult(self._last_json(output))
+        result = BackupResult(_parse_json(_last_line(output)))
         if not result.snapshot_id:
             raise HostError("run", "restic backup", "it names no snapshot")
         return result, code == 0
@@ -85,23 +153,66 @@ class Restic:
     def add_tag(self, tag: str, snapshot_ids: Sequence[str]) -> None:
         self._run("tag", f"--add={tag}", *snapshot_ids)
 
-    def forget(self, keep_options: Sequence[str]) -> None:
-        """Apply a policy to each set of snapshots with the same tags, and free their space."""
-        self._run("forget", "--quiet", "--group-by=tags", "--prune", *keep_options)
+    def forget(self, snapshot_ids: Sequence[str]) -> None:
+        """Remove these snapshots, and free their space."""
+        self._run("forget", "--quiet", "--prune", *snapshot_ids)
+        if not set(snapshot_ids).isdisjoint(self._list("snapshots")):  # it may exit with 0 then
+            raise HostError("run", "restic forget", "the storage has not removed the snapshots")
 
-    def snapshots(self) -> list[Snapshot]:
-        listed = self._last_json(self._run("snapshots", "--json", "--no-lock"))
-        return [Snapshot(each) for each in listed] if isinstance(listed, list) else []
+    # -- reading
 
-    def size(self, snapshot: Snapshot) -> int:
-        """Return how many bytes a restore of this snapshot writes."""
-        output = self._run("stats", "--json", "--no-lock", snapshot.id)
-        return _Statistics(self._last_json(output)).size
+    def try_reading(self) -> None:
+        """Fail within OPEN_TIMEOUT_S if the storage is away; a transfer would keep trying."""
+        self._list("locks")
 
-    def restore(self, snapshot: Snapshot, directory: Path) -> None:
-        errors = self._run("restore", "--no-lock", f"--target={directory}", snapshot.id)
-        if count := re.search(r"There were \d+ errors", errors):  # 0.11 exits with 0 then
-            raise HostError("run", "restic restore", count[0].lower())
+    def snapshots(self) -> tuple[list[Snapshot], list[str]]:
+        """Return the snapshots, and the ids of those that restic cannot read and leaves out."""
+        ids = self._list("snapshots")
+        if not ids:
+            return [], []
+        output = self._run("snapshots", "--json", "--no-lock", timeout_s=LIST_TIMEOUT_S)
+        listed = _parse_json(_last_line(output))
+        snapshots = [Snapshot(each) for each in listed] if isinstance(listed, list) else []
+        left_out = set(ids) - {snapshot.id for snapshot in snapshots}
+        if left_out:  # they may have been forgotten meanwhile
+            left_out &= set(self._list("snapshots"))
+        return snapshots, sorted(left_out)
+
+    def size(self, snapshot_id: str) -> int:
+        """Return the bytes in the files of a snapshot, with their holes."""
+        output = self._run("stats", "--json", "--no-lock", snapshot_id, timeout_s=LIST_TIMEOUT_S)
+        return _Statistics(_parse_json(_last_line(output))).size
+
+    def check(self, part: int, parts: int) -> None:
+        """Check the repository's structure, and read one of so many parts of its data, from 1."""
+        self._run("check", "--quiet", "--no-lock", f"--read-data-subset={part}/{parts}")
+
+    def keeps_holes(self) -> bool:
+        """Whether `restore` can write sparse files."""
+        version = re.search(r"\d+\.\d+", self._run("version"))
+        return version is not None and version_numbers(version[0]) >= (0, 15)
+
+    def restore(self, snapshot_id: str, directory: Path, *, is_sparse: bool) -> None:
+        options = ["--no-lock", f"--target={directory}", *(["--sparse"] if is_sparse else [])]
+        output = self._run("restore", *options, snapshot_id)
+        if count := re.search(r"There were \d+ errors", output):  # 0.11 exits with 0 then
+            raise CommandFailed("restic restore", 0, count[0].lower())
+
+    @contextlib.contextmanager
+    def downloaded(self, snapshot_id: str, name: str) -> Iterator[Path]:
+        """Yield a temporary copy, on this computer, of the file that a snapshot has."""
+        with tempfile.TemporaryDirectory(prefix="nodeagent-") as directory:
+            path = Path(directory, name)
+            with path.open("w+b") as file:
+                self._run_into(file, ("dump", "--no-lock", snapshot_id, f"/{name}"))
+            yield path
+
+    # -- running
+
+    def _list(self, kind: str) -> list[str]:
+        """Return the ids of the locks or the snapshots. It fails soon if the storage is away."""
+        output = self._run("list", kind, "--no-lock", timeout_s=OPEN_TIMEOUT_S)
+        return re.findall(r"^[0-9a-f]{64}$", output, re.MULTILINE)
 
     def _run(self, *arguments: str, timeout_s: float = TIMEOUT_S) -> str:
         return self._call(*arguments, timeout_s=timeout_s)[1]
@@ -113,22 +224,60 @@ class Restic:
         timeout_s: float = TIMEOUT_S,
         allowed_codes: Sequence[int] = (0,),
     ) -> tuple[int, str]:
-        """Return the exit code and the output. Secrets are in no argument, which all can read."""
+        """Return the exit code and the output."""
+        try:
+            with tempfile.TemporaryFile() as output:
+                code = self._run_into(output, arguments, directory, timeout_s, allowed_codes)
+                output.seek(0)
+                return code, output.read().decode("utf-8", "replace")
+        except OSError as error:
+            raise HostError("run", "restic", error) from error
+
+    def _run_into(
+        self,
+        output: IO[bytes],
+        arguments: Sequence[str],
+        directory: Path = Path("/"),
+        timeout_s: float = TIMEOUT_S,
+        allowed_codes: Sequence[int] = (0,),
+    ) -> int:
+        """Return the exit code. Every command passes here."""
+        name = f"restic {arguments[0]}"
+        is_reading = "--no-lock" in arguments or arguments[0] == "version"
+        if self.is_read_only and not is_reading:
+            raise HostError("run", name, "a rehearsal writes nothing to the storage")
+        outcome = self.run_process(self._prepare(arguments, directory, timeout_s), output)
+        code, cause = outcome["exit_code"], self._cause(outcome["errors"])
+        if code is None:
+            raise HostError("run", name, f"no end within {timeout_s:g} s; {cause}".rstrip("; "))
+        if code in allowed_codes:
+            return code
+        raise (NoRepository if _NO_REPOSITORY.search(cause) else CommandFailed)(name, code, cause)
+
+    def _prepare(self, arguments: Sequence[str], directory: Path, timeout_s: float) -> Call:
+        """Secrets are in no argument, which all can read."""
+        files_directory = f"{paths.RESTIC_FILES_PREFIX}{secrets.token_hex(8)}"
+        variables = {name: value.reveal() for name, value in self.variables.items()}
+        used = self.files.keys() & {SSH_KEY_FILE, KNOWN_HOSTS_FILE, *variables.values()}
+        names = {file: file.replace("/", "_") for file in used}
+        file_paths = {file: f"{files_directory}/{name}" for file, name in names.items()}
         environment = {
             "PATH": _SYSTEM_PATH,
             "HOME": "/root",
-            **{name: value.reveal() for name, value in self.variables.items()},
+            **{name: file_paths.get(value, value) for name, value in variables.items()},
             "TZ": "UTC",
             "RESTIC_REPOSITORY": self.address,
             "RESTIC_PASSWORD": self.password.reveal(),
-            "RESTIC_CACHE_DIR": str(self.cache),
         }
-        command = ["restic", *_sftp_options(self.address, self.ssh_options), *arguments]
-        name = f"restic {arguments[0]}"
-        result = run_to_end(name, command, timeout_s, environment=environment, directory=directory)
-        if result.returncode not in allowed_codes:
-            raise CommandFailed(name, result.returncode, self._cause(result.stderr))
-        return result.returncode, result.stdout
+        cache = f"--cache-dir={self.cache}" if self.cache else "--no-cache"
+        return {
+            "command": ["restic", cache, *_sftp_options(self.address, file_paths), *arguments],
+            "environment": environment,
+            "directory": str(directory),
+            "timeout_s": timeout_s,
+            "files_directory": files_directory,
+            "files": {name: self.files[file] for file, name in names.items()},
+        }
 
     def _cause(self, errors: str) -> str:
         """Return the lines that say why restic has failed, without the credentials."""
@@ -138,14 +287,25 @@ class Restic:
         lines = [_plain_message(line) for line in errors.splitlines() if line.strip()]
         of_ssh = [line for line in lines if line.startswith("subprocess ")][-1:]
         fatal = [line for line in lines if re.search("^Fatal: |already locked", line)][:1]
-        return redact("; ".join([*of_ssh, *(fatal or lines[:1])])).replace("Fatal: ", "")
+        is_summary = not fatal or re.search(r"contains errors|were \d+ errors", fatal[0])
+        first = lines[:1] if is_summary else []
+        return redact("; ".join(dict.fromkeys([*of_ssh, *fatal, *first]))).replace("Fatal: ", "")
 
-    @staticmethod
-    def _last_json(output: str) -> object:
-        try:
-            return json_text.parse_response(output.strip().rpartition("\n")[2])
-        except ValueError as error:
-            raise HostError("run", "restic", f"unclear answer: {error}") from error
+
+def _last_line(output: str) -> str:
+    return output.strip().rpartition("\n")[2]
+
+
+def _parse_json(output: str) -> object:
+    try:
+        return json_text.parse_response(output)
+    except ValueError as error:
+        raise HostError("run", "restic", f"unclear answer: {error}") from error
+
+
+def packages_for(address: str) -> dict[str, str]:
+    """Return the packages that restic needs for an address, by the program that each has."""
+    return {"restic": "restic", **_PACKAGES_BY_KIND.get(address.partition(":")[0], {})}
 
 
 def _plain_message(line: str) -> str:
@@ -163,10 +323,15 @@ def address_below(address: str, name: str) -> str:
     return f"{address}{name}" if address.endswith((":", "/")) else f"{address}/{name}"
 
 
-def _sftp_options(address: str, ssh_options: Sequence[str]) -> list[str]:
+def _sftp_options(address: str, file_paths: Mapping[str, str]) -> list[str]:
     """Before 0.16.1, ssh can be given options only by replacing its whole command line."""
-    if not address.startswith("sftp:") or not ssh_options:
+    if not address.startswith("sftp:"):
         return []
+    ssh_options = list(_SSH_OPTIONS)
+    if SSH_KEY_FILE in file_paths:
+        ssh_options += ["-i", file_paths[SSH_KEY_FILE]]
+    if KNOWN_HOSTS_FILE in file_paths:
+        ssh_options.append(f"-oUserKnownHostsFile={file_paths[KNOWN_HOSTS_FILE]}")
     if address.startswith("sftp://"):
         destination = f"ssh://{urllib.parse.urlsplit(address).netloc}"
     else:

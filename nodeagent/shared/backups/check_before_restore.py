@@ -9,6 +9,7 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.backup.protocol import BackupTools
 from nodeagent.machine.protocols import Files, Pki
 from nodeagent.shared.backups import contents
+from nodeagent.shared.backups.choice import Selection
 from nodeagent.shared.backups.contents import Backup
 from nodeagent.spec.cluster_secrets import ServerSecrets
 from nodeagent.spec.secrets_file import load, parse
@@ -23,6 +24,7 @@ class RestoreSource:
     backup: Backup
     # For the new machines: the owner's secrets, or the backup's if those are newer.
     keys: ServerSecrets | None
+    selection: Selection = Selection()  # of the volumes' backups
 
 
 def open_local_file(

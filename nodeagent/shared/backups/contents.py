@@ -6,18 +6,24 @@ Every later release has to read these parts, so add to them and never change the
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
-from dataclasses import field
+from collections.abc import Mapping, Sequence
+from dataclasses import field, replace
 from pathlib import Path
 
 from nodeagent.core import json_records, json_text
 from nodeagent.core.errors import RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.machine.backup import consul_snapshot
 from nodeagent.machine.backup.protocol import BackupTools
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.protocols import Pki
 from nodeagent.machine.swarm.raft_store import SwarmStore
-from nodeagent.shared.records.backup_records import FormerNode
+from nodeagent.machine.swarm.services import SwarmService
+from nodeagent.shared.backups.repository_names import lineage_id
+from nodeagent.shared.disruption.mounts_that_count_as_data import SharedStorage
+from nodeagent.shared.records.backup_records import FormerNode, RestoreRecord
+from nodeagent.shared.records.kv_keys import KvKeys
+from nodeagent.shared.records.volume_records import Repository
 from nodeagent.spec.cluster_secrets import Secrets, ServerSecrets
 
 OBJECT_KINDS = ("service", "secret", "config", "network")  # the Swarm objects that have a name
@@ -37,6 +43,16 @@ class BackupManifest:
     nodes: tuple[FormerNode, ...] = ()
     swarm_index: int = 0  # the Raft index of a native Swarm
     swarm_term: int = 0
+    # Release 0.3.0 and earlier ones wrote none of these; `read` takes them from Consul's snapshot.
+    lineage: str = ""  # see `lineage_id`
+    restored_at: json_records.Seconds = 0.0  # when that cluster was restored; 0: it was created
+    repositories: tuple[Repository, ...] = ()  # those with volumes, also of lost machines
+    shared: Mapping[str, SharedStorage] = field(default_factory=dict)  # by the node's name
+
+    @property
+    def repository_names(self) -> list[str]:
+        of_nodes = [node.repository for node in self.nodes if node.repository]
+        return sorted({*of_nodes, *(repository.name for repository in self.repositories)})
 
 
 @frozen_dataclass
@@ -63,6 +79,10 @@ class Backup:
             parts["swarm.pb"] = self.store.dump()
             parts["swarm.json"] = json.dumps(self.listed).encode()
         return parts
+
+    @property
+    def services(self) -> dict[str, SwarmService]:
+        return {name: SwarmService(each) for name, each in self.objects_by_name("service").items()}
 
     def objects_by_name(self, kind: str) -> dict[str, JsonObject]:
         """Return the Swarm objects of one of OBJECT_KINDS, by their names."""
@@ -96,6 +116,8 @@ def read(tools: BackupTools, path: Path, key: bytes, into: Path | None = None) -
         store = None
         if "swarm.pb" in parts:
             store = SwarmStore.parse(manifest.swarm_index, manifest.swarm_term, parts["swarm.pb"])
+        if not manifest.lineage:
+            manifest = _completed(manifest, parts["consul.snap"], store)
         return Backup(
             manifest,
             spec=parts["node.yaml"].decode("utf-8", "surrogateescape"),
@@ -107,3 +129,29 @@ def read(tools: BackupTools, path: Path, key: bytes, into: Path | None = None) -
         )
     except (ValueError, TypeError, KeyError, AttributeError) as error:
         raise RefusedError(f"{path} lacks a part of a backup: take another one") from error
+
+
+def _completed(
+    manifest: BackupManifest, snapshot: bytes, store: SwarmStore | None
+) -> BackupManifest:
+    """Return the manifest of an earlier release with what that has only in Consul's keys."""
+    keys = KvKeys(f"nodeagent/{manifest.cluster}/")
+    values = consul_snapshot.json_values(snapshot, keys.prefix)
+    restored = RestoreRecord.parse(values.get(keys.restored, ""))
+    restored_at = restored.at if restored else 0.0
+    repositories = [
+        json_records.parse(Repository, text)
+        for key, text in values.items()
+        if key.startswith(keys.repository(""))
+    ]
+    shared = {
+        node.name: json_records.parse(SharedStorage, values.get(keys.shared_storage(node.name)))
+        for node in manifest.nodes
+    }
+    return replace(
+        manifest,
+        lineage=lineage_id(store.swarm_id if store else "", restored_at),
+        restored_at=restored_at,
+        repositories=tuple(filter(None, repositories)),
+        shared={name: storage for name, storage in shared.items() if storage},
+    )

@@ -8,8 +8,6 @@ from nodeagent.core.errors import Problem, Secret, SpecError
 
 PREFIX = "restic."
 VARIABLES_FILE = "restic.env"
-SSH_KEY_FILE = "restic.ssh-key"
-KNOWN_HOSTS_FILE = "restic.known_hosts"
 MAX_CHARACTERS = 64_000  # of all files together; each node gets them in one key of Consul
 _ASSIGNMENT = re.compile(r"""(?:export\s+)?([A-Za-z_]\w*)\s*=\s*(["']?)([^\0]*)\2""", re.ASCII)
 

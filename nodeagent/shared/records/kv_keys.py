@@ -120,6 +120,16 @@ class KvKeys:
         return f"{self.prefix}worker/volumes"
 
     @property
+    def awaited_volumes(self) -> str:
+        """The volumes that no container is to mount empty."""
+        return f"{self.prefix}worker/awaited-volumes"
+
+    @property
+    def storage_maintenance(self) -> str:
+        """The daily work on the repository that has the cluster's own backups."""
+        return f"{self.prefix}volumes/maintenance"
+
+    @property
     def balance(self) -> str:
         """The servers' progress in rebalancing tasks: see agent/features/drain/rebalance.py."""
         return f"{self.prefix}swarm/balance"
@@ -143,9 +153,9 @@ class KvKeys:
         """Which volumes a machine's restic repository has."""
         return f"{self.prefix}volumes/repositories/{name}"
 
-    def restore_order(self, order_id: str) -> str:
+    def volume_restore(self, restore_id: str) -> str:
         """Which volumes a node is to restore, or has restored."""
-        return f"{self.prefix}volumes/restores/{order_id}"
+        return f"{self.prefix}volumes/wanted/{restore_id}"
 
     def tunnel_report(self, node: str) -> str:
         """This node's public key for WireGuard, and its phase."""

@@ -6,19 +6,26 @@ All times are in seconds since 1970. docs/decisions/0028-volumes.md says who wri
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Mapping
 from dataclasses import field
 from typing import Any, Literal
 
-from nodeagent.core import json_records
+from nodeagent.core import json_records, paths
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.json_records import Seconds
 from nodeagent.shared.backups.overdue import is_overdue
+from nodeagent.shared.records.worker_records import Name
+
+NEW_REPOSITORY = f"sudo rm {paths.VOLUMES_SECRET}"  # the command that gives a node one
+FORMAT = 2  # of these records; release 0.3.0 has 1
 
 #: `consistent`: all files are as they were at one instant. `dump`: only the owner's dump is whole.
 Consistency = Literal["", "consistent", "dump", "inconsistent"]
 RepositoryProblem = Literal["", "unreachable", "full", "locked"]
-RestoreState = Literal["pending", "done", "failed"]
+#: The states of a `VolumeRestore`, in their order. `waiting`: it has no backups or no node yet.
+#: `done`: the data is in place, and its services have yet to start.
+RestoreState = Literal["waiting", "downloading", "exchanging", "done", "ended"]
 
 
 @frozen_dataclass
@@ -43,16 +50,62 @@ class VolumeState:
 
 
 @frozen_dataclass
-class RestoreResult:
-    """What a node has done about a `RestoreOrder`."""
+class VolumeBackup:
+    """One snapshot of a volume in the storage."""
 
-    state: RestoreState = "pending"
+    volume: str
+    repository: str
+    snapshot_id: str
+    taken_at: float
+    size: int  # in bytes; -1: it is not known yet
+    consistency: Consistency
+    serial: int = 0  # counts the repository's backups, whatever the clock says; 0.3.0 has none
+    created: str = ""  # when the volume's directory was made: that tells it from its successors
+    is_restored: bool = False  # a restore has made that directory
+    services: tuple[str, ...] = ()
+    stored_with: tuple[str, ...] = ()  # the other volumes that were copied at the same instant
+
+    @property
+    def node(self) -> str:
+        return self.repository.rpartition("-")[0]
+
+
+@frozen_dataclass
+class Download:
+    """A volume that a node has downloaded beside its place."""
+
+    place: str
+    inode: int  # of the downloaded directory, by which it is found after a kill
+    line: str  # for the owner
+
+
+@frozen_dataclass
+class RestoreResult:
+    """What a node has done about a `VolumeRestore`."""
+
+    state: Literal["pending", "downloaded", "exchanging", "done", "failed"] = "pending"
     at: Seconds = 0.0
     message: str = ""
     settings: str = ""  # as in `VolumeReport`
-    # For each volume that is downloaded whole, the inode of its directory and a line for the owner.
-    inodes: Mapping[str, int] = field(default_factory=dict)
-    lines: Mapping[str, str] = field(default_factory=dict)
+    is_damaged: bool = False  # it has failed for its backup, and not for the storage or the node
+    exchanged_at: Seconds = 0.0  # by the node's clock
+    downloads: Mapping[str, Download] = field(default_factory=dict)  # by the volume's name
+
+
+@frozen_dataclass
+class Maintenance:
+    """The daily work on one repository: its retention, and reading a part of it."""
+
+    repository: str = ""  # a digest of its address, which may have a password
+    at: Seconds = 0.0
+    parts_read: int = 0  # that were whole, since the repository was made
+    damage: str = ""  # what restic has found in the next part
+    error: str = ""  # why that work was not done
+
+    def continued_for(self, address: str, now: float) -> Maintenance:
+        """Return the record for the repository at an address; a new one's begins now."""
+        digest = hashlib.sha256(address.encode()).hexdigest()[:16]
+        return self if self.repository == digest else Maintenance(digest, now)
 
 
 @frozen_dataclass
@@ -65,14 +118,26 @@ class VolumeReport:
     attempts: int = 0  # since the last one that succeeded
     settings: str = ""  # a digest of the repository's address and credentials that it had
     requested_at: Seconds = 0.0  # the last `backup --now` that it knew of
-    pruned_at: Seconds = 0.0
+    maintenance: Maintenance = Maintenance()
     error: str = ""  # why the whole attempt has failed
     problem: RepositoryProblem = ""
-    restores: Mapping[str, RestoreResult] = field(default_factory=dict)  # by the order's id
+    restores: Mapping[str, RestoreResult] = field(default_factory=dict)  # by their ids
+    # `VolumeBackup.created` of each volume's directory that a restore has made, by its name.
+    restored: Mapping[str, str] = field(default_factory=dict)
 
     @classmethod
     def parse(cls, text: str | None) -> VolumeReport:
         return json_records.parse(cls, text) or cls()
+
+    def failures(self, node: str) -> list[str]:
+        """Return what is wrong with the node's repository."""
+        failures = [self.error] if self.error else []
+        if self.maintenance.damage:
+            failures.append(
+                f"its repository is damaged, and new backups in it may be too: "
+                f"{self.maintenance.damage}; to begin another, run this on {node}: {NEW_REPOSITORY}"
+            )
+        return failures
 
     def overdue(self, every_s: int, now: float) -> list[VolumeState]:
         active = [volume for volume in self.volumes if volume.is_active]
@@ -87,6 +152,9 @@ class NodeVolumes:
     # so none can ask for that repository's password.
     secret: str = field(repr=False)
     report: VolumeReport
+    format: int = 1
+    consul_id: str = ""  # a machine that takes this one's name finds this record at first
+    blocked: tuple[str, ...] = ()  # the awaited volumes that no container can mount here
 
 
 @frozen_dataclass
@@ -99,29 +167,106 @@ class Repository:
 
 
 @frozen_dataclass
-class RestoreOrder:
-    """The servers' record that a node is to restore volumes from a repository."""
+class WantedVolume:
+    """A volume that a restore is to bring."""
 
-    id: str
-    at: Seconds
-    node: str
-    consul_id: str  # of that node, so that no later machine with its name carries it out
-    repository: str
-    volume: str  # "": all that a service mounts, after a restore of the cluster
-    services: tuple[str, ...]  # those that may run on the node afterwards
-    before: Seconds = 0.0  # the newest backup up to this time; 0: the newest
-    state: RestoreState = "pending"
-    message: str = ""
+    name: str
+    mount: Any = field(repr=False)  # as in the spec of a service
+    former_name: str = ""  # in its backups, if that is another one
+    backup: VolumeBackup | None = None  # once it is chosen
+
+    @property
+    def stored_name(self) -> str:
+        return self.former_name or self.name
 
 
 @frozen_dataclass
-class GrantedOrder:
-    """A pending order with what the node needs for it."""
+class VolumeRestore:
+    """The servers' record of volumes that one node is to get, all from one backup."""
 
-    order: RestoreOrder
-    password: str = field(repr=False)
-    mounts: tuple[Any, ...]  # what it may restore, as in the specs of services
+    id: str
+    at: Seconds
+    volumes: tuple[WantedVolume, ...]
+    services: tuple[str, ...]  # those that mount them
+    repository: str = ""  # of the machine that has had them last
+    node: str = ""  # the one that gets them
+    consul_id: str = ""  # of that node, so that no later machine with its name carries it out
+    state: RestoreState = "waiting"
+    batch: str = ""  # restores with the same one exchange their volumes together, or not at all
+    is_awaited: bool = False  # the data is missing, so its services wait from the start
+    is_automatic: bool = False  # it is part of a cluster's restore, which chooses and retries
+    keeps_existing: bool = False  # volumes that the node still has are newer, and stay
+    # For each service, the Swarm's ids of the nodes on which it runs with other data.
+    other_nodes: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
+    replaces: tuple[str, ...] = ()  # the lost machines' repositories whose volumes these are
+    message: str = ""  # once it is done, a line for each volume
+    error: str = ""
+    is_damaged: bool = False  # the error is that of its backups
+    fix: tuple[str, ...] = ()  # the arguments of `nodeagent restore` that help after the error
+
+    @property
+    def names(self) -> list[str]:
+        return [volume.name for volume in self.volumes]
+
+    @property
+    def is_unfinished(self) -> bool:
+        return self.state in ("waiting", "downloading", "exchanging")
+
+    @property
+    def holds_services(self) -> bool:
+        """Whether its services may run only where it says. They run on during a download."""
+        if self.state == "downloading":
+            return self.is_awaited
+        return self.state in ("waiting", "exchanging", "done")
+
+
+@frozen_dataclass
+class AwaitedVolume:
+    """A volume that no container is to mount empty. Workers read this, so it has only names."""
+
+    name: Name  # "" for a bind mount
+    labels: Mapping[Name, Name] = field(default_factory=dict)
+    path: tuple[Name, ...] = ()  # the parts of its directory, where Docker does not choose that
+    exempt_nodes: tuple[Name, ...] = ()  # by their ids in the Swarm
+    # If these are set, it is awaited only by a machine with that name and another repository.
+    lost_node: Name = ""
+    lost_repository: Name = ""
+
+    @property
+    def source(self) -> str:
+        """Its name, as everywhere else."""
+        return self.name or "/" + "/".join(self.path)
+
+
+@frozen_dataclass
+class AwaitedVolumes:
+    """The value of `KvKeys.awaited_volumes`."""
+
+    volumes: tuple[AwaitedVolume, ...] = ()
+
+
+@frozen_dataclass
+class GrantedRestore:
+    """An unfinished restore, with what the node needs for it."""
+
+    id: str
+    volumes: tuple[WantedVolume, ...]
+    password: str = field(repr=False)  # of the repository that has their backups
+    keeps_existing: bool
     is_retried: bool  # only while a service waits for it, or it could surprise the owner days later
+    may_exchange: bool  # all of its batch is downloaded, and its services are held
+
+
+@frozen_dataclass
+class _Order:
+    id: str
+
+
+@frozen_dataclass
+class _GrantedOrder:
+    """How a server of release 0.3.0 asks for a restore."""
+
+    order: _Order
 
 
 @frozen_dataclass
@@ -134,7 +279,8 @@ class Grant:
     # nodeagent's labels of the services that have tasks on the node; a worker cannot read them.
     labels: Mapping[str, Mapping[str, str]] = field(repr=False)
     requested_at: Seconds = 0.0
-    orders: tuple[GrantedOrder, ...] = ()
+    orders: tuple[_GrantedOrder, ...] = ()
+    restores: tuple[GrantedRestore, ...] = ()
 
 
 @frozen_dataclass

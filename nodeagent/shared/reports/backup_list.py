@@ -13,7 +13,11 @@ from nodeagent.core.sizes import format_size
 from nodeagent.shared.backups import missing_volumes
 from nodeagent.shared.records.backup_records import MissingVolume
 
-_KINDS = {"consistent": "consistent", "dump": "with a dump", "inconsistent": "NOT consistent"}
+CONSISTENCIES = {
+    "consistent": "consistent",
+    "dump": "with a dump",
+    "inconsistent": "NOT consistent",
+}
 
 
 @frozen_dataclass
@@ -56,7 +60,7 @@ class BackupListing:
     volumes: Annotated[tuple[MissingVolume, ...] | None, json_records.Key("not_backed_up")] = None
     # On a worker, only its own.
     stored_volumes: Annotated[tuple[ListedVolume, ...], json_records.Key("volumes")] = ()
-    notes: tuple[str, ...] = ()  # on restores of volumes that are not done
+    notes: tuple[str, ...] = ()  # on restores that are not done, and on old backups that stay
 
 
 def lines(listing: BackupListing, now: float) -> Iterator[str]:
@@ -86,11 +90,16 @@ def _volume_lines(volumes: Sequence[ListedVolume], now: float) -> Iterator[str]:
     for each in volumes:
         node = f"{each.node} (lost)" if each.is_lost else each.node
         age = format_duration(max(now - each.taken_at, 0))
-        last = (format_size(each.size), age, _KINDS.get(each.consistency, ""))
+        last = (format_size(each.size), age, CONSISTENCIES.get(each.consistency, ""))
         rows.append((one_line(each.name), node, *(last if each.taken_at else ("-", "-", "none"))))
-    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     yield "volumes:"
-    for row in rows:
-        yield "  " + "  ".join(map(str.ljust, row, widths)).rstrip()
+    yield from table(rows)
     for each in volumes:
         yield from (f"{each.name} on {each.node}: {problem}" for problem in each.problems)
+
+
+def table(rows: Sequence[Sequence[str]]) -> Iterator[str]:
+    """Yield the rows indented, with their columns aligned."""
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    for row in rows:
+        yield "  " + "  ".join(map(str.ljust, row, widths)).rstrip()

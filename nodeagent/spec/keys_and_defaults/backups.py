@@ -19,6 +19,7 @@ REPOSITORY = value_types.string_matching(
     "an address that restic takes, such as s3:HOST/BUCKET or sftp:USER@HOST:/PATH",
 )
 COMMAND = value_types.string_matching(r"\s*\S[\s\S]*", "a command for the shell")
+SEND_TO_RESTIC = f'{paths.LAUNCHER} send-to-restic "$1"'
 
 
 @frozen_dataclass(kw_only=True)
@@ -68,7 +69,7 @@ class Backups:
     def send_command(self) -> str | None:
         """Return `send`; without it, backups go where those of the volumes do."""
         if self.send is None and self.volumes.repository:
-            return f'{paths.LAUNCHER} send-to-restic "$1"'
+            return SEND_TO_RESTIC
         return self.send
 
     @property

@@ -183,6 +183,12 @@ class Cluster:
     restore: Restore = spec_key(
         Restore, "the backup that a new cluster is restored from", Restore()
     )
+    rehearsal: bool = spec_key(
+        value_types.BOOLEAN,
+        "`restore --rehearse` sets it: this cluster contacts no node of the one that it is "
+        "restored from, takes no backups, and only reads the storage",
+        False,
+    )
     agent: Agent = spec_key(
         Agent, "how new machines get nodeagent (used by user-data only)", Agent()
     )

@@ -277,7 +277,7 @@ def test_the_database_comes_back_from_its_backup(site: Site) -> None:
     site.wait_instances("nodeagent_volume_backup_timestamp_seconds > 0", len(PUBLIC))
     assert "in no backup" not in site.laptop.must("nodeagent backup prod")
     add_row(site, "written after the backup")
-    site.laptop.must("nodeagent backup prod --restore-object volume/site_database")
+    site.laptop.must("nodeagent restore prod site_db")
     categories = site.wait_https("server1", "/v1/categories")
     assert "written before the backup" in categories
     assert "written after the backup" not in categories

@@ -11,7 +11,8 @@ import pytest
 import yaml
 
 from nodeagent.core import paths
-from tests.lab.rig import pages
+from nodeagent.core.durations import exact_time
+from tests.lab.rig import images, pages
 from tests.lab.rig.host import Waiting, wait_until
 from tests.lab.rig.lab import Lab, Machine
 from tests.lab.scenarios import volumes
@@ -19,6 +20,11 @@ from tests.lab.scenarios.volumes import Owner
 from tests.lab.standins.account import let_in
 
 SFTP = "sftp:root@192.0.2.99:/srv/restic"
+
+
+def at(state: dict[str, Any]) -> str:
+    """The option that names the backup in a volume's state."""
+    return f"--at {exact_time(state['taken_at'])}"
 
 
 @dataclass
@@ -37,7 +43,6 @@ class Node:
         file = self.owner.laptop.home / "demo/cluster.yaml"
         settings = yaml.safe_load(file.read_text())
         settings["backups"]["volumes"] = {"repository": SFTP, **keys}
-        settings["backups"]["send"] = "true"
         file.write_text(yaml.safe_dump(settings))
         self.owner.laptop.must("nodeagent push demo")
 
@@ -64,8 +69,15 @@ class Node:
         wait_until(has_ended, 600, "the backup to end")
         return next(dict(each) for each in self.report["volumes"] if each["name"] == name)
 
+    def use_restic_of(self, suite: str) -> None:
+        package = self.owner.lab.serve(images.repository(["restic"], suite) / "restic.deb", suite)
+        self.sh(
+            f"curl -sSfo /root/restic.deb {package}; dpkg-deb -x /root/restic.deb /root/{suite}; "
+            f"ln -sf /root/{suite}/usr/bin/restic /usr/local/bin/restic"
+        )
+
     def restore(self, name: str, *options: str) -> str:
-        return self.sh(f"nodeagent backup --restore-object volume/{name} {' '.join(options)}")
+        return self.sh(f"nodeagent restore demo volume/{name} {' '.join(options)}")
 
     def remove_all(self) -> None:
         """Remove all services, containers and volumes."""
@@ -85,7 +97,7 @@ def site(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
         owner.rent({"server1": 11})
         store.wait_cloud_init(300)
         store.sh("systemctl stop docker.socket docker containerd; mkdir /srv/restic")
-        scan = pages.printed("volumes.md", "ssh-keyscan", {"HOST": "192.0.2.99"})
+        scan = pages.printed("backups.md", "ssh-keyscan", {"HOST": "192.0.2.99"})
         owner.laptop.must(f"cp key demo/restic.ssh-key; {scan} >demo/restic.known_hosts")
         owner.laptop.must("nodeagent bootstrap demo machines.txt --open")
         made = Node(owner, owner["server1"], store)

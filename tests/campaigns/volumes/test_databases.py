@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
 from typing import Any
 
 import pytest
 
-from tests.campaigns.volumes.conftest import Node
+from tests.campaigns.volumes.conftest import Node, at
 from tests.lab.clusters import cluster
-from tests.lab.rig import pages
 from tests.lab.rig.host import wait_until
 from tests.lab.scenarios import volumes
 from tests.lab.scenarios.volumes import POSTGRES, container, query
@@ -55,10 +53,6 @@ db = sqlite3.connect(sys.argv[1] + "/bank.db")
 print(*db.execute("PRAGMA integrity_check(1)").fetchone(), end=" ")
 print(*db.execute("SELECT sum(balance), sum(balance != 0) FROM accounts NOT INDEXED").fetchone())
 """
-
-
-def at(state: dict[str, Any]) -> str:
-    return time.strftime("--at %Y-%m-%dT%H:%M:%S", time.gmtime(state["taken_at"]))
 
 
 def under_pgbench(node: Node, scale: int, work: Callable[[], Any]) -> tuple[Any, float]:
@@ -131,21 +125,3 @@ def test_sqlite_opens_from_each_backup_and_not_from_a_plain_copy(node: Node) -> 
         results.append(check(data))
     assert [result[:2] for result in results] == [["ok", "0"]] * BACKUPS
     assert len({result[2] for result in results}) == BACKUPS
-
-
-def test_a_dump_takes_the_place_of_the_pause(node: Node) -> None:
-    line = pages.printed("volumes.md", "pg_dump").splitlines()[-1]
-    label = "=".join(line.strip().split(": "))
-    volumes.start_database(node.machine, f"--label '{label}' --mount src=dumps,dst=/dumps")
-    query(node.machine, "CREATE TABLE words (word text); INSERT INTO words VALUES ('kept')")
-    state = node.back_up("dumps")
-    assert (state["consistency"], state["paused_s"]) == ("dump", 0)
-    node.sh("rm /var/lib/docker/volumes/dumps/_data/app.sql")
-    assert "load the dump" in node.restore("dumps")
-    assert "kept" in node.machine.read("/var/lib/docker/volumes/dumps/_data/app.sql")
-
-    for command, error in (("echo no; exit 3", "exit code 3: no"), ("yes", "not print")):
-        node.sh(f"docker service update --detach --label-add 'nodeagent.backup.dump={command}' db")
-        container(node.machine, "db")
-        state = node.back_up("dumps")
-        assert (state["consistency"], error in state["dump_error"]) == ("consistent", True)

@@ -88,7 +88,7 @@ def wait_killed(node: Node) -> None:
 @pytest.mark.parametrize(
     "phase",
     [
-        *("after unlock 1", "before rsync 1", "after rsync 1"),
+        *("after list 1", "before rsync 1", "after rsync 1"),
         *("before rsync 2", "after rsync 2", "during backup 1", "after backup 1"),
     ],
 )
@@ -146,7 +146,9 @@ def assert_problem(node: Node, problem: str) -> None:
     node.back_up("notes")
     print(node.report["error"])
     assert node.report["problem"] == problem
-    wait_said(node.machine, DIAGNOSE, f"this node's volumes is {problem}")
+    wait_said(
+        node.machine, DIAGNOSE, "cannot open" if problem == "unreachable" else f"is {problem}"
+    )
     metric = f'nodeagent_volume_backups_failing{{problem="{problem}"}} 1'
     wait_said(node.machine, f"cat {paths.METRICS}", metric)
     assert not node.sh("docker ps --quiet --filter status=paused")
@@ -163,7 +165,7 @@ def test_a_repository_that_is_away_full_or_locked_is_named(node: Node) -> None:
     store.sh("systemctl stop ssh")
     assert_problem(node, "unreachable")
     failed = node.sh("nodeagent backup --restore-object volume/notes 2>&1", check=False)
-    assert "could not restore a volume on server1" in failed
+    assert "Connection refused" in failed
     store.sh("systemctl start ssh")
     assert_mended(node)
 

@@ -11,7 +11,7 @@ import pytest
 
 from tests.campaigns.volumes.conftest import SFTP, Node
 from tests.lab.clusters import cluster
-from tests.lab.rig import conda, images
+from tests.lab.rig import conda
 from tests.lab.rig.host import wait_until
 from tests.lab.rig.lab import GATEWAY, is_listening_on
 from tests.lab.scenarios import volumes
@@ -100,11 +100,7 @@ def test_a_first_backup_takes_little_longer_than_restic_by_hand(
     Other work on the machine adds up to a fifth to one backup's time. So both are timed again if
     the ratio is missed, and the shortest time of each counts.
     """
-    package = node.owner.lab.serve(images.repository(["restic"], suite) / "restic.deb", suite)
-    node.sh(
-        f"curl -sSfo /root/restic.deb {package}; dpkg-deb -x /root/restic.deb /root/{suite}; "
-        f"ln -sf /root/{suite}/usr/bin/restic /usr/local/bin/restic"
-    )
+    node.use_restic_of(suite)
     node.machine.write("/root/key", (node.owner.laptop.home / "key").read_text(), 0o600)
     by_hand_s = ours_s = math.inf
     for number in range(MAX_ROUNDS):

@@ -18,7 +18,8 @@ from tests.lab.standins.laptop import Laptop
 
 def test_bootstrap_restores_a_backup_of_each_format(lab: Lab, tmp_path: Path) -> None:
     """The files in tests/data/backups stay as their releases wrote them. It had autolock."""
-    command = pages.printed("backups.md", "nodeagent bootstrap").strip() + " --servers server-f1"
+    command = pages.printed("restore.md", "--file").strip() + " --servers server-f1"
+    released_form = "nodeagent bootstrap demo machines.txt --restore demo.backup"
     key = make_laptop(tmp_path)
     (tmp_path / "bin/nodeagent").symlink_to(cluster.release())
     (tmp_path / "demo").mkdir(0o700)
@@ -36,11 +37,11 @@ def test_bootstrap_restores_a_backup_of_each_format(lab: Lab, tmp_path: Path) ->
                 let_in(site[name], address.replace("10.10.", "192.0."), key)
                 site[name].boot()
             (tmp_path / "demo.backup").write_bytes(backup.read_bytes()[:-1])
-            assert "demo.backup is damaged" in laptop.must(f"! {command.strip()} 2>&1")
+            assert "demo.backup is damaged" in laptop.must(f"! {command} 2>&1")
             assert not cluster.inside(site["server-f1"], str(paths.PROGRAM)).exists()
 
             shutil.copyfile(backup, tmp_path / "demo.backup")
-            said = laptop.must(f"{command.strip()} 2>&1")
+            said = laptop.must(f"{released_form} --servers server-f1 2>&1")
             assert "2 services: shop_db, shop_web" in said
             assert "All 2 nodes are ready" in said
             site.load_image(site.machines.values())
@@ -48,5 +49,5 @@ def test_bootstrap_restores_a_backup_of_each_format(lab: Lab, tmp_path: Path) ->
             server = site["server-f1"]
             assert server.sh("docker swarm unlock-key -q") == (KEPT / "unlock-key").read_text()
             assert server.sh("nodeagent backup --now", timeout_s=60).endswith(".backup")
-            assert "All 2 nodes are ready" in laptop.must(f"{command.strip()} 2>&1")
+            assert "All 2 nodes are ready" in laptop.must(f"{command} 2>&1")
         (tmp_path / "demo/known_hosts").unlink()

@@ -74,13 +74,13 @@ def test_a_removed_object_is_restored_from_a_backup(site: Site) -> None:
 
     wait_until(is_gone, 60, "the stack's network to go")
     site.take_away(server)  # the newest one has none of it
-    command = pages.printed("backups.md", "--restore-object")
+    command = "nodeagent restore demo secret/shop_word"
     assert "secret shop_word is back" in server.sh(command)
     again = server.run("sh", "-c", command, check=False)
     assert (again.returncode, "remove it first" in again.stderr) == (3, True)
     said = server.sh("nodeagent backup --restore-object service/shop_db")
     assert re.findall(r"^(\w+) shop_", said, re.MULTILINE) == ["config", "network", "service"]
-    server.sh("nodeagent backup --restore-object service/shop_web")
+    server.sh("nodeagent restore demo shop")
     backups.wait_stack(site.machines.values(), "worker1")
     assert server.sh("docker stack ls --format '{{.Name}} {{.Services}}'") == "shop 2"
     server.sh("nodeagent backup --restore-object network/own")

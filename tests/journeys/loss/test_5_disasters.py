@@ -51,7 +51,7 @@ def test_all_servers_are_lost_and_a_new_one_restores_the_cluster(site: Site) -> 
     [new] = site.to_restore(backup, {"server6": "10.10.0.16"})
     servers_name.publish(site)
     site.boot([new])
-    cluster.edit_spec(worker, servers=1)  # as docs/backups.md says
+    cluster.edit_spec(worker, servers=1)  # as docs/restore.md says
     cluster.wait_ready(site.all)
     backups.wait_members(new, site.machines)
     backups.wait_stack(site.all, "worker1")

@@ -2,20 +2,20 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator
 
 import pytest
 
 from nodeagent.core import paths
+from nodeagent.shared.backups import holds
 from tests.lab.clusters import cluster
 from tests.lab.rig import pages
-from tests.lab.rig.host import Waiting, wait_until
-from tests.lab.rig.lab import Lab, Machine
+from tests.lab.rig.host import wait_until
+from tests.lab.rig.lab import Lab
 from tests.lab.scenarios import backups, volumes
 from tests.lab.scenarios.volumes import Owner, query
 
-PAGE = "volumes.md"
+PAGE = "restore.md"
 ROWS = "SELECT string_agg(word, ' ') FROM words"
 #: Run in the directory of the bind mount.
 MAKE_FILES = """
@@ -51,13 +51,6 @@ def owner(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Owner]
         yield made
 
 
-def with_plain_restic(owner: Owner, name: str, command: str) -> str:
-    """Type the page's lines. This restic is too old to take the storage's login from variables."""
-    address = volumes.ADDRESS.replace("//", f"//demo:{volumes.STORAGE_PASSWORD}@")
-    opening = pages.printed(PAGE, "RESTIC_PASSWORD=")
-    return owner.laptop.type(f"address={address} name={name}\n{opening}{command}")
-
-
 def test_each_node_backs_up_its_own_and_plain_restic_opens_all(owner: Owner) -> None:
     listed = backups.listed(owner["server1"])
     found = [(each["name"], each["node"], each["consistency"]) for each in listed["volumes"]]
@@ -67,11 +60,10 @@ def test_each_node_backs_up_its_own_and_plain_restic_opens_all(owner: Owner) -> 
     ]
     assert listed["not_backed_up"] == []
     of_server, of_worker = (each["repository"] for each in listed["volumes"])
-    restore = pages.printed(PAGE, "--target out")
-    assert with_plain_restic(owner, of_worker, restore).endswith("exit 0")
+    owner.restic(of_worker, pages.printed(PAGE, "--target out"))
     assert (owner.laptop.home / "out/_data/PG_VERSION").read_text() == "17\n"
 
-    password = with_plain_restic(owner, of_server, "echo $RESTIC_PASSWORD").split()[0]
+    password = owner.restic(of_server, "echo $RESTIC_PASSWORD").split()[0]
     assert password in owner["server1"].read(str(paths.VOLUMES_GRANT))
     worker = owner["worker1"]
     readable = cluster.ask_consul(worker, "kv/?keys").split('"')[1::2]
@@ -80,18 +72,12 @@ def test_each_node_backs_up_its_own_and_plain_restic_opens_all(owner: Owner) -> 
     assert not any(password in text for text in texts)
 
 
-def is_released(server: Machine) -> bool | Waiting:
-    left = server.sh("docker service inspect db files; docker node inspect $(docker node ls -q)")
-    return "nodeagent.volumes" not in left or Waiting(left)
-
-
 def test_all_machines_are_lost_and_one_command_brings_the_rows_back(owner: Owner) -> None:
     files = owner["server1"].sh(f"cd /srv/files; {DESCRIBE_FILES}")
     owner.destroy("server1", "worker1")
-    download = pages.printed(PAGE, "latest --target .")
-    assert with_plain_restic(owner, "cluster", download).endswith("exit 0")
     owner.rent({"server2": 12, "worker2": 22})
-    said = owner.laptop.must("nodeagent bootstrap demo machines.txt --open --restore demo-*.backup")
+    command = pages.printed(PAGE, "--machines machines.txt\n").strip()
+    said = owner.laptop.must(f"{command} --open")
     assert "worker2: site_database is back" in said
     assert "What it had before" not in said, "a task has started on an empty volume"
     server, worker = owner["server2"], owner["worker2"]
@@ -99,25 +85,27 @@ def test_all_machines_are_lost_and_one_command_brings_the_rows_back(owner: Owner
     task = volumes.container(worker, "db")
     assert server.sh(f"cd /srv/files; {DESCRIBE_FILES}") == files
     volumes.container(server, "files")
-    wait_until(lambda: is_released(server), 120, "the constraints and labels to be removed")
+    volumes.wait_released(server)
     assert worker.sh("docker ps --all --quiet") == task
-    assert "site_database" not in server.sh("docker volume ls")
+    wait_until(lambda: not server.sh("docker volume ls -qf name=site"), 60, "the blocked one to go")
 
 
-def test_one_node_is_lost_and_its_volume_is_restored_on_another(owner: Owner) -> None:
-    *_, worker = (name for name in owner.machines if name.startswith("worker"))
-    server = owner[worker.replace("worker", "server")]
-    query(owner[worker], "INSERT INTO words VALUES ('too')")
+def test_a_replaced_node_starts_no_task_until_its_volume_is_restored(owner: Owner) -> None:
+    *_, name = (name for name in owner.machines if name.startswith("worker"))
+    server, number = owner[name.replace("worker", "server")], int(name[-1]) + 30
+    server.sh(f"docker service update --detach --constraint-add node.hostname=={name} db")
+    query(owner[name], "INSERT INTO words VALUES ('too')")
     owner.laptop.must("nodeagent backup demo --now")
-    owner.destroy(worker)
-    said = owner.laptop.must(f"nodeagent remove demo {worker} --destroyed --yes")
-    [advice] = re.findall(r"^  (nodeagent backup .*) NODE$", said, re.MULTILINE)
-    assert query(server, "SELECT count(*) FROM pg_tables WHERE tablename = 'words'") == "0"
+    owner.destroy(name)
+    owner.rent({name: number})
+    owner.laptop.must(
+        f"nodeagent add demo --replace --open {name} 192.0.2.{number} 10.10.0.{number}"
+    )
+    restore, _empty = volumes.wait_for_notice(owner, "db waits for site_database")
 
-    refusal = owner.laptop.type(f"{advice} {server.name}")
-    [pin] = re.findall(r"docker service update .*", refusal)
-    server.sh(pin)
-    said = owner.laptop.must(f"{advice} {server.name}")
-    assert query(server, ROWS) == "kept too"
-    [aside] = re.findall(r"What it had before is in (\S+)", said)
-    assert server.read(f"{aside}/PG_VERSION") == "17\n"
+    # As `docker stack deploy` does.
+    server.sh(f"docker service update --detach --constraint-rm {holds.constraint('db')} db")
+    backups.wait_said(server, "docker service ps --no-trunc db", "_data.awaits-a-restore")
+    said = owner.laptop.must(restore)
+    assert "What it had before" not in said, "a task has started on an empty volume"
+    assert query(owner[name], ROWS) == "kept too"

@@ -28,6 +28,8 @@ SECOND = "eb0d09aaeb518b691b7d0eaa4dd4836455c52b43"
 THIRD = "3b6f613289423273b21e2bf9fe993b1dfc8d7ea5"
 #: The fourth, the first whose directory has settings and machines. Its pushes have no serials.
 FOURTH = "a60f0e9ef4b089eba141cb5a97395cd530a569e6"
+#: The fifth, the first with backups of volumes. Its snapshots have neither serials nor sizes.
+FIFTH = "ac0f0fa5a458e283b2b29e0d70d693d20ba9a090"
 THIRD_VERSION = "0.2.0"  # the fourth has the same number
 DOWNLOADED_WHEELS = build_release.CACHE / release_builder.WHEELS  # by `make dist`
 PRINT_BUILT_FILE = """

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import contextlib
+import importlib
 import json
+import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -11,8 +13,9 @@ from typing import Any
 
 import yaml
 
+from nodeagent.core import paths
 from tests.lab.clusters import cluster
-from tests.lab.rig import host, images
+from tests.lab.rig import host, images, pages
 from tests.lab.rig.host import Waiting, wait_until
 from tests.lab.rig.lab import BRIDGE, GATEWAY, Lab, Machine, is_listening_on
 from tests.lab.standins import repositories, standin_images
@@ -46,12 +49,13 @@ class Owner:
 
     def rent(self, numbers: Mapping[str, int]) -> None:
         """Boot plain machines with the images that they would pull; list them in machines.txt."""
+        nftables = repositories.nftables_source(self.lab)
         packages = self.lab.serve(images.repository(PACKAGES, "trixie"), "restic")
         lines = []
         for name, number in numbers.items():
             machine = self.machines[name] = self.lab.machine(name, address=f"10.10.0.{number}")
             let_in(machine, f"192.0.2.{number}", self.key)
-            repositories.use_only(machine, f"deb [trusted=yes] {packages} ./\n")
+            repositories.use_only(machine, f"deb [trusted=yes] {packages} ./\n", nftables)
             machine.boot()
             lines.append(f"{name} 192.0.2.{number} {machine.address}\n")
         (self.laptop.home / "machines.txt").write_text("".join(lines))
@@ -70,13 +74,87 @@ class Owner:
         said = self.laptop.must("nodeagent backup demo --json").removesuffix("exit 0")
         return dict(json.loads(said))
 
+    def stored(self, *options: str) -> dict[str, Any]:
+        """What `nodeagent restore` lists."""
+        said = self.laptop.must(f"nodeagent restore demo {' '.join(options)} --json 2>/dev/null")
+        listing = json.loads(said.removesuffix("exit 0"))
+        jsonschema: Any = importlib.import_module("jsonschema")
+        jsonschema.validate(listing, json.loads((pages.DOCS / "restore.schema.json").read_text()))
+        return dict(listing)
+
+    def refused(self, command: str, exit_code: int = 3) -> list[str]:
+        """Type a command that has to fail, and return the commands that it prints."""
+        said = self.laptop.type(command)
+        assert said.endswith(f"exit {exit_code}"), said
+        return commands_in(said)
+
+    def restic(self, name: str, command: str) -> str:
+        """Type the page's lines. This restic is too old to take the login from variables."""
+        address = ADDRESS.replace("//", f"//demo:{STORAGE_PASSWORD}@")
+        opening = pages.printed("restore.md", "RESTIC_PASSWORD=")
+        said = self.laptop.must(f"address={address} name={name}\n{opening}{command}")
+        return said.removesuffix("exit 0")
+
+
+def commands_in(said: str) -> list[str]:
+    """The commands that stand on lines of their own."""
+    return re.findall(r"^ +((?:nodeagent|docker) .*)$", said, re.MULTILINE)
+
+
+def wait_for_notice(owner: Owner, words: str) -> list[str]:
+    """Return the commands in the notices of `status`, once one of them has these words."""
+
+    def notices() -> str | Waiting:
+        said = owner.laptop.type("nodeagent status demo --json").rpartition("exit ")[0]
+        text = "; ".join(node["sentence"] for node in json.loads(said)["nodes"])
+        return text if words in text else Waiting(text)
+
+    text = wait_until(notices, 120, f"status to say {words!r}", pause_s=1)
+    return re.findall(r"(?:nodeagent restore|sudo rm|docker) [^;)]*", text)
+
+
+def wait_released(server: Machine) -> None:
+    def is_released() -> bool | Waiting:
+        left = server.sh("for it in service node; do docker $it inspect $(docker $it ls -q); done")
+        return "nodeagent.volumes" not in left or Waiting(left)
+
+    wait_until(is_released, 120, "the constraints and labels to be removed")
+
+
+def started_containers(machine: Machine) -> list[str]:
+    """The services of the containers that have ever run on a machine, and are still listed."""
+    template = '{{.State.StartedAt}} {{index .Config.Labels "com.docker.swarm.service.name"}}'
+    lines = machine.sh(f"docker ps -aq | xargs -r docker inspect -f '{template}' || :").splitlines()
+    return sorted(line.split()[1] for line in lines if line.startswith("2"))
+
+
+def report_of(node: Machine) -> dict[str, Any]:
+    return dict(json.loads(node.read(str(paths.VOLUMES_REPORT))))
+
+
+def do_daily_work(node: Machine, **values: object) -> dict[str, Any]:
+    """A stand-in for a day that passes: the record of the last such work is set back."""
+    wait_until(lambda: not node.sh("pgrep -f 'volumes-her[e]' || :"), 120, "the job to end")
+    report = report_of(node)
+    report["maintenance"] |= {"at": 1.0, **values}
+    node.write(str(paths.VOLUMES_REPORT), json.dumps(report), 0o600)
+    node.sh("nodeagent volumes-here", timeout_s=600)
+
+    def is_done() -> bool:
+        return report_of(node)["maintenance"]["at"] > 1 and not node.sh(
+            "pgrep -f 'volumes-her[e]' || :"
+        )
+
+    wait_until(is_done, 300, "the daily work")
+    return dict(report_of(node)["maintenance"])
+
 
 @contextlib.contextmanager
-def owner(lab: Lab, home: Path) -> Iterator[Owner]:
+def owner(lab: Lab, home: Path, release: Path | None = None) -> Iterator[Owner]:
     """Yield an owner whose directory asks for backups of volumes, only on request."""
     host.prepare(packages={name: f"/usr/bin/{name}" for name in ("rclone", "restic")})
     made = Owner(lab, Laptop(lab, home, {"XDG_CACHE_HOME": str(home / "cache")}), make_laptop(home))
-    (home / "bin/nodeagent").symlink_to(cluster.release())
+    (home / "bin/nodeagent").symlink_to(release or cluster.release())
     for directory in ("demo", "storage"):
         (home / directory).mkdir()
     settings = {
@@ -116,7 +194,7 @@ def container(machine: Machine, service: str) -> str:
     return wait_until(running, 240, f"{service} to run on {machine.name}")
 
 
-def query(machine: Machine, sql: str) -> str:
+def query(machine: Machine, sql: str, service: str = "db") -> str:
     psql = ("psql", "--username=app", "--tuples-only", "--no-align", f"--command={sql}")
-    answer = machine.run("docker", "exec", container(machine, "db"), *psql, timeout_s=240)
+    answer = machine.run("docker", "exec", container(machine, service), *psql, timeout_s=240)
     return answer.stdout.strip()

@@ -87,7 +87,6 @@ def test_verbose_works_before_and_after_the_verb(words: str, is_verbose: bool) -
         ("undrain", "drain --back"),
         ("undrian", "drain --back"),
         ("upgarde", "push --upgrade"),
-        ("restore", "backup --restore-object or bootstrap --restore"),
         ("init", "bootstrap"),
         ("secrets create", "new"),
         ("secrets rotate gosip", "gossip"),

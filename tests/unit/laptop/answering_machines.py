@@ -79,7 +79,10 @@ class Machines:
             raise answer
         return answer if isinstance(answer, RemoteResult) else answer()
 
-    def attach(self, machine: str, script: str, *arguments: str, output: BinaryIO) -> int:
+    def attach(
+        self, machine: str, script: str, *arguments: str, output: BinaryIO, stdin: None = None
+    ) -> int:
+        assert stdin is None
         result = self.call(machine, script, *arguments)
         output.write(result.output.encode())
         return result.exit_code

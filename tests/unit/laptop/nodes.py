@@ -12,7 +12,7 @@ import tarfile
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path, PosixPath
-from typing import Any, BinaryIO
+from typing import IO, Any
 
 from nodeagent.core import paths
 from nodeagent.core.errors import Exit, HostError, LoginError, Secret
@@ -127,10 +127,15 @@ class Shell:
         return RemoteResult(self._change(node, script, arguments, stdin), "", "it has failed")
 
     def attach(
-        self, machine: str, script: str, *arguments: str, output: BinaryIO | None = None
+        self,
+        machine: str,
+        script: str,
+        *arguments: str,
+        output: IO[bytes] | None = None,
+        stdin: IO[bytes] | None = None,
     ) -> int:
         """Run `drain` on a server, for any node."""
-        assert (script, arguments[0]) == (RUN_NODEAGENT, "drain")
+        assert (script, arguments[0], stdin) == (RUN_NODEAGENT, "drain", None)
         asked, node = self._log_in(machine, script), self.nodes[arguments[-1]]
         if not asked.is_server and asked is not node:  # a worker can drain only itself
             return Exit.BLOCKED

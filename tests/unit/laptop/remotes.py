@@ -8,7 +8,7 @@ import tarfile
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path, PosixPath
-from typing import Any, BinaryIO
+from typing import IO, Any
 
 import yaml
 
@@ -123,9 +123,14 @@ class FakeShell:
         return RemoteResult(0, json.dumps(status), "")
 
     def attach(
-        self, machine: str, script: str, *arguments: str, output: BinaryIO | None = None
+        self,
+        machine: str,
+        script: str,
+        *arguments: str,
+        output: IO[bytes] | None = None,
+        stdin: IO[bytes] | None = None,
     ) -> int:
-        raise AssertionError((machine, script, arguments, output))
+        raise AssertionError((machine, script, arguments, output, stdin))
 
     def open_session(self, machine: str, script: str, *arguments: str) -> RemoteSession:
         raise AssertionError((machine, script, arguments))

@@ -453,7 +453,7 @@ def test_followed_lines_are_shown_before_the_command_ends(
 ) -> None:
     is_shown = threading.Event()
 
-    def attach(_machine: str, _script: str, *arguments: str, output: BinaryIO) -> int:
+    def attach(_machine: str, _script: str, *arguments: str, output: BinaryIO, **_: None) -> int:
         if "--show-cursor" in arguments:
             return 0
         assert " ".join(arguments) == f"{JOURNAL} --lines=30 --follow"

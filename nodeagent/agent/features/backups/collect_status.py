@@ -47,8 +47,4 @@ def _has_send_command(spec: NodeSpec, index: BackupIndex) -> bool:
 
 def _describe_failure(name: str) -> str:
     """Say what has failed, but not why: a command's output may be confidential."""
-    return (
-        f"{name} has failed"
-        if name in (shared_index.BEFORE_COMMAND, shared_index.SEND_COMMAND)
-        else f"{name} could take none"
-    )
+    return f"{name} has failed" if name in shared_index.COMMANDS else f"{name} could take none"

@@ -9,7 +9,7 @@ from nodeagent.agent.features.backups import saved_state
 from nodeagent.agent.features.backups.collect_status import summarise
 from nodeagent.agent.features.backups.replicate_and_run_commands import BackupJob
 from nodeagent.agent.features.volumes import read_backup_state
-from nodeagent.agent.features.volumes.cluster_records import backed_up_volumes
+from nodeagent.agent.features.volumes.cluster_records import backed_up_volumes, read_if_possible
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.shared.backups import file_names, missing_volumes, status_message
@@ -40,6 +40,8 @@ def read(job: BackupJob) -> BackupListing:
             ListedBackup(name, file_names.taken_at(name) or 0.0, size, name in local_names, is_sent)
         )
     failures = {name: failure.error for name, failure in index.failures.items()}
-    missing = missing_volumes.in_swarm(job.host, backed_up_volumes(job.spec, job.host))
+    missing = missing_volumes.in_swarm(
+        job.host, backed_up_volumes(read_if_possible(job.spec, job.host))
+    )
     listing = BackupListing(message, backups, list(index.replica_holders), failures, missing)
     return read_backup_state.add_to(listing, job.spec, job.host)

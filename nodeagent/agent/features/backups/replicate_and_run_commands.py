@@ -37,6 +37,7 @@ from nodeagent.shared.records.backup_records import (
 )
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.records.node_traits import Traits
+from nodeagent.spec.keys_and_defaults.backups import SEND_TO_RESTIC
 from nodeagent.spec.spec import NodeSpec
 
 log = logging.getLogger(__name__)
@@ -133,6 +134,11 @@ class BackupJob:
         new = take_backup.take(self.spec, self.host, self.tools, backup_id)
         self._apply_retention()
         failures = self._new_failure(shared_index.BEFORE_COMMAND, error_text) if error_text else {}
+        # The storage lists it wherever else it is sent. The next backup is the next attempt.
+        is_sent_elsewhere = self.spec.backups.send and self.spec.backups.volumes.repository
+        command = SEND_TO_RESTIC if is_sent_elsewhere else None
+        if error_text := self._run_command(command, paths.BACKUPS / new.name):
+            failures |= self._new_failure(shared_index.STORE_COMMAND, error_text)
         workers = self._permanent_workers()
 
         def with_new(index: BackupIndex) -> BackupIndex:

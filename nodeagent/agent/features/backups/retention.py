@@ -7,9 +7,9 @@ deleted because Consul has lost its data or was restored to older data.
 from __future__ import annotations
 
 import time
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 
-from nodeagent.core.durations import DAY_S
+from nodeagent.core.durations import DAY_S, HOUR_S
 from nodeagent.shared.backups.file_names import (
     backup_names,
     taken_at,
@@ -21,11 +21,8 @@ from nodeagent.spec.spec import NodeSpec
 #: days, 4 weeks and 12 months is kept, and so are the 6 newest of all. If the size limit does not
 #: allow all of them, they have priority in this order.
 PERIODS = (("%Y-%m-%d", 7), ("%G-%V", 4), ("%Y-%m", 12), ("%Y-%m-%d %T", 6))
-#: The same periods, for the snapshots of each volume.
-RESTIC_OPTIONS = tuple(
-    f"--keep-{period}={count}"
-    for period, (_, count) in zip(("daily", "weekly", "monthly", "last"), PERIODS, strict=True)
-)
+#: The storage keeps all backups of two days. The rest is for a clock that jumps.
+LAST_DAYS_S = 2.5 * DAY_S
 #: A smaller `backups.size` deletes backups only after so long, since it may be a typing mistake.
 SMALLER_SIZE_DELAY_S = 7 * DAY_S
 
@@ -47,6 +44,39 @@ def retained(sizes: Mapping[str, int], max_bytes: int) -> set[str]:
             break
         retained_names.add(name)
     return retained_names
+
+
+def of_periods(times: Sequence[float], now: float) -> set[int]:
+    """Return the positions of the backups that the storage keeps for PERIODS.
+
+    They are given in the order in which they were taken. One from the future stays, and displaces
+    no other.
+    """
+    kept = {position for position, at in enumerate(times) if at > now}
+    last_first = [position for position in reversed(range(len(times))) if position not in kept]
+    for pattern, count in PERIODS:
+        last_by_period: dict[str, int] = {}
+        for position in last_first:
+            period = time.strftime(pattern, time.gmtime(times[position]))
+            last_by_period.setdefault(period, position)
+        kept.update(list(last_by_period.values())[:count])
+    return kept
+
+
+def of_last_days(times: Sequence[float], every_s: int) -> set[int]:
+    """Return the positions of the backups of LAST_DAYS_S, given as for `of_periods`.
+
+    No gap between two counts for more than the schedule has. So none is removed early because the
+    clock has jumped, or the machine was off.
+    """
+    kept = set()
+    age_s = 0.0
+    for position in reversed(range(len(times))):
+        kept.add(position)
+        if age_s > LAST_DAYS_S:
+            break
+        age_s += min(abs(times[position] - times[position - 1]), every_s or HOUR_S)
+    return kept
 
 
 def is_replica_holder(spec: NodeSpec, node: str, index: BackupIndex) -> bool:

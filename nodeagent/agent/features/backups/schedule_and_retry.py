@@ -15,7 +15,7 @@ from nodeagent.agent.converge.cycle import Cycle
 from nodeagent.agent.features.backups import retention, saved_state, shared_index
 from nodeagent.agent.features.backups.collect_status import summarise
 from nodeagent.agent.features.backups.shared_index import SEND_COMMAND
-from nodeagent.agent.features.volumes.cluster_records import backed_up_volumes
+from nodeagent.agent.features.volumes.cluster_records import backed_up_volumes, read_if_possible
 from nodeagent.agent.steps.consul import wait_for_restore
 from nodeagent.core import json_records, paths
 from nodeagent.machine.model import ABSENT
@@ -60,7 +60,8 @@ class BackupTimer:
         index = shared_index.without_errors(BackupIndex.parse(index_entry.value))
         restored = RestoreRecord.parse(entries.get(keys.restored, ABSENT).value)
         state = saved_state.current(spec.backups, index, host.files, now)
-        backed_up = backed_up_volumes(spec, host)
+        records = read_if_possible(spec, host)
+        backed_up = backed_up_volumes(records)
         volumes = missing_volumes.in_swarm(host, backed_up) if spec.is_server else None
         summary = json_records.dump(
             replace(summarise(spec, index, restored, state), volumes=volumes)
@@ -72,7 +73,7 @@ class BackupTimer:
             return
         saved_state.save(state, host.files)
         shared_index.withhold_errors(spec, host, index_entry)
-        if spec.is_server and restored and restored.unassigned:
+        if spec.is_server and restored and (restored.unassigned or records.unchosen):
             is_ours = (
                 wait_for_restore.assigning_server(restored, host.consul.members())
                 == host.network.hostname()
@@ -110,7 +111,7 @@ def is_backup_due(spec: NodeSpec, node: str, index: BackupIndex, now: float) -> 
     A last backup far in the future was taken with a wrong clock, and counts as old.
     """
     every_s = spec.backups.every_s
-    if not spec.is_server or not every_s or _has_just_failed(index, node, now):
+    if not spec.is_server or spec.rehearsal or not every_s or _has_just_failed(index, node, now):
         return False
     return abs(now - index.taken_at) >= every_s
 
@@ -119,7 +120,7 @@ def backups_to_send(
     spec: NodeSpec, index: BackupIndex, local_names: Collection[str], now: float
 ) -> list[StoredBackup]:
     """Return the backups for which this node is to run `backups.send`, the oldest first."""
-    has_command = spec.is_server and spec.backups.send_command
+    has_command = spec.is_server and spec.backups.send_command and not spec.rehearsal
     if not has_command or _has_just_failed(index, SEND_COMMAND, now):
         return []
     return [each for each in index.backups if not each.is_sent and each.name in local_names]

@@ -19,8 +19,10 @@ from nodeagent.spec.spec import NodeSpec
 
 WITHHELD = "it has failed; to see why, run sudo nodeagent backup on a server"
 MAX_ERROR_LENGTH = 300  # characters
-SEND_COMMAND = "backups.send"  # this and the next are keys of `BackupIndex.failures`
+SEND_COMMAND = "backups.send"  # these are keys of `BackupIndex.failures`
 BEFORE_COMMAND = "backups.before"
+STORE_COMMAND = "the copy to the storage"  # where `backups.send` is another command
+COMMANDS = (SEND_COMMAND, BEFORE_COMMAND, STORE_COMMAND)
 
 
 def read(spec: NodeSpec, host: Host) -> BackupIndex:

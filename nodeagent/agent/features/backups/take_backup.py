@@ -21,7 +21,7 @@ from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.raft_store import SwarmStore
 from nodeagent.shared import swarm_nodes
-from nodeagent.shared.backups import contents, file_names
+from nodeagent.shared.backups import contents, file_names, holds
 from nodeagent.shared.backups.contents import Backup, BackupManifest
 from nodeagent.shared.records.backup_records import FormerNode, StoredBackup
 from nodeagent.shared.records.drain_records import CORDON_LABEL, availability_without_cordon
@@ -84,8 +84,10 @@ def _collect_contents(
         consul=agent.version,
         nodes=_cluster_nodes(spec, host, host.engine.swarm_nodes() if is_native else ()),
     )
+    records = ClusterRecords.read(spec, host)
+    manifest = replace(manifest, lineage=records.lineage(host), restored_at=records.restored_at)
     if is_native and spec.backups.volumes.repository:
-        manifest = replace(manifest, nodes=_with_repositories(spec, host, manifest.nodes))
+        manifest = _with_repositories(manifest, records, hold_services.Swarm.read(host))
     snapshot = _consul_snapshot(host, tools)
     store = None
     listed: JsonObject = {}
@@ -195,7 +197,7 @@ def _cluster_nodes(
             labels = {
                 name: text
                 for name, text in entry.labels.items()
-                if name != CORDON_LABEL and not name.startswith(hold_services.LABEL_PREFIX)
+                if name != CORDON_LABEL and not name.startswith(holds.LABEL_PREFIX)
             }
             node = replace(node, swarm_node_id=entry.id, availability=availability, labels=labels)
         nodes.append(node)
@@ -203,13 +205,17 @@ def _cluster_nodes(
 
 
 def _with_repositories(
-    spec: NodeSpec, host: Host, nodes: tuple[FormerNode, ...]
-) -> tuple[FormerNode, ...]:
+    manifest: BackupManifest, records: ClusterRecords, swarm: hold_services.Swarm
+) -> BackupManifest:
     """Add where each node's volumes are backed up, and which services have their data on it."""
-    records, swarm = ClusterRecords.read(spec, host), hold_services.Swarm.read(host)
-    completed = []
-    for node in nodes:
+    nodes = []
+    for node in manifest.nodes:
         repository = records.repository_of(node.name)
         services = hold_services.services_with_data(swarm, node.swarm_node_id) if repository else ()
-        completed.append(replace(node, repository=repository, services_with_data=services))
-    return tuple(completed)
+        nodes.append(replace(node, repository=repository, services_with_data=services))
+    return replace(
+        manifest,
+        nodes=tuple(nodes),
+        repositories=tuple(records.repositories),
+        shared={node.name: records.shared_storage(node.name) for node in nodes},
+    )

@@ -2,23 +2,30 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Iterator, Mapping
+from functools import cached_property
 
-from nodeagent.agent.features.volumes.repository_names_and_passwords import repository_name
+from nodeagent.agent.converge.changes import Change
+from nodeagent.agent.converge.consul_changes import UpdateRecord
 from nodeagent.core import json_records
 from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.json_records import Record
 from nodeagent.machine.model import ABSENT, Entries
 from nodeagent.machine.protocols import Host
+from nodeagent.shared.backups.repository_names import lineage_id, repository_name
+from nodeagent.shared.disruption.mounts_that_count_as_data import NOTHING_SHARED, SharedStorage
 from nodeagent.shared.records.backup_records import RestoreRecord
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.records.volume_records import (
+    FORMAT,
     Credentials,
+    Maintenance,
     NodeVolumes,
     Repository,
-    RestoreOrder,
     VolumeReport,
+    VolumeRestore,
     VolumeState,
 )
 from nodeagent.spec.spec import NodeSpec
@@ -33,6 +40,9 @@ class LiveNode:
     consul_id: str
     repository: str
     report: VolumeReport
+    blocked: tuple[str, ...] = ()  # the awaited volumes that no container can mount there
+    is_server: bool = False
+    is_outdated: bool = False  # it has release 0.3.0, whose restores are other records
 
 
 @frozen_dataclass
@@ -50,13 +60,28 @@ class ClusterRecords:
         nodes = {}
         for member in host.consul.members():
             published = _published(keys, entries, member.name)
-            if member.alive and published is not None:
-                name = repository_name(member.name, published.secret)
-                nodes[member.name] = LiveNode(member.node_id, name, published.report)
+            if member.alive and published and published.consul_id in ("", member.node_id):
+                nodes[member.name] = LiveNode(
+                    member.node_id,
+                    repository_name(member.name, published.secret),
+                    published.report,
+                    published.blocked,
+                    is_server=member.server and keys.server(member.name) in entries,
+                    is_outdated=published.format < FORMAT,
+                )
         return cls(keys, entries, nodes)
 
     def value(self, key: str) -> str:
         return self.entries.get(key, ABSENT).value
+
+    def write(self, key: str, text: str, reason: str) -> Iterator[Change]:
+        """Yield the compare-and-set that gives a key this value, unless it has it."""
+        entry = self.entries.get(key, ABSENT)
+        if entry.value != text:
+            yield UpdateRecord(key, text, entry.index, reason)
+
+    def write_restore(self, restore: VolumeRestore, reason: str) -> Iterator[Change]:
+        return self.write(self.keys.volume_restore(restore.id), json_records.dump(restore), reason)
 
     @property
     def credentials(self) -> Mapping[str, str]:
@@ -69,14 +94,36 @@ class ClusterRecords:
         return float(text) if text.isdecimal() else 0.0
 
     @property
+    def maintenance(self) -> Maintenance:
+        """That of the repository with the cluster's own backups."""
+        text = self.value(self.keys.storage_maintenance)
+        return json_records.parse(Maintenance, text) or Maintenance()
+
+    @property
     def restored(self) -> RestoreRecord | None:
         return RestoreRecord.parse(self.value(self.keys.restored))
 
     @property
-    def orders(self) -> list[RestoreOrder]:
-        return list(self._below(self.keys.restore_order(""), RestoreOrder))
+    def restored_at(self) -> float:
+        """When this cluster was restored; 0 if it was created."""
+        return self.restored.at if self.restored else 0.0
+
+    def lineage(self, host: Host) -> str:
+        info = host.engine.info()
+        return lineage_id(info.swarm.cluster_id if info else "", self.restored_at)
+
+    @cached_property
+    def restores(self) -> list[VolumeRestore]:
+        """The oldest first."""
+        found = self._below(self.keys.volume_restore(""), VolumeRestore)
+        return sorted(found, key=lambda restore: (restore.at, restore.id))
 
     @property
+    def unchosen(self) -> list[VolumeRestore]:
+        """Those of a restored cluster for which a server has yet to choose backups."""
+        return [each for each in self.restores if each.is_automatic and each.state == "waiting"]
+
+    @cached_property
     def repositories(self) -> list[Repository]:
         """All that have volumes. Those of live nodes are as the nodes report them now."""
         stored = {each.name: each for each in self._below(self.keys.repository(""), Repository)}
@@ -85,22 +132,44 @@ class ClusterRecords:
                 stored[node.repository] = Repository(node.repository, name, node.report.volumes)
         return [stored[name] for name in sorted(stored)]
 
+    @property
+    def repository_names(self) -> set[str]:
+        """Those of this cluster's machines, also from before it was restored."""
+        names = {repository.name for repository in self.repositories}
+        names |= {restore.repository for restore in self.restores if restore.is_awaited}
+        return (names | {node.repository for node in self.nodes.values()}) - {""}
+
+    @property
+    def outdated_servers(self) -> list[str]:
+        return [name for name, node in self.nodes.items() if node.is_server and node.is_outdated]
+
     def repository_of(self, node: str) -> str:
         """Return the name of a node's repository, also while it is down; "" if it has none."""
         published = _published(self.keys, self.entries, node)
         return repository_name(node, published.secret) if published else ""
 
-    def is_live(self, repository: Repository) -> bool:
-        node = self.nodes.get(repository.node)
-        return node is not None and node.repository == repository.name
+    def shared_storage(self, node: str) -> SharedStorage:
+        text = self.value(self.keys.shared_storage(node))
+        return json_records.parse(SharedStorage, text) or NOTHING_SHARED
 
-    def volumes(self) -> Iterator[tuple[Repository, VolumeState]]:
-        """Yield each volume, but for those of lost machines that were restored on another one."""
-        restored = {(each.repository, each.volume) for each in self.orders if each.state == "done"}
+    def is_live(self, repository: str) -> bool:
+        return any(node.repository == repository for node in self.nodes.values())
+
+    def lost_volumes(self) -> Iterator[tuple[Repository, VolumeState]]:
+        """Yield the volumes with a backup whose machines are gone, and that no restore replaces.
+
+        A machine that has taken a backup after such a restore has only been away.
+        """
+        replaced_at = {
+            (repository, volume.stored_name): restore.at
+            for restore in self.restores
+            for repository in restore.replaces
+            for volume in restore.volumes
+        }
         for repository in self.repositories:
-            for volume in repository.volumes:
-                is_restored = restored & {(repository.name, ""), (repository.name, volume.name)}
-                if self.is_live(repository) or not is_restored:
+            for volume in () if self.is_live(repository.name) else repository.volumes:
+                is_open = volume.taken_at > replaced_at.get((repository.name, volume.name), 0.0)
+                if volume.is_active and is_open:
                     yield repository, volume
 
     def _below(self, prefix: str, record_type: type[Record]) -> Iterator[Record]:
@@ -117,14 +186,16 @@ def _published(keys: KvKeys, entries: Entries, node: str) -> NodeVolumes | None:
     return json_records.parse(NodeVolumes, text[:MAX_REPORT_CHARACTERS])
 
 
-def backed_up_volumes(spec: NodeSpec, host: Host) -> list[str]:
-    """Return the names of the volumes that have a backup, as far as this node can tell."""
-    if not spec.is_server or not spec.backups.volumes.repository:
-        return []
-    try:
-        records = ClusterRecords.read(spec, host)
-    except HostError:
-        return []
+def read_if_possible(spec: NodeSpec, host: Host) -> ClusterRecords:
+    """Return the records; there are none on a worker, without storage, or without Consul."""
+    if spec.is_server and spec.backups.volumes.repository:
+        with contextlib.suppress(HostError):
+            return ClusterRecords.read(spec, host)
+    return ClusterRecords(KvKeys(spec.key_prefix), {}, {})
+
+
+def backed_up_volumes(records: ClusterRecords) -> list[str]:
+    """Return the names of the volumes that have a backup."""
     return [
         each.name for stored in records.repositories for each in stored.volumes if each.taken_at
     ]

@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from dataclasses import field, replace
 from pathlib import Path
 
-from nodeagent.agent.features.volumes import consistent_copy, snapshot_tags
+from nodeagent.agent.features.volumes import consistent_copy
 from nodeagent.agent.features.volumes.consistent_copy import Copier, NoConsistentCopy
-from nodeagent.agent.features.volumes.snapshot_tags import CONSISTENT, DUMP
 from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.protocols import Host
+from nodeagent.machine.volumes import directories
 from nodeagent.machine.volumes.containers import VolumeEngine
 from nodeagent.machine.volumes.restic import BackupResult, Restic
-from nodeagent.shared.records.volume_records import Consistency
+from nodeagent.shared.backups import storage
+from nodeagent.shared.backups.storage import CONSISTENT, DUMP
+from nodeagent.shared.records.volume_records import Consistency, VolumeBackup
 
 QUIET_S = 60.0  # volumes without a change for so long are first tried without a copy
 DUMP_TIMEOUT_S = 3600.0
@@ -42,19 +44,29 @@ class GroupBackup:
     restic: Restic
     max_pause_s: int
     sources: Mapping[str, Path]
+    # For each volume: what its snapshot is to say, and the last consistent one of that directory.
+    described: Mapping[str, VolumeBackup]
+    parent_ids: Mapping[str, str]
     writer_ids: tuple[str, ...]
     dump_commands: Mapping[str, str] = field(repr=False)  # by the container's id
 
     def run(self) -> Stored:
-        """Raises HostError if nothing could be stored."""
+        """Raises HostError if nothing could be stored.
+
+        A dump is an addition to the consistent copy, and stands in where that cannot be made.
+        """
         try:
             for container_id, command in self.dump_commands.items():
                 self.engine.run_in(container_id, command, DUMP_TIMEOUT_S)
         except HostError as error:
-            return replace(self._without_dump(), dump_error=error.cause)
-        return self._store(self.sources, DUMP) if self.dump_commands else self._without_dump()
+            return replace(self._as_consistent_as_possible(), dump_error=error.cause)
+        stored = self._as_consistent_as_possible()
+        if stored.consistency == CONSISTENT or not (self.dump_commands and stored.is_whole):
+            return stored
+        self.restic.add_tag(DUMP, [each.snapshot_id for each in stored.results.values()])
+        return replace(stored, consistency=DUMP, remark="")
 
-    def _without_dump(self) -> Stored:
+    def _as_consistent_as_possible(self) -> Stored:
         in_place = None
         if not self._is_busy():
             in_place = self._in_place()
@@ -87,13 +99,18 @@ class GroupBackup:
         self.restic.add_tag(CONSISTENT, [each.snapshot_id for each in stored.results.values()])
         return replace(stored, consistency=CONSISTENT)
 
-    def _store(self, directories: Mapping[str, Path], consistency: Consistency) -> Stored:
+    def _store(self, paths: Mapping[str, Path], consistency: Consistency) -> Stored:
         now, node = self.host.clock.now(), self.host.network.hostname()
-        further_tags: Iterable[str] = () if consistency == "inconsistent" else (consistency,)
         results = {}
         is_whole = True
-        for name, directory in directories.items():
-            tags = [*snapshot_tags.for_volume(name, directories), *further_tags]
-            results[name], was_read = self.restic.back_up(directory, node, now, tags)
+        for name, path in paths.items():
+            backup = replace(
+                self.described[name],
+                size=directories.content_size(path),
+                consistency=consistency,
+                stored_with=tuple(other for other in paths if other != name),
+            )
+            tags, parent_id = storage.volume_tags(backup), self.parent_ids.get(name, "")
+            results[name], was_read = self.restic.back_up(path, node, now, tags, parent_id)
             is_whole &= was_read
         return Stored(now, results, consistency, is_whole)

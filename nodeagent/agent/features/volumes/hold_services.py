@@ -1,28 +1,48 @@
-"""Keeps the services of a restored cluster from starting before their volumes are back.
+"""A server's part of a restore of volumes: takes it through its states, and holds its services.
 
-The Swarm starts with one more constraint in each such service, which only the nodes of the backup
-meet that had its tasks. A new machine gets the label for it when it has restored the volumes of the
-node that it replaces. Once the tasks run, the constraint and the labels are removed.
+A service is held by one more constraint, which only the nodes meet that have its data. The servers
+put it back if a deployment removes it, and remove it once the tasks run. A restored Swarm starts
+with these constraints. For the moments in which a service lacks it, the servers also publish which
+volumes are awaited, and the nodes keep containers from mounting those (block_volumes.py).
+
+Every server makes the same changes, by compare-and-set.
 """
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
+from pathlib import PurePosixPath
 
 from nodeagent.agent.converge.changes import Change
+from nodeagent.agent.converge.consul_changes import DeleteKeys
 from nodeagent.agent.converge.service_and_node_updates import SetSwarmNode, UpdateService
 from nodeagent.agent.features.volumes.cluster_records import ClusterRecords
+from nodeagent.core.durations import DAY_S
 from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.core.short_text import safe_line
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.raft_store import SwarmStore
-from nodeagent.machine.swarm.services import SwarmService, SwarmTask, without_constraint
-from nodeagent.shared.backups.mounts_to_back_up import backed_up_mounts, is_source_of
-from nodeagent.shared.records.backup_records import FormerNode
-from nodeagent.shared.records.volume_records import RestoreOrder
+from nodeagent.machine.swarm.services import SwarmService, SwarmTask, with_constraints
+from nodeagent.machine.swarm.task_template import Mount
+from nodeagent.shared.backups import wanted_volumes
+from nodeagent.shared.backups.holds import LABEL_PREFIX, LABEL_VALUE, constraint, is_held
+from nodeagent.shared.backups.mounts_to_back_up import backed_up_mounts
+from nodeagent.shared.backups.wanted_volumes import is_single
+from nodeagent.shared.records import worker_records
+from nodeagent.shared.records.volume_records import (
+    AwaitedVolume,
+    AwaitedVolumes,
+    RestoreResult,
+    VolumeRestore,
+    WantedVolume,
+)
 
-LABEL_PREFIX = "nodeagent.volumes."  # followed by the service's name
-LABEL_VALUE = "restored"
+MAX_MESSAGE_CHARACTERS = 4000  # of a node's result
+UNBLOCK_TIMEOUT_S = 30.0  # for the nodes to let a service start empty; one may be paused
+KEEP_ENDED_S = DAY_S
 
 
 @frozen_dataclass
@@ -38,106 +58,315 @@ class Swarm:
         engine = host.engine
         return cls(engine.swarm_services(), engine.swarm_service_tasks(), engine.swarm_nodes())
 
+    @property
+    def by_name(self) -> dict[str, SwarmService]:
+        return {service.name: service for service in self.services}
 
-def constraint(service: str) -> str:
-    return f"node.labels.{LABEL_PREFIX}{service}=={LABEL_VALUE}"
+    def services_of(self, restore: VolumeRestore) -> list[SwarmService]:
+        """Return the services that a restore holds. An update would run a job once more."""
+        return [each for each in self.services if each.name in restore.services and not each.is_job]
 
+    def ready_node(self, name: str) -> SwarmNode | None:
+        return next(
+            (each for each in self.nodes if (each.name, each.state) == (name, "ready")), None
+        )
 
-def is_held(service: SwarmService) -> bool:
-    return constraint(service.name) in service.template.constraints
+    def tasks_of(self, service: SwarmService) -> list[SwarmTask]:
+        """Return its tasks that the Swarm has given a node, and has not given up."""
+        own = [task for task in self.tasks if task.service_id == service.id]
+        return [task for task in own if task.is_wanted and task.node_id]
+
+    def nodes_of(self, service: SwarmService) -> list[SwarmNode]:
+        """Return the ready nodes that have a task of it."""
+        ids = {task.node_id for task in self.tasks_of(service)}
+        return [node for node in self.nodes if node.id in ids and node.state == "ready"]
 
 
 def services_with_data(swarm: Swarm, node_id: str) -> tuple[str, ...]:
     """Return the services whose data is on this node, as far as their tasks show.
 
     Earlier tasks count only for a service that has none on a node now, as when its node is down.
+    Those of a held one may have failed on nodes that lack its data.
     """
     names = []
     for service in swarm.services:
         if service.is_job or not backed_up_mounts(service):
             continue
         tasks = [task for task in swarm.tasks if task.service_id == service.id and task.node_id]
-        wanted = [task for task in tasks if task.is_wanted]
-        if any(task.node_id == node_id for task in wanted or tasks):
+        earlier = [task for task in tasks if task.has_run or not is_held(service)]
+        if is_single(service):
+            earlier = sorted(earlier, key=lambda task: task.created_at)[-1:]
+        if any(task.node_id == node_id for task in swarm.tasks_of(service) or earlier):
             names.append(service.name)
     return tuple(sorted(names))
 
 
 def with_holds(
-    store: SwarmStore, services: Iterable[SwarmService], nodes: Sequence[FormerNode]
+    store: SwarmStore, services: Iterable[SwarmService], restores: Sequence[VolumeRestore]
 ) -> SwarmStore:
     """Return the store that a restored Swarm starts with, so that no task comes before a hold."""
     for service in services:
-        with_data = [node for node in nodes if service.name in node.services_with_data]
-        if with_data and not is_held(service):
+        own = [each for each in restores if service.name in each.services]
+        if own and not (service.is_job or is_held(service)):
             store = store.with_constraint(service.id, constraint(service.name))
-        for node in with_data:
-            label = f"{LABEL_PREFIX}{service.name}"
-            store = store.with_node_label(node.swarm_node_id, label, LABEL_VALUE)
+        for node_id in {id_ for each in own for id_ in each.other_nodes.get(service.name, ())}:
+            store = store.with_node_label(node_id, f"{LABEL_PREFIX}{service.name}", LABEL_VALUE)
     return store
 
 
-def changes(records: ClusterRecords, swarm: Swarm) -> Iterator[Change]:
-    """Yield the changes that label the nodes that have their volumes, and end the holds."""
-    held = [service for service in swarm.services if is_held(service)]
+def changes(records: ClusterRecords, swarm: Swarm, now: float) -> list[Change]:
+    """Return the next changes. Each kind waits for those before it, which it depends on."""
+    return (
+        [*_await_lost_volumes(records, swarm, now), *_advance_restores(records, swarm, now)]
+        or [*publish_awaited(records, records.restores, swarm), *_label_nodes(records, swarm)]
+        or list(_constrain_services(records, swarm, now))
+    )
+
+
+# -- the restores
+
+
+def _await_lost_volumes(records: ClusterRecords, swarm: Swarm, now: float) -> Iterator[Change]:
+    """Begin a restore for the volumes that a machine lacks which has a lost one's name.
+
+    It waits for the owner. A service with one task that runs elsewhere is left alone.
+    """
+    restores = []
+    active = [each for each in records.restores if each.state != "ended"]
+    for repository, volume in records.lost_volumes():
+        node, entry = records.nodes.get(repository.node), swarm.ready_node(repository.node)
+        if node is None or entry is None or volume.name not in node.blocked:
+            continue
+        if any(volume.name in each.names and each.node == repository.node for each in active):
+            continue
+        for service in wanted_volumes.users(swarm.by_name, [volume.name]):
+            running_on = {task.node_id for task in swarm.tasks_of(service) if task.is_running}
+            others = {each.id for each in swarm.nodes_of(service) if each.id in running_on}
+            if not (is_single(service) and others):
+                names = wanted_volumes.active_names([repository], repository.name)
+                shared = records.shared_storage(repository.node)
+                restore = VolumeRestore(
+                    id="",
+                    at=max(now, volume.taken_at),
+                    volumes=wanted_volumes.of_service(service, names, shared),
+                    services=(service.name,),
+                    repository=repository.name,
+                    node=repository.node,
+                    consul_id=node.consul_id,
+                    is_awaited=True,
+                    other_nodes={service.name: tuple(sorted(others - {entry.id}))},
+                    replaces=(repository.name,),
+                )
+                restores.append(restore)
+    for restore in wanted_volumes.merged(restores):
+        restore = replace(
+            restore, id=wanted_volumes.new_id(restore.repository, restore.consul_id, restore.names)
+        )
+        reason = f"record that {restore.node} lacks the volumes of the machine that it replaces"
+        yield from records.write_restore(restore, reason)
+
+
+def _advance_restores(records: ClusterRecords, swarm: Swarm, now: float) -> Iterator[Change]:
+    for restore in records.restores:
+        is_needed = restore.replaces or any(map(is_held, swarm.services_of(restore)))
+        if restore.state == "ended" and now - restore.at > KEEP_ENDED_S and not is_needed:
+            key = records.keys.volume_restore(restore.id)
+            yield DeleteKeys((key,), "forget a restore of volumes that has ended")
+        advanced = _advanced(restore, records, swarm)
+        if advanced != restore:
+            reason = f"record that a restore of volumes on {restore.node} is {advanced.state}"
+            yield from records.write_restore(advanced, reason)
+
+
+def _advanced(restore: VolumeRestore, records: ClusterRecords, swarm: Swarm) -> VolumeRestore:
+    """Return a restore in the state that follows from the nodes' reports and the tasks."""
+    if restore.state == "done":
+        have_started = all(
+            _has_started(service, records, swarm) for service in swarm.services_of(restore)
+        )
+        return replace(restore, state="ended") if have_started else restore
+    if restore.state not in ("downloading", "exchanging"):
+        return restore
+    result = _result(restore, records)
+    message = result.message[:MAX_MESSAGE_CHARACTERS]
+    if result.state == "done":
+        return replace(restore, state="done", message=message, error="", fix=())
+    if result.state == "failed":
+        return _failed(restore, safe_line(message), is_damaged=result.is_damaged)
+    if restore.state == "exchanging":
+        return restore
+    batch = [each for each in records.restores if restore.batch and each.batch == restore.batch]
+    if failed := [each for each in batch if each.error and each.state != "downloading"]:
+        return _failed(restore, f"the restore on {failed[0].node} has failed", is_damaged=False)
+    results = [_result(each, records).state for each in batch or [restore]]
+    if all(state in ("downloaded", "exchanging", "done") for state in results):
+        return replace(restore, state="exchanging", error="")
+    return restore
+
+
+def _result(restore: VolumeRestore, records: ClusterRecords) -> RestoreResult:
+    node = records.nodes.get(restore.node)
+    if node is None or node.consul_id != restore.consul_id:
+        return RestoreResult()
+    return node.report.restores.get(restore.id, RestoreResult())
+
+
+def _failed(restore: VolumeRestore, error: str, *, is_damaged: bool) -> VolumeRestore:
+    """Return a restore that has failed. Its services run on, unless they lack their data."""
+    failed = replace(restore, error=error, is_damaged=is_damaged)
+    if restore.is_automatic and not is_damaged:  # its node tries again
+        return failed
+    if restore.holds_services:
+        return replace(failed, state="waiting", is_awaited=True, is_automatic=False)
+    return replace(failed, state="ended", replaces=())
+
+
+def _has_started(service: SwarmService, records: ClusterRecords, swarm: Swarm) -> bool:
+    """Whether its tasks run on its restored volumes. A task needs the label until it runs.
+
+    One that was killed for the exchange may still be listed, but has run since before that.
+    """
+    own = _holding(service, records.restores)
+    if any(restore.state != "done" for restore in own):
+        return False
+    exchanged_at = {}
+    for restore in own:
+        node = swarm.ready_node(restore.node)
+        exchanged_at[node.id if node else ""] = _result(restore, records).exchanged_at
+    allowed = allowed_nodes(service, own, swarm) & {each.id for each in swarm.nodes_of(service)}
+    running_on = [
+        task.node_id
+        for task in swarm.tasks_of(service)
+        if task.is_running and task.node_id in allowed
+        if task.state_since >= exchanged_at.get(task.node_id, 0.0)
+    ]
+    has_all_replicas = not service.is_global and len(running_on) >= service.replicas
+    return has_all_replicas or exchanged_at.keys() <= set(running_on)
+
+
+# -- where services may run
+
+
+def _holding(service: SwarmService, restores: Iterable[VolumeRestore]) -> list[VolumeRestore]:
+    return [each for each in restores if each.holds_services and service.name in each.services]
+
+
+def allowed_nodes(service: SwarmService, own: Sequence[VolumeRestore], swarm: Swarm) -> set[str]:
+    """Return the ids of the nodes on which a service may run, while these restores hold it."""
+    allowed = {id_ for restore in own for id_ in restore.other_nodes.get(service.name, ())}
+    if is_single(service) and any(each.state in ("exchanging", "done") for each in own):
+        allowed = set()
+    # The replicas of a service would all go to the first node that has the label.
+    may_start = service.is_global or not any(restore.is_unfinished for restore in own)
+    for restore in own:
+        node = swarm.ready_node(restore.node)
+        if node and restore.state == "exchanging":
+            allowed.discard(node.id)
+        elif node and restore.state == "done" and may_start:
+            allowed.add(node.id)
+    return allowed
+
+
+def _label_nodes(records: ClusterRecords, swarm: Swarm) -> Iterator[Change]:
+    """Yield the changes of labels. One stays for as long as its service has the constraint."""
+    allowed = {}
+    unchanged = set()
+    for service in swarm.services:
+        if own := _holding(service, records.restores):
+            allowed[f"{LABEL_PREFIX}{service.name}"] = allowed_nodes(service, own, swarm)
+        elif is_held(service):
+            unchanged.add(f"{LABEL_PREFIX}{service.name}")
     for node in swarm.nodes:
         labels = {
             name: value
             for name, value in node.labels.items()
-            if not name.startswith(LABEL_PREFIX)
-            or any(name == f"{LABEL_PREFIX}{service.name}" for service in held)
+            if name in unchanged or not name.startswith(LABEL_PREFIX)
         }
-        for service in held:
-            # The replicas of a service would all go to the first node that has the label.
-            may_start = service.is_global or not _is_awaited(service, records)
-            if may_start and node.state == "ready" and _has_volumes(node.name, service, records):
-                labels[f"{LABEL_PREFIX}{service.name}"] = LABEL_VALUE
+        labels |= {name: LABEL_VALUE for name, ids in allowed.items() if node.id in ids}
         if labels != node.labels:
-            reason = f"record in the labels of {node.name} whose volumes it has restored"
+            reason = f"record in the labels of {node.name} whose volumes it has"
             yield SetSwarmNode(node, node.availability, labels, reason)
+
+
+def _constrain_services(records: ClusterRecords, swarm: Swarm, now: float) -> Iterator[Change]:
     for service in swarm.services:
         text = constraint(service.name)
-        if is_held(service):
-            is_due = not _is_awaited(service, records) and _has_started(service, records, swarm)
-        else:  # a second update, or a rollback would bring the constraint back
-            is_due = text in service.previous_template.constraints and not service.is_updating
-        if is_due:
+        others = [each for each in service.template.constraints if each != text]
+        refusal_key = records.keys.refused_update(service.id)
+        if service.is_job or records.value(refusal_key).startswith(f"{service.version} "):
+            continue
+        if _holding(service, records.restores):
+            if not is_held(service):
+                reason = f"add the constraint by which {service.name} waits for its volumes"
+                spec = with_constraints(service, [*others, text])
+                yield UpdateService(service, spec, reason, refusal_key)
+        elif _is_release_due(service, records, now):
             reason = f"remove the constraint by which {service.name} has waited for its volumes"
-            refusal_key = records.keys.refused_update(service.id)
-            yield UpdateService(service, without_constraint(service, text), reason, refusal_key)
+            yield UpdateService(service, with_constraints(service, others), reason, refusal_key)
 
 
-def _orders(service: SwarmService, records: ClusterRecords) -> list[RestoreOrder]:
-    """Return the orders for a service, without those from before the cluster's last restore."""
-    since = records.restored.at if records.restored else 0.0
-    return [each for each in records.orders if service.name in each.services and each.at >= since]
+def _is_release_due(service: SwarmService, records: ClusterRecords, now: float) -> bool:
+    """A constraint without any record stays, since Consul may have lost its data."""
+    if not is_held(service):  # a second update, or a rollback would bring the constraint back
+        had_it = constraint(service.name) in service.previous_template.constraints
+        return had_it and not service.is_updating
+    own = [each for each in records.restores if service.name in each.services]
+    if not own:
+        return False
+    blocked = {name for node in records.nodes.values() for name in node.blocked}
+    return blocked.isdisjoint(own[-1].names) or abs(now - own[-1].at) > UNBLOCK_TIMEOUT_S
 
 
-def _is_awaited(service: SwarmService, records: ClusterRecords) -> bool:
-    """Whether a lost node with its data has no replacement yet, or that is still restoring."""
-    unassigned = records.restored.unassigned if records.restored else ()
-    if any(service.name in node.services_with_data for node in unassigned):
-        return True
-    return any(order.state == "pending" for order in _orders(service, records))
+# -- what the nodes block
 
 
-def _has_volumes(node: str, service: SwarmService, records: ClusterRecords) -> bool:
-    done = [each for each in _orders(service, records) if (each.node, each.state) == (node, "done")]
-    return bool(done) and all(
-        any(not order.volume or is_source_of(mount.source, order.volume) for order in done)
-        for mount in backed_up_mounts(service)
+def publish_awaited(
+    records: ClusterRecords, restores: Sequence[VolumeRestore], swarm: Swarm
+) -> Iterator[Change]:
+    """Yield the write of the list of the volumes that no container is to mount empty."""
+    holding = [restore for restore in restores if restore.holds_services]
+    awaited = {}
+    for volume in [volume for restore in holding for volume in restore.volumes]:
+        exempt: set[str] = set()
+        for restore in [each for each in holding if volume.name in each.names]:
+            exempt.update(*restore.other_nodes.values())
+            node = swarm.ready_node(restore.node)
+            if node and (restore.state == "done" or not restore.is_awaited):
+                exempt.add(node.id)
+        awaited["", volume.name] = replace(_awaited(volume), exempt_nodes=tuple(sorted(exempt)))
+    for repository, lost in records.lost_volumes():
+        users = wanted_volumes.users(swarm.by_name, [lost.name])
+        wanted = [each for user in users for each in wanted_volumes.of_service(user, [lost.name])]
+        plain = WantedVolume(lost.name, {})
+        awaited[repository.name, lost.name] = replace(
+            _awaited(next((each for each in wanted if each.name == lost.name), plain)),
+            lost_node=repository.node,
+            lost_repository=repository.name,
+        )
+    volumes = tuple(
+        awaited[key] for key in sorted(awaited) if awaited[key].name or awaited[key].path
     )
+    key = records.keys.awaited_volumes
+    if volumes:
+        text = json.dumps(worker_records.to_json(AwaitedVolumes(volumes)))
+        yield from records.write(key, text, "tell the nodes which volumes await a restore")
+    elif records.value(key):
+        yield DeleteKeys((key,), "tell the nodes that no volume awaits a restore")
 
 
-def _has_started(service: SwarmService, records: ClusterRecords, swarm: Swarm) -> bool:
-    """A task keeps the constraint that it was created with, and needs the label until it runs.
-
-    Tasks on lost nodes count as running until those nodes are down.
-    """
-    ready = {node.id: node.name for node in swarm.nodes if node.state == "ready"}
-    tasks = [task for task in swarm.tasks if task.service_id == service.id and task.is_running]
-    running_on = [ready[task.node_id] for task in tasks if task.node_id in ready]
-    if service.is_global:
-        restored = {name for name in ready.values() if _has_volumes(name, service, records)}
-        return restored.issubset(running_on)
-    return len(running_on) >= service.replicas
+def _awaited(volume: WantedVolume) -> AwaitedVolume:
+    """Return an entry with neither a name nor a path for a volume that cannot be blocked."""
+    mount = Mount(volume.mount)
+    is_bind = volume.name.startswith("/")
+    path = volume.name if is_bind else str(mount.driver_options.get("device", ""))
+    parts = PurePosixPath(path).parts[1:]
+    name = "" if is_bind else volume.name
+    is_plain = not mount.driver_options and mount.driver in ("", "local")
+    if not all(map(worker_records.is_name, (name, *parts))) or not (is_plain or parts):
+        return AwaitedVolume("")
+    labels = {
+        key: value
+        for key, value in sorted(mount.volume_labels.items())
+        if worker_records.is_name(key) and worker_records.is_name(str(value))
+    }
+    return AwaitedVolume(name, labels, parts)

@@ -5,22 +5,23 @@ from __future__ import annotations
 import contextlib
 import functools
 import logging
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
-from nodeagent.agent.features.backups import retention
 from nodeagent.agent.features.volumes import (
+    block_volumes,
     find_and_group_volumes,
-    install_and_configure_restic,
     node_files,
+    repositories,
     schedule_and_priority,
 )
 from nodeagent.agent.features.volumes.dump_and_back_up import GroupBackup
 from nodeagent.agent.features.volumes.find_and_group_volumes import Labels, VolumeGroup
-from nodeagent.agent.features.volumes.restore_volume import VolumeRestore
-from nodeagent.agent.features.volumes.schedule_and_priority import PRUNE_INTERVAL_S
+from nodeagent.agent.features.volumes.repositories import MAX_ERROR_CHARACTERS
+from nodeagent.agent.features.volumes.restore_volume import DamagedBackup, NodeRestore
+from nodeagent.agent.features.volumes.schedule_and_priority import Task
 from nodeagent.agent.steps.disruption.observe_quorums_and_data import own_shared_storage
 from nodeagent.core import json_records, paths
 from nodeagent.core.errors import HostError
@@ -30,11 +31,12 @@ from nodeagent.machine.protocols import Host
 from nodeagent.machine.volumes import directories
 from nodeagent.machine.volumes.containers import ListedContainer, Volume, VolumeEngine
 from nodeagent.machine.volumes.restic import Restic
+from nodeagent.shared.backups import storage
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.records.volume_records import (
     Grant,
-    GrantedOrder,
     RestoreResult,
+    VolumeBackup,
     VolumeReport,
     VolumeState,
 )
@@ -42,8 +44,9 @@ from nodeagent.spec.spec import NodeSpec
 
 log = logging.getLogger(__name__)
 
-MAX_ERROR_CHARACTERS = 400
-MAX_RESULTS = 50  # of restores; they keep an order from being carried out twice
+MAX_RESULTS = 50  # of restores; they keep one from being carried out twice
+_SERVERS_ARE_OLDER = "this node has a newer nodeagent than the servers"
+_UPGRADE = "finish the upgrade first, with nodeagent push CLUSTER --upgrade"
 
 
 @dataclass
@@ -63,12 +66,15 @@ class VolumeJob:
         files = self.host.files
         while not files.exists(paths.PAUSED) and (grant := node_files.read_grant(files)):
             now = self.host.clock.now()
-            if granted := schedule_and_priority.due_order(self.spec, grant, self.report, now):
-                self._restore(grant, granted)
-            elif schedule_and_priority.is_backup_due(self.spec, grant, self.report, now):
-                self._back_up(grant)
-            else:
+            task = schedule_and_priority.due_task(self.spec, grant, self.report, now)
+            if task is None:
                 return
+            if task.kind == "back up":
+                self._back_up(grant)
+            elif task.kind == "maintain":
+                self._maintain(grant)
+            else:
+                self._restore(grant, task)
 
     def _back_up(self, grant: Grant) -> None:
         self._update(
@@ -82,7 +88,7 @@ class VolumeJob:
             has_stored_all = self._back_up_all(grant)
         except HostError as error:
             log.warning("%s", _describe(error))
-            problem = install_and_configure_restic.problem_in(error)
+            problem = repositories.problem_in(error)
             self._update(is_running=False, error=_describe(error), problem=problem)
             return
         attempts = 0 if has_stored_all else self.report.attempts
@@ -96,31 +102,38 @@ class VolumeJob:
         states = find_and_group_volumes.select(
             self.report.volumes, containers, volumes, labels, shared, now
         )
+        blocked = {each.name for each in states if _is_blocked(each.name, volumes)}
+        states = tuple(replace(s, is_active=False) if s.name in blocked else s for s in states)
         self._update(volumes=states)
         names = [state.name for state in states if state.is_active]
         if not names:
             return True
         restic = self._restic(grant.repository, grant.password, grant)
-        restic.prepare()
+        repositories.prepare(self.host, restic)
+        self._update(maintenance=self.report.maintenance.continued_for(restic.address, now))
+        if self.report.problem == "full":
+            repositories.forget(restic, functools.partial(self._expired, restic, grant))
+        earlier = storage.volume_backups(grant.repository, restic.snapshots()[0])
         has_stored_all = True
         for group in find_and_group_volumes.groups(names, containers):
             try:
-                self._back_up_group(restic, group.names, volumes, labels)
+                self._back_up_group(restic, group.names, volumes, labels, earlier)
             except HostError as error:
-                if install_and_configure_restic.problem_in(error):
+                if repositories.problem_in(error):
                     raise
-                restic.prepare()  # which raises if the repository is the cause
+                restic.try_writing()  # which raises if the repository is the cause
                 has_stored_all = False
                 for name in group.names:
                     self._update_volume(name, remark=_describe(error))
-        if abs(now - self.report.pruned_at) >= PRUNE_INTERVAL_S:
-            if self.report.pruned_at:  # else it is the first backup
-                restic.forget(retention.RESTIC_OPTIONS)
-            self._update(pruned_at=now)
         return has_stored_all
 
     def _back_up_group(
-        self, restic: Restic, names: tuple[str, ...], volumes: Mapping[str, Volume], labels: Labels
+        self,
+        restic: Restic,
+        names: tuple[str, ...],
+        volumes: Mapping[str, Volume],
+        labels: Labels,
+        earlier: Sequence[VolumeBackup],
     ) -> None:
         """The containers are listed again, since the groups before may have taken hours."""
         writers = [
@@ -128,14 +141,27 @@ class VolumeJob:
             for part in find_and_group_volumes.groups(names, self._containers())
             for writer in part.writers
         ]
+        sources = {name: _directory(name, volumes) for name in names}
+        described = {name: self._describe_next(name, sources[name], earlier) for name in names}
+        same = [
+            b for b in earlier if b.volume in names and b.created == described[b.volume].created
+        ]
+        dump_commands = find_and_group_volumes.dump_commands(
+            VolumeGroup(names, tuple(writers)), labels
+        )
+        if not same and any(each.is_restored for each in described.values()):
+            dump_commands = {}  # the restored dump may be all that is whole
         stored = GroupBackup(
             self.host,
             self.engine,
             restic,
             self.spec.backups.volumes.max_pause_s,
-            {name: _directory(name, volumes) for name in names},
+            sources,
+            described,
+            # restic skips a file that mmap has changed after a snapshot that was not consistent.
+            {each.volume: each.snapshot_id for each in same if each.consistency == "consistent"},
             tuple(writer.id for writer in writers),
-            find_and_group_volumes.dump_commands(VolumeGroup(names, tuple(writers)), labels),
+            dump_commands,
         ).run()
         for name, result in stored.results.items():
             self._update_volume(
@@ -148,31 +174,82 @@ class VolumeJob:
                 dump_error=safe_line(stored.dump_error, MAX_ERROR_CHARACTERS),
             )
 
-    def _restore(self, grant: Grant, granted: GrantedOrder) -> None:
-        order = granted.order
-        save = functools.partial(self._save_result, order.id)
+    def _describe_next(
+        self, name: str, path: Path, earlier: Sequence[VolumeBackup]
+    ) -> VolumeBackup:
+        """Return what is known of a volume's next backup before it is taken."""
+        created = directories.created(path)
+        return VolumeBackup(
+            name,
+            repository="",
+            snapshot_id="",
+            taken_at=0.0,
+            size=0,
+            consistency="",
+            serial=1 + max((each.serial for each in earlier), default=0),
+            created=created,
+            is_restored=self.report.restored.get(name) == created,
+            services=next(each.services for each in self.report.volumes if each.name == name),
+        )
+
+    def _maintain(self, grant: Grant) -> None:
+        last, now = self.report.maintenance, self.host.clock.now()
         try:
-            self._containers()  # which raises if the Engine is off
-            save(
-                replace(
-                    self.report.restores.get(order.id, RestoreResult()), state="pending", message=""
-                )
-            )
-            restic = self._restic(order.repository, granted.password, grant)
-            result = self.report.restores.get(order.id, RestoreResult())
-            lines = VolumeRestore(self.host, self.engine, restic, granted, result, save).run()
+            restic = self._restic(grant.repository, grant.password, grant)
         except HostError as error:
-            result = self.report.restores.get(order.id, RestoreResult())
-            settings = schedule_and_priority.settings_digest(self.spec, grant)
-            save(replace(result, state="failed", message=_describe(error), settings=settings))
+            self._update(maintenance=replace(last, at=now, error=_describe(error)))
             return
+        last = last.continued_for(restic.address, now)
+        if schedule_and_priority.is_maintenance_due(last, now):
+            self._update(maintenance=replace(last, at=now))  # it may be killed for its memory
+            find_expired = functools.partial(self._expired, restic, grant)
+            last = repositories.maintain(self.host, restic, last, find_expired)
+        self._update(maintenance=last)
+
+    def _expired(self, restic: Restic, grant: Grant) -> list[str]:
+        backups = storage.volume_backups(grant.repository, restic.snapshots()[0])
+        every_s, now = self.spec.backups.every_s, self.host.clock.now()
+        return repositories.expired_of_volumes(backups, every_s, now)
+
+    def _restore(self, grant: Grant, task: Task) -> None:
+        save = functools.partial(self._save_result, task.restore_id)
+        result = self.report.restores.get(task.restore_id, RestoreResult())
+        restore = NodeRestore(self.host, self.engine, task.restore_id, result, save)
+        try:
+            if task.kind == "refuse":
+                raise HostError("restore", "a volume", _SERVERS_ARE_OLDER, _UPGRADE)
+            if task.kind == "discard":
+                restore.discard()
+                save(RestoreResult("failed", message="it was withdrawn"))
+                return
+            self._containers()  # which raises if the Engine is off
+            if task.kind == "exchange":
+                self._exchange(restore)
+                return
+            [granted] = [each for each in grant.restores if each.id == task.restore_id]
+            repository = next(each.backup.repository for each in granted.volumes if each.backup)
+            restore.download(granted, self._restic(repository, granted.password, grant))
+        except HostError as error:
+            settings = schedule_and_priority.settings_digest(self.spec, grant)
+            is_damaged = isinstance(error, DamagedBackup)
+            with contextlib.suppress(HostError):
+                restore.discard()
+            save(RestoreResult("failed", 0.0, _describe(error), settings, is_damaged))
+
+    def _exchange(self, restore: NodeRestore) -> None:
+        created = restore.exchange()
         known = {state.name for state in self.report.volumes}
-        now = self.host.clock.now()
-        new = [VolumeState(name, (), now) for name in lines if name not in known]
+        new = [
+            VolumeState(name, (), self.host.clock.now()) for name in created if name not in known
+        ]
+        volumes = (*self.report.volumes, *new)
         # The next backup is due at once, so that this machine's own repository has them.
-        self._update(volumes=(*self.report.volumes, *new), settings="")
-        nothing = f"{order.repository} has no backup of any service's volume"
-        save(RestoreResult("done", message="\n".join(lines.values()) or nothing))
+        self._update(
+            volumes=tuple(replace(s, is_active=True) if s.name in created else s for s in volumes),
+            restored={**self.report.restored, **created},
+            settings="",
+        )
+        self._save_result(restore.id, replace(restore.result, state="done", downloads={}))
 
     def _containers(self) -> list[ListedContainer]:
         if not self.host.systemd.unit(paths.ENGINE_UNIT).is_active:  # a request would start it
@@ -180,12 +257,11 @@ class VolumeJob:
         return self.engine.containers()
 
     def _restic(self, name: str, password: str, grant: Grant) -> Restic:
-        return install_and_configure_restic.restic_for(
-            self.spec, self.host, name, password, grant.credentials
-        )
+        restic = repositories.restic_for(self.spec, self.host, grant.credentials)
+        return storage.repository_below(restic, name, password)
 
-    def _save_result(self, order_id: str, result: RestoreResult) -> None:
-        results = {**self.report.restores, order_id: replace(result, at=self.host.clock.now())}
+    def _save_result(self, restore_id: str, result: RestoreResult) -> None:
+        results = {**self.report.restores, restore_id: replace(result, at=self.host.clock.now())}
         self._update(restores=dict(list(results.items())[-MAX_RESULTS:]))
 
     def _update_volume(self, name: str, **values: Any) -> None:
@@ -199,7 +275,11 @@ class VolumeJob:
         files.write(paths.VOLUMES_REPORT, json_records.dump(self.report), 0o600)
         key = KvKeys(self.spec.key_prefix).node_volumes(self.host.network.hostname())
         with contextlib.suppress(HostError):
-            self.host.consul.transact(Op("set", key, node_files.published_text(files)))
+            self.host.consul.transact(Op("set", key, node_files.published_text(self.host)))
+
+
+def _is_blocked(name: str, volumes: Mapping[str, Volume]) -> bool:
+    return block_volumes.is_blocked(volumes[name].path if name in volumes else Path("/", name))
 
 
 def _directory(name: str, volumes: Mapping[str, Volume]) -> Path:

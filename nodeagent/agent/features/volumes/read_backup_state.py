@@ -6,10 +6,12 @@ import contextlib
 from collections.abc import Iterator
 from dataclasses import replace
 
-from nodeagent.agent.features.volumes import hold_services, node_files
+from nodeagent.agent.features.volumes import node_files
 from nodeagent.agent.features.volumes.cluster_records import ClusterRecords
 from nodeagent.core.errors import HostError
 from nodeagent.machine.protocols import Host
+from nodeagent.shared.backups import holds
+from nodeagent.shared.backups.repository_names import CLUSTER_REPOSITORY
 from nodeagent.shared.records.volume_records import Repository, VolumeState
 from nodeagent.shared.reports.backup_list import BackupListing, ListedVolume
 from nodeagent.spec.spec import NodeSpec
@@ -24,23 +26,39 @@ def add_to(listing: BackupListing, spec: NodeSpec, host: Host) -> BackupListing:
     own = Repository(grant.repository, node, report.volumes)
     volumes = [_listed(own, volume, is_lost=False) for volume in own.volumes]
     reports = {node: report}
+    failures: dict[str, str] = {}
     notes: list[str] = []
     if spec.is_server:
         with contextlib.suppress(HostError):
             records = ClusterRecords.read(spec, host)
-            volumes = [
-                _listed(repository, volume, is_lost=not records.is_live(repository))
-                for repository, volume in records.volumes()
-            ]
+            volumes = list(_of_cluster(records))
             reports = {name: live.report for name, live in records.nodes.items()}
-            notes += _describe_restores(records, host)
-    errors = {f"volumes on {name}": each.error for name, each in reports.items() if each.error}
+            if damage := records.maintenance.damage:
+                failures["the storage"] = (
+                    f"its repository {CLUSTER_REPOSITORY} is damaged: {damage}"
+                )
+            notes += filter(None, [records.maintenance.error])
+            services, nodes = host.engine.swarm_services(), host.engine.swarm_nodes()
+            notes += holds.describe(services, nodes, records.restores, holds.directory_name(spec))
+    for name, each in reports.items():
+        if each.failures(name):
+            failures[f"volumes on {name}"] = "; ".join(each.failures(name))
+        if each.maintenance.error:
+            notes.append(f"{name}: {each.maintenance.error}")
     return replace(
         listing,
         stored_volumes=tuple(sorted(volumes, key=lambda each: (each.name, each.node))),
-        failures=listing.failures | errors,
+        failures=listing.failures | failures,
         notes=tuple(notes),
     )
+
+
+def _of_cluster(records: ClusterRecords) -> Iterator[ListedVolume]:
+    for repository in records.repositories:
+        if records.is_live(repository.name):
+            yield from (_listed(repository, each, is_lost=False) for each in repository.volumes)
+    for repository, volume in records.lost_volumes():
+        yield _listed(repository, volume, is_lost=True)
 
 
 def _listed(repository: Repository, volume: VolumeState, *, is_lost: bool) -> ListedVolume:
@@ -56,17 +74,3 @@ def _listed(repository: Repository, volume: VolumeState, *, is_lost: bool) -> Li
         volume.paused_s,
         volume.problems,
     )
-
-
-def _describe_restores(records: ClusterRecords, host: Host) -> Iterator[str]:
-    for order in records.orders:
-        if order.state == "pending":
-            failure = f"; the last attempt has failed: {order.message}" if order.message else ""
-            volumes = order.volume or "the volumes"
-            yield f"{order.node} is restoring {volumes} from {order.repository}{failure}"
-    for service in filter(hold_services.is_held, host.engine.swarm_services()):
-        yield (
-            f"{service.name} starts only where its volumes have been restored. Run this if it is "
-            "to start without them: docker service update --detach --constraint-rm "
-            f"{hold_services.constraint(service.name)} {service.name}"
-        )

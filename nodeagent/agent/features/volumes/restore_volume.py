@@ -1,162 +1,188 @@
-"""Puts the volumes of a `RestoreOrder` back on this node.
+"""A node's part of a restore: downloads its volumes beside their places, and exchanges them.
 
-Each is downloaded beside its place, and then exchanged with what is there in one atomic rename. So
-a task has either all of the old files or all of the new ones, and the old ones are kept. After a
-kill, the inode of the volume's directory shows whether the exchange has happened.
+Nothing is exchanged before all is downloaded. Then all places are blocked, and only then does each
+get its new directory. So a container has either all of the old files or all of the new ones, also
+after a power cut, and the old ones are kept. After a kill, the inode of a volume's directory shows
+whether its exchange has happened.
 """
 
 from __future__ import annotations
 
-import math
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import Any
 
-from nodeagent.agent.features.volumes import find_and_group_volumes, snapshot_tags
+from nodeagent.agent.features.volumes import block_volumes, find_and_group_volumes
 from nodeagent.agent.features.volumes.consistent_copy import MIN_FREE_BYTES
-from nodeagent.core.durations import DAY_S
-from nodeagent.core.errors import HostError
+from nodeagent.core.durations import format_time
+from nodeagent.core.errors import CommandFailed, HostError
 from nodeagent.core.sizes import format_size
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.task_template import Mount
 from nodeagent.machine.volumes import directories
 from nodeagent.machine.volumes.containers import VolumeEngine
-from nodeagent.machine.volumes.restic import Restic, Snapshot
-from nodeagent.shared.backups.mounts_to_back_up import is_source_of
-from nodeagent.shared.records.volume_records import GrantedOrder, RestoreResult
-from nodeagent.shared.reports.backup_description import format_time
-
-#: A consistent snapshot is restored in place of a newer one that is not, up to this much newer.
-PREFER_CONSISTENT_S = DAY_S
+from nodeagent.machine.volumes.restic import Restic
+from nodeagent.shared.records.volume_records import (
+    Download,
+    GrantedRestore,
+    RestoreResult,
+    VolumeBackup,
+    WantedVolume,
+)
+from nodeagent.shared.reports.restore_list import consequence
 
 _VOLUME_NAME = re.compile(r"[a-zA-Z0-9][\w.-]+", re.ASCII)  # moby daemon/names
-_CONSEQUENCES = {
-    "dump": "; it was copied while it was written to, so load the dump that is in it",
-    "inconsistent": "; that backup is NOT consistent, so check its data",
-}
+_BY_HAND = "restore it with restic itself"
+
+
+class DamagedBackup(HostError):
+    """The storage answers, but a backup cannot be restored from it."""
 
 
 @dataclass
-class VolumeRestore:
-    """One attempt at an order. `save` makes the result so far durable."""
+class NodeRestore:
+    """The work on one restore. `save` makes the result so far durable; methods raise HostError."""
 
     host: Host
     engine: VolumeEngine
-    restic: Restic
-    granted: GrantedOrder
+    id: str
     result: RestoreResult
     save: Callable[[RestoreResult], None]
 
-    def run(self) -> dict[str, str]:
-        """Return a line for the owner on each restored volume, by its name; raises HostError."""
-        order = self.granted.order
-        mounts = [Mount(each) for each in self.granted.mounts]
-        if order.volume and not mounts:  # its service is gone
-            mounts = [Mount({"Source": order.volume})]
-        places = {}
-        for name, snapshot in choose_snapshots(self.restic.snapshots(), order.before).items():
-            mount = next((each for each in mounts if is_source_of(each.source, name)), None)
-            if mount is not None and order.volume in ("", name):
-                places[name] = self._find_place(name, mount)
-                self._download(name, snapshot, places[name])
-        if order.volume and not places:
-            raise HostError("restore", order.volume, f"{order.repository} has no such backup")
-        return {name: self._exchange(name, place) for name, place in places.items()}
+    def download(self, granted: GrantedRestore, restic: Restic) -> None:
+        """Download the volumes; those that a killed job has finished stay as they are."""
+        wanted = [(volume, volume.backup) for volume in granted.volumes if volume.backup]
+        places = {volume.name: self._find_place(volume) for volume, _ in wanted}
+        if granted.keeps_existing and all(_is_of(backup, places[v.name]) for v, backup in wanted):
+            lines = [f"{name} is still there, and is newer than its backup" for name in places]
+            self._record(state="done", message="\n".join(lines))
+            return
+        restic.try_reading()
+        for volume, backup in wanted:
+            download = self.result.downloads.get(volume.name)
+            if download is None or not download.inode:
+                self._download(volume.name, backup, places[volume.name], restic)
+        self._record(state="downloaded")
 
-    def _find_place(self, name: str, mount: Mount) -> Path:
+    def _find_place(self, volume: WantedVolume) -> Path:
+        name, mount = volume.name, Mount(volume.mount)
         if find_and_group_volumes.is_bind(name):
-            path = directories.resolve(Path(name))
+            path = block_volumes.place_of(Path(name))
         elif _VOLUME_NAME.fullmatch(name):
-            volume = self.engine.volumes_by_name().get(name)
-            volume = volume or self.engine.create_volume(name, mount)
-            if volume.is_device:
-                raise HostError("restore", name, "it is a device", "restore it with restic itself")
-            path = directories.resolve(volume.path)
+            existing = self.engine.volumes_by_name().get(name)
+            if existing and not mount.volume_labels.items() <= existing.labels.items():
+                self._create_again_if_blocked(name, mount, existing.path)
+            existing = self.engine.create_volume(name, mount) if existing is None else existing
+            if existing.is_device:
+                raise HostError("restore", name, "it is a device", _BY_HAND)
+            path = block_volumes.place_of(existing.path)
         else:
             raise HostError("restore", repr(name), "it is no name of a volume")
         if directories.is_mount_point(path):
-            raise HostError("restore", path, "it is a mount point", "restore it with restic itself")
+            raise HostError("restore", path, "it is a mount point", _BY_HAND)
         return path
 
-    def _beside(self, place: Path, purpose: str) -> Path:
-        return place.with_name(f"{place.name}.{purpose}-{self.granted.order.id}")
+    def _create_again_if_blocked(self, name: str, mount: Mount, path: Path) -> None:
+        """A blocked volume has only those of its labels that all workers may read."""
+        with block_volumes.exchange_lock(self.host):
+            others = set(self.host.files.names(path.parent)) - {path.name}
+            if block_volumes.is_blocked(path) and others == {
+                path.name + block_volumes.EMPTY_SUFFIX
+            }:
+                self.engine.remove_volume(name)
+                self.engine.create_volume(name, mount)
+                block_volumes.block_if_empty(self.host, path)
 
-    def _download(self, name: str, snapshot: Snapshot, place: Path) -> None:
-        if name in self.result.inodes:
-            return
+    def _download(self, name: str, backup: VolumeBackup, place: Path, restic: Restic) -> None:
         files, download = self.host.files, self._beside(place, "download")
+        self._record(downloads={**self.result.downloads, name: Download(str(place), 0, "")})
         files.remove_tree(download)
-        missing = self.restic.size(snapshot) + MIN_FREE_BYTES - files.free_bytes(download)
+        is_sparse = restic.keeps_holes()
+        size = backup.size if is_sparse and backup.size >= 0 else restic.size(backup.snapshot_id)
+        missing = size + MIN_FREE_BYTES - files.free_bytes(download)
         if missing > 0:
             cause = f"it needs {format_size(missing)} more in {download.parent}"
             raise HostError("restore", name, cause)
         files.make_private_directory(download)
         try:
-            self.restic.restore(snapshot, download)
-            stored = [download / each for each in files.names(download)]
-            if len(stored) != 1 or not directories.is_plain(stored[0]):
-                raise HostError("restore", name, "its snapshot is not that of one volume")
-        except HostError:
-            files.remove_tree(download)
-            raise
+            restic.restore(backup.snapshot_id, download, is_sparse=is_sparse)
+        except CommandFailed as error:
+            restic.try_reading()  # which raises if the storage is the cause
+            is_full = files.free_bytes(download) < MIN_FREE_BYTES
+            raise (HostError if is_full else DamagedBackup)("restore", name, error.cause) from error
+        stored = [download / each for each in files.names(download)]
+        if len(stored) != 1 or not directories.is_plain(stored[0]):
+            raise DamagedBackup("restore", name, "its snapshot is not that of one volume")
         directories.flush(download)
-        consequence = _CONSEQUENCES.get(snapshot_tags.consistency(snapshot), "")
-        line = f"{name} is back, as it was on {format_time(snapshot.taken_at)}{consequence}"
-        inodes = {**self.result.inodes, name: directories.inode(stored[0])}
-        self._record(replace(self.result, inodes=inodes, lines={**self.result.lines, name: line}))
+        line = f"{name} is back, as it was on {format_time(backup.taken_at)}"
+        if backup.consistency != "consistent":
+            line += f"; that backup {consequence(backup)}"
+        done = Download(str(place), directories.inode(stored[0]), line)
+        self._record(downloads={**self.result.downloads, name: done})
 
-    def _exchange(self, name: str, place: Path) -> str:
-        """Return the line for the owner.
+    def exchange(self) -> dict[str, str]:
+        """Put the downloads in their places; return `VolumeBackup.created` of each, by name."""
+        if self.result.state != "exchanging":
+            self._record(state="exchanging", exchanged_at=self.host.clock.now())
+        downloads = self.result.downloads
+        places = {name: Path(download.place) for name, download in downloads.items()}
+        with block_volumes.exchange_lock(self.host):
+            left = [
+                name for name in places if directories.inode(places[name]) != downloads[name].inode
+            ]
+            new = {name: self._downloaded(name, places[name]) for name in left}
+            for name in left:
+                self._set_aside(places[name])
+            for name in left:
+                directories.exchange(new[name], places[name])
+        for name in places:  # a container keeps the directory that it has mounted
+            for container in find_and_group_volumes.users(name, self.engine.containers()):
+                self.engine.restart(container)
+        lines = [self._clean_up(places[name], downloads[name].line) for name in places]
+        self.result = replace(self.result, message="\n".join(lines))
+        return {name: directories.created(place) for name, place in places.items()}
 
-        A container keeps the directory that it has mounted, so its users are started anew.
-        """
-        host, aside = self.host, self._beside(place, "before-restore")
-        if directories.inode(place) != self.result.inodes[name]:
-            host.files.move(self._beside(place, "download"), aside)
-            stored_names = host.files.names(aside)
-            if not stored_names:
-                raise HostError("restore", name, "its download was removed")
-            directories.exchange(aside / stored_names[0], place)
-        for container in find_and_group_volumes.users(name, self.engine.containers()):
-            self.engine.restart(container)
-        former = [aside / each for each in host.files.names(aside)]
-        if all(map(directories.is_empty, former)):
-            host.files.remove_tree(aside)
-            return self.result.lines[name]
-        return f"{self.result.lines[name]}. What it had before is in {former[0]}"
+    def _downloaded(self, name: str, place: Path) -> Path:
+        download = self._beside(place, "download")
+        names = self.host.files.names(download)
+        if not names:
+            raise HostError("restore", name, "its download was removed")
+        return download / names[0]
 
-    def _record(self, result: RestoreResult) -> None:
-        self.result = result
-        self.save(result)
+    def _set_aside(self, place: Path) -> None:
+        if not block_volumes.is_blocked(place):
+            host, aside = self.host, self._beside(place, "before-restore")
+            host.files.make_private_directory(aside)
+            host.files.move(place, aside / place.name)
+            block_volumes.block(host, place)
+
+    def _clean_up(self, place: Path, line: str) -> str:
+        """Return the line for the owner."""
+        files, aside = self.host.files, self._beside(place, "before-restore")
+        files.remove_tree(self._beside(place, "download"))
+        if files.exists(aside / place.name) and not directories.is_empty(aside / place.name):
+            return f"{line}. What it had before is in {aside / place.name}"
+        files.remove_tree(aside)
+        return line
+
+    def discard(self) -> None:
+        """Remove the downloads."""
+        for download in self.result.downloads.values():
+            self.host.files.remove_tree(self._beside(Path(download.place), "download"))
+
+    def _beside(self, place: Path, purpose: str) -> Path:
+        return place.with_name(f"{place.name}.{purpose}-{self.id}")
+
+    def _record(self, **values: Any) -> None:
+        self.result = replace(self.result, **values)
+        self.save(self.result)
 
 
-def choose_snapshots(snapshots: Sequence[Snapshot], before: float) -> dict[str, Snapshot]:
-    """Return the snapshot to restore for each volume; with `before`, none that is later.
-
-    One whose group was not stored whole is left out, or a database could get the log of another
-    hour.
-    """
-    stored = {
-        (snapshot_tags.volume(each), each.taken_at, snapshot_tags.consistency(each))
-        for each in snapshots
-    }
-
-    def is_usable(snapshot: Snapshot) -> bool:
-        others = snapshot_tags.others_in_group(snapshot)
-        is_whole = all(
-            (name, snapshot.taken_at, snapshot_tags.consistency(snapshot)) in stored
-            for name in others
-        )
-        return is_whole and snapshot.taken_at <= (before or math.inf)
-
-    def rank(snapshot: Snapshot) -> float:
-        is_inconsistent = snapshot_tags.consistency(snapshot) == "inconsistent"
-        return snapshot.taken_at - (PREFER_CONSISTENT_S if is_inconsistent else 0)
-
-    best_last = sorted(filter(is_usable, snapshots), key=rank)
-    return {
-        snapshot_tags.volume(snapshot): snapshot
-        for snapshot in best_last
-        if snapshot_tags.volume(snapshot)
-    }
+def _is_of(backup: VolumeBackup, place: Path) -> bool:
+    """Whether a directory is the one that was backed up, and has not been emptied."""
+    if not directories.is_plain(place) or directories.is_empty(place):
+        return False
+    created = directories.created(place)
+    return created == backup.created if backup.created else float(created) < backup.taken_at + 1

@@ -1,9 +1,10 @@
-"""When a node's volumes are due to be backed up, pruned or restored; starts the job for that."""
+"""When a node's volumes are due to be backed up, checked or restored; starts the job for that."""
 
 from __future__ import annotations
 
 import hashlib
 import json
+from typing import Literal, NamedTuple
 
 from nodeagent.agent.converge.background_job import BackgroundJob
 from nodeagent.agent.converge.changes import StartTransientUnit
@@ -14,14 +15,13 @@ from nodeagent.core.durations import DAY_S
 from nodeagent.machine.protocols import Host
 from nodeagent.shared.records.volume_records import (
     Grant,
-    GrantedOrder,
+    Maintenance,
     RestoreResult,
     VolumeReport,
 )
 from nodeagent.spec.spec import NodeSpec
 
-PRUNE_INTERVAL_S = DAY_S  # between two applications of the retention
-
+EXCHANGE_WAIT_S = 600.0  # after a download, no backup begins for so long: it could take hours
 RETRY_S = 60.0  # after a failure; for backups it doubles each time, up to `backups.every`
 MAX_DOUBLINGS = 10
 JOB = StartTransientUnit(
@@ -35,6 +35,13 @@ JOB = StartTransientUnit(
         f"ExecStopPost={paths.LAUNCHER} volumes-here --tidy",
     ),
 )
+
+
+class Task(NamedTuple):
+    """A piece of the job's work."""
+
+    kind: Literal["download", "exchange", "discard", "refuse", "back up", "maintain"]
+    restore_id: str = ""
 
 
 class VolumesTimer:
@@ -52,7 +59,7 @@ class VolumesTimer:
         if grant is None:
             return
         report, now = node_files.read_report(self._host.files), self._host.clock.now()
-        has_work = due_order(spec, grant, report, now) or is_backup_due(spec, grant, report, now)
+        has_work = due_task(spec, grant, report, now)
         if has_work and self._job.start(is_urgent=(grant, report) != self._started_for):
             self._started_for = (grant, report)
 
@@ -60,6 +67,24 @@ class VolumesTimer:
 def settings_digest(spec: NodeSpec, grant: Grant) -> str:
     settings = [spec.backups.volumes.repository, grant.password, sorted(grant.credentials.items())]
     return hashlib.sha256(json.dumps(settings).encode()).hexdigest()[:16]
+
+
+def due_task(spec: NodeSpec, grant: Grant, report: VolumeReport, now: float) -> Task | None:
+    """Return what the job is to do next."""
+    if restore := _due_restore(spec, grant, report, now):
+        return restore
+    results = report.restores.values()
+    if any(each.state == "downloaded" and abs(now - each.at) < EXCHANGE_WAIT_S for each in results):
+        return None
+    if spec.rehearsal:
+        return None
+    if is_backup_due(spec, grant, report, now):
+        return Task("back up")
+    return Task("maintain") if is_maintenance_due(report.maintenance, now) else None
+
+
+def is_maintenance_due(last: Maintenance, now: float) -> bool:
+    return bool(last.at) and abs(now - last.at) >= DAY_S
 
 
 def is_backup_due(spec: NodeSpec, grant: Grant, report: VolumeReport, now: float) -> bool:
@@ -74,13 +99,23 @@ def is_backup_due(spec: NodeSpec, grant: Grant, report: VolumeReport, now: float
     return bool(every_s) and (age_s >= every_s or report.settings != settings_digest(spec, grant))
 
 
-def due_order(
-    spec: NodeSpec, grant: Grant, report: VolumeReport, now: float
-) -> GrantedOrder | None:
-    for granted in grant.orders:
-        result = report.restores.get(granted.order.id, RestoreResult())
+def _due_restore(spec: NodeSpec, grant: Grant, report: VolumeReport, now: float) -> Task | None:
+    """An exchange that has begun is finished, whatever the servers want by now."""
+    granted_ids = {granted.id for granted in grant.restores}
+    for restore_id, result in report.restores.items():
+        if result.state == "exchanging":
+            return Task("exchange", restore_id)
+        if restore_id not in granted_ids and (result.downloads or result.state == "downloaded"):
+            return Task("discard", restore_id)
+    for granted in grant.restores:
+        result = report.restores.get(granted.id, RestoreResult())
         has_new_settings = result.settings != settings_digest(spec, grant)
         may_retry = granted.is_retried and (has_new_settings or abs(now - result.at) >= RETRY_S)
         if result.state == "pending" or (result.state == "failed" and may_retry):
-            return granted
+            return Task("download", granted.id)
+        if result.state == "downloaded" and granted.may_exchange:
+            return Task("exchange", granted.id)
+    for each in grant.orders:
+        if report.restores.get(each.order.id, RestoreResult()).state == "pending":
+            return Task("refuse", each.order.id)
     return None

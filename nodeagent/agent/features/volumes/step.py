@@ -15,18 +15,24 @@ from nodeagent.agent.converge.plan import Plan, Step, change, done
 from nodeagent.agent.features.volumes import grants, hold_services, node_files
 from nodeagent.agent.features.volumes.cluster_records import ClusterRecords
 from nodeagent.agent.features.volumes.hold_services import Swarm
-from nodeagent.agent.features.volumes.repository_names_and_passwords import repository_name
 from nodeagent.agent.steps.secrets.secret_files import read_node_secrets
 from nodeagent.core import json_records, paths
 from nodeagent.core.errors import Secret
 from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.core.short_text import safe_line
 from nodeagent.machine.model import ABSENT, Entries
 from nodeagent.machine.protocols import Host
+from nodeagent.shared.backups import holds
+from nodeagent.shared.backups.repository_names import repository_name
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.records.readable_entries import readable_entries
 from nodeagent.shared.records.volume_records import Grant, NodeVolumes
 from nodeagent.spec.cluster_secrets import ServerSecrets
 from nodeagent.spec.spec import NodeSpec
+
+MAX_NOTICES = 3  # of services that wait, in the status line
+# The job is started after a round, and its last run may not have ended when the servers answer it.
+RESTORE_POLL_S = 2.0
 
 
 @frozen_dataclass
@@ -38,6 +44,7 @@ class VolumesState:
     published_text: str = field(default="", repr=False)
     entries: Entries = field(default_factory=dict)
     is_classic: bool = False
+    now: float = 0.0
     cluster: tuple[ClusterRecords, Swarm, ServerSecrets] | None = None
 
 
@@ -60,12 +67,13 @@ def observe(spec: NodeSpec, host: Host) -> VolumesState:
         return state
     if (host.files.read(paths.SWARM_MODE) or "").strip() == "classic":
         return replace(state, is_classic=True)
-    text = node_files.published_text(host.files)
+    text = node_files.published_text(host)
     state = replace(state, published_text=text, entries=readable_entries(spec, host))
     secrets = read_node_secrets(spec, host)[0].secrets
     if not isinstance(secrets, ServerSecrets):
         return state
-    return replace(state, cluster=(ClusterRecords.read(spec, host), Swarm.read(host), secrets))
+    cluster = (ClusterRecords.read(spec, host), Swarm.read(host), secrets)
+    return replace(state, now=host.clock.now(), cluster=cluster)
 
 
 def diff(spec: NodeSpec, state: VolumesState) -> Plan:
@@ -89,13 +97,21 @@ def diff(spec: NodeSpec, state: VolumesState) -> Plan:
     if grant_text and grant_text != state.grant_text:
         return change(WriteSecret(paths.VOLUMES_GRANT, Secret(grant_text)))
     if state.cluster is None:
-        return _done(has_grant=bool(grant_text), held=[])
+        plan = _done(state, has_grant=bool(grant_text), waiting=[])
+        is_restoring = grant_text and json_records.load(Grant, grant_text).restores
+        return replace(plan, is_pending=True, poll_s=RESTORE_POLL_S) if is_restoring else plan
     records, swarm, secrets = state.cluster
-    changes = [*grants.changes(records, swarm, secrets), *hold_services.changes(records, swarm)]
-    if changes:
+    changes = [*grants.changes(records, swarm, secrets)]
+    changes += hold_services.changes(records, swarm, state.now)
+    # A server of release 0.3.0 writes other grants, and would undo these for ever.
+    if changes and not records.outdated_servers:
         return change(*changes)
-    held = [service.name for service in swarm.services if hold_services.is_held(service)]
-    return _done(has_grant=bool(grant_text), held=held)
+    waiting = list(
+        holds.describe(swarm.services, swarm.nodes, records.restores, holds.directory_name(spec))
+    )
+    is_pending = any(each.state != "ended" for each in records.restores)
+    is_pending |= any(map(holds.is_held, swarm.services))
+    return _done(state, has_grant=bool(grant_text), waiting=waiting, is_pending=is_pending)
 
 
 def _own_grant(state: VolumesState, text: str) -> str:
@@ -105,13 +121,21 @@ def _own_grant(state: VolumesState, text: str) -> str:
     return text if grant and grant.repository == repository_name(state.node, secret) else ""
 
 
-def _done(*, has_grant: bool, held: list[str]) -> Plan:
-    if held:
-        notice = f"waiting for their volumes: {', '.join(sorted(held))}; see nodeagent backup"
-        return done(notice, notice=notice, is_pending=True)
+def _done(
+    state: VolumesState, *, has_grant: bool, waiting: list[str], is_pending: bool = False
+) -> Plan:
+    """Return the result, with a notice of services that wait, and of backups that fail."""
+    notices = waiting[:MAX_NOTICES]
+    if len(waiting) > MAX_NOTICES:
+        notices.append(f"{len(waiting) - MAX_NOTICES} more services wait: see nodeagent backup")
+    report = json_records.load(NodeVolumes, state.published_text).report
+    notices += [f"the backup of its volumes fails: {each}" for each in report.failures(state.node)]
+    if notices:
+        notice = "; ".join(map(safe_line, notices))
+        return done(notice, notice=notice, is_pending=is_pending)
     if not has_grant:
         return done("the servers have not given this node a repository yet", is_pending=True)
-    return done("this node backs up its volumes")
+    return done("this node backs up its volumes", is_pending=is_pending)
 
 
 STEP = Step("volumes", requires=("services",), observe=observe, diff=diff, is_vital=False)

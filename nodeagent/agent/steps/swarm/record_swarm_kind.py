@@ -124,7 +124,7 @@ def _block_on_other_kind(spec: NodeSpec, chosen: Mode, agreed: str) -> Plan:
 
 STEP = Step(
     "swarm",
-    requires=("engine", "access", "signing", "guard", "ports", "encryption"),
+    requires=("engine", "access", "signing", "guard", "ports", "encryption", "awaited"),
     observe=observe,
     diff=diff,
     is_in_status_line=True,

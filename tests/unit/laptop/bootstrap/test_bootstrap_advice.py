@@ -173,6 +173,11 @@ SHARED = [["eth0", f"{WORKER}/24"], ["eth1", "10.0.0.1/16"], ["wg0", "10.8.0.2/2
 CASES: dict[str, tuple[Fault, str, Follow]] = {
     "anothers-out-of-the-list": (OF_ANOTHER, "take it out of the list", take_out(r"^(\w+) is a")),
     "anothers-reset": (OF_ANOTHER, "then nodeagent reset there", then(a_new_worker)),
+    "a-rehearsals-node": (
+        each(running, lambda lab: lab.shell.remotes[WORKER].edit_spec(rehearsal=True)),
+        "list a new machine in its place",
+        then(a_new_worker),
+    ),
     "old-python": (worker(python=[3, 9]), "create it from a newer image", then(a_new_worker)),
     "no-such-address": (listing(LIST.replace("10.0.0.2", "10.9.9.9")), "third word", third_word),
     "listed-twice": (

@@ -7,23 +7,24 @@ machine with the right hostname may still be booting.
 
 from __future__ import annotations
 
-import hashlib
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
+from itertools import chain, repeat
 
 from nodeagent.agent.converge.changes import Change
 from nodeagent.agent.converge.consul_changes import DeleteKeys, DeleteToken, UpdateRecord
 from nodeagent.agent.converge.swarm_changes import RemoveSwarmNode
 from nodeagent.agent.features.backups.restore.restore_changes import SetRecord
+from nodeagent.agent.features.volumes.cluster_records import ClusterRecords
 from nodeagent.agent.steps.members import restore_labels_on_rejoin
 from nodeagent.agent.steps.members.restore_labels_on_rejoin import SavedLabels
 from nodeagent.core import json_records
 from nodeagent.core.durations import DAY_S
 from nodeagent.machine.model import Entries, Member, Token
+from nodeagent.machine.protocols import Host
 from nodeagent.shared.records.backup_records import FormerNode, RestoreRecord
 from nodeagent.shared.records.kv_keys import KvKeys
-from nodeagent.shared.records.volume_records import RestoreOrder
 from nodeagent.spec.spec import NodeSpec
 
 MAX_UNASSIGNED_S = DAY_S  # after a restore; a machine that joins later replaces no node
@@ -36,22 +37,28 @@ def assign_replacements(
     tokens: Mapping[str, Token],
     restored: RestoreRecord,
     now: float,
+    *,
+    are_all: bool = False,
 ) -> list[Change]:
     """Return the changes that assign new machines to former nodes, as far as possible now.
 
-    `members` are the live members of Consul.
+    `members` are the live members of Consul; if they `are_all`, no other machine is waited for.
     """
     live_ids = {member.node_id for member in members}
     returned = [node for node in restored.unassigned if node.consul_id in live_ids]
     unassigned = [node for node in restored.unassigned if node not in returned]
     assigned = [*restored.assigned, *(node.consul_id for node in returned)]
-    changes: list[Change] = []
+    records = ClusterRecords(KvKeys(spec.key_prefix), entries, {})
+    changes = [change for node in returned for change in _keep_volumes(records, node)]
     new_members = [member for member in members if member.node_id not in assigned]
     if abs(now - restored.at) > MAX_UNASSIGNED_S:  # the step `members` removes them as usual
         unassigned = []
-    for former, replacement in list(match_replacements(unassigned, new_members)):
-        if replacement is not None and spec.backups.volumes.repository:
-            changes += _volume_order(spec, entries, restored, former, replacement)
+        for restore in records.unchosen:
+            reason = "leave it to the owner where the volumes of a former node are restored"
+            changes += records.write_restore(replace(restore, is_automatic=False), reason)
+    for former, replacement in list(match_replacements(unassigned, new_members, are_all=are_all)):
+        if replacement is not None:
+            changes += _pass_volumes(records, former, replacement)
         changes += _replacement_changes(spec, tokens, former, replacement)
         unassigned.remove(former)
         if replacement is not None:
@@ -70,6 +77,18 @@ def assign_replacements(
     ]
 
 
+def assign_all(
+    spec: NodeSpec, host: Host, records: ClusterRecords, members: Sequence[Member]
+) -> None:
+    """Assign what can be assigned, and give up on the other former nodes; raises HostError."""
+    assert records.restored is not None
+    tokens, now = host.consul.tokens() if spec.is_secured else {}, host.clock.now()
+    for change in assign_replacements(
+        spec, records.entries, members, tokens, records.restored, now, are_all=True
+    ):
+        change.apply(host)
+
+
 def can_assign(restored: RestoreRecord, members: Sequence[Member]) -> bool:
     """Whether `assign_replacements` has work with these live members."""
     if any(member.node_id == node.consul_id for node in restored.unassigned for member in members):
@@ -79,7 +98,7 @@ def can_assign(restored: RestoreRecord, members: Sequence[Member]) -> bool:
 
 
 def match_replacements(
-    unassigned: Sequence[FormerNode], new_members: Sequence[Member]
+    unassigned: Sequence[FormerNode], new_members: Sequence[Member], *, are_all: bool = False
 ) -> Iterator[tuple[FormerNode, Member | None]]:
     """Yield each former node that can be matched now, with its replacement.
 
@@ -98,8 +117,8 @@ def match_replacements(
     )
     former_workers = [each for each in unmatched if not each.is_server]
     workers = [each for each in others if not each.server]
-    if len(workers) >= len(former_workers):
-        yield from zip(former_workers, workers, strict=False)
+    if are_all or len(workers) >= len(former_workers):
+        yield from zip(former_workers, chain(workers, repeat(None)), strict=False)
     # Consul elects its first leader when all servers have joined, so no more will come.
     servers = (each for each in others if each.server)
     for former in unmatched:
@@ -112,23 +131,21 @@ def _natural_sort_key(node: FormerNode | Member) -> str:
     return re.sub(r"\d+", lambda digits: digits[0].zfill(20), node.name)
 
 
-def _volume_order(
-    spec: NodeSpec, entries: Entries, restored: RestoreRecord, former: FormerNode, new: Member
-) -> Iterator[Change]:
-    """Yield the order to restore a former node's volumes, if it may have had any."""
-    keys = KvKeys(spec.key_prefix)
-    if former.services_with_data or keys.repository(former.repository) in entries:
-        order = RestoreOrder(
-            hashlib.sha256(f"{former.repository} {new.node_id}".encode()).hexdigest()[:8],
-            restored.at,
-            new.name,
-            new.node_id,
-            former.repository,
-            "",
-            former.services_with_data,
-        )
-        reason = f"have {new.name} restore the volumes of the former {former.name}"
-        yield SetRecord(keys.restore_order(order.id), json_records.dump(order), reason)
+def _pass_volumes(records: ClusterRecords, former: FormerNode, new: Member) -> Iterator[Change]:
+    for restore in records.unchosen:
+        if restore.repository == former.repository:
+            reason = f"have {new.name} restore the volumes of the former {former.name}"
+            yield from records.write_restore(
+                replace(restore, node=new.name, consul_id=new.node_id), reason
+            )
+
+
+def _keep_volumes(records: ClusterRecords, survivor: FormerNode) -> Iterator[Change]:
+    for restore in records.unchosen:
+        if restore.repository == survivor.repository:
+            message = f"it has survived, and keeps {', '.join(restore.names)}"
+            kept = replace(restore, state="done", node=survivor.name, message=message)
+            yield from records.write_restore(kept, f"record that {survivor.name} keeps its volumes")
 
 
 def _replacement_changes(

@@ -11,10 +11,11 @@ import copy
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from nodeagent.core.errors import RefusedError
 from nodeagent.machine.backup.protocol import BackupTools
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.swarm.raft_store import SwarmStore
+from nodeagent.machine.swarm.services import SwarmService, with_constraints
+from nodeagent.shared.backups import holds
 from nodeagent.shared.backups.contents import Backup, index_by_name
 from nodeagent.shared.reports.backup_description import format_time
 
@@ -33,21 +34,22 @@ _VXLAN_ID_OPTION = "com.docker.network.driver.overlay.vxlanid_list"
 
 
 def create_from_backup(
-    kind: str, name: str, backup: Backup, tools: BackupTools, report: Callable[[str], None]
+    kind: str,
+    name: str,
+    backup: Backup,
+    tools: BackupTools,
+    report: Callable[[str], None],
+    *,
+    new_name: str = "",
+    is_held: bool = False,
 ) -> None:
-    """Create an object as the backup has it; `report` gets a line for each that is created.
+    """Create an object that the backup has; `report` gets a line for each that is created.
 
-    Raises RefusedError if the backup lacks the object or the Swarm has it, and HostError.
+    A service that `is_held` starts no task until its volumes are restored. Raises HostError.
     """
-    present = tools.swarm_contents()
-    if name in index_by_name(present, kind):
-        raise RefusedError(
-            f"the Swarm has a {kind} {name}: remove it first, if it is to be replaced"
-        )
-    if backup.store is None or name not in backup.objects_by_name(kind):
-        taken = format_time(backup.manifest.taken_at)
-        raise RefusedError(f"the backup from {taken} has no {kind} {name}: try an older one")
-    _ObjectRestorer(backup, backup.store, present, tools, report).ensure_object(kind, name)
+    assert backup.store is not None  # a backup without one has no objects
+    restorer = _ObjectRestorer(backup, backup.store, tools.swarm_contents(), tools, report, is_held)
+    restorer.ensure_object(kind, name, new_name)
 
 
 @dataclass
@@ -59,10 +61,11 @@ class _ObjectRestorer:
     present: JsonObject  # what the Swarm has, as `BackupTools.swarm_contents` lists it
     tools: BackupTools
     report: Callable[[str], None]
+    is_held: bool
 
-    def ensure_object(self, kind: str, name: str) -> str:
+    def ensure_object(self, kind: str, name: str, new_name: str = "") -> str:
         """Return the id that an object has in the Swarm, after creating it if it is missing."""
-        existing = index_by_name(self.present, kind).get(name)
+        existing = index_by_name(self.present, kind).get(new_name or name)
         if existing is not None:
             return _object_id(existing)
         saved = self.backup.objects_by_name(kind)[name]
@@ -75,7 +78,8 @@ class _ObjectRestorer:
         else:
             data = base64.b64encode(self.store.data(kind, _object_id(saved))).decode()
             definition = {**saved["Spec"], "Data": data}
-        id_ = self.tools.swarm_create(kind, definition, registry_auth)
+        name = new_name or name
+        id_ = self.tools.swarm_create(kind, {**definition, "Name": name}, registry_auth)
         self.present[kind] = [*self.present[kind], {"ID": id_, "Name": name}]
         self.report(
             f"{kind} {name} is back, as it was on {format_time(self.backup.manifest.taken_at)}"
@@ -98,7 +102,10 @@ class _ObjectRestorer:
 
         Those that are missing are created.
         """
-        definition = copy.deepcopy(saved)
+        service = SwarmService.with_spec(saved)
+        hold = holds.constraint(service.name)
+        constraints = [each for each in service.template.constraints if each != hold]
+        definition = copy.deepcopy(with_constraints(service, constraints + [hold] * self.is_held))
         task = definition["TaskTemplate"]
         container = task.get("ContainerSpec") or {}
         for secret in container.get("Secrets") or ():

@@ -13,7 +13,6 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.backup.protocol import BackupTools
 from nodeagent.machine.model import Entries, Member, Op
 from nodeagent.machine.protocols import Host
-from nodeagent.machine.swarm.services import SwarmService
 from nodeagent.shared.backups import file_names
 from nodeagent.shared.backups.contents import Backup
 from nodeagent.shared.records.backup_records import (
@@ -23,6 +22,7 @@ from nodeagent.shared.records.backup_records import (
     StoredBackup,
 )
 from nodeagent.shared.records.kv_keys import KvKeys
+from nodeagent.shared.records.volume_records import VolumeRestore
 from nodeagent.spec.spec import NodeSpec
 
 # How long the surviving workers are waited for. A worker's Consul may cache for 30 s that the empty
@@ -89,7 +89,7 @@ class RestoreSwarm:
     tools: BackupTools
     backup: Backup
     address: str
-    has_volumes: bool = False  # the spec has a repository, so the nodes will restore them
+    restores: tuple[VolumeRestore, ...] = ()  # of volumes, for which services have to wait
 
     def __str__(self) -> str:
         return "restore the Swarm"
@@ -102,10 +102,8 @@ class RestoreSwarm:
         self.tools.wait_for_connections(self.address, survivors, WORKERS_TIMEOUT_S)
         directory = native_or_classic.data_root(host) / "swarm"
         swarm_spec = self.backup.listed["swarm"]["Spec"]
-        store = self.backup.store
-        if self.has_volumes:
-            services = map(SwarmService, self.backup.listed["service"])
-            store = hold_services.with_holds(store, services, self.backup.manifest.nodes)
+        services = self.backup.services.values()
+        store = hold_services.with_holds(self.backup.store, services, self.restores)
         self.tools.restore_swarm(directory, store, swarm_spec, self.address)
 
 

@@ -6,7 +6,9 @@
    the only manager of the restored Swarm, and removes the former managers.
 3. It marks the restore as complete. The agents continue as on any new machine of a running cluster.
 4. For a day, new machines get the labels and the volumes of the nodes that are gone
-   (labels_for_new_nodes.py).
+   (labels_for_new_nodes.py), from the backups that choose_volume_backups.py chooses.
+
+A rehearsal forgets the addresses of the former nodes before anything can use them, since they run.
 
 It is built like a step: each round starts from the present state, so a kill at any point is
 harmless. The agent starts it, and shows what it waits for (agent/steps/consul/wait_for_restore.py).
@@ -15,37 +17,45 @@ harmless. The agent starts it, and shows what it waits for (agent/steps/consul/w
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from dataclasses import dataclass, field, replace
 
 from nodeagent.agent.converge.changes import Change, RemoveFile, RemoveTree, WriteFile
-from nodeagent.agent.converge.consul_changes import DeregisterFormerNode, UpdateRecord
+from nodeagent.agent.converge.consul_changes import DeleteKeys, DeregisterFormerNode, UpdateRecord
 from nodeagent.agent.converge.cycle import Apply
 from nodeagent.agent.converge.plan import Plan, block, change, done, wait
 from nodeagent.agent.converge.service_and_node_updates import SetSwarmNode
 from nodeagent.agent.converge.swarm_changes import LeaveSwarm, RemoveSwarmNode
 from nodeagent.agent.features.backups.restore import (
+    choose_volume_backups,
     fetch_backup,
     labels_for_new_nodes,
     restore_changes,
 )
+from nodeagent.agent.features.ports import cluster_firewall
+from nodeagent.agent.features.volumes import awaited, hold_services
+from nodeagent.agent.features.volumes.cluster_records import ClusterRecords
 from nodeagent.agent.steps.consul import wait_for_restore
 from nodeagent.agent.steps.swarm import native_or_classic
 from nodeagent.core import json_records, paths
 from nodeagent.core.errors import HostError, RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.machine import polling
 from nodeagent.machine.backup.protocol import BackupTools
 from nodeagent.machine.model import ABSENT, Entries, Entry, Member, SwarmInfo, Token
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.shared import swarm_nodes
+from nodeagent.shared.backups import wanted_volumes
 from nodeagent.shared.backups.contents import Backup
 from nodeagent.shared.records.backup_records import (
     BackupClaim,
     ClaimedWork,
+    FormerNode,
     RestoreProgress,
     RestoreRecord,
 )
+from nodeagent.shared.records.encryption_records import Tunnels
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.reports import backup_description
 from nodeagent.spec.address import node_address
@@ -53,6 +63,7 @@ from nodeagent.spec.spec import NodeSpec
 
 log = logging.getLogger(__name__)
 
+KNOCK_S = 0.5  # for a few knocks, of which one may be lost
 MIN_INTERVAL_S = 0.2  # between two rounds
 MAX_INTERVAL_S = 15.0
 BACKOFF_FACTOR = 0.02  # the interval grows by this fraction of the time since the start
@@ -195,7 +206,10 @@ class Restorer:
         if claim.work == work and state.is_alive(claim.node):
             return wait(f"{claim.node} to restore the cluster from its backup")
         if backup.store is not None:
-            servers = {node.address for node in backup.manifest.nodes if node.is_server}
+            servers = {node.address for node in _former_nodes(spec, backup) if node.is_server} - {
+                ""
+            }
+            self._knock(spec, servers)
             servers |= {member.address for member in state.members if member.server}
             live_managers = self.tools.managers_among(
                 servers - {state.address}, backup.store.swarm_id
@@ -214,15 +228,23 @@ class Restorer:
             )
         )
 
+    def _knock(self, spec: NodeSpec, addresses: Collection[str]) -> None:
+        """Have servers whose ports are closed let this one in, or they would seem to be gone."""
+        if spec.is_secured and addresses:
+            keys = cluster_firewall.gossip_keys(spec, self.host)
+            for _ in polling.attempts(self.host.clock, interval_s=0.2, timeout_s=KNOCK_S):
+                self.host.network.knock_ports(keys, tuple(addresses))
+
     def _plan_swarm_restore(
         self, spec: NodeSpec, state: RestoreState, backup: Backup, restored: RestoreRecord | None
     ) -> Plan:
         """Plan all that comes after Consul's snapshot, and before the first node may join."""
         key = KvKeys(spec.key_prefix).restored
-        former = _stale_catalogue_nodes(state, backup)
+        former = _stale_catalogue_nodes(spec, state, backup)
         if former:
             return change(*map(DeregisterFormerNode, former))
-        sha256 = spec.restore.sha256 or ""
+        sha256, nodes = spec.restore.sha256 or "", _former_nodes(spec, backup)
+        records = ClusterRecords(KvKeys(spec.key_prefix), state.entries, {})
         if restored is None or (restored.sha256, restored.node) != (sha256, state.node):
             manifest = backup.manifest
             restored = RestoreRecord(
@@ -232,15 +254,17 @@ class Restorer:
                 state.node,
                 state.address,
                 False,
-                manifest.nodes,
+                nodes,
                 workers=tuple(node.swarm_node_id for node in manifest.nodes if not node.is_server),
             )
             reason = "publish the address of the restored Swarm's manager to the workers"
             return change(
                 restore_changes.RegisterMembers(self.tools, state.members),
+                *_forget_tunnels(spec, records),
+                *_await_volumes(spec, records, backup, state.now),
                 UpdateRecord(key, json_records.dump(restored), state.entry(key).index, reason),
             )
-        workers = tuple(node.address for node in backup.manifest.nodes if not node.is_server)
+        workers = _workers_addresses(nodes)
         finish = restore_changes.FinishRestore(self.tools, spec, restored, state.entries)
         if backup.store is None:
             return change(restore_changes.RejoinWorkers(self.tools, workers), finish)
@@ -252,11 +276,14 @@ class Restorer:
                 WriteFile(paths.RESTORING, "", 0o600),
                 restore_changes.RejoinWorkers(self.tools, workers),
                 restore_changes.RestoreSwarm(
-                    self.tools, backup, state.address, bool(spec.backups.volumes.repository)
+                    self.tools, backup, state.address, tuple(records.unchosen)
                 ),
             )
         return _swarm_obstacle(state, swarm, backup.store.swarm_id) or change(
-            *_activate_own_node(state, swarm), *_remove_former_managers(state, swarm), finish
+            awaited.BlockVolumes(tuple(awaited.observe(spec, self.host).awaited)),
+            *_activate_own_node(state, swarm),
+            *_remove_former_managers(state, swarm),
+            finish,
         )
 
     def _plan_cleanup(
@@ -271,32 +298,72 @@ class Restorer:
         self._report_progress(RestoreProgress("the cluster runs", is_done=True))
         if self.host.files.exists(paths.RESTORE_FILES):
             return change(RemoveTree(paths.RESTORE_FILES))
-        if restored is None or not restored.unassigned:
+        records = ClusterRecords.read(spec, self.host)
+        if restored is None or not (restored.unassigned or records.unchosen):
             return done("no node is missing")
         if wait_for_restore.assigning_server(restored, state.members) != state.node:
             return done("another server assigns replacements for the missing nodes")
         changes = labels_for_new_nodes.assign_replacements(
             spec, state.entries, state.members, state.tokens, restored, state.now
-        )
+        ) or choose_volume_backups.next_changes(spec, self.host, records, restored)
         if changes:
             return change(*changes)
         # This is not a change of the plan, because that would be logged every few seconds for a
         # day.
-        absent = tuple(node.address for node in restored.unassigned if not node.is_server)
+        absent = _workers_addresses(restored.unassigned)
         restore_changes.RejoinWorkers(self.tools, absent).apply(self.host)
         return done("nodes are missing", is_pending=True)
 
 
-def _stale_catalogue_nodes(state: RestoreState, backup: Backup) -> list[str]:
+def _former_nodes(spec: NodeSpec, backup: Backup) -> tuple[FormerNode, ...]:
+    """Return the nodes of a backup; in a rehearsal, without their addresses."""
+    nodes = backup.manifest.nodes
+    return tuple(replace(node, address="") for node in nodes) if spec.rehearsal else nodes
+
+
+def _workers_addresses(nodes: Iterable[FormerNode]) -> tuple[str, ...]:
+    return tuple(node.address for node in nodes if node.address and not node.is_server)
+
+
+def _forget_tunnels(spec: NodeSpec, records: ClusterRecords) -> Iterator[Change]:
+    """In a rehearsal, WireGuard would send its handshakes to the former nodes."""
+    tunnels = Tunnels.parse(records.value(records.keys.tunnels))
+    if spec.rehearsal and tunnels is not None:
+        text = json_records.dump(replace(tunnels, peers={}))
+        yield from records.write(records.keys.tunnels, text, "forget WireGuard's former peers")
+
+
+def _await_volumes(
+    spec: NodeSpec, records: ClusterRecords, backup: Backup, now: float
+) -> Iterator[Change]:
+    """Yield the records of the volumes to restore, in place of what the former nodes had written.
+
+    Otherwise a new machine with a former one's name would pass for that, with its data.
+    """
+    keys = records.keys
+    names = [node.name for node in backup.manifest.nodes]
+    former = [key for name in names for key in (keys.node_volumes(name), keys.volume_grant(name))]
+    if stale := tuple(filter(records.value, former)):
+        yield DeleteKeys(stale, "forget what the former nodes have reported on their volumes")
+    for restore in records.restores:
+        yield from records.write_restore(replace(restore, state="ended"), "end an earlier restore")
+    restores = wanted_volumes.of_cluster(backup, now) if spec.backups.volumes.repository else []
+    for restore in restores:
+        yield from records.write_restore(restore, "record which volumes are to be restored")
+    yield from hold_services.publish_awaited(records, restores, hold_services.Swarm((), (), ()))
+
+
+def _stale_catalogue_nodes(spec: NodeSpec, state: RestoreState, backup: Backup) -> list[str]:
     """Return the nodes to deregister from Consul's catalogue.
 
-    Those are the former servers, and the former nodes whose name a new machine has.
+    Those are the former servers, and the former nodes whose name a new machine has. In a rehearsal
+    they are all, or DNS would answer with their addresses.
     """
     ids = {member.name: member.node_id for member in state.members}
     former = []
     for node in backup.manifest.nodes:
         is_listed = state.catalogue.get(node.name) == node.consul_id
-        is_gone = node.is_server or node.name in ids
+        is_gone = node.is_server or node.name in ids or spec.rehearsal
         if is_listed and is_gone and ids.get(node.name) != node.consul_id:
             former.append(node.name)
     return former

@@ -9,10 +9,9 @@ from pathlib import Path
 import pytest
 
 from nodeagent.core.errors import HostError, RefusedError
-from nodeagent.machine.backup import file_format
+from nodeagent.machine.backup import consul_snapshot, file_format
 from nodeagent.machine.backup.snapshots_and_shell_commands import (
     LocalBackupTools,
-    is_whole_snapshot,
 )
 from nodeagent.machine.pki.keys_and_certificates import LocalPki
 from nodeagent.shared.backups import contents
@@ -124,8 +123,10 @@ def test_each_format_has_a_file_that_stays() -> None:
 
 def test_a_snapshot_of_consul_that_broke_off_is_refused() -> None:
     snapshot = sample_backup().consul
-    assert is_whole_snapshot(snapshot)
-    assert not any(is_whole_snapshot(snapshot[:size]) for size in range(0, len(snapshot) - 200, 97))
+    assert consul_snapshot.is_whole(snapshot)
+    assert not any(
+        consul_snapshot.is_whole(snapshot[:size]) for size in range(0, len(snapshot) - 200, 97)
+    )
 
 
 @pytest.mark.parametrize(

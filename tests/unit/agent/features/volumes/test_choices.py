@@ -1,23 +1,17 @@
-"""Which volumes are backed up, together with which, and which backup is restored."""
+"""Which volumes are backed up, together with which, and to where."""
 
 from __future__ import annotations
 
 import pytest
 
-from nodeagent.agent.features.volumes import find_and_group_volumes, request_backup_or_restore
-from nodeagent.agent.features.volumes.cluster_records import ClusterRecords, LiveNode
-from nodeagent.agent.features.volumes.request_backup_or_restore import RestoreRequest
-from nodeagent.agent.features.volumes.restore_volume import choose_snapshots
-from nodeagent.core import json_records
-from nodeagent.core.errors import RefusedError, SpecError
-from nodeagent.machine.model import Entry
+from nodeagent.agent.features.volumes import find_and_group_volumes
+from nodeagent.core.errors import SpecError
 from nodeagent.machine.volumes.containers import ListedContainer, Volume
-from nodeagent.machine.volumes.restic import Snapshot, address_below
+from nodeagent.machine.volumes.restic import address_below
 from nodeagent.shared.backups.mounts_to_back_up import BINDS_LABEL, is_source_of
 from nodeagent.shared.backups.restic_credentials import parse_variables
 from nodeagent.shared.disruption.mounts_that_count_as_data import DISPOSABLE_LABEL, NOTHING_SHARED
-from nodeagent.shared.records.kv_keys import KvKeys
-from nodeagent.shared.records.volume_records import Repository, VolumeReport, VolumeState
+from nodeagent.shared.records.volume_records import VolumeState
 
 
 def task(service: str, *sources: str, is_writable: bool = True) -> ListedContainer:
@@ -64,50 +58,6 @@ def test_volumes_that_share_a_writer_are_copied_in_one_pause() -> None:
         (["other"], []),
         (["archive", "log", "tables"], ["archiver", "db"]),
     ]
-
-
-def snapshot(day_and_hour: str, *tags: str, volume: str = "db") -> Snapshot:
-    time = f"2026-12-{day_and_hour}:00:00Z"
-    return Snapshot({"id": day_and_hour, "time": time, "tags": [f"volume={volume}", *tags]})
-
-
-GOOD = snapshot("10T10", "consistent")
-
-
-@pytest.mark.parametrize(
-    ("others", "before", "chosen"),
-    [
-        pytest.param([snapshot("10T11", "dump")], 0, "10T11", id="the newest"),
-        pytest.param([snapshot("10T11")], 0, "10T10", id="a consistent one before a newer one"),
-        pytest.param([snapshot("12T10")], 0, "12T10", id="but not if that is days newer"),
-        pytest.param([snapshot("10T11", "consistent")], GOOD.taken_at, "10T10", id="--at"),
-        pytest.param(
-            [snapshot("10T11", "consistent", "with=log"), snapshot("10T11", volume="log")],
-            0,
-            "10T10",
-            id="none whose group is not whole",
-        ),
-    ],
-)
-def test_which_snapshot_is_restored(others: list[Snapshot], before: float, chosen: str) -> None:
-    assert choose_snapshots([*others, GOOD], before)["db"].id == chosen
-
-
-def test_the_backup_of_an_empty_volume_is_never_taken_for_that_of_the_lost_node() -> None:
-    keys, volumes = KvKeys("demo/"), (VolumeState("db", (), 1, taken_at=2),)
-    lost = Entry(json_records.dump(Repository("w1-old", "w1", volumes)), 1)
-    nodes = {"w1": LiveNode("id", "w1-new", VolumeReport(volumes))}
-    records = ClusterRecords(keys, {keys.repository("w1-old"): lost}, nodes)
-    for node, source in (("", ""), ("w1", ""), ("", "w1")):
-        with pytest.raises(RefusedError, match=r"--from w1-old .*, lost"):
-            request_backup_or_restore.choose_source(records, RestoreRequest("db", node, source))
-    for node, source in (("w2", ""), ("", "w1-old")):
-        assert (
-            request_backup_or_restore.choose_source(
-                records, RestoreRequest("db", node, source)
-            ).name
-            == "w1-old"
-        )
 
 
 @pytest.mark.parametrize(

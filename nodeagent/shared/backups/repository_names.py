@@ -1,6 +1,6 @@
 """The names and the passwords of the repositories: each machine has one of its own.
 
-docs/volumes.md derives a password with openssl, so neither derivation may ever change.
+docs/restore.md derives a password with openssl, so neither derivation may ever change.
 """
 
 from __future__ import annotations
@@ -25,3 +25,8 @@ def repository_name(node: str, secret: str) -> str:
 def password(secrets: ServerSecrets, repository: str) -> str:
     key = secrets.cluster_key.reveal().encode()
     return hmac.new(key, f"restic {repository}".encode(), hashlib.sha256).hexdigest()
+
+
+def lineage_id(swarm_id: str, restored_at: float) -> str:
+    """Return what tells a cluster from another one that was created or restored with its keys."""
+    return hashlib.sha256(f"{swarm_id} {restored_at:.0f}".encode()).hexdigest()[:8]

@@ -1,0 +1,296 @@
+"""`nodeagent restore` on the owner's computer.
+
+A running cluster restores on one of its servers, and this only relays. A whole cluster is restored
+by `bootstrap`, once the backups are chosen. For that, the first new server reads the storage: it
+gets restic, and nothing else until the choice is made.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import shlex
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
+from functools import cached_property, partial
+from pathlib import Path
+from typing import IO
+
+import yaml
+
+from nodeagent.core.control_characters import one_line
+from nodeagent.core.durations import format_time
+from nodeagent.core.errors import Exit, HostError, RefusedError, UsageError
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.core.redaction import redact
+from nodeagent.laptop import push_restic_credentials
+from nodeagent.laptop.bootstrap import bootstrap as bootstrap_verb
+from nodeagent.laptop.bootstrap import preflight
+from nodeagent.laptop.bootstrap.bootstrap import Bootstrap, BootstrapRequest
+from nodeagent.laptop.bootstrap.machine_facts import FactsByName
+from nodeagent.laptop.directory.cluster_directory import ClusterDirectory
+from nodeagent.laptop.directory.record_nodes import servers_among
+from nodeagent.laptop.fetch_status import find_server
+from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
+from nodeagent.laptop.ssh.remote_verbs import (
+    RUN_NODEAGENT,
+    NoMachineAnswers,
+    command_here,
+    follow_verb,
+)
+from nodeagent.laptop.timeouts_and_retries import COMMAND_TIMEOUT_S
+from nodeagent.machine.backup.protocol import BackupTools
+from nodeagent.machine.volumes.remote_restic import RemoteRestic
+from nodeagent.machine.volumes.restic import packages_for
+from nodeagent.shared.backups import choice, contents, file_names, storage, wanted_volumes
+from nodeagent.shared.backups.check_before_restore import RestoreSource, open_local_file
+from nodeagent.shared.backups.choice import Chooser, Selection
+from nodeagent.shared.backups.storage import Storage, StoredBackups
+from nodeagent.shared.reports import backup_description, restore_list
+from nodeagent.spec import secrets_file, spec
+from nodeagent.spec.cluster_secrets import ServerSecrets
+from nodeagent.spec.spec import Spec
+
+REHEARSAL_WARNING = (
+    "This is a rehearsal: the new cluster contacts no node of {name}, and writes nothing to the "
+    "storage. But its services really run, with their secrets: they can send mail, call other "
+    "servers and write to shared storage, as they do in {name}."
+)
+
+
+def relay(cluster: RemoteCluster, words: Sequence[str], answers: IO[bytes] | None) -> int:
+    """Run `restore` on a server, and return its exit code; it reads a yes from `answers`."""
+    try:
+        server, _ = find_server(cluster)
+    except NoMachineAnswers as error:
+        command = command_here(cluster, "restore", "--machines", "FILE")
+        error.lines.append(f"If all are lost, list new machines in a file, and run: {command}")
+        raise
+    options = [f"--directory={cluster.directory.path}", *(["--ask"] if answers else [])]
+    exit_code = follow_verb(cluster, server, "restore", *options, *words, stdin=answers)
+    if exit_code == Exit.USAGE:
+        known = cluster.shell.call(
+            server.ssh, RUN_NODEAGENT, "help", "restore", timeout_s=COMMAND_TIMEOUT_S
+        )
+        if known.exit_code != 0:
+            upgrade = command_here(cluster, "push", "--upgrade")
+            raise RefusedError(f"{server.name} has an earlier release; upgrade first: {upgrade}")
+    return exit_code
+
+
+@frozen_dataclass
+class ClusterRestore:
+    """Restores a whole cluster onto the request's machines.
+
+    Its methods raise UsageError and RefusedError with nothing but restic installed, and HostError.
+    """
+
+    directory: ClusterDirectory  # of the cluster that is lost, or that is rehearsed
+    bootstrap: Bootstrap  # for the same directory, or for that of the rehearsal
+    request: BootstrapRequest
+    tools: BackupTools
+    command: Sequence[str]  # what the owner has typed, without the selection
+    selection: Selection = Selection()
+    file: Path | None = None  # the backup to take, in place of one from the storage
+    confirm: Callable[[str], None] = lambda _question: None  # raises RefusedError for a no
+
+    @property
+    def is_rehearsal(self) -> bool:
+        return self.bootstrap.directory.path != self.directory.path
+
+    def read_all(self) -> StoredBackups:
+        """Return all that the storage has."""
+        self._inspect()
+        opened = self._open_storage(self._address())
+        stored = opened.read_cluster()
+        return opened.read_volumes(stored, storage.repositories_named(stored))
+
+    def run(self) -> int:
+        """Choose the backups, say which, restore them, and return the exit code."""
+        given = self._open_file(self.file) if self.file else None
+        if self.is_rehearsal:
+            self._write_rehearsal_directory()
+        facts = self._inspect()
+        preflight.check_rehearsal(self.request.targets, facts, is_rehearsal=self.is_rehearsal)
+        self._check_no_server_runs()
+        with contextlib.ExitStack() as stack:
+            if given is None:
+                opened = self._open_storage(self._address())
+                stored = opened.read_cluster()
+                chosen = self._choose_cluster(stored, facts)
+                source = self._open_file(stack.enter_context(opened.downloaded(chosen)))
+                lines = list(self._choose_volumes(source, opened, stored))
+            else:
+                source, lines = given, self._choose_volumes_of_file(given)
+            self._say_plan(source, lines)
+            if not self.request.is_plan:
+                self.confirm(f"Restore cluster {self.request.name} onto these machines?")
+            request = replace(self.request, source=replace(source, selection=self.selection))
+            return bootstrap_verb.run(self.bootstrap, request)
+
+    # -- before anything is read
+
+    def _inspect(self) -> FactsByName:
+        targets = self.request.targets
+        if not servers_among(targets):
+            raise UsageError("the list has no server: name the machines that are, with --servers")
+        self.bootstrap.shell.add_targets(targets)
+        facts = self.bootstrap.installer.inspect_all(targets)
+        preflight.check_machines(targets, facts)
+        return facts
+
+    def _check_no_server_runs(self) -> None:
+        """Refuse while a listed server runs. SSH reaches it, whatever its other ports answer."""
+        logins = {target.login[1:] for target in self.request.targets}
+        listed = [
+            each
+            for each in servers_among(self.directory.machines())
+            if each.login[1:] not in logins
+        ]
+        if self.is_rehearsal or not listed:
+            return
+        self.bootstrap.say("Asking whether the former servers still run.")
+        answers = self.bootstrap.installer.inspect_reachable(listed)
+        for server in listed:
+            if server.name in answers and answers[server.name].is_node:
+                rehearsal = shlex.join([*self.command, *self.selection.words, "--rehearse"])
+                raise RefusedError(
+                    f"{server.name} still runs at {server.ssh}, and two clusters would fight over "
+                    "the workers and the storage. Go on from that server, which has newer data "
+                    "than any backup (docs/restore.md), or power it off for good.\n"
+                    f"To restore beside it, as a rehearsal:\n  {rehearsal}"
+                )
+
+    def _write_rehearsal_directory(self) -> None:
+        """Give the rehearsal the cluster's keys and settings, but not its servers and commands."""
+        files, own = self.directory.files, self.bootstrap.directory
+        files.write(own.path / ".gitignore", "*\n", 0o644)
+        credentials = push_restic_credentials.read_credentials(self.directory)
+        for name, text in credentials.files.items():
+            files.write(own.path / name, text, 0o600)
+        if keys := files.read(self.directory.secrets_file):
+            files.write(own.secrets_file, keys, 0o600)
+        if {each.login for each in own.machines()} == {each.login for each in self.request.targets}:
+            return  # it continues, or the same machines were made anew
+        cluster_yaml = self.directory.cluster_yaml()
+        if cluster_yaml.content is None:
+            cluster_yaml.parse({})  # raises, with the line
+        settings = dict(cluster_yaml.content or {})
+        for key in ("servers", "join", "address"):
+            settings.pop(key, None)
+        if "backups" in settings:
+            settings["backups"] = {"every": "never", "volumes": self.directory.volumes_settings()}
+        settings |= {"cluster": self.request.name, "rehearsal": True}
+        own.write_cluster_yaml(yaml.safe_dump(settings, sort_keys=False))
+
+    # -- reading the storage
+
+    def _address(self, source: RestoreSource | None = None) -> str:
+        """Return the storage's address, from the directory or else from a backup; "" for none."""
+        settings = self.directory.cluster_yaml().content or {}
+        if "backups" not in settings and source is not None:
+            saved = spec.parse(source.backup.spec, "the backup's node.yaml", Spec)
+            return saved.backups.volumes.repository or ""
+        return self.directory.storage_address()
+
+    @cached_property
+    def _keys(self) -> ServerSecrets:
+        file = self.directory.secrets_file
+        if not self.directory.files.exists(file):
+            raise UsageError(f"nothing but {file} opens the backups: put your copy of it there")
+        keys = secrets_file.load(file, "server", self.directory.files, self.bootstrap.pki)
+        assert isinstance(keys, ServerSecrets)
+        return keys
+
+    def _open_storage(self, address: str) -> Storage:
+        if not address:
+            raise UsageError(
+                f"{self.directory.cluster_yaml().path} has no backups.volumes.repository to read "
+                "backups from: add it, or name a backup's file with --file"
+            )
+        credentials = push_restic_credentials.read_credentials(self.directory)
+        key = contents.encryption_key(self._keys, self.bootstrap.pki)
+        reader = servers_among(self.request.targets)[0]
+        remote = RemoteRestic(self.bootstrap.shell, reader.ssh)
+        self.bootstrap.say(f"{reader.name}: reading the storage with restic")
+        remote.install(packages_for(address))
+        restic = storage.with_credentials(address, credentials.files)
+        restic = replace(restic, is_read_only=True, run_process=remote.run)
+        return Storage(restic, self._keys, partial(contents.read, self.tools, key=key))
+
+    def _open_file(self, path: Path) -> RestoreSource:
+        files, pki = self.directory.files, self.bootstrap.pki
+        if not files.exists(path):
+            raise UsageError(f"there is no file {path}: name a backup of the cluster")
+        keys_file = self.directory.secrets_file
+        return open_local_file(path, self.request.name, keys_file, self.tools, files, pki)
+
+    # -- choosing
+
+    def _choose_cluster(self, stored: StoredBackups, facts: FactsByName) -> storage.ClusterBackup:
+        if not stored.cluster:
+            lines = [
+                f"there is no backup of the cluster at {redact(self._address())}",
+                *stored.problems,
+            ]
+            raise RefusedError(
+                "; ".join(lines) + ". Correct the address, or name a file with --file"
+            )
+        for backup in stored.cluster:  # an interrupted restore goes on with the one that it had
+            start_of_digest = backup.name.removesuffix(".backup").rpartition("-")[2]
+            if any(
+                f"sha256: {start_of_digest}" in each.spec.replace("'", "")
+                for each in facts.values()
+            ):
+                return backup
+        return choice.choose_cluster(
+            stored, self.selection, self.bootstrap.clock.now(), self.command
+        )
+
+    def _choose_volumes_of_file(self, source: RestoreSource) -> list[str]:
+        """A file is restored also while the storage is away, or only it has the credentials."""
+        address = self._address(source)
+        if not address or not wanted_volumes.of_cluster(source.backup, 0.0):
+            return []
+        try:
+            opened = self._open_storage(address)
+            return list(self._choose_volumes(source, opened, opened.read_cluster()))
+        except HostError as error:
+            return [
+                f"The new servers will choose the volumes' backups, since this has failed: {error}"
+            ]
+
+    def _choose_volumes(
+        self, source: RestoreSource, opened: Storage, stored: StoredBackups
+    ) -> Iterator[str]:
+        """Yield the lines that say which backups the volumes get; raises RefusedError."""
+        backup, now = source.backup, self.bootstrap.clock.now()
+        manifest = backup.manifest
+        wanted = wanted_volumes.of_cluster(backup, now)
+        names = {name for restore in wanted for name in restore.names}
+        known = manifest.repository_names
+        stored = opened.read_volumes(replace(stored, problems=()), known, names.__contains__)
+        choice.check_sources(stored, self.selection)
+        name = file_names.file_name(manifest.cluster, manifest.taken_at, source.sha256)
+        end = choice.end_for_volumes(stored, name, manifest.taken_at)
+        own = [each for each in stored.cluster if each.lineage == manifest.lineage]
+        chooser = Chooser(
+            replace(stored, cluster=own), self.selection, now, known, backup.services, end
+        )
+        choices = [chooser.choose(restore) for restore in wanted]
+        whole = [each for each in choices if not each.missing]
+        if reasons := [doubt.reason for each in whole for doubt in each.doubts]:
+            raise RefusedError(choice.refusal(reasons, chooser.options(whole), self.command))
+        yield from restore_list.plan_lines(each.restore for each in whole)
+        if not self.selection.at and any(each.taken_at > end for each in stored.volumes):
+            yield f"Volumes have backups from after {format_time(end)} too, which --at can name."
+        for each in choices:
+            if each.missing:
+                missing, services = " and ".join(each.missing), " and ".join(each.restore.services)
+                yield f"There is no backup of {missing} from that time, so {services} will wait."
+
+    def _say_plan(self, source: RestoreSource, volume_lines: Sequence[str]) -> None:
+        say = self.bootstrap.say
+        for line in (*backup_description.describe(source.backup), *volume_lines):
+            say(one_line(line) if not line.startswith(" ") else line)
+        if self.is_rehearsal:
+            say(REHEARSAL_WARNING.format(name=self.request.name))

@@ -1,0 +1,533 @@
+"""Chooses the backups that a restore takes, or says why its owner has to.
+
+The newest backup is not always the right one: it may be of a volume that was emptied, or of a
+rehearsal. So a choice comes with its doubts. Whoever restores has to refuse while there are any,
+and `refusal` then lists a command for each backup that may be meant. A time to the second, and a
+name after `--from`, are the owner's own choice and end the doubts that they decide.
+
+Every restore chooses here: one on a server, a cluster's on the owner's computer before any machine
+is changed, and the same one again on its new servers. Nothing here has side effects.
+"""
+
+from __future__ import annotations
+
+import calendar
+import contextlib
+import math
+import shlex
+import time
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
+
+from nodeagent.core.durations import DAY_S, HOUR_S, MINUTE_S, exact_time, format_time
+from nodeagent.core.errors import HostError, RefusedError, UsageError
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.core.sizes import format_size
+from nodeagent.machine.swarm.services import SwarmService
+from nodeagent.shared.backups.storage import ClusterBackup, StoredBackups
+from nodeagent.shared.backups.wanted_volumes import is_single
+from nodeagent.shared.records.volume_records import VolumeBackup, VolumeRestore
+
+#: A consistent backup is restored in place of a newer one that is not, up to this much newer.
+PREFER_CONSISTENT_S = DAY_S
+MUCH_SMALLER = 0.5  # of an earlier backup's size
+CLOCK_TOLERANCE_S = 5 * MINUTE_S  # between two machines; a later backup is from the future
+SAME_ROUND_S = 10 * MINUTE_S  # `backup --now` takes all volumes and then the cluster in so long
+MAX_OPTIONS = 5
+#: The forms of --at, each with the seconds that it stands for.
+_TIME_FORMATS = {"%Y-%m-%d": DAY_S, "%Y-%m-%d %H:%M": MINUTE_S, "%Y-%m-%d %H:%M:%S": 1}
+
+
+@frozen_dataclass
+class Selection:
+    """The owner's `--at` and `--from`."""
+
+    at: str = ""
+    sources: tuple[str, ...] = ()  # each NAME or NAME:VOLUME, of a node, a repository or a cluster
+
+    @classmethod
+    def parse(cls, at: str, sources: Iterable[str]) -> Selection:
+        """Return what the owner has typed, with each digit of the time; raises UsageError."""
+        if not at:
+            return cls("", tuple(sources))
+        end, length_s = _parse_time(at)
+        pattern = next(each for each, length in _TIME_FORMATS.items() if length == length_s)
+        return cls(time.strftime(pattern, time.gmtime(end)), tuple(sources))
+
+    @property
+    def end(self) -> float:
+        """The last second that `at` stands for; raises UsageError if it is no time."""
+        return _parse_time(self.at)[0] if self.at else math.inf
+
+    @property
+    def is_exact(self) -> bool:
+        return bool(self.at) and _parse_time(self.at)[1] == 1
+
+    @property
+    def words(self) -> list[str]:
+        """The options, as they are typed."""
+        words = ["--at", self.at.removesuffix(" UTC").replace(" ", "T")] if self.at else []
+        for source in self.sources:
+            words += ["--from", source]
+        return words
+
+    def names(self, backup: VolumeBackup, volumes: Collection[str]) -> bool:
+        """Whether a source means this backup, in a restore of these volumes."""
+        for source in self.sources:
+            name, _, volume = source.partition(":")
+            if name.lower() in (backup.node, backup.repository) and volume in ("", *volumes):
+                return True
+        return False
+
+
+def _parse_time(text: str) -> tuple[float, int]:
+    for pattern, length_s in _TIME_FORMATS.items():
+        with contextlib.suppress(ValueError):
+            start = time.strptime(text.removesuffix(" UTC").replace("T", " "), pattern)
+            return calendar.timegm(start) + length_s - 1, length_s
+    raise UsageError("--at needs a day or a minute in UTC, such as 2026-12-24 or 2026-12-24T18:00")
+
+
+@frozen_dataclass
+class Option:
+    """One way to go on."""
+
+    purpose: str  # completes "To restore …"
+    selection: Selection
+
+
+def refusal(reasons: Iterable[str], options: Sequence[Option], command: Sequence[str]) -> str:
+    """Return the text that lists the options; `command` is what was typed, without a selection."""
+    lines = ["nothing was changed, because it is not certain which backup you mean:"]
+    lines += [f"  {reason}" for reason in dict.fromkeys(reasons)]
+    return "\n".join([*lines, *option_lines(options, command)])
+
+
+def option_lines(options: Sequence[Option], command: Sequence[str]) -> Iterator[str]:
+    for option in options:
+        yield f"To restore {option.purpose}:"
+        yield f"  {shlex.join([*command, *option.selection.words])}"
+
+
+# -- the cluster
+
+
+def choose_cluster(
+    stored: StoredBackups, selection: Selection, now: float, command: Sequence[str]
+) -> ClusterBackup:
+    """Return the backup to restore a cluster from; raises RefusedError. There has to be one."""
+    named = [each for each in stored.cluster if each.lineage in selection.sources]
+    candidates = named or stored.cluster
+    in_time = [each for each in candidates if each.taken_at <= selection.end]
+    oldest = min(candidates, key=lambda each: each.taken_at)
+    if not in_time and selection.is_exact:  # it is the time of a volume's backup
+        in_time = [oldest]
+    if not in_time:
+        option = Option("the oldest", replace(selection, at=exact_time(oldest.taken_at)))
+        raise RefusedError(refusal([f"none is as old as {selection.at}"], [option], command))
+    if selection.at:
+        in_time.sort(key=lambda each: each.taken_at)
+    last_ones = sorted({each.lineage: each for each in in_time}.values(), key=_restored_at)
+    if len(last_ones) > 1:
+        options = [
+            Option(
+                f"the {describe_cluster(each)}, as it was on {format_time(each.taken_at)}",
+                replace(selection, sources=(*selection.sources, each.lineage)),
+            )
+            for each in last_ones
+        ]
+        reason = f"{len(last_ones)} clusters have backups, as after a restore or a rehearsal"
+        raise RefusedError(refusal([reason], options, command))
+    [last] = last_ones
+    reasons = list(stored.problems)
+    meant = [last]
+    if _is_from_future(last.taken_at, now):
+        reasons.append(f"the cluster's newest backup is dated {format_time(last.taken_at)}")
+        meant = [*[each for each in in_time if not _is_from_future(each.taken_at, now)][-1:], last]
+    if reasons and not selection.is_exact:
+        options = [
+            Option(
+                f"the cluster as it was on {format_time(each.taken_at)}",
+                replace(selection, at=exact_time(each.taken_at)),
+            )
+            for each in meant
+        ]
+        raise RefusedError(refusal(reasons, options, command))
+    return last
+
+
+def describe_cluster(backup: ClusterBackup) -> str:
+    if not backup.restored_at:
+        return f"original cluster {backup.lineage}"
+    return f"cluster {backup.lineage} that was restored on {format_time(backup.restored_at)}"
+
+
+def _restored_at(backup: ClusterBackup) -> float:
+    return backup.restored_at
+
+
+def _is_from_future(at: float, now: float) -> bool:
+    return at > now + CLOCK_TOLERANCE_S
+
+
+def end_for_volumes(stored: StoredBackups, name: str, taken_at: float) -> float:
+    """Return up to when volumes belong to the cluster's backup with this name and time.
+
+    The volumes have a schedule of their own, so those of a cluster's last backup may be newer than
+    it. With an older one, the owner means to go back to its time.
+    """
+    own = next((each for each in stored.cluster if each.name == name), None)
+    if own is None:  # release 0.3.0 has sent it elsewhere
+        is_last = all(each.taken_at <= taken_at + HOUR_S for each in stored.volumes)
+    else:
+        is_last = [each for each in stored.cluster if each.lineage == own.lineage][-1] == own
+    return math.inf if is_last else taken_at
+
+
+# -- volumes
+
+
+@frozen_dataclass
+class Run:
+    """The backups that a node has taken of some volumes in one run of its job."""
+
+    backups: Mapping[str, VolumeBackup]  # by the volume's name
+
+    @property
+    def taken_at(self) -> float:
+        return min(backup.taken_at for backup in self.backups.values())
+
+    @property
+    def repository(self) -> str:
+        return next(iter(self.backups.values())).repository
+
+    @property
+    def is_consistent(self) -> bool:
+        return all(each.consistency != "inconsistent" for each in self.backups.values())
+
+    @property
+    def directories(self) -> set[tuple[str, str, str]]:
+        return set(map(directory_of, self.backups.values()))
+
+
+def directory_of(backup: VolumeBackup) -> tuple[str, str, str]:
+    """Return what two backups share if they are of one volume, which was not made anew between."""
+    return backup.volume, backup.node if backup.created else backup.repository, backup.created
+
+
+def is_much_smaller(backup: VolumeBackup, earlier: VolumeBackup) -> bool:
+    return 0 <= backup.size < MUCH_SMALLER * earlier.size
+
+
+def runs(backups: Sequence[VolumeBackup]) -> list[Run]:
+    """Return the runs in backups of one repository, which are given the oldest first.
+
+    A backup is left out if one that was copied at the same instant is missing, or a database could
+    get the log of another hour. Without serials, a run ends where a volume comes again.
+    """
+    names = {each.volume for each in backups}
+    present = {(each.volume, each.taken_at, each.consistency) for each in backups}
+    found: list[dict[str, VolumeBackup]] = []
+    previous = None
+    for backup in backups:
+        partners = names.intersection(backup.stored_with)
+        if any((name, backup.taken_at, backup.consistency) not in present for name in partners):
+            continue
+        is_new_run = previous is None or previous.serial != backup.serial
+        if is_new_run or (not backup.serial and backup.volume in found[-1]):
+            found.append({})
+        if backup.volume not in found[-1] or backup.consistency != "inconsistent":
+            found[-1][backup.volume] = backup
+        previous = backup
+    return [Run(each) for each in found]
+
+
+@frozen_dataclass
+class Doubt:
+    """A reason why the chosen backup may not be meant, and the one that may."""
+
+    reason: str
+    since: float = math.inf  # the time of the first backup that it concerns
+    instead: VolumeBackup | None = None
+
+
+@frozen_dataclass
+class Choice:
+    """A restore with its backups; without them, if some of its volumes have none."""
+
+    restore: VolumeRestore
+    doubts: Sequence[Doubt] = ()
+    missing: Sequence[str] = ()  # the names of those volumes
+
+    @property
+    def backups(self) -> list[VolumeBackup]:
+        return [volume.backup for volume in self.restore.volumes if volume.backup]
+
+
+@frozen_dataclass
+class Chooser:
+    """Chooses among the backups of volumes in the storage."""
+
+    stored: StoredBackups
+    selection: Selection
+    now: float
+    own_repositories: Collection[str]  # those of another cluster are taken only if they are named
+    services: Mapping[str, SwarmService]  # all of the cluster, by name
+    default_end: float = math.inf  # if the selection has no time
+
+    def choose(self, restore: VolumeRestore) -> Choice:
+        """Choose one run for all of a restore's volumes; raises HostError.
+
+        The repository of the machine that has had them last comes first, if it has such a run.
+        """
+        names = [volume.stored_name for volume in restore.volumes]
+        candidates = self._candidates(restore)
+        named = [each for each in candidates if self.selection.names(each, restore.names)]
+        if restore.repository in self.stored.failures and not named:
+            cause = self.stored.failures[restore.repository]
+            raise HostError("read the repository", restore.repository, cause)
+        own = named or [each for each in candidates if each.repository in self.own_repositories]
+        run = self._best_run(own, names, restore.repository)
+        if run is None:
+            return self._without_run(restore, own)
+        chosen = [replace(each, backup=run.backups[each.stored_name]) for each in restore.volumes]
+        in_time = [each for each in named or candidates if each.taken_at <= self._end]
+        doubts = [] if self.selection.is_exact else list(map(Doubt, self.stored.problems))
+        doubts += self._future(run, own)
+        for backup in run.backups.values():
+            is_in_use = backup.repository == restore.repository
+            doubts += self._other_volumes(backup, in_time, is_in_use=is_in_use)
+            doubts += self._much_smaller(backup, in_time)
+        return Choice(replace(restore, volumes=tuple(chosen)), doubts)
+
+    @property
+    def _end(self) -> float:
+        return self.selection.end if self.selection.at else self.default_end
+
+    def _candidates(self, restore: VolumeRestore) -> list[VolumeBackup]:
+        """Return the backups with its volumes' names, but for those of other tasks' volumes."""
+        names = {volume.stored_name for volume in restore.volumes}
+        backups = [each for each in self.stored.volumes if each.volume in names]
+        users = [self.services[name] for name in restore.services if name in self.services]
+        single = {service.name for service in users if is_single(service)}
+        if users and not single:
+            node = restore.repository.rpartition("-")[0]
+            return [each for each in backups if each.node == node]
+        if not single or any(volume.former_name for volume in restore.volumes):
+            return backups
+        others = self.services.keys() - single
+        return [
+            each
+            for each in backups
+            if each.repository == restore.repository
+            or not each.services
+            or not others.issuperset(each.services)
+        ]
+
+    def _best_run(
+        self, backups: Sequence[VolumeBackup], names: Collection[str], preferred: str = ""
+    ) -> Run | None:
+        best = {}
+        for repository in {each.repository for each in backups}:
+            of_repository = runs([each for each in backups if each.repository == repository])
+            whole = [run for run in of_repository if run.backups.keys() >= set(names)]
+            if in_time := [run for run in whole if run.taken_at <= self._end]:
+                best[repository] = self._last_run(in_time)
+        newest = max(best.values(), key=lambda run: (run.taken_at, run.repository), default=None)
+        return best.get(preferred, newest)
+
+    def _last_run(self, in_order: Sequence[Run]) -> Run:
+        """Without a time, the order in which they were taken counts, since a clock can be wrong."""
+        if self._end < math.inf:
+            in_order = sorted(in_order, key=lambda run: run.taken_at)
+        last = in_order[-1]
+        if self.selection.is_exact and last.taken_at == self._end:
+            return last
+        for run in reversed(in_order):
+            is_recent = 0 <= last.taken_at - run.taken_at <= PREFER_CONSISTENT_S
+            if run.is_consistent and is_recent and run.directories == last.directories:
+                return run
+        return last
+
+    def _without_run(self, restore: VolumeRestore, own: Sequence[VolumeBackup]) -> Choice:
+        """Say which volumes have no backup; its doubts have the backups that they do have."""
+        in_time = {each.volume for each in own if each.taken_at <= self._end}
+        missing = [each.name for each in restore.volumes if each.stored_name not in in_time]
+        names = [volume.stored_name for volume in restore.volumes]
+        unlimited = replace(self, selection=Selection(), default_end=math.inf)
+        doubts = []
+        for repository in sorted({each.repository for each in self.stored.volumes}):
+            backups = [each for each in self.stored.volumes if each.repository == repository]
+            backups = [each for each in backups if each.volume in names]
+            if run := unlimited._best_run(backups, names):
+                doubts.append(Doubt("", instead=run.backups[names[0]]))
+        return Choice(restore, doubts, missing or restore.names[1:] or restore.names)
+
+    def _future(self, run: Run, own: Sequence[VolumeBackup]) -> Iterator[Doubt]:
+        if self.selection.is_exact or not _is_from_future(run.taken_at, self.now):
+            return
+        name = min(run.backups)
+        past = [each for each in own if not _is_from_future(each.taken_at, self.now)]
+        other = self._best_run(past, run.backups, run.repository)
+        reason = f"the newest backup of {name} is dated {format_time(run.taken_at)}, in the future"
+        yield Doubt(reason, instead=other.backups[name] if other else None)
+
+    def _other_volumes(
+        self, chosen: VolumeBackup, backups: Sequence[VolumeBackup], *, is_in_use: bool
+    ) -> Iterator[Doubt]:
+        """Yield a doubt for each other volume of its name, the one with the newest backup first.
+
+        What a restore has made takes the place of those that were there before.
+        """
+        by_directory: dict[tuple[str, str, str], list[VolumeBackup]] = {}
+        for backup in backups:
+            if backup.volume == chosen.volume:
+                by_directory.setdefault(directory_of(backup), []).append(backup)
+        own = by_directory.pop(directory_of(chosen), [chosen])
+        since, made_at = min(each.taken_at for each in own), _made_at(own)
+        for other in sorted(by_directory.values(), key=lambda each: -each[-1].taken_at):
+            last = other[-1]
+            is_same_repository = last.repository == chosen.repository
+            has_ended = is_same_repository or last.taken_at < made_at
+            is_older = has_ended or (is_in_use and _made_at(other) < made_at)
+            if (self.selection.is_exact and has_ended) or (chosen.is_restored and is_older):
+                continue
+            if is_same_repository or last.node == chosen.node:
+                reason = f"{chosen.volume} on {chosen.node} was made anew"
+            else:
+                reason = f"both {last.node} and {chosen.node} have had a volume {chosen.volume}"
+            yield Doubt(reason, since, last)
+
+    def _much_smaller(
+        self, chosen: VolumeBackup, backups: Sequence[VolumeBackup]
+    ) -> Iterator[Doubt]:
+        if self.selection.is_exact:
+            return
+        own = [each for each in backups if directory_of(each) == directory_of(chosen)]
+        own = own[: own.index(chosen) + 1] if chosen in own else [*own, chosen]
+        larger = [at for at, each in enumerate(own) if is_much_smaller(chosen, each)]
+        if larger:
+            before, after = own[larger[-1]], own[larger[-1] + 1]
+            sizes = f"from {format_size(before.size)} to {format_size(chosen.size)}"
+            yield Doubt(
+                f"{chosen.volume} on {chosen.node} has shrunk {sizes}", after.taken_at, before
+            )
+
+    # -- the ways on
+
+    def options(self, choices: Sequence[Choice]) -> list[Option]:
+        """Return the ways on for choices with doubts: other backups, and last the chosen ones."""
+        options: dict[Selection, Option] = {}
+        doubts = [doubt for choice in choices for doubt in choice.doubts]
+        for choice in choices:
+            others = [self._restorable(each.instead, choice) for each in choice.doubts]
+            for backups in filter(None, others):
+                backup = backups[0]
+                limits = [doubt.since for doubt in doubts if doubt.since > backup.taken_at]
+                at = self._end_of_round(backup, choice, min(limits, default=math.inf))
+                selection = self._selecting(at, [(choice, backup)], len(choices))
+                options.setdefault(selection, Option(_describe(backups), selection))
+        listed = list(options.values())[:MAX_OPTIONS]
+        chosen = [(choice, choice.backups[0]) for choice in choices if choice.backups]
+        doubtful = [(choice, backup) for choice, backup in chosen if choice.doubts]
+        if not doubtful:
+            return listed
+        times = [backup.taken_at for choice in choices for backup in choice.backups]
+        times += [each.taken_at for each in self.stored.cluster if each.taken_at <= self._end][-1:]
+        newest = self._selecting(max(times), doubtful, len(choices))
+        purpose = f"{_describe(doubtful[0][0].backups)}, all the same"
+        return [*listed, Option(purpose, newest)]
+
+    def _restorable(self, backup: VolumeBackup | None, choice: Choice) -> list[VolumeBackup]:
+        """Return this backup's run, or an earlier one of its volume if that was not completed."""
+        if backup is None:
+            return []
+        selection = Selection(exact_time(backup.taken_at), (backup.repository,))
+        found = replace(self, selection=selection).choose(choice.restore).backups or [backup]
+        return found if directory_of(backup) in map(directory_of, found) else []
+
+    def _end_of_round(self, backup: VolumeBackup, choice: Choice, limit: float) -> float:
+        """Return the time of the last backup of anything else that was taken along with this."""
+        names = {volume.stored_name for volume in choice.restore.volumes}
+        limit = min(limit, backup.taken_at + SAME_ROUND_S)
+        others = [each.taken_at for each in self.stored.cluster]
+        for each in self.stored.volumes:
+            if each.volume not in names or each.repository != backup.repository:
+                others.append(each.taken_at)
+            elif each.volume == backup.volume and each.taken_at > backup.taken_at:
+                limit = min(limit, each.taken_at)
+        return max([backup.taken_at, *(at for at in others if at < limit)])
+
+    def _selecting(
+        self, at: float, wanted: Sequence[tuple[Choice, VolumeBackup]], restores: int
+    ) -> Selection:
+        """Return a selection with this time; it has a source where that is not enough."""
+        selection = replace(self.selection, at=exact_time(at))
+        for choice, backup in wanted:
+            again = replace(self, selection=selection).choose(choice.restore)
+            if not again.doubts and backup.snapshot_id in [b.snapshot_id for b in again.backups]:
+                continue
+            volume = f":{choice.restore.names[0]}" if restores > 1 else ""
+            others = [each for each in selection.sources if self._is_for_others(each, choice)]
+            selection = replace(selection, sources=(*others, f"{backup.repository}{volume}"))
+        return selection
+
+    def _is_for_others(self, source: str, choice: Choice) -> bool:
+        alone, names = Selection(sources=(source,)), choice.restore.names
+        backups = self._candidates(choice.restore)
+        return not any(alone.names(backup, names) for backup in backups)
+
+
+def ways_without(chosen: Choice, selection: Selection) -> Iterator[tuple[str, list[str]]]:
+    """Yield the options that go on where volumes have no backup, each after what it does."""
+    restore = chosen.restore
+    node = ["--node", restore.node] if restore.node else []
+    others = sorted(
+        filter(None, (each.instead for each in chosen.doubts)), key=lambda b: -b.taken_at
+    )
+    for backup in others[:MAX_OPTIONS]:
+        other = Selection(exact_time(backup.taken_at), (backup.repository,))
+        yield f"To restore {_describe([backup])}:", [*other.words, *node]
+    if len(chosen.missing) < len(restore.volumes):
+        words = [word for name in chosen.missing for word in ("--keep", name)]
+        yield f"To restore all but {' and '.join(chosen.missing)}:", [*selection.words, *words]
+    elif restore.services:
+        yield "To let its service start as it is:", ["--empty"]
+
+
+def missing_text(chosen: Choice, selection: Selection, command: Sequence[str]) -> str:
+    """Return the refusal for volumes without a backup; `command` is as for `refusal`."""
+    when = f" up to {selection.at}" if selection.at else ""
+    together = " from the same time as the others" if len(chosen.restore.volumes) > 1 else ""
+    lines = [
+        f"nothing was changed: there is no backup of {' and '.join(chosen.missing)}{when}{together}"
+    ]
+    for purpose, words in ways_without(chosen, selection):
+        lines += [purpose, f"  {shlex.join([*command, *words])}"]
+    return "\n".join(lines)
+
+
+def _made_at(backups: Sequence[VolumeBackup]) -> float:
+    """Return when the volume with these backups was made, or else the time of its first backup."""
+    first = min(backup.taken_at for backup in backups)
+    with contextlib.suppress(ValueError):
+        if float(backups[0].created) >= 1:  # some file systems do not record it
+            return min(float(backups[0].created), first)
+    return first
+
+
+def _describe(backups: Sequence[VolumeBackup]) -> str:
+    names, first = " and ".join(each.volume for each in backups), backups[0]
+    sizes = [each.size for each in backups]
+    size = f" ({format_size(sum(sizes))})" if min(sizes) >= 0 else ""
+    return f"{names} as backed up on {first.node} on {format_time(first.taken_at)}{size}"
+
+
+def check_sources(stored: StoredBackups, selection: Selection) -> None:
+    """Raise UsageError for a source that has no backup, and would be ignored."""
+    known = {each.lineage for each in stored.cluster} | set(stored.failures)
+    known |= {name for each in stored.volumes for name in (each.node, each.repository)}
+    for source in selection.sources:
+        if source.partition(":")[0].lower() not in known:
+            names = ", ".join(sorted(filter(None, known))) or "none"
+            raise UsageError(f"--from {source} has no such backup; these have one: {names}")

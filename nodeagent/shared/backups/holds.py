@@ -1,0 +1,139 @@
+"""The constraint that holds a service until its volumes are restored, and what is said about it."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterable, Iterator, Sequence
+
+from nodeagent.core.control_characters import one_line
+from nodeagent.core.durations import exact_time
+from nodeagent.machine.swarm.constraints import NODE_LABELS, parse_constraints
+from nodeagent.machine.swarm.nodes import SwarmNode
+from nodeagent.machine.swarm.services import SwarmService
+from nodeagent.shared.backups.wanted_volumes import is_single
+from nodeagent.shared.records.volume_records import VolumeRestore
+from nodeagent.spec.keys_and_defaults.top_level import Cluster
+
+LABEL_PREFIX = "nodeagent.volumes."  # followed by the service's name
+LABEL_VALUE = "restored"
+REHEARSAL_DIRECTORY = "rehearsal"  # in the cluster's directory
+
+
+def constraint(service: str) -> str:
+    return f"node.labels.{LABEL_PREFIX}{service}=={LABEL_VALUE}"
+
+
+def is_held(service: SwarmService) -> bool:
+    return constraint(service.name) in service.template.constraints
+
+
+def directory_name(cluster: Cluster) -> str:
+    """Return what the owner calls the cluster's directory. A server takes that word, too."""
+    return f"{cluster.cluster}/{REHEARSAL_DIRECTORY}" if cluster.rehearsal else cluster.cluster
+
+
+def command(directory: str, *words: str) -> str:
+    return shlex.join(["nodeagent", "restore", directory, *words])
+
+
+def suitable_nodes(services: Sequence[SwarmService], nodes: Iterable[SwarmNode]) -> list[str]:
+    """Return the ready nodes on which all these services could run, if they were not held."""
+    return sorted(
+        node.name
+        for node in nodes
+        if node.state == "ready" and not any(commands_to_admit(each, node) for each in services)
+    )
+
+
+def commands_to_admit(service: SwarmService, node: SwarmNode) -> list[str]:
+    """Return the commands after which a service can run on a node; none if it can."""
+    commands = []
+    for each in parse_constraints(service.template):
+        if each.is_met_by(node) or each.text == constraint(service.name):
+            continue
+        if each.key.startswith(NODE_LABELS) and each.wants_equal:
+            label = f"{each.key.removeprefix(NODE_LABELS)}={each.value}"
+            commands.append(["node", "update", "--label-add", label, node.hostname])
+        else:
+            pin = (
+                ["--constraint-add", f"node.hostname=={node.hostname}"]
+                if is_single(service)
+                else []
+            )
+            commands.append(
+                ["service", "update", "--detach", "--constraint-rm", each.text, *pin, service.name]
+            )
+    if node.availability != "active":
+        commands.append(["node", "update", "--availability", "active", node.hostname])
+    return [one_line(shlex.join(["docker", *words])) for words in commands]
+
+
+def free_node(
+    restore: VolumeRestore,
+    services: Iterable[SwarmService],
+    nodes: Sequence[SwarmNode],
+    restores: Iterable[VolumeRestore],
+) -> str:
+    """Return a node for volumes that have none, if possible one on which their services can run.
+
+    It is "" if each node gets another volume of the same name.
+    """
+    others = [each for each in restores if each.state != "ended" and each.id != restore.id]
+    taken = {each.node for each in others if set(each.names) & set(restore.names)}
+    users = [service for service in services if service.name in restore.services]
+    names = [*suitable_nodes(users, nodes), *suitable_nodes([], nodes)]
+    return next((name for name in names if name not in taken), "")
+
+
+def time_before(restore: VolumeRestore) -> str:
+    """Return the value of --at for the backups before those of a restore."""
+    return exact_time(min(each.backup.taken_at for each in restore.volumes if each.backup) - 1)
+
+
+def fix(
+    restore: VolumeRestore,
+    services: Sequence[SwarmService],
+    nodes: Sequence[SwarmNode],
+    restores: Sequence[VolumeRestore],
+    directory: str,
+) -> str:
+    """Return the command that brings the volumes of a restore which waits, or has failed."""
+    subject = restore.services[0] if restore.services else f"volume/{restore.names[0]}"
+    if restore.is_damaged:
+        return command(directory, subject, "--at", time_before(restore), "--node", restore.node)
+    if restore.fix or restore.node:
+        return command(directory, *(restore.fix or [subject]))
+    if node := free_node(restore, services, nodes, restores):
+        return command(directory, subject, "--from", restore.repository, "--node", node)
+    name, former = restore.names[0], restore.repository.rpartition("-")[0]
+    options = ["--from", restore.repository, "--as", f"{name}-{former}"]
+    return command(directory, f"volume/{name}", *options, "--node", *suitable_nodes([], nodes)[:1])
+
+
+def describe(
+    services: Sequence[SwarmService],
+    nodes: Sequence[SwarmNode],
+    restores: Sequence[VolumeRestore],
+    directory: str,
+) -> Iterator[str]:
+    """Yield a sentence for each service that is held: what it waits for, and the ways on."""
+    for service in sorted(services, key=lambda each: each.name):
+        name = service.name
+        own = [each for each in restores if each.holds_services and name in each.services]
+        empty = f"to start it empty: {command(directory, name, '--empty')}"
+        if restore := next((each for each in own if each.is_unfinished), None):
+            volumes = " and ".join(restore.names)
+            error = f" ({restore.error})" if restore.error else ""
+            if restore.state != "waiting":
+                yield f"{name} waits while {restore.node} restores {volumes}{error}; {empty}"
+            else:
+                way = fix(restore, services, nodes, restores, directory)
+                yield f"{name} waits for {volumes}{error}: {way}; {empty}"
+        elif own:
+            names = [restore.node for restore in own]
+            sentence = f"{name} has its volumes on {' and '.join(names)}, and is held until it runs"
+            ready = [node for node in nodes if node.name in names and node.state == "ready"]
+            commands = [each for node in ready for each in commands_to_admit(service, node)]
+            yield ": ".join([sentence, *commands[:1]])
+        elif is_held(service) and not any(name in each.services for each in restores):
+            yield f"{name} waits for its volumes: {command(directory, name)}; {empty}"

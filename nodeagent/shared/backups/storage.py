@@ -1,0 +1,263 @@
+"""The storage below `backups.volumes.repository`: its repositories, and the backups in them.
+
+Each machine has a repository for its volumes, and one more has the cluster's own backups. restic
+cannot list repositories, so each snapshot in that one names the others in its tags. All else that
+a restore goes by is in tags too, so the storage and secrets.json are enough to list everything.
+
+Every later release has to read these tags, so add to them and never change them.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import re
+import urllib.parse
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import field, replace
+from pathlib import Path
+
+from nodeagent.core.errors import HostError, RefusedError, Secret, SpecError
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.machine.volumes.restic import NoRepository, Restic, Snapshot, address_below
+from nodeagent.shared.backups import file_names, restic_credentials
+from nodeagent.shared.backups.contents import Backup, BackupManifest
+from nodeagent.shared.backups.repository_names import CLUSTER_REPOSITORY, password
+from nodeagent.shared.backups.restic_credentials import VARIABLES_FILE
+from nodeagent.shared.records.volume_records import Consistency, VolumeBackup
+from nodeagent.spec.cluster_secrets import ServerSecrets
+
+CONSISTENT: Consistency = "consistent"
+DUMP: Consistency = "dump"
+MAX_PARALLEL = 3  # restic takes 60 MB and half a second of a processor to open a repository
+_RESTORED = "restored"
+_REPOSITORY_NAME = re.compile(r"[a-z0-9][\w.-]*-[0-9a-f]{16}", re.ASCII)
+
+
+@frozen_dataclass
+class ClusterBackup:
+    """One backup of the cluster in the storage."""
+
+    name: str  # of its file
+    snapshot_id: str
+    taken_at: float
+    size: int  # in bytes
+    node: str
+    lineage: str  # see `lineage_id`; "" until a backup of release 0.3.0 is opened
+    restored_at: float = 0.0  # when its cluster was restored; 0: that was created
+    serial: int = 0  # as that of a volume's backup
+    repositories: tuple[str, ...] = ()  # those that its cluster knew
+
+
+@frozen_dataclass
+class StoredBackups:
+    """What the storage has."""
+
+    cluster: Sequence[ClusterBackup] = ()
+    volumes: Sequence[VolumeBackup] = ()
+    problems: Sequence[str] = ()  # a sentence for each thing that cannot be read
+    failures: Mapping[str, str] = field(default_factory=dict)  # why a whole repository cannot
+
+
+# -- tags
+
+
+def volume_tags(backup: VolumeBackup) -> list[str]:
+    """Return a snapshot's tags. It is consistent only with that tag, which can come later."""
+    values = {
+        "volume": [backup.volume],
+        "with": backup.stored_with,
+        "service": backup.services,
+        "size": [backup.size],
+        "serial": [backup.serial],
+        "created": [backup.created],
+    }
+    words = [_RESTORED] if backup.is_restored else []
+    if backup.consistency != "inconsistent":
+        words.append(backup.consistency)
+    return [*_tags(values), *words]
+
+
+def cluster_tags(manifest: BackupManifest, size: int, serial: int) -> list[str]:
+    values: dict[str, Iterable[object]] = {
+        "cluster": [manifest.lineage],
+        "restored-at": [round(manifest.restored_at)],
+        "node": [manifest.node],
+        "size": [size],
+        "serial": [serial],
+        "repository": manifest.repository_names,
+    }
+    return _tags(values)
+
+
+def _tags(values: Mapping[str, Iterable[object]]) -> list[str]:
+    return [f"{key}={urllib.parse.quote(str(each))}" for key in values for each in values[key]]
+
+
+def _values(snapshot: Snapshot, key: str) -> tuple[str, ...]:
+    pairs = (tag.partition("=") for tag in snapshot.tags)
+    return tuple(urllib.parse.unquote(value) for name, _, value in pairs if name == key)
+
+
+def _word(snapshot: Snapshot, key: str) -> str:
+    return next(iter(_values(snapshot, key)), "")
+
+
+def _number(snapshot: Snapshot, key: str, default: int = 0) -> int:
+    word = _word(snapshot, key)
+    return int(word) if re.fullmatch("[0-9]{1,18}", word) else default
+
+
+def volume_backups(repository: str, snapshots: Iterable[Snapshot]) -> list[VolumeBackup]:
+    """Return the backups in a machine's repository, the oldest first."""
+    backups = [
+        VolumeBackup(
+            volume=_word(each, "volume"),
+            repository=repository,
+            snapshot_id=each.id,
+            taken_at=each.taken_at,
+            size=_number(each, "size", each.size),
+            consistency=next((t for t in (CONSISTENT, DUMP) if t in each.tags), "inconsistent"),
+            serial=_number(each, "serial"),
+            created=_word(each, "created"),
+            is_restored=_RESTORED in each.tags,
+            services=_values(each, "service"),
+            stored_with=_values(each, "with"),
+        )
+        for each in snapshots
+        if _word(each, "volume")
+    ]
+    backups.sort(key=lambda each: (each.serial, each.taken_at))
+    first_tagged = {each.volume: each for each in reversed(backups) if each.created}
+    return [_with_directory(each, first_tagged.get(each.volume)) for each in backups]
+
+
+def _with_directory(backup: VolumeBackup, later: VolumeBackup | None) -> VolumeBackup:
+    """A backup of release 0.3.0 is of the same directory as a later one, if that existed then."""
+    with contextlib.suppress(ValueError):
+        if not backup.created and later and float(later.created) < backup.taken_at + 1:
+            return replace(backup, created=later.created, services=later.services)
+    return backup
+
+
+def _cluster_backup(snapshot: Snapshot) -> ClusterBackup:
+    return ClusterBackup(
+        name=snapshot.name,
+        snapshot_id=snapshot.id,
+        taken_at=snapshot.taken_at,
+        size=_number(snapshot, "size", snapshot.size),
+        node=_word(snapshot, "node"),
+        lineage=_word(snapshot, "cluster"),
+        restored_at=_number(snapshot, "restored-at"),
+        serial=_number(snapshot, "serial"),
+        repositories=_values(snapshot, "repository"),
+    )
+
+
+# -- repositories
+
+
+def with_credentials(address: str, credentials: Mapping[str, str]) -> Restic:
+    """Return what `repository_below` needs for the storage at an address; raises HostError."""
+    try:
+        text = credentials.get(VARIABLES_FILE, "")
+        variables = restic_credentials.parse_variables(text, VARIABLES_FILE)
+    except SpecError as error:
+        raise HostError("read", "the credentials", error.message) from error
+    return Restic(address, Secret(""), variables, credentials)
+
+
+def repository_below(storage: Restic, name: str, password: str) -> Restic:
+    return replace(storage, address=address_below(storage.address, name), password=Secret(password))
+
+
+@frozen_dataclass
+class Storage:
+    """All repositories, for somebody who has the cluster's key. Its methods raise HostError."""
+
+    restic: Restic  # as `with_credentials` returns it
+    keys: ServerSecrets = field(repr=False)
+    read_backup: Callable[[Path], Backup]  # raises RefusedError for a file that cannot be opened
+
+    def repository(self, name: str) -> Restic:
+        return repository_below(self.restic, name, password(self.keys, name))
+
+    @contextlib.contextmanager
+    def downloaded(self, backup: ClusterBackup) -> Iterator[Path]:
+        restic = self.repository(CLUSTER_REPOSITORY)
+        with restic.downloaded(backup.snapshot_id, backup.name) as path:
+            yield path
+
+    def read_cluster(self, *, is_complete: bool = True) -> StoredBackups:
+        """Return the cluster's backups, the oldest first.
+
+        Those of release 0.3.0 have no tags, and are downloaded if the list `is_complete`.
+        """
+        try:
+            snapshots, unreadable = self.repository(CLUSTER_REPOSITORY).snapshots()
+        except NoRepository:
+            return StoredBackups()
+        backups = [_cluster_backup(each) for each in snapshots if file_names.taken_at(each.name)]
+        backups.sort(key=lambda each: (each.serial, each.taken_at))
+        problems = _unreadable(CLUSTER_REPOSITORY, unreadable)
+        if not is_complete:
+            return StoredBackups(backups, (), problems)
+        with ThreadPoolExecutor(MAX_PARALLEL) as pool:
+            opened = list(pool.map(self._opened, backups))
+        problems += [each for each in opened if isinstance(each, str)]
+        return StoredBackups([each for each in opened if not isinstance(each, str)], (), problems)
+
+    def _opened(self, backup: ClusterBackup) -> ClusterBackup | str:
+        """Return a backup with all that tags would say, or else why it cannot be opened."""
+        if backup.lineage:
+            return backup
+        try:
+            with self.downloaded(backup) as path:
+                manifest, size = self.read_backup(path).manifest, path.stat().st_size
+        except (HostError, RefusedError) as error:
+            return f"{backup.name} cannot be opened: {error}"
+        snapshot = {"tags": cluster_tags(manifest, size, 0), "paths": [backup.name]}
+        tagged = _cluster_backup(Snapshot(snapshot))
+        return replace(tagged, snapshot_id=backup.snapshot_id, taken_at=backup.taken_at)
+
+    def read_volumes(
+        self,
+        stored: StoredBackups,
+        repositories: Iterable[str],
+        is_wanted: Callable[[str], bool] = lambda _volume: True,
+    ) -> StoredBackups:
+        """Add the backups of the wanted volumes in these repositories."""
+        names = sorted(filter(_REPOSITORY_NAME.fullmatch, set(repositories)))
+        with ThreadPoolExecutor(MAX_PARALLEL) as pool:
+            read = list(pool.map(self._read_repository, names))
+            backups = [each for part in read for each in part.volumes if is_wanted(each.volume)]
+            volumes = list(pool.map(self._with_size, backups))
+        problems = [problem for part in (stored, *read) for problem in part.problems]
+        failures = {name: cause for part in read for name, cause in part.failures.items()}
+        return StoredBackups(stored.cluster, volumes, problems, failures)
+
+    def _read_repository(self, name: str) -> StoredBackups:
+        try:
+            snapshots, unreadable = self.repository(name).snapshots()
+        except NoRepository:  # its machine has had no volumes, or the owner has deleted it
+            return StoredBackups()
+        except HostError as error:
+            problem = f"the repository {name} cannot be read: {error.cause}"
+            return StoredBackups(problems=[problem], failures={name: error.cause})
+        return StoredBackups((), volume_backups(name, snapshots), _unreadable(name, unreadable))
+
+    def _with_size(self, backup: VolumeBackup) -> VolumeBackup:
+        if backup.size < 0:
+            with contextlib.suppress(HostError):  # then a restore of it fails too, and says why
+                size = self.repository(backup.repository).size(backup.snapshot_id)
+                return replace(backup, size=size)
+        return backup
+
+
+def _unreadable(repository: str, snapshot_ids: Collection[str]) -> list[str]:
+    return [f"the snapshot {each[:8]} in {repository} cannot be read" for each in snapshot_ids]
+
+
+def repositories_named(stored: StoredBackups) -> set[str]:
+    """Return the repositories that any cluster with these keys has known."""
+    return {name for backup in stored.cluster for name in backup.repositories}

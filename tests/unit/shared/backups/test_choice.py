@@ -1,0 +1,77 @@
+"""Which backup is restored. The seeded histories (test_histories.py) have the doubts of volumes."""
+
+from __future__ import annotations
+
+import math
+
+import pytest
+
+from nodeagent.core.durations import DAY_S, HOUR_S
+from nodeagent.core.errors import RefusedError
+from nodeagent.machine.volumes.restic import Snapshot
+from nodeagent.shared.backups import choice, storage
+from nodeagent.shared.backups.choice import Chooser, Selection
+from nodeagent.shared.backups.storage import ClusterBackup, StoredBackups
+from nodeagent.shared.records.volume_records import VolumeRestore, WantedVolume
+
+NOW = 1_800_000_000.0  # 2027-01-15 08:00
+
+
+def snapshot(day_and_hour: str, *tags: str, volume: str = "db") -> Snapshot:
+    """As release 0.3.0 has tagged it."""
+    time = f"2026-12-{day_and_hour}:00:00Z"
+    return Snapshot({"id": day_and_hour, "time": time, "tags": [f"volume={volume}", *tags]})
+
+
+@pytest.mark.parametrize(
+    ("others", "at", "chosen"),
+    [
+        pytest.param([snapshot("10T11", "dump")], "", "10T11", id="the newest"),
+        pytest.param([snapshot("10T11")], "", "10T10", id="a consistent one before a newer one"),
+        pytest.param([snapshot("12T10")], "", "12T10", id="but not if that is days newer"),
+        pytest.param([snapshot("10T11")], "2026-12-10T11:00:00", "10T11", id="or is named"),
+        pytest.param([snapshot("10T11", "consistent")], "2026-12-10T10:59", "10T10", id="--at"),
+    ],
+)
+def test_which_snapshot_is_restored(others: list[Snapshot], at: str, chosen: str) -> None:
+    backups = storage.volume_backups("w-1", [*others, snapshot("10T10", "consistent")])
+    chooser = Chooser(StoredBackups(volumes=backups), Selection.parse(at, ()), NOW, ["w-1"], {})
+    found = chooser.choose(VolumeRestore("", NOW, (WantedVolume("db", {}),), ()))
+    assert ([each.snapshot_id for each in found.backups], found.doubts) == ([chosen], [])
+
+
+def backup(name: str, age_s: float, lineage: str = "first") -> ClusterBackup:
+    return ClusterBackup(name, name, NOW - age_s, 1, "s", lineage, float(lineage != "first"))
+
+
+def chosen_by_each_printed_command(stored: StoredBackups) -> list[str]:
+    with pytest.raises(RefusedError) as refusal:
+        choice.choose_cluster(stored, Selection(), NOW, ["restore"])
+    names = []
+    for line in str(refusal.value).splitlines():
+        if line.startswith("  restore "):
+            _, option, value = line.split()
+            selection = Selection.parse(value, ()) if option == "--at" else Selection("", (value,))
+            names.append(choice.choose_cluster(stored, selection, NOW, ["restore"]).name)
+    return names
+
+
+def test_of_two_clusters_the_owner_chooses_one() -> None:
+    stored = [backup("old", DAY_S), backup("last", HOUR_S), backup("rehearsed", 60, "second")]
+    assert chosen_by_each_printed_command(StoredBackups(stored)) == ["last", "rehearsed"]
+
+
+def test_a_backup_of_the_cluster_from_the_future_is_taken_only_by_its_time() -> None:
+    stored = [backup("right", HOUR_S), backup("future", -400 * DAY_S)]
+    assert chosen_by_each_printed_command(StoredBackups(stored)) == ["right", "future"]
+
+
+def test_the_newest_that_can_be_read_is_not_taken_for_the_newest() -> None:
+    stored = StoredBackups([backup("readable", DAY_S)], problems=["a snapshot cannot be read"])
+    assert chosen_by_each_printed_command(stored) == ["readable"]
+
+
+def test_only_the_last_backup_of_a_cluster_takes_volumes_that_are_newer() -> None:
+    stored = StoredBackups([backup("old", DAY_S), backup("last", 99), backup("x", 9, "second")])
+    assert choice.end_for_volumes(stored, "old", NOW - DAY_S) == NOW - DAY_S
+    assert choice.end_for_volumes(stored, "last", NOW - 99) == math.inf
