@@ -1,0 +1,1 @@
+"""The campaign `restore`: the ordinary accidents after which the newest backup is the wrong one."""
