@@ -7,7 +7,6 @@ from collections.abc import Iterator
 
 import pytest
 
-from nodeagent.core import paths
 from tests.campaigns.restore import site
 from tests.lab.clusters import cluster
 from tests.lab.rig.host import wait_until
@@ -175,15 +174,7 @@ def test_a_lost_nodes_volume_is_restored_on_another_or_given_up(owner: Owner) ->
     assert worker.sh(f"docker exec {volumes.container(worker, 'cache')} ls /data") == ""
 
 
-def test_storage_that_refuses_is_named_at_once(owner: Owner) -> None:
-    server, file = owner["server1"], owner.laptop.home / "demo/restic.env"
-    right = file.read_text()
-    file.write_text(right.replace(volumes.STORAGE_PASSWORD, "wrong-4712"))
-    said = owner.laptop.type("nodeagent push demo")
-    assert ("401" in said, said.endswith("exit 6")) == (True, True)
-    assert "wrong-4712" not in server.read(str(paths.VOLUMES_GRANT))
-    file.write_text(right)
-
+def test_storage_that_is_away_is_named_at_once(owner: Owner) -> None:
     owner.lab.stop("storage")
     said = owner.laptop.type(f"{RESTORE} notes")
     assert ("connection refused" in said, said.endswith("exit 6")) == (True, True)

@@ -71,7 +71,8 @@ def test_a_rehearsal_contacts_no_node_and_writes_nothing(owner: Owner) -> None:
     owner.rent({"server5": 15, "worker5": 25})
     spare = "10.10.0.15, 10.10.0.25, 192.0.2.15, 192.0.2.25"
     chain = "add chain ip watch spare { type filter hook prerouting priority -500; }"
-    rules = f"add table ip watch; {chain}; add rule ip watch spare ip saddr {{ {spare} }} counter"
+    rule = f"ip saddr {{ {spare} }} ip daddr != 224.0.0.0/4 counter"  # systemd-resolved multicasts
+    rules = f"add table ip watch; {chain}; add rule ip watch spare {rule}"
     cluster.on_all(production, f"nft '{rules}'")
     before = digests(home / "storage"), digests(home / "demo")
     (home / "machines.txt").rename(home / "spare.txt")

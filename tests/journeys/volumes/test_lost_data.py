@@ -72,6 +72,16 @@ def test_each_node_backs_up_its_own_and_plain_restic_opens_all(owner: Owner) -> 
     assert not any(password in text for text in texts)
 
 
+def test_push_fails_with_the_error_of_the_storage(owner: Owner) -> None:
+    file = owner.laptop.home / "demo/restic.env"
+    right = file.read_text()
+    file.write_text(right.replace(volumes.STORAGE_PASSWORD, "wrong-4712"))
+    said = owner.laptop.type("nodeagent push demo")
+    file.write_text(right)
+    assert ("401" in said, said.endswith("exit 6")) == (True, True)
+    assert "wrong-4712" not in owner["server1"].read(str(paths.VOLUMES_GRANT))
+
+
 def test_all_machines_are_lost_and_one_command_brings_the_rows_back(owner: Owner) -> None:
     files = owner["server1"].sh(f"cd /srv/files; {DESCRIBE_FILES}")
     owner.destroy("server1", "worker1")

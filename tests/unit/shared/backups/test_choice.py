@@ -40,6 +40,16 @@ def test_which_snapshot_is_restored(others: list[Snapshot], at: str, chosen: str
     assert ([each.snapshot_id for each in found.backups], found.doubts) == ([chosen], [])
 
 
+def test_a_backup_of_a_volume_from_the_future_comes_with_a_doubt() -> None:
+    snapshots = [snapshot("10T10", "consistent"), snapshot("20T10", "consistent")]
+    past, future = storage.volume_backups("w-1", snapshots)
+    chooser = Chooser(
+        StoredBackups(volumes=[past, future]), Selection(), past.taken_at, ["w-1"], {}
+    )
+    found = chooser.choose(VolumeRestore("", NOW, (WantedVolume("db", {}),), ()))
+    assert [doubt.instead for doubt in found.doubts] == [past]
+
+
 def backup(name: str, age_s: float, lineage: str = "first") -> ClusterBackup:
     return ClusterBackup(name, name, NOW - age_s, 1, "s", lineage, float(lineage != "first"))
 

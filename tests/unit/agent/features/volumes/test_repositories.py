@@ -1,0 +1,96 @@
+"""A repository is created once, read a part each day, and keeps the backups of two days.
+
+The errors are those of the real restic, which the campaign `volumes` runs.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field, replace
+from typing import IO
+
+import pytest
+
+from nodeagent.agent.features.volumes import repositories
+from nodeagent.core.durations import HOUR_S
+from nodeagent.core.errors import HostError, Secret
+from nodeagent.machine.protocols import Host
+from nodeagent.machine.volumes.restic import Restic
+from nodeagent.machine.volumes.restic_process import Call, Outcome
+from nodeagent.shared.backups.storage import ClusterBackup
+from nodeagent.shared.records.volume_records import Maintenance, VolumeBackup
+from tests.unit.clusters.native import ready_cluster
+
+NOT_THERE = "Fatal: unable to open config file: Stat: stat /r/config: no such file or directory"
+REFUSED = "Fatal: unable to open config file: unexpected HTTP response (403): 403 Forbidden"
+
+
+@dataclass
+class Program:
+    """A stand-in for restic, whose commands fail with these errors."""
+
+    errors: dict[str, str] = field(default_factory=dict)
+    commands: list[list[str]] = field(default_factory=list)
+
+    def __call__(self, call: Call, _output: IO[bytes]) -> Outcome:
+        self.commands.append(call["command"][2:])
+        error = self.errors.get(call["command"][2], "")
+        return {"exit_code": int(bool(error)), "errors": error}
+
+    @property
+    def restic(self) -> Restic:
+        return Restic("/r", Secret("word"), run_process=self)
+
+
+@pytest.fixture
+def host() -> Host:
+    return ready_cluster().machines["worker21"].host
+
+
+def test_a_repository_is_created_once_and_only_if_it_is_not_there(host: Host) -> None:
+    program = Program({"list": REFUSED})
+    with pytest.raises(HostError, match="403"):
+        repositories.prepare(host, program.restic)
+    program.errors["list"] = NOT_THERE
+    repositories.prepare(host, program.restic)
+    with pytest.raises(HostError, match="it is gone from the storage"):
+        repositories.prepare(host, program.restic)
+    assert [command[0] for command in program.commands] == ["list", "list", "init", "list"]
+
+
+def test_a_rehearsal_cannot_write(host: Host) -> None:
+    program = Program({"list": NOT_THERE})
+    with pytest.raises(HostError, match="a rehearsal writes nothing"):
+        repositories.prepare(host, replace(program.restic, is_read_only=True))
+    assert program.commands == [["list", "locks", "--no-lock"]]
+
+
+def test_all_is_read_in_a_month_and_a_damaged_part_again(host: Host) -> None:
+    program, last = Program({"forget": "Fatal: 403 Forbidden"}), Maintenance()
+    for day in range(31):
+        program.errors["check"] = "Fatal: repository contains errors" * (day == 7)
+        last = repositories.maintain(host, program.restic, last, lambda: ["expired"])
+        assert (bool(last.damage), "are not removed" in last.error) == (day == 7, True)
+    parts = [command[-1].partition("=")[2] for command in program.commands if "check" in command]
+    assert parts == [f"{part}/30" for part in (*range(1, 9), *range(8, 31))]
+
+
+NOW = 1_800_000_000.0
+HOURS = range(72, 0, -1)  # the ages of hourly backups
+
+
+def test_no_backup_of_the_last_two_days_expires() -> None:
+    backups = [
+        VolumeBackup("db", "w-1", str(age), NOW - age * HOUR_S, 1, "consistent", 100 - age, "1")
+        for age in HOURS
+    ]
+    assert min(map(int, repositories.expired_of_volumes(backups, 3600, NOW))) > 48
+
+
+def test_a_cluster_removes_no_backup_of_another() -> None:
+    backups = [
+        ClusterBackup("", f"{lineage} {age}", NOW - age * HOUR_S, 1, "s", lineage)
+        for lineage in ("first", "restored")
+        for age in HOURS
+    ]
+    expired = repositories.expired_of_cluster(backups, "restored", 3600, NOW)
+    assert {each.split()[0] for each in expired} == {"restored"}
