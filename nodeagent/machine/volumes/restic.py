@@ -193,8 +193,9 @@ class Restic:
         return version is not None and version_numbers(version[0]) >= (0, 15)
 
     def restore(self, snapshot_id: str, directory: Path, *, is_sparse: bool) -> None:
-        options = ["--no-lock", f"--target={directory}", *(["--sparse"] if is_sparse else [])]
-        output = self._run("restore", *options, snapshot_id)
+        """Write the files, and read them again: 0.11 leaves out damaged data without a word."""
+        options = ["--no-lock", "--verify", f"--target={directory}"]
+        output = self._run("restore", *options, *(["--sparse"] if is_sparse else []), snapshot_id)
         if count := re.search(r"There were \d+ errors", output):  # 0.11 exits with 0 then
             raise CommandFailed("restic restore", 0, count[0].lower())
 
