@@ -165,13 +165,13 @@ def owner(lab: Lab, home: Path, release: Path | None = None) -> Iterator[Owner]:
     variables = f"RESTIC_REST_USERNAME=demo\nRESTIC_REST_PASSWORD={STORAGE_PASSWORD}\n"
     (home / "demo/restic.env").write_text(variables)
     serve = ("rclone", "serve", "restic", f"--addr={GATEWAY}:{PORT}", "--config=/dev/null")
-    login = ("--user=demo", f"--pass={STORAGE_PASSWORD}")
+    options = ("--user=demo", f"--pass={STORAGE_PASSWORD}", "--cache-objects=false")
     with contextlib.ExitStack() as stack:
         lab.run("ip", "address", "add", "192.0.2.1/24", "dev", BRIDGE)
         stack.callback(lab.run, "ip", "address", "delete", "192.0.2.1/24", "dev", BRIDGE)
         lab.start(
             "storage",
-            *(*serve, *login, home / "storage"),
+            *(*serve, *options, home / "storage"),
             listens=lambda pid: is_listening_on(pid, "tcp", PORT),
         )
         stack.callback(lab.stop, "storage")
