@@ -118,9 +118,10 @@ class Restore:
         if request.kind != "stack" and request.name in swarm.by_name:
             return Subject([swarm.by_name[request.name]])
         present = self._members(swarm.services, request.name)
-        for backup in self._backups():
-            saved = self._members(list(backup.services.values()), request.name)
-            if saved or present:
+        # A new stack is in no backup, and that is not worth downloading all of them.
+        is_local = bool(present) and not request.selection.at
+        for backup in self._local_backups() if is_local else self._backups():
+            if saved := self._members(list(backup.services.values()), request.name):
                 missing = [each for each in saved if each.name not in swarm.by_name]
                 return Subject([*present, *missing], backup)
         if not present:
@@ -231,13 +232,19 @@ class Restore:
         end = selection.end if selection.at else self.host.clock.now() + CLOCK_TOLERANCE_S
         local = file_names.backup_names(self.host.files.names(paths.BACKUPS))
         if not selection.at:
-            yield from self._opened([name for name in local[::-1] if _time_of(name) <= end])
+            yield from self._local_backups()
         stored = self._cluster_backups.cluster if self.spec.backups.volumes.repository else ()
         names = file_names.backup_names({each.name for each in stored} - set(local))
         names = file_names.backup_names({*names, *local}) if selection.at else names
         yield from self._opened([name for name in names[::-1] if _time_of(name) <= end])
         if selection.is_exact:
             yield from self._opened([name for name in names if _time_of(name) > end])
+
+    def _local_backups(self) -> Iterator[Backup]:
+        """Yield the backups on this node, the newest first, but for those dated in the future."""
+        end = self.host.clock.now() + CLOCK_TOLERANCE_S
+        local = file_names.backup_names(self.host.files.names(paths.BACKUPS))
+        return self._opened([name for name in local[::-1] if _time_of(name) <= end])
 
     def _opened(self, names: Sequence[str]) -> Iterator[Backup]:
         """Yield these backups, but for those that another cluster has sent, such as a rehearsal."""
