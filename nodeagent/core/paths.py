@@ -108,6 +108,8 @@ USER_DATA_FILES = Path("/opt/nodeagent/user-data")  # where cloud-init writes th
 PACKAGES_PENDING = PROGRAM / "packages-pending"  # from user-data; locked while apt installs them
 RELEASES = PROGRAM / "release"  # the release files, which new machines download from here
 RELEASE_DIGEST = RELEASES / "sha256"  # of the release that is installed
+# The program and Consul's image, while `bootstrap` starts over. `reset` does not remove it.
+KEPT_DOWNLOADS = Path("/var/lib/nodeagent-downloads.tar")
 RESTORE_FILES = PROGRAM / "restore"  # the backup that is being restored, by its SHA-256
 CONSUL_OFFSET_FILE = PROGRAM / "consul-port-offset"
 COMMAND = Path("/usr/local/bin/nodeagent")  # a link to LAUNCHER

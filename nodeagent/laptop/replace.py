@@ -45,7 +45,7 @@ def replace_machine(pusher: Pusher, request: ReplaceRequest) -> None:
     cluster, new = pusher.cluster, request.machine
     old = cluster.find_machine(new.name)
     _check_against_list(cluster, old, new)
-    facts = _inspect(cluster, new)
+    facts = _inspect(cluster, new, waits=not request.is_plan)
     with push_lock.hold(cluster, [old] if old else [], is_plan=request.is_plan) as lock:
         if facts is not None and facts.is_node:
             cluster.say(f"{new.name}: is a node already")
@@ -84,12 +84,13 @@ def _check_against_list(cluster: RemoteCluster, old: Target | None, new: Target)
             )
 
 
-def _inspect(cluster: RemoteCluster, new: Target) -> MachineFacts | None:
+def _inspect(cluster: RemoteCluster, new: Target, *, waits: bool = True) -> MachineFacts | None:
     """Wait for the new machine, and return its facts; None if its host key is not the known one."""
     shell = CheckedShell(cluster.client, cluster.directory, cluster.say, accepts_new_machines=True)
     shell.add_targets([new])
     try:
-        return SshInstaller(shell, cluster.clock, cluster.say).inspect_all([new])[new.name]
+        installer = SshInstaller(shell, cluster.clock, cluster.say)
+        return installer.inspect_all([new], waits=waits)[new.name]
     except HostKeyMismatch:
         return None
 

@@ -134,7 +134,7 @@ class ClusterRestore:
         if not servers_among(targets):
             raise UsageError("the list has no server: name the machines that are, with --servers")
         self.bootstrap.shell.add_targets(targets)
-        facts = self.bootstrap.installer.inspect_all(targets)
+        facts = self.bootstrap.installer.inspect_all(targets, waits=not self.request.is_plan)
         preflight.check_machines(targets, facts)
         return facts
 

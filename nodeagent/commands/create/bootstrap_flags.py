@@ -37,6 +37,8 @@ def add_to(verbs: Any) -> None:
         help="a list with a name and a login for each machine, an Ansible inventory, or the output "
         "of doctl, hcloud or Terraform; - for stdin; default: NAME/machines.txt",
     )
+    about = "in place of a list: the login of each machine; the first three become servers"
+    parser.add_argument("logins", metavar="USER@HOST", nargs="*", help=about)
     parser.allows_options_between_positionals = True
     about = "the machines that become servers; default: server1, server2 and so on"
     parser.add_argument("--servers", metavar="NAME,…", default="", help=about)
@@ -62,6 +64,11 @@ def run(arguments: argparse.Namespace) -> int:
     from nodeagent.laptop.directory.cluster_directory import ClusterDirectory
     from nodeagent.machine.linux.files import LocalFiles
 
+    if Path(arguments.name).is_file():
+        raise UsageError(
+            f"{arguments.name} is a file, and the cluster's name comes first: nodeagent bootstrap "
+            f"demo {arguments.name}"
+        )
     directory = ClusterDirectory(Path(arguments.name), LocalFiles())
     name = directory.cluster_name() if directory.machines() else arguments.name.rstrip("/")
     request = read_request(arguments, directory, name)
@@ -92,11 +99,28 @@ def _read_targets(arguments: argparse.Namespace, directory: ClusterDirectory) ->
 
     if arguments.machines is None and not directory.files.exists(directory.machines_file):
         raise UsageError(f"name a list of machines: nodeagent bootstrap {arguments.name} FILE")
-    text = read_machine_list(arguments.machines or directory.machines_file)
     servers = [name for name in arguments.servers.split(",") if name]
+    if logins := _logins(arguments):
+        return machine_list.from_logins(logins, servers, directory.machines())
+    text = read_machine_list(arguments.machines or directory.machines_file)
     if directory.machines():  # the servers may be in the directory's list
         return machine_list.parse_lines(text, servers)
     return machine_list.parse(text, servers)
+
+
+def _logins(arguments: argparse.Namespace) -> list[str]:
+    """Return the machines that are named on the command line; none if that names a file."""
+    from nodeagent.spec.address import IPV4
+
+    if arguments.machines is None or "logins" not in arguments:
+        return []
+    first = str(arguments.machines)
+    if arguments.machines.exists() or first == "-":
+        if arguments.logins:
+            raise UsageError(f"name either the list {first} or the machines' logins, and not both")
+        return []
+    is_login = arguments.logins or "@" in first or IPV4.fullmatch(first.partition(":")[0])
+    return [first, *arguments.logins] if is_login else []
 
 
 def check_cluster_name(name: str) -> None:

@@ -6,24 +6,21 @@ continues after an interruption. The owner gets the same directory, too.
 
 from __future__ import annotations
 
-import json
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from nodeagent.core import paths, port_numbers
+from nodeagent.core import paths
 from nodeagent.core.errors import HostError, LoginError, RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.progress import Progress
 from nodeagent.laptop import encryption
 from nodeagent.laptop.adoption import inspect_machine
 from nodeagent.laptop.adoption.check_and_describe_plan import AdoptionCandidate, SwarmSurvey
-from nodeagent.laptop.adoption.cluster_yaml_defaults import (
-    CONSUL_PORTS,
-    default_cluster,
-)
+from nodeagent.laptop.adoption.cluster_yaml_defaults import default_cluster
 from nodeagent.laptop.adoption.inspect_machine import SwarmMachineFacts
+from nodeagent.laptop.bootstrap import preflight
 from nodeagent.laptop.bootstrap.bootstrap import Bootstrap, BootstrapRequest
 from nodeagent.laptop.bootstrap.print_next_steps import print_next_steps
 from nodeagent.laptop.directory import record_nodes, renew_secrets_json
@@ -31,6 +28,7 @@ from nodeagent.laptop.machine_lists import machine_list
 from nodeagent.laptop.machine_lists.machine_list import Target
 from nodeagent.laptop.push.describe_plan import PLAN_ENDING
 from nodeagent.laptop.ssh.parallel import in_parallel
+from nodeagent.laptop.ssh.probe_between_machines import Probe, agent_ports
 from nodeagent.laptop.timeouts_and_retries import COMMAND_TIMEOUT_S
 from nodeagent.laptop.user_data import cloud_config
 from nodeagent.laptop.user_data.cloud_config import StagedFile
@@ -184,31 +182,23 @@ class Adopter:
         return cluster
 
     def _check_ports(self, survey: SwarmSurvey, cluster: Cluster) -> None:
-        """Raise RefusedError where Consul could not listen, or a node would not reach a server."""
-        offset = cluster.consul.port_offset or 0
+        """Raise RefusedError where Consul could not listen, or the nodes would not reach it."""
         for member in survey.new_members:
-            taken = member.facts.ports.intersection(port + offset for port in CONSUL_PORTS)
-            if taken and not member.facts.is_node:
-                raise RefusedError(
-                    f"port {min(taken)} is taken on {member.name}: give consul.port_offset in "
-                    f"{self.name}/cluster.yaml, such as 1000"
-                )
-        ports = [port + offset for port in CONSUL_PORTS[:2]] + [port_numbers.FILES_PORT]
-        # Where ufw is on, the installation opens them.
-        addresses = [each.target.address for each in survey.servers if not each.facts.has_ufw]
-        endpoints = [f"{address}:{port}" for address in addresses for port in ports]
-
-        def probe(target: Target) -> set[str]:
-            output = self.ssh.installer.ask(target, inspect_machine.PORT_PROBE_SCRIPT, *endpoints)
-            return {endpoint for endpoint in endpoints if json.dumps(endpoint) in output}
-
-        targets = [member.target for member in survey.members]
-        for target, closed in zip(targets, in_parallel(probe, targets), strict=True):
-            if closed:
-                raise RefusedError(
-                    f"{target.name} does not reach {min(closed)}: let TCP "
-                    f"{', '.join(map(str, ports))} and UDP {ports[1]} pass between the nodes"
-                )
+            if not member.facts.is_node:
+                location = f"{self.name}/cluster.yaml"
+                preflight.check_consul_ports(member.name, member.facts.ports, cluster, location)
+        probe = Probe(
+            self.ssh.shell,
+            self.ssh.clock,
+            [member.target for member in survey.members],
+            agent_ports(cluster),
+            nodes=[member.name for member in survey.members if member.facts.is_node],
+            filtered=[
+                each.name for each in survey.members if each.facts.has_ufw or each.facts.is_node
+            ],
+        )
+        for line in probe.run():
+            self.print_paragraph(line)
 
     # -- after the adoption
 

@@ -16,7 +16,6 @@ from nodeagent.machine.ssh.remote_script import script_for
 from nodeagent.machine.swarm.nodes import SwarmNode
 
 INSPECT_SCRIPT = script_for(remote_programs.swarm_member)
-PORT_PROBE_SCRIPT = script_for(remote_programs.unreachable_endpoints)
 _MAX_VALUE_LENGTH = 100  # characters of a name or a version that a machine reports
 
 

@@ -1,8 +1,8 @@
 """Turns existing machines into a cluster, over SSH (`nodeagent bootstrap`).
 
 Each machine gets the files that it would have found in its user-data, and continues by itself from
-there. The program is uploaded to one server, from which the others fetch it. The owner gets the
-cluster's directory (`cluster_directory.py`), with user-data for further machines.
+there. The first machines get the program over SSH, and later ones fetch it from a server. The owner
+gets the cluster's directory (`cluster_directory.py`), with user-data for further machines.
 
 What is left to do follows from what each machine reports. So the same command continues after an
 interruption, adds new machines to a running cluster, and completes the directory of an earlier
@@ -18,7 +18,7 @@ from pathlib import Path
 
 import yaml
 
-from nodeagent.core import paths
+from nodeagent.core import paths, port_numbers
 from nodeagent.core.errors import Exit, RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop import encryption, push_restic_credentials
@@ -27,6 +27,7 @@ from nodeagent.laptop.bootstrap import (
     preflight,
     publicly_reachable_ports,
     refuse_other_cluster,
+    start_over,
 )
 from nodeagent.laptop.bootstrap.cluster_yaml_defaults import (
     NewClusterSettings,
@@ -53,8 +54,9 @@ from nodeagent.laptop.push import file_names_in_errors
 from nodeagent.laptop.push.describe_plan import PLAN_ENDING
 from nodeagent.laptop.push.lock import PushLock
 from nodeagent.laptop.push.push import Pusher
-from nodeagent.laptop.ssh.install_and_wait import SshInstaller, parse_user_data
+from nodeagent.laptop.ssh.install_and_wait import NotReady, SshInstaller, parse_user_data
 from nodeagent.laptop.ssh.parallel import in_parallel
+from nodeagent.laptop.ssh.probe_between_machines import Probe, agent_ports, swarm_ports
 from nodeagent.laptop.ssh.refuse_wrong_machine import CheckedShell
 from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
 from nodeagent.laptop.ssh.remote_verbs import follow_verb
@@ -172,20 +174,17 @@ class Bootstrap:
         self.directory.check_own_cloud_config()
         self.directory.cluster_name()  # it refuses a cluster.yaml past a limit, before any login
         credentials = push_restic_credentials.read_credentials(self.directory)
-        self.shell.add_targets(request.targets)
-        facts = self.installer.inspect_all(request.targets)
-        requested_names = set(facts)
-        targets = (*self._find_listed_nodes(request, facts), *request.targets)
-        preflight.check_machines(targets, facts)
-        preflight.check_rehearsal(targets, facts, is_rehearsal=self.directory.is_rehearsal())
+        targets, facts = self._inspect(request)
+        requested_names = {target.name for target in request.targets}
+        if self._start_over(request, targets, facts):
+            if request.is_plan:
+                return False
+            facts = self.installer.inspect_all(targets)
+            requested_names = set(facts)
         request = replace(request, targets=self._with_roles(targets, facts))
         nodes = [target for target in request.targets if facts[target.name].is_node]
         running_servers = [server for server in request.servers if server in nodes]
-        if request.source is not None:
-            _check_servers_are_new(request.source, running_servers, facts)
-        elif request.may_create:
-            new = [target for target in request.targets if target not in nodes]
-            self._check_which_cluster(request, new, running_servers)
+        self._check_which_cluster(request, facts, running_servers)
         if running_servers:
             if self.directory.has_other_key():
                 raise self.directory.other_key_error()
@@ -202,9 +201,9 @@ class Bootstrap:
         if running_servers:
             record_nodes.add_nodes(self.directory, [*nodes, *new_nodes], facts, running_servers[0])
         unfinished = [node for node in nodes if facts[node.name].lacks_packages]
-        in_parallel(lambda target: self.installer.install(target, ()), unfinished)
+        self.installer.install_all(unfinished, {})
         requested = [target for target in request.targets if target.name in requested_names]
-        self.installer.wait_ready(requested)
+        self._wait_ready(request, requested)
         server = as_listed((running_servers or request.servers)[0], facts)
         cluster = self.write_user_data(server)
         # `add` leaves them to `push`.
@@ -217,10 +216,62 @@ class Bootstrap:
             self.say(line)
         return bool(running_servers)
 
+    def _inspect(self, request: BootstrapRequest) -> tuple[Sequence[Target], FactsByName]:
+        """Return the request's machines after the listed nodes that they join, and their facts."""
+        self.shell.add_targets(request.targets)
+        facts = self.installer.inspect_all(request.targets, waits=not request.is_plan)
+        targets = (*self._find_listed_nodes(request, facts), *request.targets)
+        preflight.check_machines(targets, facts)
+        preflight.check_rehearsal(targets, facts, is_rehearsal=self.directory.is_rehearsal())
+        return targets, facts
+
+    def _start_over(
+        self, request: BootstrapRequest, targets: Sequence[Target], facts: FactsByName
+    ) -> bool:
+        """Reset the nodes of a cluster that has never been ready, if its settings were edited."""
+        nodes = [target for target in targets if facts[target.name].is_node]
+        if not self._can_start_over(request, targets, facts):
+            return False
+        changed = start_over.changed_settings(self.directory, nodes, facts)
+        if not changed:
+            return False
+        self.say(
+            f"The cluster has never been ready, and you have changed {', '.join(changed)}. So "
+            f"{', '.join(node.name for node in nodes)} will start over, and Docker restarts there."
+        )
+        if request.is_plan or start_over.reset_nodes(self.installer, nodes):
+            return True
+        self.say("It has just formed its Swarm, so nothing starts over.")
+        return False
+
+    def _can_start_over(
+        self, request: BootstrapRequest, targets: Sequence[Target], facts: FactsByName
+    ) -> bool:
+        is_creation = request.may_create and request.source is None
+        return is_creation and start_over.is_possible(self.directory, targets, facts)
+
+    def _wait_ready(self, request: BootstrapRequest, targets: Sequence[Target]) -> None:
+        """Wait for these nodes; raises NotReady, with the way to other settings that works now."""
+        try:
+            self.installer.wait_ready(targets)
+        except NotReady as error:
+            facts = self.installer.inspect_reachable(request.targets)
+            if self._can_start_over(request, request.targets, facts):
+                raise start_over.with_way_on(error, self.directory) from None
+            if str(self.directory.cluster_yaml().path) in error.cause:
+                error.followed_by([f"After that edit, run: nodeagent push {self.directory.path}"])
+            raise
+
     def _check_which_cluster(
-        self, request: BootstrapRequest, new: Sequence[Target], running_servers: Sequence[Target]
+        self, request: BootstrapRequest, facts: FactsByName, running_servers: Sequence[Target]
     ) -> None:
         """Raise RefusedError if new machines might join or duplicate a cluster by mistake."""
+        if request.source is not None:
+            _check_servers_are_new(request.source, running_servers, facts)
+            return
+        if not request.may_create:
+            return
+        new = [target for target in request.targets if not facts[target.name].is_node]
         if new and (running_servers or self.directory.machines()):
             refuse_other_cluster.check_directory_name(self.directory, new)
         if not running_servers:
@@ -258,6 +309,10 @@ class Bootstrap:
         server = next(iter(running_servers), None)
         preflight.check_processors(targets, facts, server)
         preflight.check_host_names(targets, facts)
+        running = [as_listed(each, facts) for each in running_servers]
+        preflight.check_docker(
+            targets, facts, [each.address for each in running], self.directory.path
+        )
         cluster: Cluster
         if server is not None:
             staged = self.files_from_server(as_listed(server, facts), targets)
@@ -274,7 +329,10 @@ class Bootstrap:
             )
         self._show_machines(request, facts, targets)
         self.say(self._describe_cluster(request, cluster, server))
+        for line in preflight.describe_changes(targets, facts, cluster):
+            self.say(line)
         self._check_ports(request, cluster, targets, facts)
+        self._probe(request, cluster, targets, running, facts)
         if request.is_plan:
             return targets
         if server is None:
@@ -342,9 +400,13 @@ class Bootstrap:
         facts: FactsByName,
     ) -> None:
         """Raise RefusedError if new machines cannot encrypt or close ports, or expose them."""
-        spec_location = str(self.directory.cluster_yaml().path)
+        cluster_yaml = self.directory.cluster_yaml().path
+        spec_location = str(cluster_yaml)
         if any(facts[server.name].is_node for server in request.servers):
             spec_location += f" and run `nodeagent push {self.directory.path}`"
+        for target in targets:
+            ports = facts[target.name].ports
+            preflight.check_consul_ports(target.name, ports, cluster, str(cluster_yaml))
         preflight.check_wireguard(cluster, targets, facts, spec_location)
         if cluster.ports.is_cluster_closed:
             preflight.check_nftables(targets, facts, spec_location)
@@ -353,6 +415,33 @@ class Bootstrap:
                 self.shell, cluster, targets, facts, spec_location
             ):
                 self.say(line)
+
+    def _probe(
+        self,
+        request: BootstrapRequest,
+        cluster: Cluster,
+        targets: Sequence[Target],
+        servers: Sequence[Target],
+        facts: FactsByName,
+    ) -> None:
+        """Raise RefusedError unless new machines and running servers reach each other."""
+        requested = {target.login: facts[target.name] for target in request.targets}
+        vxlan_ports = [requested[server.login].docker.vxlan_port for server in servers]
+        if not servers and request.source is None:  # a restored Swarm has that of its backup
+            vxlan_ports = [port_numbers.VXLAN_PORT]
+        ports = [*agent_ports(cluster), *swarm_ports(cluster, max(vxlan_ports, default=0))]
+        nodes = [server.name for server in servers]
+        # A server may have no file server yet, or admit only machines that have knocked.
+        filtered = [
+            server.name
+            for server in servers
+            if cluster.ports.is_cluster_closed
+            or port_numbers.FILES_PORT not in requested[server.login].ports
+        ]
+        filtered += [target.name for target in targets if facts[target.name].has_ufw]
+        probe = Probe(self.shell, self.clock, [*servers, *targets], ports, nodes, filtered)
+        for line in probe.run():
+            self.say(line)
 
     def _with_addresses(
         self, targets: Sequence[Target], facts: FactsByName, spec_address: str
@@ -371,16 +460,13 @@ class Bootstrap:
     def _show_machines(
         self, request: BootstrapRequest, facts: FactsByName, new_nodes: Sequence[Target]
     ) -> None:
-        """Print the name, addresses and role of each machine; with --plan, what it would get."""
+        """Print the name, addresses and role of each machine."""
         nodes = [target for target in request.targets if facts[target.name].is_node]
         machines = [*(as_listed(node, facts) for node in nodes), *new_nodes]
         self.say(machine_list.dump(machines).rstrip())
         warning = machine_list.role_warning(machines)
         if warning and servers_among(new_nodes):
             self.say(warning)
-        if request.is_plan:
-            for target in new_nodes:
-                self.say(f"{target.name}: would get nodeagent and Consul, as a {target.role}")
 
     def _install_all(
         self, targets: Sequence[Target], facts: FactsByName, staged: FilesByRole, cluster: Cluster
@@ -398,7 +484,9 @@ class Bootstrap:
                 )
             image = images.get(target.name, {})
             self._warn_of_differences(target, facts[target.name], image, files[target.name])
-        in_parallel(lambda target: self.installer.install(target, files[target.name]), targets)
+            if facts[target.name].is_booting:
+                self.say(f"{target.name}: its installation begins when cloud-init has ended")
+        self.installer.install_all(targets, files)
 
     def write_user_data(self, server: Target) -> Spec:
         """Write the user-data that this server generates, and return the spec that it has."""
@@ -452,7 +540,7 @@ class Bootstrap:
     def files_for_first_nodes(
         self, request: BootstrapRequest, targets: Sequence[Target], cluster: Cluster, processor: str
     ) -> FilesByRole:
-        """Return the files for a cluster's first nodes, and upload the program to a server.
+        """Return the files for a cluster's first nodes, and upload the program to each.
 
         Keys that an interrupted call has generated are reused.
         """
@@ -479,7 +567,10 @@ class Bootstrap:
         if program is not None:
             digest = self.web.digest(str(program))
             cluster = replace(cluster, agent=Agent(sha256=digest))
-            self.installer.upload(server, program, paths.release(digest), digest)
+            destination = paths.release(digest)
+            in_parallel(
+                lambda each: self.installer.upload(each, program, destination, digest), targets
+            )
 
         staged: FilesByRole = {}
         for role in {target.role for target in targets}:

@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import functools
+import json
 import re
 from collections.abc import Mapping, Sequence
-from dataclasses import field
+from dataclasses import field, replace
 from ipaddress import IPv4Interface
 from typing import get_args
 
 import yaml
 
-from nodeagent.core import file_limits, json_text
+from nodeagent.core import file_limits, json_records, json_text
 from nodeagent.core.control_characters import one_line
 from nodeagent.core.errors import HostError, SpecError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
@@ -24,6 +25,23 @@ from nodeagent.spec.keys_and_defaults import top_level
 from nodeagent.spec.spec import Role
 
 INSPECT_SCRIPT = script_for(remote_programs.machine_facts)
+MAX_PORT = 65535
+
+
+@frozen_dataclass
+class DockerFacts:
+    """A machine's Docker Engine, as it is found."""
+
+    is_installed: bool = False
+    can_be_installed: bool = True
+    version: str = ""  # "": unknown
+    package: str = ""  # "": it is from none that we know
+    is_snap: bool = False
+    is_running: bool = False
+    containers: int = 0  # that run
+    is_in_swarm: bool = False
+    managers: tuple[str, ...] = ()  # the addresses of that Swarm's
+    vxlan_port: int = 0  # that Swarm's; only a manager knows it
 
 
 @frozen_dataclass
@@ -41,6 +59,12 @@ class MachineFacts:
     spec: str = field(repr=False)  # the text of paths.SPEC; "": it is no node
     lacks_packages: bool = False  # nodeagent is installed, but apt did not finish successfully
     has_wireguard: bool = False  # in its kernel
+    has_ufw: bool = False  # and it is on
+    # These change from one moment to the next, so they do not tell two machines apart.
+    ports: frozenset[int] = field(default=frozenset(), compare=False)  # on which something listens
+    is_booting: bool = field(default=False, compare=False)  # cloud-init has not ended
+    is_unused: bool = field(default=False, compare=False)  # nodeagent has no data of a Swarm there
+    docker: DockerFacts = field(default=DockerFacts(), compare=False)
 
     @property
     def addresses(self) -> list[str]:
@@ -126,9 +150,23 @@ def parse_facts(name: str, output: str) -> MachineFacts:
             spec=_expect_string(answer["spec"]),
             lacks_packages=answer.get("lacks_packages") is True,
             has_wireguard=answer.get("has_wireguard") is True,
+            has_ufw=answer.get("has_ufw") is True,
+            ports=frozenset(map(int, answer.get("ports", ()))),
+            is_booting=answer.get("is_booting") is True,
+            is_unused=answer.get("is_unused") is True,
+            docker=_parse_docker(answer.get("docker", {})),
         )
     except (ValueError, TypeError, KeyError) as error:
         raise HostError("inspect", name, f"unclear answer: {output[:200]}") from error
+
+
+def _parse_docker(answer: object) -> DockerFacts:
+    docker = json_records.parse(DockerFacts, json.dumps(answer))
+    if docker is None or not 0 <= docker.vxlan_port <= MAX_PORT:
+        raise ValueError("no facts of Docker")
+    return replace(
+        docker, version=one_line(docker.version[:64]), package=_expect_name(docker.package)
+    )
 
 
 def _major_and_minor(numbers: Sequence[str | int]) -> tuple[int, int]:

@@ -9,17 +9,22 @@ from __future__ import annotations
 import itertools
 import re
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
 
+from nodeagent.core import paths
 from nodeagent.core.errors import RefusedError
 from nodeagent.laptop.bootstrap.machine_facts import FactsByName, MachineFacts, top_level_value
 from nodeagent.laptop.machine_lists.machine_list import Target
+from nodeagent.laptop.user_data.apt_packages import ENGINE_PACKAGE
+from nodeagent.machine.docker.dockerd_command_line import major_minor
+from nodeagent.machine.docker.oldest_supported_engine import MIN_ENGINE_VERSION
 from nodeagent.machine.release.inspect_file import release_processor
 from nodeagent.machine.release.supported_pythons_and_processors import MIN_PYTHON, MIN_PYTHON_TEXT
 from nodeagent.spec.keys_and_defaults.top_level import Cluster
 from nodeagent.spec.value_types import NODE_NAME_PATTERN
 
+CONSUL_PORTS = (8300, 8301, 8500, 8503, 8600)
 MIN_LINUX_FOR_CLOSED_PORTS = (5, 13)  # the first with nftables tables that a process owns
 
 
@@ -39,6 +44,86 @@ def check_machines(targets: Sequence[Target], facts: FactsByName) -> None:
                 f"{one.name} and {other.name} are the same machine: correct the address of one, "
                 "or take it out of the list"
             )
+
+
+def check_docker(
+    targets: Sequence[Target], facts: FactsByName, servers: Collection[str], directory: Path
+) -> None:
+    """Refuse a new machine whose Docker its agent would refuse, after having changed it.
+
+    `servers` are the cluster addresses of those that run already.
+    """
+    for target in targets:
+        name, docker = target.name, facts[target.name].docker
+        if docker.is_snap:
+            commands = ("snap stop --disable docker", f"apt-get install --yes {ENGINE_PACKAGE}")
+            fix = " && ".join(map(target.login.command_line, commands))
+            raise RefusedError(
+                f"{name} has the docker snap, which takes no options from {paths.DAEMON_JSON}. "
+                "This stops its containers, leaves their data in /var/snap/docker, and installs "
+                f"the distribution's Docker:\n  {fix}"
+            )
+        if not (docker.is_installed or docker.can_be_installed):
+            raise RefusedError(f"{name} has neither Docker nor apt: install Docker Engine there")
+        if docker.version and major_minor(docker.version) < MIN_ENGINE_VERSION:
+            major, minor = MIN_ENGINE_VERSION
+            raise RefusedError(
+                f"{name} has Docker Engine {docker.version}, and needs {major}.{minor} or newer: "
+                "upgrade it"
+            )
+        if docker.is_in_swarm and not set(docker.managers) & set(servers):
+            raise RefusedError(
+                f"{name} is in a Swarm already, and is left as it is. To take that Swarm over "
+                "with its services, name one of its managers:\n"
+                f"  nodeagent adopt {'NAME' if servers else directory} MANAGER\n"
+                "To take this machine out of it, which stops its tasks, and ends that Swarm if it "
+                "is the last manager:\n"
+                f"  {target.login.command_line('docker swarm leave --force')}"
+            )
+
+
+def check_consul_ports(name: str, used: Collection[int], cluster: Cluster, location: str) -> None:
+    """Refuse a new machine on which Consul could not listen; the fix names `location`."""
+    offset = cluster.consul.port_offset or 0
+    if taken := set(used).intersection(port + offset for port in CONSUL_PORTS):
+        raise RefusedError(
+            f"port {min(taken)} is taken on {name}: stop the program that has it, or for a new "
+            f"cluster set consul.port_offset to {offset + 1000} and swarm.mode to native in "
+            f"{location}"
+        )
+
+
+def describe_changes(
+    targets: Sequence[Target], facts: FactsByName, cluster: Cluster
+) -> Iterator[str]:
+    """Yield what is going to happen to the new machines, once for those that are alike."""
+    names_by_change: dict[str, list[str]] = {}
+    for target in targets:
+        names_by_change.setdefault(_describe_change(facts[target.name]), []).append(target.name)
+    for change, names in names_by_change.items():
+        yield f"{', '.join(names)}: {change}"
+    if cluster.ports.is_cluster_closed:
+        yield "The cluster's own ports will answer only its nodes."
+    if cluster.ports.public is not None:
+        yield "Of the ports that containers publish, only those in ports.public will answer others."
+
+
+def _describe_change(machine: MachineFacts) -> str:
+    docker = machine.docker
+    if not docker.is_installed:
+        change = f"will get nodeagent, Consul, and Docker from the package {ENGINE_PACKAGE}"
+    else:
+        words = ["Docker", docker.version, f"({docker.package})" if docker.package else ""]
+        change = f"will get nodeagent and Consul; {' '.join(filter(None, words))} "
+        if machine.baked:
+            change += "restarts only if its image was baked with other options"
+        else:
+            change += (
+                "restarts with new options" if docker.is_running else "starts with new options"
+            )
+    if docker.containers:
+        change += f", and its running containers ({docker.containers}) stop for that"
+    return f"{change}; ufw gets rules for the cluster" if machine.has_ufw else change
 
 
 def check_rehearsal(targets: Sequence[Target], facts: FactsByName, *, is_rehearsal: bool) -> None:

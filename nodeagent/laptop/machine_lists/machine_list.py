@@ -28,6 +28,8 @@ LINE_FORMAT = rows_and_cells.LINE_FORMAT
 LOGIN = name_login_and_address.LOGIN
 # Such a name does not make a server: in a list that also has a `server1`, it is a worker's.
 _MANAGER_NAME = re.compile(r"(.*-)?(manager|master)-?[0-9]*", re.IGNORECASE)
+# But in a new cluster's list without any other server, these names do.
+_SWARM_MANAGER_NAME = re.compile(r"(swarm-)?manager-?[0-9]*", re.IGNORECASE)
 
 
 @frozen_dataclass
@@ -60,9 +62,36 @@ def parse(text: str, servers: Sequence[str] = ()) -> tuple[Target, ...]:
     If a role is unclear, the count is deferred: the machine may already be a node with a role.
     """
     targets = parse_lines(text, servers)
-    if not any(target.is_role_unclear for target in targets):
-        check_roles(targets)
+    if any(target.is_role_unclear for target in targets):
+        return targets
+    managers = [target.name for target in targets if _SWARM_MANAGER_NAME.fullmatch(target.name)]
+    if managers and not _count_servers(targets):
+        targets = parse_lines(text, managers)
+    check_roles(targets)
     return targets
+
+
+def from_logins(
+    logins: Sequence[str], servers: Sequence[str], listed: Sequence[Target]
+) -> tuple[Target, ...]:
+    """Return the machines with these logins, as `parse_lines` does for a list.
+
+    Without `servers`, a new cluster gets the first three as servers, or else the first one. One
+    that is `listed` in the cluster's directory stays as it is there, and others join as workers.
+    """
+    for login in logins:
+        if not LOGIN.fullmatch(login):
+            raise UsageError(f"{format_value(login)} is no login: write [USER@]HOST[:PORT]")
+    known = {target.login: target for target in listed}
+    count = 3 if len(logins) >= 3 else 1
+    if listed:
+        count = 0
+    lines = [
+        f"{_name_for(Login.parse(login).host)} {login} {'server' if at < count else 'worker'}"
+        for at, login in enumerate(logins)
+    ]
+    targets = parse_lines("\n".join(lines), servers)
+    return tuple(known.get(target.login, target) for target in targets)
 
 
 def check_roles(targets: Sequence[Target]) -> None:

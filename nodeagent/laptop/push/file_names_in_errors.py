@@ -48,5 +48,4 @@ def for_new_node(directory: ClusterDirectory, machine: Target, message: str) -> 
     own_yaml = directory.node_yaml(machine.name)
     if own_yaml.text:
         files += f" or {own_yaml.path}"
-    reworded = _NODES_SPEC.sub(lambda _found: files, message)
-    return f"{reworded}, then run nodeagent push {directory.path}"
+    return _NODES_SPEC.sub(lambda _found: files, message)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import io
 import tarfile
-import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent import futures
 from dataclasses import field, replace
@@ -53,6 +52,8 @@ UPLOAD_SCRIPT = """
 mkdir -p "${1%/*}" && cat >"$1.part" &&
 echo "$2  $1.part" | sha256sum --check --quiet && mv "$1.part" "$1"
 """
+_NO_ROUTE_FROM_HERE = "Network is unreachable"  # which no machine's boot changes
+_IF_LOGIN_IS_WRONG = "if that login is wrong, press Ctrl-C and correct it"
 STATUS_SCRIPT = 'nodeagent status --json --wait --timeout "$1"'
 
 
@@ -68,7 +69,13 @@ class NodeStatus:
     state: str = ""  # ready, waiting, blocked and so on; "": unknown
     message: Annotated[str, json_records.Key("sentence")] = ""
     is_running: bool = False  # whether the agent runs
+    step: str = ""  # the one that the message is about
     steps: Mapping[str, _StepStatus] = field(default_factory=dict)
+
+    @property
+    def is_stuck(self) -> bool:
+        """Whether it needs its owner. Only Consul's step fails for a cause outside the cluster."""
+        return self.state == "blocked" or (self.state, self.step) == ("failing", "consul")
 
     @property
     def message_without_fix(self) -> str:
@@ -86,6 +93,19 @@ class NodeStatus:
         return replace(status, message=one_line(status.message[:MAX_MESSAGE_LENGTH]))
 
 
+class NotReady(HostError):
+    """A new node has not become ready."""
+
+    def __init__(self, target: Target, status: NodeStatus) -> None:
+        hint = f"for details, run {target.login.command_line('nodeagent diagnose')}"
+        super().__init__("wait for", target.name, status.message, hint)
+        self.status = status
+
+    def followed_by(self, lines: Sequence[str]) -> NotReady:
+        self.args = ("\n".join([str(self), *lines]),)
+        return self
+
+
 @frozen_dataclass
 class SshInstaller:
     """Works on machines over SSH; `say` prints a line of progress."""
@@ -99,20 +119,27 @@ class SshInstaller:
 
     # -- inspecting
 
-    def inspect_all(self, targets: Sequence[Target]) -> dict[str, MachineFacts]:
-        """Return the facts about each machine by its name, waiting until it accepts logins.
+    def inspect_all(
+        self, targets: Sequence[Target], *, waits: bool = True
+    ) -> dict[str, MachineFacts]:
+        """Return the facts about each machine by its name; it `waits` for those that may boot.
 
         Raises one HostKeyMismatch for all machines whose host key has changed, with the commands
         that remove the old keys.
         """
         facts: dict[str, MachineFacts] = {}
         key_errors: list[HostKeyMismatch] = []
+        errors: list[HostError] = []
 
         def inspect_one(target: Target) -> None:
             try:
-                facts[target.name] = self._inspect(target)
+                facts[target.name] = self._inspect(
+                    target, lambda: waits and not errors and not key_errors
+                )
             except HostKeyMismatch as error:
                 key_errors.append(error)
+            except HostError as error:
+                errors.append(error)
 
         in_parallel(inspect_one, targets)
         if key_errors:
@@ -121,9 +148,11 @@ class SshInstaller:
                 ", ".join(key_error.keys for key_error in key_errors),
                 " && ".join(key_error.commands for key_error in key_errors),
             )
+        if errors:
+            raise errors[0]
         return facts
 
-    def _inspect(self, target: Target) -> MachineFacts:
+    def _inspect(self, target: Target, may_wait: Callable[[], bool]) -> MachineFacts:
         """Return one machine's facts, waiting for it to boot; raises LoginError on a timeout."""
         errors: list[LoginError] = []
         for waited_s in polling.attempts(self.clock, interval_s=RETRY_S, timeout_s=READY_TIMEOUT_S):
@@ -134,13 +163,16 @@ class SshInstaller:
                 errors.append(error)
             # ssh's "Permission denied": a new machine may answer before it has its owner's key.
             is_denied = "denied" in errors[-1].cause
-            if is_denied and "@" not in target.ssh and waited_s > ROOT_LOGIN_TIMEOUT_S:
+            is_last = not may_wait() or _NO_ROUTE_FROM_HERE in errors[-1].cause
+            if is_denied and "@" not in target.ssh and (is_last or waited_s > ROOT_LOGIN_TIMEOUT_S):
                 raise _root_denied_error(target, errors[-1])
-            if is_denied and waited_s > LOGIN_TIMEOUT_S:
+            if is_last or (is_denied and waited_s > LOGIN_TIMEOUT_S):
                 break
-            if len(errors) == 1:
-                self.say(Progress.of(target.name, "wait for it to accept our login"))
-        raise errors[-1]
+            if len(errors) == 1 or errors[-1].cause != errors[-2].cause:
+                activity = f"wait for it to accept our login: {one_line(errors[-1].cause)}"
+                self.say(Progress.of(target.name, f"{activity}; {_IF_LOGIN_IS_WRONG}"))
+        hint = f"correct its login if that is wrong, or {errors[-1].hint or 'run this again'}"
+        raise LoginError("log in to", target.name, errors[-1].cause, hint)
 
     def ask(self, target: Target, script: str, *arguments: str) -> str:
         """Run a Python script on the machine and return its output."""
@@ -184,6 +216,24 @@ class SshInstaller:
             timeout_s=READY_TIMEOUT_S,
         )
 
+    def install_all(
+        self, targets: Sequence[Target], files: Mapping[str, Sequence[StagedFile]]
+    ) -> None:
+        """Install these nodes at once, each from the files under its name.
+
+        A failure is shown when it happens, and raised when the others have ended: apt is not to be
+        cut off.
+        """
+
+        def install_one(target: Target) -> None:
+            try:
+                self.install(target, files.get(target.name, ()))
+            except HostError as error:
+                self.say(f"{target.name}: its installation has failed: {error.cause}")
+                raise
+
+        in_parallel(install_one, targets)
+
     def install(self, target: Target, files: Iterable[StagedFile]) -> None:
         """Install a node from these files, and from any that an earlier call has left.
 
@@ -193,7 +243,7 @@ class SshInstaller:
         content = tar_archive(files).reveal().encode("latin-1")
         with futures.ThreadPoolExecutor(1) as pool:
             installation = pool.submit(
-                self.shell.run,
+                self.shell.call,
                 target.ssh,
                 INSTALL_SCRIPT,
                 stdin=content,
@@ -205,33 +255,40 @@ class SshInstaller:
                 with contextlib.suppress(HostError):
                     self._report_progress(target, self._read_status(target, wait_s=0.1))
                 interval_s = 2 * _progress_interval_s(self.clock.monotonic() - began)
-            installation.result()
+            result = installation.result()
+        if result.exit_code != 0:
+            cause = failure_cause(result).removeprefix("could not be installed: ")
+            hint = "mend that, and run this again"
+            raise HostError("install nodeagent on", target.name, cause, hint)
 
     def wait_ready(self, targets: Sequence[Target]) -> None:
         """Return when all these nodes are ready.
 
-        Raises HostError for one that is not after `READY_TIMEOUT_S`, or that stays blocked for
-        `BLOCKED_TIMEOUT_S`. The others may be waiting for that node, so the wait ends for them too.
+        Raises NotReady for one that is not after `READY_TIMEOUT_S`, or that is stuck at one step
+        for `BLOCKED_TIMEOUT_S`. The others may be waiting for that node, so their waits end too.
         """
-        has_failed = threading.Event()
-        in_parallel(lambda target: self._wait_one_ready(target, has_failed), targets)
+        errors: list[NotReady] = []
+        in_parallel(lambda target: self._wait_one_ready(target, errors), targets)
+        if errors:
+            raise errors[0]
 
-    def _wait_one_ready(self, target: Target, has_failed: threading.Event) -> None:
-        unblocked_at = self.clock.monotonic()
+    def _wait_one_ready(self, target: Target, errors: list[NotReady]) -> None:
+        stuck_since: dict[str, float] = {}  # by the step; a unit that is restarted comes and goes
         for status in self.watch_status(target, READY_TIMEOUT_S):
             if status.state == "ready":
                 self.say(Progress.of(target.name, "ready"))
                 return
-            if status.state != "blocked":
-                unblocked_at = self.clock.monotonic()
-            elif self.clock.monotonic() - unblocked_at >= BLOCKED_TIMEOUT_S:
-                break
-            if has_failed.is_set():
+            now = self.clock.monotonic()
+            if status.is_stuck:
+                stuck_since = {status.step: stuck_since.get(status.step, now)}
+                if now - stuck_since[status.step] >= BLOCKED_TIMEOUT_S:
+                    break
+            elif status.step and status.step not in stuck_since:
+                stuck_since = {}
+            if errors:
                 return
-        has_failed.set()
+        errors.append(NotReady(target, status))
         self.say(Progress.of(target.name, "not ready"))  # in place of the error's own text
-        hint = f"for details, run {target.login.command_line('nodeagent diagnose')}"
-        raise HostError("wait for", target.name, status.message, hint)
 
     def watch_status(self, target: Target, timeout_s: float) -> Iterator[NodeStatus]:
         """Yield the node's status as soon as it is ready, and else every few seconds.

@@ -41,6 +41,8 @@ CHUNK_BYTES = 2**16  # read or written at once
 _SUDO_WANTS_PASSWORD = re.compile(r"sudo(-rs)?: (a password|interactive authentication) is req")
 # What root gets where a cloud image has a user of its own: cloud-init's `disable_root_opts`.
 _NAMES_OTHER_USER = re.compile(r'Please login as the user "([a-z_][a-z0-9_.-]{0,31})"')
+# The ForceCommand for root in the images of DigitalOcean's marketplace, during their first boot.
+_ASKS_TO_WAIT = "Please wait while we get your droplet ready"
 
 
 @frozen_dataclass
@@ -110,12 +112,20 @@ class SshClient:
         if other_user := _NAMES_OTHER_USER.match(result.output):
             hint = f"write its login as {other_user[1]}@{machine.rpartition('@')[2]}"
             raise HostError("log in to", machine, f"it asks for the user {other_user[1]}", hint)
+        if result.output.startswith(_ASKS_TO_WAIT):
+            self._close_connection(command)
+            raise LoginError("log in to", machine, result.output.strip()[:MAX_MESSAGE_CHARACTERS])
         if exit_code != SSH_ERROR_EXIT_CODE:
             return result
         if result.last_line.endswith("verification failed."):
             raise self._known_hosts_of(machine).rejection(machine, result.errors.strip())
         hint = f"try: {Login.parse(machine).command_line()}"
         raise LoginError("log in to", machine, result.last_line[:MAX_MESSAGE_CHARACTERS], hint)
+
+    def _close_connection(self, command: Sequence[str]) -> None:
+        """End the shared connection of a command: it keeps the settings that sshd had at first."""
+        program, *arguments = command[:-1]
+        subprocesses.run_to_end("ssh", [program, "-O", "exit", *arguments], CONNECT_TIMEOUT_S)
 
     def attach(
         self,

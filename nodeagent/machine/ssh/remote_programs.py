@@ -22,6 +22,9 @@ from nodeagent.core import paths
 
 _TIMEOUT_S = 20
 _PRIVATE_ADDRESS_URL = "http://169.254.169.254/metadata/v1/interfaces/private/0/ipv4/address"
+_DATA_ROOT = "/var/lib/docker"
+_DOCKER_SNAP = "snap.docker.dockerd.service"
+_ENGINE_PACKAGES = ("docker.io", "docker-ce", "moby-engine")
 _LISTENING_STATES = {"tcp": "0A", "tcp6": "0A", "udp": "07", "udp6": "07"}  # in /proc/net
 
 
@@ -75,6 +78,50 @@ def machine_facts() -> "dict[str, Any]":
         "has_wireguard": _has_wireguard(),
         "baked": _read(paths.BAKED),
         "spec": _read(paths.SPEC),
+        "ports": _listening_ports(),
+        "has_ufw": _has_ufw(),
+        "is_booting": os.path.exists(paths.CLOUD_INIT_ENABLED)
+        and not os.path.exists(paths.CLOUD_INIT_RESULT),
+        "is_unused": _is_unused(),
+        "docker": _docker(),
+    }
+
+
+def _has_ufw() -> bool:
+    return "ENABLED=yes" in _read("/etc/ufw/ufw.conf")
+
+
+def _is_unused() -> bool:
+    """Whether nodeagent has neither brought this machine into a Swarm, nor keeps data of one."""
+    files = (paths.SWARM_MODE, paths.ADOPTED, paths.RESTORING)
+    directories = (paths.BACKUPS, paths.RECOVERY_COPIES, paths.QUARANTINE, paths.RESTORE_FILES)
+    has_contents = any(glob.glob(f"{directory}/*") for directory in directories)
+    return not has_contents and not any(map(os.path.exists, files))
+
+
+def _docker() -> "dict[str, Any]":
+    """Return the fields of `DockerFacts`. An Engine that is off stays off."""
+    dockerd = shutil.which("dockerd", path=f"{os.environ.get('PATH', '')}:/usr/sbin:/usr/bin")
+    info = _ask_running_engine("/info") or {}
+    swarm = info.get("Swarm") or {}
+    version = info.get("ServerVersion", "")
+    is_in_swarm = swarm.get("LocalNodeState", "inactive") != "inactive"
+    if dockerd and not info:
+        version = "".join(re.findall(r"version ([^\s,]+)", _output(dockerd, "--version"))[:1])
+        data_root = re.findall(r'"data-root"\s*:\s*"([^"]+)"', _read(paths.DAEMON_JSON))
+        is_in_swarm = os.path.exists(f"{[*data_root, _DATA_ROOT][0]}/swarm/docker-state.json")
+    packages = [name for name in _ENGINE_PACKAGES if _size(f"/var/lib/dpkg/info/{name}.md5sums")]
+    return {
+        "is_installed": bool(dockerd),
+        "can_be_installed": bool(shutil.which("apt-get")),
+        "version": version,
+        "package": "".join(packages[:1]),
+        "is_snap": not dockerd and os.path.exists(f"{paths.UNITS}/{_DOCKER_SNAP}"),
+        "is_running": bool(info),
+        "containers": info.get("ContainersRunning", 0),
+        "is_in_swarm": is_in_swarm,
+        "managers": [each["Addr"].partition(":")[0] for each in swarm.get("RemoteManagers") or ()],
+        "vxlan_port": (swarm.get("Cluster") or {}).get("DataPathPort", 0),
     }
 
 
@@ -177,7 +224,7 @@ def swarm_member() -> "dict[str, Any]":
         "python": sys.version_info[:2],
         "addresses": [address for _, address in _interfaces()],
         "ports": _listening_ports(),
-        "has_ufw": "ENABLED=yes" in _read("/etc/ufw/ufw.conf"),
+        "has_ufw": _has_ufw(),
         "is_node": bool(_read(paths.SPEC)),
         "is_half_installed": os.path.exists(paths.CLOUD_INIT_SCRIPT),
         "is_adopted": os.path.exists(paths.ADOPTED),
@@ -192,20 +239,6 @@ def swarm_member() -> "dict[str, Any]":
         "services": len(services),
         "nodes": [_without_details(node) for node in nodes],
     }
-
-
-def unreachable_endpoints() -> "list[str]":
-    """Return those of the arguments, each `ADDRESS:PORT`, that neither accept nor refuse."""
-    unreachable = []
-    for endpoint in sys.argv[1:]:
-        address, _, port = endpoint.partition(":")
-        try:
-            socket.create_connection((address, int(port)), 4).close()
-        except ConnectionRefusedError:
-            pass
-        except OSError:
-            unreachable.append(endpoint)
-    return unreachable
 
 
 def _read_bytes(path: object) -> bytes:

@@ -21,6 +21,7 @@ DURATION = value_types.string_matching(r"[1-9][0-9]{0,4}[mhd]", "a duration such
 # Edition gets fixes only in its newest version.
 FIRST_CONSUL_IMAGE = "hashicorp/consul:1.21"
 NEW_CONSUL_IMAGE = "hashicorp/consul:2.1"
+TESTED_CONSUL_TAG = "1.20"  # the newest in docs/tried.md
 
 
 @frozen_dataclass(kw_only=True)

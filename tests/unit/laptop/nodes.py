@@ -25,7 +25,13 @@ from nodeagent.laptop.push import lock as push_lock
 from nodeagent.laptop.push import node_scripts, outdated_copy
 from nodeagent.laptop.push.plan import Release
 from nodeagent.laptop.push.push import Pusher, PushRequest
-from nodeagent.laptop.ssh import install_and_wait, leave_and_reset, machine_identity, node_state
+from nodeagent.laptop.ssh import (
+    install_and_wait,
+    leave_and_reset,
+    machine_identity,
+    node_state,
+    probe_between_machines,
+)
 from nodeagent.laptop.ssh.node_state import spec_digest
 from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
 from nodeagent.laptop.ssh.remote_verbs import RUN_NODEAGENT
@@ -151,8 +157,10 @@ class Shell:
         return 0
 
     def open_session(self, machine: str, script: str, *arguments: str) -> LockSession:
-        assert script == push_lock.LOCK_SCRIPT
         node = self._log_in(machine, script)
+        if script == probe_between_machines.SCRIPT:
+            return LockSession(node, "[]")  # it listens on no port, so all of them are unknown
+        assert script == push_lock.LOCK_SCRIPT
         _, name, again, _ = arguments
         if node.lock_session is not None or (again and node.lock_file not in ("", name)):
             return LockSession(node, f"taken {node.lock_file}")

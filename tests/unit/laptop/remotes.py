@@ -14,11 +14,12 @@ import yaml
 
 from nodeagent.core import paths
 from nodeagent.core.errors import LoginError
+from nodeagent.laptop.bootstrap import start_over
 from nodeagent.laptop.bootstrap.bootstrap import Bootstrap, BootstrapRequest
 from nodeagent.laptop.directory import fingerprints
 from nodeagent.laptop.directory.cluster_directory import ClusterDirectory
 from nodeagent.laptop.machine_lists import machine_list
-from nodeagent.laptop.ssh import install_and_wait
+from nodeagent.laptop.ssh import install_and_wait, probe_between_machines
 from nodeagent.laptop.ssh.machine_identity import IDENTITY_SCRIPT
 from nodeagent.laptop.user_data import cloud_config
 from nodeagent.machine.protocols import RemoteSession
@@ -45,6 +46,8 @@ class Remote:
     has_another_key: bool = False
     installed: dict[str, str] = field(default_factory=dict)
     waits_for: list[str] = field(default_factory=list)  # its messages before it is ready
+    install_error: str = ""
+    closed_ports: set[str] = field(default_factory=set)  # by a firewall, such as tcp/8300
 
     @property
     def secrets(self) -> str:
@@ -52,6 +55,37 @@ class Remote:
 
     def edit_spec(self, **keys: object) -> None:
         self.about["spec"] = yaml.safe_dump(spec_of(self) | keys)
+
+
+@dataclass
+class ProbeSession:
+    """Answers as machine/network/port_probe.py does; ssh/ has a test of the real one."""
+
+    shell: FakeShell
+    remote: Remote
+    address: str
+    ports: list[str]
+    endpoints: list[str]
+    rounds: int = 0
+
+    def ask(self, *, timeout_s: float) -> str:
+        assert timeout_s > 0
+        self.rounds += 1
+        if self.rounds == 1:
+            return json.dumps(self.ports)
+        working: list[str] = []
+        for other in list(self.shell.probes):
+            for port in other.ports if other.ports else ["tcp/8310"]:
+                is_open = port not in other.remote.closed_ports
+                if port.startswith("tcp") and is_open:
+                    working += {f"{port}/{other.address}"} & set(self.endpoints)
+            for port in set(self.ports) - self.remote.closed_ports:
+                is_sent = f"{port}/{self.address}" in other.endpoints and self.rounds > 2
+                working += [f"{port}/{other.address}"] * (port.startswith("udp") and is_sent)
+        return json.dumps(working)
+
+    def close(self) -> None:
+        self.shell.probes.remove(self)
 
 
 @dataclass
@@ -63,6 +97,7 @@ class FakeShell:
     user_data: str = ""  # in place of a right one
     commands: list[tuple[str, str]] = field(default_factory=list)
     probed: list[str] = field(default_factory=list)
+    probes: list[ProbeSession] = field(default_factory=list)  # that run now
 
     def known_host_key(self, machine: str) -> str:
         return self.remotes[machine].key
@@ -113,13 +148,20 @@ class FakeShell:
         output = self.run(machine, command, *arguments, stdin=stdin, timeout_s=timeout_s)
         if stdin == IDENTITY_SCRIPT.encode():
             return RemoteResult(0, output, "")
+        remote = self.remotes[machine]
+        if command == install_and_wait.INSTALL_SCRIPT:
+            return RemoteResult(int(bool(remote.install_error)), "", remote.install_error)
+        if command == start_over.RESET_SCRIPT:
+            del remote.about["spec"]
+            remote.waits_for.clear()
+            return RemoteResult(0, "", "")
         assert command == install_and_wait.STATUS_SCRIPT
-        waits = self.remotes[machine].waits_for
+        waits = remote.waits_for
         message = waits.pop(0) if waits else "ready"
-        state = "ready" if message == "ready" else "waiting"
-        if message.startswith("blocked at "):
-            state = "blocked"
-        status = {"state": state, "sentence": message, "is_running": True}
+        state, _, step = message.partition(":")[0].partition(" at ")
+        if state == "ready":
+            remote.about["is_unused"] = False
+        status = {"state": state, "sentence": message, "is_running": True, "step": step}
         return RemoteResult(0, json.dumps(status), "")
 
     def attach(
@@ -133,7 +175,13 @@ class FakeShell:
         raise AssertionError((machine, script, arguments, output, stdin))
 
     def open_session(self, machine: str, script: str, *arguments: str) -> RemoteSession:
-        raise AssertionError((machine, script, arguments))
+        assert script == probe_between_machines.SCRIPT
+        _, address, ports, endpoints = arguments
+        session = ProbeSession(
+            self, self.remotes[machine], address, ports.split(), endpoints.split()
+        )
+        self.probes.append(session)
+        return session
 
     def is_port_reachable(self, machine: str, port: int) -> bool:
         assert port == 2377
@@ -150,7 +198,7 @@ def _droplet(machine: str) -> dict[str, object]:
         "interfaces": [["eth0", f"203.0.113.{number}/24"], ["eth1", f"10.0.0.{number}/16"]],
         "private_address": f"10.0.0.{number}",
         **{"processor": "x86_64", "python": [3, 12], "linux": ["6", "1"], "can_have_nft": True},
-        **{"baked": "", "spec": ""},
+        **{"baked": "", "spec": "", "is_unused": True},
     }
 
 

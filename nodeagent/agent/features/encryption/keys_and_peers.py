@@ -17,9 +17,11 @@ INTERFACE = "nodeagent-wg"
 KEEPALIVE_S = 25  # so that handshakes need no traffic, and stateful firewalls stay open
 MAX_HANDSHAKE_AGE_S = 190  # WireGuard renews a session after 120 s, and drops it after 180
 _PUBLIC_KEY = re.compile(r"[0-9a-f]{64}")
-# The public key is written last, and shows that the pair is whole.
+# The public key is written last, and shows that the pair is whole. wg gets only pipes: from Ubuntu
+# 25.04 on, AppArmor denies it all files outside /etc/wireguard, also those that it inherits.
 _CREATE_KEY_SCRIPT = """set -e; umask 077; mkdir -p "${1%/*}"
-wg genkey >"$1.key"; wg pubkey <"$1.key" >"$1.new"; sync "$1.key" "$1.new"; mv "$1.new" "$1.pub"
+key=$(wg genkey); public=$(echo "$key" | wg pubkey)
+echo "$key" >"$1.key"; echo "$public" >"$1.new"; sync "$1.key" "$1.new"; mv "$1.new" "$1.pub"
 """
 
 

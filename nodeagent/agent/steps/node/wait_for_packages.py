@@ -8,12 +8,15 @@ half-installed Engine is never started after a power cut.
 
 from __future__ import annotations
 
+import re
 from typing import Generic, cast
 
 from nodeagent.agent.converge.plan import Observed, Plan, Step, block, wait
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.core.redaction import redact
+from nodeagent.core.short_text import safe_line
 from nodeagent.machine.host_wrappers import cached_host
 from nodeagent.machine.protocols import Files, Host
 from nodeagent.spec.spec import NodeSpec
@@ -29,7 +32,9 @@ def _check_packages(files: Files) -> Plan | None:
     has_cloud_init = files.exists(paths.CLOUD_INIT_ENABLED)
     is_still_to_run = has_cloud_init and not files.exists(paths.CLOUD_INIT_RESULT)
     if is_apt_running or is_still_to_run:
-        return wait("apt to install this machine's packages", poll_s=APT_POLL_S)
+        errors = re.findall(r"^E: .*", files.read(paths.PACKAGES_PENDING) or "", re.MULTILINE)
+        cause = f", which tries again after: {safe_line(redact(errors[0]))}" if errors else ""
+        return wait(f"apt to install this machine's packages{cause}", poll_s=APT_POLL_S)
     return block(
         "apt has not finished installing this machine's packages",
         fix=f"sh {paths.CLOUD_INIT_SCRIPT}",

@@ -44,7 +44,7 @@ def test_machines_become_a_cluster() -> None:
     config = json.loads(worker.installed[f"{paths.USER_DATA_FILES}/bootstrap.json"])
     assert config["servers"] == f"10.0.0.1:{port_numbers.FILES_PORT}"
     sent = [machine for machine, word in lab.shell.commands if word == "mkdir"]
-    assert sent == ["203.0.113.1"], "the program goes to one server"
+    assert sorted(sent) == ["203.0.113.1", "203.0.113.2"], "each gets the program"
     assert "worker1: ready" in lab.said
 
 
@@ -52,15 +52,15 @@ def test_a_node_that_stays_blocked_ends_the_wait_and_is_named() -> None:
     lab = rig()
     worker = lab.shell.remotes["203.0.113.2"]
     worker.waits_for = [f"blocked at identity: no address; edit address in {paths.SPEC}"] * 1000
-    advice = "edit address in demo/cluster.yaml, then run nodeagent push demo"
+    advice = "edit address in demo/cluster.yaml .*\nAfter that edit, run: nodeagent push demo"
     with pytest.raises(HostError, match=f"worker1: blocked at identity: no address; {advice}"):
         lab.run()
-    assert len(worker.waits_for) > 800, "it is asked twice a second, for a minute"
+    assert len(worker.waits_for) > 800, "it is asked twice a second, for less than a minute"
 
 
 def test_a_block_that_ends_by_itself_is_waited_for() -> None:
     lab = rig()
-    block = ["blocked at identity: no address"] * 100
+    block = ["blocked at identity: no address"] * 70
     lab.shell.remotes["203.0.113.2"].waits_for = [*block, "waiting at quorum", *block]
     lab.run()
     assert "worker1: ready" in lab.said
@@ -170,7 +170,35 @@ def test_an_owners_file_that_cannot_be_read_is_named(text: str, expected: str) -
 def test_a_machine_that_boots_is_waited_for() -> None:
     lab = rig(worker2=Remote(a_machine().about, refuses=50))
     lab.run()
-    assert lab.said.count("worker1: wait for it to accept our login") == 1
+    [line] = [line for line in lab.said if "accept our login" in line]
+    assert line.startswith("worker1: wait for it to accept our login: Connection refused;")
+
+
+@pytest.mark.parametrize(
+    ("cause", "is_plan"), [("Network is unreachable", False), ("Connection timed out", True)]
+)
+def test_a_plan_and_an_address_without_a_route_wait_for_no_boot(
+    cause: str, *, is_plan: bool
+) -> None:
+    lab = rig(worker2=Remote({}, refuses=1, login_error=cause))
+    with pytest.raises(HostError, match=f"worker1: {cause} .correct its login"):
+        lab.run(is_plan=is_plan)
+
+
+def test_a_failed_installation_is_shown_at_once_and_holds_up_no_other() -> None:
+    error = "nodeagent: could not be installed: could not install docker.io: E: no such package"
+    lab = rig(server1=Remote({}, install_error=error))
+    with pytest.raises(HostError, match=r"on server1: could not install docker\.io: E: no such"):
+        lab.run()
+    assert any(line.startswith("server1: its installation has failed") for line in lab.said)
+    assert lab.shell.remotes["203.0.113.2"].installed
+
+
+def test_a_port_behind_ufw_is_unknown_and_stops_nothing() -> None:
+    lab = rig(worker2=Remote({"has_ufw": True}, closed_ports={"udp/8301"}))
+    lab.run()
+    assert "It is unknown whether the others will reach worker1 on UDP 8301." in lab.said
+    assert not lab.shell.probes
 
 
 def test_a_login_without_a_user_that_is_denied_soon_gets_advice() -> None:

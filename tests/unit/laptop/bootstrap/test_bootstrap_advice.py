@@ -97,6 +97,11 @@ def set_key(lab: Rig, message: str) -> None:
         push(lab, message)
 
 
+def set_offset(lab: Rig, message: str) -> None:
+    keys = re.findall(r"(\w+)\.(\w+) to (\w+)", message)
+    lab.write("".join(f"{section}: {{{key}: {value}}}\n" for section, key, value in keys))
+
+
 def set_key_behind_a_firewall(lab: Rig, message: str) -> None:
     a_firewall(lab)
     set_key(lab, message)
@@ -156,6 +161,20 @@ def no_directory(lab: Rig) -> None:
     lab.files.remove_tree(Path("demo"))
 
 
+def closing(*ports: str) -> Fault:
+    return lambda lab: setattr(lab.shell.remotes[SERVER], "closed_ports", set(ports))
+
+
+def open_printed_ports(lab: Rig, message: str) -> None:
+    for protocol, numbers in re.findall(r"(TCP|UDP) ([\d, ]+\d)", message.partition("Let ")[2]):
+        printed = {f"{protocol.lower()}/{number}" for number in numbers.split(", ")}
+        lab.shell.remotes[SERVER].closed_ports -= printed
+
+
+def docker(**about: object) -> Fault:
+    return worker(docker={"is_installed": True, **about})
+
+
 COPIED = each(running, a_copy, new_server("staging-server1"))
 NAMESAKE = each(running, new_server("server1"))
 SILENT = each(running, server_refuses(2), new_server("server2"))
@@ -179,6 +198,34 @@ CASES: dict[str, tuple[Fault, str, Follow]] = {
         then(a_new_worker),
     ),
     "old-python": (worker(python=[3, 9]), "create it from a newer image", then(a_new_worker)),
+    "the-snap": (docker(is_snap=True), "snap stop --disable docker &&", then(docker())),
+    "no-docker-no-apt": (
+        docker(is_installed=False, can_be_installed=False),
+        "install Docker Engine there",
+        then(docker()),
+    ),
+    "old-docker": (docker(version="19.03.15"), "upgrade it", then(docker(version="20.10.5"))),
+    "in-another-swarm": (
+        docker(is_in_swarm=True),
+        f"ssh root@{WORKER} docker swarm leave --force",
+        then(docker()),
+    ),
+    "another-consul": (worker(ports=[8301]), "set consul.port_offset to 1000", set_offset),
+    "a-firewall-between": (
+        closing("tcp/8300", "udp/4789"),
+        "worker1 does not reach server1 at 10.0.0.1 on TCP 8300 and UDP 4789",
+        open_printed_ports,
+    ),
+    "a-firewall-before-a-later-machine": (
+        each(
+            running,
+            one_more(),
+            closing("tcp/8310"),
+            lambda lab: lab.shell.remotes[SERVER].about.update(ports=[8310]),
+        ),
+        "worker2 does not reach server1 at 10.0.0.1 on TCP 8310",
+        open_printed_ports,
+    ),
     "no-such-address": (listing(LIST.replace("10.0.0.2", "10.9.9.9")), "third word", third_word),
     "listed-twice": (
         listing(f"{LIST}worker2 {SERVER}\n"),
@@ -311,15 +358,19 @@ CASES: dict[str, tuple[Fault, str, Follow]] = {
         then(listing(LIST)),
     ),
     "no-address-yet": (listing(f"{LIST}worker2\n"), "ask for the list again", then(listing(LIST))),
+    "no-login": (
+        lambda _lab: machine_list.from_logins(["-oProxyCommand=x"], (), ()),
+        "write [USER@]HOST[:PORT]",
+        then(listing(LIST)),
+    ),
     "no-machines": (listing(""), f"each line has {machine_list.LINE_FORMAT}", then(listing(LIST))),
 }
 
 
 def refusal(fault: Fault) -> tuple[Rig, NodeagentError]:
     lab = rig()
-    fault(lab)
     with pytest.raises(NodeagentError) as caught:
-        lab.run()
+        each(fault, running)(lab)
     return lab, caught.value
 
 

@@ -108,8 +108,39 @@ def test_an_invalid_address_is_refused(address: str) -> None:
         assert str(caught.value).isprintable()
 
 
-def test_the_advice_for_managers_names_them() -> None:
-    text = "manager1 192.0.2.1\nswarm-manager-2 192.0.2.2\nworker1 192.0.2.3\n"
+@pytest.mark.parametrize(
+    ("first", "roles"), [("worker1", "worker server server"), ("server1", "server worker worker")]
+)
+def test_managers_are_servers_in_a_list_that_has_no_other(first: str, roles: str) -> None:
+    text = f"{first} 192.0.2.1\nmanager1 192.0.2.2\nswarm-manager-2 192.0.2.3\n"
+    assert [target.role for target in machine_list.parse(text)] == roles.split()
+
+
+@pytest.mark.parametrize(
+    ("count", "servers", "roles"),
+    [
+        (1, [], "server"),
+        (2, [], "server worker"),
+        (4, [], "server server server worker"),
+        (3, ["192.0.2.3"], "worker worker server"),
+    ],
+)
+def test_the_roles_of_logins(count: int, servers: list[str], roles: str) -> None:
+    logins = ["root@192.0.2.1", "me@vps.example.com:2222", "192.0.2.3", "alias"][:count]
+    targets = machine_list.from_logins(logins, servers, ())
+    assert [(each.ssh, each.role) for each in targets] == list(
+        zip(logins, roles.split(), strict=True)
+    )
+
+
+def test_logins_beside_a_directorys_list_keep_their_lines_or_are_workers() -> None:
+    listed = machine_list.parse("server1 192.0.2.1 10.0.0.1")
+    new, known = machine_list.from_logins(["192.0.2.2", "root@192.0.2.1"], (), listed)
+    assert (new.role, known) == ("worker", listed[0])
+
+
+def test_the_advice_for_masters_names_them() -> None:
+    text = "master1 192.0.2.1\ndb-manager-2 192.0.2.2\nworker1 192.0.2.3\n"
     with pytest.raises(UsageError, match=r"^0 of these") as caught:
         machine_list.parse(text)
     [servers] = re.findall(r"--servers ([\w,-]+\w)", str(caught.value))

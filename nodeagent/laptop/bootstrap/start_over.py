@@ -1,0 +1,134 @@
+"""Lets `bootstrap` start over with other settings, in a cluster that has never been ready.
+
+`push` needs a quorum, so it cannot mend a setting with which there is none. But such a cluster has
+nothing to lose: its nodes are reset, and installed again. They keep what they have downloaded.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from nodeagent.core import paths
+from nodeagent.core.errors import HostError
+from nodeagent.core.progress import Progress
+from nodeagent.laptop.bootstrap import machine_addresses
+from nodeagent.laptop.bootstrap.machine_facts import FactsByName, MachineFacts, top_level_value
+from nodeagent.laptop.directory.cluster_directory import ClusterDirectory
+from nodeagent.laptop.directory.read_cluster_yaml import shared_settings
+from nodeagent.laptop.directory.record_nodes import not_among
+from nodeagent.laptop.machine_lists.machine_list import Target
+from nodeagent.laptop.ssh.install_and_wait import NotReady, SshInstaller, failure_cause
+from nodeagent.laptop.ssh.leave_and_reset import SCRIPT_TIMEOUT_S
+from nodeagent.laptop.ssh.parallel import in_parallel
+from nodeagent.laptop.timeouts_and_retries import COMMAND_TIMEOUT_S
+from nodeagent.shared.parse_consul_version import image_tag
+from nodeagent.spec import flat_settings, spec
+from nodeagent.spec.address import IPV4
+from nodeagent.spec.keys_and_defaults.consul import TESTED_CONSUL_TAG, Consul
+from nodeagent.spec.spec import Spec
+
+AGENT_SCRIPT = f'[ ! -e {paths.UNITS / paths.AGENT_UNIT} ] || systemctl "$1" {paths.AGENT_UNIT}'
+# The archive is made once: after an interruption, `reset` may have removed half of its files.
+RESET_SCRIPT = f"""
+kept={paths.KEPT_DOWNLOADS}
+[ ! -e {paths.PACKAGES_PENDING} ] || flock {paths.PACKAGES_PENDING} rm {paths.PACKAGES_PENDING}
+if [ ! -e $kept ]; then
+    (umask 077; tar -cPf $kept.part --ignore-failed-read {paths.IMAGES} {paths.RELEASES}/*.pyz \\
+        2>/dev/null) && mv $kept.part $kept
+fi
+{paths.LAUNCHER} reset --force --drop-secrets --yes || exit
+[ ! -e $kept ] || tar -xPf $kept
+rm -f $kept $kept.part
+"""
+
+
+def is_possible(directory: ClusterDirectory, targets: Sequence[Target], facts: FactsByName) -> bool:
+    """Whether these are all of the directory's machines, and none has anything of a cluster."""
+    listed = directory.machines()
+    if not listed or not_among(listed, targets) or not directory.cluster_yaml().text.strip():
+        return False
+    return all(each.name in facts and _has_nothing(facts[each.name]) for each in targets)
+
+
+def _has_nothing(machine: MachineFacts) -> bool:
+    if not machine.is_node:
+        return True
+    is_restored = "restore" in (each.partition(":")[0] for each in machine.spec.splitlines())
+    is_rehearsal = top_level_value(machine.spec, "rehearsal").lower() == "true"
+    return machine.is_unused and not (machine.docker.is_in_swarm or is_restored or is_rehearsal)
+
+
+def changed_settings(
+    directory: ClusterDirectory, nodes: Sequence[Target], facts: FactsByName
+) -> list[str]:
+    """Return the keys that were edited since these nodes were installed; raises SpecError."""
+    changed = set()
+    for target in nodes:
+        machine = facts[target.name]
+        node = spec.parse(machine.spec, f"{target.name}:{paths.SPEC}", Spec)
+        cluster = shared_settings(directory.cluster_yaml().parse_for(node))
+        own_yaml = directory.node_yaml(machine.hostname)
+        wanted = flat_settings.flatten(shared_settings(own_yaml.laid_over(cluster)))
+        present = flat_settings.flatten(shared_settings(node))
+        changed |= {
+            flat_settings.dotted(key)
+            for key in wanted.keys() | present.keys()
+            if wanted.get(key) != present.get(key)
+            # A node has its own address where the cluster's `address` did not single that out.
+            if key[0] != "agent" and not (key[0] == "address" and IPV4.fullmatch(node.address))
+        }
+        address = machine_addresses.resolve(node.address, machine)
+        if target.has_separate_address and target.address != address:
+            changed.add("address")
+    return sorted(changed)
+
+
+def reset_nodes(installer: SshInstaller, nodes: Sequence[Target]) -> bool:
+    """Reset these nodes; return False, with nothing changed, if one has just joined a Swarm.
+
+    No node joins while its agent is stopped, so they are asked once more then. Raises HostError.
+    """
+
+    def tell_agents(command: str) -> None:
+        def tell(node: Target) -> None:
+            installer.shell.run(node.ssh, AGENT_SCRIPT, command, timeout_s=2 * COMMAND_TIMEOUT_S)
+
+        in_parallel(tell, nodes)
+
+    def reset(node: Target) -> None:
+        installer.say(Progress.of(node.name, "remove nodeagent, and keep the downloads"))
+        result = installer.shell.call(node.ssh, RESET_SCRIPT, timeout_s=SCRIPT_TIMEOUT_S)
+        if result.exit_code != 0:
+            raise HostError("start over on", node.name, failure_cause(result), "run this again")
+
+    tell_agents("stop")
+    if not all(map(_has_nothing, installer.inspect_all(nodes).values())):
+        tell_agents("start")
+        return False
+    in_parallel(reset, nodes)
+    return True
+
+
+def with_way_on(error: NotReady, directory: ClusterDirectory) -> NotReady:
+    """Return the error of a cluster that can start over, with what to edit for that."""
+    cluster_yaml = directory.cluster_yaml()
+    lines = [
+        f"The cluster has never been ready. So you can edit {cluster_yaml.path} and run this "
+        "again: all machines then start over with it."
+    ]
+    if error.status.step == "consul":
+        lines += _other_images(cluster_yaml.parse({}).consul)
+    return error.followed_by(lines)
+
+
+def _other_images(consul: Consul) -> Iterator[str]:
+    """Yield the lines to write for Consul from a mirror, and for a version that is known to run."""
+    if consul.archive:
+        return
+    repository, tag = consul.image.partition("@")[0], image_tag(consul.image)
+    repository = repository.removesuffix(f":{tag}")
+    yield "To take Consul from a mirror, write this below `consul:`, with the mirror's name:"
+    yield f"  image: MIRROR/hashicorp/consul:{tag or TESTED_CONSUL_TAG}"
+    if tag != TESTED_CONSUL_TAG:
+        yield "To take the newest Consul that nodeagent was tested with, write there:"
+        yield f"  image: {repository}:{TESTED_CONSUL_TAG}"

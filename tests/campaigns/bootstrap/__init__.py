@@ -1,0 +1,1 @@
+"""The campaign `bootstrap`: what can go wrong in the first run, and the printed ways on."""

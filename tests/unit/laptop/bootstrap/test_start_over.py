@@ -1,0 +1,115 @@
+"""A cluster that has never been ready starts over after an edit, and no other cluster does."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+
+import pytest
+
+from nodeagent.core.errors import HostError, RefusedError
+from nodeagent.laptop.bootstrap import start_over
+from nodeagent.spec.keys_and_defaults.consul import TESTED_CONSUL_TAG
+from tests.lab.rig import pages
+from tests.unit.laptop.remotes import LIST, OWNERS_FILE, Rig, rig, spec_of
+
+SERVER, WORKER = "203.0.113.1", "203.0.113.2"
+
+
+def failed() -> tuple[Rig, str]:
+    """A cluster whose Consul exits and is restarted again and again, and what was said of it."""
+    lab = rig()
+    for remote in lab.shell.remotes.values():
+        remote.waits_for = ["blocked at consul: it fails", "waiting at consul"] * 1000
+    with pytest.raises(HostError) as caught:
+        lab.run()
+    lab.shell.commands.clear()
+    return lab, str(caught.value)
+
+
+def write_line(lab: Rig, line: str) -> None:
+    lab.write(re.sub("  image: .*", line, lab.files.read(OWNERS_FILE) or ""))
+
+
+def resets(lab: Rig) -> list[str]:
+    first_word = start_over.RESET_SCRIPT.split()[0]
+    return sorted(machine for machine, word in lab.shell.commands if word == first_word)
+
+
+def test_the_printed_line_is_written_and_all_machines_start_over_with_it() -> None:
+    lab, error = failed()
+    mirror, tested = re.findall("  image: .*", error)
+    assert mirror == "  image: MIRROR/hashicorp/consul:2.1"
+    write_line(lab, tested)
+    lab.run(is_plan=True)
+    assert not resets(lab)
+    lab.run()
+    assert resets(lab) == [SERVER, WORKER]
+    for remote in lab.shell.remotes.values():
+        assert spec_of(remote)["consul"] == {"image": f"hashicorp/consul:{TESTED_CONSUL_TAG}"}
+
+
+def test_the_version_that_is_advised_has_been_tested() -> None:
+    assert f"| Consul {TESTED_CONSUL_TAG}." in (pages.DOCS / "tried.md").read_text()
+
+
+def test_other_cluster_addresses_start_over_too() -> None:
+    lab, _ = failed()
+    for number, remote in enumerate(lab.shell.remotes.values(), start=1):
+        addresses = (f"203.0.113.{number}/24", f"10.0.0.{number}/16", f"10.8.0.{number}/24")
+        remote.about["interfaces"] = list(zip(("eth0", "eth1", "wg0"), addresses, strict=True))
+    lab.run(LIST.replace("10.0.0.", "10.8.0."))
+    assert spec_of(lab.shell.remotes[WORKER])["join"] == ["10.8.0.1"]
+
+
+def test_without_an_edit_it_goes_on() -> None:
+    lab, _ = failed()
+    for remote in lab.shell.remotes.values():
+        remote.waits_for.clear()
+    lab.run()
+    assert not resets(lab)
+
+
+@pytest.mark.parametrize(
+    "reason",
+    [
+        pytest.param(
+            lambda lab: lab.shell.remotes[WORKER].about.update(is_unused=False), id="data"
+        ),
+        pytest.param(
+            lambda lab: lab.shell.remotes[WORKER].about.update(docker={"is_in_swarm": True}),
+            id="a-swarm",
+        ),
+        pytest.param(
+            lambda lab: lab.shell.remotes[SERVER].edit_spec(restore={"sha256": "ab" * 32}),
+            id="a-restore",
+        ),
+        pytest.param(lambda lab: setattr(lab, "text", LIST.splitlines()[0]), id="one-is-not-asked"),
+        pytest.param(lambda lab: setattr(lab, "may_create", False), id="add"),
+    ],
+)
+def test_nothing_starts_over_that_may_have_something_to_lose(reason: Callable[[Rig], None]) -> None:
+    lab, _ = failed()
+    write_line(lab, "  image: hashicorp/consul:1.20")
+    reason(lab)
+    with pytest.raises(RefusedError, match="first run `nodeagent push demo`"):
+        lab.run()
+    assert not resets(lab)
+
+
+def test_a_swarm_that_forms_before_the_agents_stop_stays(monkeypatch: pytest.MonkeyPatch) -> None:
+    lab, _ = failed()
+    write_line(lab, "  image: hashicorp/consul:1.20")
+    run = lab.shell.run
+    told: list[str] = []
+
+    def joining(machine: str, command: str, *arguments: str, **options: float) -> str:
+        if command == start_over.AGENT_SCRIPT:
+            told.extend(arguments)
+            lab.shell.remotes[SERVER].about["is_unused"] = False
+        return run(machine, command, *arguments, **options)  # type: ignore[arg-type]
+
+    monkeypatch.setattr(lab.shell, "run", joining)
+    with pytest.raises(RefusedError, match="first run `nodeagent push demo`"):
+        lab.run()
+    assert (told, resets(lab)) == (["stop", "stop", "start", "start"], [])

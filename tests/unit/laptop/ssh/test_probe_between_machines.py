@@ -1,0 +1,57 @@
+"""The probe, with its real program on addresses of this computer's loopback interface."""
+
+from __future__ import annotations
+
+import socket
+from unittest.mock import Mock
+
+import pytest
+
+from nodeagent.core.errors import RefusedError
+from nodeagent.laptop.machine_lists.machine_list import Target
+from nodeagent.laptop.ssh.probe_between_machines import Port, Probe
+from nodeagent.machine.protocols import RemoteShell
+from nodeagent.machine.ssh.session import SshSession
+from tests.unit.fakes import FakeClock
+
+ONE, TWO = Target("one", "1", "127.0.0.2", "server"), Target("two", "2", "127.0.0.3", "worker")
+
+
+def probe(port: int, edit_for_two: tuple[str, str] = ("", "")) -> list[str]:
+    def open_session(machine: str, script: str, *arguments: str) -> SshSession:
+        if machine == TWO.ssh:
+            arguments = tuple(each.replace(*edit_for_two) for each in arguments)
+        return SshSession(machine, ["sh", "-c", script, "sh", *arguments])
+
+    shell = Mock(RemoteShell, open_session=open_session)
+    return Probe(shell, FakeClock(), [ONE, TWO], [Port("tcp", port), Port("udp", port)]).run()
+
+
+@pytest.fixture
+def port() -> int:
+    with socket.create_server((ONE.address, 0)) as server:
+        return int(server.getsockname()[1])
+
+
+def test_packets_that_pass(port: int) -> None:
+    assert probe(port) == ["The machines reach each other on the ports that were tried."]
+
+
+@pytest.mark.parametrize("protocol", ["tcp", "udp"])
+def test_packets_that_get_lost_or_are_refused(port: int, protocol: str) -> None:
+    with pytest.raises(RefusedError) as caught:
+        probe(port, (f"{protocol}/{port}/{ONE.address}", f"{protocol}/{port}/127.0.0.4"))
+    assert str(caught.value).splitlines()[1:-1] == [
+        f"  two does not reach one at {ONE.address} on {protocol.upper()} {port}"
+    ]
+
+
+def test_a_port_that_another_program_has_is_unknown(port: int) -> None:
+    with socket.socket(type=socket.SOCK_DGRAM) as other:
+        other.bind((ONE.address, port))
+        assert probe(port) == [f"It is unknown whether the others will reach one on UDP {port}."]
+
+
+def test_a_machine_on_which_the_probe_fails_is_unknown(port: int) -> None:
+    [line] = probe(port, ("import selectors", "import missing"))
+    assert line.startswith("It is unknown whether the others will reach two, one on TCP")
