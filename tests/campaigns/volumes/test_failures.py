@@ -116,7 +116,7 @@ def test_a_killed_backup_leaves_no_pause_and_no_copy(node: Node, phase: str) -> 
 
 @pytest.mark.parametrize(
     "phase",
-    ["after snapshots 1", "during restore 1", "after restore 1", "after sync 1", "after sync 2"],
+    ["before restore 1", "during restore 1", "after restore 1", "after sync 1", "after sync 2"],
 )
 def test_a_killed_restore_goes_on_and_no_task_sees_half_of_it(node: Node, phase: str) -> None:
     fill(node, "old")
