@@ -9,7 +9,7 @@ unexport PYTHONDONTWRITEBYTECODE
 READY := $(VENV)/.ready-$(shell cat setup.cfg pyproject.toml | sha256sum | cut -c1-12)
 
 .DEFAULT_GOAL := help
-.PHONY: help venv lint test test-unit test-core journeys campaign bench tried demo demo-down enter pictures dist docs schema reference diagnose-docs examples golden clean
+.PHONY: help venv lint test test-unit test-core journeys campaign bench tried demo demo-down enter pictures dist docs schema reference diagnose-docs examples lock golden clean
 
 help:  ## list these commands
 	@sed -n 's/^\([a-z-]*\):.*## /\1|/p' Makefile | while IFS='|' read -r name what; do \
@@ -85,6 +85,9 @@ diagnose-docs: venv  ## write docs/diagnose/README.md, the list of all checks
 
 examples: venv  ## write cloud-init/*.example.yaml again, from cloud-init/cluster.example.yaml
 	$(BIN)/python -m tools.render_examples
+
+lock: venv  ## write nodeagent/data/wheels.lock again, with the newest versions that setup.cfg allows
+	$(BIN)/python -m tools.lock_wheels
 
 golden: venv  ## write tests/golden/ again, from what the program says now; then read the diff
 	NODEAGENT_GOLDEN=write $(BIN)/pytest -q tests/unit

@@ -16,15 +16,11 @@ from pathlib import Path
 
 import nodeagent
 
-# It needs `packaging`, which a release's file does not include: such a file builds no other.
-ONLY_FOR_A_BUILD = "wheels"
-
 
 def import_statements(node: ast.AST) -> Iterator[ast.stmt]:
     """All below this node, also those in functions; but not those for the type checker."""
     if isinstance(node, ast.Import | ast.ImportFrom):
-        if node.names[0].name != ONLY_FOR_A_BUILD:
-            yield node
+        yield node
     elif not (isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING"):
         for child in ast.iter_child_nodes(node):
             yield from import_statements(child)
@@ -33,8 +29,6 @@ def import_statements(node: ast.AST) -> Iterator[ast.stmt]:
 def main() -> None:
     for found in pkgutil.walk_packages(nodeagent.__path__, "nodeagent."):
         if found.name == "nodeagent.__main__":  # to import it is to run the program
-            continue
-        if found.name.endswith(ONLY_FOR_A_BUILD):
             continue
         file = str(importlib.import_module(found.name).__file__)
         statements = list(import_statements(ast.parse(Path(file).read_bytes())))

@@ -13,7 +13,6 @@ import yaml
 
 from nodeagent import __version__
 from nodeagent.machine.release import supported_pythons_and_processors
-from nodeagent.machine.release import wheels as release_wheels
 from nodeagent.machine.release.pip_and_shiv import BUILD_TOOLS
 from tests.contract.surroundings import offline
 from tests.lab.clusters import cluster
@@ -61,7 +60,7 @@ def test_every_module_imports(release: Release) -> None:
     expected = {"_cffi_backend", "yaml._yaml"}  # compiled separately for each Python
     for file in (PROJECT / "nodeagent").rglob("[!_]*.py"):
         expected.add(".".join(file.relative_to(PROJECT).with_suffix("").parts))
-    assert expected - imported == {release_wheels.__name__}
+    assert expected - imported == set()
 
 
 def test_the_file_has_its_licence_and_none_of_the_build_tools() -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import threading
 import zipfile
@@ -18,11 +19,12 @@ from nodeagent.machine.release import builder as release_builder
 from nodeagent.machine.release import wheels as release_wheels
 from nodeagent.machine.release.builder import PackageContents
 from nodeagent.machine.release.inspect_file import release_identity, release_processor
+from nodeagent.machine.release.pip_and_shiv import BUILD_TOOLS
+from nodeagent.machine.release.supported_pythons_and_processors import PROCESSORS
+from tools import lock_wheels
 
-PACKAGE = PackageContents(
-    {"__init__.py": b'__version__ = "1.0"\n__build__ = ""\n', "cli.py": b"def main(): pass\n"},
-    ("First>=1", "shared", "shiv", "pytest; extra == 'dev'"),
-)
+FILES = {"__init__.py": b'__version__ = "1.0"\n__build__ = ""\n', "cli.py": b"def main(): pass\n"}
+REQUIRES = ("First>=1", "shared", "shiv", "pytest; extra == 'dev'")
 PYTHONS = ("3.10", "3.14")
 REQUIRED_BY_FIRST = (
     "compiled[more]; platform_machine == 'aarch64' and sys_platform == 'linux'",
@@ -41,8 +43,9 @@ def write_wheel(index: Path, name: str, version: int, tag: str, *requires: str) 
         wheel.writestr(f"{name}-{version}.dist-info/WHEEL", "Wheel-Version: 1.0\n")
 
 
-@pytest.fixture(scope="module", autouse=True)
-def _index(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+@pytest.fixture(scope="module")
+def package(tmp_path_factory: pytest.TempPathFactory) -> Iterator[PackageContents]:
+    """A package with its lock. Its index has got a newer version since that was written."""
     index = tmp_path_factory.mktemp("index")
     write_wheel(index, "first", 1, "py3-none-any", *REQUIRED_BY_FIRST)
     write_wheel(index, "extra", 1, "py3-none-any")
@@ -55,17 +58,24 @@ def _index(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
         patch.setenv("PIP_CONFIG_FILE", os.devnull)
         patch.setenv("PIP_NO_INDEX", "1")
         patch.setenv("PIP_FIND_LINKS", str(index))
-        patch.setattr(release_wheels, "PYTHONS", PYTHONS)
-        yield
+        patch.setattr(lock_wheels, "PYTHONS", PYTHONS)
+        lock = "".join(lock_wheels.lock_lines(REQUIRES, "aarch64", tmp_path_factory.mktemp("lock")))
+        write_wheel(index, "first", 2, "py3-none-any")
+        yield PackageContents({**FILES, release_wheels.LOCK: lock.encode()}, REQUIRES)
 
 
-def build(cache: Path, package: PackageContents = PACKAGE) -> Path:
+def with_lock(package: PackageContents, pattern: bytes, new: bytes) -> PackageContents:
+    lock = re.sub(pattern, new, package.files[release_wheels.LOCK])
+    return replace(package, files={**package.files, release_wheels.LOCK: lock})
+
+
+def build(cache: Path, package: PackageContents) -> Path:
     return release_builder.cached_file(package, "aarch64", cache, lambda: None)
 
 
 @pytest.fixture(scope="module")
-def built(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return build(tmp_path_factory.mktemp("cache"))
+def built(package: PackageContents, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return build(tmp_path_factory.mktemp("cache"), package)
 
 
 @pytest.fixture
@@ -88,13 +98,16 @@ def test_a_release_has_what_the_nodes_need_whatever_computer_builds_it(
         "first/1-py3",
         "nodeagent/__init__.py",
         "nodeagent/cli.py",
+        "nodeagent/data/wheels.lock",
         "shared/1-py3",
     ]
     shutil.copy(built, tmp_path / "renamed")
     assert release_processor(tmp_path / "renamed") == "aarch64"
 
 
-def test_two_runs_at_once_after_a_kill_give_the_same_bytes(built: Path, cache: Path) -> None:
+def test_two_runs_at_once_after_a_kill_give_the_same_bytes(
+    package: PackageContents, built: Path, cache: Path
+) -> None:
     (cache / release_builder.SCRATCH / "killed").mkdir(parents=True)
     both_have_missed = threading.Barrier(2, timeout=60)
 
@@ -102,30 +115,49 @@ def test_two_runs_at_once_after_a_kill_give_the_same_bytes(built: Path, cache: P
         def wait() -> None:
             both_have_missed.wait()
 
-        return release_builder.cached_file(PACKAGE, "aarch64", cache, wait).read_bytes()
+        return release_builder.cached_file(package, "aarch64", cache, wait).read_bytes()
 
     with ThreadPoolExecutor(2) as pool:
         assert set(pool.map(run, range(2))) == {built.read_bytes()}
     assert os.listdir(cache / release_builder.SCRATCH) == []
 
 
-def test_a_changed_package_is_another_build(built: Path, cache: Path) -> None:
-    changed = build(cache, replace(PACKAGE, files={**PACKAGE.files, "cli.py": b""}))
+def test_a_changed_package_is_another_build(
+    package: PackageContents, built: Path, cache: Path
+) -> None:
+    changed = build(cache, replace(package, files={**package.files, "cli.py": b""}))
     assert changed.parent.name != built.parent.name
     assert release_identity(changed).build not in ("", release_identity(built).build)
 
 
-def test_without_an_index_nothing_is_cached_and_the_fix_is_named(cache: Path) -> None:
+def test_without_an_index_nothing_is_cached_and_the_fix_is_named(
+    package: PackageContents, cache: Path
+) -> None:
     before = os.listdir(cache / release_builder.WHEELS)
-    with pytest.raises(HostError, match=r"found for other .*--program FILE"):
-        build(cache, replace(PACKAGE, requires=("other",)))
+    with pytest.raises(HostError, match=r"found for other==1 .*--program FILE"):
+        build(cache, with_lock(package, b"first", b"other"))
     assert os.listdir(cache / release_builder.WHEELS) == before
 
 
-def test_a_damaged_wheel_in_the_cache_is_named(cache: Path) -> None:
+def test_a_wheel_with_another_hash_is_refused(package: PackageContents, tmp_path: Path) -> None:
+    with pytest.raises(HostError, match="DO NOT MATCH THE HASHES"):
+        build(tmp_path, with_lock(package, rb"(first==1) \w+", rb"\1 " + b"0" * 64))
+
+
+def test_our_lock_has_what_setup_cfg_requires() -> None:
+    ours = release_builder.read_package(release_builder.RUNNING_PACKAGE)
+    for processor in PROCESSORS:
+        lock = ours.files[release_wheels.LOCK].decode()
+        locked = dict(re.findall(rf"(?m)^{processor} \S+ (\S+)==(\S+)", lock))
+        for each in lock_wheels.requirements_on_nodes(ours.requires, processor):
+            if each.name not in BUILD_TOOLS:
+                assert locked.get(each.name, "0") in each.specifier, f"{each}: make lock"
+
+
+def test_a_damaged_wheel_in_the_cache_is_named(package: PackageContents, cache: Path) -> None:
     next(cache.rglob("*.whl")).write_text("damaged")
     with pytest.raises(HostError, match=f"remove {cache / release_builder.WHEELS} "):
-        build(cache)
+        build(cache, package)
 
 
 def test_a_checkout_gives_what_its_wheel_would_have(tmp_path: Path) -> None:

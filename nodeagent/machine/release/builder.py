@@ -27,7 +27,7 @@ from pathlib import Path
 from nodeagent.core.errors import HostError, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.linux.files import replacing
-from nodeagent.machine.release import check_before_start, inspect_file, pip_and_shiv
+from nodeagent.machine.release import check_before_start, inspect_file, pip_and_shiv, wheels
 from nodeagent.machine.release.pip_and_shiv import WITHOUT_A_BUILD
 from nodeagent.machine.release.supported_pythons_and_processors import PROCESSORS
 
@@ -114,7 +114,7 @@ def cached_file(
 ) -> Path:
     """Return the package's file in the cache, built first if it is missing; raises as `build`."""
     _check_processor(processor)
-    file = cache / PROGRAMS / package.digest(*package.requires)[:16] / package.file_name(processor)
+    file = cache / PROGRAMS / package.digest()[:16] / package.file_name(processor)
     if not inspect_file.is_release(file):
         before_build()
         with _locked_scratch(cache) as scratch:
@@ -164,14 +164,11 @@ def _build(
     package: PackageContents, processor: str, file: Path, cache: Path, scratch: Path
 ) -> None:
     pip_and_shiv.check_installed()
-    from nodeagent.machine.release import wheels as release_wheels
-
     site = scratch / "site-packages"
     wheel_cache = cache / WHEELS
     try:
-        for wheel in release_wheels.cached_wheels(
-            package.requires, processor, wheel_cache, scratch
-        ):
+        lock = package.files[wheels.LOCK].decode("utf-8")
+        for wheel in wheels.cached_wheels(lock, processor, wheel_cache, scratch):
             _unpack(wheel, site)
     except inspect_file.ZIP_ERRORS as error:  # which include those for invalid metadata
         hint = f"remove {wheel_cache} and try again, {WITHOUT_A_BUILD}"

@@ -15,7 +15,7 @@ from nodeagent.core.errors import HostError
 log = logging.getLogger(__name__)
 
 #: Dependencies of the wheel that only a build needs. A release's file does not include them.
-BUILD_TOOLS = ("packaging", "pip", "shiv")
+BUILD_TOOLS = ("pip", "shiv")
 SOURCE_DATE_EPOCH = "1700000000"  # a date that every zip can hold, and the same in every build
 TIMEOUT_S = 900
 WITHOUT_A_BUILD = "or name the file of a release with --program FILE"

@@ -11,10 +11,11 @@ from pathlib import Path
 
 import pytest
 
-from nodeagent.machine.release import builder, supported_pythons_and_processors, wheels
+from nodeagent.machine.release import builder, supported_pythons_and_processors
 from tests.lab.clusters.cluster import PROJECT
 from tests.lab.rig import conda
 from tests.lab.rig.host import run
+from tools import lock_wheels
 
 REQUIREMENTS = builder.read_package(PROJECT / "nodeagent").requires
 
@@ -26,7 +27,7 @@ def resolve(processor: str, python: str) -> list[str]:
         *(f"--python={sys.executable}", f"--python-version={python}"),
         f"--python-platform={processor}-apple-darwin",
         "--only-binary=:all:",
-        *(f"--no-binary={name}" for name in wheels.SOURCE_ONLY),
+        *(f"--no-binary={name}" for name in lock_wheels.SOURCE_ONLY),
         input="\n".join(REQUIREMENTS),
         timeout_s=300,
     )
@@ -42,7 +43,7 @@ def test_all_requirements_have_wheels(processor: str, python: str) -> None:
 
 @pytest.mark.parametrize("processor", supported_pythons_and_processors.PROCESSORS)
 def test_nodes_get_the_newer_cryptography(processor: str) -> None:
-    on_nodes = wheels.requirements_on_nodes(REQUIREMENTS, processor)
+    on_nodes = lock_wheels.requirements_on_nodes(REQUIREMENTS, processor)
     assert [str(each) for each in on_nodes if each.name == "cryptography"] == ["cryptography>=50"]
 
 

@@ -25,10 +25,10 @@ from pathlib import Path
 
 from packaging.requirements import Requirement
 
-from nodeagent.machine.release.wheels import SOURCE_ONLY
 from tests.lab.rig import versions
 from tests.lab.rig.flavours import FLAVOURS, Flavour, apt_options, debian_mirror
 from tests.lab.rig.host import LabError, mounts, prepare, remove_tree, run
+from tools.lock_wheels import SOURCE_ONLY
 
 DEBIANS_CONSUL = "1.8.7"
 _named_consul = versions.consul()

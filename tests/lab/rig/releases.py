@@ -59,7 +59,7 @@ def of(commit: str, version: str = "") -> Path:
                 about.write_text(text, "utf-8")
                 with Path(scratch, "CHANGELOG.md").open("a", encoding="utf-8") as changelog:
                     changelog.write(f"\n## [{version}]\n")  # no release is made without that
-            # Its dependencies are those of today, and are not fetched again.
+            # Wheels that it has in common with this tree are not fetched again.
             run("cp", "-a", cluster.PROJECT / "build", f"{scratch}/build", timeout_s=60)
             command = (sys.executable, "tools/build_release.py", platform.machine())
             own_package = {**os.environ, "PYTHONPATH": scratch}  # not this tree's
