@@ -101,6 +101,7 @@ write_files:
     )
     # What apt and dpkg say of a lock that another program has. apt waits by itself for dpkg's alone.
     IS_LOCKED = re.compile(r"^(E: Could not get lock|dpkg: error: .* locked by another process)", re.M)
+    FIRST_ERROR = re.compile(r"^(?:E|ERROR|dpkg: error): .*", re.M)  # of apt, pip and dpkg
     LOCK_PAUSE_S = 5
     ATTEMPT_TIMEOUT_S = 20
     SHORTEST_PAUSE_S = 0.5
@@ -195,7 +196,7 @@ write_files:
                 # Linux applies this to one thread and its children. The agent goes first, so that
                 # Consul's election is over when apt ends.
                 os.nice(10)
-                apt_install(packages, config.get("engine", ""))
+                apt_install(packages, config.get("engine", ""), pending)
                 pending.unlink(missing_ok=True)
             finally:
                 os.close(lock)
@@ -360,8 +361,11 @@ write_files:
         return venv / "bin" / "nodeagent"
 
 
-    def apt_install(packages: list[str], engine: str) -> None:
-        """Install these, and finish what a power cut has interrupted."""
+    def apt_install(packages: list[str], engine: str, pending: Path) -> None:
+        """Install these, and finish what a power cut has interrupted.
+
+        While apt's lists cannot be had, its errors are in the file `pending`, for the agent's status.
+        """
         # apt-get refuses without this. It comes first, because it makes apt's cache out of date.
         with contextlib.suppress(BootstrapError):
             run("configure packages", ["dpkg", "--configure", "-a"])
@@ -370,9 +374,11 @@ write_files:
             # apt-daily may be at it, or the network not up. After a while any list will do: an owner's
             # own repository may be gone for good.
             update = f"{APT_GET} -o APT::Update::Error-Mode=any update"
-            strict = f"s=1; until {update}; do sleep $s; s=$((s + 1)); done"
-            if subprocess.run(["timeout", "300", "sh", "-c", strict]).returncode:
+            retry = 'printf "%s\\n" "$errors" | tee "$0" >&2; sleep $s; s=$((s + 1))'
+            strict = f"s=1; until errors=$({update} 2>&1 >&3); do {retry}; done 3>&1"
+            if subprocess.run(["timeout", "300", "sh", "-c", strict, pending]).returncode:
                 run("apt-get update", [*APT_GET.split(), "update"])
+            os.truncate(pending, 0)
         if not packages:
             return
         retries = ["-o", "DPkg::Lock::Timeout=300", "-o", "Acquire::Retries=8"]
@@ -387,7 +393,7 @@ write_files:
         subprocess.run(["systemctl", "daemon-reload"])
 
 
-    def run(what: str, argv: list[str], fix: str = "its own words stand above") -> None:
+    def run(what: str, argv: list[str], fix: str = "") -> None:
         """Run a command, again as long as a lock of apt's stops it; BootstrapError when it fails."""
         env = {**os.environ, "DEBIAN_FRONTEND": "noninteractive", "LC_ALL": "C.UTF-8", "LANGUAGE": ""}
         while True:
@@ -400,7 +406,8 @@ write_files:
             if not code:
                 return
             if not IS_LOCKED.search(errors):
-                raise BootstrapError(f"could not {what}: exit status {code} ({fix})")
+                causes = [*FIRST_ERROR.findall(errors), f"exit status {code}"]
+                raise BootstrapError(f"could not {what}: {causes[0]}{f' ({fix})' if fix else ''}")
             say(f"another program is installing packages; trying again in {LOCK_PAUSE_S} s")
             time.sleep(LOCK_PAUSE_S)
 
