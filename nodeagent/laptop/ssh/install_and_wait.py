@@ -16,6 +16,7 @@ from nodeagent.core.control_characters import one_line
 from nodeagent.core.errors import Exit, HostError, LoginError, Secret, SpecError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.progress import Progress
+from nodeagent.core.redaction import redact
 from nodeagent.laptop.bootstrap import machine_facts
 from nodeagent.laptop.bootstrap.machine_facts import MachineFacts
 from nodeagent.laptop.machine_lists.machine_list import Target
@@ -52,6 +53,7 @@ UPLOAD_SCRIPT = """
 mkdir -p "${1%/*}" && cat >"$1.part" &&
 echo "$2  $1.part" | sha256sum --check --quiet && mv "$1.part" "$1"
 """
+APT_ERROR_SCRIPT = f"grep -s -m1 '^E: ' {paths.PACKAGES_PENDING} || :"
 _NO_ROUTE_FROM_HERE = "Network is unreachable"  # which no machine's boot changes
 _IF_LOGIN_IS_WRONG = "if that login is wrong, press Ctrl-C and correct it"
 STATUS_SCRIPT = 'nodeagent status --json --wait --timeout "$1"'
@@ -59,6 +61,7 @@ STATUS_SCRIPT = 'nodeagent status --json --wait --timeout "$1"'
 
 @frozen_dataclass
 class _StepStatus:
+    state: str = ""
     fix: str = ""
 
 
@@ -75,7 +78,7 @@ class NodeStatus:
     @property
     def is_stuck(self) -> bool:
         """Whether it needs its owner. Only Consul's step fails for a cause outside the cluster."""
-        return self.state == "blocked" or (self.state, self.step) == ("failing", "consul")
+        return self.state == "blocked" or self.steps.get("consul", _StepStatus()).state == "failing"
 
     @property
     def message_without_fix(self) -> str:
@@ -251,8 +254,10 @@ class SshInstaller:
             )
             began = self.clock.monotonic()
             interval_s = 2 * PROGRESS_INTERVAL_S
+            apt_error = ""
             while futures.wait([installation], timeout=interval_s).not_done:
                 with contextlib.suppress(HostError):
+                    apt_error = self._report_apt_error(target, apt_error)
                     self._report_progress(target, self._read_status(target, wait_s=0.1))
                 interval_s = 2 * _progress_interval_s(self.clock.monotonic() - began)
             result = installation.result()
@@ -260,6 +265,14 @@ class SshInstaller:
             cause = failure_cause(result).removeprefix("could not be installed: ")
             hint = "mend that, and run this again"
             raise HostError("install nodeagent on", target.name, cause, hint)
+
+    def _report_apt_error(self, target: Target, last_error: str) -> str:
+        """Return why apt has to try again, and say it if that is new. The status may hide it."""
+        output = self.shell.run(target.ssh, APT_ERROR_SCRIPT, timeout_s=COMMAND_TIMEOUT_S)
+        error = redact(one_line(output.strip()[:MAX_MESSAGE_LENGTH]))
+        if error not in ("", last_error):
+            self.say(f"{target.name}: apt tries again after: {error}")
+        return error or last_error
 
     def wait_ready(self, targets: Sequence[Target]) -> None:
         """Return when all these nodes are ready.

@@ -25,6 +25,7 @@ from nodeagent.core.paths import SYSTEM_ENGINE_UNIT
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.network.http_download import CA_FILE, CONNECT_TIMEOUT_S, READ_TIMEOUT_S
 from nodeagent.machine.network.http_error_responses import raise_for_status
+from nodeagent.machine.network.http_session_for_sdks import innermost_error
 from nodeagent.machine.process.subprocesses import run
 
 # A registry responds with the media type that it has: one platform's manifest, or an index.
@@ -170,9 +171,15 @@ class _HashingReader:
 
 @contextlib.contextmanager
 def as_os_error() -> Iterator[None]:
-    """Raise the errors of docker and urllib3 in the block as OSError, as `requests` does."""
+    """Raise the errors of docker and urllib3 in the block as OSError, as `requests` does.
+
+    A connection that fails is told by its host and its cause, without the text of each wrapper.
+    """
     try:
         yield
+    except requests.ConnectionError as error:
+        host = urllib3.util.parse_url(getattr(error.request, "url", None) or "").host
+        raise OSError(f"{host or 'the registry'}: {innermost_error(error)}") from error
     except (docker.errors.DockerException, urllib3.exceptions.HTTPError) as error:
         raise OSError(str(error)) from error
 

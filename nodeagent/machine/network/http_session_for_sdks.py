@@ -141,13 +141,13 @@ def unwrapped_errors() -> Iterator[None]:
     try:
         yield
     except _WRAPPERS as wrapper:
-        raise _innermost_error(wrapper) from None
+        raise innermost_error(wrapper) from None
 
 
-def _innermost_error(error: BaseException) -> BaseException:
+def innermost_error(error: BaseException) -> BaseException:
     if not isinstance(error, _WRAPPERS):
         return error
     for inner in (error.__cause__, *error.args, error.__context__):
         if isinstance(inner, (*_WRAPPERS, *_PLAIN_ERRORS)):
-            return _innermost_error(inner)
+            return innermost_error(inner)
     return OSError(str(error))

@@ -182,7 +182,10 @@ def test_a_failed_installation_holds_up_no_other(laptop: Laptop, machines: Machi
 def test_a_consul_that_cannot_be_pulled_or_exits_is_replaced_by_starting_over(
     laptop: Laptop, machines: Machines
 ) -> None:
+    """The first start over also meets the server that has no Docker."""
+    laptop.must("echo 'backups: {every: 15m}' >>demo/cluster.yaml")
     said = typed(laptop, BOOTSTRAP, Exit.WAITING)
+    assert "you have changed backups.every" in said
     assert "could not pull hashicorp/consul:2.1" in said
     [mirror, _] = re.findall(r"(?m)^  image: .*$", said)
     write_image(laptop, mirror.replace("MIRROR", registry.ENDPOINT))

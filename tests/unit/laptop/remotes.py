@@ -161,8 +161,9 @@ class FakeShell:
         state, _, step = message.partition(":")[0].partition(" at ")
         if state == "ready":
             remote.about["is_unused"] = False
-        status = {"state": state, "sentence": message, "is_running": True, "step": step}
-        return RemoteResult(0, json.dumps(status), "")
+        status = {"state": state.replace("failing", "waiting"), "sentence": message}
+        steps = {"step": step, "steps": {step: {"state": state}}, "is_running": True}
+        return RemoteResult(0, json.dumps(status | steps), "")
 
     def attach(
         self,

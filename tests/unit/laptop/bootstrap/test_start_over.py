@@ -17,12 +17,13 @@ SERVER, WORKER = "203.0.113.1", "203.0.113.2"
 
 
 def failed() -> tuple[Rig, str]:
-    """A cluster whose Consul exits and is restarted again and again, and what was said of it."""
+    """A cluster whose Consul fails again and again, and what was said of it."""
     lab = rig()
     for remote in lab.shell.remotes.values():
-        remote.waits_for = ["blocked at consul: it fails", "waiting at consul"] * 1000
+        remote.waits_for = ["failing at consul: it fails", "waiting at consul"] * 1000
     with pytest.raises(HostError) as caught:
         lab.run()
+    assert len(lab.shell.remotes[SERVER].waits_for) > 1800, "it is asked twice a second"
     lab.shell.commands.clear()
     return lab, str(caught.value)
 
