@@ -8,7 +8,7 @@ CHANGE_TIMEOUT_S = 4 * 3600.0  # a backup with the owner's commands can take hou
 READY_TIMEOUT_S = 600.0  # for a machine to boot or to be ready; also for slow commands
 # A block can end by itself, as when an address comes late, or while Consul caches a token as
 # unknown (30 s).
-BLOCKED_TIMEOUT_S = 45.0
+BLOCKED_TIMEOUT_S = 60.0
 LOGIN_TIMEOUT_S = 90.0  # for a machine that answers but refuses the login
 ROOT_LOGIN_TIMEOUT_S = 10.0  # if the login names no user, which is then the likelier cause
 RETRY_S = 7.0  # `ufw limit ssh` refuses the sixth connection in 30 s, and all after it

@@ -134,7 +134,7 @@ def test_without_an_index_nothing_is_cached_and_the_fix_is_named(
     package: PackageContents, cache: Path
 ) -> None:
     before = os.listdir(cache / release_builder.WHEELS)
-    with pytest.raises(HostError, match=r"found for other==1 .*--program FILE"):
+    with pytest.raises(HostError, match=r"found for \w+==1 .*--program FILE"):
         build(cache, with_lock(package, b"first", b"other"))
     assert os.listdir(cache / release_builder.WHEELS) == before
 

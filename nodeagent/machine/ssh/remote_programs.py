@@ -93,6 +93,8 @@ def _has_ufw() -> bool:
 
 def _is_unused() -> bool:
     """Whether nodeagent has neither brought this machine into a Swarm, nor keeps data of one."""
+    if os.path.exists(paths.DISKS) and not os.path.exists(paths.IDENTITY):
+        return False  # the disk with its state is not mounted
     files = (paths.SWARM_MODE, paths.ADOPTED, paths.RESTORING)
     directories = (paths.BACKUPS, paths.RECOVERY_COPIES, paths.QUARANTINE, paths.RESTORE_FILES)
     has_contents = any(glob.glob(f"{directory}/*") for directory in directories)

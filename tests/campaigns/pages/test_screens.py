@@ -262,8 +262,8 @@ def test_a_blocked_bootstrap_names_the_file_to_edit(site: Site) -> None:
     bootstrap = "nodeagent bootstrap shop list.txt --open --program nodeagent.pyz"
     screen = site.type(bootstrap, Exit.WAITING)
     assert "edit engine in shop/cluster.yaml" in screen.words
-    assert "    nodeagent push shop" in screen.lines
+    assert "edit shop/cluster.yaml and run this again" in screen.words
     written = (site.laptop.home / "shop/cluster.yaml").read_text("utf-8")
     site.write("shop/cluster.yaml", written.replace(mistake, ""))
-    site.type("nodeagent push shop")
+    assert "will start over" in site.type(bootstrap).words
     site.type("nodeagent status shop --wait --timeout 60")

@@ -7,12 +7,14 @@ from collections.abc import Iterator
 
 import pytest
 
+from nodeagent.core.errors import Exit
 from tests.campaigns.restore import site
 from tests.lab.clusters import cluster
 from tests.lab.rig.host import wait_until
 from tests.lab.rig.lab import Lab
 from tests.lab.scenarios import backups, volumes
 from tests.lab.scenarios.volumes import Owner
+from tests.lab.standins.terminal import Screen, type_in_terminal
 
 PINNED = "node.hostname==worker1"
 RESTORE = "nodeagent restore demo"
@@ -28,6 +30,13 @@ def owner(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Owner]
         site.insert(made["worker1"], "kept")
         site.back_up(made)
         yield made
+
+
+def in_terminal(owner: Owner, command: str, answer: str = "") -> Screen:
+    screen = type_in_terminal(owner.laptop, command, answer)
+    print(f"$ {command}", *screen.lines, sep="\n")
+    assert screen.broken_lines == []
+    return screen
 
 
 def test_a_volume_that_was_made_anew_is_another_volume(owner: Owner) -> None:
@@ -49,8 +58,11 @@ def test_a_volume_that_was_made_anew_is_another_volume(owner: Owner) -> None:
     before, newest = owner.refused(f"{RESTORE} site_db")
     assert [each.split()[-1] for each in released_form] == [before.split()[-1], newest.split()[-1]]
     assert "site_tables" in owner.laptop.must(f"{before} --plan")
+    assert in_terminal(owner, RESTORE).exit_code == Exit.OK
+    assert in_terminal(owner, f"{RESTORE} site_db").exit_code == Exit.BLOCKED
+    assert "the answer was not yes" in in_terminal(owner, before, "n").words
     assert volumes.container(worker, "site_db") == task
-    owner.laptop.must(before)
+    assert in_terminal(owner, before, "y").exit_code == Exit.OK
     assert site.rows(worker) == "kept"
     volumes.wait_released(server)
 

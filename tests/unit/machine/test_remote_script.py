@@ -1,7 +1,12 @@
 """The scripts that the owner's computer runs on its machines."""
 
 import ast
+from pathlib import Path
+from types import SimpleNamespace
 
+import pytest
+
+from nodeagent.core import paths
 from nodeagent.machine.ssh import remote_programs
 from nodeagent.machine.ssh.remote_script import script_for
 
@@ -14,3 +19,28 @@ def test_a_script_starts_under_python_3_6_and_without_nodeagent() -> None:
         if isinstance(node, (ast.FunctionDef, ast.arg)):
             annotation = node.returns if isinstance(node, ast.FunctionDef) else node.annotation
             assert isinstance(annotation, (ast.Name, ast.Constant)), "quote it"
+
+
+@pytest.mark.parametrize(
+    ("files", "is_unused"),
+    [
+        ("IDENTITY DISKS CONSUL_DATA/raft", True),
+        ("SWARM_MODE", False),
+        ("ADOPTED", False),
+        ("RESTORING", False),
+        ("BACKUPS/one", False),
+        ("RECOVERY_COPIES/one", False),
+        ("QUARANTINE/one", False),
+        ("RESTORE_FILES/one", False),
+        pytest.param("DISKS", False, id="its disk is not mounted"),
+    ],
+)
+def test_which_machine_may_start_over(
+    files: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, is_unused: bool
+) -> None:
+    moved = SimpleNamespace(**{name: tmp_path / name for name in dir(paths) if name.isupper()})
+    monkeypatch.setattr(remote_programs, "paths", moved)
+    for file in files.split():
+        (tmp_path / file).parent.mkdir(exist_ok=True)
+        (tmp_path / file).touch()
+    assert remote_programs._is_unused() == is_unused

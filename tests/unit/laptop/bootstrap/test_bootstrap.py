@@ -55,12 +55,12 @@ def test_a_node_that_stays_blocked_ends_the_wait_and_is_named() -> None:
     advice = "edit address in demo/cluster.yaml .*\nAfter that edit, run: nodeagent push demo"
     with pytest.raises(HostError, match=f"worker1: blocked at identity: no address; {advice}"):
         lab.run()
-    assert len(worker.waits_for) > 800, "it is asked twice a second, for less than a minute"
+    assert len(worker.waits_for) > 800, "it is asked twice a second, for a minute"
 
 
 def test_a_block_that_ends_by_itself_is_waited_for() -> None:
     lab = rig()
-    block = ["blocked at identity: no address"] * 70
+    block = ["blocked at identity: no address"] * 100
     lab.shell.remotes["203.0.113.2"].waits_for = [*block, "waiting at quorum", *block]
     lab.run()
     assert "worker1: ready" in lab.said
