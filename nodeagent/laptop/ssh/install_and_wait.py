@@ -173,7 +173,7 @@ class SshInstaller:
                 break
             if len(errors) == 1 or errors[-1].cause != errors[-2].cause:
                 activity = f"wait for it to accept our login: {one_line(errors[-1].cause)}"
-                self.say(Progress.of(target.name, f"{activity}; {_IF_LOGIN_IS_WRONG}"))
+                self.say(Progress.of(target.name, f"{activity} ({_IF_LOGIN_IS_WRONG})"))
         hint = f"correct its login if that is wrong, or {errors[-1].hint or 'run this again'}"
         raise LoginError("log in to", target.name, errors[-1].cause, hint)
 

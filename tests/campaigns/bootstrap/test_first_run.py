@@ -107,7 +107,7 @@ def test_a_wrong_address_is_named_with_the_words_of_ssh(laptop: Laptop, machines
     assert "No route to host" in typed(laptop, f"{nobodys} --plan", Exit.WAITING)
     with ThreadPoolExecutor(1) as pool:
         interrupted = pool.submit(typed, laptop, f"sh -c 'echo $$ >pid; exec {nobodys}'", 143)
-        wait_said(laptop, "No route to host; if that login is wrong, press Ctrl-C")
+        wait_said(laptop, "No route to host (if that login is wrong, press Ctrl-C")
         laptop.must("kill $(cat pid)")
         interrupted.result()
     assert_unchanged(machines)

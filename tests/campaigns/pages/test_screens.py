@@ -139,7 +139,8 @@ def test_bootstrap_and_add(site: Site) -> None:
     site.type("nodeagent bootstrap demo list.txt", Exit.BLOCKED)
     site.type("nodeagent bootstrap demo list.txt --plan --open")
     screen = site.type("nodeagent bootstrap demo list.txt --open --program nodeagent.pyz")
-    assert [line for line in screen.lines if line.startswith("server1:")] == ["server1: ready"]
+    plan, *progress = [line for line in screen.lines if line.startswith("server1:")]
+    assert (plan.startswith("server1: will get"), progress) == (True, ["server1: ready"])
     site.type("nodeagent add demo server1 192.0.2.59", Exit.USAGE)
     screen = site.type(f"nodeagent add demo worker1 {LOGINS['worker1']} --open")
     assert "worker1: first contact, trusted by its key ED25519 SHA256:" in screen.words

@@ -171,7 +171,7 @@ def test_a_machine_that_boots_is_waited_for() -> None:
     lab = rig(worker2=Remote(a_machine().about, refuses=50))
     lab.run()
     [line] = [line for line in lab.said if "accept our login" in line]
-    assert line.startswith("worker1: wait for it to accept our login: Connection refused;")
+    assert line.startswith("worker1: wait for it to accept our login: Connection refused (if")
 
 
 @pytest.mark.parametrize(
