@@ -132,7 +132,7 @@ class SshInstaller:
         """
         facts: dict[str, MachineFacts] = {}
         key_errors: list[HostKeyMismatch] = []
-        errors: list[HostError] = []
+        errors: dict[str, HostError] = {}  # the earliest first
 
         def inspect_one(target: Target) -> None:
             try:
@@ -142,7 +142,7 @@ class SshInstaller:
             except HostKeyMismatch as error:
                 key_errors.append(error)
             except HostError as error:
-                errors.append(error)
+                errors[target.name] = error
 
         in_parallel(inspect_one, targets)
         if key_errors:
@@ -151,8 +151,11 @@ class SshInstaller:
                 ", ".join(key_error.keys for key_error in key_errors),
                 " && ".join(key_error.commands for key_error in key_errors),
             )
+        # A later LoginError may only be that of a wait which an earlier error has ended.
+        in_order = [errors[target.name] for target in targets if target.name in errors]
         if errors:
-            raise errors[0]
+            others = [error for error in in_order if not isinstance(error, LoginError)]
+            raise [*others, *errors.values()][0]
         return facts
 
     def _inspect(self, target: Target, may_wait: Callable[[], bool]) -> MachineFacts:
