@@ -361,10 +361,11 @@ write_files:
         return venv / "bin" / "nodeagent"
 
 
-    def apt_install(packages: list[str], engine: str, pending: Path) -> None:
+    def apt_install(packages: list[str], engine: str, errors: Path = Path(os.devnull)) -> None:
         """Install these, and finish what a power cut has interrupted.
 
-        While apt's lists cannot be had, its errors are in the file `pending`, for the agent's status.
+        While apt's lists cannot be had, its errors are in the file `errors`. packer/provision.sh
+        calls this too, without one.
         """
         # apt-get refuses without this. It comes first, because it makes apt's cache out of date.
         with contextlib.suppress(BootstrapError):
@@ -376,9 +377,9 @@ write_files:
             update = f"{APT_GET} -o APT::Update::Error-Mode=any update"
             retry = 'printf "%s\\n" "$errors" | tee "$0" >&2; sleep $s; s=$((s + 1))'
             strict = f"s=1; until errors=$({update} 2>&1 >&3); do {retry}; done 3>&1"
-            if subprocess.run(["timeout", "300", "sh", "-c", strict, pending]).returncode:
+            if subprocess.run(["timeout", "300", "sh", "-c", strict, errors]).returncode:
                 run("apt-get update", [*APT_GET.split(), "update"])
-            os.truncate(pending, 0)
+            errors.write_bytes(b"")
         if not packages:
             return
         retries = ["-o", "DPkg::Lock::Timeout=300", "-o", "Acquire::Retries=8"]

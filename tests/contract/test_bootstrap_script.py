@@ -412,7 +412,8 @@ def test_a_package_is_installed_into_an_environment_of_its_own(tmp_path: Path) -
     gone = bootstrap(tmp_path, package="nodeagent==8.8", index=index)
     assert gone.returncode == 1
     assert gone.stderr.endswith(
-        "could not install nodeagent==8.8: exit status 1 (correct agent.package or agent.index)\n"
+        "could not install nodeagent==8.8: ERROR: Could not find a version that satisfies the "
+        "requirement nodeagent==8.8 (from versions: 9.9) (correct agent.package or agent.index)\n"
     )
 
 

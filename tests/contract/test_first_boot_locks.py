@@ -29,7 +29,7 @@ WRAPPERS = {
     "timeout": "exit 124",
     "systemctl": "exit 0",
 }
-INSTALL = "import bootstrap as b; b.LOCK_PAUSE_S = 0.1; b.apt_install([{!r}], '', {!r})"
+INSTALL = "import bootstrap; bootstrap.LOCK_PAUSE_S = 0.1; bootstrap.apt_install([{!r}], '')"
 
 
 @pytest.fixture
@@ -59,9 +59,7 @@ def root(tmp_path: Path) -> Path:
 
 def start_install(root: Path, package: str) -> subprocess.Popen[str]:
     env = {"PATH": f"{root}/bin:{os.environ['PATH']}", "APT_CONFIG": str(root / "apt.conf")}
-    pending = root / "packages-pending"
-    pending.touch()
-    command = [sys.executable, "-B", "-c", INSTALL.format(package, str(pending))]
+    command = [sys.executable, "-B", "-c", INSTALL.format(package)]
     return subprocess.Popen(
         command, cwd=PROJECT / "cloud-init", env=env, stdout=subprocess.PIPE, text=True
     )
