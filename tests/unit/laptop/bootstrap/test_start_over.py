@@ -104,11 +104,13 @@ def test_a_swarm_that_forms_before_the_agents_stop_stays(monkeypatch: pytest.Mon
     run = lab.shell.run
     told: list[str] = []
 
-    def joining(machine: str, command: str, *arguments: str, **options: float) -> str:
+    def joining(
+        machine: str, command: str, *arguments: str, stdin: bytes = b"", timeout_s: float
+    ) -> str:
         if command == start_over.AGENT_SCRIPT:
             told.extend(arguments)
             lab.shell.remotes[SERVER].about["is_unused"] = False
-        return run(machine, command, *arguments, **options)  # type: ignore[arg-type]
+        return run(machine, command, *arguments, stdin=stdin, timeout_s=timeout_s)
 
     monkeypatch.setattr(lab.shell, "run", joining)
     with pytest.raises(RefusedError, match="first run `nodeagent push demo`"):
