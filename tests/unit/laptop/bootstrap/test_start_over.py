@@ -116,3 +116,14 @@ def test_a_swarm_that_forms_before_the_agents_stop_stays(monkeypatch: pytest.Mon
     with pytest.raises(RefusedError, match="first run `nodeagent push demo`"):
         lab.run()
     assert (told, resets(lab)) == (["stop", "stop", "start", "start"], [])
+
+
+def test_a_rehearsal_does_not_start_over() -> None:
+    lab, _ = failed()
+    lab.write(f"{lab.files.read(OWNERS_FILE)}rehearsal: true\n")
+    write_line(lab, "  image: hashicorp/consul:1.20")
+    for remote in lab.shell.remotes.values():
+        remote.edit_spec(rehearsal=True)
+    with pytest.raises(RefusedError, match="first run `nodeagent push demo`"):
+        lab.run()
+    assert not resets(lab)

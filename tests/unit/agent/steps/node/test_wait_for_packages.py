@@ -65,3 +65,12 @@ def test_a_step_that_waits_for_packages_is_undone_or_says_why_not(
     assert step.undo is not None
     line, *_fix = plan_lines(step.undo(machine.spec, step.observe(machine.spec, machine.host)))
     assert line.startswith(plan)
+
+
+def test_the_wait_names_the_error_after_which_apt_tries_again() -> None:
+    machine = World().machine(make_spec(), "10.10.0.11")
+    machine.files.texts[PENDING] = "W: old lists\nE: Failed to fetch\nE: Some files are missing\n"
+    machine.files.held.add(PENDING)
+    step = after_packages(Step("engine", (), half_there, lambda _, state: done(state)))
+    plan = step.diff(machine.spec, step.observe(machine.spec, machine.host))
+    assert plan_lines(plan) == [f"{WAITS}, which tries again after: E: Failed to fetch"]
