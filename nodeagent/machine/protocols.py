@@ -243,8 +243,8 @@ class Systemd(Protocol):
     def last_lines(self, name: str, count: int) -> tuple[str, ...]:
         """Return the last lines that a unit's processes wrote in this boot, the newest last."""
 
-    def execute(self, *command: str) -> None:
-        """Run a program until it exits; raises HostError, with what it printed, if it fails."""
+    def execute(self, *command: str) -> str:
+        """Run a program and return its output; raises HostError, with that, if it fails."""
 
     def watch(self, name: str, wake: Callback, stop: Event) -> None:
         """Block until `stop`, and call `wake` when the unit's process has started or exited."""
@@ -312,8 +312,11 @@ class Network(Protocol):
     def kill_connections(self, address: str, port: int) -> None:
         """Close the TCP connections from `address` to this machine's `port`."""
 
-    def wireguard_handshakes(self, interface: str) -> str:
-        """Return what `wg show INTERFACE latest-handshakes` prints."""
+    def show(self, *command: str) -> str:
+        """Return the output of a command that reads with CAP_NET_ADMIN, such as `wg show`."""
+
+    def send_probes(self, address: str, interface: str, peers: Sequence[str], port: int) -> None:
+        """Send a datagram from this address and through this interface to each peer's port."""
 
     def uplinks(self) -> tuple[str, ...]:
         """Return the names of the interfaces that have a default route."""

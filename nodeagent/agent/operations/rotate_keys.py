@@ -266,7 +266,7 @@ def rotate_wireguard(spec: Spec, host: Host) -> None:
         raise RefusedError("the cluster has no WireGuard keys: network.encryption is off")
     generation = record.generation + 1
 
-    def obstacle(cluster: ClusterState) -> tuple[str, bool]:
+    def obstacle(cluster: ClusterState) -> tuple[str, str]:
         record = cluster.record
         if record is not None and record.generation < generation:
             write_record(cluster, replace(record, generation=generation), "").apply(host)
@@ -274,7 +274,7 @@ def rotate_wireguard(spec: Spec, host: Host) -> None:
             report = cluster.report(node)
             peer = record.peers.get(node) if record else None
             if report.generation < generation or not peer or peer.public_key != report.public_key:
-                return f"{node} has no new key", False
-        return "", False
+                return f"{node} has no new key", ""
+        return "", ""
 
     wait_for_nodes(spec, host, obstacle, "the rotation has not ended")

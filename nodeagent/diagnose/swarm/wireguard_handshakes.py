@@ -1,12 +1,13 @@
-"""Checks that this node has a WireGuard session with each other live node."""
+"""Checks that this node has a WireGuard session with each live node, and takes their packets."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from typing import TypedDict
 
-from nodeagent.agent.features.encryption import keys_and_peers
+from nodeagent.agent.features.encryption import keys_and_peers, tunnel_probe
 from nodeagent.core import paths, port_numbers
+from nodeagent.core.errors import HostError
 from nodeagent.diagnose.collect import Context, FactSource
 from nodeagent.diagnose.common_facts import HOST_NAME
 from nodeagent.diagnose.consul.cluster.member_lists import alive_members
@@ -22,6 +23,7 @@ class Handshakes(TypedDict, total=False):
     is_sending: bool
     silent_peers: list[str]
     are_peers_new: bool
+    dropped: list[str]  # senders whose packets come out of the tunnel, and do not reach VXLAN
 
 
 def _read_handshakes(context: Context) -> Handshakes:
@@ -38,7 +40,20 @@ def _read_handshakes(context: Context) -> Handshakes:
         "is_sending": settings.phase in SENDING_PHASES,
         "silent_peers": keys_and_peers.silent_peers(peers, printed, now),
         "are_peers_new": now - peers_file.mtime_s < FIRST_HANDSHAKE_S,
+        "dropped": _dropped_senders(context),
     }
+
+
+def _dropped_senders(context: Context) -> list[str]:
+    """Return none if the sets cannot be read: the step `ports` says why."""
+
+    def senders(name: str) -> frozenset[str]:
+        return tunnel_probe.addresses_in(context.output(*tunnel_probe.list_command(name)))
+
+    try:
+        return sorted(senders(tunnel_probe.ARRIVED) - senders(tunnel_probe.PASSED))
+    except HostError:
+        return []
 
 
 HANDSHAKES = FactSource("swarm.encryption", _read_handshakes)
@@ -46,6 +61,8 @@ HANDSHAKES = FactSource("swarm.encryption", _read_handshakes)
 
 def _check_handshakes(facts: Facts) -> Iterator[Finding]:
     handshakes = facts.if_collected(HANDSHAKES, Handshakes())
+    if handshakes.get("dropped"):
+        yield _dropped_finding(facts, handshakes)
     if not handshakes.get("silent_peers"):
         return
     alive = {member["name"] for member in alive_members(facts)}
@@ -63,6 +80,20 @@ def _check_handshakes(facts: Facts) -> Iterator[Finding]:
         look=(f"wg show {keys_and_peers.INTERFACE}",),
         explains=("swarm.overlay",),
         is_transient=handshakes["are_peers_new"],
+    )
+
+
+def _dropped_finding(facts: Facts, handshakes: Handshakes) -> Finding:
+    senders = join_first(handshakes["dropped"], 3)
+    return Finding(
+        severity="fail" if handshakes["is_sending"] else "warn",
+        cause=f"{facts[HOST_NAME]} drops the packets that come out of WireGuard's tunnel",
+        evidence=(
+            f"those of {senders} arrived in the last minute, and none passed its firewall",
+            tunnel_probe.ADVICE,
+        ),
+        look=("nft list ruleset",),
+        explains=("swarm.overlay", "host.net.firewall"),
     )
 
 

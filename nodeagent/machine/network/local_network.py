@@ -144,11 +144,19 @@ class LocalNetwork:
         kill = ("ss", "--kill", "--tcp", "--numeric", "dst", address, "sport", "=", f":{port}")
         run(*systemd_run.command_line(*kill, options=("--wait", "--pipe")))
 
-    def wireguard_handshakes(self, interface: str) -> str:
+    def show(self, *command: str) -> str:
         """It needs a transient unit, too."""
-        show = ("wg", "show", interface, "latest-handshakes")
         options, quiet = ("--wait", "--pipe"), ("LogLevelMax=notice",)
-        return run(*systemd_run.command_line(*show, options=options, properties=quiet))
+        return run(*systemd_run.command_line(*command, options=options, properties=quiet))
+
+    def send_probes(self, address: str, interface: str, peers: Sequence[str], port: int) -> None:
+        from nodeagent.machine.network import port_probe
+
+        try:
+            for peer in peers:  # one by one, since there may be more than file descriptors
+                port_probe.send(address, {f"udp/{port}/{peer}"}, interface)
+        except OSError as error:
+            raise HostError("send through", interface, error) from error
 
     def watch_rules(self, wake: Callable[[], None], stop: threading.Event) -> None:
         """Listen for the kernel's rtnetlink(7) notifications, which needs no privilege."""

@@ -56,7 +56,7 @@ def received(listeners: dict[str, socket.socket]) -> set[str]:
     return found
 
 
-def send(address: str, endpoints: set[str]) -> set[str]:
+def send(address: str, endpoints: set[str], interface: str = "") -> set[str]:
     """Send a packet to each endpoint, and return those that have accepted a connection."""
     connected = set()
     with contextlib.ExitStack() as stack:
@@ -66,6 +66,8 @@ def send(address: str, endpoints: set[str]) -> set[str]:
             kind = socket.SOCK_STREAM if protocol == "tcp" else socket.SOCK_DGRAM
             sender = stack.enter_context(socket.socket(type=kind))
             sender.setblocking(False)
+            if interface:
+                sender.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, interface.encode())
             sender.bind((address, 0))
             if protocol == "tcp":
                 sender.connect_ex((peer, int(port)))

@@ -244,8 +244,8 @@ class SystemdManager:
                 lines.append(text)
         return tuple(lines)
 
-    def execute(self, *command: str) -> None:
-        run(*command, timeout_s=_timeout_s(with_watchdog_s=TIMEOUT_S))
+    def execute(self, *command: str) -> str:
+        return run(*command, timeout_s=_timeout_s(with_watchdog_s=TIMEOUT_S))
 
     def watch(self, name: str, wake: Callable[[], None], stop: threading.Event) -> None:
         """Call `wake` when the unit's main process has finished starting or has exited.

@@ -35,6 +35,7 @@ class Tunnels:
     vxlan_port: int  # the Swarm's data path port
     generation: int  # of the keys; a rotation increases it
     peers: Mapping[Name, Peer]  # by the node's name
+    probes_new_nodes: bool = False  # a server does; those of release 0.3.0 do not
 
     @classmethod
     def parse(cls, text: str | None) -> Tunnels | None:
@@ -53,6 +54,10 @@ class TunnelReport:
     peer_count: int = 0
     silent_peers: tuple[str, ...] = ()
     problem: str = ""  # why it cannot take part
+    # See tunnel_probe.py. Release 0.3.0 has none of these.
+    sends_probes: bool = False
+    unheard_peers: tuple[str, ...] = ()  # in the phase `connecting`: their probes have not passed
+    awaits_probe: bool = False  # it is new, and no probe has passed
 
 
 @frozen_dataclass

@@ -7,7 +7,9 @@ import contextlib
 import json
 import re
 import statistics
+import time
 from collections.abc import Iterator
+from concurrent import futures
 from dataclasses import dataclass
 
 import pytest
@@ -131,7 +133,17 @@ def blocked_port(lab: Lab) -> Iterator[None]:
         lab.run("nft", "delete table bridge provider")
 
 
-def test_push_switches_nothing_while_the_port_is_blocked_and_then_loses_no_request(
+def admit_by_interface(machine: Machine, *more: str) -> None:
+    """An owner's firewall, loaded as Debian's nftables.service does, but beside Docker's rules."""
+    uplink = machine.sh(f"ip -o address show to {machine.address}").split()[1]
+    names = ", ".join(("lo", uplink, "docker0", "docker_gwbridge", "nodeagent0", *more))
+    chain = f"type filter hook input priority 0; policy drop; iifname {{ {names} }} accept;"
+    chain += " ct state established,related accept;"
+    machine.sh("nft delete table inet owner || :")
+    machine.run("nft", f"table inet owner {{ chain input {{ {chain} }}; }}")
+
+
+def test_push_switches_nothing_while_packets_are_dropped_and_then_loses_no_request(
     site: Site,
 ) -> None:
     nodes = (site.server, site.worker)
@@ -146,6 +158,19 @@ def test_push_switches_nothing_while_the_port_is_blocked_and_then_loses_no_reque
             assert site.is_word_on_wire()
             wait_said(site.worker, "nodeagent diagnose", "worker1 has no WireGuard handshake")
             assert "is not encrypted" in site.laptop.must("nodeagent status demo")
+            for node in nodes:
+                admit_by_interface(node)
+        began = time.monotonic()
+        said = " ".join(site.laptop.type(PUSH).split())
+        print(f"after {time.monotonic() - began:.0f} s: {said}")
+        assert "worker1 do not reach server1 through the tunnel on UDP port 4789" in said
+        assert said.endswith("exit 3")
+        assert site.is_word_on_wire()
+        print(site.worker.sh("nodeagent diagnose", check=False))
+        wait_said(site.worker, "nodeagent diagnose", "worker1 drops the packets that come out")
+        [interface] = re.findall(r"accept the packets of the interface ([\w-]+)", said)
+        for node in nodes:
+            admit_by_interface(node, interface)
         assert "is encrypted" in site.laptop.must(PUSH)
         assert "nodes is encrypted" in site.laptop.must("nodeagent status demo")
         assert not site.is_word_on_wire()
@@ -154,13 +179,26 @@ def test_push_switches_nothing_while_the_port_is_blocked_and_then_loses_no_reque
     assert list(map(engine_pid, nodes)) == engines
     assert site.in_client("wget -qO- web/large | wc -c") == str(LARGE_MB << 20)
     for node in nodes:
+        node.sh("nft delete table inet owner")
         wait_healthy(node, TIMEOUT_S)
 
 
 def test_nothing_is_in_the_clear_while_nodes_join_reboot_and_leave(site: Site) -> None:
     with wire.listening(site.lab, WORD) as seen, asking(site.lab, site.server.address):
         site.spare.boot()
-        site.laptop.must("nodeagent add demo worker2 192.0.2.22 10.10.0.22 --open")
+        site.spare.sh("apt-get -q update && apt-get -qy install nftables", timeout_s=TIMEOUT_S)
+        admit_by_interface(site.spare)
+        with futures.ThreadPoolExecutor(1) as pool:
+            add = "nodeagent add demo worker2 192.0.2.22 10.10.0.22 --open"
+            adding = pool.submit(site.laptop.must, add)
+            status = "nodeagent status || :"
+            wait_until(
+                lambda: "tunnel," in site.spare.sh(status), 2 * TIMEOUT_S, "its wait", pause_s=3
+            )
+            assert "worker2" not in site.server.sh("docker node ls")
+            admit_by_interface(site.spare, "nodeagent-wg")
+            print(adding.result())
+        site.spare.sh("nft delete table inet owner")
         by_spare = ("curl", "-sm5", f"http://{site.spare.address}")
         wait_until(lambda: WORD in site.lab.run(*by_spare, check=False).stdout, 120, "worker2")
         assert len(site.worker.sh(PEERS).split()) == 2

@@ -74,6 +74,7 @@ class FakeConsul:
         self.ttl_checks: dict[str, Health] = {}  # the status of each TTL check, by the service's id
         self.loaded_files: dict[Path, str] = {}  # as they were at the last start or reload
         self.reloads = 0
+        self.binary_version = "1.21.0"  # as `consul version` prints it
         self.is_server = machine.given_spec.is_server  # as of its last start
         self.unmet: set[str] = set()  # who was off when it started, and is not in its gossip
         self.unknown_since: dict[str, float] = {}  # when a worker's agent cached "ACL not found"
@@ -137,10 +138,11 @@ class FakeConsul:
 
     @property
     def loaded_tokens(self) -> Mapping[str, str]:
-        """The tokens in the agent's own configuration, by their names there."""
+        """The tokens in the agent's own configuration, by the names of Consul 1.8."""
         keys = _parse_once(self.loaded_files.get(paths.CONSUL_KEYS, '{"acl": {"tokens": {}}}'))
         tokens: Mapping[str, str] = keys["acl"]["tokens"]
-        return tokens
+        old_names = {"agent_recovery": "agent_master", "initial_management": "master"}
+        return {old_names.get(name, name): token for name, token in tokens.items()}
 
     # Who may ask what. Each `_require` method raises HostError unless its condition is met.
 

@@ -92,8 +92,11 @@ class FakeNetwork:
                     if machine.name != min(swarm.managers, default=""):  # the leader has none
                         swarm.mistaken.pop(machine.name, None)
 
-    def wireguard_handshakes(self, interface: str) -> str:
+    def show(self, *command: str) -> str:
         return ""
+
+    def send_probes(self, address: str, interface: str, peers: Sequence[str], port: int) -> None:
+        raise AssertionError("the simulation has no WireGuard")
 
     def uplinks(self) -> tuple[str, ...]:
         return ("eth0",)

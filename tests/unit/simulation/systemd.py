@@ -299,7 +299,7 @@ class FakeSystemd:
     def reboot(self) -> None:
         self.reboots += 1
 
-    def execute(self, *command: str) -> None:
+    def execute(self, *command: str) -> str:
         """Record the command, and carry it out if it is `rm -rf PATH…` or `mv PATH PATH`."""
         self.executed.append(command)
         if self.machine.is_slow:
@@ -316,6 +316,7 @@ class FakeSystemd:
         if "mv" in command:
             source, target = map(Path, command[-2:])
             self.machine.files.texts[target] = self.machine.files.texts.pop(source)
+        return f"Consul v{self.machine.consul.binary_version}\n" if command[-1] == "version" else ""
 
     def last_lines(self, name: str, count: int) -> tuple[str, ...]:
         lines = self._engine_errors if name == paths.ENGINE_UNIT else ()

@@ -7,7 +7,7 @@ and before the Engine starts. The step `ports` has the rule that drops packets f
 from __future__ import annotations
 
 import functools
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import field, replace
 from importlib import resources
 from pathlib import Path
@@ -25,7 +25,7 @@ from nodeagent.agent.converge.changes import (
 from nodeagent.agent.converge.consul_changes import DeleteKeys, UpdateRecord
 from nodeagent.agent.converge.pending_reload import PendingReload
 from nodeagent.agent.converge.plan import Plan, Step, change, done, wait
-from nodeagent.agent.features.encryption import keys_and_peers, switch_cluster
+from nodeagent.agent.features.encryption import keys_and_peers, switch_cluster, tunnel_probe
 from nodeagent.agent.features.encryption.keys_and_peers import INTERFACE, CreateKey
 from nodeagent.agent.features.encryption.switch_cluster import ClusterState
 from nodeagent.agent.features.ports import step as ports_step
@@ -71,6 +71,7 @@ class Kernel:
     pending_restart: PendingReload
     is_intact: bool  # the interface is up with its settings, and any rules are there
     silent_peers: tuple[str, ...] | None  # None: nothing depends on them now
+    heard: frozenset[str] = frozenset()  # if so, the addresses whose packets have passed lately
 
 
 @frozen_dataclass
@@ -112,11 +113,24 @@ def observe(spec: NodeSpec, host: Host) -> EncryptionState:
     state = replace(
         state, problem=_other_data_path(host, state), kernel=_observe_kernel(host, state)
     )
-    if not spec.is_server:
-        return state
-    info = host.engine.info() if host.systemd.unit(paths.ENGINE_UNIT).is_active else None
-    vxlan_port = info.swarm.data_path_port if info else 0
-    return replace(state, cluster=ClusterState.read(spec, host), vxlan_port=vxlan_port)
+    if spec.is_server:
+        info = host.engine.info() if host.systemd.unit(paths.ENGINE_UNIT).is_active else None
+        vxlan_port = info.swarm.data_path_port if info else 0
+        state = replace(state, cluster=ClusterState.read(spec, host), vxlan_port=vxlan_port)
+    _send_probes(host, state, _record(spec, state))
+    return state
+
+
+def _send_probes(host: Host, state: EncryptionState, record: Tunnels | None) -> None:
+    """Before the switch all nodes probe each other; after it, the servers probe new nodes."""
+    if record is None or state.kernel is None or not state.kernel.is_intact:
+        return
+    names = set(record.peers)
+    if record.phase != "connecting":
+        names &= state.cluster.awaiting_probe if state.cluster else set()
+    peers = [record.peers[name] for name in sorted(names - {state.node})]
+    if addresses := [peer.address for peer in peers if keys_and_peers.is_valid(peer)]:
+        host.network.send_probes(state.address, INTERFACE, addresses, record.vxlan_port)
 
 
 def read_files(files: Files) -> dict[Path, str | None]:
@@ -143,17 +157,20 @@ def _observe_kernel(host: Host, state: EncryptionState) -> Kernel:
     priorities = {rule.priority for rule in host.network.rules()}
     is_sending = settings is not None and settings.phase in SENDING_PHASES
     silent_peers = None
+    heard: frozenset[str] = frozenset()
     if is_up and (state.is_new or not is_sending):
-        peers, handshakes = (
-            state.files[paths.WIREGUARD_PEERS],
-            host.network.wireguard_handshakes(INTERFACE),
-        )
-        silent_peers = tuple(keys_and_peers.silent_peers(peers or "", handshakes, host.clock.now()))
+        peers = state.files[paths.WIREGUARD_PEERS] or ""
+        handshakes = host.network.show("wg", "show", INTERFACE, "latest-handshakes")
+        silent_peers = tuple(keys_and_peers.silent_peers(peers, handshakes, host.clock.now()))
+        if settings is not None and state.firewall_plan.is_done:
+            listing = host.network.show(*tunnel_probe.list_command(tunnel_probe.PASSED))
+            heard = tunnel_probe.addresses_in(listing)
     return Kernel(
         *ensure_unit.observe_unit(paths.WIREGUARD_UNIT, host),
         PendingReload.observe(host, paths.WIREGUARD_PENDING),
         is_intact=is_up and (not is_sending or priorities >= _RULE_PRIORITIES),
         silent_peers=silent_peers,
+        heard=heard,
     )
 
 
@@ -182,9 +199,10 @@ def diff(spec: NodeSpec, state: EncryptionState) -> Plan:
         if not plan.is_done:
             return plan
         if state.is_new:
-            return wait_before_joining(state, state.kernel.silent_peers or (), record)
+            return wait_before_joining(state, state.kernel, record)
         if record.phase == "on" and not (state.cluster and state.cluster.goal == "off"):
-            return done(MESSAGES["on"])
+            is_probing = bool(state.cluster and state.cluster.awaiting_probe)
+            return done(MESSAGES["on"], is_pending=is_probing)
     obstacle = state.cluster.obstacle()[0] if state.cluster else report.problem
     notice = MESSAGES[record.phase if record else "connecting"]
     notice = f"{notice}: {obstacle}" if obstacle else notice
@@ -198,7 +216,7 @@ def _plan_tunnel(
 
     Without a record the tunnel stays as it is, since Consul may have lost its data.
     """
-    report = TunnelReport(spec.network.is_encrypted, problem=state.problem)
+    report = TunnelReport(spec.network.is_encrypted, problem=state.problem, sends_probes=True)
     if state.installer is not None:
         if state.installer.active == "inactive":
             return change(_INSTALL), report
@@ -216,8 +234,15 @@ def _plan_tunnel(
     if plan is not None:
         return plan, replace(report, problem=plan.blocked or state.problem)
     if record is not None and record.phase == "connecting" and kernel.silent_peers is not None:
-        silent_peers = kernel.silent_peers[:_MAX_SILENT_PEERS]
-        report = replace(report, peer_count=len(record.peers), silent_peers=silent_peers)
+        answering = sorted(record.peers.keys() - {state.node, *kernel.silent_peers})
+        unheard = [name for name in answering if record.peers[name].address not in kernel.heard]
+        report = replace(
+            report,
+            peer_count=len(record.peers),
+            silent_peers=kernel.silent_peers[:_MAX_SILENT_PEERS],
+            unheard_peers=tuple(unheard[:_MAX_SILENT_PEERS]),
+        )
+    report = replace(report, awaits_probe=state.is_new and not kernel.heard)
     return done(""), replace(report, phase=settings.phase if settings else "off")
 
 
@@ -264,9 +289,7 @@ def _plan_kernel(state: EncryptionState, kernel: Kernel) -> Plan | None:
     return None if state.firewall_plan.is_done else state.firewall_plan
 
 
-def wait_before_joining(
-    state: EncryptionState, silent_peers: Sequence[str], record: Tunnels
-) -> Plan:
+def wait_before_joining(state: EncryptionState, kernel: Kernel, record: Tunnels) -> Plan:
     """A new node that reaches no peer would get tasks that nobody can reach.
 
     A server counts only live peers: after a restore, all others may be lost machines.
@@ -276,9 +299,12 @@ def wait_before_joining(
     others = record.peers.keys() - {state.node}
     if state.cluster is not None:
         others &= state.cluster.alive
-    if others and others.issubset(silent_peers):
+    if others and others.issubset(kernel.silent_peers or ()):
         port = port_numbers.WIREGUARD_PORT
         return wait(f"a WireGuard handshake with any other node, on UDP port {port}")
+    if record.probes_new_nodes and not kernel.heard:
+        awaited = f"a server's packet through the tunnel, on UDP port {record.vxlan_port}"
+        return wait(f"{awaited}; if none comes, {tunnel_probe.ADVICE}")
     return done(MESSAGES[record.phase])
 
 

@@ -12,7 +12,7 @@ from dataclasses import replace
 
 from nodeagent.agent.converge.changes import Change
 from nodeagent.agent.converge.consul_changes import DeleteKeys, UpdateRecord
-from nodeagent.agent.features.encryption import keys_and_peers
+from nodeagent.agent.features.encryption import keys_and_peers, tunnel_probe
 from nodeagent.core import json_records, port_numbers
 from nodeagent.core.errors import HostError, RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
@@ -26,7 +26,7 @@ from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.spec.spec import Spec
 
 POLL_S = 0.5
-HANDSHAKE_TIMEOUT_S = 30.0  # WireGuard tries every 5 s
+FIREWALL_TIMEOUT_S = 30.0  # WireGuard tries a handshake every 5 s, and the nodes a probe
 SWITCH_TIMEOUT_S = 300.0  # for one obstacle; a node may have to install packages
 
 
@@ -81,43 +81,55 @@ class ClusterState:
             return None
         return "on" if wishes.pop() else "off"
 
-    def obstacle(self) -> tuple[str, bool]:
-        """Return what the next phase waits for, or "", and whether that is a handshake."""
+    @property
+    def awaiting_probe(self) -> set[str]:
+        return {node for node in self.alive if self.report(node).awaits_probe}
+
+    @property
+    def probes_new_nodes(self) -> bool:
+        """Whether a server sends probes that is not itself waiting for one."""
+        return any(self.report(each).sends_probes for each in self.servers - self.awaiting_probe)
+
+    def obstacle(self) -> tuple[str, str]:
+        """Return what the next phase waits for, or ""; and for a firewall, what to do about it."""
         record = self.record
         if self.goal is None:
-            return "the servers' specs differ in network.encryption", False
+            return "the servers' specs differ in network.encryption", ""
         if record is None:
             return (
                 "the Swarm has no manager yet, or is a classic one" if self.goal == "on" else "",
-                False,
+                "",
             )
         is_first_phase = record.phase == "connecting"
         if is_first_phase and self.goal == "off" and not self._is_any_sending():
-            return "", False
+            return "", ""
         for node in sorted(self.alive):
             report = self.report(node)
             if report.problem and self.goal == "on":
-                return f"{node}: {safe_line(report.problem)}", False
+                return f"{node}: {safe_line(report.problem)}", ""
             if node not in self.reports and self.goal == "on":
-                return f"{node} has not reported a key; it may be paused, or need an upgrade", False
+                return f"{node} has not reported a key; it may be paused, or need an upgrade", ""
             if report.phase not in (record.phase, self.goal if self.goal == "off" else None):
-                return f"{node} has not reached the phase {record.phase}", False
-        return (
-            self._missing_handshake(record) if is_first_phase and self.goal == "on" else ("", False)
-        )
+                return f"{node} has not reached the phase {record.phase}", ""
+        return self._missing_packets(record) if is_first_phase and self.goal == "on" else ("", "")
 
     def _is_any_sending(self) -> bool:
         return any(self.report(node).phase in ("sending", "on") for node in self.alive)
 
-    def _missing_handshake(self, record: Tunnels) -> tuple[str, bool]:
+    def _missing_packets(self, record: Tunnels) -> tuple[str, str]:
         for node in sorted(self.alive):
             report = self.report(node)
             if node not in record.peers or report.peer_count != len(record.peers):
-                return f"{node} does not have all its peers yet", False
+                return f"{node} does not have all its peers yet", ""
             for peer in sorted(self.alive.intersection(report.silent_peers)):
                 port = port_numbers.WIREGUARD_PORT
-                return f"{node} and {peer} have no WireGuard handshake on UDP port {port}", True
-        return "", False
+                text = f"{node} and {peer} have no WireGuard handshake on UDP port {port}"
+                return text, "open that port between all nodes in the provider's firewall"
+            for peer in sorted(self.alive.intersection(report.unheard_peers)):
+                if self.report(peer).sends_probes:
+                    text = f"packets from {peer} do not reach {node} through the tunnel"
+                    return f"{text} on UDP port {record.vxlan_port}", tunnel_probe.ADVICE
+        return "", ""
 
 
 def next_change(cluster: ClusterState, vxlan_port: int) -> Change | None:
@@ -132,6 +144,7 @@ def next_change(cluster: ClusterState, vxlan_port: int) -> Change | None:
         new = Tunnels(first, vxlan_port, generation, _peers(cluster, {}))
         return write_record(cluster, new, "have all nodes connect through WireGuard")
     new = replace(old, peers=_peers(cluster, old.peers), vxlan_port=vxlan_port or old.vxlan_port)
+    new = replace(new, probes_new_nodes=cluster.probes_new_nodes)
     if new != old:
         return write_record(cluster, new, "update the list of WireGuard's peers")
     if goal in (None, old.phase) or cluster.obstacle()[0]:
@@ -172,34 +185,34 @@ def wait_until_switched(spec: Spec, host: Host) -> Phase:
     """Return the phase once all live nodes are as this server's spec says; raises RefusedError."""
     goal: Phase = "on" if spec.network.is_encrypted else "off"
 
-    def obstacle(cluster: ClusterState) -> tuple[str, bool]:
+    def obstacle(cluster: ClusterState) -> tuple[str, str]:
         is_there = all(cluster.report(node).phase == goal for node in cluster.alive)
         if cluster.phase == goal and is_there:
-            return "", False
-        text, is_handshake = cluster.obstacle()
-        return text or "the nodes to take the next step", is_handshake
+            return "", ""
+        text, advice = cluster.obstacle()
+        return text or "the nodes to take the next step", advice
 
     wait_for_nodes(spec, host, obstacle, f"encryption is not turned {goal}")
     return goal
 
 
 def wait_for_nodes(
-    spec: Spec, host: Host, obstacle: Callable[[ClusterState], tuple[str, bool]], failure: str
+    spec: Spec, host: Host, obstacle: Callable[[ClusterState], tuple[str, str]], failure: str
 ) -> None:
     last_text, since_s = "", 0.0
     for waited_s in polling.attempts(host.clock, interval_s=POLL_S):
         try:
-            text, is_handshake = obstacle(ClusterState.read(spec, host))
+            text, advice = obstacle(ClusterState.read(spec, host))
         except HostError as error:
-            text, is_handshake = str(error), False
+            text, advice = str(error), ""
         if not text:
             return
         if text != last_text:
             last_text, since_s = text, waited_s
-        if is_handshake and waited_s - since_s > HANDSHAKE_TIMEOUT_S:
+        if advice and waited_s - since_s > FIREWALL_TIMEOUT_S:
             raise RefusedError(
-                f"{text}, so nothing is switched. Open that port between all nodes in the "
-                "provider's firewall; they then go on by themselves"
+                f"{text}, so nothing is switched. {advice[0].upper()}{advice[1:]}; they then go on "
+                "by themselves"
             )
         if waited_s - since_s > SWITCH_TIMEOUT_S or waited_s > 3 * SWITCH_TIMEOUT_S:
             raise RefusedError(f"{failure}: {text}. The nodes go on once that is corrected")

@@ -2,8 +2,8 @@
 
 `nodeagent-ports.service` loads the tables before the Engine starts, without the agent;
 docs/decisions/0025 has the reasons. They filter published ports (published_ports_firewall.py),
-close the cluster's own ports (cluster_firewall.py), and drop VXLAN from outside WireGuard's tunnel.
-Without any of these, none of the files exists.
+close the cluster's own ports (cluster_firewall.py), note who sends VXLAN through WireGuard's tunnel
+(tunnel_probe.py), and drop it from outside. Without any of these, none of the files exists.
 """
 
 from __future__ import annotations
@@ -28,6 +28,7 @@ from nodeagent.agent.converge.changes import (
 )
 from nodeagent.agent.converge.pending_reload import PendingReload
 from nodeagent.agent.converge.plan import Plan, Step, block, change, done
+from nodeagent.agent.features.encryption import tunnel_probe
 from nodeagent.agent.features.encryption.keys_and_peers import INTERFACE
 from nodeagent.agent.features.ports import cluster_firewall, published_ports_firewall
 from nodeagent.agent.steps.node import ensure_unit
@@ -64,7 +65,7 @@ class PortsState:
     nodes: frozenset[str] = frozenset()  # the cluster's addresses
     other_bridges: tuple[str, ...] = ()  # named like the Engine's, but leading to other machines
     senders: cluster_firewall.AllowedSenders | None = None  # where the cluster's ports are closed
-    encrypted_port: int = 0  # the UDP port that takes packets only from the tunnel; 0: none
+    tunnel: TunnelSettings | None = None
 
 
 def needs_rules(ports: Ports) -> bool:
@@ -75,8 +76,7 @@ def observe(spec: NodeSpec, host: Host) -> PortsState | None:
     """Return None if the spec asks for no rules, and none are left from an earlier spec."""
     pending_restart = PendingReload.observe(host, paths.PORTS_RELOAD_PENDING)
     tunnel = TunnelSettings.parse(host.files.read(paths.WIREGUARD_SETTINGS))
-    encrypted_port = tunnel.vxlan_port if tunnel and tunnel.phase == "on" else 0
-    has_rules = needs_rules(spec.ports) or encrypted_port
+    has_rules = needs_rules(spec.ports) or tunnel is not None
     if not (has_rules or pending_restart.is_pending or host.files.exists(_SCRIPT)):
         return None
     files = {path: host.files.read(path) for path in (*_SOURCES, RULES)}
@@ -96,12 +96,12 @@ def observe(spec: NodeSpec, host: Host) -> PortsState | None:
         nodes=published_ports_firewall.node_addresses(host, files[RULES] or ""),
         other_bridges=tuple(sorted(filter(re.compile(r"br-(?![0-9a-f]{12}$)").match, names))),
         senders=cluster_firewall.observe(spec, host) if spec.ports.is_cluster_closed else None,
-        encrypted_port=encrypted_port,
+        tunnel=tunnel,
     )
 
 
 def diff(spec: NodeSpec, state: PortsState | None) -> Plan:
-    if state is None or not (needs_rules(spec.ports) or state.encrypted_port):
+    if state is None or not (needs_rules(spec.ports) or state.tunnel):
         return undo(spec, state)
     if not state.has_nft:
         key = "ports.cluster" if spec.ports.public is None else "ports.public"
@@ -174,10 +174,14 @@ def _rules_file(spec: NodeSpec, state: PortsState) -> str:
         )
     if state.senders is not None:
         text += "".join(f"{line}\n" for line in cluster_firewall.rules(spec, state.senders))
-    if state.encrypted_port:
+    if state.tunnel is None:
+        return text
+    port = state.tunnel.vxlan_port
+    text += tunnel_probe.rules(port)
+    if state.tunnel.phase == "on":
         text += (
             "chain encrypted {\n    type filter hook input priority -12\n"
-            f'    udp dport {state.encrypted_port} iifname != {{ "{INTERFACE}", "lo" }} drop\n}}\n'
+            f'    udp dport {port} iifname != {{ "{INTERFACE}", "lo" }} drop\n}}\n'
         )
     return text
 

@@ -72,6 +72,12 @@ SILENT = {"is_sending": True, "silent_peers": ["worker-d1"], "are_peers_new": Fa
 CASES = (
     Case("no-handshake", "swarm.encryption", "with worker-d1", {"swarm.encryption": SILENT}),
     Case(
+        "tunnel-filtered",
+        "swarm.encryption",
+        "drops the packets that come out of WireGuard's tunnel",
+        {"swarm.encryption": {**SILENT, "silent_peers": [], "dropped": ["10.10.0.21"]}},
+    ),
+    Case(
         "volume-overdue",
         "swarm.volumes",
         "shop_db has not been backed up for 4 h",

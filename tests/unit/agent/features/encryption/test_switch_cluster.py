@@ -9,9 +9,11 @@ from typing import Any
 import pytest
 
 from nodeagent.agent.converge.consul_changes import UpdateRecord
+from nodeagent.agent.converge.pending_reload import PendingReload
 from nodeagent.agent.features.encryption import keys_and_peers, step, switch_cluster
 from nodeagent.agent.features.encryption.switch_cluster import ClusterState
-from nodeagent.machine.model import ABSENT, Entry
+from nodeagent.core import paths
+from nodeagent.machine.model import ABSENT, Entry, Unit
 from nodeagent.shared.records.encryption_records import PHASES, Peer, TunnelReport
 
 ADDRESSES = {"server1": "10.0.0.1", "worker1": "10.0.0.2", "worker2": "10.0.0.3"}
@@ -70,8 +72,16 @@ def test_nothing_is_switched_without_a_handshake_unless_that_node_is_down() -> N
     cluster = settled(reporting(new_cluster(), "worker1", silent_peers=("worker2",)))
     assert cluster.phase == "connecting"
     said = "worker1 and worker2 have no WireGuard handshake on UDP port 8310"
-    assert cluster.obstacle() == (said, True)
+    assert cluster.obstacle()[0] == said
     assert settled(replace(cluster, alive=cluster.alive - {"worker2"})).phase == "on"
+
+
+@pytest.mark.parametrize(("sends_probes", "phase"), [(True, "connecting"), (False, "on")])
+def test_nothing_is_switched_until_the_probes_pass_of_each_release_that_sends_them(
+    sends_probes: bool, phase: str
+) -> None:
+    cluster = reporting(new_cluster(), "worker1", unheard_peers=("worker2",))
+    assert settled(reporting(cluster, "worker2", sends_probes=sends_probes)).phase == phase
 
 
 def test_a_worker_can_neither_turn_it_off_nor_take_the_key_or_address_of_another() -> None:
@@ -101,7 +111,21 @@ def test_a_new_server_waits_for_a_handshake_only_if_another_node_is_alive(
     alive: set[str], is_done: bool
 ) -> None:
     cluster = replace(settled(new_cluster()), alive=frozenset(alive))
-    state = step.EncryptionState("server1", {}, {}, cluster=cluster)
+    assert may_join("server1", cluster, silent_peers=("worker1", "worker2")) == is_done
+
+
+def test_a_new_node_waits_for_a_probe_only_if_a_server_will_send_one() -> None:
+    older = settled(new_cluster())
+    assert may_join("worker1", older)
+    cluster = settled(reporting(older, "server1", sends_probes=True))
+    assert not may_join("worker1", cluster)
+    assert may_join("worker1", cluster, heard=frozenset({"10.0.0.1"}))
+    assert may_join("server1", settled(reporting(cluster, "server1", awaits_probe=True)))
+
+
+def may_join(node: str, cluster: ClusterState, **fields: Any) -> bool:
+    unit, pending = Unit("loaded", "active"), PendingReload(paths.WIREGUARD_PENDING)
+    kernel = replace(step.Kernel(unit, (), pending, True, ()), **fields)
+    state = step.EncryptionState(node, {}, {}, cluster=cluster if node in cluster.servers else None)
     assert cluster.record is not None
-    plan = step.wait_before_joining(state, ("worker1", "worker2"), cluster.record)
-    assert plan.is_done == is_done
+    return step.wait_before_joining(state, kernel, cluster.record).is_done
