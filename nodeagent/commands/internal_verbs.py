@@ -279,7 +279,7 @@ def run_record_baseline(_arguments: argparse.Namespace) -> int:
 def _compile_missing_bytecode() -> None:
     """Compile the modules that lack bytecode, which the agent cannot do itself.
 
-    That is needed after a power cut during the first boot, or with a newer Python.
+    That is needed after the first boot, and with a newer Python.
     """
     from nodeagent.agent.install.program_and_launcher import running_program
     from nodeagent.machine.local_host import local_host

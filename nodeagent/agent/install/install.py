@@ -22,7 +22,7 @@ from nodeagent.agent.converge.changes import (
     WriteSecret,
 )
 from nodeagent.agent.converge.pending_reload import PendingReload
-from nodeagent.agent.install import bytecode, host_firewall
+from nodeagent.agent.install import host_firewall
 from nodeagent.agent.install.program_and_launcher import (
     LIBRARY,
     ProgramLocation,
@@ -50,6 +50,8 @@ BOOT_UNIT_LINKS = {
     name: paths.UNITS / "multi-user.target.wants" / name
     for name in (paths.IDENTITY_UNIT, paths.AGENT_UNIT)
 }
+#: What every agent loads and `install` does not. Other modules are compiled when it imports them.
+AGENT_PACKAGES = ("nodeagent/agent", "consul", "docker", "requests", "urllib3")
 
 
 def install(
@@ -85,7 +87,10 @@ def install(
     if node is not None and start:
         changes += host_firewall.changes_to_open(node, host)
     changes += plan(host, spec_text, new_secrets, start=start, program=program)
-    _apply_and_compile(changes, host, program)
+    _compile(changes, host, program)
+    for change in changes:
+        log.info("%s", change)
+        change.apply(host)
     if program.required_directories:
         directories = map(str, program.required_directories)
         log.warning(
@@ -97,19 +102,17 @@ def install(
     return tuple(changes)
 
 
-def _apply_and_compile(changes: Sequence[Change], host: Host, program: ProgramLocation) -> None:
-    """Apply the changes, and compile a release's modules."""
+def _compile(changes: Sequence[Change], host: Host, program: ProgramLocation) -> None:
+    """Compile a release's modules: the agent cannot write to /opt, and would do it at every start.
+
+    That takes longer than all the rest of `install`. So a new machine compiles only what every
+    agent loads, and leaves the rest to `record-baseline`, two minutes after the node is ready.
+    """
+    if not program.is_self_contained:
+        return
     is_first_start = StartAgent() in changes and not host.files.exists(paths.LAUNCHER)
-    is_rest_deferred = program.is_self_contained and is_first_start
-    if is_rest_deferred:
-        bytecode.compile_agent(host, program.source)
-    elif program.is_self_contained:
-        host.files.compile(program.source)
-    for change in changes:
-        log.info("%s", change)
-        change.apply(host)
-    if is_rest_deferred:
-        bytecode.compile_in_background(host, program.python, program.target)
+    for directory in AGENT_PACKAGES if is_first_start else (".",):
+        host.files.compile(program.source / directory)
 
 
 def _refuse_older_program(identity_record: str | None) -> None:

@@ -16,7 +16,6 @@ from typing import NamedTuple
 
 import pytest
 
-from nodeagent.core import paths
 from nodeagent.machine.probes.protocol import PROBE_LABEL
 from tests.lab.clusters import cluster, owners_machines
 from tests.lab.observers.diagnosis import record_baseline
@@ -38,7 +37,7 @@ docker network create -d overlay shop
 {CREATE} --name monitor --mode global {images.BOX_IMAGE} sleep 9999
 """
 #: A new machine compiles its modules at idle priority. This verb compiles what is still missing.
-FINISH_COMPILING = f"systemctl stop {paths.COMPILE_UNIT} || :; nodeagent record-baseline"
+FINISH_COMPILING = "nodeagent record-baseline"
 #: Runs in the machine, so that entering it is not timed. Prints the fields of a `Run`.
 STOPWATCH = """
 import json, resource, subprocess, time

@@ -33,7 +33,7 @@ def stop_background_jobs(server: Droplet) -> None:
     cannot be waited for: a snapshot takes longer there than its unit allows.
     """
     server.sh(f"systemctl mask --runtime --no-reload {paths.BASELINE_UNIT}", timeout_s=TIMEOUT_S)
-    stop = f"systemctl stop {paths.COMPILE_UNIT} {paths.BASELINE_UNIT}"
+    stop = f"systemctl stop {paths.BASELINE_UNIT}"
     server.sh(stop, timeout_s=TIMEOUT_S, check=False)  # it fails for a job that has ended
 
 

@@ -27,13 +27,16 @@ def test_four_machines_form_one_swarm(four: list[Machine]) -> None:
     assert "join Consul through" in "".join(machine.journal("nodeagent") for machine in four)
 
 
-def test_all_modules_are_compiled_while_the_first_agent_runs(four: list[Machine]) -> None:
+def test_all_modules_are_compiled_with_the_first_baseline(four: list[Machine]) -> None:
     machine = four[0]
-    unit = paths.COMPILE_UNIT
-    wait_until(lambda: machine.sh(f"systemctl is-active {unit} || :") == "inactive", 180, "its end")
-    assert "Started" in machine.sh(f"journalctl --output=cat --unit={unit}")
+    machine.sh("nodeagent record-baseline", timeout_s=120)
     library = cluster.inside(machine, f"{paths.PROGRAM}/lib")
     assert len(list(library.rglob("*.pyc"))) == len(list(library.rglob("*.py"))) > 500
+
+
+def test_consul_finds_no_deprecated_key(four: list[Machine]) -> None:
+    for machine in (four[0], four[-1]):
+        assert "is deprecated" not in machine.journal(paths.CONSUL_UNIT)
 
 
 def test_the_images_engine_has_started_once(four: list[Machine]) -> None:

@@ -52,6 +52,11 @@ for _ in range({REPEATS}):
     socket.socket().connect_ex(("{bare_swarm.FIRST_MANAGER}", 9))
     print(1000 * (time.monotonic() - began))
 '"""
+APT_BEGAN, APT_ENDED = "/run/apt-began", "/run/apt-ended"
+#: With these hooks apt writes down its times, whoever runs it. All machines have the box's clock.
+APT_HOOKS = f"""APT::Update::Pre-Invoke {{ "date +%s.%N >>{APT_BEGAN}"; }};
+DPkg::Post-Invoke {{ "date +%s.%N >>{APT_ENDED}"; }};
+"""
 Measured = Iterator[tuple[str, float]]  # rows, each with a value
 
 
@@ -141,6 +146,7 @@ def _booted(lab: Lab, layer: Path, key: str) -> Iterator[list[Machine]]:
             machine = lab.machine(name, address=address, layers=[layer])
             undo.callback(machine.destroy)
             let_in(machine, None, key)
+            machine.write("/etc/apt/apt.conf.d/99bench", APT_HOOKS)
             machine.boot()
             machines.append(machine)
         for machine in machines:
@@ -214,9 +220,14 @@ def _add_settings(laptop: Laptop, settings: Mapping[str, object]) -> None:
 
 
 def _bootstrap(laptop: Laptop, machines: list[Machine], command: str) -> Measured:
+    began = time.time()
     timing = _timed(laptop, command)
     _wait_swarm(machines[0])
     yield from timing.rows(targets.BOOTSTRAP)
+    apt_began = max(float(machine.read(APT_BEGAN).split()[0]) for machine in machines)
+    apt_ended = max(float(machine.read(APT_ENDED).split()[-1]) for machine in machines)
+    yield targets.BEFORE_APT, apt_began - began
+    yield targets.AFTER_APT, began + timing.clock_s - apt_ended
 
 
 def _wait_swarm(manager: Machine) -> None:

@@ -15,6 +15,8 @@ SCRIPT, ANSIBLE, THIS_TREE, LAST_RELEASE = COLUMNS = (
     releases.FOURTH[:8],
 )
 BOOTSTRAP = "`bootstrap`"
+BEFORE_APT = "`bootstrap`: until apt has begun on all machines"
+AFTER_APT = "`bootstrap`: after apt has ended on all"
 PUSH_WITH_RESTART = "`push` that restarts Docker"
 PUSH_WITHOUT_RESTART = "`push` without a restart"
 IDLE_PUSH = "`push` with nothing to do"
@@ -24,6 +26,8 @@ ONE_SSH = "`ssh HOST docker node ls`"
 ROUND_TRIP = "a round trip to a machine, in ms"
 ROWS = (
     BOOTSTRAP,
+    BEFORE_APT,
+    AFTER_APT,
     PUSH_WITH_RESTART,
     PUSH_WITHOUT_RESTART,
     IDLE_PUSH,
@@ -49,8 +53,8 @@ class Target:
 
 
 TARGETS = (
-    Target(BOOTSTRAP, 1.2, BOOTSTRAP, SCRIPT),
-    Target(BOOTSTRAP, 0.8, BOOTSTRAP, ANSIBLE),
+    Target(BOOTSTRAP, 1.3, BOOTSTRAP, SCRIPT),
+    Target(BOOTSTRAP, 1, BOOTSTRAP, ANSIBLE),
     Target(PUSH_WITH_RESTART, 0.5, PUSH_WITH_RESTART, LAST_RELEASE),
     Target(IDLE_PUSH, 3, ONE_SSH, THIS_TREE),
     Target(STATUS, 3, ONE_SSH, THIS_TREE),

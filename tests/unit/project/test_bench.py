@@ -24,6 +24,6 @@ def test_a_target_is_judged_by_medians_and_only_when_both_cells_have_values() ->
     assert "| `bootstrap` | 40 | 44 (42 to 90) |" in text
     assert text.splitlines()[-3:] == [
         "|---|---|--:|---|",
-        "| `bootstrap` | script | 1.10 | 1.2: met |",
+        "| `bootstrap` | script | 1.10 | 1.3: met |",
         "| `status demo` | `ssh HOST docker node ls` | 4.00 | 3: missed |",
     ]

@@ -18,7 +18,7 @@ from nodeagent.agent.install import install, program_and_launcher
 from nodeagent.agent.install.install import PENDING_MARKER
 from nodeagent.agent.install.program_and_launcher import ProgramLocation
 from nodeagent.core import paths
-from nodeagent.core.errors import Exit, HostError, RefusedError, Secret, SpecError, UsageError
+from nodeagent.core.errors import Exit, RefusedError, Secret, SpecError, UsageError
 from nodeagent.machine.model import Unit
 from nodeagent.machine.pki.keys_and_certificates import LocalPki
 from nodeagent.machine.protocols import Host
@@ -75,7 +75,6 @@ class Node:
     files: Disk = field(default_factory=Disk)
     starts: int = 0
     reloads: int = 0
-    executed: list[tuple[str, ...]] = field(default_factory=list)
 
     def __post_init__(self) -> None:
         for program in (VENV, NEWER, RELEASE):
@@ -117,11 +116,6 @@ class Node:
         self.booted()
         assert name == paths.AGENT_UNIT
         self.starts += 1
-
-    def execute(self, *command: str) -> None:
-        self.booted()
-        assert self.starts, "it would wait for an agent that does not come"
-        self.executed.append(command)
 
     def booted(self) -> None:
         if not self.is_booted:
@@ -608,26 +602,13 @@ def test_a_new_machine_starts_its_agent_before_all_is_compiled(tmp_path: Path) -
     assert RELEASE.source / "nodeagent/agent" in compiled
     assert RELEASE.source / "docker" in compiled
     assert RELEASE.source not in compiled
-    [command] = node.executed
-    assert "--no-block" in command, "systemd may hold the agent back until cloud-init has ended"
-    assert command[-4:] == ("-m", "compileall", "-qq", str(RELEASE.target))
     assert install_release(node, tmp_path) == (RELEASE.source,), "an upgrade is in no hurry"
-    assert node.executed == [command]
 
 
 @pytest.mark.parametrize(("is_booted", "start"), [(False, True), (True, False)])
 def test_an_image_has_all_compiled(tmp_path: Path, is_booted: bool, start: bool) -> None:
     node = Node(is_booted, Compiled())
     assert install_release(node, tmp_path, start=start) == (RELEASE.source,)
-    assert node.executed == []
-
-
-def test_what_systemd_does_not_compile_install_does(tmp_path: Path) -> None:
-    class Refusing(Node):
-        def execute(self, *command: str) -> None:
-            raise HostError("run", command[0], "Unknown assignment: CPUWeight=1")
-
-    assert install_release(Refusing(files=Compiled()), tmp_path)[-1] == RELEASE.target
 
 
 # -- the parts that touch real files
