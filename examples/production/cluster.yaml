@@ -5,7 +5,7 @@ address: 10.10.0.0/16   # your private network; on droplets: metadata:private
 balance: true           # spread the tasks again when a node is back
 
 consul:
-  image: hashicorp/consul:2.1
+  image: hashicorp/consul:2.1.0
 
 # Everything else that containers publish answers only the cluster's machines.
 ports:

@@ -88,7 +88,6 @@ WIREGUARD_PACKAGES_UNIT = "nodeagent-wireguard-packages.service"  # transient
 UPDATE_UNIT = "nodeagent-update.service"
 BASELINE_UNIT = "nodeagent-picture.service"  # transient: the agent starts it with systemd-run
 FDB_REPAIR_UNIT = "nodeagent-rows.service"  # likewise
-COMPILE_UNIT = "nodeagent-compile.service"  # likewise
 SHUTDOWN_DRAIN_UNIT = "nodeagent-farewell.service"  # likewise
 BACKUP_UNIT = "nodeagent-backup.service"  # likewise, as the next two
 RESTORE_UNIT = "nodeagent-restore.service"
@@ -207,6 +206,7 @@ CONSUL_TOKENS = CONSUL / "tokens.json"  # the tokens that this program sends to 
 VOTER_NAMES = CONSUL / "voters.json"  # by their ids: see agent/steps/consul/saved_voter_names.py
 CONSUL_BINARY = CONSUL / "bin" / "consul"  # used if systemd runs Consul
 CONSUL_BINARY_SOURCE = CONSUL_BINARY.with_suffix(".sha256")  # what it was extracted from
+CONSUL_BINARY_VERSION = CONSUL_BINARY.with_suffix(".version")  # its version, and that source
 
 # For one boot: the agent
 

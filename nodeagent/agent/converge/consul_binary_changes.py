@@ -6,6 +6,7 @@ agent/steps/consul/unit_or_container.py decides when that is done.
 from __future__ import annotations
 
 import logging
+import re
 from pathlib import Path
 
 from nodeagent.agent.converge.changes import WriteFile, watchdog_feeder
@@ -13,6 +14,7 @@ from nodeagent.core import json_records, paths
 from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.protocols import Host
+from nodeagent.spec.keys_and_defaults.consul import Consul
 
 log = logging.getLogger(__name__)
 
@@ -92,17 +94,17 @@ class ExtractConsulBinary:
         image_id = self._unpack_candidate(host)
         feed_watchdog()  # on a slow machine, unpacking takes half a minute
         try:
-            host.systemd.execute(str(_CANDIDATE_BINARY), "version")
+            version = _ask_version(host, _CANDIDATE_BINARY)
         except HostError as error:
             cause = error.__cause__
             if cause is not None and not isinstance(cause, OSError):  # it timed out
                 raise
             log.warning("Consul runs in the System Engine: %s", error)
-            image_id = NEEDS_ITS_IMAGE
+            image_id, version = NEEDS_ITS_IMAGE, ""
         else:
             host.systemd.execute("mv", "-f", str(_CANDIDATE_BINARY), str(paths.CONSUL_BINARY))
         _record_archive(host, self.image, self.archive.name)
-        host.files.write(paths.CONSUL_BINARY_SOURCE, f"{self.image} {image_id}", 0o600)
+        _record_binary(host, f"{self.image} {image_id}", version)
         host.files.remove(_CANDIDATE_SOURCE)
 
     def _unpack_candidate(self, host: Host) -> str:
@@ -115,6 +117,38 @@ class ExtractConsulBinary:
         image_id = host.images.unpack_program(self.archive, self.image, _CANDIDATE_BINARY)
         host.files.write(_CANDIDATE_SOURCE, f"{source} {image_id}", 0o600)
         return image_id
+
+
+@frozen_dataclass
+class RecordConsulBinary:
+    """Record the version of a binary that was installed from the archive with this digest."""
+
+    sha256: str
+
+    def __str__(self) -> str:
+        return "record the version of Consul's program"
+
+    def apply(self, host: Host) -> None:
+        _record_binary(host, self.sha256, _ask_version(host, paths.CONSUL_BINARY))
+
+
+def _ask_version(host: Host, binary: Path) -> str:
+    version = re.search(r"Consul v(\S+)", host.systemd.execute(str(binary), "version"))
+    return version[1] if version else ""
+
+
+def _record_binary(host: Host, source: str, version: str) -> None:
+    host.files.write(paths.CONSUL_BINARY_VERSION, f"{version} {source}", 0o600)
+    host.files.write(paths.CONSUL_BINARY_SOURCE, source, 0o600)
+
+
+def installed_version(consul: Consul, host: Host) -> str:
+    """Return the version of the binary that systemd runs; "" if an earlier release installed it."""
+    if consul.runtime == "container":
+        return ""
+    version, _, source = (host.files.read(paths.CONSUL_BINARY_VERSION) or "").partition(" ")
+    # An update removes the source, so that the binary is installed again.
+    return version if host.files.read(paths.CONSUL_BINARY_SOURCE) in (source, None) else ""
 
 
 @frozen_dataclass

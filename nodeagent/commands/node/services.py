@@ -32,9 +32,9 @@ TIMEOUT_S = 5.0  # for each request
 # The state of an instance in Consul, and the step state whose symbol the table shows for it.
 STEP_STATE_BY_HEALTH = {"passing": "done", "warning": "waiting", "critical": "failing"}
 # The HTTP statuses with which Consul rejects a name that cannot be part of a path, such as `a//b`
-# (a redirect to `a/b`), or that has control characters. Its catalogue accepts any name, from any
-# node.
-INVALID_NAME_STATUSES = (301, 400)
+# (a redirect to `a/b`, with 307 in newer builds), or that has control characters. Its catalogue
+# accepts any name, from any node.
+INVALID_NAME_STATUSES = (301, 307, 400)
 NO_SERVICES_MESSAGE = (
     "no container publishes a port; or their nodes have `services: off`, or an older nodeagent"
 )

@@ -20,8 +20,8 @@ DURATION = value_types.string_matching(r"[1-9][0-9]{0,4}[mhd]", "a duration such
 # machines are created from that file and get the image's name in their spec. Consul's Community
 # Edition gets fixes only in its newest version.
 FIRST_CONSUL_IMAGE = "hashicorp/consul:1.21"
-NEW_CONSUL_IMAGE = "hashicorp/consul:2.1"
-TESTED_CONSUL_TAG = "1.20"  # the newest in docs/tried.md
+NEW_CONSUL_IMAGE = "hashicorp/consul:2.1.0"
+TESTED_CONSUL_TAG = "1.20"  # the newest release in docs/tried.md
 
 
 @frozen_dataclass(kw_only=True)

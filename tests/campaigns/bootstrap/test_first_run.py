@@ -64,7 +64,7 @@ def machines(lab: Lab, laptop: Laptop) -> Iterator[Machines]:
                 if name == "server3":
                     repositories.install(machine, repositories.NFTABLES)
                 machine.boot()
-            for tag, binary in {"2.1": home / "consul", "1.20": None}.items():
+            for tag, binary in {"2.1.0": home / "consul", "1.20": None}.items():
                 image = f"{registry.ENDPOINT}/hashicorp/consul:{tag}"
                 registry.push(lab, images.consul_archive(binary), image)
             for machine in made.values():
@@ -186,7 +186,7 @@ def test_a_consul_that_cannot_be_pulled_or_exits_is_replaced_by_starting_over(
     laptop.must("echo 'backups: {every: 15m}' >>demo/cluster.yaml")
     said = typed(laptop, BOOTSTRAP, Exit.WAITING)
     assert "you have changed backups.every" in said
-    assert "could not pull hashicorp/consul:2.1" in said
+    assert "could not pull hashicorp/consul:2.1.0" in said
     [mirror, _] = re.findall(r"(?m)^  image: .*$", said)
     write_image(laptop, mirror.replace("MIRROR", registry.ENDPOINT))
     assert "will start over" in typed(laptop, f"{BOOTSTRAP} --plan", 0)
@@ -202,6 +202,19 @@ def test_a_consul_that_cannot_be_pulled_or_exits_is_replaced_by_starting_over(
     assert len(cluster.swarm_nodes(machines["server1"])) == 4
     assert machines["worker1"].sh("docker ps -q"), "its owner's container"
     assert "There is nothing to change" in laptop.must("nodeagent push demo")
+
+
+def test_a_later_machine_gets_the_clusters_consul_though_its_tag_has_moved(
+    laptop: Laptop, machines: Machines
+) -> None:
+    worker = machines["worker1"]
+    laptop.must("nodeagent remove demo worker1 --yes")
+    assert not cluster.inside(worker, str(paths.IMAGES)).exists()
+    exiting = images.consul_archive(laptop.home / "consul")
+    registry.push(laptop.lab, exiting, f"{registry.ENDPOINT}/hashicorp/consul:1.20")
+    laptop.must(f"nodeagent add demo worker1 {worker.address}")
+    source = str(paths.CONSUL_BINARY_SOURCE)
+    assert worker.read(source) == machines["server1"].read(source)
 
 
 def test_a_cluster_that_has_been_ready_never_starts_over(

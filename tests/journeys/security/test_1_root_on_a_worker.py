@@ -264,7 +264,8 @@ def test_a_worker_has_nothing_of_what_is_the_servers(
     assert "server token" in by_file["consul"], "in Consul's memory"
     assert "key of server1" in by_file["node.pem"], "base64 in lines"
     assert "managers' join token" in by_file["api.1.kv_?recurse"], "base64 in Consul's answer"
-    assert "managers' join token" in by_file["raft.db"]
+    raft_logs = [names for file, names in by_file.items() if file.endswith(("raft.db", ".wal"))]
+    assert any("managers' join token" in names for names in raft_logs)
 
 
 def test_the_search_finds_secrets_that_are_encoded(tmp_path: Path) -> None:

@@ -32,7 +32,7 @@ from tests.lab.observers.secret_searches import (
     socket_in,
     store,
 )
-from tests.lab.rig import host
+from tests.lab.rig import host, images
 from tests.lab.rig.host import LabError, Waiting, wait_until
 from tests.lab.rig.lab import Lab, Machine
 from tests.lab.scenarios.stolen_keys import Loot, packed
@@ -186,8 +186,9 @@ def test_a_workers_certificate_shows_no_server_to_a_node(
 
 
 @pytest.mark.xfail(
+    images.CONSUL_VERSION == images.DEBIANS_CONSUL,
     strict=True,
-    reason="CVE-2021-37219: fixed in Consul 1.8.15, 1.9.9 and 1.10.2; the lab has 1.8.7",
+    reason="CVE-2021-37219: fixed in Consul 1.8.15, 1.9.9 and 1.10.2; Debian has 1.8.7",
 )
 def test_a_workers_certificate_opens_no_raft_stream(
     lab: Lab, four: list[Machine], certificate: Path
@@ -246,7 +247,7 @@ def test_consuls_rpc_wants_a_certificate_of_this_cluster(
             assert plain.recv(100) == b"", "hung up on"
     for certificate in (None, self_signed):
         with (
-            pytest.raises(ssl.SSLError, match="BAD_CERTIFICATE"),
+            pytest.raises(ssl.SSLError, match=r"BAD_CERTIFICATE|CERTIFICATE_REQUIRED|UNKNOWN_CA"),
             greet(namespace, address, 8300, RPC_TLS, certificate) as secured,
         ):
             secured.recv(100)  # with TLS 1.3 a refusal shows on a read

@@ -23,6 +23,7 @@ from tests.lab.observers.secret_searches import (
     servers_secrets,
     workers_secrets,
 )
+from tests.lab.rig import images
 from tests.lab.rig.lab import Machine
 
 #: Where secrets may be, and on which machines each path has some; all are root's, for root alone.
@@ -43,12 +44,10 @@ ON_ALL_NODES = {
     "/var/lib/cloud/instances/*/user-data.txt.i",
     "/run/cloud-init/combined-cloud-config.json",
 }
+RAFT_LOG = "wal/*.wal" if images.CONSUL_MINOR >= (1, 20) else "raft.db"
 ALLOWED = {
     "worker": ON_ALL_NODES,
-    "server": ON_ALL_NODES
-    | {
-        "/var/lib/nodeagent/consul/data/raft/raft.db",
-    },
+    "server": ON_ALL_NODES | {f"/var/lib/nodeagent/consul/data/raft/{RAFT_LOG}"},
 }
 # It is there in some runs only: what Consul or cloud-init write later, or on some machines.
 SOMETIMES = {

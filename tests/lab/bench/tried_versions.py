@@ -63,7 +63,7 @@ def page(table: Table) -> str:
         cells = [f"passed on {day}" if day else "not tested" for day in days]
         lines.append(f"| {distribution} | {engine} | {' | '.join(cells)} |")
     newest = NEW_CONSUL_IMAGE.partition(":")[2]
-    if not any(consul.startswith(f"{newest}.") for consul in consuls):
+    if newest not in consuls:
         lines.append(f"\nNew clusters get Consul {newest}, which has not been tested.")
     if not any(row.startswith("Ubuntu") for row in table):
         lines.append("\nUbuntu 22.04 and newer meet the requirements, but have not been tested.")

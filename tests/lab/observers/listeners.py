@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from nodeagent.core import port_numbers
+from tests.lab.rig import images
 from tests.lab.rig.lab import Machine
 
 # All that listens, and on which address: "*" is any, "-" none but the machine itself.
@@ -30,6 +31,8 @@ LISTENERS = {
         ("tcp", "cluster", port_numbers.FILES_PORT, "nodeagent"),
     },
 }
+if images.CONSUL_MINOR >= (1, 14):
+    LISTENERS["server"] |= {("tcp", "-", 8503, "consul")}  # gRPC with TLS
 
 
 def listeners(machine: Machine) -> set[tuple[str, str, int, str]]:

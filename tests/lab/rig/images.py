@@ -34,6 +34,8 @@ DEBIANS_CONSUL = "1.8.7"
 _named_consul = versions.consul()
 CONSUL_VERSION = versions.version(_named_consul) if _named_consul else DEBIANS_CONSUL
 CONSUL_IMAGE = f"nodeagent-lab/consul:{CONSUL_VERSION}"
+#: Major and minor, for what differs between Debian's Consul and a named one.
+CONSUL_MINOR = tuple(map(int, CONSUL_VERSION.split(".")[:2]))
 BOX_IMAGE = "nodeagent-lab/box:1"
 SWARM_IMAGE = "nodeagent-lab/swarm:1.2.9"
 

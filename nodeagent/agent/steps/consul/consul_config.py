@@ -4,8 +4,8 @@
 keeps differences that are not worth a restart of a running Consul. Keys, tokens and recursors are
 in separate files in the same directory, which Consul reads again on a reload.
 
-The same text has to suit every Consul since 1.8, and Consul refuses to start if there is a key that
-it does not know.
+Consul refuses to start if there is a key that it does not know. The names here are those of 1.8,
+and key_names.py has those of later versions.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ import re
 from pathlib import Path
 from typing import Any
 
+from nodeagent.agent.steps.consul import key_names
 from nodeagent.agent.steps.consul.consul_state import ConsulState
 from nodeagent.agent.steps.node import dns
 from nodeagent.core import json_text, paths, port_numbers
@@ -44,8 +45,10 @@ _ALLOW_COLONS_KEY = "disable_http_unprintable_char_filter"
 _BOOTSTRAP_KEYS = ("bootstrap_expect", "autopilot")
 
 
-def render(spec: NodeSpec, address: str, hostname: str, *, serves_dns: bool = False) -> str:
-    """Return Consul's configuration, with keys that 1.8 and current versions both accept.
+def render(
+    spec: NodeSpec, address: str, hostname: str, *, serves_dns: bool = False, version: str = ""
+) -> str:
+    """Return Consul's configuration, with the key names of this version.
 
     A server never lists itself in `retry_join`: a join to itself would count as success, and the
     others would not be tried again. Names are resolved and joined by the quorum step.
@@ -84,10 +87,10 @@ def render(spec: NodeSpec, address: str, hostname: str, *, serves_dns: bool = Fa
         config["autopilot"] = {"min_quorum": spec.servers}
     if spec.is_secured:
         config |= _security_settings(config_directory(spec))
-    version = parse_consul_version.requested_version(spec.consul)
-    if version == (1, 21) and spec.swarm.mode != "native":
+    requested = parse_consul_version.requested_version(spec.consul)
+    if requested == (1, 21) and spec.swarm.mode != "native":
         config[_ALLOW_COLONS_KEY] = True
-    return as_json(config)
+    return as_json(key_names.in_config(config, version))
 
 
 def _port_settings(spec: NodeSpec) -> dict[str, int]:
@@ -110,9 +113,8 @@ def _port_settings(spec: NodeSpec) -> dict[str, int]:
 def _security_settings(directory: str) -> dict[str, Any]:
     """Return the TLS and ACL settings, which keep non-members out and limit members by token.
 
-    The names are those of 1.8, which newer versions map to their own. Keys and tokens are in
-    keys.json. Connect is off, so there is no second CA that could issue certificates
-    (docs/decisions/0007).
+    Keys and tokens are in keys.json. Connect is off, so there is no second CA that could issue
+    certificates (docs/decisions/0007).
     """
     return {
         "verify_incoming": True,
@@ -170,7 +172,13 @@ def _render_keeping_bootstrap_keys(spec: NodeSpec, state: ConsulState) -> str:
     Otherwise another number of servers in the spec would restart every server's Consul, for keys
     that it does not read any more.
     """
-    text = render(spec, state.address, state.hostname, serves_dns=state.serves_dns)
+    text = render(
+        spec,
+        state.address,
+        state.hostname,
+        serves_dns=state.serves_dns,
+        version=state.binary_version,
+    )
     try:
         present = json_text.parse(state.config or "")
         bootstrap_values = {name: present[name] for name in _BOOTSTRAP_KEYS if name in present}

@@ -44,6 +44,8 @@ class ConsulState:
 
     # Where systemd runs Consul
     binary_source: str | None = None  # the image or archive from which the binary was installed
+    binary_version: str = ""  # for key_names.py
+    keys: str = field(default="", repr=False)  # the text of keys.json
     invocation_to_restart: str | None = None  # of the unit; it has an older binary or configuration
     system_engine_drop_in: str | None = None
     metadata: MetadataAccessState = MetadataAccessState()

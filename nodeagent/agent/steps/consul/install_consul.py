@@ -14,6 +14,7 @@ from nodeagent.agent.converge.changes import (
 from nodeagent.agent.converge.consul_binary_changes import (
     ExtractConsulBinary,
     PullArchive,
+    RecordConsulBinary,
     archive_record,
     recorded_archive,
 )
@@ -76,7 +77,7 @@ def install_image_or_binary(spec: NodeSpec, state: ConsulState) -> Plan | None:
     return change(
         *mark_for_restart(state),
         UnpackProgram(archive, paths.CONSUL_BINARY),
-        WriteFile(paths.CONSUL_BINARY_SOURCE, digest, 0o600),
+        RecordConsulBinary(digest),
     )
 
 

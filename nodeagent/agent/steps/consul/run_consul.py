@@ -30,9 +30,11 @@ from nodeagent.agent.converge.changes import (
     StartContainer,
     StopUnit,
     WriteFile,
+    WriteSecret,
 )
 from nodeagent.agent.converge.consul_binary_changes import (
     LeaveSystemEngine,
+    installed_version,
     recorded_archive,
 )
 from nodeagent.agent.converge.consul_changes import ReloadConsul
@@ -42,6 +44,7 @@ from nodeagent.agent.converge.plan import Plan, Step, block, change, done, wait
 from nodeagent.agent.steps.consul import (
     block_unsafe_upgrade,
     consul_config,
+    key_names,
     metadata_access,
     unit_or_container,
 )
@@ -70,7 +73,7 @@ from nodeagent.agent.steps.consul.start_after_long_downtime import (
 from nodeagent.agent.steps.consul.validate_config import validate_new_config, with_validation_result
 from nodeagent.agent.steps.node import dns, ensure_unit
 from nodeagent.core import paths, port_numbers
-from nodeagent.core.errors import AccessDenied, NoAnswer
+from nodeagent.core.errors import AccessDenied, NoAnswer, Secret
 from nodeagent.core.versions import version_numbers
 from nodeagent.machine.consul import log as consul_log
 from nodeagent.machine.model import ConsulSelf, ContainerState
@@ -150,6 +153,8 @@ def _with_runtime_state(spec: NodeSpec, state: ConsulState, host: Host) -> Consu
         return dataclasses.replace(
             state,
             binary_source=host.files.read(paths.CONSUL_BINARY_SOURCE),
+            binary_version=installed_version(spec.consul, host),
+            keys=host.files.read(paths.CONSUL_KEYS) or "",
             invocation_to_restart=host.files.read(paths.CONSUL_RESTART_PENDING),
             system_engine_drop_in=host.files.read(paths.SYSTEM_ENGINE_DROP_IN),
             metadata=metadata_access.observe(host),
@@ -276,6 +281,9 @@ def _run_under_systemd(spec: NodeSpec, state: ConsulState, config: str) -> Plan:
     prerequisite = _check_upgrade_path(spec, state) or install_image_or_binary(spec, state)
     if prerequisite:
         return prerequisite
+    keys = key_names.in_keys(state.keys, state.binary_version)
+    if state.keys != keys:  # the step `secrets` wrote them before this binary was installed
+        return change(WriteSecret(paths.CONSUL_KEYS, Secret(keys)))
     if state.config != config:
         return validate_new_config(state, config) or _replace_config(state, config)
     metadata_plan = metadata_access.update_drop_in(spec, state.metadata)

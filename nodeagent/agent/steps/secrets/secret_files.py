@@ -20,10 +20,11 @@ from dataclasses import field
 from pathlib import Path
 
 from nodeagent.agent.converge.changes import WriteSecret
+from nodeagent.agent.converge.consul_binary_changes import installed_version
 from nodeagent.agent.converge.pending_reload import PendingReload
 from nodeagent.agent.converge.plan import Plan, Step, block, change, done
 from nodeagent.agent.converge.secret_changes import CreateNodeToken, IssueCertificate
-from nodeagent.agent.steps.consul import consul_config
+from nodeagent.agent.steps.consul import consul_config, key_names
 from nodeagent.agent.steps.consul.consul_state import read_if_private
 from nodeagent.core import json_records, json_text, paths
 from nodeagent.core.durations import DAY_S
@@ -83,6 +84,7 @@ class SecretsState:
     files: Mapping[Path, str | None] = field(default_factory=dict, repr=False)
     keyring: str | None = field(default=None, repr=False)  # Consul's own file of gossip keys
     reaches_cluster: bool = False  # Consul does; checked only if its keyring lacks our key
+    consul_version: str = ""  # for key_names.py
 
 
 def observe(spec: NodeSpec, host: Host) -> SecretsState:
@@ -119,6 +121,7 @@ def observe(spec: NodeSpec, host: Host) -> SecretsState:
         files=files,
         keyring=keyring,
         reaches_cluster=has_other_keys and _consul_reaches_cluster(host),
+        consul_version=installed_version(spec.consul, host),
     )
 
 
@@ -237,7 +240,9 @@ def _write_and_mark_reload(
 def _recovery_token(consul_keys: str | None) -> Secret | None:
     """Return the agent recovery token in keys.json; a running Consul reloads for no other token."""
     try:
-        acl_tokens = json_text.parse(consul_keys or "")["acl"]["tokens"]
+        acl_tokens = json_text.parse(key_names.in_keys(consul_keys or "", version=""))["acl"][
+            "tokens"
+        ]
         return Secret(str(acl_tokens["agent_master"]))
     except (ValueError, TypeError, KeyError):
         return None
@@ -326,7 +331,6 @@ def _key_changes(
     """Return the writes of Consul's gossip key and tokens, and of this program's `TokensFile`."""
     keys = loaded.keys
     node_token = cluster_secrets.own_token(keys, own_tokens, state.hostname)
-    # Consul 1.11 renamed agent_master and master, and still takes these names.
     acl_tokens = {"agent_master": own_tokens.recovery.reveal()}
     if node_token:
         acl_tokens["agent"] = node_token.reveal()
@@ -350,6 +354,8 @@ def _key_changes(
     changes = []
     for path, content in contents.items():
         text = json.dumps(content, indent=1) + "\n"
+        if path == paths.CONSUL_KEYS:
+            text = key_names.in_keys(text, state.consul_version)
         if state.files[path] != text:
             changes.append(WriteSecret(path, Secret(text)))
     return changes

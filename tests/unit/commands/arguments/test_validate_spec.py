@@ -119,7 +119,7 @@ def test_keys_without_earlier_user_data_may_be_of_a_cluster_with_an_older_consul
     Path("server.yaml").unlink()
     Path("worker.yaml").unlink()
     assert cli.main(["user-data", "cluster.yaml"]) == 0
-    assert "so these machines get hashicorp/consul:2.1" in capfd.readouterr().err
+    assert "so these machines get hashicorp/consul:2.1.0" in capfd.readouterr().err
 
 
 def test_a_restore_gets_the_consul_that_wrote_the_backup(

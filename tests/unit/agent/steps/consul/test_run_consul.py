@@ -321,7 +321,7 @@ HAS = ConsulState(
 STOPPED = replace(HAS, agent=None, unit=Unit("loaded", "inactive", "", "enabled"))
 MARK_RESTART = "do write /run/nodeagent/consul-restart-pending"
 PUT = f"do put the program of {ARCHIVE} at /var/lib/nodeagent/consul/bin/consul"
-RECORD_SOURCE = "do write /var/lib/nodeagent/consul/bin/consul.sha256"
+RECORD_SOURCE = "do record the version of Consul's program"
 
 
 @pytest.mark.parametrize(
