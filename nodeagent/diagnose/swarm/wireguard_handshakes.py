@@ -93,7 +93,7 @@ def _dropped_finding(facts: Facts, handshakes: Handshakes) -> Finding:
             tunnel_probe.ADVICE,
         ),
         look=("nft list ruleset",),
-        explains=("swarm.overlay", "host.net.firewall"),
+        explains=("swarm.overlay",),
     )
 
 

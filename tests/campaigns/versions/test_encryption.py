@@ -186,6 +186,7 @@ def test_push_switches_nothing_while_packets_are_dropped_and_then_loses_no_reque
 def test_nothing_is_in_the_clear_while_nodes_join_reboot_and_leave(site: Site) -> None:
     with wire.listening(site.lab, WORD) as seen, asking(site.lab, site.server.address):
         site.spare.boot()
+        site.spare.wait_booted(TIMEOUT_S)
         site.spare.sh("apt-get -q update && apt-get -qy install nftables", timeout_s=TIMEOUT_S)
         admit_by_interface(site.spare)
         with futures.ThreadPoolExecutor(1) as pool:

@@ -101,7 +101,8 @@ def test_a_rotation_replaces_the_ca_and_trusts_both_meanwhile(four: list[Machine
     with undisturbed(four):
         rotate(four[2], "ca")
     assert show(NODE_PEM) == "welcome"
-    assert show("/root/old.pem") == "refused: SSLV3_ALERT_BAD_CERTIFICATE"
+    alerts = ("SSLV3_ALERT_BAD_CERTIFICATE", "TLSV1_ALERT_UNKNOWN_CA")  # by the version of Go
+    assert show("/root/old.pem") in [f"refused: {alert}" for alert in alerts]
     authorities = {tuple(secrets_of(machine)["authorities"]) for machine in four}
     assert len(authorities) == 1
     assert len(next(iter(authorities))) == 1
