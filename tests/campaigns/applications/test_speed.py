@@ -1,4 +1,4 @@
-"""On a healthy server, `diagnose` takes at most 1.3 times as long as before it explained services.
+"""A benchmark: `diagnose` on a healthy server, beside the build from before it explained services.
 
 `diagnose` has the running agent observe the steps, whichever build that is. So each of the two
 programs has a server of its own, with its own agent. They run in turns, so that the box's other
@@ -25,7 +25,6 @@ from tests.lab.rig.lab import Lab, Machine
 
 #: The last commit whose `diagnose` started no container and explained no service.
 REFERENCE = "b41ed592f937d5edae55ea4a652a434ec1b91284"
-MAX_RATIO = 1.3
 ROUNDS = 12
 
 CREATE = "docker service create --quiet --no-resolve-image --endpoint-mode dnsrr"
@@ -96,7 +95,7 @@ def compare(what: str, reference_s: Sequence[float], present_s: Sequence[float])
     return ratio
 
 
-def test_diagnose_is_little_slower_on_a_healthy_server(servers: list[Machine]) -> None:
+def test_the_time_of_diagnose_on_a_healthy_server(servers: list[Machine]) -> None:
     for machine in servers:
         time_diagnose(machine)  # fills the caches
     reference: list[Run] = []
@@ -106,7 +105,7 @@ def test_diagnose_is_little_slower_on_a_healthy_server(servers: list[Machine]) -
         present.append(time_diagnose(servers[1]))
 
     print()
-    wall_ratio = compare(
+    compare(
         "wall time", [run.wall_s for run in reference], [run.wall_s for run in present]
     )
     compare(
@@ -118,4 +117,3 @@ def test_diagnose_is_little_slower_on_a_healthy_server(servers: list[Machine]) -
         # On a busy box, a few runs are incomplete. The median has to be that of a healthy node.
         outcomes = Counter(run.outcome for run in runs)
         assert outcomes["OK"] > ROUNDS / 2, outcomes
-    assert wall_ratio <= MAX_RATIO

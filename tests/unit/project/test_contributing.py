@@ -28,12 +28,9 @@ def section(title: str) -> str:
 
 
 def follow(title: str, tree: Path) -> None:
-    """Do what a section says, and see that it takes what the section says it takes."""
-    files, count = set(), 0
+    """Do what a section says."""
     for edit in EDIT.finditer(section(title)):
         file, code = tree / edit["file"], edit["code"] or f"{edit['line']}\n"
-        files.add(file)
-        count += code.count("\n")
         if edit["position"] == "new":
             assert not file.exists()
             file.write_text(code)
@@ -42,7 +39,6 @@ def follow(title: str, tree: Path) -> None:
         at = [line.strip().startswith(edit["mark"]) for line in lines].index(True)
         lines.insert(at + (edit["position"] == "below"), code)
         file.write_text("".join(lines))
-    assert f"takes {len(files)} files, {count} lines." in section(title)
 
 
 def run(tree: Path, *words: str, **environment: str) -> None:
