@@ -1,6 +1,7 @@
 """Machines in memory that do what the scripts of the laptop's verbs say, and that laptop.
 
-tests/journeys/laptop runs the same scripts on real machines.
+tests/contract/test_push_scripts.py holds them to the scripts of `push`, and tests/journeys/laptop
+runs all scripts on real machines.
 """
 
 from __future__ import annotations
