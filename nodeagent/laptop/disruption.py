@@ -13,6 +13,7 @@ from dataclasses import field, replace
 from nodeagent.core.errors import HostError, RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop.machine_lists.machine_list import Target
+from nodeagent.laptop.push import on_node
 from nodeagent.laptop.ssh import node_state
 from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
 from nodeagent.machine.docker.responses import (
@@ -21,15 +22,14 @@ from nodeagent.machine.docker.responses import (
     parse_swarm_task,
 )
 from nodeagent.machine.model import JsonObject, short_hostname
-from nodeagent.machine.ssh import remote_programs
 from nodeagent.machine.ssh.remote_script import script_for
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.shared.disruption import local_data, quorum_and_data_rules
 from nodeagent.shared.disruption.mounts_that_count_as_data import SharedStorage
 from nodeagent.shared.disruption.quorum_and_data_rules import FORCE_ADVICE, ClusterView, Disruption
 
-CLUSTER_SCRIPT = script_for(remote_programs.cluster_state)
-STORAGE_SCRIPT = script_for(remote_programs.storage)
+CLUSTER_SCRIPT = script_for(on_node.cluster_state)
+STORAGE_SCRIPT = script_for(on_node.storage)
 _VOTER = re.compile(r"(?m)^(\S+) +\S+ +\S+ +(?:leader|follower) +true\b")
 _ALIVE_MEMBER = re.compile(r"(?m)^(\S+) +(\S+):\d+ +alive\b")
 

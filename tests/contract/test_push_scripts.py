@@ -93,7 +93,9 @@ def test_each_script_of_a_push_does_what_its_copy_does(
     }
     simulate, compared, differences = Shell._change, Counter[str](), []
 
-    def both(shell: Shell, node: Node, script: str, arguments: tuple[str, ...], stdin: bytes) -> int:
+    def both(
+        shell: Shell, node: Node, script: str, arguments: tuple[str, ...], stdin: bytes
+    ) -> int:
         if script not in names:
             return simulate(shell, node, script, arguments, stdin)
         real = really_run(tmp_path, node, script, arguments, stdin)

@@ -9,13 +9,13 @@ from nodeagent.core import json_text
 from nodeagent.core.control_characters import one_line
 from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.laptop.adoption import on_node
 from nodeagent.machine.docker.responses import parse_swarm_node
 from nodeagent.machine.model import JsonObject, short_hostname
-from nodeagent.machine.ssh import remote_programs
 from nodeagent.machine.ssh.remote_script import script_for
 from nodeagent.machine.swarm.nodes import SwarmNode
 
-INSPECT_SCRIPT = script_for(remote_programs.swarm_member)
+INSPECT_SCRIPT = script_for(on_node.swarm_member)
 _MAX_VALUE_LENGTH = 100  # characters of a name or a version that a machine reports
 
 

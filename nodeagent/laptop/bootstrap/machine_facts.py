@@ -16,15 +16,15 @@ from nodeagent.core import file_limits, json_records, json_text
 from nodeagent.core.control_characters import one_line
 from nodeagent.core.errors import HostError, SpecError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.laptop.bootstrap import on_node
 from nodeagent.machine.model import Interface, short_hostname
-from nodeagent.machine.ssh import remote_programs
 from nodeagent.machine.ssh.remote_script import script_for
 from nodeagent.spec import document
 from nodeagent.spec.address import interface_with_address
 from nodeagent.spec.keys_and_defaults import top_level
 from nodeagent.spec.spec import Role
 
-INSPECT_SCRIPT = script_for(remote_programs.machine_facts)
+INSPECT_SCRIPT = script_for(on_node.machine_facts)
 MAX_PORT = 65535
 
 

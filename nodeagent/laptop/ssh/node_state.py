@@ -13,15 +13,15 @@ from nodeagent.core.errors import HostError, RefusedError, WrongMachine
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop.bootstrap.machine_facts import top_level_value
 from nodeagent.laptop.machine_lists.machine_list import Target
+from nodeagent.laptop.push import on_node
 from nodeagent.laptop.ssh.install_and_wait import NodeStatus
 from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
 from nodeagent.laptop.timeouts_and_retries import COMMAND_TIMEOUT_S
-from nodeagent.machine.ssh import remote_programs
 from nodeagent.machine.ssh.remote_script import script_for
 from nodeagent.shared.records.adoption import Adoption
 
-INSPECT_SCRIPT = script_for(remote_programs.node_state)
-SERVICES_SCRIPT = script_for(remote_programs.task_counts)
+INSPECT_SCRIPT = script_for(on_node.node_state)
+SERVICES_SCRIPT = script_for(on_node.task_counts)
 CLUSTER_STATUS_SCRIPT = "nodeagent status --cluster --json"
 
 

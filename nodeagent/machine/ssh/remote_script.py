@@ -1,26 +1,29 @@
-"""Builds what runs on another machine: the command line, and scripts of remote_programs.py."""
+"""Makes a script for another machine of a function; remote_programs.py says what it may use."""
 
 from __future__ import annotations
 
 import inspect
 import re
 import shlex
+import sys
 from collections.abc import Callable, Sequence
 
 from nodeagent.core import paths
 from nodeagent.machine.ssh import remote_programs
 from nodeagent.machine.ssh.login import DEFAULT_USER
 
+_OWN_IMPORT = re.compile(r"^from nodeagent\S* import (\([^)]*\)|.*)\n", re.MULTILINE)
+
 
 def script_for(program: Callable[[], object]) -> str:
     """Return a script that prints the function's result as JSON, and needs nothing but Python."""
-    source = inspect.getsource(remote_programs)
+    modules = dict.fromkeys((remote_programs, sys.modules[program.__module__]))
+    source = _OWN_IMPORT.sub("", "\n".join(map(inspect.getsource, modules)))
     names = sorted(set(re.findall(r"\bpaths\.([A-Z_]+)", source)))
     paths_class = "class paths:\n"
     for name in names:
         paths_class += f"    {name} = {str(getattr(paths, name))!r}\n"
-    source = source.replace("from nodeagent.core import paths\n", paths_class)
-    return f"{source}\nprint(json.dumps({program.__name__}()))\n"
+    return f"{paths_class}{source}\nprint(json.dumps({program.__name__}()))\n"
 
 
 def remote_command(destination: str, script: str, arguments: Sequence[str]) -> str:

@@ -85,14 +85,13 @@ def time_diagnose(machine: Machine) -> Run:
     return run
 
 
-def compare(what: str, reference_s: Sequence[float], present_s: Sequence[float]) -> float:
-    """Print the median and the range of both, and return the ratio of the medians."""
+def compare(what: str, reference_s: Sequence[float], present_s: Sequence[float]) -> None:
+    """Print the median and the range of both, and the ratio of the medians."""
     for name, times_s in ((REFERENCE[:8], reference_s), ("this tree", present_s)):
         spread = f"{min(times_s):.2f} to {max(times_s):.2f}"
         print(f"{what}, {name}: {statistics.median(times_s):.2f} s ({spread})")
     ratio = statistics.median(present_s) / statistics.median(reference_s)
     print(f"{what}: {ratio:.2f} times")
-    return ratio
 
 
 def test_the_time_of_diagnose_on_a_healthy_server(servers: list[Machine]) -> None:
@@ -105,9 +104,7 @@ def test_the_time_of_diagnose_on_a_healthy_server(servers: list[Machine]) -> Non
         present.append(time_diagnose(servers[1]))
 
     print()
-    compare(
-        "wall time", [run.wall_s for run in reference], [run.wall_s for run in present]
-    )
+    compare("wall time", [run.wall_s for run in reference], [run.wall_s for run in present])
     compare(
         "processor time",
         [run.processor_s for run in reference],

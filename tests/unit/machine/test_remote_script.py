@@ -7,13 +7,13 @@ from types import SimpleNamespace
 import pytest
 
 from nodeagent.core import paths
-from nodeagent.machine.ssh import remote_programs
+from nodeagent.laptop.bootstrap import on_node
 from nodeagent.machine.ssh.remote_script import script_for
 
 
 def test_a_script_starts_under_python_3_6_and_without_nodeagent() -> None:
     """The machine then says that its Python is too old, instead of failing with a traceback."""
-    module = ast.parse(script_for(remote_programs.machine_facts), feature_version=(3, 6))
+    module = ast.parse(script_for(on_node.machine_facts), feature_version=(3, 6))
     for node in ast.walk(module):
         assert getattr(node, "module", None) in (None, "typing", "urllib.parse")
         if isinstance(node, (ast.FunctionDef, ast.arg)):
@@ -39,8 +39,8 @@ def test_which_machine_may_start_over(
     files: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, is_unused: bool
 ) -> None:
     moved = SimpleNamespace(**{name: tmp_path / name for name in dir(paths) if name.isupper()})
-    monkeypatch.setattr(remote_programs, "paths", moved)
+    monkeypatch.setattr(on_node, "paths", moved)
     for file in files.split():
         (tmp_path / file).parent.mkdir(exist_ok=True)
         (tmp_path / file).touch()
-    assert remote_programs._is_unused() == is_unused
+    assert on_node._is_unused() == is_unused

@@ -1,0 +1,103 @@
+"""What `bootstrap` and `add` find out on a machine before they change it.
+
+It runs there by itself: machine/ssh/remote_programs.py says what it may use.
+"""
+
+import glob
+import os
+import platform
+import re
+import shutil
+import sys
+from typing import Any
+
+from nodeagent.core import paths
+from nodeagent.machine.ssh.remote_programs import (
+    ask_running_engine,
+    file_size,
+    has_ufw,
+    list_interfaces,
+    listening_ports,
+    output_of,
+    read_text,
+)
+
+_PRIVATE_ADDRESS_URL = "http://169.254.169.254/metadata/v1/interfaces/private/0/ipv4/address"
+_DATA_ROOT = "/var/lib/docker"
+_DOCKER_SNAP = "snap.docker.dockerd.service"
+_ENGINE_PACKAGES = ("docker.io", "docker-ce", "moby-engine")
+
+
+def machine_facts() -> "dict[str, Any]":
+    """Return the fields of `MachineFacts`, for `bootstrap`."""
+    import urllib.request
+
+    try:
+        private_address = urllib.request.urlopen(_PRIVATE_ADDRESS_URL, timeout=2).read(64).decode()
+    except (OSError, ValueError):
+        private_address = ""
+    return {
+        "hostname": platform.node(),
+        "interfaces": list_interfaces(),
+        "private_address": private_address,
+        "lacks_packages": os.path.exists(paths.PACKAGES_PENDING),
+        "processor": platform.machine(),
+        "python": sys.version_info[:2],
+        "linux": re.findall("[0-9]+", platform.release())[:2],
+        "can_have_nft": os.path.exists(paths.NFT) or bool(shutil.which("apt-get")),
+        "has_wireguard": _has_wireguard(),
+        "baked": read_text(paths.BAKED),
+        "spec": read_text(paths.SPEC),
+        "ports": listening_ports(),
+        "has_ufw": has_ufw(),
+        "is_booting": os.path.exists(paths.CLOUD_INIT_ENABLED)
+        and not os.path.exists(paths.CLOUD_INIT_RESULT),
+        "is_unused": _is_unused(),
+        "docker": _docker(),
+    }
+
+
+def _is_unused() -> bool:
+    """Whether nodeagent has neither brought this machine into a Swarm, nor keeps data of one."""
+    if os.path.exists(paths.DISKS) and not os.path.exists(paths.IDENTITY):
+        return False  # the disk with its state is not mounted
+    files = (paths.SWARM_MODE, paths.ADOPTED, paths.RESTORING)
+    directories = (paths.BACKUPS, paths.RECOVERY_COPIES, paths.QUARANTINE, paths.RESTORE_FILES)
+    has_contents = any(glob.glob(f"{directory}/*") for directory in directories)
+    return not has_contents and not any(map(os.path.exists, files))
+
+
+def _docker() -> "dict[str, Any]":
+    """Return the fields of `DockerFacts`. An Engine that is off stays off."""
+    dockerd = shutil.which("dockerd", path=f"{os.environ.get('PATH', '')}:/usr/sbin:/usr/bin")
+    info = ask_running_engine("/info") or {}
+    swarm = info.get("Swarm") or {}
+    version = info.get("ServerVersion", "")
+    is_in_swarm = swarm.get("LocalNodeState", "inactive") != "inactive"
+    if dockerd and not info:
+        version = "".join(re.findall(r"version ([^\s,]+)", output_of(dockerd, "--version"))[:1])
+        data_root = re.findall(r'"data-root"\s*:\s*"([^"]+)"', read_text(paths.DAEMON_JSON))
+        is_in_swarm = os.path.exists(f"{[*data_root, _DATA_ROOT][0]}/swarm/docker-state.json")
+    packages = [
+        name for name in _ENGINE_PACKAGES if file_size(f"/var/lib/dpkg/info/{name}.md5sums")
+    ]
+    return {
+        "is_installed": bool(dockerd),
+        "can_be_installed": bool(shutil.which("apt-get")),
+        "version": version,
+        "package": "".join(packages[:1]),
+        "is_snap": not dockerd and os.path.exists(f"{paths.UNITS}/{_DOCKER_SNAP}"),
+        "is_running": bool(info),
+        "containers": info.get("ContainersRunning", 0),
+        "is_in_swarm": is_in_swarm,
+        "managers": [each["Addr"].partition(":")[0] for each in swarm.get("RemoteManagers") or ()],
+        "vxlan_port": (swarm.get("Cluster") or {}).get("DataPathPort", 0),
+    }
+
+
+def _has_wireguard() -> bool:
+    """Try it in a network namespace that ends with the command, so the machine stays as it is."""
+    create = "ip link add probe type wireguard && echo yes"
+    return "yes" in output_of(
+        "unshare", "--net", "sh", "-c", f"PATH=$PATH:/usr/sbin:/sbin; {create}"
+    )
