@@ -5,6 +5,8 @@ damaged, or come from an older or a newer release:
 
 - A key that the dataclass lacks is ignored, and a field that the JSON lacks gets its default.
 - A value of the wrong type, or a missing field without a default, makes the whole record invalid.
+
+The types for the JSON of other programs' APIs are declared with `JsonView`.
 """
 
 from __future__ import annotations
@@ -14,7 +16,8 @@ import functools
 import json
 import types
 import typing
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from functools import cached_property
 from typing import Annotated, Any, Literal, NamedTuple, TypeVar, cast
 
 from nodeagent.core import json_text
@@ -134,3 +137,89 @@ def _expect(json_type: type[Record], value: object, key: str) -> Record:
     if type(value) is not json_type:  # for isinstance, True would be an int
         raise ValueError(f"{key} is of type {type(value).__name__}, not {json_type.__name__}")
     return value
+
+
+# -- Declares typed attributes for a JSON object of another program's API.
+#
+#     class Mount(JsonView):
+#         source = text("Source")
+#         driver = text("VolumeOptions.DriverConfig.Name")
+#
+# An attribute is read when it is first used, so a long list of objects costs next to nothing. If
+# its key is missing, null or of another type, it has its empty value: Go leaves empty values out,
+# and no answer may cause a traceback.
+
+T = TypeVar("T")
+NANOSECONDS = 1e9  # in a second
+
+
+class JsonView:
+    """A JSON object. `data` has all of it, to be compared or sent back; it may hold passwords."""
+
+    def __init__(self, data: object = None) -> None:
+        if isinstance(data, JsonView):
+            data = data.data
+        self.data: dict[str, Any] = data if isinstance(data, dict) else {}
+
+    def __bool__(self) -> bool:
+        return bool(self.data)
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, type(self)) and self.data == other.data
+
+    def __repr__(self) -> str:
+        return f"{type(self).__name__}({self.data.get('ID', '')})"
+
+
+def attribute(path: str, convert: Callable[[Any], T]) -> cached_property[T]:
+    """Declare the value at a path of keys such as `Spec.Name`; `convert` gets None if it has none.
+
+    With a view's class for `convert`, the attribute is a view of that part.
+    """
+
+    def read(view: JsonView) -> T:
+        value: Any = view.data
+        for key in path.split("."):
+            value = value.get(key) if isinstance(value, dict) else None
+        return convert(value)
+
+    return cached_property(read)
+
+
+def text(path: str, default: str = "") -> cached_property[str]:
+    return attribute(path, lambda value: value if value and isinstance(value, str) else default)
+
+
+def number(path: str, default: int = 0) -> cached_property[int]:
+    return attribute(path, lambda value: value if isinstance(value, int) else default)
+
+
+def seconds(path: str, default: float = 0.0) -> cached_property[float]:
+    """Declare a duration of Go, which JSON has in nanoseconds."""
+    return attribute(path, lambda value: value / NANOSECONDS if isinstance(value, int) else default)
+
+
+def flag(path: str) -> cached_property[bool]:
+    return attribute(path, bool)
+
+
+def is_present(path: str) -> cached_property[bool]:
+    """Declare whether there is a value at all, even an empty one."""
+    return attribute(path, lambda value: value is not None)
+
+
+def mapping(path: str) -> cached_property[dict[str, Any]]:
+    return attribute(path, lambda value: value if isinstance(value, dict) else {})
+
+
+def texts(path: str) -> cached_property[list[str]]:
+    return attribute(path, lambda value: _members(value, str))
+
+
+def views(path: str, view: Callable[[Any], T]) -> cached_property[list[T]]:
+    """Declare a list of objects."""
+    return attribute(path, lambda value: [view(each) for each in _members(value, dict)])
+
+
+def _members(value: object, kind: type[T]) -> list[T]:
+    return [each for each in value if isinstance(each, kind)] if isinstance(value, list) else []

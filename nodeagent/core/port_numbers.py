@@ -1,9 +1,12 @@
-"""The ports of the Engine, the Swarm, Consul and the agent.
+"""The ports of the Engine, the Swarm, Consul and the agent, and the addresses of all nodes."""
 
-docs/security.md says which of them a firewall has to let through.
-"""
+from __future__ import annotations
 
 from nodeagent.core import paths
+
+# -- The ports of the Engine, the Swarm, Consul and the agent.
+#
+# docs/security.md says which of them a firewall has to let through.
 
 ENGINE_PORT = 2376  # an Engine of a classic Swarm, with TLS: IANA's `docker-s`
 CLASSIC_MANAGER_PORT = 4000  # where managers serve the Docker API for the whole cluster
@@ -33,3 +36,14 @@ CONSUL_HTTP = f"127.0.0.1:{CONSUL_HTTP_PORT}"
 FILES_PORT = 8310  # TCP: the program and Consul's image, for new machines; UDP: port knocking
 # UDP. Firewalls have it open for port knocking already, which nftables sees before WireGuard does.
 WIREGUARD_PORT = FILES_PORT
+
+
+# -- The addresses that are the same on every node: those of DNS and of the metadata service.
+
+DNS_ADDRESS = "169.254.53.53"  # for containers; link-local, so no router forwards it
+
+# Where most clouds have their metadata service, DigitalOcean among them
+# (https://docs.digitalocean.com/products/droplets/how-to/access-metadata/).
+METADATA_ADDRESS = "169.254.169.254"
+#: The others are Scaleway's and Alibaba's, as cloud-init has them (DataSourceScaleway, …AliYun).
+METADATA_ADDRESSES = (METADATA_ADDRESS, "169.254.42.42", "100.100.100.200")

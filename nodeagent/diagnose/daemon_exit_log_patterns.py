@@ -15,7 +15,7 @@ import shlex
 from collections.abc import Iterable
 
 from nodeagent.core import error_texts, paths
-from nodeagent.core.short_text import shorten
+from nodeagent.core.redaction import shorten
 from nodeagent.machine.docker import dockerd_command_line
 
 MAX_CAUSE_LENGTH = 110  # characters

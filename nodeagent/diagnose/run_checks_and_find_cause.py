@@ -17,7 +17,7 @@ import traceback
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 
-from nodeagent.core.short_text import shorten
+from nodeagent.core.redaction import shorten
 from nodeagent.diagnose.agent.step_findings import (
     is_agent_blocked,
     layers_to_repair,

@@ -18,9 +18,9 @@ from typing import IO
 import yaml
 
 from nodeagent.core.control_characters import one_line
-from nodeagent.core.durations import format_time
 from nodeagent.core.errors import Exit, HostError, RefusedError, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.core.quantities import format_time
 from nodeagent.core.redaction import redact
 from nodeagent.laptop import push_restic_credentials
 from nodeagent.laptop.bootstrap import bootstrap as bootstrap_verb

@@ -11,7 +11,7 @@ import re
 from collections.abc import Iterator
 from typing import Any
 
-from nodeagent.core.dns_and_metadata_addresses import DNS_ADDRESS
+from nodeagent.core.port_numbers import DNS_ADDRESS
 from nodeagent.spec import daemon_json_schema
 
 _SET_FOR_CLASSIC = "nodeagent sets it for a classic Swarm, and a native Swarm excludes it"

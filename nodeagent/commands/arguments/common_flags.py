@@ -9,8 +9,8 @@ import time
 from pathlib import Path
 
 from nodeagent.core import paths
-from nodeagent.core.durations import duration_s
 from nodeagent.core.errors import UsageError
+from nodeagent.core.quantities import duration_s
 
 PLAN_HELP = "show what would be done; change nothing"
 

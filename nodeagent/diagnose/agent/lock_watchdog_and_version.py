@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from nodeagent.core import paths
-from nodeagent.core.short_text import shorten
+from nodeagent.core.redaction import shorten
 from nodeagent.diagnose.agent.files_and_permissions import AGENT
 from nodeagent.diagnose.collect import since_boot_s
 from nodeagent.diagnose.common_facts import CLOCK, STATUS, UNITS

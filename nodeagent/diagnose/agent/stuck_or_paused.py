@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from nodeagent.core import paths
-from nodeagent.core.short_text import shorten
+from nodeagent.core.redaction import shorten
 from nodeagent.diagnose.agent.files_and_permissions import check_secrets
 from nodeagent.diagnose.agent.lock_watchdog_and_version import is_agent_active
 from nodeagent.diagnose.agent.step_findings import (

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import difflib
 
-from nodeagent.core.short_text import shorten
+from nodeagent.core.redaction import shorten
 from nodeagent.diagnose.baseline.capture_files import EMPTY_TEXT
 from nodeagent.diagnose.baseline.compare_snapshots import Difference, Item
 

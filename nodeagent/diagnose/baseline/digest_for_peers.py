@@ -14,10 +14,9 @@ import zlib
 
 from nodeagent.core import json_text
 from nodeagent.core.control_characters import one_line
-from nodeagent.core.dns_and_metadata_addresses import DNS_ADDRESS
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.core.redaction import redact
-from nodeagent.core.short_text import shorten
+from nodeagent.core.port_numbers import DNS_ADDRESS
+from nodeagent.core.redaction import redact, shorten
 from nodeagent.diagnose.baseline import change_topics, describe_change
 from nodeagent.diagnose.baseline.changes_as_json import ReportedChange
 from nodeagent.diagnose.baseline.compare_snapshots import ENGINE_BRIDGE, Difference, Item, Snapshot

@@ -16,8 +16,8 @@ from dataclasses import replace
 from enum import IntEnum
 
 from nodeagent.core import paths
-from nodeagent.core.durations import format_time
 from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.core.quantities import format_time
 from nodeagent.diagnose.baseline.changes_as_json import ReportedChange
 from nodeagent.diagnose.baseline.choose_baseline import BaselineChanges, read_changes
 from nodeagent.diagnose.common_facts import HOST_NAME

@@ -7,8 +7,8 @@ from dataclasses import replace
 from typing import Any
 
 from nodeagent.core import paths
-from nodeagent.core.durations import DAY_S
 from nodeagent.core.errors import HostError
+from nodeagent.core.quantities import DAY_S
 from nodeagent.diagnose.agent.query_steps import query_step_states
 from nodeagent.diagnose.baseline import changes_as_json, choose_baseline, digest_for_peers
 from nodeagent.diagnose.baseline.compare_snapshots import compare

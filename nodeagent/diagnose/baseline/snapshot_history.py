@@ -10,8 +10,8 @@ from dataclasses import field, replace
 from typing import Any, NamedTuple
 
 from nodeagent.core import json_text
-from nodeagent.core.durations import DAY_S
 from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.core.quantities import DAY_S
 from nodeagent.diagnose.baseline.compare_snapshots import Difference, Item, Snapshot, compare
 
 FORMAT = 1

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from nodeagent.core import paths
-from nodeagent.core.durations import DAY_S
+from nodeagent.core.quantities import DAY_S
 from nodeagent.diagnose.agent.step_findings import wake_agent_command
 from nodeagent.diagnose.common_facts import CLOCK, SPEC
 from nodeagent.diagnose.consul.findings import (

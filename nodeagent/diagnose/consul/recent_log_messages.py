@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from typing import TypedDict
 
 from nodeagent.core import paths
-from nodeagent.core.short_text import shorten
+from nodeagent.core.redaction import shorten
 from nodeagent.diagnose.collect import Context, FactSource
 from nodeagent.diagnose.common_facts import CLOCK
 from nodeagent.diagnose.consul.read_api import is_consul_down

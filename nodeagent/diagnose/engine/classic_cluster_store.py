@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterator
 
 from nodeagent.core import paths
-from nodeagent.core.short_text import shorten
+from nodeagent.core.redaction import shorten
 from nodeagent.diagnose.agent.step_findings import step_findings
 from nodeagent.diagnose.common_facts import CLOCK
 from nodeagent.diagnose.engine.classic_tls_port import CLASSIC_PORT

@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import TypedDict
 
 from nodeagent.core import paths
-from nodeagent.core.durations import DAY_S
+from nodeagent.core.quantities import DAY_S
 from nodeagent.diagnose.agent.step_findings import StepFilter, step_findings
 from nodeagent.diagnose.collect import Context, FactSource
 from nodeagent.diagnose.common_facts import CLOCK

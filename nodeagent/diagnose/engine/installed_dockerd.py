@@ -7,7 +7,7 @@ from typing import TypedDict
 
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
-from nodeagent.core.short_text import shorten
+from nodeagent.core.redaction import shorten
 from nodeagent.diagnose.collect import Context, FactSource, since_boot_s
 from nodeagent.diagnose.engine.daemon_json.read_file import CLOCK_TOLERANCE_S
 from nodeagent.diagnose.engine.read_unit import show_unit

@@ -7,7 +7,7 @@ from typing import TypedDict
 
 from nodeagent.agent.steps.engine.engine_state import ROUTINE_LOG_LINE, STARTUP_LINE
 from nodeagent.core import paths
-from nodeagent.core.short_text import shorten
+from nodeagent.core.redaction import shorten
 from nodeagent.diagnose.collect import Context, FactSource
 from nodeagent.diagnose.engine.daemon_json.read_file import CLOCK_TOLERANCE_S, OPTIONS_FILE
 from nodeagent.diagnose.engine.read_unit import is_engine_running, unit_event_time

@@ -13,7 +13,7 @@ from typing import Any
 
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
-from nodeagent.core.short_text import shorten
+from nodeagent.core.redaction import shorten
 from nodeagent.diagnose.collect import Context
 
 SOCKET = f"unix:{paths.ENGINE_SOCKET}:"

@@ -7,9 +7,9 @@ from collections.abc import Iterator
 from typing import Any, TypedDict
 
 from nodeagent.core import paths
-from nodeagent.core.dns_and_metadata_addresses import METADATA_ADDRESS
-from nodeagent.core.durations import format_duration, format_time
 from nodeagent.core.errors import HostError
+from nodeagent.core.port_numbers import METADATA_ADDRESS
+from nodeagent.core.quantities import format_duration, format_time
 from nodeagent.diagnose.collect import Context, FactSource
 from nodeagent.diagnose.common_facts import CLOCK
 from nodeagent.diagnose.engine.find_data_root import data_root

@@ -14,7 +14,7 @@ from typing import Any, TypedDict, cast
 from nodeagent.agent.steps.node import check_data_mounts
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
-from nodeagent.core.sizes import GIB, format_size
+from nodeagent.core.quantities import GIB, format_size
 from nodeagent.diagnose.collect import Context, FactSource
 from nodeagent.diagnose.engine.big_container_logs import BIG_LOGS, BigLog
 from nodeagent.diagnose.engine.docker_info import running_info

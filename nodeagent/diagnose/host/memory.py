@@ -8,7 +8,7 @@ from dataclasses import replace
 from datetime import datetime, timezone
 from typing import TypedDict
 
-from nodeagent.core.sizes import format_size
+from nodeagent.core.quantities import format_size
 from nodeagent.diagnose.collect import Context, FactSource
 from nodeagent.diagnose.common_facts import CLOCK, UNITS
 from nodeagent.diagnose.run_checks_and_find_cause import BROKEN_WITHOUT_CLUSTER

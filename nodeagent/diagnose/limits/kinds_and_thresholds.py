@@ -21,7 +21,7 @@ from nodeagent.core.error_texts import (
     NO_SPACE,
 )
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.core.sizes import MIB
+from nodeagent.core.quantities import MIB
 
 NEAR_SHARE = 0.9  # of a limit: a lower use is not recorded, unless something was refused
 RECENT_S = 300.0  # an error or a kill that is older says nothing of now

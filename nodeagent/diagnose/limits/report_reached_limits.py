@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import fields
 
 from nodeagent.core import paths
-from nodeagent.core.sizes import format_size
+from nodeagent.core.quantities import format_size
 from nodeagent.diagnose.host.disks import BROKEN_WITHOUT_DISK
 from nodeagent.diagnose.host.forwarding_sysctls import KERNEL_SETTINGS
 from nodeagent.diagnose.limits.how_to_raise import advise

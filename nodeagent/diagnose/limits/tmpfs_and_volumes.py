@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from nodeagent.core.errors import HostError
-from nodeagent.core.sizes import MIB
+from nodeagent.core.quantities import MIB
 from nodeagent.diagnose.collect import Context
 from nodeagent.diagnose.engine.find_data_root import data_root
 from nodeagent.diagnose.limits import proc_counters

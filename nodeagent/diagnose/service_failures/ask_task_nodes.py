@@ -18,7 +18,7 @@ from nodeagent.agent.features.service_failures.size_limits import (
     MAX_EXAMINED,
 )
 from nodeagent.core.errors import HostError
-from nodeagent.core.short_text import safe_line
+from nodeagent.core.redaction import safe_line
 from nodeagent.diagnose.service_failures.failure_types import join_names, on_node
 from nodeagent.machine import polling
 from nodeagent.machine.model import ABSENT, Op, short_hostname

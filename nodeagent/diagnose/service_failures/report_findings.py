@@ -6,8 +6,8 @@ import shlex
 from collections.abc import Iterator
 
 from nodeagent.core import json_records
-from nodeagent.core.durations import format_time
-from nodeagent.core.short_text import safe_line
+from nodeagent.core.quantities import format_time
+from nodeagent.core.redaction import safe_line
 from nodeagent.diagnose.common_facts import CLOCK, HOST_NAME
 from nodeagent.diagnose.engine.findings import REQUIRES_ENGINE
 from nodeagent.diagnose.service_failures import read_services

@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 
 from nodeagent.agent.features.service_failures.swarm_lookup import Swarm
-from nodeagent.core.sizes import MIB
+from nodeagent.core.quantities import MIB
 from nodeagent.diagnose.service_failures.failure_types import (
     Obstacle,
     join_names,

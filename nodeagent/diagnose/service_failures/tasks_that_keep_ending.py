@@ -15,7 +15,7 @@ from nodeagent.agent.features.service_failures.crash_loops import (
     unresolved_failures,
 )
 from nodeagent.agent.features.service_failures.swarm_lookup import Swarm
-from nodeagent.core.durations import format_duration
+from nodeagent.core.quantities import format_duration
 from nodeagent.diagnose.service_failures.failed_task.choose_explanation import explain_failed_task
 from nodeagent.diagnose.service_failures.failed_task.settings_and_remedies import (
     can_roll_back,

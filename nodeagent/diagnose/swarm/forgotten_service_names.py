@@ -14,7 +14,7 @@ from functools import cache, partial
 from typing import TypedDict
 
 from nodeagent.core import paths
-from nodeagent.core.versions import version_numbers
+from nodeagent.core.quantities import version_numbers
 from nodeagent.diagnose.collect import Context, FactSource
 from nodeagent.diagnose.engine.findings import REQUIRES_ENGINE
 from nodeagent.diagnose.engine.query import query_engine

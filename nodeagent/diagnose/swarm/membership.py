@@ -1,8 +1,4 @@
-"""Checks that this node is in its cluster's native Swarm, with its address and its role.
-
-It also checks that the node is active there, and that the managers answer. None of the facts needs
-a leader.
-"""
+"""The checks of this node's membership in its native Swarm: its certificate, address and role."""
 
 from __future__ import annotations
 
@@ -13,7 +9,7 @@ from typing import TypedDict
 from nodeagent.agent.steps.classic import swarm_containers
 from nodeagent.core import port_numbers
 from nodeagent.core.errors import HostError
-from nodeagent.core.short_text import shorten
+from nodeagent.core.redaction import shorten
 from nodeagent.diagnose.collect import Context, FactSource, parse_json_object
 from nodeagent.diagnose.common_facts import SPEC, STATUS
 from nodeagent.diagnose.consul.findings import RECOVER_COMMAND

@@ -11,8 +11,8 @@ from typing import TypedDict
 
 from nodeagent.agent.steps.swarm.native_or_classic import SWARM_STATE
 from nodeagent.core import json_text, paths
-from nodeagent.core.durations import DAY_S
 from nodeagent.core.errors import HostError
+from nodeagent.core.quantities import DAY_S
 from nodeagent.diagnose.collect import Context, FactSource
 from nodeagent.diagnose.common_facts import CLOCK, MODE
 from nodeagent.diagnose.engine.find_data_root import data_root

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from nodeagent.core import json_records, paths
-from nodeagent.core.durations import format_duration
+from nodeagent.core.quantities import format_duration
 from nodeagent.diagnose.collect import Context, FactSource
 from nodeagent.diagnose.common_facts import BACKUPS, CLOCK
 from nodeagent.shared.findings import Check, Facts, Finding, warning

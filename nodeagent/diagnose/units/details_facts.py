@@ -12,7 +12,7 @@ from typing import TypedDict
 
 from nodeagent.core import paths
 from nodeagent.core.errors import CommandFailed, HostError
-from nodeagent.core.short_text import shorten
+from nodeagent.core.redaction import shorten
 from nodeagent.diagnose.collect import (
     Context,
     FactSource,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from nodeagent.core import paths
-from nodeagent.core.short_text import shorten
+from nodeagent.core.redaction import shorten
 from nodeagent.diagnose.baseline.choose_baseline import find_baseline
 from nodeagent.diagnose.collect import Context, FactSource
 from nodeagent.diagnose.use import apt_update_probe

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 
 from nodeagent.core.errors import CommandTimeout, HostError
-from nodeagent.core.short_text import shorten
+from nodeagent.core.redaction import shorten
 from nodeagent.machine.probes.protocol import Probes
 
 #: apt writes to these, but the probe does not. apt creates them if they are missing.

@@ -8,8 +8,8 @@ from functools import partial
 from typing import TypedDict
 
 from nodeagent.agent.features.services import drained_nodes_for_diagnose
-from nodeagent.core.durations import format_time
-from nodeagent.core.short_text import shorten
+from nodeagent.core.quantities import format_time
+from nodeagent.core.redaction import shorten
 from nodeagent.diagnose.baseline import capture_workloads
 from nodeagent.diagnose.baseline.choose_baseline import find_baseline, read_consul_key
 from nodeagent.diagnose.collect import Context, FactSource

@@ -8,10 +8,9 @@ from collections.abc import Iterator
 
 from nodeagent.agent.steps.node.dns import ADDRESS
 from nodeagent.core.control_characters import sanitize
-from nodeagent.core.durations import format_time
 from nodeagent.core.json_text import nested_object
-from nodeagent.core.redaction import redact
-from nodeagent.core.short_text import safe_line
+from nodeagent.core.quantities import format_time
+from nodeagent.core.redaction import redact, safe_line
 from nodeagent.diagnose.baseline.choose_baseline import find_baseline
 from nodeagent.diagnose.baseline.compare_snapshots import Item
 from nodeagent.diagnose.collect import Context, FactSource

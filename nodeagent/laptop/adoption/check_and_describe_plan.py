@@ -8,9 +8,9 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from nodeagent.core import port_numbers
 from nodeagent.core.control_characters import one_line
-from nodeagent.core.dns_and_metadata_addresses import DNS_ADDRESS
 from nodeagent.core.errors import RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.core.port_numbers import DNS_ADDRESS
 from nodeagent.laptop.adoption.inspect_machine import SwarmMachineFacts
 from nodeagent.laptop.machine_lists.machine_list import Target
 from nodeagent.machine.docker.dockerd_command_line import major_minor

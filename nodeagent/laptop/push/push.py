@@ -19,7 +19,7 @@ from nodeagent.core.errors import (
     SpecError,
 )
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.core.versions import version_numbers
+from nodeagent.core.quantities import version_numbers
 from nodeagent.laptop import disruption, encryption, push_restic_credentials
 from nodeagent.laptop.bootstrap import preflight
 from nodeagent.laptop.directory import renew_user_data, write_cluster_yaml

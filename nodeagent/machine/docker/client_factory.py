@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from nodeagent.core.versions import version_numbers
+from nodeagent.core.quantities import version_numbers
 
 if TYPE_CHECKING:
     from nodeagent.machine.docker.sdk import EngineClient

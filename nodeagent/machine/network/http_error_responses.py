@@ -13,7 +13,7 @@ import urllib3
 
 from nodeagent.core import json_text
 from nodeagent.core.errors import HostError
-from nodeagent.core.short_text import safe_line
+from nodeagent.core.redaction import safe_line
 
 MAX_BODY_BYTES = 4096
 MAX_EXPLANATION_LENGTH = 300

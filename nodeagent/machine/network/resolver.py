@@ -16,8 +16,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from nodeagent.core import json_text, port_numbers
-from nodeagent.core.dns_and_metadata_addresses import DNS_ADDRESS
 from nodeagent.core.errors import HostError, NoAnswer
+from nodeagent.core.port_numbers import DNS_ADDRESS
 from nodeagent.machine.linux import mtime_cache
 from nodeagent.machine.linux.mtime_cache import MtimeCache
 from nodeagent.machine.network import dns_by_tcp

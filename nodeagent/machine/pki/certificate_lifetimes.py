@@ -3,7 +3,7 @@
 A Consul server's lifetime is `consul.certificate_lifetime` in the spec.
 """
 
-from nodeagent.core.durations import DAY_S, HOUR_S
+from nodeagent.core.quantities import DAY_S, HOUR_S
 
 # The lifetime of the certificate on an Engine's port. Renewing it takes a restart of the Engine.
 ENGINE_CERTIFICATE_LIFETIME_S = 365 * DAY_S

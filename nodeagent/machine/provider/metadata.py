@@ -14,8 +14,8 @@ import time
 from typing import Any
 
 from nodeagent.core import json_text
-from nodeagent.core.dns_and_metadata_addresses import METADATA_ADDRESS
 from nodeagent.core.errors import HostError, NoAnswer
+from nodeagent.core.port_numbers import METADATA_ADDRESS
 from nodeagent.machine.model import Droplet
 
 PATH = "/metadata/v1.json"

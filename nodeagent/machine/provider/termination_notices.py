@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable, Mapping
 
 from nodeagent.core import json_text
-from nodeagent.core.dns_and_metadata_addresses import METADATA_ADDRESS
+from nodeagent.core.port_numbers import METADATA_ADDRESS
 from nodeagent.machine.model import TerminationNotice
 
 TIMEOUT_S = 2.0

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from nodeagent.core.versions import version_numbers
+from nodeagent.core.quantities import version_numbers
 
 # The lowest first: its stable-ABI modules work on all. check_before_start.py can import nothing of
 # the program, so it has the lowest once more.

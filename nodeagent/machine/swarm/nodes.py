@@ -6,8 +6,8 @@ from collections.abc import Mapping
 from dataclasses import field
 
 from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.core.json_records import JsonView, attribute, mapping, text, views
 from nodeagent.core.json_text import nested_object
-from nodeagent.core.json_view import JsonView, attribute, mapping, text, views
 from nodeagent.machine.model import JsonObject, short_hostname
 from nodeagent.machine.swarm.task_template import Platform, Resources
 

@@ -6,8 +6,7 @@ read, including those that later Engines add.
 
 from __future__ import annotations
 
-from nodeagent.core.json_text import nested_object
-from nodeagent.core.json_view import (
+from nodeagent.core.json_records import (
     JsonView,
     attribute,
     flag,
@@ -18,6 +17,7 @@ from nodeagent.core.json_view import (
     texts,
     views,
 )
+from nodeagent.core.json_text import nested_object
 from nodeagent.machine.docker.timestamps import read_time
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.swarm.task_template import NetworkReference, TaskTemplate

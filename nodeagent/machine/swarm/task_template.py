@@ -5,7 +5,7 @@ from __future__ import annotations
 import posixpath
 from collections import Counter
 
-from nodeagent.core.json_view import (
+from nodeagent.core.json_records import (
     JsonView,
     attribute,
     flag,

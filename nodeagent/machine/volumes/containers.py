@@ -10,7 +10,7 @@ from pathlib import Path
 
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
-from nodeagent.core.json_view import JsonView, flag, mapping, number, text, views
+from nodeagent.core.json_records import JsonView, flag, mapping, number, text, views
 from nodeagent.machine.docker.engine import JOIN_TIMEOUT_S, DockerDaemon
 from nodeagent.machine.network.api_error_types import ApiError
 from nodeagent.machine.swarm.services import SwarmService

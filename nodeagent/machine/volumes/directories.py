@@ -15,8 +15,8 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from nodeagent.core.durations import DAY_S
 from nodeagent.core.errors import CommandFailed, HostError
+from nodeagent.core.quantities import DAY_S
 from nodeagent.machine.process.subprocesses import run, run_to_end
 
 # Owners by number, hard links, ACLs, extended attributes and holes are kept; times are compared in

@@ -12,7 +12,7 @@ from typing import IO
 from nodeagent.core import json_text, paths
 from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.core.json_view import JsonView, number, text
+from nodeagent.core.json_records import JsonView, number, text
 from nodeagent.machine.linux.apt import LOCK_TIMEOUT_S, TIMEOUT_S
 from nodeagent.machine.protocols import RemoteShell
 from nodeagent.machine.volumes import restic_process

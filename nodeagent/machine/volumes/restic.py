@@ -17,12 +17,11 @@ from pathlib import Path
 from typing import IO
 
 from nodeagent.core import json_text, paths
-from nodeagent.core.durations import DAY_S, MINUTE_S
 from nodeagent.core.errors import CommandFailed, HostError, Secret
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.core.json_view import JsonView, attribute, number, text, texts
+from nodeagent.core.json_records import JsonView, attribute, number, text, texts
+from nodeagent.core.quantities import DAY_S, MINUTE_S, version_numbers
 from nodeagent.core.redaction import REDACTED, is_secret_name, redact
-from nodeagent.core.versions import version_numbers
 from nodeagent.machine.docker.timestamps import read_time
 from nodeagent.machine.volumes import restic_process
 from nodeagent.machine.volumes.restic_process import Call, Outcome

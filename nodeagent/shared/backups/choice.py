@@ -19,10 +19,9 @@ import time
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 
-from nodeagent.core.durations import DAY_S, HOUR_S, MINUTE_S, exact_time, format_time
 from nodeagent.core.errors import HostError, RefusedError, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.core.sizes import format_size
+from nodeagent.core.quantities import DAY_S, HOUR_S, MINUTE_S, exact_time, format_size, format_time
 from nodeagent.machine.swarm.services import SwarmService
 from nodeagent.shared.backups.storage import ClusterBackup, StoredBackups
 from nodeagent.shared.backups.wanted_volumes import is_single

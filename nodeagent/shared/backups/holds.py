@@ -6,7 +6,7 @@ import shlex
 from collections.abc import Iterable, Iterator, Sequence
 
 from nodeagent.core.control_characters import one_line
-from nodeagent.core.durations import exact_time
+from nodeagent.core.quantities import exact_time
 from nodeagent.machine.swarm.constraints import NODE_LABELS, parse_constraints
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService

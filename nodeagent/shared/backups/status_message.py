@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from nodeagent.core.durations import format_duration
+from nodeagent.core.quantities import format_duration
 from nodeagent.shared.records.backup_records import BackupSummary
 
 

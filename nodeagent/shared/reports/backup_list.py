@@ -1,4 +1,4 @@
-"""The list of backups and volumes that `nodeagent backup` prints, as text and as JSON."""
+"""What `nodeagent backup` prints: the list of backups and volumes, or the contents of a file."""
 
 from __future__ import annotations
 
@@ -7,9 +7,8 @@ from typing import Annotated
 
 from nodeagent.core import json_records, paths
 from nodeagent.core.control_characters import one_line
-from nodeagent.core.durations import format_duration
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.core.sizes import format_size
+from nodeagent.core.quantities import format_duration, format_size
 from nodeagent.shared.backups import missing_volumes
 from nodeagent.shared.records.backup_records import MissingVolume
 

@@ -20,7 +20,7 @@ from typing import Any
 from nodeagent.core import paths, port_numbers
 from nodeagent.core.control_characters import one_line, one_line_each
 from nodeagent.core.errors import HostError
-from nodeagent.core.versions import version_numbers
+from nodeagent.core.quantities import version_numbers
 from nodeagent.machine.consul.reserved_service_names import (
     ENGINE_SERVICE,
     MANAGER_SERVICE,

@@ -6,7 +6,7 @@ import time
 from collections.abc import Iterator
 from typing import TypedDict
 
-from nodeagent.core.durations import format_time
+from nodeagent.core.quantities import format_time
 
 TIME_COLUMNS = 16
 

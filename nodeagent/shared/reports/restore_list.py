@@ -6,8 +6,7 @@ import json
 from collections.abc import Iterable, Iterator, Sequence
 
 from nodeagent.core.control_characters import one_line
-from nodeagent.core.durations import exact_time
-from nodeagent.core.sizes import format_size
+from nodeagent.core.quantities import exact_time, format_size
 from nodeagent.shared.backups.choice import describe_cluster, directory_of
 from nodeagent.shared.backups.storage import ClusterBackup, StoredBackups
 from nodeagent.shared.records.volume_records import VolumeBackup, VolumeRestore

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from nodeagent.core.durations import duration_s
 from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.core.quantities import duration_s
 from nodeagent.spec import value_types
 from nodeagent.spec.key_definition import spec_key
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 
-from nodeagent.core.durations import exact_time
+from nodeagent.core.quantities import exact_time
 from tests.lab.rig.host import Waiting, wait_until
 from tests.lab.rig.lab import Machine
 from tests.lab.scenarios import volumes

@@ -10,7 +10,7 @@ import pytest
 import yaml
 
 from nodeagent.core import paths
-from nodeagent.core.durations import exact_time
+from nodeagent.core.quantities import exact_time
 from tests.campaigns.restore import site
 from tests.lab.clusters import cluster
 from tests.lab.rig import pages

@@ -11,7 +11,7 @@ import pytest
 
 from nodeagent.agent.features.overlay_fdb.start_on_affected_engines import REPAIR_FDB
 from nodeagent.core import paths
-from nodeagent.core.versions import version_numbers
+from nodeagent.core.quantities import version_numbers
 from tests.lab.clusters import cluster, owners_machines
 from tests.lab.rig.host import Waiting, wait_until
 from tests.lab.rig.lab import Lab

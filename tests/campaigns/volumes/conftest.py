@@ -11,7 +11,7 @@ import pytest
 import yaml
 
 from nodeagent.core import paths
-from nodeagent.core.durations import exact_time
+from nodeagent.core.quantities import exact_time
 from tests.lab.rig import images, pages
 from tests.lab.rig.host import Waiting, wait_until
 from tests.lab.rig.lab import Lab, Machine

@@ -8,8 +8,8 @@ from collections.abc import Iterator
 import pytest
 
 from nodeagent.agent.round_intervals import IDLE_INTERVAL_S
-from nodeagent.core.dns_and_metadata_addresses import METADATA_ADDRESSES
 from nodeagent.core.paths import METADATA_BLOCK_UNIT
+from nodeagent.core.port_numbers import METADATA_ADDRESSES
 from tests.lab.clusters import cluster
 from tests.lab.observers.metadata_block import ANSWER, ASK
 from tests.lab.rig import metadata

@@ -2,7 +2,7 @@
 
 import pytest
 
-from nodeagent.core.short_text import shorten
+from nodeagent.core.redaction import shorten
 
 
 @pytest.mark.parametrize(

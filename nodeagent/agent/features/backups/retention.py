@@ -9,7 +9,7 @@ from __future__ import annotations
 import time
 from collections.abc import Collection, Mapping, Sequence
 
-from nodeagent.core.durations import DAY_S, HOUR_S
+from nodeagent.core.quantities import DAY_S, HOUR_S
 from nodeagent.shared.backups.file_names import (
     backup_names,
     taken_at,

@@ -16,7 +16,7 @@ from nodeagent.agent.features.drain.which_tasks_move import (
     NO_SUITABLE_NODE,
     Drain,
 )
-from nodeagent.core.durations import format_duration
+from nodeagent.core.quantities import format_duration
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.shared import swarm_nodes
 from nodeagent.shared.records import drain_records

@@ -16,7 +16,7 @@ from nodeagent.agent.features.encryption import keys_and_peers, tunnel_probe
 from nodeagent.core import json_records, port_numbers
 from nodeagent.core.errors import HostError, RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.core.short_text import safe_line
+from nodeagent.core.redaction import safe_line
 from nodeagent.machine import polling
 from nodeagent.machine.model import ABSENT, Entry
 from nodeagent.machine.protocols import Host

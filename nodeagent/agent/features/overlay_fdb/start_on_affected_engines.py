@@ -12,7 +12,7 @@ from nodeagent.agent.converge.changes import StartTransientUnit
 from nodeagent.agent.converge.cycle import Cycle
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
-from nodeagent.core.versions import version_numbers
+from nodeagent.core.quantities import version_numbers
 from nodeagent.machine.protocols import Host
 from nodeagent.spec.spec import NodeSpec
 

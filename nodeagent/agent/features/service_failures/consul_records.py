@@ -11,7 +11,7 @@ from nodeagent.agent.features.service_failures.explanation_input import TaskRepo
 from nodeagent.agent.features.service_failures.size_limits import MAX_EXAMINED, MAX_REPORTS_BYTES
 from nodeagent.core import json_records
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.core.short_text import safe_line
+from nodeagent.core.redaction import safe_line
 from nodeagent.shared.records import worker_records
 from nodeagent.shared.records.worker_records import Name
 

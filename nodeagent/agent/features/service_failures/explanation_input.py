@@ -11,8 +11,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import field
 
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.core.redaction import is_secret_name
-from nodeagent.core.short_text import safe_line
+from nodeagent.core.redaction import is_secret_name, safe_line
 from nodeagent.machine.model import FileStatus, JsonObject
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from nodeagent.core.short_text import safe_line, shorten
+from nodeagent.core.redaction import safe_line, shorten
 
 MAX_INPUT_LENGTH = 4096  # the Engine's own limit on a health check's output (moby daemon/health.go)
 MAX_QUOTE_LENGTH = 300

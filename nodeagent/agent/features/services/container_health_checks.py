@@ -15,7 +15,7 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 
-from nodeagent.core.durations import DAY_S
+from nodeagent.core.quantities import DAY_S
 from nodeagent.machine.model import JsonObject
 
 DEFAULT_INTERVAL = "10s"  # of a check whose settings name none

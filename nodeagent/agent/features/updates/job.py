@@ -27,7 +27,7 @@ from nodeagent.agent.features.updates.which_updates_are_due import (
 from nodeagent.agent.steps.consul import consul_config
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
-from nodeagent.core.versions import version_numbers
+from nodeagent.core.quantities import version_numbers
 from nodeagent.machine import polling
 from nodeagent.machine.linux.apt_protocol import PackageManager
 from nodeagent.machine.model import ABSENT

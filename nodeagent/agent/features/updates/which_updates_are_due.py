@@ -14,7 +14,7 @@ from nodeagent.agent.steps.consul import consul_config
 from nodeagent.agent.steps.members.members_state import MembersState
 from nodeagent.core import paths
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.core.versions import version_numbers
+from nodeagent.core.quantities import version_numbers
 from nodeagent.machine.linux.apt_protocol import PackageManager, Upgrade
 from nodeagent.machine.protocols import Host
 from nodeagent.shared.records.kv_keys import KvKeys

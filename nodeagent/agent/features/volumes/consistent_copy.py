@@ -15,7 +15,7 @@ from nodeagent.agent.steps.swarm import native_or_classic
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.core.sizes import GIB, format_size
+from nodeagent.core.quantities import GIB, format_size
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.systemd import systemd_run
 from nodeagent.machine.volumes import directories

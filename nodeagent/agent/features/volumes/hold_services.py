@@ -19,9 +19,9 @@ from nodeagent.agent.converge.changes import Change
 from nodeagent.agent.converge.consul_changes import DeleteKeys
 from nodeagent.agent.converge.service_and_node_updates import SetSwarmNode, UpdateService
 from nodeagent.agent.features.volumes.cluster_records import ClusterRecords
-from nodeagent.core.durations import DAY_S
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.core.short_text import safe_line
+from nodeagent.core.quantities import DAY_S
+from nodeagent.core.redaction import safe_line
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.raft_store import SwarmStore

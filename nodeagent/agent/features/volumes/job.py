@@ -25,7 +25,7 @@ from nodeagent.agent.features.volumes.schedule_and_priority import Task
 from nodeagent.agent.steps.disruption.observe_quorums_and_data import own_shared_storage
 from nodeagent.core import json_records, paths
 from nodeagent.core.errors import HostError
-from nodeagent.core.short_text import safe_line, shorten
+from nodeagent.core.redaction import safe_line, shorten
 from nodeagent.machine.model import Op
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.volumes import directories

@@ -13,9 +13,9 @@ from dataclasses import replace
 
 from nodeagent.agent.features.backups import retention
 from nodeagent.core import paths
-from nodeagent.core.durations import DAY_S, HOUR_S
 from nodeagent.core.errors import CommandFailed, HostError
-from nodeagent.core.short_text import shorten
+from nodeagent.core.quantities import DAY_S, HOUR_S
+from nodeagent.core.redaction import shorten
 from nodeagent.machine.backup.snapshots_and_shell_commands import LocalBackupTools
 from nodeagent.machine.linux.apt import Apt
 from nodeagent.machine.protocols import Host

@@ -16,9 +16,8 @@ from typing import Any
 
 from nodeagent.agent.features.volumes import block_volumes, find_and_group_volumes
 from nodeagent.agent.features.volumes.consistent_copy import MIN_FREE_BYTES
-from nodeagent.core.durations import format_time
 from nodeagent.core.errors import CommandFailed, HostError
-from nodeagent.core.sizes import format_size
+from nodeagent.core.quantities import format_size, format_time
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.task_template import Mount
 from nodeagent.machine.volumes import directories

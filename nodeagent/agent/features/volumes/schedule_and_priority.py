@@ -11,7 +11,7 @@ from nodeagent.agent.converge.changes import StartTransientUnit
 from nodeagent.agent.converge.cycle import Cycle
 from nodeagent.agent.features.volumes import node_files
 from nodeagent.core import paths
-from nodeagent.core.durations import DAY_S
+from nodeagent.core.quantities import DAY_S
 from nodeagent.machine.protocols import Host
 from nodeagent.shared.records.volume_records import (
     Grant,

@@ -19,7 +19,7 @@ from nodeagent.agent.steps.secrets.secret_files import read_node_secrets
 from nodeagent.core import json_records, paths
 from nodeagent.core.errors import Secret
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.core.short_text import safe_line
+from nodeagent.core.redaction import safe_line
 from nodeagent.machine.model import ABSENT, Entries
 from nodeagent.machine.protocols import Host
 from nodeagent.shared.backups import holds

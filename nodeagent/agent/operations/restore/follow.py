@@ -16,9 +16,9 @@ from nodeagent.agent.features.volumes.hold_services import UNBLOCK_TIMEOUT_S, Sw
 from nodeagent.agent.features.volumes.request_backup import poll
 from nodeagent.agent.operations.restore.plan_volumes import RestoreRequest
 from nodeagent.core.control_characters import one_line
-from nodeagent.core.durations import MINUTE_S, format_duration
 from nodeagent.core.errors import Exit, HostError, RefusedError
-from nodeagent.core.short_text import safe_line
+from nodeagent.core.quantities import MINUTE_S, format_duration
+from nodeagent.core.redaction import safe_line
 from nodeagent.machine import polling
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.constraints import meets_constraints

@@ -20,9 +20,9 @@ from nodeagent.agent.operations.restore import follow
 from nodeagent.agent.operations.restore.plan_volumes import RestoreRequest, Subject, VolumePlanner
 from nodeagent.agent.steps.disruption.observe_quorums_and_data import swarm_local_data
 from nodeagent.core import json_records, paths
-from nodeagent.core.durations import format_time
 from nodeagent.core.errors import RefusedError, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.core.quantities import format_time
 from nodeagent.machine.backup.protocol import BackupTools
 from nodeagent.machine.model import Op
 from nodeagent.machine.protocols import Host

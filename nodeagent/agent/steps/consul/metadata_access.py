@@ -19,8 +19,8 @@ from nodeagent.agent.converge.plan import Plan, change
 from nodeagent.agent.steps.node.dns import RESOLV_CONF
 from nodeagent.agent.steps.node.parse_resolv_conf import parse_nameservers
 from nodeagent.core import paths
-from nodeagent.core.dns_and_metadata_addresses import METADATA_ADDRESS
 from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.core.port_numbers import METADATA_ADDRESS
 from nodeagent.machine.protocols import Host
 from nodeagent.spec.keys_and_defaults.top_level import AUTO_JOIN
 from nodeagent.spec.spec import Spec

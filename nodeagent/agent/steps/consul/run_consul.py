@@ -74,7 +74,7 @@ from nodeagent.agent.steps.consul.validate_config import validate_new_config, wi
 from nodeagent.agent.steps.node import dns, ensure_unit
 from nodeagent.core import paths, port_numbers
 from nodeagent.core.errors import AccessDenied, NoAnswer, Secret
-from nodeagent.core.versions import version_numbers
+from nodeagent.core.quantities import version_numbers
 from nodeagent.machine.consul import log as consul_log
 from nodeagent.machine.model import ConsulSelf, ContainerState
 from nodeagent.machine.protocols import Host

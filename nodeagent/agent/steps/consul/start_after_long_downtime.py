@@ -16,7 +16,7 @@ from nodeagent.agent.steps.consul.consul_state import (
     ConsulState,
 )
 from nodeagent.core import json_text, paths
-from nodeagent.core.durations import DAY_S
+from nodeagent.core.quantities import DAY_S
 from nodeagent.machine.protocols import Host
 from nodeagent.spec.spec import NodeSpec
 

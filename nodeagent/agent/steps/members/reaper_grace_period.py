@@ -23,8 +23,8 @@ from nodeagent.agent.steps.members.members_state import (
     node_names,
 )
 from nodeagent.core import json_records
-from nodeagent.core.durations import format_duration
 from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.core.quantities import format_duration
 from nodeagent.shared.records.drain_records import SHUTDOWN, TERMINATION_NOTICE, DrainRequest
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.spec.spec import NodeSpec

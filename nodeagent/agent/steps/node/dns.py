@@ -38,8 +38,8 @@ from nodeagent.agent.steps.node.parse_resolv_conf import (
     parse_nameservers,
 )
 from nodeagent.core import paths, port_numbers
-from nodeagent.core.dns_and_metadata_addresses import DNS_ADDRESS
 from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.core.port_numbers import DNS_ADDRESS
 from nodeagent.machine.model import Interface, Listener, Rule, Unit
 from nodeagent.machine.protocols import Host
 from nodeagent.spec.address import node_address

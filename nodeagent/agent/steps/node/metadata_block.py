@@ -13,8 +13,8 @@ from nodeagent.agent.converge.changes import DisableUnit, RestartUnit
 from nodeagent.agent.converge.plan import Plan, Step, change, done
 from nodeagent.agent.steps.node import ensure_unit
 from nodeagent.core import paths
-from nodeagent.core.dns_and_metadata_addresses import METADATA_ADDRESSES
 from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.core.port_numbers import METADATA_ADDRESSES
 from nodeagent.machine.model import Rule, Unit
 from nodeagent.machine.protocols import Host
 from nodeagent.spec.spec import NodeSpec

@@ -15,8 +15,7 @@ from nodeagent.agent.converge.plan import Observed, Plan, Step, block, wait
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.core.redaction import redact
-from nodeagent.core.short_text import safe_line
+from nodeagent.core.redaction import redact, safe_line
 from nodeagent.machine.host_wrappers import cached_host
 from nodeagent.machine.protocols import Files, Host
 from nodeagent.spec.spec import NodeSpec

@@ -27,9 +27,9 @@ from nodeagent.agent.converge.secret_changes import CreateNodeToken, IssueCertif
 from nodeagent.agent.steps.consul import consul_config, key_names
 from nodeagent.agent.steps.consul.consul_state import read_if_private
 from nodeagent.core import json_records, json_text, paths
-from nodeagent.core.durations import DAY_S
 from nodeagent.core.errors import HostError, Problem, Secret, SpecError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.core.quantities import DAY_S
 from nodeagent.machine.pki.certificate import Certificate
 from nodeagent.machine.protocols import Host
 from nodeagent.spec import cluster_secrets, secrets_file

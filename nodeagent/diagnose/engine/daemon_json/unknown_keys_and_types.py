@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterable, Iterator
 from typing import Any
 
-from nodeagent.core.short_text import shorten
+from nodeagent.core.redaction import shorten
 from nodeagent.diagnose.engine.daemon_json.invalid_values import options_by_flag_name
 from nodeagent.diagnose.engine.daemon_json.read_file import (
     DAEMON_JSON,

@@ -12,8 +12,8 @@ from dataclasses import field
 
 from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.core.json_records import JsonView, flag, text, views
 from nodeagent.core.json_text import nested_object
-from nodeagent.core.json_view import JsonView, flag, text, views
 from nodeagent.diagnose.collect import Context, parse_json_object
 from nodeagent.diagnose.engine.containers import container_directory, read_containers
 from nodeagent.diagnose.engine.query import query_engine

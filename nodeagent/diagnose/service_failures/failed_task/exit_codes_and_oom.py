@@ -7,7 +7,7 @@ import re
 import shlex
 
 from nodeagent.agent.features.service_failures.shorten_error_text import excerpt, printable
-from nodeagent.core.sizes import MIB
+from nodeagent.core.quantities import MIB
 from nodeagent.diagnose.limits.how_to_raise import RAISE_FACTOR
 from nodeagent.diagnose.service_failures.failed_task.add_mount_details import mount_with
 from nodeagent.diagnose.service_failures.failed_task.settings_and_remedies import (

@@ -15,8 +15,8 @@ from nodeagent.agent.features.service_failures.crash_loops import (
 from nodeagent.agent.features.service_failures.explanation_input import TaskReport
 from nodeagent.agent.features.service_failures.shorten_error_text import excerpt, printable
 from nodeagent.agent.features.service_failures.swarm_lookup import Swarm
-from nodeagent.core.durations import DAY_S
 from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.core.quantities import DAY_S
 from nodeagent.diagnose.engine.error_text import innermost_error
 from nodeagent.diagnose.service_failures.failure_types import (
     Explanation,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import asdict
 from typing import Any
 
-from nodeagent.core.sizes import MIB
+from nodeagent.core.quantities import MIB
 from nodeagent.diagnose.limits.kinds_and_thresholds import Usage
 from tests.unit.diagnose.cases import Case
 from tests.unit.diagnose.cases.host import deleted

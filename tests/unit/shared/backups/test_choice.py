@@ -6,8 +6,8 @@ import math
 
 import pytest
 
-from nodeagent.core.durations import DAY_S, HOUR_S
 from nodeagent.core.errors import RefusedError
+from nodeagent.core.quantities import DAY_S, HOUR_S
 from nodeagent.machine.volumes.restic import Snapshot
 from nodeagent.shared.backups import choice, storage
 from nodeagent.shared.backups.choice import Chooser, Selection

@@ -14,7 +14,7 @@ from nodeagent.agent.features.volumes import send_cluster_backup
 from nodeagent.agent.features.volumes.cluster_records import ClusterRecords
 from nodeagent.agent.features.volumes.hold_services import Swarm
 from nodeagent.core.errors import HostError
-from nodeagent.core.short_text import safe_line
+from nodeagent.core.redaction import safe_line
 from nodeagent.machine.protocols import Host
 from nodeagent.shared.backups import choice, file_names, holds
 from nodeagent.shared.backups.choice import Chooser, Selection

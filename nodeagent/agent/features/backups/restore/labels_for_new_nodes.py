@@ -20,7 +20,7 @@ from nodeagent.agent.features.volumes.cluster_records import ClusterRecords
 from nodeagent.agent.steps.members import restore_labels_on_rejoin
 from nodeagent.agent.steps.members.restore_labels_on_rejoin import SavedLabels
 from nodeagent.core import json_records
-from nodeagent.core.durations import DAY_S
+from nodeagent.core.quantities import DAY_S
 from nodeagent.machine.model import Entries, Member, Token
 from nodeagent.machine.protocols import Host
 from nodeagent.shared.records.backup_records import FormerNode, RestoreRecord

@@ -696,7 +696,7 @@ def test_no_node_installs_what_a_worker_calls_a_release(
     """
     world = updated_cluster(packages="[nodeagent]")
     sha256 = hashlib.sha256(b"a newer release").hexdigest()
-    monkeypatch.setattr("nodeagent.agent.steps.consul.register_node_services.__version__", "99.0")
+    monkeypatch.setattr("nodeagent.__version__", "99.0")
     for machine in world.machines.values():
         machine.files.texts[paths.RELEASE_DIGEST] = sha256
     monkeypatch.setattr(updates, "_own_release", lambda *_: "")

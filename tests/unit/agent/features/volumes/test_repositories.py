@@ -11,8 +11,8 @@ from typing import IO
 import pytest
 
 from nodeagent.agent.features.volumes import repositories
-from nodeagent.core.durations import HOUR_S
 from nodeagent.core.errors import HostError, Secret
+from nodeagent.core.quantities import HOUR_S
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.volumes.restic import Restic
 from nodeagent.machine.volumes.restic_process import Call, Outcome

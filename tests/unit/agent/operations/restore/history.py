@@ -16,8 +16,7 @@ from nodeagent.agent.features.volumes.cluster_records import ClusterRecords, Liv
 from nodeagent.agent.features.volumes.hold_services import Swarm
 from nodeagent.agent.operations.restore.plan_volumes import RestoreRequest, Subject, VolumePlanner
 from nodeagent.core import json_records
-from nodeagent.core.durations import HOUR_S, exact_time
-from nodeagent.core.sizes import MIB
+from nodeagent.core.quantities import HOUR_S, MIB, exact_time
 from nodeagent.machine.model import Entry
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask

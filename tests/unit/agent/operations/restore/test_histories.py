@@ -12,8 +12,8 @@ from dataclasses import dataclass, field, replace
 
 import pytest
 
-from nodeagent.core.durations import DAY_S, HOUR_S, format_time
 from nodeagent.core.errors import RefusedError
+from nodeagent.core.quantities import DAY_S, HOUR_S, format_time
 from tests.unit.agent.operations.restore.history import EMPTY, NAMES, History, Machine, Stored
 
 _FIRST, _, _LAST = os.environ.get("SEEDS", "0-299").partition("-")

@@ -12,7 +12,7 @@ from nodeagent.agent.steps.consul import metadata_access
 from nodeagent.agent.steps.consul.metadata_access import DROP_IN, MetadataAccessState
 from nodeagent.agent.steps.node.dns import RESOLV_CONF
 from nodeagent.core import paths
-from nodeagent.core.dns_and_metadata_addresses import METADATA_ADDRESSES
+from nodeagent.core.port_numbers import METADATA_ADDRESSES
 from nodeagent.spec.spec import NodeSpec
 from tests.unit.expect import plan_lines
 from tests.unit.fakes import Machine, World, make_spec

@@ -17,7 +17,7 @@ from nodeagent.agent.steps.members.members_state import MembersState
 from nodeagent.agent.steps.members.reaper_grace_period import Absence
 from nodeagent.agent.steps.secrets import acl_tokens
 from nodeagent.agent.steps.secrets.forget_node_name import forget_now
-from nodeagent.core import durations
+from nodeagent.core import quantities
 from nodeagent.core.errors import HostError
 from nodeagent.machine.model import Entry, Member, Op, Service
 from nodeagent.machine.protocols import Host
@@ -420,7 +420,7 @@ def test_each_state_of_the_members_has_its_plan(
      (3600, "1 h"), (86399, "23 h"), (DAY_S, "24 h"), (3 * DAY_S, "3 d")],
 )  # fmt: skip
 def test_a_duration_is_written_as_people_say_it(for_s: float, text: str) -> None:
-    assert durations.format_duration(for_s) == text
+    assert quantities.format_duration(for_s) == text
 
 
 # -- whole worlds

@@ -1,6 +1,11 @@
-"""Parses and formats durations, and formats points in time."""
+"""Durations, points in time, sizes and versions: how they are parsed, compared and shown."""
 
+from __future__ import annotations
+
+import re
 import time
+
+# -- Parses and formats durations, and formats points in time.
 
 MINUTE_S = 60
 HOUR_S = 3600
@@ -34,3 +39,30 @@ def format_time(at: float) -> str:
 def exact_time(at: float) -> str:
     """Return a time as `2026-12-24T18:00:00`, in UTC, which is one word for `restore --at`."""
     return time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(at))
+
+
+# -- Units of size, in bytes, and sizes for people.
+
+MIB = 1 << 20
+GIB = 1 << 30
+
+
+def format_size(size_bytes: int) -> str:
+    """Return a size such as `12 KiB`, `340 MiB` or `1.5 GiB`."""
+    if size_bytes >= GIB:
+        return f"{size_bytes / GIB:.1f} GiB"
+    if size_bytes >= MIB:
+        return f"{size_bytes / MIB:.0f} MiB"
+    return f"{-(-size_bytes // 1024)} KiB"
+
+
+# -- Compares version strings.
+
+
+def version_numbers(version: str) -> tuple[int, ...]:
+    """Return the numbers in a version, by which versions compare: 0.10 is newer than 0.9.
+
+    It accepts any text, including whatever another node reports as its version: a very long number
+    is split into several.
+    """
+    return tuple(int(number) for number in re.findall("[0-9]{1,18}", version))

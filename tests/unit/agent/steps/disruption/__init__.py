@@ -1,1 +1,0 @@
-"""Whether a node may be disrupted now."""
