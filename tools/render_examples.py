@@ -8,7 +8,7 @@ from typing import get_args
 from nodeagent.core.errors import Secret
 from nodeagent.laptop.user_data import cloud_config
 from nodeagent.spec import spec
-from nodeagent.spec.keys_and_defaults.top_level import Cluster
+from nodeagent.spec.keys import Cluster
 
 EXAMPLES = Path(__file__).resolve().parent.parent / "cloud-init"
 # What everybody can read is no key. A machine that is given this says that it is not JSON.

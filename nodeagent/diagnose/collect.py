@@ -33,8 +33,7 @@ from nodeagent.machine.model import Interface, JsonObject
 from nodeagent.machine.probes.protocol import Probes, Stat
 from nodeagent.machine.systemd.show_output import parse_show
 from nodeagent.shared.findings import Fact, Facts, Value
-from nodeagent.spec.address import pinned_address
-from nodeagent.spec.metadata import from_cache
+from nodeagent.spec.address import metadata_from_cache, pinned_address
 from nodeagent.spec.spec import Spec, load
 
 if TYPE_CHECKING:  # the baseline is captured with a Context
@@ -179,7 +178,7 @@ class Context:
         """
         spec = load(paths.SPEC, Spec)
         metadata = self.probes.read(str(paths.METADATA))
-        spec = from_cache(spec, metadata)
+        spec = metadata_from_cache(spec, metadata)
         is_in_engine = (
             self.mode == "classic"
             or self.exists(paths.SYSTEM_ENGINE_AT_BOOT)

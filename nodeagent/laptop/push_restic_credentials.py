@@ -17,7 +17,7 @@ from nodeagent.shared.backups.restic_credentials import MAX_CHARACTERS, PREFIX, 
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.records.volume_records import Credentials
 from nodeagent.spec import document
-from nodeagent.spec.keys_and_defaults.top_level import Cluster
+from nodeagent.spec.keys import Cluster
 
 DIGEST_SCRIPT = f'{paths.LAUNCHER} consul kv get "$1" 2>/dev/null | sha256sum'
 TRY_SCRIPT = f"exec {paths.LAUNCHER} try-storage"  # the address may have a password, too

@@ -46,7 +46,7 @@ from nodeagent.shared.backups.check_before_restore import RestoreSource, open_lo
 from nodeagent.shared.backups.choice import Chooser, Selection
 from nodeagent.shared.backups.storage import Storage, StoredBackups
 from nodeagent.shared.reports import backup_description, restore_list
-from nodeagent.spec import secrets_file, spec
+from nodeagent.spec import cluster_secrets, spec
 from nodeagent.spec.cluster_secrets import ServerSecrets
 from nodeagent.spec.spec import Spec
 
@@ -197,7 +197,7 @@ class ClusterRestore:
         file = self.directory.secrets_file
         if not self.directory.files.exists(file):
             raise UsageError(f"nothing but {file} opens the backups: put your copy of it there")
-        keys = secrets_file.load(file, "server", self.directory.files, self.bootstrap.pki)
+        keys = cluster_secrets.load(file, "server", self.directory.files, self.bootstrap.pki)
         assert isinstance(keys, ServerSecrets)
         return keys
 

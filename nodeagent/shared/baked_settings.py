@@ -13,7 +13,7 @@ import yaml
 
 from nodeagent.core import paths
 from nodeagent.spec import spec
-from nodeagent.spec.keys_and_defaults.top_level import Cluster
+from nodeagent.spec.keys import Cluster
 
 #: The sections of a cluster file that `bake` uses. Others may contain what must not be in an image,
 #: such as the credentials for backup storage.

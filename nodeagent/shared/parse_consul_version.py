@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from nodeagent.spec.keys_and_defaults.consul import Consul
+from nodeagent.spec.keys import Consul
 
 Version = tuple[int, int]  # major and minor: all patch releases of a minor version are compatible
 

@@ -6,8 +6,7 @@ import dataclasses
 from typing import Any
 
 from nodeagent.spec import value_types
-from nodeagent.spec.spec import Spec, tuple_as_list
-from nodeagent.spec.yaml_to_dataclasses import KeyField
+from nodeagent.spec.spec import KeyField, Spec, tuple_as_list
 
 
 def json_schema() -> dict[str, Any]:

@@ -11,11 +11,12 @@ from __future__ import annotations
 import contextlib
 import ipaddress
 import re
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
 from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.machine.model import short_hostname
 
 # RFC 1123; Network.hostname() is lower case.
 NODE_NAME_PATTERN = r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?"
@@ -136,7 +137,7 @@ def _digest_hint(text: str) -> str:
     return f"these are {len(digits)}"
 
 
-# Values that stand for what the provider's metadata service says of each machine: see metadata.py.
+# Values that stand for what the provider's metadata service says of each machine: see address.py.
 METADATA_PRIVATE = "metadata:private"
 METADATA_REGION = "metadata:region"
 AUTO_PUBLIC = "auto:public"  # the machine's one address outside private networks: see address.py
@@ -176,14 +177,12 @@ NETWORK = ValueType(
     {"type": "string", "pattern": r"^(?:[0-9.]+(/[0-9]+)?)$"},
     rule=_network_hint,
 )
-NETWORKS = list_of(NETWORK, "a list of networks such as 192.0.2.0/24")
 ANY_NETWORK = ValueType(
     "a network such as 192.0.2.0/24 or 2001:db8::/32, or an address",
     {"type": "string", "pattern": r"^(?:[0-9A-Fa-f.:]+(/[0-9]+)?)$"},
     rule=_any_network_hint,
 )
-ANY_NETWORKS = list_of(ANY_NETWORK, "a list of networks such as 192.0.2.0/24 or 2001:db8::/32")
-# The reader has each of the keys validated by validate_engine_options.py.
+# The reader has each of the keys validated by engine_options.py.
 OPTIONS = ValueType(
     "a mapping of daemon.json's keys to values",
     {"type": "object"},
@@ -197,8 +196,6 @@ ROLE = ValueType(
 BOOLEAN = ValueType("true or false", {"enum": [True, False]}, hint="one of the two, without quotes")
 # For a value that stands where a section of keys is expected: no value is valid.
 SECTION = ValueType("a mapping of keys to values", {"enum": []})
-IMAGE = string_matching(r"[a-z0-9][A-Za-z0-9_./:@-]*", "an image reference, such as NAME:TAG")
-LOCATION = string_matching(r"(https?://\S+|/\S+)", "an absolute path, or an http(s) URL")
 SHA256 = ValueType(
     "64 hexadecimal digits, as sha256sum prints them",
     # A whole line of sha256sum is accepted, and so is the `sha256:` form that registries use.
@@ -237,3 +234,46 @@ def format_value(value: Any) -> str:
     if len(text) > 60:
         return text[:57] + "..."
     return text
+
+
+NETWORKS = list_of(NETWORK, "a list of networks such as 192.0.2.0/24")
+ANY_NETWORKS = list_of(ANY_NETWORK, "a list of networks such as 192.0.2.0/24 or 2001:db8::/32")
+IMAGE = string_matching(r"[a-z0-9][A-Za-z0-9_./:@-]*", "an image reference, such as NAME:TAG")
+LOCATION = string_matching(r"(https?://\S+|/\S+)", "an absolute path, or an http(s) URL")
+
+
+# -- Writes and evaluates the entries of `worker_labels` that allow a label to one worker only.
+#
+# Such an entry is `database=true:on:db1`. Earlier releases accept it, as a value that no worker
+# asks for. So `push` also writes the plain `database=true` for them, which the other entry
+# overrules here.
+
+_SEPARATOR = ":on:"
+_MAX_VALUE_LENGTH = 100  # of an entry, in all releases
+
+
+def label_only_on(entry: str, node: str) -> str:
+    """Return what limits the entry `NAME` or `NAME=VALUE` to one worker."""
+    name, _, value = entry.partition("=")
+    suffix = f"{_SEPARATOR}{short_hostname(node)}"
+    return f"{name}={value[: _MAX_VALUE_LENGTH - len(suffix)]}{suffix}"
+
+
+def allows_label(entries: Sequence[str], node: str, name: str, value: str) -> bool:
+    """Whether a worker may have this label."""
+    named_nodes = {each.rpartition(_SEPARATOR)[2] for each in entries if _SEPARATOR in each}
+    for entry in (name, f"{name}={value}"):
+        nodes = {
+            short_hostname(each) for each in named_nodes if label_only_on(entry, each) in entries
+        }
+        if short_hostname(node) in nodes or (not nodes and entry in entries):
+            return True
+    return False
+
+
+def allowed_labels(labels: Mapping[str, str] | None) -> tuple[str, ...]:
+    """Return the entries of `worker_labels` that allow a worker these labels."""
+    allowed = []
+    for name, value in (labels or {}).items():
+        allowed.append(name if value == METADATA_REGION else f"{name}={value}")
+    return tuple(allowed)

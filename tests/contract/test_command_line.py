@@ -14,7 +14,7 @@ import pytest
 from nodeagent.core.errors import Exit
 from nodeagent.machine.linux.files import LocalFiles
 from nodeagent.machine.pki.keys_and_certificates import LocalPki
-from nodeagent.spec import cluster_secrets, secrets_file
+from nodeagent.spec import cluster_secrets
 from tests.unit.commands.test_cli import SECURED
 from tests.unit.expect import GOLDEN
 from tests.unit.fakes import SPEC
@@ -34,7 +34,7 @@ def spec(tmp_path: Path) -> Path:
 def keys(tmp_path: Path) -> Path:
     path = tmp_path / "secrets.json"
     LocalFiles().write(
-        path, secrets_file.dump(cluster_secrets.new(LocalPki(), time.time())).reveal(), 0o600
+        path, cluster_secrets.dump(cluster_secrets.new(LocalPki(), time.time())).reveal(), 0o600
     )
     return path
 

@@ -13,7 +13,7 @@ from nodeagent.machine.backup import file_format
 from nodeagent.machine.linux.files import LocalFiles
 from nodeagent.machine.pki.keys_and_certificates import LocalPki
 from nodeagent.shared.backups import contents
-from nodeagent.spec import cluster_secrets, secrets_file
+from nodeagent.spec import cluster_secrets
 from tests.contract import without_linux
 from tests.unit.commands.test_cli import SECURED
 from tests.unit.fakes import SPEC
@@ -47,7 +47,7 @@ LINUX_ADAPTERS = {
 
 def write_keys_and_backup(directory: Path) -> None:
     keys = cluster_secrets.new(LocalPki(), time.time())
-    LocalFiles().write(directory / "secrets.json", secrets_file.dump(keys).reveal(), 0o600)
+    LocalFiles().write(directory / "secrets.json", cluster_secrets.dump(keys).reveal(), 0o600)
     manifest = contents.BackupManifest("id", "demo", 0, "server1", "0.2.0", "29.0.0", "1.22.0")
     parts = contents.Backup(manifest, SPEC, "", b"", None, {}).parts()
     key = contents.encryption_key(keys, LocalPki())

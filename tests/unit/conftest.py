@@ -13,7 +13,7 @@ import pytest
 from nodeagent.agent.steps.consul import consul_config
 from nodeagent.machine import local_host
 from nodeagent.machine.protocols import Host
-from nodeagent.spec import secrets_file
+from nodeagent.spec import cluster_secrets
 from tests.unit.cached_functions import cache_results
 from tests.unit.fakes import SPEC, Machine, World, make_spec
 
@@ -48,7 +48,7 @@ def _restore_logging() -> Iterator[None]:
 @pytest.fixture(autouse=True)
 def _cache_files_of_each_round(monkeypatch: pytest.MonkeyPatch) -> None:
     """Every round of every simulated agent parses its secrets and renders Consul's files."""
-    cache_results(monkeypatch, secrets_file, "parse")
+    cache_results(monkeypatch, cluster_secrets, "parse")
     cache_results(monkeypatch, consul_config, "as_json")
 
 

@@ -20,8 +20,8 @@ from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.machine import polling
 from nodeagent.machine.protocols import Host
-from nodeagent.spec import daemon_json_merge
-from nodeagent.spec.daemon_json_merge import EngineOptionsRecord, Options
+from nodeagent.spec import daemon_json as spec_daemon_json
+from nodeagent.spec.daemon_json import EngineOptionsRecord, Options
 
 log = logging.getLogger(__name__)
 
@@ -40,11 +40,11 @@ def prepare(host: Host) -> None:
     daemon_json = host.files.read(paths.DAEMON_JSON)
     record_text = host.files.read(paths.ENGINE_RECORD)
     try:
-        present = daemon_json_merge.parse(daemon_json)
+        present = spec_daemon_json.parse(daemon_json)
         record = EngineOptionsRecord.parse(record_text)
     except ValueError as error:
         raise HostError("read", paths.DAEMON_JSON, error) from error
-    if present.get("cluster-store") != daemon_json_merge.CLUSTER_STORE_URL:
+    if present.get("cluster-store") != spec_daemon_json.CLUSTER_STORE_URL:
         return
     reason = native_or_classic.why_not_classic(host)
     if reason:
@@ -58,7 +58,7 @@ def _remove_store_options(
 ) -> None:
     """Remove the store options that nodeagent wrote to daemon.json, unless the node is paused."""
     ours: list[str] = []
-    for key in daemon_json_merge.CLUSTER_STORE_OPTIONS:
+    for key in spec_daemon_json.CLUSTER_STORE_OPTIONS:
         value = present.get(key)
         if record.is_ours(key, value):
             ours.append(key)
@@ -69,7 +69,7 @@ def _remove_store_options(
     names = ", ".join(sorted(ours))
     log.warning("taken out of %s: %s (%s)", paths.DAEMON_JSON, names, reason)
     rest = {key: value for key, value in present.items() if key not in ours}
-    text = daemon_json_merge.dump(rest)
+    text = spec_daemon_json.dump(rest)
     host.files.write(paths.DAEMON_JSON, text, KEEP_MODE)
 
 

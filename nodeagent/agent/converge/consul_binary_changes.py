@@ -14,7 +14,7 @@ from nodeagent.core import json_records, paths
 from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.protocols import Host
-from nodeagent.spec.keys_and_defaults.consul import Consul
+from nodeagent.spec.keys import Consul
 
 log = logging.getLogger(__name__)
 

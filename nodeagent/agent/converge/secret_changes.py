@@ -11,9 +11,8 @@ from nodeagent.core.errors import Secret
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.pki.certificate_lifetimes import ENGINE_CERTIFICATE_LIFETIME_S
 from nodeagent.machine.protocols import Host
-from nodeagent.spec import cluster_secrets, secrets_file
-from nodeagent.spec.cluster_secrets import NodeTokens, ServerSecrets
-from nodeagent.spec.credential_requests import EngineRequest, TokenRequest
+from nodeagent.spec import cluster_secrets
+from nodeagent.spec.cluster_secrets import EngineRequest, NodeTokens, ServerSecrets, TokenRequest
 from nodeagent.spec.spec import NodeSpec
 
 
@@ -176,7 +175,7 @@ class PublishWorkerSecrets:
     def apply(self, host: Host) -> None:
         now = host.clock.now()
         worker_secrets = cluster_secrets.for_workers(self.secrets, self.spec, host.pki, now)
-        text = secrets_file.dump(worker_secrets).reveal()
+        text = cluster_secrets.dump(worker_secrets).reveal()
         compare_and_set(host, self.key, text, self.seen_index)
 
 
@@ -194,5 +193,5 @@ class ReduceSecrets:
     def apply(self, host: Host) -> None:
         now = host.clock.now()
         worker_secrets = cluster_secrets.for_workers(self.secrets, self.spec, host.pki, now)
-        text = secrets_file.dump(worker_secrets).reveal()
+        text = cluster_secrets.dump(worker_secrets).reveal()
         host.files.write(self.path, text, 0o600)

@@ -35,7 +35,7 @@ from nodeagent.core import paths
 from nodeagent.core.errors import HostError, RefusedError, Secret, SpecError, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.protocols import Host
-from nodeagent.spec import document, secrets_file, spec
+from nodeagent.spec import cluster_secrets, document, spec
 from nodeagent.spec.cluster_secrets import Secrets, ServerSecrets
 from nodeagent.spec.spec import Spec
 
@@ -132,7 +132,7 @@ def _refuse_keys_on_worker(host: Host, node: Spec, identity_record: str | None) 
     they may be the last copy of the cluster's key.
     """
     secrets_text = host.files.read(paths.SECRETS) or ""
-    if node.role != "worker" or not secrets_file.has_cluster_key(secrets_text):
+    if node.role != "worker" or not cluster_secrets.has_cluster_key(secrets_text):
         return
     if identity.recorded_role(identity_record):
         return
@@ -157,12 +157,12 @@ def _secrets_to_install(host: Host, source: Path, node: Spec) -> Secret | None:
     """Return the text for secrets.json; None when the installed keys are newer and stay."""
     if not node.is_secured:
         raise UsageError("the spec says `security: off`, so --secrets has no use: drop one")
-    new = secrets_file.load(source, node.role, host.files, host.pki)
+    new = cluster_secrets.load(source, node.role, host.files, host.pki)
     installed_text = host.files.read(paths.SECRETS) or ""
     try:
-        installed = secrets_file.parse(installed_text, str(paths.SECRETS), node.role, host.pki)
+        installed = cluster_secrets.parse(installed_text, str(paths.SECRETS), node.role, host.pki)
     except SpecError:  # there are none, or none that are of any use
-        return secrets_file.dump(new)
+        return cluster_secrets.dump(new)
     if _is_newer(installed, new):
         log.warning(
             "keep %s: its keys have been rotated since %s was created (serial %d, there %d)",
@@ -172,7 +172,7 @@ def _secrets_to_install(host: Host, source: Path, node: Spec) -> Secret | None:
             new.serial,
         )
         return None
-    return secrets_file.dump(new)
+    return cluster_secrets.dump(new)
 
 
 def _is_newer(installed: Secrets, new: Secrets) -> bool:

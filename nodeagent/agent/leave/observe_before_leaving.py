@@ -32,8 +32,7 @@ from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.shared import swarm_nodes
 from nodeagent.shared.disruption.local_data import LocalData
 from nodeagent.shared.records import swarm_record
-from nodeagent.spec.cluster_secrets import ServerSecrets
-from nodeagent.spec.secrets_file import load
+from nodeagent.spec.cluster_secrets import ServerSecrets, load
 from nodeagent.spec.spec import NodeSpec
 
 # The files, other than identity.json, that are obsolete once this node has left its cluster.

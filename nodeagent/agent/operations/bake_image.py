@@ -23,7 +23,7 @@ from nodeagent.core.errors import HostError, RefusedError
 from nodeagent.machine import polling
 from nodeagent.machine.protocols import Host
 from nodeagent.shared import baked_settings
-from nodeagent.spec.keys_and_defaults.top_level import Cluster
+from nodeagent.spec.keys import Cluster
 from nodeagent.spec.spec import NodeSpec, for_role
 
 BAKE_TIMEOUT_S = 300.0  # how long `bake` retries failures and waits for the Engines

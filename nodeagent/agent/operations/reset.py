@@ -51,10 +51,8 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.systemd import systemd_run
 from nodeagent.machine.terminal.confirm import confirm
-from nodeagent.spec import secrets_file, spec
-from nodeagent.spec.keys_and_defaults.backups import Backups
-from nodeagent.spec.keys_and_defaults.ports import Ports
-from nodeagent.spec.keys_and_defaults.updates import Updates
+from nodeagent.spec import cluster_secrets, spec
+from nodeagent.spec.keys import Backups, Ports, Updates
 from nodeagent.spec.spec import NodeSpec, Spec
 
 log = logging.getLogger(__name__)
@@ -146,7 +144,7 @@ def losses(host: Host) -> dict[str, str]:
         )
         options[reason] = "--force"
     secrets_text = host.files.read(paths.SECRETS) or ""
-    if secrets_file.has_cluster_key(secrets_text):
+    if cluster_secrets.has_cluster_key(secrets_text):
         reason = f"{paths.SECRETS} may be the last copy of the cluster's key: keep one elsewhere"
         options[reason] = "--drop-secrets"
     return options

@@ -31,7 +31,7 @@ from nodeagent.machine.consul.reserved_service_names import NODE_SERVICE
 from nodeagent.machine.model import ABSENT, Entry, KeyringAction, Op
 from nodeagent.machine.protocols import Host
 from nodeagent.shared.records import kv_keys, swarm_record
-from nodeagent.spec import cluster_secrets, secrets_file
+from nodeagent.spec import cluster_secrets
 from nodeagent.spec.cluster_secrets import Purpose, SeedsByPurpose, ServerSecrets
 from nodeagent.spec.spec import Spec
 
@@ -130,11 +130,11 @@ class Rotation:
         """Return the servers' secrets: this node's, or those in Consul if they are newer."""
         role = self.spec.role
         pki = self.host.pki
-        current = secrets_file.load(paths.SECRETS, role, self.host.files, pki)
+        current = cluster_secrets.load(paths.SECRETS, role, self.host.files, pki)
         entry = self._published_entry()
         if entry is not None:
             source_name = f"Consul's {self._secrets_key}"
-            published = secrets_file.parse(entry.value, source_name, role, pki)
+            published = cluster_secrets.parse(entry.value, source_name, role, pki)
             if published.serial > current.serial:
                 current = published
         assert isinstance(current, ServerSecrets)
@@ -172,7 +172,7 @@ class Rotation:
     def _publish(self, old: ServerSecrets, new: ServerSecrets) -> ServerSecrets:
         """Put new secrets into Consul, if `old` are still the latest; return them with a serial."""
         new = replace(new, serial=old.serial + 1)
-        text = secrets_file.dump(new).reveal()
+        text = cluster_secrets.dump(new).reveal()
         entry = self._published_entry() or ABSENT
         op = Op("cas", self._secrets_key, text, index=entry.index)
         # Otherwise keys that somebody else wrote after this command read them would be lost.

@@ -27,10 +27,7 @@ from nodeagent.spec.address import (
     node_address,
     subnet_containing,
 )
-from nodeagent.spec.keys_and_defaults.agent import Agent
-from nodeagent.spec.keys_and_defaults.consul import Consul
-from nodeagent.spec.keys_and_defaults.restore import Restore
-from nodeagent.spec.keys_and_defaults.top_level import Cluster
+from nodeagent.spec.keys import Agent, Cluster, Consul, Restore
 from nodeagent.spec.spec import Spec
 
 

@@ -17,10 +17,9 @@ from urllib.parse import urlsplit
 from nodeagent.core.errors import Problem, SpecError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.terminal import input_file
-from nodeagent.spec import daemon_json_start_failures, document, spec, validate_engine_options
-from nodeagent.spec.keys_and_defaults.consul import NEW_CONSUL_IMAGE
-from nodeagent.spec.keys_and_defaults.top_level import Cluster
-from nodeagent.spec.yaml_to_dataclasses import Reader
+from nodeagent.spec import document, engine_options, spec, start_failures
+from nodeagent.spec.keys import NEW_CONSUL_IMAGE, Cluster
+from nodeagent.spec.spec import Reader
 
 log = logging.getLogger(__name__)
 SpecKind = TypeVar("SpecKind", bound=Cluster)
@@ -84,7 +83,7 @@ def _in_file_order(problems: list[Problem]) -> tuple[Problem, ...]:
 
 def _option_problems(options: dict[str, Any], file_name: str, lines: Lines) -> list[Problem]:
     problems = []
-    for key, message in daemon_json_start_failures.problems_on_any_engine(options).items():
+    for key, message in start_failures.problems_on_any_engine(options).items():
         line = lines.get(f"engine.options.{key}")
         hint = "begin it with https://" if key == "registry-mirrors" else ""
         printable = message if message.isprintable() else ascii(message)
@@ -93,7 +92,7 @@ def _option_problems(options: dict[str, Any], file_name: str, lines: Lines) -> l
 
 
 def _warn_of_options(options: dict[str, Any], file_name: str, lines: Lines) -> None:
-    for key, message, hint in validate_engine_options.option_warnings(options):
+    for key, message, hint in engine_options.option_warnings(options):
         line = lines.get(f"engine.options.{key}")
         log.warning("%s", Problem(file_name, line, "engine.options", message, hint))
 

@@ -281,7 +281,7 @@ def _open_backup(arguments: argparse.Namespace, path: Path, into: Path | None = 
     from nodeagent.machine.linux.files import LocalFiles
     from nodeagent.machine.pki.keys_and_certificates import LocalPki
     from nodeagent.shared.backups import contents
-    from nodeagent.spec.secrets_file import has_cluster_key, load
+    from nodeagent.spec.cluster_secrets import has_cluster_key, load
 
     files, pki = LocalFiles(), LocalPki()
     secrets_file = arguments.secrets_file

@@ -125,7 +125,7 @@ def _logins(arguments: argparse.Namespace) -> list[str]:
 
 def check_cluster_name(name: str) -> None:
     """Raise UsageError unless a cluster can have this name."""
-    from nodeagent.spec.keys_and_defaults.top_level import NAME
+    from nodeagent.spec.keys import NAME
 
     if NAME.error_hint(name) is not None:
         raise UsageError(f"{name!r} cannot name a cluster; allowed: {NAME.expected}")

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from nodeagent.laptop.directory.cluster_directory import ClusterDirectory
     from nodeagent.laptop.directory.read_cluster_yaml import ClusterYaml
     from nodeagent.laptop.machine_lists.machine_list import Target
-    from nodeagent.spec.keys_and_defaults.top_level import Cluster
+    from nodeagent.spec.keys import Cluster
 
 log = logging.getLogger(__name__)
 
@@ -179,7 +179,7 @@ def _load_cluster_file(file: Path) -> Cluster:
     from nodeagent.commands.arguments import validate_spec
     from nodeagent.laptop.directory.read_cluster_yaml import ClusterYaml
     from nodeagent.spec import document
-    from nodeagent.spec.keys_and_defaults.top_level import Cluster
+    from nodeagent.spec.keys import Cluster
 
     try:
         return validate_spec.load(file, Cluster)

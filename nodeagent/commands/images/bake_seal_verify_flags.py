@@ -61,7 +61,7 @@ def run_bake(arguments: argparse.Namespace) -> int:
     from nodeagent.agent.operations import bake_image
     from nodeagent.commands.arguments import validate_spec
     from nodeagent.machine.local_host import local_host
-    from nodeagent.spec.keys_and_defaults.top_level import Cluster
+    from nodeagent.spec.keys import Cluster
 
     cluster = validate_spec.load(arguments.cluster, Cluster)
     bake_image.bake(cluster, local_host())

@@ -25,7 +25,7 @@ from nodeagent.core.errors import Exit, UsageError
 
 if TYPE_CHECKING:
     from nodeagent.spec.cluster_secrets import ServerSecrets
-    from nodeagent.spec.keys_and_defaults.top_level import Cluster
+    from nodeagent.spec.keys import Cluster
     from nodeagent.spec.spec import Role
 
 log = logging.getLogger(__name__)
@@ -78,7 +78,7 @@ def run(arguments: argparse.Namespace) -> int:
     from nodeagent.laptop.directory import write_keys_and_user_data
     from nodeagent.machine.network.http_download import WebFetcher
     from nodeagent.spec import spec
-    from nodeagent.spec.keys_and_defaults.top_level import Cluster
+    from nodeagent.spec.keys import Cluster
 
     merge = merger_for(arguments.own_file)
     secrets_file: Path | None = arguments.secrets_file
@@ -151,7 +151,7 @@ def default_consul_image(name: str, secrets_file: Path, *, is_new: bool) -> tupl
     """
     from nodeagent.laptop.directory import write_keys_and_user_data
     from nodeagent.machine.linux.files import LocalFiles
-    from nodeagent.spec.keys_and_defaults.consul import NEW_CONSUL_IMAGE
+    from nodeagent.spec.keys import NEW_CONSUL_IMAGE
 
     for node in write_keys_and_user_data.earlier_specs((Path(), secrets_file.parent), LocalFiles()):
         if node.cluster != name or node.consul.archive:
@@ -177,7 +177,7 @@ def with_backup(
     """
     from nodeagent.machine.network.http_download import as_local_file
     from nodeagent.shared import parse_consul_version
-    from nodeagent.spec.keys_and_defaults.restore import Restore
+    from nodeagent.spec.keys import Restore
     from nodeagent.spec.spec import with_consul_image
 
     archive = location if "://" in location else cluster.restore.archive
@@ -246,7 +246,7 @@ def print_for_role(
         from nodeagent.machine.linux.files import LocalFiles
         from nodeagent.machine.pki.keys_and_certificates import LocalPki
         from nodeagent.spec import cluster_secrets
-        from nodeagent.spec.secrets_file import load
+        from nodeagent.spec.cluster_secrets import load
 
         pki = LocalPki()
         server_secrets = keys or load(secrets_file or Path(), "server", LocalFiles(), pki)

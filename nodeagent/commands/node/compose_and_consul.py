@@ -17,7 +17,7 @@ from nodeagent.core import json_text, paths, port_numbers
 from nodeagent.core.errors import Exit, HostError
 
 if TYPE_CHECKING:
-    from nodeagent.spec.keys_and_defaults.consul import Consul
+    from nodeagent.spec.keys import Consul
 
 
 def add_to(verbs: Any) -> None:

@@ -81,13 +81,13 @@ def run_new(arguments: argparse.Namespace) -> int:
     from nodeagent.machine.clock import SystemClock
     from nodeagent.machine.linux.files import LocalFiles
     from nodeagent.machine.pki.keys_and_certificates import LocalPki
-    from nodeagent.spec import cluster_secrets, secrets_file
+    from nodeagent.spec import cluster_secrets
 
     files = LocalFiles()
     file = arguments.file
     if file == Path("-"):
         new_secrets = cluster_secrets.new(LocalPki(), SystemClock().now())
-        text = secrets_file.dump(new_secrets)
+        text = cluster_secrets.dump(new_secrets)
         sys.stdout.write(text.reveal())
         warn_if_output_is_readable()
         return Exit.OK
@@ -96,7 +96,7 @@ def run_new(arguments: argparse.Namespace) -> int:
             f"{file} is there already, and a lost cluster key is a lost cluster: name another file"
         )
     new_secrets = cluster_secrets.new(LocalPki(), SystemClock().now())
-    text = secrets_file.dump(new_secrets)
+    text = cluster_secrets.dump(new_secrets)
     files.write(file, text.reveal(), 0o600)
     print(
         f"{file}: the keys of a new cluster. Keep it safe, there is no other copy; "

@@ -16,7 +16,7 @@ from nodeagent.diagnose.engine.findings import (
 )
 from nodeagent.diagnose.engine.read_unit import is_engine_running
 from nodeagent.shared.findings import Check, Facts, Finding, failure, warning
-from nodeagent.spec.daemon_json_merge import DEFAULT_DATA_ROOT
+from nodeagent.spec.daemon_json import DEFAULT_DATA_ROOT
 
 
 def _check_data_root(facts: Facts) -> Iterator[Finding]:

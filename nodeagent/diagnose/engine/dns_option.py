@@ -13,7 +13,7 @@ from nodeagent.diagnose.engine.docker_info import running_info
 from nodeagent.diagnose.engine.findings import RESTART_ENGINE, Commands
 from nodeagent.diagnose.engine.journal import engine_log
 from nodeagent.shared.findings import Facts, Finding, failure, post_startup_check
-from nodeagent.spec import daemon_json_reload
+from nodeagent.spec import daemon_json
 
 DNS_TIMEOUT_S = 0.35
 MAX_DNS_SERVERS = 2  # each may be queried twice
@@ -52,7 +52,7 @@ def _check_dns(facts: Facts) -> Iterator[Finding]:
     answers = facts[DNS_ANSWERS]
     running = running_info(facts).get("version", "")
     was_reloaded = engine_log(facts)["reloaded_s"] > 0  # since its start
-    if answers and was_reloaded and daemon_json_reload.loses_dns_in_reload(running):
+    if answers and was_reloaded and daemon_json.loses_dns_in_reload(running):
         yield failure(
             cause=f"the Engine was reloaded, and {running} then ignores `dns` for new containers",
             evidence=("docker.service: Got signal to reload configuration",),

@@ -13,7 +13,7 @@ from nodeagent.diagnose.engine.query import (
 )
 from nodeagent.machine.model import JsonObject, effective_options
 from nodeagent.shared.findings import Facts
-from nodeagent.spec.daemon_json_merge import Options
+from nodeagent.spec.daemon_json import Options
 
 PROXY_PORTS = {"https": 443, "socks5": 1080}  # by the scheme of a URL without a port
 

@@ -14,8 +14,8 @@ from nodeagent.machine.docker.published_ports_from_disk import CONFIG_FILE
 from nodeagent.machine.linux.mount_table import mounted_at_boot, parse_mount_table
 from nodeagent.machine.model import CommandWord
 from nodeagent.machine.probes.protocol import PROBE_LABEL
-from nodeagent.spec import daemon_json_merge
-from nodeagent.spec.daemon_json_merge import DEFAULT_DATA_ROOT
+from nodeagent.spec import daemon_json as spec_daemon_json
+from nodeagent.spec.daemon_json import DEFAULT_DATA_ROOT
 
 
 def data_root(context: Context) -> str:
@@ -30,7 +30,7 @@ def data_root(context: Context) -> str:
         start = unit.get("ExecStart", "")
     command = [CommandWord(word.rstrip(";"), source_file="") for word in start.split()]
     daemon_json = context.read_text(paths.DAEMON_JSON)
-    root = daemon_json_merge.data_root(daemon_json, command)
+    root = spec_daemon_json.data_root(daemon_json, command)
     return str(root)
 
 

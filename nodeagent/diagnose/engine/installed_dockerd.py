@@ -15,8 +15,8 @@ from nodeagent.machine.docker import dockerd_command_line
 from nodeagent.machine.docker.dockerd import Dockerd
 from nodeagent.machine.docker.dockerd_command_line import VALIDATE_SINCE, major_minor
 from nodeagent.shared.findings import Facts
-from nodeagent.spec import daemon_json_merge
-from nodeagent.spec.daemon_json_merge import EngineOptionsRecord
+from nodeagent.spec import daemon_json
+from nodeagent.spec.daemon_json import EngineOptionsRecord
 
 MAX_CHARACTERS = 400  # of dockerd's error about daemon.json
 
@@ -38,7 +38,7 @@ def _dockerd_program(context: Context) -> DockerdProgram:
     output = context.probes.version_output(str(program))
     version = dockerd_command_line.parse_version_output(output)
     has_consul = None
-    names_store = daemon_json_merge.has_cluster_store(context.read_text(paths.DAEMON_JSON))
+    names_store = daemon_json.has_cluster_store(context.read_text(paths.DAEMON_JSON))
     if names_store and not context.is_active(paths.ENGINE_UNIT):
         has_consul = Dockerd().has_consul()
     refusal = _validation_error(context, program, version)

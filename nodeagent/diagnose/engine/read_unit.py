@@ -11,7 +11,7 @@ from nodeagent.diagnose.common_facts import CLOCK, UNITS
 from nodeagent.machine.model import CommandWord
 from nodeagent.machine.systemd.unit_properties import PROPERTIES, parse_exec_start, parse_properties
 from nodeagent.shared.findings import Facts
-from nodeagent.spec import dockerd_flags
+from nodeagent.spec import daemon_json
 
 
 class DockerdFlag(TypedDict):
@@ -47,7 +47,7 @@ def show_unit(context: Context) -> tuple[tuple[CommandWord, ...], list[str], lis
 def _engine_service(context: Context) -> EngineService:
     command, drop_ins, environment_files = show_unit(context)
     flags = {}
-    for key, flag in dockerd_flags.parse_flags(command).items():
+    for key, flag in daemon_json.parse_flags(command).items():
         flags[key] = DockerdFlag(
             values=redact_options(list(flag.values), key), place=flag.source_file
         )

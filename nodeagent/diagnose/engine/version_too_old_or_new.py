@@ -21,8 +21,8 @@ from nodeagent.diagnose.engine.installed_dockerd import (
 from nodeagent.diagnose.engine.journal import search_exit_log
 from nodeagent.machine.docker.oldest_supported_engine import MIN_ENGINE_VERSION
 from nodeagent.shared.findings import Check, Facts, Finding, failure, note
-from nodeagent.spec import daemon_json_start_failures
-from nodeagent.spec.daemon_json_merge import CLUSTER_STORE_REMOVED_IN
+from nodeagent.spec import start_failures
+from nodeagent.spec.daemon_json import CLUSTER_STORE_REMOVED_IN
 
 FIND_OTHER_BUILD = ("apt-cache policy docker.io docker-ce",)
 
@@ -77,7 +77,7 @@ def _check_build(facts: Facts) -> Iterator[Finding]:
     if not store or installed_version_number(facts) >= CLUSTER_STORE_REMOVED_IN:
         return
     has_consul = facts[PROGRAM].get("has_consul") is not False
-    reason, _ = daemon_json_start_failures.problem_and_fix(
+    reason, _ = start_failures.problem_and_fix(
         {"cluster-store": store}, installed_version(facts), has_consul=has_consul, is_classic=True
     )
     if reason or search_exit_log(facts, "discovery service not supported"):

@@ -25,7 +25,7 @@ from nodeagent.machine.systemd.mount_units import (
     show_mounts_command,
 )
 from nodeagent.shared.findings import Check, Facts, Finding, failure
-from nodeagent.spec.daemon_json_schema import GRAPH_DRIVERS
+from nodeagent.spec.engine_options import GRAPH_DRIVERS
 
 JOURNAL = "/var/log/journal"
 # A disk is full, or nearly full, if its free space is below both the share and the bytes.

@@ -8,7 +8,7 @@ from nodeagent.core import paths
 from nodeagent.diagnose.engine.daemon_json.read_file import daemon_json_options
 from nodeagent.diagnose.network.cluster_address import cluster_interface
 from nodeagent.shared.findings import Check, Facts, Finding, warning
-from nodeagent.spec.daemon_json_merge import DRIVER_MTU
+from nodeagent.spec.daemon_json import DRIVER_MTU
 
 VXLAN_OVERHEAD_BYTES = 50  # what VXLAN adds to each packet of an overlay network
 DEFAULT_UNDERLAY_MTU = 1500  # that the Engine assumes without DRIVER_MTU

@@ -37,7 +37,7 @@ from nodeagent.machine.terminal.confirm import confirm
 from nodeagent.shared import swarm_nodes
 from nodeagent.shared.records.adoption import Adoption
 from nodeagent.spec import spec
-from nodeagent.spec.keys_and_defaults.top_level import Cluster
+from nodeagent.spec.keys import Cluster
 from nodeagent.spec.spec import Spec
 
 NODE_TIMEOUT_S = 1500.0  # for one node to be drained, to restart its Engine and to be ready

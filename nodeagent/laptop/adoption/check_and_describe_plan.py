@@ -17,8 +17,8 @@ from nodeagent.machine.docker.dockerd_command_line import major_minor
 from nodeagent.machine.docker.oldest_supported_engine import MIN_ENGINE_VERSION
 from nodeagent.machine.release.supported_pythons_and_processors import MIN_PYTHON, MIN_PYTHON_TEXT
 from nodeagent.machine.swarm.nodes import SwarmNode
-from nodeagent.spec import daemon_json_merge
-from nodeagent.spec.keys_and_defaults.top_level import MAX_SERVERS, Cluster
+from nodeagent.spec import daemon_json
+from nodeagent.spec.keys import MAX_SERVERS, Cluster
 from nodeagent.spec.value_types import NODE_NAME_PATTERN
 
 
@@ -210,10 +210,10 @@ def _describe_later_changes(
 def _describe_new_options(facts: SwarmMachineFacts, cluster: Cluster) -> str:
     """Return the names of the options that daemon.json would get, ignoring the Engine's flags."""
     try:
-        present = daemon_json_merge.parse(facts.daemon_json or None)
+        present = daemon_json.parse(facts.daemon_json or None)
     except ValueError:
         return "its daemon.json cannot be read"
-    record = daemon_json_merge.EngineOptionsRecord.parse(None)
-    merged = daemon_json_merge.merge(cluster.engine, (DNS_ADDRESS,), present, record, {}, {})
+    record = daemon_json.EngineOptionsRecord.parse(None)
+    merged = daemon_json.merge(cluster.engine, (DNS_ADDRESS,), present, record, {}, {})
     names = [name for name, value in merged.options.items() if present.get(name) != value]
     return one_line(merged.conflict or ", ".join(sorted(names)) or "none")

@@ -5,9 +5,7 @@ from __future__ import annotations
 from nodeagent.core.errors import RefusedError
 from nodeagent.laptop.adoption.check_and_describe_plan import SwarmSurvey
 from nodeagent.laptop.bootstrap.preflight import CONSUL_PORTS
-from nodeagent.spec.keys_and_defaults.consul import NEW_CONSUL_IMAGE, Consul
-from nodeagent.spec.keys_and_defaults.swarm import Swarm
-from nodeagent.spec.keys_and_defaults.top_level import Cluster
+from nodeagent.spec.keys import NEW_CONSUL_IMAGE, Cluster, Consul, Swarm
 
 PORT_OFFSETS = (0, 1000, 2000, 3000)
 ALTERNATIVE_DOMAIN = "nodeagent"  # used if the owner runs a Consul, which keeps its own domain

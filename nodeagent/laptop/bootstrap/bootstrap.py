@@ -65,10 +65,8 @@ from nodeagent.laptop.user_data.cloud_config import StagedFile, with_setting
 from nodeagent.machine.protocols import Clock, Pki, RemoteShell, Web
 from nodeagent.shared.backups.check_before_restore import RestoreSource
 from nodeagent.shared.reports import port_access
-from nodeagent.spec import edit_in_place, secrets_file, spec
-from nodeagent.spec.keys_and_defaults.agent import Agent
-from nodeagent.spec.keys_and_defaults.restore import Restore
-from nodeagent.spec.keys_and_defaults.top_level import Cluster
+from nodeagent.spec import cluster_secrets, editing, spec
+from nodeagent.spec.keys import Agent, Cluster, Restore
 from nodeagent.spec.spec import Role, Spec
 
 FilesByRole = dict[Role, tuple[StagedFile, ...]]
@@ -562,7 +560,7 @@ class Bootstrap:
         elif cluster.is_secured:
             file, files = self.directory.secrets_file, self.directory.files
             keys = write_keys_and_user_data.load_or_create_keys(file, files, self.pki, self.clock)
-        keys_text = "" if keys is None else secrets_file.dump(keys).reveal()
+        keys_text = "" if keys is None else cluster_secrets.dump(keys).reveal()
         self.directory.record_fingerprints(fingerprints.of_secrets(keys_text))
         if program is not None:
             digest = self.web.digest(str(program))
@@ -617,7 +615,5 @@ def _with_own_settings(files: Sequence[StagedFile], own_yaml: ClusterYaml) -> Se
     if not own_yaml.content:
         return files
     node_yaml, *others = files
-    node = spec.parse(
-        edit_in_place.overlay(node_yaml.text, own_yaml.text), str(own_yaml.path), Spec
-    )
+    node = spec.parse(editing.overlay(node_yaml.text, own_yaml.text), str(own_yaml.path), Spec)
     return (replace(node_yaml, text=yaml.safe_dump(spec.dump(node), sort_keys=False)), *others)

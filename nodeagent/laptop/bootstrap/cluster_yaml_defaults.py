@@ -24,8 +24,7 @@ from nodeagent.shared import baked_settings
 from nodeagent.shared.backups.check_before_restore import RestoreSource
 from nodeagent.spec import spec
 from nodeagent.spec.address import is_public
-from nodeagent.spec.keys_and_defaults.consul import FIRST_CONSUL_IMAGE, NEW_CONSUL_IMAGE, Consul
-from nodeagent.spec.keys_and_defaults.top_level import Cluster
+from nodeagent.spec.keys import FIRST_CONSUL_IMAGE, NEW_CONSUL_IMAGE, Cluster, Consul
 from nodeagent.spec.spec import Spec
 
 Sections = Mapping[str, Any]  # of a cluster file

@@ -13,7 +13,7 @@ from pathlib import Path
 from nodeagent.core.errors import RefusedError
 from nodeagent.laptop.bootstrap.machine_facts import FactsByName, MachineFacts
 from nodeagent.laptop.machine_lists.machine_list import Target
-from nodeagent.spec import value_types
+from nodeagent.spec import keys, value_types
 from nodeagent.spec.address import (
     address_for_any_subnet,
     find_address,
@@ -21,7 +21,6 @@ from nodeagent.spec.address import (
     is_public,
     subnet_containing,
 )
-from nodeagent.spec.keys_and_defaults import top_level
 
 
 def resolve(spec_address: str, facts: MachineFacts) -> str:
@@ -77,5 +76,5 @@ def common_address(targets: Sequence[Target], facts: FactsByName) -> str:
     def count_matches(candidate: str) -> int:
         return sum(resolve(candidate, facts[each.name]) == each.address for each in targets)
 
-    allowed = [each for each in candidates if top_level.ADDRESS.error_hint(each) is None]
+    allowed = [each for each in candidates if keys.ADDRESS.error_hint(each) is None]
     return max(allowed, key=count_matches)  # the first one, if there is a tie

@@ -19,9 +19,8 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop.bootstrap import on_node
 from nodeagent.machine.model import Interface, short_hostname
 from nodeagent.machine.ssh.remote_script import script_for
-from nodeagent.spec import document
+from nodeagent.spec import document, keys
 from nodeagent.spec.address import interface_with_address
-from nodeagent.spec.keys_and_defaults import top_level
 from nodeagent.spec.spec import Role
 
 INSPECT_SCRIPT = script_for(on_node.machine_facts)
@@ -87,7 +86,7 @@ class MachineFacts:
     def spec_address(self) -> str:
         """The `address` in its spec; "" if it is not a node, or that is invalid."""
         address = top_level_value(self.spec, "address")
-        return address if top_level.ADDRESS.error_hint(address) is None else ""
+        return address if keys.ADDRESS.error_hint(address) is None else ""
 
 
 def top_level_value(text: str, key: str) -> str:

@@ -21,7 +21,7 @@ from nodeagent.machine.docker.dockerd_command_line import major_minor
 from nodeagent.machine.docker.oldest_supported_engine import MIN_ENGINE_VERSION
 from nodeagent.machine.release.inspect_file import release_processor
 from nodeagent.machine.release.supported_pythons_and_processors import MIN_PYTHON, MIN_PYTHON_TEXT
-from nodeagent.spec.keys_and_defaults.top_level import Cluster
+from nodeagent.spec.keys import Cluster
 from nodeagent.spec.value_types import NODE_NAME_PATTERN
 
 CONSUL_PORTS = (8300, 8301, 8500, 8503, 8600)

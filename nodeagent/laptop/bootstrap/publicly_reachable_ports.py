@@ -12,7 +12,7 @@ from nodeagent.laptop.machine_lists.machine_list import Target
 from nodeagent.machine.protocols import RemoteShell
 from nodeagent.shared.reports import port_access
 from nodeagent.spec.address import IPV4, is_public
-from nodeagent.spec.keys_and_defaults.top_level import Cluster, server_names
+from nodeagent.spec.keys import Cluster, server_names
 
 PROBED_PORT = port_numbers.SWARM_MANAGER_PORT  # nothing listens on it before there is a Swarm
 MAX_PARALLEL_PROBES = 32  # at the same time

@@ -22,9 +22,9 @@ from nodeagent.laptop.ssh.leave_and_reset import SCRIPT_TIMEOUT_S
 from nodeagent.laptop.ssh.parallel import in_parallel
 from nodeagent.laptop.timeouts_and_retries import COMMAND_TIMEOUT_S
 from nodeagent.shared.parse_consul_version import image_tag
-from nodeagent.spec import flat_settings, spec
+from nodeagent.spec import editing, spec
 from nodeagent.spec.address import IPV4
-from nodeagent.spec.keys_and_defaults.consul import TESTED_CONSUL_TAG, Consul
+from nodeagent.spec.keys import TESTED_CONSUL_TAG, Consul
 from nodeagent.spec.spec import Spec
 
 AGENT_SCRIPT = f'[ ! -e {paths.UNITS / paths.AGENT_UNIT} ] || systemctl "$1" {paths.AGENT_UNIT}'
@@ -68,10 +68,10 @@ def changed_settings(
         node = spec.parse(machine.spec, f"{target.name}:{paths.SPEC}", Spec)
         cluster = shared_settings(directory.cluster_yaml().parse_for(node))
         own_yaml = directory.node_yaml(machine.hostname)
-        wanted = flat_settings.flatten(shared_settings(own_yaml.laid_over(cluster)))
-        present = flat_settings.flatten(shared_settings(node))
+        wanted = editing.flatten(shared_settings(own_yaml.laid_over(cluster)))
+        present = editing.flatten(shared_settings(node))
         changed |= {
-            flat_settings.dotted(key)
+            editing.dotted(key)
             for key in wanted.keys() | present.keys()
             if wanted.get(key) != present.get(key)
             # A node has its own address where the cluster's `address` did not single that out.

@@ -23,7 +23,7 @@ from nodeagent.laptop.machine_lists import machine_list
 from nodeagent.laptop.machine_lists.machine_list import Target
 from nodeagent.laptop.user_data.merge_user_data import check_own, merge_cloud_config
 from nodeagent.machine.protocols import Files
-from nodeagent.spec.keys_and_defaults.top_level import Cluster
+from nodeagent.spec.keys import Cluster
 from nodeagent.spec.spec import Role
 
 MACHINES_HEADER = """\

@@ -11,11 +11,8 @@ import yaml
 
 from nodeagent.core.errors import SpecError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.spec import document, edit_in_place, flat_settings, spec
-from nodeagent.spec.keys_and_defaults import top_level
-from nodeagent.spec.keys_and_defaults.consul import NEW_CONSUL_IMAGE
-from nodeagent.spec.keys_and_defaults.restore import Restore
-from nodeagent.spec.keys_and_defaults.top_level import Cluster
+from nodeagent.spec import document, editing, keys, spec
+from nodeagent.spec.keys import NEW_CONSUL_IMAGE, Cluster, Restore
 from nodeagent.spec.spec import Spec
 
 # These keys are not compared with a node's: they only matter when a cluster is created, or follow
@@ -52,7 +49,7 @@ class ClusterYaml:
     def address(self) -> str:
         """Its `address`; "" if it has none, or one that `parse` will reject."""
         address = (self.content or {}).get("address")
-        return str(address) if top_level.ADDRESS.error_hint(address) is None else ""
+        return str(address) if keys.ADDRESS.error_hint(address) is None else ""
 
     def parse(self, defaults: Mapping[str, Any]) -> Cluster:
         """Parse it, taking the keys that it lacks from `defaults`; raises SpecError."""
@@ -93,7 +90,7 @@ class ClusterYaml:
             return cluster
         below = yaml.safe_dump(spec.dump(cluster))
         try:
-            merged = edit_in_place.overlay(below, self.text)
+            merged = editing.overlay(below, self.text)
             return spec.parse(merged, str(self.path), Cluster, cluster.consul.image)
         except SpecError as error:  # its lines are those of the merged text
             problems = (each._replace(line=self.lines.get(each.path)) for each in error.problems)
@@ -102,8 +99,8 @@ class ClusterYaml:
     @property
     def lines(self) -> dict[str, int]:
         """The line of each key, by its path such as `ports.public`."""
-        lines = edit_in_place.lines_by_key(self.text) if self.content else {}
-        return {flat_settings.dotted(key): line for key, line in lines.items()}
+        lines = editing.lines_by_key(self.text) if self.content else {}
+        return {editing.dotted(key): line for key, line in lines.items()}
 
     @property
     def dotted_keys(self) -> list[str]:

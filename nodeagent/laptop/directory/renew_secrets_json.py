@@ -11,7 +11,7 @@ from nodeagent.laptop.directory.cluster_directory import ClusterDirectory
 from nodeagent.laptop.machine_lists.machine_list import Target
 from nodeagent.laptop.timeouts_and_retries import COMMAND_TIMEOUT_S
 from nodeagent.machine.protocols import Pki, RemoteShell
-from nodeagent.spec import secrets_file
+from nodeagent.spec import cluster_secrets
 from nodeagent.spec.cluster_secrets import ServerSecrets
 
 # Prints secrets.json if it has the cluster key, as `secrets_file.has_cluster_key` finds it.
@@ -103,7 +103,9 @@ def describe_for_backup(directory: ClusterDirectory, pki: Pki) -> str:
 
 def _parse(text: str, pki: Pki) -> ServerSecrets | None:
     try:
-        keys = secrets_file.parse(text, write_keys_and_user_data.SECRETS_FILE_NAME, "server", pki)
+        keys = cluster_secrets.parse(
+            text, write_keys_and_user_data.SECRETS_FILE_NAME, "server", pki
+        )
     except SpecError:
         return None
     assert isinstance(keys, ServerSecrets)

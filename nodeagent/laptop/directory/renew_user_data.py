@@ -13,8 +13,7 @@ from nodeagent.laptop.ssh.install_and_wait import SshInstaller
 from nodeagent.laptop.user_data import cloud_config
 from nodeagent.machine.protocols import Pki
 from nodeagent.spec import spec
-from nodeagent.spec.keys_and_defaults.agent import Agent
-from nodeagent.spec.keys_and_defaults.top_level import Cluster
+from nodeagent.spec.keys import Agent, Cluster
 from nodeagent.spec.spec import Role, Spec
 
 

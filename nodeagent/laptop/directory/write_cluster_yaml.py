@@ -8,9 +8,9 @@ from typing import TypeVar
 
 from nodeagent.laptop.directory.cluster_directory import ClusterDirectory
 from nodeagent.laptop.machine_lists.machine_list import Target
-from nodeagent.spec import edit_in_place, flat_settings, spec, worker_labels
+from nodeagent.spec import editing, spec, value_types
 from nodeagent.spec.address import IPV4
-from nodeagent.spec.keys_and_defaults.top_level import Cluster
+from nodeagent.spec.keys import Cluster
 
 CLUSTER_YAML_HEADER = """\
 # The settings of all nodes. After an edit, run `nodeagent push` for this directory.
@@ -23,16 +23,16 @@ AnyCluster = TypeVar("AnyCluster", bound=Cluster)
 def complete_cluster_yaml(directory: ClusterDirectory, cluster: Cluster) -> None:
     """Write all of `cluster` to cluster.yaml; what the owner has written there stays as it is."""
     cluster_yaml = directory.cluster_yaml()
-    named_keys = edit_in_place.lines_by_key(cluster_yaml.text)
-    keys = [key for key in flat_settings.flatten(cluster) if key not in named_keys]
-    if cluster.worker_labels == worker_labels.allowed_labels(
+    named_keys = editing.lines_by_key(cluster_yaml.text)
+    keys = [key for key in editing.flatten(cluster) if key not in named_keys]
+    if cluster.worker_labels == value_types.allowed_labels(
         cluster.labels
     ):  # it follows `labels` then
         keys = [key for key in keys if key != ("worker_labels",)]
-    written = flat_settings.flatten(cluster_yaml.parse(spec.dump(cluster)))
-    values = flat_settings.flatten(cluster)
+    written = editing.flatten(cluster_yaml.parse(spec.dump(cluster)))
+    values = editing.flatten(cluster)
     keys += [key for key in (*SERVER_KEYS, ("address",)) if written.get(key) != values.get(key)]
-    text = edit_in_place.with_settings(cluster_yaml.text or CLUSTER_YAML_HEADER, cluster, keys)
+    text = editing.with_settings(cluster_yaml.text or CLUSTER_YAML_HEADER, cluster, keys)
     directory.write_cluster_yaml(text)
 
 
@@ -59,8 +59,8 @@ def with_servers(
 
 def write_servers(directory: ClusterDirectory, before: Cluster, after: Cluster) -> None:
     """Write `servers` and `join` to cluster.yaml, which reads as `before`, if they have changed."""
-    old, new = flat_settings.flatten(before), flat_settings.flatten(after)
+    old, new = editing.flatten(before), editing.flatten(after)
     keys = [key for key in SERVER_KEYS if old.get(key) != new.get(key)]
     if keys:
         text = directory.cluster_yaml().text
-        directory.write_cluster_yaml(edit_in_place.with_settings(text, after, keys))
+        directory.write_cluster_yaml(editing.with_settings(text, after, keys))

@@ -15,9 +15,9 @@ from nodeagent.core import paths
 from nodeagent.core.errors import HostError, RefusedError, SpecError
 from nodeagent.laptop.user_data import cloud_config
 from nodeagent.machine.protocols import Clock, Files, Pki
-from nodeagent.spec import cluster_secrets, secrets_file, spec
+from nodeagent.spec import cluster_secrets, spec
 from nodeagent.spec.cluster_secrets import ServerSecrets
-from nodeagent.spec.keys_and_defaults.top_level import Cluster
+from nodeagent.spec.keys import Cluster
 from nodeagent.spec.spec import Role, Spec
 
 SECRETS_FILE_NAME = "secrets.json"
@@ -30,9 +30,9 @@ def load_or_create_keys(file: Path, files: Files, pki: Pki, clock: Clock) -> Ser
     """
     if not files.exists(file):
         new_secrets = cluster_secrets.new(pki, clock.now())
-        text = secrets_file.dump(new_secrets)
+        text = cluster_secrets.dump(new_secrets)
         files.write(file, text.reveal(), 0o600)
-    server_secrets = secrets_file.load(file, "server", files, pki)
+    server_secrets = cluster_secrets.load(file, "server", files, pki)
     assert isinstance(server_secrets, ServerSecrets)
     return server_secrets
 

@@ -20,7 +20,7 @@ from nodeagent.laptop.machine_lists import (
 )
 from nodeagent.laptop.machine_lists.name_login_and_address import ListedMachine
 from nodeagent.machine.ssh.login import Login
-from nodeagent.spec.keys_and_defaults.top_level import MAX_SERVERS
+from nodeagent.spec.keys import MAX_SERVERS
 from nodeagent.spec.spec import Role
 from nodeagent.spec.value_types import format_value
 

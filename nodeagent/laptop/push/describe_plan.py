@@ -7,9 +7,7 @@ from collections.abc import Iterator, Sequence
 from nodeagent.core.control_characters import one_line
 from nodeagent.laptop.push.plan import NodePlan
 from nodeagent.laptop.push.spec_merge import Difference
-from nodeagent.spec import (
-    flat_settings,
-)
+from nodeagent.spec import editing
 
 PLAN_ENDING = "Nothing was changed. To do it, leave out --plan."
 
@@ -75,8 +73,8 @@ def format_release(version: str, build: str) -> str:
 
 
 def _name(difference: Difference) -> str:
-    return one_line(flat_settings.dotted(difference.key))
+    return one_line(editing.dotted(difference.key))
 
 
 def format_setting(value: object) -> str:
-    return one_line(flat_settings.format_value(value))
+    return one_line(editing.format_value(value))

@@ -9,7 +9,7 @@ from nodeagent.laptop.directory.cluster_directory import ClusterDirectory
 from nodeagent.laptop.machine_lists.machine_list import Target
 from nodeagent.laptop.push.plan import NodePlan
 from nodeagent.laptop.push.spec_merge import ROLE
-from nodeagent.spec import flat_settings
+from nodeagent.spec import editing
 
 # With its line, which is not that of the edited file. A push validates it in a temporary directory.
 _NODES_SPEC = re.compile(rf"(?:{paths.SPEC}|(?<![\w/.-]){paths.SPEC.name})(?::[0-9]+)?")
@@ -22,7 +22,7 @@ def describe(directory: ClusterDirectory, plan: NodePlan) -> str:
     for change in plan.merge.changes:
         if change.key == ROLE:
             files.add(directory.machines_file)
-        elif flat_settings.dotted(change.key) in own_yaml.lines:
+        elif editing.dotted(change.key) in own_yaml.lines:
             files.add(own_yaml.path)
         else:
             files.add(directory.cluster_yaml().path)

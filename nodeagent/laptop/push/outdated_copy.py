@@ -27,7 +27,7 @@ from nodeagent.laptop.push.plan import NodePlan
 from nodeagent.laptop.ssh.parallel import in_parallel
 from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
 from nodeagent.laptop.timeouts_and_retries import COMMAND_TIMEOUT_S
-from nodeagent.spec import flat_settings
+from nodeagent.spec import editing
 
 FILE_HEADER = "# The last push that this directory has seen. nodeagent writes this; commit it.\n"
 MAX_SERIAL = 10**9  # a node that reports a higher one is not believed
@@ -99,7 +99,7 @@ def _affected(cluster: RemoteCluster, plans: Sequence[NodePlan]) -> Iterator[tup
     for plan in plans:
         last_pushes = _parse(plan.state.changed_json)
         for change in (*plan.merge.changes, *plan.merge.postponed):
-            push = last_pushes.get(flat_settings.dotted(change.key))
+            push = last_pushes.get(editing.dotted(change.key))
             if push is not None:
                 yield push, plan.machine.name, describe_change(change)
     planned = {plan.machine for plan in plans}
@@ -141,13 +141,13 @@ def pushed_keys(directory: ClusterDirectory, plan: NodePlan) -> list[str]:
     A new machine was installed with those in its own file, so the first push takes them over.
     """
     merge = plan.merge
-    keys = [flat_settings.dotted(key) for key in merge.pushed_keys]
+    keys = [editing.dotted(key) for key in merge.pushed_keys]
     own_keys = directory.node_yaml(plan.machine.name).dotted_keys
     own_sections = tuple(f"{key}." for key in own_keys)
     differing = {each.key for each in (*merge.local_edits, *merge.postponed)}
     recorded = _parse(plan.state.changed_json)
     for key in merge.merged:
-        name = flat_settings.dotted(key)
+        name = editing.dotted(key)
         if f"{name}.".startswith(own_sections) and key not in differing and name not in recorded:
             keys.append(name)
     return keys

@@ -18,15 +18,9 @@ from nodeagent.laptop.push import spec_merge
 from nodeagent.laptop.push.spec_merge import Merge
 from nodeagent.laptop.ssh.node_state import NodeState
 from nodeagent.shared.disruption.quorum_and_data_rules import Disruption
-from nodeagent.spec import (
-    daemon_json_reload,
-    edit_in_place,
-    flat_settings,
-    spec,
-    worker_labels,
-)
-from nodeagent.spec.flat_settings import Key
-from nodeagent.spec.keys_and_defaults.top_level import Cluster
+from nodeagent.spec import daemon_json, editing, spec, value_types
+from nodeagent.spec.editing import Key
+from nodeagent.spec.keys import Cluster
 from nodeagent.spec.spec import Spec
 
 
@@ -80,7 +74,7 @@ class NodePlan:
     @property
     def base_text(self) -> str:
         """The text for paths.PUSHED_SPEC."""
-        return yaml.safe_dump(flat_settings.nest(self.merge.base), sort_keys=False)
+        return yaml.safe_dump(editing.nest(self.merge.base), sort_keys=False)
 
     @property
     def needs_nftables(self) -> bool:
@@ -101,10 +95,8 @@ class NodePlan:
         new_options = dict(self.new.engine.options or {})
         if options == new_options:
             return False
-        is_reloadable = daemon_json_reload.is_reloadable(options, new_options, has_store=True)
-        return not is_reloadable or daemon_json_reload.loses_dns_in_reload(
-            self.state.engine_version
-        )
+        is_reloadable = daemon_json.is_reloadable(options, new_options, has_store=True)
+        return not is_reloadable or daemon_json.loses_dns_in_reload(self.state.engine_version)
 
     @property
     def may_reboot(self) -> bool:
@@ -158,9 +150,9 @@ def desired_specs(
     allowed_labels = list(cluster.worker_labels)
     if "worker_labels" not in directory.cluster_yaml().dotted_keys:
         for machine, own in own_settings.items():
-            for entry in worker_labels.allowed_labels(own.labels):
+            for entry in value_types.allowed_labels(own.labels):
                 if machine.role == "worker" and entry not in cluster.worker_labels:
-                    allowed_labels += [entry, worker_labels.only_on(entry, machine.name)]
+                    allowed_labels += [entry, value_types.label_only_on(entry, machine.name)]
     allowed = tuple(dict.fromkeys(allowed_labels))
     return {
         machine: replace(spec.for_role(own, machine.role), worker_labels=allowed)
@@ -181,22 +173,20 @@ def plan_node(
         old_text = state.pushed_spec if base else yaml.safe_dump(spec.dump(desired))
     old = spec.parse(old_text, f"{machine.name}:{paths.SPEC}", Spec)
     merge = spec_merge.merge(
-        flat_settings.flatten(
-            base or desired
-        ),  # without a base, every difference is the node's own
-        flat_settings.flatten(old),
-        flat_settings.flatten(desired),
+        editing.flatten(base or desired),  # without a base, every difference is the node's own
+        editing.flatten(old),
+        editing.flatten(desired),
         overwrite=overwrite,
         is_in_scope=lambda key: not only or key in only,
     )
-    merged_text = yaml.safe_dump(flat_settings.nest(merge.merged))
+    merged_text = yaml.safe_dump(editing.nest(merge.merged))
     try:
         new = spec.parse(merged_text, f"the new spec of {machine.name}", Spec)
     except SpecError as error:
         raise SpecError(tuple(each._replace(line=None) for each in error.problems)) from error
     new_text = old_text
     if merge.changes:
-        new_text = edit_in_place.with_settings(old_text, new, [each.key for each in merge.changes])
+        new_text = editing.with_settings(old_text, new, [each.key for each in merge.changes])
     return NodePlan(machine, state, old, old_text, new, new_text, merge)
 
 

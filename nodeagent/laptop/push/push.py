@@ -38,7 +38,7 @@ from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
 from nodeagent.laptop.timeouts_and_retries import PUSH_TIMEOUT_S
 from nodeagent.machine.protocols import Pki
 from nodeagent.shared.records.volume_records import Credentials
-from nodeagent.spec.keys_and_defaults.top_level import Cluster
+from nodeagent.spec.keys import Cluster
 from nodeagent.spec.spec import Spec
 
 

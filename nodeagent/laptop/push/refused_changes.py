@@ -13,9 +13,7 @@ from nodeagent.laptop.push.plan import NodePlan
 from nodeagent.machine.consul.responses import majority
 from nodeagent.shared import parse_consul_version
 from nodeagent.shared.parse_consul_version import format_version
-from nodeagent.spec import (
-    flat_settings,
-)
+from nodeagent.spec import editing
 
 # A running cluster cannot change these.
 FIXED_KEYS = (("cluster",), ("security",), ("datacenter",), ("domain",), ("consul", "port_offset"))
@@ -81,11 +79,11 @@ def _check_node(plan: NodePlan, directory: ClusterDirectory) -> None:
     for change in plan.merge.changes:
         if change.key in FIXED_KEYS:
             raise RefusedError(
-                f"a running cluster cannot change {flat_settings.dotted(change.key)}: write "
+                f"a running cluster cannot change {editing.dotted(change.key)}: write "
                 f"{format_setting(change.on_node)} again in {directory.cluster_yaml().path}"
             )
     if plan.merge.conflicts:
-        keys = ", ".join(one_line(flat_settings.dotted(each.key)) for each in plan.merge.conflicts)
+        keys = ", ".join(one_line(editing.dotted(each.key)) for each in plan.merge.conflicts)
         file = directory.node_yaml(name).path
         if [each.key for each in plan.merge.conflicts] == [spec_merge.ROLE]:
             file = directory.machines_file

@@ -13,7 +13,7 @@ from typing import Any
 
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.spec.address import IPV4
-from nodeagent.spec.flat_settings import Key, Settings
+from nodeagent.spec.editing import Key, Settings
 
 ADDRESS = ("address",)
 JOIN = ("join",)

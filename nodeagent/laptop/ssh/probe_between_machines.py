@@ -18,7 +18,7 @@ from nodeagent.laptop.machine_lists.machine_list import Target
 from nodeagent.laptop.ssh.parallel import in_parallel
 from nodeagent.laptop.timeouts_and_retries import COMMAND_TIMEOUT_S
 from nodeagent.machine.protocols import Clock, RemoteSession, RemoteShell
-from nodeagent.spec.keys_and_defaults.top_level import Cluster
+from nodeagent.spec.keys import Cluster
 
 SCRIPT = 'exec python3 -c "$@"'
 MAX_NEIGHBOURS = 8  # to which one machine sends, besides the servers; so up to nine try all pairs

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from nodeagent.spec.keys_and_defaults.top_level import Cluster
+from nodeagent.spec.keys import Cluster
 
 ENGINE_PACKAGE = "docker.io"  # Debian's and Ubuntu's, for a machine that has no Engine
 

@@ -24,11 +24,9 @@ from nodeagent.core.errors import Secret, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop.user_data import apt_packages
 from nodeagent.machine.protocols import Pki
-from nodeagent.spec import cluster_secrets, document, secrets_file, spec, yaml_nodes
+from nodeagent.spec import cluster_secrets, document, spec
 from nodeagent.spec.cluster_secrets import ServerSecrets
-from nodeagent.spec.keys_and_defaults.agent import Agent
-from nodeagent.spec.keys_and_defaults.restore import Restore
-from nodeagent.spec.keys_and_defaults.top_level import Cluster, server_names
+from nodeagent.spec.keys import Agent, Cluster, Restore, server_names
 from nodeagent.spec.spec import Role, Spec
 
 # https://docs.digitalocean.com/reference/api: user_data "may not exceed 64 KiB".
@@ -76,9 +74,9 @@ def secrets_text(
 ) -> Secret:
     """Return the text of secrets.json for this role; only servers get the cluster key."""
     if role == "server":
-        return secrets_file.dump(server_secrets)
+        return cluster_secrets.dump(server_secrets)
     worker_secrets = cluster_secrets.for_workers(server_secrets, cluster, pki, now)
-    return secrets_file.dump(worker_secrets)
+    return cluster_secrets.dump(worker_secrets)
 
 
 @frozen_dataclass
@@ -155,7 +153,7 @@ def _knocking_script(cluster: Cluster, role: Role, secrets_json: Secret) -> str:
     from nodeagent.machine.pki.keys_and_certificates import LocalPki
 
     pki = LocalPki()
-    node_secrets = secrets_file.parse(secrets_json.reveal(), "secrets.json", role, pki)
+    node_secrets = cluster_secrets.parse(secrets_json.reveal(), "secrets.json", role, pki)
     knock = KNOCK_SCRIPT.format(
         stage=paths.USER_DATA_FILES,
         port=port_numbers.FILES_PORT,
@@ -242,7 +240,7 @@ class _Dumper(yaml.SafeDumper):
 
 def _represent_string(dumper: _Dumper, text: str) -> yaml.Node:
     style = "|" if "\n" in text else None
-    return dumper.represent_scalar(yaml_nodes.STRING_TAG, text, style=style)
+    return dumper.represent_scalar(document.STRING_TAG, text, style=style)
 
 
 _Dumper.add_representer(str, _represent_string)

@@ -11,8 +11,7 @@ from nodeagent.machine.protocols import Files, Pki
 from nodeagent.shared.backups import contents
 from nodeagent.shared.backups.choice import Selection
 from nodeagent.shared.backups.contents import Backup
-from nodeagent.spec.cluster_secrets import ServerSecrets
-from nodeagent.spec.secrets_file import load, parse
+from nodeagent.spec.cluster_secrets import ServerSecrets, load, parse
 
 
 @frozen_dataclass

@@ -12,7 +12,7 @@ from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService
 from nodeagent.shared.backups.wanted_volumes import is_single
 from nodeagent.shared.records.volume_records import VolumeRestore
-from nodeagent.spec.keys_and_defaults.top_level import Cluster
+from nodeagent.spec.keys import Cluster
 
 LABEL_PREFIX = "nodeagent.volumes."  # followed by the service's name
 LABEL_VALUE = "restored"

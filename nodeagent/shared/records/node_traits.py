@@ -7,7 +7,7 @@ from collections.abc import Mapping
 
 from nodeagent.core import json_records
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.spec.keys_and_defaults import top_level
+from nodeagent.spec import keys
 
 
 @frozen_dataclass
@@ -25,7 +25,7 @@ class Traits:
     def parse(cls, text: str) -> Traits | None:
         """Read what `dump` returned; None for anything else, which root on a worker can write."""
         traits = json_records.parse(cls, text)
-        if traits is None or top_level.labels_error_hint(traits.labels) is not None:
+        if traits is None or keys.labels_error_hint(traits.labels) is not None:
             return None
         return traits
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from nodeagent.spec.keys_and_defaults.ports import Ports
+from nodeagent.spec.keys import Ports
 
 OPEN_MESSAGE = "published ports are open to all; ports.public limits them"
 CLOSED_MESSAGE = "the cluster's own ports answer only its nodes"

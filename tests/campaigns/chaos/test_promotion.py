@@ -6,7 +6,7 @@ import json
 from pathlib import Path
 
 from nodeagent.core import paths
-from nodeagent.spec import secrets_file
+from nodeagent.spec import cluster_secrets
 from tests.lab.clusters import cluster, owners_machines
 from tests.lab.rig.host import Waiting, wait_until
 from tests.lab.rig.lab import Lab
@@ -21,7 +21,9 @@ def test_a_worker_replaces_the_manager_through_which_it_joined(lab: Lab, tmp_pat
         stored = json.loads(worker.sh("cat /var/lib/docker/swarm/docker-state.json"))
         [gone] = [each for each in site.servers if stored["RemoteAddr"] == f"{each.address}:2377"]
         worker.write("/root/node.yaml", gone.read(str(paths.SPEC)), 0o600)
-        worker.write("/root/keys.json", secrets_file.dump(cluster.server_secrets()).reveal(), 0o600)
+        worker.write(
+            "/root/keys.json", cluster_secrets.dump(cluster.server_secrets()).reveal(), 0o600
+        )
         gone.sh("nodeagent leave", timeout_s=120)
         site.destroy([gone.name])
 

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from nodeagent.core import paths
-from nodeagent.spec.daemon_json_merge import DRIVER_MTU
+from nodeagent.spec.daemon_json import DRIVER_MTU
 from tests.campaigns.diagnose.nodes import OTHERS, Nodes
 from tests.lab.clusters import cluster
 from tests.lab.faults.fault_table import BY_NAME

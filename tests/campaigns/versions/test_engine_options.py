@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 from nodeagent.core import paths
-from nodeagent.spec import daemon_json_merge
+from nodeagent.spec import daemon_json
 from tests.lab.clusters import cluster
 from tests.lab.rig import images
 from tests.lab.rig.flavours import FLAVOURS
@@ -463,7 +463,7 @@ def judge(row: Row, flavour: str, run: Run) -> None:
     if outcome.restarts is not None:
         assert run.starts == outcome.restarts, said["changes"]
     old, new = (
-        daemon_json_merge.parse((text or b"").decode("utf-8", "surrogateescape"))
+        daemon_json.parse((text or b"").decode("utf-8", "surrogateescape"))
         for text in (run.old, run.new)
     )
     assert new == {**old, **outcome.adds}

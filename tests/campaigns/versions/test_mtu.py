@@ -6,7 +6,7 @@ import json
 from typing import Any
 
 from nodeagent.core import paths
-from nodeagent.spec.daemon_json_merge import DRIVER_MTU
+from nodeagent.spec.daemon_json import DRIVER_MTU
 from tests.lab.clusters import cluster
 from tests.lab.observers.diagnosis import wait_healthy
 from tests.lab.rig import pages

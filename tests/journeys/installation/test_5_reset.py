@@ -10,7 +10,7 @@ import pytest
 
 from nodeagent.core import paths
 from nodeagent.core.errors import Exit
-from nodeagent.spec.secrets_file import dump
+from nodeagent.spec.cluster_secrets import dump
 from tests.lab.clusters import cluster
 from tests.lab.clusters.classic_cluster import classic_file
 from tests.lab.rig.flavours import FLAVOURS

@@ -5,7 +5,7 @@ from __future__ import annotations
 from nodeagent.core import paths
 from nodeagent.core.errors import Exit
 from nodeagent.machine.pki.keys_and_certificates import LocalPki
-from nodeagent.spec import cluster_secrets, secrets_file
+from nodeagent.spec import cluster_secrets
 from tests.journeys.loss import servers_name
 from tests.lab.clusters import cluster
 from tests.lab.clusters.owners_machines import Site
@@ -61,7 +61,7 @@ def test_a_server_becomes_a_worker_and_a_server_again(site: Site) -> None:
         assert found.stdout == "", "a worker may not have it"
     assert running() == before, first.sh("docker service ps --no-trunc shop_web; docker node ls")
 
-    turned.write("/root/secrets.json", secrets_file.dump(keys).reveal(), 0o600)
+    turned.write("/root/secrets.json", cluster_secrets.dump(keys).reveal(), 0o600)
     turned.write("/root/node.yaml", spec, 0o600)
     cluster.edit_spec(turned, role="server")
     cluster.wait_state(turned, "blocked", "nodeagent install --spec")

@@ -18,8 +18,8 @@ import pytest
 
 from nodeagent.core import paths
 from nodeagent.machine.pki.keys_and_certificates import LocalPki
-from nodeagent.spec import cluster_secrets, secrets_file, spec
-from nodeagent.spec.keys_and_defaults.top_level import Cluster
+from nodeagent.spec import cluster_secrets, spec
+from nodeagent.spec.keys import Cluster
 from tests.lab.clusters import cluster
 from tests.lab.observers.elections import undisturbed
 from tests.lab.observers.secret_searches import (
@@ -66,7 +66,7 @@ def worker_secrets(now: float) -> str:
     """What a worker of another cluster has, made at this time."""
     data = spec.parse("{cluster: demo, servers: 1, address: eth1, datacenter: lab}", "x", Cluster)
     made = cluster_secrets.for_workers(cluster_secrets.new(PKI, now), data, PKI, now)
-    return secrets_file.dump(made).reveal()
+    return cluster_secrets.dump(made).reveal()
 
 
 NO_KEY = {

@@ -8,7 +8,7 @@ import re
 import time
 from collections.abc import Mapping
 
-from nodeagent.spec.keys_and_defaults.consul import NEW_CONSUL_IMAGE
+from nodeagent.spec.keys import NEW_CONSUL_IMAGE
 from tests.lab.clusters import cluster
 from tests.lab.rig import host
 from tests.lab.rig.host import LabError, run

@@ -33,7 +33,7 @@ from nodeagent.core import paths
 from nodeagent.laptop.user_data import cloud_config
 from nodeagent.machine.pki.keys_and_certificates import LocalPki
 from nodeagent.spec import cluster_secrets, spec
-from nodeagent.spec.keys_and_defaults.top_level import Cluster
+from nodeagent.spec.keys import Cluster
 from tests.lab.rig import images
 from tests.lab.rig.flavours import FLAVOURS
 from tests.lab.rig.host import LabError, Waiting, wait_until

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from nodeagent.spec import secrets_file
+from nodeagent.spec import cluster_secrets
 from tests.lab.clusters import cluster
 from tests.lab.rig import images, releases
 from tests.lab.rig.host import LabError, Waiting, wait_until
@@ -53,7 +53,7 @@ class Site:
         keys = self.directory / "secrets.json"
         if not keys.exists():
             keys.touch(0o600)
-            keys.write_text(secrets_file.dump(cluster.server_secrets()).reveal(), "utf-8")
+            keys.write_text(cluster_secrets.dump(cluster.server_secrets()).reveal(), "utf-8")
         command = [sys.executable, str(release), "user-data", "cluster.yaml", *options]
         said = subprocess.run(command, cwd=self.directory, capture_output=True, text=True)
         assert said.returncode == 0, said.stderr

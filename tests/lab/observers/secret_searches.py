@@ -31,7 +31,7 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from nodeagent.machine.pki.keys_and_certificates import LocalPki
-from nodeagent.spec import cluster_secrets, secrets_file
+from nodeagent.spec import cluster_secrets
 from tests.lab.clusters import cluster
 from tests.lab.rig import host, images
 from tests.lab.rig.host import LabError, Process, Waiting, wait_until
@@ -472,7 +472,7 @@ def servers_secrets(servers: list[Machine]) -> dict[str, bytes]:
     """The secrets that only servers may have, by name; keys as bytes and in base64."""
     pki = LocalPki()
     text = servers[0].read("/etc/nodeagent/secrets.json")
-    parsed = secrets_file.parse(text, "secrets.json", "server", pki)
+    parsed = cluster_secrets.parse(text, "secrets.json", "server", pki)
     assert isinstance(parsed, cluster_secrets.ServerSecrets)
     by_name: dict[str, bytes] = {}
     seeds = {parsed.cluster_key.reveal()}

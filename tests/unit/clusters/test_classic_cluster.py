@@ -15,7 +15,7 @@ from nodeagent.agent.steps.classic import swarm_containers
 from nodeagent.agent.steps.node import dns
 from nodeagent.core import paths
 from nodeagent.machine.protocols import Host
-from nodeagent.spec import daemon_json_merge
+from nodeagent.spec import daemon_json
 from tests.unit.branches import Apply, killed_at_each_change, killer
 from tests.unit.clusters.classic import (
     CLASSIC_ENGINE,
@@ -229,7 +229,7 @@ def test_an_engine_upgraded_beyond_classic_swarm_starts_all_the_same(
         assert machine.engine_is_up
         options = json.loads(machine.engine.runs_with or "")
         assert not options.keys() & {
-            *daemon_json_merge.CLUSTER_STORE_OPTIONS,
+            *daemon_json.CLUSTER_STORE_OPTIONS,
             "tlsverify",
             "live-restore",
         }

@@ -12,8 +12,8 @@ from nodeagent.agent.steps.members.node_labels import MANAGED_LABELS_LABEL
 from nodeagent.core.errors import SpecError
 from nodeagent.machine.model import Op
 from nodeagent.shared.records.kv_keys import KvKeys
-from nodeagent.spec import metadata, spec, worker_labels
-from nodeagent.spec.keys_and_defaults.top_level import Cluster
+from nodeagent.spec import address, spec, value_types
+from nodeagent.spec.keys import Cluster
 from tests.unit.clusters.shop import STEPS, Shop
 from tests.unit.fakes import make_spec
 
@@ -59,11 +59,11 @@ def test_a_label_for_one_worker_is_refused_to_another(for_old_servers: tuple[str
 @pytest.mark.parametrize("entry", ["zone", "disk=" + "x" * 100])
 def test_an_entry_for_one_worker_has_the_form_that_all_releases_accept(entry: str) -> None:
     node = "w" * 63
-    entries = (entry, worker_labels.only_on(entry, node))
+    entries = (entry, value_types.label_only_on(entry, node))
     assert re.fullmatch(r"[a-z]+=[A-Za-z0-9_.:/+-]{1,100}", entries[1])
     name = entry.partition("=")[0]
-    assert worker_labels.allows(entries, node, name, "x" * 100)
-    assert not worker_labels.allows(entries, "other", name, "x" * 100)
+    assert value_types.allows_label(entries, node, name, "x" * 100)
+    assert not value_types.allows_label(entries, "other", name, "x" * 100)
 
 
 def test_a_server_reports_a_label_that_is_no_longer_allowed_and_its_advice_removes_it() -> None:
@@ -130,8 +130,8 @@ def test_a_cluster_file_allows_the_labels_that_it_gives() -> None:
 
 def test_a_label_can_be_the_machines_region() -> None:
     asking = make_spec(labels={"zone": "metadata:region", "disk": "ssd"})
-    assert metadata.needs_metadata(asking)
-    known = metadata.from_cache(asking, '{"region": "fra1", "private_address": ""}')
+    assert address.needs_metadata(asking)
+    known = address.metadata_from_cache(asking, '{"region": "fra1", "private_address": ""}')
     assert known.labels == {"zone": "fra1", "disk": "ssd"}
 
 

@@ -40,7 +40,7 @@ from nodeagent.machine.swarm.services import SwarmService
 from nodeagent.shared.findings import Facts
 from nodeagent.shared.records import worker_records
 from nodeagent.shared.records.kv_keys import KvKeys
-from nodeagent.spec.keys_and_defaults.backups import Backups
+from nodeagent.spec.keys import Backups
 from tests.unit.agent.features.backups.test_failures import job_of
 from tests.unit.agent.features.service_failures.explain_in_process import explain_in_process
 from tests.unit.agent.features.updates import test_updates

@@ -30,7 +30,7 @@ from nodeagent.machine.linux.files import LocalFiles
 from nodeagent.machine.model import Unit
 from nodeagent.machine.pki.keys_and_certificates import LocalPki
 from nodeagent.machine.protocols import Host
-from nodeagent.spec import cluster_secrets, secrets_file
+from nodeagent.spec import cluster_secrets
 from tests.unit.agent.reporting.test_status import READY, SCENARIOS, assert_fits
 from tests.unit.expect import assert_golden
 from tests.unit.fakes import SPEC, FakeClock, Machine
@@ -523,7 +523,7 @@ def test_user_data_is_written_for_each_role(role: str, spec: Path, capfd: Out) -
 def keys(tmp_path: Path) -> Path:
     path = tmp_path / "secrets.json"
     LocalFiles().write(
-        path, secrets_file.dump(cluster_secrets.new(LocalPki(), time.time())).reveal(), 0o600
+        path, cluster_secrets.dump(cluster_secrets.new(LocalPki(), time.time())).reveal(), 0o600
     )
     return path
 
@@ -537,7 +537,7 @@ def test_new_secrets_are_for_their_owner_alone(tmp_path: Path, capfd: Out) -> No
     assert printed.out.startswith(f"{path}: the keys of a new cluster. Keep it safe")
     assert f"nodeagent user-data --secrets {path} " in printed.out
     assert path.stat().st_mode & 0o777 == 0o600
-    secrets_file.parse(path.read_text(), "secrets.json", "server", LocalPki())
+    cluster_secrets.parse(path.read_text(), "secrets.json", "server", LocalPki())
     assert json.loads(path.read_text())["cluster_key"] not in printed.out
 
 
@@ -555,7 +555,7 @@ def test_secrets_are_never_written_over(in_the_way: str, keys: Path, capfd: Out)
 
 def test_new_secrets_on_standard_output(capfd: Out) -> None:
     assert main(["secrets", "new", "-"]) == Exit.OK
-    secrets_file.parse(capfd.readouterr().out, "-", "server", LocalPki())
+    cluster_secrets.parse(capfd.readouterr().out, "-", "server", LocalPki())
     assert not Path("-").exists()
 
 

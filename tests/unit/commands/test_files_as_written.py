@@ -10,8 +10,7 @@ import pytest
 from nodeagent.commands.arguments import validate_spec
 from nodeagent.core.errors import SpecError
 from nodeagent.spec import spec
-from nodeagent.spec.keys_and_defaults.engine import Log
-from nodeagent.spec.keys_and_defaults.top_level import Cluster
+from nodeagent.spec.keys import Cluster, Log
 from nodeagent.spec.spec import Spec
 
 HEAD = "cluster: demo\nservers: 3\naddress: 10.10.0.0/16\njoin: [10.10.0.11]\n"

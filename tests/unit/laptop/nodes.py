@@ -39,8 +39,8 @@ from nodeagent.laptop.ssh.remote_verbs import RUN_NODEAGENT
 from nodeagent.laptop.user_data import cloud_config
 from nodeagent.machine.ssh.host_keys import HostKeyMismatch
 from nodeagent.machine.ssh.login import RemoteResult
-from nodeagent.spec import cluster_secrets, secrets_file, spec
-from nodeagent.spec.keys_and_defaults.top_level import Cluster
+from nodeagent.spec import cluster_secrets, spec
+from nodeagent.spec.keys import Cluster
 from nodeagent.spec.spec import Role
 from tests.unit.fakes import PKI, FakeClock, FakeFiles
 from tests.unit.laptop.cluster_model import NEW_DIGEST, OLD_DIGEST, ClusterModel, Node
@@ -317,7 +317,7 @@ def secrets_for(role: Role, servers_text: str) -> str:
     """Return the secrets.json that a server with this one gives to a node."""
     if role == "server" or "cluster_key" not in servers_text:
         return servers_text
-    keys = secrets_file.parse(servers_text, "secrets.json", "server", PKI)
+    keys = cluster_secrets.parse(servers_text, "secrets.json", "server", PKI)
     assert isinstance(keys, cluster_secrets.ServerSecrets)
     cluster = spec.parse(CLUSTER_YAML.replace("security: off\n", ""), "", Cluster)
     return cloud_config.secrets_text(cluster, role, keys, PKI, FakeClock().now()).reveal()
@@ -350,7 +350,7 @@ def _unpack(archive: bytes) -> dict[str, str]:
 def keys_of(cluster: str) -> str:
     """Return the secrets.json of a cluster's servers, which is the same for the same word."""
     assert cluster
-    return secrets_file.dump(cluster_secrets.new(PKI, FakeClock().now())).reveal()
+    return cluster_secrets.dump(cluster_secrets.new(PKI, FakeClock().now())).reveal()
 
 
 class Laptop:

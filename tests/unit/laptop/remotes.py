@@ -26,7 +26,7 @@ from nodeagent.machine.protocols import RemoteSession
 from nodeagent.machine.ssh.host_keys import HostKeyMismatch
 from nodeagent.machine.ssh.login import RemoteResult
 from nodeagent.shared.backups.check_before_restore import RestoreSource
-from nodeagent.spec import cluster_secrets, secrets_file, spec
+from nodeagent.spec import cluster_secrets, spec
 from nodeagent.spec.spec import Role, Spec
 from tests.unit.fakes import PKI, FakeClock, FakeFiles, FakeWeb
 
@@ -220,7 +220,7 @@ def _user_data(server: Remote, role: Role) -> str:
     if not node.is_secured:
         return cloud_config.render(node, role, None)
     text = server.installed[f"{paths.USER_DATA_FILES}/secrets.json"]
-    keys = secrets_file.parse(text, "secrets.json", "server", PKI)
+    keys = cluster_secrets.parse(text, "secrets.json", "server", PKI)
     assert isinstance(keys, cluster_secrets.ServerSecrets)
     return cloud_config.render(
         node, role, cloud_config.secrets_text(node, role, keys, PKI, FakeClock().now())

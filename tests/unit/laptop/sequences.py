@@ -29,7 +29,7 @@ from nodeagent.laptop.push import node_scripts, outdated_copy
 from nodeagent.laptop.ssh import leave_and_reset
 from nodeagent.laptop.user_data import cloud_config
 from nodeagent.machine.protocols import Files
-from nodeagent.spec import edit_in_place, spec
+from nodeagent.spec import editing, spec
 from tests.unit.cached_functions import cache_results
 from tests.unit.fakes import PKI, FakeClock, FakeFiles
 from tests.unit.laptop.cluster_model import BAD_OPTION, Node, Service, settings_of
@@ -472,6 +472,6 @@ def use_simulated_adapters(monkeypatch: pytest.MonkeyPatch, directory: Path) -> 
     monkeypatch.setattr("nodeagent.laptop.ssh.remote_verbs.HEAD_START_S", 60)
     monkeypatch.setattr("concurrent.futures.ThreadPoolExecutor", _InTurn)
     cache_results(monkeypatch, spec, "parse")
-    cache_results(monkeypatch, edit_in_place, "with_settings")
+    cache_results(monkeypatch, editing, "with_settings")
     cache_results(monkeypatch, machine_list, "parse_lines")
     cache_results(monkeypatch, cloud_config, "parse_files", "load_yaml")

@@ -24,7 +24,7 @@ from nodeagent.laptop.push.push import Pusher, Rollout
 from nodeagent.laptop.ssh import remote_verbs
 from nodeagent.machine.ssh.login import RemoteResult
 from nodeagent.shared.backups import file_names
-from nodeagent.spec.keys_and_defaults.top_level import Cluster
+from nodeagent.spec.keys import Cluster
 from tests.unit.agent.reporting.test_status import assert_fits
 from tests.unit.expect import GOLDEN
 from tests.unit.laptop.answering_machines import (

@@ -29,8 +29,7 @@ from nodeagent.machine.model import Container
 from nodeagent.machine.swarm.nodes import NodeDescription
 from nodeagent.machine.swarm.services import SwarmService
 from nodeagent.shared.reason_codes import ReasonCode
-from nodeagent.spec.cluster_secrets import NodeTokens, ServerSecrets
-from nodeagent.spec.credential_requests import EngineRequest
+from nodeagent.spec.cluster_secrets import EngineRequest, NodeTokens, ServerSecrets
 from nodeagent.spec.spec import NodeSpec, Spec
 from tests.unit.fakes import World, make_spec
 

@@ -20,7 +20,7 @@ from markdown_it.token import Token
 
 from nodeagent import cli
 from nodeagent.spec import spec
-from nodeagent.spec.keys_and_defaults.top_level import Cluster
+from nodeagent.spec.keys import Cluster
 from tests.lab.rig import pages
 from tools import reference
 

@@ -17,7 +17,7 @@ from nodeagent.machine.docker.published_ports_from_disk import RunningContainer
 from nodeagent.machine.model import CommandWord, EngineInfo, JsonObject, LogSettings, SwarmInfo
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask
-from nodeagent.spec import daemon_json_merge
+from nodeagent.spec import daemon_json
 from tests.unit.simulation.certificates import trust_each_other
 from tests.unit.simulation.swarm import Swarm
 
@@ -98,7 +98,7 @@ class FakeEngine:
         options = {"log-driver": "json-file", "live-restore": False, "labels": [], "debug": False}
         for name in options.keys() - self.hidden_options:
             options[name] = configured.get(name, options[name])
-        for name in daemon_json_merge.CLUSTER_STORE_OPTIONS:
+        for name in daemon_json.CLUSTER_STORE_OPTIONS:
             options[name] = self.store.get(name, "")
         version = self.machine.program.installed_version
         return EngineInfo(
@@ -106,7 +106,7 @@ class FakeEngine:
             options,
             self._swarm_info(),
             self.own_name or self.machine.name,
-            data_root=str(daemon_json_merge.data_root(self.runs_with, ())),
+            data_root=str(daemon_json.data_root(self.runs_with, ())),
             storage_driver=configured.get("storage-driver", "overlay2"),
             container_count=len(self.logs),
             image_count=self.image_count,
@@ -128,7 +128,7 @@ class FakeEngine:
         if is_start or not self.store:
             self.store = {
                 name: configured[name]
-                for name in daemon_json_merge.CLUSTER_STORE_OPTIONS
+                for name in daemon_json.CLUSTER_STORE_OPTIONS
                 if name in configured
             }
 
@@ -138,7 +138,7 @@ class FakeEngine:
         if "cluster-store" not in configured:
             return ""
         version = dockerd_command_line.major_minor(self.machine.program.installed_version)
-        if version >= daemon_json_merge.CLUSTER_STORE_REMOVED_IN:
+        if version >= daemon_json.CLUSTER_STORE_REMOVED_IN:
             return "the 'cluster-store' option has been removed"
         if not self.machine.program.has_consul():
             return "discovery initialization failed (discovery service not supported)"

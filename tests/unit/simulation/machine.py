@@ -13,7 +13,7 @@ from nodeagent.agent.steps.node.enable_memory_cgroup import CGROUP, SWAP_V2
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError, NoAnswer
 from nodeagent.machine.protocols import Host
-from nodeagent.spec import secrets_file
+from nodeagent.spec import cluster_secrets
 from nodeagent.spec.spec import NodeSpec
 from tests.unit.simulation.certificates import PKI, server_secrets, worker_secrets
 from tests.unit.simulation.classic_manager import FakeManager
@@ -66,7 +66,7 @@ class Machine:
         self.files.link(dns.RESOLV_CONF, dns.STUB_RESOLV_CONF)
         if spec.is_secured:
             own_secrets = server_secrets() if spec.is_server else worker_secrets()
-            self.files.write(paths.SECRETS, secrets_file.dump(own_secrets).reveal(), 0o600)
+            self.files.write(paths.SECRETS, cluster_secrets.dump(own_secrets).reveal(), 0o600)
         self.clock = FakeClock()
         self.program = FakeProgram(self)
         self.systemd = FakeSystemd(self)

@@ -13,9 +13,15 @@ from typing import Any
 import pytest
 
 from nodeagent.core.errors import Exit, Secret, SpecError
-from nodeagent.spec import cluster_secrets, secrets_file
-from nodeagent.spec.cluster_secrets import NodeTokens, ServerSecrets, WorkerSecrets
-from nodeagent.spec.credential_requests import ADMITTED, TokenRequest, request_id
+from nodeagent.spec import cluster_secrets
+from nodeagent.spec.cluster_secrets import (
+    ADMITTED,
+    NodeTokens,
+    ServerSecrets,
+    TokenRequest,
+    WorkerSecrets,
+    request_id,
+)
 from nodeagent.spec.spec import Role
 from tests.unit.fakes import NOW, PKI, make_spec, server_secrets, worker_secrets
 
@@ -65,7 +71,9 @@ PHASES = [
     "kept", [pytest.param(SERVER, id="new"), pytest.param(ROTATED, id="rotated"), *PHASES]
 )
 def test_a_servers_file_is_read_back(kept: ServerSecrets) -> None:
-    assert secrets_file.parse(secrets_file.dump(kept).reveal(), "s.json", "server", PKI) == kept
+    assert (
+        cluster_secrets.parse(cluster_secrets.dump(kept).reveal(), "s.json", "server", PKI) == kept
+    )
 
 
 @pytest.mark.parametrize(
@@ -73,8 +81,8 @@ def test_a_servers_file_is_read_back(kept: ServerSecrets) -> None:
 )
 def test_a_workers_file_is_read_back_and_holds_no_key_of_the_cluster(kept: ServerSecrets) -> None:
     for_worker = cluster_secrets.for_workers(kept, SPEC, PKI, NOW)
-    text = secrets_file.dump(for_worker).reveal()
-    assert secrets_file.parse(text, "s.json", "worker", PKI) == for_worker
+    text = cluster_secrets.dump(for_worker).reveal()
+    assert cluster_secrets.parse(text, "s.json", "worker", PKI) == for_worker
     assert for_worker.serial == kept.serial
     keys = cluster_secrets.derive_keys(kept, PKI)
     assert keys.server_token is not None
@@ -130,11 +138,11 @@ def test_a_workers_certificate_is_by_the_ca_in_use() -> None:
 
 
 def server_file(**changes: object) -> str:
-    return changed(secrets_file.dump(SERVER), changes)
+    return changed(cluster_secrets.dump(SERVER), changes)
 
 
 def worker_file(**changes: object) -> str:
-    return changed(secrets_file.dump(WORKER), changes)
+    return changed(cluster_secrets.dump(WORKER), changes)
 
 
 def changed(good: Secret, changes: dict[str, object]) -> str:
@@ -156,7 +164,7 @@ def values_of(text: str) -> Iterator[str]:
 def error_message(text: str, role: Role) -> str:
     """The one message about what is wrong, which shows nothing of the file."""
     with pytest.raises(SpecError) as caught:
-        secrets_file.parse(text, "s.json", role, PKI)
+        cluster_secrets.parse(text, "s.json", role, PKI)
     assert caught.value.exit_code == Exit.BAD_SPEC
     assert len(caught.value.problems) == 1
     message = str(caught.value)
@@ -176,7 +184,7 @@ WRONG_SERVER = [
     pytest.param("NaN", f"s.json: holds NaN, which is not JSON ({MADE})", id="not-a-number"),
     pytest.param("{}", f"s.json: cluster_key: is missing ({MADE})", id="an-empty-object"),
     pytest.param(
-        secrets_file.dump(WORKER).reveal(),
+        cluster_secrets.dump(WORKER).reveal(),
         "s.json: holds a worker's secrets (a server needs the cluster key)",
         id="a-workers-file",
     ),
@@ -305,28 +313,28 @@ WRONG_SERVER = [
         id="a-rotation-without-its-keys",
     ),
     pytest.param(
-        changed(secrets_file.dump(rotating("tokens", "spread")), {"rotating": "gossip"}),
+        changed(cluster_secrets.dump(rotating("tokens", "spread")), {"rotating": "gossip"}),
         f"s.json: rotated: does not fit rotating and phase ({MADE})",
         id="the-rotation-of-something-else",
     ),
     pytest.param(
-        changed(secrets_file.dump(rotating("tokens", "spread")), {"phase": CANARY}),
+        changed(cluster_secrets.dump(rotating("tokens", "spread")), {"phase": CANARY}),
         f"s.json: rotated: does not fit rotating and phase ({MADE})",
         id="no-such-phase",
     ),
     pytest.param(
-        changed(secrets_file.dump(rotating("tokens", "spread")), {"phase": None}),
+        changed(cluster_secrets.dump(rotating("tokens", "spread")), {"phase": None}),
         f"s.json: rotated: does not fit rotating and phase ({MADE})",
         id="a-rotation-in-no-phase",
     ),
     pytest.param(
-        changed(secrets_file.dump(rotating("tokens", "spread")), {"phase": 7}),
+        changed(cluster_secrets.dump(rotating("tokens", "spread")), {"phase": 7}),
         f"s.json: phase: is not a text ({MADE})",
         id="a-number-for-a-phase",
     ),
     pytest.param(
         changed(
-            secrets_file.dump(rotating("ca", "spread")),
+            cluster_secrets.dump(rotating("ca", "spread")),
             {"authorities": [NEW_CA, *SERVER.authorities]},
         ),
         f"s.json: authorities: do not belong to this cluster key ({MADE})",
@@ -334,7 +342,7 @@ WRONG_SERVER = [
     ),
     pytest.param(
         changed(
-            secrets_file.dump(rotating("ca", "spread")),
+            cluster_secrets.dump(rotating("ca", "spread")),
             {"authorities": list(SERVER.authorities)},
         ),
         f"s.json: authorities: do not belong to this cluster key ({MADE})",
@@ -346,7 +354,7 @@ FORBIDDEN = (
     "`nodeagent user-data --role worker` writes)"
 )
 WRONG_WORKER = [
-    pytest.param(secrets_file.dump(SERVER).reveal(), FORBIDDEN, id="a-servers-file"),
+    pytest.param(cluster_secrets.dump(SERVER).reveal(), FORBIDDEN, id="a-servers-file"),
     pytest.param(
         worker_file(cluster_key=SERVER.cluster_key.reveal()), FORBIDDEN, id="the-cluster-key-too"
     ),
@@ -456,7 +464,7 @@ def as_read(data: bytes) -> str:
 def test_a_copy_in_another_encoding_holds_the_same_keys(encoding: str) -> None:
     """PowerShell writes UTF-16: `ssh server1 sudo cat /etc/nodeagent/secrets.json > s.json`."""
     text = as_read(server_file().encode(encoding))
-    assert secrets_file.parse(text, "s.json", "server", PKI) == SERVER
+    assert cluster_secrets.parse(text, "s.json", "server", PKI) == SERVER
 
 
 @pytest.mark.parametrize(
@@ -487,21 +495,21 @@ def test_any_damage_is_a_mistake_or_no_change_of_what_is_secret() -> None:
     for _ in range(400):
         good = chance.choice((SERVER, WORKER))
         role: Role = "server" if good is SERVER else "worker"
-        text = list(secrets_file.dump(good).reveal())
+        text = list(cluster_secrets.dump(good).reveal())
         for _ in range(chance.randint(1, 3)):
             text[chance.randrange(len(text))] = chance.choice('{}[]":,\\ \nA7\0é')
         fault = fault_of("".join(text), role)
         refused += bool(fault)
         assert fault.isprintable()
         assert not [
-            piece for piece in values_of(secrets_file.dump(good).reveal()) if piece in fault
+            piece for piece in values_of(cluster_secrets.dump(good).reveal()) if piece in fault
         ]
     assert refused > 100
 
 
 def fault_of(text: str, role: Role) -> str:
     try:
-        secrets_file.parse(text, "s.json", role, PKI)
+        cluster_secrets.parse(text, "s.json", role, PKI)
     except SpecError as error:
         return str(error)
     return ""

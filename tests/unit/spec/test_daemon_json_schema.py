@@ -8,15 +8,15 @@ from typing import Any
 import pytest
 
 from nodeagent.core.errors import SpecError
-from nodeagent.spec import daemon_json_merge
-from nodeagent.spec.daemon_json_schema import (
+from nodeagent.spec import daemon_json
+from nodeagent.spec.engine_options import (
     ADDED_IN,
     KEY_BY_FLAG,
     KEYS_OF_SEVERAL_TYPES,
     REMOVED_IN,
     TYPE_BY_KEY,
 )
-from nodeagent.spec.keys_and_defaults.top_level import Cluster
+from nodeagent.spec.keys import Cluster
 from nodeagent.spec.spec import dump, parse
 
 CLUSTER = "cluster: demo\nservers: 1\naddress: 10.10.0.0/16\nengine:\n  options:\n"
@@ -51,9 +51,7 @@ def cluster(*lines: str) -> Cluster:
 def test_options_are_taken_as_daemon_json_has_them(line: str, options: Any) -> None:
     spec = cluster(line)
     assert spec.engine.options == options
-    assert daemon_json_merge.parse(daemon_json_merge.dump(options)) == options, (
-        "or it is written for ever"
-    )
+    assert daemon_json.parse(daemon_json.dump(options)) == options, "or it is written for ever"
     assert parse(json.dumps(dump(spec)), "node.yaml", Cluster) == spec
 
 

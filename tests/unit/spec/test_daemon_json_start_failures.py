@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from nodeagent.spec import daemon_json_start_failures
+from nodeagent.spec import start_failures
 
 
 @pytest.mark.parametrize(
@@ -26,7 +26,7 @@ from nodeagent.spec import daemon_json_start_failures
     ],
 )
 def test_invalid_networks_are_named(options: dict[str, Any], expected: str) -> None:
-    reason, _ = daemon_json_start_failures.problem_and_fix(
+    reason, _ = start_failures.problem_and_fix(
         options, "26.1.5", has_consul=False, is_classic=False
     )
     assert reason == expected

@@ -16,7 +16,7 @@ from nodeagent.laptop.machine_lists import machine_list
 from nodeagent.laptop.user_data import cloud_config, merge_user_data
 from nodeagent.machine.linux import files
 from nodeagent.machine.pki.keys_and_certificates import LocalPki
-from nodeagent.spec import daemon_json_merge, document, secrets_file, spec
+from nodeagent.spec import cluster_secrets, daemon_json, document, spec
 
 Read = Callable[[str], object]
 
@@ -74,9 +74,9 @@ OTHER_TEXTS: dict[str, tuple[Read, str, str]] = {
         json.dumps({"name": "a", "ip": "192.0.2.1", "ips": ["10.0.0.1"] * 100}),
         "100 addresses",
     ),
-    "daemon.json": (daemon_json_merge.parse, "{}" + " " * 1_000_000, "1000000 bytes"),
+    "daemon.json": (daemon_json.parse, "{}" + " " * 1_000_000, "1000000 bytes"),
     "secrets.json": (
-        lambda text: secrets_file.parse(text, "secrets.json", "server", LocalPki()),
+        lambda text: cluster_secrets.parse(text, "secrets.json", "server", LocalPki()),
         "{}" + " " * 1_000_000,
         "1000000 bytes",
     ),

@@ -2,8 +2,8 @@
 
 import pytest
 
-from nodeagent.spec import edit_in_place, flat_settings, spec
-from nodeagent.spec.keys_and_defaults.top_level import Cluster
+from nodeagent.spec import editing, spec
+from nodeagent.spec.keys import Cluster
 
 HEAD = "# Ours.\ncluster: demo\nservers: 1  # for now\naddress: eth0\n"
 
@@ -33,15 +33,15 @@ HEAD = "# Ours.\ncluster: demo\nservers: 1  # for now\naddress: eth0\n"
 )
 def test_only_the_changed_lines_differ(before: str, after: str) -> None:
     old, new = (spec.parse(HEAD + text, "", Cluster) for text in (before, after))
-    old_values, new_values = flat_settings.flatten(old), flat_settings.flatten(new)
+    old_values, new_values = editing.flatten(old), editing.flatten(new)
     keys = [
         key for key in {**old_values, **new_values} if old_values.get(key) != new_values.get(key)
     ]
-    assert edit_in_place.with_settings(HEAD + before, new, keys) == HEAD + after
+    assert editing.with_settings(HEAD + before, new, keys) == HEAD + after
 
 
 def test_a_text_that_cannot_be_edited_in_place_is_written_anew() -> None:
     text = '{"cluster": "demo", "servers": 1, "address": "eth0"}'
     desired = spec.parse(f"{HEAD}balance: true", "", Cluster)
-    edited = edit_in_place.with_settings(text, desired, [("balance",)])
+    edited = editing.with_settings(text, desired, [("balance",)])
     assert spec.parse(edited, "", Cluster) == desired

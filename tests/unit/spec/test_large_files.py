@@ -10,7 +10,7 @@ import pytest
 
 from nodeagent.core.errors import SpecError
 from nodeagent.diagnose.engine.daemon_json import read_file
-from nodeagent.spec import daemon_json_merge, spec
+from nodeagent.spec import daemon_json, spec
 
 LARGER = 8  # times as large
 # Of the times, which differ by a half from run to run; what grows with the square takes 64 times.
@@ -22,7 +22,7 @@ def options(text: str) -> str:
     """Return what is wrong with this text of daemon.json, or ""; diagnose reads it, too."""
     read_file.parse_daemon_json(text)
     try:
-        daemon_json_merge.parse(text)
+        daemon_json.parse(text)
     except ValueError as error:
         return str(error)
     return ""

@@ -14,11 +14,7 @@ import yaml
 
 from nodeagent.core.errors import Exit, SpecError
 from nodeagent.spec import json_schema, spec
-from nodeagent.spec.keys_and_defaults.agent import Agent
-from nodeagent.spec.keys_and_defaults.consul import Consul
-from nodeagent.spec.keys_and_defaults.engine import Engine, Log
-from nodeagent.spec.keys_and_defaults.swarm import Swarm
-from nodeagent.spec.keys_and_defaults.top_level import Cluster
+from nodeagent.spec.keys import Agent, Cluster, Consul, Engine, Log, Swarm
 from nodeagent.spec.spec import Spec
 
 PROJECT = Path(__file__).parents[3]

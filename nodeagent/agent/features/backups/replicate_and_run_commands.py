@@ -37,7 +37,7 @@ from nodeagent.shared.records.backup_records import (
 )
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.records.node_traits import Traits
-from nodeagent.spec.keys_and_defaults.backups import SEND_TO_RESTIC
+from nodeagent.spec.keys import SEND_TO_RESTIC
 from nodeagent.spec.spec import NodeSpec
 
 log = logging.getLogger(__name__)

@@ -11,7 +11,7 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.json_records import Seconds
 from nodeagent.machine.protocols import Files
 from nodeagent.shared.records.backup_records import BackupIndex
-from nodeagent.spec.keys_and_defaults.backups import Backups
+from nodeagent.spec.keys import Backups
 
 
 @frozen_dataclass

@@ -27,7 +27,7 @@ from nodeagent.shared.records.backup_records import FormerNode, StoredBackup
 from nodeagent.shared.records.drain_records import CORDON_LABEL, availability_without_cordon
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.records.update_records import UpdateSlot
-from nodeagent.spec import secrets_file
+from nodeagent.spec import cluster_secrets
 from nodeagent.spec.cluster_secrets import Secrets
 from nodeagent.spec.spec import NodeSpec
 
@@ -41,7 +41,7 @@ def load_node_secrets(spec: NodeSpec, host: Host) -> Secrets | None:
     """Return this node's secrets; None in a cluster without security."""
     if not spec.is_secured:
         return None
-    return secrets_file.load(paths.SECRETS, spec.role, host.files, host.pki)
+    return cluster_secrets.load(paths.SECRETS, spec.role, host.files, host.pki)
 
 
 def take(spec: NodeSpec, host: Host, tools: BackupTools, backup_id: str) -> StoredBackup:
@@ -95,7 +95,7 @@ def _collect_contents(
         store, listed = read_swarm(host, tools, native_or_classic.data_root(host) / "swarm")
         manifest = replace(manifest, swarm_index=store.index, swarm_term=store.term)
     spec_text = host.files.read(paths.SPEC) or ""
-    secrets_text = secrets_file.dump(node_secrets).reveal() if node_secrets else ""
+    secrets_text = cluster_secrets.dump(node_secrets).reveal() if node_secrets else ""
     return Backup(manifest, spec_text, secrets_text, snapshot, store, listed)
 
 

@@ -15,9 +15,9 @@ from nodeagent.core import paths, port_numbers
 from nodeagent.core.errors import HostError, Secret, SpecError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.protocols import Host
-from nodeagent.spec import cluster_secrets, secrets_file
+from nodeagent.spec import cluster_secrets
 from nodeagent.spec.address import IPV4, node_address
-from nodeagent.spec.keys_and_defaults.top_level import Cluster
+from nodeagent.spec.keys import Cluster
 from nodeagent.spec.spec import NodeSpec, Spec
 
 RULES = paths.PORTS / "rules.nft"
@@ -98,7 +98,7 @@ def recorded_members(host: Host) -> set[str]:
 def gossip_keys(spec: Spec, host: Host) -> tuple[Secret, ...]:
     """Return the gossip keys; raises HostError, for which the step `secrets` has the fix."""
     try:
-        node_secrets = secrets_file.load(paths.SECRETS, spec.role, host.files, host.pki)
+        node_secrets = cluster_secrets.load(paths.SECRETS, spec.role, host.files, host.pki)
     except SpecError as error:
         raise HostError("read", paths.SECRETS, error.message) from error
     return cluster_secrets.derive_keys(node_secrets, host.pki).gossip

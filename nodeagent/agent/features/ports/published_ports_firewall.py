@@ -15,7 +15,7 @@ from nodeagent.core import port_numbers
 from nodeagent.core.errors import HostError
 from nodeagent.machine.protocols import Host
 from nodeagent.spec.address import IPV4
-from nodeagent.spec.keys_and_defaults.ports import Ports
+from nodeagent.spec.keys import Ports
 
 _NODES_PREFIX = "# nodes:"  # begins the line of RULES that has their addresses
 _BRIDGES = '{ "docker0", "docker_gwbridge" }'  # the others are br-ID

@@ -20,7 +20,7 @@ from nodeagent.machine.protocols import Host
 from nodeagent.shared.records.backup_records import RestoreRecord
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.spec import address
-from nodeagent.spec.keys_and_defaults.top_level import server_names
+from nodeagent.spec.keys import server_names
 from nodeagent.spec.spec import NodeSpec, Spec
 
 log = logging.getLogger(__name__)

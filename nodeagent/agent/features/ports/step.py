@@ -40,7 +40,7 @@ from nodeagent.machine.protocols import Host
 from nodeagent.shared.records.encryption_records import TunnelSettings
 from nodeagent.shared.reports.port_access import CLOSED_MESSAGE, OPEN_MESSAGE, describe_access
 from nodeagent.spec.address import interface_with_address, node_address
-from nodeagent.spec.keys_and_defaults.ports import Ports
+from nodeagent.spec.keys import Ports
 from nodeagent.spec.spec import NodeSpec
 
 RULES = cluster_firewall.RULES

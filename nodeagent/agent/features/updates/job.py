@@ -39,7 +39,7 @@ from nodeagent.shared.records.update_records import (
     UpdateJobState,
     UpdateSlot,
 )
-from nodeagent.spec.keys_and_defaults.top_level import server_names
+from nodeagent.spec.keys import server_names
 from nodeagent.spec.spec import NodeSpec
 
 MAX_HISTORY_ENTRIES = 10

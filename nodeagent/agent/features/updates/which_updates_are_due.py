@@ -18,7 +18,7 @@ from nodeagent.core.quantities import version_numbers
 from nodeagent.machine.linux.apt_protocol import PackageManager, Upgrade
 from nodeagent.machine.protocols import Host
 from nodeagent.shared.records.kv_keys import KvKeys
-from nodeagent.spec.keys_and_defaults.updates import Updates
+from nodeagent.spec.keys import Updates
 from nodeagent.spec.spec import NodeSpec
 
 #: Packages whose update restarts an Engine, in Debian, Ubuntu and from Docker.

@@ -54,7 +54,7 @@ from nodeagent.machine.docker.dockerd_command_line import CONSUL_TOKEN_VARIABLE
 from nodeagent.machine.model import Unit
 from nodeagent.machine.pki.certificate_lifetimes import ENGINE_CERTIFICATE_LIFETIME_S
 from nodeagent.machine.protocols import Host
-from nodeagent.spec import daemon_json_merge, dockerd_flags
+from nodeagent.spec import daemon_json
 from nodeagent.spec.cluster_secrets import (
     EngineAuthority,
     ServerSecrets,
@@ -241,7 +241,7 @@ def diff(spec: NodeSpec, state: EnginePortState) -> Plan:
 
 def _check_engine_unit(state: EnginePortState) -> Plan | None:
     """Block if docker.service gives dockerd options that rule out a TLS port; otherwise None."""
-    flags = dockerd_flags.parse_flags(state.engine.command)
+    flags = daemon_json.parse_flags(state.engine.command)
     config_file = flags.get("config-file")
     if config_file is not None and config_file.values != (str(paths.DAEMON_JSON),):
         return block(
@@ -262,11 +262,11 @@ def _check_engine_unit(state: EnginePortState) -> Plan | None:
 def _uses_socket_activation(state: EnginePortState) -> bool:
     """Whether dockerd uses the sockets that systemd passes to it; True if that is unknown."""
     try:
-        options = daemon_json_merge.parse(state.daemon_json)
+        options = daemon_json.parse(state.daemon_json)
         hosts = options.get("hosts", ())
     except ValueError:
         return True  # the step `engine` reports what is wrong with it
-    flags = dockerd_flags.parse_flags(state.engine.command)
+    flags = daemon_json.parse_flags(state.engine.command)
     if "hosts" in flags:
         hosts = flags["hosts"].values
     if not state.engine.command:

@@ -39,7 +39,7 @@ from nodeagent.core.errors import HostError, Secret
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import Container, ContainerState, EngineInfo, Entry, ManagerInfo, Unit
 from nodeagent.machine.protocols import Host
-from nodeagent.spec import daemon_json_merge
+from nodeagent.spec import daemon_json
 from nodeagent.spec.address import node_address
 from nodeagent.spec.spec import NodeSpec
 
@@ -241,7 +241,7 @@ def container_definitions(
             f"--heartbeat={HEARTBEAT_S}s",
             f"--ttl={REGISTRATION_TTL_S}s",
             "--delay=0s",
-            daemon_json_merge.CLUSTER_STORE_URL,
+            daemon_json.CLUSTER_STORE_URL,
         ),
         binds=(),
         config_sha256=_config_digest("", token),
@@ -272,7 +272,7 @@ def _manager_command(address: str) -> tuple[str, ...]:
         f"--tlscert={_CONTAINER_TLS_DIRECTORY}/{paths.ENGINE_CERTIFICATE.name}",
         f"--tlskey={_CONTAINER_TLS_DIRECTORY}/{paths.ENGINE_CERTIFICATE.name}",
         f"--heartbeat={HEARTBEAT_S}s",
-        daemon_json_merge.CLUSTER_STORE_URL,
+        daemon_json.CLUSTER_STORE_URL,
     )
 
 

@@ -23,7 +23,7 @@ from nodeagent.agent.steps.node import dns
 from nodeagent.core import json_text, paths, port_numbers
 from nodeagent.machine.model import Container
 from nodeagent.shared import parse_consul_version
-from nodeagent.spec.keys_and_defaults.top_level import AUTO_JOIN, server_names
+from nodeagent.spec.keys import AUTO_JOIN, server_names
 from nodeagent.spec.spec import NodeSpec
 
 CONTAINER = "consul"

@@ -28,7 +28,7 @@ from nodeagent.agent.steps.consul.consul_state import (
 from nodeagent.agent.steps.node import ensure_unit, fetch_or_pull_image
 from nodeagent.core import paths
 from nodeagent.machine.protocols import Host
-from nodeagent.spec.keys_and_defaults.top_level import server_names
+from nodeagent.spec.keys import server_names
 from nodeagent.spec.spec import NodeSpec
 
 

@@ -22,7 +22,7 @@ from nodeagent.core import paths
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.port_numbers import METADATA_ADDRESS
 from nodeagent.machine.protocols import Host
-from nodeagent.spec.keys_and_defaults.top_level import AUTO_JOIN
+from nodeagent.spec.keys import AUTO_JOIN
 from nodeagent.spec.spec import Spec
 
 # For these clouds, auto-join gets the credentials, the region or the project from the metadata

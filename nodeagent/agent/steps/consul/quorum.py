@@ -43,7 +43,7 @@ from nodeagent.shared.reason_codes import ReasonCode
 from nodeagent.shared.records import kv_keys
 from nodeagent.shared.records.readable_entries import readable_entries
 from nodeagent.spec.address import node_address
-from nodeagent.spec.keys_and_defaults.top_level import server_names
+from nodeagent.spec.keys import server_names
 from nodeagent.spec.spec import NodeSpec
 
 # Machines that reboot, or are started by hand, are back within this time. `nodeagent recover` gives

@@ -1,7 +1,7 @@
 """The step `engine`: runs the user's Engine with the spec's options, in addition to the owner's.
 
 `engine_state.py` observes the Engine and its files. `diff` merges the spec's options into
-daemon.json, by the rules of `spec/daemon_json_merge.py`, and refuses what this Engine does not
+daemon.json, by the rules of `spec/daemon_json.py`, and refuses what this Engine does not
 support. `config_rollback.py` then has the Engine run with the new file, or restores the old one.
 """
 
@@ -19,8 +19,8 @@ from nodeagent.agent.steps.swarm import overlay_mtu
 from nodeagent.core import paths
 from nodeagent.machine.docker import dockerd_command_line
 from nodeagent.shared.reason_codes import ReasonCode
-from nodeagent.spec import daemon_json_merge, daemon_json_start_failures, dockerd_flags
-from nodeagent.spec.daemon_json_merge import EngineOptionsRecord, Options
+from nodeagent.spec import daemon_json, start_failures
+from nodeagent.spec.daemon_json import EngineOptionsRecord, Options
 from nodeagent.spec.spec import NodeSpec
 
 
@@ -78,30 +78,28 @@ def _merge_options(
     that is gone after a reboot, so a `cluster-store` that is in the file already stays there.
     """
     file_options = state.file_options
-    flags = dockerd_flags.parse_flags(state.unit.command)
+    flags = daemon_json.parse_flags(state.unit.command)
     classic: Options = {}
     if state.mode.is_classic:
-        is_in_file = file_options.get("cluster-store") == daemon_json_merge.CLUSTER_STORE_URL
+        is_in_file = file_options.get("cluster-store") == daemon_json.CLUSTER_STORE_URL
         has_store = state.store_ready or is_in_file
-        classic = daemon_json_merge.classic_swarm_options(state.address, has_store=has_store)
+        classic = daemon_json.classic_swarm_options(state.address, has_store=has_store)
     has_mtu_option = (
         dockerd_command_line.major_minor(state.version) >= overlay_mtu.MTU_OPTION_MIN_VERSION
     )
     is_below_default = state.mtus.for_overlays < overlay_mtu.DEFAULT_MTU
     mtu = state.mtus.for_overlays if has_mtu_option and is_below_default else None
-    merged = daemon_json_merge.merge(
-        spec.engine, state.dns, file_options, record, flags, classic, mtu
-    )
+    merged = daemon_json.merge(spec.engine, state.dns, file_options, record, flags, classic, mtu)
     if merged.conflict:
         is_classic_option = merged.conflicting_key in classic
         code: ReasonCode = "classic-option-conflict" if is_classic_option else ""
         return block(merged.conflict, fix=merged.fix, code=code)
-    refusal, fix = daemon_json_start_failures.problem_and_fix(
+    refusal, fix = start_failures.problem_and_fix(
         merged.options,
         state.version,
         has_consul=state.has_consul,
         is_classic=state.mode.is_classic,
-        flags=dockerd_flags.flag_values(flags),
+        flags=daemon_json.flag_values(flags),
     )
     if refusal:
         return block(refusal, fix=fix)
@@ -146,7 +144,7 @@ def undo(_spec: NodeSpec, state: EngineState) -> Plan:
     revert = data_root_and_storage_driver.revert_if_unsafe(state, record)
     if revert is not None:
         return revert
-    owner_options = daemon_json_merge.without_our_options(file_options, record)
+    owner_options = daemon_json.without_our_options(file_options, record)
     if owner_options != file_options:
         return _restore_owner_options(state, owner_options)
     if state.pending_action is not None and state.unit.is_active:
@@ -166,12 +164,12 @@ def undo(_spec: NodeSpec, state: EngineState) -> Plan:
 def _restore_owner_options(state: EngineState, owner_options: Options) -> Plan:
     """Write daemon.json with only the owner's options; remove it if they had no such file."""
     restart = config_rollback.mark_pending("restart", state)
-    if state.original is None and daemon_json_merge.is_same(owner_options, {}):
+    if state.original is None and daemon_json.is_same(owner_options, {}):
         return change(restart, RemoveFile(paths.DAEMON_JSON))
-    text = daemon_json_merge.dump(owner_options)
+    text = daemon_json.dump(owner_options)
     if state.original is not None:
-        original_options = daemon_json_merge.parse(state.original)
-        if daemon_json_merge.is_same(original_options, owner_options):
+        original_options = daemon_json.parse(state.original)
+        if daemon_json.is_same(original_options, owner_options):
             text = state.original
     return change(restart, WriteFile(paths.DAEMON_JSON, text, KEEP_MODE))
 

@@ -10,8 +10,8 @@ from nodeagent.agent.steps.engine.engine_state import (
 from nodeagent.core import paths
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import EngineInfo
-from nodeagent.spec import daemon_json_merge, daemon_json_start_failures, dockerd_flags
-from nodeagent.spec.daemon_json_merge import EngineOptionsRecord
+from nodeagent.spec import daemon_json, start_failures
+from nodeagent.spec.daemon_json import EngineOptionsRecord
 
 
 @frozen_dataclass
@@ -53,11 +53,9 @@ def _swarm_mismatch(state: EngineState, info: EngineInfo) -> OptionMismatch | No
         return None
     firewall = info.options.get("firewall-backend")
     options = {**file_options, "firewall-backend": firewall}
-    flags = dockerd_flags.parse_flags(state.unit.command)
-    flag_values = dockerd_flags.flag_values(flags)
-    if not daemon_json_start_failures.has_swarm_incompatible_firewall(
-        options, flag_values, info.version
-    ):
+    flags = daemon_json.parse_flags(state.unit.command)
+    flag_values = daemon_json.flag_values(flags)
+    if not start_failures.has_swarm_incompatible_firewall(options, flag_values, info.version):
         return None
     return OptionMismatch(
         "firewall-backend",
@@ -70,14 +68,14 @@ def _option_mismatch(
     state: EngineState, record: EngineOptionsRecord, info: EngineInfo
 ) -> OptionMismatch | None:
     """Return the first of our options that the Engine has another value for."""
-    flat_file = daemon_json_merge.flatten(state.file_options)
+    flat_file = daemon_json.flatten(state.file_options)
     for name, value in flat_file.items():
         if not record.is_ours(name, value):
             continue
         shown = info.options.get(name, value)  # GET /info does not show them all
-        if daemon_json_merge.normalize_for_comparison(
-            shown
-        ) != daemon_json_merge.normalize_for_comparison(value):
+        if daemon_json.normalize_for_comparison(shown) != daemon_json.normalize_for_comparison(
+            value
+        ):
             return OptionMismatch(
                 name,
                 f"the Engine runs with {name} {json.dumps(shown)} although {paths.DAEMON_JSON} "

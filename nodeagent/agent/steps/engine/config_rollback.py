@@ -48,8 +48,8 @@ from nodeagent.agent.steps.engine.older_log_settings import (
 from nodeagent.core import paths
 from nodeagent.machine.docker import dockerd_command_line
 from nodeagent.machine.model import SwarmInfo
-from nodeagent.spec import daemon_json_merge, daemon_json_reload
-from nodeagent.spec.daemon_json_merge import EngineOptionsRecord, Options
+from nodeagent.spec import daemon_json
+from nodeagent.spec.daemon_json import EngineOptionsRecord, Options
 
 # How long an Engine may take to show options that it has reloaded.
 RELOAD_DEADLINE_S = 10.0
@@ -60,7 +60,7 @@ RELOAD_DEADLINE_S = 10.0
 
 def begin_change(state: EngineState, record: EngineOptionsRecord, merged: Options) -> Plan:
     """Validate the options `merged`, and write them to daemon.json as unconfirmed."""
-    text = daemon_json_merge.dump(merged)
+    text = daemon_json.dump(merged)
     if record.failed_attempt == _attempt_digest(state, text):
         return _keep_last_good_file(state, record)
     if state.candidate != text:
@@ -97,7 +97,7 @@ def revert_unread_file(record: EngineOptionsRecord) -> Plan:
 
 def _attempt_digest(state: EngineState, text: str) -> str:
     """Return the digest of an attempt: the Engine's version, the current file and the new text."""
-    return daemon_json_merge.digest(state.daemon_json, text, state.version)
+    return daemon_json.digest(state.daemon_json, text, state.version)
 
 
 def _keep_last_good_file(state: EngineState, record: EngineOptionsRecord) -> Plan:
@@ -135,8 +135,8 @@ def _is_reverted_before_restart(
         return False
     if not action.at_s or state.is_restarted:
         return False
-    good_options = daemon_json_merge.parse(record.good_text)
-    return daemon_json_merge.is_same(good_options, merged)
+    good_options = daemon_json.parse(record.good_text)
+    return daemon_json.is_same(good_options, merged)
 
 
 def _write_new_file(state: EngineState, record: EngineOptionsRecord, merged: Options) -> Plan:
@@ -149,7 +149,7 @@ def _write_new_file(state: EngineState, record: EngineOptionsRecord, merged: Opt
         changes.append(mark_pending("reload", state))
     else:
         changes.append(mark_restart_pending())
-    text = daemon_json_merge.dump(merged)
+    text = daemon_json.dump(merged)
     changes.append(WriteFile(paths.DAEMON_JSON, text, KEEP_MODE))
     changes.append(RemoveFile(paths.OPTIONS_CANDIDATE))
     return change(*changes)
@@ -163,7 +163,7 @@ def _unconfirmed_record(
     If the current file is unconfirmed too, a rollback restores the one that worked before both.
     """
     file_options = state.file_options
-    flat_file = daemon_json_merge.flatten(file_options)
+    flat_file = daemon_json.flatten(file_options)
     current_ours: Options = {}
     for key, value in flat_file.items():
         if record.is_ours(key, value):
@@ -174,13 +174,13 @@ def _unconfirmed_record(
     if _is_file_unconfirmed(state, record):
         kept = record.good_options
         good = record.good_text
-    text = daemon_json_merge.dump(merged)
+    text = daemon_json.dump(merged)
     return EngineOptionsRecord(
-        options=daemon_json_merge.our_options(merged, file_options, record),
+        options=daemon_json.our_options(merged, file_options, record),
         previous_options=current_ours,
         good_options=kept,
         good_text=good,
-        unconfirmed_digest=daemon_json_merge.digest(text),
+        unconfirmed_digest=daemon_json.digest(text),
         attempt=_attempt_digest(state, text),
         confirmed_at=record.confirmed_at,
     )
@@ -196,7 +196,7 @@ def _is_reload_enough(state: EngineState, merged: Options) -> bool:
     if has_started_with_it and not state.mode.is_classic:
         return True
     may_have_store = state.has_store or state.info is None
-    return daemon_json_reload.is_reloadable(state.file_options, merged, has_store=may_have_store)
+    return daemon_json.is_reloadable(state.file_options, merged, has_store=may_have_store)
 
 
 def roll_back(state: EngineState, record: EngineOptionsRecord) -> Plan:
@@ -329,7 +329,7 @@ def _plan_reload(state: EngineState, record: EngineOptionsRecord) -> Plan:
         # Somebody has restarted it, with another file.
         return change(mark_pending("restart", state))
     info = state.info
-    if info is not None and daemon_json_reload.loses_dns_in_reload(info.version):
+    if info is not None and daemon_json.loses_dns_in_reload(info.version):
         has_started_with_file = state.confirmed_run == run_digest(state, state.file_options)
         mismatch = first_mismatch(state, record, info)
         if has_started_with_file and mismatch is None:
@@ -422,14 +422,14 @@ def run_digest(state: EngineState, options: Options) -> str:
     It says which options this run of the Engine has started with, or has reloaded since.
     """
     text = json.dumps(options, sort_keys=True)
-    return f"{daemon_json_merge.digest(text)} {state.unit.invocation}\n"
+    return f"{daemon_json.digest(text)} {state.unit.invocation}\n"
 
 
 def _is_file_unconfirmed(state: EngineState, record: EngineOptionsRecord) -> bool:
     """Whether daemon.json is a new file that the Engine has not yet been seen to run with."""
     if not record.unconfirmed_digest:
         return False
-    return record.unconfirmed_digest == daemon_json_merge.digest(state.daemon_json)
+    return record.unconfirmed_digest == daemon_json.digest(state.daemon_json)
 
 
 def _is_swarm_member(state: EngineState, swarm: SwarmInfo) -> bool:

@@ -15,8 +15,8 @@ from nodeagent.agent.steps.engine.engine_state import EngineState
 from nodeagent.agent.steps.node import check_data_mounts
 from nodeagent.core import paths
 from nodeagent.machine.model import EngineInfo
-from nodeagent.spec import daemon_json_merge
-from nodeagent.spec.daemon_json_merge import STORAGE_OPTIONS, EngineOptionsRecord, Options
+from nodeagent.spec import daemon_json
+from nodeagent.spec.daemon_json import STORAGE_OPTIONS, EngineOptionsRecord, Options
 
 
 def check_change(state: EngineState, record: EngineOptionsRecord, merged: Options) -> Plan | None:
@@ -46,7 +46,7 @@ def revert_if_unsafe(state: EngineState, record: EngineOptionsRecord) -> Plan | 
     if state.info is None or not config_rollback.may_be_unread(state, record):
         return None
     try:
-        good_file = daemon_json_merge.parse(record.good_text)
+        good_file = daemon_json.parse(record.good_text)
     except ValueError:  # a damaged record has no file that could be restored
         return None
     added = _added_options(good_file, state.file_options)

@@ -22,9 +22,9 @@ from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import EngineInfo, LogSettings, Mount, Unit
 from nodeagent.machine.protocols import Host
-from nodeagent.spec import daemon_json_merge
+from nodeagent.spec import daemon_json
 from nodeagent.spec.address import node_address
-from nodeagent.spec.daemon_json_merge import Options
+from nodeagent.spec.daemon_json import Options
 from nodeagent.spec.spec import NodeSpec
 
 # Lines of the Engine's journal that are read after a failed start. 20.10 writes about sixty at each
@@ -118,7 +118,7 @@ class EngineState:
     @property
     def file_options(self) -> Options:
         """The options in daemon.json; raises ValueError if it cannot be read."""
-        return daemon_json_merge.parse(self.daemon_json)
+        return daemon_json.parse(self.daemon_json)
 
     @property
     def pending_action(self) -> PendingAction | None:
@@ -172,7 +172,7 @@ class EngineState:
     @property
     def deadline_s(self) -> float:
         """How long this Engine may take to start."""
-        has_cluster_store = daemon_json_merge.has_cluster_store(self.daemon_json)
+        has_cluster_store = daemon_json.has_cluster_store(self.daemon_json)
         return start_deadline_s(self.unit, has_cluster_store=has_cluster_store)
 
 
@@ -225,7 +225,7 @@ def _observe_files_and_unit(host: Host) -> EngineState:
 
 def _with_program_checks(state: EngineState, host: Host) -> EngineState:
     """Add whether dockerd supports Consul and accepts the candidate; no Engine has to run."""
-    if daemon_json_merge.has_cluster_store(state.daemon_json):
+    if daemon_json.has_cluster_store(state.daemon_json):
         has_consul = host.engine_program.has_consul()
         state = replace(state, has_consul=has_consul)
     if state.candidate is not None and state.unit.exists:
@@ -250,9 +250,9 @@ def _with_engine_info(state: EngineState, host: Host) -> EngineState:
 def _observe_storage(spec: NodeSpec, state: EngineState, host: Host) -> StorageState:
     """Return what `data_root_and_storage_driver.py` needs to know besides `docker info`."""
     options = spec.engine.options or {}
-    if options.keys().isdisjoint(daemon_json_merge.STORAGE_OPTIONS):
+    if options.keys().isdisjoint(daemon_json.STORAGE_OPTIONS):
         return StorageState()
-    data_root = daemon_json_merge.data_root(state.daemon_json, state.unit.command)
+    data_root = daemon_json.data_root(state.daemon_json, state.unit.command)
     if state.info is not None:
         data_root = Path(state.info.data_root)
     new_root = Path(options.get("data-root", data_root))
@@ -288,7 +288,7 @@ def _with_journal(state: EngineState, host: Host) -> EngineState:
     state = replace(state, journal=_last_two_starts(lines))
     if not state.has_broken_network_db:
         return state
-    data_root = daemon_json_merge.data_root(state.daemon_json, state.unit.command)
+    data_root = daemon_json.data_root(state.daemon_json, state.unit.command)
     db_path = data_root / reset_network_database.DB_FILE
     has_copy = host.files.exists(reset_network_database.moved_path(db_path))
     return replace(

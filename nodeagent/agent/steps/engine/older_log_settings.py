@@ -6,8 +6,8 @@ from nodeagent.agent.converge.plan import Plan, done
 from nodeagent.agent.steps.engine.engine_state import (
     EngineState,
 )
-from nodeagent.spec import daemon_json_merge
-from nodeagent.spec.daemon_json_merge import EngineOptionsRecord
+from nodeagent.spec import daemon_json
+from nodeagent.spec.daemon_json import EngineOptionsRecord
 
 
 def done_with_summary(state: EngineState, record: EngineOptionsRecord, suffix: str = "") -> Plan:
@@ -31,7 +31,7 @@ def _containers_with_older_log_settings(
     state: EngineState, record: EngineOptionsRecord, driver: str
 ) -> list[str]:
     """Return the containers that were created before our options, and have other log settings."""
-    our_opts = daemon_json_merge.log_opts(record.options)
+    our_opts = daemon_json.log_opts(record.options)
     containers: list[str] = []
     for name, log in state.logs:
         is_older = log.created_at < record.confirmed_at

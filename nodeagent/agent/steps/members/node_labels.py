@@ -29,7 +29,7 @@ from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.records.node_traits import DEFAULT_TRAITS, Traits
-from nodeagent.spec import worker_labels
+from nodeagent.spec import value_types
 from nodeagent.spec.spec import NodeSpec
 
 MANAGED_LABELS_LABEL = "nodeagent.labels"  # lists the labels that a node has from its spec, in JSON
@@ -129,7 +129,9 @@ def _revoked_labels(spec: NodeSpec, cluster: MembersState) -> Iterator[str]:
 
 def _is_allowed(spec: NodeSpec, node: str, entry: SwarmNode, name: str, value: str) -> bool:
     """`node` is the name in Consul, which the node's token proves."""
-    return entry.role == "manager" or worker_labels.allows(spec.worker_labels, node, name, value)
+    return entry.role == "manager" or value_types.allows_label(
+        spec.worker_labels, node, name, value
+    )
 
 
 def _managed_labels(entry: SwarmNode) -> dict[str, str]:

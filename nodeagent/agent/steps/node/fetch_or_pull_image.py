@@ -11,8 +11,7 @@ from nodeagent.agent.converge.changes import (
     UseArchiveOrPull,
 )
 from nodeagent.core import paths
-from nodeagent.spec.keys_and_defaults.consul import Consul
-from nodeagent.spec.keys_and_defaults.swarm import Swarm
+from nodeagent.spec.keys import Consul, Swarm
 
 
 def load_or_fetch_image(

@@ -13,7 +13,7 @@ from nodeagent.agent.steps.consul import unit_or_container
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.machine.protocols import Host
-from nodeagent.spec import metadata
+from nodeagent.spec import address as spec_address
 from nodeagent.spec import spec as spec_file
 from nodeagent.spec.address import pinned_address
 from nodeagent.spec.spec import NodeSpec, Spec
@@ -33,15 +33,15 @@ def resolve(spec: Spec, host: Host, *, may_ask_provider: bool = True) -> NodeSpe
     provider's answer is cached in a file.
     """
     if not may_ask_provider:
-        spec = metadata.from_cache(spec, host.files.read(paths.METADATA))
-        if metadata.needs_metadata(spec):
+        spec = spec_address.metadata_from_cache(spec, host.files.read(paths.METADATA))
+        if spec_address.needs_metadata(spec):
             raise HostError("read", paths.METADATA, "the agent has not asked the provider yet")
     return NodeSpec(unit_or_container.resolve_runtime(with_address(spec, host), host))
 
 
 def with_address(spec: Spec, host: Host) -> Spec:
     """Resolve only the metadata and the address, where no Engine may be asked. Raises likewise."""
-    spec = metadata.fetch(spec, host)
+    spec = spec_address.fetch_metadata(spec, host)
     try:
         identity = host.files.read(paths.IDENTITY)
         is_member = host.files.exists(paths.SWARM_MODE)

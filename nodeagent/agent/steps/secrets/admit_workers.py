@@ -48,9 +48,15 @@ from nodeagent.machine.model import (
 )
 from nodeagent.machine.protocols import Host
 from nodeagent.shared.records.kv_keys import KvKeys
-from nodeagent.spec import cluster_secrets, secrets_file
-from nodeagent.spec.cluster_secrets import NodeTokens, ServerSecrets, WorkerSecrets
-from nodeagent.spec.credential_requests import ADMITTED, TokenRequest, request_id
+from nodeagent.spec import cluster_secrets
+from nodeagent.spec.cluster_secrets import (
+    ADMITTED,
+    NodeTokens,
+    ServerSecrets,
+    TokenRequest,
+    WorkerSecrets,
+    request_id,
+)
 from nodeagent.spec.spec import NodeSpec
 
 ADMISSION_POLL_S = 0.1  # a server takes at least as long to unseal a request and create the token
@@ -118,11 +124,11 @@ def observe(spec: NodeSpec, host: Host) -> AccessState:
     if key in entries:
         text = entries[key].value
         try:
-            published = secrets_file.parse(text, f"Consul's {key}", spec.role, host.pki)
+            published = cluster_secrets.parse(text, f"Consul's {key}", spec.role, host.pki)
         except SpecError as error:
             return replace(state, problem=error.message)
         if published.serial > loaded.secrets.serial:
-            return replace(state, newer_secrets=secrets_file.dump(published))
+            return replace(state, newer_secrets=cluster_secrets.dump(published))
 
     if not isinstance(loaded.secrets, ServerSecrets):
         return state

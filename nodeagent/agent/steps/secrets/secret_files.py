@@ -32,7 +32,7 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.quantities import DAY_S
 from nodeagent.machine.pki.certificate import Certificate
 from nodeagent.machine.protocols import Host
-from nodeagent.spec import cluster_secrets, secrets_file
+from nodeagent.spec import cluster_secrets
 from nodeagent.spec.cluster_secrets import (
     DerivedKeys,
     NodeTokens,
@@ -157,7 +157,7 @@ def read_node_secrets(spec: NodeSpec, host: Host) -> tuple[LoadedSecrets, NodeTo
 def _load_secrets(spec: NodeSpec, host: Host) -> LoadedSecrets:
     """Load secrets.json; raises SpecError if it is missing, accessible to others, or invalid."""
     pki = host.pki
-    node_secrets = secrets_file.load(paths.SECRETS, spec.role, host.files, pki)
+    node_secrets = cluster_secrets.load(paths.SECRETS, spec.role, host.files, pki)
     authorities = []
     for pem in node_secrets.authorities:
         certificates = pki.certificates(pem)

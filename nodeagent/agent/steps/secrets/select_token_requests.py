@@ -20,8 +20,7 @@ from nodeagent.machine.model import Entries, Member
 from nodeagent.machine.protocols import Host
 from nodeagent.spec import cluster_secrets
 from nodeagent.spec.address import node_address
-from nodeagent.spec.cluster_secrets import ServerSecrets
-from nodeagent.spec.credential_requests import ADMITTED, TokenRequest
+from nodeagent.spec.cluster_secrets import ADMITTED, ServerSecrets, TokenRequest
 from nodeagent.spec.spec import NodeSpec
 from nodeagent.spec.value_types import NODE_NAME_PATTERN
 

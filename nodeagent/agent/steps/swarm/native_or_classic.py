@@ -20,8 +20,8 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.docker.dockerd_command_line import major_minor
 from nodeagent.machine.model import CommandWord, EngineInfo
 from nodeagent.machine.protocols import Host
-from nodeagent.spec import daemon_json_merge
-from nodeagent.spec.daemon_json_merge import CLUSTER_STORE_REMOVED_IN
+from nodeagent.spec import daemon_json as spec_daemon_json
+from nodeagent.spec.daemon_json import CLUSTER_STORE_REMOVED_IN
 from nodeagent.spec.spec import Spec
 
 Kind = Literal["classic", "native"]
@@ -83,7 +83,7 @@ def data_root(host: Host) -> Path:
     with contextlib.suppress(HostError):
         command = host.systemd.unit(paths.ENGINE_UNIT).command
     daemon_json = host.files.read(paths.DAEMON_JSON)
-    return daemon_json_merge.data_root(daemon_json, command)
+    return spec_daemon_json.data_root(daemon_json, command)
 
 
 def cluster_mode_key(spec: Spec) -> str:

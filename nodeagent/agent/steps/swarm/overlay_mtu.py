@@ -25,7 +25,7 @@ from nodeagent.machine.protocols import Host
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.swarm_nodes import Registrations
 from nodeagent.spec.address import interface_with_address, node_address
-from nodeagent.spec.daemon_json_merge import DRIVER_MTU
+from nodeagent.spec.daemon_json import DRIVER_MTU
 from nodeagent.spec.spec import NodeSpec
 
 DEFAULT_MTU = 1500  # also if an interface has more: the path to other nodes often has not

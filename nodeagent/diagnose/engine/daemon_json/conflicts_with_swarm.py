@@ -13,8 +13,8 @@ from nodeagent.diagnose.engine.findings import Commands
 from nodeagent.diagnose.engine.installed_dockerd import installed_version, installed_version_number
 from nodeagent.diagnose.engine.read_unit import dockerd_flags_by_name, flag_value
 from nodeagent.shared.findings import Check, Facts, Finding
-from nodeagent.spec import daemon_json_start_failures
-from nodeagent.spec.daemon_json_schema import REMOVED_IN
+from nodeagent.spec import start_failures
+from nodeagent.spec.engine_options import REMOVED_IN
 
 
 def _check_swarm_conflicts(facts: Facts) -> Iterator[Finding]:
@@ -43,15 +43,13 @@ def _check_swarm_conflicts(facts: Facts) -> Iterator[Finding]:
 def _conflicting_settings(facts: Facts) -> Iterator[tuple[str, str]]:
     """Yield the key of each option that excludes a native Swarm, and how a cause names it."""
     options = daemon_json_options(facts)
-    for key in daemon_json_start_failures.INCOMPATIBLE_WITH_SWARM:
+    for key in start_failures.INCOMPATIBLE_WITH_SWARM:
         if key in REMOVED_IN and installed_version_number(facts) >= REMOVED_IN[key]:
             continue  # the Engine does not know it, which another check says
         if options.get(key) or flag_value(facts, key, "false") != "false":
             yield key, key
     flags = {key: flag["values"] for key, flag in dockerd_flags_by_name(facts).items()}
-    if daemon_json_start_failures.has_swarm_incompatible_firewall(
-        options, flags, installed_version(facts)
-    ):
+    if start_failures.has_swarm_incompatible_firewall(options, flags, installed_version(facts)):
         yield "firewall-backend", "firewall-backend is nftables"
 
 

@@ -25,7 +25,7 @@ from nodeagent.diagnose.engine.read_unit import (
 )
 from nodeagent.machine.model import JsonObject
 from nodeagent.shared.findings import Check, Facts, Finding, warning
-from nodeagent.spec import daemon_json_merge
+from nodeagent.spec import daemon_json
 
 # What the step `engine` reports about the agent's options: a damaged record, a rollback, and an
 # option that a classic Swarm needs and the owner has changed.
@@ -50,7 +50,7 @@ def _check_agent_options(facts: Facts) -> Iterator[Finding]:
     gone = [key for key in applied["options"] if key not in present]
     if not gone:
         return
-    needed = [key for key in gone if key in daemon_json_merge.REQUIRED_IN_CLASSIC]
+    needed = [key for key in gone if key in daemon_json.REQUIRED_IN_CLASSIC]
     key = (needed or gone)[0]
     value = short_json(applied["options"][key])
     reason = f"{DAEMON_JSON}: {key} is gone"
@@ -72,7 +72,7 @@ def _flatten_options(options: JsonObject) -> JsonObject:
     """Return options in the flat form in which the agent records what it has applied."""
     if not isinstance(options.get("log-opts", {}), dict):
         return options
-    return daemon_json_merge.flatten(options)
+    return daemon_json.flatten(options)
 
 
 def _check_drift(facts: Facts) -> Iterator[Finding]:
@@ -121,9 +121,9 @@ def _differences_from_running(facts: Facts, *, is_newer: bool) -> Iterator[str]:
         value = present.get(key)
         if value is None or key in dockerd_flags_by_name(facts):
             continue
-        if daemon_json_merge.normalize_for_comparison(
-            value
-        ) != daemon_json_merge.normalize_for_comparison(running_value):
+        if daemon_json.normalize_for_comparison(value) != daemon_json.normalize_for_comparison(
+            running_value
+        ):
             yield (
                 f"{key} is {short_json(value)} in {DAEMON_JSON} "
                 f"and {short_json(running_value)} in the running Engine"

@@ -28,9 +28,9 @@ from nodeagent.diagnose.engine.journal import search_exit_log
 from nodeagent.diagnose.engine.read_unit import flag_value
 from nodeagent.diagnose.network.cluster_address import INTERFACES, interface_addresses
 from nodeagent.shared.findings import Check, Facts, Finding
-from nodeagent.spec import daemon_json_start_failures
-from nodeagent.spec.daemon_json_merge import Options
-from nodeagent.spec.daemon_json_schema import CHOICES, FLAT_OPTIONS
+from nodeagent.spec import start_failures
+from nodeagent.spec.daemon_json import Options
+from nodeagent.spec.engine_options import CHOICES, FLAT_OPTIONS
 
 NETWORK_OPTIONS = ("bip", "default-address-pools", "registry-mirrors")
 ADDRESS_OPTIONS = ("dns", "host-gateway-ip", "ip", "default-gateway")
@@ -58,9 +58,7 @@ def impossible_values(facts: Facts) -> Iterator[str]:
 def _invalid_networks(options: Options) -> Iterator[str]:
     """Yield invalid networks and registry URLs, which the step `engine` refuses too."""
     networks = {key: options.get(key) for key in NETWORK_OPTIONS}
-    reason, _ = daemon_json_start_failures.problem_and_fix(
-        networks, "", has_consul=True, is_classic=True
-    )
+    reason, _ = start_failures.problem_and_fix(networks, "", has_consul=True, is_classic=True)
     bip = options.get("bip")
     if reason:
         yield reason
@@ -74,7 +72,7 @@ def _invalid_choices(facts: Facts, options: Options) -> Iterator[str]:
     features = options.get("features")
     installed = installed_version_number(facts)
     has_containerd_store = installed >= CONTAINERD_STORE_SINCE
-    if isinstance(features, dict) and daemon_json_start_failures.CONTAINERD_STORE in features:
+    if isinstance(features, dict) and start_failures.CONTAINERD_STORE in features:
         has_containerd_store = True
     for key, choices in CHOICES.items():
         # `dockerd --validate` checks all of these but the storage driver. With containerd's image
@@ -206,7 +204,7 @@ def _check_log_options(facts: Facts) -> Iterator[Finding]:
     if not all(isinstance(text, str) for text in log_opts.values()):
         return
     options = {"log-driver": driver, "log-opts": log_opts}
-    reason, _ = daemon_json_start_failures.problem_and_fix(
+    reason, _ = start_failures.problem_and_fix(
         options, installed_version(facts), has_consul=True, is_classic=True
     )
     if not reason:

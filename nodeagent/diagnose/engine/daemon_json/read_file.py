@@ -19,7 +19,7 @@ from nodeagent.diagnose.engine.read_unit import is_engine_running, unit_event_ti
 from nodeagent.machine.model import JsonObject
 from nodeagent.shared.findings import Facts
 from nodeagent.spec import document
-from nodeagent.spec.daemon_json_merge import EngineOptionsRecord, Options
+from nodeagent.spec.daemon_json import EngineOptionsRecord, Options
 
 # Options whose value is a file that has to be there.
 FILE_OPTIONS = ("tlscacert", "tlscert", "tlskey", "init-path", "userland-proxy-path")

@@ -16,7 +16,7 @@ from nodeagent.diagnose.engine.findings import Commands
 from nodeagent.diagnose.engine.installed_dockerd import installed_version, installed_version_number
 from nodeagent.diagnose.safe_advice import move_away_command
 from nodeagent.shared.findings import Check, Facts, Finding, warning
-from nodeagent.spec import daemon_json_merge
+from nodeagent.spec import daemon_json
 
 REFUSES_EMPTY_BEFORE = (23, 0)  # and a byte-order mark; newer Engines accept both
 
@@ -94,7 +94,7 @@ def _replace_file_commands(facts: Facts) -> Commands:
     directory.
     """
     edit = f'sudoedit {DAEMON_JSON}  # {{}}, or {{"data-root": …}} if its data is not in '
-    return (move_away_command(facts, DAEMON_JSON), f"{edit}{daemon_json_merge.DEFAULT_DATA_ROOT}")
+    return (move_away_command(facts, DAEMON_JSON), f"{edit}{daemon_json.DEFAULT_DATA_ROOT}")
 
 
 CHECKS = (

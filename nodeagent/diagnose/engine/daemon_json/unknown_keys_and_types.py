@@ -20,8 +20,8 @@ from nodeagent.diagnose.engine.installed_dockerd import installed_version, valid
 from nodeagent.diagnose.engine.read_unit import dockerd_flags_by_name
 from nodeagent.machine.docker import dockerd_command_line
 from nodeagent.shared.findings import Check, Facts, Finding, warning
-from nodeagent.spec import daemon_json_schema, daemon_json_start_failures
-from nodeagent.spec.daemon_json_schema import (
+from nodeagent.spec import engine_options, start_failures
+from nodeagent.spec.engine_options import (
     ADDED_IN,
     CLUSTER_STORE_KEYS,
     KEYS_OF_SEVERAL_TYPES,
@@ -52,7 +52,7 @@ def _check_types(facts: Facts) -> Iterator[Finding]:
 
 def _type_faults(key: str, value: Any) -> Iterator[str]:
     """Yield a message for each part of an option's value that has the wrong type."""
-    fault = daemon_json_schema.first_problem({key: value})
+    fault = engine_options.first_problem({key: value})
     if fault:
         yield fault
     elif key in MEMBER_TYPES:
@@ -92,7 +92,7 @@ def _why_unknown(key: str, build: str, also_known: Iterable[str] = ()) -> str:
     number = dockerd_command_line.major_minor(build)
     if key in REMOVED_IN and number >= REMOVED_IN[key]:
         if key in CLUSTER_STORE_KEYS:
-            return daemon_json_start_failures.store_removed_message(key, build)
+            return start_failures.store_removed_message(key, build)
         return f"{key} was removed before Docker Engine {build}"
     if key in ADDED_IN and number < ADDED_IN[key]:
         return f"{key} came after Docker Engine {build}"

@@ -15,13 +15,13 @@ from nodeagent.agent.converge.cycle import apply_change
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.machine.protocols import Host
-from nodeagent.spec import daemon_json_merge
+from nodeagent.spec import daemon_json
 from tests.unit.clusters.classic import CLASSIC_ENGINE, converge_classic, ready_classic_cluster
 from tests.unit.clusters.native import cycle
 from tests.unit.fakes import Machine, World, make_spec
 
 STORE = {
-    "cluster-store": daemon_json_merge.CLUSTER_STORE_URL,
+    "cluster-store": daemon_json.CLUSTER_STORE_URL,
     "cluster-advertise": "10.10.0.11:2376",
 }
 OTHERS = {"debug": True, "log-opts": {"max-size": "1m"}}
@@ -62,7 +62,7 @@ def file_of(machine: Machine) -> Any:
         pytest.param({**STORE, **OTHERS}, STORE, OTHERS, id="both-are-ours"),
         pytest.param(STORE, STORE, {}, id="nothing-else-there"),
         pytest.param(
-            {**OWNERS_ADVERTISE, **OTHERS}, {"cluster-store": daemon_json_merge.CLUSTER_STORE_URL},
+            {**OWNERS_ADVERTISE, **OTHERS}, {"cluster-store": daemon_json.CLUSTER_STORE_URL},
             {"cluster-advertise": "eth0:2376", **OTHERS}, id="the-owners-key-of-the-same-name",
         ),
         pytest.param(
@@ -182,7 +182,7 @@ def test_the_engine_is_held_until_there_is_a_quorum_and_no_longer(after: int) ->
     assert not machine.files.exists(paths.CLUSTER_STORE_MISSED)
     assert (
         json.loads(machine.files.texts[paths.DAEMON_JSON])["cluster-store"]
-        == daemon_json_merge.CLUSTER_STORE_URL
+        == daemon_json.CLUSTER_STORE_URL
     )
 
 

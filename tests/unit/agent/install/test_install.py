@@ -22,8 +22,7 @@ from nodeagent.core.errors import Exit, RefusedError, Secret, SpecError, UsageEr
 from nodeagent.machine.model import Unit
 from nodeagent.machine.pki.keys_and_certificates import LocalPki
 from nodeagent.machine.protocols import Host
-from nodeagent.spec.cluster_secrets import for_workers, new
-from nodeagent.spec.secrets_file import dump
+from nodeagent.spec.cluster_secrets import dump, for_workers, new
 from nodeagent.spec.spec import Spec, parse
 from tests.unit.fakes import FakeFiles
 from tools import shell_files

@@ -25,7 +25,7 @@ from nodeagent.core import paths
 from nodeagent.machine.model import Entry, SwarmInfo, Unit
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.nodes import SwarmNode
-from nodeagent.spec import cluster_secrets, secrets_file
+from nodeagent.spec import cluster_secrets
 from tests.unit.branches import Killed, killer
 from tests.unit.clusters.classic import classic_cluster, converge_classic
 from tests.unit.clusters.native import MAX_ROUNDS, cluster, converge, cycle
@@ -594,7 +594,7 @@ def test_a_server_becomes_a_worker_and_one_again(tmp_path: Path) -> None:
     assert blocked.is_blocked
     assert "nodeagent install --spec" in blocked.message
     assert all(result.state == "done" for result in blocked.results[1:]), "it is a worker meanwhile"
-    server.files.write(paths.SECRETS, secrets_file.dump(server_secrets()).reveal(), 0o600)
+    server.files.write(paths.SECRETS, cluster_secrets.dump(server_secrets()).reveal(), 0o600)
     turned(world, server, tmp_path)
     assert swarm.managers == set(NAMES)
     assert server.consul.is_server
@@ -633,7 +633,7 @@ def test_a_change_of_role_finishes_though_killed_after_every_change(
         assert not server.consul.is_server
         text = server.files.texts[paths.SECRETS]
         assert isinstance(
-            secrets_file.parse(text, "", "worker", PKI), cluster_secrets.WorkerSecrets
+            cluster_secrets.parse(text, "", "worker", PKI), cluster_secrets.WorkerSecrets
         )
 
 

@@ -18,7 +18,7 @@ from nodeagent.core import paths
 from nodeagent.core.errors import HostError, UsageError
 from nodeagent.machine.model import Entry, Op
 from nodeagent.shared.records import kv_keys
-from nodeagent.spec import cluster_secrets, secrets_file
+from nodeagent.spec import cluster_secrets
 from nodeagent.spec.cluster_secrets import PURPOSES, Purpose, ServerSecrets, WorkerSecrets
 from tests.unit.branches import Killed
 from tests.unit.fakes import PKI, Machine, World, made_once, make_spec
@@ -71,7 +71,7 @@ def rotation(world: World, *, without: tuple[str, ...] = ()) -> tuple[Rotation, 
 
 def kept(machine: Machine) -> cluster_secrets.Secrets:
     text = machine.files.texts[paths.SECRETS]
-    return secrets_file.parse(text, "kept", machine.spec.role, PKI)
+    return cluster_secrets.parse(text, "kept", machine.spec.role, PKI)
 
 
 def assert_all_use(world: World, purpose: Purpose, old: ServerSecrets) -> None:
@@ -377,7 +377,7 @@ def test_a_server_that_began_from_older_secrets_writes_over_none(
         world.machines["server11"].consul,
         kv_keys.KvKeys(make_spec().key_prefix).server_secrets,
     )
-    older_text = secrets_file.dump(replace(newest, serial=1)).reveal()
+    older_text = cluster_secrets.dump(replace(newest, serial=1)).reveal()
     whole, calls = consul.get, itertools.count()
 
     def get(prefix: str) -> Mapping[str, Entry]:
@@ -403,7 +403,7 @@ def test_secrets_that_no_server_knows_are_not_written_over_others() -> None:
 
     def late(*ops: Op) -> bool:
         consul.transact = whole  # type: ignore[method-assign] # back to what it was
-        host.consul.transact(Op("cas", secrets_key, secrets_file.dump(newest).reveal()))
+        host.consul.transact(Op("cas", secrets_key, cluster_secrets.dump(newest).reveal()))
         return whole(*ops)
 
     consul.transact = late  # type: ignore[method-assign] # the other one is faster

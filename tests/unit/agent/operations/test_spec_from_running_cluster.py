@@ -14,9 +14,7 @@ from nodeagent.core import paths
 from nodeagent.core.errors import HostError, UsageError
 from nodeagent.machine.model import Interface, Member, Unit
 from nodeagent.spec import spec
-from nodeagent.spec.keys_and_defaults.agent import Agent
-from nodeagent.spec.keys_and_defaults.consul import Consul
-from nodeagent.spec.keys_and_defaults.top_level import Cluster
+from nodeagent.spec.keys import Agent, Cluster, Consul
 from nodeagent.spec.spec import NodeSpec
 from tests.unit.fakes import FakeConsul, FakeFiles, FakeWeb, Machine, World, make_spec
 

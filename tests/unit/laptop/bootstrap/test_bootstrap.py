@@ -17,8 +17,7 @@ from nodeagent.core.errors import HostError, NodeagentError, RefusedError, SpecE
 from nodeagent.laptop.bootstrap import preflight
 from nodeagent.laptop.ssh import install_and_wait
 from nodeagent.spec import spec
-from nodeagent.spec.keys_and_defaults.consul import NEW_CONSUL_IMAGE
-from nodeagent.spec.keys_and_defaults.top_level import Cluster
+from nodeagent.spec.keys import NEW_CONSUL_IMAGE, Cluster
 from tests.unit.clusters.native import cluster as simulated_cluster
 from tests.unit.fakes import make_spec
 from tests.unit.laptop.remotes import LIST, PROGRAM, Remote, Rig, a_machine, rig, spec_of

@@ -9,7 +9,7 @@ import pytest
 
 from nodeagent.core.errors import HostError, RefusedError
 from nodeagent.laptop.bootstrap import start_over
-from nodeagent.spec.keys_and_defaults.consul import TESTED_CONSUL_TAG
+from nodeagent.spec.keys import TESTED_CONSUL_TAG
 from tests.lab.rig import pages
 from tests.unit.laptop.remotes import LIST, OWNERS_FILE, Rig, rig, spec_of
 

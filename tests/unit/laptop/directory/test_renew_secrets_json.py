@@ -13,11 +13,11 @@ from nodeagent.core.errors import RefusedError
 from nodeagent.laptop.directory import renew_secrets_json
 from nodeagent.laptop.directory.cluster_directory import ClusterDirectory
 from nodeagent.laptop.machine_lists.machine_list import Target
-from nodeagent.spec import cluster_secrets, secrets_file
+from nodeagent.spec import cluster_secrets
 from nodeagent.spec.spec import Role
 from tests.unit.fakes import PKI, FakeFiles
 
-KEYS, OTHER_KEYS = (secrets_file.dump(cluster_secrets.new(PKI, 1e9)).reveal() for _ in "12")
+KEYS, OTHER_KEYS = (cluster_secrets.dump(cluster_secrets.new(PKI, 1e9)).reveal() for _ in "12")
 FILE, KEPT = Path("demo/secrets.json"), Path("demo/secrets.json.1")
 
 

@@ -19,11 +19,10 @@ from nodeagent.core.errors import Secret, SpecError, UsageError
 from nodeagent.laptop.user_data import cloud_config
 from nodeagent.machine.pki.keys_and_certificates import LocalPki
 from nodeagent.machine.pki.seeds import ORDER
-from nodeagent.spec import cluster_secrets as secrets
-from nodeagent.spec import secrets_file, spec
+from nodeagent.spec import cluster_secrets as spec_cluster_secrets
+from nodeagent.spec import spec
 from nodeagent.spec.cluster_secrets import ServerSecrets
-from nodeagent.spec.keys_and_defaults.agent import Agent
-from nodeagent.spec.keys_and_defaults.top_level import Cluster
+from nodeagent.spec.keys import Agent, Cluster
 from nodeagent.spec.spec import Role, Spec
 from tests import programs
 from tools import render_examples
@@ -132,11 +131,11 @@ def test_a_worker_needs_somebody_to_join_where_a_lone_server_does_not() -> None:
 @pytest.fixture(params=["new", "while-it-rotates", "rotated"])
 def cluster_secrets(request: pytest.FixtureRequest) -> ServerSecrets:
     """A cluster's secrets before, while and after all that it has was rotated."""
-    new_secrets = secrets.new(PKI, NOW)
+    new_secrets = spec_cluster_secrets.new(PKI, NOW)
     if request.param == "new":
         return new_secrets
     before = (new_secrets.cluster_key,) if request.param == "while-it-rotates" else ()
-    seeds = {str(purpose): (*before, PKI.seed()) for purpose in secrets.PURPOSES}
+    seeds = {str(purpose): (*before, PKI.seed()) for purpose in spec_cluster_secrets.PURPOSES}
     authorities = tuple(PKI.authority(seed, NOW) for seed in seeds["ca"])
     phase = "spread" if request.param == "while-it-rotates" else ""
     return ServerSecrets(new_secrets.cluster_key, authorities, seeds, serial=1, phase=phase)
@@ -159,9 +158,9 @@ def test_user_data_carries_the_secrets_of_its_role_for_root_alone(
     assert entry["permissions"] == "0600"
     assert entry["content"] == text.reveal()
     if role == "server":
-        assert entry["content"] == secrets_file.dump(cluster_secrets).reveal()
+        assert entry["content"] == spec_cluster_secrets.dump(cluster_secrets).reveal()
     else:
-        secrets_file.parse(entry["content"], "secrets.json", role, PKI)
+        spec_cluster_secrets.parse(entry["content"], "secrets.json", role, PKI)
     for value in strings(json.loads(entry["content"])):
         assert value not in str(staged), "in that file alone"
 
@@ -193,8 +192,8 @@ def only_for_servers(cluster_secrets: ServerSecrets) -> dict[str, bytes]:
         cluster_secrets.cluster_key,
         *(seed for rotated_seeds in cluster_secrets.rotated.values() for seed in rotated_seeds),
     }
-    tokens = [secrets.derive_token(PKI, seed, "server token") for seed in seeds]
-    assert secrets.derive_keys(cluster_secrets, PKI).server_token in tokens
+    tokens = [spec_cluster_secrets.derive_token(PKI, seed, "server token") for seed in seeds]
+    assert spec_cluster_secrets.derive_keys(cluster_secrets, PKI).server_token in tokens
     for number, seed in enumerate(seeds):
         raw = base64.b64decode(seed.reveal())
         texts[f"seed {number}"] = raw
@@ -251,7 +250,7 @@ def test_the_examples_hold_no_keys_and_no_machine_takes_them(role: Role) -> None
     content = staged[f"{STAGE}/secrets.json"]["content"]
     assert content.startswith("NO KEYS HERE")
     with pytest.raises(SpecError, match="is not JSON"):
-        secrets_file.parse(content, "secrets.json", role, PKI)
+        spec_cluster_secrets.parse(content, "secrets.json", role, PKI)
 
 
 @pytest.mark.parametrize("role", ["server", "worker"])
@@ -259,7 +258,7 @@ def test_cloud_init_itself_finds_the_user_data_valid(role: Role, tmp_path: Path)
     programs.need("cloud-init", package="cloud-init")
     path = tmp_path / "user-data"
     shared = cluster(Agent(package="nodeagent"), security=None)
-    text = cloud_config.secrets_text(shared, role, secrets.new(PKI, NOW), PKI, NOW)
+    text = cloud_config.secrets_text(shared, role, spec_cluster_secrets.new(PKI, NOW), PKI, NOW)
     path.write_text(cloud_config.render(shared, role, text))
     checked = subprocess.run(
         ["cloud-init", "schema", "--config-file", str(path)],

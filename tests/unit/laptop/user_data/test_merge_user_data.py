@@ -13,7 +13,7 @@ from nodeagent import cli
 from nodeagent.core import paths
 from nodeagent.core.errors import NodeagentError
 from nodeagent.laptop.user_data import cloud_config, merge_user_data
-from nodeagent.spec.keys_and_defaults.top_level import Cluster
+from nodeagent.spec.keys import Cluster
 
 OWN = """\
 #cloud-config

@@ -16,7 +16,7 @@ from nodeagent.machine.backup.snapshots_and_shell_commands import (
 from nodeagent.machine.pki.keys_and_certificates import LocalPki
 from nodeagent.shared.backups import contents
 from nodeagent.shared.reports import backup_description
-from nodeagent.spec import secrets_file
+from nodeagent.spec import cluster_secrets
 
 KEY = bytes(range(32))
 SAMPLE_BACKUPS = Path(__file__).parents[4] / "data/backups"
@@ -33,7 +33,7 @@ def written(tmp_path: Path, size: int = 100) -> tuple[Path, dict[str, bytes]]:
 
 def sample_backup(name: str = "format-1.backup") -> contents.Backup:
     pki = LocalPki()
-    keys = secrets_file.parse(
+    keys = cluster_secrets.parse(
         (SAMPLE_BACKUPS / "secrets.json").read_text(), "secrets.json", "server", pki
     )
     return contents.read(

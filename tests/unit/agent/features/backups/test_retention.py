@@ -27,7 +27,7 @@ from nodeagent.shared.records.backup_records import (
     StoredBackup,
 )
 from nodeagent.shared.records.kv_keys import KvKeys
-from nodeagent.spec.keys_and_defaults.backups import Backups
+from nodeagent.spec.keys import Backups
 from tests.unit.clusters.native import ready_cluster
 from tests.unit.fakes import Machine
 

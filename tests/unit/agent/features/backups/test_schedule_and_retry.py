@@ -12,7 +12,7 @@ from nodeagent.core import json_records, paths
 from nodeagent.machine.model import Entry, Op, SwarmInfo
 from nodeagent.shared.records.backup_records import RestoreProgress, RestoreRecord
 from nodeagent.shared.records.kv_keys import KvKeys
-from nodeagent.spec.keys_and_defaults.restore import Restore
+from nodeagent.spec.keys import Restore
 from tests.unit.clusters.native import converge, cycle, ready_cluster
 from tests.unit.expect import plan_lines
 from tests.unit.fakes import World, make_spec

@@ -26,7 +26,7 @@ from nodeagent.machine.docker.image_list_remove_protocol import ImageStore, Stor
 from nodeagent.machine.model import ABSENT, Entry, JsonObject
 from nodeagent.machine.swarm.services import SwarmService
 from nodeagent.shared.records.kv_keys import KvKeys
-from nodeagent.spec.keys_and_defaults.disk import Disk
+from nodeagent.spec.keys import Disk
 from tests.unit.clusters.native import ready_cluster
 from tests.unit.expect import plan_lines
 from tests.unit.fakes import NOW, Machine, make_spec

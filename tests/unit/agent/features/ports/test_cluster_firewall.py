@@ -18,10 +18,7 @@ from nodeagent.machine.network.firewall_knock import payload
 from nodeagent.shared.records.backup_records import FormerNode, RestoreRecord
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.spec import cluster_secrets, spec
-from nodeagent.spec.keys_and_defaults.agent import Agent
-from nodeagent.spec.keys_and_defaults.ports import Ports
-from nodeagent.spec.keys_and_defaults.restore import Restore
-from nodeagent.spec.keys_and_defaults.top_level import Cluster
+from nodeagent.spec.keys import Agent, Cluster, Ports, Restore
 from nodeagent.spec.spec import Role
 from tests.lab.rig.host import Waiting, wait_until
 from tests.unit.clusters.native import converge, ready_cluster

@@ -14,8 +14,7 @@ from nodeagent.core import paths
 from nodeagent.core.errors import SpecError
 from nodeagent.machine.model import Unit
 from nodeagent.spec import spec
-from nodeagent.spec.keys_and_defaults.ports import Ports
-from nodeagent.spec.keys_and_defaults.top_level import Cluster
+from nodeagent.spec.keys import Cluster, Ports
 from tests.unit.clusters.native import converge, cycle, ready_cluster
 from tests.unit.fakes import Machine
 

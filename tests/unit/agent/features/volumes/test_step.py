@@ -9,7 +9,7 @@ from nodeagent.core import paths
 from nodeagent.core.errors import Secret
 from nodeagent.shared.backups.repository_names import password
 from nodeagent.spec.cluster_secrets import ServerSecrets
-from nodeagent.spec.keys_and_defaults.backups import Backups, Volumes
+from nodeagent.spec.keys import Backups, Volumes
 from tests.unit.clusters.native import cycle, ready_cluster, run_until_idle
 from tests.unit.fakes import World
 

@@ -20,7 +20,7 @@ from nodeagent.core.errors import HostError, Secret
 from nodeagent.machine.model import CommandWord, Unit
 from nodeagent.machine.pki.certificate_lifetimes import ENGINE_CERTIFICATE_LIFETIME_S
 from nodeagent.machine.protocols import Host
-from nodeagent.spec import cluster_secrets, secrets_file
+from nodeagent.spec import cluster_secrets
 from nodeagent.spec.cluster_secrets import NodeTokens, ServerSecrets, engine_authorities
 from tests.unit.branches import Apply, Killed, killed_at_each_change, killer
 from tests.unit.expect import plan_lines
@@ -113,7 +113,7 @@ def keep(machine: Machine, kept: ServerSecrets) -> None:
     text = (
         kept if machine.spec.is_server else cluster_secrets.for_workers(kept, make_spec(), PKI, NOW)
     )
-    machine.files.write(paths.SECRETS, secrets_file.dump(text).reveal(), 0o600)
+    machine.files.write(paths.SECRETS, cluster_secrets.dump(text).reveal(), 0o600)
 
 
 BEGIN = [

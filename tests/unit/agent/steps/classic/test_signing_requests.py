@@ -27,9 +27,14 @@ from nodeagent.core.errors import Secret, UsageError
 from nodeagent.machine.model import Entry, Op, Service
 from nodeagent.machine.protocols import Host
 from nodeagent.shared.records import kv_keys
-from nodeagent.spec import cluster_secrets, secrets_file
-from nodeagent.spec.cluster_secrets import PURPOSES, NodeTokens, ServerSecrets
-from nodeagent.spec.credential_requests import EngineRequest, request_id
+from nodeagent.spec import cluster_secrets
+from nodeagent.spec.cluster_secrets import (
+    PURPOSES,
+    EngineRequest,
+    NodeTokens,
+    ServerSecrets,
+    request_id,
+)
 from tests.unit.agent.steps.classic.test_engine_tls_port import SPREAD
 from tests.unit.agent.steps.secrets.test_admit_workers import denied
 from tests.unit.branches import Apply, Killed, killed_at_each_change
@@ -641,14 +646,14 @@ def moved_with_a_new_key(world: World) -> None:
 
 def with_another_ca(world: World) -> None:
     text = cluster_secrets.for_workers(SPREAD, SPEC, PKI, NOW)
-    worker(world).files.write(paths.SECRETS, secrets_file.dump(text).reveal(), 0o600)
+    worker(world).files.write(paths.SECRETS, cluster_secrets.dump(text).reveal(), 0o600)
 
 
 def later_serial(world: World) -> None:
     """It has asked, and then came other secrets: of another purpose."""
     alter(certificate="")(world)
     text = replace(worker_secrets(), serial=4)
-    worker(world).files.write(paths.SECRETS, secrets_file.dump(text).reveal(), 0o600)
+    worker(world).files.write(paths.SECRETS, cluster_secrets.dump(text).reveal(), 0o600)
 
 
 def answered_with_junk(world: World) -> None:
@@ -907,5 +912,5 @@ def test_the_servers_secrets_say_all_and_a_workers_say_nothing_of_these_cas() ->
     kept: ServerSecrets = server_secrets()
     seeds = [seed.reveal() for seed, _ in cluster_secrets.engine_authorities(kept, PKI)]
     assert len(seeds) == 1
-    assert seeds[0] not in secrets_file.dump(worker_secrets()).reveal()
+    assert seeds[0] not in cluster_secrets.dump(worker_secrets()).reveal()
     assert engine_tls_port.read_engine_token(worker(cluster()).host) is not None

@@ -24,8 +24,8 @@ from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.machine.model import CommandWord, EngineInfo, LogSettings, SwarmInfo, Unit
 from nodeagent.machine.protocols import Host
-from nodeagent.spec import daemon_json_merge, daemon_json_reload, daemon_json_start_failures
-from nodeagent.spec.daemon_json_merge import Options
+from nodeagent.spec import daemon_json, start_failures
+from nodeagent.spec.daemon_json import Options
 from nodeagent.spec.spec import NodeSpec
 from tests.unit.branches import Killed
 from tests.unit.clusters.native import rounds_until_idle
@@ -253,9 +253,7 @@ def started(state: EngineState) -> EngineState:
     with contextlib.suppress(ValueError):
         return replace(
             state,
-            confirmed_run=config_rollback.run_digest(
-                state, daemon_json_merge.parse(state.daemon_json)
-            ),
+            confirmed_run=config_rollback.run_digest(state, daemon_json.parse(state.daemon_json)),
         )
     return state
 
@@ -462,7 +460,7 @@ def test_the_docker_snap_is_not_taken_for_no_engine() -> None:
 def test_a_slow_engine_is_not_taken_for_one_that_hangs() -> None:
     """With new options and no answer after two minutes; what it did meanwhile tells them apart."""
     file = json.dumps(STOCK)
-    record = json.dumps({**json.loads(OURS), "trial": daemon_json_merge.digest(file), "good": "{}"})
+    record = json.dumps({**json.loads(OURS), "trial": daemon_json.digest(file), "good": "{}"})
     began = replace(RUNNING, active="activating", started_at_s=1000.0)
     state = replace(RIGHT, unit=began, info=None, record=record, now_s=1120.0)
     write_record = "do write /var/lib/nodeagent/engine-options.json"
@@ -1212,7 +1210,7 @@ def test_a_native_swarms_engine_may_have_tls_of_its_owners() -> None:
 
 def test_what_a_classic_swarm_no_longer_needs_is_taken_out_again() -> None:
     options = {**NO_STORE, **STORE_OPTIONS}
-    ours = {"options": daemon_json_merge.flatten(options), "since": 1.0}
+    ours = {"options": daemon_json.flatten(options), "since": 1.0}
     state = replace(WITH_QUORUM, daemon_json=json.dumps(options), record=json.dumps(ours))
     assert file_after(replace(state, mode=Mode("native")), DEFAULT) == STOCK
 
@@ -1251,7 +1249,7 @@ EMPTY: dict[str, object] = {}
 def test_only_some_changes_of_options_can_be_reloaded(
     old: Options, new: Options, has_store: bool, reloadable: bool
 ) -> None:
-    assert daemon_json_reload.is_reloadable(old, new, has_store=has_store) == reloadable
+    assert daemon_json.is_reloadable(old, new, has_store=has_store) == reloadable
 
 
 @pytest.mark.parametrize(
@@ -1280,7 +1278,7 @@ def test_options_that_a_build_refuses_are_given_a_reason(
     build: str, has_consul: bool, is_classic: bool, expected: str
 ) -> None:
     options = {**NO_STORE, **STORE_OPTIONS}
-    reason, _ = daemon_json_start_failures.problem_and_fix(
+    reason, _ = start_failures.problem_and_fix(
         options, build, has_consul=has_consul, is_classic=is_classic
     )
     assert reason == expected
@@ -1345,8 +1343,6 @@ def test_log_options_are_those_of_the_engine_that_is_installed(
     build: str, driver: str, name: str, expected: str
 ) -> None:
     options = {"log-driver": driver, "log-opts": {name: "x"}}
-    reason, _ = daemon_json_start_failures.problem_and_fix(
-        options, build, has_consul=True, is_classic=False
-    )
+    reason, _ = start_failures.problem_and_fix(options, build, has_consul=True, is_classic=False)
     assert reason.startswith(expected)
     assert bool(reason) == bool(expected)

@@ -15,7 +15,7 @@ from nodeagent.agent.steps.engine import apply_options as engine
 from nodeagent.agent.steps.engine import engine_state
 from nodeagent.core import paths
 from nodeagent.machine.model import LogSettings, Mount
-from nodeagent.spec import daemon_json_merge
+from nodeagent.spec import daemon_json
 from nodeagent.spec.spec import NodeSpec
 from tests.unit.agent.steps.engine.test_apply_options import OPTS, alone, file_of
 from tests.unit.fakes import Machine, make_spec
@@ -78,7 +78,7 @@ def test_an_empty_engine_gets_storage_options_and_keeps_them_for_good(*, is_runn
     assert "remove data-root from engine.options" in other_root.message
     assert converge(machine, {}).is_ready
     reset(machine, {})
-    assert daemon_json_merge.is_same(file_of(machine), options)
+    assert daemon_json.is_same(file_of(machine), options)
     assert storage_in_use(machine) == ("/data/docker", "btrfs")
 
 

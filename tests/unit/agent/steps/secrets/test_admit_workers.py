@@ -26,9 +26,14 @@ from nodeagent.machine.consul.protocol import ConsulAgent
 from nodeagent.machine.model import ContainerState, Entry, Op, Policy, Service, Token
 from nodeagent.machine.protocols import Host
 from nodeagent.shared.records import kv_keys, swarm_record
-from nodeagent.spec import cluster_secrets, secrets_file
-from nodeagent.spec.cluster_secrets import NodeTokens, ServerSecrets
-from nodeagent.spec.credential_requests import ADMITTED, TokenRequest, request_id
+from nodeagent.spec import cluster_secrets
+from nodeagent.spec.cluster_secrets import (
+    ADMITTED,
+    NodeTokens,
+    ServerSecrets,
+    TokenRequest,
+    request_id,
+)
 from tests.unit.expect import plan_lines
 from tests.unit.fakes import (
     NOW,
@@ -212,7 +217,7 @@ def rotate_tokens(world: World) -> ServerSecrets:
         serial=1,
     )
     machine = server(world)
-    machine.files.write(paths.SECRETS, secrets_file.dump(kept).reveal(), 0o600)
+    machine.files.write(paths.SECRETS, cluster_secrets.dump(kept).reveal(), 0o600)
     cycle(machine)
     return kept
 
@@ -412,11 +417,11 @@ def newer(serial: int = 3) -> ServerSecrets:
 
 def test_newer_secrets_in_consul_replace_those_here() -> None:
     world = cluster()
-    put(world, KEYS.server_secrets, secrets_file.dump(newer()).reveal())
-    text = secrets_file.dump(cluster_secrets.for_workers(newer(), SPEC, PKI, NOW)).reveal()
+    put(world, KEYS.server_secrets, cluster_secrets.dump(newer()).reveal())
+    text = cluster_secrets.dump(cluster_secrets.for_workers(newer(), SPEC, PKI, NOW)).reveal()
     put(world, KEYS.worker_secrets, text)
     for machine, expected in (
-        (server(world), secrets_file.dump(newer()).reveal()),
+        (server(world), cluster_secrets.dump(newer()).reveal()),
         (world.machines["worker21"], text),
     ):
         next_plan = admit_workers.diff(
@@ -424,8 +429,8 @@ def test_newer_secrets_in_consul_replace_those_here() -> None:
         )
         assert plan_lines(next_plan) == ["do write /etc/nodeagent/secrets.json"]
         next_plan.changes[0].apply(machine.host)
-        kept = secrets_file.parse(machine.files.texts[paths.SECRETS], "", machine.spec.role, PKI)
-        assert kept == secrets_file.parse(expected, "", machine.spec.role, PKI)
+        kept = cluster_secrets.parse(machine.files.texts[paths.SECRETS], "", machine.spec.role, PKI)
+        assert kept == cluster_secrets.parse(expected, "", machine.spec.role, PKI)
         assert machine.files.modes[paths.SECRETS] == 0o600
 
 
@@ -433,14 +438,14 @@ def test_newer_secrets_in_consul_replace_those_here() -> None:
 def test_older_secrets_in_consul_are_none_of_ours(serial: int) -> None:
     world = cluster()
     machine = server(world)
-    machine.files.write(paths.SECRETS, secrets_file.dump(newer(2)).reveal(), 0o600)
-    put(world, KEYS.server_secrets, secrets_file.dump(newer(serial)).reveal())
+    machine.files.write(paths.SECRETS, cluster_secrets.dump(newer(2)).reveal(), 0o600)
+    put(world, KEYS.server_secrets, cluster_secrets.dump(newer(serial)).reveal())
     assert admit_workers.observe(SPEC, machine.host).newer_secrets is None
 
 
 @pytest.mark.parametrize(
     "text",
-    ["", "junk", "{}", secrets_file.dump(worker_secrets()).reveal()],
+    ["", "junk", "{}", cluster_secrets.dump(worker_secrets()).reveal()],
     ids=["empty", "junk", "nothing", "a-workers"],
 )
 def test_secrets_in_consul_that_cannot_be_read_block_and_are_not_shown(text: str) -> None:
@@ -463,8 +468,8 @@ REPORT = "do report that this node uses the cluster's secrets no. 3"
 
 def with_newer(world: World) -> Machine:
     machine = server(world)
-    put(world, KEYS.server_secrets, secrets_file.dump(newer()).reveal())
-    machine.files.write(paths.SECRETS, secrets_file.dump(newer()).reveal(), 0o600)
+    put(world, KEYS.server_secrets, cluster_secrets.dump(newer()).reveal())
+    machine.files.write(paths.SECRETS, cluster_secrets.dump(newer()).reveal(), 0o600)
     return machine
 
 
@@ -496,7 +501,7 @@ def test_new_secrets_are_used_before_they_are_published_and_reported() -> None:
     assert plan(machine) == [REPORT], "killed between the two"
     second.apply(machine.host)
     assert plan(machine)[0].startswith("done ")
-    published = secrets_file.parse(world.kv[KEYS.worker_secrets].value, "", "worker", PKI)
+    published = cluster_secrets.parse(world.kv[KEYS.worker_secrets].value, "", "worker", PKI)
     assert published.serial == 3
     assert world.kv[KEYS.applied_secrets("server11")].value == "3"
 

@@ -20,11 +20,11 @@ from nodeagent.spec.cluster_secrets import (
     NodeTokens,
     ServerSecrets,
     WorkerSecrets,
+    dump,
     for_workers,
     gossip_key,
     new,
 )
-from nodeagent.spec.secrets_file import dump
 from tests.unit.expect import plan_lines
 from tests.unit.fakes import NOW, PKI, Machine, World, make_spec, server_secrets, worker_secrets
 

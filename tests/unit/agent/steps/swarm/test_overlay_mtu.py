@@ -12,7 +12,7 @@ from nodeagent.agent.steps.swarm import overlay_mtu
 from nodeagent.core import paths
 from nodeagent.machine.model import Op
 from nodeagent.shared.records.kv_keys import KvKeys
-from nodeagent.spec.daemon_json_merge import DRIVER_MTU
+from nodeagent.spec.daemon_json import DRIVER_MTU
 from tests.unit.clusters.native import cluster, converge, ready_cluster
 from tests.unit.fakes import Machine, World, make_spec
 

@@ -19,13 +19,13 @@ from typing import Any
 
 from nodeagent.core import paths
 from nodeagent.machine.docker.dockerd_command_line import major_minor
-from nodeagent.spec.daemon_json_merge import (
+from nodeagent.spec.daemon_json import (
     CLUSTER_STORE_OPTIONS,
     CLUSTER_STORE_REMOVED_IN,
+    FlagValues,
     Options,
 )
-from nodeagent.spec.daemon_json_schema import closest_match
-from nodeagent.spec.dockerd_flags import FlagValues
+from nodeagent.spec.engine_options import closest_match
 
 # An Engine cannot have these while it is in a native Swarm: it refuses to join, and with some of
 # them to start (moby daemon/config, `verifySwarmCompatible`).

@@ -1,27 +1,28 @@
-"""Changes settings in the text of a spec, and keeps its comments, its order and its layout.
-
-The text is edited at the positions that PyYAML reports. The result is read back, and where it does
-not mean what it should (anchors can do that), the whole spec is written anew instead.
-"""
+"""Edits specs: changes settings in their text, and compares two of them key by key."""
 
 from __future__ import annotations
 
 import contextlib
+import json
 import textwrap
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 import yaml
 
 from nodeagent.core.errors import SpecError
-from nodeagent.spec import document, flat_settings, spec
-from nodeagent.spec.flat_settings import Key
-from nodeagent.spec.keys_and_defaults.top_level import Cluster
+from nodeagent.spec import document, spec
+from nodeagent.spec.keys import Cluster
+
+# -- Changes settings in the text of a spec, and keeps its comments, its order and its layout.
+#
+# The text is edited at the positions that PyYAML reports. The result is read back, and where it
+# does not mean what it should (anchors can do that), the whole spec is written anew instead.
 
 
 def with_settings(text: str, desired: Cluster, keys: Sequence[Key]) -> str:
     """Return a text that reads as `desired`, made by setting or removing only these keys in it."""
-    values = flat_settings.flatten(desired)
+    values = flatten(desired)
     with contextlib.suppress(SpecError):
         edited = text if text.endswith("\n") or not text else f"{text}\n"
         for key in sorted(keys, key=lambda key: key not in values):  # so that no section is emptied
@@ -37,7 +38,7 @@ def lines_by_key(text: str) -> dict[Key, int]:
 
 
 def _keys_below(node: yaml.Node | None, path: Key) -> Iterator[tuple[Key, int]]:
-    if isinstance(node, yaml.MappingNode) and len(path) < flat_settings.MAX_DEPTH:
+    if isinstance(node, yaml.MappingNode) and len(path) < MAX_DEPTH:
         for name, value in node.value:
             key = (*path, str(name.value))
             yield key, name.start_mark.line + 1
@@ -54,7 +55,7 @@ def _overlay(node: Any, overrides: Any, depth: int = 0) -> Any:
     if overrides is None:
         return node
     are_sections = isinstance(node, yaml.MappingNode) and isinstance(overrides, yaml.MappingNode)
-    if not are_sections or depth == flat_settings.MAX_DEPTH:
+    if not are_sections or depth == MAX_DEPTH:
         return overrides
     entries = {str(name.value): (name, value) for name, value in node.value}
     for name, value in overrides.value:
@@ -63,13 +64,13 @@ def _overlay(node: Any, overrides: Any, depth: int = 0) -> Any:
     return yaml.MappingNode(node.tag, list(entries.values()))
 
 
-def _set_key(text: str, key: Key, values: flat_settings.Settings) -> str:
+def _set_key(text: str, key: Key, values: Settings) -> str:
     """Rewrite the innermost entry on the way to `key` that stands on lines of its own."""
     section = document.compose(text)
     if section is None:  # it is empty, or has only comments
         return text + _entry_text(key[:1], values, indent=0)
     if not _is_block_mapping(section):
-        return _dump(flat_settings.nest(values))
+        return _dump(nest(values))
     depth = 1
     while True:
         path = key[:depth]
@@ -92,14 +93,14 @@ def _set_key(text: str, key: Key, values: flat_settings.Settings) -> str:
     return text[:start] + new_text + text[end:]
 
 
-def _entry_text(path: Key, values: flat_settings.Settings, indent: int) -> str:
+def _entry_text(path: Key, values: Settings, indent: int) -> str:
     """Return the lines of the entry at `path`; "" if all below it has its default."""
     below = {
         key[len(path) - 1 :]: value for key, value in values.items() if key[: len(path)] == path
     }
     if not below:
         return ""
-    return textwrap.indent(_dump(flat_settings.nest(below)), " " * indent)
+    return textwrap.indent(_dump(nest(below)), " " * indent)
 
 
 def _is_block_mapping(node: yaml.Node) -> bool:
@@ -131,3 +132,55 @@ _Dumper.add_representer(list, _represent_list)
 
 def _dump(content: dict[str, Any]) -> str:
     return yaml.dump(content, Dumper=_Dumper, sort_keys=False, allow_unicode=True, width=1000)
+
+
+# -- A spec as a flat mapping of settings, in which two specs can be compared key by key.
+
+Key = tuple[str, ...]  # the path to a setting, such as ("engine", "options", "debug")
+Settings = Mapping[Key, Any]  # without those that have their default; no value is None
+
+# Sections go no deeper than the keys of daemon.json, whose values are compared as a whole.
+MAX_DEPTH = 3
+
+
+def flatten(cluster: Cluster) -> dict[Key, Any]:
+    """Return the settings of a spec or a cluster file."""
+    return _flatten(spec.dump(cluster), ())
+
+
+def _flatten(section: Mapping[str, Any], path: Key) -> dict[Key, Any]:
+    settings: dict[Key, Any] = {}
+    for name, value in section.items():
+        key = (*path, name)
+        if isinstance(value, Mapping) and value and len(key) < MAX_DEPTH:
+            settings |= _flatten(value, key)
+        elif value is not None:
+            settings[key] = value
+    return settings
+
+
+def nest(settings: Settings) -> dict[str, Any]:
+    """Return settings in the sections of a spec, as plain data for YAML."""
+    content: dict[str, Any] = {}
+    for key, value in settings.items():
+        section = content
+        for name in key[:-1]:
+            section = section.setdefault(name, {})
+        if value == {}:  # an empty section, such as `engine.log`, to which other keys may add
+            section.setdefault(key[-1], {})
+        else:
+            section[key[-1]] = value
+    return content
+
+
+def dotted(key: Key) -> str:
+    return ".".join(key)
+
+
+def format_value(value: object) -> str:
+    """Return a setting's value in one line, as it could be written in YAML."""
+    if value is None:
+        return "(default)"
+    if isinstance(value, list):
+        return f"[{', '.join(map(format_value, value))}]"
+    return value if isinstance(value, str) else json.dumps(value)

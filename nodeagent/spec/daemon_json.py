@@ -2,7 +2,7 @@
 
 All functions are pure. The step `engine` writes the result to daemon.json and keeps an
 `EngineOptionsRecord` of it, by which the next merge distinguishes our options from the owner's.
-`daemon_json_start_failures.py` has the options that an Engine refuses.
+`start_failures.py` has the options that an Engine refuses.
 
 Merging and comparing work on a flat mapping, in which each entry of `log-opts` is an option of its
 own, such as `log-opts max-size`: the owner may have set one of them and left the others to us.
@@ -23,15 +23,11 @@ from typing import Annotated, Any
 
 from nodeagent.core import file_limits, json_records, paths, port_numbers
 from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.machine.docker.dockerd_command_line import major_minor
+from nodeagent.machine.model import CommandWord
 from nodeagent.spec import document
-from nodeagent.spec.dockerd_flags import (
-    Command,
-    DockerdFlag,
-    Flags,
-    parse_flags,
-)
-from nodeagent.spec.keys_and_defaults.engine import Engine, Log
-from nodeagent.spec.validate_engine_options import LOG_OPTIONS
+from nodeagent.spec.engine_options import KEY_BY_FLAG, LOG_OPTIONS
+from nodeagent.spec.keys import Engine, Log
 
 Options = dict[str, Any]  # by their keys in daemon.json
 
@@ -500,3 +496,96 @@ def normalize_for_comparison(value: Any) -> Any:
 def is_same(one_file: Options, other_file: Options) -> bool:
     """Whether two files have the same options; empty `log-opts` count as none."""
     return flatten(one_file) == flatten(other_file)
+
+
+# -- Decides which changes of daemon.json an Engine can reload, and which need a restart.
+
+# The options that a running Engine reloads on SIGHUP and that GET /info shows afterwards (moby
+# daemon/reload.go, 20.10 to 28.5).
+RELOADABLE = frozenset(("labels", "debug", "registry-mirrors"))
+# From the first version up to, but not including, the second, containers that are started after a
+# SIGHUP have no DNS servers, and GET /info does not show it (moby daemon/reload.go, fixed in
+# 29.3.0).
+VERSIONS_LOSING_DNS_ON_RELOAD = ((29, 0), (29, 3))
+
+
+def loses_dns_in_reload(build: str) -> bool:
+    """Whether a SIGHUP leaves the containers that this Engine starts later without DNS servers."""
+    first, fixed = VERSIONS_LOSING_DNS_ON_RELOAD
+    return first <= major_minor(build) < fixed
+
+
+def is_reloadable(old_file: Options, new_file: Options, *, has_store: bool) -> bool:
+    """Whether a running Engine can go from one file to the other without a restart.
+
+    `has_store`: it already stores its networks in Consul, and cannot switch to another store.
+    """
+    old = flatten(old_file)
+    new = flatten(new_file)
+    changed: set[str] = set()
+    for key in old.keys() | new.keys():
+        if old.get(key) != new.get(key):
+            changed.add(key)
+    reloadable = set(RELOADABLE)
+    if not has_store and old.keys().isdisjoint(CLUSTER_STORE_OPTIONS):
+        reloadable |= set(CLUSTER_STORE_OPTIONS)
+    return changed <= reloadable & new.keys()  # SIGHUP does not reset a removed option
+
+
+# -- Parses the flags on dockerd's command line into options, under their names in daemon.json.
+
+FlagValues = Mapping[str, Sequence[str]]  # all values of each flag, by its key in daemon.json
+Command = Sequence[CommandWord]  # the command line in the Engine's unit
+SHORT_FLAGS = {
+    "H": "hosts",
+    "D": "debug",
+    "G": "group",
+    "b": "bridge",
+    "p": "pidfile",
+    "s": "storage-driver",
+    "l": "log-level",
+    "g": "data-root",
+    "graph": "data-root",  # its name until 17.05, which Engines before 23.0 still accept
+}
+
+
+@frozen_dataclass
+class DockerdFlag:
+    """An option that the Engine's unit gives on the command line."""
+
+    values: tuple[str, ...]  # one for each time that it is given
+    source_file: str  # the file that sets it: a unit file, or an environment file
+
+
+Flags = Mapping[str, DockerdFlag]  # by their keys in daemon.json
+
+
+def parse_flags(command: Command) -> Flags:
+    """Return the options on a command line of dockerd, under their names in daemon.json."""
+    flags: dict[str, DockerdFlag] = {}
+    for position, word in enumerate(command):
+        match = re.match(r"--?([A-Za-z][A-Za-z0-9-]*)(?:=(.*))?$", word.text)
+        if match is None:
+            continue
+        name, value = match.groups()
+        if value is None:
+            value = _value_after(command, position)
+        key = KEY_BY_FLAG.get(name, name)
+        if name in SHORT_FLAGS:
+            key = SHORT_FLAGS[name]
+        earlier = flags[key].values if key in flags else ()
+        flags[key] = DockerdFlag((*earlier, value), word.source_file)
+    return flags
+
+
+def _value_after(command: Command, position: int) -> str:
+    """Return the value of a flag without `=`: the next word, or "true" if that is a flag, too."""
+    following = command[position + 1 :]
+    if not following or following[0].text.startswith("-"):
+        return "true"
+    return following[0].text
+
+
+def flag_values(flags: Flags) -> FlagValues:
+    """Return the values alone, as the functions of `start_failures.py` take them."""
+    return {key: flag.values for key, flag in flags.items()}

@@ -1,0 +1,703 @@
+"""The keys of the spec, with their types and default values.
+
+Each section of the spec is a dataclass, and `spec_key` makes a field of it a key. The JSON Schema
+and docs/spec.md are generated from them. The top-level keys, in `Cluster`, hold the sections.
+
+To add a key, add a field: its `ValueType` says which values are allowed, its description is what
+users read, and its default must keep the present behaviour of nodes that lack the key. Then run
+`make schema reference`.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import ipaddress
+import re
+from collections.abc import Mapping
+from typing import Any, Literal
+
+from nodeagent.core import paths
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.core.quantities import duration_s
+from nodeagent.machine.consul.responses import majority
+from nodeagent.spec import engine_options, value_types
+
+# -- The spec's top-level keys, such as `servers`, `join`, `domain`, `machine` and `labels`.
+
+MAX_SERVERS = 9
+
+
+def _address_hint(text: str) -> str | None:
+    """Validate an address, a network, an interface's name, `AUTO_PUBLIC` or `METADATA_PRIVATE`."""
+    if text in (value_types.AUTO_PUBLIC, value_types.METADATA_PRIVATE):
+        return None
+    if not re.fullmatch(r"[0-9./]+", text):
+        # Up to 15 characters: IFNAMSIZ of linux/if.h, less the zero byte.
+        is_interface = re.fullmatch(r"[A-Za-z][A-Za-z0-9_.@-]{0,14}", text)
+        return None if is_interface else ""
+    try:
+        network = ipaddress.IPv4Network(text, strict=False)
+    except ValueError:
+        return "no such IPv4 address or network exists"
+    is_unspecified = network.prefixlen == 0 or network.is_unspecified
+    if is_unspecified or network.is_loopback or network.is_multicast:
+        return "other machines cannot reach that"
+    return None
+
+
+_NODE_LABEL = r"(?!nodeagent\.)[A-Za-z_][A-Za-z0-9_.-]{0,62}"
+_NODE_LABEL_VALUE = r"[A-Za-z0-9_.:/+-]{1,100}"
+MAX_LABELS = 32
+
+
+def labels_error_hint(value: Any) -> str | None:
+    """Validate a node's labels."""
+    if not isinstance(value, dict):
+        return ""
+    if len(value) > MAX_LABELS:
+        return f"these are {len(value)}"
+    for name, text in value.items():
+        if not isinstance(name, str) or not re.fullmatch(_NODE_LABEL, name):
+            return f"{value_types.format_value(name)} is not a valid label name"
+        if isinstance(text, (bool, int, float)):
+            return f"put the value of {name} in quotes"
+        if not isinstance(text, str) or not re.fullmatch(_NODE_LABEL_VALUE, text):
+            return f"{value_types.format_value(text)} is not a valid value for {name}"
+        if text.startswith("metadata:") and text != value_types.METADATA_REGION:
+            return f"did you mean {value_types.METADATA_REGION}?"
+    return None
+
+
+NAME = value_types.string_matching(
+    r"[a-z0-9]([a-z0-9-]{0,38}[a-z0-9])?", "up to 40 lower-case letters, digits and inner dashes"
+)
+DATACENTER = value_types.string_matching(
+    rf"{value_types.METADATA_REGION}|[a-z0-9]([a-z0-9-]{{0,38}}[a-z0-9])?",
+    f"{NAME.expected}; or {value_types.METADATA_REGION}",
+)
+# RFC 1035, 2.3.4: a label has up to 63 characters, a name 253. The longest name of ours is
+# <host name: 63>.server.<datacenter: 40>.<domain>.
+DOMAIN = value_types.string_matching(
+    r"(?=.{1,141}$)[a-z0-9-]{1,63}(\.[a-z0-9-]{1,63})*",
+    "a DNS domain in lower case, such as consul: up to 141 characters, and 63 between two dots",
+)
+ADDRESS = value_types.ValueType(
+    f"an IPv4 address, a network such as 10.10.0.0/16, an interface name, "
+    f"{value_types.AUTO_PUBLIC} or {value_types.METADATA_PRIVATE}",
+    {"type": "string", "minLength": 1},
+    _address_hint,
+)
+_IPV4 = r"((25[0-5]|2[0-4][0-9]|1?[0-9]?[0-9])(\.(?!$)|$)){4}"
+_DNS_LABEL = r"[A-Za-z0-9_][A-Za-z0-9_-]{0,62}"
+_HOST = rf"(?![0-9.]+$)(?=.{{1,253}}$){_DNS_LABEL}(\.{_DNS_LABEL})*\.?"
+AUTO_JOIN = "provider="  # what Consul's cloud auto-join strings begin with
+JOIN_ENTRY = value_types.string_matching(
+    rf"{AUTO_JOIN}.+|{_IPV4}|{_HOST}", "an IPv4 address, a DNS name or provider=…"
+)
+JOIN = value_types.list_of(
+    JOIN_ENTRY, "a list of addresses, DNS names, or Consul cloud auto-join strings (provider=…)"
+)
+LABELS = value_types.ValueType(
+    f"a mapping of up to {MAX_LABELS} names to words, such as disk: ssd, "
+    f"or to {value_types.METADATA_REGION}",
+    {
+        "type": "object",
+        "maxProperties": MAX_LABELS,
+        "propertyNames": {"pattern": f"^{_NODE_LABEL}$"},
+        "additionalProperties": {"type": "string", "pattern": f"^{_NODE_LABEL_VALUE}$"},
+    },
+    labels_error_hint,
+)
+ALLOWED_LABEL = value_types.string_matching(
+    rf"{_NODE_LABEL}(={_NODE_LABEL_VALUE})?", "a label's name, or NAME=VALUE"
+)
+ALLOWED_LABELS = value_types.list_of(ALLOWED_LABEL, "a list such as [zone, disk=ssd]")
+# YAML 1.1 reads a bare `off` as false.
+OFF = value_types.ValueType(
+    "off",
+    {"enum": ["off", False]},
+    hint="to have it on, leave the key out",
+    normalize=lambda _: "off",
+)
+
+
+REQUIREMENT = value_types.string_matching(
+    r"[A-Za-z0-9][A-Za-z0-9_.\[\]=<>!~, +-]*", "a pip requirement such as nodeagent==1.0"
+)
+
+
+def spec_key(
+    kind: value_types.ValueType | type,
+    doc: str,
+    default: Any = dataclasses.MISSING,
+    *,
+    documented_default: str = "",
+) -> Any:
+    """Return a field for one key of the spec.
+
+    `kind` is a dataclass if the key has a section of keys below it. `doc` says what the key is for.
+    A key without a default has to be given. `documented_default` is what docs/spec.md shows, if a
+    cluster file has another default than a node's spec.
+    """
+    metadata = {"kind": kind, "doc": doc, "documented_default": documented_default or default}
+    return dataclasses.field(default=default, metadata=metadata)
+
+
+@frozen_dataclass(kw_only=True)
+class Agent:
+    """Where a new machine gets nodeagent from; if nothing is set, it is baked into the image."""
+
+    url: str | None = spec_key(value_types.LOCATION, "the self-contained file of a release", None)
+    sha256: str | None = spec_key(
+        value_types.SHA256,
+        "that file's digest; without it, user-data gets it from the file; without `url`, the "
+        "servers that `join` names are asked for the file",
+        None,
+    )
+    package: str | None = spec_key(REQUIREMENT, "a requirement for a package index", None)
+    index: str | None = spec_key(value_types.LOCATION, "a package index other than pip's own", None)
+
+
+COMMAND = value_types.string_matching(r"\s*\S[\s\S]*", "a command for the shell")
+
+
+PERIOD = value_types.string_matching(
+    r"[1-9][0-9]{0,4}[mhd]|never", "a duration such as 1h, 15m or 1d; or never"
+)
+
+PAUSE = value_types.string_matching(
+    r"[1-9][0-9]{0,2}[sm]|never", "a duration such as 15s or 2m; or never"
+)
+
+REPOSITORY = value_types.string_matching(
+    r"/[^\n]*|[a-z][a-z0-9]*:[^\n]+",
+    "an address that restic takes, such as s3:HOST/BUCKET or sftp:USER@HOST:/PATH",
+)
+
+
+@frozen_dataclass(kw_only=True)
+class Volumes:
+    """The backups that each node takes of its services' volumes."""
+
+    repository: str | None = spec_key(
+        REPOSITORY,
+        "where restic stores them, in a repository for each machine; left out, there are none",
+        None,
+    )
+    max_pause: str = spec_key(
+        PAUSE,
+        "how long a container may be paused for a consistent copy of its volumes",
+        "15s",
+    )
+
+    @property
+    def max_pause_s(self) -> int:
+        """Return `max_pause` in seconds; 0 for never."""
+        return 0 if self.max_pause == "never" else duration_s(self.max_pause)
+
+
+@frozen_dataclass(kw_only=True)
+class Backups:
+    """The backups that the servers take of the cluster."""
+
+    every: str = spec_key(PERIOD, "how often a backup is taken; never: only on request", "1h")
+    size: str = spec_key(
+        value_types.SIZE, "how much of a node's disk all backups together may use", "1g"
+    )
+    before: str | None = spec_key(
+        COMMAND,
+        "a shell command that runs on the server before each backup, in an empty directory; the "
+        "files that it leaves there are in the backup",
+        None,
+    )
+    send: str | None = spec_key(
+        COMMAND,
+        "a shell command that copies each backup off the cluster; the backup's path is $1",
+        None,
+    )
+
+    volumes: Volumes = spec_key(Volumes, "the backups of the services' volumes", Volumes())
+
+    @property
+    def send_command(self) -> str | None:
+        """Return `send`; without it, backups go where those of the volumes do."""
+        if self.send is None and self.volumes.repository:
+            return SEND_TO_RESTIC
+        return self.send
+
+    @property
+    def every_s(self) -> int:
+        """Return `every` in seconds; 0 for never."""
+        return 0 if self.every == "never" else duration_s(self.every)
+
+    @property
+    def size_bytes(self) -> int:
+        return int(self.size[:-1]) << {"k": 10, "m": 20, "g": 30}[self.size[-1]]
+
+
+# Consul 2 logs a warning every hour in a certificate's last 30 days, so it is renewed before them
+# (https://developer.hashicorp.com/consul/docs/monitor/telemetry/certificate-expiration).
+DEFAULT_SERVER_CERTIFICATE_LIFETIME = "90d"
+
+
+DURATION = value_types.string_matching(r"[1-9][0-9]{0,4}[mhd]", "a duration such as 30d, 12h or 5m")
+
+
+# In a node's spec, the default image stays that of the first release: if it changed, an upgrade of
+# the agent would replace every Consul. In a cluster file the default is the new image, because new
+# machines are created from that file and get the image's name in their spec. Consul's Community
+# Edition gets fixes only in its newest version.
+FIRST_CONSUL_IMAGE = "hashicorp/consul:1.21"
+
+NEW_CONSUL_IMAGE = "hashicorp/consul:2.1.0"
+
+
+@frozen_dataclass(kw_only=True)
+class Consul:
+    """Where Consul comes from and how it runs."""
+
+    # `unit` never appears in a file: agent/steps/consul/unit_or_container.py substitutes it for
+    # `container` on a node where systemd runs the program from the image.
+    runtime: Literal["container", "binary", "unit"] = spec_key(
+        value_types.one_of("container", "binary"),
+        "where Consul's program comes from. container: from the container image `image`; systemd "
+        "runs it directly, except in a classic Swarm, where it runs in a container. binary: from "
+        "the file `archive`",
+        "container",
+    )
+    image: str = spec_key(
+        value_types.IMAGE,
+        "the image with Consul. `bootstrap` and `user-data` write it into each node's spec; a "
+        f"node.yaml that lacks it keeps the image of release 0.1.0, {FIRST_CONSUL_IMAGE}",
+        FIRST_CONSUL_IMAGE,
+        documented_default=NEW_CONSUL_IMAGE,
+    )
+    archive: str | None = spec_key(
+        value_types.LOCATION,
+        "instead of the registry: a `docker save` file with the image; for runtime binary, the "
+        "program or the .zip that holds it",
+        None,
+    )
+    sha256: str | None = spec_key(
+        value_types.SHA256,
+        "the archive's digest; without `archive`, it comes from a server that has it, or else "
+        "from the registry",
+        None,
+    )
+    port_offset: int | None = spec_key(
+        value_types.integer(1000, 9999),
+        "added to all of Consul's ports, where another Consul has the usual ones; the same on all "
+        "nodes, from their installation on; with a Consul before 1.14, the image's tag or the "
+        "archive's name must include the version, as consul_1.8.7 does",
+        None,
+    )
+    certificate_lifetime: str = spec_key(
+        DURATION,
+        "how long a server's certificate is valid; renewed at half of it",
+        DEFAULT_SERVER_CERTIFICATE_LIFETIME,
+    )
+
+    @property
+    def certificate_lifetime_s(self) -> int:
+        return duration_s(self.certificate_lifetime)
+
+
+CHECK = value_types.string_matching(
+    r"[a-z*][a-z0-9.*-]*", "the id of a check, or a pattern such as host.*"
+)
+
+MUTE = value_types.list_of(CHECK, "a list of ids of checks, or patterns such as host.*")
+
+
+@frozen_dataclass(kw_only=True)
+class Diagnose:
+    """Settings of `nodeagent diagnose` on this node."""
+
+    mute: tuple[str, ...] = spec_key(
+        MUTE, "checks to ignore, by id or pattern: their findings are only counted", ()
+    )
+
+
+PERCENTAGE = value_types.string_matching(r"[1-9][0-9]?%|never", "a share such as 20%; or never")
+
+
+@frozen_dataclass(kw_only=True)
+class Disk:
+    """The disk on which the Engine keeps its images."""
+
+    keep_free: str = spec_key(
+        PERCENTAGE,
+        "when less than this is free, images that services no longer use are removed; "
+        "never: they stay",
+        "20%",
+    )
+
+    @property
+    def free_share(self) -> float:
+        """Return `keep_free` as a fraction; 0 for never."""
+        return 0.0 if self.keep_free == "never" else int(self.keep_free[:-1]) / 100
+
+
+@frozen_dataclass(kw_only=True)
+class Dns:
+    """Which machines outside the cluster can resolve its names."""
+
+    clients: tuple[str, ...] = spec_key(
+        value_types.NETWORKS,
+        "networks from which this node answers queries for names in Consul's domain, at port 8600 "
+        "of its cluster address",
+        (),
+    )
+
+
+@frozen_dataclass(kw_only=True)
+class Log:
+    """The log driver of containers that name none themselves."""
+
+    driver: Literal["json-file", "local"] = spec_key(
+        value_types.one_of("json-file", "local"), "the Engine's log-driver", "json-file"
+    )
+    max_size: str = spec_key(value_types.SIZE, "size at which a log file is rotated", "10m")
+    max_file: int = spec_key(value_types.integer(2, 1000), "how many rotated files are kept", 10)
+
+
+@frozen_dataclass(kw_only=True)
+class Engine:
+    """Options of the Docker Engine."""
+
+    log: Log | None = spec_key(
+        Log,
+        "log driver and rotation; left out, 10 files of 10m, unless `options` has log-driver or "
+        "log-opts, or the Engine's own configuration names a driver",
+        None,
+    )
+    options: Mapping[str, Any] | None = spec_key(
+        value_types.OPTIONS,
+        "further keys of daemon.json, as YAML or pasted as JSON. data-root and storage-driver are "
+        "set only on an Engine that holds no data or has these values, and are never removed. "
+        "These are refused, unless they have the Engine's default value: "
+        f"{', '.join(engine_options.FORBIDDEN_OPTIONS)}",
+        None,
+    )
+
+
+@frozen_dataclass(kw_only=True)
+class Kernel:
+    """Settings of the kernel."""
+
+    memory_accounting: bool = spec_key(
+        value_types.BOOLEAN,
+        "enable accounting of containers' memory and swap; false: leave that alone",
+        True,
+    )
+    reboot: Literal["once", "never"] = spec_key(
+        value_types.one_of("once", "never"),
+        "whether this machine may be rebooted, once, if the kernel needs it",
+        "once",
+    )
+
+
+ENCRYPTION = value_types.ValueType(
+    "wireguard or off",
+    {"enum": ["wireguard", "off", False]},
+    normalize=lambda value: value or "off",
+)
+
+
+@frozen_dataclass(kw_only=True)
+class Network:
+    """What happens to the packets of overlay networks between the nodes."""
+
+    encryption: Literal["wireguard", "off"] | None = spec_key(
+        ENCRYPTION,
+        "wireguard: they are encrypted; left out, they are not, but `bootstrap` turns it on for "
+        "public addresses",
+        None,
+    )
+    fit_mtu: bool = spec_key(
+        value_types.BOOLEAN,
+        "make the MTU of overlay networks smaller by WireGuard's 60 bytes; in a running cluster, "
+        "a change restarts Docker",
+        False,
+    )
+
+    @property
+    def is_encrypted(self) -> bool:
+        return self.encryption == "wireguard"
+
+
+_PORT = r"[1-9][0-9]{0,4}(-[1-9][0-9]{0,4})?(/tcp|/udp)?"
+
+_PORT_SCHEMA = {"type": ["integer", "string"], "pattern": f"^(?:{_PORT})$", "minimum": 1}
+
+
+def _ports_hint(value: Any) -> str | None:
+    """Validate a list of ports, or a single one."""
+    for port in value if isinstance(value, list) else [value]:
+        if isinstance(port, bool) or not re.fullmatch(_PORT, str(port)):
+            return f"{value_types.format_value(port)} is not a port"
+        numbers = [int(number) for number in re.findall("[0-9]+", str(port))]
+        if numbers != sorted(set(numbers)) or numbers[-1] > 65535:
+            return f"{value_types.format_value(port)} is not within 1-65535, the lower one first"
+    return None
+
+
+PORTS = value_types.ValueType(
+    "a list of ports such as 443, 53/udp or 8000-8100/tcp",
+    {**_PORT_SCHEMA, "type": ["array", "integer", "string"], "items": _PORT_SCHEMA},
+    _ports_hint,
+    normalize=lambda value: [str(port) for port in (value if isinstance(value, list) else [value])],
+)
+
+
+@frozen_dataclass(kw_only=True)
+class Ports:
+    """Who reaches the ports that containers publish, and the cluster's own."""
+
+    public: tuple[str, ...] | None = spec_key(
+        PORTS,
+        "the ports that everybody reaches; all others answer only the cluster's machines and "
+        "`networks`; left out, everybody reaches all",
+        None,
+    )
+    networks: tuple[str, ...] = spec_key(
+        value_types.ANY_NETWORKS, "further networks whose machines reach all of them", ()
+    )
+    cluster: Literal["open", "closed"] | None = spec_key(
+        value_types.one_of("open", "closed"),
+        "the ports of Consul, the Swarm and the agent; closed: they answer only the cluster's "
+        "nodes; left out, they are open, but `bootstrap` closes them on public addresses",
+        None,
+    )
+
+    @property
+    def is_cluster_closed(self) -> bool:
+        return self.cluster == "closed"
+
+
+GRACE = value_types.string_matching(
+    r"[1-9][0-9]{0,4}[smhd]|never", "a duration such as 24h, 15m or 90s; or never"
+)
+
+PROGRAM = value_types.string_matching(r"/\S+", "an absolute path")
+
+
+@frozen_dataclass(kw_only=True)
+class Reaper:
+    """When a machine that is gone for good is taken out of the cluster."""
+
+    after: str = spec_key(
+        GRACE,
+        "how long it must have been gone without interruption; never: it stays",
+        "24h",
+    )
+    evidence: str | None = spec_key(
+        PROGRAM,
+        "a program on the servers that is run with the node's name, and exits 0 when the provider "
+        "says that the machine is gone; without it, the provider is not asked",
+        None,
+    )
+
+    @property
+    def after_s(self) -> int | None:
+        """Return `after` in seconds; None for never."""
+        return None if self.after == "never" else duration_s(self.after)
+
+
+SOURCES = value_types.list_of(
+    value_types.string_matching(
+        r"[A-Za-z0-9_.-]+(:[^\n]+)?", "a name that `nodeagent restore` lists"
+    ),
+    "a list of names of nodes and repositories",
+)
+
+
+TIME = value_types.string_matching(
+    r"[0-9]{4}-[0-9]{2}-[0-9]{2}([T ][0-9]{2}:[0-9]{2}(:[0-9]{2})?)? UTC",
+    "a day, a minute or a second, such as 2026-12-24 18:00 UTC",
+)
+
+
+@frozen_dataclass(kw_only=True)
+class Restore:
+    """The backup from which new servers restore the cluster; running servers ignore it."""
+
+    archive: str | None = spec_key(value_types.LOCATION, "the backup's file", None)
+    sha256: str | None = spec_key(
+        value_types.SHA256,
+        "its digest, which user-data adds; without `archive`, it comes from a server that has it",
+        None,
+    )
+    at: str | None = spec_key(
+        TIME, "the volumes come from their last backups up to this time: `restore --at`", None
+    )
+    sources: tuple[str, ...] = spec_key(
+        SOURCES, "whose backups of a volume are meant, where several have it: `restore --from`", ()
+    )
+
+
+@frozen_dataclass(kw_only=True)
+class Swarm:
+    """Which kind of Swarm, and where the containers of a classic one come from."""
+
+    mode: Literal["auto", "classic", "native"] = spec_key(
+        value_types.ValueType("auto, classic or native", {"enum": ["auto", "classic", "native"]}),
+        "the Engine's own Swarm, or classic Swarm in containers; auto: classic on an Engine of "
+        "20.10 that can keep its networks in Consul, else native",
+        "auto",
+    )
+    image: str = spec_key(value_types.IMAGE, "classic Swarm's image", "swarm:1.2.9")
+    archive: str | None = spec_key(
+        value_types.LOCATION, "instead of the registry: a `docker save` file with that image", None
+    )
+    sha256: str | None = spec_key(value_types.SHA256, "the archive's digest", None)
+
+
+UPDATE_CATEGORY = value_types.string_matching(
+    "security|engine|consul|nodeagent", "security, engine, consul or nodeagent"
+)
+
+UPDATES = value_types.list_of(UPDATE_CATEGORY, f"a list of {UPDATE_CATEGORY.expected}")
+
+
+_DAY = "(Mon|Tue|Wed|Thu|Fri|Sat|Sun)"
+
+_TIME = "([01][0-9]|2[0-3]):[0-5][0-9]"
+
+WINDOW = value_types.string_matching(
+    rf"never|({_DAY}(-{_DAY})?(,{_DAY}(-{_DAY})?)* )?{_TIME}-{_TIME}",
+    "hours of the day in UTC, such as 02:00-05:00, or Sat,Sun 02:00-05:00; or never",
+)
+
+
+@frozen_dataclass(kw_only=True)
+class Updates:
+    """What the cluster updates by itself, one node at a time; nothing without a window."""
+
+    window: str | None = spec_key(
+        WINDOW,
+        "when the update of a node may begin; never: only on request, with "
+        "`nodeagent update --now`",
+        None,
+    )
+    packages: tuple[str, ...] = spec_key(
+        UPDATES,
+        "which updates: security (the distribution's security updates), engine (the Engine's and "
+        "containerd's packages), consul (its image, pulled again), nodeagent (the newest release "
+        "on any server)",
+        ("security",),
+    )
+    engine: int | None = spec_key(
+        value_types.integer(20, 999),
+        "the major version to update the Engine to, such as 29; without it, the installed one",
+        None,
+    )
+    reboot: Literal["needed", "never"] = spec_key(
+        value_types.one_of("needed", "never"),
+        "whether a machine is rebooted when an update needs it",
+        "needed",
+    )
+
+
+@frozen_dataclass(kw_only=True)
+class Cluster:
+    """What all nodes of a cluster share: a cluster file."""
+
+    cluster: str = spec_key(NAME, "the cluster's name")
+    servers: int = spec_key(
+        value_types.integer(1, MAX_SERVERS), "how many servers there are; a majority is the quorum"
+    )
+    address: str = spec_key(ADDRESS, "this node's cluster address")
+    join: tuple[str, ...] = spec_key(
+        JOIN,
+        "where the servers are: addresses, DNS names (SRV or A), or Consul cloud auto-join strings",
+        (),
+    )
+    domain: str = spec_key(DOMAIN, "Consul's DNS domain", "consul")
+    datacenter: str = spec_key(DATACENTER, "Consul's datacenter", "dc1")
+    security: Literal["off"] | None = spec_key(
+        OFF,
+        "left out, Consul is encrypted and authenticated with the keys of secrets.json; off: it "
+        "is neither",
+        None,
+    )
+    consul: Consul = spec_key(Consul, "where Consul comes from and how it runs", Consul())
+    swarm: Swarm = spec_key(Swarm, "which of the two kinds of Swarm", Swarm())
+    engine: Engine = spec_key(Engine, "options of your Docker Engine", Engine())
+    kernel: Kernel = spec_key(Kernel, "settings of the kernel", Kernel())
+    services: Literal["off"] | None = spec_key(
+        OFF,
+        "left out, containers that publish a port are services in Consul; off: they are not",
+        None,
+    )
+    dns: Dns = spec_key(Dns, "who outside the cluster can resolve its names", Dns())
+    ports: Ports = spec_key(Ports, "who reaches published ports, and the cluster's own", Ports())
+    network: Network = spec_key(Network, "the containers' traffic between the nodes", Network())
+    machine: Literal["permanent", "disposable"] = spec_key(
+        value_types.one_of("permanent", "disposable"),
+        "the kind of worker; permanent: it is expected to come back; disposable: one of a group "
+        "that grows and shrinks, and is removed when it is gone. Servers are permanent",
+        "permanent",
+    )
+    labels: Mapping[str, str] | None = spec_key(LABELS, "this node's labels in the Swarm", None)
+    worker_labels: tuple[str, ...] = spec_key(
+        ALLOWED_LABELS,
+        "on servers: the labels that workers may give themselves, with `:on:NODE` only that "
+        "one; a cluster file without it means its `labels`",
+        (),
+    )
+    balance: bool = spec_key(
+        value_types.BOOLEAN,
+        "on servers: rebalance the tasks of services when nodes join or return",
+        False,
+    )
+    disk: Disk = spec_key(Disk, "free space on the Engine's disk", Disk())
+    diagnose: Diagnose = spec_key(Diagnose, "settings of nodeagent diagnose", Diagnose())
+    reaper: Reaper = spec_key(Reaper, "when a machine is taken out of the cluster", Reaper())
+    updates: Updates = spec_key(Updates, "what the cluster updates by itself, and when", Updates())
+    backups: Backups = spec_key(Backups, "the cluster's backups", Backups())
+    restore: Restore = spec_key(
+        Restore, "the backup that a new cluster is restored from", Restore()
+    )
+    rehearsal: bool = spec_key(
+        value_types.BOOLEAN,
+        "`restore --rehearse` sets it: this cluster contacts no node of the one that it is "
+        "restored from, takes no backups, and only reads the storage",
+        False,
+    )
+    agent: Agent = spec_key(
+        Agent, "how new machines get nodeagent (used by user-data only)", Agent()
+    )
+
+    @property
+    def is_secured(self) -> bool:
+        """Whether Consul is encrypted and requires tokens."""
+        return self.security is None
+
+    @property
+    def majority(self) -> int:
+        """How many servers make a quorum."""
+        return majority(self.servers)
+
+    @property
+    def key_prefix(self) -> str:
+        """The prefix of all of this cluster's keys in Consul's KV store."""
+        return f"nodeagent/{self.cluster}/"
+
+
+def server_names(join: tuple[str, ...]) -> tuple[str, ...]:
+    """Return the addresses and DNS names among the entries of `join`.
+
+    The others are Consul's cloud auto-join strings, which only Consul can resolve.
+    """
+    return tuple(entry for entry in join if not entry.startswith(AUTO_JOIN))
+
+
+# -- The spec's section `backups`: how often, how much space, and where they are sent.
+
+SEND_TO_RESTIC = f'{paths.LAUNCHER} send-to-restic "$1"'
+
+
+# -- The spec's section `consul`: Consul's image and version, its ports' offset, its certificate.
+
+TESTED_CONSUL_TAG = "1.20"  # the newest release in docs/tried.md
