@@ -24,7 +24,7 @@ from typing import ClassVar, TextIO
 
 from nodeagent.commands.main_parser_and_help import make_parser, with_current_verb
 from nodeagent.core.errors import Exit, HostError, NodeagentError
-from nodeagent.machine.terminal import standard_streams
+from nodeagent.machine import standard_streams
 
 __all__ = ["main", "make_parser"]
 

@@ -22,9 +22,8 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from nodeagent.core.errors import HostError, UsageError
-from nodeagent.machine.release import builder as release_builder
-from nodeagent.machine.release import inspect_file, pip_and_shiv
-from nodeagent.machine.release.supported_pythons_and_processors import PROCESSORS
+from nodeagent.machine.release import builder, release_file
+from nodeagent.machine.release.release_file import PROCESSORS
 
 ROOT = Path(__file__).resolve().parent.parent
 DIST, BUILD = ROOT / "dist", ROOT / "build"
@@ -47,11 +46,11 @@ def build_files(wheel: Path, processors: Sequence[str]) -> None:
     """Build the self-contained files, in the wheel's directory."""
     with tempfile.TemporaryDirectory(dir=BUILD) as site, zipfile.ZipFile(wheel) as archive:
         archive.extractall(site)
-        package = release_builder.read_package(Path(site, "nodeagent"))
+        package = builder.read_package(Path(site, "nodeagent"))
     for processor in processors:
         file = wheel.with_name(package.file_name(processor))
         try:
-            release_builder.build(package, processor, file, CACHE)
+            builder.build(package, processor, file, CACHE)
         except HostError as error:  # its hint is for a laptop
             sys.exit(f"could not {error.operation} {error.target}: {error.cause}")
         except UsageError:
@@ -63,9 +62,9 @@ def publish(made: Path, version: str, dist: Path) -> None:
 
     Of what was there, only this same build's files for other processors stay.
     """
-    identity = inspect_file.release_identity(next(made.glob("*.pyz")))
+    identity = release_file.release_identity(next(made.glob("*.pyz")))
     for old in dist.glob("nodeagent-*.pyz"):
-        if not (made / old.name).exists() and inspect_file.is_release(old, identity):
+        if not (made / old.name).exists() and release_file.is_release(old, identity):
             shutil.copy(old, made)
     page = [sys.executable, "-m", "tools.release_page", str(made), version]
     if subprocess.run(page, cwd=ROOT, timeout=60).returncode:
@@ -79,7 +78,7 @@ def publish(made: Path, version: str, dist: Path) -> None:
 
 
 def main(processors: Sequence[str]) -> None:
-    os.environ["SOURCE_DATE_EPOCH"] = pip_and_shiv.SOURCE_DATE_EPOCH
+    os.environ["SOURCE_DATE_EPOCH"] = builder.SOURCE_DATE_EPOCH
     started = time.monotonic()
     BUILD.mkdir(exist_ok=True)
     with (BUILD / "lock").open("w") as lock, tempfile.TemporaryDirectory(dir=BUILD) as scratch:

@@ -18,8 +18,8 @@ from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name, parse_wheel_filename
 
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.machine.release import builder, pip_and_shiv, wheels
-from nodeagent.machine.release.supported_pythons_and_processors import PROCESSORS, PYTHONS
+from nodeagent.machine.release import builder
+from nodeagent.machine.release.release_file import PROCESSORS, PYTHONS
 
 HEADER = """\
 # What the nodes' program includes: the processor, the Python, the package, and its file's SHA-256.
@@ -45,17 +45,17 @@ def lock_lines(requires: Iterable[str], processor: str, scratch: Path) -> Iterat
     wanted = [
         requirement
         for requirement in requirements_on_nodes(requires, processor)
-        if requirement.name not in pip_and_shiv.BUILD_TOOLS
+        if requirement.name not in builder.BUILD_TOOLS
     ]
     for wheel in sorted(_resolve(wanted, processor, scratch), key=lambda each: each.name):
         pin = f"{wheel.name}=={wheel.version}"
         files = {PYTHONS[0]: [wheel.file]}
         if wheel.name in SOURCE_ONLY:
             command = ["download", f"--no-binary={wheel.name}", "--use-pep517", "--dest"]
-            files = {wheels.SOURCE: wheels.run_pip(command, [pin], scratch)}
+            files = {builder.SOURCE: builder.run_pip(command, [pin], scratch)}
         elif not wheel.is_for_all_pythons:
             files |= {
-                each: wheels.download([pin], each, processor, scratch) for each in PYTHONS[1:]
+                each: builder.download([pin], each, processor, scratch) for each in PYTHONS[1:]
             }
         for python, [file] in files.items():
             yield f"{processor} {python} {pin} {hashlib.sha256(file.read_bytes()).hexdigest()}\n"
@@ -104,8 +104,8 @@ def _resolve(wanted: Sequence[Requirement], processor: str, scratch: Path) -> li
         unmet = {each.name for each in requirements if not _is_met(each, chosen.get(each.name))}
         texts = {f"{each.name}{each.specifier}" for each in requirements if each.name in unmet}
         from_source = {text for text in texts if Requirement(text).name in SOURCE_ONLY}
-        files = wheels.download(sorted(texts - from_source), PYTHONS[0], processor, scratch)
-        files += wheels.build_from_source(sorted(from_source), scratch)
+        files = builder.download(sorted(texts - from_source), PYTHONS[0], processor, scratch)
+        files += builder.build_from_source(sorted(from_source), scratch)
         for wheel in map(_read_wheel, files):
             chosen[wheel.name] = wheel
         required = set()
@@ -140,7 +140,7 @@ def main() -> None:
     requires = builder.read_package(builder.RUNNING_PACKAGE).requires
     with tempfile.TemporaryDirectory() as scratch:
         lines = [line for each in PROCESSORS for line in lock_lines(requires, each, Path(scratch))]
-    (builder.RUNNING_PACKAGE / wheels.LOCK).write_text(HEADER + "".join(lines), "utf-8")
+    (builder.RUNNING_PACKAGE / builder.LOCK).write_text(HEADER + "".join(lines), "utf-8")
 
 
 if __name__ == "__main__":

@@ -22,7 +22,7 @@ from nodeagent.core.errors import HostError
 from nodeagent.machine import local_host
 from nodeagent.machine.host_wrappers import without_sd_notify
 from nodeagent.machine.model import JsonObject
-from nodeagent.machine.process.steps_socket import StepCallback
+from nodeagent.machine.process.threads import StepCallback
 from nodeagent.machine.protocols import Host
 from nodeagent.spec.spec import NodeSpec
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 from nodeagent.core import json_text, paths
 from nodeagent.core.errors import HostError
 from nodeagent.machine.process import subprocesses
-from nodeagent.machine.systemd import systemd_run
 
 STUCK_S = 120.0  # `diagnose` runs after so long with the same message, and then as often
 TIMEOUT_S = 30  # below the watchdog's 60 s
@@ -22,7 +21,7 @@ def find_cause() -> str:
     read-only disk and no firewall. So systemd-run starts the verb outside, as a person would.
     """
     script = f"{paths.LAUNCHER} diagnose --json || true"  # its exit code is the verdict's
-    command = systemd_run.command_line(
+    command = subprocesses.systemd_run_command(
         "/bin/sh",
         "-c",
         script,

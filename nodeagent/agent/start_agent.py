@@ -38,11 +38,11 @@ from nodeagent.core import json_text, paths
 from nodeagent.core.errors import HostError
 from nodeagent.machine import local_host
 from nodeagent.machine.consul.responses import dns_endpoint
-from nodeagent.machine.docker.container_watcher import ContainerWatcher, healthy_container_ids
+from nodeagent.machine.docker.watcher import ContainerWatcher, healthy_container_ids
 from nodeagent.machine.linux.files import LocalFiles
-from nodeagent.machine.process import steps_socket
+from nodeagent.machine.process import threads
 from nodeagent.machine.protocols import Files
-from nodeagent.machine.provider.termination_notices import TerminationNoticePoller
+from nodeagent.machine.provider import TerminationNoticePoller
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.spec.spec import Spec
 
@@ -98,8 +98,8 @@ def run(loop: Loop, node_spec: Spec) -> None:
             VolumesTimer(host).after_round,
         )
         with contextlib.suppress(HostError):  # the disk is full: commands then observe the node
-            steps_socket.serve(paths.STEPS_SOCKET, answer_plan_and_diagnose.observe_step_states)
-            steps_socket.serve(paths.PLAN_SOCKET, answer_plan_and_diagnose.report_plans)
+            threads.serve_socket(paths.STEPS_SOCKET, answer_plan_and_diagnose.observe_step_states)
+            threads.serve_socket(paths.PLAN_SOCKET, answer_plan_and_diagnose.report_plans)
         gc.freeze()  # later collections skip the imported objects, too
         gc.enable()
         loop.run(until=_start_when_ready(start_background_threads))
@@ -136,7 +136,7 @@ def _make_service_discovery(
 
 def _make_dns_relay(files: Files) -> Relay:
     """Return the relay that forwards DNS queries from outside the cluster to Consul."""
-    from nodeagent.machine.network.external_dns_relay import DnsRelay
+    from nodeagent.machine.network.dns_relay import DnsRelay
 
     def consul_dns_endpoint() -> tuple[str, int]:
         return dns_endpoint(json_text.parse(files.read(paths.CONSUL_CONFIG) or "{}"))

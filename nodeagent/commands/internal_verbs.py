@@ -89,10 +89,10 @@ def run_agent(arguments: argparse.Namespace) -> int:
     """
     require_root("run")
     gc.disable()  # imported objects stay, and scanning them for garbage takes a tenth of the time
-    from nodeagent.machine.process import startup_warmup
+    from nodeagent.machine.process import helper_process
 
     node_spec = _load_spec(arguments)  # first: an image may boot before cloud-init writes one
-    startup_warmup.start()
+    helper_process.start_pki_process()
     from nodeagent.agent import main_loop, start_agent
 
     start_agent.run(main_loop.local_loop(arguments.spec), node_spec)
@@ -311,7 +311,7 @@ def run_repair_fdb(_arguments: argparse.Namespace) -> int:
     from nodeagent.agent.features.overlay_fdb.repair import FdbRepairer
     from nodeagent.machine.clock import SystemClock
     from nodeagent.machine.linux.files import LocalFiles
-    from nodeagent.machine.swarm.overlay_netlink import KernelOverlays
+    from nodeagent.machine.swarm.overlay import KernelOverlays
 
     FdbRepairer(KernelOverlays(), LocalFiles(), SystemClock()).run()
     return Exit.OK

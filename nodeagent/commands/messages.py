@@ -6,8 +6,8 @@ import sys
 import threading
 
 from nodeagent.core.progress import Progress
-from nodeagent.machine.terminal import screen, standard_streams
-from nodeagent.machine.terminal.progress_rows import ProgressRows
+from nodeagent.machine import standard_streams, terminal
+from nodeagent.machine.terminal import ProgressRows
 
 _progress_rows = ProgressRows()
 _lock = threading.Lock()  # several machines are worked on at once
@@ -21,7 +21,7 @@ def say(message: str) -> None:
 
         text = wrap_message(message, standard_streams.terminal_size(sys.stdout).columns)
     with _lock:
-        if isinstance(message, Progress) and screen.supports_escape_sequences():
+        if isinstance(message, Progress) and terminal.supports_escape_sequences():
             _progress_rows.show(message.machine, text)
         else:
             sys.stdout.write(f"{text}\n")

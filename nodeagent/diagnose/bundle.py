@@ -21,9 +21,9 @@ from nodeagent.diagnose.service_failures.failure_types import ServiceFailure
 from nodeagent.diagnose.service_failures.on_worker import describe_code
 from nodeagent.diagnose.service_failures.read_services import SERVICES
 from nodeagent.diagnose.use.stopped_containers import CONTAINERS
+from nodeagent.machine import input_file
 from nodeagent.machine.linux.files import LocalFiles
 from nodeagent.machine.model import JsonObject
-from nodeagent.machine.terminal import input_file
 from nodeagent.shared.findings import Facts
 from nodeagent.shared.reports import diagnose_report
 from nodeagent.spec import document

@@ -31,7 +31,7 @@ from nodeagent.diagnose.timeouts import (
 )
 from nodeagent.machine.model import Interface, JsonObject
 from nodeagent.machine.probes.protocol import Probes, Stat
-from nodeagent.machine.systemd.show_output import parse_show
+from nodeagent.machine.systemd import parse_show
 from nodeagent.shared.findings import Fact, Facts, Value
 from nodeagent.spec.address import metadata_from_cache, pinned_address
 from nodeagent.spec.spec import Spec, load

@@ -16,7 +16,7 @@ from collections.abc import Iterable
 
 from nodeagent.core import error_texts, paths
 from nodeagent.core.redaction import shorten
-from nodeagent.machine.docker import dockerd_command_line
+from nodeagent.machine.docker import dockerd
 
 MAX_CAUSE_LENGTH = 110  # characters
 
@@ -56,7 +56,7 @@ ENGINE_PATTERNS = (
 )
 # Crashes and fatal errors of any kind.
 FATAL_PATTERNS = (
-    *((pattern, "it crashed: {0}") for pattern in dockerd_command_line.CRASH_PATTERNS),
+    *((pattern, "it crashed: {0}") for pattern in dockerd.CRASH_PATTERNS),
     (r'level=fatal msg="((?:[^"\\]|\\.)*)"', "{0}"),
     (r"^containerd: (.*)", "{0}"),
 )

@@ -23,7 +23,7 @@ from nodeagent.laptop.ssh.remote_verbs import (
     servers_first,
 )
 from nodeagent.laptop.timeouts_and_retries import COMMAND_TIMEOUT_S
-from nodeagent.machine.pki.keys_and_certificates import LocalPki
+from nodeagent.machine.pki.local_pki import LocalPki
 from nodeagent.machine.process.command_output import receive_file
 from nodeagent.shared.backups import file_names
 from nodeagent.shared.records.backup_records import MissingVolume

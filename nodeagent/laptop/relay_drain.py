@@ -14,7 +14,7 @@ from nodeagent.laptop.machine_lists.machine_list import Target
 from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
 from nodeagent.laptop.ssh.remote_verbs import RUN_NODEAGENT, command_here, may_have_begun
 from nodeagent.machine.model import short_hostname
-from nodeagent.machine.process.output_lines import MergeLines
+from nodeagent.machine.process.command_output import MergeLines
 from nodeagent.spec.value_types import NODE_NAME_PATTERN
 
 ON_SERVER = "sudo nodeagent drain"  # how a server's advice begins, in all releases

@@ -24,7 +24,7 @@ from nodeagent.laptop.ssh.refuse_wrong_machine import CheckedShell
 from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
 from nodeagent.laptop.ssh.remote_verbs import VerbFailed, command_here, run_verb
 from nodeagent.machine.model import short_hostname
-from nodeagent.machine.ssh.host_keys import HostKeyMismatch
+from nodeagent.machine.ssh.client import HostKeyMismatch
 
 
 @frozen_dataclass

@@ -38,9 +38,8 @@ from nodeagent.laptop.ssh.remote_verbs import (
     follow_verb,
 )
 from nodeagent.laptop.timeouts_and_retries import COMMAND_TIMEOUT_S
-from nodeagent.machine.backup.protocol import BackupTools
-from nodeagent.machine.volumes.remote_restic import RemoteRestic
-from nodeagent.machine.volumes.restic import packages_for
+from nodeagent.machine.backup.tools import BackupTools
+from nodeagent.machine.volumes.restic import RemoteRestic, packages_for
 from nodeagent.shared.backups import choice, contents, file_names, storage, wanted_volumes
 from nodeagent.shared.backups.check_before_restore import RestoreSource, open_local_file
 from nodeagent.shared.backups.choice import Chooser, Selection

@@ -34,7 +34,7 @@ from nodeagent.laptop.ssh.node_state import NodeState
 from nodeagent.laptop.ssh.parallel import in_parallel
 from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
 from nodeagent.machine.network.http_download import WebFetcher
-from nodeagent.machine.terminal.confirm import can_ask, confirm
+from nodeagent.machine.terminal import can_ask, confirm
 from nodeagent.shared.disruption.quorum_and_data_rules import Disruption
 
 

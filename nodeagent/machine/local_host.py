@@ -10,23 +10,20 @@ from __future__ import annotations
 from typing import Any
 
 from nodeagent.core import paths
+from nodeagent.machine.classic import SwarmManager
 from nodeagent.machine.clock import SystemClock
 from nodeagent.machine.consul.client import LocalConsul
-from nodeagent.machine.docker.dockerd import Dockerd
+from nodeagent.machine.docker.dockerd import Dockerd, version_if_running
 from nodeagent.machine.docker.engine import DockerDaemon
-from nodeagent.machine.docker.image_list_remove import DockerImages
-from nodeagent.machine.docker.running_dockerd import version_if_running
+from nodeagent.machine.docker.images import DockerImages
 from nodeagent.machine.linux.files import LocalFiles
-from nodeagent.machine.network.download_in_helper import Downloads, ImageFiles
+from nodeagent.machine.network.downloads import Downloads, ImageFiles, with_backoff
 from nodeagent.machine.network.local_network import LocalNetwork
 from nodeagent.machine.network.resolver import DnsResolver
-from nodeagent.machine.network.retry_backoff import with_backoff
-from nodeagent.machine.process.helper_process import OutOfProcess
-from nodeagent.machine.process.startup_warmup import PKI_PROCESS
+from nodeagent.machine.process.helper_process import PKI_PROCESS, OutOfProcess
 from nodeagent.machine.protocols import Host
-from nodeagent.machine.provider.metadata import MetadataService
-from nodeagent.machine.swarm.classic_manager import SwarmManager
-from nodeagent.machine.systemd.systemctl import SystemdManager
+from nodeagent.machine.provider import MetadataService
+from nodeagent.machine.systemd import SystemdManager
 
 # All hosts of a process share these, and their cached results.
 _DOCKERD = Dockerd(version_if_running=version_if_running)
@@ -34,7 +31,7 @@ _SEED_KEYS = OutOfProcess(
     "nodeagent.machine.pki.seeds", "SeedKeys", ("derive", "unseal"), PKI_PROCESS
 )
 _PKI: Any = OutOfProcess(
-    "nodeagent.machine.pki.keys_and_certificates",
+    "nodeagent.machine.pki.local_pki",
     "LocalPki",
     ("authority", "matches", "certificates", "is_request", "is_signed", "is_pair"),
     PKI_PROCESS,

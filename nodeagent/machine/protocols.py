@@ -21,7 +21,7 @@ These rules apply to every method, and an adapter has to keep them:
   It recovers from errors by itself and keeps watching.
 
 Consul's protocol is in `consul/protocol.py`, and those of Docker are in `docker/protocols.py` and
-`docker/image_list_remove_protocol.py`.
+`machine/docker/protocols.py`.
 """
 
 from __future__ import annotations
@@ -35,10 +35,10 @@ from typing import IO, Protocol
 from nodeagent.core.errors import Secret
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.consul.protocol import ConsulAgent
-from nodeagent.machine.docker.image_list_remove_protocol import EngineImages
 from nodeagent.machine.docker.protocols import (
     ClassicManager,
     ContainerEngine,
+    EngineImages,
     EngineProgram,
     SwarmEngine,
 )

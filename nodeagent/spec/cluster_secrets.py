@@ -1,7 +1,4 @@
-"""+The file `secrets.json` holds them. A worker asks the servers for its own token and certificate.
-
-The file `secrets.json` holds them. A worker asks the servers for its own token and certificate.
-"""
+"""+The file `secrets.json` holds them. A worker asks the servers for its own token and certificate."""
 
 from __future__ import annotations
 
@@ -20,16 +17,10 @@ from typing import Any, Literal, NamedTuple, TypeVar, get_args
 from nodeagent.core import file_limits, json_records, json_text, paths
 from nodeagent.core.errors import HostError, Problem, Secret, SpecError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.machine.input_file import STANDARD_INPUT, decode, display_name, is_zero_filled
 from nodeagent.machine.model import JsonObject
-from nodeagent.machine.pki.certificate import Certificate
-from nodeagent.machine.pki.certificate_lifetimes import WORKER_CERTIFICATE_LIFETIME_S
+from nodeagent.machine.pki.certificate import WORKER_CERTIFICATE_LIFETIME_S, Certificate
 from nodeagent.machine.protocols import Files, Pki
-from nodeagent.machine.terminal.input_file import (
-    STANDARD_INPUT,
-    decode,
-    display_name,
-    is_zero_filled,
-)
 from nodeagent.spec import document
 from nodeagent.spec.keys import Cluster
 from nodeagent.spec.spec import Role

@@ -23,7 +23,7 @@ from typing import Annotated, Any
 
 from nodeagent.core import file_limits, json_records, paths, port_numbers
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.machine.docker.dockerd_command_line import major_minor
+from nodeagent.machine.docker.dockerd import major_minor
 from nodeagent.machine.model import CommandWord
 from nodeagent.spec import document
 from nodeagent.spec.engine_options import KEY_BY_FLAG, LOG_OPTIONS

@@ -29,7 +29,7 @@ from nodeagent.core.file_limits import (
     SizeLimit,
 )
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.machine.terminal import input_file
+from nodeagent.machine import input_file
 
 _MAX_NUMBER_LENGTH = 1000  # Python does not write an integer of more than 4,300 digits
 _INTEGER_TAG = "tag:yaml.org,2002:int"

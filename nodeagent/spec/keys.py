@@ -1,4 +1,4 @@
-"""The keys of the spec, with their types and default values.
+"""!The keys of the spec, with their types and default values.
 
 Each section of the spec is a dataclass, and `spec_key` makes a field of it a key. The JSON Schema
 and docs/spec.md are generated from them. The top-level keys, in `Cluster`, hold the sections.

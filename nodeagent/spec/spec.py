@@ -22,7 +22,7 @@ import yaml
 
 from nodeagent.core.errors import Problem, SpecError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.machine.terminal import input_file
+from nodeagent.machine import input_file
 from nodeagent.spec import document, engine_options, value_types
 from nodeagent.spec.keys import (
     NEW_CONSUL_IMAGE,

@@ -18,7 +18,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from nodeagent.core import paths
-from nodeagent.machine.docker.dockerd_command_line import major_minor
+from nodeagent.machine.docker.dockerd import major_minor
 from nodeagent.spec.daemon_json import (
     CLUSTER_STORE_OPTIONS,
     CLUSTER_STORE_REMOVED_IN,

@@ -33,9 +33,9 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from nodeagent.core.errors import HostError, Secret
+from nodeagent.machine import classic
+from nodeagent.machine.classic import SwarmManager
 from nodeagent.machine.model import ManagerInfo, Policy, Token
-from nodeagent.machine.swarm import classic_manager
-from nodeagent.machine.swarm.classic_manager import SwarmManager
 from tests.contract.surroundings import ConsulNode, Process, needs_root, own_network
 from tests.lab.rig import images, versions
 from tests.lab.rig.host import Waiting, wait_until
@@ -696,7 +696,7 @@ def test_a_manager_that_hangs_is_an_error(
     network: None, authority: Authority, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     tls = authority.issue(f"hangs-{uuid.uuid4()}", (ONE,))
-    monkeypatch.setattr(classic_manager, "TIMEOUT_S", 0.2)
+    monkeypatch.setattr(classic, "TIMEOUT_S", 0.2)
     with pretender(tls, b""), pytest.raises(HostError, match="timed out"):
         SwarmManager(tls).info(ONE)
 

@@ -13,7 +13,7 @@ import pytest
 
 from nodeagent.core.errors import Exit
 from nodeagent.machine.linux.files import LocalFiles
-from nodeagent.machine.pki.keys_and_certificates import LocalPki
+from nodeagent.machine.pki.local_pki import LocalPki
 from nodeagent.spec import cluster_secrets
 from tests.unit.commands.test_cli import SECURED
 from tests.unit.expect import GOLDEN
@@ -174,7 +174,7 @@ def test_where_the_agent_reports_its_steps_nothing_heavy_is_loaded(tmp_path: Pat
     script = (
         "import sys; from pathlib import Path; from nodeagent.core import paths\n"
         "from nodeagent.diagnose.agent import query_steps\n"
-        "from nodeagent.machine.process import steps_socket\n"
+        "from nodeagent.machine.process import threads as steps_socket\n"
         f"paths.STEPS_SOCKET = Path({str(tmp_path / 'steps.sock')!r}); rows = []\n"
         "steps_socket.serve(paths.STEPS_SOCKET, lambda report: report({'name': 'dns'}))\n"
         "query_steps.query_step_states(rows.append)\n"
@@ -191,7 +191,7 @@ def after_run(spec: Path, expression: str) -> str:
         "internal_verbs.require_root = lambda _: None\n"
         "paths.AGENT_LOCK = Path('/dev/null/alive')\n"
         f"code = cli.main(['run', '--spec', {str(spec)!r}])\n"
-        "from nodeagent.machine.process import startup_warmup\n"
+        "from nodeagent.machine.process import helper_process as startup_warmup\n"
         f"print(int(code), {expression})"
     )
     return command("-c", script).stdout.splitlines()[-1]
@@ -245,7 +245,7 @@ def test_importing_an_adapter_loads_no_client_library(module: str) -> None:
 
 def test_an_archive_is_unpacked_without_the_libraries_for_registries() -> None:
     script = (
-        "import sys; from nodeagent.machine.docker import image_pull_extract\n"
+        "import sys; from nodeagent.machine.docker import archives as image_pull_extract\n"
         "print({'docker', 'requests'} & set(sys.modules))"
     )
     assert command("-c", script).stdout == "set()\n"

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from nodeagent.machine.network import connection_limits, file_server
+from nodeagent.machine.network import file_server
 from nodeagent.machine.network.file_server import FileServer
 from nodeagent.machine.network.http_download import WebFetcher
 from tests.contract.clients import addresses, connect, creep
@@ -89,7 +89,7 @@ def narrow(monkeypatch: pytest.MonkeyPatch) -> None:
     """Fewer clients and a shorter timeout, so that a test ends soon; a busy machine may stall."""
     monkeypatch.setattr(file_server, "MAX_CLIENTS", 4)
     monkeypatch.setattr(file_server, "MAX_LAG_S", 0.5)
-    monkeypatch.setattr(connection_limits, "MAX_CREDIT_S", 60.0)
+    monkeypatch.setattr(file_server, "MAX_CREDIT_S", 60.0)
 
 
 @pytest.mark.usefixtures("narrow", "port")
@@ -150,7 +150,7 @@ def test_a_hundred_machines_that_boot_at_once_all_get_the_program(port: int, pro
 def test_a_client_too_many_asks_again_and_interrupts_nobody(
     port: int, program: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(connection_limits, "MAX_CREDIT_S", 60.0)
+    monkeypatch.setattr(file_server, "MAX_CREDIT_S", 60.0)
     request = REQUEST % program.name.encode()
     with ExitStack() as loading:
         machines = []

@@ -38,15 +38,12 @@ from nodeagent.commands.node import services
 from nodeagent.core import paths
 from nodeagent.core.errors import AccessDenied, HostError, NoAnswer, Secret
 from nodeagent.machine.consul import client as adapter
-from nodeagent.machine.consul.client import TIMEOUT_S, LocalConsul
+from nodeagent.machine.consul.client import CHECK_META_KEY, TIMEOUT_S, LocalConsul, parse_service
 from nodeagent.machine.consul.protocol import ConsulAgent
-from nodeagent.machine.consul.reserved_service_names import (
+from nodeagent.machine.docker.containers import PublishedPort, RunningContainer
+from nodeagent.machine.model import (
     CONTAINER_ID_PREFIX,
     DEFINITION_DIGEST_KEY,
-)
-from nodeagent.machine.consul.services import CHECK_META_KEY, parse_service
-from nodeagent.machine.docker.published_ports_from_disk import PublishedPort, RunningContainer
-from nodeagent.machine.model import (
     ContainerState,
     Health,
     JsonObject,
@@ -57,7 +54,7 @@ from nodeagent.machine.model import (
     Token,
 )
 from nodeagent.machine.network.resolver import DnsResolver
-from nodeagent.machine.pki.keys_and_certificates import LocalPki
+from nodeagent.machine.pki.local_pki import LocalPki
 from nodeagent.machine.probes.local_probes import LocalProbes
 from nodeagent.machine.probes.protocol import HttpResponse
 from nodeagent.machine.protocols import Resolver

@@ -15,13 +15,13 @@ from queue import Queue
 
 import pytest
 
-from nodeagent.machine.docker.container_watcher import ContainerWatcher
-from nodeagent.machine.docker.published_ports_from_disk import (
+from nodeagent.machine.docker.containers import (
     CONFIG_FILE,
     PublishedPort,
     RunningContainer,
     parse_container,
 )
+from nodeagent.machine.docker.watcher import ContainerWatcher
 from nodeagent.machine.model import JsonObject
 
 #: An id that a process of ours has among its cgroups, as a container's has the container's.

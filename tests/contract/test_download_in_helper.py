@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from nodeagent.machine.network.download_in_helper import Downloads
+from nodeagent.machine.network.downloads import Downloads
 
 
 def test_a_local_file_is_hashed_without_a_helper_process(

@@ -19,9 +19,9 @@ import pytest
 
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError, NoAnswer, Secret
+from nodeagent.machine.docker.containers import PublishedPort, RunningContainer
 from nodeagent.machine.docker.engine import JOIN_TIMEOUT_S, TIMEOUT_S, DockerDaemon
 from nodeagent.machine.docker.protocols import ContainerEngine, SwarmEngine
-from nodeagent.machine.docker.published_ports_from_disk import PublishedPort, RunningContainer
 from nodeagent.machine.model import Container, ContainerState, JsonObject, SwarmInfo, Unit
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import with_force_update

@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 
-from nodeagent.machine.pki.keys_and_certificates import LocalPki
+from nodeagent.machine.pki.local_pki import LocalPki
 from nodeagent.spec import cluster_secrets
 from nodeagent.spec.cluster_secrets import ServerSecrets, engine_authorities
 from tests.unit.fakes import make_spec

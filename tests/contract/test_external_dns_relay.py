@@ -17,8 +17,8 @@ import dns.rrset
 import pytest
 
 from nodeagent.core.errors import HostError
-from nodeagent.machine.network import external_dns_relay
-from nodeagent.machine.network.external_dns_relay import MAX_PARALLEL_QUERIES, DnsRelay
+from nodeagent.machine.network import dns_relay
+from nodeagent.machine.network.dns_relay import MAX_PARALLEL_QUERIES, DnsRelay
 from tests.contract.clients import WAIT_S, addresses, bind_both, connect, creep
 
 HERE = "127.0.0.1"
@@ -166,7 +166,7 @@ def test_queries_that_never_end_keep_nobody_waiting(
 def test_a_question_has_to_end_in_time(
     consul: tuple[str, int], port: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(external_dns_relay, "QUERY_TIMEOUT_S", 0.5)
+    monkeypatch.setattr(dns_relay, "QUERY_TIMEOUT_S", 0.5)
     relay = DnsRelay(lambda: consul, port)
     relay.listen(HERE, NETWORKS, "consul")
     with connect(port, CLIENT, b"\1\0") as connection:  # so 256 bytes are to come
@@ -227,7 +227,7 @@ def test_a_packet_that_is_no_question_is_neither_answered_nor_passed_on(
     ],
 )
 def test_a_client_is_one_machine(networks: list[str], address: str, *, is_client: bool) -> None:
-    assert external_dns_relay.is_host_in_networks(networks, address) == is_client
+    assert dns_relay.is_host_in_networks(networks, address) == is_client
 
 
 @pytest.mark.parametrize("by_tcp", [False, True], ids=["udp", "tcp"])

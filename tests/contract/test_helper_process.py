@@ -15,7 +15,7 @@ from unittest.mock import Mock
 import pytest
 
 from nodeagent.core.errors import HostError, Secret
-from nodeagent.machine.pki.keys_and_certificates import LocalPki
+from nodeagent.machine.pki.local_pki import LocalPki
 from nodeagent.machine.process import helper_process, helper_process_main
 from nodeagent.machine.process.helper_process import OutOfProcess
 from tests.lab.rig.host import wait_until
@@ -54,7 +54,7 @@ def sample(*cached_methods: str) -> OutOfProcess:
 
 
 def test_certificates_are_the_same_as_in_this_process() -> None:
-    pki = OutOfProcess("nodeagent.machine.pki.keys_and_certificates", "LocalPki")
+    pki = OutOfProcess("nodeagent.machine.pki.local_pki", "LocalPki")
     assert pki.authority(SEED, 1e9) == LocalPki().authority(SEED, 1e9)
     with pytest.raises(HostError, match="could not read a certificate: it is not one in PEM form"):
         pki.certificates("nonsense")
@@ -74,9 +74,7 @@ def test_two_adapters_can_share_a_process() -> None:
     shared = helper_process.HelperProcess()
     adapters = [OutOfProcess(__name__, "Sample", process=shared) for _ in range(2)]
     assert [adapter.count() for adapter in adapters] == [1, 2], "each kind is there once"
-    pki: Any = OutOfProcess(
-        "nodeagent.machine.pki.keys_and_certificates", "LocalPki", process=shared
-    )
+    pki: Any = OutOfProcess("nodeagent.machine.pki.local_pki", "LocalPki", process=shared)
     process = shared.running
     assert pki.seed() != pki.seed()
     assert shared.running is process

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from nodeagent.machine.docker.image_list_remove import DockerImages
+from nodeagent.machine.docker.images import DockerImages
 from tests.contract.surroundings import needs_root
 from tests.lab.clusters import cluster
 from tests.lab.rig import images

@@ -21,9 +21,9 @@ import pytest
 import requests
 
 from nodeagent.core.errors import HostError
-from nodeagent.machine.docker import image_registry
-from nodeagent.machine.docker.image_pull_extract import ImageArchives
-from nodeagent.machine.pki.keys_and_certificates import LocalPki
+from nodeagent.machine.docker import registry as docker_registry
+from nodeagent.machine.docker.archives import ImageArchives
+from nodeagent.machine.pki.local_pki import LocalPki
 from nodeagent.machine.protocols import Images as Protocol
 from tests.contract.surroundings import Process, needs_root, own_network
 from tests.lab.clusters import cluster
@@ -217,8 +217,8 @@ def test_an_image_is_pulled_from_a_registry_with_tls(
         (tmp_path / name).write_text(text)
     (tmp_path / "certs.d" / ELSEWHERE).mkdir(parents=True)
     (tmp_path / "certs.d" / ELSEWHERE / "other.crt").write_text(others)
-    monkeypatch.setattr(image_registry, "CERTIFICATES", tmp_path / "certs.d")
-    monkeypatch.setattr(image_registry, "CA_FILE", tmp_path / "trusted.pem")
+    monkeypatch.setattr(docker_registry, "CERTIFICATES", tmp_path / "certs.d")
+    monkeypatch.setattr(docker_registry, "CA_FILE", tmp_path / "trusted.pem")
     tls = {"certificate": str(tmp_path / "keys.pem"), "key": str(tmp_path / "keys.pem")}
     with served(tmp_path, endpoint, tls=tls):
         assert pulls(ImageArchives(), f"{endpoint}/hashicorp/consul:1", tmp_path)

@@ -13,7 +13,7 @@ import pytest
 
 from nodeagent.core.errors import HostError
 from nodeagent.machine.model import Droplet
-from nodeagent.machine.provider.metadata import MAX_BYTES, PATH, MetadataService
+from nodeagent.machine.provider import MAX_BYTES, PATH, MetadataService
 from tests.servers import serving
 
 WITHIN_S = 0.5

@@ -13,12 +13,12 @@ import pytest
 
 from nodeagent.core.errors import HostError
 from nodeagent.diagnose.collect import Context
-from nodeagent.machine.probes.connect_and_command_timeouts import (
+from nodeagent.machine.probes.local_probes import LocalProbes
+from nodeagent.machine.probes.protocol import (
+    Probes,
     timeout_factor_for_own_wait,
     timeout_factor_for_pressure,
 )
-from nodeagent.machine.probes.local_probes import LocalProbes
-from nodeagent.machine.probes.protocol import Probes
 from tests.contract.surroundings import needs_root, own_network
 from tests.lab.rig.host import run
 from tests.unit.diagnose.probes import FakeProbes

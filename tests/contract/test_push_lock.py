@@ -11,12 +11,12 @@ import pytest
 
 from nodeagent.core.errors import HostError
 from nodeagent.laptop.push.lock import LOCK_SCRIPT
-from nodeagent.machine.ssh import session as ssh_session
-from nodeagent.machine.ssh.session import SshSession
+from nodeagent.machine.ssh import client
+from nodeagent.machine.ssh.client import SshSession
 
 HOLDER = """
 import sys
-from nodeagent.machine.ssh.session import SshSession
+from nodeagent.machine.ssh.client import SshSession
 session = SshSession("here", sys.argv[1:])
 print(session.ask(timeout_s=30), flush=True)
 sys.stdin.read()
@@ -50,7 +50,7 @@ def test_the_lock_ends_when_no_keepalive_comes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, is_awake: bool
 ) -> None:
     """The second session waits for 2 s, which is longer than the expiry."""
-    monkeypatch.setattr(ssh_session, "SESSION_KEEPALIVE_S", 0.1 if is_awake else 60)
+    monkeypatch.setattr(client, "SESSION_KEEPALIVE_S", 0.1 if is_awake else 60)
     file = tmp_path / "lock"
     with contextlib.closing(SshSession("here", command(file, "first", expiry_s=1))) as first:
         assert first.ask(timeout_s=30) == "held"

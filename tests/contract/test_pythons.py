@@ -12,8 +12,8 @@ import pytest
 import yaml
 
 from nodeagent import __version__
-from nodeagent.machine.release import supported_pythons_and_processors
-from nodeagent.machine.release.pip_and_shiv import BUILD_TOOLS
+from nodeagent.machine.release import release_file
+from nodeagent.machine.release.builder import BUILD_TOOLS
 from tests.contract.surroundings import offline
 from tests.lab.clusters import cluster
 from tests.lab.clusters.cluster import PROJECT
@@ -49,7 +49,7 @@ def home(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return tmp_path_factory.mktemp("home")
 
 
-@pytest.fixture(params=supported_pythons_and_processors.PYTHONS)
+@pytest.fixture(params=release_file.PYTHONS)
 def release(request: pytest.FixtureRequest, home: Path) -> Release:
     return Release(conda.python(request.param), cluster.release(), home)
 

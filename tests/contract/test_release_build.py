@@ -15,12 +15,9 @@ from pathlib import Path
 import pytest
 
 from nodeagent.core.errors import HostError
-from nodeagent.machine.release import builder as release_builder
-from nodeagent.machine.release import wheels as release_wheels
-from nodeagent.machine.release.builder import PackageContents
-from nodeagent.machine.release.inspect_file import release_identity, release_processor
-from nodeagent.machine.release.pip_and_shiv import BUILD_TOOLS
-from nodeagent.machine.release.supported_pythons_and_processors import PROCESSORS
+from nodeagent.machine.release import builder
+from nodeagent.machine.release.builder import BUILD_TOOLS, PackageContents
+from nodeagent.machine.release.release_file import PROCESSORS, release_identity, release_processor
 from tools import lock_wheels
 
 FILES = {"__init__.py": b'__version__ = "1.0"\n__build__ = ""\n', "cli.py": b"def main(): pass\n"}
@@ -61,16 +58,16 @@ def package(tmp_path_factory: pytest.TempPathFactory) -> Iterator[PackageContent
         patch.setattr(lock_wheels, "PYTHONS", PYTHONS)
         lock = "".join(lock_wheels.lock_lines(REQUIRES, "aarch64", tmp_path_factory.mktemp("lock")))
         write_wheel(index, "first", 2, "py3-none-any")
-        yield PackageContents({**FILES, release_wheels.LOCK: lock.encode()}, REQUIRES)
+        yield PackageContents({**FILES, builder.LOCK: lock.encode()}, REQUIRES)
 
 
 def with_lock(package: PackageContents, pattern: bytes, new: bytes) -> PackageContents:
-    lock = re.sub(pattern, new, package.files[release_wheels.LOCK])
-    return replace(package, files={**package.files, release_wheels.LOCK: lock})
+    lock = re.sub(pattern, new, package.files[builder.LOCK])
+    return replace(package, files={**package.files, builder.LOCK: lock})
 
 
 def build(cache: Path, package: PackageContents) -> Path:
-    return release_builder.cached_file(package, "aarch64", cache, lambda: None)
+    return builder.cached_file(package, "aarch64", cache, lambda: None)
 
 
 @pytest.fixture(scope="module")
@@ -81,7 +78,7 @@ def built(package: PackageContents, tmp_path_factory: pytest.TempPathFactory) ->
 @pytest.fixture
 def cache(built: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """A cache that has only the wheels, on a computer that reaches no index."""
-    shutil.copytree(built.parents[2] / release_builder.WHEELS, tmp_path / release_builder.WHEELS)
+    shutil.copytree(built.parents[2] / builder.WHEELS, tmp_path / builder.WHEELS)
     monkeypatch.delenv("PIP_FIND_LINKS")
     return tmp_path
 
@@ -108,18 +105,18 @@ def test_a_release_has_what_the_nodes_need_whatever_computer_builds_it(
 def test_two_runs_at_once_after_a_kill_give_the_same_bytes(
     package: PackageContents, built: Path, cache: Path
 ) -> None:
-    (cache / release_builder.SCRATCH / "killed").mkdir(parents=True)
+    (cache / builder.SCRATCH / "killed").mkdir(parents=True)
     both_have_missed = threading.Barrier(2, timeout=60)
 
     def run(_: int) -> bytes:
         def wait() -> None:
             both_have_missed.wait()
 
-        return release_builder.cached_file(package, "aarch64", cache, wait).read_bytes()
+        return builder.cached_file(package, "aarch64", cache, wait).read_bytes()
 
     with ThreadPoolExecutor(2) as pool:
         assert set(pool.map(run, range(2))) == {built.read_bytes()}
-    assert os.listdir(cache / release_builder.SCRATCH) == []
+    assert os.listdir(cache / builder.SCRATCH) == []
 
 
 def test_a_changed_package_is_another_build(
@@ -133,10 +130,10 @@ def test_a_changed_package_is_another_build(
 def test_without_an_index_nothing_is_cached_and_the_fix_is_named(
     package: PackageContents, cache: Path
 ) -> None:
-    before = os.listdir(cache / release_builder.WHEELS)
+    before = os.listdir(cache / builder.WHEELS)
     with pytest.raises(HostError, match=r"found for \w+==1 .*--program FILE"):
         build(cache, with_lock(package, b"first", b"other"))
-    assert os.listdir(cache / release_builder.WHEELS) == before
+    assert os.listdir(cache / builder.WHEELS) == before
 
 
 def test_a_wheel_with_another_hash_is_refused(package: PackageContents, tmp_path: Path) -> None:
@@ -145,9 +142,9 @@ def test_a_wheel_with_another_hash_is_refused(package: PackageContents, tmp_path
 
 
 def test_our_lock_has_what_setup_cfg_requires() -> None:
-    ours = release_builder.read_package(release_builder.RUNNING_PACKAGE)
+    ours = builder.read_package(builder.RUNNING_PACKAGE)
     for processor in PROCESSORS:
-        lock = ours.files[release_wheels.LOCK].decode()
+        lock = ours.files[builder.LOCK].decode()
         locked = dict(re.findall(rf"(?m)^{processor} \S+ (\S+)==(\S+)", lock))
         for each in lock_wheels.requirements_on_nodes(ours.requires, processor):
             if each.name not in BUILD_TOOLS:
@@ -156,7 +153,7 @@ def test_our_lock_has_what_setup_cfg_requires() -> None:
 
 def test_a_damaged_wheel_in_the_cache_is_named(package: PackageContents, cache: Path) -> None:
     next(cache.rglob("*.whl")).write_text("damaged")
-    with pytest.raises(HostError, match=f"remove {cache / release_builder.WHEELS} "):
+    with pytest.raises(HostError, match=f"remove {cache / builder.WHEELS} "):
         build(cache, package)
 
 
@@ -173,9 +170,9 @@ def test_a_checkout_gives_what_its_wheel_would_have(tmp_path: Path) -> None:
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(text)
     (tmp_path / "nodeagent/data/units").symlink_to("../../units")
-    assert release_builder.read_package(tmp_path / "nodeagent") == PackageContents(
+    assert builder.read_package(tmp_path / "nodeagent") == PackageContents(
         {"cli.py": b"", "data/units/a.service": b"unit"}, ("a>=1", "b")
     )
     (tmp_path / "setup.cfg").unlink()
     with pytest.raises(HostError, match="no metadata"):
-        release_builder.read_package(tmp_path / "nodeagent")
+        builder.read_package(tmp_path / "nodeagent")

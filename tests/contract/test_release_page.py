@@ -19,7 +19,7 @@ import pytest
 
 from nodeagent import __version__
 from nodeagent.core import paths
-from nodeagent.machine.release.inspect_file import VERSION_MODULE
+from nodeagent.machine.release.release_file import VERSION_MODULE
 from tests import programs
 from tests.servers import serving
 from tools import build_release, release_page

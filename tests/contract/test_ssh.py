@@ -18,9 +18,8 @@ from pathlib import Path
 import pytest
 
 from nodeagent.core.errors import HostError, LoginError
-from nodeagent.machine.ssh import remote_script
-from nodeagent.machine.ssh.client import SshClient
-from nodeagent.machine.ssh.host_keys import HostKeyMismatch
+from nodeagent.machine.ssh import client as ssh_client
+from nodeagent.machine.ssh.client import HostKeyMismatch, SshClient
 from tests import programs
 from tests.contract.surroundings import own_network
 from tests.lab.rig.host import run, wait_until
@@ -331,7 +330,7 @@ def test_words_arrive_through_sudo(owner: Owner) -> None:
     sudo = owner.home / "bin/sudo"
     sudo.write_text('#!/bin/sh\n[ "$1" = -n ] && shift && exec "$@"\n')
     sudo.chmod(0o755)
-    command = remote_script.remote_command("admin@192.0.2.1", 'printf "%s|" "$@"', WORDS)
+    command = ssh_client.remote_command("admin@192.0.2.1", 'printf "%s|" "$@"', WORDS)
     assert command.startswith("sudo -n ")
     said = subprocess.run(["bash", "-c", command], capture_output=True, text=True, check=True)
     assert said.stdout == "|".join(WORDS) + "|"

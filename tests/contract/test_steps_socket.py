@@ -11,8 +11,8 @@ import pytest
 
 from nodeagent.core.errors import HostError
 from nodeagent.machine.model import JsonObject
-from nodeagent.machine.process import steps_socket
-from nodeagent.machine.process.steps_socket import StepCallback
+from nodeagent.machine.process import threads
+from nodeagent.machine.process.threads import StepCallback
 
 STEP_STATES = [{"name": "kernel", "sentence": "größer"}, {"name": "dns", "sentence": "two\nlines"}]
 
@@ -25,11 +25,11 @@ def look(tell: StepCallback) -> None:
 def test_the_socket_reports_all_steps_to_each_client_and_to_root_alone(tmp_path: Path) -> None:
     path = tmp_path / "steps.sock"
     path.write_text("left by an agent that was killed")
-    steps_socket.serve(path, look)
+    threads.serve_socket(path, look)
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
     for _ in range(3):
         told: list[JsonObject] = []
-        assert steps_socket.query(path, told.append)
+        assert threads.query_socket(path, told.append)
         assert told == STEP_STATES
 
 
@@ -43,22 +43,22 @@ def test_after_an_error_on_the_socket_the_client_observes_the_steps_itself(tmp_p
         tell(STEP_STATES[1])
 
     path = tmp_path / "steps.sock"
-    steps_socket.serve(path, fail_once)
+    threads.serve_socket(path, fail_once)
     told: list[JsonObject] = []
-    assert not steps_socket.query(path, told.append)
+    assert not threads.query_socket(path, told.append)
     assert told == STEP_STATES[:1]
-    assert steps_socket.query(path, told.append), "the next one is answered"
+    assert threads.query_socket(path, told.append), "the next one is answered"
 
 
 def test_an_agent_that_is_gone_stopped_or_busy_is_not_waited_for(tmp_path: Path) -> None:
     path = tmp_path / "steps.sock"
     told: list[JsonObject] = []
-    assert not steps_socket.query(path, told.append)
+    assert not threads.query_socket(path, told.append)
     with socket.socket(socket.AF_UNIX) as silent:
         silent.bind(str(path))
         silent.listen()
-        assert not steps_socket.query(path, told.append)
-    assert not steps_socket.query(path, told.append), "nobody listens there any more"
+        assert not threads.query_socket(path, told.append)
+    assert not threads.query_socket(path, told.append), "nobody listens there any more"
 
     end = threading.Event()
     begun = threading.Event()
@@ -67,12 +67,12 @@ def test_an_agent_that_is_gone_stopped_or_busy_is_not_waited_for(tmp_path: Path)
         begun.set()
         end.wait(30)
 
-    steps_socket.serve(path, hang)
-    first = threading.Thread(target=steps_socket.query, args=(path, told.append))
+    threads.serve_socket(path, hang)
+    first = threading.Thread(target=threads.query_socket, args=(path, told.append))
     first.start()
     begun.wait(30)
     try:
-        assert not steps_socket.query(path, told.append)
+        assert not threads.query_socket(path, told.append)
     finally:
         end.set()
         first.join()
@@ -81,4 +81,4 @@ def test_an_agent_that_is_gone_stopped_or_busy_is_not_waited_for(tmp_path: Path)
 
 def test_without_a_directory_for_the_socket_there_is_an_error(tmp_path: Path) -> None:
     with pytest.raises(HostError, match="listen at"):
-        steps_socket.serve(tmp_path / "gone/steps.sock", look)
+        threads.serve_socket(tmp_path / "gone/steps.sock", look)

@@ -19,7 +19,7 @@ from nodeagent.machine.linux import mtime_cache
 from nodeagent.machine.linux.mtime_cache import GENERATOR_DIRECTORY
 from nodeagent.machine.model import Unit
 from nodeagent.machine.protocols import Systemd
-from nodeagent.machine.systemd.systemctl import SystemdManager
+from nodeagent.machine.systemd import SystemdManager
 from tests.contract.surroundings import needs_root
 from tests.lab.rig.host import Waiting, wait_until
 from tests.lab.rig.lab import Machine
@@ -291,7 +291,7 @@ def test_a_reload_changes_what_the_cache_of_mounts_watches(
 WATCH = """
 import sys, threading
 sys.path.insert(0, "/root/contract")
-from nodeagent.machine.systemd import systemctl
+from nodeagent.machine import systemd as systemctl
 systemctl.WATCH_PAUSE_S = 0.1
 stop = threading.Event()
 sys.addaudithook(lambda event, _: event == "subprocess.Popen" and print("asks", flush=True))

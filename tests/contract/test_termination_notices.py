@@ -11,9 +11,9 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 
+from nodeagent.machine import provider
 from nodeagent.machine.model import TerminationNotice
-from nodeagent.machine.provider import termination_notices
-from nodeagent.machine.provider.termination_notices import TerminationNoticePoller
+from nodeagent.machine.provider import TerminationNoticePoller
 from tests.servers import serving
 
 Pages = dict[tuple[str, str], str]  # by the path, and the header without which it is refused
@@ -149,7 +149,7 @@ def test_azures_first_answer_may_take_longer_than_any_other(
     notices: TerminationNoticePoller, pages: Pages, delays_s: dict[str, float]
 ) -> None:
     pages |= azure("Freeze", "this")
-    delays_s[EVENTS] = termination_notices.TIMEOUT_S + 0.2
+    delays_s[EVENTS] = provider.TIMEOUT_S + 0.2
     assert notices.poll() == NOTHING
 
 
@@ -164,6 +164,6 @@ def test_a_shutdown_does_not_enable_azures_events(
 def test_a_shutdown_asks_a_silent_address_once(
     notices: TerminationNoticePoller, asked: list[str], delays_s: dict[str, float]
 ) -> None:
-    delays_s["/latest/api/token"] = termination_notices.TIMEOUT_S + 0.2
+    delays_s["/latest/api/token"] = provider.TIMEOUT_S + 0.2
     assert notices.poll_at_shutdown(with_azure=True) == NOTHING
     assert asked == ["/latest/api/token"]

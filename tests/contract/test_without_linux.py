@@ -11,7 +11,7 @@ from pathlib import Path
 import nodeagent
 from nodeagent.machine.backup import file_format
 from nodeagent.machine.linux.files import LocalFiles
-from nodeagent.machine.pki.keys_and_certificates import LocalPki
+from nodeagent.machine.pki.local_pki import LocalPki
 from nodeagent.shared.backups import contents
 from nodeagent.spec import cluster_secrets
 from tests.contract import without_linux
@@ -35,13 +35,13 @@ COMMAND_LINES = (
 #: The adapters that use what only Linux has, in functions that are called only on a node.
 LINUX_ADAPTERS = {
     "clock.py",  # for the uptime
-    "firewall_netns_test.py",
-    "image_registry.py",
+    "machine/probes/firewall.py",
+    "machine/docker/registry.py",
     "local_network.py",
-    "overlay_netlink.py",
-    "snapshots_and_shell_commands.py",  # to write a backup, not to read one
-    "systemctl.py",
-    "write_probe.py",
+    "machine/swarm/overlay.py",
+    "machine/backup/tools.py",  # to write a backup, not to read one
+    "machine/systemd.py",
+    "machine/probes/local_probes.py",
 }
 
 

@@ -22,8 +22,8 @@ from nodeagent.core.errors import HostError, Secret
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.redaction import redact
 from nodeagent.machine.model import Container, Op
+from nodeagent.machine.process import subprocesses
 from nodeagent.machine.protocols import Host
-from nodeagent.machine.systemd import systemd_run
 
 log = logging.getLogger(__name__)
 
@@ -172,7 +172,7 @@ class RenameOutsideSandbox:
 
     def apply(self, host: Host) -> None:
         move = ("mv", "-f", str(self.path), str(self.target))
-        host.systemd.execute(*systemd_run.command_line(*move, options=("--wait",)))
+        host.systemd.execute(*subprocesses.systemd_run_command(*move, options=("--wait",)))
 
 
 # Programs and images from elsewhere
@@ -316,7 +316,9 @@ class StartTransientUnit:
         options = [f"--unit={self.unit}", f"--description=nodeagent: {self.purpose}"]
         if not self.waits:
             options.append("--no-block")
-        command = systemd_run.command_line(*self.command, options=options, properties=properties)
+        command = subprocesses.systemd_run_command(
+            *self.command, options=options, properties=properties
+        )
         host.systemd.execute(*command)
 
 

@@ -9,7 +9,7 @@ from typing import ClassVar
 from nodeagent.agent.converge.changes import compare_and_set
 from nodeagent.core.errors import Secret
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.machine.pki.certificate_lifetimes import ENGINE_CERTIFICATE_LIFETIME_S
+from nodeagent.machine.pki.certificate import ENGINE_CERTIFICATE_LIFETIME_S
 from nodeagent.machine.protocols import Host
 from nodeagent.spec import cluster_secrets
 from nodeagent.spec.cluster_secrets import EngineRequest, NodeTokens, ServerSecrets, TokenRequest

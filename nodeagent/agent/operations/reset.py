@@ -48,9 +48,9 @@ from nodeagent.agent.steps.swarm import native_or_classic
 from nodeagent.core import paths
 from nodeagent.core.errors import Exit, HostError, RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.machine.process import subprocesses
 from nodeagent.machine.protocols import Host
-from nodeagent.machine.systemd import systemd_run
-from nodeagent.machine.terminal.confirm import confirm
+from nodeagent.machine.terminal import confirm
 from nodeagent.spec import cluster_secrets, spec
 from nodeagent.spec.keys import Backups, Ports, Updates
 from nodeagent.spec.spec import NodeSpec, Spec
@@ -363,4 +363,4 @@ class RemoveProgram:
 
     def apply(self, host: Host) -> None:
         remove = ("rm", "-rf", str(self.command), str(paths.PROGRAM))
-        host.systemd.execute(*systemd_run.command_line(*remove, options=("--wait",)))
+        host.systemd.execute(*subprocesses.systemd_run_command(*remove, options=("--wait",)))

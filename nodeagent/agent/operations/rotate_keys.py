@@ -27,8 +27,7 @@ from nodeagent.core import paths
 from nodeagent.core.errors import HostError, RefusedError, Secret, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine import polling
-from nodeagent.machine.consul.reserved_service_names import NODE_SERVICE
-from nodeagent.machine.model import ABSENT, Entry, KeyringAction, Op
+from nodeagent.machine.model import ABSENT, NODE_SERVICE, Entry, KeyringAction, Op
 from nodeagent.machine.protocols import Host
 from nodeagent.shared.records import kv_keys, swarm_record
 from nodeagent.spec import cluster_secrets

@@ -14,7 +14,7 @@ import yaml
 
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
-from nodeagent.machine.docker.dockerd_command_line import CONSUL_TOKEN_VARIABLE
+from nodeagent.machine.docker.dockerd import CONSUL_TOKEN_VARIABLE
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.probes.protocol import Probes
 

@@ -13,8 +13,7 @@ from nodeagent.agent.steps.consul import run_consul as consul
 from nodeagent.agent.steps.engine import apply_options as engine
 from nodeagent.core.errors import HostError
 from nodeagent.core.redaction import redact
-from nodeagent.machine.consul.reserved_service_names import service_id
-from nodeagent.machine.model import Health
+from nodeagent.machine.model import Health, service_id
 from nodeagent.machine.protocols import Host
 from nodeagent.shared.reports.node_status import describe_step
 

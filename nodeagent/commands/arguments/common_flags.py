@@ -54,7 +54,7 @@ def parse_time(text: str) -> float:
 
 def require_spec_file(arguments: argparse.Namespace) -> None:
     """Raise UsageError if the spec is to come from standard input."""
-    from nodeagent.machine.terminal.input_file import STANDARD_INPUT
+    from nodeagent.machine.input_file import STANDARD_INPUT
 
     if arguments.spec == STANDARD_INPUT:
         raise UsageError("--spec needs a file here, because every round reads it again")

@@ -15,7 +15,7 @@ def read_machine_list(file: Path) -> str:
     have its notes in any code page.
     """
     from nodeagent.core import file_limits
-    from nodeagent.machine.terminal import input_file
+    from nodeagent.machine import input_file
     from nodeagent.spec import document
 
     file_name = input_file.display_name(file)

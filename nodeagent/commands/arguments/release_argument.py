@@ -25,7 +25,7 @@ def release_finder(named_file: Path | None) -> Callable[[str], Path]:
 
 
 def _checked_file(file: Path) -> Path:
-    from nodeagent.machine.release.inspect_file import release_identity
+    from nodeagent.machine.release.release_file import release_identity
 
     release_identity(file)
     return file.absolute()  # a relative path would be taken for a URL
@@ -33,15 +33,15 @@ def _checked_file(file: Path) -> Path:
 
 def _file_of_running_program(processor: str) -> Path:
     from nodeagent.agent.install.program_and_launcher import running_program
-    from nodeagent.machine.release import inspect_file
+    from nodeagent.machine.release import release_file
 
     program = running_program()
     if not program.is_self_contained:
         return _built_file(processor)
     own_file = program.file or _kept_file()
-    file = inspect_file.file_of_same_build(own_file, processor)
+    file = release_file.file_of_same_build(own_file, processor)
     if file is None:
-        version = inspect_file.release_identity(own_file).version
+        version = release_file.release_identity(own_file).version
         raise UsageError(
             f"{own_file} is not for the machines' processor, {processor}: name this release's "
             f"file for them with --program nodeagent-{version}-{processor}.pyz"

@@ -16,7 +16,7 @@ from urllib.parse import urlsplit
 
 from nodeagent.core.errors import Problem, SpecError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.machine.terminal import input_file
+from nodeagent.machine import input_file
 from nodeagent.spec import document, engine_options, spec, start_failures
 from nodeagent.spec.keys import NEW_CONSUL_IMAGE, Cluster
 from nodeagent.spec.spec import Reader

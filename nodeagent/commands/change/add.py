@@ -14,7 +14,7 @@ from nodeagent.commands.create.bootstrap_flags import make_bootstrap
 from nodeagent.commands.messages import say
 from nodeagent.commands.verb_parser import add_verb
 from nodeagent.core.errors import Exit, HostError, UsageError
-from nodeagent.machine.terminal.confirm import confirm
+from nodeagent.machine.terminal import confirm
 
 if TYPE_CHECKING:
     from nodeagent.laptop.machine_lists.machine_list import Target
@@ -45,7 +45,7 @@ def run(arguments: argparse.Namespace) -> int:
     from nodeagent.laptop.bootstrap.bootstrap import BootstrapRequest, add_machines
     from nodeagent.laptop.push.describe_plan import PLAN_ENDING
     from nodeagent.laptop.replace import ReplaceRequest, replace_machine
-    from nodeagent.machine.ssh.host_keys import HostKeyMismatch
+    from nodeagent.machine.ssh.client import HostKeyMismatch
 
     cluster = open_cluster(arguments.directory)
     directory = cluster.directory
@@ -88,7 +88,7 @@ def run(arguments: argparse.Namespace) -> int:
 
 def _print_context_if_outdated(cluster: RemoteCluster, old: Target, new: Target) -> None:
     from nodeagent.laptop.bootstrap.print_next_steps import print_docker_context
-    from nodeagent.machine.docker.client_context import context_host
+    from nodeagent.machine.docker.context import context_host
 
     name = cluster.directory.cluster_name()
     if old.role == "server" and context_host(name) == old.login.url:

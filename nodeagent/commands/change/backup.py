@@ -149,7 +149,7 @@ def local_backup_job(verb: str = "backup") -> BackupJob:
     require_root(verb)
     from nodeagent.agent.features.backups.replicate_and_run_commands import BackupJob
     from nodeagent.agent.steps.node import resolve_spec
-    from nodeagent.machine.backup.snapshots_and_shell_commands import LocalBackupTools
+    from nodeagent.machine.backup.tools import LocalBackupTools
     from nodeagent.machine.host_wrappers import without_sd_notify
     from nodeagent.machine.local_host import local_host
 
@@ -277,9 +277,9 @@ def _candidate_paths(arguments: argparse.Namespace) -> list[Path]:
 
 def _open_backup(arguments: argparse.Namespace, path: Path, into: Path | None = None) -> Backup:
     """Open a backup with the keys of --secrets, or else with this server's own."""
-    from nodeagent.machine.backup.snapshots_and_shell_commands import LocalBackupTools
+    from nodeagent.machine.backup.tools import LocalBackupTools
     from nodeagent.machine.linux.files import LocalFiles
-    from nodeagent.machine.pki.keys_and_certificates import LocalPki
+    from nodeagent.machine.pki.local_pki import LocalPki
     from nodeagent.shared.backups import contents
     from nodeagent.spec.cluster_secrets import has_cluster_key, load
 
@@ -295,9 +295,9 @@ def _open_backup(arguments: argparse.Namespace, path: Path, into: Path | None = 
 
 def open_restore_source(path: Path, cluster: str, secrets_file: Path | None) -> RestoreSource:
     """Open the backup that a cluster is to be restored from, and describe it on stderr."""
-    from nodeagent.machine.backup.snapshots_and_shell_commands import LocalBackupTools
+    from nodeagent.machine.backup.tools import LocalBackupTools
     from nodeagent.machine.linux.files import LocalFiles
-    from nodeagent.machine.pki.keys_and_certificates import LocalPki
+    from nodeagent.machine.pki.local_pki import LocalPki
     from nodeagent.shared.backups.check_before_restore import open_local_file
     from nodeagent.shared.reports import backup_description
 

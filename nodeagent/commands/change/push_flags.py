@@ -61,7 +61,7 @@ def run(arguments: argparse.Namespace) -> int:
 def make_pusher(cluster: RemoteCluster) -> Pusher:
     from nodeagent.commands.arguments.validate_spec import check_strictly
     from nodeagent.laptop.push.push import Pusher
-    from nodeagent.machine.pki.keys_and_certificates import LocalPki
+    from nodeagent.machine.pki.local_pki import LocalPki
 
     return Pusher(cluster, LocalPki(), check_strictly)
 
@@ -70,7 +70,7 @@ def _release_reader(named_file: Path | None) -> Callable[[str], Release]:
     """Return a function that describes the release for a kind of processor."""
     from nodeagent.laptop.push.plan import Release
     from nodeagent.machine.network.http_download import WebFetcher
-    from nodeagent.machine.release.inspect_file import release_identity
+    from nodeagent.machine.release.release_file import release_identity
 
     find_file = release_finder(named_file)
 

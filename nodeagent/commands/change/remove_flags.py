@@ -11,7 +11,7 @@ from nodeagent.commands.arguments.common_flags import PLAN_HELP
 from nodeagent.commands.change.push_flags import make_pusher
 from nodeagent.commands.verb_parser import add_verb
 from nodeagent.core.errors import Exit
-from nodeagent.machine.terminal.confirm import confirm
+from nodeagent.machine.terminal import confirm
 
 
 def add_to(verbs: Any) -> None:

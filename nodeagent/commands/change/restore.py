@@ -19,7 +19,7 @@ from nodeagent.commands.arguments.node_or_cluster import (
 from nodeagent.commands.messages import say, say_on_stderr
 from nodeagent.commands.verb_parser import add_verb
 from nodeagent.core.errors import Exit, RefusedError, UsageError
-from nodeagent.machine.terminal.confirm import can_ask, confirm
+from nodeagent.machine.terminal import can_ask, confirm
 
 if TYPE_CHECKING:
     from nodeagent.laptop.bootstrap.bootstrap import BootstrapRequest
@@ -133,7 +133,7 @@ def _check_subject(arguments: argparse.Namespace, what: str, selection: Selectio
 
 
 def _relay(arguments: argparse.Namespace, selection: Selection) -> int:
-    from nodeagent.laptop import restore
+    from nodeagent.laptop import restore as laptop_restore
 
     _check_subject(arguments, arguments.what, selection)
     words = selection.words
@@ -143,7 +143,7 @@ def _relay(arguments: argparse.Namespace, selection: Selection) -> int:
     words += [f"--{flag}" for flag in ("empty", "plan", "list", "json") if getattr(arguments, flag)]
     words += [arguments.what] if arguments.what else []
     answers = sys.stdin.buffer if can_ask() and not arguments.yes else None
-    return restore.relay(open_cluster(Path(arguments.directory)), words, answers)
+    return laptop_restore.relay(open_cluster(Path(arguments.directory)), words, answers)
 
 
 def _run_here(arguments: argparse.Namespace, selection: Selection) -> int:
@@ -228,7 +228,7 @@ def make_cluster_restore(
     """Return the restore of a whole cluster, with real adapters; `bootstrap --restore` is one."""
     from nodeagent.commands.create.bootstrap_flags import make_bootstrap
     from nodeagent.laptop.restore import ClusterRestore
-    from nodeagent.machine.backup.snapshots_and_shell_commands import LocalBackupTools
+    from nodeagent.machine.backup.tools import LocalBackupTools
 
     values = {"--machines": arguments.machines or directory.machines_file, "--file": file}
     values |= {"--servers": arguments.servers, "--program": arguments.program}

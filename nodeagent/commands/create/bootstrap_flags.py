@@ -139,7 +139,7 @@ def make_bootstrap(path: Path, say: Callable[[str], None] = say) -> Bootstrap:
     from nodeagent.machine.clock import SystemClock
     from nodeagent.machine.linux.files import LocalFiles
     from nodeagent.machine.network.http_download import WebFetcher
-    from nodeagent.machine.pki.keys_and_certificates import LocalPki
+    from nodeagent.machine.pki.local_pki import LocalPki
     from nodeagent.machine.ssh.client import SshClient
 
     directory = ClusterDirectory(path, LocalFiles())

@@ -127,7 +127,7 @@ def _warn_of_roles(targets: Sequence[Target]) -> None:
 
 
 def _validate_file(file: Path, arguments: argparse.Namespace) -> None:
-    from nodeagent.machine.terminal import input_file
+    from nodeagent.machine import input_file
     from nodeagent.spec import spec
 
     try:
@@ -203,7 +203,7 @@ def _load_cluster_file(file: Path) -> Cluster:
 
 def _can_be_read_again(file: Path) -> bool:
     """Whether this is a regular file, and not standard input or a pipe."""
-    from nodeagent.machine.terminal import input_file
+    from nodeagent.machine import input_file
 
     return file != input_file.STANDARD_INPUT and file.is_file()
 

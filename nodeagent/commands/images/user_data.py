@@ -125,7 +125,7 @@ def merger_for(own_file: Path | None) -> Merge:
     if own_file is None:
         return lambda ours: ours
     from nodeagent.laptop.user_data import merge_user_data
-    from nodeagent.machine.terminal import input_file
+    from nodeagent.machine import input_file
 
     own = merge_user_data.read_own(own_file)
     own_name = input_file.display_name(own_file)
@@ -205,7 +205,7 @@ def write_files_for_all_roles(
     from nodeagent.laptop.directory import write_keys_and_user_data
     from nodeagent.machine.clock import SystemClock
     from nodeagent.machine.linux.files import LocalFiles
-    from nodeagent.machine.pki.keys_and_certificates import LocalPki
+    from nodeagent.machine.pki.local_pki import LocalPki
 
     files = LocalFiles()
     pki = LocalPki()
@@ -244,7 +244,7 @@ def print_for_role(
     if secrets_file is not None or keys is not None:
         from nodeagent.machine.clock import SystemClock
         from nodeagent.machine.linux.files import LocalFiles
-        from nodeagent.machine.pki.keys_and_certificates import LocalPki
+        from nodeagent.machine.pki.local_pki import LocalPki
         from nodeagent.spec import cluster_secrets
         from nodeagent.spec.cluster_secrets import load
 

@@ -84,7 +84,7 @@ def read_digest(path: Path) -> BaselineDigest:
     """Read a file that `--digest` printed; raises UsageError if it is unreadable or invalid."""
     from nodeagent.core import file_limits
     from nodeagent.diagnose.baseline.digest_for_peers import BaselineDigest
-    from nodeagent.machine.terminal import input_file
+    from nodeagent.machine import input_file
     from nodeagent.spec import document
 
     try:

@@ -223,7 +223,7 @@ def _collect_and_judge(
     Return the last facts, their verdict, that on the service, and how many seconds they took. While
     it waits, each new verdict is a line on standard error.
     """
-    from nodeagent.machine.probes.probe_container import ContainerProbe
+    from nodeagent.machine.probes.container import ContainerProbe
 
     # Before the other imports, which take about as long as the container.
     container_probe = None if arguments.facts else ContainerProbe()
@@ -300,7 +300,7 @@ def _print_verdict(
     arguments: argparse.Namespace, facts: Facts, verdict: Verdict, took_s: float
 ) -> None:
     from nodeagent.core import wrap_text
-    from nodeagent.machine.terminal.screen import has_colours
+    from nodeagent.machine.terminal import has_colours
     from nodeagent.shared.reports import diagnose_report
 
     if arguments.json:

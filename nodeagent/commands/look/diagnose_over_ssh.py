@@ -148,7 +148,7 @@ def _attempts(arguments: argparse.Namespace, cluster: RemoteCluster) -> Iterator
 
 def _terminal() -> Terminal:
     from nodeagent.core.wrap_text import columns, fix_columns
-    from nodeagent.machine.terminal.screen import has_colours
+    from nodeagent.machine.terminal import has_colours
     from nodeagent.shared.reports.diagnose_report import Paint, Terminal
 
     return Terminal(columns(), Paint(is_on=has_colours()), fix_columns())

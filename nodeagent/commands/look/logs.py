@@ -20,7 +20,7 @@ from nodeagent.core.control_characters import one_line, sanitize
 from nodeagent.core.errors import Exit, HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.redaction import redact
-from nodeagent.machine.process.output_lines import Event
+from nodeagent.machine.process.command_output import Event
 
 UNITS = {"agent": paths.AGENT_UNIT, "consul": paths.CONSUL_UNIT, "docker": paths.ENGINE_UNIT}
 DEFAULT_LINES = 30

@@ -24,7 +24,7 @@ from nodeagent.core.errors import Exit, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 
 if TYPE_CHECKING:
-    from nodeagent.machine.terminal.screen import Screen
+    from nodeagent.machine.terminal import Screen
 
 POLL_S = 0.1  # of the status file, by `--wait` and `--watch`
 CLUSTER_POLL_S = 1.0  # of Consul
@@ -112,7 +112,7 @@ def run(arguments: argparse.Namespace) -> int:
 def _screen_for(arguments: argparse.Namespace) -> contextlib.AbstractContextManager[Screen | None]:
     """Return the whole terminal for `--watch`, or None where text is printed line by line."""
     if arguments.watch and not arguments.json:
-        from nodeagent.machine.terminal.screen import Screen, supports_escape_sequences
+        from nodeagent.machine.terminal import Screen, supports_escape_sequences
 
         if supports_escape_sequences():
             return Screen()

@@ -82,7 +82,7 @@ def run_consul(arguments: argparse.Namespace) -> int:
     Raises HostError when the token cannot be read or the command cannot be started.
     """
     require_root("consul")
-    from nodeagent.machine.docker.dockerd_command_line import CONSUL_TOKEN_VARIABLE
+    from nodeagent.machine.docker.dockerd import CONSUL_TOKEN_VARIABLE
     from nodeagent.machine.linux.files import LocalFiles
 
     command = [str(paths.CONSUL_BINARY)]

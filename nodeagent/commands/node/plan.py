@@ -66,10 +66,10 @@ def show_plans(spec_path: Path, *, is_json: bool) -> Exit:
 
 def _query_plans(spec_path: Path) -> list[JsonObject]:
     """Return each step's plan, if possible from the running agent, which is quicker."""
-    from nodeagent.machine.process import steps_socket
+    from nodeagent.machine.process import threads
 
     plans: list[JsonObject] = []
-    if spec_path == paths.SPEC and steps_socket.query(paths.PLAN_SOCKET, plans.append):
+    if spec_path == paths.SPEC and threads.query_socket(paths.PLAN_SOCKET, plans.append):
         return plans
     from nodeagent.agent.answer_plan_and_diagnose import report_plans
 

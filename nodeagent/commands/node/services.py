@@ -19,7 +19,7 @@ from nodeagent.core import port_numbers, wrap_text
 from nodeagent.core.control_characters import one_line_each
 from nodeagent.core.errors import Exit, HostError
 from nodeagent.core.json_text import nested_object
-from nodeagent.machine.consul.reserved_service_names import RESERVED_SERVICE_NAMES
+from nodeagent.machine.model import RESERVED_SERVICE_NAMES
 from nodeagent.shared.reports.node_status import SCHEMA_VERSION, STATE_SYMBOLS
 
 if TYPE_CHECKING:

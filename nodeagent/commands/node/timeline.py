@@ -52,7 +52,7 @@ def run(arguments: argparse.Namespace) -> int:
     from nodeagent.commands.node import timeline_chart
     from nodeagent.core import wrap_text
     from nodeagent.machine.linux.files import LocalFiles
-    from nodeagent.machine.terminal.screen import has_colours
+    from nodeagent.machine.terminal import has_colours
     from nodeagent.shared.reports import node_status
     from nodeagent.shared.reports.diagnose_report import Paint
 

@@ -15,7 +15,7 @@ from nodeagent.commands.require_root_or_linux import require_root
 from nodeagent.commands.verb_parser import add_verb
 from nodeagent.core import paths
 from nodeagent.core.errors import Exit, UsageError
-from nodeagent.machine.terminal.confirm import confirm
+from nodeagent.machine.terminal import confirm
 
 if TYPE_CHECKING:
     from nodeagent.machine.protocols import Host
@@ -80,7 +80,7 @@ def run_new(arguments: argparse.Namespace) -> int:
     from nodeagent.commands.images.user_data import warn_if_output_is_readable
     from nodeagent.machine.clock import SystemClock
     from nodeagent.machine.linux.files import LocalFiles
-    from nodeagent.machine.pki.keys_and_certificates import LocalPki
+    from nodeagent.machine.pki.local_pki import LocalPki
     from nodeagent.spec import cluster_secrets
 
     files = LocalFiles()

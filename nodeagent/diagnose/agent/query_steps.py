@@ -8,7 +8,7 @@ from nodeagent.core import paths
 
 if TYPE_CHECKING:
     from nodeagent.machine.model import JsonObject
-    from nodeagent.machine.process.steps_socket import StepCallback
+    from nodeagent.machine.process.threads import StepCallback
 
 
 def query_step_states(report: StepCallback) -> None:
@@ -17,7 +17,7 @@ def query_step_states(report: StepCallback) -> None:
     The running agent is queried first, which is quicker. If its answer is incomplete, this process
     observes the steps itself.
     """
-    from nodeagent.machine.process import steps_socket
+    from nodeagent.machine.process import threads
 
     reported: set[str] = set()
 
@@ -26,7 +26,7 @@ def query_step_states(report: StepCallback) -> None:
             reported.add(step["name"])
             report(step)
 
-    if not steps_socket.query(paths.STEPS_SOCKET, report_once):
+    if not threads.query_socket(paths.STEPS_SOCKET, report_once):
         from nodeagent.agent.answer_plan_and_diagnose import observe_step_states
 
         observe_step_states(report_once)

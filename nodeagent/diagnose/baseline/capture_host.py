@@ -14,7 +14,7 @@ from nodeagent.core.errors import HostError
 from nodeagent.diagnose.baseline.compare_snapshots import ENGINE_BRIDGE, Item, Items
 from nodeagent.diagnose.collect import Context
 from nodeagent.diagnose.engine.find_data_root import data_root
-from nodeagent.machine.linux import cgroups
+from nodeagent.machine.linux import proc
 
 MAX_ITEMS = 2000  # of one subject: a router has a million routes
 _CONTAINER_INTERFACE = re.compile(r"\b(veth[0-9a-f]+|vx-\w+|ov-\w+)\b")
@@ -176,7 +176,7 @@ def ports(context: Context) -> Items:
         if protocol == "udp" and int(endpoint.rpartition(":")[2]) >= _FIRST_EPHEMERAL_PORT:
             continue
         own_cgroups = context.read_text(f"/proc/{process[2]}/cgroup")
-        unit = cgroups.own_service(own_cgroups, below="/system.slice/")
+        unit = proc.own_service(own_cgroups, below="/system.slice/")
         holder = unit or process[2]
         if not holder.startswith("nodeagent"):
             program = f"{process[1]} of {holder}" if unit else process[1]

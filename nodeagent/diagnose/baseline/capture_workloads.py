@@ -12,8 +12,7 @@ from nodeagent.diagnose.collect import Context
 from nodeagent.diagnose.engine.containers import read_containers
 from nodeagent.diagnose.engine.query import query_engine
 from nodeagent.machine.swarm.nodes import SwarmNode
-from nodeagent.machine.swarm.services import SwarmService
-from nodeagent.machine.swarm.task_template import TaskTemplate
+from nodeagent.machine.swarm.services import SwarmService, TaskTemplate
 
 _NODE_MAINTENANCE = "_node_maintenance"
 _SERVICE_MAINTENANCE = "_service_maintenance:"

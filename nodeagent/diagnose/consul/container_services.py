@@ -11,8 +11,8 @@ from nodeagent.diagnose.collect import Context, FactSource
 from nodeagent.diagnose.consul.findings import REQUIRES_LEADER, evidence_lines
 from nodeagent.diagnose.consul.read_api import CONSUL_QUORUM
 from nodeagent.diagnose.engine.find_data_root import data_root
-from nodeagent.machine.consul.reserved_service_names import CONTAINER_ID_PREFIX
-from nodeagent.machine.docker.published_ports_from_disk import CONFIG_FILE, parse_container
+from nodeagent.machine.docker.containers import CONFIG_FILE, parse_container
+from nodeagent.machine.model import CONTAINER_ID_PREFIX
 from nodeagent.machine.probes.protocol import PROBE_LABEL
 from nodeagent.shared.findings import Facts, Finding, post_startup_check, warning
 

@@ -11,7 +11,7 @@ from nodeagent.diagnose.agent.step_findings import step_findings, wake_agent_com
 from nodeagent.diagnose.consul.findings import REQUIRES_LEADER
 from nodeagent.diagnose.consul.read_api import CONSUL_QUORUM
 from nodeagent.diagnose.network.ports_taken_or_exposed import LISTENERS
-from nodeagent.machine.consul.reserved_service_names import SERVICE_ID_PREFIX
+from nodeagent.machine.model import SERVICE_ID_PREFIX
 from nodeagent.shared.findings import Facts, Finding, post_startup_check, warning
 
 

@@ -20,7 +20,7 @@ from nodeagent.diagnose.consul.recent_log_messages import log_evidence, recent_l
 from nodeagent.diagnose.engine.ingress_sandbox import ingress_addresses
 from nodeagent.diagnose.engine.query import try_engine_query
 from nodeagent.diagnose.network.firewall import read_rules
-from nodeagent.machine.consul import log as consul_log
+from nodeagent.machine.consul import responses
 from nodeagent.machine.swarm.services import SwarmService
 from nodeagent.shared.findings import Check, Facts, Finding, failure
 
@@ -66,7 +66,7 @@ def conflicting_ports(facts: Facts) -> list[int]:
     """Return the ports that Consul needs and another program holds, in ascending order."""
     ports: set[int] = set()
     for message in port_conflict_messages(facts):
-        numbers = re.findall(rf":(\d+): bind: {consul_log.ADDRESS_IN_USE}", message)
+        numbers = re.findall(rf":(\d+): bind: {responses.ADDRESS_IN_USE}", message)
         ports.update(map(int, numbers))
     return sorted(ports)
 
@@ -93,7 +93,7 @@ def port_conflict_messages(facts: Facts) -> list[str]:
     has_restarted = bool(status.get("restarts"))
     if is_running and not has_restarted and not is_consul_down(facts):
         return []
-    return recent_log_messages(facts, consul_log.ADDRESS_IN_USE)
+    return recent_log_messages(facts, responses.ADDRESS_IN_USE)
 
 
 def _check_ports(facts: Facts) -> Iterator[Finding]:

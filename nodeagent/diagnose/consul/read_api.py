@@ -18,13 +18,13 @@ from nodeagent.diagnose.collect import Context, FactSource
 from nodeagent.diagnose.consul.query import HTTP, MAX_TEXT, query_consul
 from nodeagent.diagnose.units.journal_and_process_facts import ProcessFacts, read_process
 from nodeagent.machine.consul import responses as consul_responses
-from nodeagent.machine.consul.reserved_service_names import (
+from nodeagent.machine.model import (
     CONTAINER_ID_PREFIX,
     NODE_SERVICE,
+    JsonObject,
     is_node_service_id,
     service_id,
 )
-from nodeagent.machine.model import JsonObject
 from nodeagent.shared.findings import Facts
 
 _LOCAL_ADDRESSES = ("127.0.0.1", "0.0.0.0", "::", "::1")  # a listener on these gets local requests

@@ -16,9 +16,9 @@ from nodeagent.diagnose.collect import Context, FactSource
 from nodeagent.diagnose.common_facts import CLOCK
 from nodeagent.diagnose.consul.read_api import is_consul_down
 from nodeagent.diagnose.consul.read_container_or_unit import CONSUL_STATUS, runs_as_unit
-from nodeagent.machine.consul import log as consul_log
+from nodeagent.machine.consul import responses
 from nodeagent.machine.docker import stored_containers
-from nodeagent.machine.docker.json_file_log import LogRecord, parse_record
+from nodeagent.machine.docker.stored_containers import LogRecord, parse_record
 from nodeagent.shared.findings import Facts
 
 MAX_ENTRIES = 60  # of the log
@@ -29,7 +29,7 @@ RAFT_RETRY_S = 20.0  # Raft retries each other server within this time
 MAX_EXIT_REASON_LENGTH = 200
 
 IPV4_ADDRESS = re.compile(r"(?<![\d.])\d{1,3}(?:\.\d{1,3}){3}(?![\d.])")
-_EXIT_MESSAGE = rf"^==> |Error starting agent|^\* (?!Failed to join)|{consul_log.CRASH_PATTERN}"
+_EXIT_MESSAGE = rf"^==> |Error starting agent|^\* (?!Failed to join)|{responses.CRASH_PATTERN}"
 
 
 class LogEntry(TypedDict):
@@ -85,9 +85,9 @@ def _summarise_log(lines: Iterable[LogRecord], path: str, *, is_up: bool) -> Con
     entries: dict[str, LogEntry] = {}
     logged_at = 0.0
     for logged_at, line in lines:
-        if not consul_log.is_problem(line):
+        if not responses.is_problem(line):
             continue
-        message = consul_log.normalized_message(line)
+        message = responses.normalized_message(line)
         earlier = entries.pop(message, None)  # re-added below, to order the entries by last time
         earlier_times = earlier["times"] if earlier else []
         entries[message] = {

@@ -18,7 +18,7 @@ from nodeagent.diagnose.engine.docker_info import running_options
 from nodeagent.diagnose.engine.findings import BROKEN_WITHOUT_SWARM, RESTART_ENGINE
 from nodeagent.diagnose.engine.journal import engine_log, log_line_time
 from nodeagent.diagnose.engine.read_unit import is_engine_running
-from nodeagent.machine.docker.dockerd_command_line import CONSUL_TOKEN_VARIABLE
+from nodeagent.machine.docker.dockerd import CONSUL_TOKEN_VARIABLE
 from nodeagent.shared.findings import Facts, Finding, failure, post_startup_check
 
 RECENT_STORE_FAILURE_S = 60.0  # an older failure of the cluster store may be over

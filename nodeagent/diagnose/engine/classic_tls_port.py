@@ -17,7 +17,7 @@ from nodeagent.diagnose.engine.findings import (
     RESUME_AND_APPLY,
 )
 from nodeagent.diagnose.engine.read_unit import ENGINE_SERVICE
-from nodeagent.machine.docker.dockerd_command_line import CONSUL_TOKEN_VARIABLE
+from nodeagent.machine.docker.dockerd import CONSUL_TOKEN_VARIABLE
 from nodeagent.machine.model import JsonObject
 from nodeagent.shared.findings import Check, Facts, Finding, failure, post_startup_check
 

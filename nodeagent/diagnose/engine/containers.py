@@ -1,4 +1,4 @@
-"""Reads the Engine's containers from its files, once for all sources, and names them."""
+"""The checks of what the Engine runs: crash loops, leaked ports, big logs, and its own warnings."""
 
 from __future__ import annotations
 

@@ -10,8 +10,8 @@ from nodeagent.agent.steps.swarm.native_or_classic import SWARM_STATE
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.diagnose.collect import Context, FactSource
-from nodeagent.machine.docker.published_ports_from_disk import CONFIG_FILE
-from nodeagent.machine.linux.mount_table import mounted_at_boot, parse_mount_table
+from nodeagent.machine.docker.containers import CONFIG_FILE
+from nodeagent.machine.linux.proc import mounted_at_boot, parse_mount_table
 from nodeagent.machine.model import CommandWord
 from nodeagent.machine.probes.protocol import PROBE_LABEL
 from nodeagent.spec import daemon_json as spec_daemon_json

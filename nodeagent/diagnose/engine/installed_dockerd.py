@@ -11,9 +11,8 @@ from nodeagent.core.redaction import shorten
 from nodeagent.diagnose.collect import Context, FactSource, since_boot_s
 from nodeagent.diagnose.engine.daemon_json.read_file import CLOCK_TOLERANCE_S
 from nodeagent.diagnose.engine.read_unit import show_unit
-from nodeagent.machine.docker import dockerd_command_line
-from nodeagent.machine.docker.dockerd import Dockerd
-from nodeagent.machine.docker.dockerd_command_line import VALIDATE_SINCE, major_minor
+from nodeagent.machine.docker import dockerd
+from nodeagent.machine.docker.dockerd import VALIDATE_SINCE, Dockerd, major_minor
 from nodeagent.shared.findings import Facts
 from nodeagent.spec import daemon_json
 from nodeagent.spec.daemon_json import EngineOptionsRecord
@@ -32,11 +31,11 @@ class DockerdProgram(TypedDict):
 
 
 def _dockerd_program(context: Context) -> DockerdProgram:
-    program = next(filter(context.exists, dockerd_command_line.PROGRAMS), None)
+    program = next(filter(context.exists, dockerd.PROGRAMS), None)
     if program is None:
         return {"version": "", "has_consul": None, "refusal": None}
     output = context.probes.version_output(str(program))
-    version = dockerd_command_line.parse_version_output(output)
+    version = dockerd.parse_version_output(output)
     has_consul = None
     names_store = daemon_json.has_cluster_store(context.read_text(paths.DAEMON_JSON))
     if names_store and not context.is_active(paths.ENGINE_UNIT):
@@ -59,7 +58,7 @@ def _validation_error(context: Context, program: Path, version: str) -> str | No
         return ""
     try:
         command, _, _ = show_unit(context)
-        validation = dockerd_command_line.validate_command(program, command, paths.DAEMON_JSON)
+        validation = dockerd.validate_command(program, command, paths.DAEMON_JSON)
         context.probes.run(*validation)
     except HostError as error:
         if error.__cause__:  # it could not be run, or did not answer in time

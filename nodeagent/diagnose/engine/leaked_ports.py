@@ -11,7 +11,7 @@ from nodeagent.diagnose.engine.find_data_root import DATA_ROOT
 from nodeagent.diagnose.engine.findings import REQUIRES_SOCKET
 from nodeagent.diagnose.engine.ingress_sandbox import ingress_addresses
 from nodeagent.diagnose.engine.query import query_engine
-from nodeagent.machine.docker.dockerd_command_line import NETWORK_DB
+from nodeagent.machine.docker.dockerd import NETWORK_DB
 from nodeagent.shared.findings import Check, Facts, Finding, warning
 
 # A line of `ps` with the seconds for which a docker-proxy has run, its protocol, its port, and the

@@ -9,7 +9,7 @@ from nodeagent.core.redaction import redact_options
 from nodeagent.diagnose.collect import Context, FactSource, since_boot_s
 from nodeagent.diagnose.common_facts import CLOCK, UNITS
 from nodeagent.machine.model import CommandWord
-from nodeagent.machine.systemd.unit_properties import PROPERTIES, parse_exec_start, parse_properties
+from nodeagent.machine.systemd import PROPERTIES, parse_exec_start, parse_properties
 from nodeagent.shared.findings import Facts
 from nodeagent.spec import daemon_json
 

@@ -19,7 +19,7 @@ from nodeagent.diagnose.engine.installed_dockerd import (
     installed_version_number,
 )
 from nodeagent.diagnose.engine.journal import search_exit_log
-from nodeagent.machine.docker.oldest_supported_engine import MIN_ENGINE_VERSION
+from nodeagent.machine.docker.dockerd import MIN_ENGINE_VERSION
 from nodeagent.shared.findings import Check, Facts, Finding, failure, note
 from nodeagent.spec import start_failures
 from nodeagent.spec.daemon_json import CLUSTER_STORE_REMOVED_IN

@@ -10,7 +10,7 @@ from typing import TypedDict
 from nodeagent.agent.steps.node import enable_memory_cgroup
 from nodeagent.diagnose.agent.step_findings import find_step, step_findings
 from nodeagent.diagnose.collect import Context, FactSource
-from nodeagent.machine.linux.mount_table import parse_mount_table
+from nodeagent.machine.linux.proc import parse_mount_table
 from nodeagent.shared.findings import Check, Facts, Finding, failure
 
 MODULES = ("overlay", "vxlan", "bridge", "br_netfilter", "veth")

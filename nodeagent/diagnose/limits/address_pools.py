@@ -18,7 +18,7 @@ from nodeagent.diagnose.engine.query import try_engine_query
 from nodeagent.diagnose.limits import proc_counters
 from nodeagent.diagnose.limits.kinds_and_thresholds import Usage, is_near
 from nodeagent.diagnose.limits.log_errors import find_error
-from nodeagent.machine.linux.routes import ROUTE_TABLE, Route, parse_routes
+from nodeagent.machine.linux.proc_net import ROUTE_TABLE, Route, parse_routes
 
 # The Engine's libnetwork/ipamutils/utils.go
 DEFAULT_POOLS = (

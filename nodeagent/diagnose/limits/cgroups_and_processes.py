@@ -15,7 +15,7 @@ from nodeagent.diagnose.host.memory import read_oom_kills
 from nodeagent.diagnose.limits import proc_counters
 from nodeagent.diagnose.limits.kinds_and_thresholds import LIMITS, Owner, Usage, is_near
 from nodeagent.diagnose.limits.log_errors import find_error
-from nodeagent.machine.linux.cgroups import paths_by_controller
+from nodeagent.machine.linux.proc import paths_by_controller
 
 CGROUPS = "/sys/fs/cgroup"
 UNLIMITED_BYTES = 1 << 60  # cgroup v1 writes a number near 2**63 for no limit

@@ -15,8 +15,8 @@ from nodeagent.diagnose.engine.containers import read_containers
 from nodeagent.diagnose.limits import proc_counters
 from nodeagent.diagnose.limits.kinds_and_thresholds import LIMITS, NAMESPACES, Usage, is_near
 from nodeagent.diagnose.limits.log_errors import find_error
-from nodeagent.machine.linux.mount_table import parse_mount_table
-from nodeagent.machine.linux.sockets import parse_sockets
+from nodeagent.machine.linux.proc import parse_mount_table
+from nodeagent.machine.linux.proc_net import parse_sockets
 
 MAX_DESCRIPTORS = 5000  # of one process, whose links are read
 CONNTRACK_SAMPLE_BYTES = 1 << 20

@@ -20,9 +20,8 @@ from nodeagent.diagnose.engine.containers import (
 )
 from nodeagent.diagnose.engine.read_container_logs import read_log_tails, written_at
 from nodeagent.diagnose.limits.kinds_and_thresholds import LIMITS, RECENT_S
-from nodeagent.machine.docker.json_file_log import parse_record
-from nodeagent.machine.docker.published_ports_from_disk import CONFIG_FILE
-from nodeagent.machine.docker.stored_containers import StoredContainer
+from nodeagent.machine.docker.containers import CONFIG_FILE
+from nodeagent.machine.docker.stored_containers import StoredContainer, parse_record
 
 DAEMONS = (
     paths.ENGINE_UNIT,

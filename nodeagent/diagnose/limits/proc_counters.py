@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Mapping
 from nodeagent.core.errors import HostError
 from nodeagent.diagnose.collect import Context
 from nodeagent.diagnose.engine.containers import container_title, read_containers
-from nodeagent.machine.linux import cgroups
+from nodeagent.machine.linux import proc
 
 MAX_TABLE_BYTES = 32 << 20  # of a list of mounts, maps, watches or sockets
 MAX_COUNTING_S = 0.3  # for one pass through all processes
@@ -82,8 +82,8 @@ def describe_holders(context: Context, counts: Mapping[int, int]) -> list[str]:
     for pid, held in Counter(counts).most_common(1000):
         program = read(context, f"/proc/{pid}/comm").strip() or f"process {pid}"
         own_cgroups = read(context, f"/proc/{pid}/cgroup")
-        ids = [each for each in cgroups.container_ids(own_cgroups) if each in containers]
-        owner = container_title(containers[ids[0]]) if ids else cgroups.innermost_unit(own_cgroups)
+        ids = [each for each in proc.container_ids(own_cgroups) if each in containers]
+        owner = container_title(containers[ids[0]]) if ids else proc.innermost_unit(own_cgroups)
         if owner:
             program += f" in {owner}"
         totals[program] += held

@@ -14,7 +14,7 @@ from nodeagent.diagnose.limits import proc_counters
 from nodeagent.diagnose.limits.kinds_and_thresholds import Usage, is_near
 from nodeagent.diagnose.limits.log_errors import find_error
 from nodeagent.machine.docker.stored_containers import StoredContainer
-from nodeagent.machine.linux.mount_table import parse_mount_table
+from nodeagent.machine.linux.proc import parse_mount_table
 from nodeagent.machine.probes.protocol import Space
 
 SHM = "/dev/shm"

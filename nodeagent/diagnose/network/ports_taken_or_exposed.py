@@ -18,7 +18,7 @@ from nodeagent.diagnose.network.cluster_address import (
     interface_addresses,
 )
 from nodeagent.diagnose.run_checks_and_find_cause import BROKEN_WITHOUT_CLUSTER
-from nodeagent.machine.linux import cgroups
+from nodeagent.machine.linux import proc
 from nodeagent.shared.findings import Check, Facts, Finding, failure, warning
 
 # The ports whose listeners are reported; docs/security.md has more on the cluster's own ports.
@@ -69,7 +69,7 @@ def _port_listeners(context: Context) -> list[PortListener]:
     listeners = []
     for listener in context.probes.listeners():
         if listener["port"] in PORTS:
-            unit = cgroups.own_service(context.read_text(f"/proc/{listener['pid']}/cgroup"))
+            unit = proc.own_service(context.read_text(f"/proc/{listener['pid']}/cgroup"))
             listeners.append(cast(PortListener, {**listener, "unit": unit}))
     return listeners
 

@@ -19,7 +19,7 @@ from nodeagent.diagnose.network.cluster_address import (
 from nodeagent.diagnose.network.dns_servers import RESOLVER
 from nodeagent.diagnose.network.node_reachability import PEERS, peer_addresses
 from nodeagent.diagnose.run_checks_and_find_cause import BROKEN_WITHOUT_CLUSTER
-from nodeagent.machine.linux.routes import ROUTE_TABLE, parse_routes
+from nodeagent.machine.linux.proc_net import ROUTE_TABLE, parse_routes
 from nodeagent.shared.findings import Facts, Finding, failure, post_startup_check, warning
 
 USE_OTHER_SUBNET = "that network has to be created again, with a --subnet that nothing else uses"

@@ -9,14 +9,14 @@ from collections.abc import Iterator
 
 from nodeagent.agent.features.service_failures.swarm_lookup import Swarm
 from nodeagent.diagnose.service_failures.failure_types import Obstacle, join_names
-from nodeagent.machine.swarm.constraints import (
+from nodeagent.machine.swarm.nodes import (
     ENGINE_LABELS,
     NODE_LABELS,
     Constraint,
+    SwarmNode,
     attributes,
     parse_constraints,
 )
-from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService
 from nodeagent.shared.backups import holds
 from nodeagent.shared.disruption.mounts_that_count_as_data import local_mounts

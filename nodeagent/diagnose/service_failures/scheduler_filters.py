@@ -19,10 +19,8 @@ from nodeagent.diagnose.service_failures.failure_types import (
     on_server,
 )
 from nodeagent.diagnose.service_failures.placement_constraints import unmet_constraints
-from nodeagent.machine.swarm.constraints import meets_constraints
-from nodeagent.machine.swarm.nodes import SwarmNode
-from nodeagent.machine.swarm.services import Port, SwarmService, SwarmTask
-from nodeagent.machine.swarm.task_template import Platform, Resources
+from nodeagent.machine.swarm.nodes import SwarmNode, meets_constraints
+from nodeagent.machine.swarm.services import Platform, Port, Resources, SwarmService, SwarmTask
 from nodeagent.shared.findings import Advice
 from nodeagent.shared.records.drain_records import CORDON_LABEL
 

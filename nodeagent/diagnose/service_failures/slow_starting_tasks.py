@@ -12,11 +12,12 @@ from nodeagent.core.json_text import nested_object
 from nodeagent.core.quantities import format_duration
 from nodeagent.diagnose.service_failures.failure_types import Explanation, on_node, on_server
 from nodeagent.machine.model import JsonObject
-from nodeagent.machine.swarm.services import SwarmService, SwarmTask
-from nodeagent.machine.swarm.task_template import (
+from nodeagent.machine.swarm.services import (
     DEFAULT_HEALTH_INTERVAL_S,
     DEFAULT_HEALTH_RETRIES,
     DEFAULT_HEALTH_TIMEOUT_S,
+    SwarmService,
+    SwarmTask,
 )
 
 ALLOCATE_S = 20.0  # the allocator takes milliseconds, but needs a leader

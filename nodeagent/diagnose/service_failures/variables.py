@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from nodeagent.core.redaction import is_secret_name
 from nodeagent.diagnose.service_failures.failed_task.add_mount_details import innermost_target
-from nodeagent.machine.swarm.task_template import SECRETS_DIRECTORY
+from nodeagent.machine.swarm.services import SECRETS_DIRECTORY
 
 _PLACEHOLDER = r"\$\{[A-Z_][A-Z\d_]*(?::?[-?][^}]*)?\}"
 _NAME_OF_A_VALUE = r"(?!.*FILE).*(HOST|HOSTNAME|PORT|URL|USER|USERNAME|PASS|PASSWORD|TOKEN)"

@@ -20,7 +20,7 @@ from nodeagent.diagnose.engine.findings import REQUIRES_ENGINE
 from nodeagent.diagnose.engine.query import query_engine
 from nodeagent.diagnose.swarm.nodes_down import SWARM_NODES
 from nodeagent.diagnose.swarm.overlay_ping import NAMESPACES
-from nodeagent.machine.swarm.overlay_fdb import parse_endpoints
+from nodeagent.machine.swarm.overlay import parse_endpoints
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask
 from nodeagent.shared.findings import Facts, Finding, failure, join_first, post_startup_check
 

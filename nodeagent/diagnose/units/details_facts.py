@@ -21,7 +21,7 @@ from nodeagent.diagnose.collect import (
     since_boot_s,
 )
 from nodeagent.diagnose.timeouts import SLOW_TIMEOUT_S
-from nodeagent.machine.systemd.show_output import parse_show
+from nodeagent.machine.systemd import parse_show
 
 RECENT_CHANGE_S = 60.0  # a unit that has run for longer has stopped failing
 MAX_UNITS = 40  # where the search along dependencies ends

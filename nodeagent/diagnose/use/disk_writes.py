@@ -24,7 +24,7 @@ from nodeagent.diagnose.use.probes_since_baseline import (
     run_due_probes,
 )
 from nodeagent.machine.docker.stored_containers import StoredContainer
-from nodeagent.machine.linux.mount_table import mounted_at_boot
+from nodeagent.machine.linux.proc import mounted_at_boot
 from nodeagent.machine.probes.protocol import WriteTarget
 from nodeagent.shared.findings import Facts, Finding, failure, post_startup_check
 

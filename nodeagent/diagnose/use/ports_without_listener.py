@@ -15,9 +15,9 @@ from nodeagent.diagnose.collect import Context, FactSource, parse_json_object
 from nodeagent.diagnose.engine.containers import container_directory, running_containers
 from nodeagent.diagnose.engine.findings import REQUIRES_ENGINE
 from nodeagent.diagnose.engine.query import try_engine_query
-from nodeagent.machine.docker.published_ports_from_disk import CONFIG_FILE
+from nodeagent.machine.docker.containers import CONFIG_FILE
 from nodeagent.machine.docker.stored_containers import StoredContainer
-from nodeagent.machine.linux.sockets import LISTENING_STATES, Socket, parse_sockets
+from nodeagent.machine.linux.proc_net import LISTENING_STATES, Socket, parse_sockets
 from nodeagent.machine.model import JsonObject
 from nodeagent.shared.findings import (
     Facts,

@@ -33,7 +33,7 @@ from nodeagent.laptop.timeouts_and_retries import COMMAND_TIMEOUT_S
 from nodeagent.laptop.user_data import cloud_config
 from nodeagent.laptop.user_data.cloud_config import StagedFile
 from nodeagent.machine.swarm.nodes import SwarmNode
-from nodeagent.machine.terminal.confirm import confirm
+from nodeagent.machine.terminal import confirm
 from nodeagent.shared import swarm_nodes
 from nodeagent.shared.records.adoption import Adoption
 from nodeagent.spec import spec

@@ -13,9 +13,8 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.port_numbers import DNS_ADDRESS
 from nodeagent.laptop.adoption.inspect_machine import SwarmMachineFacts
 from nodeagent.laptop.machine_lists.machine_list import Target
-from nodeagent.machine.docker.dockerd_command_line import major_minor
-from nodeagent.machine.docker.oldest_supported_engine import MIN_ENGINE_VERSION
-from nodeagent.machine.release.supported_pythons_and_processors import MIN_PYTHON, MIN_PYTHON_TEXT
+from nodeagent.machine.docker.dockerd import MIN_ENGINE_VERSION, major_minor
+from nodeagent.machine.release.release_file import MIN_PYTHON, MIN_PYTHON_TEXT
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.spec import daemon_json
 from nodeagent.spec.keys import MAX_SERVERS, Cluster

@@ -17,10 +17,8 @@ from nodeagent.core.errors import RefusedError
 from nodeagent.laptop.bootstrap.machine_facts import FactsByName, MachineFacts, top_level_value
 from nodeagent.laptop.machine_lists.machine_list import Target
 from nodeagent.laptop.user_data.apt_packages import ENGINE_PACKAGE
-from nodeagent.machine.docker.dockerd_command_line import major_minor
-from nodeagent.machine.docker.oldest_supported_engine import MIN_ENGINE_VERSION
-from nodeagent.machine.release.inspect_file import release_processor
-from nodeagent.machine.release.supported_pythons_and_processors import MIN_PYTHON, MIN_PYTHON_TEXT
+from nodeagent.machine.docker.dockerd import MIN_ENGINE_VERSION, major_minor
+from nodeagent.machine.release.release_file import MIN_PYTHON, MIN_PYTHON_TEXT, release_processor
 from nodeagent.spec.keys import Cluster
 from nodeagent.spec.value_types import NODE_NAME_PATTERN
 

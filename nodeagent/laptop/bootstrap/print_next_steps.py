@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from nodeagent.laptop.directory.cluster_directory import ClusterDirectory
-from nodeagent.machine.docker import client_context
+from nodeagent.machine.docker import context
 from nodeagent.machine.ssh.login import DEFAULT_USER, Login
 
 
@@ -28,5 +28,5 @@ def print_docker_context(name: str, login: Login, say: Callable[[str], None]) ->
         say(f"Docker's client does not use sudo, so {login.user} has to be allowed to use Docker:")
         say(f"  {login.command_line(f'usermod -aG docker {login.user}')}")
     say(f"For Docker's client on this computer, log in once ({login.command_line()}), then:")
-    verb = "create" if client_context.context_host(name) is None else "update"
+    verb = "create" if context.context_host(name) is None else "update"
     say(f"  docker context {verb} {name} --docker host={login.url}")

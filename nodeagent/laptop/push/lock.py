@@ -1,9 +1,4 @@
-"""Lets only one command at a time change a cluster's nodes, as Terraform's state lock does.
-
-The lock is flock(1) on a file of each server, held by an SSH session. It ends with that session: at
-once if the command is killed, and after `EXPIRY_S` if its computer sleeps or loses its network. So
-nobody ever has to unlock it. It needs neither Consul nor a certain release on the servers.
-"""
+"""Keeps pushes from undoing each other: by a lock on the servers, and by a serial."""
 
 from __future__ import annotations
 

@@ -34,7 +34,7 @@ from nodeagent.laptop.user_data import cloud_config
 from nodeagent.laptop.user_data.cloud_config import StagedFile
 from nodeagent.machine import polling
 from nodeagent.machine.protocols import Clock, RemoteShell
-from nodeagent.machine.ssh.host_keys import HostKeyMismatch
+from nodeagent.machine.ssh.client import HostKeyMismatch
 from nodeagent.machine.ssh.login import RemoteResult
 from nodeagent.spec.spec import Role
 

@@ -150,7 +150,7 @@ def read_bootstrap_script() -> str:
 
 def _knocking_script(cluster: Cluster, role: Role, secrets_json: Secret) -> str:
     """Return SCRIPT for a machine that has to knock at the servers; it has the gossip key in it."""
-    from nodeagent.machine.pki.keys_and_certificates import LocalPki
+    from nodeagent.machine.pki.local_pki import LocalPki
 
     pki = LocalPki()
     node_secrets = cluster_secrets.parse(secrets_json.reveal(), "secrets.json", role, pki)

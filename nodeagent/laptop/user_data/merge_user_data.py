@@ -23,7 +23,7 @@ import yaml
 from nodeagent.core import file_limits, paths
 from nodeagent.core.errors import Problem, SpecError
 from nodeagent.laptop.user_data import cloud_config
-from nodeagent.machine.terminal import input_file
+from nodeagent.machine import input_file
 from nodeagent.spec import document
 
 # cloud-init's module `scripts_user` runs the files of this directory in the order of their names,

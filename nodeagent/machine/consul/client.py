@@ -2,8 +2,8 @@
 
 `LocalConsul` implements the protocol `ConsulAgent` (machine/consul/protocol.py), which documents
 its methods. Every request goes through `_call`, which chooses the token, sets the timeout, and
-converts errors to HostError. sdk.py sets up the library, services.py converts
-services, and machine/consul/responses.py parses the responses that `diagnose` reads, too.
+converts errors to HostError. sdk.py sets up the library, @@services.py converts services, and
+machine/consul/responses.py parses the responses that `diagnose` reads, too.
 
 tests/contract/test_consul.py runs the same tests on a real Consul and on the fake.
 """
@@ -14,26 +14,21 @@ import base64
 import contextlib
 import functools
 import http.client
+import re
 import socket
 import threading
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from nodeagent.core import json_text, paths, port_numbers
 from nodeagent.core.errors import AccessDenied, HostError, NoAnswer, Secret
+from nodeagent.core.json_text import nested_object
 from nodeagent.machine.consul import responses as consul_responses
 from nodeagent.machine.consul.protocol import KeysCallback
-from nodeagent.machine.consul.reserved_service_names import is_node_service_id
-from nodeagent.machine.consul.services import (
-    nodes_with_service,
-    parse_service,
-    register_arguments,
-    registered_containers,
-    services_by_node,
-)
 from nodeagent.machine.model import (
+    DEFINITION_DIGEST_KEY,
     ConsulSelf,
     Entries,
     Entry,
@@ -48,18 +43,16 @@ from nodeagent.machine.model import (
     RegisteredContainer,
     Service,
     Token,
+    is_node_service_id,
+    is_published_port_id,
+    service_id,
 )
-from nodeagent.machine.network.api_error_types import (
-    NOT_CONSUL,
-    REQUEST_ERRORS,
-    ApiError,
-    error_status,
-)
-from nodeagent.machine.process.helper_process import OutOfProcess
-from nodeagent.machine.process.startup_warmup import PKI_PROCESS
+from nodeagent.machine.network.api_errors import NOT_CONSUL, REQUEST_ERRORS, ApiError, error_status
+from nodeagent.machine.process.helper_process import PKI_PROCESS, OutOfProcess
 
 if TYPE_CHECKING:
     from nodeagent.machine.consul.sdk import ConsulClient, ConsulConnections
+
 
 TIMEOUT_S = 10  # above the 7 s for which Consul itself holds a request while it has no leader
 # A leaving server serves requests for another 5 s, then waits up to 15 s for its removal from Raft
@@ -244,7 +237,7 @@ class LocalConsul:
 
     def passing_nodes(self, service: str) -> frozenset[str]:
         instances = self._health_entries(service, only_passing=True)
-        return nodes_with_service(instances, service)
+        return _nodes_with_service(instances, service)
 
     def instances(self, service: str) -> Mapping[str, bool]:
         instances = self._health_entries(service)
@@ -432,7 +425,7 @@ class LocalConsul:
     def register(self, service: Service) -> None:
         self._check_outputs.pop(service.id, None)
         with self._call(f"register {service.name} in") as client:
-            client.agent.service.register(**register_arguments(service))
+            client.agent.service.register(**_register_arguments(service))
 
     def deregister(self, service_id: str) -> None:
         try:
@@ -467,7 +460,7 @@ class LocalConsul:
         with self._call("list the containers' services in") as client:
             entries = client.agent.services()
             checks = client.agent.checks()
-        return registered_containers(entries, checks)
+        return _registered_containers(entries, checks)
 
     def register_container(self, definition: JsonObject) -> None:
         """Send the definition as it is: py-consul's call takes only the fields that it knows."""
@@ -631,3 +624,94 @@ def _txn_operation(op: Op) -> JsonObject:
     if op.session:
         operation["Session"] = op.session
     return operation
+
+
+# -- Converts this node's services to Consul's registrations, and parses Consul's lists of services.
+#
+# The services step compares the registered services with the desired ones, including their checks.
+# Consul does not return how a check was defined, so the definition is stored in the service's meta,
+# under CHECK_META_KEY.
+
+CHECK_META_KEY = "nodeagent-check"
+
+
+def _register_arguments(service: Service) -> JsonObject:
+    """Return the arguments of py-consul's `agent.service.register` for a service and its check.
+
+    The check starts as passing, because the step registers a service once its port is in use.
+    """
+    if service.tcp:
+        definition = f"tcp {service.tcp}"
+        check = {"TCP": service.tcp, "Interval": "10s", "Timeout": "5s"}
+    else:
+        definition = f"ttl {service.ttl_s}"
+        check = {"TTL": f"{service.ttl_s}s"}
+    return {
+        "name": service.name,
+        "service_id": service.id,
+        "port": service.port,
+        "tags": list(service.tags),
+        "meta": {**service.meta, CHECK_META_KEY: definition},
+        "check": {"Status": "passing", **check},
+    }
+
+
+def parse_service(entry: JsonObject) -> Service:
+    """Parse one entry of `GET /v1/agent/services`.
+
+    Its meta may contain anything, because root on any worker can register services. An invalid
+    check definition counts as no check.
+    """
+    meta = dict(nested_object(entry, "Meta"))
+    kind, _, value = meta.pop(CHECK_META_KEY, "").partition(" ")
+    is_ttl = kind == "ttl" and re.fullmatch("[0-9]{1,6}", value)
+    return Service(
+        name=entry["Service"],
+        port=entry.get("Port", 0),
+        tags=tuple(entry.get("Tags") or ()),
+        meta=meta,
+        tcp=value if kind == "tcp" else "",
+        ttl_s=int(value) if is_ttl else 0,
+    )
+
+
+def services_by_node(entries: Iterable[JsonObject], name: str) -> dict[str, Service]:
+    """Parse `GET /v1/catalog/service/NAME`, where the same fields have other names.
+
+    Only the service that a node's own nodeagent registers is returned. Others can register more of
+    the same name on that node, under other ids.
+    """
+    services = {}
+    for entry in entries:
+        if entry["ServiceID"] == service_id(name):
+            services[entry["Node"]] = parse_service(
+                {
+                    "Service": entry["ServiceName"],
+                    "Port": entry["ServicePort"],
+                    "Tags": entry["ServiceTags"],
+                    "Meta": entry["ServiceMeta"],
+                }
+            )
+    return services
+
+
+def _nodes_with_service(instances: Iterable[JsonObject], name: str) -> frozenset[str]:
+    """Return the nodes whose own service of this name is in `GET /v1/health/service/NAME`."""
+    nodes = set()
+    for instance in instances:
+        if instance["Service"]["ID"] == service_id(name):
+            nodes.add(instance["Node"]["Node"])
+    return frozenset(nodes)
+
+
+def _registered_containers(
+    entries: JsonObject, checks: JsonObject
+) -> dict[str, RegisteredContainer]:
+    """Parse the containers' services in `GET /v1/agent/services` and `GET /v1/agent/checks`."""
+    critical = {check["ServiceID"] for check in checks.values() if check["Status"] == "critical"}
+    services = {}
+    for id_, entry in entries.items():
+        if is_published_port_id(id_):
+            digest = nested_object(entry, "Meta").get(DEFINITION_DIGEST_KEY, "")
+            services[id_] = RegisteredContainer(digest, id_ in critical)
+    return services

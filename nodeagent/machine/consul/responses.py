@@ -1,18 +1,21 @@
 """Parses the responses of a Consul agent: its ports, index page, members and Raft state.
 
-The adapter (`client.py`) and the facts of `diagnose` both read Consul's responses with
-these functions. Nothing in this module makes a request.
+The adapter (`client.py`) and the facts of `diagnose` both read Consul's responses with these
+functions. Nothing in this module makes a request.
 """
 
 from __future__ import annotations
 
+import http.client
 import re
-from collections.abc import Iterable
+import socket
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from nodeagent.core import port_numbers
 from nodeagent.core.json_text import nested_object
 from nodeagent.machine.model import JsonObject, Member
+from nodeagent.machine.network.api_errors import NotConsulError
 
 # How Consul reports a node whose gossip is encrypted with a key that is not in its keyring.
 WRONG_GOSSIP_KEY = "keys could decrypt"
@@ -110,3 +113,103 @@ def majority(voters: int) -> int:
     It applies to Consul's servers and to the managers of a native Swarm, which each run Raft.
     """
     return voters // 2 + 1
+
+
+# -- Parses the lines of Consul's log, and finds those that report a problem.
+#
+# Most lines have a time, a level and a message: `2026-11-24T02:32:40.123Z [WARN] agent: …`. What
+# Consul prints before its logger starts, and when it exits, has no time and no level: `==> ` begins
+# a message for the operator, `* ` begins one of several errors below it, and a crash is in Go's own
+# format.
+
+CRASH_PATTERN = r"^panic|^fatal error|^unexpected fault"
+ADDRESS_IN_USE = "address already in use"  # follows the port that another program has bound
+
+# Errors with which Consul exits only for a damaged Raft database: its own messages, and the first
+# line of a crash in bolt.
+_DAMAGED_DATABASE = re.compile(
+    r"start Raft: .*(invalid database|checksum error|corrupt)|^panic: .*(page|bolt|freelist)"
+    r"|^fatal error: fault"
+)
+_FIRST_LINE = "==> Starting Consul agent"  # of each run
+
+_LINE_WITH_LEVEL = re.compile(
+    r"^\s*\d{4}-\d\d-\d\dT[\d:.+-]+Z? \[(?P<level>[A-Z]+)\]\s+(?P<message>.*)"
+)
+_PROBLEM_WITHOUT_LEVEL = re.compile(rf"^==> |^\s*\* |{CRASH_PATTERN}")
+# What Consul logs at every start of a healthy node, and when it shuts down.
+_NOISE = re.compile(
+    r"skipping file /|BootstrapExpect is set to 1|bootstrap = true: do not|agent\.http: Request "
+    r"error|==> (Starting|Log data|Consul agent running|Joining|Gracefully|Caught|Newer)|Deprecat"
+)
+_MAX_MESSAGE_CHARACTERS = 300
+
+
+def is_problem(line: str) -> bool:
+    """Whether a line is a warning, an error or a crash, and not one that healthy nodes log too."""
+    if _NOISE.search(line):
+        return False
+    match = _LINE_WITH_LEVEL.match(line)
+    if match:
+        return match["level"] not in ("INFO", "DEBUG", "TRACE")
+    return bool(_PROBLEM_WITHOUT_LEVEL.match(line))
+
+
+def normalized_message(line: str) -> str:
+    """Return a line without its times and source ports, so that repeated messages are equal."""
+    match = _LINE_WITH_LEVEL.match(line)
+    message = match["message"] if match else line.strip()
+    message = re.sub(r"(from=[\d.]+):\d+", r"\1", message)
+    message = re.sub(r": current time \S+ is (after|before) \S+", "", message)
+    return message[:_MAX_MESSAGE_CHARACTERS]
+
+
+def database_damage(lines: Sequence[str]) -> str:
+    """Return the message with which the last run in a log reports a damaged database; else ""."""
+    damage = ""
+    for line in lines:
+        message = normalized_message(line)
+        if message.startswith(_FIRST_LINE):
+            damage = ""
+        elif _DAMAGED_DATABASE.search(message):
+            damage = message
+    return damage
+
+
+def exit_reason(lines: Sequence[str]) -> str:
+    """Return the line that says why Consul exited, given the last lines that it wrote."""
+    errors = [line for line in lines if re.match(r"\*|==> (Error|error|failed)|panic", line)]
+    if errors:
+        return errors[-1]
+    return lines[-1] if lines else "its log is empty"
+
+
+# -- Makes sure that it is Consul at the other end of a connection, before a token is sent over it.
+#
+# A Swarm service that publishes port 8500 receives what is sent to that port, and would get this
+# node's tokens.
+
+_MAX_PAGE_BYTES = 1 << 16  # Consul's root page is one line
+
+
+def verify_is_consul(connection: socket.socket) -> None:
+    """Request the root page; raises NotConsulError, or the error of a connection that fails."""
+    try:
+        page = _read_root_page(connection)
+    except http.client.HTTPException as error:
+        if isinstance(error, OSError):  # the other end has closed the connection
+            raise
+        page = ""
+    if not is_consul_page(page):
+        raise NotConsulError
+
+
+def _read_root_page(connection: socket.socket) -> str:
+    """Return the body of `GET /`; "" if it is too long to be Consul's."""
+    connection.sendall(b"GET / HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n")
+    with http.client.HTTPResponse(connection, method="GET") as response:
+        response.begin()
+        page = response.read(_MAX_PAGE_BYTES)
+        if not response.isclosed():  # the next response would begin with the rest of this one
+            return ""
+    return page.decode("latin-1")

@@ -2,9 +2,9 @@
 
 It changes these defaults of the library:
 
-- No token is sent over a connection before the other end has proved to be Consul (root_page.py).
+- No token is sent over a connection before the other end has proved to be Consul (responses.py).
 - The token is a header of every request. Several of the library's calls send none.
-- The variables CONSUL_HTTP_* and those of `requests` are ignored (http_session_for_sdks.py).
+- The variables CONSUL_HTTP_* and those of `requests` are ignored (machine/network/http_session.py).
 - An error status raises ApiError. The library returns False for a 404, and drops the status of
   other errors. Only a GET of something that does not exist returns None.
 - JSON that is nested too deeply does not make the whole response unreadable.
@@ -27,9 +27,9 @@ import urllib3
 from consul.callback import CB
 
 from nodeagent.core import json_text
-from nodeagent.machine.consul.root_page import verify_is_consul
-from nodeagent.machine.network.api_error_types import ApiError
-from nodeagent.machine.network.http_session_for_sdks import PoolSession
+from nodeagent.machine.consul.responses import verify_is_consul
+from nodeagent.machine.network.api_errors import ApiError
+from nodeagent.machine.network.http_session import PoolSession
 
 _MAX_IDLE_CONNECTIONS = 10  # more than the agent has threads
 _MAX_CLIENTS = 8  # one for each token and timeout in use

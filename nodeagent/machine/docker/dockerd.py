@@ -1,7 +1,7 @@
 """Inspects the dockerd executable and has it validate options, without touching the running daemon.
 
 It implements `EngineProgram` of machine/docker/protocols.py. The facts about dockerd that other
-code needs, too, are in machine/docker/dockerd_command_line.py.
+code needs, too, are in @@machine/docker/dockerd_command_line.py.
 """
 
 from __future__ import annotations
@@ -15,11 +15,15 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
 
+from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.machine.docker import dockerd_command_line
+from nodeagent.machine.docker.client import EngineSocket
+from nodeagent.machine.linux import mtime_cache
 from nodeagent.machine.model import CommandWord
+from nodeagent.machine.network.api_errors import REQUEST_ERRORS
 from nodeagent.machine.process.subprocesses import run, version_output
+from nodeagent.machine.systemd import SystemdManager
 
 TIMEOUT_S = 10
 NOBODY = 2**31 - 7  # a user that no account and no process has
@@ -45,12 +49,15 @@ class _ProgramFacts:
     has_consul: bool | None = None  # None: not searched for yet
 
 
+PROGRAMS = (Path("/usr/sbin/dockerd"), Path("/usr/bin/dockerd"))  # Debian's package, Docker's own
+
+
 class Dockerd:
     """The program behind docker.service."""
 
     def __init__(
         self,
-        candidates: Sequence[Path] = dockerd_command_line.PROGRAMS,
+        candidates: Sequence[Path] = PROGRAMS,
         version_if_running: Callable[[Path], str] = lambda _: "",
     ) -> None:
         """`version_if_running` may know a program's version without starting it; "" if not."""
@@ -75,7 +82,7 @@ class Dockerd:
             self._facts = _ProgramFacts(program, version)
         if self._facts is None or self._facts.program != program:
             output = version_output(str(program.path))
-            self._facts = _ProgramFacts(program, dockerd_command_line.parse_version_output(output))
+            self._facts = _ProgramFacts(program, parse_version_output(output))
         return self._facts
 
     def version(self) -> str:
@@ -105,11 +112,11 @@ class Dockerd:
         program = self._find_program()
         if program is None:
             return "there is no dockerd"
-        if dockerd_command_line.major_minor(self.version()) < dockerd_command_line.VALIDATE_SINCE:
+        if major_minor(self.version()) < VALIDATE_SINCE:
             flags = [word.text for word in command[1:]]
             return _start_as_nobody(program.path, flags, options)
         try:
-            run(*dockerd_command_line.validate_command(program.path, command, options))
+            run(*validate_command(program.path, command, options))
         except HostError as error:
             if error.__cause__:  # it could not be run, or has timed out
                 raise
@@ -122,7 +129,7 @@ class Dockerd:
         So names of networks that are gone may be among them, which does no harm here.
         """
         try:
-            contents = Path(data_root, dockerd_command_line.NETWORK_DB).read_bytes()
+            contents = Path(data_root, NETWORK_DB).read_bytes()
         except FileNotFoundError:
             return ()
         except OSError as error:
@@ -184,3 +191,102 @@ def _strip_error(line: str, options: Path) -> str:
     """Return dockerd's error message without its standard prefix and the file's path."""
     line = re.sub(r"^(unable to configure the Docker daemon with file \S+: )", "", line)
     return line.replace(str(options), "the file").strip()
+
+
+# -- Where dockerd is installed, how to run it for its version or a validation, and its output.
+#
+# The adapter `dockerd.py` and the facts of `diagnose` both run dockerd, each with its own timeouts.
+# This module has what they share.
+
+# The first version with `--validate`, which checks a file without starting the daemon: moby v23.0.0
+# cmd/dockerd/options.go.
+VALIDATE_SINCE = (23, 0)
+
+# The Engine's network database, relative to its data-root (moby libnetwork).
+NETWORK_DB = Path("network/files/local-kv.db")
+
+# The environment variable with a program's Consul token. dockerd and classic Swarm accept the token
+# in no other way (libkv, consul/api).
+CONSUL_TOKEN_VARIABLE = "CONSUL_HTTP_TOKEN"
+
+# The log lines that report a crash, the more precise pattern first. Go's stack trace follows them.
+CRASH_PATTERNS = (r'level=panic msg="((?:[^"\\]|\\.)*)"', r"^(?:panic|fatal error): (.*)")
+
+
+def last_crash_message(lines: Sequence[str]) -> str:
+    """Return the message of the last crash in dockerd's log; "" if there is none."""
+    for pattern in CRASH_PATTERNS:
+        for line in reversed(lines):
+            crash = re.search(pattern, line)
+            if crash:
+                return crash[1]
+    return ""
+
+
+def major_minor(text: str) -> tuple[int, ...]:
+    """Return (major, minor); a build without a number, such as `dev`, counts as newest."""
+    numbers = re.match(r"([0-9]{1,9})\.([0-9]{1,9})", text)
+    if numbers is None:
+        return (9999, 0)
+    major, minor = numbers.groups()
+    return (int(major), int(minor))
+
+
+def parse_version_output(output: str) -> str:
+    """Return the version in the output of `dockerd --version`, such as `20.10.24+dfsg1`; or ""."""
+    match = re.search(r"version ([^\s,]+)", output)
+    if match is None:
+        return ""
+    return match.group(1)
+
+
+def validate_command(program: Path, command: Sequence[CommandWord], options: Path) -> list[str]:
+    """Return the command that makes dockerd validate a daemon.json and exit.
+
+    `command` is the ExecStart of the Engine's unit. Its flags are passed too, because an option
+    that is set both as a flag and in the file is an error that dockerd finds only if it sees both.
+    """
+    flags = [word.text for word in command[1:]]
+    return [str(program), *flags, "--validate", f"--config-file={options}"]
+
+
+# -- Learns the installed dockerd's version from the running Engine, if that is the same program.
+#
+# `dockerd --version` takes a tenth of a second of processor time, thirty times as much as a
+# request.
+
+RUNNING_VERSION_TIMEOUT_S = 1.0
+
+
+def version_if_running(program: Path) -> str:
+    """Return the Engine's version if it was started from this file as it is now; otherwise ""."""
+    try:
+        return _engine_version() if _is_running(program) else ""
+    except (HostError, OSError, *REQUEST_ERRORS):
+        return ""
+
+
+def _is_running(program: Path) -> bool:
+    """Raises OSError if the Engine's unit is stopped."""
+    started_ns = mtime_cache.invocation_link(paths.ENGINE_UNIT).lstat().st_mtime_ns
+    # A package sets the modification time of its files, but cannot set this one: inode(7).
+    installed_ns = max(program.stat().st_ctime_ns, program.lstat().st_ctime_ns)
+    if installed_ns >= started_ns:
+        return False
+    unit = SystemdManager().unit(paths.ENGINE_UNIT)
+    return unit.is_active and bool(unit.command) and program.samefile(unit.command[0].text)
+
+
+def _engine_version() -> str:
+    """Read the header `Server: Docker/26.1.5 (linux)`; for /version the Engine runs programs."""
+    with EngineSocket(paths.ENGINE_SOCKET).client(RUNNING_VERSION_TIMEOUT_S) as client:
+        response = client.get(f"{client.base_url}/_ping", timeout=RUNNING_VERSION_TIMEOUT_S)
+    server = re.match(r"Docker/([^\s,]+) ", response.headers.get("Server", ""))
+    return server[1] if server else ""
+
+
+# -- The oldest version of the Docker Engine that a node may have.
+
+# The oldest Engine this version is tested with; also the first that knows cgroup v2
+# (https://docs.docker.com/engine/release-notes/20.10/).
+MIN_ENGINE_VERSION = (20, 10)

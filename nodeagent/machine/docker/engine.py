@@ -19,9 +19,9 @@ from typing import TYPE_CHECKING, Any
 from nodeagent.core import json_text, paths, port_numbers
 from nodeagent.core.errors import HostError, NoAnswer, Secret, without_tokens
 from nodeagent.machine.clock import SystemClock
-from nodeagent.machine.docker.client_factory import EngineSocket
-from nodeagent.machine.docker.dockerd_command_line import CONSUL_TOKEN_VARIABLE
-from nodeagent.machine.docker.published_ports_from_disk import RunningContainer, ingress_service
+from nodeagent.machine.docker.client import EngineSocket
+from nodeagent.machine.docker.containers import RunningContainer, ingress_service
+from nodeagent.machine.docker.dockerd import CONSUL_TOKEN_VARIABLE
 from nodeagent.machine.docker.responses import (
     parse_swarm_info,
     parse_swarm_node,
@@ -39,7 +39,7 @@ from nodeagent.machine.model import (
     effective_options,
     short_hostname,
 )
-from nodeagent.machine.network.api_error_types import (
+from nodeagent.machine.network.api_errors import (
     REQUEST_ERRORS,
     SHAPE_ERRORS,
     ApiError,

@@ -1,8 +1,8 @@
 """The protocols of Docker: the user's Engine, the System Engine, dockerd itself, classic Swarm.
 
-A node may have two Engines (docs/classic.md). `engine.py` implements the protocols of both
-with one class, so that they share all handling of the Engine API; each protocol has only what the
-program needs from that Engine. The rules for all protocols are in `protocols.py`.
+A node may have two Engines (docs/classic.md). `engine.py` implements the protocols of both with one
+class, so that they share all handling of the Engine API; each protocol has only what the program
+needs from that Engine. The rules for all protocols are in `protocols.py`.
 
 Methods marked "managers only" raise HostError on a worker, and on a manager whose Swarm has no
 leader.
@@ -10,13 +10,14 @@ leader.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from pathlib import Path
 from threading import Event
 from typing import Any, Protocol
 
 from nodeagent.core.errors import Secret
-from nodeagent.machine.docker.published_ports_from_disk import RunningContainer
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.machine.docker.containers import RunningContainer
 from nodeagent.machine.model import (
     Callback,
     CommandWord,
@@ -251,3 +252,58 @@ class ClassicManager(Protocol):
 
     def merge_gossip(self, address: str, other_address: str) -> None:
         """Make the Engines at these two addresses exchange their lists of gossip members."""
+
+
+# -- The protocol for the images of the user's Engine, and the disk that they are stored on.
+#
+# The rules for all protocols are in `protocols.py`.
+
+
+@frozen_dataclass(kw_only=True)
+class StoredImage:
+    """One image, in the Engine's own image store or in containerd's."""
+
+    id: str  # sha256:…
+    tags: tuple[str, ...] = ()  # REPOSITORY:TAG
+    digests: tuple[str, ...] = ()  # REPOSITORY@sha256:…, in containerd's store also with a tag
+    size_bytes: int = 0  # including the layers that it shares with others
+    built_at: int = 0  # in s since 1970
+    is_pulled: bool = False  # according to the Engine, it came from a registry, not a local build
+    is_in_use: bool = False  # by a container, running or not, or as another image's parent
+    task_names: tuple[str, ...] = ()  # the references by which Swarm tasks' containers use it
+
+    @property
+    def name(self) -> str:
+        """Its name for messages; a digest is shortened to the 12 digits that Docker shows."""
+        name = (*self.tags, *self.digests, self.id)[0]
+        before, algorithm, digits = name.partition("sha256:")
+        return f"{before}{algorithm}{digits[:12]}"
+
+
+@frozen_dataclass(kw_only=True)
+class ImageStore:
+    """The images, their directory, and the free disk space there."""
+
+    directory: Path
+    size_bytes: int
+    free_bytes: int  # without root's reserved blocks, as df(1) and `diagnose` count it
+    images: tuple[StoredImage, ...]
+
+
+class EngineImages(Protocol):
+    """The images of the user's Engine, which has to be running."""
+
+    def store(self, containerd_root: Path, known_ids: Collection[str], /) -> ImageStore:
+        """Describe the images; queries the Engine only after images or containers came or went.
+
+        `containerd_root` is the data directory of the machine's containerd, if the Engine uses
+        that. `is_pulled` costs one request per image, so it may be left False for those whose ids
+        are in `known_ids`.
+        """
+
+    def remove(self, image: StoredImage) -> None:
+        """Remove an image, never by force, unless its tags have changed since it was listed.
+
+        An image that the Engine refuses to remove counts as in use for a while, so that others are
+        removed instead.
+        """

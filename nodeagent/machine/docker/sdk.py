@@ -7,7 +7,7 @@ It changes these defaults of the SDK:
   success when it leaves a Swarm, and does not check the status when it loads an image.
 - ~/.docker/config.json is read only by a pull, for its registry credentials.
 - The variables DOCKER_HOST and the like are ignored, and so are those of `requests`
-  (http_session_for_sdks.py).
+  (machine/network/http_session.py).
 
 Importing the SDK is slow, so other adapters import this module when they first call an Engine.
 """
@@ -27,8 +27,8 @@ from docker.errors import DockerException, StreamParseError
 from docker.transport.unixconn import UnixHTTPConnectionPool
 
 from nodeagent.core import json_text
-from nodeagent.machine.network.api_error_types import ApiError
-from nodeagent.machine.network.http_session_for_sdks import PoolSession, unwrapped_errors
+from nodeagent.machine.network.api_errors import ApiError
+from nodeagent.machine.network.http_session import PoolSession, unwrapped_errors
 
 BASE_URL = "http+docker://localhost"  # what the SDK calls any Unix socket
 

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import contextlib
-from typing import TypedDict
+from typing import NamedTuple, TypedDict
 
 from nodeagent.core import json_text
 from nodeagent.core.json_text import nested_object
-from nodeagent.machine.docker.published_ports_from_disk import CONFIG_FILE
+from nodeagent.machine.docker.containers import CONFIG_FILE
 from nodeagent.machine.docker.timestamps import parse_timestamp
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.probes.protocol import PROBE_LABEL, Probes
@@ -132,3 +132,20 @@ def log_target(driver: str, options: JsonObject) -> list[str]:
     if is_needed and not address.startswith(("udp", "unix")):
         return [driver, address.rpartition("//")[2]]
     return [driver]
+
+
+# -- Parses the files of the log driver json-file.
+
+
+class LogRecord(NamedTuple):
+    at: float  # in s since 1970
+    text: str  # with its newline
+
+
+def parse_record(line: str) -> LogRecord | None:
+    """Return the record in a line; None if the line is cut off, or is of another driver."""
+    try:
+        record = json_text.parse(line)
+        return LogRecord(parse_timestamp(str(record["time"])), str(record["log"]))
+    except (ValueError, KeyError, TypeError):
+        return None

@@ -17,7 +17,7 @@ import urllib3
 
 from nodeagent.core.errors import HostError
 from nodeagent.machine.linux.files import replacing
-from nodeagent.machine.network.http_error_responses import raise_for_status
+from nodeagent.machine.network.http_errors import raise_for_status
 
 CONNECT_TIMEOUT_S = 5
 READ_TIMEOUT_S = 20  # without a single byte

@@ -24,10 +24,10 @@ import psutil
 
 from nodeagent.core import json_text, port_numbers
 from nodeagent.core.errors import HostError, Secret
-from nodeagent.machine.linux.routes import ROUTE_TABLE, parse_routes
+from nodeagent.machine.linux.proc_net import ROUTE_TABLE, parse_routes
 from nodeagent.machine.model import Interface, Listener, Rule, short_hostname
+from nodeagent.machine.process import subprocesses
 from nodeagent.machine.process.subprocesses import run
-from nodeagent.machine.systemd import systemd_run
 
 WATCH_RETRY_S = 5  # before listening again after an error
 STOP_CHECK_INTERVAL_S = 60  # how often a watcher checks whether it has to stop
@@ -142,12 +142,12 @@ class LocalNetwork:
     def kill_connections(self, address: str, port: int) -> None:
         """Run ss(8) in a transient unit, because the agent has no network privileges itself."""
         kill = ("ss", "--kill", "--tcp", "--numeric", "dst", address, "sport", "=", f":{port}")
-        run(*systemd_run.command_line(*kill, options=("--wait", "--pipe")))
+        run(*subprocesses.systemd_run_command(*kill, options=("--wait", "--pipe")))
 
     def show(self, *command: str) -> str:
         """It needs a transient unit, too."""
         options, quiet = ("--wait", "--pipe"), ("LogLevelMax=notice",)
-        return run(*systemd_run.command_line(*command, options=options, properties=quiet))
+        return run(*subprocesses.systemd_run_command(*command, options=options, properties=quiet))
 
     def send_probes(self, address: str, interface: str, peers: Sequence[str], port: int) -> None:
         from nodeagent.machine.network import port_probe

@@ -20,11 +20,11 @@ from nodeagent.core.errors import HostError, NoAnswer
 from nodeagent.core.port_numbers import DNS_ADDRESS
 from nodeagent.machine.linux import mtime_cache
 from nodeagent.machine.linux.mtime_cache import MtimeCache
-from nodeagent.machine.network import dns_by_tcp
 from nodeagent.machine.process.subprocesses import run
 
 if TYPE_CHECKING:
     from dns.resolver import Resolver
+
 
 LIFETIME_S = 3.0  # of one query, over all servers that are tried
 CONSUL = ("127.0.0.1", port_numbers.CONSUL_DNS_PORT)
@@ -104,7 +104,7 @@ def _read_resolved_properties() -> str:
     return run("busctl", "--json=short", "get-property", *_MANAGER, "DNSEx", "Domains")
 
 
-def _query_consul(server: dns_by_tcp.Endpoint, name: str) -> tuple[str, ...]:
+def _query_consul(server: Endpoint, name: str) -> tuple[str, ...]:
     """Return the names of the machines that offer a service.
 
     Raises HostError for an invalid response, and OSError if the connection fails.
@@ -116,7 +116,7 @@ def _query_consul(server: dns_by_tcp.Endpoint, name: str) -> tuple[str, ...]:
 
     try:
         query = dns.message.make_query(name, dns.rdatatype.SRV)
-        wire = dns_by_tcp.query(server, query.to_wire(), LIFETIME_S)
+        wire = query_by_tcp(server, query.to_wire(), LIFETIME_S)
         response = dns.message.from_wire(wire)
     except dns.exception.DNSException as error:
         raise HostError("resolve SRV of", name, error) from error
@@ -206,3 +206,31 @@ def _address_and_port(server: list[Any]) -> tuple[str, int]:
     address = ".".join(str(byte) for byte in server[2])
     port = server[3]
     return address, port
+
+
+# -- Sends and receives DNS messages over TCP, each prefixed with its length (RFC 1035, 4.2.2).
+#
+# dnspython can do that too, but its module for it takes more than a megabyte of memory.
+
+Endpoint = tuple[str, int]  # an address and a port
+
+
+def query_by_tcp(server: Endpoint, message: bytes, timeout_s: float) -> bytes:
+    """Send a query and return the server's response; raises OSError if none arrives."""
+    with socket.create_connection(server, timeout_s) as connection:
+        send_by_tcp(connection, message)
+        return receive_by_tcp(connection)
+
+
+def send_by_tcp(connection: socket.socket, message: bytes) -> None:
+    connection.sendall(struct.pack("!H", len(message)) + message)
+
+
+def receive_by_tcp(connection: socket.socket) -> bytes:
+    """Return the next message; raises OSError if none arrives."""
+    with connection.makefile("rb") as stream:
+        head = stream.read(2)
+        if len(head) < 2:
+            raise ConnectionError("the connection ended before a message came")
+        [size] = struct.unpack("!H", head)
+        return stream.read(size)

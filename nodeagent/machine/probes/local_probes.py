@@ -14,35 +14,40 @@ import contextlib
 import ctypes
 import errno
 import glob as globbing
+import http.client
+import json
 import os
+import re
+import select
 import socket
 import ssl
 import stat as file_modes
 import subprocess
+import sys
 import time
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import astuple
 from typing import Any
+from urllib.parse import quote, urlsplit
 
 from nodeagent.core import json_text
 from nodeagent.core.errors import CommandFailed, CommandTimeout, HostError, without_tokens
 from nodeagent.machine.clock import SystemClock
+from nodeagent.machine.consul.responses import verify_is_consul
 from nodeagent.machine.linux import boltdb
-from nodeagent.machine.network.api_error_types import REQUEST_ERRORS
-from nodeagent.machine.probes import http_get
-from nodeagent.machine.probes.connect_and_command_timeouts import (
+from nodeagent.machine.network.api_errors import REQUEST_ERRORS
+from nodeagent.machine.probes.container import ContainerProbe
+from nodeagent.machine.probes.protocol import (
     COMMAND_TIMEOUT_S,
     NETWORK_TIMEOUT_S,
-    timeout_factor_for_own_wait,
-    timeout_factor_for_pressure,
-)
-from nodeagent.machine.probes.probe_container import ContainerProbe
-from nodeagent.machine.probes.protocol import (
     ContainerRun,
     HttpResponse,
     NetworkSetup,
     Space,
     Stat,
     WriteTarget,
+    timeout_factor_for_own_wait,
+    timeout_factor_for_pressure,
 )
 from nodeagent.machine.process.subprocesses import version_output
 
@@ -174,7 +179,7 @@ class LocalProbes:
     ) -> HttpResponse:
         limit_s = timeout_s * self.timeout_factor
         try:
-            status, response_headers, data = http_get.get(url, headers or {}, limit_s)
+            status, response_headers, data = _http_get(url, headers or {}, limit_s)
         except REQUEST_ERRORS as error:
             # Over TCP it comes from a `prohibit` route or a firewall, which stop root, too.
             if isinstance(error, PermissionError) and url.startswith("unix:"):
@@ -264,12 +269,11 @@ class LocalProbes:
         return probe.result(timeout_s * self.timeout_factor)
 
     def write(self, targets: Sequence[WriteTarget], timeout_s: float = 3.0) -> list[str]:
-        from nodeagent.machine.probes.write_probe import try_writes
 
-        return try_writes(targets, timeout_s * self.timeout_factor)
+        return _try_writes(targets, timeout_s * self.timeout_factor)
 
     def probe_paths(self, setup: NetworkSetup) -> list[str]:
-        from nodeagent.machine.probes.firewall_netns_test import probe_paths
+        from nodeagent.machine.probes.firewall import probe_paths
 
         return probe_paths(setup, self.timeout_factor)
 
@@ -458,3 +462,100 @@ def _distinguished_name(name: Any) -> str:
         kind = attribute.oid._name
         attributes.append(f"{short_forms.get(kind, kind)}={attribute.value!s}")
     return ",".join(attributes)
+
+
+# -- Sends one GET request with Python's http.client, to a Unix socket or over TCP.
+#
+# Checks need the status and the headers of any response, so the calls of the Docker SDK and
+# py-consul are of no use to them. Importing those libraries would take longer than all their
+# requests.
+
+MAX_RESPONSE_BYTES = 4_194_304
+_CONSUL_API_URL = re.compile(r"http://127\.0\.0\.1:\d+/v1/")
+_NOT_QUOTED = "%/?:@!$&'()*+,;="  # RFC 3986: what a path or a query may have, or is quoted already
+
+
+def _http_get(
+    url: str, headers: Mapping[str, str], timeout_s: float
+) -> tuple[int, dict[str, str], bytes]:
+    """Return the status, the headers by their names in lower case, and the body up to its limit.
+
+    The URL is as for `Probes.get`. Raises one of `api_error_types.REQUEST_ERRORS`.
+    """
+    with contextlib.closing(http.client.HTTPConnection("localhost")) as connection:
+        if url.startswith("unix:"):
+            _, socket_path, path = url.split(":", 2)
+            connection.sock = socket.socket(socket.AF_UNIX)
+            connection.sock.settimeout(timeout_s)
+            connection.sock.connect(socket_path)
+        else:
+            parts = urlsplit(url)
+            path = url.removeprefix(f"http://{parts.netloc}")
+            address = (parts.hostname, parts.port or http.client.HTTP_PORT)
+            connection.sock = socket.create_connection(address, timeout_s)
+        if _CONSUL_API_URL.match(url):
+            verify_is_consul(connection.sock)
+        connection.request(
+            "GET", quote(path, _NOT_QUOTED), headers={"Host": "localhost", **headers}
+        )
+        with connection.getresponse() as response:
+            by_name = {name.lower(): value for name, value in response.getheaders()}
+            return response.status, by_name, response.read(MAX_RESPONSE_BYTES)
+
+
+# -- Tests whether directories are writable, with unnamed temporary files that leave no trace.
+#
+# A separate process does the writing: a process that writes to a frozen file system cannot be
+# killed, and that must not keep `diagnose` from exiting.
+
+# It prints one line for each directory: the error, or nothing. For O_TMPFILE, see open(2).
+_PROBE_SCRIPT = """
+import json, os, stat, sys
+os.setgroups(())
+for path, source, uid, gid, is_written in json.loads(sys.argv[1]):
+    try:
+        fd = os.open(path, os.O_PATH)
+        if source and os.stat(source).st_dev != os.fstat(fd).st_dev:
+            raise OSError(0, "the container has another disk there than this machine")
+        os.setegid(gid)
+        os.seteuid(uid)
+        if stat.S_ISSOCK(os.fstat(fd).st_mode):
+            if not os.access(f"/proc/self/fd/{fd}", os.W_OK, effective_ids=True):
+                raise OSError(0, "Permission denied")
+        elif os.path.isdir(fd):
+            flags = os.O_TMPFILE | os.O_WRONLY if is_written else os.O_RDONLY
+            with open(os.open(".", flags, 0o600, dir_fd=fd), "wb", 0) as file:
+                file.write(bytes(4096))
+    except IsADirectoryError:  # it was only to be opened
+        print(flush=True)
+    except OSError as error:
+        print(error.strerror, flush=True)
+    else:
+        print(flush=True)
+    os.seteuid(0)
+"""
+
+
+def _try_writes(directories: Sequence[WriteTarget], timeout_s: float) -> list[str]:
+    """Return the error for each directory, or ""; the list ends at the first one that hangs."""
+    job = json.dumps([astuple(directory) for directory in directories])
+    process = subprocess.Popen(
+        (sys.executable, "-I", "-S", "-c", _PROBE_SCRIPT, job),
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.DEVNULL,
+        bufsize=0,
+    )
+    errors: list[str] = []
+    deadline = time.monotonic() + timeout_s
+    with process.stdout or open("/dev/null", "rb") as output:
+        for _ in directories:
+            if not select.select([output], [], [], max(deadline - time.monotonic(), 0))[0]:
+                process.kill()
+                return [*errors, f"no answer within {timeout_s:g} s"]
+            line = output.readline()
+            if not line:
+                break
+            errors.append(line.decode().strip())
+    process.wait()
+    return errors

@@ -17,17 +17,19 @@ from typing import BinaryIO
 
 from nodeagent.core.errors import HostError
 from nodeagent.machine.linux.files import replacing
-from nodeagent.machine.process.output_lines import Event, Producer
 
 MAX_LINE_BYTES = 2**16  # a longer line is split; journald's own limit is 48 KiB
 MAX_QUEUED_LINES = 1000  # then the commands have to wait for the reader
 CHUNK_BYTES = 2**20
 
+#: A line without its newline. After its last line, each command has an exit code or an error.
+Event = str | int | HostError
+
 _Events = queue.Queue[tuple[str, Event | Exception]]
 
 
 def merge_lines(producers: Mapping[str, Producer]) -> Iterator[tuple[str, Event]]:
-    """Implements `MergeLines` of machine/process/output_lines.py.
+    """Implements `MergeLines` of @@machine/process/output_lines.py.
 
     The threads are daemons, so that a command that never ends does not delay the program's exit.
     """
@@ -107,3 +109,11 @@ def _sha256(path: Path) -> str:
         while chunk := file.read(CHUNK_BYTES):
             digest.update(chunk)
     return digest.hexdigest()
+
+
+# -- The types for reading the output of several commands line by line, as it comes.
+
+#: Runs a command with its output going to this file, and returns its exit code.
+Producer = Callable[[BinaryIO], int]
+#: Runs commands at once, and yields each event with the name of its command.
+MergeLines = Callable[[Mapping[str, Producer]], Iterator[tuple[str, Event]]]

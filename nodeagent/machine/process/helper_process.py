@@ -144,3 +144,16 @@ def _new_process(preload: str) -> subprocess.Popen[bytes]:
     # Reap it as soon as it exits, or it would be a zombie until the next request.
     threading.Thread(target=process.wait, daemon=True).start()
     return process
+
+
+# -- Starts the helper process for cryptography while the agent is still importing its modules.
+#
+# The first round needs it, and it takes 0.1 s to import its libraries.
+
+# All hosts of a process share it.
+PKI_PROCESS = HelperProcess("nodeagent.machine.pki.local_pki")
+
+
+def start_pki_process() -> None:
+    """Start the helper process, without waiting for it."""
+    PKI_PROCESS.start()

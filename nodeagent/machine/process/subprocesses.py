@@ -12,7 +12,7 @@ import os
 import signal
 import subprocess
 import threading
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 
 from nodeagent.core import paths
@@ -112,3 +112,17 @@ def version_output(program: str) -> str:
 @functools.lru_cache(maxsize=4)
 def _cached_version_output(program: str, _mtime_ns: int, _inode: int) -> str:
     return run(program, "--version")
+
+
+# -- Command lines of systemd-run(1), which has the service manager run a command as a transient
+# unit.
+#
+# The command then runs outside the sandbox of the agent's unit, and outlives the calling process.
+
+
+def systemd_run_command(
+    *command: str, options: Iterable[str], properties: Iterable[str] = ()
+) -> list[str]:
+    """Return the words to run; `properties` are the unit's, as NAME=VALUE."""
+    settings = [f"--property={setting}" for setting in properties]
+    return ["systemd-run", "--quiet", "--collect", *options, *settings, *command]

@@ -15,21 +15,24 @@ import contextlib
 import fcntl
 import hashlib
 import importlib.metadata
+import importlib.util
+import logging
 import os
 import re
 import shutil
 import stat
+import subprocess
+import sys
 import tempfile
 import zipfile
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 
 from nodeagent.core.errors import HostError, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.machine.linux.files import replacing
-from nodeagent.machine.release import check_before_start, inspect_file, pip_and_shiv, wheels
-from nodeagent.machine.release.pip_and_shiv import WITHOUT_A_BUILD
-from nodeagent.machine.release.supported_pythons_and_processors import PROCESSORS
+from nodeagent.machine.linux.files import LocalFiles, replacing
+from nodeagent.machine.release import check_before_start, release_file
+from nodeagent.machine.release.release_file import PROCESSORS
 
 RUNNING_PACKAGE = Path(__file__).parents[2]
 # In the cache: a directory for each set of wheels, and one for each package's built files.
@@ -57,7 +60,7 @@ class PackageContents:
         return hashlib.sha256(text.encode("utf-8", "surrogateescape")).hexdigest()
 
     def file_name(self, processor: str) -> str:
-        identity = inspect_file.parse_identity(self.files["__init__.py"].decode("utf-8"))
+        identity = release_file.parse_identity(self.files["__init__.py"].decode("utf-8"))
         assert identity is not None, "the package has a version"
         return f"nodeagent-{identity.version}-{processor}.pyz"
 
@@ -115,10 +118,10 @@ def cached_file(
     """Return the package's file in the cache, built first if it is missing; raises as `build`."""
     _check_processor(processor)
     file = cache / PROGRAMS / package.digest()[:16] / package.file_name(processor)
-    if not inspect_file.is_release(file):
+    if not release_file.is_release(file):
         before_build()
         with _locked_scratch(cache) as scratch:
-            if not inspect_file.is_release(file):  # another run may have built it meanwhile
+            if not release_file.is_release(file):  # another run may have built it meanwhile
                 _build(package, processor, file, cache, scratch)
     return file
 
@@ -163,14 +166,14 @@ def _locked_scratch(cache: Path) -> Iterator[Path]:
 def _build(
     package: PackageContents, processor: str, file: Path, cache: Path, scratch: Path
 ) -> None:
-    pip_and_shiv.check_installed()
+    _check_installed()
     site = scratch / "site-packages"
     wheel_cache = cache / WHEELS
     try:
-        lock = package.files[wheels.LOCK].decode("utf-8")
-        for wheel in wheels.cached_wheels(lock, processor, wheel_cache, scratch):
+        lock = package.files[LOCK].decode("utf-8")
+        for wheel in _cached_wheels(lock, processor, wheel_cache, scratch):
             _unpack(wheel, site)
-    except inspect_file.ZIP_ERRORS as error:  # which include those for invalid metadata
+    except release_file.ZIP_ERRORS as error:  # which include those for invalid metadata
         hint = f"remove {wheel_cache} and try again, {WITHOUT_A_BUILD}"
         raise HostError("read", "a dependency's wheel", error, hint) from error
     _write_package(package, site)
@@ -206,7 +209,7 @@ def pack(site: Path, file: Path, processor: str) -> None:
     options = [f"--site-packages={site}", f"--output-file={uncompressed}"]
     options += ["--entry-point=nodeagent.cli:main", "--uncompressed", "--reproducible"]
     hint = f"try again, {WITHOUT_A_BUILD}"
-    pip_and_shiv.run_tool("shiv", options, site.parent, target=file.name, hint=hint)
+    _run_tool("shiv", options, site.parent, target=file.name, hint=hint)
     main = f"{Path(check_before_start.__file__).read_text('utf-8')}\n\nmain({processor!r})\n"
     with replacing(file) as (temporary, _), temporary.open("wb") as output:
         output.write(b"#!/usr/bin/env python3\n")
@@ -218,3 +221,132 @@ def pack(site: Path, file: Path, processor: str) -> None:
                 new.writestr(entry, data, zipfile.ZIP_DEFLATED)
         output.flush()
         temporary.chmod(0o755)
+
+
+# -- Downloads the wheels that a release's file includes: for Linux, and for each supported Python.
+#
+# Root runs them on every node. So they are those that the package's lock names, and pip refuses a
+# file with another hash. tools/lock_wheels.py writes that lock.
+
+LOCK = "data/wheels.lock"  # in the package
+SOURCE = "source"  # in the lock, in place of a Python: the package has no wheel
+# The oldest C library with a Python 3.10 of its own is Ubuntu 22.04's 2.35.
+MANYLINUX = (*(f"_2_{minor}" for minor in range(34, 4, -1)), "2014", "2010", "1")
+
+
+def _cached_wheels(lock: str, processor: str, cache: Path, scratch: Path) -> list[Path]:
+    """Return the wheels in this text of a lock, those for lower Pythons first.
+
+    They are downloaded once. The caller holds the cache's lock. Raises HostError if pip fails.
+    """
+    by_python: dict[str, list[str]] = {}
+    for line in lock.splitlines():
+        if line.startswith(f"{processor} "):
+            _, python, pin, sha256 = line.split()
+            by_python.setdefault(python, []).append(f"{pin} --hash=sha256:{sha256}")
+    directory = cache / f"{hashlib.sha256(lock.encode()).hexdigest()[:16]}-{processor}"
+    if not directory.exists():
+        files = build_from_source(by_python.pop(SOURCE, []), scratch)
+        for python, requirements in by_python.items():
+            files += download(requirements, python, processor, scratch)
+        complete = scratch / "wheels"
+        complete.mkdir()
+        for file in files:
+            file.replace(complete / file.name)
+        LocalFiles().copy_tree(complete, directory)
+    return sorted(directory.glob("*.whl"))
+
+
+def download(requirements: Sequence[str], python: str, processor: str, scratch: Path) -> list[Path]:
+    command = [
+        "download",
+        "--only-binary=:all:",
+        "--implementation=cp",
+        f"--python-version={python}",
+        f"--abi=cp{python.replace('.', '')}",  # or a free-threaded Python would take its own
+        *(f"--platform=manylinux{each}_{processor}" for each in MANYLINUX),
+    ]
+    return run_pip([*command, "--dest"], requirements, scratch)
+
+
+def build_from_source(requirements: Sequence[str], scratch: Path) -> list[Path]:
+    # Without --use-pep517, the pip of Debian 12 needs the package `wheel`.
+    return run_pip(["wheel", "--use-pep517", "--wheel-dir"], requirements, scratch)
+
+
+def run_pip(command: Sequence[str], requirements: Sequence[str], scratch: Path) -> list[Path]:
+    """Return the files that a command makes, whose last option takes their directory."""
+    if not requirements:
+        return []
+    directory = tempfile.mkdtemp(dir=scratch)
+    file = Path(
+        f"{directory}.txt"
+    )  # pip takes hashes only from a file, and then demands them of all
+    file.write_text("\n".join(requirements), "utf-8")
+    options = ["--no-deps", "--quiet", "--no-input", "--disable-pip-version-check"]
+    _run_tool(
+        "pip",
+        [*command, directory, *options, f"--requirement={file}"],
+        scratch,
+        target="the packages that the machines need",
+        hint=f"check that pip reaches PyPI or your own index, {WITHOUT_A_BUILD}",
+    )
+    return sorted(Path(directory).iterdir())
+
+
+# -- Runs pip and shiv, with which a release's file is built.
+
+log = logging.getLogger(__name__)
+
+#: Dependencies of the wheel that only a build needs. A release's file does not include them.
+BUILD_TOOLS = ("pip", "shiv")
+SOURCE_DATE_EPOCH = "1700000000"  # a date that every zip can hold, and the same in every build
+TIMEOUT_S = 900
+WITHOUT_A_BUILD = "or name the file of a release with --program FILE"
+
+
+def _check_installed() -> None:
+    """Raise HostError if this installation lacks one of BUILD_TOOLS."""
+    missing = [name for name in BUILD_TOOLS if importlib.util.find_spec(name) is None]
+    if missing:
+        cause = f"{sys.executable} has no {', '.join(missing)}"
+        hint = f"install nodeagent again with its dependencies, {WITHOUT_A_BUILD}"
+        raise HostError("build", "the program for the machines", cause, hint)
+
+
+def _run_tool(
+    tool: str, arguments: Sequence[str], scratch: Path, *, target: str, hint: str
+) -> None:
+    """Run a tool with this Python and the user's configuration; raises HostError if it fails.
+
+    It runs in `scratch`, because `python -m` would import from the user's current directory.
+    """
+    operation = f"run {tool} for"
+    try:
+        result = subprocess.run(
+            [sys.executable, "-m", tool, *arguments],
+            cwd=scratch,
+            env={**os.environ, "SOURCE_DATE_EPOCH": SOURCE_DATE_EPOCH},
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+            errors="replace",
+            timeout=TIMEOUT_S,
+            check=False,
+        )
+    except subprocess.TimeoutExpired as error:
+        raise HostError(operation, target, f"no end within {TIMEOUT_S} s", hint) from error
+    except OSError as error:
+        raise HostError(operation, target, error, hint) from error
+    if result.returncode:
+        log.debug("%s printed:\n%s", tool, result.stdout)
+        cause = _last_error(result.stdout) or f"exit status {result.returncode}"
+        raise HostError(operation, target, cause, hint)
+
+
+def _last_error(output: str) -> str:
+    """Return the last line that pip has marked as an error, or else the last line."""
+    lines = output.strip().splitlines()
+    errors = [line.removeprefix("ERROR: ") for line in lines if line.startswith("ERROR: ")]
+    return (errors or lines or [""])[-1]

@@ -4,13 +4,11 @@ from __future__ import annotations
 
 import inspect
 import re
-import shlex
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 
 from nodeagent.core import paths
 from nodeagent.machine.ssh import remote_programs
-from nodeagent.machine.ssh.login import DEFAULT_USER
 
 _OWN_IMPORT = re.compile(r"^from nodeagent\S* import (\([^)]*\)|.*)\n", re.MULTILINE)
 
@@ -24,12 +22,3 @@ def script_for(program: Callable[[], object]) -> str:
     for name in names:
         paths_class += f"    {name} = {str(getattr(paths, name))!r}\n"
     return f"{paths_class}{source}\nprint(json.dumps({program.__name__}()))\n"
-
-
-def remote_command(destination: str, script: str, arguments: Sequence[str]) -> str:
-    """Return the command line for the machine's login shell; all quoting is done here."""
-    if destination.startswith(f"{DEFAULT_USER}@"):
-        return shlex.join(["sh", "-c", script, "sh", *arguments])
-    # sudo's `secure_path` may lack the directory of the command `nodeagent`, as in Debian sid.
-    script = f'PATH="$PATH:/usr/local/bin"; {script}'
-    return shlex.join(["sudo", "-n", "sh", "-c", script, "sh", *arguments])

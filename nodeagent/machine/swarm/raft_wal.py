@@ -29,7 +29,7 @@ from nacl.exceptions import CryptoError
 from nacl.secret import SecretBox
 
 from nodeagent.machine.linux.files import replacing
-from nodeagent.machine.pki.certificate_lifetimes import BACKDATE_S
+from nodeagent.machine.pki.certificate import BACKDATE_S
 from nodeagent.machine.pki.seeds import CURVE
 from nodeagent.machine.swarm import protobuf
 from nodeagent.machine.swarm.raft_store import SwarmStore

@@ -12,9 +12,8 @@ from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.core.json_records import JsonView, flag, mapping, number, text, views
 from nodeagent.machine.docker.engine import JOIN_TIMEOUT_S, DockerDaemon
-from nodeagent.machine.network.api_error_types import ApiError
-from nodeagent.machine.swarm.services import SwarmService
-from nodeagent.machine.swarm.task_template import Mount
+from nodeagent.machine.network.api_errors import ApiError
+from nodeagent.machine.swarm.services import Mount, SwarmService
 
 MAX_OUTPUT_BYTES = 1 << 16  # of a command; one that prints more is printing its dump
 _FRAME_HEADER_BYTES = 8

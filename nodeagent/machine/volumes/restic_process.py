@@ -1,6 +1,6 @@
 """Runs one command of restic, with the files of its credentials in place while it runs.
 
-The owner's computer sends this file to a machine that has nothing but restic (remote_restic.py), so
+The owner's computer sends this file to a machine that has nothing but restic (restic.py), so
 it needs only the standard library.
 """
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from nodeagent.core.errors import RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.machine.backup.protocol import BackupTools
+from nodeagent.machine.backup.tools import BackupTools
 from nodeagent.machine.protocols import Files, Pki
 from nodeagent.shared.backups import contents
 from nodeagent.shared.backups.choice import Selection

@@ -13,8 +13,8 @@ from pathlib import Path
 from nodeagent.core import json_records, json_text
 from nodeagent.core.errors import RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.machine.backup import consul_snapshot
-from nodeagent.machine.backup.protocol import BackupTools
+from nodeagent.machine.backup import file_format
+from nodeagent.machine.backup.tools import BackupTools
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.protocols import Pki
 from nodeagent.machine.swarm.raft_store import SwarmStore
@@ -136,7 +136,7 @@ def _completed(
 ) -> BackupManifest:
     """Return the manifest of an earlier release with what that has only in Consul's keys."""
     keys = KvKeys(f"nodeagent/{manifest.cluster}/")
-    values = consul_snapshot.json_values(snapshot, keys.prefix)
+    values = file_format.snapshot_json_values(snapshot, keys.prefix)
     restored = RestoreRecord.parse(values.get(keys.restored, ""))
     restored_at = restored.at if restored else 0.0
     repositories = [

@@ -5,8 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 
-from nodeagent.machine.swarm.services import SwarmService
-from nodeagent.machine.swarm.task_template import Mount
+from nodeagent.machine.swarm.services import Mount, SwarmService
 from nodeagent.shared.disruption.mounts_that_count_as_data import (
     DISPOSABLE_LABEL,
     NOTHING_SHARED,

@@ -12,8 +12,7 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from nodeagent.core.control_characters import one_line
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.machine.swarm.constraints import meets_constraints
-from nodeagent.machine.swarm.nodes import SwarmNode
+from nodeagent.machine.swarm.nodes import SwarmNode, meets_constraints
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask
 from nodeagent.shared.disruption.mounts_that_count_as_data import (
     NOTHING_SHARED,

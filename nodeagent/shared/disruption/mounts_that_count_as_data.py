@@ -8,10 +8,9 @@ from pathlib import PurePosixPath
 
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.json_text import nested_object
-from nodeagent.machine.linux.mount_table import parse_mount_table
+from nodeagent.machine.linux.proc import parse_mount_table
 from nodeagent.machine.model import JsonObject
-from nodeagent.machine.swarm.services import SwarmService
-from nodeagent.machine.swarm.task_template import Mount
+from nodeagent.machine.swarm.services import Mount, SwarmService
 
 #: A label of a service or of a volume: the owner can do without its data.
 DISPOSABLE_LABEL = "nodeagent.disposable"

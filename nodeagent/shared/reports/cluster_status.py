@@ -21,15 +21,15 @@ from nodeagent.core import paths, port_numbers
 from nodeagent.core.control_characters import one_line, one_line_each
 from nodeagent.core.errors import HostError
 from nodeagent.core.quantities import version_numbers
-from nodeagent.machine.consul.reserved_service_names import (
+from nodeagent.machine.consul.responses import parse_members
+from nodeagent.machine.model import (
     ENGINE_SERVICE,
     MANAGER_SERVICE,
     NODE_SERVICE,
     RESERVED_SERVICE_NAMES,
+    JsonObject,
     service_id,
 )
-from nodeagent.machine.consul.responses import parse_members
-from nodeagent.machine.model import JsonObject
 from nodeagent.machine.probes.protocol import Probes
 from nodeagent.shared.backups import missing_volumes, status_message
 from nodeagent.shared.records.backup_records import BackupSummary

@@ -11,7 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from nodeagent.core import paths
-from nodeagent.machine.consul.reserved_service_names import service_id
+from nodeagent.machine.model import service_id
 from tests.lab.clusters import cluster, five_nodes
 from tests.lab.clusters.cluster import DRIVE_NO_MORE
 from tests.lab.rig.host import Waiting, wait_until

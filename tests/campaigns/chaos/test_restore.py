@@ -15,8 +15,8 @@ from pathlib import Path
 import pytest
 
 from nodeagent.core import paths
-from nodeagent.machine.backup.snapshots_and_shell_commands import LocalBackupTools
-from nodeagent.machine.pki.keys_and_certificates import LocalPki
+from nodeagent.machine.backup.tools import LocalBackupTools
+from nodeagent.machine.pki.local_pki import LocalPki
 from nodeagent.machine.swarm import protobuf
 from nodeagent.shared.backups import contents
 from tests.lab.clusters import cluster, owners_machines

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from nodeagent.machine.release.supported_pythons_and_processors import PROCESSORS, PYTHONS
+from nodeagent.machine.release.release_file import PROCESSORS, PYTHONS
 from tests.lab.clusters import cluster
 
 ELF_MACHINE = {"x86_64": 62, "aarch64": 183}  # elf.h: EM_X86_64, EM_AARCH64

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from nodeagent.machine.release import builder, supported_pythons_and_processors
+from nodeagent.machine.release import builder, release_file
 from tests.lab.clusters.cluster import PROJECT
 from tests.lab.rig import conda
 from tests.lab.rig.host import run
@@ -34,21 +34,21 @@ def resolve(processor: str, python: str) -> list[str]:
     return resolved.stdout.split()
 
 
-@pytest.mark.parametrize("python", supported_pythons_and_processors.PYTHONS)
+@pytest.mark.parametrize("python", release_file.PYTHONS)
 @pytest.mark.parametrize("processor", ["x86_64", "aarch64"])
 def test_all_requirements_have_wheels(processor: str, python: str) -> None:
     names = {pin.partition("==")[0] for pin in resolve(processor, python)}
     assert {"cryptography", "pynacl", "psutil", "pyyaml", "cffi"} <= names
 
 
-@pytest.mark.parametrize("processor", supported_pythons_and_processors.PROCESSORS)
+@pytest.mark.parametrize("processor", release_file.PROCESSORS)
 def test_nodes_get_the_newer_cryptography(processor: str) -> None:
     on_nodes = lock_wheels.requirements_on_nodes(REQUIREMENTS, processor)
     assert [str(each) for each in on_nodes if each.name == "cryptography"] == ["cryptography>=50"]
 
 
 def test_keys_and_certificates_work_with_the_cryptography_of_intel_macs(tmp_path: Path) -> None:
-    pins = resolve("x86_64", supported_pythons_and_processors.PYTHONS[-1])
+    pins = resolve("x86_64", release_file.PYTHONS[-1])
     [pin] = [pin for pin in pins if pin.startswith("cryptography==")]
     install = ("pip", "install", "--quiet", "--no-deps", f"--target={tmp_path}", pin)
     run(sys.executable, "-m", *install, timeout_s=300)

@@ -13,8 +13,7 @@ from nodeagent.machine.docker.responses import (
     parse_swarm_service,
     parse_swarm_task,
 )
-from nodeagent.machine.swarm.constraints import meets_constraints
-from nodeagent.machine.swarm.nodes import SwarmNode
+from nodeagent.machine.swarm.nodes import SwarmNode, meets_constraints
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask
 from nodeagent.shared.disruption import local_data
 from nodeagent.shared.disruption.mounts_that_count_as_data import SharedStorage

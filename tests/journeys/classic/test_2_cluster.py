@@ -6,7 +6,7 @@ import time
 from pathlib import Path
 
 from nodeagent.core import paths, port_numbers
-from nodeagent.machine.pki.keys_and_certificates import LocalPki
+from nodeagent.machine.pki.local_pki import LocalPki
 from nodeagent.spec import cluster_secrets
 from tests.lab.clusters import classic_cluster, cluster
 from tests.lab.clusters.classic_cluster import (

@@ -13,11 +13,7 @@ import yaml
 from nodeagent.agent.step_order import STEPS
 from nodeagent.core import paths
 from nodeagent.core.errors import Exit
-from nodeagent.machine.terminal.screen import (
-    CURSOR_HOME,
-    ENTER_ALTERNATE_SCREEN,
-    LEAVE_ALTERNATE_SCREEN,
-)
+from nodeagent.machine.terminal import CURSOR_HOME, ENTER_ALTERNATE_SCREEN, LEAVE_ALTERNATE_SCREEN
 from tests.lab.clusters import cluster
 from tests.lab.observers.units import engine_pid
 from tests.lab.rig import pages

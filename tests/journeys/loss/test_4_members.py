@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from nodeagent.core import paths
 from nodeagent.core.errors import Exit
-from nodeagent.machine.pki.keys_and_certificates import LocalPki
+from nodeagent.machine.pki.local_pki import LocalPki
 from nodeagent.spec import cluster_secrets
 from tests.journeys.loss import servers_name
 from tests.lab.clusters import cluster

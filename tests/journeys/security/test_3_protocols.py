@@ -20,7 +20,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from nodeagent.machine.pki.keys_and_certificates import LocalPki
+from nodeagent.machine.pki.local_pki import LocalPki
 from tests.lab.clusters import cluster
 from tests.lab.observers.listeners import LISTENERS, listeners
 from tests.lab.observers.secret_searches import (

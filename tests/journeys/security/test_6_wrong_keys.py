@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from nodeagent.core import paths
-from nodeagent.machine.pki.keys_and_certificates import LocalPki
+from nodeagent.machine.pki.local_pki import LocalPki
 from nodeagent.spec import cluster_secrets, spec
 from nodeagent.spec.keys import Cluster
 from tests.lab.clusters import cluster

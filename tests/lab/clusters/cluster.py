@@ -31,7 +31,7 @@ import yaml
 
 from nodeagent.core import paths
 from nodeagent.laptop.user_data import cloud_config
-from nodeagent.machine.pki.keys_and_certificates import LocalPki
+from nodeagent.machine.pki.local_pki import LocalPki
 from nodeagent.spec import cluster_secrets, spec
 from nodeagent.spec.keys import Cluster
 from tests.lab.rig import images

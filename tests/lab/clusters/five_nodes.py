@@ -11,7 +11,7 @@ import json
 import time
 
 from nodeagent.core import paths
-from nodeagent.machine.consul.reserved_service_names import service_id
+from nodeagent.machine.model import service_id
 from tests.lab.clusters import cluster
 from tests.lab.observers.membership import the_one_swarm
 from tests.lab.rig.host import LabError, Waiting, wait_until

@@ -26,9 +26,9 @@ from nodeagent.agent.steps.engine import apply_options as engine
 from nodeagent.agent.steps.engine import engine_state, start_deadline
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError, SpecError
+from nodeagent.machine import systemd
 from nodeagent.machine.local_host import local_host
 from nodeagent.machine.protocols import Host
-from nodeagent.machine.systemd import systemctl
 from nodeagent.spec import spec
 from nodeagent.spec.spec import NodeSpec
 
@@ -102,7 +102,7 @@ def main() -> int:
         print(json.dumps({"refusal": refusal}))
         return 0
     if "DEADLINE_S" in os.environ:
-        start_deadline.START_DEADLINE_S = systemctl.START_TIMEOUT_S = int(os.environ["DEADLINE_S"])
+        start_deadline.START_DEADLINE_S = systemd.START_TIMEOUT_S = int(os.environ["DEADLINE_S"])
     changes: list[str] = []
     changes_left = int(os.environ.get("DIE_AFTER", "-1"))  # until it dies; never if negative
 

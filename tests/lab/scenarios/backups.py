@@ -12,8 +12,8 @@ from typing import Any
 import yaml
 
 from nodeagent.core import paths
-from nodeagent.machine.backup.snapshots_and_shell_commands import LocalBackupTools
-from nodeagent.machine.pki.keys_and_certificates import LocalPki
+from nodeagent.machine.backup.tools import LocalBackupTools
+from nodeagent.machine.pki.local_pki import LocalPki
 from nodeagent.shared.backups import contents
 from tests.lab.clusters import cluster
 from tests.lab.clusters.owners_machines import Site

@@ -6,7 +6,7 @@ import json
 from dataclasses import dataclass
 from pathlib import Path
 
-from nodeagent.machine.backup.snapshots_and_shell_commands import LocalBackupTools
+from nodeagent.machine.backup.tools import LocalBackupTools
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.swarm.raft_store import SwarmStore
 from nodeagent.shared.backups.contents import Backup, BackupManifest

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 
 from nodeagent.core import paths
 from nodeagent.core.errors import Secret
-from nodeagent.machine.pki.keys_and_certificates import LocalPki
+from nodeagent.machine.pki.local_pki import LocalPki
 from nodeagent.spec.cluster_secrets import TokenRequest, request_id
 from tests.lab.clusters import cluster
 from tests.lab.observers.secret_searches import PREFIX, TOKENS, UUID, as_server, ask, store

@@ -15,7 +15,7 @@ import uuid
 from collections.abc import Iterator
 from pathlib import Path
 
-from nodeagent.machine.pki.keys_and_certificates import LocalPki
+from nodeagent.machine.pki.local_pki import LocalPki
 from tests.lab.rig import host, images
 from tests.lab.rig.lab import GATEWAY, Lab, Machine
 

@@ -12,8 +12,7 @@ from nodeagent.agent.features.drain import on_shutdown_or_termination, rebalance
 from nodeagent.agent.features.drain.on_shutdown_or_termination import SHUTDOWN_UNIT, ShutdownDrain
 from nodeagent.agent.leave import leave_cluster
 from nodeagent.core import paths
-from nodeagent.machine.consul.reserved_service_names import NODE_SERVICE, service_id
-from nodeagent.machine.model import Op, Service, TerminationNotice, Unit
+from nodeagent.machine.model import NODE_SERVICE, Op, Service, TerminationNotice, Unit, service_id
 from nodeagent.shared import drain_timeouts
 from nodeagent.shared.records import drain_records
 from nodeagent.shared.records.kv_keys import KvKeys

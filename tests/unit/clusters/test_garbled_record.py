@@ -15,7 +15,7 @@ from nodeagent.agent.converge import cycle as converge_cycle
 from nodeagent.agent.converge.consul_changes import DeleteKeys
 from nodeagent.core import paths
 from nodeagent.machine.consul import responses as consul_responses
-from nodeagent.machine.consul.services import CHECK_META_KEY, services_by_node
+from nodeagent.machine.consul.client import CHECK_META_KEY, services_by_node
 from nodeagent.machine.model import ABSENT, Entry, JsonObject, Member, Service
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.shared.records.kv_keys import KvKeys

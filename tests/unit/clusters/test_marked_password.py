@@ -33,7 +33,7 @@ from nodeagent.diagnose.baseline.digest_for_peers import BaselineDigest
 from nodeagent.diagnose.collect import Context
 from nodeagent.diagnose.engine.query import SOCKET
 from nodeagent.diagnose.service_failures import read_services
-from nodeagent.machine.docker.published_ports_from_disk import ingress_service
+from nodeagent.machine.docker.containers import ingress_service
 from nodeagent.machine.model import JsonObject, Op
 from nodeagent.machine.probes.protocol import HttpResponse
 from nodeagent.machine.swarm.services import SwarmService

@@ -28,7 +28,7 @@ from nodeagent.core import paths
 from nodeagent.core.errors import Exit, HostError, NodeagentError
 from nodeagent.machine.linux.files import LocalFiles
 from nodeagent.machine.model import Unit
-from nodeagent.machine.pki.keys_and_certificates import LocalPki
+from nodeagent.machine.pki.local_pki import LocalPki
 from nodeagent.machine.protocols import Host
 from nodeagent.spec import cluster_secrets
 from tests.unit.agent.reporting.test_status import READY, SCENARIOS, assert_fits

@@ -13,7 +13,7 @@ from nodeagent.commands.messages import say
 from nodeagent.commands.wrap_message import wrap_message
 from nodeagent.core.errors import Exit
 from nodeagent.core.progress import Progress
-from nodeagent.machine.terminal import standard_streams
+from nodeagent.machine import standard_streams
 
 
 class Terminal(io.StringIO):

@@ -9,7 +9,7 @@ import unicodedata
 import pytest
 
 from nodeagent.core.control_characters import sanitize, trusted
-from nodeagent.machine.terminal import standard_streams
+from nodeagent.machine import standard_streams
 
 
 @pytest.mark.parametrize(

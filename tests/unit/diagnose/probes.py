@@ -11,8 +11,8 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from nodeagent.core.errors import HostError
-from nodeagent.machine.probes.connect_and_command_timeouts import COMMAND_TIMEOUT_S
 from nodeagent.machine.probes.protocol import (
+    COMMAND_TIMEOUT_S,
     ContainerRun,
     HttpResponse,
     NetworkSetup,

@@ -105,7 +105,7 @@ def machines(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Machines:
     (tmp_path / "demo/machines.txt").write_text(machine_list.dump(targets))
     monkeypatch.chdir(tmp_path)
     shell = Machines()
-    monkeypatch.setattr("nodeagent.laptop.ssh.remote_verbs.HEAD_START_S", 60)
+    monkeypatch.setattr("nodeagent.laptop.timeouts_and_retries.HEAD_START_S", 60)
     monkeypatch.setattr("nodeagent.core.paths.SPEC", tmp_path / "etc/node.yaml")
     monkeypatch.setattr("nodeagent.machine.ssh.client.SshClient", lambda _known_hosts: shell)
     monkeypatch.setattr("nodeagent.machine.clock.SystemClock", lambda: shell.clock)

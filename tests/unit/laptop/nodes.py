@@ -37,7 +37,7 @@ from nodeagent.laptop.ssh.node_state import spec_digest
 from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
 from nodeagent.laptop.ssh.remote_verbs import RUN_NODEAGENT
 from nodeagent.laptop.user_data import cloud_config
-from nodeagent.machine.ssh.host_keys import HostKeyMismatch
+from nodeagent.machine.ssh.client import HostKeyMismatch
 from nodeagent.machine.ssh.login import RemoteResult
 from nodeagent.spec import cluster_secrets, spec
 from nodeagent.spec.keys import Cluster

@@ -23,7 +23,7 @@ from nodeagent.laptop.ssh import install_and_wait, probe_between_machines
 from nodeagent.laptop.ssh.machine_identity import IDENTITY_SCRIPT
 from nodeagent.laptop.user_data import cloud_config
 from nodeagent.machine.protocols import RemoteSession
-from nodeagent.machine.ssh.host_keys import HostKeyMismatch
+from nodeagent.machine.ssh.client import HostKeyMismatch
 from nodeagent.machine.ssh.login import RemoteResult
 from nodeagent.shared.backups.check_before_restore import RestoreSource
 from nodeagent.spec import cluster_secrets, spec

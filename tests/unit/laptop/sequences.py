@@ -465,11 +465,11 @@ def use_simulated_adapters(monkeypatch: pytest.MonkeyPatch, directory: Path) -> 
     (directory / "demo").mkdir()
     monkeypatch.chdir(directory)
     monkeypatch.setattr("nodeagent.machine.clock.SystemClock", FakeClock)
-    monkeypatch.setattr("nodeagent.machine.pki.keys_and_certificates.LocalPki", lambda: PKI)
+    monkeypatch.setattr("nodeagent.machine.pki.local_pki.LocalPki", lambda: PKI)
     monkeypatch.setattr(
         "nodeagent.commands.arguments.validate_spec.check_strictly", lambda *_: None
     )
-    monkeypatch.setattr("nodeagent.laptop.ssh.remote_verbs.HEAD_START_S", 60)
+    monkeypatch.setattr("nodeagent.laptop.timeouts_and_retries.HEAD_START_S", 60)
     monkeypatch.setattr("concurrent.futures.ThreadPoolExecutor", _InTurn)
     cache_results(monkeypatch, spec, "parse")
     cache_results(monkeypatch, editing, "with_settings")

@@ -16,7 +16,7 @@ from tests.unit.laptop.cluster_model import Node, Service
 from tests.unit.laptop.nodes import Killed, Laptop
 from tests.unit.laptop.sequences import run_verb, use_simulated_adapters
 
-CONTEXT_HOST = "nodeagent.machine.docker.client_context.context_host"
+CONTEXT_HOST = "nodeagent.machine.docker.context.context_host"
 MakeLaptop = Callable[[], Laptop]
 
 

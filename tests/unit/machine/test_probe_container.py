@@ -5,7 +5,7 @@ import threading
 import pytest
 
 from nodeagent.core.errors import HostError
-from nodeagent.machine.probes import probe_container
+from nodeagent.machine.probes import container
 
 
 def test_a_late_answer_of_systemd_is_not_taken_for_a_late_engine(
@@ -18,8 +18,8 @@ def test_a_late_answer_of_systemd_is_not_taken_for_a_late_engine(
         return "ActiveState=inactive"
 
     monkeypatch.setattr("os.geteuid", lambda: 0)
-    monkeypatch.setattr(probe_container, "_describe_engine_unit", describe_late)
-    probe = probe_container.ContainerProbe()
+    monkeypatch.setattr(container, "_describe_engine_unit", describe_late)
+    probe = container.ContainerProbe()
     with pytest.raises(HostError, match="systemd has not said"):
         probe.result(0)
     has_answered.set()

@@ -13,7 +13,7 @@ from nodeagent.agent.steps.members import restore_labels_on_rejoin
 from nodeagent.agent.steps.secrets import acl_policies
 from nodeagent.agent.steps.swarm import native_or_classic
 from nodeagent.laptop.directory.cluster_directory import FILES_WITH_KEYS
-from nodeagent.machine.consul.reserved_service_names import RESERVED_SERVICE_NAMES
+from nodeagent.machine.model import RESERVED_SERVICE_NAMES
 from nodeagent.shared.records import kv_keys, swarm_record
 from tests.lab.observers.listeners import LISTENERS, ON_ALL_NODES
 from tests.unit.fakes import make_spec

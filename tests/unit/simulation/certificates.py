@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 
-from nodeagent.machine.pki.keys_and_certificates import LocalPki
+from nodeagent.machine.pki.local_pki import LocalPki
 from nodeagent.spec import cluster_secrets
 from nodeagent.spec.cluster_secrets import ServerSecrets, WorkerSecrets
 from tests.unit.simulation.clock import NOW

@@ -18,8 +18,9 @@ from nodeagent.agent.steps.secrets.acl_policies import MANAGEMENT_POLICY
 from nodeagent.core import paths, port_numbers
 from nodeagent.core.errors import AccessDenied, HostError, Secret
 from nodeagent.machine.consul.protocol import KeysCallback
-from nodeagent.machine.consul.reserved_service_names import DEFINITION_DIGEST_KEY, SERVICE_ID_PREFIX
 from nodeagent.machine.model import (
+    DEFINITION_DIGEST_KEY,
+    SERVICE_ID_PREFIX,
     ConsulSelf,
     Entry,
     Health,

@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any
 from nodeagent.agent.steps.swarm import native_or_classic
 from nodeagent.core import paths, port_numbers
 from nodeagent.core.errors import HostError, Secret
-from nodeagent.machine.docker import dockerd_command_line
-from nodeagent.machine.docker.published_ports_from_disk import RunningContainer
+from nodeagent.machine.docker import dockerd
+from nodeagent.machine.docker.containers import RunningContainer
 from nodeagent.machine.model import CommandWord, EngineInfo, JsonObject, LogSettings, SwarmInfo
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask
@@ -137,7 +137,7 @@ class FakeEngine:
         configured = json.loads(self.machine.files.read(paths.DAEMON_JSON) or "{}")
         if "cluster-store" not in configured:
             return ""
-        version = dockerd_command_line.major_minor(self.machine.program.installed_version)
+        version = dockerd.major_minor(self.machine.program.installed_version)
         if version >= daemon_json.CLUSTER_STORE_REMOVED_IN:
             return "the 'cluster-store' option has been removed"
         if not self.machine.program.has_consul():

@@ -6,7 +6,7 @@ from collections.abc import Collection
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from nodeagent.machine.docker.image_list_remove_protocol import ImageStore, StoredImage
+from nodeagent.machine.docker.protocols import ImageStore, StoredImage
 
 GB = 10**9
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from nodeagent.machine.docker.published_ports_from_disk import RunningContainer
+from nodeagent.machine.docker.containers import RunningContainer
 from nodeagent.machine.swarm.nodes import SwarmNode
 from tests.unit.simulation.orchestrator import Orchestrator
 

@@ -15,7 +15,7 @@ from nodeagent.laptop.directory.read_cluster_yaml import ClusterYaml
 from nodeagent.laptop.machine_lists import machine_list
 from nodeagent.laptop.user_data import cloud_config, merge_user_data
 from nodeagent.machine.linux import files
-from nodeagent.machine.pki.keys_and_certificates import LocalPki
+from nodeagent.machine.pki.local_pki import LocalPki
 from nodeagent.spec import cluster_secrets, daemon_json, document, spec
 
 Read = Callable[[str], object]

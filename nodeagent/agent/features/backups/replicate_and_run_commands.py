@@ -25,7 +25,7 @@ from nodeagent.agent.features.backups import (
 from nodeagent.core import json_records, paths
 from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.machine.backup.protocol import BackupTools
+from nodeagent.machine.backup.tools import BackupTools
 from nodeagent.machine.model import ABSENT, Entry, Op
 from nodeagent.machine.protocols import Host
 from nodeagent.shared.backups import file_names

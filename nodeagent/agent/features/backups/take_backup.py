@@ -15,7 +15,7 @@ from nodeagent.agent.steps.secrets import acl_tokens
 from nodeagent.agent.steps.swarm import native_or_classic
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError, RefusedError
-from nodeagent.machine.backup.protocol import BackupTools
+from nodeagent.machine.backup.tools import BackupTools
 from nodeagent.machine.model import ABSENT, JsonObject, Member
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.nodes import SwarmNode

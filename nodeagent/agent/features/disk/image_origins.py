@@ -16,7 +16,7 @@ from nodeagent.agent.features.disk import image_ref_hashes
 from nodeagent.agent.features.disk.image_ref_hashes import RefHashes
 from nodeagent.core import json_text, paths
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.machine.docker.image_list_remove_protocol import StoredImage
+from nodeagent.machine.docker.protocols import StoredImage
 
 FILE = paths.STATE / "image-origins.json"
 

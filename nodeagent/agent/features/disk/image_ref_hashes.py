@@ -11,7 +11,7 @@ import hashlib
 import re
 from collections.abc import Iterable
 
-from nodeagent.machine.docker.image_list_remove_protocol import StoredImage
+from nodeagent.machine.docker.protocols import StoredImage
 
 RefHashes = frozenset[str]
 

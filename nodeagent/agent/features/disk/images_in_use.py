@@ -19,7 +19,7 @@ from nodeagent.agent.features.disk.image_ref_hashes import RefHashes, hash_refer
 from nodeagent.agent.features.drain.service_with_tasks import Workload
 from nodeagent.core import json_records
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.machine.docker.image_list_remove_protocol import StoredImage
+from nodeagent.machine.docker.protocols import StoredImage
 from nodeagent.machine.model import Entries, Entry
 from nodeagent.machine.swarm.services import SwarmService
 from nodeagent.shared.records.kv_keys import KvKeys

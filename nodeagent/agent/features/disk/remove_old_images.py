@@ -23,7 +23,7 @@ from nodeagent.agent.features.disk.images_in_use import InUseQuery
 from nodeagent.agent.features.drain import service_with_tasks
 from nodeagent.agent.steps.node import check_data_mounts
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.machine.docker.image_list_remove_protocol import ImageStore, StoredImage
+from nodeagent.machine.docker.protocols import ImageStore, StoredImage
 from nodeagent.machine.model import ABSENT, Entry
 from nodeagent.machine.protocols import Host
 from nodeagent.shared.records.kv_keys import KvKeys

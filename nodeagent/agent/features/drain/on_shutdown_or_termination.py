@@ -21,9 +21,9 @@ from nodeagent.agent.features.drain.request_drain import (
 from nodeagent.core import paths
 from nodeagent.core.errors import Exit, HostError
 from nodeagent.machine.model import TerminationNotice
-from nodeagent.machine.network import retry_backoff
+from nodeagent.machine.network import downloads
 from nodeagent.machine.protocols import Host
-from nodeagent.machine.provider.termination_notices import TerminationNoticePoller
+from nodeagent.machine.provider import TerminationNoticePoller
 from nodeagent.shared.drain_timeouts import (
     GIVE_UP_S,
     SHUTDOWN_MOVE_TIMEOUT_S,
@@ -115,7 +115,7 @@ class ShutdownDrain:
         while self._is_polling_wanted.wait() and not stop.is_set():
             if self.poll_provider():
                 failing_s = 0.0
-            interval_s = max(NOTICE_POLL_S, retry_backoff.wait_s(failing_s))
+            interval_s = max(NOTICE_POLL_S, downloads.wait_s(failing_s))
             failing_s += interval_s
             stop.wait(interval_s)
 

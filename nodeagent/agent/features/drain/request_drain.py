@@ -12,8 +12,7 @@ from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine import local_host, polling
-from nodeagent.machine.consul.reserved_service_names import NODE_SERVICE
-from nodeagent.machine.model import ABSENT, Op, short_hostname
+from nodeagent.machine.model import ABSENT, NODE_SERVICE, Op, short_hostname
 from nodeagent.machine.protocols import Host
 from nodeagent.shared.drain_timeouts import (
     NO_RESPONSE_TIMEOUT_S,

@@ -9,10 +9,8 @@ from nodeagent.agent.features.drain.move_record import MoveRecord
 from nodeagent.agent.features.earlier_releases import legacy_move_label
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import ABSENT, Entries, Entry, JsonObject
-from nodeagent.machine.swarm.constraints import meets_constraints
-from nodeagent.machine.swarm.nodes import SwarmNode
-from nodeagent.machine.swarm.services import SwarmService, SwarmTask
-from nodeagent.machine.swarm.task_template import TaskTemplate
+from nodeagent.machine.swarm.nodes import SwarmNode, meets_constraints
+from nodeagent.machine.swarm.services import SwarmService, SwarmTask, TaskTemplate
 from nodeagent.shared.records.kv_keys import KvKeys
 
 _MAX_ERROR_LENGTH = 160

@@ -34,8 +34,8 @@ from nodeagent.agent.steps.swarm import native_or_classic, overlay_mtu
 from nodeagent.core import json_records, json_text, paths, port_numbers
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import ABSENT, Entries, Unit
+from nodeagent.machine.process import subprocesses
 from nodeagent.machine.protocols import Files, Host
-from nodeagent.machine.systemd import systemd_run
 from nodeagent.shared.records.encryption_records import (
     SENDING_PHASES,
     TunnelReport,
@@ -331,7 +331,7 @@ class RemoveTunnel:
         return f"remove the interface {INTERFACE} and its routing rules"
 
     def apply(self, host: Host) -> None:
-        command = systemd_run.command_line("sh", str(_SCRIPT), "down", options=("--wait",))
+        command = subprocesses.systemd_run_command("sh", str(_SCRIPT), "down", options=("--wait",))
         host.systemd.execute(*command)
 
 

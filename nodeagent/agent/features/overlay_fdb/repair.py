@@ -19,7 +19,7 @@ from dataclasses import dataclass, field
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.machine.protocols import Clock, Files
-from nodeagent.machine.swarm.overlay_fdb import (
+from nodeagent.machine.swarm.overlay import (
     FdbEntry,
     Neighbour,
     OverlayEndpoints,

@@ -23,7 +23,7 @@ from nodeagent.agent.features.service_failures.size_limits import MAX_EXAMINED
 from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.json_text import nested_object
-from nodeagent.machine.linux import cgroups
+from nodeagent.machine.linux import proc
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.protocols import Host
 
@@ -81,11 +81,11 @@ class NodeExaminer:
                 return
         by_id = {container["Id"]: container for container in containers}
         for cgroup in self.host.network.listening_cgroups(port, protocol):
-            ids = [each for each in cgroups.container_ids(cgroup) if each in by_id]
+            ids = [each for each in proc.container_ids(cgroup) if each in by_id]
             if ids:  # the container is in the host's network
                 yield _container_as_holder(port, by_id[ids[0]])
             else:
-                unit = cgroups.innermost_unit(cgroup)
+                unit = proc.innermost_unit(cgroup)
                 yield PortHolder(port=port, unit=unit, programs=self._programs(cgroup))
 
     def _programs(self, cgroup: str) -> str:

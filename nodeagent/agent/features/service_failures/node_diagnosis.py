@@ -15,7 +15,6 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import ABSENT, Op
 from nodeagent.machine.process import subprocesses
 from nodeagent.machine.protocols import Host
-from nodeagent.machine.systemd import systemd_run
 from nodeagent.shared.findings import JsonResult
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.reports.diagnose_service_report import TASKS_CHECK
@@ -70,7 +69,7 @@ def answer_request(host: Host, keys: KvKeys, node: str) -> None:
 def _diagnose() -> tuple[NodeFinding, ...]:
     """Run `diagnose` outside the agent's sandbox. For a bundle it waits for all facts."""
     script = f"{paths.LAUNCHER} diagnose --bundle - --with-logs 2>/dev/null || true"
-    command = systemd_run.command_line(
+    command = subprocesses.systemd_run_command(
         *("/bin/sh", "-c", script),
         options=("--wait", "--pipe"),
         properties=(f"RuntimeMaxSec={DIAGNOSE_S}",),

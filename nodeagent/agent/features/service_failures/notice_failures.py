@@ -10,7 +10,7 @@ from nodeagent.agent.features.service_failures.crash_loops import (
     waits_for_next_period,
 )
 from nodeagent.agent.features.service_failures.swarm_lookup import Swarm
-from nodeagent.machine.swarm.constraints import meets_constraints
+from nodeagent.machine.swarm.nodes import meets_constraints
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask
 
 USUAL_START_S = 20.0  # `diagnose` finds no fault with a younger task that has no error

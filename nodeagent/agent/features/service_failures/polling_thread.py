@@ -12,7 +12,7 @@ from nodeagent.agent.converge.cycle import Cycle
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.machine.model import short_hostname
-from nodeagent.machine.process import background_thread
+from nodeagent.machine.process import threads
 from nodeagent.machine.protocols import Host
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.spec.spec import NodeSpec
@@ -66,7 +66,7 @@ class FailuresThread:
 
     def run(self, stop: threading.Event) -> None:
         """Publish and answer until `stop` is set."""
-        background_thread.run_on_events(self.reconcile, self._wake_event, stop)
+        threads.run_on_events(self.reconcile, self._wake_event, stop)
 
     def reconcile(self) -> float:
         """Do what is due; return the seconds until the next run, if no event comes."""

@@ -14,7 +14,7 @@ from nodeagent.agent.features.service_failures.shorten_error_text import (
     printable,
 )
 from nodeagent.machine.model import JsonObject
-from nodeagent.machine.swarm.task_template import DEFAULT_HEALTH_RETRIES, DEFAULT_HEALTH_TIMEOUT_S
+from nodeagent.machine.swarm.services import DEFAULT_HEALTH_RETRIES, DEFAULT_HEALTH_TIMEOUT_S
 
 MAX_PULL_ERROR_LENGTH = 600
 NANOSECONDS = 10**9

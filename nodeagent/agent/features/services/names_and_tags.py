@@ -15,11 +15,7 @@ from nodeagent.agent.features.services.container_health_checks import (
     Settings,
 )
 from nodeagent.core.redaction import redact
-from nodeagent.machine.docker.published_ports_from_disk import (
-    SETTING_PREFIX,
-    PublishedPort,
-    RunningContainer,
-)
+from nodeagent.machine.docker.containers import SETTING_PREFIX, PublishedPort, RunningContainer
 
 MAX_NAME_LENGTH = 63  # that of a DNS label
 # A valid service name. Underscores and dots are allowed for clients of Consul's API, which cannot

@@ -19,13 +19,9 @@ from nodeagent.agent.features.services import drained_nodes_for_diagnose
 from nodeagent.agent.features.services.names_and_tags import is_for_catalogue
 from nodeagent.core import json_text, paths
 from nodeagent.core.errors import HostError
-from nodeagent.machine.docker.published_ports_from_disk import (
-    Containers,
-    PublishedPort,
-    RunningContainer,
-)
+from nodeagent.machine.docker.containers import Containers, PublishedPort, RunningContainer
 from nodeagent.machine.model import ABSENT, Callback, JsonObject, Op
-from nodeagent.machine.process import background_thread
+from nodeagent.machine.process import threads
 from nodeagent.machine.protocols import Host
 from nodeagent.shared.disruption.mounts_that_count_as_data import local_mounts
 from nodeagent.shared.records.kv_keys import KvKeys
@@ -114,10 +110,8 @@ class IngressPublisher:
 
     def run(self, stop: threading.Event) -> None:
         """Watch the Swarm and publish its changes, until `stop` is set."""
-        background_thread.start(
-            "swarm", partial(self.containers.watch_swarm, self.on_swarm_event), stop
-        )
-        background_thread.run_on_events(self.reconcile, self._wake_event, stop)
+        threads.start("swarm", partial(self.containers.watch_swarm, self.on_swarm_event), stop)
+        threads.run_on_events(self.reconcile, self._wake_event, stop)
 
     def reconcile(self) -> float:
         """Do what is due; return the seconds until the next run, if no event comes."""

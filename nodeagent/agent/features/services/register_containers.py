@@ -23,9 +23,9 @@ from nodeagent.agent.steps.node import identity
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.machine.docker.published_ports_from_disk import Containers, RunningContainer
+from nodeagent.machine.docker.containers import Containers, RunningContainer
 from nodeagent.machine.model import ABSENT, RegisteredContainer
-from nodeagent.machine.process import background_thread
+from nodeagent.machine.process import threads
 from nodeagent.machine.protocols import Host
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.spec.spec import NodeSpec
@@ -72,10 +72,8 @@ class Registrar:
 
     def run(self, stop: threading.Event) -> None:
         """Watch the containers and keep Consul up to date, until `stop` is set."""
-        background_thread.start(
-            "containers", partial(self.containers.watch, self.set_containers), stop
-        )
-        background_thread.run_with_restarts(self._reconcile_until_stopped, stop)
+        threads.start("containers", partial(self.containers.watch, self.set_containers), stop)
+        threads.run_with_restarts(self._reconcile_until_stopped, stop)
 
     def _reconcile_until_stopped(self, stop: threading.Event) -> None:
         retry_s = RETRY_S

@@ -19,17 +19,14 @@ from nodeagent.agent.features.services.names_and_tags import (
     NAME,
 )
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.machine.consul.reserved_service_names import (
+from nodeagent.machine.docker.containers import PublishedPort, RunningContainer
+from nodeagent.machine.model import (
     CONTAINER_ID_PREFIX,
     DEFINITION_DIGEST_KEY,
     INGRESS_ID_PREFIX,
     RESERVED_SERVICE_NAMES,
+    JsonObject,
 )
-from nodeagent.machine.docker.published_ports_from_disk import (
-    PublishedPort,
-    RunningContainer,
-)
-from nodeagent.machine.model import JsonObject
 
 
 @frozen_dataclass

@@ -32,7 +32,7 @@ from nodeagent.agent.steps.node import ensure_unit
 from nodeagent.core import paths
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import ABSENT, Entry, Unit
-from nodeagent.machine.network import retry_backoff
+from nodeagent.machine.network import downloads
 from nodeagent.machine.protocols import Host
 from nodeagent.shared.disruption.quorum_and_data_rules import Objection
 from nodeagent.shared.reason_codes import ReasonCode
@@ -281,7 +281,7 @@ def _plan_check(state: UpdatesState) -> Plan | None:
             StartUnitNoBlock(paths.UPDATE_UNIT, "look for updates, as somebody wants them now")
         )
     # No node waits for a check, so a failed one has the longest back-off at once.
-    retry_s = retry_backoff.wait_s(math.inf, state.job.retry_after_s)
+    retry_s = downloads.wait_s(math.inf, state.job.retry_after_s)
     interval_s = retry_s if state.job.check_error else CHECK_INTERVAL_S
     if state.now - state.job.checked_at < interval_s:
         return None

@@ -20,7 +20,7 @@ from nodeagent.core import json_records, paths
 from nodeagent.core.errors import HostError
 from nodeagent.machine import polling
 from nodeagent.machine.protocols import Host
-from nodeagent.machine.swarm.task_template import Mount
+from nodeagent.machine.swarm.services import Mount
 from nodeagent.machine.volumes import directories
 from nodeagent.machine.volumes.containers import VolumeEngine
 from nodeagent.shared.records.volume_records import AwaitedVolume

@@ -16,8 +16,8 @@ from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.quantities import GIB, format_size
+from nodeagent.machine.process import subprocesses
 from nodeagent.machine.protocols import Host
-from nodeagent.machine.systemd import systemd_run
 from nodeagent.machine.volumes import directories
 from nodeagent.machine.volumes.containers import VolumeEngine
 from nodeagent.machine.volumes.directories import ChangedFile
@@ -151,7 +151,7 @@ class Copier:
         )
         command = (str(paths.LAUNCHER), "unpause-containers", *container_ids)
         retries = ("Restart=on-failure", "RestartSec=5")
-        line = systemd_run.command_line(*command, options=options, properties=retries)
+        line = subprocesses.systemd_run_command(*command, options=options, properties=retries)
         self.host.systemd.execute(*line)
         yield
         with contextlib.suppress(HostError):  # it has run

@@ -25,8 +25,7 @@ from nodeagent.core.redaction import safe_line
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.raft_store import SwarmStore
-from nodeagent.machine.swarm.services import SwarmService, SwarmTask, with_constraints
-from nodeagent.machine.swarm.task_template import Mount
+from nodeagent.machine.swarm.services import Mount, SwarmService, SwarmTask, with_constraints
 from nodeagent.shared.backups import wanted_volumes
 from nodeagent.shared.backups.holds import LABEL_PREFIX, LABEL_VALUE, constraint, is_held
 from nodeagent.shared.backups.mounts_to_back_up import backed_up_mounts

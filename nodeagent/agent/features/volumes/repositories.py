@@ -16,7 +16,7 @@ from nodeagent.core import paths
 from nodeagent.core.errors import CommandFailed, HostError
 from nodeagent.core.quantities import DAY_S, HOUR_S
 from nodeagent.core.redaction import shorten
-from nodeagent.machine.backup.snapshots_and_shell_commands import LocalBackupTools
+from nodeagent.machine.backup.tools import LocalBackupTools
 from nodeagent.machine.linux.apt import Apt
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.volumes.restic import NoRepository, Restic, packages_for

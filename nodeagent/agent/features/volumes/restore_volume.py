@@ -19,7 +19,7 @@ from nodeagent.agent.features.volumes.consistent_copy import MIN_FREE_BYTES
 from nodeagent.core.errors import CommandFailed, HostError
 from nodeagent.core.quantities import format_size, format_time
 from nodeagent.machine.protocols import Host
-from nodeagent.machine.swarm.task_template import Mount
+from nodeagent.machine.swarm.services import Mount
 from nodeagent.machine.volumes import directories
 from nodeagent.machine.volumes.containers import VolumeEngine
 from nodeagent.machine.volumes.restic import Restic

@@ -19,9 +19,8 @@ from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine import polling
-from nodeagent.machine.consul import log as consul_log
-from nodeagent.machine.consul.reserved_service_names import MANAGER_SERVICE
-from nodeagent.machine.model import Member, Raft, RaftPeer, SwarmInfo
+from nodeagent.machine.consul import responses
+from nodeagent.machine.model import MANAGER_SERVICE, Member, Raft, RaftPeer, SwarmInfo
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.shared.records import kv_keys, swarm_record
@@ -137,7 +136,7 @@ def _database_error(spec: NodeSpec, host: Host) -> str:
         container = host.system_engine.container(CONTAINER)
         if container is not None and container.status != "running":
             lines = container.last_lines
-    return consul_log.database_damage(lines)
+    return responses.database_damage(lines)
 
 
 def _observe_servers(host: Host, state: RecoveryState, raft: Raft) -> RecoveryState:

@@ -21,7 +21,7 @@ from nodeagent.core.quantities import MINUTE_S, format_duration
 from nodeagent.core.redaction import safe_line
 from nodeagent.machine import polling
 from nodeagent.machine.protocols import Host
-from nodeagent.machine.swarm.constraints import meets_constraints
+from nodeagent.machine.swarm.nodes import meets_constraints
 from nodeagent.machine.swarm.services import SwarmService
 from nodeagent.shared.backups import holds, wanted_volumes
 from nodeagent.shared.records.volume_records import VolumeRestore

@@ -13,8 +13,7 @@ from nodeagent.agent.features.volumes.cluster_records import ClusterRecords
 from nodeagent.agent.features.volumes.hold_services import Swarm, allowed_nodes
 from nodeagent.core.errors import RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.machine.swarm.services import SwarmService
-from nodeagent.machine.swarm.task_template import Mount
+from nodeagent.machine.swarm.services import Mount, SwarmService
 from nodeagent.shared.backups import choice, holds, wanted_volumes
 from nodeagent.shared.backups.choice import Choice, Chooser, Selection
 from nodeagent.shared.backups.contents import Backup

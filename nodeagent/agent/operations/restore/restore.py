@@ -23,7 +23,7 @@ from nodeagent.core import json_records, paths
 from nodeagent.core.errors import RefusedError, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.quantities import format_time
-from nodeagent.machine.backup.protocol import BackupTools
+from nodeagent.machine.backup.tools import BackupTools
 from nodeagent.machine.model import Op
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.services import SwarmService

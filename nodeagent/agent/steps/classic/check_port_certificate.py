@@ -13,8 +13,7 @@ from nodeagent.agent.steps.swarm import native_or_classic
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.machine.pki.certificate import Certificate
-from nodeagent.machine.pki.certificate_lifetimes import ENGINE_CERTIFICATE_LIFETIME_S
+from nodeagent.machine.pki.certificate import ENGINE_CERTIFICATE_LIFETIME_S, Certificate
 from nodeagent.machine.protocols import Host
 from nodeagent.spec.address import node_address
 from nodeagent.spec.cluster_secrets import (

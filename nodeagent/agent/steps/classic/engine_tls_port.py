@@ -50,9 +50,9 @@ from nodeagent.agent.steps.swarm import native_or_classic
 from nodeagent.core import paths, port_numbers
 from nodeagent.core.errors import Secret
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.machine.docker.dockerd_command_line import CONSUL_TOKEN_VARIABLE
+from nodeagent.machine.docker.dockerd import CONSUL_TOKEN_VARIABLE
 from nodeagent.machine.model import Unit
-from nodeagent.machine.pki.certificate_lifetimes import ENGINE_CERTIFICATE_LIFETIME_S
+from nodeagent.machine.pki.certificate import ENGINE_CERTIFICATE_LIFETIME_S
 from nodeagent.machine.protocols import Host
 from nodeagent.spec import daemon_json
 from nodeagent.spec.cluster_secrets import (

@@ -21,12 +21,15 @@ from nodeagent.agent.steps.swarm import native_or_classic, overlay_mtu
 from nodeagent.core import json_records, paths, port_numbers
 from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.machine.consul.reserved_service_names import (
+from nodeagent.machine.model import (
+    ABSENT,
     ENGINE_SERVICE,
     MANAGER_SERVICE,
     NODE_SERVICE,
+    EngineInfo,
+    ManagerInfo,
+    Service,
 )
-from nodeagent.machine.model import ABSENT, EngineInfo, ManagerInfo, Service
 from nodeagent.machine.protocols import Files, Host
 from nodeagent.shared.records.adoption import Adoption
 from nodeagent.shared.records.drain_records import DRAIN_SUPPORT_META

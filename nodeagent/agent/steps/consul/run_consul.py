@@ -75,7 +75,7 @@ from nodeagent.agent.steps.node import dns, ensure_unit
 from nodeagent.core import paths, port_numbers
 from nodeagent.core.errors import AccessDenied, NoAnswer, Secret
 from nodeagent.core.quantities import version_numbers
-from nodeagent.machine.consul import log as consul_log
+from nodeagent.machine.consul import responses
 from nodeagent.machine.model import ConsulSelf, ContainerState
 from nodeagent.machine.protocols import Host
 from nodeagent.shared import parse_consul_version
@@ -269,7 +269,7 @@ def _handle_crash_loop(state: ConsulState, container: ContainerState) -> Plan:
         restart = RestartContainer(CONTAINER, "its keys or certificates were replaced")
         return change(*state.reload.finish(restart))
     return block(
-        f"Consul does not start: {consul_log.exit_reason(container.last_lines)}",
+        f"Consul does not start: {responses.exit_reason(container.last_lines)}",
         fix=f"{SYSTEM_DOCKER_COMMAND} logs {CONTAINER}",
     )
 

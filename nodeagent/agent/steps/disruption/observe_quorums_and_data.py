@@ -18,8 +18,7 @@ from nodeagent.agent.steps.swarm import native_or_classic
 from nodeagent.core import json_records, paths
 from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.machine.consul.reserved_service_names import MANAGER_SERVICE
-from nodeagent.machine.model import ABSENT, EngineInfo, Entries
+from nodeagent.machine.model import ABSENT, MANAGER_SERVICE, EngineInfo, Entries
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService

@@ -17,7 +17,7 @@ from nodeagent.agent.steps.engine.block_unsupported_engine import (
 from nodeagent.agent.steps.engine.engine_state import EngineState, observe
 from nodeagent.agent.steps.swarm import overlay_mtu
 from nodeagent.core import paths
-from nodeagent.machine.docker import dockerd_command_line
+from nodeagent.machine.docker import dockerd
 from nodeagent.shared.reason_codes import ReasonCode
 from nodeagent.spec import daemon_json, start_failures
 from nodeagent.spec.daemon_json import EngineOptionsRecord, Options
@@ -84,9 +84,7 @@ def _merge_options(
         is_in_file = file_options.get("cluster-store") == daemon_json.CLUSTER_STORE_URL
         has_store = state.store_ready or is_in_file
         classic = daemon_json.classic_swarm_options(state.address, has_store=has_store)
-    has_mtu_option = (
-        dockerd_command_line.major_minor(state.version) >= overlay_mtu.MTU_OPTION_MIN_VERSION
-    )
+    has_mtu_option = dockerd.major_minor(state.version) >= overlay_mtu.MTU_OPTION_MIN_VERSION
     is_below_default = state.mtus.for_overlays < overlay_mtu.DEFAULT_MTU
     mtu = state.mtus.for_overlays if has_mtu_option and is_below_default else None
     merged = daemon_json.merge(spec.engine, state.dns, file_options, record, flags, classic, mtu)

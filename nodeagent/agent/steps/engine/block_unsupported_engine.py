@@ -6,8 +6,8 @@ from nodeagent.agent.converge.plan import Plan, block
 from nodeagent.agent.steps.engine.engine_state import EngineState
 from nodeagent.agent.steps.node import ensure_unit
 from nodeagent.core import paths
-from nodeagent.machine.docker import dockerd_command_line
-from nodeagent.machine.docker.oldest_supported_engine import MIN_ENGINE_VERSION
+from nodeagent.machine.docker import dockerd
+from nodeagent.machine.docker.dockerd import MIN_ENGINE_VERSION
 
 
 def block_if_unusable(state: EngineState) -> Plan | None:
@@ -34,7 +34,7 @@ def block_if_too_old(state: EngineState) -> Plan | None:
     """Block if the installed or the running Engine is too old; the two may differ."""
     running = state.info.version if state.info else ""
     for version in (state.version, running):
-        if version and dockerd_command_line.major_minor(version) < MIN_ENGINE_VERSION:
+        if version and dockerd.major_minor(version) < MIN_ENGINE_VERSION:
             return block(
                 f"Docker Engine {version} is too old",
                 fix=f"install {MIN_ENGINE_VERSION[0]}.{MIN_ENGINE_VERSION[1]} or newer",

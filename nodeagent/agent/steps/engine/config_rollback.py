@@ -46,7 +46,7 @@ from nodeagent.agent.steps.engine.older_log_settings import (
     done_with_summary,
 )
 from nodeagent.core import paths
-from nodeagent.machine.docker import dockerd_command_line
+from nodeagent.machine.docker import dockerd
 from nodeagent.machine.model import SwarmInfo
 from nodeagent.spec import daemon_json
 from nodeagent.spec.daemon_json import EngineOptionsRecord, Options
@@ -446,7 +446,7 @@ def _exit_reason(journal: tuple[str, ...]) -> str:
 
     dockerd prints the reason as plain text, and one of its threads may log a line after that.
     """
-    crash = dockerd_command_line.last_crash_message(journal)
+    crash = dockerd.last_crash_message(journal)
     if crash:
         return f"it crashed: {crash}"
     newest_first = journal[::-1]

@@ -16,7 +16,7 @@ from pathlib import Path
 from nodeagent.agent.converge.changes import RenameOutsideSandbox, RestartUnit
 from nodeagent.agent.converge.plan import Plan, block, change
 from nodeagent.core import paths
-from nodeagent.machine.docker.dockerd_command_line import NETWORK_DB
+from nodeagent.machine.docker.dockerd import NETWORK_DB
 
 DB_FILE = NETWORK_DB  # below the Engine's data-root
 BUILTIN_NETWORKS = {"bridge", "host", "none", "ingress", "docker_gwbridge"}

@@ -12,7 +12,7 @@ from nodeagent.agent.steps.members.members_state import (
     MembersState,
 )
 from nodeagent.agent.steps.swarm import native_or_classic
-from nodeagent.machine.consul.reserved_service_names import NODE_SERVICE
+from nodeagent.machine.model import NODE_SERVICE
 from nodeagent.machine.protocols import Host
 from nodeagent.shared.records.drain_records import supports_drains
 from nodeagent.spec.spec import NodeSpec

@@ -5,12 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from nodeagent.agent.steps.classic import swarm_containers
-from nodeagent.machine.consul.reserved_service_names import (
-    ENGINE_SERVICE,
-    NODE_SERVICE,
-    RESERVED_SERVICE_NAMES,
-)
-from nodeagent.machine.model import Policy
+from nodeagent.machine.model import ENGINE_SERVICE, NODE_SERVICE, RESERVED_SERVICE_NAMES, Policy
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.spec.spec import NodeSpec, Spec
 

@@ -16,9 +16,16 @@ from nodeagent.agent.steps.swarm.default_address_pool import (
     free_pool,
 )
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.machine.consul.reserved_service_names import MANAGER_SERVICE, NODE_SERVICE
 from nodeagent.machine.consul.responses import majority
-from nodeagent.machine.model import ABSENT, EngineInfo, Entries, Entry, SwarmInfo
+from nodeagent.machine.model import (
+    ABSENT,
+    MANAGER_SERVICE,
+    NODE_SERVICE,
+    EngineInfo,
+    Entries,
+    Entry,
+    SwarmInfo,
+)
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.shared import swarm_nodes

@@ -17,7 +17,7 @@ from typing import Literal
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.machine.docker.dockerd_command_line import major_minor
+from nodeagent.machine.docker.dockerd import major_minor
 from nodeagent.machine.model import CommandWord, EngineInfo
 from nodeagent.machine.protocols import Host
 from nodeagent.spec import daemon_json as spec_daemon_json

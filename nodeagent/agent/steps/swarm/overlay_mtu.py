@@ -19,7 +19,7 @@ from nodeagent.agent.converge.consul_changes import UpdateRecord
 from nodeagent.agent.converge.grace_period import GracePeriod
 from nodeagent.core import paths
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.machine.docker.dockerd_command_line import major_minor
+from nodeagent.machine.docker.dockerd import major_minor
 from nodeagent.machine.model import ABSENT, Entries
 from nodeagent.machine.protocols import Host
 from nodeagent.shared.records.kv_keys import KvKeys

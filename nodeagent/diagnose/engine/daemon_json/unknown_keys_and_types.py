@@ -18,7 +18,7 @@ from nodeagent.diagnose.engine.daemon_json.start_failure import start_failure_fi
 from nodeagent.diagnose.engine.findings import with_start_if_down
 from nodeagent.diagnose.engine.installed_dockerd import installed_version, validation_error
 from nodeagent.diagnose.engine.read_unit import dockerd_flags_by_name
-from nodeagent.machine.docker import dockerd_command_line
+from nodeagent.machine.docker import dockerd
 from nodeagent.shared.findings import Check, Facts, Finding, warning
 from nodeagent.spec import engine_options, start_failures
 from nodeagent.spec.engine_options import (
@@ -89,7 +89,7 @@ def _unknown_keys_in(error: str) -> list[str]:
 
 def _why_unknown(key: str, build: str, also_known: Iterable[str] = ()) -> str:
     """Return why this Engine cannot know a key, according to our tables; "" if it may know it."""
-    number = dockerd_command_line.major_minor(build)
+    number = dockerd.major_minor(build)
     if key in REMOVED_IN and number >= REMOVED_IN[key]:
         if key in CLUSTER_STORE_KEYS:
             return start_failures.store_removed_message(key, build)

@@ -1,6 +1,6 @@
 """Probes the routes between other machines and this node's containers, in a network namespace.
 
-machine/probes/firewall_netns_test.py explains why they cannot be probed on the machine itself.
+machine/probes/firewall.py explains why they cannot be probed on the machine itself.
 """
 
 from __future__ import annotations

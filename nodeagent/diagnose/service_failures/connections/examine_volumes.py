@@ -16,7 +16,7 @@ from nodeagent.diagnose.engine.query import query_engine
 from nodeagent.diagnose.service_failures.connections.inventory import Container
 from nodeagent.diagnose.service_failures.connections.read_recent_logs import Trouble
 from nodeagent.diagnose.service_failures.failed_task.add_mount_details import innermost_target
-from nodeagent.machine.swarm.constraints import meets_constraints
+from nodeagent.machine.swarm.nodes import meets_constraints
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask
 from nodeagent.shared.disruption.mounts_that_count_as_data import SharedStorage, local_mounts
 from nodeagent.shared.records.kv_keys import KvKeys

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from nodeagent.core.redaction import is_secret_name
 from nodeagent.diagnose.service_failures.log_patterns import LogTrouble, trouble_in_log
-from nodeagent.machine.docker.json_file_log import parse_record
+from nodeagent.machine.docker.stored_containers import parse_record
 from nodeagent.machine.docker.timestamps import parse_timestamp
 
 MAX_LINE_LENGTH = 1000

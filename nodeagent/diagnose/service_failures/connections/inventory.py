@@ -19,12 +19,11 @@ from nodeagent.diagnose.engine.containers import container_directory, read_conta
 from nodeagent.diagnose.engine.query import query_engine
 from nodeagent.diagnose.service_failures.read_services import list_services
 from nodeagent.diagnose.service_failures.variables import OddVariable, odd_variables
-from nodeagent.machine.docker.published_ports_from_disk import CONFIG_FILE
+from nodeagent.machine.docker.containers import CONFIG_FILE
 from nodeagent.machine.docker.stored_containers import StoredContainer
 from nodeagent.machine.model import short_hostname
 from nodeagent.machine.swarm.nodes import SwarmNode
-from nodeagent.machine.swarm.services import STACK_LABEL, SwarmService, SwarmTask
-from nodeagent.machine.swarm.task_template import FileReference
+from nodeagent.machine.swarm.services import STACK_LABEL, FileReference, SwarmService, SwarmTask
 from nodeagent.shared.disruption.mounts_that_count_as_data import DISPOSABLE_LABEL
 
 RUNNING = urllib.parse.quote('{"desired-state":["running"]}')

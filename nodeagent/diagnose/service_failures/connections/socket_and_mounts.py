@@ -15,7 +15,7 @@ from nodeagent.diagnose.service_failures.connections.read_recent_logs import Tro
 from nodeagent.diagnose.service_failures.connections.try_peers import Client
 from nodeagent.diagnose.service_failures.failed_task.add_mount_details import innermost_target
 from nodeagent.diagnose.service_failures.log_patterns import trouble_in_log
-from nodeagent.machine.swarm.task_template import SECRETS_DIRECTORY
+from nodeagent.machine.swarm.services import SECRETS_DIRECTORY
 
 _NO_MANAGER = "not a swarm manager"  # moby daemon/cluster/cluster.go, `errNoManager`
 _SOCKET_ERROR = re.compile(r"(?i)cannot connect|no such file|ENOENT|denied|EACCES")

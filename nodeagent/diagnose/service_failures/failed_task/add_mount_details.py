@@ -15,7 +15,7 @@ from nodeagent.diagnose.service_failures.failed_task.settings_and_remedies impor
 from nodeagent.diagnose.service_failures.failed_task.volume_options import outdated_volumes
 from nodeagent.diagnose.service_failures.failure_types import Explanation
 from nodeagent.diagnose.service_failures.log_patterns import trouble_in_log
-from nodeagent.machine.swarm.task_template import FileReference, Mount
+from nodeagent.machine.swarm.services import FileReference, Mount
 
 FULL_PERCENT = 98
 

@@ -16,7 +16,7 @@ from nodeagent.diagnose.service_failures.failed_task.settings_and_remedies impor
 )
 from nodeagent.diagnose.service_failures.failure_types import Explanation
 from nodeagent.diagnose.service_failures.log_patterns import LogTrouble, trouble_in_log
-from nodeagent.machine.swarm.task_template import Mount
+from nodeagent.machine.swarm.services import Mount
 
 MIN_PROPOSED_LIMIT_MIB = 64  # runc itself needs some while it starts the container
 KILLED = 137

@@ -26,8 +26,7 @@ from nodeagent.diagnose.service_failures.failure_types import (
     update_command,
 )
 from nodeagent.machine.model import JsonObject
-from nodeagent.machine.swarm.services import SwarmService
-from nodeagent.machine.swarm.task_template import TaskTemplate
+from nodeagent.machine.swarm.services import SwarmService, TaskTemplate
 from nodeagent.shared.findings import Advice
 
 DIAGNOSE = "nodeagent diagnose"

@@ -9,7 +9,7 @@ from __future__ import annotations
 import time
 
 from nodeagent.core import paths
-from nodeagent.machine.pki.keys_and_certificates import LocalPki
+from nodeagent.machine.pki.local_pki import LocalPki
 from tests.lab.faults.named import Act, Fault
 from tests.lab.rig.host import Waiting, wait_until
 from tests.lab.rig.lab import Machine

@@ -16,8 +16,8 @@ from nodeagent.agent.step_order import STEPS
 from nodeagent.cli import main
 from nodeagent.core import paths
 from nodeagent.core.errors import Exit, HostError, RefusedError
-from nodeagent.machine.consul.reserved_service_names import service_id
 from nodeagent.machine.linux import files
+from nodeagent.machine.model import service_id
 from nodeagent.shared.reports import node_status
 from tests.unit.agent.reporting.test_status import NAMES, assert_fits
 from tests.unit.commands.test_cli import Out

@@ -20,7 +20,7 @@ from nodeagent.agent.install.program_and_launcher import ProgramLocation
 from nodeagent.core import paths
 from nodeagent.core.errors import Exit, RefusedError, Secret, SpecError, UsageError
 from nodeagent.machine.model import Unit
-from nodeagent.machine.pki.keys_and_certificates import LocalPki
+from nodeagent.machine.pki.local_pki import LocalPki
 from nodeagent.machine.protocols import Host
 from nodeagent.spec.cluster_secrets import dump, for_workers, new
 from nodeagent.spec.spec import Spec, parse

@@ -13,7 +13,7 @@ import yaml
 from nodeagent.agent.operations import system_containers_as_compose
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
-from nodeagent.machine.docker.dockerd_command_line import CONSUL_TOKEN_VARIABLE
+from nodeagent.machine.docker.dockerd import CONSUL_TOKEN_VARIABLE
 from nodeagent.machine.probes.protocol import HttpResponse
 from tests import programs
 from tests.unit.diagnose.probes import FakeProbes

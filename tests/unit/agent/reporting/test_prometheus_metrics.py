@@ -11,7 +11,7 @@ import pytest
 from nodeagent.agent.reporting import prometheus_metrics
 from nodeagent.agent.step_order import STEPS
 from nodeagent.core import paths
-from nodeagent.machine.pki.keys_and_certificates import LocalPki
+from nodeagent.machine.pki.local_pki import LocalPki
 from tests import programs
 from tests.unit.agent.reporting.test_status import ABOUT, READY, SCENARIOS, status_after
 from tests.unit.agent.test_main_loop import Build, rig

@@ -13,9 +13,8 @@ from nodeagent.agent.install import program_and_launcher
 from nodeagent.commands.arguments.release_argument import release_finder
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError, UsageError
-from nodeagent.machine.release import builder as release_builder
-from nodeagent.machine.release import pip_and_shiv
-from nodeagent.machine.release.inspect_file import VERSION_MODULE, ReleaseIdentity, release_identity
+from nodeagent.machine.release import builder
+from nodeagent.machine.release.release_file import VERSION_MODULE, ReleaseIdentity, release_identity
 
 
 def write_release(file: Path, processor: str = "x86_64", build: str | None = "1a2b3c4d") -> Path:
@@ -97,7 +96,7 @@ def test_a_package_builds_its_file_once_and_says_so(
 ) -> None:
     monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.setenv("XDG_CACHE_HOME", variable.format(tmp_path))
-    monkeypatch.setattr(release_builder, "_build", lambda _, __, file, *___: write_release(file))
+    monkeypatch.setattr(builder, "_build", lambda _, __, file, *___: write_release(file))
     file = release_finder(None)("aarch64")
     assert release_finder(None)("aarch64") == file
     assert file.is_relative_to(tmp_path / cache / "nodeagent")
@@ -123,6 +122,6 @@ def test_a_build_that_cannot_start_names_the_other_way(
 ) -> None:
     (tmp_path / "file").touch()
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / cache))
-    monkeypatch.setattr(pip_and_shiv, "BUILD_TOOLS", ("pip", "absent_tool"))
+    monkeypatch.setattr(builder, "BUILD_TOOLS", ("pip", "absent_tool"))
     with pytest.raises(error, match=f"{says}.*--program FILE"):
         release_finder(None)(processor)

@@ -26,11 +26,7 @@ from nodeagent.core.errors import Exit
 from nodeagent.machine import clock
 from nodeagent.machine.probes.local_probes import LocalProbes
 from nodeagent.machine.probes.protocol import HttpResponse
-from nodeagent.machine.terminal.screen import (
-    CURSOR_HOME,
-    ENTER_ALTERNATE_SCREEN,
-    LEAVE_ALTERNATE_SCREEN,
-)
+from nodeagent.machine.terminal import CURSOR_HOME, ENTER_ALTERNATE_SCREEN, LEAVE_ALTERNATE_SCREEN
 from nodeagent.shared.reports import cluster_status, cluster_table
 from tests.unit.agent.reporting.test_status import READY, SCENARIOS
 from tests.unit.commands.test_cli import Out, alive, run_directory, write_status

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import Any
 
 from nodeagent.core import paths
-from nodeagent.machine.consul.reserved_service_names import CONTAINER_ID_PREFIX as CONTAINER
+from nodeagent.machine.model import CONTAINER_ID_PREFIX as CONTAINER
 from tests.unit.diagnose.cases import NOW, Case
 from tests.unit.diagnose.cases.host import listens
 from tests.unit.diagnose.cases.units import due, step

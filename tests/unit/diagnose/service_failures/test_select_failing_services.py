@@ -22,8 +22,7 @@ from nodeagent.diagnose.service_failures.failure_types import (
 )
 from nodeagent.diagnose.service_failures.select_failing_services import explain_services
 from nodeagent.machine.model import JsonObject
-from nodeagent.machine.swarm.constraints import meets_constraints
-from nodeagent.machine.swarm.nodes import SwarmNode
+from nodeagent.machine.swarm.nodes import SwarmNode, meets_constraints
 from nodeagent.machine.swarm.services import SwarmService
 
 NOW = 1_798_539_371.0

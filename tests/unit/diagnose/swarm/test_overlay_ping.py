@@ -12,8 +12,7 @@ import pytest
 from nodeagent.core.errors import HostError
 from nodeagent.diagnose.collect import Context
 from nodeagent.diagnose.swarm.overlay_ping import MAX_TARGETS, NAMESPACES, _probe_overlays
-from nodeagent.machine.probes.connect_and_command_timeouts import COMMAND_TIMEOUT_S
-from nodeagent.machine.probes.protocol import Stat
+from nodeagent.machine.probes.protocol import COMMAND_TIMEOUT_S, Stat
 from tests.unit.diagnose.probes import FakeProbes
 
 NODE = "10.10.6.21"

@@ -11,7 +11,7 @@ from nodeagent.core.errors import RefusedError
 from nodeagent.laptop.machine_lists.machine_list import Target
 from nodeagent.laptop.ssh.probe_between_machines import Port, Probe
 from nodeagent.machine.protocols import RemoteShell
-from nodeagent.machine.ssh.session import SshSession
+from nodeagent.machine.ssh.client import SshSession
 from tests.unit.fakes import FakeClock
 
 ONE, TWO = Target("one", "1", "127.0.0.2", "server"), Target("two", "2", "127.0.0.3", "worker")

@@ -17,7 +17,7 @@ import yaml
 from nodeagent.core import paths
 from nodeagent.core.errors import Secret, SpecError, UsageError
 from nodeagent.laptop.user_data import cloud_config
-from nodeagent.machine.pki.keys_and_certificates import LocalPki
+from nodeagent.machine.pki.local_pki import LocalPki
 from nodeagent.machine.pki.seeds import ORDER
 from nodeagent.spec import cluster_secrets as spec_cluster_secrets
 from nodeagent.spec import spec

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from nodeagent.machine.consul import log as consul_log
+from nodeagent.machine.consul import responses
 
 TIME = "    2026-11-24T02:32:40.123Z"
 
@@ -25,13 +25,13 @@ TIME = "    2026-11-24T02:32:40.123Z"
 def test_warnings_and_errors_are_problems_unless_healthy_nodes_log_them(
     line: str, *, is_problem: bool
 ) -> None:
-    assert consul_log.is_problem(line) == is_problem
+    assert responses.is_problem(line) == is_problem
 
 
 def test_messages_that_differ_in_port_and_time_are_one() -> None:
     heard = "[ERROR] agent: failed to receive: No key from=10.9.0.1"
-    first = consul_log.normalized_message(f"{TIME} {heard}:44028")
-    assert first == consul_log.normalized_message(f"    2026-11-24T02:35:01.9Z {heard}:51930")
+    first = responses.normalized_message(f"{TIME} {heard}:44028")
+    assert first == responses.normalized_message(f"    2026-11-24T02:35:01.9Z {heard}:51930")
     assert first == "agent: failed to receive: No key from=10.9.0.1"
 
 
@@ -47,7 +47,7 @@ def test_messages_that_differ_in_port_and_time_are_one() -> None:
 def test_the_reason_why_consul_ended_is_found_in_its_log(
     lines: tuple[str, ...], reason: str
 ) -> None:
-    assert consul_log.exit_reason(lines) == reason
+    assert responses.exit_reason(lines) == reason
 
 
 START = "==> Starting Consul agent..."
@@ -76,4 +76,4 @@ def test_a_damaged_database_is_distinguished_from_an_inaccessible_one(
     lines: tuple[str, ...], is_damaged: bool
 ) -> None:
     """`recover` moves it away, which a cluster's only server must not do with an intact one."""
-    assert bool(consul_log.database_damage(lines)) == is_damaged
+    assert bool(responses.database_damage(lines)) == is_damaged

@@ -10,11 +10,11 @@ from pathlib import Path
 import pytest
 
 from nodeagent.core.errors import HostError
-from nodeagent.machine.docker.client_factory import EngineSocket
-from nodeagent.machine.docker.image_list_remove import DockerImages, is_pulled
-from nodeagent.machine.docker.image_list_remove_protocol import ImageStore
+from nodeagent.machine.docker.client import EngineSocket
+from nodeagent.machine.docker.images import DockerImages, is_pulled
+from nodeagent.machine.docker.protocols import ImageStore
 from nodeagent.machine.model import JsonObject
-from nodeagent.machine.network.api_error_types import ApiError
+from nodeagent.machine.network.api_errors import ApiError
 
 ID = f"sha256:{'a' * 64}"
 DIGEST = f"app@{ID}"

@@ -20,7 +20,7 @@ from urllib.parse import parse_qs, urlsplit
 import pytest
 
 from nodeagent.core.errors import HostError
-from nodeagent.machine.docker.image_pull_extract import ImageArchives
+from nodeagent.machine.docker.archives import ImageArchives
 from tests.servers import serving
 
 PROGRAM = b"the program"

@@ -9,11 +9,11 @@ from pathlib import Path
 import pytest
 
 from nodeagent.core import paths
-from nodeagent.machine.docker import running_dockerd
+from nodeagent.machine.docker import dockerd
 from nodeagent.machine.docker.dockerd import Dockerd
 from nodeagent.machine.linux import mtime_cache
 from nodeagent.machine.model import CommandWord, Unit
-from nodeagent.machine.systemd.systemctl import SystemdManager
+from nodeagent.machine.systemd import SystemdManager
 
 
 @pytest.mark.parametrize(
@@ -43,6 +43,6 @@ def test_the_running_engines_version_is_found(
     os.utime(link, (started_at, started_at), follow_symlinks=False)
     unit = Unit("loaded", state, command=(CommandWord(str(tmp_path / command), ""),))
     monkeypatch.setattr(SystemdManager, "unit", lambda *_: unit)
-    monkeypatch.setattr(running_dockerd, "_engine_version", lambda: "26.1.5")
-    program = Dockerd([tmp_path / "dockerd"], running_dockerd.version_if_running)
+    monkeypatch.setattr(dockerd, "_engine_version", lambda: "26.1.5")
+    program = Dockerd([tmp_path / "dockerd"], dockerd.version_if_running)
     assert program.version() == version

@@ -6,10 +6,9 @@ from ipaddress import IPv4Network, ip_address
 
 import pytest
 
-from nodeagent.machine.linux import cgroups
-from nodeagent.machine.linux.mount_table import MountEntry, mounted_at_boot, parse_mount_table
-from nodeagent.machine.linux.routes import Route, parse_routes
-from nodeagent.machine.linux.sockets import Socket, parse_sockets
+from nodeagent.machine.linux import proc
+from nodeagent.machine.linux.proc import MountEntry, mounted_at_boot, parse_mount_table
+from nodeagent.machine.linux.proc_net import Route, Socket, parse_routes, parse_sockets
 
 ID = "4f" * 32
 
@@ -66,6 +65,6 @@ def test_an_ipv4_peer_of_an_ipv6_socket_has_its_ipv4_address() -> None:
 def test_cgroups_name_the_unit_and_the_container_of_a_process(
     text: str, service: str, unit: str, ids: list[str]
 ) -> None:
-    assert cgroups.own_service(text) == service
-    assert cgroups.innermost_unit(text) == unit
-    assert cgroups.container_ids(text) == ids
+    assert proc.own_service(text) == service
+    assert proc.innermost_unit(text) == unit
+    assert proc.container_ids(text) == ids

@@ -9,8 +9,8 @@ from contextlib import ExitStack
 
 import pytest
 
-from nodeagent.machine.network import connection_limits
-from nodeagent.machine.network.connection_limits import (
+from nodeagent.machine.network import file_server
+from nodeagent.machine.network.file_server import (
     MAX_CREDIT_S,
     MIN_BYTES_PER_S,
     ClientConnection,
@@ -27,7 +27,7 @@ class Server:
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.now_s = 1000.0
-        monkeypatch.setattr(connection_limits, "monotonic", lambda: self.now_s)
+        monkeypatch.setattr(file_server, "monotonic", lambda: self.now_s)
         self.limiter = ConnectionLimiter(3, MAX_LAG_S)
         self.ends = ExitStack()  # the clients' ends of the connections
 

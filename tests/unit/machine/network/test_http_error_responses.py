@@ -11,7 +11,7 @@ import requests
 import urllib3
 
 from nodeagent.core.errors import HostError
-from nodeagent.machine.network.http_error_responses import raise_for_status
+from nodeagent.machine.network.http_errors import raise_for_status
 
 S3 = "<Error><Message>It has expired</Message><SignatureProvided>canary</SignatureProvided></Error>"
 

@@ -12,7 +12,7 @@ import dns.rrset
 import pytest
 
 from nodeagent.core.errors import HostError
-from nodeagent.machine.network import dns_by_tcp, resolver
+from nodeagent.machine.network import resolver
 
 NAME = "consul.service.consul."
 SERVERS = ("a.node.lab.consul.", "b.node.lab.consul.")
@@ -47,11 +47,11 @@ def resolve_servers(monkeypatch: pytest.MonkeyPatch, change: Change | None) -> t
         def answer() -> None:
             connection, _ = listener.accept()
             with connection:
-                query = dns.message.from_wire(dns_by_tcp.receive(connection))
+                query = dns.message.from_wire(resolver.receive_by_tcp(connection))
                 if change is not None:
                     reply = dns.message.make_response(query)
                     change(reply)
-                    dns_by_tcp.send(connection, reply.to_wire())
+                    resolver.send_by_tcp(connection, reply.to_wire())
 
         thread = threading.Thread(target=answer)
         thread.start()

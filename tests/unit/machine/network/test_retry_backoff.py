@@ -14,8 +14,8 @@ from nodeagent.agent.converge.cycle import QuietRetries
 from nodeagent.core import port_numbers
 from nodeagent.core.errors import HostError
 from nodeagent.machine.host_wrappers import with_methods
-from nodeagent.machine.network import retry_backoff
-from nodeagent.machine.network.retry_backoff import MAX_WAIT_S, QUICK_ATTEMPTS
+from nodeagent.machine.network import downloads
+from nodeagent.machine.network.downloads import MAX_WAIT_S, QUICK_ATTEMPTS
 from nodeagent.machine.protocols import Host
 from tests.unit.fakes import World, make_spec
 
@@ -47,7 +47,7 @@ class Outside:
             web=with_methods(host.web, fetch=self._answer),
             metadata=with_methods(host.metadata, query=self._answer),
         )
-        self.host = retry_backoff.with_backoff(refusing)
+        self.host = downloads.with_backoff(refusing)
 
     def _answer(self, *_arguments: object) -> None:
         self.requests += 1
@@ -90,7 +90,7 @@ def test_the_first_attempts_do_not_wait_and_a_success_brings_them_back() -> None
     error = outside.error
     outside.repeat(pull, 100, interval_s=0)
     assert outside.requests == QUICK_ATTEMPTS
-    outside.machine.clock.t += retry_backoff.MIN_WAIT_S
+    outside.machine.clock.t += downloads.MIN_WAIT_S
     outside.error = None
     pull(outside.host)
     outside.error = error
@@ -117,7 +117,7 @@ def test_retry_after_is_honoured_for_up_to_six_hours(retry_after_s: float, round
     assert outside.requests == 2
 
 
-@pytest.mark.parametrize("edited", retry_backoff.SETTINGS, ids=str)
+@pytest.mark.parametrize("edited", downloads.SETTINGS, ids=str)
 def test_another_spec_or_login_ends_the_wait(edited: Path) -> None:
     outside = Outside()
     outside.error = HostError("pull", "it", "429", retry_after_s=3600)

@@ -18,7 +18,7 @@ from cryptography.x509 import verification
 
 from nodeagent.core.errors import HostError, Secret
 from nodeagent.machine.pki.certificate import Certificate
-from nodeagent.machine.pki.keys_and_certificates import LocalPki
+from nodeagent.machine.pki.local_pki import LocalPki
 from nodeagent.spec import cluster_secrets
 from tests.unit.fakes import NOW
 

@@ -11,8 +11,7 @@ import pytest
 from nodeagent.agent.features.drain.service_with_tasks import Workload
 from nodeagent.core.json_records import JsonView
 from nodeagent.machine.docker import responses
-from nodeagent.machine.swarm.services import SwarmService, SwarmTask
-from nodeagent.machine.swarm.task_template import TaskTemplate
+from nodeagent.machine.swarm.services import SwarmService, SwarmTask, TaskTemplate
 
 
 class SameForEachKey(dict[str, Any]):

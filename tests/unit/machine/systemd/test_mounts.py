@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
+from nodeagent.machine import systemd
 from nodeagent.machine.linux import mtime_cache
 from nodeagent.machine.model import Mount
-from nodeagent.machine.systemd import mount_units, systemctl
-from nodeagent.machine.systemd.systemctl import SystemdManager
+from nodeagent.machine.systemd import SystemdManager
 
 FROM_FSTAB = """\
 What={disk}
@@ -40,8 +40,8 @@ def shown(monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
         mount_points = command[command.index("--") + 1 :]
         return "\n\n".join(paragraphs.get(mount_point, NONE) for mount_point in mount_points)
 
-    monkeypatch.setattr(systemctl, "run", run)
-    systemctl._MOUNT_CACHE.clear()
+    monkeypatch.setattr(systemd, "run", run)
+    systemd._MOUNT_CACHE.clear()
     return paragraphs
 
 
@@ -72,7 +72,7 @@ def test_mounts_are_queried_again_when_the_mount_table_has_changed(
 ) -> None:
     os.utime(tmp_path, (1, 1))
     monkeypatch.setattr(mtime_cache, "GENERATOR_DIRECTORY", tmp_path)
-    monkeypatch.setattr(systemctl._MOUNT_TABLE, "version", iter((1, 1, 2)).__next__)
+    monkeypatch.setattr(systemd._MOUNT_TABLE, "version", iter((1, 1, 2)).__next__)
     assert mounts(Path("/data")) == ()
     shown["/data"] = FROM_FSTAB.format(disk="/dev/sdb", state="active", job="")
     assert mounts(Path("/data")) == ()
@@ -89,14 +89,14 @@ def test_a_link_leads_to_the_disk_that_it_needs(shown: dict[str, str], tmp_path:
 def test_a_mounted_disk_is_known_by_its_uuid(
     shown: dict[str, str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(mount_units, "UDEV", tmp_path)
+    monkeypatch.setattr(systemd, "UDEV", tmp_path)
     shown[str(tmp_path)] = FROM_FSTAB.format(disk="/dev/sdb", state="active", job="")
     assert [mount.disk for mount in mounts(tmp_path)] == ["/dev/sdb"]
 
     device = tmp_path.stat().st_dev
     known = tmp_path / f"b{os.major(device)}:{os.minor(device)}"
     known.write_text("S:disk/by-id/x\nE:ID_FS_UUID=5f0c-1\nE:ID_FS_UUID_ENC=5f0c-1\n")
-    systemctl._MOUNT_CACHE.clear()
+    systemd._MOUNT_CACHE.clear()
     assert [mount.disk for mount in mounts(tmp_path)] == ["UUID=5f0c-1"]
 
 

@@ -11,10 +11,9 @@ from types import SimpleNamespace
 
 import pytest
 
+from nodeagent.machine import systemd
 from nodeagent.machine.linux import mtime_cache
-from nodeagent.machine.systemd import systemctl
-from nodeagent.machine.systemd.systemctl import SystemdManager
-from nodeagent.machine.systemd.unit_properties import parse_exec_start
+from nodeagent.machine.systemd import SystemdManager, parse_exec_start
 
 INSTALL = "[Service]\nExecStart=true\n\n[Install]\nWantedBy=multi-user.target\n"
 
@@ -29,8 +28,8 @@ def queries(monkeypatch: pytest.MonkeyPatch) -> list[tuple[str, ...]]:
         calls.append(names)
         return "\n\n".join("ActiveState=active\nUnitFileState=disabled" for _ in names)
 
-    monkeypatch.setattr(systemctl, "run", run)
-    systemctl._UNIT_CACHE.clear()
+    monkeypatch.setattr(systemd, "run", run)
+    systemd._UNIT_CACHE.clear()
     return calls
 
 
@@ -61,10 +60,10 @@ def test_a_change_during_a_query_is_noticed_for_each_unit(
         os.utime(tmp_path, (then, then))
         return "ActiveState=active\n\nActiveState=active"
 
-    systemctl._UNIT_CACHE.clear()
-    monkeypatch.setattr(systemctl, "run", run_while_b_stops)
+    systemd._UNIT_CACHE.clear()
+    monkeypatch.setattr(systemd, "run", run_while_b_stops)
     manager.show_units("a.service", "b.service")
-    monkeypatch.setattr(systemctl, "run", lambda *_: "ActiveState=inactive")
+    monkeypatch.setattr(systemd, "run", lambda *_: "ActiveState=inactive")
     assert not manager.unit("b.service").is_active
 
 
@@ -92,8 +91,8 @@ def test_the_start_of_a_container_leaves_running_and_missing_services_cached(
         manager.show_units(*shown)
         return queried
 
-    monkeypatch.setattr(systemctl, "run", run)
-    systemctl._UNIT_CACHE.clear()
+    monkeypatch.setattr(systemd, "run", run)
+    systemd._UNIT_CACHE.clear()
     always = ["stopped.service", "missing.socket"]
     assert queried_after_start("runs.service", 40) == list(shown)
     assert queried_after_start("docker-0123.scope", 30) == always
@@ -124,8 +123,8 @@ def test_a_file_of_environment_is_read_each_time(
         "ActiveState=active\nExecStart={ path=/usr/sbin/dockerd ; argv[]=/usr/sbin/dockerd $MORE ; "
         f"ignore_errors=no }}\nEnvironmentFiles={options} (ignore_errors=yes)"
     )
-    monkeypatch.setattr(systemctl, "run", lambda *_: shown)
-    systemctl._UNIT_CACHE.clear()
+    monkeypatch.setattr(systemd, "run", lambda *_: shown)
+    systemd._UNIT_CACHE.clear()
     then = time.time() - 60
     for option in ("--debug", "--icc=false"):
         options.write_text(f"MORE={option}\n")
@@ -178,9 +177,9 @@ def test_watching_a_unit_leaves_it_the_processor(
             self.set()
             return True
 
-    monkeypatch.setattr(systemctl, "run", run)
-    systemctl._UNIT_CACHE.clear()
-    monkeypatch.setattr(systemctl, "time", SimpleNamespace(monotonic=lambda: sum(polls)))
+    monkeypatch.setattr(systemd, "run", run)
+    systemd._UNIT_CACHE.clear()
+    monkeypatch.setattr(systemd, "time", SimpleNamespace(monotonic=lambda: sum(polls)))
     SystemdManager().watch("docker.service", lambda: None, StopsAtFirstPause())
     assert pauses[0] == pytest.approx(pause_s)
 
@@ -194,7 +193,7 @@ def test_only_a_watchdog_cuts_a_slow_change_short(
     change: Callable[[SystemdManager], object], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     timeouts: list[float] = []
-    monkeypatch.setattr(systemctl, "run", lambda *_, timeout_s=10: timeouts.append(timeout_s))
+    monkeypatch.setattr(systemd, "run", lambda *_, timeout_s=10: timeouts.append(timeout_s))
     monkeypatch.delenv("WATCHDOG_USEC", raising=False)
     change(SystemdManager())
     monkeypatch.setenv("WATCHDOG_USEC", "60000000")

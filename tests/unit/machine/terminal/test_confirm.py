@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from nodeagent.core.errors import RefusedError
-from nodeagent.machine.terminal.confirm import confirm
+from nodeagent.machine.terminal import confirm
 
 
 class Terminal(io.StringIO):

@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from nodeagent.machine.terminal import screen
+from nodeagent.machine import terminal
 
 
 @pytest.mark.parametrize(
@@ -31,5 +31,5 @@ def test_escape_sequences_and_colours_are_used_where_the_terminal_supports_them(
     for name, value in environment.items():
         monkeypatch.setenv(name, value)
     monkeypatch.setattr(sys.stdout, "isatty", lambda: is_terminal)
-    assert screen.supports_escape_sequences() == is_drawn_on
-    assert screen.has_colours() == is_coloured
+    assert terminal.supports_escape_sequences() == is_drawn_on
+    assert terminal.has_colours() == is_coloured

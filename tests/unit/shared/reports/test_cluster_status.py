@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from nodeagent.machine.consul.reserved_service_names import RESERVED_SERVICE_NAMES
+from nodeagent.machine.model import RESERVED_SERVICE_NAMES
 from nodeagent.machine.probes.protocol import HttpResponse
 from nodeagent.shared.reports import cluster_status, cluster_table, query_swarm_manager
 from tests.unit.agent.reporting.test_status import assert_fits

@@ -11,7 +11,7 @@ from nodeagent.agent.steps.swarm import native_or_classic
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError, RefusedError
 from nodeagent.core.quantities import version_numbers
-from nodeagent.machine.backup.protocol import BackupTools
+from nodeagent.machine.backup.tools import BackupTools
 from nodeagent.machine.protocols import Host
 from nodeagent.shared.backups import contents
 from nodeagent.shared.backups.check_before_restore import (

@@ -11,7 +11,7 @@ import copy
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from nodeagent.machine.backup.protocol import BackupTools
+from nodeagent.machine.backup.tools import BackupTools
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.swarm.raft_store import SwarmStore
 from nodeagent.machine.swarm.services import SwarmService, with_constraints

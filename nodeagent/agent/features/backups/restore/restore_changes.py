@@ -10,7 +10,7 @@ from nodeagent.agent.steps.swarm import native_or_classic
 from nodeagent.core import json_records, paths, port_numbers
 from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.machine.backup.protocol import BackupTools
+from nodeagent.machine.backup.tools import BackupTools
 from nodeagent.machine.model import Entries, Member, Op
 from nodeagent.machine.protocols import Host
 from nodeagent.shared.backups import file_names

@@ -9,11 +9,9 @@ from pathlib import Path
 import pytest
 
 from nodeagent.core.errors import HostError, RefusedError
-from nodeagent.machine.backup import consul_snapshot, file_format
-from nodeagent.machine.backup.snapshots_and_shell_commands import (
-    LocalBackupTools,
-)
-from nodeagent.machine.pki.keys_and_certificates import LocalPki
+from nodeagent.machine.backup import file_format
+from nodeagent.machine.backup.tools import LocalBackupTools
+from nodeagent.machine.pki.local_pki import LocalPki
 from nodeagent.shared.backups import contents
 from nodeagent.shared.reports import backup_description
 from nodeagent.spec import cluster_secrets
@@ -123,9 +121,9 @@ def test_each_format_has_a_file_that_stays() -> None:
 
 def test_a_snapshot_of_consul_that_broke_off_is_refused() -> None:
     snapshot = sample_backup().consul
-    assert consul_snapshot.is_whole(snapshot)
+    assert file_format.is_snapshot_whole(snapshot)
     assert not any(
-        consul_snapshot.is_whole(snapshot[:size]) for size in range(0, len(snapshot) - 200, 97)
+        file_format.is_snapshot_whole(snapshot[:size]) for size in range(0, len(snapshot) - 200, 97)
     )
 
 

@@ -16,8 +16,7 @@ from nodeagent.agent.features.backups.replicate_and_run_commands import BackupJo
 from nodeagent.agent.features.backups.schedule_and_retry import BackupTimer
 from nodeagent.core.errors import HostError
 from nodeagent.core.paths import BACKUPS
-from nodeagent.machine.backup.protocol import BackupTools
-from nodeagent.machine.backup.snapshots_and_shell_commands import LocalBackupTools
+from nodeagent.machine.backup.tools import BackupTools, LocalBackupTools
 from nodeagent.machine.model import Op
 from nodeagent.shared.backups import file_names
 from nodeagent.shared.records.backup_records import StoredBackup

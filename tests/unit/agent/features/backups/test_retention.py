@@ -16,7 +16,7 @@ from nodeagent.agent.features.backups.replicate_and_run_commands import BackupJo
 from nodeagent.agent.features.backups.schedule_and_retry import FIRST_BACKUP_DELAY_S, BackupTimer
 from nodeagent.core import json_records, paths
 from nodeagent.diagnose.swarm import missing_or_old_backups
-from nodeagent.machine.backup.protocol import BackupTools
+from nodeagent.machine.backup.tools import BackupTools
 from nodeagent.machine.model import Op
 from nodeagent.shared.backups import file_names, status_message
 from nodeagent.shared.records import backup_records

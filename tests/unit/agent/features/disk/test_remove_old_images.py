@@ -22,7 +22,7 @@ from nodeagent.agent.features.disk.images_in_use import InUseQuery
 from nodeagent.agent.features.drain.service_with_tasks import Workload
 from nodeagent.agent.features.earlier_releases.legacy_move_label import MOVE_LABEL
 from nodeagent.core.errors import HostError
-from nodeagent.machine.docker.image_list_remove_protocol import ImageStore, StoredImage
+from nodeagent.machine.docker.protocols import ImageStore, StoredImage
 from nodeagent.machine.model import ABSENT, Entry, JsonObject
 from nodeagent.machine.swarm.services import SwarmService
 from nodeagent.shared.records.kv_keys import KvKeys

@@ -9,7 +9,7 @@ import pytest
 from nodeagent.agent.features.overlay_fdb.repair import FdbRepairer, missing_entries
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
-from nodeagent.machine.swarm.overlay_fdb import (
+from nodeagent.machine.swarm.overlay import (
     FdbEntry,
     Neighbour,
     OverlayEndpoints,

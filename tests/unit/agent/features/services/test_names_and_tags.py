@@ -13,7 +13,7 @@ from nodeagent.agent.features.services.which_containers_register import (
     PublishedService,
     derive_services,
 )
-from nodeagent.machine.docker.published_ports_from_disk import PublishedPort, RunningContainer
+from nodeagent.machine.docker.containers import PublishedPort, RunningContainer
 
 REDIS = RunningContainer(
     id="4f5a",

@@ -20,13 +20,8 @@ from nodeagent.agent.features.services.publish_ingress_list import (
 from nodeagent.agent.features.services.register_containers import GRACE_S
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
-from nodeagent.machine.consul.reserved_service_names import INGRESS_ID_PREFIX
-from nodeagent.machine.docker.published_ports_from_disk import (
-    PublishedPort,
-    RunningContainer,
-    ingress_service,
-)
-from nodeagent.machine.model import JsonObject, Op
+from nodeagent.machine.docker.containers import PublishedPort, RunningContainer, ingress_service
+from nodeagent.machine.model import INGRESS_ID_PREFIX, JsonObject, Op
 from nodeagent.machine.swarm.services import SwarmService
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.records.update_records import UpdateSlot

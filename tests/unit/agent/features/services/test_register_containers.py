@@ -14,14 +14,9 @@ from nodeagent.agent.features.services.register_containers import GRACE_S, RESYN
 from nodeagent.agent.steps.secrets import acl_policies, acl_tokens
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
-from nodeagent.machine.consul.reserved_service_names import CONTAINER_ID_PREFIX
-from nodeagent.machine.docker.published_ports_from_disk import (
-    ContainersCallback,
-    PublishedPort,
-    RunningContainer,
-)
-from nodeagent.machine.model import JsonObject
-from nodeagent.machine.process import background_thread
+from nodeagent.machine.docker.containers import ContainersCallback, PublishedPort, RunningContainer
+from nodeagent.machine.model import CONTAINER_ID_PREFIX, JsonObject
+from nodeagent.machine.process import threads
 from tests.unit.clusters.native import converge, cycle, ready_cluster
 from tests.unit.fakes import Machine
 
@@ -258,7 +253,7 @@ def test_the_registrar_runs_by_itself(
     worker: Machine, failure: Exception, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """In its threads: it hears of containers, registers them, and gets over a failure."""
-    monkeypatch.setattr(background_thread, "RESTART_DELAY_S", 0)
+    monkeypatch.setattr(threads, "RESTART_DELAY_S", 0)
     registrar = make(worker, WEB)
     register = worker.consul.register_container
     stop = threading.Event()

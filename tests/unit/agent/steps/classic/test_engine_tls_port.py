@@ -18,7 +18,7 @@ from nodeagent.agent.steps.secrets import secret_files
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError, Secret
 from nodeagent.machine.model import CommandWord, Unit
-from nodeagent.machine.pki.certificate_lifetimes import ENGINE_CERTIFICATE_LIFETIME_S
+from nodeagent.machine.pki.certificate import ENGINE_CERTIFICATE_LIFETIME_S
 from nodeagent.machine.protocols import Host
 from nodeagent.spec import cluster_secrets
 from nodeagent.spec.cluster_secrets import NodeTokens, ServerSecrets, engine_authorities

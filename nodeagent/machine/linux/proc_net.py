@@ -1,0 +1,85 @@
+"""Parses what /proc/net says of routes and sockets."""
+
+from __future__ import annotations
+
+import functools
+import re
+import struct
+from ipaddress import IPv4Address, IPv4Network, IPv6Address, ip_address
+from typing import NamedTuple
+
+# -- Parses the kernel's main routing table for IPv4, as proc_pid_net(5) describes it.
+
+ROUTE_TABLE = "/proc/net/route"
+RTF_REJECT = 0x200  # linux/route.h
+
+
+class Route(NamedTuple):
+    interface: str  # `*` for none
+    network: IPv4Network
+    has_gateway: bool
+    metric: int
+    is_rejected: bool  # of the type `unreachable` or `prohibit`
+
+
+def parse_routes(table: str) -> list[Route]:
+    """Return the routes in ROUTE_TABLE, which may be cut off."""
+    routes = []
+    for line in table.splitlines():
+        columns = line.split()
+        if len(columns) < 11 or columns[0] == "Iface":
+            continue
+        interface, destination, gateway, flags, _, _, metric, mask = columns[:8]
+        prefix_length = int(mask, 16).bit_count()
+        route = Route(
+            interface=interface,
+            network=IPv4Network((_parse_address(destination), prefix_length), strict=False),
+            has_gateway=int(gateway, 16) != 0,
+            metric=int(metric),
+            is_rejected=bool(int(flags, 16) & RTF_REJECT),
+        )
+        routes.append(route)
+    return routes
+
+
+# -- Parses the kernel's tables of sockets: /proc/PID/net/tcp, tcp6, udp and udp6.
+#
+# https://docs.kernel.org/networking/proc_net_tcp.html
+
+#: The state of a socket that listens: TCP_LISTEN, and TCP_CLOSE for UDP, which has no such state.
+LISTENING_STATES = {"tcp": 0x0A, "udp": 0x07}
+_ENDPOINT = r"([0-9A-F]{8}|[0-9A-F]{32}):([0-9A-F]{4})"
+_ROW = re.compile(rf"(?m)^ *\d+: {_ENDPOINT} {_ENDPOINT} ([0-9A-F]{{2}}) ")
+
+
+class Socket(NamedTuple):
+    address: IPv4Address | IPv6Address
+    port: int
+    peer_address: IPv4Address | IPv6Address
+    peer_port: int  # 0 without a peer
+    state: int
+
+
+def parse_sockets(table: str) -> list[Socket]:
+    """Return the sockets in a table, which may be cut off."""
+    return [
+        Socket(
+            address=_parse_address(address),
+            port=int(port, 16),
+            peer_address=_parse_address(peer_address),
+            peer_port=int(peer_port, 16),
+            state=int(state, 16),
+        )
+        for address, port, peer_address, peer_port, state in _ROW.findall(table)
+    ]
+
+
+@functools.lru_cache(maxsize=256)  # a table can have tens of thousands of rows with one address
+def _parse_address(digits: str) -> IPv4Address | IPv6Address:
+    """Return an address of /proc/net, and one such as ::ffff:10.0.0.1 as an IPv4 address.
+
+    Each word of 32 bits is printed as a hexadecimal number, in the machine's byte order.
+    """
+    words = [int(word, 16) for word in re.findall(".{8}", digits)]
+    address = ip_address(struct.pack(f"={len(words)}I", *words))
+    return getattr(address, "ipv4_mapped", None) or address

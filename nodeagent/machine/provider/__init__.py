@@ -1,1 +1,0 @@
-"""The cloud provider's metadata service."""

@@ -1,0 +1,104 @@
+"""Reads what the self-contained file of a release says about itself, without running it."""
+
+from __future__ import annotations
+
+import re
+import zipfile
+import zlib
+from pathlib import Path
+
+from nodeagent.core.errors import UsageError
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.core.quantities import version_numbers
+
+VERSION_MODULE = "site-packages/nodeagent/__init__.py"
+MAX_MODULE_BYTES = 1 << 16
+# What zipfile raises for a damaged archive, or for one that is encrypted or compressed otherwise.
+ZIP_ERRORS = (zipfile.BadZipFile, zlib.error, EOFError, RuntimeError, ValueError)
+
+
+@frozen_dataclass
+class ReleaseIdentity:
+    """`__version__` and `__build__` of a program; the same in its files for all processors."""
+
+    version: str
+    build: str  # "" before 0.2.0
+
+
+def release_identity(file: Path) -> ReleaseIdentity:
+    """Return the version and build in a file; raises UsageError if it is no release's file."""
+    identity = parse_identity(_read_module(file, VERSION_MODULE))
+    if identity is None:
+        raise UsageError(
+            f"{file} is not the file of a release, or is damaged: name a "
+            "nodeagent-VERSION-PROCESSOR.pyz with --program"
+        )
+    return identity
+
+
+def parse_identity(module: str) -> ReleaseIdentity | None:
+    """Return what the text of nodeagent/__init__.py says; None if it has no version."""
+    version = re.search(r'^__version__ = "([\w.+!-]+)"$', module, re.MULTILINE | re.ASCII)
+    build = re.search(r'^__build__ = "(\w+)"$', module, re.MULTILINE | re.ASCII)
+    if version is None:
+        return None
+    return ReleaseIdentity(version[1], build[1] if build else "")
+
+
+def release_processor(file: Path) -> str:
+    """Return which processor a release's file is for, as `uname -m` names it; "" if unknown.
+
+    The archive's `__main__.py` names it. For the first release, only the file's name does.
+    """
+    try:
+        main = _read_module(file, "__main__.py")
+    except UsageError:
+        main = ""
+    found = re.search(r"^main\('(\w+)'\)$", main, re.MULTILINE | re.ASCII)
+    found = found or re.search(r"-(x86_64|aarch64)\.pyz$", file.name)
+    return found[1] if found else ""
+
+
+def is_release(file: Path, identity: ReleaseIdentity | None = None) -> bool:
+    """Whether a file is a release's; with `identity`, one of that build."""
+    try:
+        found = release_identity(file)
+    except UsageError:
+        return False
+    return identity in (None, found)
+
+
+def file_of_same_build(file: Path, processor: str) -> Path | None:
+    """Return `file` if it is for this processor, or else such a file of its build beside it."""
+    identity = release_identity(file)
+    for candidate in (file, *sorted(file.parent.glob("*.pyz"))):
+        if release_processor(candidate) == processor and is_release(candidate, identity):
+            return candidate
+    return None
+
+
+def _read_module(file: Path, name: str) -> str:
+    """Return a module's text, or "" if the file has none; raises UsageError if it is unreadable."""
+    try:
+        if file.exists() and not file.is_file():  # a pipe would block
+            return ""
+        with zipfile.ZipFile(file) as archive, archive.open(name) as module:
+            return module.read(MAX_MODULE_BYTES).decode("utf-8")
+    except OSError as error:
+        raise UsageError(
+            f"{file} cannot be read: {error.strerror or error} (name the file of a release with "
+            "--program)"
+        ) from error
+    except (KeyError, *ZIP_ERRORS):
+        return ""
+
+
+# -- The versions of Python and the kinds of processor that a node may have.
+
+# The lowest first: its stable-ABI modules work on all. check_before_start.py can import nothing of
+# the program, so it has the lowest once more.
+PYTHONS = ("3.10", "3.11", "3.12", "3.13", "3.14")
+MIN_PYTHON_TEXT = PYTHONS[0]
+MIN_PYTHON = version_numbers(MIN_PYTHON_TEXT)
+
+PROCESSORS = ("x86_64", "aarch64")  # as uname(2) names them

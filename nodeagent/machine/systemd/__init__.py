@@ -1,1 +1,0 @@
-"""The service manager: systemctl, journalctl and systemd-run."""

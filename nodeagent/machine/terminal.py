@@ -1,0 +1,147 @@
+"""The terminal: what it supports, a question before a verb's changes, and progress in place."""
+
+from __future__ import annotations
+
+import math
+import os
+import select
+import shutil
+import sys
+import termios
+import tty
+from typing import Any
+
+from nodeagent.core.control_characters import trusted
+from nodeagent.core.errors import RefusedError
+from nodeagent.machine import standard_streams
+
+# -- Detects what the terminal supports, and draws full-screen for `nodeagent status --watch`.
+#
+# `Screen` uses the terminal's alternate screen, as editors do. The normal screen, with all that was
+# printed before, is restored at the end, however the program ends.
+
+# https://invisible-island.net/xterm/ctlseqs/ctlseqs.html
+ENTER_ALTERNATE_SCREEN = "\x1b[?1049h\x1b[?25l"  # and hide the cursor
+LEAVE_ALTERNATE_SCREEN = "\x1b[?25h\x1b[?1049l"
+CURSOR_HOME = "\x1b[H"  # the cursor to the upper left
+CLEAR_LINE = "\x1b[K"
+CLEAR_BELOW = "\x1b[J"
+
+
+def supports_escape_sequences() -> bool:
+    """Whether standard output is a terminal that supports escape sequences."""
+    terminal_type = os.environ.get("TERM", "dumb")
+    return sys.stdout.isatty() and terminal_type != "dumb"
+
+
+def has_colours() -> bool:
+    """Whether output may be in colour: https://no-color.org."""
+    return supports_escape_sequences() and "NO_COLOR" not in os.environ
+
+
+class Screen:
+    """Takes over the terminal in a `with` block; keys then arrive at once and are not echoed.
+
+    If standard input is not a terminal there are no keys, and only a signal ends the program.
+    """
+
+    def __enter__(self) -> Screen:
+        self._shown = ""
+        self._settings: list[Any] | None = None  # of termios; None if the input is not a terminal
+        if sys.stdin.isatty():
+            self._settings = termios.tcgetattr(sys.stdin)
+            tty.setcbreak(sys.stdin)
+        self._write(trusted(ENTER_ALTERNATE_SCREEN))
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._write(trusted(LEAVE_ALTERNATE_SCREEN))
+        if self._settings is not None:
+            termios.tcsetattr(sys.stdin, termios.TCSAFLUSH, self._settings)
+
+    def show(self, text: str) -> None:
+        """Draw a text over the previous one; lines beyond the terminal's height are left out.
+
+        To avoid flicker, the screen is not cleared first, and an unchanged text is not drawn again.
+        """
+        height = shutil.get_terminal_size().lines
+        lines = text.removesuffix("\n").split("\n")[: height - 1]
+        drawn_lines = "".join(f"{trusted(CLEAR_LINE)}{line}\n" for line in lines)
+        frame = trusted(CURSOR_HOME) + drawn_lines + trusted(CLEAR_BELOW)
+        if frame != self._shown:
+            self._write(frame)
+            self._shown = frame
+
+    def wait_for_quit(self, within_s: float) -> bool:
+        """Wait this long for a key; return whether it was q, or the terminal was closed."""
+        inputs = [sys.stdin] if self._settings is not None else []
+        readable, _, _ = select.select(inputs, [], [], within_s)
+        if not readable:
+            return False
+        keys = os.read(sys.stdin.fileno(), 64)
+        return keys == b"" or b"q" in keys
+
+    def _write(self, text: str) -> None:
+        sys.stdout.write(text)
+        sys.stdout.flush()
+
+
+# -- Asks on a terminal before a verb does what cannot be undone.
+
+
+def confirm(question: str, *, is_confirmed: bool) -> None:
+    """Ask `question`, and raise RefusedError unless the answer is yes.
+
+    `is_confirmed` is the verb's flag `--yes`. A script, whose standard input is no terminal, is
+    not asked.
+    """
+    if is_confirmed or not can_ask():
+        return
+    sys.stdout.flush()
+    sys.stderr.write(f"{question} [y/N] ")  # standard output may go to a file
+    sys.stderr.flush()
+    if sys.stdin.readline().strip().lower() not in ("y", "yes"):
+        raise RefusedError("the answer was not yes, so nothing was changed")
+
+
+def can_ask() -> bool:
+    """Whether standard input is a terminal; it is None if the caller has closed it."""
+    return sys.stdin is not None and sys.stdin.isatty()
+
+
+# -- Shows progress in place on a terminal: a row for each machine, which is drawn again.
+
+
+class ProgressRows:
+    """The rows at the end of standard output. Its callers must not call it at the same time.
+
+    It erases nothing but its own rows. After any other output they stay as they are, and new rows
+    begin below that. So do they when the window is resized, or has no room for more.
+    """
+
+    def __init__(self) -> None:
+        self._rows: dict[str, str] = {}  # by the machine's name
+        self._drawn_after: object = None  # what `_surroundings` was when they were drawn
+
+    def show(self, machine: str, text: str) -> None:
+        """Replace the machine's row, or add one; `text` may have several lines."""
+        size = standard_streams.terminal_size(sys.stdout)
+        rows = {**self._rows, machine: text}
+        height = _height(self._rows, size.columns)
+        erase = trusted(f"\x1b[{height}A{CLEAR_BELOW}")  # CUU moves the cursor up
+        if self._drawn_after != _surroundings() or _height(rows, size.columns) >= size.lines:
+            rows, erase = {machine: text}, ""
+        sys.stdout.write(erase + "".join(f"{row}\n" for row in rows.values()))
+        sys.stdout.flush()
+        self._rows = rows
+        self._drawn_after = _surroundings()
+
+
+def _surroundings() -> object:
+    return standard_streams.count_writes(), standard_streams.terminal_size(sys.stdout)
+
+
+def _height(rows: dict[str, str], columns: int) -> int:
+    """Return how many lines of the screen the rows take; the terminal breaks a very long word."""
+    lines = [line for row in rows.values() for line in row.split("\n")]
+    return sum(max(math.ceil(len(line) / columns), 1) for line in lines)

@@ -1,1 +1,0 @@
-"""The terminal, the standard streams, and the files that are named on the command line."""
