@@ -20,7 +20,7 @@ from nodeagent.agent.steps.node import identity
 from nodeagent.core import paths, port_numbers
 from nodeagent.core.errors import HostError
 from nodeagent.machine.protocols import Files, Host
-from nodeagent.shared.backups import file_names
+from nodeagent.shared.backups import backup_names
 from nodeagent.spec.address import node_address
 from nodeagent.spec.spec import NodeSpec, Spec
 
@@ -40,7 +40,9 @@ def artifact_paths(files: Files, sha256: str) -> tuple[Path, ...]:
     with contextlib.suppress(HostError):
         names = files.names(paths.BACKUPS)
         backups = [
-            paths.BACKUPS / name for name in names if name.endswith(file_names.name_suffix(sha256))
+            paths.BACKUPS / name
+            for name in names
+            if name.endswith(backup_names.name_suffix(sha256))
         ]
     return paths.release(sha256), paths.IMAGES / sha256, paths.RESTORE_FILES / sha256, *backups
 

@@ -257,7 +257,7 @@ def run_wait_for_encryption(_arguments: argparse.Namespace) -> int:
     require_root("wait-for-encryption")
     from nodeagent.agent.features.encryption import switch_cluster
     from nodeagent.machine.local_host import local_host
-    from nodeagent.shared.reports.encryption_status import MESSAGES
+    from nodeagent.shared.records.encryption_records import MESSAGES
     from nodeagent.spec import spec
 
     print(

@@ -5,7 +5,7 @@ secret. Hexadecimal digests and ids are kept, because they are needed for compar
 recognises half of a secret, so `shorten` of @@short_text.py redacts before it cuts.
 
 No pattern finds a password that stands alone. So this is not what keeps secrets from workers: see
-shared/records/worker_records.py.
+shared/records/kv_keys.py.
 """
 
 from __future__ import annotations

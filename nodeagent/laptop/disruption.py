@@ -24,9 +24,8 @@ from nodeagent.machine.docker.responses import (
 from nodeagent.machine.model import JsonObject, short_hostname
 from nodeagent.machine.ssh.remote_script import script_for
 from nodeagent.machine.swarm.nodes import SwarmNode
-from nodeagent.shared.disruption import local_data, quorum_and_data_rules
-from nodeagent.shared.disruption.mounts_that_count_as_data import SharedStorage
-from nodeagent.shared.disruption.quorum_and_data_rules import FORCE_ADVICE, ClusterView, Disruption
+from nodeagent.shared import disruption
+from nodeagent.shared.disruption import FORCE_ADVICE, ClusterView, Disruption, SharedStorage
 
 CLUSTER_SCRIPT = script_for(on_node.cluster_state)
 STORAGE_SCRIPT = script_for(on_node.storage)
@@ -77,7 +76,7 @@ def check(
     alive = report.alive_members
     names = {machine: _node_name(machine, alive, nodes) for machine, _ in planned}
 
-    with_data = {each.node for each in local_data.find(services, tasks, nodes, {})}
+    with_data = {each.node for each in disruption.find_local_data(services, tasks, nodes, {})}
     shared = {
         name: _read_shared_storage(cluster, machine)
         for machine, name in names.items()
@@ -85,8 +84,8 @@ def check(
     }
     view = ClusterView(
         consul_servers={name: name in alive for name in _VOTER.findall(report.peers)},
-        managers=quorum_and_data_rules.reachable_managers(nodes),
-        local_data=local_data.find(services, tasks, nodes, shared),
+        managers=disruption.reachable_managers(nodes),
+        local_data=disruption.find_local_data(services, tasks, nodes, shared),
     )
     _refuse(view, [(names[machine], each) for machine, each in planned], is_forced=is_forced)
 
@@ -95,15 +94,13 @@ def _refuse(
     view: ClusterView, planned: Sequence[tuple[str, Disruption]], *, is_forced: bool
 ) -> None:
     """Raise RefusedError for the first quorum at risk, or else for all services together."""
-    objections = [
-        quorum_and_data_rules.objection(view, *each, is_forced=is_forced) for each in planned
-    ]
-    at_risk: list[local_data.LocalData] = []
+    objections = [disruption.objection(view, *each, is_forced=is_forced) for each in planned]
+    at_risk: list[disruption.LocalData] = []
     for objection in filter(None, objections):
         if not objection.local_data:
             raise RefusedError(objection.describe(FORCE_ADVICE))
         at_risk += objection.local_data
-    if objection_to_all := quorum_and_data_rules.data_objection(list(dict.fromkeys(at_risk))):
+    if objection_to_all := disruption.data_objection(list(dict.fromkeys(at_risk))):
         raise RefusedError(objection_to_all.describe(FORCE_ADVICE))
 
 

@@ -25,7 +25,7 @@ from nodeagent.laptop.ssh.remote_verbs import (
 from nodeagent.laptop.timeouts_and_retries import COMMAND_TIMEOUT_S
 from nodeagent.machine.pki.local_pki import LocalPki
 from nodeagent.machine.process.command_output import receive_file
-from nodeagent.shared.backups import file_names
+from nodeagent.shared.backups import backup_names
 from nodeagent.shared.records.backup_records import MissingVolume
 from nodeagent.shared.reports.backup_list import BackupListing
 
@@ -63,7 +63,7 @@ def read_missing_volumes(cluster: RemoteCluster) -> tuple[MissingVolume, ...] | 
 
 def listed_name(cluster: RemoteCluster, file: Path) -> str:
     """Return the name of a backup on the nodes; raises UsageError if `file` is none."""
-    if file_names.taken_at(file.name) is None or file.parent not in (Path(), paths.BACKUPS):
+    if backup_names.taken_at(file.name) is None or file.parent not in (Path(), paths.BACKUPS):
         raise UsageError(
             f"{file} is not a name that `{command_here(cluster, 'backup')}` lists; to open a file "
             "on this computer, leave out the cluster's directory and give --secrets"
@@ -75,7 +75,7 @@ def newest_name(cluster: RemoteCluster) -> str:
     """Return the name of the newest backup; raises RefusedError if there is none."""
     machine, listing = read_listing(cluster)
     # A name becomes a path on this computer, so only well-formed ones count.
-    names = file_names.backup_names([backup.name for backup in listing.backups])
+    names = backup_names.backup_names([backup.name for backup in listing.backups])
     if not names:
         command = command_here(cluster, "backup", "--now")
         raise RefusedError(f"{machine.name} knows of no backup: take one with {command}")
@@ -108,7 +108,7 @@ def download(cluster: RemoteCluster, name: str, directory: Path) -> Path:
             failures[machine] = VerbFailed(machine, "the copy broke off; is the disk here full?")
 
     def is_intact(sha256: str) -> bool:
-        return name.endswith(file_names.name_suffix(sha256))
+        return name.endswith(backup_names.name_suffix(sha256))
 
     while True:
         machine, _ = first_answer(check_has_copy, servers_first(cluster.machines))

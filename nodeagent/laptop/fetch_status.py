@@ -24,7 +24,7 @@ from nodeagent.laptop.ssh.remote_verbs import (
 )
 from nodeagent.machine.model import JsonObject, short_hostname
 from nodeagent.shared.records.encryption_records import Phase
-from nodeagent.shared.reports import cluster_table
+from nodeagent.shared.reports import cluster_status
 from nodeagent.shared.reports.node_status import SCHEMA_VERSION, status_line, status_text
 
 TIMEOUT_S = 25.0  # ssh connects within 10 s, and `status` has ten requests of 1 s at most
@@ -182,7 +182,7 @@ class ClusterStatusReader:
                 lines += [f"  {part}" for part in wrap_paragraph(line, columns - 2)]
             return _join_lines(lines)
         machine = self._machines[0]
-        table = cluster_table.format_table(
+        table = cluster_status.format_table(
             status,
             columns,
             services_command=machine.login.command_line("nodeagent services"),

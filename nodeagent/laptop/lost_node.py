@@ -17,7 +17,7 @@ from nodeagent.machine.model import short_hostname
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService
 from nodeagent.shared import swarm_nodes
-from nodeagent.shared.disruption.mounts_that_count_as_data import local_mounts
+from nodeagent.shared.disruption import local_mounts
 
 DOWN_TIMEOUT_S = 60.0  # Consul and the Swarm each miss a machine within about half a minute
 POLL_S = 3.0

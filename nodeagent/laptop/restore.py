@@ -40,11 +40,10 @@ from nodeagent.laptop.ssh.remote_verbs import (
 from nodeagent.laptop.timeouts_and_retries import COMMAND_TIMEOUT_S
 from nodeagent.machine.backup.tools import BackupTools
 from nodeagent.machine.volumes.restic import RemoteRestic, packages_for
-from nodeagent.shared.backups import choice, contents, file_names, storage, wanted_volumes
-from nodeagent.shared.backups.check_before_restore import RestoreSource, open_local_file
-from nodeagent.shared.backups.choice import Chooser, Selection
+from nodeagent.shared.backups import backup_names, backup_volumes, choice, contents, storage
+from nodeagent.shared.backups.choice import Chooser, RestoreSource, Selection, open_local_file
 from nodeagent.shared.backups.storage import Storage, StoredBackups
-from nodeagent.shared.reports import backup_description, restore_list
+from nodeagent.shared.reports import backup_list, restore_list
 from nodeagent.spec import cluster_secrets, spec
 from nodeagent.spec.cluster_secrets import ServerSecrets
 from nodeagent.spec.spec import Spec
@@ -248,7 +247,7 @@ class ClusterRestore:
     def _choose_volumes_of_file(self, source: RestoreSource) -> list[str]:
         """A file is restored also while the storage is away, or only it has the credentials."""
         address = self._address(source)
-        if not address or not wanted_volumes.of_cluster(source.backup, 0.0):
+        if not address or not backup_volumes.of_cluster(source.backup, 0.0):
             return []
         try:
             opened = self._open_storage(address)
@@ -264,12 +263,12 @@ class ClusterRestore:
         """Yield the lines that say which backups the volumes get; raises RefusedError."""
         backup, now = source.backup, self.bootstrap.clock.now()
         manifest = backup.manifest
-        wanted = wanted_volumes.of_cluster(backup, now)
+        wanted = backup_volumes.of_cluster(backup, now)
         names = {name for restore in wanted for name in restore.names}
         known = manifest.repository_names
         stored = opened.read_volumes(replace(stored, problems=()), known, names.__contains__)
         choice.check_sources(stored, self.selection)
-        name = file_names.file_name(manifest.cluster, manifest.taken_at, source.sha256)
+        name = backup_names.file_name(manifest.cluster, manifest.taken_at, source.sha256)
         end = choice.end_for_volumes(stored, name, manifest.taken_at)
         own = [each for each in stored.cluster if each.lineage == manifest.lineage]
         chooser = Chooser(
@@ -289,7 +288,7 @@ class ClusterRestore:
 
     def _say_plan(self, source: RestoreSource, volume_lines: Sequence[str]) -> None:
         say = self.bootstrap.say
-        for line in (*backup_description.describe(source.backup), *volume_lines):
+        for line in (*backup_list.describe_backup(source.backup), *volume_lines):
             say(one_line(line) if not line.startswith(" ") else line)
         if self.is_rehearsal:
             say(REHEARSAL_WARNING.format(name=self.request.name))

@@ -35,7 +35,7 @@ from nodeagent.laptop.ssh.parallel import in_parallel
 from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
 from nodeagent.machine.network.http_download import WebFetcher
 from nodeagent.machine.terminal import can_ask, confirm
-from nodeagent.shared.disruption.quorum_and_data_rules import Disruption
+from nodeagent.shared.disruption import Disruption
 
 
 @frozen_dataclass

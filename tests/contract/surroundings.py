@@ -24,7 +24,7 @@ from nodeagent.agent.steps.secrets import secret_files
 from nodeagent.core import paths
 from nodeagent.core.errors import Secret
 from nodeagent.machine.consul.client import LocalConsul
-from nodeagent.shared import parse_consul_version
+from nodeagent.shared import consul_version
 from nodeagent.spec.cluster_secrets import NodeTokens
 from tests.lab.rig import images
 from tests.lab.rig.host import Waiting, run, wait_until
@@ -35,7 +35,7 @@ needs_root = pytest.mark.skipif(
 )
 
 # Servers open it since 1.14, and of several on one machine only the first can; 1.8 has no such key.
-IS_NEW = (parse_consul_version.parse(images.CONSUL_VERSION) or (0, 0)) >= (1, 14)
+IS_NEW = (consul_version.parse(images.CONSUL_VERSION) or (0, 0)) >= (1, 14)
 NO_GRPC = {"grpc_tls": -1} if IS_NEW else {}
 CLONE_NEWNET = 0x40000000  # unshare(2); os.unshare came with Python 3.12
 

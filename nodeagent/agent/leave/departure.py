@@ -27,8 +27,8 @@ from nodeagent.agent.steps.consul import consul_config
 from nodeagent.core import paths, port_numbers
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.swarm.nodes import SwarmNode
-from nodeagent.shared.disruption import quorum_and_data_rules
-from nodeagent.shared.disruption.quorum_and_data_rules import Disruption, Objection
+from nodeagent.shared import disruption as shared_disruption
+from nodeagent.shared.disruption import Disruption, Objection
 from nodeagent.shared.records import kv_keys
 from nodeagent.spec.spec import NodeSpec
 
@@ -78,28 +78,28 @@ def objection(
 
     A worker has no vote in Consul, but somebody may have promoted it to a manager by hand.
     """
-    view = quorum_and_data_rules.ClusterView(local_data=state.local_data, servers=spec.servers)
+    view = shared_disruption.ClusterView(local_data=state.local_data, servers=spec.servers)
     if has_quorums:
         alive = {*state.alive, state.node}
         servers = {name: name in alive for name in state.voters if state.was_server}
         view = replace(view, consul_servers=servers, managers=_managers(state))
-    return quorum_and_data_rules.objection(view, state.node, disruption)
+    return shared_disruption.objection(view, state.node, disruption)
 
 
 def can_demote(state: DepartureState) -> bool:
     """Whether the Swarm's managers will have a quorum without this node."""
-    view = quorum_and_data_rules.ClusterView(managers=_managers(state))
-    return quorum_and_data_rules.objection(view, state.node, "demote") is None
+    view = shared_disruption.ClusterView(managers=_managers(state))
+    return shared_disruption.objection(view, state.node, "demote") is None
 
 
-def _managers(state: DepartureState) -> quorum_and_data_rules.Voters:
+def _managers(state: DepartureState) -> shared_disruption.Voters:
     """This node is listed by its name in the cluster, and answers: its Engine gave the list."""
     own = state.own_swarm_node
     nodes = [
         replace(node, name=state.node, is_reachable=True) if node == own else node
         for node in state.nodes or ()
     ]
-    return quorum_and_data_rules.reachable_managers(nodes)
+    return shared_disruption.reachable_managers(nodes)
 
 
 def demote(own: SwarmNode) -> Plan:

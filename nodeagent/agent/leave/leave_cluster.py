@@ -33,7 +33,7 @@ from nodeagent.agent.leave import change_role_or_hostname, departure
 from nodeagent.agent.leave.observe_before_leaving import CLUSTER_FILES, DepartureState, observe
 from nodeagent.agent.steps.consul import consul_config
 from nodeagent.core import paths
-from nodeagent.shared.disruption.quorum_and_data_rules import Objection, data_objection
+from nodeagent.shared.disruption import Objection, data_objection
 from nodeagent.shared.records.drain_records import LEAVE, DrainRequest, DrainStatus
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.spec.spec import NodeSpec

@@ -30,8 +30,8 @@ from nodeagent.machine.model import ABSENT, Entries, Entry, SwarmInfo, Unit
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.shared import swarm_nodes
-from nodeagent.shared.disruption.local_data import LocalData
-from nodeagent.shared.records import swarm_record
+from nodeagent.shared.disruption import LocalData
+from nodeagent.shared.records import swarm_records
 from nodeagent.spec.cluster_secrets import ServerSecrets, load
 from nodeagent.spec.spec import NodeSpec
 
@@ -294,7 +294,7 @@ def as_native_spec(spec: NodeSpec) -> NodeSpec:
 
 def _is_clusters_swarm(spec: NodeSpec, host: Host, state: DepartureState, swarm: SwarmInfo) -> bool:
     """Whether this Engine's Swarm is the cluster's, and not one of the machine's owner."""
-    keys = swarm_record.SwarmKeys.from_spec(spec)
+    keys = swarm_records.SwarmKeys.from_spec(spec)
     record = state.entry(keys.worker_entry)
     if swarm.cluster_id in record.value:  # also if a join never finished, and there is no id yet
         return True

@@ -26,11 +26,10 @@ from nodeagent.core.errors import HostError, RefusedError
 from nodeagent.machine import polling
 from nodeagent.machine.model import Op
 from nodeagent.machine.protocols import Host
-from nodeagent.shared import drain_timeouts
-from nodeagent.shared.disruption.quorum_and_data_rules import data_objection
+from nodeagent.shared.disruption import data_objection
 from nodeagent.shared.records import drain_records
-from nodeagent.shared.records.adoption import Adoption
 from nodeagent.shared.records.kv_keys import KvKeys
+from nodeagent.shared.records.swarm_records import Adoption
 from nodeagent.spec.address import node_address
 from nodeagent.spec.spec import Spec, load
 
@@ -161,7 +160,7 @@ def _drain(drainer: DrainClient, say: ReportProgress) -> None:
     request = drainer.current_request()
     if request is None or request.reason != drain_records.MANUAL:
         request = drainer.request_drain(
-            drain_records.OPTIONS, drain_timeouts.MOVE_TIMEOUT_S, is_forced=False
+            drain_records.OPTIONS, drain_records.MOVE_TIMEOUT_S, is_forced=False
         )
     answer = drainer.wait_for_drain(request, say)
     if answer.state != "done":

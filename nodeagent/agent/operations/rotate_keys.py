@@ -29,7 +29,7 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine import polling
 from nodeagent.machine.model import ABSENT, NODE_SERVICE, Entry, KeyringAction, Op
 from nodeagent.machine.protocols import Host
-from nodeagent.shared.records import kv_keys, swarm_record
+from nodeagent.shared.records import kv_keys, swarm_records
 from nodeagent.spec import cluster_secrets
 from nodeagent.spec.cluster_secrets import Purpose, SeedsByPurpose, ServerSecrets
 from nodeagent.spec.spec import Spec
@@ -100,7 +100,7 @@ class Rotation:
         """Have the Swarm make new join tokens, and publish them: the old ones become invalid."""
         consul = self.host.consul
         engine = self.host.engine
-        keys = swarm_record.SwarmKeys.from_spec(self.spec)
+        keys = swarm_records.SwarmKeys.from_spec(self.spec)
         # What can fail comes first: until the new tokens are published, nobody can join.
         state = consul.get(keys.state).get(keys.state)
         if state is None:

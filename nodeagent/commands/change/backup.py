@@ -26,7 +26,7 @@ from nodeagent.core.errors import Exit, HostError, RefusedError, UsageError
 
 if TYPE_CHECKING:
     from nodeagent.agent.features.backups.replicate_and_run_commands import BackupJob
-    from nodeagent.shared.backups.check_before_restore import RestoreSource
+    from nodeagent.shared.backups.choice import RestoreSource
     from nodeagent.shared.backups.contents import Backup
     from nodeagent.shared.records.backup_records import MissingVolume
     from nodeagent.shared.reports.backup_list import BackupListing
@@ -162,7 +162,7 @@ def _take_now() -> None:
     from nodeagent.agent.features.backups.shared_index import COMMANDS
     from nodeagent.agent.features.volumes import cluster_records, request_backup
     from nodeagent.machine import polling
-    from nodeagent.shared.backups import missing_volumes
+    from nodeagent.shared.backups import backup_volumes
 
     job = local_backup_job()
     if not job.spec.is_server:
@@ -179,7 +179,7 @@ def _take_now() -> None:
                 print(paths.BACKUPS / taken.name, flush=True)
                 records = cluster_records.read_if_possible(job.spec, job.host)
                 backed_up = cluster_records.backed_up_volumes(records)
-                _say_missing_volumes(missing_volumes.in_swarm(job.host, backed_up))
+                _say_missing_volumes(backup_volumes.missing_in_swarm(job.host, backed_up))
                 failures = job.send().failures
                 for command in failures.keys() & COMMANDS:
                     raise HostError("run", command, failures[command].error)
@@ -191,9 +191,9 @@ def _take_now() -> None:
 
 def _say_missing_volumes(volumes: Sequence[MissingVolume] | None) -> None:
     """Say it on stderr, since scripts take a backup's path from stdout."""
-    from nodeagent.shared.backups import missing_volumes
+    from nodeagent.shared.backups import backup_volumes
 
-    if sentence := missing_volumes.sentence(volumes):
+    if sentence := backup_volumes.describe_missing(volumes):
         _print_wrapped([sentence], sys.stderr)
 
 
@@ -210,10 +210,10 @@ def _print_list(listed: BackupListing, *, is_json: bool) -> int:
 
 def _show_backup(arguments: argparse.Namespace) -> None:
     """Print what is in a backup, and with --unpack write its files to a directory."""
-    from nodeagent.shared.reports import backup_description
+    from nodeagent.shared.reports import backup_list
 
     backup = _open_backup(arguments, _candidate_paths(arguments)[0])
-    _print_wrapped(backup_description.describe(backup))
+    _print_wrapped(backup_list.describe_backup(backup))
     if arguments.unpack is not None:
         if not backup.files:
             raise RefusedError(
@@ -260,16 +260,16 @@ def _restore_object(arguments: argparse.Namespace, kind: str, name: str) -> None
 def _candidate_paths(arguments: argparse.Namespace) -> list[Path]:
     """Return the path of FILE, or else those of this node's backups, the newest first."""
     from nodeagent.machine.linux.files import LocalFiles
-    from nodeagent.shared.backups import file_names
+    from nodeagent.shared.backups import backup_names
 
     files = LocalFiles()
     if arguments.file is not None:
-        is_listed_name = file_names.taken_at(str(arguments.file)) and not files.exists(
+        is_listed_name = backup_names.taken_at(str(arguments.file)) and not files.exists(
             arguments.file
         )
         return [paths.BACKUPS / arguments.file if is_listed_name else arguments.file]
     require_root("backup")
-    names = file_names.backup_names(files.names(paths.BACKUPS))
+    names = backup_names.backup_names(files.names(paths.BACKUPS))
     if not names:
         raise RefusedError(f"there is no backup in {paths.BACKUPS}: name a FILE")
     return [paths.BACKUPS / name for name in reversed(names)]
@@ -298,14 +298,14 @@ def open_restore_source(path: Path, cluster: str, secrets_file: Path | None) -> 
     from nodeagent.machine.backup.tools import LocalBackupTools
     from nodeagent.machine.linux.files import LocalFiles
     from nodeagent.machine.pki.local_pki import LocalPki
-    from nodeagent.shared.backups.check_before_restore import open_local_file
-    from nodeagent.shared.reports import backup_description
+    from nodeagent.shared.backups.choice import open_local_file
+    from nodeagent.shared.reports import backup_list
 
     files = LocalFiles()
     if not files.exists(path):
         raise UsageError(f"there is no file {path}: name a backup of the cluster")
     opened = open_local_file(path, cluster, secrets_file, LocalBackupTools(), files, LocalPki())
-    _print_wrapped(backup_description.describe(opened.backup), sys.stderr)
+    _print_wrapped(backup_list.describe_backup(opened.backup), sys.stderr)
     return opened
 
 

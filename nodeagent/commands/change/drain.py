@@ -18,7 +18,7 @@ from nodeagent.commands.require_root_or_linux import require_root
 from nodeagent.commands.verb_parser import add_verb
 from nodeagent.core import paths
 from nodeagent.core.errors import Exit, RefusedError, UsageError
-from nodeagent.shared.drain_timeouts import MAX_MOVE_TIMEOUT_S, MOVE_TIMEOUT_S
+from nodeagent.shared.records.drain_records import MAX_MOVE_TIMEOUT_S, MOVE_TIMEOUT_S
 
 if TYPE_CHECKING:
     from nodeagent.agent.features.drain.request_drain import DrainClient
@@ -55,7 +55,7 @@ def run(arguments: argparse.Namespace) -> int:
     directory, node_name = _cluster_and_node(arguments)
     if directory is None:
         require_root("drain")
-    from nodeagent.shared.disruption.quorum_and_data_rules import data_objection
+    from nodeagent.shared.disruption import data_objection
     from nodeagent.shared.records import drain_records
 
     if arguments.timeout > MAX_MOVE_TIMEOUT_S:

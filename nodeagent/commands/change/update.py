@@ -82,13 +82,13 @@ def run(arguments: argparse.Namespace) -> int:
 def _refuse_if_data_at_risk(spec: NodeSpec, host: Host) -> None:
     """A server's view has the services of all nodes, and a worker's its own."""
     from nodeagent.agent.steps.disruption import observe_quorums_and_data
-    from nodeagent.shared.disruption import quorum_and_data_rules
+    from nodeagent.shared import disruption
 
-    objection = quorum_and_data_rules.data_objection(
+    objection = disruption.data_objection(
         observe_quorums_and_data.own_swarm_view(spec, host).local_data
     )
     if objection is not None:
-        raise RefusedError(objection.describe(quorum_and_data_rules.FORCE_ADVICE))
+        raise RefusedError(objection.describe(disruption.FORCE_ADVICE))
 
 
 def _run_over_ssh(arguments: argparse.Namespace) -> None:

@@ -176,7 +176,7 @@ def with_backup(
     Where the cluster file names no image of Consul, it gets the version that wrote the backup.
     """
     from nodeagent.machine.network.http_download import as_local_file
-    from nodeagent.shared import parse_consul_version
+    from nodeagent.shared import consul_version
     from nodeagent.spec.keys import Restore
     from nodeagent.spec.spec import with_consul_image
 
@@ -185,9 +185,9 @@ def with_backup(
         source = open_restore_source(
             path, cluster.cluster, secrets_file if cluster.is_secured else None
         )
-    saved_version = parse_consul_version.parse(source.backup.manifest.consul)
+    saved_version = consul_version.parse(source.backup.manifest.consul)
     if saved_version is not None and not cluster.consul.image:
-        cluster = with_consul_image(cluster, parse_consul_version.official_image(saved_version))
+        cluster = with_consul_image(cluster, consul_version.official_image(saved_version))
     if archive is None:
         destination = paths.RESTORE_FILES / source.sha256
         print(f"Copy {location} to one of the new servers, as\n{destination}", file=sys.stderr)

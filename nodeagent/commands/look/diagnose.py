@@ -37,7 +37,7 @@ from nodeagent.core.errors import Exit, UsageError
 if TYPE_CHECKING:
     from nodeagent.machine.model import JsonObject
     from nodeagent.shared.findings import Facts, Outcome, Verdict
-    from nodeagent.shared.reports.diagnose_service_report import ServiceVerdict
+    from nodeagent.shared.reports.diagnose_report import ServiceVerdict
 
 EXIT_CODES: Mapping[Outcome, Exit] = {
     "ok": Exit.OK,
@@ -336,7 +336,7 @@ def _as_json(facts: Facts, verdict: Verdict, took_s: float) -> JsonObject:
 
 def _judge_service(word: str, facts: Facts, verdict: Verdict) -> ServiceVerdict:
     from nodeagent.core import json_records
-    from nodeagent.shared.reports.diagnose_service_report import ServiceList, judge_service
+    from nodeagent.shared.reports.diagnose_report import ServiceList, judge_service
 
     try:
         services = json_records.from_json(ServiceList, _known_services(facts))

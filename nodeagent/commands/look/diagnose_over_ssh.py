@@ -18,8 +18,7 @@ if TYPE_CHECKING:
     from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
     from nodeagent.machine.model import JsonObject
     from nodeagent.shared.findings import Outcome
-    from nodeagent.shared.reports.diagnose_report import Terminal
-    from nodeagent.shared.reports.diagnose_service_report import ServiceVerdict
+    from nodeagent.shared.reports.diagnose_report import ServiceVerdict, Terminal
 
 INTERVAL_S = 5.0  # between two diagnoses with --wait; each one runs on every node
 

@@ -198,11 +198,11 @@ def _node_status_source(arguments: argparse.Namespace) -> _StatusSource:
 
 def _cluster_status_source() -> _StatusSource:
     from nodeagent.machine.probes.local_probes import LocalProbes
-    from nodeagent.shared.reports import cluster_status, cluster_table
+    from nodeagent.shared.reports import cluster_status
 
     return _StatusSource(
         read=partial(cluster_status.read, LocalProbes()),
-        text=cluster_table.format_table,
+        text=cluster_status.format_table,
         message=_cluster_message,
         states=_cluster_states,
         poll_s=CLUSTER_POLL_S,

@@ -25,13 +25,8 @@ from nodeagent.machine.model import ABSENT, Op, short_hostname
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.services import SwarmTask
 from nodeagent.shared.findings import Check, Finding, Result, Verdict
-from nodeagent.shared.records.kv_keys import KvKeys
-from nodeagent.shared.records.worker_records import is_name
-from nodeagent.shared.reports.diagnose_service_report import (
-    TASKS_CHECK,
-    ServiceVerdict,
-    select_results,
-)
+from nodeagent.shared.records.kv_keys import KvKeys, is_name
+from nodeagent.shared.reports.diagnose_report import TASKS_CHECK, ServiceVerdict, select_results
 
 ACKNOWLEDGE_S = 5.0  # an agent of an earlier release never does
 POLL_S = 0.25

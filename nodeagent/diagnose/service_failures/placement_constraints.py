@@ -19,7 +19,7 @@ from nodeagent.machine.swarm.nodes import (
 )
 from nodeagent.machine.swarm.services import SwarmService
 from nodeagent.shared.backups import holds
-from nodeagent.shared.disruption.mounts_that_count_as_data import local_mounts
+from nodeagent.shared.disruption import local_mounts
 from nodeagent.shared.findings import Advice
 
 

@@ -16,7 +16,7 @@ from nodeagent.core import json_records
 from nodeagent.diagnose.service_failures.failure_types import ServiceFailure, rollback_command
 from nodeagent.diagnose.service_failures.select_failing_services import explain_services
 from nodeagent.machine.swarm.services import SwarmService
-from nodeagent.shared.records.worker_records import is_name
+from nodeagent.shared.records.kv_keys import is_name
 
 
 def answer(request_text: str) -> str:

@@ -10,9 +10,8 @@ from nodeagent.diagnose.agent.step_findings import all_steps
 from nodeagent.diagnose.baseline.choose_baseline import read_consul_key
 from nodeagent.diagnose.collect import Context, FactSource
 from nodeagent.machine.model import JsonObject, short_hostname
-from nodeagent.shared.disruption import quorum_and_data_rules
-from nodeagent.shared.disruption.local_data import LocalData
-from nodeagent.shared.disruption.mounts_that_count_as_data import DISPOSABLE_LABEL
+from nodeagent.shared import disruption
+from nodeagent.shared.disruption import DISPOSABLE_LABEL, LocalData
 from nodeagent.shared.findings import Check, Facts, Finding, warning
 from nodeagent.shared.records.kv_keys import KvKeys
 
@@ -43,7 +42,7 @@ def _check_local_data(facts: Facts) -> Iterator[Finding]:
     for service, entries in by_service.items():
         nodes = tuple(data.node for data in entries)
         pinning = entries[0].pinning
-        advice = quorum_and_data_rules.UNEVEN_ADVICE
+        advice = disruption.UNEVEN_ADVICE
         if pinning is not None:
             advice = f"add to its `deploy` in the stack file, too: {pinning.stack_line}"
         yield warning(

@@ -26,7 +26,7 @@ from nodeagent.diagnose.swarm.node_certificate import (
 from nodeagent.machine.docker.responses import local_node_state
 from nodeagent.machine.probes.protocol import Probes
 from nodeagent.shared.findings import Check, Facts, Finding, failure, post_startup_check, warning
-from nodeagent.shared.records.swarm_record import SwarmKeys
+from nodeagent.shared.records.swarm_records import SwarmKeys
 
 MAX_MANAGERS = 5  # that are probed
 CONNECT_TIMEOUT_S = 0.25

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from nodeagent.agent.features.backups import shared_index
 from nodeagent.diagnose.common_facts import BACKUPS, CLOCK, SPEC, STATUS
-from nodeagent.shared.backups import missing_volumes, status_message
-from nodeagent.shared.backups.overdue import MIN_OVERDUE_S, is_overdue
+from nodeagent.shared.backups import backup_volumes, status_message
 from nodeagent.shared.findings import Check, Facts, Finding, note, warning
-from nodeagent.shared.records.backup_records import BackupSummary
+from nodeagent.shared.records import backup_records
+from nodeagent.shared.records.backup_records import MIN_OVERDUE_S, BackupSummary, is_overdue
 
 
 def _check_backups(facts: Facts) -> Iterator[Finding]:
@@ -27,7 +26,7 @@ def _check_backups(facts: Facts) -> Iterator[Finding]:
     if summary.expiring:
         yield warning(cause=status_message.describe_expiring(summary, now), is_persistent=True)
     if summary.volumes:
-        yield note(cause=missing_volumes.sentence(summary.volumes))
+        yield note(cause=backup_volumes.describe_missing(summary.volumes))
 
 
 def _check_last_backup(summary: BackupSummary, now: float) -> Iterator[Finding]:
@@ -35,7 +34,9 @@ def _check_last_backup(summary: BackupSummary, now: float) -> Iterator[Finding]:
     is_unsent &= is_overdue(summary.every_s, summary.sent_at, now)
     if is_backup_overdue(summary, now) or (summary.error and is_unsent):
         cause = f"backups: {status_message.message(summary, now)}"
-    elif shared_index.BEFORE_COMMAND in summary.error:  # the spec's key of the command that failed
+    elif (
+        backup_records.BEFORE_COMMAND in summary.error
+    ):  # the spec's key of the command that failed
         cause = "the last backup lacks your files, for backups.before has failed"
     else:
         return

@@ -7,7 +7,6 @@ from collections.abc import Iterator
 from functools import partial
 from typing import TypedDict
 
-from nodeagent.agent.features.services import drained_nodes_for_diagnose
 from nodeagent.core.quantities import format_time
 from nodeagent.core.redaction import shorten
 from nodeagent.diagnose.baseline import capture_workloads
@@ -20,6 +19,7 @@ from nodeagent.diagnose.use.stopped_containers import CONTAINERS, JUST_EXITED_S
 from nodeagent.machine.model import short_hostname
 from nodeagent.machine.swarm.services import SwarmService
 from nodeagent.shared.findings import Facts, Finding, note, post_startup_check, warning
+from nodeagent.shared.records import drain_records
 from nodeagent.shared.records.kv_keys import KvKeys
 
 
@@ -48,7 +48,7 @@ def _out_of_service(context: Context) -> list[OutOfService]:
     if context.spec is not None:
         record = read_consul_key(context, KvKeys(context.spec.key_prefix).drained_nodes)
         own_name = short_hostname(context.probes.hostname())
-        for node, (availability, since) in drained_nodes_for_diagnose.parse(record).items():
+        for node, (availability, since) in drain_records.parse(record).items():
             is_own = node == own_name
             if not (is_own and context.spec.is_server):  # which swarm.nodes reports
                 add("node", node, availability, since, is_new=is_own and since > baseline.at)

@@ -35,7 +35,7 @@ from nodeagent.laptop.user_data.cloud_config import StagedFile
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.terminal import confirm
 from nodeagent.shared import swarm_nodes
-from nodeagent.shared.records.adoption import Adoption
+from nodeagent.shared.records.swarm_records import Adoption
 from nodeagent.spec import spec
 from nodeagent.spec.keys import Cluster
 from nodeagent.spec.spec import Spec

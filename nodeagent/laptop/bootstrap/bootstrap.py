@@ -63,7 +63,7 @@ from nodeagent.laptop.ssh.remote_verbs import follow_verb
 from nodeagent.laptop.user_data import cloud_config
 from nodeagent.laptop.user_data.cloud_config import StagedFile, with_setting
 from nodeagent.machine.protocols import Clock, Pki, RemoteShell, Web
-from nodeagent.shared.backups.check_before_restore import RestoreSource
+from nodeagent.shared.backups.choice import RestoreSource
 from nodeagent.shared.reports import port_access
 from nodeagent.spec import cluster_secrets, editing, spec
 from nodeagent.spec.keys import Agent, Cluster, Restore

@@ -21,7 +21,7 @@ from nodeagent.laptop.directory.read_cluster_yaml import ClusterYaml, StrictChec
 from nodeagent.laptop.directory.record_nodes import servers_among
 from nodeagent.laptop.machine_lists.machine_list import Target
 from nodeagent.shared import baked_settings
-from nodeagent.shared.backups.check_before_restore import RestoreSource
+from nodeagent.shared.backups.choice import RestoreSource
 from nodeagent.spec import spec
 from nodeagent.spec.address import is_public
 from nodeagent.spec.keys import FIRST_CONSUL_IMAGE, NEW_CONSUL_IMAGE, Cluster, Consul

@@ -21,7 +21,7 @@ from nodeagent.laptop.ssh.install_and_wait import NotReady, SshInstaller, failur
 from nodeagent.laptop.ssh.leave_and_reset import SCRIPT_TIMEOUT_S
 from nodeagent.laptop.ssh.parallel import in_parallel
 from nodeagent.laptop.timeouts_and_retries import COMMAND_TIMEOUT_S
-from nodeagent.shared.parse_consul_version import image_tag
+from nodeagent.shared.consul_version import image_tag
 from nodeagent.spec import editing, spec
 from nodeagent.spec.address import IPV4
 from nodeagent.spec.keys import TESTED_CONSUL_TAG, Consul

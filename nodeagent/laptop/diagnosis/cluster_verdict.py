@@ -35,10 +35,11 @@ from nodeagent.shared.findings import (
     Verdict,
     matches_any,
 )
-from nodeagent.shared.reports.diagnose_report import ALWAYS_SHOWN_NOTES, awaited
-from nodeagent.shared.reports.diagnose_service_report import (
+from nodeagent.shared.reports.diagnose_report import (
+    ALWAYS_SHOWN_NOTES,
     TASKS_CHECK,
     ServiceVerdict,
+    awaited,
     select_results,
 )
 

@@ -32,7 +32,7 @@ from nodeagent.shared.findings import (
     Result,
     Verdict,
 )
-from nodeagent.shared.reports.diagnose_service_report import (
+from nodeagent.shared.reports.diagnose_report import (
     TASKS_CHECK,
     ServiceList,
     ServiceVerdict,

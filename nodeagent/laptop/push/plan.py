@@ -17,7 +17,7 @@ from nodeagent.laptop.machine_lists.machine_list import Target
 from nodeagent.laptop.push import spec_merge
 from nodeagent.laptop.push.spec_merge import Merge
 from nodeagent.laptop.ssh.node_state import NodeState
-from nodeagent.shared.disruption.quorum_and_data_rules import Disruption
+from nodeagent.shared.disruption import Disruption
 from nodeagent.spec import daemon_json, editing, spec, value_types
 from nodeagent.spec.editing import Key
 from nodeagent.spec.keys import Cluster

@@ -11,8 +11,8 @@ from nodeagent.laptop.push import spec_merge
 from nodeagent.laptop.push.describe_plan import format_setting
 from nodeagent.laptop.push.plan import NodePlan
 from nodeagent.machine.consul.responses import majority
-from nodeagent.shared import parse_consul_version
-from nodeagent.shared.parse_consul_version import format_version
+from nodeagent.shared import consul_version
+from nodeagent.shared.consul_version import format_version
 from nodeagent.spec import editing
 
 # A running cluster cannot change these.
@@ -52,8 +52,8 @@ def check_server_count(
 
 
 def _check_consul_version(plan: NodePlan, directory: ClusterDirectory) -> None:
-    old = parse_consul_version.requested_version(plan.old.consul)
-    new = parse_consul_version.requested_version(plan.new.consul)
+    old = consul_version.requested_version(plan.old.consul)
+    new = consul_version.requested_version(plan.new.consul)
     if old is not None and new is not None and new < old:
         key = "archive" if plan.old.consul.runtime == "binary" else "image"
         raise RefusedError(

@@ -18,7 +18,7 @@ from nodeagent.laptop.ssh.install_and_wait import NodeStatus
 from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
 from nodeagent.laptop.timeouts_and_retries import COMMAND_TIMEOUT_S
 from nodeagent.machine.ssh.remote_script import script_for
-from nodeagent.shared.records.adoption import Adoption
+from nodeagent.shared.records.swarm_records import Adoption
 
 INSPECT_SCRIPT = script_for(on_node.node_state)
 SERVICES_SCRIPT = script_for(on_node.task_counts)

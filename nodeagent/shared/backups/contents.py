@@ -19,8 +19,8 @@ from nodeagent.machine.model import JsonObject
 from nodeagent.machine.protocols import Pki
 from nodeagent.machine.swarm.raft_store import SwarmStore
 from nodeagent.machine.swarm.services import SwarmService
-from nodeagent.shared.backups.repository_names import lineage_id
-from nodeagent.shared.disruption.mounts_that_count_as_data import SharedStorage
+from nodeagent.shared.backups.backup_names import lineage_id
+from nodeagent.shared.disruption import SharedStorage
 from nodeagent.shared.records.backup_records import FormerNode, RestoreRecord
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.records.volume_records import Repository

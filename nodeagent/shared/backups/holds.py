@@ -9,7 +9,7 @@ from nodeagent.core.control_characters import one_line
 from nodeagent.core.quantities import exact_time
 from nodeagent.machine.swarm.nodes import NODE_LABELS, SwarmNode, parse_constraints
 from nodeagent.machine.swarm.services import SwarmService
-from nodeagent.shared.backups.wanted_volumes import is_single
+from nodeagent.shared.backups.backup_volumes import is_single
 from nodeagent.shared.records.volume_records import VolumeRestore
 from nodeagent.spec.keys import Cluster
 

@@ -1,8 +1,8 @@
 """The storage below `backups.volumes.repository`: its repositories, and the backups in them.
 
 Each machine has a repository for its volumes, and one more has the cluster's own backups. restic
-cannot list repositories, so each snapshot in that one names the others in its tags. All else that
-a restore goes by is in tags too, so the storage and secrets.json are enough to list everything.
+cannot list repositories, so each snapshot in that one names the others in its tags. All else that a
+restore goes by is in tags too, so the storage and secrets.json are enough to list everything.
 
 Every later release has to read these tags, so add to them and never change them.
 """
@@ -17,13 +17,12 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import field, replace
 from pathlib import Path
 
-from nodeagent.core.errors import HostError, RefusedError, Secret, SpecError
+from nodeagent.core.errors import HostError, Problem, RefusedError, Secret, SpecError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.volumes.restic import NoRepository, Restic, Snapshot, address_below
-from nodeagent.shared.backups import file_names, restic_credentials
+from nodeagent.shared.backups import backup_names
+from nodeagent.shared.backups.backup_names import CLUSTER_REPOSITORY, password
 from nodeagent.shared.backups.contents import Backup, BackupManifest
-from nodeagent.shared.backups.repository_names import CLUSTER_REPOSITORY, password
-from nodeagent.shared.backups.restic_credentials import VARIABLES_FILE
 from nodeagent.shared.records.volume_records import Consistency, VolumeBackup
 from nodeagent.spec.cluster_secrets import ServerSecrets
 
@@ -161,7 +160,7 @@ def with_credentials(address: str, credentials: Mapping[str, str]) -> Restic:
     """Return what `repository_below` needs for the storage at an address; raises HostError."""
     try:
         text = credentials.get(VARIABLES_FILE, "")
-        variables = restic_credentials.parse_variables(text, VARIABLES_FILE)
+        variables = parse_variables(text, VARIABLES_FILE)
     except SpecError as error:
         raise HostError("read", "the credentials", error.message) from error
     return Restic(address, Secret(""), variables, credentials)
@@ -197,7 +196,7 @@ class Storage:
             snapshots, unreadable = self.repository(CLUSTER_REPOSITORY).snapshots()
         except NoRepository:
             return StoredBackups()
-        backups = [_cluster_backup(each) for each in snapshots if file_names.taken_at(each.name)]
+        backups = [_cluster_backup(each) for each in snapshots if backup_names.taken_at(each.name)]
         backups.sort(key=lambda each: (each.serial, each.taken_at))
         problems = _unreadable(CLUSTER_REPOSITORY, unreadable)
         if not is_complete:
@@ -261,3 +260,28 @@ def _unreadable(repository: str, snapshot_ids: Collection[str]) -> list[str]:
 def repositories_named(stored: StoredBackups) -> set[str]:
     """Return the repositories that any cluster with these keys has known."""
     return {name for backup in stored.cluster for name in backup.repositories}
+
+
+# -- The files `restic.*` of a cluster's directory, which hold the credentials of the storage.
+
+PREFIX = "restic."
+VARIABLES_FILE = "restic.env"
+MAX_CHARACTERS = 64_000  # of all files together; each node gets them in one key of Consul
+_ASSIGNMENT = re.compile(r"""(?:export\s+)?([A-Za-z_]\w*)\s*=\s*(["']?)([^\0]*)\2""", re.ASCII)
+
+
+def parse_variables(text: str, file: str) -> dict[str, Secret]:
+    """Return the variables in lines of NAME=VALUE; raises SpecError, which shows no value."""
+    variables = {}
+    for number, line in enumerate(map(str.strip, text.splitlines()), start=1):
+        if not line or line.startswith("#"):
+            continue
+        assignment = _ASSIGNMENT.fullmatch(line)
+        if assignment is None:
+            raise SpecError((Problem(file, number, "", "this is no line of the form NAME=VALUE"),))
+        name = assignment[1]
+        if name.startswith(("RESTIC_PASSWORD", "RESTIC_REPOSITORY")):
+            message = "nodeagent sets it, from secrets.json and backups.volumes.repository"
+            raise SpecError((Problem(file, number, name, message, "remove this line"),))
+        variables[name] = Secret(assignment[3])
+    return variables

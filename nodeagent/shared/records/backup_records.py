@@ -19,7 +19,7 @@ from nodeagent.core.json_records import Key, Seconds
 class StoredBackup:
     """The file of one backup."""
 
-    name: str  # see shared/backups/file_names.py
+    name: str  # see shared/backups/backup_names.py
     sha256: str
     size: int  # in bytes
     is_sent: bool = False  # the command `backups.send` has succeeded for it
@@ -152,3 +152,17 @@ class RestoreProgress:
     @classmethod
     def parse(cls, text: str | None) -> RestoreProgress:
         return json_records.parse(cls, text) or cls()
+
+
+# -- Says when a backup of the cluster or of a volume is overdue.
+
+OVERDUE_FACTOR = 3  # a backup is overdue after so many times `backups.every`
+MIN_OVERDUE_S = 1800.0
+
+
+def is_overdue(every_s: int, at: float, now: float) -> bool:
+    """Whether something that is due with each backup, and was last done `at`, is overdue."""
+    return bool(every_s) and now - at > max(OVERDUE_FACTOR * every_s, MIN_OVERDUE_S)
+
+
+BEFORE_COMMAND = "backups.before"

@@ -9,6 +9,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Mapping
 from dataclasses import field, replace
@@ -17,10 +18,12 @@ from typing import Annotated
 from nodeagent.core import json_records, json_text
 from nodeagent.core.control_characters import one_line
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.machine.model import Service
+from nodeagent.machine.model import ABSENT, Op, Service
+from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.nodes import SwarmNode
-from nodeagent.shared.disruption.local_data import LocalData
-from nodeagent.shared.drain_timeouts import MAX_MOVE_TIMEOUT_S, MOVE_TIMEOUT_S
+from nodeagent.shared.disruption import LocalData
+from nodeagent.shared.records.kv_keys import KvKeys
+from nodeagent.shared.records.update_records import UpdateSlot
 
 CORDON_LABEL = "nodeagent.drain"
 #: In the service metadata of a server that handles drain requests. Release 0.1.0 does not.
@@ -41,6 +44,9 @@ SHUTDOWN_REASONS = (REBOOT, SHUTDOWN, TERMINATION_NOTICE)  # such a drain ends a
 def supports_drains(registration: Service | None) -> bool:
     """Whether a server handles drain requests, by its entry in the catalogue."""
     return registration is not None and DRAIN_SUPPORT_META.items() <= registration.meta.items()
+
+
+MOVE_TIMEOUT_S = 300  # by default, new tasks that are not running by then are given up
 
 
 @frozen_dataclass
@@ -128,3 +134,79 @@ def availability_without_cordon(node: SwarmNode) -> str:
     if cordon is None or cordon.availability != node.availability:
         return node.availability
     return cordon.original_availability
+
+
+# -- How long a drain waits, for each of its phases.
+
+MAX_MOVE_TIMEOUT_S = 3600
+
+# For a server's first response, or an election; a machine that shuts down waits no longer.
+NO_RESPONSE_TIMEOUT_S = 30
+UNDRAIN_TIMEOUT_S = 90  # for a server to end a drain
+STOP_OLD_TASKS_S = 30  # on top of the time for new tasks: by default, old ones have 10 s to stop
+SHUTDOWN_MOVE_TIMEOUT_S = 60  # for new tasks, when the machine is shutting down
+# Reserved before a provider's deadline for the remaining containers: by default they have 10 s
+# between SIGTERM and SIGKILL, and the Engine leaves its Swarm first.
+STOP_CONTAINERS_S = 15
+# Reserved before that, for the servers to give up new tasks and drain the node.
+GIVE_UP_S = 5
+
+
+# -- Records which nodes an operator has drained or paused in the Swarm, and since when.
+#
+# Only managers see that, and the Swarm does not store the time. So managers write it to Consul,
+# where `diagnose` can read it on every node.
+
+DrainedNodes = dict[str, tuple[str, float]]  # by a node's name: drain | pause, and since when
+
+
+def parse(text: str) -> DrainedNodes:
+    """Read the record. A damaged one counts as empty, and is then written anew."""
+    try:
+        items = json_text.parse(text or "{}").items()
+        return {
+            node: (str(availability), json_text.valid_seconds(since))
+            for node, (availability, since) in items
+        }
+    except (ValueError, TypeError, AttributeError):
+        return {}
+
+
+def publish(host: Host, keys: KvKeys) -> None:
+    """Update the record from the Swarm; raises HostError if this node is not a manager.
+
+    A node that the servers have drained, for an update or because it leaves, is left out.
+    """
+    entry = host.consul.get(keys.drained_nodes).get(keys.drained_nodes, ABSENT)
+    before = parse(entry.value)
+    record: DrainedNodes = {}
+    for node in host.engine.swarm_nodes():
+        if node.availability == "active" or node.state != "ready":
+            continue
+        cordon = Cordon.from_node(node)
+        if (
+            cordon is not None
+            and cordon.reason != MANUAL
+            and availability_without_cordon(node) == "active"
+        ):
+            continue
+        known = before.get(node.name)
+        if known is not None and known[0] == node.availability:
+            record[node.name] = known
+        elif not _is_drained_by_us(host, keys, node.name):
+            record[node.name] = (node.availability, host.clock.now())
+    text = json.dumps(record, sort_keys=True)
+    if text != (entry.value or "{}"):
+        host.consul.transact(Op("cas", keys.drained_nodes, text, index=entry.index))
+
+
+def _is_drained_by_us(host: Host, keys: KvKeys, node: str) -> bool:
+    """Whether the servers have drained this node, for its update or because it leaves."""
+    entries = host.consul.get(keys.update_slot, keys.leaving(node))
+    update_slot = UpdateSlot.parse(entries.get(keys.update_slot, ABSENT).value)
+    is_updated = (
+        update_slot.node == node
+        and bool(update_slot.phase)
+        and update_slot.availability == "active"
+    )
+    return is_updated or keys.leaving(node) in entries

@@ -5,9 +5,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Literal, get_args
 
-from nodeagent.core import json_records
+from nodeagent.core import json_records, paths
+from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.shared.records.worker_records import Name
+from nodeagent.machine.probes.protocol import Probes
+from nodeagent.shared.records.kv_keys import Name
 
 #: The cluster goes from one phase to the next only when all nodes are in it, in either direction.
 #: So no node ever sends what another one does not take.
@@ -74,3 +76,22 @@ class TunnelSettings:
     @classmethod
     def parse(cls, text: str | None) -> TunnelSettings | None:
         return json_records.parse(cls, text)
+
+
+# -- Says whether the containers' traffic between the nodes is encrypted.
+
+MESSAGES: Mapping[Phase, str] = {
+    "off": "containers' traffic between the nodes is not encrypted",
+    "connecting": "containers' traffic between the nodes is not encrypted yet",
+    "sending": "the encryption of containers' traffic is being switched on or off",
+    "on": "containers' traffic between the nodes is encrypted",
+}
+
+
+def read_phase(probes: Probes) -> Phase | None:
+    """Return the cluster's phase as this node has it; None if that cannot be read."""
+    try:
+        settings = TunnelSettings.parse(probes.read(str(paths.WIREGUARD_SETTINGS)))
+    except (HostError, OSError):
+        return None
+    return settings.phase if settings else "off"

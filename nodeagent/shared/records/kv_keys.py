@@ -2,7 +2,17 @@
 
 from __future__ import annotations
 
+import dataclasses
+import re
+import typing
+from collections.abc import Mapping
+from typing import Annotated, Any, Literal
+
+from nodeagent.core import json_records
 from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.machine.model import Entries
+from nodeagent.machine.protocols import Host
+from nodeagent.spec.spec import NodeSpec
 
 
 @frozen_dataclass
@@ -214,7 +224,7 @@ class KvKeys:
         return f"{self.node_prefix(node)}shared-storage"
 
     def traits(self, node: str) -> str:
-        """What this node publishes from its spec: see node_traits.py."""
+        """What this node publishes from its spec: see swarm_records.py."""
         return f"{self.node_prefix(node)}traits"
 
     def refused_labels(self, node: str) -> str:
@@ -268,3 +278,55 @@ class KvKeys:
     def engine_request(self, node: str) -> str:
         """Where a worker requests its Engine's certificate; nobody else can write there."""
         return f"{self.prefix}nodes/{node}/engine"
+
+
+# -- Reads all of the cluster's keys that this node may read, with one request.
+
+
+def readable_entries(spec: NodeSpec, host: Host) -> Entries:
+    """Return these keys. Until the next change, a round's cache then serves any one of them."""
+    keys = KvKeys(spec.key_prefix)
+    return host.consul.get(*keys.readable(host.network.hostname(), is_server=spec.is_server))
+
+
+# -- Writes records that workers read, in a form that cannot hold a command, an error or an output.
+#
+# Root on any worker reads the keys below `worker/`, and no filter finds every password in a text.
+# So such a record has only numbers, booleans, `Literal`s and `Name`s.
+
+#: The name or id of a node, service, task or volume; a port or a subnet; a digest; a reason code.
+Name = Annotated[str, "name"]
+
+_NAME = re.compile(r"[\w.-]{0,253}|[0-9a-f.:]{1,45}/\w{1,4}", re.ASCII)
+
+
+def is_name(text: str) -> bool:
+    return _NAME.fullmatch(text) is not None
+
+
+def to_json(record: object) -> Any:
+    """Return a record as `records.to_json` does, with "" for each `Name` that is none.
+
+    Raises TypeError if its type has a field for free text, such as a plain `str`.
+    """
+    return json_records.to_json(_names_only(type(record), record))
+
+
+def _names_only(annotation: Any, value: Any) -> Any:
+    origin, arguments = typing.get_origin(annotation), typing.get_args(annotation)
+    if annotation == Name:
+        return value if is_name(value) else ""
+    if annotation in (int, float, bool) or (origin is Literal and value in arguments):
+        return value
+    if origin is Annotated:
+        return _names_only(arguments[0], value)
+    if origin is tuple:
+        return tuple(_names_only(arguments[0], item) for item in value)
+    if origin is Mapping:
+        key_type, item_type = arguments
+        return {_names_only(key_type, key): _names_only(item_type, value[key]) for key in value}
+    if dataclasses.is_dataclass(annotation):
+        fields = typing.get_type_hints(annotation, include_extras=True).items()
+        members = {name: _names_only(hint, getattr(value, name)) for name, hint in fields}
+        return dataclasses.replace(value, **members)
+    raise TypeError(f"a record for workers cannot have a field of type {annotation}")

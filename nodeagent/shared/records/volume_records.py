@@ -14,8 +14,8 @@ from typing import Any, Literal
 from nodeagent.core import json_records, paths
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.json_records import Seconds
-from nodeagent.shared.backups.overdue import is_overdue
-from nodeagent.shared.records.worker_records import Name
+from nodeagent.shared.records.backup_records import is_overdue
+from nodeagent.shared.records.kv_keys import Name
 
 NEW_REPOSITORY = f"sudo rm {paths.VOLUMES_SECRET}"  # the command that gives a node one
 FORMAT = 2  # of these records; release 0.3.0 has 1

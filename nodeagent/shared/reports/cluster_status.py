@@ -4,7 +4,7 @@ Each agent registers the service `nodeagent` in Consul, and the output of that s
 the node's status line (agent/reporting/health_reports.py). Consul notes when that report is
 overdue, and gossip knows which nodes are members. So any node can report on all of them, without a
 token of its own and without contacting them. Only the tasks and the Swarm's leader come from the
-Engine (query_swarm_manager.py). cluster_table.py formats the result.
+Engine (@@query_swarm_manager.py). @@cluster_table.py formats the result.
 
 Root on a worker controls what Consul has about that worker, so all of it is reduced to printable
 text on one line.
@@ -14,13 +14,17 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import field
 from typing import Any
+from urllib.parse import quote
 
 from nodeagent.core import paths, port_numbers
 from nodeagent.core.control_characters import one_line, one_line_each
 from nodeagent.core.errors import HostError
+from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.quantities import version_numbers
+from nodeagent.core.wrap_text import wrap_paragraph, wrap_row
 from nodeagent.machine.consul.responses import parse_members
 from nodeagent.machine.model import (
     ENGINE_SERVICE,
@@ -31,10 +35,12 @@ from nodeagent.machine.model import (
     service_id,
 )
 from nodeagent.machine.probes.protocol import Probes
-from nodeagent.shared.backups import missing_volumes, status_message
+from nodeagent.machine.swarm.nodes import SwarmNode
+from nodeagent.machine.swarm.services import SwarmTask
+from nodeagent.shared.backups import backup_volumes, status_message
+from nodeagent.shared.records import encryption_records
 from nodeagent.shared.records.backup_records import BackupSummary
-from nodeagent.shared.reports import encryption_status, query_swarm_manager
-from nodeagent.shared.reports.node_status import SCHEMA_VERSION
+from nodeagent.shared.reports.node_status import SCHEMA_VERSION, notices_in
 
 CONSUL_API = f"http://127.0.0.1:{port_numbers.CONSUL_HTTP_PORT}/v1"
 # With `stale`, any server answers from its own data, even without a leader.
@@ -77,7 +83,7 @@ def read(probes: Probes) -> JsonObject:
             f"Consul does not report the nodes' states: {error.cause}; sudo nodeagent diagnose"
         )
     else:
-        manager_view = query_swarm_manager.ask_manager(probes, TIMEOUT_S)
+        manager_view = _ask_manager(probes, TIMEOUT_S)
         nodes = _node_entries(_alive_by_name(members, gossip), agents, engines, manager_view)
         swarm = _swarm_entry(managers, manager_view.leader)
         consul_leader = _consul_leader(probes, nodes) if has_leader else ""
@@ -91,7 +97,7 @@ def read(probes: Probes) -> JsonObject:
         "consul_leader": one_line(consul_leader),
         "services": one_line_each(services),
         "backups": one_line_each(_backup_summary(probes)),
-        "encryption": encryption_status.read_phase(probes),
+        "encryption": encryption_records.read_phase(probes),
     }
 
 
@@ -105,7 +111,9 @@ def _backup_summary(probes: Probes) -> JsonObject | None:
         return None
     message = status_message.message(summary, probes.clock()["now"])
     return {
-        "sentence": "; ".join(filter(None, (message, missing_volumes.sentence(summary.volumes)))),
+        "sentence": "; ".join(
+            filter(None, (message, backup_volumes.describe_missing(summary.volumes)))
+        ),
         "taken_at": summary.taken_at or None,
         "sent_at": summary.sent_at or None,
     }
@@ -225,7 +233,7 @@ def _node_entries(
     alive_by_name: Mapping[str, bool],
     agents: Registrations,
     engines: Registrations,
-    manager_view: query_swarm_manager.ManagerView,
+    manager_view: ManagerView,
 ) -> list[JsonObject]:
     """Return the entries of `nodes`, sorted by role and name; unknown roles come last."""
     nodes = []
@@ -304,3 +312,189 @@ def _state_and_message(is_alive: bool, report: str) -> tuple[str, str]:
     if first_word in ("ready", "paused", "blocked"):
         return first_word, report
     return "waiting", report
+
+
+# -- Formats the state of a cluster for a terminal: a row for each node, and the rest below them.
+#
+# The JSON may come from a node of an earlier release, which lacks some keys.
+
+GAP = "  "  # between two columns
+UNKNOWN = "-"
+# What a worker has registered can be of any length.
+MAX_WIDTHS = {"ROLE": 6, "ADDRESS": 15, "AGENT": 11, "DOCKER": 11}
+MIN_NAME_WIDTH = 12  # before names get shorter than this, columns are left out
+LEFT_OUT_FIRST = ("DOCKER", "AGENT", "ADDRESS", "TASKS")
+
+Columns = dict[str, list[str]]  # the cells by their heading, in the order in which they are shown
+
+
+def format_table(
+    cluster: JsonObject,
+    columns: int,
+    *,
+    read_on: str = "",
+    services_command: str = "nodeagent services",
+) -> str:
+    """Return the result of `cluster_status.read` for a terminal `columns` wide.
+
+    The other arguments are for a table that is shown on another machine than it was `read_on`.
+    """
+    nodes = cluster["nodes"]
+    summary = wrap_paragraph(cluster["sentence"], columns)
+    facts = _cluster_facts(cluster, read_on, services_command)
+    paragraphs = (
+        _node_rows(nodes, columns),
+        summary + _node_notes(nodes, columns),
+        _labelled_lines(facts, columns),
+    )
+    return "\n\n".join("\n".join(lines) for lines in paragraphs if lines) + "\n"
+
+
+def _node_rows(nodes: Sequence[JsonObject], columns: int) -> list[str]:
+    """Return the heading, and one line for each node."""
+    if not nodes:
+        return []
+    table = _known_columns(nodes)
+    names = table.pop("NAME")
+    needed_width = min(_width("NAME", names), MIN_NAME_WIDTH)
+    for heading in LEFT_OUT_FIRST:
+        if _width_left(table, columns) < needed_width:
+            table.pop(heading, None)
+    name_width = max(_width_left(table, columns), needed_width)
+    table = {"NAME": [_shorten(name, name_width) for name in names], **table}
+
+    padded_columns = []
+    for heading, cells in table.items():
+        width = _width(heading, cells)
+        padded_columns.append([cell.ljust(width) for cell in (heading, *cells)])
+    return [GAP.join(row).rstrip() for row in zip(*padded_columns, strict=True)]
+
+
+def _known_columns(nodes: Sequence[JsonObject]) -> Columns:
+    """Return the columns, without those that are unknown for all nodes."""
+    table: Columns = {}
+    for node in nodes:
+        for heading, cell in _cells(node).items():
+            shown = _shorten(cell, MAX_WIDTHS.get(heading, len(cell)))
+            table.setdefault(heading, []).append(shown or UNKNOWN)
+    return {
+        heading: cells
+        for heading, cells in table.items()
+        if heading == "NAME" or set(cells) != {UNKNOWN}
+    }
+
+
+def _cells(node: JsonObject) -> dict[str, str]:
+    state = node["state"]
+    if node.get("availability") in ("pause", "drain"):
+        state += f",{node['availability']}"
+    tasks = node.get("tasks")
+    return {
+        "NAME": node["name"],
+        "ROLE": node["role"],
+        "STATE": state,
+        "ADDRESS": node["address"],
+        "AGENT": node["version"],
+        "DOCKER": node.get("engine_version", "").partition("+")[0],  # Debian's: 26.1.5+dfsg1
+        "TASKS": "" if tasks is None else str(tasks),
+    }
+
+
+def _width(heading: str, cells: Sequence[str]) -> int:
+    return max(map(len, (heading, *cells)))
+
+
+def _width_left(table: Columns, columns: int) -> int:
+    return columns - sum(_width(heading, cells) + len(GAP) for heading, cells in table.items())
+
+
+def _shorten(text: str, width: int) -> str:
+    """Leave out the middle of a text that is too long: names differ at their start or end."""
+    if len(text) <= width:
+        return text
+    head = (width - 1) // 2
+    tail = width - 1 - head
+    return f"{text[:head]}…{text[-tail:]}"
+
+
+def _node_notes(nodes: Sequence[JsonObject], columns: int) -> list[str]:
+    """Say why nodes are not ready, and what the ready ones point out; each message only once."""
+    names_by_message: dict[str, list[str]] = {}
+    for node in nodes:
+        message = notices_in(node["sentence"]) if node["state"] == "ready" else node["sentence"]
+        if message:
+            names_by_message.setdefault(message, []).append(node["name"])
+    lines = []
+    for message, names in names_by_message.items():
+        note = wrap_paragraph(f"{', '.join(names)}: {message}", columns - 2)
+        lines += [f"  {line}" for line in note]
+    return lines
+
+
+def _cluster_facts(cluster: JsonObject, read_on: str, services_command: str) -> dict[str, str]:
+    """Return what is known about the cluster as a whole, by its label."""
+    facts = {}
+    if swarm := cluster.get("swarm"):
+        leader = f", leader {swarm['leader']}" if swarm["leader"] else ""
+        facts["Swarm"] = f"{swarm['id'] or 'classic'}{leader}"
+    if cluster.get("consul_leader"):
+        facts["Consul"] = f"leader {cluster['consul_leader']}"
+    if services := cluster["services"]:
+        critical = [service["name"] for service in services if service["is_critical"]]
+        tail = f"; critical on some node: {', '.join(critical)}" if critical else ""
+        facts["Services"] = f"{len(services)} in Consul{tail}; see {services_command}"
+    if cluster.get("encryption"):
+        facts["Encryption"] = encryption_records.MESSAGES[cluster["encryption"]]
+    if cluster["backups"]:
+        facts["Backups"] = cluster["backups"]["sentence"]
+    if read_on:  # the messages above may have commands for that machine
+        facts["Reported by"] = read_on
+    return facts
+
+
+def _labelled_lines(facts: dict[str, str], columns: int) -> list[str]:
+    width = max(map(len, facts), default=0) + len(": ")
+    lines = []
+    for label, text in facts.items():
+        lines += wrap_row(f"{label}:".ljust(width), text, "", columns)
+    return lines
+
+
+# -- Asks this machine's Engine what only a Swarm manager knows, for `status --cluster`.
+
+NODES_URL = f"unix:{paths.ENGINE_SOCKET}:/nodes"
+_WANTED = quote('{"desired-state":["running"]}')
+TASKS_URL = f"unix:{paths.ENGINE_SOCKET}:/tasks?filters={_WANTED}"
+
+
+@frozen_dataclass
+class ManagerView:
+    """The Swarm as a manager sees it. The mappings are by the Swarm's node ids."""
+
+    leader: str = ""  # its name
+    availability: Mapping[str, str] = field(default_factory=dict)  # active | pause | drain
+    running_tasks: Mapping[str, int] = field(default_factory=dict)
+
+
+def _ask_manager(probes: Probes, timeout_s: float) -> ManagerView:
+    """Return the view; it is empty on a worker, without a quorum, or without access to Docker."""
+    try:
+        # A connection to its socket would start an Engine that is stopped.
+        probes.run("systemctl", "is-active", "--quiet", paths.ENGINE_UNIT)
+        nodes = [SwarmNode.from_api(entry) for entry in _list(probes, NODES_URL, timeout_s)]
+        tasks = [SwarmTask(entry) for entry in _list(probes, TASKS_URL, timeout_s)]
+    except (HostError, PermissionError):
+        return ManagerView()
+    counts = Counter(task.node_id for task in tasks if task.is_running)
+    return ManagerView(
+        leader=next((node.name for node in nodes if node.is_leader), ""),
+        availability={node.id: node.availability for node in nodes},
+        running_tasks={node.id: counts[node.id] for node in nodes},
+    )
+
+
+def _list(probes: Probes, url: str, timeout_s: float) -> list[JsonObject]:
+    answer = probes.get(url, timeout_s=timeout_s)
+    if answer.status != 200:
+        raise HostError("ask", "the Docker Engine", f"{answer.status} {answer.body}")
+    return list(answer.body)

@@ -15,8 +15,8 @@ from nodeagent.machine.docker.responses import (
 )
 from nodeagent.machine.swarm.nodes import SwarmNode, meets_constraints
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask
-from nodeagent.shared.disruption import local_data
-from nodeagent.shared.disruption.mounts_that_count_as_data import SharedStorage
+from nodeagent.shared import disruption
+from nodeagent.shared.disruption import SharedStorage
 from tests.lab.clusters import cluster
 from tests.lab.rig import images
 from tests.lab.rig.host import Waiting, wait_until
@@ -118,7 +118,7 @@ def test_a_drain_moves_just_the_services_that_the_model_names(machines: list[Mac
         for hostname in hostnames:
             manager.sh(f"docker node update --availability {availability} {hostname}")
 
-    def create_all() -> list[local_data.LocalData]:
+    def create_all() -> list[disruption.LocalData]:
         set_availability("pause", HOSTNAMES[0], HOSTNAMES[2])
         for is_single in (True, False):
             for name, (flags, _) in PLACEMENTS.items():
@@ -126,7 +126,7 @@ def test_a_drain_moves_just_the_services_that_the_model_names(machines: list[Mac
                     create(manager, name, f"{VOLUME} {flags}")
             tasks(manager)
             set_availability("active", *HOSTNAMES)
-        found = local_data.find(services(manager), tasks(manager), nodes(manager), {})
+        found = disruption.find_local_data(services(manager), tasks(manager), nodes(manager), {})
         return [each for each in found if each.node == "two"]
 
     def moved_by_a_drain() -> set[str]:
@@ -149,7 +149,7 @@ def test_a_drain_moves_just_the_services_that_the_model_names(machines: list[Mac
     for each in at_risk:
         assert each.pinning is not None
         manager.sh(" && ".join(each.pinning.commands))
-    assert not local_data.find(services(manager), tasks(manager), nodes(manager), {})
+    assert not disruption.find_local_data(services(manager), tasks(manager), nodes(manager), {})
     assert before == {
         task["ID"] for task in api(manager, "/tasks") if task["DesiredState"] == "running"
     }

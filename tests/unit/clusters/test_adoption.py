@@ -13,7 +13,7 @@ from nodeagent.agent.operations import adopt_node, reset
 from nodeagent.agent.steps.node import dns
 from nodeagent.core import paths
 from nodeagent.core.errors import RefusedError
-from nodeagent.shared.records.adoption import Adoption
+from nodeagent.shared.records.swarm_records import Adoption
 from nodeagent.spec.address import interface_with_address
 from tests.unit.branches import Apply, killed_at_each_change
 from tests.unit.clusters.native import cluster, converge, converge_after_a_kill, cycle

@@ -13,7 +13,6 @@ from nodeagent.agent.features.drain.on_shutdown_or_termination import SHUTDOWN_U
 from nodeagent.agent.leave import leave_cluster
 from nodeagent.core import paths
 from nodeagent.machine.model import NODE_SERVICE, Op, Service, TerminationNotice, Unit, service_id
-from nodeagent.shared import drain_timeouts
 from nodeagent.shared.records import drain_records
 from nodeagent.shared.records.kv_keys import KvKeys
 from tests.unit.clusters.shop import START_FIRST, Shop, template
@@ -211,7 +210,7 @@ def test_without_a_server_that_answers_nobody_waits_for_long() -> None:
         drainer.request_drain("shutdown", 60, is_forced=True), lambda _: None
     )
     assert answer.state == "silent"
-    assert shop["worker21"].clock.t - began < drain_timeouts.NO_RESPONSE_TIMEOUT_S + 1
+    assert shop["worker21"].clock.t - began < drain_records.NO_RESPONSE_TIMEOUT_S + 1
 
 
 @pytest.mark.parametrize(

@@ -38,7 +38,7 @@ from nodeagent.machine.model import JsonObject, Op
 from nodeagent.machine.probes.protocol import HttpResponse
 from nodeagent.machine.swarm.services import SwarmService
 from nodeagent.shared.findings import Facts
-from nodeagent.shared.records import worker_records
+from nodeagent.shared.records import kv_keys
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.spec.keys import Backups
 from tests.unit.agent.features.backups.test_failures import job_of
@@ -423,12 +423,12 @@ def test_the_digest_of_a_worker_has_no_password() -> None:
 def test_a_record_for_workers_cannot_hold_a_text() -> None:
     @dataclass
     class WithName:
-        node: worker_records.Name
+        node: kv_keys.Name
 
     @dataclass
     class WithText:
         error: str
 
-    assert worker_records.to_json(WithName(LOG)) == {"node": ""}
+    assert kv_keys.to_json(WithName(LOG)) == {"node": ""}
     with pytest.raises(TypeError, match="cannot have a field"):
-        worker_records.to_json(WithText(""))
+        kv_keys.to_json(WithText(""))

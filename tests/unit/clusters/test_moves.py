@@ -14,7 +14,6 @@ from nodeagent.agent.features.disk import image_ref_hashes, images_in_use
 from nodeagent.agent.features.drain import service_with_tasks
 from nodeagent.agent.features.earlier_releases.legacy_move_label import MOVE_LABEL
 from nodeagent.machine.protocols import Host
-from nodeagent.shared import drain_timeouts
 from nodeagent.shared.records import drain_records
 from nodeagent.shared.records.kv_keys import KvKeys
 from tests.unit.branches import Apply, killed_at_each_change
@@ -338,7 +337,7 @@ def test_an_update_that_the_swarm_refuses_is_tried_once_and_holds_no_drain_up() 
 def test_tasks_are_not_listed_at_rest(monkeypatch: pytest.MonkeyPatch) -> None:
     shop = shop_with_web()
     move(shop)
-    shop.round(drain_timeouts.MAX_MOVE_TIMEOUT_S)
+    shop.round(drain_records.MAX_MOVE_TIMEOUT_S)
     monkeypatch.delattr(type(shop["server11"].engine), "swarm_service_tasks")
     shop.round()
     assert shop.messages["drain"] == "nothing is moved from here"

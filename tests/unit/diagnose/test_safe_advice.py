@@ -21,8 +21,7 @@ import pytest
 import nodeagent
 from nodeagent.core import paths
 from nodeagent.diagnose import diagnose_node, safe_advice
-from nodeagent.shared.command_risk import worst_risk
-from nodeagent.shared.findings import Check, Facts, Finding, Result, Verdict
+from nodeagent.shared.findings import Check, Facts, Finding, Result, Verdict, worst_risk
 from tests.unit.diagnose.cases import Case
 from tests.unit.diagnose.cases.engine import NO_RULES, fresh, plus
 from tests.unit.diagnose.cases.host import FULL_OF_LOGS, LOG, at, disk, underlay_mtu_option
@@ -209,7 +208,7 @@ def test_the_risk_of_each_fix_of_a_check_is_known(given: list[Advice]) -> None:
     unknown: set[str] = set()
     for each in given:
         unknown.update(line for line in each.finding.commands if worst_risk([line]) == "unknown")
-    assert unknown == set(), "add the command to shared/command_risk.py"
+    assert unknown == set(), "add the command to shared/findings.py"
 
 
 def test_what_replaces_tasks_or_empties_a_log_says_so(given: list[Advice]) -> None:

@@ -8,7 +8,7 @@ import pytest
 
 from nodeagent.core.errors import RefusedError
 from nodeagent.laptop import uninstall
-from nodeagent.shared.records.adoption import Adoption
+from nodeagent.shared.records.swarm_records import Adoption
 from tests.unit.laptop.nodes import Laptop
 
 

@@ -23,7 +23,7 @@ from nodeagent.laptop import encryption
 from nodeagent.laptop.push.push import Pusher, Rollout
 from nodeagent.laptop.ssh import remote_verbs
 from nodeagent.machine.ssh.login import RemoteResult
-from nodeagent.shared.backups import file_names
+from nodeagent.shared.backups import backup_names
 from nodeagent.spec.keys import Cluster
 from tests.unit.agent.reporting.test_status import assert_fits
 from tests.unit.expect import GOLDEN
@@ -40,7 +40,7 @@ __all__ = ["machines"]
 Out = pytest.CaptureFixture[str]
 DONE = RemoteResult(0, "done\n", "")
 NO_CONSUL = printed({"sentence": "Consul is down", "nodes": [], "services": []}, Exit.WAITING)
-BACKUP = file_names.file_name("demo", 1.7e9, hashlib.sha256(b"content").hexdigest())
+BACKUP = backup_names.file_name("demo", 1.7e9, hashlib.sha256(b"content").hexdigest())
 BACKUP_PATH = str(paths.BACKUPS / BACKUP)
 CHANGE = {"at": 1.7e9, "sentence": "/etc/hosts has changed"}
 NODE_CHANGES = {"node": "worker1", "compared_with": "told", "sibling": "", "since": 0}
@@ -367,7 +367,7 @@ def test_each_command_says_that_volumes_are_in_no_backup(
 
 
 def test_a_download_is_intact_or_not_there(machines: Machines) -> None:
-    older = file_names.file_name("demo", 1.6e9, "0" * 64)
+    older = backup_names.file_name("demo", 1.6e9, "0" * 64)
     machines.answers["backup --json"] = backup_list("../z.backup", BACKUP, older)
     machines.answers[BACKUP_PATH] = RemoteResult(0, "cont", "")
     machines.own_answers["server2", BACKUP_PATH] = RemoteResult(1, "", "")

@@ -14,7 +14,7 @@ from nodeagent.agent.steps.secrets import acl_policies
 from nodeagent.agent.steps.swarm import native_or_classic
 from nodeagent.laptop.directory.cluster_directory import FILES_WITH_KEYS
 from nodeagent.machine.model import RESERVED_SERVICE_NAMES
-from nodeagent.shared.records import kv_keys, swarm_record
+from nodeagent.shared.records import kv_keys, swarm_records
 from tests.lab.observers.listeners import LISTENERS, ON_ALL_NODES
 from tests.unit.fakes import make_spec
 from tests.unit.simulation.consul_access import is_allowed
@@ -32,7 +32,7 @@ def every_key() -> Iterator[str]:
         if name.startswith("_") or name in no_keys:
             continue
         yield getattr(keys, name) if isinstance(member, property) else getattr(keys, name)(NODE)
-    yield from vars(swarm_record.SwarmKeys.from_spec(SPEC)).values()
+    yield from vars(swarm_records.SwarmKeys.from_spec(SPEC)).values()
     yield from (
         restore_labels_on_rejoin.labels_key(SPEC, NODE),
         restore_labels_on_rejoin.removal_status_key(SPEC, NODE),

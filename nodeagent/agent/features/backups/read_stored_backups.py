@@ -12,7 +12,7 @@ from nodeagent.agent.features.volumes import read_backup_state
 from nodeagent.agent.features.volumes.cluster_records import backed_up_volumes, read_if_possible
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
-from nodeagent.shared.backups import file_names, missing_volumes, status_message
+from nodeagent.shared.backups import backup_names, backup_volumes, status_message
 from nodeagent.shared.records.backup_records import BackupIndex
 from nodeagent.shared.reports.backup_list import BackupListing, ListedBackup
 
@@ -30,17 +30,19 @@ def read(job: BackupJob) -> BackupListing:
         state = saved_state.current(job.spec.backups, index, job.host.files, now)
         summary = replace(summarise(job.spec, index, None, state), error="")
         message = status_message.message(summary, now)
-    local_names = file_names.backup_names(job.host.files.names(paths.BACKUPS))
+    local_names = backup_names.backup_names(job.host.files.names(paths.BACKUPS))
     stored = {each.name: each for each in index.backups}
     backups = []
-    for name in reversed(file_names.backup_names({*local_names, *stored})):
+    for name in reversed(backup_names.backup_names({*local_names, *stored})):
         size = stored[name].size if name in stored else job.tools.size(paths.BACKUPS / name)
         is_sent = name in stored and stored[name].is_sent
         backups.append(
-            ListedBackup(name, file_names.taken_at(name) or 0.0, size, name in local_names, is_sent)
+            ListedBackup(
+                name, backup_names.taken_at(name) or 0.0, size, name in local_names, is_sent
+            )
         )
     failures = {name: failure.error for name, failure in index.failures.items()}
-    missing = missing_volumes.in_swarm(
+    missing = backup_volumes.missing_in_swarm(
         job.host, backed_up_volumes(read_if_possible(job.spec, job.host))
     )
     listing = BackupListing(message, backups, list(index.replica_holders), failures, missing)

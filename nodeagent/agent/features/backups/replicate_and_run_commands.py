@@ -28,7 +28,8 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.backup.tools import BackupTools
 from nodeagent.machine.model import ABSENT, Entry, Op
 from nodeagent.machine.protocols import Host
-from nodeagent.shared.backups import file_names
+from nodeagent.shared.backups import backup_names
+from nodeagent.shared.records import backup_records
 from nodeagent.shared.records.backup_records import (
     BackupClaim,
     BackupFailure,
@@ -36,7 +37,7 @@ from nodeagent.shared.records.backup_records import (
     StoredBackup,
 )
 from nodeagent.shared.records.kv_keys import KvKeys
-from nodeagent.shared.records.node_traits import Traits
+from nodeagent.shared.records.swarm_records import Traits
 from nodeagent.spec.keys import SEND_TO_RESTIC
 from nodeagent.spec.spec import NodeSpec
 
@@ -133,7 +134,9 @@ class BackupJob:
             files.remove_tree(take_backup.USER_FILES)
         new = take_backup.take(self.spec, self.host, self.tools, backup_id)
         self._apply_retention()
-        failures = self._new_failure(shared_index.BEFORE_COMMAND, error_text) if error_text else {}
+        failures = (
+            self._new_failure(backup_records.BEFORE_COMMAND, error_text) if error_text else {}
+        )
         # The storage lists it wherever else it is sent. The next backup is the next attempt.
         is_sent_elsewhere = self.spec.backups.send and self.spec.backups.volumes.repository
         command = SEND_TO_RESTIC if is_sent_elsewhere else None
@@ -147,7 +150,7 @@ class BackupJob:
             return replace(
                 index,
                 backups=tuple(self._local_backups(known)),
-                taken_at=file_names.taken_at(new.name) or 0.0,
+                taken_at=backup_names.taken_at(new.name) or 0.0,
                 replica_holders=tuple(workers[:REPLICA_HOLDERS]),
                 failures=failures,
             )
@@ -160,12 +163,12 @@ class BackupJob:
 
         The SHA-256 is computed only for files that are not in `known`.
         """
-        for name in file_names.backup_names(self.host.files.names(paths.BACKUPS)):
+        for name in backup_names.backup_names(self.host.files.names(paths.BACKUPS)):
             path = paths.BACKUPS / name
             backup = known.get(name) or StoredBackup(
                 name, self.tools.digest(path), self.tools.size(path)
             )
-            if name.endswith(file_names.name_suffix(backup.sha256)):
+            if name.endswith(backup_names.name_suffix(backup.sha256)):
                 yield backup
 
     def send(self) -> BackupIndex:
@@ -197,10 +200,12 @@ class BackupJob:
         return ""
 
     def _apply_retention(self) -> None:
-        names = file_names.backup_names(self.host.files.names(paths.BACKUPS))
+        names = backup_names.backup_names(self.host.files.names(paths.BACKUPS))
         now = self.host.clock.now()
         # A backup from the future was taken with a wrong clock, and must not displace today's.
-        names = [name for name in names if (file_names.taken_at(name) or 0) < now + CLAIM_TIMEOUT_S]
+        names = [
+            name for name in names if (backup_names.taken_at(name) or 0) < now + CLAIM_TIMEOUT_S
+        ]
         sizes = {name: self.tools.size(paths.BACKUPS / name) for name in names}
         state = saved_state.current(self.spec.backups, self.read_index(), self.host.files, now)
         for name in sizes.keys() - retention.retained(sizes, state.max_bytes):
@@ -269,5 +274,5 @@ def _mark_sent(sent: StoredBackup, index: BackupIndex) -> BackupIndex:
         for name, failure in index.failures.items()
         if name != shared_index.SEND_COMMAND
     }
-    sent_at = max(index.sent_at, file_names.taken_at(sent.name) or 0.0)
+    sent_at = max(index.sent_at, backup_names.taken_at(sent.name) or 0.0)
     return replace(index, backups=tuple(backups), sent_at=sent_at, failures=failures)

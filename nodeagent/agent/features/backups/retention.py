@@ -10,10 +10,7 @@ import time
 from collections.abc import Collection, Mapping, Sequence
 
 from nodeagent.core.quantities import DAY_S, HOUR_S
-from nodeagent.shared.backups.file_names import (
-    backup_names,
-    taken_at,
-)
+from nodeagent.shared.backups.backup_names import backup_names, taken_at
 from nodeagent.shared.records.backup_records import BackupIndex, StoredBackup
 from nodeagent.spec.spec import NodeSpec
 

@@ -20,7 +20,7 @@ from nodeagent.agent.steps.consul import wait_for_restore
 from nodeagent.core import json_records, paths
 from nodeagent.machine.model import ABSENT
 from nodeagent.machine.protocols import Host
-from nodeagent.shared.backups import missing_volumes
+from nodeagent.shared.backups import backup_volumes
 from nodeagent.shared.records.backup_records import BackupIndex, RestoreRecord, StoredBackup
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.spec.spec import NodeSpec
@@ -62,7 +62,7 @@ class BackupTimer:
         state = saved_state.current(spec.backups, index, host.files, now)
         records = read_if_possible(spec, host)
         backed_up = backed_up_volumes(records)
-        volumes = missing_volumes.in_swarm(host, backed_up) if spec.is_server else None
+        volumes = backup_volumes.missing_in_swarm(host, backed_up) if spec.is_server else None
         summary = json_records.dump(
             replace(summarise(spec, index, restored, state), volumes=volumes)
         )

@@ -13,14 +13,13 @@ from nodeagent.core import json_records
 from nodeagent.core.redaction import Redactor
 from nodeagent.machine.model import ABSENT, Entry, Op
 from nodeagent.machine.protocols import Host
-from nodeagent.shared.records.backup_records import BackupFailure, BackupIndex
+from nodeagent.shared.records.backup_records import BEFORE_COMMAND, BackupFailure, BackupIndex
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.spec.spec import NodeSpec
 
 WITHHELD = "it has failed; to see why, run sudo nodeagent backup on a server"
 MAX_ERROR_LENGTH = 300  # characters
 SEND_COMMAND = "backups.send"  # these are keys of `BackupIndex.failures`
-BEFORE_COMMAND = "backups.before"
 STORE_COMMAND = "the copy to the storage"  # where `backups.send` is another command
 COMMANDS = (SEND_COMMAND, BEFORE_COMMAND, STORE_COMMAND)
 

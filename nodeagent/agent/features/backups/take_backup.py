@@ -21,7 +21,7 @@ from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.raft_store import SwarmStore
 from nodeagent.shared import swarm_nodes
-from nodeagent.shared.backups import contents, file_names, holds
+from nodeagent.shared.backups import backup_names, contents, holds
 from nodeagent.shared.backups.contents import Backup, BackupManifest
 from nodeagent.shared.records.backup_records import FormerNode, StoredBackup
 from nodeagent.shared.records.drain_records import CORDON_LABEL, availability_without_cordon
@@ -61,7 +61,7 @@ def take(spec: NodeSpec, host: Host, tools: BackupTools, backup_id: str) -> Stor
     if not is_same:
         raise HostError("write", NEW_FILE, "what is read back is not what was written")
     sha256 = tools.digest(NEW_FILE)
-    name = file_names.file_name(spec.cluster, backup.manifest.taken_at, sha256)
+    name = backup_names.file_name(spec.cluster, backup.manifest.taken_at, sha256)
     host.files.move(NEW_FILE, paths.BACKUPS / name)
     return StoredBackup(name, sha256, tools.size(paths.BACKUPS / name))
 

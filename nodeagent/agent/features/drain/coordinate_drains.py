@@ -44,9 +44,8 @@ from nodeagent.machine.model import ABSENT, Entries, Entry
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService
-from nodeagent.shared import drain_timeouts, swarm_nodes
-from nodeagent.shared.disruption.local_data import LocalData
-from nodeagent.shared.disruption.mounts_that_count_as_data import SharedStorage
+from nodeagent.shared import swarm_nodes
+from nodeagent.shared.disruption import LocalData, SharedStorage
 from nodeagent.shared.records import drain_records
 from nodeagent.shared.records.drain_records import CORDON_LABEL, Cordon, DrainRequest, DrainStatus
 from nodeagent.shared.records.kv_keys import KvKeys
@@ -120,7 +119,7 @@ def _may_need_update(
         return False
     return (
         service.update_state != "completed"
-        or abs(now - record.since) < drain_timeouts.MAX_MOVE_TIMEOUT_S
+        or abs(now - record.since) < drain_records.MAX_MOVE_TIMEOUT_S
     )
 
 

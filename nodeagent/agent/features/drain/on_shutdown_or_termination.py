@@ -24,14 +24,14 @@ from nodeagent.machine.model import TerminationNotice
 from nodeagent.machine.network import downloads
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.provider import TerminationNoticePoller
-from nodeagent.shared.drain_timeouts import (
+from nodeagent.shared.records import drain_records
+from nodeagent.shared.records.drain_records import (
     GIVE_UP_S,
     SHUTDOWN_MOVE_TIMEOUT_S,
     STOP_CONTAINERS_S,
     STOP_OLD_TASKS_S,
+    DrainRequest,
 )
-from nodeagent.shared.records import drain_records
-from nodeagent.shared.records.drain_records import DrainRequest
 from nodeagent.spec.spec import NodeSpec
 
 log = logging.getLogger(__name__)

@@ -12,8 +12,7 @@ from nodeagent.agent.converge.consul_changes import DeleteKeys, UpdateRecord
 from nodeagent.agent.steps.disruption import observe_quorums_and_data
 from nodeagent.core import json_records
 from nodeagent.machine.model import ABSENT, Entries
-from nodeagent.shared.disruption.local_data import LocalData
-from nodeagent.shared.disruption.mounts_that_count_as_data import NOTHING_SHARED, SharedStorage
+from nodeagent.shared.disruption import NOTHING_SHARED, LocalData, SharedStorage
 from nodeagent.shared.records.kv_keys import KvKeys
 
 

@@ -23,7 +23,7 @@ from nodeagent.core import json_records
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import Entry
 from nodeagent.machine.swarm.nodes import SwarmNode
-from nodeagent.shared.disruption.local_data import LocalData
+from nodeagent.shared.disruption import LocalData
 from nodeagent.shared.records.kv_keys import KvKeys
 
 NODE_CHANGE_DELAY_S = 60  # after nodes have come or gone: more may be about to

@@ -14,13 +14,14 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine import local_host, polling
 from nodeagent.machine.model import ABSENT, NODE_SERVICE, Op, short_hostname
 from nodeagent.machine.protocols import Host
-from nodeagent.shared.drain_timeouts import (
+from nodeagent.shared.records import drain_records
+from nodeagent.shared.records.drain_records import (
     NO_RESPONSE_TIMEOUT_S,
     STOP_OLD_TASKS_S,
     UNDRAIN_TIMEOUT_S,
+    DrainRequest,
+    DrainStatus,
 )
-from nodeagent.shared.records import drain_records
-from nodeagent.shared.records.drain_records import DrainRequest, DrainStatus
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.spec.spec import Spec, load
 

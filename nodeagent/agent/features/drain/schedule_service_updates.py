@@ -11,7 +11,7 @@ from nodeagent.agent.features.drain.service_with_tasks import Workload
 from nodeagent.agent.features.drain.which_tasks_move import NO_SUITABLE_NODE, Drain
 from nodeagent.agent.features.earlier_releases import legacy_moves
 from nodeagent.machine.model import Entries
-from nodeagent.shared.drain_timeouts import MOVE_TIMEOUT_S
+from nodeagent.shared.records.drain_records import MOVE_TIMEOUT_S
 from nodeagent.shared.records.kv_keys import KvKeys
 
 

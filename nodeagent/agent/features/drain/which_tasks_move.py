@@ -9,9 +9,8 @@ from nodeagent.agent.features.drain.service_with_tasks import Workload
 from nodeagent.agent.features.earlier_releases import legacy_moves
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.swarm.nodes import SwarmNode
-from nodeagent.shared import swarm_nodes
-from nodeagent.shared.disruption import quorum_and_data_rules
-from nodeagent.shared.disruption.local_data import LocalData
+from nodeagent.shared import disruption, swarm_nodes
+from nodeagent.shared.disruption import LocalData
 from nodeagent.shared.records import drain_records
 from nodeagent.shared.records.drain_records import CORDON_LABEL, Cordon, DrainRequest
 
@@ -43,14 +42,12 @@ class Drain:
         return self.request is not None and self.request.is_forced
 
     @property
-    def objection(self) -> quorum_and_data_rules.Objection | None:
+    def objection(self) -> disruption.Objection | None:
         """Why the node must not be drained now; None if it may, or is drained already."""
         if self.node.availability == "drain":
             return None
-        view = quorum_and_data_rules.ClusterView(local_data=self.local_data)
-        return quorum_and_data_rules.objection(
-            view, self.node.name, "drain", is_forced=self.is_forced
-        )
+        view = disruption.ClusterView(local_data=self.local_data)
+        return disruption.objection(view, self.node.name, "drain", is_forced=self.is_forced)
 
     @property
     def cause(self) -> str:

@@ -18,7 +18,7 @@ from nodeagent.agent.features.earlier_releases import legacy_move_label
 from nodeagent.core import json_text
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.swarm.services import Port, SwarmTask
-from nodeagent.shared.drain_timeouts import MOVE_TIMEOUT_S
+from nodeagent.shared.records.drain_records import MOVE_TIMEOUT_S
 from nodeagent.shared.records.kv_keys import KvKeys
 
 

@@ -37,14 +37,13 @@ from nodeagent.machine.model import ABSENT, Entries, Unit
 from nodeagent.machine.process import subprocesses
 from nodeagent.machine.protocols import Files, Host
 from nodeagent.shared.records.encryption_records import (
+    MESSAGES,
     SENDING_PHASES,
     TunnelReport,
     Tunnels,
     TunnelSettings,
 )
-from nodeagent.shared.records.kv_keys import KvKeys
-from nodeagent.shared.records.readable_entries import readable_entries
-from nodeagent.shared.reports.encryption_status import MESSAGES
+from nodeagent.shared.records.kv_keys import KvKeys, readable_entries
 from nodeagent.spec.address import node_address
 from nodeagent.spec.spec import NodeSpec
 

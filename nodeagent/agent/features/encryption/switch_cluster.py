@@ -20,7 +20,7 @@ from nodeagent.core.redaction import safe_line
 from nodeagent.machine import polling
 from nodeagent.machine.model import ABSENT, Entry
 from nodeagent.machine.protocols import Host
-from nodeagent.shared.records import worker_records
+from nodeagent.shared.records import kv_keys
 from nodeagent.shared.records.encryption_records import PHASES, Peer, Phase, TunnelReport, Tunnels
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.spec.spec import Spec
@@ -156,7 +156,7 @@ def next_change(cluster: ClusterState, vxlan_port: int) -> Change | None:
 
 
 def write_record(cluster: ClusterState, record: Tunnels, reason: str) -> Change:
-    text = json.dumps(worker_records.to_json(record))
+    text = json.dumps(kv_keys.to_json(record))
     return UpdateRecord(cluster.key, text, cluster.entry.index, reason)
 
 
@@ -165,7 +165,7 @@ def _peers(cluster: ClusterState, present: Mapping[str, Peer]) -> dict[str, Peer
     offered = {
         name: Peer(cluster.addresses[name], report.public_key)
         for name, report in cluster.reports.items()
-        if worker_records.is_name(name)
+        if kv_keys.is_name(name)
     }
 
     def rank(name: str) -> tuple[bool, bool, str]:

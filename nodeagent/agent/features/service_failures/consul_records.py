@@ -12,8 +12,8 @@ from nodeagent.agent.features.service_failures.size_limits import MAX_EXAMINED, 
 from nodeagent.core import json_records
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.redaction import safe_line
-from nodeagent.shared.records import worker_records
-from nodeagent.shared.records.worker_records import Name
+from nodeagent.shared.records import kv_keys
+from nodeagent.shared.records.kv_keys import Name
 
 EXPIRY_S = 600.0  # after which nobody believes a record
 
@@ -72,7 +72,7 @@ class FailureRecord:
 
     def dump(self) -> str:
         """Return the record, with the two sentences without which earlier releases ignore it."""
-        data = worker_records.to_json(replace(self, has_only_names=True))
+        data = kv_keys.to_json(replace(self, has_only_names=True))
         for failure in data["failures"]:
             reason = failure["explanation"]
             failure["symptom"] = "is not as its spec wants it"

@@ -17,7 +17,7 @@ from nodeagent.machine.process import subprocesses
 from nodeagent.machine.protocols import Host
 from nodeagent.shared.findings import JsonResult
 from nodeagent.shared.records.kv_keys import KvKeys
-from nodeagent.shared.reports.diagnose_service_report import TASKS_CHECK
+from nodeagent.shared.reports.diagnose_report import TASKS_CHECK
 
 DIAGNOSE_S = 40
 _CHECKS_OF_RUNNING_TASKS = ("use.limits", "use.listeners", "use.connections")

@@ -22,7 +22,7 @@ from nodeagent.agent.features.service_failures.size_limits import (
 from nodeagent.agent.features.service_failures.swarm_lookup import Swarm
 from nodeagent.machine.model import short_hostname
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask
-from nodeagent.shared.records.worker_records import is_name
+from nodeagent.shared.records.kv_keys import is_name
 
 _NODE_NAME = re.compile(r"[\w-]{1,63}", re.ASCII)  # it becomes part of a key
 

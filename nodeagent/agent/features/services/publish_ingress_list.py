@@ -15,7 +15,6 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from nodeagent.agent.converge.cycle import Cycle
-from nodeagent.agent.features.services import drained_nodes_for_diagnose
 from nodeagent.agent.features.services.names_and_tags import is_for_catalogue
 from nodeagent.core import json_text, paths
 from nodeagent.core.errors import HostError
@@ -23,7 +22,8 @@ from nodeagent.machine.docker.containers import Containers, PublishedPort, Runni
 from nodeagent.machine.model import ABSENT, Callback, JsonObject, Op
 from nodeagent.machine.process import threads
 from nodeagent.machine.protocols import Host
-from nodeagent.shared.disruption.mounts_that_count_as_data import local_mounts
+from nodeagent.shared.disruption import local_mounts
+from nodeagent.shared.records import drain_records
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.spec.spec import NodeSpec
 
@@ -142,7 +142,7 @@ class IngressPublisher:
             self._nodes_due_at = self._nodes_seen_at + MIN_NODES_INTERVAL_S
         if now >= self._nodes_due_at:
             self._nodes_seen_at, self._nodes_due_at = now, math.inf
-            drained_nodes_for_diagnose.publish(self.host, KvKeys(spec.key_prefix))
+            drain_records.publish(self.host, KvKeys(spec.key_prefix))
 
     def _wake_for_updates(self) -> None:
         """Wake the loop for the step `drain`: after a rollback, new ports, or new data."""

@@ -31,8 +31,7 @@ from nodeagent.agent.steps.members import choose_acting_server
 from nodeagent.agent.steps.members.members_state import MembersState, node_names
 from nodeagent.agent.steps.swarm import native_or_classic
 from nodeagent.machine.protocols import Host
-from nodeagent.shared import swarm_nodes
-from nodeagent.shared.disruption import quorum_and_data_rules
+from nodeagent.shared import disruption, swarm_nodes
 from nodeagent.shared.records.drain_records import availability_without_cordon
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.records.update_records import UpdateReport, UpdateSlot
@@ -192,7 +191,7 @@ def _may_update_now(spec: NodeSpec, state: RollingUpdateState, node: str) -> boo
     if open_requests(state, node):
         return True
     voters = state.cluster.voters
-    if node in voters and len(voters) < quorum_and_data_rules.MIN_REDUNDANT_SERVERS:
+    if node in voters and len(voters) < disruption.MIN_REDUNDANT_SERVERS:
         return False
     hours = spec.updates.window or "never"
     is_open = schedule_and_window.is_open(hours, state.now)

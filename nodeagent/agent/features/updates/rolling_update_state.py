@@ -11,9 +11,9 @@ from nodeagent.agent.steps.members.members_state import MembersState
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import ABSENT, Entry
 from nodeagent.machine.swarm.nodes import SwarmNode
+from nodeagent.shared import disruption as shared_disruption
 from nodeagent.shared import swarm_nodes
-from nodeagent.shared.disruption import quorum_and_data_rules
-from nodeagent.shared.disruption.local_data import LocalData
+from nodeagent.shared.disruption import LocalData
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.records.update_records import FORCED_SUFFIX, UpdateReport, UpdateSlot
 from nodeagent.spec.spec import NodeSpec
@@ -63,21 +63,21 @@ def is_forced(state: RollingUpdateState, node: str) -> bool:
     return any(request.endswith(FORCED_SUFFIX) for request in open_requests(state, node))
 
 
-def disruption_of_update(*, stops_containers: bool) -> quorum_and_data_rules.Disruption:
+def disruption_of_update(*, stops_containers: bool) -> shared_disruption.Disruption:
     """Return the most that a node's updates can do to it."""
     return "reboot" if stops_containers else "restart-consul"
 
 
 def objection_to_update(
     spec: NodeSpec, state: RollingUpdateState, node: str
-) -> quorum_and_data_rules.Objection | None:
+) -> shared_disruption.Objection | None:
     """Return why this node must not be updated now; None if it may."""
     cluster = state.cluster
-    view = quorum_and_data_rules.ClusterView(
+    view = shared_disruption.ClusterView(
         consul_servers={name: name in cluster.alive for name in cluster.voters},
-        managers=quorum_and_data_rules.reachable_managers(cluster.swarm),
+        managers=shared_disruption.reachable_managers(cluster.swarm),
         local_data=state.local_data,
         servers=spec.servers,
     )
     disruption = disruption_of_update(stops_containers=state.reports[node].stops_containers)
-    return quorum_and_data_rules.objection(view, node, disruption, is_forced=is_forced(state, node))
+    return shared_disruption.objection(view, node, disruption, is_forced=is_forced(state, node))

@@ -34,7 +34,7 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import ABSENT, Entry, Unit
 from nodeagent.machine.network import downloads
 from nodeagent.machine.protocols import Host
-from nodeagent.shared.disruption.quorum_and_data_rules import Objection
+from nodeagent.shared.disruption import Objection
 from nodeagent.shared.reason_codes import ReasonCode
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.records.update_records import (

@@ -18,9 +18,8 @@ from nodeagent.core import json_records, paths
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import ABSENT
 from nodeagent.machine.protocols import Host
-from nodeagent.shared.backups.repository_names import repository_name
-from nodeagent.shared.records.kv_keys import KvKeys
-from nodeagent.shared.records.readable_entries import readable_entries
+from nodeagent.shared.backups.backup_names import repository_name
+from nodeagent.shared.records.kv_keys import KvKeys, readable_entries
 from nodeagent.shared.records.volume_records import AwaitedVolume, AwaitedVolumes
 from nodeagent.spec.spec import NodeSpec
 

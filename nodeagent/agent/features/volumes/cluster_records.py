@@ -14,8 +14,8 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.json_records import Record
 from nodeagent.machine.model import ABSENT, Entries
 from nodeagent.machine.protocols import Host
-from nodeagent.shared.backups.repository_names import lineage_id, repository_name
-from nodeagent.shared.disruption.mounts_that_count_as_data import NOTHING_SHARED, SharedStorage
+from nodeagent.shared.backups.backup_names import lineage_id, repository_name
+from nodeagent.shared.disruption import NOTHING_SHARED, SharedStorage
 from nodeagent.shared.records.backup_records import RestoreRecord
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.records.volume_records import (

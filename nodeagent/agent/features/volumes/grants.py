@@ -10,8 +10,8 @@ from nodeagent.agent.features.volumes.cluster_records import ClusterRecords
 from nodeagent.agent.features.volumes.hold_services import Swarm
 from nodeagent.core import json_records
 from nodeagent.shared.backups import holds
-from nodeagent.shared.backups.mounts_to_back_up import backup_labels
-from nodeagent.shared.backups.repository_names import password
+from nodeagent.shared.backups.backup_names import password
+from nodeagent.shared.backups.backup_volumes import backup_labels
 from nodeagent.shared.records.volume_records import Grant, GrantedRestore, VolumeRestore
 from nodeagent.spec.cluster_secrets import ServerSecrets
 

@@ -26,11 +26,10 @@ from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.raft_store import SwarmStore
 from nodeagent.machine.swarm.services import Mount, SwarmService, SwarmTask, with_constraints
-from nodeagent.shared.backups import wanted_volumes
+from nodeagent.shared.backups import backup_volumes
+from nodeagent.shared.backups.backup_volumes import backed_up_mounts, is_single
 from nodeagent.shared.backups.holds import LABEL_PREFIX, LABEL_VALUE, constraint, is_held
-from nodeagent.shared.backups.mounts_to_back_up import backed_up_mounts
-from nodeagent.shared.backups.wanted_volumes import is_single
-from nodeagent.shared.records import worker_records
+from nodeagent.shared.records import kv_keys
 from nodeagent.shared.records.volume_records import (
     AwaitedVolume,
     AwaitedVolumes,
@@ -138,16 +137,16 @@ def _await_lost_volumes(records: ClusterRecords, swarm: Swarm, now: float) -> It
             continue
         if any(volume.name in each.names and each.node == repository.node for each in active):
             continue
-        for service in wanted_volumes.users(swarm.by_name, [volume.name]):
+        for service in backup_volumes.users(swarm.by_name, [volume.name]):
             running_on = {task.node_id for task in swarm.tasks_of(service) if task.is_running}
             others = {each.id for each in swarm.nodes_of(service) if each.id in running_on}
             if not (is_single(service) and others):
-                names = wanted_volumes.active_names([repository], repository.name)
+                names = backup_volumes.active_names([repository], repository.name)
                 shared = records.shared_storage(repository.node)
                 restore = VolumeRestore(
                     id="",
                     at=max(now, volume.taken_at),
-                    volumes=wanted_volumes.of_service(service, names, shared),
+                    volumes=backup_volumes.of_service(service, names, shared),
                     services=(service.name,),
                     repository=repository.name,
                     node=repository.node,
@@ -157,9 +156,9 @@ def _await_lost_volumes(records: ClusterRecords, swarm: Swarm, now: float) -> It
                     replaces=(repository.name,),
                 )
                 restores.append(restore)
-    for restore in wanted_volumes.merged(restores):
+    for restore in backup_volumes.merged(restores):
         restore = replace(
-            restore, id=wanted_volumes.new_id(restore.repository, restore.consul_id, restore.names)
+            restore, id=backup_volumes.new_id(restore.repository, restore.consul_id, restore.names)
         )
         reason = f"record that {restore.node} lacks the volumes of the machine that it replaces"
         yield from records.write_restore(restore, reason)
@@ -334,8 +333,8 @@ def publish_awaited(
                 exempt.add(node.id)
         awaited["", volume.name] = replace(_awaited(volume), exempt_nodes=tuple(sorted(exempt)))
     for repository, lost in records.lost_volumes():
-        users = wanted_volumes.users(swarm.by_name, [lost.name])
-        wanted = [each for user in users for each in wanted_volumes.of_service(user, [lost.name])]
+        users = backup_volumes.users(swarm.by_name, [lost.name])
+        wanted = [each for user in users for each in backup_volumes.of_service(user, [lost.name])]
         plain = WantedVolume(lost.name, {})
         awaited[repository.name, lost.name] = replace(
             _awaited(next((each for each in wanted if each.name == lost.name), plain)),
@@ -347,7 +346,7 @@ def publish_awaited(
     )
     key = records.keys.awaited_volumes
     if volumes:
-        text = json.dumps(worker_records.to_json(AwaitedVolumes(volumes)))
+        text = json.dumps(kv_keys.to_json(AwaitedVolumes(volumes)))
         yield from records.write(key, text, "tell the nodes which volumes await a restore")
     elif records.value(key):
         yield DeleteKeys((key,), "tell the nodes that no volume awaits a restore")
@@ -361,11 +360,11 @@ def _awaited(volume: WantedVolume) -> AwaitedVolume:
     parts = PurePosixPath(path).parts[1:]
     name = "" if is_bind else volume.name
     is_plain = not mount.driver_options and mount.driver in ("", "local")
-    if not all(map(worker_records.is_name, (name, *parts))) or not (is_plain or parts):
+    if not all(map(kv_keys.is_name, (name, *parts))) or not (is_plain or parts):
         return AwaitedVolume("")
     labels = {
         key: value
         for key, value in sorted(mount.volume_labels.items())
-        if worker_records.is_name(key) and worker_records.is_name(str(value))
+        if kv_keys.is_name(key) and kv_keys.is_name(str(value))
     }
     return AwaitedVolume(name, labels, parts)

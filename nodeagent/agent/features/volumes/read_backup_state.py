@@ -11,7 +11,7 @@ from nodeagent.agent.features.volumes.cluster_records import ClusterRecords
 from nodeagent.core.errors import HostError
 from nodeagent.machine.protocols import Host
 from nodeagent.shared.backups import holds
-from nodeagent.shared.backups.repository_names import CLUSTER_REPOSITORY
+from nodeagent.shared.backups.backup_names import CLUSTER_REPOSITORY
 from nodeagent.shared.records.volume_records import Repository, VolumeState
 from nodeagent.shared.reports.backup_list import BackupListing, ListedVolume
 from nodeagent.spec.spec import NodeSpec

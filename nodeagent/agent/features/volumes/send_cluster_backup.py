@@ -13,7 +13,7 @@ from nodeagent.core.errors import HostError, RefusedError
 from nodeagent.machine.model import Op
 from nodeagent.machine.protocols import Host
 from nodeagent.shared.backups import storage
-from nodeagent.shared.backups.repository_names import CLUSTER_REPOSITORY
+from nodeagent.shared.backups.backup_names import CLUSTER_REPOSITORY
 from nodeagent.shared.backups.storage import Storage
 from nodeagent.shared.records.volume_records import Credentials
 from nodeagent.spec.cluster_secrets import ServerSecrets

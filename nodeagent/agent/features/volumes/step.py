@@ -23,9 +23,8 @@ from nodeagent.core.redaction import safe_line
 from nodeagent.machine.model import ABSENT, Entries
 from nodeagent.machine.protocols import Host
 from nodeagent.shared.backups import holds
-from nodeagent.shared.backups.repository_names import repository_name
-from nodeagent.shared.records.kv_keys import KvKeys
-from nodeagent.shared.records.readable_entries import readable_entries
+from nodeagent.shared.backups.backup_names import repository_name
+from nodeagent.shared.records.kv_keys import KvKeys, readable_entries
 from nodeagent.shared.records.volume_records import Grant, NodeVolumes
 from nodeagent.spec.cluster_secrets import ServerSecrets
 from nodeagent.spec.spec import NodeSpec

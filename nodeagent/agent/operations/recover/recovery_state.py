@@ -23,7 +23,7 @@ from nodeagent.machine.consul import responses
 from nodeagent.machine.model import MANAGER_SERVICE, Member, Raft, RaftPeer, SwarmInfo
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.nodes import SwarmNode
-from nodeagent.shared.records import kv_keys, swarm_record
+from nodeagent.shared.records import kv_keys, swarm_records
 from nodeagent.spec.address import node_address
 from nodeagent.spec.spec import NodeSpec
 
@@ -215,10 +215,10 @@ def _recorded_servers(spec: NodeSpec, host: Host) -> set[str]:
 
 def _recorded_swarm_id(spec: NodeSpec, host: Host) -> str:
     """Return the id of the cluster's Swarm; "" if the record has none or cannot be read."""
-    key = swarm_record.SwarmKeys.from_spec(spec).state
+    key = swarm_records.SwarmKeys.from_spec(spec).state
     entries = host.consul.get(key)
     try:
-        record = swarm_record.SwarmRecord.parse(entries.get(key))
+        record = swarm_records.SwarmRecord.parse(entries.get(key))
     except (ValueError, KeyError, TypeError):
         return ""
     return record.swarm_id if record else ""

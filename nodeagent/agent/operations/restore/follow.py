@@ -23,7 +23,7 @@ from nodeagent.machine import polling
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.nodes import meets_constraints
 from nodeagent.machine.swarm.services import SwarmService
-from nodeagent.shared.backups import holds, wanted_volumes
+from nodeagent.shared.backups import backup_volumes, holds
 from nodeagent.shared.records.volume_records import VolumeRestore
 from nodeagent.spec.spec import NodeSpec
 
@@ -180,7 +180,7 @@ def _placement_advice(restores: Sequence[VolumeRestore], swarm: Swarm) -> Iterat
         node = swarm.ready_node(restore.node)
         if node is None or restore.error:
             continue
-        users = swarm.services_of(restore) or wanted_volumes.users(swarm.by_name, restore.names)
+        users = swarm.services_of(restore) or backup_volumes.users(swarm.by_name, restore.names)
         for service in users:
             if commands := holds.commands_to_admit(service, node):
                 yield f"{service.name} cannot run on {node.name}, which has its data. On a server:"

@@ -14,11 +14,11 @@ from nodeagent.agent.features.volumes.hold_services import Swarm, allowed_nodes
 from nodeagent.core.errors import RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.swarm.services import Mount, SwarmService
-from nodeagent.shared.backups import choice, holds, wanted_volumes
+from nodeagent.shared.backups import backup_volumes, choice, holds
+from nodeagent.shared.backups.backup_volumes import is_single
 from nodeagent.shared.backups.choice import Choice, Chooser, Selection
 from nodeagent.shared.backups.contents import Backup
 from nodeagent.shared.backups.storage import StoredBackups
-from nodeagent.shared.backups.wanted_volumes import is_single
 from nodeagent.shared.records.volume_records import VolumeRestore, WantedVolume
 
 
@@ -85,7 +85,7 @@ class VolumePlanner:
         subjects = {service.name for service in self.subject.services}
         places = [place for service in self.services.values() for place in self._places(service)]
         bound = [replace(each, volumes=self._bound(each, subjects)) for each in places]
-        found = [each for each in wanted_volumes.merged(bound) if subjects & set(each.services)]
+        found = [each for each in backup_volumes.merged(bound) if subjects & set(each.services)]
         if named := self.subject.volumes:
             found = self._with_named_volumes(found, named)
         restores = []
@@ -170,9 +170,9 @@ class VolumePlanner:
         elif is_subject and self.request.kind != "stack":
             homes = self._named_home(homes) or homes
         for repository, node in homes.items():
-            known = wanted_volumes.active_names(self.records.repositories, repository)
+            known = backup_volumes.active_names(self.records.repositories, repository)
             shared = self.records.shared_storage(node or _node_of(repository))
-            volumes = wanted_volumes.of_service(service, {*known, *self.subject.volumes}, shared)
+            volumes = backup_volumes.of_service(service, {*known, *self.subject.volumes}, shared)
             yield VolumeRestore("", self.now, volumes, (service.name,), repository, node)
 
     def _present_homes(self, service: SwarmService) -> dict[str, str]:
@@ -187,7 +187,7 @@ class VolumePlanner:
         if not repositories:
             known = self.records.repositories
             live = {node.repository for node in self.records.nodes.values()}
-            repositories = wanted_volumes.last_repositories(service, known, live)
+            repositories = backup_volumes.last_repositories(service, known, live)
         return {name: _node_of(name) if self.records.is_live(name) else "" for name in repositories}
 
     def _named_home(self, homes: Mapping[str, str]) -> dict[str, str]:
@@ -276,10 +276,10 @@ class VolumePlanner:
         has_options = request.selection != Selection() or request.node or request.new_name
         return replace(
             restore,
-            id=wanted_volumes.new_id(self.now, restore.node, restore.names),
+            id=backup_volumes.new_id(self.now, restore.node, restore.names),
             services=tuple(service.name for service in services),
             state="downloading",
-            batch=wanted_volumes.new_id(self.now, [each.names for each in batch]),
+            batch=backup_volumes.new_id(self.now, [each.names for each in batch]),
             is_awaited=is_new
             or is_held
             or any(each.is_awaited and each.is_unfinished for each in superseded),

@@ -27,14 +27,14 @@ from nodeagent.machine.backup.tools import BackupTools
 from nodeagent.machine.model import Op
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.services import SwarmService
-from nodeagent.shared.backups import contents, file_names, holds, storage, wanted_volumes
+from nodeagent.shared.backups import backup_names, backup_volumes, contents, holds, storage
+from nodeagent.shared.backups.backup_volumes import backed_up_mounts
 from nodeagent.shared.backups.choice import CLOCK_TOLERANCE_S
 from nodeagent.shared.backups.contents import Backup
-from nodeagent.shared.backups.mounts_to_back_up import backed_up_mounts
 from nodeagent.shared.backups.storage import Storage, StoredBackups
-from nodeagent.shared.disruption.quorum_and_data_rules import data_objection
+from nodeagent.shared.disruption import data_objection
 from nodeagent.shared.records.volume_records import Credentials, VolumeRestore, WantedVolume
-from nodeagent.shared.reports import backup_description, restore_list
+from nodeagent.shared.reports import backup_list, restore_list
 from nodeagent.spec.spec import NodeSpec
 
 
@@ -139,7 +139,7 @@ class Restore:
         if not self.spec.backups.volumes.repository:
             raise RefusedError(self._why_nothing())
         name = (request.new_name or request.name).rstrip("/")
-        users = wanted_volumes.users(swarm.by_name, [name])
+        users = backup_volumes.users(swarm.by_name, [name])
         if request.new_name:
             return Subject(users, volumes=[name], former_names={name: request.name})
         if users:
@@ -147,7 +147,7 @@ class Restore:
         # Root on a node has written these names, so none of them may be a path.
         last = [each for each in self._all_volumes.volumes if each.volume == name][-1:]
         others = [other for each in last for other in each.stored_with if "/" not in other]
-        unused = [other for other in others if not wanted_volumes.users(swarm.by_name, [other])]
+        unused = [other for other in others if not backup_volumes.users(swarm.by_name, [other])]
         return Subject(volumes=[name, *unused])
 
     def _find_renamed(self, swarm: Swarm) -> Subject:
@@ -230,12 +230,12 @@ class Restore:
             return
         selection = self.request.selection
         end = selection.end if selection.at else self.host.clock.now() + CLOCK_TOLERANCE_S
-        local = file_names.backup_names(self.host.files.names(paths.BACKUPS))
+        local = backup_names.backup_names(self.host.files.names(paths.BACKUPS))
         if not selection.at:
             yield from self._local_backups()
         stored = self._cluster_backups.cluster if self.spec.backups.volumes.repository else ()
-        names = file_names.backup_names({each.name for each in stored} - set(local))
-        names = file_names.backup_names({*names, *local}) if selection.at else names
+        names = backup_names.backup_names({each.name for each in stored} - set(local))
+        names = backup_names.backup_names({*names, *local}) if selection.at else names
         yield from self._opened([name for name in names[::-1] if _time_of(name) <= end])
         if selection.is_exact:
             yield from self._opened([name for name in names if _time_of(name) > end])
@@ -243,7 +243,7 @@ class Restore:
     def _local_backups(self) -> Iterator[Backup]:
         """Yield the backups on this node, the newest first, but for those dated in the future."""
         end = self.host.clock.now() + CLOCK_TOLERANCE_S
-        local = file_names.backup_names(self.host.files.names(paths.BACKUPS))
+        local = backup_names.backup_names(self.host.files.names(paths.BACKUPS))
         return self._opened([name for name in local[::-1] if _time_of(name) <= end])
 
     def _opened(self, names: Sequence[str]) -> Iterator[Backup]:
@@ -295,7 +295,7 @@ class Restore:
             service
             for restore in restores
             for service in swarm.services_of(restore)
-            if not wanted_volumes.is_single(service) and not restore.is_awaited
+            if not backup_volumes.is_single(service) and not restore.is_awaited
             if {node.name for node in swarm.nodes_of(service)} - targets
         ]
         local_data = swarm_local_data(self.spec, self.host, swarm.nodes, services)
@@ -339,7 +339,7 @@ class Restore:
                 is_held=name in held and not service.is_job,
             )
             if name not in held and not self.spec.backups.volumes.repository:
-                for line in backup_description.describe_volumes(subject.backup, [service.data]):
+                for line in backup_list.describe_volumes(subject.backup, [service.data]):
                     self.say(line)
 
     def _start_empty(self, planner: VolumePlanner, missing: Sequence[str]) -> None:
@@ -348,7 +348,7 @@ class Restore:
         names = {service.name for service in subject.services}
         volumes = {*subject.volumes}
         for _, lost in records.lost_volumes():
-            if any(wanted_volumes.mounts(service, lost.name) for service in subject.services):
+            if any(backup_volumes.mounts(service, lost.name) for service in subject.services):
                 volumes.add(lost.name)
         own = [
             each
@@ -367,7 +367,7 @@ class Restore:
             return
         self.confirm(f"Start {starting} without the data?")
         given_up = VolumeRestore(
-            wanted_volumes.new_id(planner.now),
+            backup_volumes.new_id(planner.now),
             planner.now,
             tuple(WantedVolume(name, {}) for name in sorted(volumes)),
             tuple(sorted(names)),
@@ -384,4 +384,4 @@ class Restore:
 
 
 def _time_of(name: str) -> float:
-    return file_names.taken_at(name) or 0.0
+    return backup_names.taken_at(name) or 0.0

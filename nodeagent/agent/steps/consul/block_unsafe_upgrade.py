@@ -11,7 +11,7 @@ from collections.abc import Iterable
 
 from nodeagent.agent.converge.plan import Plan, block, wait
 from nodeagent.machine.model import Member
-from nodeagent.shared.parse_consul_version import Version, format_version, parse, requested_version
+from nodeagent.shared.consul_version import Version, format_version, parse, requested_version
 from nodeagent.spec.keys import Consul
 
 # With ACLs enabled, a new leader writes a Raft record of a type (31) that a server older than 1.9

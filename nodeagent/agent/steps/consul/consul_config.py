@@ -22,7 +22,7 @@ from nodeagent.agent.steps.consul.consul_state import ConsulState
 from nodeagent.agent.steps.node import dns
 from nodeagent.core import json_text, paths, port_numbers
 from nodeagent.machine.model import Container
-from nodeagent.shared import parse_consul_version
+from nodeagent.shared import consul_version
 from nodeagent.spec.keys import AUTO_JOIN, server_names
 from nodeagent.spec.spec import NodeSpec
 
@@ -87,7 +87,7 @@ def render(
         config["autopilot"] = {"min_quorum": spec.servers}
     if spec.is_secured:
         config |= _security_settings(config_directory(spec))
-    requested = parse_consul_version.requested_version(spec.consul)
+    requested = consul_version.requested_version(spec.consul)
     if requested == (1, 21) and spec.swarm.mode != "native":
         config[_ALLOW_COLONS_KEY] = True
     return as_json(key_names.in_config(config, version))
@@ -104,7 +104,7 @@ def _port_settings(spec: NodeSpec) -> dict[str, int]:
         "http": port_numbers.CONSUL_HTTP_PORT,
         "dns": port_numbers.CONSUL_DNS_PORT,
     }
-    version = parse_consul_version.requested_version(spec.consul)
+    version = consul_version.requested_version(spec.consul)
     if spec.is_server and (not version or version >= (1, 14)):
         ports["grpc_tls"] = port_numbers.CONSUL_GRPC_TLS_PORT
     return ports
@@ -220,8 +220,8 @@ def render_recursors(state: ConsulState, version: str) -> str | None:
     Without the file Consul refuses other names, and the client tries its next DNS server. But newer
     versions do not refuse reverse lookups, so these need recursors.
     """
-    answers_reverse_lookups = parse_consul_version.is_at_least(
-        version, parse_consul_version.ANSWERS_REVERSE_LOOKUPS
+    answers_reverse_lookups = consul_version.is_at_least(
+        version, consul_version.ANSWERS_REVERSE_LOOKUPS
     )
     if not state.serves_dns or not state.forwarders or not answers_reverse_lookups:
         return None

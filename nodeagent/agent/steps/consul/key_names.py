@@ -12,7 +12,7 @@ import json
 from typing import Any
 
 from nodeagent.core import json_text
-from nodeagent.shared.parse_consul_version import is_at_least
+from nodeagent.shared.consul_version import is_at_least
 
 # https://developer.hashicorp.com/consul/docs/reference/agent/configuration-file/acl
 _TOKENS_RENAMED_IN = (1, 11)

@@ -41,7 +41,7 @@ from nodeagent.machine.model import ABSENT, Member
 from nodeagent.machine.protocols import Host
 from nodeagent.shared.reason_codes import ReasonCode
 from nodeagent.shared.records import kv_keys
-from nodeagent.shared.records.readable_entries import readable_entries
+from nodeagent.shared.records.kv_keys import readable_entries
 from nodeagent.spec.address import node_address
 from nodeagent.spec.keys import server_names
 from nodeagent.spec.spec import NodeSpec

@@ -31,10 +31,9 @@ from nodeagent.machine.model import (
     Service,
 )
 from nodeagent.machine.protocols import Files, Host
-from nodeagent.shared.records.adoption import Adoption
 from nodeagent.shared.records.drain_records import DRAIN_SUPPORT_META
-from nodeagent.shared.records.kv_keys import KvKeys
-from nodeagent.shared.records.readable_entries import readable_entries
+from nodeagent.shared.records.kv_keys import KvKeys, readable_entries
+from nodeagent.shared.records.swarm_records import Adoption
 from nodeagent.spec.address import node_address
 from nodeagent.spec.spec import NodeSpec
 

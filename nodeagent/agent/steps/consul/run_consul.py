@@ -78,7 +78,7 @@ from nodeagent.core.quantities import version_numbers
 from nodeagent.machine.consul import responses
 from nodeagent.machine.model import ConsulSelf, ContainerState
 from nodeagent.machine.protocols import Host
-from nodeagent.shared import parse_consul_version
+from nodeagent.shared import consul_version
 from nodeagent.spec.address import node_address
 from nodeagent.spec.spec import NodeSpec
 
@@ -97,7 +97,7 @@ def observe(spec: NodeSpec, host: Host) -> ConsulState:
     state = _observe_for_any_runtime(spec, host)
     state = _with_runtime_state(spec, state, host)
     is_server = spec.is_server and state.agent is not None
-    if is_server and parse_consul_version.is_upgrade(spec.consul, _running_version(state)):
+    if is_server and consul_version.is_upgrade(spec.consul, _running_version(state)):
         state = dataclasses.replace(state, members=host.consul.members())
     if state.agent and consul_config.differs_only_in_join(spec, state):
         state = dataclasses.replace(state, needs_no_join=bool(host.consul.leader()))
@@ -343,7 +343,7 @@ def _check_upgrade_path(spec: NodeSpec, state: ConsulState) -> Plan | None:
         if _is_this_node(spec, state, state.agent):
             running = state.agent.version
     elif state.container is not None:
-        running = parse_consul_version.image_tag(_container_image(state.container))
+        running = consul_version.image_tag(_container_image(state.container))
     return block_unsafe_upgrade.check_upgrade_path(
         spec.consul,
         running=running,

@@ -22,16 +22,17 @@ from nodeagent.machine.model import ABSENT, MANAGER_SERVICE, EngineInfo, Entries
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService
-from nodeagent.shared.disruption import local_data, quorum_and_data_rules
-from nodeagent.shared.disruption.local_data import LocalData
-from nodeagent.shared.disruption.mounts_that_count_as_data import NOTHING_SHARED, SharedStorage
-from nodeagent.shared.disruption.quorum_and_data_rules import (
+from nodeagent.shared import disruption as shared_disruption
+from nodeagent.shared.disruption import (
+    NOTHING_SHARED,
     ClusterView,
     Disruption,
+    LocalData,
     Objection,
+    SharedStorage,
     Voters,
 )
-from nodeagent.shared.records import worker_records
+from nodeagent.shared.records import kv_keys
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.spec.address import node_address
 from nodeagent.spec.spec import NodeSpec
@@ -44,7 +45,7 @@ class _LocalDataRecord:
 
 def dump_local_data(found: Sequence[LocalData]) -> str:
     """Return the value of `KvKeys.local_data`; "" for no key."""
-    return json.dumps(worker_records.to_json(_LocalDataRecord(tuple(found)))) if found else ""
+    return json.dumps(kv_keys.to_json(_LocalDataRecord(tuple(found)))) if found else ""
 
 
 def parse_local_data(text: str) -> tuple[LocalData, ...]:
@@ -65,7 +66,9 @@ def swarm_local_data(
 ) -> tuple[LocalData, ...]:
     """On a manager, return the services that could leave their data, on all these nodes."""
     services = host.engine.swarm_services() if services is None else services
-    candidates = [service for service in services if local_data.may_leave_data(service, nodes)]
+    candidates = [
+        service for service in services if shared_disruption.may_leave_data(service, nodes)
+    ]
     if not candidates:
         return ()
     keys = KvKeys(spec.key_prefix)
@@ -74,14 +77,16 @@ def swarm_local_data(
     for node in nodes:
         text = entries.get(keys.shared_storage(node.name), ABSENT).value
         shared[node.name] = json_records.parse(SharedStorage, text) or NOTHING_SHARED
-    return local_data.find(candidates, host.engine.swarm_service_tasks(), nodes, shared)
+    return shared_disruption.find_local_data(
+        candidates, host.engine.swarm_service_tasks(), nodes, shared
+    )
 
 
 def own_objection(spec: NodeSpec, host: Host, disruption: Disruption) -> Objection | None:
     """Return why this must not happen to this node now; None if it may. Raises HostError."""
     view = ClusterView() if disruption == "restart-consul" else own_swarm_view(spec, host)
     view = replace(view, consul_servers=_consul_servers(spec, host), servers=spec.servers)
-    return quorum_and_data_rules.objection(view, host.network.hostname(), disruption)
+    return shared_disruption.objection(view, host.network.hostname(), disruption)
 
 
 def own_swarm_view(spec: NodeSpec, host: Host) -> ClusterView:
@@ -106,7 +111,7 @@ def own_swarm_view(spec: NodeSpec, host: Host) -> ClusterView:
         replace(node, name=name) if node.id == swarm.node_id else node
         for node in host.engine.swarm_nodes()
     ]
-    managers = quorum_and_data_rules.reachable_managers(nodes)
+    managers = shared_disruption.reachable_managers(nodes)
     return ClusterView(managers=managers, local_data=swarm_local_data(spec, host, nodes))
 
 

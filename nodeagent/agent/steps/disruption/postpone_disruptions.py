@@ -25,8 +25,8 @@ from nodeagent.agent.steps.consul.consul_config import CONTAINER
 from nodeagent.agent.steps.disruption import observe_quorums_and_data
 from nodeagent.core import paths
 from nodeagent.machine.protocols import Host
-from nodeagent.shared.disruption import quorum_and_data_rules
-from nodeagent.shared.disruption.quorum_and_data_rules import ClusterView, Disruption, Objection
+from nodeagent.shared import disruption
+from nodeagent.shared.disruption import ClusterView, Disruption, Objection
 from nodeagent.spec.spec import NodeSpec
 
 _DISRUPTION_BY_UNIT: dict[str, Disruption] = {
@@ -102,4 +102,4 @@ def _objection_to_drain(
     nodes = host.engine.swarm_nodes()
     name = next((node.name for node in nodes if node.id == node_id), "")
     view = ClusterView(local_data=observe_quorums_and_data.swarm_local_data(spec, host, nodes))
-    return quorum_and_data_rules.objection(view, name, "drain")
+    return disruption.objection(view, name, "drain")

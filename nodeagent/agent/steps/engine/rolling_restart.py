@@ -31,7 +31,7 @@ from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import ABSENT, Entry
 from nodeagent.machine.protocols import Host
-from nodeagent.shared.disruption.quorum_and_data_rules import Disruption, Objection
+from nodeagent.shared.disruption import Disruption, Objection
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.records.update_records import UpdateSlot
 from nodeagent.spec.spec import NodeSpec

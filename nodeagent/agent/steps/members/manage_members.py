@@ -66,7 +66,7 @@ from nodeagent.core import paths
 from nodeagent.core.errors import Secret
 from nodeagent.machine.protocols import Host
 from nodeagent.shared import swarm_nodes
-from nodeagent.shared.records import swarm_record
+from nodeagent.shared.records import swarm_records
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.spec.spec import NodeSpec
 
@@ -224,7 +224,7 @@ def _drain_leaving_nodes(spec: NodeSpec, state: MembersState) -> Iterator[Change
 
 def _publish_new_join_tokens(spec: NodeSpec, state: MembersState) -> Iterator[Change]:
     """Publish the Swarm's join tokens again if the published ones are outdated or missing."""
-    keys = swarm_record.SwarmKeys.from_spec(spec)
+    keys = swarm_records.SwarmKeys.from_spec(spec)
     record = state.entry(keys.state)
     worker_entry = state.entry(keys.worker_entry)
     manager_token = state.entry(keys.manager_token)

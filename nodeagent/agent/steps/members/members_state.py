@@ -19,7 +19,7 @@ from nodeagent.machine.model import ABSENT, Entries, Entry, Member, Token
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.shared import swarm_nodes
 from nodeagent.shared.records.kv_keys import KvKeys
-from nodeagent.shared.records.node_traits import Traits
+from nodeagent.shared.records.swarm_records import Traits
 from nodeagent.shared.swarm_nodes import Registrations
 from nodeagent.spec.spec import NodeSpec, Spec
 from nodeagent.spec.value_types import NODE_NAME_PATTERN

@@ -1,6 +1,6 @@
 """The step `labels`: gives each node the labels of its spec in the Swarm.
 
-Each node publishes what its spec says (`records/node_traits.py`), and one server sets the labels.
+Each node publishes what its spec says (`shared/records/swarm_records.py`), and one server sets the labels.
 Labels decide which services and secrets a node gets, so a worker gets only those that this server's
 `worker_labels` allow. A label that somebody has set by hand is not changed.
 
@@ -28,7 +28,7 @@ from nodeagent.machine.model import ABSENT, Entries
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.shared.records.kv_keys import KvKeys
-from nodeagent.shared.records.node_traits import DEFAULT_TRAITS, Traits
+from nodeagent.shared.records.swarm_records import DEFAULT_TRAITS, Traits
 from nodeagent.spec import value_types
 from nodeagent.spec.spec import NodeSpec
 

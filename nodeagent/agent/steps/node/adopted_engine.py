@@ -14,7 +14,7 @@ from typing import Generic
 from nodeagent.agent.converge.plan import Observed, Plan, Step, done
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.protocols import Host
-from nodeagent.shared.records.adoption import Adoption
+from nodeagent.shared.records.swarm_records import Adoption
 from nodeagent.spec.spec import NodeSpec
 
 ADOPTED_META_KEY = "adopted"  # a key in the service metadata of such a node

@@ -1,7 +1,7 @@
 """Makes this Engine a member of the cluster's one native Swarm, in the role of the spec.
 
 The cluster's record in Consul says which Swarm that is and how far its initialisation has come;
-`records/swarm_record.py` describes the phases. `diff` follows them:
+`shared/records/swarm_records.py` describes the phases. `diff` follows them:
 
 - Before the record is published, a server advances it by one phase a round (`_initialise`).
 - Afterwards, each node joins the recorded Swarm, and leaves any other one that nobody needs.
@@ -45,7 +45,7 @@ from nodeagent.machine.model import SwarmInfo
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.shared.reason_codes import ReasonCode
 from nodeagent.shared.records import kv_keys
-from nodeagent.shared.records.swarm_record import SwarmKeys, SwarmRecord, record_text
+from nodeagent.shared.records.swarm_records import SwarmKeys, SwarmRecord, record_text
 from nodeagent.spec.spec import NodeSpec
 
 _AWAITED_MANAGER = "a Swarm manager to be registered in Consul"  # what a node waits for

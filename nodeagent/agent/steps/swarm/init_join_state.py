@@ -30,9 +30,8 @@ from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.shared import swarm_nodes
 from nodeagent.shared.records import kv_keys
-from nodeagent.shared.records.adoption import Adoption
 from nodeagent.shared.records.backup_records import RestoreRecord
-from nodeagent.shared.records.swarm_record import SwarmKeys, SwarmRecord
+from nodeagent.shared.records.swarm_records import Adoption, SwarmKeys, SwarmRecord
 from nodeagent.spec.address import node_address
 from nodeagent.spec.spec import NodeSpec
 

@@ -23,7 +23,7 @@ from nodeagent.core import paths
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import Entry
 from nodeagent.machine.protocols import Host
-from nodeagent.shared.records.readable_entries import readable_entries
+from nodeagent.shared.records.kv_keys import readable_entries
 from nodeagent.spec.spec import NodeSpec
 
 

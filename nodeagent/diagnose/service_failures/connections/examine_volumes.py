@@ -18,7 +18,7 @@ from nodeagent.diagnose.service_failures.connections.read_recent_logs import Tro
 from nodeagent.diagnose.service_failures.failed_task.add_mount_details import innermost_target
 from nodeagent.machine.swarm.nodes import meets_constraints
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask
-from nodeagent.shared.disruption.mounts_that_count_as_data import SharedStorage, local_mounts
+from nodeagent.shared.disruption import SharedStorage, local_mounts
 from nodeagent.shared.records.kv_keys import KvKeys
 
 SETTLED_S = 3600.0  # a task that has run for so long on its new node has data of its own there

@@ -21,7 +21,7 @@ from nodeagent.diagnose.use.ports_without_listener import (
     read_listeners,
 )
 from nodeagent.machine.swarm.services import SwarmService
-from nodeagent.shared.disruption.mounts_that_count_as_data import local_mounts
+from nodeagent.shared.disruption import local_mounts
 
 LOCALHOST = ("localhost", "127.0.0.1", "0.0.0.0")
 NETWORKS_WITHOUT_NAMES = ("ingress", "bridge", "host", "none")

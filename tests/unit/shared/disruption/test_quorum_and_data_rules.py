@@ -7,10 +7,8 @@ from typing import Any
 import pytest
 
 from nodeagent.machine.swarm.nodes import SwarmNode
-from nodeagent.shared.disruption import local_data, quorum_and_data_rules
-from nodeagent.shared.disruption.local_data import LocalData
-from nodeagent.shared.disruption.mounts_that_count_as_data import SharedStorage
-from nodeagent.shared.disruption.quorum_and_data_rules import ClusterView, Disruption
+from nodeagent.shared import disruption as shared_disruption
+from nodeagent.shared.disruption import ClusterView, Disruption, LocalData, SharedStorage
 from tests.unit.simulation.orchestrator import Task, listed_service
 
 NODES = [
@@ -47,7 +45,7 @@ def find(
     tasks = [Task("db", 1, node_id, state, is_wanted=True) for node_id in on]
     tasks.append(Task("db", 1, "2", "shutdown", is_wanted=False))
     return list(
-        local_data.find(
+        shared_disruption.find_local_data(
             [listed_service(spec)], [task.listed for task in tasks], NODES, {"a": SHARED}
         )
     )
@@ -145,7 +143,7 @@ def test_no_quorum_is_lost_even_by_force(
     disruption: Disruption, consul: str, managers: str, servers: int, message: str
 ) -> None:
     view = ClusterView(voters(consul), voters(managers), servers=servers)
-    objection = quorum_and_data_rules.objection(view, "a", disruption, is_forced=True)
+    objection = shared_disruption.objection(view, "a", disruption, is_forced=True)
     assert bool(objection) == bool(message)
     assert objection is None or objection.message.startswith(message)
 
@@ -155,7 +153,7 @@ def test_a_rebuilt_managers_old_entry_still_votes() -> None:
         SwarmNode("old", "b", "manager", "down"),
         *(SwarmNode(name, name, "manager", "ready", is_reachable=True) for name in "abc"),
     ]
-    view = ClusterView(managers=quorum_and_data_rules.reachable_managers(nodes))
-    objection = quorum_and_data_rules.objection(view, "b", "restart-engine")
+    view = ClusterView(managers=shared_disruption.reachable_managers(nodes))
+    objection = shared_disruption.objection(view, "b", "restart-engine")
     assert objection is not None
     assert "b (old) does not answer" in objection.message

@@ -10,7 +10,7 @@ import pytest
 
 from nodeagent.machine.model import RESERVED_SERVICE_NAMES
 from nodeagent.machine.probes.protocol import HttpResponse
-from nodeagent.shared.reports import cluster_status, cluster_table, query_swarm_manager
+from nodeagent.shared.reports import cluster_status
 from tests.unit.agent.reporting.test_status import assert_fits
 from tests.unit.clusters.garbling import WORDS
 from tests.unit.diagnose.probes import FakeProbes
@@ -94,8 +94,8 @@ def on_a_manager(asked: FakeProbes) -> FakeProbes:
         for state in ("running", "running", "preparing")
     ]
     asked.commands["systemctl", "is-active"] = ""
-    asked.answers[query_swarm_manager.NODES_URL] = HttpResponse(200, {}, nodes)
-    asked.answers[query_swarm_manager.TASKS_URL] = HttpResponse(200, {}, tasks)
+    asked.answers[cluster_status.NODES_URL] = HttpResponse(200, {}, nodes)
+    asked.answers[cluster_status.TASKS_URL] = HttpResponse(200, {}, tasks)
     return asked
 
 
@@ -124,14 +124,14 @@ SCENARIOS = {
 @pytest.mark.parametrize("scenario", SCENARIOS)
 def test_every_node_is_in_the_table(scenario: str) -> None:
     cluster = cluster_status.read(SCENARIOS[scenario])
-    assert_golden(f"cluster.{scenario}.txt", cluster_table.format_table(cluster, 80))
+    assert_golden(f"cluster.{scenario}.txt", cluster_status.format_table(cluster, 80))
     assert_golden(f"cluster.{scenario}.json", json.dumps(cluster, indent=2) + "\n")
     assert_fits(cluster, "cluster.schema.json")
 
 
 @pytest.mark.parametrize("columns", [60, 80, 132])
 def test_the_table_is_no_wider_than_the_terminal(columns: int) -> None:
-    lines = cluster_table.format_table(
+    lines = cluster_status.format_table(
         cluster_status.read(SCENARIOS["mixed"]), columns
     ).splitlines()
     assert max(map(len, lines)) <= columns
@@ -140,7 +140,7 @@ def test_the_table_is_no_wider_than_the_terminal(columns: int) -> None:
 def test_long_names_are_told_apart_and_cost_no_column() -> None:
     names = [f"{site}-{'production-' * 4}{number}" for site in ("ams", "fra") for number in (1, 2)]
     cluster = cluster_status.read(probes(*(agent(name, READY) for name in names)))
-    heading, *rows = cluster_table.format_table(cluster, 80).splitlines()[:5]
+    heading, *rows = cluster_status.format_table(cluster, 80).splitlines()[:5]
     assert heading.split() == ["NAME", "ROLE", "STATE", "ADDRESS", "AGENT", "DOCKER"]
     assert len({row.split()[0] for row in rows}) == 4
     assert max(map(len, (heading, *rows))) <= 80
@@ -167,7 +167,7 @@ def test_no_node_can_send_a_terminal_more_than_plain_text() -> None:
     assert all(
         map(
             str.isprintable,
-            [cluster["sentence"], *cluster_table.format_table(cluster, 80).splitlines()],
+            [cluster["sentence"], *cluster_status.format_table(cluster, 80).splitlines()],
         )
     )
 
@@ -212,7 +212,7 @@ def test_what_a_worker_registers_is_its_own_row(word: str) -> None:
     cluster = cluster_status.read(on_a_manager(probes(server, stray, worker)))
     [row] = [row for row in cluster["nodes"] if row["name"] == "server1"]
     assert row == before["nodes"][0] | {"is_old": row["is_old"]}
-    table = cluster_table.format_table(cluster, 80)
+    table = cluster_status.format_table(cluster, 80)
     assert len(table) < 3 * cluster_status.MAX_REPORT_LENGTH, "with the spaces before each line"
     for line in table.splitlines():
         assert line.isprintable()

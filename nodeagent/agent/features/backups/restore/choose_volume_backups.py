@@ -16,7 +16,7 @@ from nodeagent.agent.features.volumes.hold_services import Swarm
 from nodeagent.core.errors import HostError
 from nodeagent.core.redaction import safe_line
 from nodeagent.machine.protocols import Host
-from nodeagent.shared.backups import choice, file_names, holds
+from nodeagent.shared.backups import backup_names, choice, holds
 from nodeagent.shared.backups.choice import Chooser, Selection
 from nodeagent.shared.records.backup_records import RestoreRecord
 from nodeagent.shared.records.volume_records import VolumeRestore
@@ -78,7 +78,7 @@ def _chooser(
     names = {name for restore in restores for name in restore.names}
     stored = replace(opened.read_cluster(), problems=())
     stored = opened.read_volumes(stored, records.repository_names, names.__contains__)
-    name = file_names.file_name(spec.cluster, restored.taken_at, restored.sha256)
+    name = backup_names.file_name(spec.cluster, restored.taken_at, restored.sha256)
     return Chooser(
         stored,
         Selection(spec.restore.at or "", spec.restore.sources),

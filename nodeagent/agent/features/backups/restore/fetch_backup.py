@@ -14,10 +14,7 @@ from nodeagent.core.quantities import version_numbers
 from nodeagent.machine.backup.tools import BackupTools
 from nodeagent.machine.protocols import Host
 from nodeagent.shared.backups import contents
-from nodeagent.shared.backups.check_before_restore import (
-    check_cluster,
-    newer_keys,
-)
+from nodeagent.shared.backups.choice import check_cluster, newer_keys
 from nodeagent.shared.backups.contents import Backup
 from nodeagent.spec.cluster_secrets import ServerSecrets
 from nodeagent.spec.spec import NodeSpec

@@ -17,7 +17,7 @@ from nodeagent.machine.swarm.raft_store import SwarmStore
 from nodeagent.machine.swarm.services import SwarmService, with_constraints
 from nodeagent.shared.backups import holds
 from nodeagent.shared.backups.contents import Backup, index_by_name
-from nodeagent.shared.reports.backup_description import format_time
+from nodeagent.shared.reports.backup_list import format_minute
 
 _NETWORK_KEYS = (
     "Name",
@@ -82,7 +82,7 @@ class _ObjectRestorer:
         id_ = self.tools.swarm_create(kind, {**definition, "Name": name}, registry_auth)
         self.present[kind] = [*self.present[kind], {"ID": id_, "Name": name}]
         self.report(
-            f"{kind} {name} is back, as it was on {format_time(self.backup.manifest.taken_at)}"
+            f"{kind} {name} is back, as it was on {format_minute(self.backup.manifest.taken_at)}"
         )
         return id_
 

@@ -13,7 +13,7 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.backup.tools import BackupTools
 from nodeagent.machine.model import Entries, Member, Op
 from nodeagent.machine.protocols import Host
-from nodeagent.shared.backups import file_names
+from nodeagent.shared.backups import backup_names
 from nodeagent.shared.backups.contents import Backup
 from nodeagent.shared.records.backup_records import (
     BackupClaim,
@@ -135,7 +135,7 @@ class FinishRestore:
         It counts as sent, because it came from outside the cluster.
         """
         sha256, taken_at = self.restored.sha256, self.restored.taken_at
-        name = file_names.file_name(self.spec.cluster, taken_at, sha256)
+        name = backup_names.file_name(self.spec.cluster, taken_at, sha256)
         path = paths.BACKUPS / name
         host.files.make_private_directory(paths.BACKUPS)
         host.web.fetch(str(paths.RESTORE_FILES / sha256), path, sha256, lambda: None)

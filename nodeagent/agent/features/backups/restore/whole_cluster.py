@@ -46,7 +46,7 @@ from nodeagent.machine.model import ABSENT, Entries, Entry, Member, SwarmInfo, T
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.shared import swarm_nodes
-from nodeagent.shared.backups import wanted_volumes
+from nodeagent.shared.backups import backup_volumes
 from nodeagent.shared.backups.contents import Backup
 from nodeagent.shared.records.backup_records import (
     BackupClaim,
@@ -57,7 +57,7 @@ from nodeagent.shared.records.backup_records import (
 )
 from nodeagent.shared.records.encryption_records import Tunnels
 from nodeagent.shared.records.kv_keys import KvKeys
-from nodeagent.shared.reports import backup_description
+from nodeagent.shared.reports import backup_list
 from nodeagent.spec.address import node_address
 from nodeagent.spec.spec import NodeSpec
 
@@ -190,7 +190,7 @@ class Restorer:
                 sha256,
                 fetch_backup.open_on_server(spec, self.host, self.tools, servers),
             )
-            for line in backup_description.describe(self._backup[1]):
+            for line in backup_list.describe_backup(self._backup[1]):
                 log.info("%s", line)
         return self._backup[1]
 
@@ -347,7 +347,7 @@ def _await_volumes(
         yield DeleteKeys(stale, "forget what the former nodes have reported on their volumes")
     for restore in records.restores:
         yield from records.write_restore(replace(restore, state="ended"), "end an earlier restore")
-    restores = wanted_volumes.of_cluster(backup, now) if spec.backups.volumes.repository else []
+    restores = backup_volumes.of_cluster(backup, now) if spec.backups.volumes.repository else []
     for restore in restores:
         yield from records.write_restore(restore, "record which volumes are to be restored")
     yield from hold_services.publish_awaited(records, restores, hold_services.Swarm((), (), ()))

@@ -13,7 +13,7 @@ from nodeagent.machine.backup import file_format
 from nodeagent.machine.backup.tools import LocalBackupTools
 from nodeagent.machine.pki.local_pki import LocalPki
 from nodeagent.shared.backups import contents
-from nodeagent.shared.reports import backup_description
+from nodeagent.shared.reports import backup_list
 from nodeagent.spec import cluster_secrets
 
 KEY = bytes(range(32))
@@ -108,7 +108,7 @@ def test_each_format_has_a_file_that_stays() -> None:
         assert backup.store is not None
         [secret] = backup.objects_by_name("secret").values()
         assert backup.store.data("secret", secret["ID"]) == b"hush\n"
-        assert list(backup_description.describe(backup))[2:] == [
+        assert list(backup_list.describe_backup(backup))[2:] == [
             "1 server: server-z1",
             "1 worker: worker-z1",
             "2 services: shop_db, shop_web",

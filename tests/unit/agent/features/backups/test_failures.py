@@ -18,7 +18,7 @@ from nodeagent.core.errors import HostError
 from nodeagent.core.paths import BACKUPS
 from nodeagent.machine.backup.tools import BackupTools, LocalBackupTools
 from nodeagent.machine.model import Op
-from nodeagent.shared.backups import file_names
+from nodeagent.shared.backups import backup_names
 from nodeagent.shared.records.backup_records import StoredBackup
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.spec.keys import Backups
@@ -55,7 +55,7 @@ def test_only_servers_learn_why_a_backup_has_failed(
     def take(*_arguments: object) -> StoredBackup:
         if failing == "server11":
             raise HostError("take", "it", f"exit code 3: {OUTPUT}")
-        name = file_names.file_name("demo", server.clock.now(), "ab" * 32)
+        name = backup_names.file_name("demo", server.clock.now(), "ab" * 32)
         server.files.write(BACKUPS / name, "", 0o600)
         return StoredBackup(name, "ab" * 32, 1)
 

@@ -12,7 +12,7 @@ from nodeagent.agent.features.backups.schedule_and_retry import BackupTimer
 from nodeagent.core import json_records, paths
 from nodeagent.diagnose.swarm.missing_or_old_backups import CHECKS
 from nodeagent.shared.findings import Facts
-from nodeagent.shared.reports import backup_description, backup_list, diagnose_report
+from nodeagent.shared.reports import backup_list, diagnose_report
 from nodeagent.shared.reports.backup_list import BackupListing
 from tests.unit.agent.features.backups.test_backup_file import sample_backup
 from tests.unit.clusters.shop import Shop
@@ -63,7 +63,7 @@ def test_diagnose_names_missing_volumes_as_no_fault() -> None:
 
 def test_the_summary_of_a_restore_says_that_volumes_start_empty() -> None:
     backup = sample_backup()
-    assert "volumes" not in " ".join(backup_description.describe(backup))
+    assert "volumes" not in " ".join(backup_list.describe_backup(backup))
     service = {"ID": "a", "Version": {"Index": 1}, "Spec": {"Name": "db", "TaskTemplate": TEMPLATE}}
-    *_, last = backup_description.describe(replace(backup, listed={"service": [service]}))
+    *_, last = backup_list.describe_backup(replace(backup, listed={"service": [service]}))
     assert last == f"{SENTENCE}; on new machines, these services start with empty volumes"

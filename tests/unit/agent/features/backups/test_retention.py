@@ -18,7 +18,7 @@ from nodeagent.core import json_records, paths
 from nodeagent.diagnose.swarm import missing_or_old_backups
 from nodeagent.machine.backup.tools import BackupTools
 from nodeagent.machine.model import Op
-from nodeagent.shared.backups import file_names, status_message
+from nodeagent.shared.backups import backup_names, status_message
 from nodeagent.shared.records import backup_records
 from nodeagent.shared.records.backup_records import (
     BackupFailure,
@@ -37,7 +37,7 @@ SHA256 = "ab" * 32
 
 
 def name(hours_ago: float, now: float = NOW) -> str:
-    return file_names.file_name("demo", now - hours_ago * HOUR, SHA256)
+    return backup_names.file_name("demo", now - hours_ago * HOUR, SHA256)
 
 
 def after_a_year(max_bytes: int) -> list[str]:
@@ -93,7 +93,7 @@ def test_a_smaller_size_is_announced_for_a_week_before_it_deletes(is_upgraded_to
 
 def test_other_files_are_no_backups() -> None:
     others = [".download", "notes.backup", name(0).replace("1226", "1326"), f"../{name(0)}"]
-    assert file_names.backup_names([*others, name(0), name(1)]) == [name(1), name(0)]
+    assert backup_names.backup_names([*others, name(0), name(1)]) == [name(1), name(0)]
 
 
 def test_a_former_replica_holder_removes_its_copies_only_for_a_newer_one() -> None:

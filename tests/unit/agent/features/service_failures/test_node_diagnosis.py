@@ -14,7 +14,7 @@ from nodeagent.machine.model import JsonObject
 from nodeagent.machine.process import subprocesses
 from nodeagent.shared.findings import Verdict
 from nodeagent.shared.records.kv_keys import KvKeys
-from nodeagent.shared.reports.diagnose_service_report import ServiceVerdict
+from nodeagent.shared.reports.diagnose_report import ServiceVerdict
 from tests.unit.clusters.native import ready_cluster
 
 UPDATE = "docker service update --detach {}  # on a server"

@@ -9,7 +9,6 @@ from functools import partial
 import pytest
 
 from nodeagent.agent.converge.cycle import Cycle
-from nodeagent.agent.features.services import drained_nodes_for_diagnose
 from nodeagent.agent.features.services.publish_ingress_list import (
     INTERVAL_S,
     MIN_NODES_INTERVAL_S,
@@ -23,6 +22,7 @@ from nodeagent.core.errors import HostError
 from nodeagent.machine.docker.containers import PublishedPort, RunningContainer, ingress_service
 from nodeagent.machine.model import INGRESS_ID_PREFIX, JsonObject, Op
 from nodeagent.machine.swarm.services import SwarmService
+from nodeagent.shared.records import drain_records
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.records.update_records import UpdateSlot
 from tests.unit.agent.features.services.test_register_containers import FakeContainers, make
@@ -199,10 +199,10 @@ def drain(world: World, availability: str = "drain") -> tuple[Machine, str]:
     return server, worker.name
 
 
-def recorded_drains(server: Machine) -> drained_nodes_for_diagnose.DrainedNodes:
-    drained_nodes_for_diagnose.publish(server.host, KEYS)
+def recorded_drains(server: Machine) -> drain_records.DrainedNodes:
+    drain_records.publish(server.host, KEYS)
     entry = server.host.consul.get(KEYS.drained_nodes).get(KEYS.drained_nodes)
-    return drained_nodes_for_diagnose.parse(entry.value if entry else "")
+    return drain_records.parse(entry.value if entry else "")
 
 
 def test_a_drained_node_is_recorded_with_the_time_at_which_it_was_first_seen(world: World) -> None:

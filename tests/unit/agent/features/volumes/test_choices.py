@@ -8,9 +8,9 @@ from nodeagent.agent.features.volumes import find_and_group_volumes
 from nodeagent.core.errors import SpecError
 from nodeagent.machine.volumes.containers import ListedContainer, Volume
 from nodeagent.machine.volumes.restic import address_below
-from nodeagent.shared.backups.mounts_to_back_up import BINDS_LABEL, is_source_of
-from nodeagent.shared.backups.restic_credentials import parse_variables
-from nodeagent.shared.disruption.mounts_that_count_as_data import DISPOSABLE_LABEL, NOTHING_SHARED
+from nodeagent.shared.backups.backup_volumes import BINDS_LABEL, is_source_of
+from nodeagent.shared.backups.storage import parse_variables
+from nodeagent.shared.disruption import DISPOSABLE_LABEL, NOTHING_SHARED
 from nodeagent.shared.records.volume_records import VolumeState
 
 

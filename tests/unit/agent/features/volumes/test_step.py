@@ -7,7 +7,7 @@ from dataclasses import replace
 from nodeagent.agent.features.volumes import node_files
 from nodeagent.core import paths
 from nodeagent.core.errors import Secret
-from nodeagent.shared.backups.repository_names import password
+from nodeagent.shared.backups.backup_names import password
 from nodeagent.spec.cluster_secrets import ServerSecrets
 from nodeagent.spec.keys import Backups, Volumes
 from tests.unit.clusters.native import cycle, ready_cluster, run_until_idle

@@ -34,7 +34,7 @@ from nodeagent.core import paths
 from nodeagent.core.errors import HostError, RefusedError
 from nodeagent.machine.model import EngineInfo, Op, Raft, RaftPeer
 from nodeagent.machine.protocols import Host
-from nodeagent.shared.records import kv_keys, swarm_record
+from nodeagent.shared.records import kv_keys, swarm_records
 from tests.unit.branches import Killed, killer
 from tests.unit.clusters.native import assert_one_swarm
 from tests.unit.fakes import SWARM_STATE, Machine, Swarm, World, made_once, make_spec
@@ -586,7 +586,7 @@ def test_an_engine_that_takes_longer_to_stop_than_a_call_is_waited_for(
 def test_another_swarm_is_not_taken_over() -> None:
     world = cluster()
     survivor = world.machines["server11"]
-    keys = swarm_record.SwarmKeys.from_spec(survivor.spec)
+    keys = swarm_records.SwarmKeys.from_spec(survivor.spec)
     record = json.loads(world.kv[keys.state].value) | {"swarm_id": "another"}
     world.kv[keys.state] = replace(world.kv[keys.state], value=json.dumps(record))
     world.swarms[survivor.engine.swarm_id].services = 1

@@ -21,9 +21,9 @@ from nodeagent.machine.model import Entry
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask
 from nodeagent.machine.volumes.restic import Snapshot
-from nodeagent.shared.backups import storage, wanted_volumes
+from nodeagent.shared.backups import backup_volumes, storage
+from nodeagent.shared.backups.backup_names import repository_name
 from nodeagent.shared.backups.choice import Selection
-from nodeagent.shared.backups.repository_names import repository_name
 from nodeagent.shared.backups.storage import StoredBackups
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.records.volume_records import (
@@ -185,7 +185,7 @@ class History:
         request = RestoreRequest(kind, name, "demo", selection, node, keep=keep)
         subject = Subject([each for each in self.services if each.name == name])
         if kind == "volume":
-            users = wanted_volumes.users({each.name: each for each in self.services}, [name])
+            users = backup_volumes.users({each.name: each for each in self.services}, [name])
             subject = Subject(users, volumes=[name])
         nodes = [SwarmNode(name, name, "worker", "ready") for name in self.nodes]
         swarm = Swarm(self.services, [task("db", self.home.name), *self.tasks], nodes)

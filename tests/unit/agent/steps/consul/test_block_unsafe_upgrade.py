@@ -11,7 +11,7 @@ from nodeagent.agent.steps.consul import block_unsafe_upgrade, consul_config
 from nodeagent.agent.steps.consul import run_consul as consul
 from nodeagent.agent.steps.consul.consul_state import ConsulState
 from nodeagent.machine.model import ConsulSelf, ContainerState, Member
-from nodeagent.shared import parse_consul_version
+from nodeagent.shared import consul_version
 from nodeagent.spec.spec import NodeSpec
 from tests.unit.agent.steps.consul.test_run_consul import ADDRESS, HAS, NAME, RIGHT
 from tests.unit.expect import plan_lines
@@ -147,7 +147,7 @@ def test_the_same_version_rules_hold_for_a_consul_under_systemd() -> None:
 def test_consuls_version_is_read_from_the_images_tag(
     image: str, version: tuple[int, int] | None
 ) -> None:
-    assert parse_consul_version.requested_version(requesting(image).consul) == version
+    assert consul_version.requested_version(requesting(image).consul) == version
 
 
 def test_docs_name_the_step_between() -> None:

@@ -17,7 +17,7 @@ from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.machine.model import Entry
 from nodeagent.machine.protocols import Host
-from nodeagent.shared.disruption.quorum_and_data_rules import Objection
+from nodeagent.shared.disruption import Objection
 from tests.unit.branches import Killed, killer
 from tests.unit.clusters.classic import CLASSIC_ENGINE, classic_cluster, converge_classic
 from tests.unit.clusters.native import cluster, converge, cycle, ready_cluster, run_until_idle

@@ -22,7 +22,7 @@ from nodeagent.core.errors import HostError
 from nodeagent.machine.model import Entry, Member, Op, Service
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.nodes import SwarmNode
-from nodeagent.shared.records import kv_keys, swarm_record
+from nodeagent.shared.records import kv_keys, swarm_records
 from nodeagent.spec.spec import NodeSpec
 from tests.unit.branches import Apply, Killed, killed_at_each_change
 from tests.unit.clusters.native import run_until_idle
@@ -826,7 +826,7 @@ def test_join_tokens_that_somebody_rotated_by_hand_are_published(role: str) -> N
 @pytest.mark.parametrize("part", ["worker_entry", "manager_token"])
 def test_join_tokens_that_are_gone_from_consul_are_published_again(part: str) -> None:
     world = cluster()
-    key = getattr(swarm_record.SwarmKeys.from_spec(SPEC), part)
+    key = getattr(swarm_records.SwarmKeys.from_spec(SPEC), part)
     token = world.kv.pop(key).value
     rounds(world)
     assert world.kv[key].value == token

@@ -25,7 +25,7 @@ from nodeagent.core.errors import HostError, Secret
 from nodeagent.machine.consul.protocol import ConsulAgent
 from nodeagent.machine.model import ContainerState, Entry, Op, Policy, Service, Token
 from nodeagent.machine.protocols import Host
-from nodeagent.shared.records import kv_keys, swarm_record
+from nodeagent.shared.records import kv_keys, swarm_records
 from nodeagent.spec import cluster_secrets
 from nodeagent.spec.cluster_secrets import (
     ADMITTED,
@@ -650,7 +650,7 @@ def showing(machine: Machine, token: Secret) -> ConsulAgent:
 
 
 SECRET_KEYS = (
-    swarm_record.SwarmKeys.from_spec(SPEC).manager_token,
+    swarm_records.SwarmKeys.from_spec(SPEC).manager_token,
     KEYS.server_secrets,
     KEYS.first_token_request("worker21"),
     KEYS.applied_secrets("server11"),
@@ -659,8 +659,8 @@ SECRET_KEYS = (
 NOT_TO_WRITE = (
     *SECRET_KEYS,
     KEYS.worker_secrets,
-    swarm_record.SwarmKeys.from_spec(SPEC).worker_entry,
-    swarm_record.SwarmKeys.from_spec(SPEC).state,
+    swarm_records.SwarmKeys.from_spec(SPEC).worker_entry,
+    swarm_records.SwarmKeys.from_spec(SPEC).state,
     f"{SPEC.key_prefix}nodes/worker210/secrets",
     f"{SPEC.key_prefix}nodes/worker21",
     f"{SPEC.key_prefix}worker/x",
@@ -691,7 +691,7 @@ def test_a_worker_has_no_way_to_the_managers_token_in_anything_it_can_read() -> 
     world = cluster()
     manager = next(iter(world.swarms.values())).tokens[1]
     machine = world.machines["worker21"]
-    assert world.kv[swarm_record.SwarmKeys.from_spec(SPEC).manager_token].value == manager
+    assert world.kv[swarm_records.SwarmKeys.from_spec(SPEC).manager_token].value == manager
     readable = [entry.value for entry in machine.consul.get("").values()]
     assert manager not in "".join((*readable, *machine.files.texts.values()))
 

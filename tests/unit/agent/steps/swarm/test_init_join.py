@@ -17,7 +17,7 @@ from nodeagent.agent.steps.swarm import default_address_pool, init_join
 from nodeagent.agent.steps.swarm.init_join_state import NativeState
 from nodeagent.machine.model import Entry, Interface, SwarmInfo
 from nodeagent.machine.swarm.nodes import SwarmNode
-from nodeagent.shared.records.swarm_record import SwarmKeys
+from nodeagent.shared.records.swarm_records import SwarmKeys
 from nodeagent.spec.spec import NodeSpec
 from tests.unit.expect import assert_golden, plan_lines
 from tests.unit.fakes import make_spec

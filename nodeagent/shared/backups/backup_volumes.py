@@ -1,22 +1,35 @@
-"""Says which volumes a restore has to bring: those that the services mount, on each of their nodes.
-
-A restore goes by this, and not by the backups that it finds, so that it notices a missing one.
-"""
+"""Which volumes are backed up, which a restore has to bring, and which are in no backup."""
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
-from collections.abc import Collection, Iterable, Mapping
+import re
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from nodeagent.machine.swarm.services import SwarmService
-from nodeagent.shared.backups.mounts_to_back_up import backed_up_mounts, is_source_of
-from nodeagent.shared.disruption.mounts_that_count_as_data import NOTHING_SHARED, SharedStorage
+from nodeagent.core import paths
+from nodeagent.core.errors import HostError
+from nodeagent.machine.protocols import Host
+from nodeagent.machine.swarm.services import Mount, SwarmService
+from nodeagent.shared.disruption import (
+    DISPOSABLE_LABEL,
+    NOTHING_SHARED,
+    SharedStorage,
+    local_mounts,
+)
+from nodeagent.shared.records.backup_records import MissingVolume
 from nodeagent.shared.records.volume_records import Repository, VolumeRestore, WantedVolume
 
-if TYPE_CHECKING:  # the agent has no other use for it
+if TYPE_CHECKING:
     from nodeagent.shared.backups.contents import Backup
+
+
+# -- Says which volumes a restore has to bring: those that the services mount, on each of their
+# nodes.
+#
+# A restore goes by this, and not by the backups that it finds, so that it notices a missing one.
 
 
 def is_single(service: SwarmService) -> bool:
@@ -127,3 +140,67 @@ def users(services: Mapping[str, SwarmService], volumes: Collection[str]) -> lis
     """Return the services that have data in any of these volumes."""
     ordered = [services[name] for name in sorted(services)]
     return [each for each in ordered if any(mounts(each, volume) for volume in volumes)]
+
+
+# -- The labels by which a service says how its volumes are backed up, and which mounts are.
+
+BINDS_LABEL = "nodeagent.backup.binds"  # true: its writable bind mounts are backed up, too
+DUMP_LABEL = "nodeagent.backup.dump"  # a shell command that runs in its container before a backup
+_LABELS = (BINDS_LABEL, DUMP_LABEL, DISPOSABLE_LABEL)
+
+
+def backup_labels(labels: Mapping[str, str]) -> dict[str, str]:
+    return {name: str(labels[name]) for name in _LABELS if name in labels}
+
+
+def backed_up_mounts(service: SwarmService, shared: SharedStorage = NOTHING_SHARED) -> list[Mount]:
+    """Return a service's mounts with data on one node; bind mounts only if its label asks."""
+    labels = service.template.labels | service.labels
+    has_binds = str(labels.get(BINDS_LABEL)).lower() == "true"
+    return [each for each in local_mounts(service, shared) if has_binds or each.kind == "volume"]
+
+
+def is_source_of(source: str, name: str) -> bool:
+    """Whether a mount's source, which may have templates such as `{{.Task.Slot}}`, is this name."""
+    if name == source or ".." in name.split("/"):
+        return name == source
+    literals = re.split(r"\{\{.*?\}\}", source.rstrip("/"))
+    return re.fullmatch(r"[\w.-]*".join(map(re.escape, literals)), name) is not None
+
+
+# -- Names the volumes of services that are in no backup. Each command about backups says so.
+
+MAX_NAMES = 12  # in a sentence
+
+
+def missing_of_services(
+    services: Iterable[SwarmService], backed_up: Sequence[str] = ()
+) -> tuple[MissingVolume, ...]:
+    """Return the mounts whose data is lost with their node: all but those with these names."""
+    found = []
+    for service in sorted(services, key=lambda each: each.name):
+        for mount in local_mounts(service):
+            if not any(is_source_of(mount.source, name) for name in backed_up):
+                found.append(MissingVolume(service.name, mount.kind, mount.source))
+    return tuple(dict.fromkeys(found))
+
+
+def missing_in_swarm(host: Host, backed_up: Sequence[str] = ()) -> tuple[MissingVolume, ...] | None:
+    """Return those of the Swarm's services; None unless this is a manager that can list them."""
+    with contextlib.suppress(HostError):
+        is_running = host.systemd.unit(paths.ENGINE_UNIT).is_active  # a request would start it
+        info = host.engine.info() if is_running else None
+        if info is not None and info.swarm.is_manager and not info.swarm.error:
+            return missing_of_services(host.engine.swarm_services(), backed_up)
+    return None
+
+
+def describe_missing(volumes: Sequence[MissingVolume] | None) -> str:
+    """Say that these are in no backup; "" if there are none. None stands for unknown ones."""
+    if volumes is None:
+        return "volumes are in no backup"
+    if not volumes:
+        return ""
+    names = [f"{each.source} of {each.service}" for each in volumes[:MAX_NAMES]]
+    more = f" and {len(volumes) - MAX_NAMES} more" if len(volumes) > MAX_NAMES else ""
+    return f"volumes are in no backup: {', '.join(names)}{more}"

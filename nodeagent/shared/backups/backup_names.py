@@ -1,0 +1,70 @@
+"""The names of backup files, and the names and passwords of the repositories."""
+
+from __future__ import annotations
+
+import calendar
+import hashlib
+import hmac
+import re
+import time
+from collections.abc import Collection
+
+from nodeagent.spec.cluster_secrets import ServerSecrets
+
+# -- The names of backup files, which have the cluster, the time and the beginning of the digest.
+
+_TIME_FORMAT = "%Y%m%dT%H%M%SZ"
+_FILE_NAME = re.compile(r"[a-z0-9-]+-(\d{8}T\d{6}Z)-[0-9a-f]{12}\.backup")
+
+
+def file_name(cluster: str, taken_at: float, sha256: str) -> str:
+    return f"{cluster}-{time.strftime(_TIME_FORMAT, time.gmtime(taken_at))}{name_suffix(sha256)}"
+
+
+def name_suffix(sha256: str) -> str:
+    """Return the end of the name of the backup file with this SHA-256."""
+    return f"-{sha256[:12]}.backup"
+
+
+def taken_at(name: str) -> float | None:
+    """Return when a backup was taken, in s since 1970; None if the name is not a backup's."""
+    match = _FILE_NAME.fullmatch(name)
+    if match is None:
+        return None
+    digits = re.findall(r"^\d{4}|\d\d", match[1])
+    try:
+        return float(calendar.timegm(tuple(map(int, digits))))
+    except ValueError:
+        return None
+
+
+def backup_names(names: Collection[str]) -> list[str]:
+    """Return those of these file names that are backups, the oldest first."""
+    times = {name: taken_at(name) for name in names}
+    return [name for _, name in sorted((at, name) for name, at in times.items() if at is not None)]
+
+
+# -- The names and the passwords of the repositories: each machine has one of its own.
+#
+# docs/restore.md derives a password with openssl, so neither derivation may ever change.
+
+CLUSTER_REPOSITORY = "cluster"  # for the backups of the cluster itself; no node's name is like it
+
+
+def repository_name(node: str, secret: str) -> str:
+    """Return the name of the repository of the machine that has made this secret.
+
+    A machine that is rebuilt under its name gets a new one, so that backups of its empty volumes
+    never displace those of its data.
+    """
+    return f"{node}-{hashlib.sha256(secret.encode('utf-8', 'replace')).hexdigest()[:16]}"
+
+
+def password(secrets: ServerSecrets, repository: str) -> str:
+    key = secrets.cluster_key.reveal().encode()
+    return hmac.new(key, f"restic {repository}".encode(), hashlib.sha256).hexdigest()
+
+
+def lineage_id(swarm_id: str, restored_at: float) -> str:
+    """Return what tells a cluster from another one that was created or restored with its keys."""
+    return hashlib.sha256(f"{swarm_id} {restored_at:.0f}".encode()).hexdigest()[:8]

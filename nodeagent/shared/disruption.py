@@ -1,0 +1,369 @@
+"""Decides whether a node may be disrupted now. It has no side effects.
+
+The agent, the verbs on a node and those on the owner's computer all ask `objection`. It has two
+reasons to object: a quorum would be lost, or a service could start away from its data.
+"""
+
+from __future__ import annotations
+
+import re
+import shlex
+import textwrap
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import field
+from pathlib import PurePosixPath
+from typing import Literal
+
+from nodeagent.core.control_characters import one_line
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.core.json_text import nested_object
+from nodeagent.machine.consul.responses import majority
+from nodeagent.machine.linux.proc import parse_mount_table
+from nodeagent.machine.model import JsonObject
+from nodeagent.machine.swarm.nodes import SwarmNode, meets_constraints
+from nodeagent.machine.swarm.services import Mount, SwarmService, SwarmTask
+from nodeagent.shared import swarm_nodes
+from nodeagent.shared.records.kv_keys import Name
+
+#: What is to happen to a node. `demote` makes a server a worker, whose tasks keep running.
+Disruption = Literal["drain", "restart-consul", "restart-engine", "reboot", "demote", "leave"]
+_ENDS_TASKS: tuple[Disruption, ...] = ("drain", "restart-engine", "reboot", "leave")
+_ENDS_VOTES: tuple[Disruption, ...] = ("demote", "leave")
+MIN_REDUNDANT_SERVERS = 3  # with fewer, every restart loses the quorum, so waiting does not help
+FORCE_ADVICE = "To go on regardless, add --force."
+UNEVEN_ADVICE = "no placement can help until each of its nodes has equally many tasks"
+_MAX_SERVICES = 5  # in one sentence
+_COLUMNS = 69  # of a terminal's 80, after "nodeagent: "
+
+Voters = Mapping[str, bool]  # the members of one quorum by name, and whether each answers
+
+
+@frozen_dataclass
+class ClusterView:
+    """What the answer depends on. A part is empty if its daemon has no leader to ask."""
+
+    consul_servers: Voters = field(default_factory=dict)
+    managers: Voters = field(default_factory=dict)
+    local_data: Sequence[LocalData] = ()
+    servers: int = 0  # how many the spec asks for; 0: as many as there are
+
+
+@frozen_dataclass
+class Objection:
+    """Why a node must not be disrupted now."""
+
+    code: Literal["quorum-at-risk", "local-data"]
+    message: str
+    local_data: tuple[LocalData, ...] = ()
+
+    @property
+    def fix(self) -> str:
+        """What ends the objection, in one line."""
+        if not self.local_data:
+            return "boot another server, or start one that is down"
+        return "; ".join(" ".join(map(str.strip, _advice(each))) for each in self._by_service)
+
+    @property
+    def summary(self) -> str:
+        """For a status line, which is too short for commands."""
+        return f"{self.message}; see nodeagent diagnose" if self.local_data else self.message
+
+    def describe(self, force_advice: str) -> str:
+        """Return the lines that a command prints; the last says how to go on regardless."""
+        if not self.local_data:
+            return f"{self.message}: {self.fix}"
+        lines = textwrap.wrap(f"{self.message}.", _COLUMNS, break_on_hyphens=False)
+        for each in self._by_service:
+            lines += _advice(each)
+        lines.append(f"If its data may be lost, give a service the label {DISPOSABLE_LABEL}=true.")
+        return "\n".join([*lines, force_advice])
+
+    @property
+    def _by_service(self) -> Iterable[LocalData]:
+        return {each.service: each for each in self.local_data}.values()
+
+
+def _advice(data: LocalData) -> list[str]:
+    """Return the lines that say how to keep a service with its data."""
+    name, pinning = one_line(data.service), data.pinning
+    if pinning is None:
+        return [f"For {name}, {UNEVEN_ADVICE}."]
+    return [
+        f"To keep {name} with its data, run this on a server:",
+        f"  {' && '.join(pinning.commands)}",
+        "and add this to its `deploy` in the stack file:",
+        f"  {pinning.stack_line}",
+    ]
+
+
+def objection(
+    view: ClusterView, node: str, disruption: Disruption, *, is_forced: bool = False
+) -> Objection | None:
+    """Return why this must not happen to a node now; None if it may.
+
+    `is_forced` is the owner's word that its data may stay behind. It does not cover a quorum.
+    """
+    for kind, voters in _quorums_of(view, node, disruption).items():
+        if disruption in _ENDS_VOTES:
+            problem = _problem_without(node, kind, voters, view.servers)
+        else:
+            problem = _problem_during_restart(node, kind, voters, view.servers)
+        if problem:
+            return Objection("quorum-at-risk", problem)
+    if is_forced or disruption not in _ENDS_TASKS:
+        return None
+    return data_objection([each for each in view.local_data if each.node == node])
+
+
+def data_objection(local_data: Sequence[LocalData]) -> Objection | None:
+    """Return the objection that names these services; None if there are none."""
+    if not local_data:
+        return None
+    places = [f"{each.service} has data on {each.node}" for each in local_data[:_MAX_SERVICES]]
+    if len(local_data) > _MAX_SERVICES:
+        places.append(f"so have {len(local_data) - _MAX_SERVICES} more")
+    subject = "it" if len(local_data) == 1 else "each"
+    message = (
+        f"{', '.join(places)}, and the Swarm could start {subject} elsewhere without that data"
+    )
+    return Objection("local-data", one_line(message), tuple(local_data))
+
+
+def reachable_managers(nodes: Sequence[SwarmNode]) -> dict[str, bool]:
+    """Return `ClusterView.managers` for a native Swarm."""
+    managers = {}
+    for node in sorted(swarm_nodes.managers(nodes), key=lambda node: not node.is_reachable):
+        # A rebuilt machine has a dead entry of the same name, which votes until it is removed.
+        name = f"{node.name} ({node.id})" if node.name in managers else node.name
+        managers[name] = node.is_reachable
+    return managers
+
+
+def _quorums_of(view: ClusterView, node: str, disruption: Disruption) -> dict[str, Voters]:
+    """Return the quorums that would miss this node. One in which it does not answer would not."""
+    stops_manager = disruption not in ("drain", "restart-consul") and view.managers.get(node)
+    stops_consul = disruption not in ("drain", "restart-engine")
+    quorums = {}
+    # Consul may be the first to notice that another manager's machine is down.
+    may_lack_manager = stops_manager and not all(view.consul_servers.values())
+    if (stops_consul or may_lack_manager) and view.consul_servers.get(node):
+        quorums["Consul server"] = view.consul_servers
+    if stops_manager:
+        quorums["Swarm manager"] = view.managers
+    return quorums
+
+
+def _problem_during_restart(node: str, kind: str, voters: Voters, servers: int) -> str:
+    """Return why a quorum would be lost while this node restarts; "" if it would not."""
+    if max(servers, len(voters)) < MIN_REDUNDANT_SERVERS:
+        return ""
+    if len(_others_answering(node, voters)) >= majority(len(voters)):
+        return ""
+    absent = " and ".join(name for name, answers in sorted(voters.items()) if not answers)
+    if not absent:
+        return f"there are only {len(voters)} of {servers} {kind}s, so the quorum needs {node}"
+    return f"{kind} {absent} does not answer, so the quorum needs {node}"
+
+
+def _problem_without(node: str, kind: str, voters: Voters, servers: int) -> str:
+    """Return why the others would have no quorum once this node has given up its vote, or "".
+
+    Consul's servers must also be a majority of the number in the spec, or no node would be ready.
+    """
+    answering = _others_answering(node, voters)
+    needed = majority(max(len(voters) - 1, servers if kind == "Consul server" else 0))
+    if len(answering) >= needed:
+        return ""
+    names = f" ({', '.join(answering)})" if answering else ""
+    remaining = f"{len(answering)} {kind}s{names}"
+    return f"without {node} there would be {remaining}, and a quorum takes {needed}"
+
+
+def _others_answering(node: str, voters: Voters) -> list[str]:
+    return sorted(name for name, answers in voters.items() if answers and name != node)
+
+
+# -- Finds the services that have data on a node, and that the Swarm could start on another one.
+#
+# A task that ends, by a drain or with its Engine, is scheduled anew on any node that suits it. It
+# finds an empty volume there, and nothing reports that as an error.
+
+
+@frozen_dataclass
+class Pinning:
+    """How to hold a service's tasks to the nodes that they are on; it restarts none of them."""
+
+    commands: tuple[str, ...]  # for a server
+    stack_line: str  # for the service's `deploy`, or the next deployment would undo it
+
+
+@frozen_dataclass
+class LocalData:
+    """A service that could start away from its data. Workers read this, so it has only names."""
+
+    service: Name
+    node: Name  # which has data of it
+    hostnames: tuple[Name, ...]  # of the node of each of its tasks, as a constraint has to write it
+
+    @property
+    def pinning(self) -> Pinning | None:
+        """None if its nodes have different numbers of tasks, which no placement can express."""
+        tasks_by_node = Counter(self.hostnames)
+        if len(set(tasks_by_node.values())) != 1:
+            return None
+        update = ("docker", "service", "update", "--detach", "--constraint-add")
+        if len(tasks_by_node) == 1:
+            constraint = f"node.hostname=={self.hostnames[0]}"
+            return Pinning((_command(*update, constraint, self.service),), _placement(constraint))
+        label, limit = f"{self.service}.data", tasks_by_node[self.hostnames[0]]
+        commands = [
+            _command("docker", "node", "update", "--label-add", f"{label}=true", hostname)
+            for hostname in tasks_by_node
+        ]
+        constraint = f"node.labels.{label}==true"
+        commands.append(
+            _command(*update, constraint, f"--replicas-max-per-node={limit}", self.service)
+        )
+        return Pinning(tuple(commands), _placement(constraint, f", max_replicas_per_node: {limit}"))
+
+
+def _command(*words: str) -> str:
+    """Root on a worker chooses its host name, so each word is quoted."""
+    return one_line(shlex.join(words))
+
+
+def _placement(constraint: str, more_keys: str = "") -> str:
+    return one_line(f"placement: {{constraints: [{constraint}]{more_keys}}}")
+
+
+def may_leave_data(service: SwarmService, nodes: Sequence[SwarmNode]) -> bool:
+    """Whether `find` can name this service; if it can name none, no tasks have to be listed."""
+    has_data = service.is_replicated and bool(local_mounts(service))
+    return has_data and len(_suitable(service, nodes)) > 1
+
+
+def find_local_data(
+    services: Iterable[SwarmService],
+    tasks: Iterable[SwarmTask],
+    nodes: Sequence[SwarmNode],
+    shared_by_node: Mapping[str, SharedStorage],
+) -> tuple[LocalData, ...]:
+    """Return an entry for each node and service whose task there could start on another node."""
+    nodes_by_id = {node.id: node for node in nodes}
+    task_nodes: dict[str, list[SwarmNode]] = {}  # by the service's id
+    started = set()  # services' ids and nodes' names; a task that is only assigned has no data yet
+    for task in tasks:
+        node = nodes_by_id.get(task.node_id)
+        if task.is_wanted and node is not None:
+            task_nodes.setdefault(task.service_id, []).append(node)
+            if task.state in ("starting", "running"):
+                started.add((task.service_id, node.name))
+    found = []
+    for service in sorted(services, key=lambda service: service.name):
+        if not may_leave_data(service, nodes):
+            continue
+        own_nodes = task_nodes.get(service.id, [])
+        tasks_by_name = Counter(node.name for node in own_nodes)
+        limit = service.template.max_replicas_per_node
+        with_room = {
+            name for name in _suitable(service, nodes) if not limit or tasks_by_name[name] < limit
+        }
+        hostnames = tuple(sorted(node.hostname for node in own_nodes))
+        for name in sorted(tasks_by_name):
+            shared = shared_by_node.get(name, NOTHING_SHARED)
+            could_move = (service.id, name) in started and with_room - {name}
+            if could_move and local_mounts(service, shared):
+                found.append(LocalData(service.name, name, hostnames))
+    return tuple(found)
+
+
+def _suitable(service: SwarmService, nodes: Sequence[SwarmNode]) -> set[str]:
+    """Return the names of the nodes that meet a service's constraints.
+
+    Those that are down, drained or full count too, since that can change at any moment.
+    """
+    return {node.name for node in nodes if meets_constraints(service.template, node)}
+
+
+# -- Tells which mounts of a service have data that is on one node only.
+
+#: A label of a service or of a volume: the owner can do without its data.
+DISPOSABLE_LABEL = "nodeagent.disposable"
+
+# What each machine has of its own, such as Docker's socket, or loses at a boot.
+_SYSTEM_PATHS = (
+    *("/run", "/var/run", "/dev", "/proc", "/sys", "/tmp"),
+    *("/etc/localtime", "/etc/timezone"),
+)
+# Types in the mount table, and in a volume's option `type`, that other machines can mount too.
+_SHARED_FILE_SYSTEM = re.compile(
+    r"nfs4?|cifs|smb3|ceph|glusterfs|lustre|beegfs|ocfs2|gfs2|virtiofs|9p|efs"
+    r"|fuse\.(glusterfs|ceph(-fuse)?|sshfs|s3fs|rclone|gcsfuse|juicefs|seaweedfs|mfs)"
+)
+
+
+@frozen_dataclass
+class SharedStorage:
+    """The shared storage that only a node knows of: a service's spec does not show it."""
+
+    volumes: tuple[str, ...] = ()  # by name; a stack file calls them `external`
+    paths: tuple[str, ...] = ()  # mount points of network file systems
+
+    @classmethod
+    def find(cls, mount_table: str, volumes: Iterable[JsonObject]) -> SharedStorage:
+        """Read a node's /proc/mounts, and the entries of its `GET /volumes`."""
+        paths = []
+        for mount in parse_mount_table(mount_table):
+            if _SHARED_FILE_SYSTEM.fullmatch(mount.file_system) and mount.mount_point != "/":
+                paths.append(mount.mount_point)
+        names = [
+            volume["Name"]
+            for volume in volumes
+            if not _is_local_volume(volume.get("Driver"), nested_object(volume, "Options"), paths)
+        ]
+        return cls(tuple(sorted(names)), tuple(sorted(set(paths))))
+
+
+NOTHING_SHARED = SharedStorage()
+
+
+def local_mounts(service: SwarmService, shared: SharedStorage = NOTHING_SHARED) -> list[Mount]:
+    """Return the named volumes and writable bind mounts that have the owner's data on one node.
+
+    A volume without a name is left out, since every new task gets an empty one.
+    """
+    if _is_disposable(service.labels) or _is_disposable(service.template.labels):
+        return []
+    return [mount for mount in service.template.mounts if _has_local_data(mount, shared)]
+
+
+def _has_local_data(mount: Mount, shared: SharedStorage) -> bool:
+    if not mount.source:
+        return False
+    if mount.kind == "bind":
+        return not mount.is_read_only and _is_local_path(mount.source, shared.paths)
+    if _is_disposable(mount.volume_labels) or mount.source in shared.volumes:
+        return False
+    is_local = _is_local_volume(mount.driver, mount.driver_options, shared.paths)
+    return mount.kind == "volume" and is_local
+
+
+def _is_local_volume(
+    driver: str | None, options: Mapping[str, str], shared_paths: Iterable[str]
+) -> bool:
+    """Volume plugins exist to share storage, but for those like `local-persist`."""
+    if "local" not in (driver or "local"):
+        return False
+    if {"bind", "rbind"} & set(options.get("o", "").split(",")):
+        return _is_local_path(options.get("device", ""), shared_paths)
+    file_system = options.get("type", "")
+    return file_system != "tmpfs" and not _SHARED_FILE_SYSTEM.fullmatch(file_system)
+
+
+def _is_local_path(path: str, shared_paths: Iterable[str]) -> bool:
+    return not any(map(PurePosixPath(path).is_relative_to, (*_SYSTEM_PATHS, *shared_paths)))
+
+
+def _is_disposable(labels: Mapping[str, str]) -> bool:
+    return str(labels.get(DISPOSABLE_LABEL)).lower() == "true"
