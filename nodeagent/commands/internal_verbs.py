@@ -93,46 +93,46 @@ def run_agent(arguments: argparse.Namespace) -> int:
 
     node_spec = _load_spec(arguments)  # first: an image may boot before cloud-init writes one
     helper_process.start_pki_process()
-    from nodeagent.agent import main_loop, start_agent
+    from nodeagent.agent import loop, start
 
-    start_agent.run(main_loop.local_loop(arguments.spec), node_spec)
+    start.run(loop.local_loop(arguments.spec), node_spec)
     return Exit.OK
 
 
 def run_before_engine(_arguments: argparse.Namespace) -> int:
     """Return 0 when the Engine may start; it is delayed by a minute at most."""
     require_root("before-engine")
-    from nodeagent.agent.boot import wait_for_cluster_store
+    from nodeagent.agent.classic import cluster_store
     from nodeagent.machine.local_host import local_host
 
-    wait_for_cluster_store.prepare(local_host())
+    cluster_store.prepare(local_host())
     return Exit.OK
 
 
 def run_before_daemons(arguments: argparse.Namespace) -> int:
     """Return 0 when the daemons will find no other machine's state; else raises HostError."""
     require_root("before-daemons")
-    from nodeagent.agent.boot import unchanged_machine
+    from nodeagent.agent import ordinary_boot
     from nodeagent.machine.linux.files import LocalFiles
     from nodeagent.machine.network.local_network import LocalNetwork
 
-    if unchanged_machine.is_as_recorded(LocalFiles(), LocalNetwork()):
+    if ordinary_boot.is_as_recorded(LocalFiles(), LocalNetwork()):
         log.info("this machine has the ids and the address that its disk records")
         return Exit.OK
 
-    from nodeagent.agent.boot import set_cloned_state_aside
+    from nodeagent.agent import boot
     from nodeagent.machine.local_host import local_host
     from nodeagent.spec import spec
 
     node_spec = spec.load(arguments.spec, spec.Spec)
-    set_cloned_state_aside.prepare(node_spec, local_host())
+    boot.prepare(node_spec, local_host())
     return Exit.OK
 
 
 def run_going_down(arguments: argparse.Namespace) -> int:
     """Return 0 when the tasks have moved, or the machine cannot wait any longer."""
     require_root("going-down")
-    from nodeagent.agent.features.drain.on_shutdown_or_termination import drain_at_shutdown
+    from nodeagent.agent.features.drain.request import drain_at_shutdown
     from nodeagent.commands.messages import say
 
     drain_at_shutdown(say, is_reboot=arguments.reboot)
@@ -165,7 +165,7 @@ def run_backup_here(_arguments: argparse.Namespace) -> int:
 
 def run_restore_here(_arguments: argparse.Namespace) -> int:
     from nodeagent.agent.converge.cycle import apply_change
-    from nodeagent.agent.features.backups.restore.whole_cluster import Restorer
+    from nodeagent.agent.features.backups.restore import Restorer
     from nodeagent.commands.change.backup import local_backup_job
 
     job = local_backup_job()
@@ -176,7 +176,7 @@ def run_restore_here(_arguments: argparse.Namespace) -> int:
 
 
 def run_volumes_here(arguments: argparse.Namespace) -> int:
-    from nodeagent.agent.features.volumes import consistent_copy
+    from nodeagent.agent.features.volumes import job
     from nodeagent.agent.features.volumes.job import VolumeJob
     from nodeagent.commands.change.backup import local_backup_job
     from nodeagent.machine.volumes.containers import VolumeEngine
@@ -184,7 +184,7 @@ def run_volumes_here(arguments: argparse.Namespace) -> int:
     local = local_backup_job()
     with local.host.files.try_lock(paths.VOLUMES_LOCK) as is_ours:
         if is_ours:
-            consistent_copy.remove_copies(local.host)  # there may be some after a power cut, too
+            job.remove_copies(local.host)  # there may be some after a power cut, too
         if is_ours and not arguments.tidy:
             VolumeJob(local.spec, local.host, VolumeEngine()).run_due_tasks()
     return Exit.OK
@@ -199,34 +199,34 @@ def run_unpause_containers(arguments: argparse.Namespace) -> int:
 
 
 def run_send_to_restic(arguments: argparse.Namespace) -> int:
-    from nodeagent.agent.features.volumes import send_cluster_backup
+    from nodeagent.agent.features.volumes import repositories
     from nodeagent.commands.change.backup import local_backup_job
 
     local = local_backup_job()
-    send_cluster_backup.send(local.spec, local.host, Path(os.path.abspath(arguments.file)))
+    repositories.send_cluster_backup(local.spec, local.host, Path(os.path.abspath(arguments.file)))
     return Exit.OK
 
 
 def run_try_storage(_arguments: argparse.Namespace) -> int:
     """Standard input has a line with the address, and then any new credentials."""
-    from nodeagent.agent.features.volumes import send_cluster_backup
+    from nodeagent.agent.features.volumes import repositories
     from nodeagent.commands.change.backup import local_backup_job
 
     local = local_backup_job()
     address, _, credentials = sys.stdin.read().partition("\n")
-    send_cluster_backup.try_storage(local.spec, local.host, address, credentials)
+    repositories.try_storage(local.spec, local.host, address, credentials)
     return Exit.OK
 
 
 def run_wait_for_volumes(arguments: argparse.Namespace) -> int:
-    from nodeagent.agent.operations.restore import follow
+    from nodeagent.agent.operations import restore_volumes
     from nodeagent.commands.change.backup import local_backup_job
     from nodeagent.commands.messages import say
     from nodeagent.shared.backups import holds
 
     local = local_backup_job()
     directory = arguments.directory or holds.directory_name(local.spec)
-    follow.until_cluster_is_restored(local.spec, local.host, directory, say)
+    restore_volumes.until_cluster_is_restored(local.spec, local.host, directory, say)
     return Exit.OK
 
 
@@ -241,7 +241,7 @@ def run_block_volumes(_arguments: argparse.Namespace) -> int:
 
 def run_install_wireguard(_arguments: argparse.Namespace) -> int:
     require_root("install-wireguard")
-    from nodeagent.agent.features.encryption.step import PACKAGES
+    from nodeagent.agent.features.encryption import PACKAGES
     from nodeagent.machine.clock import SystemClock
     from nodeagent.machine.linux.apt import Apt
     from nodeagent.machine.linux.files import LocalFiles
@@ -255,14 +255,12 @@ def run_install_wireguard(_arguments: argparse.Namespace) -> int:
 
 def run_wait_for_encryption(_arguments: argparse.Namespace) -> int:
     require_root("wait-for-encryption")
-    from nodeagent.agent.features.encryption import switch_cluster
+    from nodeagent.agent.features import encryption
     from nodeagent.machine.local_host import local_host
     from nodeagent.shared.records.encryption_records import MESSAGES
     from nodeagent.spec import spec
 
-    print(
-        MESSAGES[switch_cluster.wait_until_switched(spec.load(paths.SPEC, spec.Spec), local_host())]
-    )
+    print(MESSAGES[encryption.wait_until_switched(spec.load(paths.SPEC, spec.Spec), local_host())])
     return Exit.OK
 
 
@@ -281,7 +279,7 @@ def _compile_missing_bytecode() -> None:
 
     That is needed after the first boot, and with a newer Python.
     """
-    from nodeagent.agent.install.program_and_launcher import running_program
+    from nodeagent.agent.install import running_program
     from nodeagent.machine.local_host import local_host
 
     program = running_program()
@@ -308,7 +306,7 @@ def run_explain_failures(_arguments: argparse.Namespace) -> int:
 def run_repair_fdb(_arguments: argparse.Namespace) -> int:
     """Run until the process is stopped; return 0 when the node is paused."""
     require_root("repair-fdb")
-    from nodeagent.agent.features.overlay_fdb.repair import FdbRepairer
+    from nodeagent.agent.features.overlay_fdb_job import FdbRepairer
     from nodeagent.machine.clock import SystemClock
     from nodeagent.machine.linux.files import LocalFiles
     from nodeagent.machine.swarm.overlay import KernelOverlays

@@ -9,8 +9,8 @@ program touches on a machine. Three directories determine how long a file lasts:
 
 `reset` removes all three. A new file in `STATE` that is valid only for this one machine has to be
 added to two lists: the files that are removed from machine images
-(`agent/operations/seal_image.py`), and those that are moved away when a disk was cloned
-(`agent/boot/set_cloned_state_aside.py`).
+(`agent/operations/images.py`), and those that are moved away when a disk was cloned
+(`agent/boot.py`).
 """
 
 from pathlib import Path
@@ -23,7 +23,7 @@ DISKS = Path("/etc/nodeagent/disks.json")  # the agent's: the disks of STATE and
 # The agent's: the firewall rules for published ports, see agent/features/ports/.
 PORTS = Path("/etc/nodeagent/ports")
 NFT = Path("/usr/sbin/nft")
-# The agent's: the tunnel for overlay networks, see agent/features/encryption/step.py.
+# The agent's: the tunnel for overlay networks, see agent/features/encryption.py.
 WIREGUARD = Path("/etc/nodeagent/wireguard")
 WIREGUARD_SETTINGS = WIREGUARD / "settings.json"
 WIREGUARD_PEERS = WIREGUARD / "peers.conf"
@@ -123,7 +123,7 @@ SHELL_FILES = (  # completions and the manual page, where shells and man look fo
 # Persistent state: the node
 
 STATE = Path("/var/lib/nodeagent")
-# The machine that STATE belongs to: agent/steps/node/identity.py.
+# The machine that STATE belongs to: agent/steps/identity.py.
 IDENTITY = STATE / "identity.json"
 QUARANTINE = STATE / "aside"  # state from a cloned disk, or obsolete state, in numbered folders
 PAUSED = STATE / "paused"  # since when, by whom and why: see agent/converge/pause.py
@@ -139,16 +139,16 @@ UPDATES = STATE / "updates.json"  # what nodeagent-update.service has found and 
 UPDATE_SLOT = STATE / "update-turn"  # the update slot that nodeagent-update.service is to use
 UPDATE_REQUESTED = STATE / "update-asked"  # when `nodeagent update --now` was run here
 DRAINED_AT_SHUTDOWN = STATE / "went-down"  # the boot whose shutdown requested a drain
-# Exists if the servers may know labels of this node: agent/steps/members/node_labels.py.
+# Exists if the servers may know labels of this node: agent/steps/labels.py.
 TRAITS_PUBLISHED = STATE / "traits-told"
-# Its Engine was already in a Swarm: agent/steps/node/adopted_engine.py.
+# Its Engine was already in a Swarm: agent/steps/deferred.py.
 ADOPTED = STATE / "adopted.json"
 # The settings that this machine's image was baked with: shared/baked_settings.py.
 BAKED = STATE / "baked.yaml"
 WIREGUARD_KEYS = STATE / "wireguard"  # this node's own, by generation
 RECOVERY_COPIES = STATE / "cold"  # what `recover` copied or moved away, by date
-BACKUPS = STATE / "backups"  # of the whole cluster: see agent/features/backups/retention.py
-BACKUP_STATE = STATE / "backup-state.json"  # see agent/features/backups/saved_state.py
+BACKUPS = STATE / "backups"  # of the whole cluster: see agent/features/backups/schedule.py
+BACKUP_STATE = STATE / "backup-state.json"  # see agent/features/backups/schedule.py
 BACKUP_WORK = STATE / "backup-work"  # the working directory while a backup is taken
 RESTORING = STATE / "restoring"  # the Engine's Swarm is from a backup, and not yet the cluster's
 BACKUP_MIN_FREE_BYTES = 256 << 20  # the disk space that backups leave free
@@ -203,7 +203,7 @@ CONSUL_NODE_ID = CONSUL_DATA / "node-id"
 CONSUL_KEYRING = CONSUL_DATA / "serf" / "local.keyring"
 CONSUL_MEMBERS = CONSUL_DATA / "serf" / "local.snapshot"  # the gossip members that it has seen
 CONSUL_TOKENS = CONSUL / "tokens.json"  # the tokens that this program sends to Consul
-VOTER_NAMES = CONSUL / "voters.json"  # by their ids: see agent/steps/consul/saved_voter_names.py
+VOTER_NAMES = CONSUL / "voters.json"  # by their ids: see agent/steps/voters.py
 CONSUL_BINARY = CONSUL / "bin" / "consul"  # used if systemd runs Consul
 CONSUL_BINARY_SOURCE = CONSUL_BINARY.with_suffix(".sha256")  # what it was extracted from
 CONSUL_BINARY_VERSION = CONSUL_BINARY.with_suffix(".version")  # its version, and that source

@@ -173,7 +173,7 @@ class Context:
     def load_spec(self) -> Spec:
         """Return the spec, completed with the provider's metadata and with Consul's runtime.
 
-        The runtime is chosen as in agent/steps/consul/unit_or_container.py, as far as the probes
+        The runtime is chosen as in agent/steps/consul_binary.py, as far as the probes
         can see. Raises SpecError.
         """
         spec = load(paths.SPEC, Spec)

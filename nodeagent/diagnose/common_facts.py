@@ -38,7 +38,7 @@ class SpecFacts(TypedDict, total=False):
 
 
 class AgentStatus(TypedDict, total=False):
-    """What checks read of the agent's last status (agent/reporting/write_status_json.py)."""
+    """What checks read of the agent's last status (agent/status.py)."""
 
     state: str
     sentence: str

@@ -15,7 +15,7 @@ from nodeagent.machine.model import ManagerInfo
 # -- Queries the managers of a classic Swarm, which serve the Docker API on a port of their own.
 #
 # A manager requires mutual TLS. This node presents the certificate of its Engine's port
-# (`agent/steps/classic/engine_tls_port.py`), and checks the manager's address against its
+# (`agent/classic/port.py`), and checks the manager's address against its
 # certificate.
 
 TIMEOUT_S = 5

@@ -249,7 +249,7 @@ class RaftPeer:
     """One Consul server that has a vote."""
 
     id: str  # its node id
-    name: str  # its address until its name is known: see agent/steps/consul/saved_voter_names.py
+    name: str  # its address until its name is known: see agent/steps/voters.py
     address: str
 
 

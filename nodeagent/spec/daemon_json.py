@@ -33,7 +33,7 @@ Options = dict[str, Any]  # by their keys in daemon.json
 
 DEFAULT_DATA_ROOT = Path("/var/lib/docker")
 
-# These say where the Engine's data is: see agent/steps/engine/data_root_and_storage_driver.py.
+# These say where the Engine's data is: see agent/steps/engine.py.
 STORAGE_OPTIONS = ("data-root", "storage-driver")
 
 
@@ -94,7 +94,7 @@ class EngineOptionsRecord:
     """What this program did to daemon.json, stored in `paths.ENGINE_RECORD`.
 
     A new file is unconfirmed until the Engine has been seen to run with it; see
-    `agent/steps/engine/config_rollback.py`. All options in this record are flat.
+    `agent/steps/engine.py`. All options in this record are flat.
     """
 
     # Our options in the newest file that was written, and in the file before that.

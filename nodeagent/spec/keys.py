@@ -256,7 +256,7 @@ NEW_CONSUL_IMAGE = "hashicorp/consul:2.1.0"
 class Consul:
     """Where Consul comes from and how it runs."""
 
-    # `unit` never appears in a file: agent/steps/consul/unit_or_container.py substitutes it for
+    # `unit` never appears in a file: agent/steps/consul_binary.py substitutes it for
     # `container` on a node where systemd runs the program from the image.
     runtime: Literal["container", "binary", "unit"] = spec_key(
         value_types.one_of("container", "binary"),

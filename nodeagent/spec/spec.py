@@ -152,7 +152,7 @@ def tuple_as_list(value: Any) -> Any:
 
 #: A spec with everything filled in that node.yaml leaves to the machine: its address, the
 #: provider's metadata, and what runs its Consul. Steps take this type, and
-#: `agent/steps/node/resolve_spec.py` returns it.
+#: `agent/steps/node_spec.py` returns it.
 NodeSpec = NewType("NodeSpec", Spec)
 
 

@@ -19,8 +19,7 @@ from types import TracebackType
 import pytest
 
 from nodeagent.agent.converge.cycle import run_cycle
-from nodeagent.agent.steps.consul import consul_config
-from nodeagent.agent.steps.secrets import secret_files
+from nodeagent.agent.steps import consul_config, secrets
 from nodeagent.core import paths
 from nodeagent.core.errors import Secret
 from nodeagent.machine.consul.client import LocalConsul
@@ -109,7 +108,7 @@ def give_token(machine: Machine, own: Secret) -> None:
 
 def write_keys(machine: Machine) -> None:
     """Have the program write the files with which Consul is to start."""
-    step = replace(secret_files.STEP, requires=())
+    step = replace(secrets.STEP, requires=())
     cycle = run_cycle(machine.spec, machine.host, (step,), lambda _: None)
     assert cycle.is_ready, cycle.message
 

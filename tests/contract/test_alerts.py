@@ -11,7 +11,7 @@ import pytest
 import yaml
 
 from nodeagent import cli
-from nodeagent.agent.reporting import prometheus_metrics
+from nodeagent.agent import status
 from nodeagent.core import paths
 from nodeagent.shared.records.backup_records import BackupSummary
 from nodeagent.shared.records.volume_records import VolumeReport, VolumeState
@@ -30,14 +30,12 @@ FREE = 'node_filesystem_avail_bytes{fstype="ext4"}'
 
 def agents_series(scenario: str = "ready", days_valid: int = 30) -> dict[str, str]:
     """What the agent really writes, as series that stay the same for 200 minutes."""
-    text = prometheus_metrics.render(
-        ABOUT, status_after(SCENARIOS[scenario]), {"consul": days_valid * DAY_S}
-    )
+    text = status.render(ABOUT, status_after(SCENARIOS[scenario]), {"consul": days_valid * DAY_S})
     return as_series(text)
 
 
 def volumes_series(report: VolumeReport) -> dict[str, str]:
-    return as_series(prometheus_metrics.render_backups(BackupSummary(3600), report, DAY_S))
+    return as_series(status.render_backups(BackupSummary(3600), report, DAY_S))
 
 
 def as_series(text: str) -> dict[str, str]:

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from nodeagent.agent.features.updates.unattended_upgrades import EXCLUSION_FILES
+from nodeagent.agent.features.updates.updates import EXCLUSION_FILES
 from nodeagent.core.errors import HostError
 from nodeagent.core.paths import NEEDRESTART
 from nodeagent.machine.clock import SystemClock

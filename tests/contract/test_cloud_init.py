@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from nodeagent.agent.steps.node.identity import PLACEHOLDER_INSTANCE_IDS
+from nodeagent.agent.steps.identity import PLACEHOLDER_INSTANCE_IDS
 from nodeagent.core import paths
 from nodeagent.laptop.user_data import cloud_config, merge_user_data
 from tests import programs

@@ -220,7 +220,7 @@ def test_run_without_a_spec_loads_no_steps_and_no_keys() -> None:
 
 @pytest.mark.parametrize("module", ["agent.install.install", "agent.boot.set_cloned_state_aside"])
 def test_what_runs_before_the_agent_loads_only_the_steps_it_needs(module: str) -> None:
-    swarm_step = "nodeagent.agent.steps.swarm.record_swarm_kind"
+    swarm_step = "nodeagent.agent.steps.swarm"
     script = f"import sys, nodeagent.{module}; print({swarm_step!r} in sys.modules)"
     assert command("-c", script).stdout == "False\n"
 

@@ -25,15 +25,14 @@ from typing import Any
 
 import pytest
 
-from nodeagent.agent.features.services.container_health_checks import ENDLESS_TTL
-from nodeagent.agent.features.services.which_containers_register import (
+from nodeagent.agent.classic import swarm
+from nodeagent.agent.features.services.definitions import (
+    ENDLESS_TTL,
     PublishedService,
     derive_services,
 )
-from nodeagent.agent.steps.classic import swarm_containers
-from nodeagent.agent.steps.consul import saved_voter_names
-from nodeagent.agent.steps.secrets import acl_policies, acl_tokens
-from nodeagent.agent.steps.secrets.secret_files import certificate_names
+from nodeagent.agent.steps import acls, voters
+from nodeagent.agent.steps.secrets import certificate_names
 from nodeagent.commands.node import services
 from nodeagent.core import paths
 from nodeagent.core.errors import AccessDenied, HostError, NoAnswer, Secret
@@ -95,7 +94,7 @@ OTHER = "worker3"  # the other node's name
 # A worker's own token, but with every right: what one with few may do is asked of another one.
 OWN = Secret(str(uuid.uuid4()))
 SHOWN = node_token(OWN, OTHER)  # what comes of it under this name
-EVERYBODY, ENROLMENT, CONTAINERS = acl_policies.cluster_policies(SPEC)
+EVERYBODY, ENROLMENT, CONTAINERS = acls.wanted_cluster_policies(SPEC)
 
 
 @dataclass
@@ -120,14 +119,12 @@ class Rig:
 
 def prepare(agent: ConsulAgent) -> None:
     """Make what the servers' program makes first: what everybody may see, and the tokens."""
-    for policy in acl_policies.cluster_policies(SPEC):
+    for policy in acls.wanted_cluster_policies(SPEC):
         agent.put_policy(policy)
-    for token in acl_tokens.shared_tokens(SPEC, server_secrets(), PKI):
+    for token in acls.shared_tokens(SPEC, server_secrets(), PKI):
         agent.put_token(token)
-    agent.put_token(
-        Token(str(uuid.uuid4()), (acl_policies.MANAGEMENT_POLICY,), "the other node", SHOWN)
-    )
-    agent.put_token(Token(acl_tokens.ANONYMOUS_ACCESSOR, (EVERYBODY.name,), "Anonymous Token"))
+    agent.put_token(Token(str(uuid.uuid4()), (acls.MANAGEMENT_POLICY,), "the other node", SHOWN))
+    agent.put_token(Token(acls.ANONYMOUS_ACCESSOR, (EVERYBODY.name,), "Anonymous Token"))
 
 
 def fake_rig() -> Rig:
@@ -304,7 +301,7 @@ def test_what_a_worker_registers_elsewhere_hides_nobody(real_rig: Rig) -> None:
     server, worker = real_rig.agent.self(), real_rig.other.self()
     assert server is not None
     assert worker is not None
-    policy = acl_policies.node_policy(SPEC, worker.node_name)
+    policy = acls.node_policy(SPEC, worker.node_name)
     secret = Secret(str(uuid.uuid4()))
     real_rig.agent.put_policy(policy)
     real_rig.agent.put_token(Token(str(uuid.uuid4()), (policy.name,), "a worker's own", secret))
@@ -596,7 +593,7 @@ def test_a_worker_may_register_any_name_but_the_clusters(rig: Rig) -> None:
     secret = Secret(str(uuid.uuid4()))
     node = rig.other.self()
     assert node is not None
-    own = acl_policies.node_policy(SPEC, node.node_name)
+    own = acls.node_policy(SPEC, node.node_name)
     rig.agent.put_policy(own)
     rig.agent.put_token(Token(str(uuid.uuid4()), (own.name, CONTAINERS.name), "few", secret))
     worker = rig.showing(secret)
@@ -826,7 +823,7 @@ def test_a_page_with_a_certificate_for_another_name_is_healthy(
 @pytest.fixture
 def policy(rig: Rig, request: pytest.FixtureRequest) -> Policy:
     """What a worker named as the other node may do."""
-    found = replace(acl_policies.node_policy(SPEC, OTHER), name=f"test-{uuid.uuid4()}")
+    found = replace(acls.node_policy(SPEC, OTHER), name=f"test-{uuid.uuid4()}")
     rig.agent.put_policy(found)
     return found
 
@@ -912,7 +909,7 @@ def test_a_token_is_made_once_and_then_has_its_policies_changed(rig: Rig, policy
     agent = rig.showing(secret)
     assert agent.knows_token()
     assert denied(agent.tokens)
-    more = replace(token, policies=tuple(sorted((policy.name, acl_policies.MANAGEMENT_POLICY))))
+    more = replace(token, policies=tuple(sorted((policy.name, acls.MANAGEMENT_POLICY))))
     rig.agent.put_token(replace(more, secret=None))
     assert rig.agent.tokens()[accessor] == replace(more, secret=None)
     assert accessor in agent.tokens()
@@ -946,12 +943,12 @@ def test_a_deleted_token_is_known_no_more_and_is_not_missed(rig: Rig, policy: Po
 
 
 def test_the_anonymous_token_can_be_given_policies(rig: Rig) -> None:
-    before = rig.agent.tokens()[acl_tokens.ANONYMOUS_ACCESSOR]
-    assert before == Token(acl_tokens.ANONYMOUS_ACCESSOR, (EVERYBODY.name,), "Anonymous Token")
+    before = rig.agent.tokens()[acls.ANONYMOUS_ACCESSOR]
+    assert before == Token(acls.ANONYMOUS_ACCESSOR, (EVERYBODY.name,), "Anonymous Token")
     rig.agent.put_token(replace(before, policies=()))
     assert rig.resolver.consul_servers("consul") == ()
     rig.agent.put_token(before)
-    assert rig.agent.tokens()[acl_tokens.ANONYMOUS_ACCESSOR] == before
+    assert rig.agent.tokens()[acls.ANONYMOUS_ACCESSOR] == before
     assert len(rig.resolver.consul_servers("consul")) == 1
 
 
@@ -959,9 +956,9 @@ def test_the_servers_first_token_is_the_one_that_consul_made(rig: Rig) -> None:
     [first] = [
         each
         for each in rig.agent.tokens().values()
-        if each.description in acl_tokens.MASTER_TOKEN_DESCRIPTIONS
+        if each.description in acls.MASTER_TOKEN_DESCRIPTIONS
     ]
-    assert first.policies == (acl_policies.MANAGEMENT_POLICY,)
+    assert first.policies == (acls.MANAGEMENT_POLICY,)
 
 
 def test_a_worker_reads_what_is_for_workers_and_writes_what_is_its_own(
@@ -1014,26 +1011,22 @@ def test_a_worker_is_no_other_node_and_no_server(rig: Rig, restricted: ConsulAge
     assert denied(restricted.policies)
     assert denied(lambda: restricted.put_policy(EVERYBODY))
     assert denied(
-        lambda: restricted.put_token(
-            Token(acl_tokens.ANONYMOUS_ACCESSOR, (acl_policies.MANAGEMENT_POLICY,))
-        )
+        lambda: restricted.put_token(Token(acls.ANONYMOUS_ACCESSOR, (acls.MANAGEMENT_POLICY,)))
     )
-    assert denied(lambda: restricted.delete_token(acl_tokens.ANONYMOUS_ACCESSOR))
+    assert denied(lambda: restricted.delete_token(acls.ANONYMOUS_ACCESSOR))
 
 
 def test_a_workers_engine_cannot_have_managers_follow_it(rig: Rig) -> None:
     """Of a policy's rules the one for this very key counts."""
     policy, secret = (
-        acl_policies.engine_policy(SPEC, OTHER, is_server=False),
+        acls.engine_policy(SPEC, OTHER, is_server=False),
         Secret(str(uuid.uuid4())),
     )
     rig.agent.put_policy(policy)
     rig.agent.put_token(Token(str(uuid.uuid4()), (policy.name,), "an engine's", secret))
     engine = rig.showing(secret)
     assert engine.transact(Op("set", "docker/swarm/nodes/10.10.0.21:2376", "x"))
-    assert denied(
-        lambda: engine.transact(Op("set", swarm_containers.LEADER_KEY, "10.10.0.21:2376"))
-    )
+    assert denied(lambda: engine.transact(Op("set", swarm.LEADER_KEY, "10.10.0.21:2376")))
 
 
 def test_a_new_worker_can_only_ask(rig: Rig) -> None:
@@ -1229,7 +1222,7 @@ def test_a_server_that_was_started_again_knows_its_raft_without_a_leader(
         assert {peer.address for peer in after.peers} == set(names)
         # So a server of a release without a record of its own has it still.
         files = FakeFiles({paths.CONSUL_MEMBERS: snapshot.read_text("utf-8")})
-        named = saved_voter_names.with_peer_names(after, survivor.agent.members(), files)
+        named = voters.with_peer_names(after, survivor.agent.members(), files)
         assert {peer.address: peer.name for peer in named.peers} == names
 
 
@@ -1265,7 +1258,7 @@ def failures(agent: Callable[[], ConsulAgent], *names: str) -> dict[str, HostErr
         "policies": lambda a: a.policies(),
         "put_policy": lambda a: a.put_policy(EVERYBODY),
         "tokens": lambda a: a.tokens(),
-        "put_token": lambda a: a.put_token(Token(acl_tokens.ANONYMOUS_ACCESSOR, ())),
+        "put_token": lambda a: a.put_token(Token(acls.ANONYMOUS_ACCESSOR, ())),
         "delete_token": lambda a: a.delete_token("5f1b4c1e-0000-4000-8000-000000000000"),
         "change_keyring": lambda a: a.change_keyring("install", PKI.seed()),
     }
@@ -1567,9 +1560,7 @@ def mortal(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Mortal]:
         life.enter_context(other.running(leader=False))
         again = other.running(leader=False)
         shown = node_token(OWN, other.name)
-        first.agent.put_token(
-            Token(str(uuid.uuid4()), (acl_policies.MANAGEMENT_POLICY,), "mortal", shown)
-        )
+        first.agent.put_token(Token(str(uuid.uuid4()), (acls.MANAGEMENT_POLICY,), "mortal", shown))
 
         def refused() -> bool | Waiting:
             log = (other.directory / "log").read_text("utf-8")

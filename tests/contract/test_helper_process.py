@@ -173,7 +173,7 @@ import contextlib, pathlib, sys
 from nodeagent.core import paths, port_numbers
 port_numbers.CONSUL_HTTP_PORT = {closed_port}
 paths.CONSUL_TOKENS = paths.ENGINE_SOCKET = pathlib.Path({str(tmp_path / "absent")!r})
-from nodeagent.agent import main_loop
+from nodeagent.agent import loop as main_loop
 from nodeagent.core.errors import HostError
 from nodeagent.machine.network import resolver
 from nodeagent.machine.local_host import local_host

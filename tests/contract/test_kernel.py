@@ -10,8 +10,8 @@ import subprocess
 from dataclasses import replace
 from pathlib import Path
 
-from nodeagent.agent.steps.node import enable_memory_cgroup
-from nodeagent.agent.steps.node.enable_memory_cgroup import KernelState
+from nodeagent.agent.steps import kernel
+from nodeagent.agent.steps.kernel import KernelState
 from nodeagent.machine.linux.files import LocalFiles
 from nodeagent.machine.protocols import Host
 from tests import programs
@@ -36,13 +36,13 @@ def this_box(files: LocalFiles) -> Host:
 
 
 def seen(files: LocalFiles) -> KernelState:
-    found = enable_memory_cgroup.observe(SPEC, this_box(files))
+    found = kernel.observe(SPEC, this_box(files))
     assert found is not None
     return found
 
 
 # Whatever accounting there is here, the step now finds none and looks at everything.
-ALL_OFF = Except(enable_memory_cgroup.SWAP_V1, enable_memory_cgroup.SWAP_V2)
+ALL_OFF = Except(kernel.SWAP_V1, kernel.SWAP_V2)
 
 
 def type_of(path: Path) -> str:
@@ -54,8 +54,8 @@ def type_of(path: Path) -> str:
 
 
 def test_the_cgroup_version_is_the_one_of_the_file_system() -> None:
-    is_v2 = type_of(enable_memory_cgroup.CGROUP) == "cgroup2fs"
-    unified = enable_memory_cgroup.CGROUP / "unified"
+    is_v2 = type_of(kernel.CGROUP) == "cgroup2fs"
+    unified = kernel.CGROUP / "unified"
     is_hybrid = not is_v2 and unified.is_dir() and type_of(unified) == "cgroup2fs"
     assert seen(LocalFiles()).cgroup == ("v2" if is_v2 else "hybrid" if is_hybrid else "v1")
 

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from nodeagent.agent.steps.node import metadata_block
+from nodeagent.agent.steps import guard
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError, NoAnswer
 from nodeagent.machine.clock import SystemClock
@@ -112,10 +112,8 @@ def test_the_guards_unit_puts_up_its_rules_once_and_takes_them_down() -> None:
                 run(*words, env=environment)
             assert len(rules_of_ipv6()) == len(before_of_ipv6) + 4
             found = network.rules()
-            assert set(found) - set(before) == set(metadata_block.ROUTING_RULES)
-            assert len(found) == len(before) + len(metadata_block.ROUTING_RULES), (
-                "none of them twice"
-            )
+            assert set(found) - set(before) == set(guard.ROUTING_RULES)
+            assert len(found) == len(before) + len(guard.ROUTING_RULES), "none of them twice"
         for words in commands("ExecStop"):
             run(*words, env=environment)
         assert (network.rules(), rules_of_ipv6()) == (before, before_of_ipv6)
@@ -175,7 +173,7 @@ def test_a_rule_that_is_not_quite_the_metadata_blocks_is_distinguished(words: st
         run("ip", "rule", "add", "pref", "101", *words.split())
         [found] = set(network.rules()) - set(before)
     assert found.priority == 101
-    assert found not in metadata_block.ROUTING_RULES
+    assert found not in guard.ROUTING_RULES
 
 
 @pytest.mark.lab

@@ -10,8 +10,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from nodeagent.agent.features.volumes.consistent_copy import Copier, Copy, NoConsistentCopy
-from nodeagent.agent.steps.swarm import native_or_classic
+from nodeagent.agent.features.volumes.job import Copier, Copy, NoConsistentCopy
+from nodeagent.agent.steps import swarm_mode
 from nodeagent.machine.clock import SystemClock
 from nodeagent.machine.linux.files import LocalFiles
 from nodeagent.machine.volumes import directories
@@ -21,7 +21,7 @@ from tests import programs
 @pytest.fixture
 def volume(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     programs.need("rsync", package="rsync")
-    monkeypatch.setattr(native_or_classic, "data_root", lambda _host: tmp_path)
+    monkeypatch.setattr(swarm_mode, "data_root", lambda _host: tmp_path)
     (tmp_path / "_data").mkdir()
     (tmp_path / "_data/file").write_text("old")
     return tmp_path / "_data"

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from nodeagent.agent.steps.consul import consul_config
+from nodeagent.agent.steps import consul_config
 from nodeagent.machine import local_host
 from nodeagent.machine.protocols import Host
 from nodeagent.spec import cluster_secrets

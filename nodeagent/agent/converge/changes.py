@@ -6,14 +6,15 @@ outside the program fails.
 
 The agent can be killed before, after and between any two changes. So no change relies on another
 one of the same plan, and each is idempotent. Changes to Consul's data and to the Swarm are in
-`agent/converge/consul_changes.py`.
+`cluster_changes.py`.
 """
 
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Callable, Collection, Sequence
-from dataclasses import field
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import ClassVar, Protocol
 
@@ -583,3 +584,44 @@ def try_until_success(targets: Sequence[str], act: Callable[[str], None], host: 
         except HostError:
             if position == len(targets):
                 raise
+
+
+# -- Runs work outside the agent's process, in a transient unit of systemd.
+#
+# Such work needs more than the agent's sandbox allows, or memory that the agent is not to keep.
+
+
+@dataclass
+class BackgroundJob:
+    """A unit that the agent starts when there is work for it, but not more often than it may."""
+
+    host: Host
+    unit: StartTransientUnit
+    min_interval_s: float = 0.0  # between two starts
+    _started_at: float = -math.inf  # by the monotonic clock
+
+    @property
+    def since_start_s(self) -> float:
+        """For how long it has not been started; infinite before the first start."""
+        return self.host.clock.monotonic() - self._started_at
+
+    @property
+    def may_start(self) -> bool:
+        return self.since_start_s >= self.min_interval_s
+
+    def start(self, *, is_urgent: bool = False) -> bool:
+        """Start the unit unless it runs, or was started too recently; return whether it was.
+
+        An urgent start ignores the interval. Raises HostError; a start that failed counts, too.
+        """
+        if not (is_urgent or self.may_start):
+            return False
+        if self.host.systemd.unit(self.unit.unit).is_active:
+            return False
+        self.postpone()
+        self.unit.apply(self.host)
+        return True
+
+    def postpone(self) -> None:
+        """Begin the interval now, as a start does."""
+        self._started_at = self.host.clock.monotonic()

@@ -5,7 +5,7 @@ repeats that until the step is done, waits, is blocked or fails. Steps that requ
 held unless it is done; the others continue. The result is a `Cycle`, whose `message` is the line
 that `status` and the log show for the whole node.
 
-Nothing here waits or keeps state between cycles: `agent/main_loop.py` decides when to run the next
+Nothing here waits or keeps state between cycles: `agent/loop.py` decides when to run the next
 one. `preview` finds out for `plan` what a cycle would do, and `undo_steps` reverts the steps for
 `reset`.
 """

@@ -1,6 +1,6 @@
-"""What a working cluster does beside its Swarm: one folder for each feature.
+"""What a working cluster does beside its Swarm: a module or a folder for each feature.
 
-A folder has the name of the feature's key in the spec, or else of its verb. It holds the feature's
-step, its background job and what its verb does. Records in Consul that other steps read, too,
-are in `shared/records/`.
+It has the name of the feature's step, or else of its key in the spec. A job that runs in a
+transient unit has a module of its own, which the agent does not load. Records in Consul that other
+steps read, too, are in `shared/records/`.
 """

@@ -15,7 +15,9 @@ from dataclasses import replace
 from importlib import resources
 from pathlib import Path
 
-from nodeagent.agent.boot.set_cloned_state_aside import QUARANTINE_DIRECTORY_NAME
+from nodeagent.agent import install, leave
+from nodeagent.agent.boot import QUARANTINE_DIRECTORY_NAME
+from nodeagent.agent.classic import swarm
 from nodeagent.agent.converge import pause
 from nodeagent.agent.converge.changes import (
     Change,
@@ -26,6 +28,7 @@ from nodeagent.agent.converge.changes import (
     RemoveTree,
     StartUnit,
 )
+from nodeagent.agent.converge.cluster_changes import LeaveSwarm
 from nodeagent.agent.converge.cycle import (
     Apply,
     Cycle,
@@ -34,17 +37,11 @@ from nodeagent.agent.converge.cycle import (
     exit_code,
     undo_steps,
 )
-from nodeagent.agent.converge.swarm_changes import LeaveSwarm
-from nodeagent.agent.features.encryption import step as encryption
-from nodeagent.agent.install import host_firewall
-from nodeagent.agent.leave import observe_before_leaving
-from nodeagent.agent.operations import adopt_node
-from nodeagent.agent.operations.unlock_manager import Autolock
+from nodeagent.agent.features import encryption
+from nodeagent.agent.operations import adopt
+from nodeagent.agent.operations.adopt import Autolock
 from nodeagent.agent.step_order import STEPS
-from nodeagent.agent.steps.classic import swarm_containers
-from nodeagent.agent.steps.consul import consul_config
-from nodeagent.agent.steps.node import resolve_spec
-from nodeagent.agent.steps.swarm import native_or_classic
+from nodeagent.agent.steps import consul_config, node_spec, swarm_mode
 from nodeagent.core import paths
 from nodeagent.core.errors import Exit, HostError, RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
@@ -69,8 +66,8 @@ _DIRECTORIES_TO_PRUNE = (
 )
 # What the program runs in the System Engine.
 _CONTAINERS = (
-    swarm_containers.JOIN_CONTAINER,
-    swarm_containers.MANAGER_CONTAINER,
+    swarm.JOIN_CONTAINER,
+    swarm.MANAGER_CONTAINER,
     consul_config.CONTAINER,
 )
 # All that is below these is the program's.
@@ -103,7 +100,7 @@ def run(host: Host, request: ResetRequest, say: Callable[[str], None]) -> Exit:
     if is_adopted(host):
         refuse_losses(host, force=request.force, drop_secrets=request.drop_secrets)
         autolock = Autolock.with_unlock_key(host)
-        adopt_node.prepare_for_reset(autolock, say)
+        adopt.prepare_for_reset(autolock, say)
     with host.files.try_lock(paths.AGENT_LOCK) as is_acquired:
         if not is_acquired:
             hint = "systemctl disable --now nodeagent"
@@ -187,9 +184,7 @@ def reset(host: Host, progress: ProgressCallback, apply: Apply = apply_change) -
     if spec_text is not None:
         written = spec.parse(spec_text, str(paths.SPEC), Spec)
         # Consul has been removed by now, so it does not matter what ran it.
-        node = observe_before_leaving.as_native_spec(
-            NodeSpec(resolve_spec.with_address(written, host))
-        )
+        node = leave.as_native_spec(NodeSpec(node_spec.with_address(written, host)))
         # There may be no servers to assign update slots, to list the nodes for closed ports, or to
         # say which volumes are awaited.
         node = replace(node, updates=Updates(), ports=Ports(), backups=Backups())
@@ -225,7 +220,7 @@ def _is_in_the_clusters_swarm(host: Host) -> bool:
     info = host.engine.info()
     if info is None or info.swarm.state == "inactive" or is_adopted(host):
         return False
-    return observe_before_leaving.is_registered_in_consul(host, info.swarm)
+    return leave.is_registered_in_consul(host, info.swarm)
 
 
 def is_adopted(host: Host) -> bool:
@@ -254,7 +249,7 @@ def _image_removals(host: Host) -> list[Change]:
 def _own_file_removals(host: Host) -> list[Change]:
     """Remove what the program and its installation have put on this machine, itself last."""
     changes: list[Change] = []
-    changes += host_firewall.changes_to_close(host)
+    changes += install.changes_to_close(host)
     changes += _unit_removals(host)
     for path in paths.SHELL_FILES:
         if host.files.exists(path):
@@ -267,7 +262,7 @@ def _own_file_removals(host: Host) -> list[Change]:
         RemoveFile(paths.CONSUL_DROP_IN),
         DaemonReload(),
         Unmount(paths.SYSTEM_ENGINE_SOCKET.parent),
-        RemoveTree(native_or_classic.data_root(host) / QUARANTINE_DIRECTORY_NAME),
+        RemoveTree(swarm_mode.data_root(host) / QUARANTINE_DIRECTORY_NAME),
         RemoveTree(paths.ENGINE_KEY.parent / QUARANTINE_DIRECTORY_NAME),
     ]
     # Remove Consul's data before the adoption record. With only the registrations left, a second

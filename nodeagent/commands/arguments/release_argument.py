@@ -32,7 +32,7 @@ def _checked_file(file: Path) -> Path:
 
 
 def _file_of_running_program(processor: str) -> Path:
-    from nodeagent.agent.install.program_and_launcher import running_program
+    from nodeagent.agent.install import running_program
     from nodeagent.machine.release import release_file
 
     program = running_program()

@@ -25,7 +25,7 @@ from nodeagent.core import json_records, paths
 from nodeagent.core.errors import Exit, HostError, RefusedError, UsageError
 
 if TYPE_CHECKING:
-    from nodeagent.agent.features.backups.replicate_and_run_commands import BackupJob
+    from nodeagent.agent.features.backups.job import BackupJob
     from nodeagent.shared.backups.choice import RestoreSource
     from nodeagent.shared.backups.contents import Backup
     from nodeagent.shared.records.backup_records import MissingVolume
@@ -90,9 +90,9 @@ def run(arguments: argparse.Namespace) -> int:
     elif arguments.now:
         _take_now()
     else:
-        from nodeagent.agent.features.backups import read_stored_backups
+        from nodeagent.agent.features.backups import job
 
-        return _print_list(read_stored_backups.read(local_backup_job()), is_json=arguments.json)
+        return _print_list(job.read_stored_backups(local_backup_job()), is_json=arguments.json)
     return Exit.OK
 
 
@@ -147,20 +147,20 @@ def _run_over_ssh(arguments: argparse.Namespace, kind: str) -> int:
 def local_backup_job(verb: str = "backup") -> BackupJob:
     """Return this node's backup job, with the spec as the agent resolves it."""
     require_root(verb)
-    from nodeagent.agent.features.backups.replicate_and_run_commands import BackupJob
-    from nodeagent.agent.steps.node import resolve_spec
+    from nodeagent.agent.features.backups.job import BackupJob
+    from nodeagent.agent.steps import node_spec
     from nodeagent.machine.backup.tools import LocalBackupTools
     from nodeagent.machine.host_wrappers import without_sd_notify
     from nodeagent.machine.local_host import local_host
 
     host = without_sd_notify(local_host())
-    return BackupJob(resolve_spec.load(host), host, LocalBackupTools())
+    return BackupJob(node_spec.load(host), host, LocalBackupTools())
 
 
 def _take_now() -> None:
     """Take a backup and send it; raises HostError also if one of the spec's commands fails."""
-    from nodeagent.agent.features.backups.shared_index import COMMANDS
-    from nodeagent.agent.features.volumes import cluster_records, request_backup
+    from nodeagent.agent.features.backups.schedule import COMMANDS
+    from nodeagent.agent.features.volumes import backup_state, restores
     from nodeagent.machine import polling
     from nodeagent.shared.backups import backup_volumes
 
@@ -171,14 +171,14 @@ def _take_now() -> None:
         raise RefusedError("a rehearsal takes no backups: they could be taken for the cluster's")
     problems = []
     if job.spec.backups.volumes.repository:  # first, so that the cluster's backup knows of them
-        problems = request_backup.back_up_now(job.spec, job.host)
+        problems = backup_state.back_up_now(job.spec, job.host)
     for _ in polling.attempts(job.host.clock, interval_s=RETRY_S, timeout_s=NOW_TIMEOUT_S):
         with job.host.files.try_lock(paths.BACKUP_LOCK) as is_ours:
             taken = job.take() if is_ours else None
             if taken is not None:
                 print(paths.BACKUPS / taken.name, flush=True)
-                records = cluster_records.read_if_possible(job.spec, job.host)
-                backed_up = cluster_records.backed_up_volumes(records)
+                records = restores.read_if_possible(job.spec, job.host)
+                backed_up = restores.backed_up_volumes(records)
                 _say_missing_volumes(backup_volumes.missing_in_swarm(job.host, backed_up))
                 failures = job.send().failures
                 for command in failures.keys() & COMMANDS:
@@ -239,8 +239,8 @@ def _parse_object(text: str | None) -> tuple[str, str]:
 
 def _restore_object(arguments: argparse.Namespace, kind: str, name: str) -> None:
     """Do what `nodeagent restore` does, without asking."""
-    from nodeagent.agent.operations.restore.plan_volumes import RestoreRequest
-    from nodeagent.agent.operations.restore.restore import Restore
+    from nodeagent.agent.operations.restore import Restore
+    from nodeagent.agent.operations.restore_volumes import RestoreRequest
     from nodeagent.shared.backups import holds
     from nodeagent.shared.backups.choice import Selection
 

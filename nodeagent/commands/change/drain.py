@@ -21,7 +21,7 @@ from nodeagent.core.errors import Exit, RefusedError, UsageError
 from nodeagent.shared.records.drain_records import MAX_MOVE_TIMEOUT_S, MOVE_TIMEOUT_S
 
 if TYPE_CHECKING:
-    from nodeagent.agent.features.drain.request_drain import DrainClient
+    from nodeagent.agent.features.drain.request import DrainClient
 
 
 def add_to(verbs: Any) -> None:
@@ -62,7 +62,7 @@ def run(arguments: argparse.Namespace) -> int:
         raise RefusedError(f"--timeout is {MAX_MOVE_TIMEOUT_S} at most")
     if directory is not None:
         return _drain_over_ssh(arguments, directory, node_name)
-    from nodeagent.agent.features.drain.request_drain import local_drain_client
+    from nodeagent.agent.features.drain.request import local_drain_client
 
     drainer = local_drain_client(node_name)
     _check_can_drain(drainer)

@@ -147,8 +147,8 @@ def _relay(arguments: argparse.Namespace, selection: Selection) -> int:
 
 
 def _run_here(arguments: argparse.Namespace, selection: Selection) -> int:
-    from nodeagent.agent.operations.restore import restore
-    from nodeagent.agent.operations.restore.plan_volumes import RestoreRequest
+    from nodeagent.agent.operations import restore
+    from nodeagent.agent.operations.restore_volumes import RestoreRequest
     from nodeagent.commands.change.backup import local_backup_job
     from nodeagent.shared.backups import holds
 

@@ -57,7 +57,7 @@ def run(arguments: argparse.Namespace) -> int:
         return Exit.OK
     require_root("update")
     from nodeagent.agent.converge import pause
-    from nodeagent.agent.operations import list_due_updates
+    from nodeagent.agent.operations import update
     from nodeagent.machine.local_host import local_host
     from nodeagent.shared.records.update_records import FORCED_SUFFIX
 
@@ -75,18 +75,16 @@ def run(arguments: argparse.Namespace) -> int:
         print(f"asked for the updates of {nodes}; see nodeagent status --cluster --watch")
         return Exit.OK
     _check_for_updates(host)
-    _print_list(list_due_updates.read(spec, host), is_json=arguments.json)
+    _print_list(update.read(spec, host), is_json=arguments.json)
     return Exit.OK
 
 
 def _refuse_if_data_at_risk(spec: NodeSpec, host: Host) -> None:
     """A server's view has the services of all nodes, and a worker's its own."""
-    from nodeagent.agent.steps.disruption import observe_quorums_and_data
+    from nodeagent.agent.steps import disruption as steps_disruption
     from nodeagent.shared import disruption
 
-    objection = disruption.data_objection(
-        observe_quorums_and_data.own_swarm_view(spec, host).local_data
-    )
+    objection = disruption.data_objection(steps_disruption.own_swarm_view(spec, host).local_data)
     if objection is not None:
         raise RefusedError(objection.describe(disruption.FORCE_ADVICE))
 
@@ -113,9 +111,9 @@ def _print_list(listed: UpdateList, *, is_json: bool) -> None:
 
 def spec_with_updates(host: Host) -> NodeSpec:
     """Return this node's spec; raises RefusedError if it asks for no updates."""
-    from nodeagent.agent.steps.node import resolve_spec
+    from nodeagent.agent.steps import node_spec
 
-    spec = resolve_spec.load(host)
+    spec = node_spec.load(host)
     if spec.updates.window is None:
         raise RefusedError(
             f"{paths.SPEC} asks for no updates: add `updates: {{window: 02:00-05:00}}`"

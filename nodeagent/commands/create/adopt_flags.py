@@ -1,7 +1,7 @@
 """The flags of `adopt`.
 
 With a name and machines it works over SSH (`laptop/adoption/adopt_swarm.py`), and without them on
-this machine alone (`agent/operations/adopt_node.py`).
+this machine alone (`agent/operations/adopt.py`).
 """
 
 from __future__ import annotations
@@ -60,16 +60,16 @@ def run(arguments: argparse.Namespace) -> int:
     require_root("adopt")
     if not is_switch:
         os.umask(0o022)  # as `install`
-    from nodeagent.agent.operations import adopt_node
-    from nodeagent.agent.operations.unlock_manager import Autolock
+    from nodeagent.agent.operations import adopt
+    from nodeagent.agent.operations.adopt import Autolock
     from nodeagent.machine.local_host import local_host
 
     host = local_host()
     if is_switch:
         autolock = Autolock.with_unlock_key(host)
-        adopt_node.switch_and_unlock(autolock, say, is_as_found=arguments.as_found)
+        adopt.switch_and_unlock(autolock, say, is_as_found=arguments.as_found)
     else:
-        adopt_node.adopt(
+        adopt.adopt(
             host,
             arguments.spec_file,
             arguments.secrets_file,

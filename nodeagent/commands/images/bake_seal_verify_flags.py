@@ -3,7 +3,7 @@
 A machine becomes an image in that order: `bake` installs what all nodes of a cluster share, `seal`
 removes what is specific to one machine, and `verify-image` checks whether any of that is left, even
 in an image that was made without the other two. The work is done in
-`agent/operations/bake_image.py` and `agent/operations/seal_image.py`.
+`agent/operations/images.py` and `agent/operations/images.py`.
 """
 
 from __future__ import annotations
@@ -58,13 +58,13 @@ def add_to(verbs: Any) -> None:
 def run_bake(arguments: argparse.Namespace) -> int:
     """Return 0 when all is in place; raises RefusedError or HostError when it cannot be."""
     require_root("bake")
-    from nodeagent.agent.operations import bake_image
+    from nodeagent.agent.operations import images
     from nodeagent.commands.arguments import validate_spec
     from nodeagent.machine.local_host import local_host
     from nodeagent.spec.keys import Cluster
 
     cluster = validate_spec.load(arguments.cluster, Cluster)
-    bake_image.bake(cluster, local_host())
+    images.bake(cluster, local_host())
     return Exit.OK
 
 
@@ -74,16 +74,16 @@ def run_seal(arguments: argparse.Namespace) -> int:
     Raises RefusedError where a node or the last copy of a key would be lost, unless `--force`.
     """
     require_root("seal")
-    from nodeagent.agent.operations import seal_image
+    from nodeagent.agent.operations import images
     from nodeagent.machine.local_host import local_host
 
-    seal_image.seal(local_host(), force=arguments.force)
+    images.seal(local_host(), force=arguments.force)
     return Exit.OK
 
 
 def run_verify(arguments: argparse.Namespace) -> int:
     require_root("verify-image")
-    from nodeagent.agent.operations import seal_image
+    from nodeagent.agent.operations import images
     from nodeagent.machine.local_host import local_host
 
-    return seal_image.verify(local_host(), arguments.root, is_json=arguments.json)
+    return images.verify(local_host(), arguments.root, is_json=arguments.json)

@@ -73,7 +73,7 @@ def role_name(word: str) -> str:
 
 def run(arguments: argparse.Namespace) -> int:
     """Write user-data; raises UsageError where the options do not go together."""
-    from nodeagent.agent.operations import spec_from_running_cluster
+    from nodeagent.agent.operations import user_data
     from nodeagent.commands.arguments import validate_spec
     from nodeagent.laptop.directory import write_keys_and_user_data
     from nodeagent.machine.network.http_download import WebFetcher
@@ -92,12 +92,12 @@ def run(arguments: argparse.Namespace) -> int:
 
         if arguments.role is None:
             raise UsageError("name the machine's role: --role server or --role worker")
-        cluster = spec_from_running_cluster.running_cluster(local_host())
+        cluster = user_data.running_cluster(local_host())
         if secrets_file is None and cluster.is_secured:
             secrets_file = paths.SECRETS
     else:
         cluster_file = validate_spec.load(arguments.cluster, Cluster, default_image="")
-        cluster = spec_from_running_cluster.with_agent_digest(cluster_file, WebFetcher())
+        cluster = user_data.with_agent_digest(cluster_file, WebFetcher())
         location = arguments.restore or cluster.restore.archive
         secrets_here = secrets_file or Path(write_keys_and_user_data.SECRETS_FILE_NAME)
         if location and (arguments.restore or not cluster.restore.sha256):

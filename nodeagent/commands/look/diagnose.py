@@ -6,7 +6,7 @@ file on any other machine.
 
 With a cluster's directory, `diagnose_over_ssh.py` runs this verb on the nodes.
 
-The agent also runs this verb when its node makes no progress (agent/diagnose_when_stuck.py).
+The agent also runs this verb when its node makes no progress (agent/loop.py).
 """
 
 from __future__ import annotations

@@ -10,7 +10,7 @@ import argparse
 import sys
 from typing import Any
 
-from nodeagent.agent.reporting.print_progress import ProgressPrinter
+from nodeagent.agent.operations.progress import ProgressPrinter
 from nodeagent.commands.arguments.common_flags import add_spec_option, require_spec_file, seconds
 from nodeagent.commands.require_root_or_linux import require_root
 from nodeagent.commands.verb_parser import add_verb
@@ -47,7 +47,7 @@ def run(arguments: argparse.Namespace) -> int:
         return show_plans(arguments.spec, is_json=False)
     from nodeagent.agent.converge import pause
     from nodeagent.agent.converge.cycle import exit_code
-    from nodeagent.agent.main_loop import local_loop
+    from nodeagent.agent.loop import local_loop
 
     require_spec_file(arguments)
     loop = local_loop(arguments.spec, ProgressPrinter(sys.stdout))

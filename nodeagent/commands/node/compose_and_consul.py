@@ -45,28 +45,26 @@ def add_to(verbs: Any) -> None:
 def run_compose(_arguments: argparse.Namespace) -> int:
     """Write the file to standard output; raises HostError when the System Engine is not there."""
     require_root("compose")
-    from nodeagent.agent.operations import system_containers_as_compose
+    from nodeagent.agent.operations import compose
     from nodeagent.machine.probes.local_probes import LocalProbes
 
     consul = _own_consul()
     if consul.runtime == "unit":
-        text = system_containers_as_compose.render_unit(consul.image)
+        text = compose.render_unit(consul.image)
     else:
-        text = system_containers_as_compose.render(
-            system_containers_as_compose.inspect_containers(LocalProbes())
-        )
+        text = compose.render(compose.inspect_containers(LocalProbes()))
     sys.stdout.write(text)
     return Exit.OK
 
 
 def _own_consul() -> Consul:
     """Return the spec's `consul` section, with the runtime that is used on this node."""
-    from nodeagent.agent.steps.consul import unit_or_container
+    from nodeagent.agent.steps import consul_binary
     from nodeagent.machine.local_host import local_host
     from nodeagent.spec import spec
 
     loaded_spec = spec.load(paths.SPEC, spec.Spec)
-    return unit_or_container.resolve_runtime(loaded_spec, local_host()).consul
+    return consul_binary.resolve_runtime(loaded_spec, local_host()).consul
 
 
 def _is_consul_in_container() -> bool:
@@ -87,7 +85,7 @@ def run_consul(arguments: argparse.Namespace) -> int:
 
     command = [str(paths.CONSUL_BINARY)]
     if _is_consul_in_container():
-        from nodeagent.agent.steps.consul.consul_config import CONTAINER
+        from nodeagent.agent.steps.consul_config import CONTAINER
 
         system_engine = f"--host=unix://{paths.SYSTEM_ENGINE_SOCKET}"
         inside = ("exec", "--interactive", f"--env={CONSUL_TOKEN_VARIABLE}", CONTAINER, "consul")

@@ -1,4 +1,4 @@
-"""The flags of `install`. What it does and prints is in `agent/install/install.py`."""
+"""The flags of `install`. What it does and prints is in `agent/install.py`."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def run(arguments: argparse.Namespace) -> int:
     # The operator may have set 077 to make the keys. Everybody may ask for the status, so everybody
     # has to be able to read the program.
     os.umask(0o022)
-    from nodeagent.agent.install import install
+    from nodeagent.agent import install
     from nodeagent.machine.local_host import local_host
 
     install.install(

@@ -1,6 +1,6 @@
 """The verb `leave`: take this node out of its cluster.
 
-It is the agent's loop with one step in place of all others, `agent/leave/leave_cluster.py`.
+It is the agent's loop with one step in place of all others, `agent/leave.py`.
 That step drains the node and takes it out of the Swarm and out of Consul. Each round starts from
 the observed state, so the next run completes one that was killed or has timed out.
 """
@@ -13,7 +13,7 @@ import sys
 import time
 from typing import Any
 
-from nodeagent.agent.reporting.print_progress import ProgressPrinter
+from nodeagent.agent.operations.progress import ProgressPrinter
 from nodeagent.commands.arguments.common_flags import add_spec_option, require_spec_file, seconds
 from nodeagent.commands.require_root_or_linux import require_root
 from nodeagent.commands.verb_parser import add_verb
@@ -54,14 +54,14 @@ def run(arguments: argparse.Namespace) -> int:
     Raises RefusedError when the node is paused.
     """
     require_root("leave")
+    from nodeagent.agent import leave
     from nodeagent.agent.converge import pause
     from nodeagent.agent.converge.cycle import exit_code
-    from nodeagent.agent.features.drain.request_drain import local_drain_client
-    from nodeagent.agent.leave import leave_cluster
-    from nodeagent.agent.main_loop import local_loop
+    from nodeagent.agent.features.drain.request import local_drain_client
+    from nodeagent.agent.loop import local_loop
 
     attempt = str(time.time_ns())
-    step = leave_cluster.leave_step(
+    step = leave.leave_step(
         without_quorum=arguments.without_quorum,
         is_forced=arguments.force,
         attempt=attempt,

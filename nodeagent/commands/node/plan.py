@@ -71,7 +71,7 @@ def _query_plans(spec_path: Path) -> list[JsonObject]:
     plans: list[JsonObject] = []
     if spec_path == paths.SPEC and threads.query_socket(paths.PLAN_SOCKET, plans.append):
         return plans
-    from nodeagent.agent.answer_plan_and_diagnose import report_plans
+    from nodeagent.agent.step_states import report_plans
 
     plans.clear()
     report_plans(plans.append, spec_path)

@@ -42,7 +42,7 @@ def run(arguments: argparse.Namespace) -> int:
     paused.
     """
     require_root("recover")
-    from nodeagent.agent.operations.recover import lost_quorum, print_and_apply_plan
+    from nodeagent.agent.operations import recover
     from nodeagent.machine.local_host import local_host
 
     if arguments.rejoin and arguments.gone:
@@ -50,8 +50,8 @@ def run(arguments: argparse.Namespace) -> int:
             "--rejoin is for servers that survived, and --gone for the server that recovers first"
         )
     host = local_host()
-    copies = print_and_apply_plan.new_copies_directory(host.clock.now())
+    copies = recover.new_copies_directory(host.clock.now())
     gone_servers = tuple(dict.fromkeys(arguments.gone))
-    request = lost_quorum.RecoveryRequest(copies, gone_servers, arguments.rejoin)
-    print_and_apply_plan.run(host, request, is_plan=not arguments.yes)
+    request = recover.RecoveryRequest(copies, gone_servers, arguments.rejoin)
+    recover.run(host, request, is_plan=not arguments.yes)
     return Exit.OK

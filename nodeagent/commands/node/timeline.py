@@ -1,6 +1,6 @@
 """The verb `timeline`: show where the time of a boot went, until the node was ready.
 
-`agent/reporting/record_timeline.py` has recorded it, here and in Consul; `timeline_chart` draws
+`agent/timeline.py` has recorded it, here and in Consul; `timeline_chart` draws
 it, for a terminal or as an SVG image.
 """
 
@@ -21,7 +21,7 @@ from nodeagent.core import paths
 from nodeagent.core.errors import Exit, HostError, UsageError
 
 if TYPE_CHECKING:
-    from nodeagent.agent.reporting.record_timeline import Boot
+    from nodeagent.agent.timeline import Boot
     from nodeagent.shared.records.update_records import UpdateHistoryEntry
 
 MAX_COLUMNS = 80  # at most
@@ -48,7 +48,7 @@ def add_to(verbs: Any) -> None:
 def run(arguments: argparse.Namespace) -> int:
     """Return 0 when there was a boot to show; raises HostError when none is known."""
     require_linux("timeline")
-    from nodeagent.agent.reporting import record_timeline
+    from nodeagent.agent import timeline
     from nodeagent.commands.node import timeline_chart
     from nodeagent.core import wrap_text
     from nodeagent.machine.linux.files import LocalFiles
@@ -66,7 +66,7 @@ def run(arguments: argparse.Namespace) -> int:
     updates = () if arguments.cluster else _updates_of_this_node()
     if arguments.json:
         listed = [asdict(update) for update in updates]
-        print(json.dumps({**record_timeline.as_json(boots), "updates": listed}, indent=2))
+        print(json.dumps({**timeline.as_json(boots), "updates": listed}, indent=2))
     if arguments.svg == Path("-"):
         sys.stdout.write(timeline_chart.svg(boots))
     elif arguments.svg:
@@ -95,7 +95,7 @@ def _boots_of_cluster() -> list[Boot]:
     no leader.
     """
     require_root("timeline --cluster")
-    from nodeagent.agent.reporting import record_timeline
+    from nodeagent.agent import timeline
     from nodeagent.machine.local_host import local_host
     from nodeagent.spec import spec
     from nodeagent.spec.value_types import NODE_NAME_PATTERN
@@ -112,7 +112,7 @@ def _boots_of_cluster() -> list[Boot]:
         # A node can write only below its own name, so the key says whose boot it is; the text could
         # say anything.
         node = match[1]
-        for boot in record_timeline.parse(entry.value):
+        for boot in timeline.parse(entry.value):
             boots.append(replace(boot, node=node))
     return boots
 
@@ -122,12 +122,12 @@ def _boot_of_this_node(boots_back: int) -> list[Boot]:
 
     Raises UsageError when so many boots are not known.
     """
-    from nodeagent.agent.reporting import record_timeline
+    from nodeagent.agent import timeline
     from nodeagent.machine.clock import SystemClock
     from nodeagent.machine.linux.files import LocalFiles
 
     files = LocalFiles()
-    known_boots = record_timeline.read(files)
+    known_boots = timeline.read(files)
     if not known_boots:
         return []
     if boots_back >= len(known_boots):

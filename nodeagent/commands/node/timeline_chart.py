@@ -15,7 +15,7 @@ from collections.abc import Iterable, Iterator
 from html import escape
 from typing import NamedTuple
 
-from nodeagent.agent.reporting.record_timeline import MIN_PHASE_SHARE, Boot, Phase
+from nodeagent.agent.timeline import MIN_PHASE_SHARE, Boot, Phase
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.wrap_text import wrap_paragraph
 from nodeagent.shared.records.update_records import UpdateHistoryEntry

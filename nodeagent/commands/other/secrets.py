@@ -108,7 +108,7 @@ def run_new(arguments: argparse.Namespace) -> int:
 def run_rotate(arguments: argparse.Namespace) -> int:
     """Rotate one kind of keys on all nodes; returns when no node uses the old one."""
     spec, host = _secured_server("secrets rotate")
-    from nodeagent.agent.operations.rotate_keys import Rotation
+    from nodeagent.agent.operations.secrets import Rotation
 
     Rotation(spec, host, _say, arguments.without).run(arguments.what)
     return Exit.OK
@@ -117,7 +117,7 @@ def run_rotate(arguments: argparse.Namespace) -> int:
 def run_forget(arguments: argparse.Namespace) -> int:
     """Take the tokens of a lost node out of Consul."""
     spec, host = _secured_server("secrets forget")
-    from nodeagent.agent.steps.secrets.forget_node_name import forget_now
+    from nodeagent.agent.steps.acls import forget_now
 
     question = f"Revoke the tokens of {arguments.node}? If it still runs, Consul will refuse it."
     confirm(question, is_confirmed=arguments.yes)

@@ -27,6 +27,6 @@ def query_step_states(report: StepCallback) -> None:
             report(step)
 
     if not threads.query_socket(paths.STEPS_SOCKET, report_once):
-        from nodeagent.agent.answer_plan_and_diagnose import observe_step_states
+        from nodeagent.agent.step_states import observe_step_states
 
         observe_step_states(report_once)

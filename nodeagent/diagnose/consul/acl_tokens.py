@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 
-from nodeagent.agent.steps.members.report_lost_acl_tokens import NEW_TOKEN_COMMAND
+from nodeagent.agent.steps.members import NEW_TOKEN_COMMAND
 from nodeagent.core import paths
 from nodeagent.diagnose.agent.step_findings import find_step, wake_agent_command
 from nodeagent.diagnose.common_facts import CLOCK, SPEC
@@ -37,7 +37,7 @@ def _check_acl(facts: Facts) -> Iterator[Finding]:
     if refusal:
         yield refusal
         return
-    # Workers whose tokens Consul has lost: see agent/steps/members/report_lost_acl_tokens.py.
+    # Workers whose tokens Consul has lost: see agent/steps/members.py.
     orphaned_workers = find_step(facts, "members").get("notice")
     if orphaned_workers:
         cause = orphaned_workers.partition("; ")[0]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TypedDict
 
-from nodeagent.agent.features.services.which_containers_register import derive_services
+from nodeagent.agent.features.services.definitions import derive_services
 from nodeagent.diagnose.agent.step_findings import wake_agent_command
 from nodeagent.diagnose.collect import Context, FactSource
 from nodeagent.diagnose.consul.findings import REQUIRES_LEADER, evidence_lines

@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import replace
 from pathlib import Path
 
-from nodeagent.agent.steps.consul.consul_config import CONTAINER, SYSTEM_DOCKER_COMMAND
+from nodeagent.agent.steps.consul_config import CONTAINER, SYSTEM_DOCKER_COMMAND
 from nodeagent.core import paths
 from nodeagent.diagnose.agent.step_findings import find_step, step_finding
 from nodeagent.diagnose.common_facts import SPEC

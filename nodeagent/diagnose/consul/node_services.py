@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 
-from nodeagent.agent.steps.consul import register_node_services
+from nodeagent.agent.steps import services
 from nodeagent.core import paths, port_numbers
 from nodeagent.diagnose.agent.step_findings import step_findings, wake_agent_command
 from nodeagent.diagnose.consul.findings import REQUIRES_LEADER
@@ -27,7 +27,7 @@ def _check_services(facts: Facts) -> Iterator[Finding]:
         has_expired = "TTL expired" in output
         if has_expired:
             reason = "the agent has not renewed its check in time"
-        elif name in register_node_services.TTL_CHECKED_SERVICES:
+        elif name in services.TTL_CHECKED_SERVICES:
             continue  # the output is the agent's own status, which ag.status reports
         elif _is_port_open_again(facts, output):
             continue

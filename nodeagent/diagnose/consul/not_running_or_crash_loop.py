@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from nodeagent.agent.steps.consul.consul_config import SYSTEM_DOCKER_COMMAND
+from nodeagent.agent.steps.consul_config import SYSTEM_DOCKER_COMMAND
 from nodeagent.core import paths
 from nodeagent.diagnose.agent.step_findings import wake_agent_command
 from nodeagent.diagnose.consul.findings import (

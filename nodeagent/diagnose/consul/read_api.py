@@ -10,7 +10,7 @@ from __future__ import annotations
 import contextlib
 from typing import Any, TypedDict
 
-from nodeagent.agent.steps.consul import saved_voter_names
+from nodeagent.agent.steps import voters
 from nodeagent.core import paths, port_numbers
 from nodeagent.core.errors import HostError
 from nodeagent.core.json_text import nested_object
@@ -146,7 +146,7 @@ def _query_agent(context: Context) -> ConsulAgentFacts:
 def _voter_names(context: Context, servers: list[RaftServerFacts]) -> dict[str, str]:
     """Return the Raft servers' names by address; gossip may no longer know all of them."""
     with contextlib.suppress(HostError, PermissionError):
-        return saved_voter_names.names_by_address(
+        return voters.names_by_address(
             {server["id"]: server["address"] for server in servers},
             record=context.read_text(paths.VOTER_NAMES),
             gossip=context.read_text(paths.CONSUL_MEMBERS),

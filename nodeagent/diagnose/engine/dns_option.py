@@ -5,7 +5,7 @@ from __future__ import annotations
 import ipaddress
 from collections.abc import Iterator
 
-from nodeagent.agent.steps.node.dns import ADDRESS
+from nodeagent.agent.steps.dns import ADDRESS
 from nodeagent.core import paths
 from nodeagent.diagnose.collect import Context, FactSource, retry_on_timeout
 from nodeagent.diagnose.engine.daemon_json.read_file import daemon_options

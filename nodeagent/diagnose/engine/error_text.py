@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from nodeagent.agent.features.service_failures.shorten_error_text import excerpt, printable
+from nodeagent.agent.features.service_failures.records import excerpt, printable
 
 # What each layer adds to an error: moby daemon/cluster/executor/container/controller.go and
 # daemon/internal/libcontainerd/remote/client.go, containerd's shim, and runc's libcontainer.

@@ -6,7 +6,7 @@ import contextlib
 from collections import Counter
 from typing import TypedDict
 
-from nodeagent.agent.steps.swarm.native_or_classic import SWARM_STATE
+from nodeagent.agent.steps.swarm_mode import SWARM_STATE
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.diagnose.collect import Context, FactSource

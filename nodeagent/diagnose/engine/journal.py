@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import TypedDict
 
-from nodeagent.agent.steps.engine.engine_state import ROUTINE_LOG_LINE, STARTUP_LINE
+from nodeagent.agent.steps.engine_state import ROUTINE_LOG_LINE, STARTUP_LINE
 from nodeagent.core import paths
 from nodeagent.core.redaction import shorten
 from nodeagent.diagnose.collect import Context, FactSource

@@ -11,7 +11,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, TypedDict, cast
 
-from nodeagent.agent.steps.node import check_data_mounts
+from nodeagent.agent.steps import mounts
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.core.quantities import GIB, format_size
@@ -102,8 +102,8 @@ def _unmounted_disks(context: Context) -> list[AbsentDisk]:
 
 def _containerd_root(context: Context) -> str:
     """Return the directory in which containerd keeps images."""
-    config = context.read_text(check_data_mounts.CONTAINERD_CONFIG)
-    return str(check_data_mounts.parse_containerd_root(config))
+    config = context.read_text(mounts.CONTAINERD_CONFIG)
+    return str(mounts.parse_containerd_root(config))
 
 
 def _biggest_logs(context: Context) -> list[list[Any]]:

@@ -7,7 +7,7 @@ import shlex
 from collections.abc import Iterator
 from typing import TypedDict
 
-from nodeagent.agent.steps.node import enable_memory_cgroup
+from nodeagent.agent.steps import kernel
 from nodeagent.diagnose.agent.step_findings import find_step, step_findings
 from nodeagent.diagnose.collect import Context, FactSource
 from nodeagent.machine.linux.proc import parse_mount_table
@@ -44,9 +44,7 @@ def _kernel_facts(context: Context) -> KernelFacts:
     mounts = parse_mount_table(context.read_text("/proc/mounts"))
     return {
         "release": release,
-        "is_container": any(
-            context.exists(marker) for marker in enable_memory_cgroup.CONTAINER_MARKERS
-        ),
+        "is_container": any(context.exists(marker) for marker in kernel.CONTAINER_MARKERS),
         "is_modular": bool(loaded),
         "has_modules": context.exists(modules_directory),
         "modules": _module_states(context, modules_directory, loaded),

@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from typing import Any, TypedDict
 
-from nodeagent.agent.steps.node.identity import IdentityRecord
+from nodeagent.agent.steps.identity import IdentityRecord
 from nodeagent.core import paths, port_numbers
 from nodeagent.core.errors import HostError
 from nodeagent.diagnose.collect import Context, FactSource

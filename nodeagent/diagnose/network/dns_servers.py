@@ -10,10 +10,10 @@ from functools import partial
 from pathlib import Path
 from typing import TypedDict
 
-from nodeagent.agent.steps.node import dns
-from nodeagent.agent.steps.node.dns import RESOLV_CONF
-from nodeagent.agent.steps.node.parse_resolv_conf import (
+from nodeagent.agent.steps import dns
+from nodeagent.agent.steps.dns import (
     MAX_SERVERS,
+    RESOLV_CONF,
     STUB_SERVERS,
     is_resolved_configured,
     parse_nameservers,

@@ -7,8 +7,7 @@ import shlex
 from collections.abc import Iterator
 from functools import partial
 
-from nodeagent.agent.steps.node.dns import ADDRESS, NSSWITCH, RESOLV_CONF, RESOLVED_UNIT
-from nodeagent.agent.steps.node.parse_resolv_conf import STUB_SERVERS
+from nodeagent.agent.steps.dns import ADDRESS, NSSWITCH, RESOLV_CONF, RESOLVED_UNIT, STUB_SERVERS
 from nodeagent.core import paths
 from nodeagent.diagnose.agent.step_findings import find_step
 from nodeagent.diagnose.engine.findings import RESUME_AND_APPLY

@@ -6,8 +6,7 @@ import re
 from functools import partial
 from typing import TypedDict
 
-from nodeagent.agent.steps.node.dns import NSSWITCH, RESOLV_CONF
-from nodeagent.agent.steps.node.parse_resolv_conf import parse_nameservers
+from nodeagent.agent.steps.dns import NSSWITCH, RESOLV_CONF, parse_nameservers
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.diagnose.collect import Context, FactSource, map_concurrently, parse_json_object

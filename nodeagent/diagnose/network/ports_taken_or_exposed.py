@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from ipaddress import IPv4Address
 from typing import TypedDict, cast
 
-from nodeagent.agent.steps.node import dns
+from nodeagent.agent.steps import dns
 from nodeagent.core import paths, port_numbers
 from nodeagent.diagnose.collect import Context, FactSource
 from nodeagent.diagnose.common_facts import MODE, SPEC

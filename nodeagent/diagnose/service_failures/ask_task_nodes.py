@@ -9,14 +9,8 @@ import urllib.parse
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import replace
 
-from nodeagent.agent.features.service_failures.node_diagnosis import (
-    DIAGNOSE_S,
-    NodeDiagnosis,
-    NodeFinding,
-)
-from nodeagent.agent.features.service_failures.size_limits import (
-    MAX_EXAMINED,
-)
+from nodeagent.agent.features.service_failures.answers import DIAGNOSE_S, NodeDiagnosis, NodeFinding
+from nodeagent.agent.features.service_failures.records import MAX_EXAMINED
 from nodeagent.core.errors import HostError
 from nodeagent.core.redaction import safe_line
 from nodeagent.diagnose.service_failures.failure_types import join_names, on_node

@@ -10,8 +10,7 @@ import shlex
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
-from nodeagent.agent.features.service_failures.consul_records import ListedFailure
-from nodeagent.agent.features.service_failures.explanation_input import TaskReport
+from nodeagent.agent.features.service_failures.records import ListedFailure, TaskReport
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.json_text import nested_object
 from nodeagent.diagnose.service_failures.failure_types import (

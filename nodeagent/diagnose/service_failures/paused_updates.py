@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
-from nodeagent.agent.features.service_failures.swarm_lookup import Swarm
+from nodeagent.agent.features.service_failures.tasks import Swarm
 from nodeagent.core.quantities import HOUR_S
 from nodeagent.diagnose.service_failures import tasks_that_keep_ending
 from nodeagent.diagnose.service_failures.failed_task import settings_and_remedies

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from nodeagent.agent.features.service_failures.swarm_lookup import Swarm
+from nodeagent.agent.features.service_failures.tasks import Swarm
 from nodeagent.diagnose.service_failures.failure_types import Obstacle, join_names
 from nodeagent.machine.swarm.nodes import (
     ENGINE_LABELS,

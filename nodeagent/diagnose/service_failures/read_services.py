@@ -12,16 +12,16 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypedDict
 
-from nodeagent.agent.features.earlier_releases.legacy_failure_record import parse_legacy_record
-from nodeagent.agent.features.service_failures import read_swarm
-from nodeagent.agent.features.service_failures.consul_records import (
+from nodeagent.agent.features.service_failures import tasks
+from nodeagent.agent.features.service_failures.records import (
+    ENGINE_LOG_LINES,
     FailureRecord,
     ListedFailure,
     NodeReports,
+    TaskReport,
+    parse_legacy_record,
 )
-from nodeagent.agent.features.service_failures.crash_loops import may_complete
-from nodeagent.agent.features.service_failures.explanation_input import TaskReport
-from nodeagent.agent.features.service_failures.size_limits import ENGINE_LOG_LINES
+from nodeagent.agent.features.service_failures.tasks import may_complete
 from nodeagent.core import json_records, paths
 from nodeagent.core.errors import HostError
 from nodeagent.diagnose.baseline.choose_baseline import read_consul_key
@@ -88,7 +88,7 @@ NO_SERVICES: ServiceFacts = {"is_manager": False, "known": [], "failures": [], "
 def list_services(context: Context) -> list[SwarmService] | None:
     """Return all services; None unless this is a manager that answers."""
     with contextlib.suppress(HostError):
-        return read_swarm.list_services(partial(query_engine, context))
+        return tasks.list_services(partial(query_engine, context))
     return None
 
 
@@ -162,14 +162,14 @@ def _explain(
     context: Context, services: Sequence[SwarmService], record: FailureRecord
 ) -> list[ServiceFailure]:
     """Explain the Swarm's failures, with the reports that the agents have asked for."""
-    suspects = read_swarm.select_suspects(services, record.service_names, trusts_global_counts=True)
+    suspects = tasks.select_suspects(services, record.service_names, trusts_global_counts=True)
     if not suspects:
         return []
-    from nodeagent.agent.features.service_failures import task_requests
+    from nodeagent.agent.features.service_failures import publish
     from nodeagent.diagnose.service_failures.select_failing_services import explain_services
 
     query, now = partial(query_engine, context), context.probes.clock()["now"]
-    state = read_swarm.read_swarm_state(query, services, suspects, now)
+    state = tasks.read_swarm_state(query, services, suspects, now)
     texts: dict[str, str] = {}
     if context.spec is not None:
         keys = KvKeys(context.spec.key_prefix)
@@ -178,9 +178,7 @@ def _explain(
             {request.node for request in record.requests},
             LOG_TIMEOUT_S * context.probes.timeout_factor,
         )
-    state = task_requests.with_reports(
-        state, task_requests.accepted_reports(record.requests, texts)
-    )
+    state = publish.with_reports(state, publish.accepted_reports(record.requests, texts))
     names = {service.name for service in suspects}
     failures = explain_services(state, names)
     failing = {failure.service for failure in failures if failure.severity != "info"}

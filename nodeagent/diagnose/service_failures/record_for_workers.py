@@ -5,13 +5,14 @@ A manager's agent gets them from the verb `explain-failures`, and writes them to
 
 from __future__ import annotations
 
-from nodeagent.agent.features.service_failures.consul_records import (
+from nodeagent.agent.features.service_failures.records import (
+    MAX_FAILURES,
+    MAX_NODES,
+    ExplanationRequest,
     FailureReason,
     FailureRecord,
     ListedFailure,
 )
-from nodeagent.agent.features.service_failures.explanation_input import ExplanationRequest
-from nodeagent.agent.features.service_failures.size_limits import MAX_FAILURES, MAX_NODES
 from nodeagent.core import json_records
 from nodeagent.diagnose.service_failures.failure_types import ServiceFailure, rollback_command
 from nodeagent.diagnose.service_failures.select_failing_services import explain_services

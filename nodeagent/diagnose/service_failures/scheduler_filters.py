@@ -10,7 +10,7 @@ import shlex
 from collections import Counter
 from collections.abc import Iterator, Sequence
 
-from nodeagent.agent.features.service_failures.swarm_lookup import Swarm
+from nodeagent.agent.features.service_failures.tasks import Swarm
 from nodeagent.core.quantities import MIB
 from nodeagent.diagnose.service_failures.failure_types import (
     Obstacle,

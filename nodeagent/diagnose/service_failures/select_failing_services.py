@@ -5,9 +5,8 @@ from __future__ import annotations
 from collections.abc import Collection
 from dataclasses import replace
 
-from nodeagent.agent.features.service_failures.crash_loops import waits_for_next_period
-from nodeagent.agent.features.service_failures.explanation_input import SwarmState
-from nodeagent.agent.features.service_failures.swarm_lookup import Swarm
+from nodeagent.agent.features.service_failures.records import SwarmState
+from nodeagent.agent.features.service_failures.tasks import Swarm, waits_for_next_period
 from nodeagent.diagnose.service_failures import (
     paused_updates,
     tasks_that_keep_ending,

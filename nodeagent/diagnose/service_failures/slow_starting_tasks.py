@@ -7,7 +7,7 @@ import ipaddress
 import shlex
 from collections import Counter
 
-from nodeagent.agent.features.service_failures.swarm_lookup import Swarm
+from nodeagent.agent.features.service_failures.tasks import Swarm
 from nodeagent.core.json_text import nested_object
 from nodeagent.core.quantities import format_duration
 from nodeagent.diagnose.service_failures.failure_types import Explanation, on_node, on_server

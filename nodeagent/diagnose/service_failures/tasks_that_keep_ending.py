@@ -9,12 +9,12 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 
-from nodeagent.agent.features.service_failures.crash_loops import (
+from nodeagent.agent.features.service_failures.tasks import (
     LONG_DELAY_S,
     STABLE_S,
+    Swarm,
     unresolved_failures,
 )
-from nodeagent.agent.features.service_failures.swarm_lookup import Swarm
 from nodeagent.core.quantities import format_duration
 from nodeagent.diagnose.service_failures.failed_task.choose_explanation import explain_failed_task
 from nodeagent.diagnose.service_failures.failed_task.settings_and_remedies import (

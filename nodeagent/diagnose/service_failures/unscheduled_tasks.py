@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
-from nodeagent.agent.features.service_failures.swarm_lookup import Swarm
+from nodeagent.agent.features.service_failures.tasks import Swarm
 from nodeagent.diagnose.service_failures.failure_types import (
     MAX_NAMES,
     Explanation,

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TypedDict
 
-from nodeagent.agent.steps.classic import swarm_containers
-from nodeagent.agent.steps.consul.consul_config import SYSTEM_DOCKER_COMMAND
+from nodeagent.agent.classic import swarm
+from nodeagent.agent.steps.consul_config import SYSTEM_DOCKER_COMMAND
 from nodeagent.core import paths
 from nodeagent.diagnose.agent.step_findings import step_finding
 from nodeagent.diagnose.collect import Context, FactSource
@@ -30,7 +30,7 @@ def _classic_containers(context: Context) -> dict[str, SwarmContainer]:
     if context.mode != "classic" or not context.is_active(paths.SYSTEM_ENGINE_UNIT):
         return {}
     containers: dict[str, SwarmContainer] = {}
-    for name in (swarm_containers.JOIN_CONTAINER, swarm_containers.MANAGER_CONTAINER):
+    for name in (swarm.JOIN_CONTAINER, swarm.MANAGER_CONTAINER):
         answer = context.probes.get(f"{SYSTEM_ENGINE}/containers/{name}/json")
         if answer.status != 404:
             pid = answer.body["State"]["Pid"]
@@ -77,13 +77,13 @@ def _check_registration(facts: Facts) -> Iterator[Finding]:
         yield failure(
             cause="this Engine is not registered in Consul: no manager of the Swarm sees it",
             evidence=(f"docker/swarm/nodes: {', '.join(engines) or 'nothing'}",),
-            fix=(f"{SYSTEM_DOCKER_COMMAND} restart {swarm_containers.JOIN_CONTAINER}",),
+            fix=(f"{SYSTEM_DOCKER_COMMAND} restart {swarm.JOIN_CONTAINER}",),
         )
     if not record.get("primary"):
         yield failure(
             cause="the Swarm has no primary manager: nobody has its lock in Consul",
             evidence=("docker/swarm/leader is empty",),
-            fix=(f"{SYSTEM_DOCKER_COMMAND} restart {swarm_containers.MANAGER_CONTAINER}",),
+            fix=(f"{SYSTEM_DOCKER_COMMAND} restart {swarm.MANAGER_CONTAINER}",),
         )
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from nodeagent.agent.steps.disruption.observe_quorums_and_data import parse_local_data
+from nodeagent.agent.steps.disruption import parse_local_data
 from nodeagent.core import json_records
 from nodeagent.diagnose.agent.step_findings import all_steps
 from nodeagent.diagnose.baseline.choose_baseline import read_consul_key

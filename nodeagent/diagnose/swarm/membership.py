@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterator, Mapping
 from typing import TypedDict
 
-from nodeagent.agent.steps.classic import swarm_containers
+from nodeagent.agent.classic import swarm
 from nodeagent.core import port_numbers
 from nodeagent.core.errors import HostError
 from nodeagent.core.redaction import shorten
@@ -96,9 +96,9 @@ def _swarm_record(context: Context) -> SwarmRecord:
     record, _ = query_consul(context, f"kv/{record_key}?raw")
     swarm_id = parse_json_object(record).get("swarm_id", "")
     facts: SwarmRecord = {"swarm_id": str(swarm_id)}
-    nodes_key = swarm_containers.NODES_PREFIX.rstrip("/")
+    nodes_key = swarm.NODES_PREFIX.rstrip("/")
     node_keys, _ = query_consul(context, f"kv/{nodes_key}?keys")
-    primary, refusal = query_consul(context, f"kv/{swarm_containers.LEADER_KEY}?raw")
+    primary, refusal = query_consul(context, f"kv/{swarm.LEADER_KEY}?raw")
     is_primary_known = not refusal or refusal.startswith("404")
     if node_keys is not None and is_primary_known:
         engines = [key.rpartition("/")[2] for key in node_keys]

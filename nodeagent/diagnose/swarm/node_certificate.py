@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TypedDict
 
-from nodeagent.agent.steps.swarm.native_or_classic import SWARM_STATE
+from nodeagent.agent.steps.swarm_mode import SWARM_STATE
 from nodeagent.core import json_text, paths
 from nodeagent.core.errors import HostError
 from nodeagent.core.quantities import DAY_S

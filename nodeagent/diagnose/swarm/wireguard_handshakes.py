@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TypedDict
 
-from nodeagent.agent.features.encryption import keys_and_peers, tunnel_probe
+from nodeagent.agent.features import wireguard
 from nodeagent.core import paths, port_numbers
 from nodeagent.core.errors import HostError
 from nodeagent.diagnose.collect import Context, FactSource
@@ -31,14 +31,14 @@ def _read_handshakes(context: Context) -> Handshakes:
     peers_file = context.probes.stat(str(paths.WIREGUARD_PEERS))
     if settings is None or peers_file is None:
         return {}
-    if not context.exists(f"/sys/class/net/{keys_and_peers.INTERFACE}"):  # the step says why
+    if not context.exists(f"/sys/class/net/{wireguard.INTERFACE}"):  # the step says why
         return {}
     now = context.probes.clock()["now"]
-    printed = context.output("wg", "show", keys_and_peers.INTERFACE, "latest-handshakes")
+    printed = context.output("wg", "show", wireguard.INTERFACE, "latest-handshakes")
     peers = context.read_text(paths.WIREGUARD_PEERS)
     return {
         "is_sending": settings.phase in SENDING_PHASES,
-        "silent_peers": keys_and_peers.silent_peers(peers, printed, now),
+        "silent_peers": wireguard.silent_peers(peers, printed, now),
         "are_peers_new": now - peers_file.mtime_s < FIRST_HANDSHAKE_S,
         "dropped": _dropped_senders(context),
     }
@@ -48,10 +48,10 @@ def _dropped_senders(context: Context) -> list[str]:
     """Return none if the sets cannot be read: the step `ports` says why."""
 
     def senders(name: str) -> frozenset[str]:
-        return tunnel_probe.addresses_in(context.output(*tunnel_probe.list_command(name)))
+        return wireguard.addresses_in(context.output(*wireguard.list_set_command(name)))
 
     try:
-        return sorted(senders(tunnel_probe.ARRIVED) - senders(tunnel_probe.PASSED))
+        return sorted(senders(wireguard.ARRIVED) - senders(wireguard.PASSED))
     except HostError:
         return []
 
@@ -77,7 +77,7 @@ def _check_handshakes(facts: Facts) -> Iterator[Finding]:
             f"their containers {effect}",
             f"firewalls have to let UDP {port_numbers.WIREGUARD_PORT} through between all nodes",
         ),
-        look=(f"wg show {keys_and_peers.INTERFACE}",),
+        look=(f"wg show {wireguard.INTERFACE}",),
         explains=("swarm.overlay",),
         is_transient=handshakes["are_peers_new"],
     )
@@ -90,7 +90,7 @@ def _dropped_finding(facts: Facts, handshakes: Handshakes) -> Finding:
         cause=f"{facts[HOST_NAME]} drops the packets that come out of WireGuard's tunnel",
         evidence=(
             f"those of {senders} arrived in the last minute, and none passed its firewall",
-            tunnel_probe.ADVICE,
+            wireguard.FIREWALL_ADVICE,
         ),
         look=("nft list ruleset",),
         explains=("swarm.overlay",),

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import PurePath
 
-from nodeagent.agent.steps.node.ensure_unit import unmask_command
+from nodeagent.agent.converge.units import unmask_command
 from nodeagent.diagnose.common_facts import UNITS
 from nodeagent.diagnose.units.details_facts import (
     CONFLICTS,

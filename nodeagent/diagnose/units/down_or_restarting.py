@@ -11,7 +11,7 @@ import re
 from collections.abc import Iterator
 from dataclasses import replace
 
-from nodeagent.agent.steps.node.ensure_unit import unmask_command
+from nodeagent.agent.converge.units import unmask_command
 from nodeagent.core import error_texts, paths
 from nodeagent.diagnose import daemon_exit_log_patterns
 from nodeagent.diagnose.collect import since_boot_s

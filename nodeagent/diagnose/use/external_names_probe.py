@@ -6,7 +6,7 @@ import contextlib
 import re
 import uuid
 
-from nodeagent.agent.steps.node.parse_resolv_conf import parse_nameservers
+from nodeagent.agent.steps.dns import parse_nameservers
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.diagnose.baseline.choose_baseline import find_baseline

@@ -6,7 +6,7 @@ import re
 import shlex
 from collections.abc import Iterator
 
-from nodeagent.agent.steps.node.dns import ADDRESS
+from nodeagent.agent.steps.dns import ADDRESS
 from nodeagent.core.control_characters import sanitize
 from nodeagent.core.json_text import nested_object
 from nodeagent.core.quantities import format_time

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 LIFETIME_S = 3.0  # of one query, over all servers that are tried
 CONSUL = ("127.0.0.1", port_numbers.CONSUL_DNS_PORT)
-# Where there is no systemd-resolved, Consul answers there instead; see agent/steps/node/dns.py.
+# Where there is no systemd-resolved, Consul answers there instead; see agent/steps/dns.py.
 CONSUL_LINK_LOCAL = (DNS_ADDRESS, 53)
 
 _IP_UNICAST_IF = 50  # linux/in.h; Python has no name for it

@@ -56,7 +56,7 @@ class TunnelReport:
     peer_count: int = 0
     silent_peers: tuple[str, ...] = ()
     problem: str = ""  # why it cannot take part
-    # See tunnel_probe.py. Release 0.3.0 has none of these.
+    # See agent/features/wireguard.py. Release 0.3.0 has none of these.
     sends_probes: bool = False
     unheard_peers: tuple[str, ...] = ()  # in the phase `connecting`: their probes have not passed
     awaits_probe: bool = False  # it is new, and no probe has passed

@@ -141,7 +141,7 @@ class KvKeys:
 
     @property
     def balance(self) -> str:
-        """The servers' progress in rebalancing tasks: see agent/features/drain/rebalance.py."""
+        """The servers' progress in rebalancing tasks: see agent/features/drain/moves.py."""
         return f"{self.prefix}swarm/balance"
 
     @property
@@ -180,7 +180,7 @@ class KvKeys:
         return f"{self.node_prefix(node)}volume-grant"
 
     def move_record(self, service_id: str) -> str:
-        """The last update of this service by a server (move_record.py)."""
+        """The last update of this service by a server (agent/features/drain/service_updates.py)."""
         return f"{self.moves}{service_id}"
 
     def refused_update(self, service_id: str) -> str:
@@ -240,7 +240,7 @@ class KvKeys:
         return f"{self.node_prefix(node)}task-reports"
 
     def diagnosis_request(self, node: str) -> str:
-        """When a server has last asked this node to diagnose itself: see node_diagnosis.py."""
+        """When a server has last asked this node to diagnose itself: see agent/features/service_failures/answers.py."""
         return f"{self.prefix}worker/diagnose/{node}/asked"
 
     def diagnosis(self, node: str) -> str:

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 import pytest
 import yaml
 
-from nodeagent.agent.steps.consul.restart_when_hung import HANG_GRACE_S
+from nodeagent.agent.steps.consul import HANG_GRACE_S
 from nodeagent.core import paths
 from tests.lab.clusters import cluster
 from tests.lab.observers.units import engine_pid, restarts

@@ -18,7 +18,7 @@ from typing import Any
 
 import pytest
 
-from nodeagent.agent.steps.node import dns
+from nodeagent.agent.steps import dns
 from nodeagent.core import paths
 from tests.lab.clusters import cluster
 from tests.lab.rig import host, images, versions

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from nodeagent.agent.features.overlay_fdb.start_on_affected_engines import REPAIR_FDB
+from nodeagent.agent.features.overlay_fdb import REPAIR_FDB
 from nodeagent.core import paths
 from nodeagent.core.quantities import version_numbers
 from tests.lab.clusters import cluster, owners_machines

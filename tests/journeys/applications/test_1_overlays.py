@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from nodeagent.agent.features.overlay_fdb.start_on_affected_engines import REPAIR_FDB
+from nodeagent.agent.features.overlay_fdb import REPAIR_FDB
 from nodeagent.spec.daemon_json import DRIVER_MTU
 from tests.lab.rig.lab import Lab, Machine
 from tests.lab.scenarios import backups, overlay_fdb

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from nodeagent.agent.steps.node import dns
+from nodeagent.agent.steps import dns
 from tests.lab.clusters import cluster
 from tests.lab.observers import names
 from tests.lab.rig import pages

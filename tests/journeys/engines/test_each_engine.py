@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from nodeagent.agent.round_intervals import IDLE_INTERVAL_S
+from nodeagent.agent.loop import IDLE_INTERVAL_S
 from nodeagent.core import paths
 from nodeagent.core.errors import Exit
 from tests.lab.bench import tried_versions

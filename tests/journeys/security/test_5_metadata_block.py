@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from nodeagent.agent.round_intervals import IDLE_INTERVAL_S
+from nodeagent.agent.loop import IDLE_INTERVAL_S
 from nodeagent.core.paths import METADATA_BLOCK_UNIT
 from nodeagent.core.port_numbers import METADATA_ADDRESSES
 from tests.lab.clusters import cluster

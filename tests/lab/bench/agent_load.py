@@ -12,7 +12,7 @@ import time
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
-from nodeagent.agent import baseline_timer
+from nodeagent.agent import start
 from tests.lab.clusters import cluster
 from tests.lab.in_machine.request_counter import ASKED
 from tests.lab.rig.lab import Machine
@@ -20,7 +20,7 @@ from tests.lab.rig.lab import Machine
 COUNTER = "/srv/request_counter"
 SETTLE_S = 40  # longer than an agent's longest pause: nothing is left of its start
 #: A node's first snapshot of its configuration is the last work that follows its first boot.
-SETTLE_AFTER_BOOT_S = baseline_timer.READY_S + SETTLE_S
+SETTLE_AFTER_BOOT_S = start.READY_S + SETTLE_S
 
 
 @dataclass(frozen=True)

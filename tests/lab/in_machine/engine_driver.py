@@ -22,8 +22,7 @@ from pathlib import Path
 
 from nodeagent.agent.converge.changes import Change
 from nodeagent.agent.converge.cycle import apply_change, run_cycle
-from nodeagent.agent.steps.engine import apply_options as engine
-from nodeagent.agent.steps.engine import engine_state, start_deadline
+from nodeagent.agent.steps import engine, engine_state
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError, SpecError
 from nodeagent.machine import systemd
@@ -102,7 +101,7 @@ def main() -> int:
         print(json.dumps({"refusal": refusal}))
         return 0
     if "DEADLINE_S" in os.environ:
-        start_deadline.START_DEADLINE_S = systemd.START_TIMEOUT_S = int(os.environ["DEADLINE_S"])
+        engine_state.START_DEADLINE_S = systemd.START_TIMEOUT_S = int(os.environ["DEADLINE_S"])
     changes: list[str] = []
     changes_left = int(os.environ.get("DIE_AFTER", "-1"))  # until it dies; never if negative
 

@@ -4,19 +4,19 @@ from __future__ import annotations
 
 import time
 
-from nodeagent.agent.features.encryption import step
-from nodeagent.agent.steps.node import resolve_spec
+from nodeagent.agent.features import encryption
+from nodeagent.agent.steps import node_spec
 from nodeagent.machine.host_wrappers import cached_consul, cached_host
 from nodeagent.machine.local_host import local_host
 
 ROUNDS = 20
 
 host = local_host()
-spec = resolve_spec.load(host)
+spec = node_spec.load(host)
 total_s = 0.0
 for number in range(ROUNDS + 1):
     cached = cached_consul(cached_host(host))
     began = time.process_time()
-    assert step.diff(spec, step.observe(spec, cached)).is_done
+    assert encryption.diff(spec, encryption.observe(spec, cached)).is_done
     total_s += time.process_time() - began if number else 0  # the first one imports modules
 print(round(total_s / ROUNDS * 1000))

@@ -8,7 +8,7 @@ import sys
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from nodeagent.agent.steps.node import dns
+from nodeagent.agent.steps import dns
 from nodeagent.core import paths
 from tests.lab.clusters import cluster
 from tests.lab.rig.host import Waiting, wait_until

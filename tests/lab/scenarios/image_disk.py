@@ -8,8 +8,8 @@ import time
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from nodeagent.agent.features.disk import image_origins
-from nodeagent.agent.steps.node import check_data_mounts
+from nodeagent.agent.features import room
+from nodeagent.agent.steps import mounts
 from nodeagent.core import paths
 from tests.lab.clusters import cluster
 from tests.lab.rig.data_disks import LOOP_DEVICES
@@ -99,7 +99,7 @@ class Pair:
         return wait_until(message, ROUND_S, f"the step room to say {words!r}")
 
     def wait_judged(self, *ids: str) -> None:
-        file = cluster.inside(self.worker, str(image_origins.FILE))
+        file = cluster.inside(self.worker, str(room.ORIGINS_FILE))
 
         def are_noted() -> bool:
             return file.exists() and all(id_ in file.read_text("utf-8") for id_ in ids)
@@ -132,4 +132,4 @@ def attach_disk(machine: Machine) -> None:
     machine.write("/etc/fstab", f"/{file} {MOUNT_POINT} ext4 loop 0 0\n")
     machine.write(str(paths.DAEMON_JSON), json.dumps({"data-root": f"{MOUNT_POINT}/docker"}))
     containerd = f'root = "{MOUNT_POINT}/containerd"\ndisabled_plugins = ["cri"]\n'
-    machine.write(str(check_data_mounts.CONTAINERD_CONFIG), containerd)
+    machine.write(str(mounts.CONTAINERD_CONFIG), containerd)

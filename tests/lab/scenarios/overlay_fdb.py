@@ -13,10 +13,7 @@ import time
 from dataclasses import dataclass
 from typing import Any
 
-from nodeagent.agent.features.overlay_fdb.start_on_affected_engines import (
-    REPAIR_FDB,
-    loses_fdb_entries,
-)
+from nodeagent.agent.features.overlay_fdb import REPAIR_FDB, loses_fdb_entries
 from tests.lab.rig.host import Waiting, wait_until
 from tests.lab.rig.lab import Machine
 from tests.lab.scenarios import backups

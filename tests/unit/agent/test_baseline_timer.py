@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from nodeagent.agent.baseline_timer import WATCHED_FILES, BaselineTimer
 from nodeagent.agent.converge.cycle import Cycle
+from nodeagent.agent.start import WATCHED_FILES, BaselineTimer
 from tests.unit.fakes import World, make_spec
 
 

@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
+from nodeagent.agent import status, timeline
 from nodeagent.agent.converge import pause
 from nodeagent.agent.converge.cycle import Cycle, StepResult
-from nodeagent.agent.reporting import record_timeline, write_status_json
 from nodeagent.commands.node import timeline_chart
 from nodeagent.core import paths
 from nodeagent.machine.protocols import Files
@@ -28,7 +28,7 @@ def status_shown(files: Files) -> str:
 
 
 def timeline_shown(files: Files) -> str:
-    boots = record_timeline.read(files)
+    boots = timeline.read(files)
     if not boots:
         return ""
     return timeline_chart.text(boots, 80, Paint(is_on=False)) + timeline_chart.svg(boots)
@@ -45,8 +45,8 @@ SHOWN: dict[Path, Callable[[Files], str]] = {
 def written(machine: Machine) -> Machine:
     """A machine whose agent has written each of these files."""
     host = machine.host
-    file = write_status_json.StatusFile(host.files, host.clock, 1, "server11", ["quorum", "swarm"])
-    boot = record_timeline.Timeline(host, "key")
+    file = status.StatusFile(host.files, host.clock, 1, "server11", ["quorum", "swarm"])
+    boot = timeline.Timeline(host, "key")
     boot.begin_round()
     for result in READY.results:
         file.update_step(result)

@@ -13,23 +13,24 @@ from typing import Any
 
 import pytest
 
+from nodeagent.agent import timeline
 from nodeagent.agent.converge import pause
 from nodeagent.agent.converge.cycle import Cycle
 from nodeagent.agent.converge.plan import AnyStep, Plan, Step, block, change, done, wait
-from nodeagent.agent.diagnose_when_stuck import STUCK_S
-from nodeagent.agent.main_loop import RESUME_POLL_S, WATCHDOG_INTERVAL_S, Loop
-from nodeagent.agent.reporting import record_timeline
-from nodeagent.agent.reporting.record_timeline import Timeline
-from nodeagent.agent.reporting.write_status_json import StatusFile
-from nodeagent.agent.round_intervals import (
+from nodeagent.agent.loop import (
     BACKOFF_FACTOR,
     IDLE_INTERVAL_S,
     MAX_RETRY_S,
     MIN_RETRY_S,
+    RESUME_POLL_S,
+    STUCK_S,
+    WATCHDOG_INTERVAL_S,
+    Loop,
 )
+from nodeagent.agent.status import StatusFile
 from nodeagent.agent.step_order import STEPS
-from nodeagent.agent.wakeups.pending_wakeups import Wakeups
-from nodeagent.agent.wakeups.watchers import watch
+from nodeagent.agent.timeline import Timeline
+from nodeagent.agent.wakeups import Wakeups, watch
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError, SpecError
 from nodeagent.machine.model import Unit
@@ -141,9 +142,9 @@ def test_what_a_boot_takes_is_recorded_and_published_to_the_cluster(rig: Build) 
     key = "nodeagent/demo/nodes/server11/timeline"
     agent.loop.timeline = Timeline(machine.host, key)
     assert agent.run(3).is_ready
-    (boot,) = record_timeline.read(machine.files)
+    (boot,) = timeline.read(machine.files)
     assert [*boot.steps] == [step.name for step in STEPS]
-    (published_boot,) = record_timeline.parse(machine.world.kv[key].value)
+    (published_boot,) = timeline.parse(machine.world.kv[key].value)
     assert published_boot.ready_s == boot.ready_s is not None
 
 
@@ -308,7 +309,7 @@ def test_a_status_file_that_cannot_be_written_stops_nothing(
 ) -> None:
     agent = rig(fixed(done("fine")))
     agent.loop.status.files = FullDisk()
-    with caplog.at_level(logging.WARNING, "nodeagent.agent.reporting.write_status_json"):
+    with caplog.at_level(logging.WARNING, "nodeagent.agent.status"):
         assert agent.run(2).is_ready
     agent.loop.status.files = agent.machine.files
     agent.run(agent.cycles + 1)
@@ -383,7 +384,7 @@ def test_the_same_failure_is_one_log_line_and_one_wait(
         raise HostError("ask", "Consul", f"dial tcp 10.10.0.{next(servers)}:8300: no route to host")
 
     agent = rig(Step("first", (), observe, lambda _spec, _seen: done("never")))
-    with caplog.at_level(logging.INFO, "nodeagent.agent.main_loop"):
+    with caplog.at_level(logging.INFO, "nodeagent.agent.loop"):
         agent.run(300)
     (message,) = caplog.messages
     assert message.startswith("failing at first: could not ask Consul: dial tcp 10.10.0.11:8300")
@@ -545,7 +546,7 @@ def test_a_deadline_ends_the_run(rig: Build) -> None:
 def test_one_log_line_for_each_new_message(rig: Build, caplog: pytest.LogCaptureFixture) -> None:
     messages = iter(["one", "one", "two", "two", "two"])
     step = Step("first", (), lambda _spec, _host: next(messages), lambda _spec, state: wait(state))
-    with caplog.at_level(logging.INFO, "nodeagent.agent.main_loop"):
+    with caplog.at_level(logging.INFO, "nodeagent.agent.loop"):
         rig(step).run(5)
     assert caplog.messages == ["waiting at first for one", "waiting at first for two"]
 

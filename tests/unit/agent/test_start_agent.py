@@ -6,7 +6,7 @@ import threading
 
 import pytest
 
-from nodeagent.agent import start_agent
+from nodeagent.agent import start
 from nodeagent.agent.converge.cycle import Cycle, State, StepResult
 
 LONG_S = 30.0  # for what takes a moment
@@ -16,9 +16,9 @@ LONG_S = 30.0  # for what takes a moment
 def test_background_threads_start_once_the_node_gets_no_further(
     state: State, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(start_agent, "HEAD_START_S", 2 * LONG_S)
+    monkeypatch.setattr(start, "HEAD_START_S", 2 * LONG_S)
     begun = threading.Event()
-    until = start_agent._start_when_ready(begun.set)
+    until = start._start_when_ready(begun.set)
     assert not until(Cycle((StepResult("quorum", "waiting", "a leader"),)))
     assert not begun.wait(0.1)
     assert not until(Cycle((StepResult("quorum", state, ""),))), "the agent never ends"
@@ -28,7 +28,7 @@ def test_background_threads_start_once_the_node_gets_no_further(
 def test_background_threads_start_on_a_node_that_never_gets_ready(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(start_agent, "HEAD_START_S", 0.01)
+    monkeypatch.setattr(start, "HEAD_START_S", 0.01)
     begun = threading.Event()
-    start_agent._start_when_ready(begun.set)
+    start._start_when_ready(begun.set)
     assert begun.wait(LONG_S)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from nodeagent.agent.steps.classic import engine_tls_port as port
+from nodeagent.agent.classic import port
 from nodeagent.core import paths
 from nodeagent.machine.model import ManagerInfo
 from tests.unit.clusters.native import cluster, cycle

@@ -11,7 +11,7 @@ import json
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any
 
-from nodeagent.agent.steps.secrets import acl_tokens
+from nodeagent.agent.steps import acls
 from nodeagent.machine.host_wrappers import cached_consul
 from nodeagent.machine.model import Entries, Entry
 from nodeagent.machine.protocols import Host
@@ -92,8 +92,8 @@ def rules_of_worker(world: World, worker: str) -> list[Rules]:
     for token in world.tokens.values():
         is_for_enrolment = token.description.endswith(" enrolment")
         if is_for_enrolment or worker in (
-            acl_tokens.node_token_holder(token),
-            acl_tokens.engine_token_holder(token),
+            acls.node_token_holder(token),
+            acls.engine_token_holder(token),
         ):
             policies = [world.policies[name] for name in token.policies]
             rules.append(tuple(rule for policy in policies for rule in policy.rules))

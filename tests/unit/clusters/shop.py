@@ -8,9 +8,9 @@ from dataclasses import replace
 from typing import Any
 
 from nodeagent.agent.converge.cycle import run_cycle
-from nodeagent.agent.features.drain import coordinate_drains as drain
-from nodeagent.agent.features.drain.request_drain import DrainClient
-from nodeagent.agent.steps.members import manage_members, node_labels
+from nodeagent.agent.features.drain import drain
+from nodeagent.agent.features.drain.request import DrainClient
+from nodeagent.agent.steps import labels, members
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import with_force_update
 from nodeagent.shared.records.drain_records import MANUAL, DrainStatus
@@ -18,7 +18,7 @@ from tests.unit.branches import Apply, Killed
 from tests.unit.clusters.native import ready_cluster
 from tests.unit.fakes import Machine
 
-STEPS = [replace(step, requires=()) for step in (manage_members.STEP, node_labels.STEP, drain.STEP)]
+STEPS = [replace(step, requires=()) for step in (members.STEP, labels.STEP, drain.STEP)]
 START_FIRST = {"Parallelism": 1, "Order": "start-first", "FailureAction": "pause"}
 
 

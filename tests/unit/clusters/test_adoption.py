@@ -8,9 +8,10 @@ from pathlib import Path
 import pytest
 
 from nodeagent.agent.converge.cycle import Cycle
-from nodeagent.agent.features.drain.request_drain import DrainClient
-from nodeagent.agent.operations import adopt_node, reset
-from nodeagent.agent.steps.node import dns
+from nodeagent.agent.features.drain.request import DrainClient
+from nodeagent.agent.operations import adopt as operations_adopt
+from nodeagent.agent.operations import reset
+from nodeagent.agent.steps import dns
 from nodeagent.core import paths
 from nodeagent.core.errors import RefusedError
 from nodeagent.shared.records.swarm_records import Adoption
@@ -39,7 +40,7 @@ def by_hand() -> World:
 
 def adopt(machine: Machine) -> None:
     machine.files.write(
-        paths.ADOPTED, adopt_node.adoption_record(machine.spec, machine.host).dump(), 0o600
+        paths.ADOPTED, operations_adopt.adoption_record(machine.spec, machine.host).dump(), 0o600
     )
 
 
@@ -126,7 +127,7 @@ def switch(world: World, name: str, *, is_as_found: bool) -> list[str]:
 
     machine.clock.on_wait = let_others_work
     drainer = DrainClient(machine.spec, machine.host, name)
-    adopt_node.switch_options(drainer, run_steps, lambda _: None, is_as_found=is_as_found)
+    operations_adopt.switch_options(drainer, run_steps, lambda _: None, is_as_found=is_as_found)
     return seen
 
 
@@ -168,7 +169,7 @@ def test_a_node_that_is_reset_stays_in_the_swarm_and_is_forgotten(name: str) -> 
     nodes = first.engine.swarm_nodes()
     assert "--force" not in reset.losses(machine.host).values()
     assert reset.engine_cleanup_changes(machine.host) == []
-    adopt_node.release(machine.spec, machine.host)
+    operations_adopt.release(machine.spec, machine.host)
     machine.systemd.stop(paths.CONSUL_UNIT)
     for _ in range(3):
         cycle(first)
@@ -180,8 +181,8 @@ def test_a_machine_that_cannot_be_that_node_is_refused() -> None:
     world = by_hand()
     worker = world.machines["worker21"]
     with pytest.raises(RefusedError, match="`role: worker`"):
-        adopt_node.adoption_record(replace(worker.spec, role="server"), worker.host)
+        operations_adopt.adoption_record(replace(worker.spec, role="server"), worker.host)
     worker.engine.swarm_leave()
     with pytest.raises(RefusedError, match="no member of a Swarm"):
-        adopt_node.adoption_record(worker.spec, worker.host)
+        operations_adopt.adoption_record(worker.spec, worker.host)
     assert Adoption.read(cluster().machines["worker21"].files) is None

@@ -6,14 +6,13 @@ from dataclasses import replace
 
 import pytest
 
+from nodeagent.agent import leave as agent_leave
+from nodeagent.agent import status
 from nodeagent.agent.converge.changes import Change, Reboot, RestartUnit
+from nodeagent.agent.converge.cluster_changes import ChangeSwarmNode
 from nodeagent.agent.converge.cycle import run_cycle
 from nodeagent.agent.converge.plan import Step, change
-from nodeagent.agent.converge.swarm_changes import ChangeSwarmNode
-from nodeagent.agent.leave import leave_cluster
-from nodeagent.agent.reporting import prometheus_metrics
-from nodeagent.agent.steps.disruption.observe_quorums_and_data import own_objection
-from nodeagent.agent.steps.disruption.postpone_disruptions import guarded
+from nodeagent.agent.steps.disruption import guarded, own_objection
 from nodeagent.core import paths
 from nodeagent.shared.records.update_records import FORCED_SUFFIX
 from tests.unit.agent.features.updates import test_updates as updates
@@ -96,7 +95,7 @@ def test_a_node_with_data_leaves_only_by_force(node: str, how: str) -> None:
         machine.systemd.stop(paths.AGENT_UNIT)
 
     def leave(*, is_forced: bool) -> str:
-        step = leave_cluster.leave_step(
+        step = agent_leave.leave_step(
             without_quorum=how == "without-quorum", is_forced=is_forced, attempt=f"1{is_forced:d}"
         )
         for _ in range(8):
@@ -175,7 +174,7 @@ def test_updates_pass_over_a_node_with_data_until_they_are_forced() -> None:
     result = cycle(worker)
     assert "its updates are postponed: db has data on worker21" in result.message
     steps = {each.name: each.as_json() for each in result.results}
-    text = prometheus_metrics.render({}, {"state": "ready", "ready_s": None, "steps": steps}, {})
+    text = status.render({}, {"state": "ready", "ready_s": None, "steps": steps}, {})
     assert 'nodeagent_postponed{step="updates",reason="local-data"} 1' in text
     worker.files.write(paths.UPDATE_REQUESTED, f"1{FORCED_SUFFIX}", 0o600)
     [swarm] = [swarm for swarm in world.swarms.values() if swarm.managers]

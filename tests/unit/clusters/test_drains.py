@@ -7,10 +7,11 @@ from typing import Any
 
 import pytest
 
+from nodeagent.agent import leave
 from nodeagent.agent.converge.cycle import Cycle, run_cycle
-from nodeagent.agent.features.drain import on_shutdown_or_termination, rebalance, request_drain
-from nodeagent.agent.features.drain.on_shutdown_or_termination import SHUTDOWN_UNIT, ShutdownDrain
-from nodeagent.agent.leave import leave_cluster
+from nodeagent.agent.features.drain import moves
+from nodeagent.agent.features.drain import request as drain_request
+from nodeagent.agent.features.drain.request import SHUTDOWN_UNIT, ShutdownDrain
 from nodeagent.core import paths
 from nodeagent.machine.model import NODE_SERVICE, Op, Service, TerminationNotice, Unit, service_id
 from nodeagent.shared.records import drain_records
@@ -111,7 +112,7 @@ def test_a_worker_that_makes_all_servers_look_old_stops_no_drain() -> None:
 
 def go_down(shop: Shop, name: str, why: str) -> None:
     drainer = shop.drainer(name)
-    request = on_shutdown_or_termination.request_shutdown_drain(drainer, why)
+    request = drain_request.request_shutdown_drain(drainer, why)
     if request is not None:
         assert drainer.wait_for_drain(request, lambda _: None).state == "done"
     shop[name].lose_power()
@@ -195,16 +196,13 @@ def test_a_shutdown_that_needs_no_drain_requests_none(state: str) -> None:
     if state == "paused":
         shop.create("web", "worker21", UpdateConfig=START_FIRST)
         shop["worker21"].files.write(paths.PAUSED, "", None)
-    assert (
-        on_shutdown_or_termination.request_shutdown_drain(shop.drainer("worker21"), "shutdown")
-        is None
-    )
+    assert drain_request.request_shutdown_drain(shop.drainer("worker21"), "shutdown") is None
     assert KEYS.drain_request("worker21") not in shop.world.kv
 
 
 def test_without_a_server_that_answers_nobody_waits_for_long() -> None:
     shop = Shop()
-    drainer = request_drain.DrainClient(shop["worker21"].spec, shop["worker21"].host, "worker21")
+    drainer = drain_request.DrainClient(shop["worker21"].spec, shop["worker21"].host, "worker21")
     began = shop["worker21"].clock.t
     answer = drainer.wait_for_drain(
         drainer.request_drain("shutdown", 60, is_forced=True), lambda _: None
@@ -229,7 +227,7 @@ def test_a_disposable_machine_is_removed_from_the_cluster(
     shop.configure(machine=machine)
     shop.round()
     if why:
-        on_shutdown_or_termination.request_shutdown_drain(shop.drainer("worker21"), why)
+        drain_request.request_shutdown_drain(shop.drainer("worker21"), why)
     shop["worker21"].lose_power()
     listed_s = 0
     while "worker21" in shop.nodes and listed_s < 300:
@@ -304,7 +302,7 @@ def test_a_node_leaves_when_its_tasks_run_elsewhere(is_failing: bool) -> None:
     shop.create("web", "worker21", UpdateConfig=START_FIRST)
     if is_failing:
         shop.orchestrator.failing.add("web")
-    step = leave_cluster.leave_step(without_quorum=False)
+    step = leave.leave_step(without_quorum=False)
     for _ in range(20):
         cycle = run_cycle(worker.spec, worker.host, [step], lambda _: None)
         if cycle.is_ready or cycle.is_blocked:
@@ -357,7 +355,7 @@ def test_a_service_that_cannot_be_spread_is_tried_once_at_most(
     shop.configure(balance=True)
     only_there = shop.only_on("worker21", is_constraint=is_constraint)
     shop.create("web", *["worker21"] * 3, TaskTemplate=only_there, UpdateConfig=START_FIRST)
-    shop.rounds(18, seconds=rebalance.NODE_CHANGE_DELAY_S)
+    shop.rounds(18, seconds=moves.NODE_CHANGE_DELAY_S)
     assert shop.orchestrator.updates["web"] == updates
     assert shop.orchestrator.fewest["web"] == 3
 
@@ -368,7 +366,7 @@ def test_a_service_whose_new_task_does_not_run_is_not_spread(fault: str) -> None
     shop.configure(balance=True)
     shop.create("web", *["worker21"] * 3, UpdateConfig=START_FIRST)
     getattr(shop.orchestrator, fault).add("web")
-    shop.rounds(18, seconds=rebalance.NODE_CHANGE_DELAY_S)
+    shop.rounds(18, seconds=moves.NODE_CHANGE_DELAY_S)
     assert [task.id for task in shop.orchestrator.wanted("web")] == [0, 1, 2]
     assert shop.orchestrator.updates["web"] == 2
 
@@ -378,6 +376,6 @@ def test_nothing_is_spread_during_a_deployment() -> None:
     shop.configure(balance=True)
     shop.orchestrator.hanging.add("db")
     shop.update("db", {**shop.spec("db"), "TaskTemplate": template("db:3")})
-    shop.rounds(6, seconds=rebalance.NODE_CHANGE_DELAY_S)
+    shop.rounds(6, seconds=moves.NODE_CHANGE_DELAY_S)
     assert shop.messages["drain"] == "tasks are spread after the deployment of db"
     assert set(shop.orchestrator.starts) == {"db"}

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from nodeagent.agent.converge import cycle as converge_cycle
-from nodeagent.agent.converge.consul_changes import DeleteKeys
+from nodeagent.agent.converge.cluster_changes import DeleteKeys
 from nodeagent.core import paths
 from nodeagent.machine.consul import responses as consul_responses
 from nodeagent.machine.consul.client import CHECK_META_KEY, services_by_node

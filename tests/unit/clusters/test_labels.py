@@ -6,9 +6,9 @@ import re
 
 import pytest
 
+from nodeagent.agent.converge.cluster_changes import SetSwarmNode
 from nodeagent.agent.converge.cycle import run_cycle
-from nodeagent.agent.converge.service_and_node_updates import SetSwarmNode
-from nodeagent.agent.steps.members.node_labels import MANAGED_LABELS_LABEL
+from nodeagent.agent.steps.labels import MANAGED_LABELS_LABEL
 from nodeagent.core.errors import SpecError
 from nodeagent.machine.model import Op
 from nodeagent.shared.records.kv_keys import KvKeys

@@ -18,12 +18,11 @@ import pytest
 
 from nodeagent import cli
 from nodeagent.agent.converge.cycle import Cycle, StepResult
-from nodeagent.agent.features.backups import take_backup
-from nodeagent.agent.features.service_failures.answer_requests import TaskReporter
+from nodeagent.agent.features.backups import job
+from nodeagent.agent.features.service_failures.answers import TaskReporter
 from nodeagent.agent.features.service_failures.publish import FailurePublisher
-from nodeagent.agent.features.services.publish_ingress_list import IngressPublisher
-from nodeagent.agent.features.services.register_containers import Registrar
-from nodeagent.agent.reporting.health_reports import HealthReports, catalogue_status_line
+from nodeagent.agent.features.services.registration import IngressPublisher, Registrar
+from nodeagent.agent.status import HealthReports, catalogue_status_line
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.core.redaction import redact
@@ -346,7 +345,7 @@ def test_no_worker_can_read_a_password_in_a_servers_spec(monkeypatch: pytest.Mon
     assert "https://[redacted]@host.example" in blocked.message
     HealthReports(server.host).update_consul(blocked)
     assert "host.example" not in update.call_args.args[2]
-    monkeypatch.setattr(take_backup, "take", Mock(side_effect=HostError("take", "it", MARK)))
+    monkeypatch.setattr(job, "take_backup", Mock(side_effect=HostError("take", "it", MARK)))
     job_of(server, before=command).run_due_tasks()
     assert "backups/index" in readable_by(world.machines[OTHER_WORKER])
     assert MARK not in readable_by(world.machines[OTHER_WORKER])

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from nodeagent.agent.steps.classic import swarm_containers
-from nodeagent.agent.steps.node import check_data_mounts
+from nodeagent.agent.classic import swarm
+from nodeagent.agent.steps import mounts
 from nodeagent.core import paths
 from nodeagent.machine.model import LogSettings, Mount, Unit
 from tests.unit.clusters.classic import (
@@ -124,7 +124,7 @@ def test_a_classic_node_without_its_disk_takes_no_containers(
     for _ in range(3):
         message = cycle(machine).message
     assert "the disk with this node's data is not mounted" in message
-    assert not machine.system_engine.has_running(swarm_containers.JOIN_CONTAINER)
+    assert not machine.system_engine.has_running(swarm.JOIN_CONTAINER)
 
     disk.is_mounted_again()
     converge_classic(world)
@@ -272,14 +272,12 @@ def test_containerd_starts_again_with_its_engine_alone() -> None:
     worker = world.machines["worker21"]
     worker.systemd.units[paths.CONTAINERD_UNIT] = Unit("loaded", "active", "run-0", "enabled")
     worker.engine.logs = {"db": LogSettings("json-file", {}, 0.0)}
-    late = Mount(
-        check_data_mounts.CONTAINERD_ROOT, "UUID=1234", FSTAB, mounted_at_s=worker.clock.t + 1
-    )
+    late = Mount(mounts.CONTAINERD_ROOT, "UUID=1234", FSTAB, mounted_at_s=worker.clock.t + 1)
     worker.systemd.disks = (late,)
-    assert check_data_mounts.observe(worker.host).late_mounts == {}
+    assert mounts.observe(worker.host).late_mounts == {}
 
     worker.systemd.disks = (replace(late, mount_point=Path("/var/lib")),)
-    state = check_data_mounts.observe(worker.host)
+    state = mounts.observe(worker.host)
     first_unit, *_, last_unit = state.late_mounts
     assert (first_unit, last_unit) == (paths.CONTAINERD_UNIT, paths.ENGINE_UNIT)
     assert state.containers == ["db"]

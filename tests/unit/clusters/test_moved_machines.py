@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from nodeagent.agent.boot import set_cloned_state_aside
+from nodeagent.agent import boot
 from nodeagent.core import paths
 from tests.unit.branches import Apply, killed_at_each_change
 from tests.unit.clusters.classic import converge_classic, ready_classic_cluster
@@ -177,9 +177,7 @@ def test_before_daemons_killed_after_every_move_goes_on() -> None:
     for after in range(20):
         world = ready_cluster()
         clone = world.clone(world.machines["worker21"], "worker22", "10.10.0.22")
-        moves = set_cloned_state_aside.diff(
-            clone.spec, set_cloned_state_aside.observe(clone.spec, clone.host)
-        )
+        moves = boot.diff(clone.spec, boot.observe(clone.spec, clone.host))
         for change in moves.changes[:after]:
             change.apply(clone.host)
         clone.boot()

@@ -10,9 +10,9 @@ import pytest
 
 from nodeagent.agent.converge.changes import Change
 from nodeagent.agent.converge.cycle import apply_change
-from nodeagent.agent.features.disk import image_ref_hashes, images_in_use
-from nodeagent.agent.features.drain import service_with_tasks
-from nodeagent.agent.features.earlier_releases.legacy_move_label import MOVE_LABEL
+from nodeagent.agent.features import room
+from nodeagent.agent.features.drain import service_updates
+from nodeagent.agent.features.drain.service_updates import MOVE_LABEL
 from nodeagent.machine.protocols import Host
 from nodeagent.shared.records import drain_records
 from nodeagent.shared.records.kv_keys import KvKeys
@@ -288,12 +288,12 @@ def test_a_rollback_after_any_number_of_moves_brings_the_version_before() -> Non
         for _ in range(2):
             move(shop)
         services = shop.orchestrator.services.values()
-        recorded = service_with_tasks.collect(
+        recorded = service_updates.collect(
             services, (), KEYS, shop["server11"].host.consul.get(KEYS.moves)
         )
-        assert image_ref_hashes.hash_reference("web:2") in images_in_use.hash_service_images(
-            recorded
-        ), "its image is kept"
+        assert room.hash_reference("web:2") in room.hash_service_images(recorded), (
+            "its image is kept"
+        )
         assert roll_back(shop) == second
         assert roll_back(shop) == third, "as Docker's own, a second one undoes the first"
         assert not [key for key in shop.world.kv if key.startswith(KEYS.moves)]

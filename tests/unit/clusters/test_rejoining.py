@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from nodeagent.agent.steps.members import manage_members, restore_labels_on_rejoin
+from nodeagent.agent.steps import labels, members
 from nodeagent.core import paths
 from tests.unit.branches import Apply, killed_at_each_change
 from tests.unit.clusters.native import (
@@ -50,7 +50,7 @@ def converge_and_restore_labels(world: World) -> None:
 def earlier_release() -> Iterator[None]:
     """Run the step `members` as earlier releases had it, which restored no labels."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(manage_members, "_restore_labels_and_report_removals", lambda *_: iter(()))
+        patch.setattr(members, "_restore_labels_and_report_removals", lambda *_: iter(()))
         yield
 
 
@@ -194,5 +194,5 @@ def test_a_worker_cannot_write_what_labels_it_gets() -> None:
     world, _ = ready_world_and_swarm()
     worker = world.machines["worker21"]
     rules = worker.consul.rules_of(worker.consul.token_in_file("token"))
-    key = restore_labels_on_rejoin.labels_key(worker.spec, worker.name)
+    key = labels.labels_key(worker.spec, worker.name)
     assert not is_allowed(rules, f"key:{key}", "write")

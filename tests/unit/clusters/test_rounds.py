@@ -13,11 +13,10 @@ import pytest
 
 from nodeagent.agent.converge.changes import Change
 from nodeagent.agent.converge.cycle import Cycle, run_cycle
-from nodeagent.agent.main_loop import Loop
-from nodeagent.agent.reporting.write_status_json import StatusFile
-from nodeagent.agent.round_intervals import MAX_RETRY_S
+from nodeagent.agent.loop import MAX_RETRY_S, Loop
+from nodeagent.agent.status import StatusFile
 from nodeagent.agent.step_order import STEPS
-from nodeagent.agent.wakeups.key_changes import STEPS_FOR_TOKEN_REQUEST
+from nodeagent.agent.wakeups import STEPS_FOR_TOKEN_REQUEST
 from nodeagent.machine.protocols import Host
 from nodeagent.spec import spec as spec_module
 from tests.unit.branches import Killed, killer

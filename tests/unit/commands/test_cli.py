@@ -15,10 +15,9 @@ from typing import Any
 import pytest
 
 from nodeagent import __version__, cli
-from nodeagent.agent import diagnose_when_stuck
+from nodeagent.agent import install, loop
 from nodeagent.agent.converge.cycle import Cycle, StepResult
-from nodeagent.agent.install import install
-from nodeagent.agent.reporting.write_status_json import StatusFile
+from nodeagent.agent.status import StatusFile
 from nodeagent.agent.step_order import STEPS
 from nodeagent.cli import main
 from nodeagent.commands import main_parser_and_help, verbs
@@ -731,7 +730,7 @@ def test_the_agent_gets_the_cause_from_a_diagnosis(
         return answer
 
     monkeypatch.setattr("nodeagent.machine.process.subprocesses.run", run)
-    assert diagnose_when_stuck.find_cause() == cause
+    assert loop.find_cause_when_stuck() == cause
 
 
 @pytest.mark.parametrize(

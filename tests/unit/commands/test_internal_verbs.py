@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from nodeagent import cli
-from nodeagent.agent.install import program_and_launcher
+from nodeagent.agent import install
 from nodeagent.commands import internal_verbs
 from nodeagent.diagnose.baseline import record_baseline
 
@@ -19,10 +19,10 @@ def test_what_is_not_compiled_for_this_python_is_compiled(
     is_release: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "module.py").write_text("")
-    program = program_and_launcher.ProgramLocation(
+    program = install.ProgramLocation(
         sys.executable, tmp_path, tmp_path, is_self_contained=is_release
     )
-    monkeypatch.setattr(program_and_launcher, "running_program", lambda: program)
+    monkeypatch.setattr(install, "running_program", lambda: program)
     monkeypatch.setattr(internal_verbs, "require_root", lambda _verb: None)
     monkeypatch.setattr(record_baseline, "record_under_lock", lambda **_: None)
     internal_verbs.run_record_baseline(argparse.Namespace())

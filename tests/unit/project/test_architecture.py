@@ -23,7 +23,7 @@ from nodeagent.agent.converge.changes import Change, PullImage
 from nodeagent.agent.converge.cycle import preview, run_cycle
 from nodeagent.agent.converge.plan import Step, change
 from nodeagent.agent.step_order import STEPS
-from nodeagent.agent.steps.swarm import record_swarm_kind as swarm
+from nodeagent.agent.steps import swarm
 from nodeagent.core.errors import Secret
 from nodeagent.machine.model import Container
 from nodeagent.machine.swarm.nodes import NodeDescription

@@ -13,7 +13,7 @@ from collections.abc import Mapping
 import pytest
 
 from nodeagent.agent.step_order import STEPS
-from nodeagent.agent.steps.disruption import postpone_disruptions
+from nodeagent.agent.steps import disruption
 from tests.unit.project.test_architecture import SOURCES, nodes_of
 
 #: The adapters' methods that can end a daemon, a task or a vote.
@@ -27,11 +27,7 @@ COMMAND = re.compile(
     r"systemctl\W+(restart|stop|reboot|disable --now)|--availability|swarm\W+leave"
     r"|nodeagent (drain|leave)\b"
 )
-JUDGED_CHANGES = set(
-    re.findall(
-        r"(?:case|\|) ([A-Z]\w+)\(", SOURCES["agent/steps/disruption/postpone_disruptions.py"]
-    )
-)
+JUDGED_CHANGES = set(re.findall(r"(?:case|\|) ([A-Z]\w+)\(", SOURCES["agent/steps/disruption.py"]))
 GUARDED_FOLDERS = ("agent/steps/", "agent/features/")
 OPERATIONS = ("agent/install/", "agent/leave/", "agent/operations/", "laptop/")
 
@@ -39,22 +35,22 @@ _LEAVE = "`departure.objection` is asked before each plan"
 _LOST = "the quorum is lost already"
 _NO_DAEMON = "the unit is none of Docker's or Consul's"
 ALLOWED = {
-    "agent/converge/swarm_changes.py DemoteThisNode": _LEAVE,
-    "agent/converge/consul_changes.py LeaveConsul": _LEAVE,
-    "agent/converge/swarm_changes.py LeaveSwarm": "the node cannot work in that Swarm",
-    "agent/converge/swarm_changes.py RemoveSwarmNode": "the node is down, or has left",
-    "agent/features/drain/on_shutdown_or_termination.py ShutdownDrain": _NO_DAEMON,
-    "agent/features/overlay_fdb/start_on_affected_engines.py FdbRepairTimer": _NO_DAEMON,
-    "agent/features/ports/step.py _RemoveTables": _NO_DAEMON,
+    "agent/converge/cluster_changes.py DemoteThisNode": _LEAVE,
+    "agent/converge/cluster_changes.py LeaveConsul": _LEAVE,
+    "agent/converge/cluster_changes.py LeaveSwarm": "the node cannot work in that Swarm",
+    "agent/converge/cluster_changes.py RemoveSwarmNode": "the node is down, or has left",
+    "agent/features/drain/request.py ShutdownDrain": _NO_DAEMON,
+    "agent/features/overlay_fdb.py FdbRepairTimer": _NO_DAEMON,
+    "agent/features/ports.py _RemoveTables": _NO_DAEMON,
     "agent/features/updates/job.py UpdateJob": "a server has asked for its update slot",
-    "agent/features/volumes/consistent_copy.py Copier": _NO_DAEMON,
-    "agent/operations/adopt_node.py": _NO_DAEMON,
-    "agent/leave/departure.py": _LEAVE,
-    "agent/leave/leave_cluster.py": _LEAVE,
-    "agent/install/install.py": _NO_DAEMON,
-    "agent/operations/seal_image.py": "the machine is in no cluster",
-    "agent/operations/recover/lost_quorum.py": _LOST,
-    "agent/operations/recover/recovery_changes.py": _LOST,
+    "agent/features/volumes/job.py Copier": _NO_DAEMON,
+    "agent/operations/adopt.py": _NO_DAEMON,
+    "agent/leave.py": _LEAVE,
+    "agent/leave.py": _LEAVE,
+    "agent/install.py": _NO_DAEMON,
+    "agent/operations/images.py": "the machine is in no cluster",
+    "agent/operations/recover.py": _LOST,
+    "agent/operations/recover.py": _LOST,
     "laptop/push/node_scripts.py": "`push` has asked, and the node's own verbs ask again",
     "laptop/ssh/leave_and_reset.py": "`leave` asks on the node, or the whole cluster is removed",
     "agent/operations/reset.py": "the node has left, or the owner has added --force",
@@ -119,7 +115,5 @@ def test_a_new_way_is_seen(file: str, text: str) -> None:
 
 
 def test_every_step_but_identity_has_the_guard() -> None:
-    unguarded = [
-        step.name for step in STEPS if step.guard is not postpone_disruptions.guarded(step).guard
-    ]
+    unguarded = [step.name for step in STEPS if step.guard is not disruption.guarded(step).guard]
     assert unguarded == ["identity"]

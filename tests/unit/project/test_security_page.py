@@ -9,9 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from nodeagent.agent.steps.members import restore_labels_on_rejoin
-from nodeagent.agent.steps.secrets import acl_policies
-from nodeagent.agent.steps.swarm import native_or_classic
+from nodeagent.agent.steps import acls, labels, swarm_mode
 from nodeagent.laptop.directory.cluster_directory import FILES_WITH_KEYS
 from nodeagent.machine.model import RESERVED_SERVICE_NAMES
 from nodeagent.shared.records import kv_keys, swarm_records
@@ -34,23 +32,19 @@ def every_key() -> Iterator[str]:
         yield getattr(keys, name) if isinstance(member, property) else getattr(keys, name)(NODE)
     yield from vars(swarm_records.SwarmKeys.from_spec(SPEC)).values()
     yield from (
-        restore_labels_on_rejoin.labels_key(SPEC, NODE),
-        restore_labels_on_rejoin.removal_status_key(SPEC, NODE),
-        native_or_classic.cluster_mode_key(SPEC),
+        labels.labels_key(SPEC, NODE),
+        labels.removal_status_key(SPEC, NODE),
+        swarm_mode.cluster_mode_key(SPEC),
     )
 
 
 def writers(resource: str) -> str:
     """Who can write there other than the servers, by the rules of their tokens."""
     rules = {
-        "that node": acl_policies.node_policy(SPEC, NODE).rules
-        + acl_policies.containers_policy(SPEC).rules,
-        "another": acl_policies.node_policy(SPEC, OTHER).rules
-        + acl_policies.containers_policy(SPEC).rules,
-        "whoever has workers' user-data": acl_policies.cluster_policies(SPEC)[1].rules,
-        "all Engines of a classic Swarm": acl_policies.engine_policy(
-            SPEC, NODE, is_server=False
-        ).rules,
+        "that node": acls.node_policy(SPEC, NODE).rules + acls.containers_policy(SPEC).rules,
+        "another": acls.node_policy(SPEC, OTHER).rules + acls.containers_policy(SPEC).rules,
+        "whoever has workers' user-data": acls.wanted_cluster_policies(SPEC)[1].rules,
+        "all Engines of a classic Swarm": acls.engine_policy(SPEC, NODE, is_server=False).rules,
     }
     allowed = [who for who, granted in rules.items() if is_allowed(granted, resource, "write")]
     if "another" in allowed:

@@ -12,9 +12,9 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from nodeagent.agent.operations.recover.recovery_changes import PEERS_JSON
-from nodeagent.agent.steps.classic import swarm_containers
-from nodeagent.agent.steps.secrets.acl_policies import MANAGEMENT_POLICY
+from nodeagent.agent.classic import swarm
+from nodeagent.agent.operations.recover import PEERS_JSON
+from nodeagent.agent.steps.acls import MANAGEMENT_POLICY
 from nodeagent.core import paths, port_numbers
 from nodeagent.core.errors import AccessDenied, HostError, Secret
 from nodeagent.machine.consul.protocol import KeysCallback
@@ -461,7 +461,7 @@ class FakeConsul:
         if not service.tcp:
             return self.ttl_checks.get(service.id, "passing") == "passing"
         if service.port == port_numbers.CLASSIC_MANAGER_PORT:
-            return self.machine.system_engine.has_running(swarm_containers.MANAGER_CONTAINER)
+            return self.machine.system_engine.has_running(swarm.MANAGER_CONTAINER)
         return self.machine.engine_is_up
 
     def services(self) -> Mapping[str, Service]:

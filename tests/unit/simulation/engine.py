@@ -9,7 +9,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from nodeagent.agent.steps.swarm import native_or_classic
+from nodeagent.agent.steps import swarm_mode
 from nodeagent.core import paths, port_numbers
 from nodeagent.core.errors import HostError, Secret
 from nodeagent.machine.docker import dockerd
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from tests.unit.simulation.machine import Machine
 
 #: The file in which an Engine keeps that it is in a Swarm. Only managers have the raft beside it.
-SWARM_STATE = Path("/var/lib/docker") / native_or_classic.SWARM_STATE
+SWARM_STATE = Path("/var/lib/docker") / swarm_mode.SWARM_STATE
 _RAFT = SWARM_STATE.parent / "raft"
 
 _NO_LEADER = "rpc error: code = Unknown desc = The swarm does not have a leader."

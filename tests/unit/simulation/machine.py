@@ -7,9 +7,8 @@ import json
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from nodeagent.agent.steps.consul import unit_or_container
-from nodeagent.agent.steps.node import dns
-from nodeagent.agent.steps.node.enable_memory_cgroup import CGROUP, SWAP_V2
+from nodeagent.agent.steps import consul_binary, dns
+from nodeagent.agent.steps.kernel import CGROUP, SWAP_V2
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError, NoAnswer
 from nodeagent.machine.protocols import Host
@@ -102,7 +101,7 @@ class Machine:
     @property
     def spec(self) -> NodeSpec:
         """The spec as the agent would have it now, with what runs Consul."""
-        return NodeSpec(unit_or_container.resolve_runtime(self.given_spec, self.host))
+        return NodeSpec(consul_binary.resolve_runtime(self.given_spec, self.host))
 
     @spec.setter
     def spec(self, spec: NodeSpec) -> None:

@@ -8,8 +8,8 @@ import threading
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
-from nodeagent.agent.steps.node import dns
-from nodeagent.agent.steps.secrets.acl_tokens import ANONYMOUS_ACCESSOR
+from nodeagent.agent.steps import dns
+from nodeagent.agent.steps.acls import ANONYMOUS_ACCESSOR
 from nodeagent.core import paths, port_numbers
 from nodeagent.core.errors import HostError, Secret
 from nodeagent.machine.model import Droplet, Interface, Listener, Rule

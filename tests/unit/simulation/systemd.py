@@ -13,9 +13,10 @@ from pathlib import Path
 from subprocess import TimeoutExpired
 from typing import TYPE_CHECKING
 
-from nodeagent.agent.boot import set_cloned_state_aside, wait_for_cluster_store
+from nodeagent.agent import boot
+from nodeagent.agent.classic import cluster_store
 from nodeagent.agent.features.updates.job import UpdateJob
-from nodeagent.agent.steps.node import dns, metadata_block
+from nodeagent.agent.steps import dns, guard
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.machine.model import Mount, Rule, Unit
@@ -96,7 +97,7 @@ class FakeSystemd:
             return
         self._require_disks(name)
         if name == paths.IDENTITY_UNIT:  # a program that ends at once: it is inactive again
-            set_cloned_state_aside.prepare(self.machine.spec, self.machine.host)
+            boot.prepare(self.machine.spec, self.machine.host)
             return
         invocation = f"run-{next(self.machine.world.ids)}"
         self.machine.clock.t += 0.01
@@ -106,7 +107,7 @@ class FakeSystemd:
         if name == paths.ENGINE_UNIT:
             if paths.ENGINE_DROP_IN in self.loaded_units:
                 with contextlib.suppress(HostError):
-                    wait_for_cluster_store.prepare(self.machine.host)
+                    cluster_store.prepare(self.machine.host)
             is_failing = is_failing or not self._engine_can_start()
         if is_failing:
             self.units[name] = replace(unit, active="failed", result="exit-code")
@@ -166,7 +167,7 @@ class FakeSystemd:
             self.machine.engine.read_options(is_start=True)
             self.machine.engine.read_membership()
         elif name == paths.METADATA_BLOCK_UNIT:
-            self.machine.network.guard_rules = metadata_block.ROUTING_RULES
+            self.machine.network.guard_rules = guard.ROUTING_RULES
         elif name == paths.UPDATE_UNIT:
             UpdateJob(self.machine.spec, self.machine.host, self.machine.updater).run()
         elif name == paths.DNS_UNIT:

@@ -9,8 +9,11 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import ParamSpec
 
-from nodeagent.agent.steps.secrets.acl_policies import MANAGEMENT_POLICY
-from nodeagent.agent.steps.secrets.acl_tokens import ANONYMOUS_ACCESSOR, MASTER_TOKEN_DESCRIPTIONS
+from nodeagent.agent.steps.acls import (
+    ANONYMOUS_ACCESSOR,
+    MANAGEMENT_POLICY,
+    MASTER_TOKEN_DESCRIPTIONS,
+)
 from nodeagent.core import paths
 from nodeagent.core.errors import Secret
 from nodeagent.machine.model import Entry, Policy, Token

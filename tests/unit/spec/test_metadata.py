@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from nodeagent.agent.steps.node import identity, resolve_spec
+from nodeagent.agent.steps import identity, node_spec
 from nodeagent.cli import main
 from nodeagent.core import paths
 from nodeagent.core.errors import Exit, HostError, SpecError
@@ -92,16 +92,16 @@ def test_cached_metadata_that_cannot_be_read_is_asked_for_again(text: str) -> No
     host = World().machine(spec, "10.10.0.11")
     host.files.write(paths.METADATA, text, 0o644)
     with pytest.raises(HostError):
-        resolve_spec.with_address(spec, host.host)
+        node_spec.with_address(spec, host.host)
     host.metadata.answer = DROPLET
-    assert resolve_spec.with_address(spec, host.host).address == "10.10.0.11"
+    assert node_spec.with_address(spec, host.host).address == "10.10.0.11"
 
 
 def test_a_region_is_filled_in_without_a_private_network() -> None:
     spec = make_spec(datacenter="metadata:region")
     machine = World().machine(spec, "10.10.0.11")
     machine.metadata.answer = Droplet("nyc3", "")
-    assert resolve_spec.with_address(spec, machine.host).datacenter == "nyc3"
+    assert node_spec.with_address(spec, machine.host).datacenter == "nyc3"
 
 
 def test_a_workers_certificate_names_a_host_all_the_same() -> None:

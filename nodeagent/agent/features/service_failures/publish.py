@@ -1,6 +1,6 @@
 """On a manager, keeps the record of failing services in Consul up to date.
 
-The agent only notices failures (notice_failures.py). Their reason codes rest on text from workers,
+The agent only notices failures (@@notice_failures.py). Their reason codes rest on text from workers,
 so it gets them from a process without privileges: the verb `explain-failures`.
 
 Every write makes all agents read the record. So only news is written at once: a service begins or
@@ -11,36 +11,41 @@ from the record itself, so none repeats or reverts another's write.
 
 from __future__ import annotations
 
+import hashlib
+import json
 import logging
 import math
-from collections.abc import Hashable, Mapping, Sequence
+import re
+from collections.abc import Collection, Hashable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
-from nodeagent.agent.features.earlier_releases.legacy_failure_record import parse_legacy_record
-from nodeagent.agent.features.service_failures import read_swarm, task_requests
-from nodeagent.agent.features.service_failures.consul_records import FailureRecord, ListedFailure
-from nodeagent.agent.features.service_failures.explanation_input import (
+from nodeagent.agent.features.service_failures import tasks
+from nodeagent.agent.features.service_failures.records import (
+    MAX_EXAMINED,
+    MAX_REQUESTS,
+    MAX_REQUESTS_PER_SERVICE,
     ExplanationRequest,
+    FailureRecord,
+    ListedFailure,
+    NodeReports,
+    ReportRequest,
+    SwarmState,
     TaskReport,
+    parse_legacy_record,
 )
-from nodeagent.agent.features.service_failures.explanation_intervals import (
-    MAX_INTERVAL_AFTER_EVENT_S,
-    MAX_INTERVAL_IF_RUNNING_S,
-    MAX_INTERVAL_S,
-    MIN_INTERVAL_S,
-    MIN_REWRITE_S,
-    REFRESH_S,
-    backoff_s,
+from nodeagent.agent.features.service_failures.tasks import (
+    Swarm,
+    unresolved_failures,
+    waits_for_next_period,
 )
-from nodeagent.agent.features.service_failures.notice_failures import list_symptoms, looks_healthy
-from nodeagent.agent.features.service_failures.swarm_lookup import Swarm
 from nodeagent.core import json_records, paths
 from nodeagent.core.errors import HostError
-from nodeagent.machine.model import ABSENT, Op
+from nodeagent.machine.model import ABSENT, Op, short_hostname
 from nodeagent.machine.process import subprocesses
 from nodeagent.machine.protocols import Host
-from nodeagent.machine.swarm.services import SwarmService
-from nodeagent.shared.records.kv_keys import KvKeys
+from nodeagent.machine.swarm.nodes import meets_constraints
+from nodeagent.machine.swarm.services import SwarmService, SwarmTask
+from nodeagent.shared.records.kv_keys import KvKeys, is_name
 
 log = logging.getLogger(__name__)
 
@@ -81,8 +86,8 @@ class FailurePublisher:
         entry = entries.get(keys.service_failures, ABSENT)
         before = FailureRecord.parse(entry.value)
         self._note_record(before, entry.index)
-        services = read_swarm.list_services(self.host.engine.query)
-        suspects = read_swarm.select_suspects(services, before.service_names)
+        services = tasks.list_services(self.host.engine.query)
+        suspects = tasks.select_suspects(services, before.service_names)
         reports = self._read_reports(keys, before)
         inputs = ([_progress(service) for service in suspects], set(reports))
         now = self.host.clock.monotonic()
@@ -123,14 +128,14 @@ class FailurePublisher:
     def _is_at_rest(self, suspects: Sequence[SwarmService], record: FailureRecord) -> bool:
         """Whether the suspects have long been healthy. A global service is always a suspect."""
         is_quiet = self._read_at - self._news_at > MAX_INTERVAL_S
-        return is_quiet and not record.failures and all(map(read_swarm.is_settled, suspects))
+        return is_quiet and not record.failures and all(map(tasks.is_settled, suspects))
 
     def _read_due_at(self, suspects: Sequence[SwarmService]) -> float:
         """Return when the tasks are to be read again."""
         limit_s = MAX_INTERVAL_AFTER_EVENT_S if self._has_unread_event else MAX_INTERVAL_S
-        if not all(map(read_swarm.is_suspect, suspects)):
+        if not all(map(tasks.is_suspect, suspects)):
             limit_s = MAX_INTERVAL_IF_RUNNING_S
-        interval_s = min(backoff_s(self._read_at - self._news_at), limit_s)
+        interval_s = min(_backoff_s(self._read_at - self._news_at), limit_s)
         return min(self._read_at + interval_s, self._explain_due_at)
 
     def _needs_write(self, before: FailureRecord, record: FailureRecord) -> bool:
@@ -152,7 +157,7 @@ class FailurePublisher:
         key_by_node = {request.node: keys.task_reports(request.node) for request in record.requests}
         entries = self.host.consul.get(*key_by_node.values())
         texts = {node: entries.get(key, ABSENT).value for node, key in key_by_node.items()}
-        return task_requests.accepted_reports(record.requests, texts)
+        return accepted_reports(record.requests, texts)
 
     def _make_record(
         self,
@@ -165,7 +170,7 @@ class FailurePublisher:
         unhealthy: list[SwarmService] = []
         if suspects:
             query, now = self.host.engine.query, self.host.clock.now()
-            swarm = Swarm(read_swarm.read_swarm_state(query, services, suspects, now))
+            swarm = Swarm(tasks.read_swarm_state(query, services, suspects, now))
             unhealthy = [
                 service
                 for service in suspects
@@ -174,13 +179,13 @@ class FailurePublisher:
         if not unhealthy:
             self._symptoms, self._explain_due_at = set(), math.inf
             return FailureRecord()
-        symptoms = list_symptoms(swarm, unhealthy) | {("answered", each) for each in reports}
+        symptoms = _list_symptoms(swarm, unhealthy) | {("answered", each) for each in reports}
         if not self._is_time_to_explain(symptoms, before):
             return None
-        state = task_requests.with_reports(swarm.state, reports)
+        state = with_reports(swarm.state, reports)
         failures = _explain(ExplanationRequest([service.name for service in unhealthy], state))
         failing = {failure.service for failure in failures}
-        requests = task_requests.choose_requests(swarm, failing, before.requests)
+        requests = _choose_requests(swarm, failing, before.requests)
         record = FailureRecord(failures=failures, requests=requests)
         return replace(record, published=_digests(record, before, unhealthy, reports))
 
@@ -197,7 +202,7 @@ class FailurePublisher:
             self._new_symptom_at = now
         elif now < self._explain_due_at and not _quotes_errors(record):
             return False
-        self._explain_due_at = now + backoff_s(now - self._new_symptom_at)
+        self._explain_due_at = now + _backoff_s(now - self._new_symptom_at)
         return True
 
 
@@ -229,7 +234,7 @@ def _digests(
         name, why = failure.service, failure.reason
         asked = sorted(each.signature for each in record.requests if each.service == name)
         answered = [signature for signature in asked if signature in reports]
-        digest = task_requests.digest(
+        digest = _request_digest(
             versions[name], why.kind, why.nodes, failure.is_transient, asked, answered
         )
         if digest not in published[name]:
@@ -246,3 +251,195 @@ def _progress(service: SwarmService) -> tuple[object, ...]:
     """Return what changes when a service is updated, or one of its tasks starts or ends."""
     counts = service.running_tasks, service.desired_tasks, service.completed_tasks
     return service.id, service.version, counts
+
+
+# -- Notices from the states of tasks which services may be failing, and when that changes.
+
+USUAL_START_S = 20.0  # `diagnose` finds no fault with a younger task that has no error
+LOOP_LENGTH = 3  # further tasks that end in a row change no explanation
+
+
+def looks_healthy(swarm: Swarm, service: SwarmService) -> bool:
+    """Whether each replica runs or starts as usual, so that there is nothing to explain."""
+    slots = swarm.slots_of(service)
+    if service.is_global and not slots:
+        return not any(meets_constraints(service.template, node) for node in swarm.nodes)
+    if not slots or service.is_paused or service.was_rolled_back_by_swarm:
+        return False
+    for slot in slots:
+        is_as_usual = _runs_or_starts(swarm, slot[-1]) or waits_for_next_period(service, slot[-1])
+        if not is_as_usual or unresolved_failures(service, slot, swarm.now):
+            return False
+    return True
+
+
+def _runs_or_starts(swarm: Swarm, task: SwarmTask) -> bool:
+    is_young = swarm.now - task.created_at < USUAL_START_S
+    return swarm.is_running(task) or (task.is_active and is_young and not task.error)
+
+
+def _list_symptoms(swarm: Swarm, services: Sequence[SwarmService]) -> set[Hashable]:
+    """Return what the reason codes of these services depend on, other than the time.
+
+    The values are only compared. A crash loop that goes on as before adds none.
+    """
+    symptoms: set[Hashable] = {frozenset(service.id for service in services)}
+    for node in swarm.nodes:
+        symptoms.add((node.id, node.state, node.availability, frozenset(node.labels.items())))
+    for service in services:
+        symptoms.add((service.id, service.version, service.update_state))
+        for slot in swarm.slots_of(service):
+            symptoms.add(_replica_symptom(swarm, service, slot))
+            symptoms.update(failure_signature(task) for task in slot if task.has_ended)
+    return symptoms
+
+
+def _replica_symptom(swarm: Swarm, service: SwarmService, slot: Sequence[SwarmTask]) -> Hashable:
+    """Return how often a replica has ended in a row; if not at all, the state of its task."""
+    last = slot[-1]
+    ended = unresolved_failures(service, slot, swarm.now)
+    if ended:
+        return service.id, min(len(ended), LOOP_LENGTH)
+    return last.id, last.state, last.error
+
+
+# -- Chooses the failed tasks that nodes are asked about, and matches the answers with tasks.
+#
+# In a crash loop there is a new task every few seconds. So a request and its answer are about all
+# tasks with one signature: the same service, spec, node, exit code and error.
+
+_NODE_NAME = re.compile(r"[\w-]{1,63}", re.ASCII)  # it becomes part of a key
+
+
+def _request_digest(*values: object) -> str:
+    """Return a short digest of JSON values."""
+    return hashlib.sha256(json.dumps(values, sort_keys=True).encode()).hexdigest()[:12]
+
+
+def failure_signature(task: SwarmTask) -> str:
+    """Return what tasks have in common that failed in the same way on the same node.
+
+    Managers of all releases have to compute the same.
+    """
+    words = re.findall(r"\w+", task.error.replace(task.id, ""))
+    error = [word for word in words if word.isalpha() and len(word) < 20]  # no ids, times, ports
+    return _request_digest(task.service_id, task.template.data, task.node_id, task.exit_code, error)
+
+
+def ended_tasks(state: SwarmState, service_id: str = "") -> list[SwarmTask]:
+    """Return the tasks that have ended by themselves, of one service or all, the newest first."""
+    ended = [task for task in map(SwarmTask, state.tasks) if task.has_ended]
+    if service_id:
+        ended = [task for task in ended if task.service_id == service_id]
+    return sorted(ended, key=lambda task: task.state_since, reverse=True)
+
+
+def _choose_requests(
+    swarm: Swarm, failing: Collection[str], earlier: Sequence[ReportRequest]
+) -> tuple[ReportRequest, ...]:
+    """Return the requests about the services with these names; each service gets its turn.
+
+    An earlier request stays until its service changes. Otherwise a task that fails on one node
+    after another would change the record each time.
+    """
+    by_service = [
+        _service_requests(swarm, service, earlier)
+        for service in swarm.services.values()
+        if service.name in failing
+    ]
+    by_service.sort(key=lambda requests: [request.service for request in requests])
+    chosen: list[ReportRequest] = []
+    for position in range(MAX_REQUESTS_PER_SERVICE):
+        chosen += [requests[position] for requests in by_service if position < len(requests)]
+    return tuple(chosen[:MAX_REQUESTS])
+
+
+def _service_requests(
+    swarm: Swarm, service: SwarmService, earlier: Sequence[ReportRequest]
+) -> list[ReportRequest]:
+    name, version = service.name, service.version
+    newest: dict[str, ReportRequest] = {}
+    for task in ended_tasks(swarm.state, service.id):
+        node = short_hostname(swarm.node_of(task).description.hostname)
+        if not _NODE_NAME.fullmatch(node):
+            continue
+        request = ReportRequest(
+            service=name,
+            version=version,
+            node=node,
+            signature=failure_signature(task),
+            task_id=task.id,
+            container_id=task.container_id,
+            ports=_taken_ports(service, task),
+            subnets=_overlapping_subnets(task),
+            volumes=_volume_names(task),
+        )
+        newest.setdefault(request.signature, request)
+    kept = {
+        each.signature: each for each in earlier if (each.service, each.version) == (name, version)
+    }
+    requests = list((kept | newest).values())
+    if len(requests) > MAX_REQUESTS_PER_SERVICE:  # the newest task must not be the one left out
+        latest = list(newest.values())[:1]
+        if latest and latest[0] not in requests[:MAX_REQUESTS_PER_SERVICE]:
+            requests.insert(0, latest[0])
+    return requests
+
+
+def _taken_ports(service: SwarmService, task: SwarmTask) -> tuple[str, ...]:
+    """Return the service's ports that the task's error names."""
+    numbers = re.findall(r":(\d+)", task.error)
+    named = [port for port in service.ports if port.published and str(port.published) in numbers]
+    return tuple(f"{port.published}/{port.protocol}" for port in named[:MAX_EXAMINED])
+
+
+def _overlapping_subnets(task: SwarmTask) -> tuple[str, ...]:
+    """Return the subnets of the task's networks, if its error says that one overlaps."""
+    if "overlap" not in task.error:
+        return ()
+    subnets = [subnet for attachment in task.attachments for subnet in attachment.subnets]
+    return tuple(subnets[:MAX_EXAMINED])
+
+
+def _volume_names(task: SwarmTask) -> tuple[str, ...]:
+    sources = [mount.source for mount in task.template.mounts if mount.kind == "volume"]
+    return tuple(each for each in sources if each and is_name(each))[:MAX_EXAMINED]
+
+
+def accepted_reports(
+    requests: Sequence[ReportRequest], texts_by_node: Mapping[str, str]
+) -> dict[str, TaskReport]:
+    """Return the answers by signature, each only from the node that ran the task."""
+    answers = {node: NodeReports.parse(text).by_signature for node, text in texts_by_node.items()}
+    reports = {}
+    for request in requests:
+        report = answers.get(request.node, {}).get(request.signature)
+        if report is not None:
+            reports[request.signature] = report
+    return reports
+
+
+def with_reports(state: SwarmState, reports: Mapping[str, TaskReport]) -> SwarmState:
+    """Return the state with a report for each task whose signature has one."""
+    by_task = {}
+    for task in ended_tasks(state) if reports else ():
+        report = reports.get(failure_signature(task))
+        if report is not None:
+            by_task[task.id] = replace(report, task_id=task.id)
+    return replace(state, reports=by_task)
+
+
+# -- How often a server reads failing services, has them explained, and writes them again.
+
+# Tasks are read, and explained, again after a quarter of the time since the last change.
+BACKOFF_FACTOR = 0.25
+MIN_INTERVAL_S = 2.0
+MAX_INTERVAL_S = 60.0
+MAX_INTERVAL_AFTER_EVENT_S = 8.0
+MAX_INTERVAL_IF_RUNNING_S = 4.0  # no event says that a task has run long enough to count as mended
+MIN_REWRITE_S = 5.0  # between two writes without news
+REFRESH_S = 240.0  # after which a record with failures is written again, well before it expires
+
+
+def _backoff_s(unchanged_s: float) -> float:
+    return min(max(BACKOFF_FACTOR * unchanged_s, MIN_INTERVAL_S), MAX_INTERVAL_S)

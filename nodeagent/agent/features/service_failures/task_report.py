@@ -2,18 +2,33 @@
 
 from __future__ import annotations
 
+import contextlib
+import ipaddress
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
-from typing import Any
+from pathlib import Path
+from typing import Any, TypeVar
 
-from nodeagent.agent.features.service_failures.explanation_input import TaskReport
-from nodeagent.agent.features.service_failures.shorten_error_text import (
+from nodeagent.agent.features.service_failures.records import (
+    MAX_EXAMINED,
     MAX_INPUT_LENGTH,
+    LocalNetwork,
+    LocalVolume,
+    MountSource,
+    PortHolder,
+    ReportRequest,
+    TaskReport,
     excerpt,
+    options_text,
     printable,
 )
+from nodeagent.core.errors import HostError
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.core.json_text import nested_object
+from nodeagent.machine.linux import proc
 from nodeagent.machine.model import JsonObject
+from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.services import DEFAULT_HEALTH_RETRIES, DEFAULT_HEALTH_TIMEOUT_S
 
 MAX_PULL_ERROR_LENGTH = 600
@@ -106,3 +121,121 @@ def _field(parent: object, key: str, json_type: type) -> Any:
     """Return a member of a JSON object, or the type's empty value if it is not of that type."""
     value = parent.get(key) if isinstance(parent, dict) else None
     return value if isinstance(value, json_type) else json_type()
+
+
+# -- Examines the ports, subnets, volumes and paths that a failed task needs on this node.
+
+Subject = TypeVar("Subject")
+Found = TypeVar("Found")
+
+MAX_PROGRAMS = 3
+_VOLUME_NAME = re.compile(r"[A-Za-z0-9][\w.-]{0,199}", re.ASCII)
+_CGROUP_ROOTS = ("/sys/fs/cgroup", "/sys/fs/cgroup/unified")  # the second beside cgroup v1
+_DIFFERENT_IN_SANDBOX = ("/dev/", "/proc/", "/sys/")  # see nodeagent.service
+
+
+@frozen_dataclass
+class NodeExaminer:
+    """Leaves out whatever fails, or is not reached before the deadline."""
+
+    host: Host
+    deadline: float  # by the monotonic clock
+
+    def complete(
+        self, report: TaskReport, request: ReportRequest, container: JsonObject
+    ) -> TaskReport:
+        """Return the report with what this node has of all that the task needs."""
+        mounts = nested_object(container, "HostConfig").get("Mounts") or ()
+        bind_sources = [mount.get("Source") for mount in mounts if mount.get("Type") == "bind"]
+        return replace(
+            report,
+            port_holders=self._each(self._port_holders, request.ports),
+            networks=self._each(self._overlapping_networks, request.subnets),
+            volumes=self._each(self._volume, request.volumes),
+            sources=self._each(self._source, (*bind_sources, *request.volumes)),
+        )
+
+    def _each(
+        self, examine: Callable[[Subject], Iterable[Found]], subjects: Iterable[Subject]
+    ) -> tuple[Found, ...]:
+        found: list[Found] = []
+        for subject in subjects:
+            if self.host.clock.monotonic() > self.deadline or len(found) >= MAX_EXAMINED:
+                break
+            with contextlib.suppress(HostError, ValueError, TypeError, KeyError, AttributeError):
+                found += examine(subject)
+        return tuple(found)
+
+    def _port_holders(self, port_and_protocol: str) -> Iterator[PortHolder]:
+        number, _, protocol = port_and_protocol.partition("/")
+        port = int(number)
+        containers = self.host.engine.query("/containers/json") or ()
+        for container in containers:
+            published = [
+                (each.get("PublicPort"), each["Type"]) for each in container["Ports"] or ()
+            ]
+            if (port, protocol) in published:
+                yield _container_as_holder(port, container)
+                return
+        by_id = {container["Id"]: container for container in containers}
+        for cgroup in self.host.network.listening_cgroups(port, protocol):
+            ids = [each for each in proc.container_ids(cgroup) if each in by_id]
+            if ids:  # the container is in the host's network
+                yield _container_as_holder(port, by_id[ids[0]])
+            else:
+                unit = proc.innermost_unit(cgroup)
+                yield PortHolder(port=port, unit=unit, programs=self._programs(cgroup))
+
+    def _programs(self, cgroup: str) -> str:
+        """Which of them has the socket is hidden from a process without CAP_SYS_PTRACE."""
+        names = set()
+        with contextlib.suppress(HostError):
+            lists = [Path(f"{root}{cgroup}/cgroup.procs") for root in _CGROUP_ROOTS]
+            pids = "".join(self.host.files.read(path) or "" for path in lists)
+            for pid in pids.split()[:MAX_EXAMINED]:
+                names.add((self.host.files.read(Path(f"/proc/{pid}/comm")) or "").strip())
+        return ", ".join(sorted(names - {""})[:MAX_PROGRAMS])
+
+    def _overlapping_networks(self, subnet: str) -> Iterator[LocalNetwork]:
+        wanted = ipaddress.ip_network(subnet, strict=False)
+        for network in sorted(self.host.engine.query("/networks"), key=lambda each: each["Name"]):
+            for pool in nested_object(network, "IPAM").get("Config") or ():
+                own = str(pool.get("Subnet") or "")
+                if own and ipaddress.ip_network(own, strict=False).overlaps(wanted):
+                    yield LocalNetwork(
+                        id=network["Id"], name=network["Name"], subnet=own, overlaps=subnet
+                    )
+
+    def _inspect_volume(self, name: str) -> JsonObject:
+        is_name = _VOLUME_NAME.fullmatch(name)
+        return (self.host.engine.query(f"/volumes/{name}") or {}) if is_name else {}
+
+    def _volume(self, name: str) -> Iterator[LocalVolume]:
+        volume = self._inspect_volume(name)
+        if volume.get("Driver") == "local":  # a plugin need not return the options that it got
+            options = nested_object(volume, "Options")
+            yield LocalVolume(
+                name=name, options=options_text(options), has_device=bool(options.get("device"))
+            )
+
+    def _source(self, source: str) -> Iterator[MountSource]:
+        path = source if source.startswith("/") else _volume_path(self._inspect_volume(source))
+        if not path.startswith("/") or f"{path}/".startswith(_DIFFERENT_IN_SANDBOX):
+            return
+        status = self.host.files.status(Path(path))
+        if status is not None:
+            yield MountSource(source=source, path=path, status=status)
+
+
+def _container_as_holder(port: int, container: JsonObject) -> PortHolder:
+    service = nested_object(container, "Labels").get("com.docker.swarm.service.name") or ""
+    return PortHolder(port=port, container=container["Names"][0].lstrip("/"), service=service)
+
+
+def _volume_path(volume: JsonObject) -> str:
+    """Return where a volume's files are; "" if they are there only while a container runs."""
+    options = nested_object(volume, "Options")
+    if "bind" in options.get("o", ""):
+        return str(options.get("device") or "")
+    is_plain = volume.get("Driver") == "local" and not options.get("device")
+    return str(volume.get("Mountpoint") or "") if is_plain else ""

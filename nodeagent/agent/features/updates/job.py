@@ -13,10 +13,8 @@ from dataclasses import dataclass, replace
 
 from nodeagent import __version__
 from nodeagent.agent.converge.changes import fetch_from_servers
-from nodeagent.agent.converge.consul_binary_changes import PullArchive
-from nodeagent.agent.features.updates import which_updates_are_due
-from nodeagent.agent.features.updates.phases_and_timeouts import CONSUL_TIMEOUT_S
-from nodeagent.agent.features.updates.which_updates_are_due import (
+from nodeagent.agent.features.updates import due as updates_due
+from nodeagent.agent.features.updates.due import (
     DuePackages,
     DueUpdates,
     boot_needing_reboot,
@@ -24,7 +22,9 @@ from nodeagent.agent.features.updates.which_updates_are_due import (
     newer_consul,
     numbers_of_release,
 )
-from nodeagent.agent.steps.consul import consul_config
+from nodeagent.agent.features.updates.updates import CONSUL_TIMEOUT_S
+from nodeagent.agent.steps import consul_config
+from nodeagent.agent.steps.consul_binary import PullArchive
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.core.quantities import version_numbers
@@ -98,7 +98,7 @@ class UpdateJob:
         packages = DuePackages()
         restarts_engine = False
         if "security" in wanted or "engine" in wanted:
-            packages = which_updates_are_due.select_upgrades(self.spec.updates, self.updater)
+            packages = updates_due.select_upgrades(self.spec.updates, self.updater)
             self.updater.fetch(packages.upgrades)
             restarts_engine = is_engine_outdated(self.host, self.updater)
         return DueUpdates(
@@ -204,7 +204,7 @@ class UpdateJob:
         """Return an error text if packages are still due, so that they are not tried for ever."""
         if not due.packages:
             return ""
-        still_due = which_updates_are_due.select_upgrades(self.spec.updates, self.updater)
+        still_due = updates_due.select_upgrades(self.spec.updates, self.updater)
         left = {upgrade.name for upgrade in still_due.upgrades}
         names = [package.name for package in due.packages if package.name in left]
         return f"apt-get has left {', '.join(names)} as it was" if names else ""

@@ -1,7 +1,7 @@
 """The step `awaited`: no container on this node can mount a volume that awaits a restore.
 
 The servers publish these volumes. A new node blocks them before it joins the Swarm. The agent's
-sandbox cannot write the Engine's data, so block_volumes.py does that in a transient unit.
+sandbox cannot write the Engine's data, so local_volumes.py does that in a transient unit.
 """
 
 from __future__ import annotations
@@ -12,8 +12,8 @@ from pathlib import Path
 
 from nodeagent.agent.converge.changes import StartTransientUnit
 from nodeagent.agent.converge.plan import Plan, Step, change, done, wait
-from nodeagent.agent.features.volumes import node_files
-from nodeagent.agent.features.volumes.node_files import Blocked
+from nodeagent.agent.features.volumes import schedule
+from nodeagent.agent.features.volumes.schedule import Blocked
 from nodeagent.core import json_records, paths
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import ABSENT
@@ -44,7 +44,7 @@ class AwaitedState:
 
 
 def observe(spec: NodeSpec, host: Host) -> AwaitedState:
-    handled = node_files.read_blocked(host.files)
+    handled = schedule.read_blocked(host.files)
     published = None
     if spec.backups.volumes.repository:
         key = KvKeys(spec.key_prefix).awaited_volumes
@@ -59,7 +59,7 @@ def observe(spec: NodeSpec, host: Host) -> AwaitedState:
     return AwaitedState(
         _awaited_here(published or AwaitedVolumes(), host, node_id),
         handled,
-        node_files.blocked_names(host.files),
+        schedule.blocked_names(host.files),
         is_intact=all(place.name in host.files.names(place.parent) for place in places),
         is_in_swarm=bool(node_id),
         is_job_running=host.systemd.unit(JOB.unit).active != "inactive",
@@ -101,10 +101,10 @@ class BlockVolumes:
         return JOB.purpose
 
     def apply(self, host: Host) -> None:
-        from nodeagent.agent.features.volumes import block_volumes
+        from nodeagent.agent.features.volumes import local_volumes
         from nodeagent.machine.volumes.containers import VolumeEngine
 
-        block_volumes.update(host, VolumeEngine(), self.awaited)
+        local_volumes.update_blocks(host, VolumeEngine(), self.awaited)
 
 
 STEP = Step("awaited", requires=("engine", "access"), observe=observe, diff=diff, undo=undo)

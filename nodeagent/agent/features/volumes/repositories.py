@@ -10,21 +10,32 @@ import hashlib
 import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
+from pathlib import Path
 
-from nodeagent.agent.features.backups import retention
-from nodeagent.core import paths
-from nodeagent.core.errors import CommandFailed, HostError
+from nodeagent.agent.features.backups import schedule
+from nodeagent.agent.features.backups.job import load_node_secrets
+from nodeagent.agent.features.volumes import schedule as volumes_schedule
+from nodeagent.agent.features.volumes.restores import ClusterRecords
+from nodeagent.core import json_records, paths
+from nodeagent.core.errors import CommandFailed, HostError, RefusedError
 from nodeagent.core.quantities import DAY_S, HOUR_S
 from nodeagent.core.redaction import shorten
 from nodeagent.machine.backup.tools import LocalBackupTools
 from nodeagent.machine.linux.apt import Apt
+from nodeagent.machine.model import Op
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.volumes.restic import NoRepository, Restic, packages_for
 from nodeagent.shared.backups import choice, contents, storage
+from nodeagent.shared.backups.backup_names import CLUSTER_REPOSITORY
 from nodeagent.shared.backups.storage import ClusterBackup, Storage
-from nodeagent.shared.records.volume_records import Maintenance, RepositoryProblem, VolumeBackup
+from nodeagent.shared.records.volume_records import (
+    Credentials,
+    Maintenance,
+    RepositoryProblem,
+    VolumeBackup,
+)
 from nodeagent.spec.cluster_secrets import ServerSecrets
-from nodeagent.spec.spec import Spec
+from nodeagent.spec.spec import NodeSpec, Spec
 
 PARTS = 30  # of a repository's data, of which one is read each day
 RETRY_S = HOUR_S  # for the daily work, if the storage is away
@@ -41,7 +52,7 @@ def restic_for(spec: Spec, host: Host, credentials: Mapping[str, str]) -> Restic
     return replace(restic, cache=paths.RESTIC_CACHE, is_read_only=spec.rehearsal)
 
 
-def storage_for(
+def _storage_for(
     spec: Spec, host: Host, keys: ServerSecrets, credentials: Mapping[str, str]
 ) -> Storage:
     """Return all repositories, on a server."""
@@ -124,7 +135,7 @@ def expired_of_cluster(
     """Return the snapshots that a cluster may remove. Those of any other cluster stay."""
     own = [backup for backup in backups if backup.lineage == lineage]
     times = [backup.taken_at for backup in own]
-    kept = retention.of_periods(times, now) | retention.of_last_days(times, every_s)
+    kept = schedule.retained_of_periods(times, now) | schedule.of_last_days(times, every_s)
     return [backup.snapshot_id for position, backup in enumerate(own) if position not in kept]
 
 
@@ -134,7 +145,7 @@ def expired_of_volumes(backups: Sequence[VolumeBackup], every_s: int, now: float
     What stays of a volume stays of those that a restore needs with it, too.
     """
     all_runs = choice.runs(backups)
-    recent = retention.of_last_days([run.taken_at for run in all_runs], every_s)
+    recent = schedule.of_last_days([run.taken_at for run in all_runs], every_s)
     kept = {backup for position in recent for backup in all_runs[position].backups.values()}
     for name in {backup.volume for backup in backups}:
         companions = _companions(name, backups)
@@ -163,7 +174,9 @@ def _kept_runs(runs: Sequence[choice.Run], now: float) -> list[choice.Run]:
         kinds.setdefault((run.is_consistent, frozenset(run.backups)), []).append(run)
     kept = []
     for own in kinds.values():
-        kept += [own[each] for each in retention.of_periods([run.taken_at for run in own], now)]
+        kept += [
+            own[each] for each in schedule.retained_of_periods([run.taken_at for run in own], now)
+        ]
         for directories, last in {frozenset(run.directories): run for run in own}.items():
             same = [run for run in own if run.directories == directories]
             kept += [last, *[run for run in same if _has_shrunk(last, run)][-1:]]
@@ -172,3 +185,61 @@ def _kept_runs(runs: Sequence[choice.Run], now: float) -> list[choice.Run]:
 
 def _has_shrunk(run: choice.Run, earlier: choice.Run) -> bool:
     return any(choice.is_much_smaller(b, earlier.backups[b.volume]) for b in run.backups.values())
+
+
+# -- Stores the cluster's own backups beside those of the volumes, and tries storage that is new.
+
+
+def open_storage(spec: NodeSpec, host: Host, credentials: Credentials | None = None) -> Storage:
+    """Return the storage, by default with the cluster's credentials; raises RefusedError."""
+    keys = load_node_secrets(spec, host)
+    if not isinstance(keys, ServerSecrets):
+        raise RefusedError("only a server can open all of the storage: run it on one")
+    if not spec.backups.volumes.repository:
+        raise RefusedError(
+            "there is no storage to restore from: the spec has no backups.volumes.repository. "
+            "This lists the backups that the nodes keep: nodeagent backup"
+        )
+    files = credentials.files if credentials else ClusterRecords.read(spec, host).credentials
+    return _storage_for(spec, host, keys, files)
+
+
+def send_cluster_backup(spec: NodeSpec, host: Host, file: Path) -> None:
+    """Store a backup, and do the daily work on that repository; raises HostError.
+
+    The caller holds the cluster's claim, so no other server writes there meanwhile.
+    """
+    opened = open_storage(spec, host)
+    restic, manifest = opened.repository(CLUSTER_REPOSITORY), opened.read_backup(file).manifest
+    prepare(host, restic)
+    stored = opened.read_cluster(is_complete=False).cluster
+    if not any(each.name == file.name for each in stored):
+        serial = 1 + max((each.serial for each in stored), default=0)
+        tags = storage.cluster_tags(manifest, file.stat().st_size, serial)
+        if not restic.back_up(file, spec.cluster, manifest.taken_at, tags)[1]:
+            raise HostError("run", "restic backup", f"it could not read {file}")
+
+    def find_expired() -> list[str]:
+        backups, every_s = opened.read_cluster().cluster, spec.backups.every_s
+        return expired_of_cluster(backups, records.lineage(host), every_s, now)
+
+    records, now = ClusterRecords.read(spec, host), host.clock.now()
+    maintenance = records.maintenance.continued_for(restic.address, now)
+    if volumes_schedule.is_maintenance_due(maintenance, now):
+        maintenance = maintain(host, restic, maintenance, find_expired)
+    if maintenance != records.maintenance:
+        key = records.keys.storage_maintenance
+        host.consul.transact(Op("set", key, json_records.dump(maintenance)))
+
+
+def try_storage(spec: NodeSpec, host: Host, address: str, credentials_json: str) -> None:
+    """Read and write at an address, with these credentials or the cluster's; raises HostError."""
+    volumes = replace(spec.backups.volumes, repository=address)
+    spec = replace(spec, backups=replace(spec.backups, volumes=volumes))
+    credentials = json_records.parse(Credentials, credentials_json)
+    restic = open_storage(spec, host, credentials).repository(CLUSTER_REPOSITORY)
+    if spec.rehearsal:
+        restic.try_reading()
+        return
+    prepare(host, restic)
+    restic.try_writing()

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator
 from functools import partial
 from ipaddress import IPv4Network
 
-from nodeagent.agent.steps.node import dns
+from nodeagent.agent.steps import dns
 from nodeagent.core import port_numbers
 from nodeagent.diagnose.common_facts import MODE, SPEC
 from nodeagent.diagnose.engine.daemon_json.read_file import OPTIONS_FILE, options_in

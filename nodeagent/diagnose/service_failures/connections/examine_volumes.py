@@ -6,8 +6,7 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from functools import partial
 
-from nodeagent.agent.features.service_failures.read_swarm import read_swarm_state
-from nodeagent.agent.features.service_failures.swarm_lookup import Swarm
+from nodeagent.agent.features.service_failures.tasks import Swarm, read_swarm_state
 from nodeagent.core import json_records
 from nodeagent.diagnose.baseline.choose_baseline import read_consul_key
 from nodeagent.diagnose.collect import Context

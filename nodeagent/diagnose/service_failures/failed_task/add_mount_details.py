@@ -9,8 +9,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from pathlib import PurePosixPath
 
-from nodeagent.agent.features.service_failures.explanation_input import MountSource
-from nodeagent.agent.features.service_failures.shorten_error_text import printable
+from nodeagent.agent.features.service_failures.records import MountSource, printable
 from nodeagent.diagnose.service_failures.failed_task.settings_and_remedies import TaskContext
 from nodeagent.diagnose.service_failures.failed_task.volume_options import outdated_volumes
 from nodeagent.diagnose.service_failures.failure_types import Explanation

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from nodeagent.agent.features.service_failures.shorten_error_text import excerpt, printable
+from nodeagent.agent.features.service_failures.records import excerpt, printable
 from nodeagent.diagnose.engine.error_text import innermost_error
 from nodeagent.diagnose.service_failures.failed_task import start_errors
 from nodeagent.diagnose.service_failures.failed_task.add_mount_details import with_file_details

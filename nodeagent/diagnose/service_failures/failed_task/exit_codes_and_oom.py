@@ -6,7 +6,7 @@ import math
 import re
 import shlex
 
-from nodeagent.agent.features.service_failures.shorten_error_text import excerpt, printable
+from nodeagent.agent.features.service_failures.records import excerpt, printable
 from nodeagent.core.quantities import MIB
 from nodeagent.diagnose.limits.how_to_raise import RAISE_FACTOR
 from nodeagent.diagnose.service_failures.failed_task.add_mount_details import mount_with

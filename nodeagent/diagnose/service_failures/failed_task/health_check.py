@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 
-from nodeagent.agent.features.service_failures.shorten_error_text import excerpt, printable
+from nodeagent.agent.features.service_failures.records import excerpt, printable
 from nodeagent.diagnose.engine.error_text import innermost_error
 from nodeagent.diagnose.service_failures.failed_task.settings_and_remedies import TaskContext
 from nodeagent.diagnose.service_failures.failed_task.unreachable_peer import UNRESOLVED

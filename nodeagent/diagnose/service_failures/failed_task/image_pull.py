@@ -11,7 +11,7 @@ from __future__ import annotations
 import re
 import shlex
 
-from nodeagent.agent.features.service_failures.shorten_error_text import printable
+from nodeagent.agent.features.service_failures.records import printable
 from nodeagent.core import error_texts
 from nodeagent.diagnose.engine.error_text import innermost_error
 from nodeagent.diagnose.service_failures.failed_task.settings_and_remedies import (

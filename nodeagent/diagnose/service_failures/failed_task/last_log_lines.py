@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from nodeagent.agent.features.service_failures import read_swarm
-from nodeagent.agent.features.service_failures.explanation_input import SwarmState
+from nodeagent.agent.features.service_failures import tasks
+from nodeagent.agent.features.service_failures.records import SwarmState
 from nodeagent.diagnose.collect import Context, map_concurrently
 from nodeagent.diagnose.engine.containers import read_containers
 from nodeagent.diagnose.use.stopped_containers import last_log_lines
@@ -19,11 +19,11 @@ def task_logs(
     context: Context, state: SwarmState, failing: Sequence[SwarmService]
 ) -> dict[str, list[str]]:
     """Return the end of the log of each service's last task that has ended, by the task's id."""
-    from nodeagent.agent.features.service_failures.task_requests import ended_tasks
+    from nodeagent.agent.features.service_failures.publish import ended_tasks
 
     local_ids = {container["id"] for container in context.cached(read_containers)}
     path_by_task = {}
-    for service in failing[: read_swarm.SERVICES_PER_REQUEST]:
+    for service in failing[: tasks.SERVICES_PER_REQUEST]:
         for task in ended_tasks(state, service.id)[:1]:
             if task.container_id in local_ids:
                 path_by_task[task.id] = f"/containers/{task.container_id}"

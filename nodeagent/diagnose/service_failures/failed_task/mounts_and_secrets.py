@@ -10,7 +10,7 @@ import re
 import shlex
 from pathlib import PurePosixPath
 
-from nodeagent.agent.features.service_failures.shorten_error_text import excerpt
+from nodeagent.agent.features.service_failures.records import excerpt
 from nodeagent.core import error_texts
 from nodeagent.diagnose.service_failures.failed_task.settings_and_remedies import (
     DIAGNOSE,

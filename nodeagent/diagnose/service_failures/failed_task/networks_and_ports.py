@@ -9,8 +9,7 @@ from __future__ import annotations
 import shlex
 from dataclasses import replace
 
-from nodeagent.agent.features.service_failures.explanation_input import PortHolder
-from nodeagent.agent.features.service_failures.shorten_error_text import printable
+from nodeagent.agent.features.service_failures.records import PortHolder, printable
 from nodeagent.core import paths
 from nodeagent.diagnose.service_failures.failed_task.settings_and_remedies import (
     DIAGNOSE,

@@ -9,12 +9,8 @@ from dataclasses import replace
 from string import Template
 from typing import Any
 
-from nodeagent.agent.features.service_failures.crash_loops import (
-    STABLE_S,
-)
-from nodeagent.agent.features.service_failures.explanation_input import TaskReport
-from nodeagent.agent.features.service_failures.shorten_error_text import excerpt, printable
-from nodeagent.agent.features.service_failures.swarm_lookup import Swarm
+from nodeagent.agent.features.service_failures.records import TaskReport, excerpt, printable
+from nodeagent.agent.features.service_failures.tasks import STABLE_S, Swarm
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.quantities import DAY_S
 from nodeagent.diagnose.engine.error_text import innermost_error

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from dataclasses import replace
 
-from nodeagent.agent.features.service_failures.shorten_error_text import printable
+from nodeagent.agent.features.service_failures.records import printable
 from nodeagent.diagnose.service_failures.failed_task.settings_and_remedies import TaskContext
 from nodeagent.diagnose.service_failures.failure_types import Explanation
 from nodeagent.diagnose.service_failures.log_patterns import (

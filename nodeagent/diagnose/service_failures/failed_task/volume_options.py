@@ -9,7 +9,7 @@ import shlex
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from nodeagent.agent.features.service_failures.explanation_input import LocalVolume, options_text
+from nodeagent.agent.features.service_failures.records import LocalVolume, options_text
 from nodeagent.diagnose.service_failures.failed_task.settings_and_remedies import TaskContext
 from nodeagent.diagnose.service_failures.failure_types import Explanation
 from nodeagent.machine.model import JsonObject

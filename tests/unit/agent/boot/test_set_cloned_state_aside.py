@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from nodeagent.agent.boot import set_cloned_state_aside
-from nodeagent.agent.boot.set_cloned_state_aside import BootState
+from nodeagent.agent import boot
+from nodeagent.agent.boot import BootState
 from nodeagent.agent.converge.changes import MoveFile
-from nodeagent.agent.steps.node.identity import IdentityRecord, IdentityState
+from nodeagent.agent.steps.identity import IdentityRecord, IdentityState
 from nodeagent.core import paths
 from tests.unit.expect import plan_lines
 from tests.unit.fakes import SWARM_STATE, make_spec
@@ -95,11 +95,11 @@ def recorded(state: BootState, text: str | None) -> BootState:
     ],
 )  # fmt: skip
 def test_each_state_of_a_cloned_disk_has_its_plan(state: BootState, plan: list[str]) -> None:
-    assert plan_lines(set_cloned_state_aside.diff(make_spec("worker"), state)) == plan
+    assert plan_lines(boot.diff(make_spec("worker"), state)) == plan
 
 
 def test_only_the_address_that_is_gone_is_replaced() -> None:
-    (write,) = set_cloned_state_aside.diff(make_spec("worker"), AWAY).changes
+    (write,) = boot.diff(make_spec("worker"), AWAY).changes
     assert vars(write) == {
         "path": SWARM_STATE,
         "text": STATE.replace('"10.10.0.21:', '"10.10.0.33:'),

@@ -7,9 +7,9 @@ from dataclasses import replace
 
 import pytest
 
-from nodeagent.agent.boot import set_cloned_state_aside
-from nodeagent.agent.boot.unchanged_machine import is_as_recorded
-from nodeagent.agent.steps.node.identity import IdentityRecord
+from nodeagent.agent import boot as boot_step
+from nodeagent.agent.ordinary_boot import is_as_recorded
+from nodeagent.agent.steps.identity import IdentityRecord
 from nodeagent.core import paths
 from tests.unit.fakes import Machine
 
@@ -49,5 +49,5 @@ def test_no_copy_passes_for_an_ordinary_boot(machine: Machine) -> None:
     for machine_id, instance, product in ids:
         record = replace(RECORD, machine_id=machine_id, instance=instance, product=product)
         if boot(machine, record.dump()):
-            state = set_cloned_state_aside.observe(machine.spec, machine.host)
+            state = boot_step.observe(machine.spec, machine.host)
             assert state.machine.copied_from(machine.spec) is None, record

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from nodeagent.agent.boot import wait_for_cluster_store
-from nodeagent.agent.boot.wait_for_cluster_store import QUORUM_TIMEOUT_S, prepare
+from nodeagent.agent.classic import cluster_store
+from nodeagent.agent.classic.cluster_store import QUORUM_TIMEOUT_S, prepare
 from nodeagent.agent.converge.changes import Change
 from nodeagent.agent.converge.cycle import apply_change
 from nodeagent.core import paths
@@ -191,11 +191,7 @@ def test_the_engine_is_started_at_last_without_its_store_and_that_is_marked() ->
     down(machine)
     began_s, file = machine.clock.t, machine.files.texts[paths.DAEMON_JSON]
     prepare(machine.host)
-    assert (
-        QUORUM_TIMEOUT_S
-        <= machine.clock.t - began_s
-        <= QUORUM_TIMEOUT_S + wait_for_cluster_store.RETRY_S
-    )
+    assert QUORUM_TIMEOUT_S <= machine.clock.t - began_s <= QUORUM_TIMEOUT_S + cluster_store.RETRY_S
     assert machine.files.exists(paths.CLUSTER_STORE_MISSED)
     assert machine.files.texts[paths.DAEMON_JSON] == file, "it keeps the option, and tries"
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from nodeagent.agent.converge.consul_binary_changes import ExtractConsulBinary
+from nodeagent.agent.steps.consul_binary import ExtractConsulBinary
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from tests.unit.fakes import Machine

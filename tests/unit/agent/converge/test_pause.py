@@ -10,8 +10,8 @@ import pytest
 from nodeagent import cli
 from nodeagent.agent.converge import pause
 from nodeagent.agent.converge.cycle import run_cycle
-from nodeagent.agent.main_loop import Loop
-from nodeagent.agent.reporting.write_status_json import StatusFile
+from nodeagent.agent.loop import Loop
+from nodeagent.agent.status import StatusFile
 from nodeagent.agent.step_order import STEPS
 from nodeagent.cli import main
 from nodeagent.core import paths

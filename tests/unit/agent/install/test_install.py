@@ -14,9 +14,8 @@ from typing import Any, cast
 import pytest
 
 from nodeagent import __version__
-from nodeagent.agent.install import install, program_and_launcher
-from nodeagent.agent.install.install import PENDING_MARKER
-from nodeagent.agent.install.program_and_launcher import ProgramLocation
+from nodeagent.agent import install
+from nodeagent.agent.install import PENDING_MARKER, ProgramLocation
 from nodeagent.core import paths
 from nodeagent.core.errors import Exit, RefusedError, Secret, SpecError, UsageError
 from nodeagent.machine.model import Unit
@@ -338,7 +337,7 @@ def release(number: int) -> ProgramLocation:
     directory = f"{number}.0.0-{number}"
     source, target = (
         Path(f"/root/.shiv/{directory}"),
-        program_and_launcher.LIBRARY / directory / "site-packages",
+        install.LIBRARY / directory / "site-packages",
     )
     return ProgramLocation("/usr/bin/python3", source, target, True)
 
@@ -347,14 +346,14 @@ def release(number: int) -> ProgramLocation:
 def test_of_the_old_releases_the_previous_one_stays(kill_after: int | None) -> None:
     node = Node()
     lock = ".nodeagent-0123456789ab.pyz_lock"  # shiv's, for a release that user-data has unpacked
-    node.files.write(program_and_launcher.LIBRARY / lock, "", 0o644)
+    node.files.write(install.LIBRARY / lock, "", 0o644)
     for number in (1, 2, 3, 4):
         node.files.write(release(number).source / "nodeagent/cli.py", str(number), 0o644)
         run(node, SPEC, program=release(number), kill_after=kill_after)
         run(node, SPEC, program=release(number))
         assert run(node, SPEC, program=release(number)) == []
         releases = [f"{kept}.0.0-{kept}" for kept in (number - 1, number) if kept]
-        assert node.files.names(program_and_launcher.LIBRARY) == (lock, *releases)
+        assert node.files.names(install.LIBRARY) == (lock, *releases)
 
 
 def test_a_newer_nodeagents_state_is_left_alone() -> None:
@@ -628,7 +627,7 @@ def test_the_launcher_runs_the_program_it_names(self_contained: bool, tmp_path: 
 
 
 def test_a_checkout_or_a_venv_is_referred_to_where_it_is() -> None:
-    program = program_and_launcher.running_program()
+    program = install.running_program()
     assert program == ProgramLocation(
         sys.executable, Path(install.__file__).parents[3], Path(install.__file__).parents[3], False
     )

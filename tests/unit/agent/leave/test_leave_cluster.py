@@ -10,17 +10,15 @@ from pathlib import Path
 
 import pytest
 
+from nodeagent.agent import leave
 from nodeagent.agent.converge.changes import Change
 from nodeagent.agent.converge.cycle import Cycle, apply_change, run_cycle
-from nodeagent.agent.leave import departure
-from nodeagent.agent.leave.change_role_or_hostname import change_role
-from nodeagent.agent.leave.leave_cluster import diff, leave_step
-from nodeagent.agent.leave.observe_before_leaving import DepartureState
-from nodeagent.agent.main_loop import Loop
-from nodeagent.agent.reporting.write_status_json import StatusFile
+from nodeagent.agent.leave import DepartureState, change_role, diff, leave_step
+from nodeagent.agent.loop import Loop
+from nodeagent.agent.status import StatusFile
 from nodeagent.agent.step_order import STEPS
-from nodeagent.agent.steps.node import identity
-from nodeagent.agent.steps.node.identity import former_name
+from nodeagent.agent.steps import identity
+from nodeagent.agent.steps.identity import former_name
 from nodeagent.core import paths
 from nodeagent.machine.model import Entry, SwarmInfo, Unit
 from nodeagent.machine.protocols import Host
@@ -453,7 +451,7 @@ def test_a_manager_waits_for_its_own_demotion(monkeypatch: pytest.MonkeyPatch) -
     machine = World().machine(make_spec(), "10.10.0.11")
     demoted: list[str] = []
     monkeypatch.setattr(machine.engine, "swarm_demote_self", demoted.append)
-    [planned] = departure.demote(NODES[0]).changes
+    [planned] = leave.demote(NODES[0]).changes
     planned.apply(machine.host)
     assert demoted == [NODES[0].id]
 

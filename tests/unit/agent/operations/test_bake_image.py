@@ -9,9 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from nodeagent.agent.operations import bake_image, seal_image, spec_from_running_cluster
-from nodeagent.agent.steps.consul import install_consul
-from nodeagent.agent.steps.consul import run_consul as consul
+from nodeagent.agent.operations import images, user_data
+from nodeagent.agent.steps import consul, consul_binary
 from nodeagent.cli import main
 from nodeagent.core import paths
 from nodeagent.core.errors import Exit, RefusedError
@@ -30,7 +29,7 @@ def baked() -> tuple[World, Machine]:
     world = cluster(workers=0)
     machine = world.machine(make_spec("worker"), "10.10.0.23")
     machine.files.remove(paths.SECRETS)
-    bake_image.bake(make_spec(), machine.host)
+    images.bake(make_spec(), machine.host)
     return world, machine
 
 
@@ -39,12 +38,12 @@ def test_a_machine_without_a_network_is_not_baked(monkeypatch: pytest.MonkeyPatc
     loopback = (Interface("lo", "127.0.0.1/8"),)
     monkeypatch.setattr(machine.host.network, "interfaces", lambda: loopback)
     with pytest.raises(RefusedError, match="no IPv4 address but the loopback's"):
-        bake_image.bake(make_spec(), machine.host)
+        images.bake(make_spec(), machine.host)
 
 
 def test_a_first_boot_from_an_image_downloads_and_restarts_nothing() -> None:
     world, source = baked()
-    seal_image.seal(source.host)
+    images.seal(source.host)
     assert left(source) == []
     key = world.machines["server12"].files.texts[paths.SECRETS]
     clones = [
@@ -72,20 +71,18 @@ def test_a_clones_spec_need_not_say_where_the_baked_image_came_from() -> None:
     archive = "hashicorp/consul:1.21 as a file"
     digest = hashlib.sha256(archive.encode()).hexdigest()
     machine.web.contents = {"/media/consul.tar": archive}
-    bake_image.bake(
-        make_spec(consul=f"{{archive: /media/consul.tar, sha256: {digest}}}"), machine.host
-    )
+    images.bake(make_spec(consul=f"{{archive: /media/consul.tar, sha256: {digest}}}"), machine.host)
     machine.images.registry.clear()
     state = consul.observe(machine.spec, machine.host)
-    assert install_consul.install_image_or_binary(machine.spec, state) is None
-    assert spec_from_running_cluster._image_archive(machine.spec.consul, machine.host) == digest
+    assert consul_binary.install_image_or_binary(machine.spec, state) is None
+    assert user_data._image_archive(machine.spec.consul, machine.host) == digest
 
 
 def test_the_image_of_a_classic_swarm_is_baked_in() -> None:
     world = classic_cluster(workers=1)
     machine = world.machine(make_spec("worker"), "10.10.0.23")
     machine.program.installed_version = CLASSIC_ENGINE
-    bake_image.bake(make_spec(), machine.host)
+    images.bake(make_spec(), machine.host)
     assert machine.system_engine.has_image(make_spec().swarm.image)
     assert machine.files.read(paths.SWARM_MODE) is None, "what it becomes is the cluster's to say"
 
@@ -126,7 +123,7 @@ def test_python_is_installed_once_apt_is_free_on_a_machine_without_cloud_init(
 def test_baking_again_changes_nothing() -> None:
     _, machine = baked()
     changes: list[str] = []
-    bake_image.bake(make_spec(), machine.host, lambda change, _: changes.append(str(change)))
+    images.bake(make_spec(), machine.host, lambda change, _: changes.append(str(change)))
     assert changes == []
 
 
@@ -144,5 +141,5 @@ def test_a_step_that_fails_is_tried_again_for_a_while(
     machine.images.registry.clear()
     began = machine.clock.t
     assert main(["bake", str(spec)]) == Exit.WAITING
-    assert machine.clock.t - began > bake_image.BAKE_TIMEOUT_S
+    assert machine.clock.t - began > images.BAKE_TIMEOUT_S
     assert "could not pull hashicorp/consul:2.1.0: 404" in capfd.readouterr().err

@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from nodeagent.agent.boot.set_cloned_state_aside import QUARANTINE_DIRECTORY_NAME
+from nodeagent.agent import leave
+from nodeagent.agent.boot import QUARANTINE_DIRECTORY_NAME
 from nodeagent.agent.converge.cycle import run_cycle
-from nodeagent.agent.leave import leave_cluster
 from nodeagent.agent.operations.reset import refuse_losses, reset
 from nodeagent.agent.step_order import STEPS
-from nodeagent.agent.steps.node import dns
+from nodeagent.agent.steps import dns
 from nodeagent.core import paths
 from nodeagent.core.errors import RefusedError
 from nodeagent.machine.model import ContainerState
@@ -61,7 +61,7 @@ def works(machine: Machine) -> None:
 
 
 def left(machine: Machine) -> None:
-    steps = (leave_cluster.leave_step(without_quorum=True),)
+    steps = (leave.leave_step(without_quorum=True),)
     assert run_cycle(machine.spec, machine.host, steps, lambda _: None).is_ready
 
 

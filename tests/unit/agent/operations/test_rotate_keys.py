@@ -9,11 +9,10 @@ from dataclasses import replace
 import pytest
 
 from nodeagent.agent.converge.cycle import run_cycle
-from nodeagent.agent.operations.rotate_keys import Rotation
+from nodeagent.agent.operations.secrets import Rotation
 from nodeagent.agent.step_order import STEPS
-from nodeagent.agent.steps.consul import quorum
-from nodeagent.agent.steps.secrets import acl_tokens, admit_workers
-from nodeagent.agent.steps.secrets.forget_node_name import forget_now
+from nodeagent.agent.steps import access, acls, quorum
+from nodeagent.agent.steps.acls import forget_now
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError, UsageError
 from nodeagent.machine.model import Entry, Op
@@ -299,7 +298,7 @@ def test_servers_whose_consul_was_wiped_after_a_rotation_do_not_lock_themselves_
     converge(world)
     world.kv.clear()
     world.policies.clear()
-    world.tokens = {acl_tokens.ANONYMOUS_ACCESSOR: World().tokens[acl_tokens.ANONYMOUS_ACCESSOR]}
+    world.tokens = {acls.ANONYMOUS_ACCESSOR: World().tokens[acls.ANONYMOUS_ACCESSOR]}
     servers = [machine for machine in world.machines.values() if machine.spec.is_server]
     for machine in servers:
         machine.consul.load()  # it is started again
@@ -313,7 +312,7 @@ def test_secrets_that_go_away_in_the_middle_of_a_round_are_missed_and_not_died_o
     machine = world.machines["server11"]
     for path in (paths.SECRETS, paths.NODE_TOKEN):
         text = machine.files.texts.pop(path)
-        for step in (quorum.STEP, admit_workers.STEP):
+        for step in (quorum.STEP, access.STEP):
             with pytest.raises(HostError, match=path.name):
                 step.observe(machine.spec, machine.host)
         machine.files.write(path, text, 0o600)

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from nodeagent.agent.operations import seal_image
-from nodeagent.agent.steps.swarm import native_or_classic
+from nodeagent.agent.operations import images
+from nodeagent.agent.steps import swarm_mode
 from nodeagent.cli import main
 from nodeagent.core import paths
 from nodeagent.core.errors import Exit, RefusedError
@@ -53,7 +53,7 @@ def member() -> Machine:
 
 def left(machine: Machine) -> list[str]:
     """What must not be cloned and is on this machine still."""
-    return [str(leftover.path) for leftover in seal_image.leftovers(machine.host)]
+    return [str(leftover.path) for leftover in images.leftovers(machine.host)]
 
 
 def test_killed_after_every_change_a_second_seal_finishes() -> None:
@@ -66,10 +66,10 @@ def test_killed_after_every_change_a_second_seal_finishes() -> None:
             for path in (paths.DAEMON_JSON, paths.ENGINE_RECORD, Path("/etc/ssh/sshd_config"))
         }
         try:
-            seal_image.seal(machine.host, force=True, apply=killer(after))
+            images.seal(machine.host, force=True, apply=killer(after))
             died = False
         except Killed:
-            seal_image.seal(machine.host, force=True)
+            images.seal(machine.host, force=True)
         assert left(machine) == []
         assert kept.items() <= machine.files.texts.items()
         assert machine.files.texts[paths.MACHINE_ID] == "", "the file stays"
@@ -83,7 +83,7 @@ def test_killed_after_every_change_a_second_seal_finishes() -> None:
 
 def test_sealing_keeps_what_is_the_owners() -> None:
     machine = member()
-    seal_image.seal(machine.host, force=True)
+    images.seal(machine.host, force=True)
     owners = {path for path, text in OF_THE_SYSTEM.items() if text == "owner's"}
     assert owners == {path for path in OF_THE_SYSTEM if Path(path) in machine.files.texts}
 
@@ -91,7 +91,7 @@ def test_sealing_keeps_what_is_the_owners() -> None:
 def test_networks_of_the_owners_stay_for_the_containers_that_are_in_them() -> None:
     machine, store = member(), Path("/var/lib/docker/network/files/local-kv.db")
     machine.program.stored_networks = ("bridge", "docker_gwbridge", "host", "logs", "none")
-    seal_image.seal(machine.host, force=True)
+    images.seal(machine.host, force=True)
     assert left(machine) == []
     assert machine.files.exists(store)
     machine.program.stored_networks = ("bridge", "host", "none")
@@ -101,7 +101,7 @@ def test_networks_of_the_owners_stay_for_the_containers_that_are_in_them() -> No
 def test_clones_of_a_sealed_machine_join_as_themselves() -> None:
     world = cluster(workers=3)
     source = world.machines["worker23"]
-    seal_image.seal(source.host)
+    images.seal(source.host)
     clones = [world.clone(source, f"worker{number}", f"10.10.0.{number}") for number in (24, 25)]
     del world.machines["worker23"]
     for clone in clones:
@@ -131,10 +131,10 @@ def test_seal_refuses_to_lose_what_nobody_gave_up(path: Path, text: str, fix: st
     machine.files.write(path, text, 0o600)
     before = dict(machine.files.texts)
     with pytest.raises(RefusedError, match=fix):
-        seal_image.seal(machine.host)
+        images.seal(machine.host)
     assert machine.files.texts == before
     assert machine.systemd.unit(paths.ENGINE_UNIT).is_active
-    seal_image.seal(machine.host, force=True)
+    images.seal(machine.host, force=True)
     assert left(machine) == []
 
 
@@ -142,7 +142,7 @@ def test_all_that_would_be_lost_is_named_at_once() -> None:
     machine = member()
     machine.files.write(paths.RECOVERY_COPIES / "1/raft.db", "", 0o600)
     with pytest.raises(RefusedError, match=r"nodeagent leave; .*/cold .*; .* cluster's key"):
-        seal_image.seal(machine.host)
+        images.seal(machine.host)
 
 
 def test_a_program_that_cannot_do_its_work_spoils_nothing(machine: Machine, capfd: Out) -> None:
@@ -154,7 +154,7 @@ def test_a_program_that_cannot_do_its_work_spoils_nothing(machine: Machine, capf
 
 def test_an_engine_with_another_data_root_is_inspected_there(machine: Machine) -> None:
     machine.files.write(paths.DAEMON_JSON, '{"data-root": "/srv/docker"}', 0o644)
-    machine.files.write(Path("/srv/docker") / native_or_classic.SWARM_STATE, "{}", 0o600)
+    machine.files.write(Path("/srv/docker") / swarm_mode.SWARM_STATE, "{}", 0o600)
     assert "/srv/docker/swarm/docker-state.json" in left(machine)
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from nodeagent.agent.operations import spec_from_running_cluster
+from nodeagent.agent.operations import user_data
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError, UsageError
 from nodeagent.machine.model import Interface, Member, Unit
@@ -43,25 +43,23 @@ def a_server(node: NodeSpec | None = None) -> Machine:
 
 def test_new_machines_get_all_they_need_from_the_servers() -> None:
     machine = a_server()
-    cluster = spec_from_running_cluster.running_cluster(machine.host)
+    cluster = user_data.running_cluster(machine.host)
     assert cluster.agent == Agent(sha256=DIGEST)
     assert cluster.consul.sha256 is not None
     archive = machine.files.read(paths.IMAGES / cluster.consul.sha256)
     assert archive == f"{IMAGE} as a file"
     assert cluster.join == ("10.10.0.11",), "its own address, as long as it sees no other server"
     machine.system_engine.images.clear()
-    assert spec_from_running_cluster.running_cluster(machine.host) == cluster, (
-        "the file is made once"
-    )
+    assert user_data.running_cluster(machine.host) == cluster, "the file is made once"
 
 
 def test_another_image_has_another_file() -> None:
     machine = a_server()
-    first = spec_from_running_cluster.running_cluster(machine.host).consul.sha256
+    first = user_data.running_cluster(machine.host).consul.sha256
     newer = make_spec(consul="{image: 'hashicorp/consul:1.22'}")
     machine.files.write(paths.SPEC, yaml.safe_dump(spec.dump(newer)), 0o600)
     machine.system_engine.images.add("hashicorp/consul:1.22")
-    second = spec_from_running_cluster.running_cluster(machine.host).consul.sha256
+    second = user_data.running_cluster(machine.host).consul.sha256
     assert second != first
     assert not machine.files.exists(paths.IMAGES / str(first))
 
@@ -76,7 +74,7 @@ def test_another_image_has_another_file() -> None:
 )
 def test_the_address_is_one_that_all_can_have(address: str, expected: str) -> None:
     node = make_spec(address=address)
-    assert spec_from_running_cluster._address_for_all_nodes(node, a_server().host) == expected
+    assert user_data._address_for_all_nodes(node, a_server().host) == expected
 
 
 @pytest.mark.parametrize(
@@ -94,10 +92,7 @@ def test_an_address_that_leaves_machines_out_is_made_wider(
     machine = a_server()
     monkeypatch.setattr(machine.network, "interfaces", lambda: (Interface("eth0", own),))
     monkeypatch.setattr(FakeConsul, "members", lambda _: (Member("other", other, True, False),))
-    assert (
-        spec_from_running_cluster._address_for_all_nodes(make_spec(address=address), machine.host)
-        == expected
-    )
+    assert user_data._address_for_all_nodes(make_spec(address=address), machine.host) == expected
 
 
 @pytest.mark.parametrize(
@@ -112,26 +107,24 @@ def test_a_node_that_has_nothing_to_give_says_so(missing: Path, expected: str) -
     machine = a_server()
     machine.files.remove(missing)
     with pytest.raises(UsageError, match=expected):
-        spec_from_running_cluster.running_cluster(machine.host)
+        user_data.running_cluster(machine.host)
 
 
 def test_a_program_by_url_is_found_by_its_digest() -> None:
     url = "https://files.test/nodeagent.pyz"
     unpinned = Cluster(cluster="demo", servers=1, address="eth1", agent=Agent(url=url))
     web = FakeWeb(FakeFiles({}), {url: PROGRAM})
-    assert spec_from_running_cluster.with_agent_digest(unpinned, web).agent == Agent(
-        url=url, sha256=DIGEST
-    )
+    assert user_data.with_agent_digest(unpinned, web).agent == Agent(url=url, sha256=DIGEST)
     pinned = replace(unpinned, agent=Agent(url=url, sha256="1" * 64))
-    assert spec_from_running_cluster.with_agent_digest(pinned, web) == pinned
+    assert user_data.with_agent_digest(pinned, web) == pinned
 
 
 def test_a_consul_that_is_no_container_comes_from_where_this_one_did() -> None:
     consul = Consul(runtime="binary", archive="/srv/consul.zip", sha256="1" * 64)
-    assert spec_from_running_cluster._consul_source(consul, a_server().host) == consul
+    assert user_data._consul_source(consul, a_server().host) == consul
 
 
 def test_an_address_that_this_machine_does_not_have_is_named() -> None:
     machine = a_server(make_spec(address="10.10.0.99"))
     with pytest.raises(HostError, match=r"address 10\.10\.0\.99 matches none of this machine's"):
-        spec_from_running_cluster.running_cluster(machine.host)
+        user_data.running_cluster(machine.host)

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 import yaml
 
-from nodeagent.agent.operations import system_containers_as_compose
+from nodeagent.agent.operations import compose
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.machine.docker.dockerd import CONSUL_TOKEN_VARIABLE
@@ -70,24 +70,18 @@ def probes(*containers: dict[str, Any]) -> FakeProbes:
 
 
 def test_the_compose_file_is_as_expected_and_has_no_secret() -> None:
-    text = system_containers_as_compose.render(
-        system_containers_as_compose.inspect_containers(probes(CONSUL, JOIN))
-    )
+    text = compose.render(compose.inspect_containers(probes(CONSUL, JOIN)))
     assert_golden("docker-compose.yml", text)
     assert CANARY not in text
 
 
 def test_a_node_without_containers_has_a_file_without_services() -> None:
-    assert yaml.safe_load(
-        system_containers_as_compose.render(
-            system_containers_as_compose.inspect_containers(probes())
-        )
-    ) == {"services": {}}
+    assert yaml.safe_load(compose.render(compose.inspect_containers(probes()))) == {"services": {}}
 
 
 def test_a_system_engine_that_does_not_answer_is_an_error() -> None:
     with pytest.raises(HostError, match="refused"):
-        system_containers_as_compose.inspect_containers(FakeProbes())
+        compose.inspect_containers(FakeProbes())
 
 
 def read_by_compose(text: str, file: Path) -> Any:
@@ -105,9 +99,7 @@ def read_by_compose(text: str, file: Path) -> Any:
 
 
 def test_docker_compose_reads_the_same(tmp_path: Path) -> None:
-    text = system_containers_as_compose.render(
-        system_containers_as_compose.inspect_containers(probes(CONSUL, JOIN))
-    )
+    text = compose.render(compose.inspect_containers(probes(CONSUL, JOIN)))
     services = read_by_compose(text, tmp_path / "docker-compose.yml")
     assert services["consul"]["command"] == ["agent", "-config-dir=/consul/config"]
     assert services["swarm-join"]["environment"] == {CONSUL_TOKEN_VARIABLE: "abc"}

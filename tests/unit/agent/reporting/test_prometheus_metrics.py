@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from nodeagent.agent.reporting import prometheus_metrics
+from nodeagent.agent import status
 from nodeagent.agent.step_order import STEPS
 from nodeagent.core import paths
 from nodeagent.machine.pki.local_pki import LocalPki
@@ -24,7 +24,7 @@ parser: Any = importlib.import_module("prometheus_client.parser")
 
 def rendered(scenario: str) -> str:
     ends = {"consul": NOW} if scenario == "ready" else {}
-    return prometheus_metrics.render(ABOUT, status_after(SCENARIOS[scenario]), ends)
+    return status.render(ABOUT, status_after(SCENARIOS[scenario]), ends)
 
 
 def samples(text: str) -> dict[tuple[str, ...], float]:

@@ -14,16 +14,10 @@ from xml.etree import ElementTree
 import psutil
 import pytest
 
+from nodeagent.agent import timeline
 from nodeagent.agent.converge.cycle import Cycle, StepResult, run_cycle
-from nodeagent.agent.reporting import record_timeline
-from nodeagent.agent.reporting.record_timeline import (
-    MAX_BOOTS,
-    MAX_MESSAGE_LENGTH,
-    MAX_PHASES,
-    Boot,
-    Timeline,
-)
 from nodeagent.agent.step_order import STEPS
+from nodeagent.agent.timeline import MAX_BOOTS, MAX_MESSAGE_LENGTH, MAX_PHASES, Boot, Timeline
 from nodeagent.cli import main
 from nodeagent.commands.node.timeline_chart import svg, text
 from nodeagent.core import paths
@@ -88,7 +82,7 @@ def booted(machine: Machine, boot_id: str = "b1", wait_s: float = 3.0) -> Boot:
     make_round(recorder, machine, FIRST)
     machine.clock.t += wait_s
     make_round(recorder, machine, SECOND)
-    return record_timeline.read(machine.files)[-1]
+    return timeline.read(machine.files)[-1]
 
 
 # -- what is recorded
@@ -97,14 +91,14 @@ def booted(machine: Machine, boot_id: str = "b1", wait_s: float = 3.0) -> Boot:
 def test_a_boot_is_recorded_step_by_step(machine: Machine) -> None:
     boot = booted(machine)
     assert (boot.node, boot.agent_s, boot.ready_s) == ("server11", 8.0, 17.38)
-    data = record_timeline.as_json([boot])
+    data = timeline.as_json([boot])
     assert_fits(data, "timeline.schema.json")
     assert_golden("timeline.json", json.dumps(data, indent=2) + "\n")
 
 
 def test_a_step_that_had_to_wait_for_another_is_there_without_a_time(machine: Machine) -> None:
     make_round(start_agent(machine, "b1"), machine, FIRST)
-    assert record_timeline.read(machine.files)[0].steps["swarm"] == []
+    assert timeline.read(machine.files)[0].steps["swarm"] == []
 
 
 def test_a_problem_with_the_spec_ends_when_it_is_gone(machine: Machine) -> None:
@@ -112,7 +106,7 @@ def test_a_problem_with_the_spec_ends_when_it_is_gone(machine: Machine) -> None:
     make_round(recorder, machine, {"spec": [(0.5, "blocked", "node.yaml:2: role")]})
     machine.clock.t += 10
     make_round(recorder, machine, SECOND)
-    (phase,) = record_timeline.read(machine.files)[0].steps["spec"]
+    (phase,) = timeline.read(machine.files)[0].steps["spec"]
     assert (phase.began_s, phase.ended_s) == (8.0, 20.15)
 
 
@@ -127,7 +121,7 @@ def test_an_agent_killed_on_its_way_goes_on_with_its_boot(machine: Machine) -> N
     recorder.record_step(StepResult("identity", "failing", "killed before it was written"))
     again = start_agent(machine, "b1", agent_s=machine.clock.t + 2)
     make_round(again, machine, SECOND)
-    (boot,) = record_timeline.read(machine.files)
+    (boot,) = timeline.read(machine.files)
     assert (boot.agent_s, boot.ready_s) == (8.0, 17.38)
     assert boot.steps["consul"] == whole.steps["consul"]
     assert boot.steps["quorum"] == whole.steps["quorum"]
@@ -136,7 +130,7 @@ def test_an_agent_killed_on_its_way_goes_on_with_its_boot(machine: Machine) -> N
 def test_the_last_boots_are_kept(machine: Machine) -> None:
     for number in range(MAX_BOOTS + 3):
         booted(machine, f"b{number}")
-    kept = [boot.boot_id for boot in record_timeline.read(machine.files)]
+    kept = [boot.boot_id for boot in timeline.read(machine.files)]
     assert kept == [f"b{number}" for number in range(3, MAX_BOOTS + 3)]
 
 
@@ -162,7 +156,7 @@ def test_the_last_boots_are_kept(machine: Machine) -> None:
 )
 def test_a_garbled_file_costs_nothing_but_history(machine: Machine, text: str) -> None:
     machine.files.texts[paths.TIMELINE] = text
-    assert record_timeline.read(machine.files) == []
+    assert timeline.read(machine.files) == []
     assert booted(machine).ready_s == 17.38
 
 
@@ -175,9 +169,9 @@ def test_a_garbled_file_costs_nothing_but_history(machine: Machine, text: str) -
 def test_a_boot_with_anything_wrong_is_no_boot_or_can_be_drawn(
     machine: Machine, key: str, value: object
 ) -> None:
-    data = record_timeline.as_json([booted(machine)])
+    data = timeline.as_json([booted(machine)])
     data["boots"][0][key] = value
-    for boots in (record_timeline.parse(json.dumps(data)),):
+    for boots in (timeline.parse(json.dumps(data)),):
         assert ElementTree.fromstring(svg(boots)) is not None
         assert text(boots, 80, PLAIN)
 
@@ -187,7 +181,7 @@ def test_a_file_that_cannot_be_read_or_written_is_gone_without(machine: Machine)
     recorder = start_agent(machine, "b1")
     assert make_round(recorder, machine, SECOND).is_ready
     with pytest.raises(HostError):
-        record_timeline.read(machine.files)
+        timeline.read(machine.files)
 
 
 def test_a_wall_clock_that_jumps_moves_the_date_alone(machine: Machine) -> None:
@@ -207,7 +201,7 @@ def test_a_wall_clock_that_jumps_moves_the_date_alone(machine: Machine) -> None:
     clock.t += 3
     clock.ahead_s = 3600.0
     make_round(recorder, machine, SECOND)
-    (boot,) = record_timeline.read(machine.files)
+    (boot,) = timeline.read(machine.files)
     assert boot == replace(straight, began=straight.began + 3600)
 
 
@@ -217,7 +211,7 @@ def test_a_timeline_that_goes_back_and_forth_for_days_stays_small(machine: Machi
         failure = f"could not {number} " + "x" * 500
         make_round(recorder, machine, {"consul": [(60, "failing", failure)]})
         make_round(recorder, machine, {"consul": [(60, "waiting", f"server {number}")]})
-    (boot,) = record_timeline.read(machine.files)
+    (boot,) = timeline.read(machine.files)
     phases = boot.steps["consul"]
     assert len(phases) == MAX_PHASES
     assert max(len(phase.message) for phase in phases) == MAX_MESSAGE_LENGTH
@@ -316,7 +310,7 @@ def stuck(machine: Machine) -> list[Boot]:
     make_round(
         recorder, machine, {**held, "quorum": [(20, "blocked", "Consul's data is another's")]}
     )
-    return record_timeline.read(machine.files)
+    return timeline.read(machine.files)
 
 
 SCENARIOS: dict[str, Callable[[Machine], list[Boot]]] = {
@@ -356,10 +350,10 @@ def test_boots_of_other_days_have_an_axis_of_their_own(machine: Machine) -> None
 def test_names_and_messages_are_text_and_nothing_else(machine: Machine) -> None:
     """Terminals and browsers must treat another node's messages as plain text."""
     bad = "</text><script>alert(1)</script>&\x1b[2J"
-    data = record_timeline.as_json([replace(booted(machine), node=bad)])
+    data = timeline.as_json([replace(booted(machine), node=bad)])
     (phase,) = data["boots"][0]["steps"]["quorum"]
     phase["sentence"] = phase["state"] = bad
-    boots = record_timeline.parse(json.dumps(data))
+    boots = timeline.parse(json.dumps(data))
     assert "\x1b" not in text(boots, 80, PLAIN)
     root = ElementTree.fromstring(svg(boots))
     assert {element.tag.rpartition("}")[2] for element in root.iter()} == {
@@ -370,9 +364,9 @@ def test_names_and_messages_are_text_and_nothing_else(machine: Machine) -> None:
 def test_a_wait_for_days_fits_into_80_columns(machine: Machine) -> None:
     recorder = start_agent(machine, "b1")
     make_round(recorder, machine, {"quorum": [(1e6, "waiting", QUORUM)]})
-    drawn = text(record_timeline.read(machine.files), 80, PLAIN)
+    drawn = text(timeline.read(machine.files), 80, PLAIN)
     assert max(map(len, drawn.splitlines())) <= 80
-    assert "quorum" in text(record_timeline.read(machine.files), 10, PLAIN), "on whatever terminal"
+    assert "quorum" in text(timeline.read(machine.files), 10, PLAIN), "on whatever terminal"
 
 
 @pytest.mark.parametrize(
@@ -384,7 +378,7 @@ def test_a_wait_for_days_fits_into_80_columns(machine: Machine) -> None:
     ],
 )
 def test_the_schema_refuses_an_invalid_timeline(machine: Machine, spoil: dict[str, object]) -> None:
-    data = record_timeline.as_json([booted(machine)])
+    data = timeline.as_json([booted(machine)])
     data["boots"][0] |= spoil
     with pytest.raises(jsonschema.ValidationError):
         assert_fits(data, "timeline.schema.json")
@@ -411,7 +405,7 @@ def test_the_verb_shows_the_last_boot_or_one_before(
         assert capfd.readouterr().out == text([boot], 80, PLAIN)
         assert main(["timeline", *arguments, "--json"]) == Exit.OK
         assert json.loads(capfd.readouterr().out) == {
-            **record_timeline.as_json([boot]),
+            **timeline.as_json([boot]),
             "updates": [],
         }
     svg_file = local_paths / "boot.svg"
@@ -454,7 +448,7 @@ def test_the_verb_asks_consul_for_the_cluster(
     while not run_cycle(machine.spec, machine.host, STEPS, lambda _: None).is_ready:
         pass
     boot = booted(machine)
-    other = json.dumps(record_timeline.as_json([replace(boot, node="who I am not")]))
+    other = json.dumps(timeline.as_json([replace(boot, node="who I am not")]))
     for name, value in {"worker1": other, "worker2": "{"}.items():
         machine.world.kv[f"nodeagent/demo/nodes/{name}/timeline"] = Entry(value, 1)
     capfd.readouterr()

@@ -12,12 +12,12 @@ from typing import Any
 import pytest
 
 from nodeagent import __version__
-from nodeagent.agent.answer_plan_and_diagnose import plan_row
 from nodeagent.agent.converge.cycle import Cycle, StepResult, preview
 from nodeagent.agent.converge.plan import AnyStep, Plan, Step, block, change, done, wait
-from nodeagent.agent.reporting.print_progress import ProgressPrinter
-from nodeagent.agent.reporting.write_status_json import StatusFile
+from nodeagent.agent.operations.progress import ProgressPrinter
+from nodeagent.agent.status import StatusFile
 from nodeagent.agent.step_order import STEPS
+from nodeagent.agent.step_states import plan_row
 from nodeagent.commands.node.plan import plan_json, plan_text
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError

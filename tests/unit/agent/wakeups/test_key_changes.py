@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from nodeagent.agent.step_order import STEPS
-from nodeagent.agent.wakeups.key_changes import (
+from nodeagent.agent.wakeups import (
     STEPS_FOR_DRAIN,
     STEPS_FOR_READY_NODE,
     STEPS_FOR_RESTART_LOCK,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from nodeagent.agent.wakeups.wakeup_rate_limit import BURST_S, IDLE_FACTOR, RateLimit
+from nodeagent.agent.wakeups import BURST_S, IDLE_FACTOR, RateLimit
 
 
 def test_an_event_is_handled_at_once_until_rounds_have_taken_long() -> None:

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from nodeagent import __version__
-from nodeagent.agent.install import program_and_launcher
+from nodeagent.agent import install
 from nodeagent.commands.arguments.release_argument import release_finder
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError, UsageError
@@ -27,11 +27,9 @@ def write_release(file: Path, processor: str = "x86_64", build: str | None = "1a
 
 
 def run_as_release(monkeypatch: pytest.MonkeyPatch, file: Path | None) -> None:
-    site = program_and_launcher.LIBRARY / "site-packages"
-    program = program_and_launcher.ProgramLocation(
-        "python3", site, site, is_self_contained=True, file=file
-    )
-    monkeypatch.setattr(program_and_launcher, "running_program", lambda: program)
+    site = install.LIBRARY / "site-packages"
+    program = install.ProgramLocation("python3", site, site, is_self_contained=True, file=file)
+    monkeypatch.setattr(install, "running_program", lambda: program)
 
 
 @pytest.mark.parametrize("build", ["1a2b3c4d", pytest.param(None, id="before-0.2.0")])

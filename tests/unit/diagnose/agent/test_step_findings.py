@@ -10,7 +10,7 @@ import pytest
 from nodeagent.agent.converge.changes import RemoveContainer
 from nodeagent.agent.converge.cycle import run_cycle
 from nodeagent.agent.step_order import STEPS
-from nodeagent.agent.steps.consul.consul_config import SYSTEM_DOCKER_COMMAND
+from nodeagent.agent.steps.consul_config import SYSTEM_DOCKER_COMMAND
 from nodeagent.core import paths
 from nodeagent.diagnose import diagnose_node
 from nodeagent.diagnose.agent.step_findings import StepFilter, step_findings

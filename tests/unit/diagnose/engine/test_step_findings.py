@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
+from nodeagent.agent.classic import port
 from nodeagent.agent.converge.cycle import run_cycle
-from nodeagent.agent.steps.classic import engine_tls_port
 from nodeagent.core import paths
 from nodeagent.diagnose import diagnose_node
 from nodeagent.machine.model import CommandWord
@@ -80,11 +80,9 @@ def test_a_certificate_for_another_address_is_named() -> None:
 @pytest.mark.parametrize("flags", [(), ("-H", "unix:///run/docker.sock")], ids=["none", "other"])
 def test_an_engine_that_takes_no_sockets_from_systemd_is_named(flags: tuple[str, ...]) -> None:
     machine = converged()
-    state = engine_tls_port.observe(machine.spec, machine.host)
+    state = port.observe(machine.spec, machine.host)
     command = tuple(CommandWord(text, "docker.service") for text in ("/usr/sbin/dockerd", *flags))
-    plan = engine_tls_port.diff(
-        machine.spec, replace(state, engine=replace(state.engine, command=command))
-    )
+    plan = port.diff(machine.spec, replace(state, engine=replace(state.engine, command=command)))
     step = {
         "name": "port",
         "state": "blocked",

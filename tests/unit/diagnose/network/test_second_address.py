@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from nodeagent.agent.answer_plan_and_diagnose import observe_step_states
+from nodeagent.agent.step_states import observe_step_states
 from nodeagent.cli import main
 from nodeagent.core import paths
 from nodeagent.core.errors import Exit

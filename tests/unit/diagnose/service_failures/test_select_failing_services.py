@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 
-from nodeagent.agent.features.service_failures import read_swarm
-from nodeagent.agent.features.service_failures.explanation_input import SwarmState
-from nodeagent.agent.features.service_failures.notice_failures import looks_healthy
-from nodeagent.agent.features.service_failures.swarm_lookup import Swarm
+from nodeagent.agent.features.service_failures import tasks
+from nodeagent.agent.features.service_failures.publish import looks_healthy
+from nodeagent.agent.features.service_failures.records import SwarmState
+from nodeagent.agent.features.service_failures.tasks import Swarm
 from nodeagent.diagnose.service_failures import tasks_that_keep_ending
 from nodeagent.diagnose.service_failures.failure_types import (
     Explanation,
@@ -549,7 +549,7 @@ def test_a_service_is_suspect_if_its_counts_may_hide_a_failure(
     listed: JsonObject, running: int, completed: int, expected: bool
 ) -> None:
     status = {"RunningTasks": running, "DesiredTasks": 1, "CompletedTasks": completed}
-    assert read_swarm.is_suspect(SwarmService({**listed, "ServiceStatus": status})) == expected
+    assert tasks.is_suspect(SwarmService({**listed, "ServiceStatus": status})) == expected
 
 
 @pytest.mark.parametrize(
@@ -568,7 +568,7 @@ def test_only_diagnose_trusts_the_counts_of_a_global_service(
 ) -> None:
     status = {"RunningTasks": running, "DesiredTasks": desired}
     listed = {**service(mode=GLOBAL), "ServiceStatus": status}
-    suspects = read_swarm.select_suspects(
+    suspects = tasks.select_suspects(
         [SwarmService(listed)], failing, trusts_global_counts=is_trusted
     )
     assert bool(suspects) == expected

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from nodeagent.agent.operations import bake_image, seal_image
+from nodeagent.agent.operations import images
 from nodeagent.core import paths, port_numbers
 from nodeagent.core.errors import HostError, NodeagentError, RefusedError, SpecError, UsageError
 from nodeagent.laptop.bootstrap import preflight
@@ -367,8 +367,8 @@ def from_an_image(**keys: str) -> Remote:
     """A machine whose image was baked with these keys, and sealed."""
     machine = simulated_cluster(workers=0).machine(make_spec("worker"), "10.10.0.23")
     machine.files.remove(paths.SECRETS)
-    bake_image.bake(make_spec(**keys), machine.host)
-    seal_image.seal(machine.host)
+    images.bake(make_spec(**keys), machine.host)
+    images.seal(machine.host)
     return a_machine(baked=machine.files.read(paths.BAKED) or "")
 
 

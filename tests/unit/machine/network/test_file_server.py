@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from nodeagent.agent import serve_program_and_images
+from nodeagent.agent import start
 from nodeagent.agent.converge.cycle import Cycle
-from nodeagent.agent.steps.node.identity import IdentityRecord
+from nodeagent.agent.steps.identity import IdentityRecord
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.machine.network.file_server import FileServer
@@ -91,7 +91,7 @@ class Listens:
 def test_servers_alone_serve_files(role: str, address: str) -> None:
     record = IdentityRecord("demo", "machine", role=role, address="10.10.0.11")
     files = FakeFiles({paths.IDENTITY: record.dump()})
-    share = serve_program_and_images.ArtifactServer(files, Listens)
+    share = start.ArtifactServer(files, Listens)
     share.after_round(make_spec(), Cycle(()))
     assert isinstance(share.server, Listens) == bool(address), "a worker needs none"
     if isinstance(share.server, Listens):
@@ -102,7 +102,7 @@ def test_servers_alone_serve_files(role: str, address: str) -> None:
 
 def test_a_server_serves_files_before_its_first_round() -> None:
     host, listener = World().machine(make_spec(), "10.10.0.11").host, Listens()
-    share = serve_program_and_images.ArtifactServer(host.files, lambda: listener)
+    share = start.ArtifactServer(host.files, lambda: listener)
     share.before_first_round(make_spec(role="worker"), host)
     assert listener.addresses == []
     share.before_first_round(make_spec(), host)
@@ -111,8 +111,6 @@ def test_a_server_serves_files_before_its_first_round() -> None:
 
 @pytest.mark.parametrize("text", [None, "", "{"], ids=["none", "empty", "damaged"])
 def test_a_node_without_an_identity_serves_no_files(text: str | None) -> None:
-    share = serve_program_and_images.ArtifactServer(
-        FakeFiles({} if text is None else {paths.IDENTITY: text}), Listens
-    )
+    share = start.ArtifactServer(FakeFiles({} if text is None else {paths.IDENTITY: text}), Listens)
     share.after_round(make_spec(), Cycle(()))
     assert share.server is None

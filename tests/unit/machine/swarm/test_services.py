@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from nodeagent.agent.features.drain.service_with_tasks import Workload
+from nodeagent.agent.features.drain.service_updates import Workload
 from nodeagent.core.json_records import JsonView
 from nodeagent.machine.docker import responses
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask, TaskTemplate

@@ -11,9 +11,9 @@ from unittest.mock import Mock
 import pytest
 
 from nodeagent.agent.converge.cycle import Cycle
-from nodeagent.agent.features.backups import read_stored_backups, take_backup
-from nodeagent.agent.features.backups.replicate_and_run_commands import BackupJob
-from nodeagent.agent.features.backups.schedule_and_retry import BackupTimer
+from nodeagent.agent.features.backups import job
+from nodeagent.agent.features.backups.job import BackupJob
+from nodeagent.agent.features.backups.schedule import BackupTimer
 from nodeagent.core.errors import HostError
 from nodeagent.core.paths import BACKUPS
 from nodeagent.machine.backup.tools import BackupTools, LocalBackupTools
@@ -59,16 +59,16 @@ def test_only_servers_learn_why_a_backup_has_failed(
         server.files.write(BACKUPS / name, "", 0o600)
         return StoredBackup(name, "ab" * 32, 1)
 
-    monkeypatch.setattr(take_backup, "take", take)
+    monkeypatch.setattr(job, "take_backup", take)
     commands = {key: f"echo {OUTPUT}; exit 3" for key in ("before", "send") if key in failing}
     job_of(server, **commands).run_due_tasks()
 
-    on_worker = read_stored_backups.read(job_of(machines["worker21"])).failures
+    on_worker = job.read_stored_backups(job_of(machines["worker21"])).failures
     assert list(on_worker) == [failing]
     for text in (for_workers(server), caplog.text, on_worker[failing]):
         assert "S3cr3tpw" not in text
         assert "hunter2" not in text
-    assert read_stored_backups.read(job_of(machines["server12"])).failures[failing].endswith(SHOWN)
+    assert job.read_stored_backups(job_of(machines["server12"])).failures[failing].endswith(SHOWN)
 
 
 def test_a_long_line_is_filtered_before_it_is_shortened() -> None:
@@ -85,7 +85,7 @@ def test_the_text_of_an_older_release_is_taken_from_the_workers() -> None:
     server.host.consul.transact(Op("set", key, json.dumps({"failures": failures})))
     BackupTimer(server.host).after_round(server.spec, Cycle(()))
     assert "hunter2" not in for_workers(server)
-    assert read_stored_backups.read(job_of(server)).failures == {"backups.send": SHOWN}
+    assert job.read_stored_backups(job_of(server)).failures == {"backups.send": SHOWN}
     # To an older release, the whole index is invalid without this key.
     stored = json.loads(server.host.consul.get(key)[key].value)
     assert isinstance(stored["failures"]["backups.send"]["words"], str)

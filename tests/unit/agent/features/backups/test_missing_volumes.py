@@ -6,9 +6,9 @@ from dataclasses import replace
 from unittest.mock import Mock
 
 from nodeagent.agent.converge.cycle import Cycle
-from nodeagent.agent.features.backups import read_stored_backups
-from nodeagent.agent.features.backups.replicate_and_run_commands import BackupJob
-from nodeagent.agent.features.backups.schedule_and_retry import BackupTimer
+from nodeagent.agent.features.backups import job
+from nodeagent.agent.features.backups.job import BackupJob
+from nodeagent.agent.features.backups.schedule import BackupTimer
 from nodeagent.core import json_records, paths
 from nodeagent.diagnose.swarm.missing_or_old_backups import CHECKS
 from nodeagent.shared.findings import Facts
@@ -33,7 +33,7 @@ def with_database() -> dict[str, Machine]:
 
 
 def list_on(machine: Machine) -> BackupListing:
-    return read_stored_backups.read(BackupJob(machine.spec, machine.host, Mock()))
+    return job.read_stored_backups(BackupJob(machine.spec, machine.host, Mock()))
 
 
 def test_a_server_lists_missing_volumes_and_a_worker_gives_no_names() -> None:

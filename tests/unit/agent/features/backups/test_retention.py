@@ -11,9 +11,10 @@ import pytest
 
 from nodeagent.agent.converge import pause
 from nodeagent.agent.converge.cycle import Cycle
-from nodeagent.agent.features.backups import read_stored_backups, retention
-from nodeagent.agent.features.backups.replicate_and_run_commands import BackupJob
-from nodeagent.agent.features.backups.schedule_and_retry import FIRST_BACKUP_DELAY_S, BackupTimer
+from nodeagent.agent.features.backups import job as backups_job
+from nodeagent.agent.features.backups import schedule
+from nodeagent.agent.features.backups.job import BackupJob
+from nodeagent.agent.features.backups.schedule import FIRST_BACKUP_DELAY_S, BackupTimer
 from nodeagent.core import json_records, paths
 from nodeagent.diagnose.swarm import missing_or_old_backups
 from nodeagent.machine.backup.tools import BackupTools
@@ -44,7 +45,7 @@ def after_a_year(max_bytes: int) -> list[str]:
     """Return the times of what is left of hourly backups of one byte each."""
     here: set[str] = set()
     for hours_ago in [*range(400 * 24, 48, -12), *range(48, -1, -1)]:
-        here = retention.retained(dict.fromkeys([*here, name(hours_ago)], 1), max_bytes)
+        here = schedule.retained(dict.fromkeys([*here, name(hours_ago)], 1), max_bytes)
     return [each[9:16] for each in sorted(here, reverse=True)]
 
 
@@ -78,7 +79,7 @@ def test_a_smaller_size_is_announced_for_a_week_before_it_deletes(is_upgraded_to
         starts(server, BackupIndex(stored, now), 1, size=size, every="never")
         job = BackupJob(replace(server.spec, backups=Backups(size=size)), server.host, tools)
         job.replicate()
-        warning = read_stored_backups.read(job).message.partition("; ")[2]
+        warning = backups_job.read_stored_backups(job).message.partition("; ")[2]
         return len(server.files.names(paths.BACKUPS)), warning.partition(",")[0]
 
     if not is_upgraded_too:
@@ -99,16 +100,16 @@ def test_other_files_are_no_backups() -> None:
 def test_a_former_replica_holder_removes_its_copies_only_for_a_newer_one() -> None:
     here = [name(1)]
     assert (
-        retention.obsolete_copies(BackupIndex(taken_at=NOW, replica_holders=("other",)), here)
+        schedule.obsolete_copies(BackupIndex(taken_at=NOW, replica_holders=("other",)), here)
         == here
     )
     assert (
-        retention.obsolete_copies(
+        schedule.obsolete_copies(
             BackupIndex(taken_at=NOW - 2 * HOUR, replica_holders=("other",)), here
         )
         == []
     )
-    assert retention.obsolete_copies(BackupIndex(), here) == []
+    assert schedule.obsolete_copies(BackupIndex(), here) == []
 
 
 def starts(machine: Machine, index: BackupIndex, minutes: int, **keys: Any) -> list[int]:

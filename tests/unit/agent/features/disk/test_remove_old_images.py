@@ -11,16 +11,9 @@ from typing import Any
 import pytest
 
 from nodeagent.agent.converge.cycle import StepResult, run_cycle
-from nodeagent.agent.features.disk import (
-    image_origins,
-    image_ref_hashes,
-    images_in_use,
-    remove_old_images,
-)
-from nodeagent.agent.features.disk.image_origins import ImageOrigins
-from nodeagent.agent.features.disk.images_in_use import InUseQuery
-from nodeagent.agent.features.drain.service_with_tasks import Workload
-from nodeagent.agent.features.earlier_releases.legacy_move_label import MOVE_LABEL
+from nodeagent.agent.features import room
+from nodeagent.agent.features.drain.service_updates import MOVE_LABEL, Workload
+from nodeagent.agent.features.room import ImageOrigins, InUseQuery
 from nodeagent.core.errors import HostError
 from nodeagent.machine.docker.protocols import ImageStore, StoredImage
 from nodeagent.machine.model import ABSENT, Entry, JsonObject
@@ -33,7 +26,7 @@ from tests.unit.fakes import NOW, Machine, make_spec
 from tests.unit.simulation.engine_images import GB
 from tests.unit.simulation.orchestrator import listed_service
 
-ALONE = (replace(remove_old_images.STEP, requires=()),)
+ALONE = (replace(room.STEP, requires=()),)
 
 
 def sha256(text: str) -> str:
@@ -91,8 +84,8 @@ MOVED = {**spec_with("app:2"), "Labels": {MOVE_LABEL: json.dumps({"previous": sp
 def test_the_images_that_a_service_needs_are_recognised(
     swarm_service: SwarmService, stored: StoredImage, is_needed: bool
 ) -> None:
-    needed = images_in_use.hash_service_images([Workload(swarm_service, ())])
-    assert bool(needed & image_ref_hashes.hash_images([stored])) == is_needed
+    needed = room.hash_service_images([Workload(swarm_service, ())])
+    assert bool(needed & room.hash_images([stored])) == is_needed
 
 
 NAMELESS = {"tags": (), "digests": (), "is_pulled": False}
@@ -119,8 +112,8 @@ def test_a_new_image_counts_as_pulled_by_the_swarm_or_as_added_by_hand(
     fields: dict[str, Any], services: list[SwarmService] | None, origin: str
 ) -> None:
     new = image("app:1", **fields)
-    asked = frozenset() if services is None else image_ref_hashes.hash_images([new])
-    needed = images_in_use.hash_service_images(Workload(each, ()) for each in services or ())
+    asked = frozenset() if services is None else room.hash_images([new])
+    needed = room.hash_service_images(Workload(each, ()) for each in services or ())
     found = ImageOrigins().updated([new], asked, needed)
     assert (new.id in found.pulled_by_swarm, new.id in found.added_manually) == (
         origin == "swarm",
@@ -165,22 +158,16 @@ def test_a_garbled_record_is_none(text: str | None) -> None:
 
 
 def asked(age_s: int, needed: list[StoredImage] | None, about: Any = IMAGES) -> Entry:
-    answer = None if needed is None else image_ref_hashes.hash_images(needed)
-    return Entry(
-        InUseQuery(int(NOW) - age_s, image_ref_hashes.hash_images(about), answer).dump(), 7
-    )
+    answer = None if needed is None else room.hash_images(needed)
+    return Entry(InUseQuery(int(NOW) - age_s, room.hash_images(about), answer).dump(), 7)
 
 
-def state(
-    free_gb: int, query: Entry = ABSENT, images: Any = IMAGES
-) -> remove_old_images.ImageGcState:
+def state(free_gb: int, query: Entry = ABSENT, images: Any = IMAGES) -> room.ImageGcState:
     """A worker with a disk of 100 GB."""
     store = ImageStore(
         directory=Path("/data"), size_bytes=100 * GB, free_bytes=free_gb * GB, images=images
     )
-    return remove_old_images.ImageGcState(
-        node="w", now=NOW, store=store, origins=BROUGHT, own_query=query
-    )
+    return room.ImageGcState(node="w", now=NOW, store=store, origins=BROUGHT, own_query=query)
 
 
 def removal(*tags: str) -> list[str]:
@@ -225,7 +212,7 @@ CASES = {
     "all are needed": (state(19, asked(200, list(IMAGES))), STUCK),
     "all were, long ago": (state(19, asked(301, list(IMAGES))), ASK),
     "a manager needs no query": (
-        replace(state(19), in_use=image_ref_hashes.hash_images([ONE])),
+        replace(state(19), in_use=room.hash_images([ONE])),
         removal("app:2"),
     ),
     "on a full disk, images go before the origins are written": (
@@ -241,25 +228,22 @@ CASES = {
 
 @pytest.mark.parametrize(("observed", "lines"), CASES.values(), ids=CASES)
 def test_each_state_of_the_images_has_its_plan(
-    observed: remove_old_images.ImageGcState | None, lines: list[str]
+    observed: room.ImageGcState | None, lines: list[str]
 ) -> None:
-    assert plan_lines(remove_old_images.diff(make_spec("worker"), observed)) == lines
+    assert plan_lines(room.diff(make_spec("worker"), observed)) == lines
 
 
 def test_with_never_images_are_only_classified() -> None:
     spec = replace(make_spec("worker"), disk=Disk(keep_free="never"))
-    assert plan_lines(remove_old_images.diff(spec, state(0, images=(ONE,)))) == [RECORD]
-    assert plan_lines(remove_old_images.diff(spec, state(0))) == [
+    assert plan_lines(room.diff(spec, state(0, images=(ONE,)))) == [RECORD]
+    assert plan_lines(room.diff(spec, state(0))) == [
         "done 0% of the disk of /data is free; all images stay, because disk.keep_free is never"
     ]
 
 
 @pytest.mark.parametrize(("age_s", "is_pending"), [(1, True), (21, False)])
 def test_an_answer_is_not_polled_for_ever(age_s: int, is_pending: bool) -> None:
-    assert (
-        remove_old_images.diff(make_spec("worker"), state(19, asked(age_s, None))).is_pending
-        == is_pending
-    )
+    assert room.diff(make_spec("worker"), state(19, asked(age_s, None))).is_pending == is_pending
 
 
 @pytest.mark.parametrize(
@@ -277,9 +261,7 @@ def test_an_answer_is_not_polled_for_ever(age_s: int, is_pending: bool) -> None:
 )
 def test_servers_pass_over_what_is_no_query(text: str) -> None:
     keys = KvKeys("demo/")
-    assert (
-        images_in_use.unanswered(keys, {images_in_use.query_key(keys, "w"): Entry(text, 1)}) == {}
-    )
+    assert room.unanswered_queries(keys, {room.query_key(keys, "w"): Entry(text, 1)}) == {}
 
 
 def round_of(machine: Machine, paused: str = "") -> StepResult:
@@ -302,7 +284,7 @@ def short_of_space(name: str) -> tuple[Machine, Machine]:
 def test_a_worker_removes_by_a_servers_answer_and_leaves_no_key() -> None:
     server, worker = short_of_space("worker21")
     server.spec = replace(server.spec, disk=Disk(keep_free="never"))
-    key = images_in_use.query_key(KvKeys(worker.spec.key_prefix), worker.name)
+    key = room.query_key(KvKeys(worker.spec.key_prefix), worker.name)
     assert round_of(worker).is_pending
     assert worker.engine_images.images == list(IMAGES)
     round_of(server)
@@ -342,6 +324,6 @@ def test_an_image_that_no_server_explains_in_time_stays_for_good() -> None:
     worker = ready_cluster().machines["worker21"]
     worker.engine_images.images = [ONE]
     round_of(worker)
-    worker.clock.wait(images_in_use.MAX_ANSWER_AGE_S + 1)
+    worker.clock.wait(room.MAX_ANSWER_AGE_S + 1)
     round_of(worker)
-    assert ImageOrigins.parse(worker.files.read(image_origins.FILE)) == BY_HAND
+    assert ImageOrigins.parse(worker.files.read(room.ORIGINS_FILE)) == BY_HAND

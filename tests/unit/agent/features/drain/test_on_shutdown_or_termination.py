@@ -9,8 +9,7 @@ from dataclasses import replace
 import pytest
 
 from nodeagent.agent.converge.cycle import Cycle
-from nodeagent.agent.features.drain.on_shutdown_or_termination import ShutdownDrain
-from nodeagent.agent.features.drain.request_drain import DrainClient
+from nodeagent.agent.features.drain.request import DrainClient, ShutdownDrain
 from nodeagent.core import paths
 from nodeagent.machine.model import TerminationNotice
 from tests.unit.clusters.native import ready_cluster

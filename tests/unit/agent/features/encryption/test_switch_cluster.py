@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 
-from nodeagent.agent.converge.consul_changes import UpdateRecord
-from nodeagent.agent.converge.pending_reload import PendingReload
-from nodeagent.agent.features.encryption import keys_and_peers, step, switch_cluster
-from nodeagent.agent.features.encryption.switch_cluster import ClusterState
+from nodeagent.agent.converge.cluster_changes import UpdateRecord
+from nodeagent.agent.converge.markers import PendingReload
+from nodeagent.agent.features import encryption, wireguard
+from nodeagent.agent.features.encryption import ClusterState
 from nodeagent.core import paths
 from nodeagent.machine.model import ABSENT, Entry, Unit
 from nodeagent.shared.records.encryption_records import PHASES, Peer, TunnelReport
@@ -35,7 +35,7 @@ def reporting(cluster: ClusterState, node: str, **fields: Any) -> ClusterState:
 
 
 def after_server(cluster: ClusterState) -> ClusterState:
-    write = switch_cluster.next_change(cluster, 4789)
+    write = encryption.next_change(cluster, 4789)
     if write is None:
         return cluster
     return replace(
@@ -100,10 +100,10 @@ def test_a_worker_can_neither_turn_it_off_nor_take_the_key_or_address_of_another
 
 def test_a_peer_is_silent_once_wireguard_has_dropped_its_session() -> None:
     peers = {name: Peer(address, address[-1] * 64) for name, address in ADDRESSES.items()}
-    text = keys_and_peers.peers_file(peers)
+    text = wireguard.peers_file(peers)
     keys = [line.split()[-1] for line in text.splitlines() if line.startswith("PublicKey")]
     printed = f"{keys[0]}\t900\n{keys[1]}\t700\n{keys[2]}\t0\n"
-    assert keys_and_peers.silent_peers(text, printed, now=1000) == ["worker1", "worker2"]
+    assert wireguard.silent_peers(text, printed, now=1000) == ["worker1", "worker2"]
 
 
 @pytest.mark.parametrize(("alive", "is_done"), [({"server1"}, True), (set(ADDRESSES), False)])
@@ -125,7 +125,9 @@ def test_a_new_node_waits_for_a_probe_only_if_a_server_will_send_one() -> None:
 
 def may_join(node: str, cluster: ClusterState, **fields: Any) -> bool:
     unit, pending = Unit("loaded", "active"), PendingReload(paths.WIREGUARD_PENDING)
-    kernel = replace(step.Kernel(unit, (), pending, True, ()), **fields)
-    state = step.EncryptionState(node, {}, {}, cluster=cluster if node in cluster.servers else None)
+    kernel = replace(encryption.Kernel(unit, (), pending, True, ()), **fields)
+    state = encryption.EncryptionState(
+        node, {}, {}, cluster=cluster if node in cluster.servers else None
+    )
     assert cluster.record is not None
-    return step.wait_before_joining(state, kernel, cluster.record).is_done
+    return encryption.wait_before_joining(state, kernel, cluster.record).is_done

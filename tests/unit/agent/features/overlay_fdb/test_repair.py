@@ -6,7 +6,7 @@ from dataclasses import dataclass, field, replace
 
 import pytest
 
-from nodeagent.agent.features.overlay_fdb.repair import FdbRepairer, missing_entries
+from nodeagent.agent.features.overlay_fdb_job import FdbRepairer, missing_entries
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.machine.swarm.overlay import (

@@ -5,11 +5,7 @@ from __future__ import annotations
 import pytest
 
 from nodeagent.agent.converge.cycle import Cycle
-from nodeagent.agent.features.overlay_fdb.start_on_affected_engines import (
-    REPAIR_FDB,
-    RESTART_S,
-    FdbRepairTimer,
-)
+from nodeagent.agent.features.overlay_fdb import REPAIR_FDB, RESTART_S, FdbRepairTimer
 from nodeagent.core import paths
 from nodeagent.machine.model import Unit
 from tests.unit.fakes import Machine, World, make_spec

@@ -7,9 +7,8 @@ from dataclasses import replace
 
 import pytest
 
-from nodeagent.agent.features.ports import cluster_firewall
-from nodeagent.agent.features.ports import step as ports_step
-from nodeagent.agent.features.ports.send_knocks import PortKnocker
+from nodeagent.agent.features import ports
+from nodeagent.agent.features.ports import PortKnocker
 from nodeagent.core import json_records, paths
 from nodeagent.core.errors import HostError, SpecError
 from nodeagent.laptop.user_data import cloud_config
@@ -52,7 +51,7 @@ def knocked_at(machine: Machine) -> set[str]:
 
 def test_an_upgrade_closes_nothing() -> None:
     worker = ready_cluster().machines["worker21"]
-    assert ports_step.observe(worker.spec, worker.host) is None
+    assert ports.observe(worker.spec, worker.host) is None
 
 
 def test_all_members_pass_also_one_whose_consul_is_down_and_while_this_ones_is() -> None:
@@ -60,11 +59,11 @@ def test_all_members_pass_also_one_whose_consul_is_down_and_while_this_ones_is()
     worker = closing(world.machines["worker21"])
     stop_consul(world.machines["server13"])
     converge(world, worker)
-    assert cluster_firewall.recorded_members(worker.host) == ALL
-    assert "chain published" not in (worker.files.read(ports_step.RULES) or "")
-    assert worker.files.is_private(ports_step.RULES)
+    assert ports.recorded_members(worker.host) == ALL
+    assert "chain published" not in (worker.files.read(ports.RULES) or "")
+    assert worker.files.is_private(ports.RULES)
     stop_consul(worker)
-    assert ports_step.diff(worker.spec, ports_step.observe(worker.spec, worker.host)).is_done
+    assert ports.diff(worker.spec, ports.observe(worker.spec, worker.host)).is_done
     assert knocked_at(worker) == ALL
 
 
@@ -72,16 +71,16 @@ def test_a_node_that_runs_closes_nothing_before_it_knows_the_others() -> None:
     worker = closing(ready_cluster().machines["worker21"])
     stop_consul(worker)
     with pytest.raises(HostError, match="Consul has no leader"):
-        ports_step.observe(worker.spec, worker.host)
+        ports.observe(worker.spec, worker.host)
 
 
 def test_a_new_node_begins_with_the_servers_and_forgets_one_that_is_no_member() -> None:
     world = ready_cluster()
     new = closing(world.machine(make_spec("worker", join="[10.10.0.11, 10.10.0.99]"), "10.10.0.22"))
-    members = cluster_firewall.observe(new.spec, new.host).members
+    members = ports.observe_senders(new.spec, new.host).members
     assert members == {"10.10.0.11", "10.10.0.22", "10.10.0.99"}
     converge(world, *world.machines.values())
-    assert cluster_firewall.recorded_members(new.host) == {*ALL, "10.10.0.22"}
+    assert ports.recorded_members(new.host) == {*ALL, "10.10.0.22"}
 
 
 def test_servers_are_knocked_at_by_their_names() -> None:

@@ -8,8 +8,7 @@ from dataclasses import replace
 import pytest
 
 from nodeagent.agent.converge.cycle import run_cycle, undo_steps
-from nodeagent.agent.features.ports import published_ports_firewall
-from nodeagent.agent.features.ports import step as ports_step
+from nodeagent.agent.features import ports
 from nodeagent.core import paths
 from nodeagent.core.errors import SpecError
 from nodeagent.machine.model import Unit
@@ -37,7 +36,7 @@ def test_the_nodes_are_known_while_consul_is_away_and_all_is_reverted(trigger: s
     worker.files.write(paths.NFT, "", 0o755)
     before = set(worker.files.texts)
     converge(worker.world, worker)
-    rules = worker.files.read(ports_step.RULES) or ""
+    rules = worker.files.read(ports.RULES) or ""
     assert "ip saddr { 10.10.0.11, 10.10.0.12, 10.10.0.13, 10.10.0.21 } accept" in rules
     assert worker.systemd.unit(paths.PORTS_UNIT).enabled == "enabled"
 
@@ -45,19 +44,19 @@ def test_the_nodes_are_known_while_consul_is_away_and_all_is_reverted(trigger: s
     worker.end_consul()
     worker.files.remove(paths.CONSUL_NO_RESTART_DROP_IN)
     assert not worker.consul_is_up
-    assert ports_step.diff(worker.spec, ports_step.observe(worker.spec, worker.host)).is_done
+    assert ports.diff(worker.spec, ports.observe(worker.spec, worker.host)).is_done
 
     if trigger == "reset":
-        assert undo_steps(worker.spec, worker.host, [ports_step.STEP], lambda _: None).is_ready
+        assert undo_steps(worker.spec, worker.host, [ports.STEP], lambda _: None).is_ready
     else:
-        step = replace(ports_step.STEP, requires=())
+        step = replace(ports.STEP, requires=())
         without = replace(worker.spec, ports=Ports())
         assert run_cycle(without, worker.host, [step], lambda _: None).is_ready
     assert set(worker.files.texts) == before
 
 
 def test_an_uplink_that_is_called_like_a_bridge_of_the_engines_is_not_trusted() -> None:
-    rules = published_ports_firewall.rules(Ports(public=()), "", (), other_bridges=("br-lan",))
+    rules = ports.published_port_rules(Ports(public=()), "", (), other_bridges=("br-lan",))
     assert 'iifname "br-*" iifname != { "br-lan" } accept' in rules
 
 
@@ -70,7 +69,7 @@ def test_ports_are_read_as_people_write_them() -> None:
     assert parsed({"public": 80}) == Ports(public=("80",))
     assert parsed({"public": []}) == Ports(public=())
     section = parsed({"public": [443, "53/udp", "8000-8100/tcp"], "networks": "2001:db8::/32"})
-    rules = published_ports_firewall.rules(section, "", (), ())
+    rules = ports.published_port_rules(section, "", (), ())
     assert [line.split()[2::4] for line in rules.splitlines() if "proto-dst" in line] == [
         *(["tcp", "443"], ["udp", "443"]),
         *(["udp", "53"], ["tcp", "8000-8100"]),

@@ -16,9 +16,9 @@ import pytest
 
 import nodeagent
 from nodeagent.agent.features.service_failures import publish
-from nodeagent.agent.features.service_failures.consul_records import FailureRecord
 from nodeagent.agent.features.service_failures.publish import FailurePublisher
-from nodeagent.agent.install.program_and_launcher import running_program
+from nodeagent.agent.features.service_failures.records import FailureRecord
+from nodeagent.agent.install import running_program
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.machine.model import ABSENT, JsonObject
@@ -183,7 +183,7 @@ def test_the_agent_loads_no_module_of_diagnose_for_a_failing_service() -> None:
     """The test of layers does not see what a module imports by name."""
     folder = Path(publish.__file__).parent
     modules = [f"{publish.__package__}.{file.stem}" for file in folder.glob("[!_]*.py")]
-    script = f"import sys, nodeagent.agent.start_agent, {', '.join(modules)}; print(*sys.modules)"
+    script = f"import sys, nodeagent.agent.start, {', '.join(modules)}; print(*sys.modules)"
     loaded = subprocess.check_output([sys.executable, "-c", script], text=True, cwd=ROOT).split()
     assert publish.__name__ in loaded
     assert [name for name in loaded if name.startswith("nodeagent.diagnose")] == []

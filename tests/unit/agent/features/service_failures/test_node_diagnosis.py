@@ -7,7 +7,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from nodeagent.agent.features.service_failures import node_diagnosis
+from nodeagent.agent.features.service_failures import answers
 from nodeagent.diagnose.all_checks import CHECKS
 from nodeagent.diagnose.service_failures import ask_task_nodes
 from nodeagent.machine.model import JsonObject
@@ -34,7 +34,7 @@ def ask(monkeypatch: pytest.MonkeyPatch, finding: JsonObject | None) -> ServiceV
         monkeypatch.setattr(
             server.host.clock,
             "wait",
-            lambda _: node_diagnosis.answer_request(worker.host, keys, "worker21"),
+            lambda _: answers.answer_diagnosis_request(worker.host, keys, "worker21"),
         )
     own = ServiceVerdict(Verdict(()), frozenset({"web"}), "runs", is_from_manager=True)
     checks = {check.id: check for check in CHECKS}

@@ -7,14 +7,14 @@ from unittest.mock import Mock
 import pytest
 
 from nodeagent.agent.converge.cycle import Cycle
-from nodeagent.agent.features.service_failures.polling_thread import (
+from nodeagent.agent.features.service_failures.thread import (
     INTERVAL_S,
     MIN_PUBLISH_INTERVAL_S,
     RETRY_FOR_S,
     RETRY_S,
     FailuresThread,
 )
-from nodeagent.agent.features.services.publish_ingress_list import IngressPublisher
+from nodeagent.agent.features.services.registration import IngressPublisher
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from tests.unit.clusters.native import ready_cluster

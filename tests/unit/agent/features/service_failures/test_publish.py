@@ -9,20 +9,17 @@ from typing import Any
 import pytest
 
 from nodeagent.agent.features.service_failures import task_report
-from nodeagent.agent.features.service_failures.answer_requests import TaskReporter
-from nodeagent.agent.features.service_failures.consul_records import (
+from nodeagent.agent.features.service_failures.answers import TaskReporter
+from nodeagent.agent.features.service_failures.publish import FailurePublisher, failure_signature
+from nodeagent.agent.features.service_failures.records import (
     EXPIRY_S,
+    MAX_FAILURES,
+    ExplanationRequest,
     FailureRecord,
     NodeReports,
-)
-from nodeagent.agent.features.service_failures.explanation_input import (
-    ExplanationRequest,
     SwarmState,
     TaskReport,
 )
-from nodeagent.agent.features.service_failures.publish import FailurePublisher
-from nodeagent.agent.features.service_failures.size_limits import MAX_FAILURES
-from nodeagent.agent.features.service_failures.task_requests import signature
 from nodeagent.core import json_records
 from nodeagent.diagnose.service_failures import record_for_workers
 from nodeagent.diagnose.service_failures.failure_types import Explanation, ServiceFailure
@@ -191,4 +188,4 @@ def test_a_tasks_signature_is_that_of_earlier_releases() -> None:
     """Managers of two releases would otherwise replace each other's requests."""
     status = {"Err": "task t1: non-zero exit (3)", "ContainerStatus": {"ExitCode": 3}}
     task = {"ID": "t1", "ServiceID": "s1", "NodeID": "n1", "Spec": {"ForceUpdate": 0}}
-    assert signature(SwarmTask(task | {"Status": status})) == "93b234b87e9c"
+    assert failure_signature(SwarmTask(task | {"Status": status})) == "93b234b87e9c"

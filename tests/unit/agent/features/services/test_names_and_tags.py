@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from nodeagent.agent.features.services.container_health_checks import ENDLESS_TTL
-from nodeagent.agent.features.services.which_containers_register import (
+from nodeagent.agent.features.services.definitions import (
+    ENDLESS_TTL,
     PublishedService,
     derive_services,
 )

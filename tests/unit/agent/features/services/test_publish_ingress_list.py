@@ -9,14 +9,14 @@ from functools import partial
 import pytest
 
 from nodeagent.agent.converge.cycle import Cycle
-from nodeagent.agent.features.services.publish_ingress_list import (
+from nodeagent.agent.features.services.registration import (
+    GRACE_S,
     INTERVAL_S,
     MIN_NODES_INTERVAL_S,
     IngressPublisher,
     dump,
-    parse,
+    parse_ingress_list,
 )
-from nodeagent.agent.features.services.register_containers import GRACE_S
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.machine.docker.containers import PublishedPort, RunningContainer, ingress_service
@@ -96,7 +96,7 @@ def test_only_ports_that_every_node_passes_on_count() -> None:
 def test_the_record_is_read_as_it_was_written_and_has_no_secrets() -> None:
     text = dump([web()])
     assert "secret" not in text
-    [service] = parse(text)
+    [service] = parse_ingress_list(text)
     assert service == replace(
         web(),
         id="",
@@ -105,7 +105,7 @@ def test_the_record_is_read_as_it_was_written_and_has_no_secrets() -> None:
     )
     for wrong in ("x", "[1]", "{}x", '[{"name": 1}]'):
         with pytest.raises(HostError, match="Swarm's services"):
-            parse(wrong)
+            parse_ingress_list(wrong)
 
 
 def test_each_node_that_answers_is_there_once(world: World) -> None:

@@ -10,8 +10,8 @@ from dataclasses import replace
 import pytest
 
 from nodeagent.agent.converge.cycle import Cycle
-from nodeagent.agent.features.services.register_containers import GRACE_S, RESYNC_S, Registrar
-from nodeagent.agent.steps.secrets import acl_policies, acl_tokens
+from nodeagent.agent.features.services.registration import GRACE_S, RESYNC_S, Registrar
+from nodeagent.agent.steps import acls
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.machine.docker.containers import ContainersCallback, PublishedPort, RunningContainer
@@ -156,7 +156,7 @@ def test_with_another_token_the_registrar_registers_anew(worker: Machine) -> Non
     assert token.secret is not None
     shown["token"] = token.secret.reveal()
     worker.files.write(paths.CONSUL_TOKENS, json.dumps(shown), 0o600)
-    worker.world.tokens[token.accessor] = replace(token, policies=(acl_policies.MANAGEMENT_POLICY,))
+    worker.world.tokens[token.accessor] = replace(token, policies=(acls.MANAGEMENT_POLICY,))
     registrar.request_resync()
     registrar.reconcile()
     assert worker.consul.containers[ID] is not before
@@ -164,7 +164,7 @@ def test_with_another_token_the_registrar_registers_anew(worker: Machine) -> Non
 
 def test_a_refusal_holds_up_no_other(worker: Machine, caplog: pytest.LogCaptureFixture) -> None:
     """Consul's policy may name a service that no worker may register."""
-    policy = acl_policies.containers_policy(worker.spec)
+    policy = acls.containers_policy(worker.spec)
     refused = replace(policy, rules=(*policy.rules, ("service", "secret", "read")))
     worker.world.policies[policy.name] = refused
     registrar = make(worker)
@@ -231,11 +231,9 @@ def test_the_step_services_leaves_the_containers_services_alone(worker: Machine)
 
 def test_a_token_of_an_older_server_gets_the_right(worker: Machine) -> None:
     """Only then can the worker register anything; on a server any token can."""
-    name = acl_policies.containers_policy(worker.spec).name
+    name = acls.containers_policy(worker.spec).name
     tokens = worker.world.tokens
-    [accessor] = [
-        accessor for accessor, token in tokens.items() if acl_tokens.node_token_holder(token)
-    ]
+    [accessor] = [accessor for accessor, token in tokens.items() if acls.node_token_holder(token)]
     tokens[accessor] = replace(tokens[accessor], policies=tokens[accessor].policies[:1])
     assert name not in tokens[accessor].policies
     registrar = make(worker)

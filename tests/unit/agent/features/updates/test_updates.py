@@ -13,14 +13,11 @@ import pytest
 
 from nodeagent import __version__, cli
 from nodeagent.agent.converge.changes import RemoveFile
-from nodeagent.agent.converge.consul_changes import UpdateRecord
+from nodeagent.agent.converge.cluster_changes import UpdateRecord
 from nodeagent.agent.converge.cycle import Cycle
-from nodeagent.agent.features.updates import rolling_update, schedule_and_window
-from nodeagent.agent.features.updates import step as updates
-from nodeagent.agent.features.updates.phases_and_timeouts import OVERDUE_S
-from nodeagent.agent.features.updates.step import STEP, UpdatesState
-from nodeagent.agent.features.updates.unattended_upgrades import EXCLUSION_FILES
-from nodeagent.agent.operations import list_due_updates
+from nodeagent.agent.features.updates import updates
+from nodeagent.agent.features.updates.updates import EXCLUSION_FILES, OVERDUE_S, STEP, UpdatesState
+from nodeagent.agent.operations import update
 from nodeagent.commands.change import update as update_verb
 from nodeagent.core import paths
 from nodeagent.core.errors import Exit, HostError
@@ -70,7 +67,7 @@ def test_a_maintenance_window_is_open_at_its_times(text: str, at: str, *, is_ope
     days_since_thursday = ("Thu", "Fri", "Sat", "Sun", "Mon", "Tue", "Wed").index(day)  # 1970
     hours, _, minutes = time.partition(":")
     now = days_since_thursday * 86400 + int(hours) * 3600 + int(minutes) * 60
-    assert schedule_and_window.is_open(text, now) == is_open
+    assert updates.is_window_open(text, now) == is_open
 
 
 @made_once
@@ -186,7 +183,7 @@ def test_nodes_are_updated_one_at_a_time_and_the_leader_last() -> None:
     for machine in world.machines.values():
         machine.updater.available.remove(EDITOR)  # it is neither; see the next test
     server = world.machines["server11"]
-    assert update_list_text(list_due_updates.read(server.spec, server.host), 80).splitlines() == [
+    assert update_list_text(update.read(server.spec, server.host), 80).splitlines() == [
         "worker21, worker22, server12, server13, server11: docker.io 28.1.5 to 28.5.2,",
         "  linux-image-amd64 6.12.1 to 6.12.9",
         "one node after another, window: 22:00-23:00 (UTC); to begin now:",
@@ -362,16 +359,14 @@ def test_no_manager_goes_where_the_majority_would_go_with_it() -> None:
     world = updated_cluster()
     make_due(world, ENGINE)
     server = world.machines["server11"]
-    state = rolling_update.observe(server.spec, server.host)
+    state = updates.observe_rolling_update(server.spec, server.host)
     assert state is not None
     only_servers = {node: report for node, report in state.reports.items() if "server" in node}
     state = replace(state, reports=only_servers)
-    assert rolling_update.awaited_before_next_slot(server.spec, state) == ""
+    assert updates.awaited_before_next_slot(server.spec, state) == ""
     two = tuple(entry for entry in state.cluster.swarm if entry.name != "server13")
     state = replace(state, cluster=replace(state.cluster, swarm=two))
-    assert "only 2 of 3 Swarm managers" in rolling_update.awaited_before_next_slot(
-        server.spec, state
-    )
+    assert "only 2 of 3 Swarm managers" in updates.awaited_before_next_slot(server.spec, state)
 
 
 def test_no_engine_is_restarted_for_its_options_while_another_node_is_updated() -> None:
@@ -409,12 +404,9 @@ def test_an_update_that_fails_stops_updates_for_everybody_until_somebody_asks() 
         assert machine.updater.installed == []
     assert drained(world) == set()
     server = world.machines["server11"]
-    text = " ".join(update_list_text(list_due_updates.read(server.spec, server.host), 80).split())
+    text = " ".join(update_list_text(update.read(server.spec, server.host), 80).split())
     assert "once that is fixed: sudo nodeagent update --now" in text
-    assert (
-        "No space left on device"
-        in list_due_updates.read(server.spec, server.host).as_json()["stopped"]
-    )
+    assert "No space left on device" in update.read(server.spec, server.host).as_json()["stopped"]
     failed = slot(world)
     request_updates(world.machines["worker22"])  # it cannot speak for worker21
     for _ in rounds(world, 10):
@@ -701,7 +693,7 @@ def test_no_node_installs_what_a_worker_calls_a_release(
         machine.files.texts[paths.RELEASE_DIGEST] = sha256
     monkeypatch.setattr(updates, "_own_release", lambda *_: "")
     if acting == "of 0.1.0":
-        monkeypatch.setattr(rolling_update, "choose_release", lambda *_: f"99.0 {sha256}")
+        monkeypatch.setattr(updates, "choose_release", lambda *_: f"99.0 {sha256}")
     offer_release(world, sha256)
     assert slot(world).release == (f"99.0 {sha256}" if acting == "of 0.1.0" else "")
     assert {tuple(m.updater.installed) for m in world.machines.values()} == {()}
@@ -712,11 +704,11 @@ def test_a_worker_does_not_choose_the_numbers_of_slots() -> None:
     world = updated_cluster()
     make_due(world, ENGINE)
     server = world.machines["server11"]
-    state = rolling_update.observe(server.spec, server.host)
+    state = updates.observe_rolling_update(server.spec, server.host)
     assert state is not None
     boasting = replace(state.reports["worker21"], finished_slot=2**63 - 1)
     state = replace(state, reports={**state.reports, "worker21": boasting})
-    [begin] = rolling_update.plan(server.spec, state)
+    [begin] = updates.plan_rolling_update(server.spec, state)
     begin.apply(server.host)
     assert 0 < slot(world).number <= server.clock.now()
 
@@ -790,7 +782,7 @@ def test_a_unit_that_crashes_is_a_failed_update() -> None:
     cause = "nodeagent-update.service fails: MemoryError"
     assert cause in str(cycle(victim).results)
     server = world.machines["server11"]
-    assert cause in list_due_updates.read(server.spec, server.host).as_json()["stopped"]
+    assert cause in update.read(server.spec, server.host).as_json()["stopped"]
     unit = victim.systemd.units[paths.UPDATE_UNIT]
     assert unit == replace(unit, active="failed")
     assert isinstance(unit, Unit)

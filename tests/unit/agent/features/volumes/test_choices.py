@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from nodeagent.agent.features.volumes import find_and_group_volumes
+from nodeagent.agent.features.volumes import local_volumes
 from nodeagent.core.errors import SpecError
 from nodeagent.machine.volumes.containers import ListedContainer, Volume
 from nodeagent.machine.volumes.restic import address_below
@@ -38,9 +38,9 @@ def test_the_volumes_of_tasks_are_backed_up_for_as_long_as_they_exist() -> None:
     volumes = {name: Volume({"Name": name}) for name in ("tables", "cache", "standalone", "idle")}
     volumes["nfs"] = Volume({"Options": {"type": "nfs"}})
     of_services = {"files": {BINDS_LABEL: "true"}, "cache": {DISPOSABLE_LABEL: "true"}}
-    labels = find_and_group_volumes.labels_by_service(containers, of_services)
+    labels = local_volumes.labels_by_service(containers, of_services)
     known = [VolumeState(name, (), 1, taken_at=2) for name in ("idle", "removed", "cache")]
-    states = find_and_group_volumes.select(known, containers, volumes, labels, NOTHING_SHARED, 3)
+    states = local_volumes.select(known, containers, volumes, labels, NOTHING_SHARED, 3)
     assert {state.name: state.is_active for state in states} == {
         **dict.fromkeys(("/srv/files", "idle", "tables"), True),
         **dict.fromkeys(("cache", "removed"), False),
@@ -53,7 +53,7 @@ def test_volumes_that_share_a_writer_are_copied_in_one_pause() -> None:
         task("archiver", "log", "archive"),
         task("reader", "tables", "other", is_writable=False),
     ]
-    groups = find_and_group_volumes.groups(["archive", "tables", "other", "log"], containers)
+    groups = local_volumes.groups(["archive", "tables", "other", "log"], containers)
     assert [(sorted(each.names), sorted(w.id for w in each.writers)) for each in groups] == [
         (["other"], []),
         (["archive", "log", "tables"], ["archiver", "db"]),

@@ -7,9 +7,8 @@ from typing import Any
 
 import pytest
 
-from nodeagent.agent.features.volumes import hold_services
-from nodeagent.agent.features.volumes.cluster_records import ClusterRecords, LiveNode
-from nodeagent.agent.features.volumes.hold_services import Swarm
+from nodeagent.agent.features.volumes import restores
+from nodeagent.agent.features.volumes.restores import ClusterRecords, LiveNode, Swarm
 from nodeagent.core import json_records
 from nodeagent.machine.model import Entry
 from nodeagent.machine.swarm.nodes import SwarmNode
@@ -73,9 +72,9 @@ def changes(
         entries[key] = Entry(json_records.dump(each), 1)
     nodes = {"a": LiveNode(consul_id, "new", VolumeReport(restores={"a": result}), ("tables",))}
     cluster = ClusterRecords(KEYS, entries, nodes)
-    for change in hold_services.publish_awaited(cluster, cluster.restores, swarm):
+    for change in restores.publish_awaited(cluster, cluster.restores, swarm):
         entries[KEYS.awaited_volumes] = Entry(vars(change)["value"], 1)
-    return list(map(str, hold_services.changes(cluster, swarm, now=60.0)))
+    return list(map(str, restores.changes(cluster, swarm, now=60.0)))
 
 
 def test_a_constraint_that_a_deployment_has_removed_comes_back() -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from nodeagent.agent.features.volumes import node_files
+from nodeagent.agent.features.volumes import schedule
 from nodeagent.core import paths
 from nodeagent.core.errors import Secret
 from nodeagent.shared.backups.backup_names import password
@@ -32,16 +32,16 @@ def test_a_password_is_what_the_manual_derives_with_openssl() -> None:
 
 def test_a_machine_with_the_name_of_another_never_uses_its_repository() -> None:
     world = with_repository(ready_cluster(), "/mnt/away")
-    grants = [node_files.read_grant(each.files) for each in world.machines.values()]
+    grants = [schedule.read_grant(each.files) for each in world.machines.values()]
     assert len({grant.password for grant in grants if grant}) == len(world.machines)
     worker = world.machines["worker21"]
-    former = node_files.read_grant(worker.files)
+    former = schedule.read_grant(worker.files)
     for file in (paths.VOLUMES_SECRET, paths.VOLUMES_GRANT):
         worker.files.remove(file)
     cycle(worker)
-    assert node_files.read_grant(worker.files) is None
+    assert schedule.read_grant(worker.files) is None
     run_until_idle(world)
-    assert node_files.read_grant(worker.files) not in (None, former)
+    assert schedule.read_grant(worker.files) not in (None, former)
 
     with_repository(world, None)
-    assert node_files.read_grant(worker.files) is None
+    assert schedule.read_grant(worker.files) is None

@@ -15,21 +15,19 @@ import pytest
 
 from nodeagent.agent.converge.changes import Change
 from nodeagent.agent.converge.cycle import apply_change, run_cycle
-from nodeagent.agent.operations.recover.lost_quorum import RecoveryRequest
-from nodeagent.agent.operations.recover.print_and_apply_plan import (
+from nodeagent.agent.operations.recover import (
     TIMEOUT_S,
     WHICH_SERVER_TO_RECOVER,
+    MakeOnlyVoter,
+    MoveDataAway,
+    RecoveryRequest,
+    StopEngine,
     recover,
     show_plan,
 )
-from nodeagent.agent.operations.recover.recovery_changes import (
-    MakeOnlyVoter,
-    MoveDataAway,
-    StopEngine,
-)
 from nodeagent.agent.step_order import STEPS
-from nodeagent.agent.steps.consul.quorum import SUGGEST_RECOVER_AFTER_S
-from nodeagent.agent.steps.secrets import acl_tokens
+from nodeagent.agent.steps import acls
+from nodeagent.agent.steps.quorum import SUGGEST_RECOVER_AFTER_S
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError, RefusedError
 from nodeagent.machine.model import EngineInfo, Op, Raft, RaftPeer
@@ -115,7 +113,7 @@ def assert_recovered(world: World) -> None:
     assert (swarm.managers, swarm.workers, swarm.services) == ({"server11"}, {"worker21"}, 1)
     assert swarm.departed == []
     assert set(survivor.consul.nodes()) == {"server11", "worker21"}
-    held = {acl_tokens.node_token_holder(token) for token in world.tokens.values()}
+    held = {acls.node_token_holder(token) for token in world.tokens.values()}
     assert held == {"", "worker21"}
     keys = kv_keys.KvKeys(survivor.spec.key_prefix)
     assert not {keys.server(name) for name in BOTH} & set(world.kv)

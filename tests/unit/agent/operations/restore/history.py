@@ -12,9 +12,8 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from nodeagent.agent.features.volumes import repositories
-from nodeagent.agent.features.volumes.cluster_records import ClusterRecords, LiveNode
-from nodeagent.agent.features.volumes.hold_services import Swarm
-from nodeagent.agent.operations.restore.plan_volumes import RestoreRequest, Subject, VolumePlanner
+from nodeagent.agent.features.volumes.restores import ClusterRecords, LiveNode, Swarm
+from nodeagent.agent.operations.restore_volumes import RestoreRequest, Subject, VolumePlanner
 from nodeagent.core import json_records
 from nodeagent.core.quantities import HOUR_S, MIB, exact_time
 from nodeagent.machine.model import Entry

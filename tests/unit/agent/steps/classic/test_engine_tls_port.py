@@ -8,13 +8,12 @@ from pathlib import Path
 
 import pytest
 
+from nodeagent.agent.classic import port
 from nodeagent.agent.converge.changes import Change
 from nodeagent.agent.converge.cycle import run_cycle, undo_steps
 from nodeagent.agent.converge.plan import AnyStep
-from nodeagent.agent.steps.classic import check_port_certificate, engine_tls_port
-from nodeagent.agent.steps.engine import apply_options as engine
-from nodeagent.agent.steps.engine.engine_state import PendingAction
-from nodeagent.agent.steps.secrets import secret_files
+from nodeagent.agent.steps import engine, secrets
+from nodeagent.agent.steps.engine_state import PendingAction
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError, Secret
 from nodeagent.machine.model import CommandWord, Unit
@@ -28,9 +27,7 @@ from tests.unit.fakes import NOW, PKI, Machine, World, make_spec, server_secrets
 
 DAY, HOUR = 86400.0, 3600.0
 CLASSIC = "20.10.5+dfsg1"
-STEPS = tuple(
-    replace(step, requires=()) for step in (secret_files.STEP, engine_tls_port.STEP, engine.STEP)
-)
+STEPS = tuple(replace(step, requires=()) for step in (secrets.STEP, port.STEP, engine.STEP))
 NEW = cluster_secrets.new(PKI, NOW)  # another cluster's, or what comes by a rotation
 SPREAD = replace(
     server_secrets(),
@@ -88,9 +85,7 @@ def with_answer(machine: Machine) -> None:
 
 
 def plan(machine: Machine) -> list[str]:
-    return plan_lines(
-        engine_tls_port.diff(machine.spec, engine_tls_port.observe(machine.spec, machine.host))
-    )
+    return plan_lines(port.diff(machine.spec, port.observe(machine.spec, machine.host)))
 
 
 def cycle(machine: Machine, apply: Callable[[Change, Host], None] | None = None) -> str:
@@ -145,9 +140,7 @@ def test_a_servers_first_boot_opens_the_engines_port_with_tls() -> None:
     run_cycle(machine.spec, machine.host, STEPS[:1], lambda _: None)
     steps = []
     for _ in range(4):
-        next_plan = engine_tls_port.diff(
-            machine.spec, engine_tls_port.observe(machine.spec, machine.host)
-        )
+        next_plan = port.diff(machine.spec, port.observe(machine.spec, machine.host))
         steps.append(plan_lines(next_plan))
         for change in next_plan.changes:
             change.apply(machine.host)
@@ -189,7 +182,7 @@ def test_the_engine_is_given_the_files_for_its_port() -> None:
     assert shown is not None
     texts = machine.files.texts
     assert shown.certificate == texts[paths.ENGINE_CERTIFICATE]
-    assert Secret(shown.token) == engine_tls_port.read_engine_token(machine.host)
+    assert Secret(shown.token) == port.read_engine_token(machine.host)
     own = NodeTokens.parse(texts[paths.NODE_TOKEN])
     assert shown.token != own.recovery.reveal()
     secret_files = [*machine.files.modes]
@@ -197,19 +190,17 @@ def test_the_engine_is_given_the_files_for_its_port() -> None:
     assert len(secret_files) == 2
     for path in (*secret_files, paths.ENGINE_ENVIRONMENT):
         assert machine.files.modes[path] == 0o600, path
-    assert "PRIVATE KEY" not in repr(engine_tls_port.observe(machine.spec, machine.host))
-    assert shown.token not in repr(engine_tls_port.observe(machine.spec, machine.host))
+    assert "PRIVATE KEY" not in repr(port.observe(machine.spec, machine.host))
+    assert shown.token not in repr(port.observe(machine.spec, machine.host))
 
 
 def test_no_token_before_there_is_one() -> None:
     machine = node()
-    assert engine_tls_port.read_engine_token(machine.host) is None
+    assert port.read_engine_token(machine.host) is None
 
 
 def test_no_two_engines_have_the_same_token() -> None:
-    tokens = [
-        engine_tls_port.read_engine_token(converged(role).host) for role in ("server", "worker") * 2
-    ]
+    tokens = [port.read_engine_token(converged(role).host) for role in ("server", "worker") * 2]
     assert len(set(tokens)) == 4
     assert None not in tokens
 
@@ -470,7 +461,7 @@ def test_a_change_of_what_the_engine_reads_restarts_it_once() -> None:
         shown = machine.systemd.port
         assert shown is not None
         assert shown.certificate == machine.files.texts[paths.ENGINE_CERTIFICATE]
-        assert Secret(shown.token) == engine_tls_port.read_engine_token(machine.host)
+        assert Secret(shown.token) == port.read_engine_token(machine.host)
 
 
 def test_a_new_address_is_where_the_port_is_after_the_restart() -> None:
@@ -513,8 +504,8 @@ def test_the_port_is_up_to_date_only_if_it_shows_the_cas_of_the_secrets(
 ) -> None:
     machine = converged()
     change(machine)
-    loaded, _ = secret_files.read_node_secrets(machine.spec, machine.host)
-    assert check_port_certificate.is_up_to_date(machine.spec, machine.host, loaded) is expected
+    loaded, _ = secrets.read_node_secrets(machine.spec, machine.host)
+    assert port.is_up_to_date(machine.spec, machine.host, loaded) is expected
 
 
 # -- kills
@@ -584,7 +575,7 @@ def test_the_port_is_opened_though_killed_after_any_change(start: str, rude: str
             assert not shown.is_plain
             assert shown.certificate == texts[paths.ENGINE_CERTIFICATE]
             assert shown.authorities == texts[paths.ENGINE_AUTHORITIES]
-            assert Secret(shown.token) == engine_tls_port.read_engine_token(machine.host)
+            assert Secret(shown.token) == port.read_engine_token(machine.host)
             assert shown.address == f"{machine.address}:2376"
 
     assert killed_at_each_change(scenario) > 4
@@ -639,7 +630,7 @@ def test_in_a_native_swarm_the_engine_port_is_removed(role: str) -> None:
 def test_undo_restarts_the_engine_and_leaves_nothing(role: str) -> None:
     for count in range(40):
         machine = converged(role)
-        steps: tuple[AnyStep, ...] = (engine.STEP, engine_tls_port.STEP)
+        steps: tuple[AnyStep, ...] = (engine.STEP, port.STEP)
         undone = tuple(
             replace(step, requires=(), diff=step.undo, undo=None) for step in steps if step.undo
         )
@@ -666,4 +657,4 @@ def test_secrets_that_have_gone_are_missed_and_not_died_of() -> None:
     machine = converged()
     machine.files.remove(paths.NODE_TOKEN)
     with pytest.raises(HostError, match="node-token"):
-        engine_tls_port.observe(machine.spec, machine.host)
+        port.observe(machine.spec, machine.host)

@@ -14,14 +14,14 @@ from cryptography import x509
 from cryptography.hazmat.primitives import serialization
 from cryptography.x509 import verification
 
+from nodeagent.agent.classic import port, signing, swarm
 from nodeagent.agent.converge.changes import Change
 from nodeagent.agent.converge.cycle import Cycle, run_cycle
-from nodeagent.agent.operations.rotate_keys import Rotation
+from nodeagent.agent.operations.secrets import Rotation
 from nodeagent.agent.step_order import STEPS
-from nodeagent.agent.steps.classic import engine_tls_port, signing_requests, swarm_containers
-from nodeagent.agent.steps.engine.engine_state import PendingAction
-from nodeagent.agent.steps.secrets import acl_tokens
-from nodeagent.agent.steps.secrets.forget_node_name import forget_now
+from nodeagent.agent.steps import acls
+from nodeagent.agent.steps.acls import forget_now
+from nodeagent.agent.steps.engine_state import PendingAction
 from nodeagent.core import paths
 from nodeagent.core.errors import Secret, UsageError
 from nodeagent.machine.model import Entry, Op, Service
@@ -106,9 +106,7 @@ def worker(world: World) -> Machine:
 
 
 def plan(machine: Machine) -> list[str]:
-    return plan_lines(
-        signing_requests.diff(machine.spec, signing_requests.observe(machine.spec, machine.host))
-    )
+    return plan_lines(signing.diff(machine.spec, signing.observe(machine.spec, machine.host)))
 
 
 def put(world: World, key: str, value: str) -> None:
@@ -179,7 +177,7 @@ def test_an_engines_token_allows_only_what_an_engine_needs() -> None:
         KEYS.server_secrets,
         KEYS.engine_request("worker21"),
         "elsewhere",
-        swarm_containers.LEADER_KEY,
+        swarm.LEADER_KEY,
     ):
         assert denied(lambda key=key: machine.consul.transact(Op("set", key, "x")))  # type: ignore[misc]
     assert machine.consul.get("nodeagent/") == {}
@@ -196,7 +194,7 @@ def test_a_worker_keeps_its_key_to_itself() -> None:
     token = shown(worker(world))[2]
     assert token not in "".join(entry.value for entry in world.kv.values())
     for machine in world.machines.values():
-        state = repr(signing_requests.observe(machine.spec, machine.host))
+        state = repr(signing.observe(machine.spec, machine.host))
         for secret in (middle, token, server_secrets().cluster_key.reveal()):
             assert secret not in state
 
@@ -396,9 +394,7 @@ def killed_after(count: int) -> Callable[[World], None]:
     def change(world: World) -> None:
         ask()(world)
         host = server(world).host
-        for change_ in signing_requests.diff(SPEC, signing_requests.observe(SPEC, host)).changes[
-            :count
-        ]:
+        for change_ in signing.diff(SPEC, signing.observe(SPEC, host)).changes[:count]:
             change_.apply(host)
 
     return change
@@ -425,7 +421,7 @@ def with_another_token(world: World) -> None:
     converge_server(world)
     later = request(secret=Secret("another"))
     put(world, KEYS.engine_request("worker22"), later.dump())
-    run = signing_requests.diff(SPEC, signing_requests.observe(SPEC, server(world).host))
+    run = signing.diff(SPEC, signing.observe(SPEC, server(world).host))
     for change in run.changes:
         change.apply(server(world).host)
 
@@ -549,10 +545,7 @@ def test_several_servers_answer_once_and_alike() -> None:
     """Each has observed before any of them acts."""
     world = cluster()
     ask()(world)
-    plans = [
-        signing_requests.diff(SPEC, signing_requests.observe(SPEC, server(world).host))
-        for _ in range(2)
-    ]
+    plans = [signing.diff(SPEC, signing.observe(SPEC, server(world).host)) for _ in range(2)]
     for next_plan in plans:
         for change in next_plan.changes:
             change.apply(server(world).host)
@@ -576,12 +569,12 @@ def test_a_server_that_made_itself_another_token_has_one() -> None:
     own = NodeTokens.parse(machine.files.texts[paths.NODE_TOKEN])
     text = replace(own, recovery=Secret("other")).dump().reveal()
     machine.files.write(paths.NODE_TOKEN, text, 0o600)
-    state = signing_requests.observe(SPEC, machine.host)
+    state = signing.observe(SPEC, machine.host)
     for _ in range(3):
-        for change in signing_requests.diff(SPEC, state).changes:
+        for change in signing.diff(SPEC, state).changes:
             change.apply(machine.host)
-        state = signing_requests.observe(SPEC, machine.host)
-    assert plan_lines(signing_requests.diff(SPEC, state)) == [DONE]
+        state = signing.observe(SPEC, machine.host)
+    assert plan_lines(signing.diff(SPEC, state)) == [DONE]
     assert engine_tokens(world)["server11"] != before["server11"]
 
 
@@ -640,7 +633,7 @@ def moved_with_a_new_key(world: World) -> None:
     moved(world)
     host = worker(world).host
     spec = worker(world).spec
-    for change in signing_requests.diff(spec, signing_requests.observe(spec, host)).changes:
+    for change in signing.diff(spec, signing.observe(spec, host)).changes:
         change.apply(host)
 
 
@@ -882,7 +875,7 @@ def test_a_token_that_was_made_for_a_node_while_it_was_forgotten_goes() -> None:
     """A server had observed before, and acts afterwards."""
     world = cluster()
     ask()(world)
-    late = signing_requests.diff(SPEC, signing_requests.observe(SPEC, server(world).host))
+    late = signing.diff(SPEC, signing.observe(SPEC, server(world).host))
     forget_now(SPEC, server(world).host, "worker22", print)
     world.machines.pop("worker22")
     for change in late.changes:
@@ -894,11 +887,11 @@ def test_a_token_that_was_made_for_a_node_while_it_was_forgotten_goes() -> None:
 
 def test_a_worker_named_node_is_nobody_elses_engine() -> None:
     """The description of one kind of token is not mistaken for that of another."""
-    token = acl_tokens.engine_token(SPEC, "node", "0123456789abcdef")
-    assert acl_tokens.node_token_holder(token) == ""
-    assert acl_tokens.engine_token_holder(token) == "node"
+    token = acls.engine_token(SPEC, "node", "0123456789abcdef")
+    assert acls.node_token_holder(token) == ""
+    assert acls.engine_token_holder(token) == "node"
     entry_ = {"x": replace(token, accessor="x")}
-    assert list(acl_tokens.stale_tokens(SPEC, server_secrets(), PKI, entry_)) == []
+    assert list(acls.stale_tokens(SPEC, server_secrets(), PKI, entry_)) == []
 
 
 def test_requests_are_read_back_as_they_were_written() -> None:
@@ -913,4 +906,4 @@ def test_the_servers_secrets_say_all_and_a_workers_say_nothing_of_these_cas() ->
     seeds = [seed.reveal() for seed, _ in cluster_secrets.engine_authorities(kept, PKI)]
     assert len(seeds) == 1
     assert seeds[0] not in cluster_secrets.dump(worker_secrets()).reveal()
-    assert engine_tls_port.read_engine_token(worker(cluster()).host) is not None
+    assert port.read_engine_token(worker(cluster()).host) is not None

@@ -7,9 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from nodeagent.agent.steps.consul import block_unsafe_upgrade, consul_config
-from nodeagent.agent.steps.consul import run_consul as consul
-from nodeagent.agent.steps.consul.consul_state import ConsulState
+from nodeagent.agent.steps import consul, consul_config
+from nodeagent.agent.steps.consul_config import ConsulState
 from nodeagent.machine.model import ConsulSelf, ContainerState, Member
 from nodeagent.shared import consul_version
 from nodeagent.spec.spec import NodeSpec
@@ -152,4 +151,4 @@ def test_consuls_version_is_read_from_the_images_tag(
 
 def test_docs_name_the_step_between() -> None:
     page = (Path(__file__).parents[5] / "docs" / "upgrade.md").read_text("utf-8")
-    assert f"hashicorp/consul:{block_unsafe_upgrade.INTERMEDIATE_VERSION}" in page
+    assert f"hashicorp/consul:{consul.INTERMEDIATE_VERSION}" in page

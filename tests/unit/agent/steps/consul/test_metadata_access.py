@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from nodeagent.agent.converge.changes import DaemonReload
-from nodeagent.agent.steps.consul import metadata_access
-from nodeagent.agent.steps.consul.metadata_access import DROP_IN, MetadataAccessState
-from nodeagent.agent.steps.node.dns import RESOLV_CONF
+from nodeagent.agent.steps import consul_config
+from nodeagent.agent.steps.consul_config import DROP_IN, MetadataAccessState
+from nodeagent.agent.steps.dns import RESOLV_CONF
 from nodeagent.core import paths
 from nodeagent.core.port_numbers import METADATA_ADDRESSES
 from nodeagent.spec.spec import NodeSpec
@@ -57,13 +57,13 @@ def test_consuls_unit_denies_the_metadata_addresses() -> None:
 def test_a_consul_that_needs_metadata_gets_access(
     spec: NodeSpec, resolv_conf: str, is_allowed: bool
 ) -> None:
-    state = metadata_access.observe(machine(spec, resolv_conf).host)
-    plan = metadata_access.update_drop_in(spec, state)
+    state = consul_config.observe_metadata_access(machine(spec, resolv_conf).host)
+    plan = consul_config.update_drop_in(spec, state)
     assert (plan is not None and plan_lines(plan)) == (ALLOW if is_allowed else False)
 
 
 def test_a_consul_that_no_longer_needs_metadata_loses_access() -> None:
-    plan = metadata_access.update_drop_in(make_spec(), MetadataAccessState(drop_in=DROP_IN))
+    plan = consul_config.update_drop_in(make_spec(), MetadataAccessState(drop_in=DROP_IN))
     assert plan is not None
     assert plan_lines(plan) == [ALLOW[0], ALLOW[1].replace("write", "remove")]
 
@@ -76,7 +76,9 @@ def test_systemd_has_read_the_drop_in_whenever_the_agent_is_killed(kill_after: i
     read_by_systemd = None
     made_changes = 0
     is_killed = False
-    while plan := metadata_access.update_drop_in(spec, metadata_access.observe(node.host)):
+    while plan := consul_config.update_drop_in(
+        spec, consul_config.observe_metadata_access(node.host)
+    ):
         for each in plan.changes:
             if made_changes == kill_after and not is_killed:
                 is_killed = True

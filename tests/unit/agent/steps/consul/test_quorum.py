@@ -7,10 +7,10 @@ from dataclasses import replace
 import pytest
 
 from nodeagent.agent.converge.cycle import run_cycle
-from nodeagent.agent.converge.grace_period import GracePeriod
+from nodeagent.agent.converge.markers import GracePeriod
 from nodeagent.agent.step_order import STEPS
-from nodeagent.agent.steps.consul import quorum
-from nodeagent.agent.steps.consul.quorum import QuorumState
+from nodeagent.agent.steps import quorum
+from nodeagent.agent.steps.quorum import QuorumState
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.machine.model import Member

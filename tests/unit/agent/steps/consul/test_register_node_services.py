@@ -9,8 +9,8 @@ from dataclasses import replace
 
 import pytest
 
-from nodeagent.agent.steps.consul import register_node_services
-from nodeagent.agent.steps.consul.register_node_services import ServicesState, desired_services
+from nodeagent.agent.steps import services
+from nodeagent.agent.steps.services import ServicesState, desired_services
 from nodeagent.core import paths
 from nodeagent.machine.model import EngineInfo, ManagerInfo, Service, SwarmInfo
 from nodeagent.spec.spec import NodeSpec
@@ -124,7 +124,7 @@ DOCKER = "do register service docker-engine in Consul"
 def test_each_state_of_the_nodes_services_has_its_plan(
     spec: NodeSpec, state: ServicesState, plan: list[str]
 ) -> None:
-    assert plan_lines(register_node_services.diff(spec, state)) == plan
+    assert plan_lines(services.diff(spec, state)) == plan
 
 
 def test_every_service_has_a_check_that_can_fail() -> None:
@@ -152,7 +152,7 @@ def test_the_loop_updates_the_ttl_checks_of_what_has_no_port() -> None:
     by_ttl = {
         service.name for service in desired_services(SERVER, "10.10.0.11", ENGINE) if service.ttl_s
     }
-    assert by_ttl == set(register_node_services.TTL_CHECKED_SERVICES)
+    assert by_ttl == set(services.TTL_CHECKED_SERVICES)
 
 
 def test_the_catalogue_has_only_a_short_digest_of_a_token() -> None:
@@ -161,7 +161,7 @@ def test_the_catalogue_has_only_a_short_digest_of_a_token() -> None:
     digests = set()
     for token in ("5e1f9a3c-0000-4000-8000-000000000001", "5e1f9a3c-0000-4000-8000-000000000002"):
         machine.files.write(paths.CONSUL_TOKENS, json.dumps({"serial": 0, "token": token}), 0o600)
-        digests.add(register_node_services.node_token_digest(machine.files))
+        digests.add(services.node_token_digest(machine.files))
     assert len(digests) == 2
     assert all(re.fullmatch("[0-9a-f]{8}", digest) for digest in digests)
     assert not any(digest in token for digest in digests)

@@ -12,22 +12,11 @@ from typing import Any
 import pytest
 
 from nodeagent.agent.converge.cycle import Cycle, run_cycle
-from nodeagent.agent.converge.grace_period import GracePeriod
-from nodeagent.agent.converge.pending_reload import PendingReload
+from nodeagent.agent.converge.markers import GracePeriod, PendingReload
 from nodeagent.agent.step_order import STEPS
-from nodeagent.agent.steps.consul import consul_config
-from nodeagent.agent.steps.consul import run_consul as consul
-from nodeagent.agent.steps.consul.block_on_full_disk import MIN_FREE_BYTES
-from nodeagent.agent.steps.consul.consul_config import render
-from nodeagent.agent.steps.consul.consul_state import ConsulState
-from nodeagent.agent.steps.consul.restart_when_hung import (
-    HANG_GRACE_S,
-    OUTDATED_KEYS,
-    SYSTEM_ENGINE,
-)
-from nodeagent.agent.steps.consul.start_after_long_downtime import SERVER_METADATA
-from nodeagent.agent.steps.node import enable_memory_cgroup, identity
-from nodeagent.agent.steps.secrets import secret_files
+from nodeagent.agent.steps import consul, consul_config, identity, kernel, secrets
+from nodeagent.agent.steps.consul import HANG_GRACE_S, OUTDATED_KEYS, SERVER_METADATA, SYSTEM_ENGINE
+from nodeagent.agent.steps.consul_config import MIN_FREE_BYTES, ConsulState, render
 from nodeagent.core import paths
 from nodeagent.machine.model import ConsulSelf, ContainerState, Unit
 from nodeagent.spec.spec import NodeSpec
@@ -509,7 +498,7 @@ def machine_in_engine() -> Machine:
 
 
 def cycle(machine: Machine) -> Cycle:
-    steps = (identity.STEP, enable_memory_cgroup.STEP, secret_files.STEP, consul.STEP)
+    steps = (identity.STEP, kernel.STEP, secrets.STEP, consul.STEP)
     return run_cycle(machine.spec, machine.host, steps, lambda _: None)
 
 

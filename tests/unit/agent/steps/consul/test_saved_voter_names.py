@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from nodeagent.agent.steps.consul import saved_voter_names
+from nodeagent.agent.steps import voters
 from nodeagent.core import paths
 from tests.unit.clusters.native import cycle, ready_cluster
 from tests.unit.fakes import World
@@ -12,7 +12,7 @@ from tests.unit.fakes import World
 
 def recorded(world: World, name: str) -> set[str]:
     text = world.machines[name].files.read(paths.VOTER_NAMES)
-    return set(saved_voter_names.parse(text).values())
+    return set(voters.parse(text).values())
 
 
 def test_each_server_writes_down_who_has_a_vote() -> None:
@@ -46,7 +46,5 @@ def test_a_dead_server_keeps_its_name_when_consul_has_forgotten_it(
 
 @pytest.mark.parametrize("text", [None, "", "[]", "{", '{"a": {"b": 1}}', "[" * 1000, "3"])
 def test_a_record_that_is_none_names_nobody(text: str | None) -> None:
-    names = saved_voter_names.names_by_address(
-        {"a": "10.10.0.11"}, record=text, gossip=None, members={}
-    )
+    names = voters.names_by_address({"a": "10.10.0.11"}, record=text, gossip=None, members={})
     assert names == {}

@@ -6,11 +6,10 @@ from dataclasses import replace
 
 import pytest
 
-from nodeagent.agent.converge.consul_binary_changes import recorded_archive
 from nodeagent.agent.converge.cycle import run_cycle
 from nodeagent.agent.step_order import STEPS
-from nodeagent.agent.steps.consul import install_consul
-from nodeagent.agent.steps.consul import run_consul as consul
+from nodeagent.agent.steps import consul, consul_binary
+from nodeagent.agent.steps.consul_binary import recorded_archive
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from tests.unit.branches import Killed
@@ -55,12 +54,12 @@ def test_a_damaged_record_of_the_archive_is_written_again() -> None:
     _, digest = recorded_archive(machine.host)
     spec = replace(machine.spec, consul=replace(machine.spec.consul, sha256=digest))
     machine.files.write(paths.CONSUL_ARCHIVE, "{", 0o600)
-    plan = install_consul.install_image_or_binary(spec, consul.observe(spec, machine.host))
+    plan = consul_binary.install_image_or_binary(spec, consul.observe(spec, machine.host))
     assert plan is not None
     [write] = plan.changes
     write.apply(machine.host)
     assert machine.files.read(paths.CONSUL_ARCHIVE) == record
-    assert install_consul.install_image_or_binary(spec, consul.observe(spec, machine.host)) is None
+    assert consul_binary.install_image_or_binary(spec, consul.observe(spec, machine.host)) is None
 
 
 def test_a_classic_swarms_containers_have_theirs_and_consul_is_one_of_them() -> None:

@@ -15,11 +15,9 @@ from nodeagent.agent.converge.changes import KEEP_MODE, Change, WriteFile
 from nodeagent.agent.converge.cycle import Apply, Cycle, apply_change, run_cycle
 from nodeagent.agent.converge.plan import Plan
 from nodeagent.agent.step_order import STEPS
-from nodeagent.agent.steps.engine import apply_options as engine
-from nodeagent.agent.steps.engine import config_rollback, engine_state
-from nodeagent.agent.steps.engine.engine_state import EngineState
-from nodeagent.agent.steps.node import dns
-from nodeagent.agent.steps.swarm.native_or_classic import Mode
+from nodeagent.agent.steps import dns, engine, engine_state
+from nodeagent.agent.steps.engine_state import EngineState
+from nodeagent.agent.steps.swarm_mode import Mode
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.machine.model import CommandWord, EngineInfo, LogSettings, SwarmInfo, Unit
@@ -253,7 +251,7 @@ def started(state: EngineState) -> EngineState:
     with contextlib.suppress(ValueError):
         return replace(
             state,
-            confirmed_run=config_rollback.run_digest(state, daemon_json.parse(state.daemon_json)),
+            confirmed_run=engine.run_digest(state, daemon_json.parse(state.daemon_json)),
         )
     return state
 

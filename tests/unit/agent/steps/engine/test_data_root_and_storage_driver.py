@@ -11,8 +11,7 @@ from typing import Any
 import pytest
 
 from nodeagent.agent.converge.cycle import Cycle, run_cycle, undo_steps
-from nodeagent.agent.steps.engine import apply_options as engine
-from nodeagent.agent.steps.engine import engine_state
+from nodeagent.agent.steps import engine, engine_state
 from nodeagent.core import paths
 from nodeagent.machine.model import LogSettings, Mount
 from nodeagent.spec import daemon_json

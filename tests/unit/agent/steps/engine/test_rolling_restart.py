@@ -10,9 +10,9 @@ import pytest
 from nodeagent.agent.converge.changes import Change, Reboot, RestartUnit
 from nodeagent.agent.converge.cycle import apply_change, run_cycle
 from nodeagent.agent.step_order import STEPS
-from nodeagent.agent.steps.engine import rolling_restart
-from nodeagent.agent.steps.engine.engine_state import PendingAction
-from nodeagent.agent.steps.engine.rolling_restart import RestartState
+from nodeagent.agent.steps import restart
+from nodeagent.agent.steps.engine_state import PendingAction
+from nodeagent.agent.steps.restart import RestartState
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.machine.model import Entry
@@ -104,7 +104,7 @@ DO = ["do restart docker.service: /etc/docker/daemon.json changed"]
     ],
 )  # fmt: skip
 def test_each_state_of_a_rolling_restart_has_its_plan(state: RestartState, plan: list[str]) -> None:
-    assert plan_lines(rolling_restart.diff(SERVER, state)) == plan
+    assert plan_lines(restart.diff(SERVER, state)) == plan
 
 
 @pytest.mark.parametrize(
@@ -193,12 +193,9 @@ def test_in_a_classic_swarm_consul_says_which_managers_answer() -> None:
     converge_classic(world)
     one, other = world.machines["server11"], world.machines["server13"]
     one.files.texts[paths.ENGINE_RESTART_PENDING] = PendingAction("restart", 1e9).dump()
-    assert (
-        plan_lines(rolling_restart.diff(one.spec, rolling_restart.observe(one.spec, one.host)))
-        == TAKE
-    )
+    assert plan_lines(restart.diff(one.spec, restart.observe(one.spec, one.host))) == TAKE
     other.system_engine.remove_container("swarm-manager")
-    plan = rolling_restart.diff(one.spec, rolling_restart.observe(one.spec, one.host))
+    plan = restart.diff(one.spec, restart.observe(one.spec, one.host))
     assert "Swarm manager 10.10.0.13:4000 does not answer" in plan.waits_for
 
 
@@ -212,4 +209,4 @@ def test_only_in_a_classic_swarm_a_store_is_missed(version: str, missed: bool) -
     machine.program.installed_version = version
     converge_classic(world)
     machine.files.texts[paths.CLUSTER_STORE_MISSED] = ""
-    assert rolling_restart.observe(machine.spec, machine.host).store_missed == missed
+    assert restart.observe(machine.spec, machine.host).store_missed == missed

@@ -12,11 +12,10 @@ import pytest
 from nodeagent.agent.converge.changes import Change
 from nodeagent.agent.converge.cycle import Cycle, apply_change, preview, run_cycle
 from nodeagent.agent.step_order import STEPS
-from nodeagent.agent.steps.members import manage_members
-from nodeagent.agent.steps.members.members_state import MembersState
-from nodeagent.agent.steps.members.reaper_grace_period import Absence
-from nodeagent.agent.steps.secrets import acl_tokens
-from nodeagent.agent.steps.secrets.forget_node_name import forget_now
+from nodeagent.agent.steps import acls, members
+from nodeagent.agent.steps.acls import forget_now
+from nodeagent.agent.steps.acting_server import MembersState
+from nodeagent.agent.steps.members import Absence
 from nodeagent.core import quantities
 from nodeagent.core.errors import HostError
 from nodeagent.machine.model import Entry, Member, Op, Service
@@ -411,7 +410,7 @@ FOURTH = listed("server14", role="manager", is_reachable=True)
 def test_each_state_of_the_members_has_its_plan(
     spec: NodeSpec, state: MembersState | None, plan: list[str]
 ) -> None:
-    assert plan_lines(manage_members.diff(spec, state)) == plan
+    assert plan_lines(members.diff(spec, state)) == plan
 
 
 @pytest.mark.parametrize(
@@ -483,7 +482,7 @@ def traces_of(world: World, name: str) -> list[str]:
     found += [
         "token"
         for token in tokens
-        if name in (acl_tokens.node_token_holder(token), acl_tokens.engine_token_holder(token))
+        if name in (acls.node_token_holder(token), acls.engine_token_holder(token))
     ]
     found += [f"policy {policy}" for policy in consul.policies() if policy.endswith(f"-{name}")]
     return found + [key for key in world.kv if name in key.split("/")]
@@ -641,7 +640,7 @@ def test_the_program_that_asks_the_provider_has_the_last_word() -> None:
 
 def test_a_node_that_has_left_and_is_not_gone_yet_is_checked_again_soon() -> None:
     still = replace(HEALTHY, passing=HEALTHY.passing - {"worker21"})
-    plan = manage_members.diff(SPEC, with_keys(still, nodes__worker21__leaving="left id-worker21"))
+    plan = members.diff(SPEC, with_keys(still, nodes__worker21__leaving="left id-worker21"))
     assert (plan.is_done, plan.is_pending) == (True, True)
 
 
@@ -656,7 +655,7 @@ def test_a_server_that_asks_about_many_nodes_feeds_the_watchdog() -> None:
     later(world, 30)
     before = len(first.systemd.executed)
     first.systemd.notifications.clear()
-    manage_members.observe(first.spec, first.host)
+    members.observe(first.spec, first.host)
     assert len(first.systemd.executed) - before == len(workers)
     assert first.systemd.notifications == [{"WATCHDOG": "1"}] * len(workers)
 
@@ -665,9 +664,7 @@ def test_somebody_acts_while_no_server_is_ready() -> None:
     world = cluster()
     for machine in world.machines.values():
         machine.consul.ttl_checks = dict.fromkeys(machine.consul.ttl_checks, "warning")
-    states = [
-        manage_members.observe(machine.spec, machine.host) for machine in world.machines.values()
-    ]
+    states = [members.observe(machine.spec, machine.host) for machine in world.machines.values()]
     assert {state.acting for state in states if state} == {"server11"}
 
 
@@ -878,4 +875,4 @@ def test_a_node_that_was_reaped_and_is_back_hears_that_the_swarm_has_removed_it(
     back = replace(HEALTHY, registered=registered, swarm=entries)
     querying = with_keys(back, nodes__worker22__swarm="asked id-worker22")
     reported = "do report to worker22 that the Swarm has removed it"
-    assert plan_lines(manage_members.diff(SPEC, querying)) == [reported]
+    assert plan_lines(members.diff(SPEC, querying)) == [reported]

@@ -6,10 +6,10 @@ from dataclasses import replace
 
 import pytest
 
-from nodeagent.agent.converge.grace_period import GracePeriod
-from nodeagent.agent.steps.members import reconnect_falsely_down
-from nodeagent.agent.steps.members.members_state import MembersState
-from nodeagent.agent.steps.members.reconnect_falsely_down import GRACE_PERIOD_S
+from nodeagent.agent.converge.markers import GracePeriod
+from nodeagent.agent.steps import members
+from nodeagent.agent.steps.acting_server import MembersState
+from nodeagent.agent.steps.members import GRACE_PERIOD_S
 from nodeagent.core import paths
 from tests.unit.agent.steps.members.test_manage_members import HEALTHY, listed, off, swarm
 from tests.unit.clusters.native import cluster, converge, cycle
@@ -65,7 +65,7 @@ MISTAKEN = called("server12", "worker21")
 def test_only_nodes_that_are_falsely_down_are_made_to_register_again(
     state: MembersState, changes: tuple[str, ...]
 ) -> None:
-    assert tuple(map(str, reconnect_falsely_down.reconnect(state))) == changes
+    assert tuple(map(str, members.reconnect_falsely_down(state))) == changes
 
 
 def test_a_cluster_reconnects_nodes_that_are_falsely_down() -> None:

@@ -10,10 +10,8 @@ import pytest
 
 from nodeagent.agent.converge.changes import Change
 from nodeagent.agent.converge.plan import Plan
-from nodeagent.agent.steps.consul import consul_config
-from nodeagent.agent.steps.consul import run_consul as consul
-from nodeagent.agent.steps.node import dns
-from nodeagent.agent.steps.node.dns import ADDRESS, DROP_IN_TEXT, NAMESERVER_LINE, DnsState
+from nodeagent.agent.steps import consul, consul_config, dns
+from nodeagent.agent.steps.dns import ADDRESS, DROP_IN_TEXT, NAMESERVER_LINE, DnsState
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.machine.model import Listener, Rule, Unit

@@ -15,8 +15,8 @@ import yaml
 
 from nodeagent.agent.converge.changes import Change
 from nodeagent.agent.converge.cycle import StepResult, run_cycle
-from nodeagent.agent.steps.node import enable_memory_cgroup, identity
-from nodeagent.agent.steps.node.enable_memory_cgroup import (
+from nodeagent.agent.steps import identity, kernel
+from nodeagent.agent.steps.kernel import (
     ACCOUNTING_PARAMETERS,
     CGROUP,
     DROP_IN,
@@ -313,7 +313,7 @@ V2_ALONE = "kernel 6.12.107+deb13-cloud-amd64 has it for cgroup v2 alone"
 def test_each_state_of_the_memory_cgroup_has_its_plan(
     spec: NodeSpec, state: KernelState, plan: list[str]
 ) -> None:
-    assert plan_lines(enable_memory_cgroup.diff(spec, state)) == plan
+    assert plan_lines(kernel.diff(spec, state)) == plan
 
 
 # -- what the spec says
@@ -460,7 +460,7 @@ class Droplet(Machine):
     def cycle(
         self, spec: NodeSpec = SPEC, apply: Callable[[Change, Host], None] | None = None
     ) -> StepResult:
-        steps = (identity.STEP, enable_memory_cgroup.STEP)
+        steps = (identity.STEP, kernel.STEP)
         return run_cycle(spec, self.host, steps, lambda _: None, apply).results[1]
 
     def converge(self, spec: NodeSpec = SPEC) -> StepResult:
@@ -647,7 +647,7 @@ def test_a_node_of_a_classic_swarm_reboots_under_the_restart_lock() -> None:
 
 
 def test_a_member_of_a_swarm_reboots_under_the_restart_lock() -> None:
-    assert plan_lines(enable_memory_cgroup.diff(SPEC, replace(RECORDED, is_swarm_member=True))) == [
+    assert plan_lines(kernel.diff(SPEC, replace(RECORDED, is_swarm_member=True))) == [
         "done memory accounting is off (cgroup v2) until the reboot that turns it on"
     ]
 
@@ -676,11 +676,11 @@ def undone(droplet: Droplet, die_after: int = 99) -> StepResult:
         die_after -= 1
         change.apply(host)
 
-    steps = (replace(enable_memory_cgroup.STEP, requires=(), diff=enable_memory_cgroup.undo),)
+    steps = (replace(kernel.STEP, requires=(), diff=kernel.undo),)
     return run_cycle(SPEC, droplet.host, steps, lambda _: None, apply).results[0]
 
 
-@pytest.mark.parametrize("marker", enable_memory_cgroup.CONTAINER_MARKERS)
+@pytest.mark.parametrize("marker", kernel.CONTAINER_MARKERS)
 def test_a_container_is_known_by_its_marker_file(marker: str) -> None:
     droplet = Droplet(debian_13)
     droplet.files.texts[Path(marker)] = ""
@@ -769,4 +769,4 @@ def test_the_grub_drop_in_enables_accounting(
         check=True,
     )
     assert read.stdout.split() == booted.split()
-    assert enable_memory_cgroup._enables_accounting(read.stdout)
+    assert kernel._enables_accounting(read.stdout)

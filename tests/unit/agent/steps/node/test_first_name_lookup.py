@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from nodeagent.agent.steps.node import dns, first_name_lookup
+from nodeagent.agent.steps import dns, names
 from nodeagent.core import paths
 from tests.unit.clusters.native import converge, cycle, ready_cluster
 from tests.unit.expect import plan_lines
@@ -35,8 +35,8 @@ def test_a_ready_node_stays_ready_until_names_are_set_up_differently() -> None:
 
 def test_an_adopted_node_whose_dns_is_as_found_needs_no_name_to_resolve() -> None:
     def plan(resolved_with: str | None) -> list[str]:
-        state = first_name_lookup.LookupState(None, resolved_with)
-        return plan_lines(first_name_lookup.diff(make_spec(), state))
+        state = names.LookupState(None, resolved_with)
+        return plan_lines(names.diff(make_spec(), state))
 
     assert plan(None) == ["done not looked up until `nodeagent adopt --options`"]
     assert plan("DOMAIN=consul") == [f"do remove {paths.NAME_RESOLVED}"], "after `adopt --back`"

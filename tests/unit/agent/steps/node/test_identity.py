@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from nodeagent import __version__
-from nodeagent.agent.steps.node import identity
-from nodeagent.agent.steps.node.identity import IdentityRecord, IdentityState
+from nodeagent.agent.steps import identity
+from nodeagent.agent.steps.identity import IdentityRecord, IdentityState
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.machine.model import Interface

@@ -6,8 +6,8 @@ from dataclasses import replace
 
 import pytest
 
-from nodeagent.agent.steps.node import metadata_block
-from nodeagent.agent.steps.node.metadata_block import ROUTING_RULES, MetadataBlockState
+from nodeagent.agent.steps import guard
+from nodeagent.agent.steps.guard import ROUTING_RULES, MetadataBlockState
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.machine.model import Rule, Unit
@@ -135,14 +135,14 @@ FAILS = [
 def test_each_state_of_the_metadata_block_has_its_plan(
     state: MetadataBlockState, plan: list[str]
 ) -> None:
-    assert plan_lines(metadata_block.diff(SPEC, state)) == plan
+    assert plan_lines(guard.diff(SPEC, state)) == plan
 
 
 def converge(machine: Machine) -> list[str]:
     """Do what is planned until nothing is; return all that was said."""
     lines: list[str] = []
     while True:
-        plan = metadata_block.diff(SPEC, metadata_block.observe(SPEC, machine.host))
+        plan = guard.diff(SPEC, guard.observe(SPEC, machine.host))
         lines += plan_lines(plan)
         if not plan.changes:
             return lines
@@ -188,6 +188,6 @@ def test_without_security_nothing_is_even_observed() -> None:
     machine = World().machine(make_spec(), "10.10.0.11")
     host = replace(machine.host, network=NoNetwork(machine))
     spec = make_spec(security="off")
-    assert plan_lines(metadata_block.diff(spec, metadata_block.observe(spec, host))) == [
+    assert plan_lines(guard.diff(spec, guard.observe(spec, host))) == [
         "done security is off: containers can reach the metadata service"
     ]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from nodeagent.agent.steps.node.parse_resolv_conf import is_resolved_configured, parse_nameservers
+from nodeagent.agent.steps.dns import is_resolved_configured, parse_nameservers
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from nodeagent.agent.converge.plan import Step, done
-from nodeagent.agent.steps.node.wait_for_packages import after_packages
+from nodeagent.agent.steps.deferred import after_packages
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from tests.unit.expect import plan_lines

@@ -14,12 +14,7 @@ import pytest
 from nodeagent.agent.converge.changes import Change
 from nodeagent.agent.converge.cycle import Cycle, apply_change, run_cycle
 from nodeagent.agent.step_order import STEPS
-from nodeagent.agent.steps.secrets import (
-    acl_policies,
-    acl_tokens,
-    admit_workers,
-    select_token_requests,
-)
+from nodeagent.agent.steps import access, acls
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError, Secret
 from nodeagent.machine.consul.protocol import ConsulAgent
@@ -94,9 +89,7 @@ def newcomer(world: World, name: str = "") -> Machine:
 
 
 def plan(machine: Machine) -> list[str]:
-    return plan_lines(
-        admit_workers.diff(machine.spec, admit_workers.observe(machine.spec, machine.host))
-    )
+    return plan_lines(access.diff(machine.spec, access.observe(machine.spec, machine.host)))
 
 
 def server(world: World) -> Machine:
@@ -180,13 +173,13 @@ def admitted_before(world: World) -> None:
 
 def killed_after_the_policy(world: World) -> None:
     a_living_member(world)
-    next_plan = admit_workers.diff(SPEC, admit_workers.observe(SPEC, server(world).host))
+    next_plan = access.diff(SPEC, access.observe(SPEC, server(world).host))
     next_plan.changes[0].apply(server(world).host)
 
 
 def killed_after_the_token(world: World) -> None:
     a_living_member(world)
-    next_plan = admit_workers.diff(SPEC, admit_workers.observe(SPEC, server(world).host))
+    next_plan = access.diff(SPEC, access.observe(SPEC, server(world).host))
     for change in next_plan.changes[:2]:
         change.apply(server(world).host)
 
@@ -359,7 +352,7 @@ def test_an_admitted_node_can_act_only_as_itself() -> None:
 
 
 def test_services_can_have_any_name_but_the_clusters_own() -> None:
-    rules = acl_policies.containers_policy(make_spec("worker")).rules
+    rules = acls.containers_policy(make_spec("worker")).rules
     for name, expected in (("web", True), ("consul", False), ("swarm-manager", False)):
         assert is_allowed(rules, f"service:{name}", "write") == expected
         assert is_allowed(rules, f"service:{name}", "read")
@@ -369,9 +362,7 @@ def test_several_servers_admit_a_node_once() -> None:
     """Each has observed before any of them acts."""
     world = cluster()
     a_living_member(world)
-    one, other = (
-        admit_workers.diff(SPEC, admit_workers.observe(SPEC, server(world).host)) for _ in range(2)
-    )
+    one, other = (access.diff(SPEC, access.observe(SPEC, server(world).host)) for _ in range(2))
     for next_plan in (one, other):
         for change in next_plan.changes:
             change.apply(server(world).host)
@@ -397,14 +388,14 @@ def test_a_request_is_left_to_consuls_leader_but_not_for_long(
     left = cycle(follower)
     assert (left.is_ready, left.is_pending) == (True, True)
     assert "do admit worker22" not in plan(follower)
-    follower.host.clock.wait(select_token_requests.LEADER_GRACE_S)
+    follower.host.clock.wait(access.LEADER_GRACE_S)
     assert "do admit worker22" in plan(follower)
     ask(world, "server11")
     assert "do admit worker22" not in plan(follower), "the leader has more to do now"
-    follower.host.clock.wait(select_token_requests.LEADER_GRACE_PER_REQUEST_S)
+    follower.host.clock.wait(access.LEADER_GRACE_PER_REQUEST_S)
     assert "do admit worker22" in plan(follower), "a later one does not begin the wait anew"
-    monkeypatch.setattr(select_token_requests, "LEADER_GRACE_PER_REQUEST_S", 3600.0)
-    follower.host.clock.wait(select_token_requests.MAX_LEADER_GRACE_S)
+    monkeypatch.setattr(access, "LEADER_GRACE_PER_REQUEST_S", 3600.0)
+    follower.host.clock.wait(access.MAX_LEADER_GRACE_S)
     assert "do admit worker22" in plan(follower), "however many there are"
 
 
@@ -424,9 +415,7 @@ def test_newer_secrets_in_consul_replace_those_here() -> None:
         (server(world), cluster_secrets.dump(newer()).reveal()),
         (world.machines["worker21"], text),
     ):
-        next_plan = admit_workers.diff(
-            machine.spec, admit_workers.observe(machine.spec, machine.host)
-        )
+        next_plan = access.diff(machine.spec, access.observe(machine.spec, machine.host))
         assert plan_lines(next_plan) == ["do write /etc/nodeagent/secrets.json"]
         next_plan.changes[0].apply(machine.host)
         kept = cluster_secrets.parse(machine.files.texts[paths.SECRETS], "", machine.spec.role, PKI)
@@ -440,7 +429,7 @@ def test_older_secrets_in_consul_are_none_of_ours(serial: int) -> None:
     machine = server(world)
     machine.files.write(paths.SECRETS, cluster_secrets.dump(newer(2)).reveal(), 0o600)
     put(world, KEYS.server_secrets, cluster_secrets.dump(newer(serial)).reveal())
-    assert admit_workers.observe(SPEC, machine.host).newer_secrets is None
+    assert access.observe(SPEC, machine.host).newer_secrets is None
 
 
 @pytest.mark.parametrize(
@@ -476,7 +465,7 @@ def with_newer(world: World) -> Machine:
 def test_an_owners_token_stays_whatever_it_is_called() -> None:
     owners = Token(str(uuid.uuid4()), (), "nodeagent metrics reader")
     tokens = {owners.accessor: owners}
-    assert list(acl_tokens.stale_tokens(SPEC, server_secrets(), PKI, tokens)) == []
+    assert list(acls.stale_tokens(SPEC, server_secrets(), PKI, tokens)) == []
 
 
 def test_new_secrets_are_used_before_they_are_published_and_reported() -> None:
@@ -489,14 +478,14 @@ def test_new_secrets_are_used_before_they_are_published_and_reported() -> None:
     # What the secrets step writes; the reload has still to come.
     machine.files.write(paths.CONSUL_RELOAD_PENDING, "", 0o600)
     world.tokens["new"] = Token(
-        "new", (acl_policies.MANAGEMENT_POLICY,), acl_tokens.MASTER_TOKEN_DESCRIPTIONS[0], token
+        "new", (acls.MANAGEMENT_POLICY,), acls.MASTER_TOKEN_DESCRIPTIONS[0], token
     )
     text = json.dumps(shown | {"serial": 3, "token": token.reveal()})
     machine.files.write(paths.CONSUL_TOKENS, text, 0o600)
     assert plan(machine) == ["wait Consul to use this node's new keys"]
     machine.files.remove(paths.CONSUL_RELOAD_PENDING)
     assert plan(machine) == [PUBLISH, REPORT]
-    first, second = admit_workers.diff(SPEC, admit_workers.observe(SPEC, machine.host)).changes
+    first, second = access.diff(SPEC, access.observe(SPEC, machine.host)).changes
     first.apply(machine.host)
     assert plan(machine) == [REPORT], "killed between the two"
     second.apply(machine.host)
@@ -520,10 +509,10 @@ READMIT = (
 def worker(own: NodeTokens, entries: dict[str, str] | None = None, **changes: object) -> list[str]:
     """What a worker that sees these entries plans."""
     machine = cluster().machines["worker21"]
-    state = admit_workers.observe(machine.spec, machine.host)
+    state = access.observe(machine.spec, machine.host)
     record = {key: Entry(value, 5) for key, value in (entries or {}).items()}
     state = replace(state, own_tokens=own, entries=record, **changes)  # type: ignore[arg-type] # by name
-    return plan_lines(admit_workers.diff(machine.spec, state))
+    return plan_lines(access.diff(machine.spec, state))
 
 
 NEW = NodeTokens(Secret("recovery"), {GENERATION: TOKEN})
@@ -589,26 +578,21 @@ def test_a_worker_waits_until_its_token_is_in_use() -> None:
 
 def test_a_worker_reports_which_secrets_it_uses() -> None:
     machine = cluster().machines["worker21"]
-    state = admit_workers.observe(machine.spec, machine.host)
+    state = access.observe(machine.spec, machine.host)
     assert state.loaded is not None
     kept = replace(worker_secrets(), serial=3)
     state = replace(state, loaded=replace(state.loaded, secrets=kept))
-    assert plan_lines(admit_workers.diff(machine.spec, state)) == [REPORT]
+    assert plan_lines(access.diff(machine.spec, state)) == [REPORT]
     for value, expected in (("2", [REPORT]), ("3", ["done this node has its own token in Consul"])):
         entries = {KEYS.applied_secrets("worker21"): Entry(value, 5)}
-        assert (
-            plan_lines(admit_workers.diff(machine.spec, replace(state, entries=entries)))
-            == expected
-        )
+        assert plan_lines(access.diff(machine.spec, replace(state, entries=entries))) == expected
 
 
 def test_only_the_token_in_use_is_kept_once_it_is_admitted() -> None:
     machine = cluster().machines["worker21"]
-    state = admit_workers.observe(machine.spec, machine.host)
+    state = access.observe(machine.spec, machine.host)
     entries = {FOLLOWING: Entry(request(answer=ADMITTED), 5)}
-    next_plan = admit_workers.diff(
-        machine.spec, replace(state, own_tokens=ROTATING, entries=entries)
-    )
+    next_plan = access.diff(machine.spec, replace(state, own_tokens=ROTATING, entries=entries))
     next_plan.changes[0].apply(machine.host)
     kept = NodeTokens.parse(machine.files.texts[paths.NODE_TOKEN])
     assert kept == NodeTokens(Secret("recovery"), {GENERATION: TOKEN}, GENERATION)
@@ -703,11 +687,9 @@ def test_a_worker_makes_no_tokens_and_no_rules() -> None:
     assert denied(thief.policies)
     assert denied(lambda: thief.put_policy(mine))
     assert denied(
-        lambda: thief.put_token(
-            Token(acl_tokens.ANONYMOUS_ACCESSOR, (acl_policies.MANAGEMENT_POLICY,))
-        )
+        lambda: thief.put_token(Token(acls.ANONYMOUS_ACCESSOR, (acls.MANAGEMENT_POLICY,)))
     )
-    assert denied(lambda: thief.delete_token(acl_tokens.ANONYMOUS_ACCESSOR))
+    assert denied(lambda: thief.delete_token(acls.ANONYMOUS_ACCESSOR))
     assert denied(lambda: thief.change_keyring("install", PKI.seed()))
 
 

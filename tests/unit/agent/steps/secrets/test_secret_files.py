@@ -11,8 +11,8 @@ import pytest
 
 from nodeagent.agent.converge.cycle import run_cycle
 from nodeagent.agent.step_order import STEPS
-from nodeagent.agent.steps.secrets import secret_files
-from nodeagent.agent.steps.secrets.secret_files import SecretsState
+from nodeagent.agent.steps import secrets
+from nodeagent.agent.steps.secrets import SecretsState
 from nodeagent.core import paths
 from nodeagent.core.errors import Secret
 from nodeagent.spec.cluster_secrets import (
@@ -59,17 +59,13 @@ def node(role: str = "server", **spec: object) -> Machine:
 
 
 def plan(machine: Machine) -> list[str]:
-    return plan_lines(
-        secret_files.diff(machine.spec, secret_files.observe(machine.spec, machine.host))
-    )
+    return plan_lines(secrets.diff(machine.spec, secrets.observe(machine.spec, machine.host)))
 
 
 def converge(machine: Machine) -> list[str]:
     """Make every change there is to make; return what was said in the end."""
     for _ in range(10):
-        next_plan = secret_files.diff(
-            machine.spec, secret_files.observe(machine.spec, machine.host)
-        )
+        next_plan = secrets.diff(machine.spec, secrets.observe(machine.spec, machine.host))
         if not next_plan.changes:
             return plan_lines(next_plan)
         for change in next_plan.changes:
@@ -99,9 +95,9 @@ def file(machine: Machine, path: Path) -> dict[str, object]:
 def test_a_servers_first_boot_writes_its_certificate_keys_and_tokens() -> None:
     machine = node()
     assert plan(machine) == [MAKE]
-    secret_files.diff(machine.spec, secret_files.observe(machine.spec, machine.host)).changes[
-        0
-    ].apply(machine.host)
+    secrets.diff(machine.spec, secrets.observe(machine.spec, machine.host)).changes[0].apply(
+        machine.host
+    )
     assert plan(machine) == [CA, issue("there is none"), KEYS, TOKENS]
     assert converge(machine) == ["done certificate valid for 90 more days"]
 
@@ -116,7 +112,7 @@ def test_a_workers_first_boot_writes_its_secret_files() -> None:
 
 def derived(machine: Machine) -> DerivedKeys:
     """What derives from the secrets of this machine."""
-    loaded = secret_files.observe(machine.spec, machine.host).loaded
+    loaded = secrets.observe(machine.spec, machine.host).loaded
     assert loaded is not None
     return loaded.keys
 
@@ -201,7 +197,7 @@ def test_a_file_that_is_not_roots_alone_is_written_again(path: Path, written: st
 def test_nothing_that_is_seen_shows_a_secret() -> None:
     for role in ("server", "worker"):
         machine = converged(role)
-        shown = repr(secret_files.observe(machine.spec, machine.host))
+        shown = repr(secrets.observe(machine.spec, machine.host))
         texts = "".join(machine.files.texts.values())
         assert "PRIVATE KEY" in texts
         assert "PRIVATE KEY" not in shown
@@ -534,7 +530,7 @@ def test_security_off_needs_nothing() -> None:
         "done security is off: nothing in this cluster is encrypted or authenticated"
     ]
     assert machine.files.texts == before
-    assert secret_files.observe(machine.spec, machine.host) == SecretsState(
+    assert secrets.observe(machine.spec, machine.host) == SecretsState(
         "server11", machine.clock.now()
     )
 
@@ -606,9 +602,7 @@ def test_killed_after_any_change_the_next_run_goes_on(role: str, start: str) -> 
             keep(machine, kept)
         applied = 0
         while applied < after:
-            next_plan = secret_files.diff(
-                machine.spec, secret_files.observe(machine.spec, machine.host)
-            )
+            next_plan = secrets.diff(machine.spec, secrets.observe(machine.spec, machine.host))
             if not next_plan.changes:
                 break
             for change in next_plan.changes[: after - applied]:

@@ -10,11 +10,16 @@ from typing import Any
 
 import pytest
 
-from nodeagent.agent.converge.consul_changes import TakeLock
+from nodeagent.agent.converge.cluster_changes import (
+    CLUSTER_LABEL,
+    InitSwarm,
+    JoinSwarm,
+    LeaveSwarm,
+    TakeLock,
+)
 from nodeagent.agent.converge.plan import Plan
-from nodeagent.agent.converge.swarm_changes import CLUSTER_LABEL, InitSwarm, JoinSwarm, LeaveSwarm
-from nodeagent.agent.steps.swarm import default_address_pool, init_join
-from nodeagent.agent.steps.swarm.init_join_state import NativeState
+from nodeagent.agent.steps import swarm, swarm_state
+from nodeagent.agent.steps.swarm_state import NativeState
 from nodeagent.machine.model import Entry, Interface, SwarmInfo
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.shared.records.swarm_records import SwarmKeys
@@ -93,7 +98,7 @@ def state_with(record_name: str, engine: str) -> NativeState:
 def every_case() -> Iterator[tuple[str, str, str, NativeState, Plan]]:
     for spec, name, engine in itertools.product((SERVER, WORKER), RECORDS, ENGINES):
         state = state_with(name, engine)
-        yield spec.role, name, engine, state, init_join.diff(spec, state)
+        yield spec.role, name, engine, state, swarm.diff_native(spec, state)
 
 
 def test_the_plans_for_all_records_and_engines_equal_the_golden_table() -> None:
@@ -183,7 +188,7 @@ NOT_OURS = [
 @pytest.mark.parametrize("engine", ["inactive", "orphan of ours, bare", "the cluster's, manager"])
 def test_a_record_that_is_not_ours_blocks(value: str, engine: str) -> None:
     state = replace(state_with("no record", engine), entries={KEYS.state: Entry(value, 3)})
-    assert plan_lines(init_join.diff(SERVER, state)) == NOT_OURS
+    assert plan_lines(swarm.diff_native(SERVER, state)) == NOT_OURS
 
 
 PUBLISHED = state_with("published, other's", "inactive")
@@ -410,7 +415,7 @@ def without(state: NativeState, key: str) -> NativeState:
 def test_each_state_of_init_and_join_has_its_plan(
     spec: NodeSpec, state: NativeState, plan: list[str]
 ) -> None:
-    assert plan_lines(init_join.diff(spec, state)) == plan
+    assert plan_lines(swarm.diff_native(spec, state)) == plan
 
 
 OLD = "10.10.0.10"
@@ -478,7 +483,7 @@ def test_an_engine_that_is_in_the_swarm_at_another_address_has_its_plan(
     entries = {**TOKENS, KEYS.state: record("published", OTHER, OURS, held=False)}
     state = NativeState(ME, "10.10.0.11", GONE, entries, both, names={"10.10.0.13": "server13"})
     entries |= changes.pop("entries", {})
-    lines = plan_lines(init_join.diff(spec, replace(state, entries=entries, **changes)))
+    lines = plan_lines(swarm.diff_native(spec, replace(state, entries=entries, **changes)))
     assert lines[: len(plan)] == plan
 
 
@@ -494,8 +499,8 @@ def test_the_join_lock_is_kept_until_a_former_self_is_gone(role: str, plan: str)
     entries = {KEYS.state: record("published", OTHER, OURS, held=False), **locked_by(ME)}
     state = NativeState(ME, "10.10.0.11", engine, entries, MANAGERS)
     former = (SwarmNode("old", ME, role, "down"),)
-    assert plan_lines(init_join.diff(SERVER, replace(state, former_entries=former))) == [plan]
-    assert plan_lines(init_join.diff(SERVER, state)) == [f"do release {KEYS.join_lock}"]
+    assert plan_lines(swarm.diff_native(SERVER, replace(state, former_entries=former))) == [plan]
+    assert plan_lines(swarm.diff_native(SERVER, state)) == [f"do release {KEYS.join_lock}"]
 
 
 @pytest.mark.parametrize(
@@ -510,7 +515,4 @@ def test_the_join_lock_is_kept_until_a_former_self_is_gone(role: str, plan: str)
     ],
 )
 def test_a_new_swarms_networks_hide_none_of_the_machines(addresses: list[str], pool: str) -> None:
-    assert (
-        default_address_pool.free_pool([Interface("eth0", address) for address in addresses])
-        == pool
-    )
+    assert swarm_state.free_pool([Interface("eth0", address) for address in addresses]) == pool

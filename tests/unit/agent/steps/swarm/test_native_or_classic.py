@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from nodeagent.agent.steps.swarm import native_or_classic
-from nodeagent.agent.steps.swarm.native_or_classic import Mode
+from nodeagent.agent.steps import swarm_mode
+from nodeagent.agent.steps.swarm_mode import Mode
 from nodeagent.core import paths
 from nodeagent.machine.model import CommandWord, EngineInfo, SwarmInfo
 from tests.unit.expect import assert_golden
@@ -47,7 +47,7 @@ class Case:
         if self.member == MEMBER[2]:
             machine.files.texts[STATE_FILE] = "{}"
         state = "pending" if self.member == MEMBER[1] else "inactive"
-        return native_or_classic.decide(spec, machine.host, EngineInfo("", {}, SwarmInfo(state)))
+        return swarm_mode.decide(spec, machine.host, EngineInfo("", {}, SwarmInfo(state)))
 
 
 def every_case() -> Iterator[Case]:
@@ -148,26 +148,26 @@ def test_an_engine_that_cannot_be_classic_is_given_the_reason(engine: str, why: 
 def test_an_engine_that_runs_no_more_is_judged_by_what_is_on_disk() -> None:
     machine = World().machine(make_spec("server"), "10.10.0.11")
     machine.program.installed_version = ENGINES[OLD][0]
-    assert native_or_classic.decide(machine.spec, machine.host, None) == Mode("classic")
+    assert swarm_mode.decide(machine.spec, machine.host, None) == Mode("classic")
     machine.files.texts[STATE_FILE] = "{}"
-    assert native_or_classic.decide(machine.spec, machine.host, None) == Mode("native")
+    assert swarm_mode.decide(machine.spec, machine.host, None) == Mode("native")
 
 
 @pytest.mark.parametrize("flag", ["--data-root=/srv/docker", "--graph=/srv/docker"])
 def test_the_data_root_may_be_a_flag_of_the_engines_unit(flag: str) -> None:
     machine = World().machine(make_spec(), "10.10.0.11")
     machine.files.write(paths.DAEMON_JSON, '{"data-root": "/mnt/docker"}', 0o644)
-    assert native_or_classic.data_root(machine.host) == Path("/mnt/docker")
+    assert swarm_mode.data_root(machine.host) == Path("/mnt/docker")
     command = (CommandWord("/usr/sbin/dockerd", "unit"), CommandWord(flag, "unit"))
     found = machine.systemd.units[paths.ENGINE_UNIT]
     machine.systemd.units[paths.ENGINE_UNIT] = replace(found, command=command)
-    assert native_or_classic.data_root(machine.host) == Path("/srv/docker")
+    assert swarm_mode.data_root(machine.host) == Path("/srv/docker")
 
 
 def test_a_native_swarm_is_seen_in_the_engines_own_data_root() -> None:
     machine = World().machine(make_spec(), "10.10.0.11")
     machine.program.installed_version = "20.10.5+dfsg1"
     machine.files.write(paths.DAEMON_JSON, '{"data-root": "/mnt/docker"}', 0o644)
-    assert native_or_classic.decide(machine.spec, machine.host).kind == "classic"
+    assert swarm_mode.decide(machine.spec, machine.host).kind == "classic"
     machine.files.write(Path("/mnt/docker/swarm/docker-state.json"), "{}", 0o600)
-    assert native_or_classic.decide(machine.spec, machine.host).kind == "native"
+    assert swarm_mode.decide(machine.spec, machine.host).kind == "native"

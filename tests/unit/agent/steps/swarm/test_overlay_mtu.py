@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from nodeagent.agent.steps.swarm import overlay_mtu
+from nodeagent.agent.steps import mtu
 from nodeagent.core import paths
 from nodeagent.machine.model import Op
 from nodeagent.shared.records.kv_keys import KvKeys
@@ -46,11 +46,11 @@ def test_a_new_cluster_has_the_mtu_from_its_first_restart(value: int, expected: 
 def test_the_smallest_mtu_counts_until_the_owner_says_that_it_is_gone() -> None:
     world = ready_cluster()
     set_mtu(world.machine(make_spec("worker"), "10.10.0.22"), 576)
-    assert converged_mtus(world) == [str(overlay_mtu.MIN_MTU)] * 5
+    assert converged_mtus(world) == [str(mtu.MIN_MTU)] * 5
     world.destroy("worker22")
     server = world.machines["server11"]
     server.host.consul.deregister_node("worker22")
-    assert converged_mtus(world) == [str(overlay_mtu.MIN_MTU)] * 4
+    assert converged_mtus(world) == [str(mtu.MIN_MTU)] * 4
     server.host.consul.transact(Op("delete", KvKeys(server.spec.key_prefix).mtu))
     assert converged_mtus(world) == [None] * 4
 
@@ -61,7 +61,7 @@ def test_another_mtu_of_an_interface_counts_once_it_has_lasted() -> None:
     for value, expected in ((1400, None), (1500, None), (1400, None), (1400, "1400")):
         set_mtu(worker, value)
         assert converged_mtus(world) == [expected] * 4
-        worker.host.clock.wait(overlay_mtu.GRACE_PERIOD_S)
+        worker.host.clock.wait(mtu.GRACE_PERIOD_S)
 
 
 def test_an_owners_own_mtu_counts() -> None:
@@ -75,4 +75,4 @@ def test_an_owners_own_mtu_counts() -> None:
 
 @pytest.mark.parametrize("text", [None, "", "-1", "1e3", "²", "9" * 5000])
 def test_an_mtu_that_is_no_number_changes_nothing(text: str | None) -> None:
-    assert overlay_mtu.parse(text) == overlay_mtu.DEFAULT_MTU
+    assert mtu.parse(text) == mtu.DEFAULT_MTU

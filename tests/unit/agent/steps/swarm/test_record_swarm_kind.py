@@ -6,13 +6,13 @@ import itertools
 
 import pytest
 
+from nodeagent.agent.classic import swarm
 from nodeagent.agent.converge.cycle import Cycle, run_cycle
 from nodeagent.agent.step_order import STEPS
-from nodeagent.agent.steps.classic import swarm_containers
-from nodeagent.agent.steps.swarm import record_swarm_kind as swarm
-from nodeagent.agent.steps.swarm.init_join_state import NativeState
-from nodeagent.agent.steps.swarm.native_or_classic import Mode
-from nodeagent.agent.steps.swarm.record_swarm_kind import SwarmState
+from nodeagent.agent.steps import swarm as swarm_step
+from nodeagent.agent.steps.swarm import SwarmState
+from nodeagent.agent.steps.swarm_mode import Mode
+from nodeagent.agent.steps.swarm_state import NativeState
 from nodeagent.core import paths
 from nodeagent.machine.model import EngineInfo, Entry, SwarmInfo, Unit
 from nodeagent.spec.spec import NodeSpec
@@ -29,9 +29,9 @@ SPECS = {
 SERVER, WORKER = SPECS["server", "auto"], SPECS["worker", "auto"]
 NO_CONSUL = "this build of Docker Engine 20.10.24+dfsg1 has no Consul in it"
 SWARM = SwarmInfo("active", "node-1", True, "swarm-1")
-MEMBER_STATES: dict[str, NativeState | swarm_containers.MembershipState] = {
+MEMBER_STATES: dict[str, NativeState | swarm.MembershipState] = {
     "native": NativeState("server11", "10.10.0.11", None, {}, {}),
-    "classic": swarm_containers.MembershipState(
+    "classic": swarm.MembershipState(
         "10.10.0.11", EngineInfo("20.10.5", {}, SwarmInfo()), Unit("", "")
     ),
 }
@@ -133,12 +133,12 @@ def state(kind: str, agreed: str | None, recorded: str = "", cannot: str = "") -
 def test_each_state_of_the_swarm_step_has_its_plan(
     spec: NodeSpec, state: SwarmState, plan: list[str]
 ) -> None:
-    assert plan_lines(swarm.diff(spec, state)) == plan
+    assert plan_lines(swarm_step.diff(spec, state)) == plan
 
 
 def test_the_recorded_swarm_mode_is_the_agreed_one() -> None:
     for kind, agreed in (("classic", "classic"), ("native", "native"), ("classic", "native")):
-        [made] = swarm.diff(SERVER, state(kind, agreed)).changes
+        [made] = swarm_step.diff(SERVER, state(kind, agreed)).changes
         machine = World().machine(SERVER, "10.10.0.11")
         made.apply(machine.host)
         assert machine.files.read(paths.SWARM_MODE) == f"{agreed}\n"
@@ -149,7 +149,7 @@ def test_of_two_servers_that_differ_the_first_one_decides() -> None:
     one, two = (world.machine(SERVER, f"10.10.0.1{number}") for number in (1, 2))
     third = world.machine(SERVER, "10.10.0.13")
     ready(one, two, third)
-    plans = [swarm.diff(SERVER, state(kind, None)) for kind in ("native", "classic")]
+    plans = [swarm_step.diff(SERVER, state(kind, None)) for kind in ("native", "classic")]
     for machine, plan in zip((one, two), plans, strict=True):
         for made in plan.changes:
             made.apply(machine.host)

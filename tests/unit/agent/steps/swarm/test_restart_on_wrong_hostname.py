@@ -6,7 +6,7 @@ import pytest
 
 from nodeagent.agent.converge.changes import Change, RestartUnit
 from nodeagent.agent.converge.cycle import apply_change
-from nodeagent.agent.steps.swarm.restart_on_wrong_hostname import GRACE_PERIOD_S
+from nodeagent.agent.steps.restart import GRACE_PERIOD_S
 from nodeagent.machine.protocols import Host
 from tests.unit.clusters.native import converge, cycle, ready_cluster
 from tests.unit.fakes import World

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from nodeagent.agent.features.service_failures.explanation_input import TaskReport
+from nodeagent.agent.features.service_failures.records import TaskReport
 from nodeagent.agent.features.service_failures.task_report import make_task_report
 from nodeagent.diagnose.service_failures.failed_task.choose_explanation import explain_failed_task
 from nodeagent.diagnose.service_failures.failure_types import Explanation, FailedTask

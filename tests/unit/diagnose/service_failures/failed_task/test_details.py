@@ -9,14 +9,14 @@ from typing import Any
 
 import pytest
 
-from nodeagent.agent.features.service_failures.consul_records import NodeReports
-from nodeagent.agent.features.service_failures.explanation_input import (
+from nodeagent.agent.features.service_failures.records import (
+    MAX_EXAMINED,
     LocalVolume,
     MountSource,
+    NodeReports,
     PortHolder,
     options_text,
 )
-from nodeagent.agent.features.service_failures.size_limits import MAX_EXAMINED
 from nodeagent.core import json_records
 from nodeagent.machine.linux.files import LocalFiles
 from nodeagent.machine.model import FileStatus, JsonObject

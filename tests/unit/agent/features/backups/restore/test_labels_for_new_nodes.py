@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from nodeagent.agent.features.backups.restore import labels_for_new_nodes
+from nodeagent.agent.features.backups import restore
 from nodeagent.machine.model import Entry, Member, Token
 from nodeagent.shared.records.backup_records import FormerNode, RestoreRecord
 from nodeagent.shared.records.kv_keys import KvKeys
@@ -37,9 +37,7 @@ def new(name: str) -> Member:
     ],
 )
 def test_old_nodes_are_matched_with_their_replacements(lost: str, come: str, expected: str) -> None:
-    pairs = labels_for_new_nodes.match_replacements(
-        [*map(former, lost.split())], [*map(new, come.split())]
-    )
+    pairs = restore.match_replacements([*map(former, lost.split())], [*map(new, come.split())])
     assert (
         " ".join(
             f"{old.name}>{replacement.name if replacement else '-'}" for old, replacement in pairs
@@ -57,9 +55,7 @@ def assign_replacements(
     tokens = {each: Token(each, policies=(), description=each) for each in descriptions}
     return [
         str(change)
-        for change in labels_for_new_nodes.assign_replacements(
-            SPEC, entries, members, tokens, restored, now
-        )
+        for change in restore.assign_replacements(SPEC, entries, members, tokens, restored, now)
     ]
 
 
@@ -81,7 +77,7 @@ def test_a_replacement_of_the_same_name_gets_that_name_free() -> None:
 
 
 def test_after_a_day_a_new_machine_inherits_nothing() -> None:
-    late = labels_for_new_nodes.MAX_UNASSIGNED_S + 1
+    late = restore.MAX_UNASSIGNED_S + 1
     assert assign_replacements([new("x1"), new("x2")], now=late) == [
         "record which nodes are still missing: none"
     ]

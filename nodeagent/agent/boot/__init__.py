@@ -1,1 +1,0 @@
-"""What systemd runs at a boot, before Consul and the Engine start."""

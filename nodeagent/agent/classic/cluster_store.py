@@ -1,0 +1,95 @@
+"""Delays each start of a classic Swarm's Engine until its cluster store, Consul, has a quorum.
+
+docker.service calls it. Such an Engine keeps its networks in Consul. At boot both may start at the
+same time. The Engine would then start its containers before their networks exist, and not try
+again. An Engine that was upgraded past 20.10 has no cluster store, and does not start with the
+options for one, so they are removed from daemon.json first.
+
+The unit's drop-in, `DROP_IN` in port.py, says when this is called.
+"""
+
+from __future__ import annotations
+
+import logging
+
+from nodeagent.agent.classic import swarm
+from nodeagent.agent.converge import pause
+from nodeagent.agent.converge.changes import KEEP_MODE
+from nodeagent.agent.steps import swarm_mode
+from nodeagent.core import paths
+from nodeagent.core.errors import HostError
+from nodeagent.machine import polling
+from nodeagent.machine.protocols import Host
+from nodeagent.spec import daemon_json as spec_daemon_json
+from nodeagent.spec.daemon_json import EngineOptionsRecord, Options
+
+log = logging.getLogger(__name__)
+
+# How long an Engine is delayed for a quorum that may never come. Machines that were all switched on
+# at once have one after a third of that.
+QUORUM_TIMEOUT_S = 60.0
+RETRY_S = 0.2
+
+
+def prepare(host: Host) -> None:
+    """Remove the cluster store from daemon.json if this Engine cannot use it; else wait for it.
+
+    Raises HostError when the Engine's program or its options cannot be read. Never takes the
+    agent's lock, because the agent may be waiting for the Engine to start.
+    """
+    daemon_json = host.files.read(paths.DAEMON_JSON)
+    record_text = host.files.read(paths.ENGINE_RECORD)
+    try:
+        present = spec_daemon_json.parse(daemon_json)
+        record = EngineOptionsRecord.parse(record_text)
+    except ValueError as error:
+        raise HostError("read", paths.DAEMON_JSON, error) from error
+    if present.get("cluster-store") != spec_daemon_json.CLUSTER_STORE_URL:
+        return
+    reason = swarm_mode.why_not_classic(host)
+    if reason:
+        _remove_store_options(host, present, record, reason)
+    else:
+        _wait_for_quorum(host)
+
+
+def _remove_store_options(
+    host: Host, present: Options, record: EngineOptionsRecord, reason: str
+) -> None:
+    """Remove the store options that nodeagent wrote to daemon.json, unless the node is paused."""
+    ours: list[str] = []
+    for key in spec_daemon_json.CLUSTER_STORE_OPTIONS:
+        value = present.get(key)
+        if record.is_ours(key, value):
+            ours.append(key)
+    if not ours:
+        return
+    if pause.read(host.files) is not None:
+        return
+    names = ", ".join(sorted(ours))
+    log.warning("taken out of %s: %s (%s)", paths.DAEMON_JSON, names, reason)
+    rest = {key: value for key, value in present.items() if key not in ours}
+    text = spec_daemon_json.dump(rest)
+    host.files.write(paths.DAEMON_JSON, text, KEEP_MODE)
+
+
+def _wait_for_quorum(host: Host) -> None:
+    """Wait until Consul has a quorum, for QUORUM_TIMEOUT_S at most.
+
+    After a timeout, the marker paths.CLUSTER_STORE_MISSED makes the agent restart the Engine once
+    there is a quorum.
+    """
+    for _ in polling.attempts(host.clock, interval_s=RETRY_S, timeout_s=QUORUM_TIMEOUT_S):
+        if _has_quorum(host):
+            host.files.remove(paths.CLUSTER_STORE_MISSED)  # an earlier start may have timed out
+            return
+    log.warning("the Engine starts without its store: Consul has no quorum")
+    host.files.write(paths.CLUSTER_STORE_MISSED, "", 0o600)
+
+
+def _has_quorum(host: Host) -> bool:
+    try:
+        host.consul.get(swarm.LEADER_KEY)  # consistent: only a leader with a quorum answers
+    except HostError:
+        return False
+    return True

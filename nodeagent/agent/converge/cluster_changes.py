@@ -1,0 +1,487 @@
+"""The changes that a plan can ask for in the cluster: in Consul, and in the Swarm."""
+
+from __future__ import annotations
+
+import json
+import logging
+from collections.abc import Mapping
+from dataclasses import field
+from typing import ClassVar
+
+from nodeagent.agent.converge.changes import compare_and_set, renew_lock_session, try_until_success
+from nodeagent.core import json_text
+from nodeagent.core.errors import Secret
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.machine.model import JsonObject, Op, Policy, Service, Token
+from nodeagent.machine.protocols import Host
+from nodeagent.machine.swarm.nodes import SwarmNode
+from nodeagent.machine.swarm.services import SwarmService
+
+# -- The changes that a plan can ask for in Consul: to its ACLs, keys, locks and members.
+#
+# They are records like those in `changes.py`, which says what holds for all changes. In addition:
+#
+# - Several nodes may decide on the same change at the same time. So a key in Consul is written by
+#   compare-and-set: `seen_index` is the key's ModifyIndex when it was read (0: it did not exist).
+#   If
+#   somebody else has written the key since, nothing happens, and the next round reads it again.
+# - What only one node at a time may do happens under a lock in Consul. `session` holds the lock,
+#   and
+#   the change fails if it has expired.
+# - `reason` is for people. If a change has no text of its own, it is the whole message.
+
+MAX_OPS = 64  # in one transaction: https://developer.hashicorp.com/consul/api-docs/txn
+MAX_BYTES = 400_000  # of keys in one: Consul takes a body of 512 KiB
+
+
+@frozen_dataclass
+class ReloadConsul:
+    """Have Consul reload its configuration; a new agent token takes effect at once."""
+
+    def __str__(self) -> str:
+        return "have Consul read its keys and certificates again"
+
+    def apply(self, host: Host) -> None:
+        host.consul.reload()
+
+
+@frozen_dataclass
+class PutPolicy:
+    """Create an ACL policy in Consul, or update the one with its name."""
+
+    leaves_daemons_alone: ClassVar[bool] = True
+
+    policy: Policy
+
+    def __str__(self) -> str:
+        return f"set Consul's access policy {self.policy.name}"
+
+    def apply(self, host: Host) -> None:
+        host.consul.put_policy(self.policy)
+
+
+@frozen_dataclass
+class PutToken:
+    """Create an ACL token in Consul, or update the one with its accessor."""
+
+    leaves_daemons_alone: ClassVar[bool] = True
+
+    token: Token
+
+    def __str__(self) -> str:
+        return f"set Consul's token for {self.token.description}"
+
+    def apply(self, host: Host) -> None:
+        host.consul.put_token(self.token)
+
+
+@frozen_dataclass
+class DeleteToken:
+    """Delete a token from Consul; one that is gone already is fine."""
+
+    leaves_daemons_alone: ClassVar[bool] = True
+
+    accessor: str  # the token's id; its secret is not needed
+    description: str
+
+    def __str__(self) -> str:
+        return f"delete Consul's token for {self.description}"
+
+    def apply(self, host: Host) -> None:
+        host.consul.delete_token(self.accessor)
+
+
+@frozen_dataclass
+class DeletePolicy:
+    """Delete an ACL policy from Consul; one that is gone already is fine."""
+
+    leaves_daemons_alone: ClassVar[bool] = True
+
+    name: str
+
+    def __str__(self) -> str:
+        return f"delete Consul's access policy {self.name}"
+
+    def apply(self, host: Host) -> None:
+        host.consul.delete_policy(self.name)
+
+
+@frozen_dataclass
+class DeleteKeys:
+    """Delete keys from Consul's KV store unconditionally, without compare-and-set."""
+
+    leaves_daemons_alone: ClassVar[bool] = True
+
+    keys: tuple[str, ...]
+    reason: str
+
+    def __str__(self) -> str:
+        return self.reason
+
+    def apply(self, host: Host) -> None:
+        deletions: list[Op] = []
+        size_bytes = 0
+        for key in self.keys:
+            key_bytes = len(json.dumps(key))  # a worker's root may have made it very long
+            is_full = len(deletions) == MAX_OPS or size_bytes + key_bytes > MAX_BYTES
+            if deletions and is_full:
+                host.consul.transact(*deletions)
+                deletions = []
+                size_bytes = 0
+            deletions.append(Op("delete", key))
+            size_bytes += key_bytes
+        if deletions:
+            host.consul.transact(*deletions)
+
+
+@frozen_dataclass
+class RemoveFromConsul:
+    """Force a dead node to leave Consul's gossip pool, and deregister it from the catalogue."""
+
+    node: str
+
+    def __str__(self) -> str:
+        return f"remove {self.node} from Consul"
+
+    def apply(self, host: Host) -> None:
+        host.consul.force_leave(self.node)
+        host.consul.deregister_node(self.node)
+
+
+@frozen_dataclass
+class DeregisterFormerNode:
+    """Deregister an earlier machine with the same name from Consul's catalogue.
+
+    Consul refuses all registrations of the new machine while the earlier one's node check passes
+    ("Node name … is reserved by node …"). That check never fails if the new machine joins before
+    gossip has declared the earlier one failed.
+    """
+
+    node: str
+
+    def __str__(self) -> str:
+        return f"remove the registration of the former {self.node} from Consul's catalogue"
+
+    def apply(self, host: Host) -> None:
+        host.consul.deregister_node(self.node)
+
+
+@frozen_dataclass
+class SetMinQuorum:
+    """Set autopilot's MinQuorum: it removes no dead server if fewer voters would remain."""
+
+    leaves_daemons_alone: ClassVar[bool] = True
+
+    servers: int
+
+    def __str__(self) -> str:
+        return f"have Consul keep at least {self.servers} servers, dead ones until replaced"
+
+    def apply(self, host: Host) -> None:
+        host.consul.set_min_quorum(self.servers)
+
+
+@frozen_dataclass
+class JoinConsul:
+    """Join Consul's gossip pool through the first of these nodes that answers."""
+
+    addresses: tuple[str, ...]
+
+    def __str__(self) -> str:
+        return f"join Consul through {', '.join(self.addresses)}"
+
+    def apply(self, host: Host) -> None:
+        try_until_success(self.addresses, host.consul.join, host)
+
+
+@frozen_dataclass
+class RegisterService:
+    """Register a service of this node in Consul's catalogue, or replace its registration."""
+
+    leaves_daemons_alone: ClassVar[bool] = True
+
+    service: Service
+
+    def __str__(self) -> str:
+        return f"register service {self.service.name} in Consul"
+
+    def apply(self, host: Host) -> None:
+        host.consul.register(self.service)
+
+
+@frozen_dataclass
+class DeregisterService:
+    """Take a service of this node out of Consul; one that is gone already is fine."""
+
+    leaves_daemons_alone: ClassVar[bool] = True
+
+    service_id: str
+
+    def __str__(self) -> str:
+        return f"deregister service {self.service_id} from Consul"
+
+    def apply(self, host: Host) -> None:
+        host.consul.deregister(self.service_id)
+
+
+@frozen_dataclass
+class TakeLock:
+    """Acquire the lock on `key` with a new session and write `value`, if the key is unchanged.
+
+    The next round sees from the key's session whether that succeeded.
+    """
+
+    key: str
+    value: str  # as a rule the name of this node: see `Entry.held_by`
+    seen_index: int  # 0: the key must not exist
+    reason: str
+    ttl_s: int = 30  # the lock is free this long after its holder was killed, or up to twice that
+
+    def __str__(self) -> str:
+        return self.reason
+
+    def apply(self, host: Host) -> None:
+        session = host.consul.create_session(self.key, self.ttl_s)
+        if self.seen_index:
+            is_unchanged = Op("check-index", self.key, index=self.seen_index)
+        else:
+            is_unchanged = Op("check-not-exists", self.key)
+        lock = Op("lock", self.key, self.value, session=session)
+        is_locked = host.consul.transact(is_unchanged, lock)
+        if not is_locked:  # another node was first
+            host.consul.destroy_session(session)
+
+
+@frozen_dataclass
+class ReleaseLock:
+    """Destroy the session that holds a lock; the key keeps its value."""
+
+    leaves_daemons_alone: ClassVar[bool] = True
+
+    key: str  # for the message
+    session: str
+
+    def __str__(self) -> str:
+        return f"release {self.key}"
+
+    def apply(self, host: Host) -> None:
+        host.consul.destroy_session(self.session)
+
+
+@frozen_dataclass
+class UpdateRecord:
+    """Write one of the cluster's keys in Consul by compare-and-set."""
+
+    leaves_daemons_alone: ClassVar[bool] = True
+
+    key: str
+    value: str = field(repr=False)  # it may have a service's passwords in it
+    seen_index: int
+    reason: str
+
+    def __str__(self) -> str:
+        return self.reason
+
+    def apply(self, host: Host) -> None:
+        compare_and_set(host, self.key, self.value, self.seen_index)
+
+
+@frozen_dataclass
+class LeaveConsul:
+    """Have this node's Consul leave its cluster for good; a server gives up its vote."""
+
+    def __str__(self) -> str:
+        return "leave Consul"
+
+    def apply(self, host: Host) -> None:
+        host.consul.leave()
+
+
+# -- The changes that create a Swarm and change its members; see @@consul_changes.py for their rules.
+
+CLUSTER_LABEL = "nodeagent.cluster"  # on a Swarm: the cluster whose agents made it
+
+
+@frozen_dataclass
+class InitSwarm:
+    """Create the cluster's Swarm, with this Engine as its first manager."""
+
+    address: str  # of this machine, which the others reach it at
+    cluster: str
+    session: str  # of the lock under which this node may do it
+    pool: str = ""  # for its networks, such as 10.64.0.0/10; "": the Engine's default
+
+    def __str__(self) -> str:
+        return f"initialise the cluster's Swarm on {self.address}"
+
+    def apply(self, host: Host) -> None:
+        renew_lock_session(self.session, host)
+        labels = {CLUSTER_LABEL: self.cluster}
+        host.engine.swarm_init(self.address, labels, self.pool)
+
+
+@frozen_dataclass
+class PublishSwarm:
+    """Put the join tokens and the final state into the record, in one transaction.
+
+    Only a manager can: the tokens are read from its Engine when the change is made.
+    """
+
+    leaves_daemons_alone: ClassVar[bool] = True
+
+    key: str  # of the record
+    value: str  # the record, in JSON
+    seen_index: int
+    worker_entry: str  # the one key of the record that workers can read
+    manager_token: str
+    reason: str = "publish the Swarm's join tokens to the cluster"
+
+    def __str__(self) -> str:
+        return self.reason
+
+    def apply(self, host: Host) -> None:
+        worker_token, manager_token = host.engine.swarm_tokens()
+        record = json_text.parse(self.value)
+        worker_entry = json.dumps({**record, "token": worker_token})
+        host.consul.transact(
+            Op("cas", self.key, self.value, index=self.seen_index),
+            Op("set", self.worker_entry, worker_entry),
+            Op("set", self.manager_token, manager_token),
+        )
+
+
+@frozen_dataclass
+class JoinSwarm:
+    """Join the Swarm through the first of its managers that accepts this node."""
+
+    address: str  # of this machine, which the others reach it at
+    managers: tuple[str, ...]  # ip:port of each; tried in this order
+    role: str  # manager | worker, as the token decides
+    token: Secret
+    session: str = ""  # of the lock that serialises managers; workers need none
+
+    def __str__(self) -> str:
+        return f"join the cluster's Swarm as {self.role} through {' or '.join(self.managers)}"
+
+    def apply(self, host: Host) -> None:
+        renew_lock_session(self.session, host)
+
+        def join(manager: str) -> None:
+            token = self.token.reveal()
+            host.engine.swarm_join(self.address, manager, token)
+
+        try_until_success(self.managers, join, host)
+
+
+@frozen_dataclass
+class ChangeSwarmNode:
+    """Change the role or the availability of a Swarm node, or add labels to it."""
+
+    node_id: str
+    reason: str
+    role: str = ""  # manager | worker; "": as it is
+    availability: str = ""  # active | pause | drain; "": as it is
+    labels: Mapping[str, str] = field(default_factory=dict)
+    is_forced: bool = False  # drain it even if services have data there
+
+    def __str__(self) -> str:
+        return self.reason
+
+    def apply(self, host: Host) -> None:
+        host.engine.swarm_update_node(
+            self.node_id,
+            role=self.role,
+            availability=self.availability,
+            labels=self.labels,
+        )
+
+
+@frozen_dataclass
+class DemoteThisNode:
+    """Make this manager a worker, like `docker node demote` with its own id."""
+
+    node_id: str
+    node: str  # its name, for the message
+
+    def __str__(self) -> str:
+        return f"demote {self.node}: others are the managers now"
+
+    def apply(self, host: Host) -> None:
+        host.engine.swarm_demote_self(self.node_id)
+
+
+@frozen_dataclass
+class RemoveSwarmNode:
+    """Remove a node from the Swarm, like `docker node rm`; the Swarm refuses that for a manager."""
+
+    node_id: str
+    node: str  # its name, for the message
+
+    def __str__(self) -> str:
+        return f"remove {self.node} from the Swarm's list (its entry {self.node_id})"
+
+    def apply(self, host: Host) -> None:
+        host.engine.swarm_remove_node(self.node_id)
+
+
+@frozen_dataclass
+class LeaveSwarm:
+    """Leave the Swarm, even as its last manager, in which case the Swarm's state is lost."""
+
+    reason: str
+    session: str = ""  # of the lock that serialises managers; workers need none
+
+    def __str__(self) -> str:
+        return f"leave this Engine's Swarm: {self.reason}"
+
+    def apply(self, host: Host) -> None:
+        renew_lock_session(self.session, host)
+        host.engine.swarm_leave()
+
+
+# -- Changes to a native Swarm's services and nodes; `changes.py` says what holds for all changes.
+#
+# Each has the version that was observed, and does nothing if somebody else has changed the object
+# since.
+
+log = logging.getLogger(__name__)
+
+
+@frozen_dataclass
+class UpdateService:
+    """Give a service another spec, or with None roll it back.
+
+    If the Swarm refuses, that is recorded, so that it is not tried again with this version of the
+    service and holds up no other change.
+    """
+
+    service: SwarmService
+    spec: JsonObject | None = field(repr=False)
+    reason: str
+    refusal_key: str  # in Consul's KV, for the service's version and the Swarm's error
+
+    def __str__(self) -> str:
+        return self.reason
+
+    def apply(self, host: Host) -> None:
+        refusal = host.engine.swarm_update_service(self.service, self.spec)
+        if refusal:
+            log.warning("cannot %s: %s", self.reason, refusal)
+            host.consul.transact(Op("set", self.refusal_key, f"{self.service.version} {refusal}"))
+
+
+@frozen_dataclass
+class SetSwarmNode:
+    """Set a node's availability and all its labels in one update."""
+
+    node: SwarmNode
+    availability: str
+    labels: Mapping[str, str]
+    reason: str
+    is_forced: bool = False  # drain it even if services have data there
+
+    def __str__(self) -> str:
+        return self.reason
+
+    def apply(self, host: Host) -> None:
+        host.engine.swarm_set_node(self.node, self.availability, self.labels)

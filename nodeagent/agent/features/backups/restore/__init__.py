@@ -1,1 +1,0 @@
-"""Restores a whole cluster from a backup, or one object into a running Swarm."""

@@ -1,1 +1,0 @@
-"""Keeps disk space free by removing the images that the Swarm pulled and no longer needs."""

@@ -1,0 +1,518 @@
+"""The step `drain`: one server moves tasks off the nodes that are to be drained.
+
+A node requests that (`DrainRequest`), or has the update slot. `@@pause_then_drain.py` decides what
+happens to the node, and `moves.py` what happens to a service. `moves.py`
+spreads tasks at other times. All progress is kept in the node's labels and in Consul, so another
+server can continue.
+
+`agent/steps/disruption/` may object to a drain, and `@@publish_local_data.py` publishes what it
+needs.
+
+A node that requested a drain at its shutdown cancels the request once it has booted again.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator, Sequence
+from dataclasses import field, replace
+
+from nodeagent.agent.converge.changes import Change, RemoveFile
+from nodeagent.agent.converge.cluster_changes import DeleteKeys, SetSwarmNode, UpdateRecord
+from nodeagent.agent.converge.plan import Plan, Step, change, done
+from nodeagent.agent.features.drain import moves, service_updates
+from nodeagent.agent.features.drain.moves import NO_SUITABLE_NODE, Drain
+from nodeagent.agent.features.drain.service_updates import MoveRecord, Workload
+from nodeagent.agent.steps import acting_server, disruption
+from nodeagent.agent.steps.acting_server import MembersState, is_disposable, node_names
+from nodeagent.agent.steps.disruption import own_shared_storage, swarm_local_data
+from nodeagent.core import json_records, paths
+from nodeagent.core.errors import HostError
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.core.quantities import format_duration
+from nodeagent.machine.model import ABSENT, Entries, Entry
+from nodeagent.machine.protocols import Host
+from nodeagent.machine.swarm.nodes import SwarmNode
+from nodeagent.machine.swarm.services import SwarmService
+from nodeagent.shared import swarm_nodes
+from nodeagent.shared.disruption import NOTHING_SHARED, LocalData, SharedStorage
+from nodeagent.shared.records import drain_records
+from nodeagent.shared.records.drain_records import CORDON_LABEL, Cordon, DrainRequest, DrainStatus
+from nodeagent.shared.records.kv_keys import KvKeys
+from nodeagent.shared.records.update_records import UpdateSlot
+from nodeagent.spec.spec import NodeSpec
+
+IDLE_SUMMARY = "nothing is moved from here"
+
+
+@frozen_dataclass
+class DrainState:
+    """This node's own request, and on the server that handles drains, the whole Swarm."""
+
+    node: str
+    has_rebooted: bool  # it requested a drain at its shutdown, and has booted since
+    own_entries: Entries = field(default_factory=dict)  # this node's keys in Consul
+    shared_storage: SharedStorage | None = None  # None: it is not known
+    cluster: MembersState | None = None
+    workloads: Sequence[Workload] = ()
+    local_data: Sequence[LocalData] = ()
+    are_tasks_listed: bool = False  # tasks are listed only if there may be something to do
+    attached_nodes: frozenset[str] = frozenset()  # ids; listed only while a node is being drained
+    now: float = 0.0  # in s since 1970
+    boot_id: str = ""
+
+    def own_value(self, key: str) -> str:
+        return self.own_entries.get(key, ABSENT).value
+
+
+def observe(spec: NodeSpec, host: Host) -> DrainState:
+    node = host.network.hostname()
+    boot_of_request = host.files.read(paths.DRAINED_AT_SHUTDOWN)
+    boot_id = host.files.read(paths.BOOT_ID) or ""
+    state = DrainState(node, has_rebooted=boot_of_request not in (None, boot_id))
+    keys, now = KvKeys(spec.key_prefix), host.clock.now()
+    state = replace(state, own_entries=host.consul.get(keys.node_prefix(node)))
+    with contextlib.suppress(HostError):  # a volume plugin that hangs must not stop the drains
+        state = replace(state, shared_storage=own_shared_storage(host))
+    cluster = acting_server.observe_on_drain_server(spec, host)
+    if cluster is None:
+        return state
+    services = host.engine.swarm_services()
+    is_cordoned = any(CORDON_LABEL in entry.labels for entry in cluster.swarm)
+    has_work = spec.balance or is_cordoned or bool(_requests_by_swarm_id(spec, cluster))
+    are_tasks_listed = has_work or any(
+        _may_need_update(keys, cluster, each, now) for each in services
+    )
+    tasks = host.engine.swarm_service_tasks() if are_tasks_listed else ()
+    return replace(
+        state,
+        cluster=cluster,
+        workloads=service_updates.collect(services, tasks, keys, cluster.entries),
+        local_data=swarm_local_data(spec, host, cluster.swarm, services),
+        are_tasks_listed=are_tasks_listed,
+        attached_nodes=host.engine.swarm_attached_nodes() if is_cordoned else frozenset(),
+        now=now,
+        boot_id=boot_id,
+    )
+
+
+def _may_need_update(
+    keys: KvKeys, cluster: MembersState, service: SwarmService, now: float
+) -> bool:
+    """Whether a move of this release or of 0.2.0 may have left something to do."""
+    if keys.no_legacy_moves not in cluster.entries:
+        return True
+    if service_updates.has_legacy_label(service.spec) or service_updates.has_legacy_label(
+        service.previous
+    ):
+        return True
+    record = MoveRecord.parse(cluster.entry(keys.move_record(service.id)).value)
+    if record is None:
+        return False
+    return (
+        service.update_state != "completed"
+        or abs(now - record.since) < drain_records.MAX_MOVE_TIMEOUT_S
+    )
+
+
+def diff(spec: NodeSpec, state: DrainState) -> Plan:
+    keys = KvKeys(spec.key_prefix)
+    if state.has_rebooted:
+        return change(*_cancel_shutdown_request(keys, state))
+    if records := list(_publish_storage(keys, state)):
+        return change(*records)
+    plan = done(IDLE_SUMMARY) if state.cluster is None else _plan_drains(spec, state, state.cluster)
+    return replace(plan, notice=_own_drain_notice(keys, state))
+
+
+def _publish_storage(keys: KvKeys, state: DrainState) -> Iterator[Change]:
+    if state.shared_storage is not None:
+        yield from _publish_shared_storage(
+            keys, state.own_entries, state.node, state.shared_storage
+        )
+    if state.cluster is not None:
+        yield from _publish_local_data(keys, state.cluster.entries, state.local_data)
+
+
+def _own_drain_notice(keys: KvKeys, state: DrainState) -> str:
+    """Say that this node is drained, if it stays so until somebody ends that."""
+    request = DrainRequest.parse(state.own_value(keys.drain_request(state.node)))
+    status = DrainStatus.parse(state.own_value(keys.drain_status(state.node)))
+    if request is None or request.reason in drain_records.SHUTDOWN_REASONS:
+        return ""
+    is_drained = status is not None and status.id == request.id and status.state != "stopped"
+    return "it is drained, until: nodeagent drain --back" if is_drained else ""
+
+
+def _plan_drains(spec: NodeSpec, state: DrainState, cluster: MembersState) -> Plan:
+    """Advance all drains, on the server that handles them."""
+    keys = KvKeys(spec.key_prefix)
+    drains = _collect_drains(spec, state, cluster)
+    updates: list[Change] = []
+    updated = []
+    for workload in state.workloads if state.are_tasks_listed else ():
+        if changes := moves.plan_service_updates(keys, workload, drains, state.now):
+            updates += changes
+            updated.append(workload)
+    # Services come last, so that one whose update fails does not delay any node's status.
+    changes = (
+        _plan_phase(drains, updated)
+        or list(_report_progress(spec, cluster, drains, updated))
+        or updates
+        or list(_update_records(keys, state, cluster, drains))
+    )
+    if changes:
+        return change(*changes)
+    return _plan_without_changes(spec, state, cluster, drains)
+
+
+def _plan_without_changes(
+    spec: NodeSpec,
+    state: DrainState,
+    cluster: MembersState,
+    drains: Sequence[moves.Drain],
+) -> Plan:
+    """Report what the drains wait for; if there is nothing, tasks may be rebalanced."""
+    keys = KvKeys(spec.key_prefix)
+    statuses = [status for drain in drains if (status := _drain_status(drain, ()))]
+    moving = [status.message for status in statuses if status.state == "moving"]
+    is_moving = any(moves.is_moving(workload, state.now) for workload in state.workloads)
+    if moving or is_moving or any(drain.request is None for drain in drains):
+        return done("; ".join(moving) or "a move of tasks ends", is_pending=True)
+    is_updating = bool(UpdateSlot.parse(cluster.entry(keys.update_slot).value).node)
+    if spec.balance and not is_updating:
+        entry = cluster.entry(keys.balance)
+        return moves.Rebalancer(
+            keys, entry, cluster.swarm, state.workloads, state.local_data, state.boot_id, state.now
+        ).plan()
+    messages = [status.message for status in statuses]
+    for workload in state.workloads:
+        if workload.refusal:
+            messages.append(f"the Swarm refuses to update {workload.name}: {workload.refusal}")
+    return done("; ".join(messages) or IDLE_SUMMARY)
+
+
+def _update_records(
+    keys: KvKeys, state: DrainState, cluster: MembersState, drains: Sequence[moves.Drain]
+) -> Iterator[Change]:
+    """Delete outdated move records, and record whether tasks moved by release 0.2.0 remain."""
+    yield from moves.delete_outdated_records(keys, cluster.entries, state.workloads, drains)
+    if not (state.are_tasks_listed and state.workloads):
+        return
+    key = keys.no_legacy_moves
+    has_moved_tasks = any(map(service_updates.legacy_moved_tasks, state.workloads))
+    if has_moved_tasks and key in cluster.entries:
+        yield DeleteKeys((key,), "record that release 0.2.0 has moved tasks")
+    if not has_moved_tasks and key not in cluster.entries:
+        yield UpdateRecord(key, "yes", 0, "record that all tasks follow their services' ports")
+
+
+def _cancel_shutdown_request(keys: KvKeys, state: DrainState) -> Iterator[Change]:
+    """Delete the request that this node made at its shutdown, and its marker file."""
+    request = DrainRequest.parse(state.own_value(keys.drain_request(state.node)))
+    if request is not None and request.reason in drain_records.SHUTDOWN_REASONS:
+        reason = "report to the servers that this node is up again"
+        yield DeleteKeys((keys.drain_request(state.node),), reason)
+    yield RemoveFile(paths.DRAINED_AT_SHUTDOWN)
+
+
+def _requests_by_swarm_id(spec: NodeSpec, cluster: MembersState) -> dict[str, DrainRequest]:
+    """Return the drain requests that are in force, by the nodes' ids in the Swarm."""
+    keys = KvKeys(spec.key_prefix)
+    requests = {}
+    slot = UpdateSlot.parse(cluster.entry(keys.update_slot).value)
+    if slot.availability and slot.phase in ("drain", "update"):
+        request = DrainRequest(str(slot.number), drain_records.UPDATE, is_forced=slot.is_forced)
+        if entry := _swarm_entry_for_request(cluster, slot.node, request):
+            requests[entry.id] = request
+    for node in node_names(spec, cluster):
+        requested = DrainRequest.parse(cluster.entry(keys.drain_request(node)).value)
+        status = DrainStatus.parse(cluster.entry(keys.drain_status(node)).value)
+        if requested is None or (status and (status.id, status.state) == (requested.id, "stopped")):
+            continue
+        if entry := _swarm_entry_for_request(cluster, node, requested):
+            requests[entry.id] = requested
+    return requests
+
+
+def _swarm_entry_for_request(
+    cluster: MembersState, node: str, request: DrainRequest
+) -> SwarmNode | None:
+    """Return the entry in the Swarm that a request is about; None for one of an earlier machine."""
+    machine_ids = [each.node_id for each in cluster.members if each.alive and each.name == node]
+    if machine_ids and request.machine_id not in ("", *machine_ids):
+        return None
+    registration = cluster.registered.get(node)
+    if registration is not None:
+        return swarm_nodes.by_id(
+            cluster.swarm_entries(node), swarm_nodes.registered_id(registration)
+        )
+    for entry in cluster.swarm_entries(node):  # a Consul that stops loses its registrations
+        cordon = Cordon.from_node(entry)
+        if cordon is not None and cordon.id == request.id:
+            return entry
+    return None
+
+
+def _collect_drains(spec: NodeSpec, state: DrainState, cluster: MembersState) -> list[moves.Drain]:
+    """Return a `Drain` for each node that has a request or a cordon."""
+    requests = _requests_by_swarm_id(spec, cluster)
+    drains = []
+    for entry in cluster.swarm:
+        request = requests.get(entry.id)
+        if request is not None or CORDON_LABEL in entry.labels:
+            is_attached = entry.id in state.attached_nodes
+            local_data = [each for each in state.local_data if each.node == entry.name]
+            drains.append(
+                moves.Drain(
+                    entry,
+                    request,
+                    cluster.swarm,
+                    state.workloads,
+                    state.now,
+                    is_attached,
+                    local_data,
+                )
+            )
+    return drains
+
+
+def _report_progress(
+    spec: NodeSpec,
+    cluster: MembersState,
+    drains: Sequence[moves.Drain],
+    updated: Sequence[Workload],
+) -> Iterator[Change]:
+    """Report the progress of each node's request, and delete the requests that have ended."""
+    keys = KvKeys(spec.key_prefix)
+    for node in node_names(spec, cluster):
+        request = DrainRequest.parse(cluster.entry(keys.drain_request(node)).value)
+        stored = cluster.entry(keys.drain_status(node))
+        own_drains = [drain for drain in drains if drain.node.name == node]
+        if request is None:
+            is_cordoned = any(drain.request is None for drain in own_drains)
+            if keys.drain_status(node) in cluster.entries and not is_cordoned:
+                yield DeleteKeys(
+                    (keys.drain_status(node),), f"report to {node} that its drain is over"
+                )
+            continue
+        is_shutdown = request.reason in drain_records.SHUTDOWN_REASONS
+        if is_shutdown and not is_disposable(spec, cluster, node) and cluster.is_gone(node):
+            # So the node gets tasks as soon as it is back, without having to cancel its request.
+            yield DeleteKeys((keys.drain_request(node),), f"{node} has gone down")
+            continue
+        for drain in own_drains:
+            status = _drain_status(drain, updated) if drain.request == request else None
+            if status is not None and status.dump() != stored.value:
+                yield _write_status(keys.drain_status(node), stored, status, node)
+
+
+def _write_status(key: str, stored: Entry, status: DrainStatus, node: str) -> Change:
+    return UpdateRecord(key, status.dump(), stored.index, f"report to {node}: {status.message}")
+
+
+# -- Drains a node in three phases: it is paused, tasks move, and only then is it drained.
+#
+# A paused node gets no new tasks, and keeps those that it has. Only the tasks of a start-first
+# service that runs nowhere else move first. All others are left to the Swarm's own drain.
+
+_MAX_NAMES = 5
+
+
+def _plan_phase(drains: Sequence[Drain], updated: Sequence[Workload]) -> list[Change]:
+    """Return the changes of nodes that advance all drains.
+
+    `updated` are the services that are about to be updated: a node waits for those of its drain.
+    """
+    # A task that finds no node never will, unless a node is about to become usable again.
+    is_swarm_stable = all(drain.request is not None for drain in drains)
+    changes: list[Change] = []
+    for drain in drains:
+        is_known = all(node.state != swarm_nodes.UNKNOWN for node in drain.swarm)
+        changes += _plan_node(drain, updated, is_swarm_stable=is_swarm_stable and is_known)
+    return changes
+
+
+def _plan_node(
+    drain: Drain, updated: Sequence[Workload], *, is_swarm_stable: bool
+) -> Iterator[Change]:
+    node, request, cordon = drain.node, drain.request, drain.cordon
+    if request is None:
+        if not drain.awaited_services:
+            yield _uncordon(node)
+        return
+    if cordon is None:
+        if drain.objection is None:
+            yield _pause(node, request, drain.now)
+        return
+    if node.availability != cordon.availability:
+        yield _accept_manual_availability(node, cordon)
+        return
+    if drain.is_paused and drain.objection and not cordon.problem:  # it has lost a constraint
+        stopped = replace(cordon, problem=drain.objection.message)
+        yield _write_cordon(node, stopped, f"record that {node.name} has to keep its tasks")
+        return
+    checked = _with_unmovable_services(drain, cordon, is_swarm_stable=is_swarm_stable)
+    if checked != cordon:
+        names = ", ".join(sorted(checked.unmovable.keys() - cordon.unmovable.keys()))
+        yield _write_cordon(node, checked, f"record that {names} cannot move off {node.name}")
+        return
+    if drain.is_paused and not any(map(drain.has_moved, updated)):
+        yield from _end_pause(drain, cordon)
+
+
+def _end_pause(drain: Drain, cordon: Cordon) -> Iterator[Change]:
+    """Drain a paused node once its services have moved, or let it keep its tasks."""
+    node = drain.node
+    availability = drain.final_availability
+    if availability == cordon.availability or (drain.awaited_services and not drain.is_stopped):
+        return
+    reason = f"keep the tasks on {node.name}: {cordon.problem or 'it is only rebooted'}"
+    if availability == "drain":
+        reason = f"drain {node.name}"
+    labels = replace(cordon, availability=availability).added_to(node.labels)
+    yield SetSwarmNode(node, availability, labels, reason, drain.is_forced)
+
+
+def _pause(node: SwarmNode, request: DrainRequest, now: float) -> Change:
+    """Pause a node for a request; one that is drained stays so."""
+    cordon = Cordon(
+        id=request.id,
+        reason=request.reason,
+        original_availability=drain_records.availability_without_cordon(node),
+        availability="drain" if node.availability == "drain" else "pause",
+        since=now,
+    )
+    return _write_cordon(node, cordon, f"keep new tasks off {node.name} ({request.reason})")
+
+
+def _accept_manual_availability(node: SwarmNode, cordon: Cordon) -> Change:
+    """Accept an availability that somebody has set by hand as the node's own."""
+    problem = ""
+    if node.availability != "drain":
+        problem = f"somebody has set its availability to {node.availability}"
+    cordon = replace(
+        cordon,
+        original_availability=node.availability,
+        availability=node.availability,
+        problem=problem,
+    )
+    reason = f"record that somebody has set {node.name} to {node.availability}"
+    return _write_cordon(node, cordon, reason)
+
+
+def _uncordon(node: SwarmNode) -> Change:
+    """Remove a node's cordon, and restore its availability."""
+    labels = {name: value for name, value in node.labels.items() if name != CORDON_LABEL}
+    availability = drain_records.availability_without_cordon(node)
+    reason = f"give {node.name} its availability back: {availability}"
+    return SetSwarmNode(node, availability, labels, reason)
+
+
+def _write_cordon(node: SwarmNode, cordon: Cordon, reason: str) -> Change:
+    return SetSwarmNode(node, cordon.availability, cordon.added_to(node.labels), reason)
+
+
+def _with_unmovable_services(drain: Drain, cordon: Cordon, *, is_swarm_stable: bool) -> Cordon:
+    """Return the cordon with the services added whose move is given up."""
+    unmovable = dict(cordon.unmovable)
+    problem = cordon.problem
+    for workload in drain.services_to_move:
+        has_target = any(map(workload.may_run_on, drain.target_nodes))
+        if is_swarm_stable and (workload.has_no_suitable_node or not has_target):
+            unmovable[workload.name] = NO_SUITABLE_NODE
+        elif failure := _move_failure(drain, workload):
+            unmovable[workload.name] = failure
+            problem = problem or f"{workload.name} cannot move: {failure}"
+    return replace(cordon, unmovable=unmovable, problem=problem)
+
+
+def _move_failure(drain: Drain, workload: Workload) -> str:
+    """Return why a service's move has failed; "" as long as it may still succeed.
+
+    A worker reads this, so it does not quote the Swarm's errors, which may have a password.
+    """
+    assert drain.request is not None
+    if workload.refusal:
+        return "the Swarm refuses to update it"
+    is_own_update = drain.has_moved(workload) and workload.valid_record is not None
+    if is_own_update and workload.has_move_failed:
+        return f"its new task fails (on a server: docker service ps --no-trunc {workload.name})"
+    is_stuck = workload.service.is_paused or not drain.is_within_timeout
+    if workload.is_being_deployed and is_stuck and not is_own_update:
+        return "its deployment has not ended"
+    if not drain.is_within_timeout:
+        return f"its new task does not run after {format_duration(drain.request.timeout_s)}"
+    return ""
+
+
+def _drain_status(drain: Drain, updated: Sequence[Workload]) -> DrainStatus | None:
+    """Return the progress of a drain; None before it has begun."""
+    cordon, node = drain.cordon, drain.node
+    if cordon is None:
+        objection = drain.objection
+        if drain.request is None or objection is None:
+            return None
+        return DrainStatus(drain.request.id, "stopped", objection.message, objection.local_data)
+    awaited = [workload for workload in updated if drain.has_moved(workload)]
+    if drain.is_stopped:
+        is_over = not awaited and node.availability == cordon.original_availability
+        return DrainStatus(cordon.id, "stopped" if is_over else "moving", cordon.problem)
+    if awaited := drain.awaited_services or awaited:
+        names = _join_names([workload.name for workload in awaited])
+        return DrainStatus(cordon.id, "moving", f"waiting for the new tasks of {names}")
+    stopping = [each.name for each in drain.workloads if _has_task_stopping_on(each, node)]
+    if stopping and node.state == swarm_nodes.READY:
+        names = _join_names(stopping)
+        return DrainStatus(cordon.id, "moving", f"waiting for the old tasks of {names} to end")
+    messages = [
+        f"{node.name} {'is drained' if cordon.availability == 'drain' else 'keeps its tasks'}"
+    ]
+    for name, reason in list(cordon.unmovable.items())[:_MAX_NAMES]:
+        messages.append(f"{name} was not moved first: {reason}")
+    return DrainStatus(cordon.id, "done", "; ".join(messages))
+
+
+def _has_task_stopping_on(workload: Workload, node: SwarmNode) -> bool:
+    """Whether a task of the service still runs on the node, although it is to stop."""
+    for task in workload.tasks:
+        is_to_end = node.availability == "drain" or task.is_wanted_by_job or not task.is_wanted
+        if task.node_id == node.id and task.state == "running" and is_to_end:
+            return True
+    return False
+
+
+def _join_names(names: Sequence[str]) -> str:
+    """Return the first few names, and how many more there are."""
+    more = len(names) - _MAX_NAMES
+    return ", ".join(names[:_MAX_NAMES]) + (f" and {more} more" if more > 0 else "")
+
+
+# -- Publishes what others need in order to know whose data a drain or a restart would leave behind.
+#
+# `agent/steps/disruption.py` reads these records.
+
+
+def _publish_shared_storage(
+    keys: KvKeys, entries: Entries, node: str, shared: SharedStorage
+) -> Iterator[Change]:
+    text = "" if shared == NOTHING_SHARED else json_records.dump(shared)
+    reason = "report this node's shared storage to the servers"
+    return _publish(keys.shared_storage(node), entries, text, reason)
+
+
+def _publish_local_data(
+    keys: KvKeys, entries: Entries, local_data: Sequence[LocalData]
+) -> Iterator[Change]:
+    reason = "publish which services could start away from their data"
+    return _publish(keys.local_data, entries, disruption.dump_local_data(local_data), reason)
+
+
+def _publish(key: str, entries: Entries, text: str, reason: str) -> Iterator[Change]:
+    """Write a key, or delete it if `text` is empty."""
+    entry = entries.get(key, ABSENT)
+    if entry.value != text:
+        yield UpdateRecord(key, text, entry.index, reason) if text else DeleteKeys((key,), reason)
+
+
+STEP = Step("drain", requires=("services",), observe=observe, diff=diff, is_vital=False)

@@ -1,0 +1,495 @@
+"""The updates by which a server moves a service's tasks, and its record of them (decision 0026).
+
+The last two parts are needed only for services that release 0.2.0 has moved.
+"""
+
+from __future__ import annotations
+
+import copy
+import hashlib
+import json
+from collections import Counter
+from collections.abc import Iterable
+from dataclasses import field, replace
+
+from nodeagent.agent.converge.changes import Change
+from nodeagent.agent.converge.cluster_changes import UpdateRecord, UpdateService
+from nodeagent.core import json_records, json_text
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.core.json_text import nested_object
+from nodeagent.machine.model import ABSENT, Entries, Entry, JsonObject
+from nodeagent.machine.swarm.nodes import SwarmNode, meets_constraints
+from nodeagent.machine.swarm.services import (
+    Port,
+    SwarmService,
+    SwarmTask,
+    TaskTemplate,
+    with_force_update,
+)
+from nodeagent.shared.records.drain_records import MOVE_TIMEOUT_S
+from nodeagent.shared.records.kv_keys import KvKeys
+
+# -- A service together with its tasks, and what follows from them for moving it.
+
+_MAX_ERROR_LENGTH = 160
+
+
+@frozen_dataclass
+class Workload:
+    """A service with its tasks."""
+
+    service: SwarmService
+    tasks: tuple[SwarmTask, ...]
+    entry: Entry = ABSENT  # the KV entry that holds `record`
+    record: MoveRecord | None = None  # the owner may have updated the service since
+    refusal: str = ""  # why the Swarm has refused to update the service as it is now
+
+    @property
+    def name(self) -> str:
+        return self.service.name
+
+    @property
+    def valid_record(self) -> MoveRecord | None:
+        """The record of the last move, unless the owner has updated the service since."""
+        is_valid = self.record is not None and self.record.is_valid_for(self.service)
+        return self.record if is_valid else None
+
+    @property
+    def previous_spec(self) -> JsonObject | None:
+        """The spec that the owner expects `docker service rollback` to restore."""
+        record = self.valid_record
+        return record.previous if record else _previous_spec(self.service)
+
+    @property
+    def as_owner_wrote(self) -> SwarmService:
+        """The service's spec, without what release 0.2.0 has changed in it for a move."""
+        return SwarmService.with_spec(_owners_spec(self.service.spec))
+
+    @property
+    def wanted_tasks(self) -> list[SwarmTask]:
+        """Without those of a job, which are never moved."""
+        return [task for task in self.tasks if task.is_wanted and not task.is_wanted_by_job]
+
+    @property
+    def running_tasks(self) -> list[SwarmTask]:
+        return [task for task in self.wanted_tasks if task.is_running]
+
+    @property
+    def running_by_node(self) -> Counter[str]:
+        """How many of its tasks run, by the node's id."""
+        return Counter(task.node_id for task in self.running_tasks)
+
+    @property
+    def is_all_running(self) -> bool:
+        return all(task.is_running for task in self.wanted_tasks)
+
+    @property
+    def has_surplus_tasks(self) -> bool:
+        """Whether a replica has two tasks, as it has during a start-first update."""
+        return len({task.slot for task in self.wanted_tasks}) < len(self.wanted_tasks)
+
+    @property
+    def is_being_deployed(self) -> bool:
+        """Whether it has tasks of two versions, or of another one than its spec."""
+        version = _task_version(self.as_owner_wrote.template)
+        return any(_task_version(task.template) != version for task in self.wanted_tasks)
+
+    @property
+    def is_converged(self) -> bool:
+        """Whether each replica is one running task of its spec."""
+        return self.is_all_running and not (self.has_surplus_tasks or self.is_being_deployed)
+
+    @property
+    def may_be_updated(self) -> bool:
+        """Whether an update would do no more than replace tasks that run.
+
+        Otherwise it would resume a paused deployment, or end the monitoring of one. And the Swarm
+        never again schedules a task that had no node when its service was updated (swarmkit
+        scheduler.go, `noSuitableNode`).
+        """
+        if self.refusal or self.service.is_updating or has_legacy_label(self.service.spec):
+            return False
+        return self.is_converged
+
+    @property
+    def has_no_suitable_node(self) -> bool:
+        """Whether the Swarm finds no node for one of its tasks."""
+        return any(
+            "no suitable node" in task.error for task in self.wanted_tasks if not task.node_id
+        )
+
+    @property
+    def has_move_failed(self) -> bool:
+        """Whether a task of the recorded update has failed."""
+        record = self.record
+        if record is None:
+            return False
+        for task in self.tasks:
+            if task.has_ended and task.template.force_update == record.force:
+                return True
+        # The Swarm may keep no history of tasks.
+        is_paused = self.service.is_paused and self.service.template.force_update == record.force
+        return is_paused or record.is_rolled_back_by_swarm(self.service)
+
+    def may_run_on(self, node: SwarmNode) -> bool:
+        """Whether the node meets its constraints; the Swarm judges all else."""
+        return meets_constraints(self.as_owner_wrote.template, node)
+
+
+def collect(
+    services: Iterable[SwarmService], tasks: Iterable[SwarmTask], keys: KvKeys, entries: Entries
+) -> list[Workload]:
+    """Return the services sorted by name, each with its tasks and its records in Consul."""
+    by_service: dict[str, list[SwarmTask]] = {}
+    for task in tasks:
+        by_service.setdefault(task.service_id, []).append(task)
+    workloads = []
+    for service in sorted(services, key=lambda service: service.name):
+        entry = entries.get(keys.move_record(service.id), ABSENT)
+        refused = entries.get(keys.refused_update(service.id), ABSENT)
+        version, _, refusal = refused.value.partition(" ")
+        workload = Workload(
+            service,
+            tasks=tuple(by_service.get(service.id, ())),
+            entry=entry,
+            record=MoveRecord.parse(entry.value),
+            refusal=refusal[:_MAX_ERROR_LENGTH] if version == str(service.version) else "",
+        )
+        workloads.append(workload)
+    return workloads
+
+
+def _task_version(template: TaskTemplate) -> tuple[object, object]:
+    """Return the parts of a task's spec that differ between two versions of a service."""
+    return template.container, template.force_update
+
+
+# -- The updates that a server makes to a service (decision 0026).
+#
+# Tasks move as by `docker service update --force`: the Swarm replaces them in the configured order,
+# and nothing but the counter `ForceUpdate` changes in the spec. All other updates here follow from
+# that one. Each is recorded before it is made.
+
+
+def replace_tasks(
+    keys: KvKeys, workload: Workload, causes: Iterable[str], now: float, reason: str
+) -> list[Change]:
+    """Have the Swarm replace all tasks of a service."""
+    service = workload.service
+    used = [service.template.force_update, service.previous_template.force_update]
+    used += [task.template.force_update for task in workload.tasks]
+    force = max(used) + 1  # so that the new tasks differ from all earlier ones
+    record = MoveRecord(
+        causes=tuple(causes),
+        since=now,
+        force=force,
+        digest=_spec_digest(service.spec),
+        version=service.version,
+        counters=(force, service.template.force_update),
+        previous=workload.previous_spec,
+    )
+    spec = with_force_update(service.spec, force)
+    return [_write_record(keys, workload, record), _update_service(keys, workload, spec, reason)]
+
+
+def follow_up(keys: KvKeys, workload: Workload, *, is_move_wanted: bool) -> list[Change]:
+    """Return the update that a service needs after its tasks were to be replaced, if any."""
+    service, record = workload.service, workload.valid_record
+    if record is None or workload.refusal:
+        return []
+    if record.is_rolled_back_by_owner(service):
+        if record.previous is None:
+            return []
+        spec = with_force_update(record.previous, record.counters[0])  # that of the running tasks
+        return [
+            _update_service(keys, workload, spec, f"roll {workload.name} back, as its owner asks")
+        ]
+    force = service.template.force_update
+    if not is_move_wanted and _has_only_old_tasks_running(workload, record):
+        # Only a rollback restores the exact spec of the old tasks: an Engine adds its defaults to
+        # one that is written again, and then replaces them all.
+        counters = (service.previous_template.force_update, force)
+        undone = replace(record, version=service.version, counters=counters)
+        reason = f"end the new tasks of {workload.name}; its old ones stay"
+        return [
+            _write_record(keys, workload, undone),
+            _update_service(keys, workload, None, reason),
+        ]
+    reason = _reason_to_repeat_update(workload, record)
+    if not reason:
+        return []
+    repeated = replace(record, version=service.version, counters=(force, force))
+    return [
+        _write_record(keys, workload, repeated),
+        _update_service(keys, workload, service.spec, reason),
+    ]
+
+
+def _update_service(
+    keys: KvKeys, workload: Workload, spec: JsonObject | None, reason: str
+) -> Change:
+    """Give a service a spec, or with None roll it back."""
+    return UpdateService(workload.service, spec, reason, keys.refused_update(workload.service.id))
+
+
+def _has_only_old_tasks_running(workload: Workload, record: MoveRecord) -> bool:
+    """Whether the recorded update is under way, and undoing it would end no task that runs."""
+    if workload.service.template.force_update != record.force or record.is_repeated:
+        return False
+    running = {task.template.force_update for task in workload.running_tasks}
+    return running == {workload.service.previous_template.force_update}
+
+
+def _reason_to_repeat_update(workload: Workload, record: MoveRecord) -> str:
+    """Return why the service has to be updated with its current spec; "" if it need not be."""
+    service = workload.service
+    if service.is_updating or not workload.is_all_running:
+        return ""
+    if service.previous is None and record.previous and workload.is_converged:
+        return f"let the owner of {workload.name} roll it back again"
+    # A new task has failed, and the one after it runs: a paused update keeps the old one, too.
+    is_resumed = record.is_repeated and record.version != service.version
+    if service.update_state and workload.has_surplus_tasks and not is_resumed:
+        return f"resume the update of {workload.name}"
+    return ""
+
+
+def _write_record(keys: KvKeys, workload: Workload, record: MoveRecord) -> Change:
+    reason = f"record the update of {workload.name}"
+    return UpdateRecord(
+        keys.move_record(workload.service.id), record.dump(), workload.entry.index, reason
+    )
+
+
+# -- What the servers record in Consul before they update a service (decision 0026).
+#
+# Every update overwrites the Swarm's `PreviousSpec`, so the record keeps the owner's for `docker
+# service rollback`. It is valid until the owner's next update of the service.
+
+# The causes of an update, other than a node's drain.
+BALANCE = "balance"
+PORTS = "ports"  # tasks that release 0.2.0 has moved lack the service's ports
+
+
+@frozen_dataclass
+class MoveRecord:
+    """The last update that a server has made to a service, or was about to make."""
+
+    causes: tuple[str, ...]  # BALANCE, PORTS, or the `Drain.cause` of each node
+    since: json_records.Seconds  # since 1970
+    force: int  # the `ForceUpdate` of the new tasks
+    digest: str  # of the spec without `ForceUpdate`
+    version: int  # of the service, just before the update
+    counters: tuple[int, int]  # `ForceUpdate` in `Spec` and in `PreviousSpec`, just after it
+    previous: JsonObject | None = field(repr=False)  # the owner's; it may have passwords in it
+
+    def dump(self) -> str:
+        return json_records.dump(self)
+
+    @classmethod
+    def parse(cls, text: str) -> MoveRecord | None:
+        """Read what `dump` returned; None for anything else."""
+        record = json_records.parse(cls, text)
+        return record if record is not None and len(record.counters) == 2 else None
+
+    @property
+    def is_repeated(self) -> bool:
+        """Whether the last update gave the service the spec that it had."""
+        return self.counters[0] == self.counters[1]
+
+    def is_valid_for(self, service: SwarmService) -> bool:
+        """Whether the service has had no update since, except for rollbacks."""
+        if service.version == self.version or self.is_rolled_back_by_swarm(service):
+            return True
+        return self._force_update_counters(service) in (self.counters, self.counters[::-1])
+
+    def is_rolled_back_by_owner(self, service: SwarmService) -> bool:
+        """Whether `docker service rollback` has exchanged the two specs that the update left."""
+        is_exchanged = self._force_update_counters(service) == self.counters[::-1]
+        return is_exchanged and service.is_rolled_back and service.version != self.version
+
+    def is_rolled_back_by_swarm(self, service: SwarmService) -> bool:
+        """Whether the update has failed under `failure_action: rollback`.
+
+        The Swarm has no `PreviousSpec` then (swarmkit update/updater.go, `rollbackUpdate`).
+        """
+        if service.previous is not None or service.version == self.version or self.is_repeated:
+            return False
+        is_earlier_spec = service.template.force_update == self.counters[1]
+        return is_earlier_spec and _spec_digest(service.spec) == self.digest
+
+    def _force_update_counters(self, service: SwarmService) -> tuple[int, int] | None:
+        """Return the two values of `ForceUpdate`; None if anything else has changed."""
+        if service.previous is None:
+            return None
+        if {_spec_digest(service.spec), _spec_digest(service.previous)} != {self.digest}:
+            return None
+        return service.template.force_update, service.previous_template.force_update
+
+
+def _spec_digest(spec: JsonObject) -> str:
+    """Return a digest of a service's spec that ignores `ForceUpdate`."""
+    text = json.dumps(with_force_update(spec, 0), sort_keys=True)
+    return hashlib.sha256(text.encode()).hexdigest()[:16]
+
+
+# -- Cleans up services and tasks that release 0.2.0 has moved (see `@@legacy_move_label.py`).
+#
+# A move that it began is ended, and `docker service rollback` still restores the version in its
+# label. A task that it moved keeps the constraint `node.id != X` for as long as it runs, and the
+# Swarm does not replace such a task when only the service's ports change (swarmkit
+# orchestrator/task.go, `IsTaskDirty`). So that is done here.
+
+
+def plan_legacy_cleanup(keys: KvKeys, workload: Workload, now: float) -> list[Change]:
+    """Return the update that a service needs because of such a move, if any."""
+    if workload.refusal:
+        return []
+    if has_legacy_label(workload.service.spec):
+        return _remove_label(keys, workload, now)
+    record = workload.valid_record
+    is_tried = record is not None and PORTS in record.causes
+    if is_tried or not workload.may_be_updated or not _has_outdated_ports(workload):
+        return []
+    reason = f"replace the tasks of {workload.name}, which have the ports of an earlier version"
+    return replace_tasks(keys, workload, [PORTS], now, reason)
+
+
+def is_moving_off(workload: Workload, node_id: str) -> bool:
+    """Whether the service has a constraint against the node, and is about to lose it."""
+    label = _read_legacy_label(workload.service.spec)
+    is_constrained = f"node.id != {node_id}" in label.get("constraints", ())
+    return is_constrained and not (workload.is_being_deployed or workload.refusal)
+
+
+def legacy_moved_tasks(workload: Workload) -> list[SwarmTask]:
+    """Return the tasks that have a constraint `node.id != X` which their service lacks."""
+    moved = []
+    for task in workload.wanted_tasks:
+        added = set(task.template.constraints) - set(workload.as_owner_wrote.template.constraints)
+        if any(constraint.startswith("node.id != ") for constraint in added):
+            moved.append(task)
+    return moved
+
+
+def _remove_label(keys: KvKeys, workload: Workload, now: float) -> list[Change]:
+    """Return the update that restores the owner's spec; nothing while that would do harm."""
+    service = workload.service
+    spec = _owners_spec(service.spec)
+    if service.is_rolled_back and service.previous == spec and workload.previous_spec:
+        reason = f"roll {workload.name} back, as its owner asks"
+        return [_update_service(keys, workload, workload.previous_spec, reason)]
+    if workload.is_being_deployed:  # any update would resume that deployment
+        return []
+    running_slots = {task.slot for task in workload.running_tasks}
+    for task in workload.wanted_tasks:
+        if task.slot not in running_slots and not task.node_id:  # see `Workload.may_be_updated`
+            return []
+        # Of two tasks that suit the spec, the Swarm may keep the one that does not run yet.
+        is_starting = task.slot in running_slots and bool(task.node_id) and not task.is_running
+        if is_starting and _move_age_s(_read_legacy_label(service.spec), now) < MOVE_TIMEOUT_S:
+            return []
+    return [_update_service(keys, workload, spec, f"give {workload.name} its own spec back")]
+
+
+def _move_age_s(label: JsonObject, now: float) -> float:
+    """Return how long ago the move in a label began; the move's timeout if that is unknown."""
+    try:
+        return abs(now - json_text.valid_seconds(label.get("since")))
+    except (ValueError, TypeError):
+        return MOVE_TIMEOUT_S
+
+
+def _has_outdated_ports(workload: Workload) -> bool:
+    """Whether moved tasks have the ports of an earlier version of their service.
+
+    The API shows a task's ports only in host mode; otherwise this follows from the last update.
+    """
+    service, tasks = workload.service, legacy_moved_tasks(workload)
+    if not tasks:
+        return False
+    if service.has_new_endpoint:
+        return True
+    host_ports = [port for port in service.ports if port.mode == "host"]
+    return not all(_are_same_ports(host_ports, task.ports) for task in tasks)
+
+
+def _are_same_ports(wanted: Iterable[Port], published: Iterable[Port]) -> bool:
+    """Compare a spec's ports with a task's; the Engine chooses those that the spec leaves open."""
+    wanted_keys = {_port_key(port) for port in wanted}
+    published_keys = set()
+    for protocol, target, number in map(_port_key, published):
+        is_named = (protocol, target, number) in wanted_keys
+        published_keys.add((protocol, target, number if is_named else 0))
+    return published_keys == wanted_keys
+
+
+def _port_key(port: Port) -> tuple[str, int, int]:
+    """Return a port's protocol, target port and published port."""
+    return port.protocol, port.target, port.published
+
+
+# -- Reads the label `nodeagent.move`, which release 0.2.0 gave to a service whose tasks it moved.
+#
+# That release added a constraint `node.id != X`, changed `UpdateConfig`, and kept the owner's
+# values and previous spec in the label. Afterwards the label stays in the Swarm's `PreviousSpec`.
+# It is only read here, never written.
+
+MOVE_LABEL = "nodeagent.move"
+
+_NO_PLATFORM = [{"Architecture": "none", "OS": "none"}]  # kept new tasks from being scheduled
+_OVERRIDDEN = {"Order": "start-first", "FailureAction": "pause"}  # in `UpdateConfig`
+
+
+def has_legacy_label(spec: JsonObject | None) -> bool:
+    return MOVE_LABEL in nested_object(spec or {}, "Labels")
+
+
+def _read_legacy_label(spec: JsonObject | None) -> JsonObject:
+    """Return the label's JSON; an empty object if the label is missing or damaged."""
+    try:
+        label = json_text.parse(nested_object(spec or {}, "Labels").get(MOVE_LABEL, ""))
+    except ValueError:
+        return {}
+    return label if isinstance(label, dict) else {}
+
+
+def _owners_spec(spec: JsonObject) -> JsonObject:
+    """Return a spec without the label, and without the changes that the label describes."""
+    if not has_legacy_label(spec):
+        return spec
+    label = _read_legacy_label(spec)
+    spec = copy.deepcopy(spec)
+    del spec["Labels"][MOVE_LABEL]
+    if label.get("phase") not in ("moving", "stopping"):
+        return spec
+    placement = nested_object(spec, "TaskTemplate", "Placement")
+    added = label.get("constraints", ())
+    constraints = [each for each in placement.get("Constraints", ()) if each not in added]
+    _set_or_remove(placement, "Constraints", constraints or None)
+    if placement.get("Platforms") == _NO_PLATFORM:
+        _set_or_remove(placement, "Platforms", nested_object(label, "placement").get("Platforms"))
+    if not placement and "placement" not in label:
+        spec["TaskTemplate"].pop("Placement", None)
+    if _OVERRIDDEN.items() <= nested_object(spec, "UpdateConfig").items():
+        _set_or_remove(spec, "UpdateConfig", label.get("update"))
+    return spec
+
+
+def _previous_spec(service: SwarmService) -> JsonObject | None:
+    """Return the spec that the owner wrote before the present one; None if there is none."""
+    if service.previous is None:
+        return None
+    previous = _owners_spec(service.previous)
+    if previous != _owners_spec(service.spec):
+        return previous
+    for spec in (service.spec, service.previous):
+        if has_legacy_label(spec):
+            return nested_object(_read_legacy_label(spec), "previous") or None
+    return previous
+
+
+def _set_or_remove(values: JsonObject, key: str, value: object) -> None:
+    values[key] = value
+    if value is None:
+        del values[key]

@@ -1,0 +1,550 @@
+"""The step `encryption`: gives this node the tunnel that the servers' record describes.
+
+The agent only writes files. nodeagent-wireguard.service makes the tunnel from them, also at a boot
+and before the Engine starts. The step `ports` has the rule that drops packets from outside of it.
+
+docs/decisions/0029-encryption.md has the reasons. The first half of this file is each node's part,
+and the second the servers'.
+"""
+
+from __future__ import annotations
+
+import functools
+import json
+from collections.abc import Callable, Mapping
+from dataclasses import field, replace
+from importlib import resources
+from pathlib import Path
+
+from nodeagent.agent.converge import units
+from nodeagent.agent.converge.changes import (
+    Change,
+    DaemonReload,
+    DisableUnit,
+    RemoveFile,
+    RemoveTree,
+    RestartUnit,
+    StartTransientUnit,
+    WriteFile,
+)
+from nodeagent.agent.converge.cluster_changes import DeleteKeys, UpdateRecord
+from nodeagent.agent.converge.markers import PendingReload
+from nodeagent.agent.converge.plan import Plan, Step, change, done, wait
+from nodeagent.agent.features import ports, wireguard
+from nodeagent.agent.features.wireguard import INTERFACE, CreateKey
+from nodeagent.agent.steps import mtu, swarm_mode
+from nodeagent.core import json_records, json_text, paths, port_numbers
+from nodeagent.core.errors import HostError, RefusedError
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.core.redaction import safe_line
+from nodeagent.machine import polling
+from nodeagent.machine.model import ABSENT, Entries, Entry, Unit
+from nodeagent.machine.process import subprocesses
+from nodeagent.machine.protocols import Files, Host
+from nodeagent.shared.records import kv_keys
+from nodeagent.shared.records.encryption_records import (
+    MESSAGES,
+    PHASES,
+    SENDING_PHASES,
+    Peer,
+    Phase,
+    TunnelReport,
+    Tunnels,
+    TunnelSettings,
+)
+from nodeagent.shared.records.kv_keys import KvKeys, readable_entries
+from nodeagent.spec.address import node_address
+from nodeagent.spec.spec import NodeSpec, Spec
+
+PACKAGES = {"wg": "wireguard-tools", "nft": "nftables"}  # by the program that each has
+_SCRIPT = paths.WIREGUARD / "tunnel.sh"
+_UNIT = paths.UNITS / paths.WIREGUARD_UNIT
+_FILES = (_SCRIPT, _UNIT, paths.WIREGUARD_PEERS, paths.WIREGUARD_SETTINGS)
+_RULE_PRIORITIES = {90, 91}  # as in the script
+_MAX_SILENT_PEERS = 20  # in a report
+_INSTALL = StartTransientUnit(
+    paths.WIREGUARD_PACKAGES_UNIT,
+    "install wireguard-tools and nftables",
+    (str(paths.LAUNCHER), "install-wireguard"),
+    ("Restart=on-failure", "RestartSec=60"),
+)
+
+
+@frozen_dataclass
+class Kernel:
+    """The tunnel as it is, and the unit that makes it."""
+
+    unit: Unit
+    journal: tuple[str, ...]
+    pending_restart: PendingReload
+    is_intact: bool  # the interface is up with its settings, and any rules are there
+    silent_peers: tuple[str, ...] | None  # None: nothing depends on them now
+    heard: frozenset[str] = frozenset()  # if so, the addresses whose packets have passed lately
+
+
+@frozen_dataclass
+class EncryptionState:
+    """What `observe` has found; on a node that never had encryption, only the first fields."""
+
+    node: str
+    files: Mapping[Path, str | None]
+    entries: Entries
+    address: str = ""
+    mtu: int = 0
+    public_keys: Mapping[int, str] = field(default_factory=dict)
+    installer: Unit | None = None  # None: the packages are installed
+    problem: str = ""  # why this node cannot take part
+    is_new: bool = False  # it has not been in a Swarm yet
+    kernel: Kernel | None = None
+    firewall_plan: Plan = Plan()
+    cluster: ClusterState | None = None  # on a server
+    vxlan_port: int = 0  # on a manager
+
+
+def observe(spec: NodeSpec, host: Host) -> EncryptionState:
+    files = host.files
+    state = EncryptionState(
+        host.network.hostname(), read_files(files), readable_entries(spec, host)
+    )
+    if not spec.network.is_encrypted and _record(spec, state) is None:
+        return state
+    has_packages = files.exists(paths.WG) and files.exists(paths.NFT)
+    state = replace(
+        state,
+        address=node_address(spec, host),
+        mtu=mtu.interface_mtu(spec, host) - mtu.WIREGUARD_OVERHEAD_BYTES,
+        public_keys=wireguard.public_keys(files),
+        installer=None if has_packages else host.systemd.unit(paths.WIREGUARD_PACKAGES_UNIT),
+        is_new=not files.exists(paths.SWARM_MODE),
+        firewall_plan=ports.diff(spec, ports.observe(spec, host)),
+    )
+    state = replace(
+        state, problem=_other_data_path(host, state), kernel=_observe_kernel(host, state)
+    )
+    if spec.is_server:
+        info = host.engine.info() if host.systemd.unit(paths.ENGINE_UNIT).is_active else None
+        vxlan_port = info.swarm.data_path_port if info else 0
+        state = replace(state, cluster=ClusterState.read(spec, host), vxlan_port=vxlan_port)
+    _send_probes(host, state, _record(spec, state))
+    return state
+
+
+def _send_probes(host: Host, state: EncryptionState, record: Tunnels | None) -> None:
+    """Before the switch all nodes probe each other; after it, the servers probe new nodes."""
+    if record is None or state.kernel is None or not state.kernel.is_intact:
+        return
+    names = set(record.peers)
+    if record.phase != "connecting":
+        names &= state.cluster.awaiting_probe if state.cluster else set()
+    peers = [record.peers[name] for name in sorted(names - {state.node})]
+    if addresses := [peer.address for peer in peers if wireguard.is_valid(peer)]:
+        host.network.send_probes(state.address, INTERFACE, addresses, record.vxlan_port)
+
+
+def read_files(files: Files) -> dict[Path, str | None]:
+    return {path: files.read(path) for path in _FILES}
+
+
+def _other_data_path(host: Host, state: EncryptionState) -> str:
+    """An adopted Engine may have joined with another address, which no peer would accept."""
+    if not host.files.exists(paths.ADOPTED):
+        return ""
+    text = host.files.read(swarm_mode.data_root(host) / "swarm/docker-state.json")
+    joined = json_text.parse(text or "{}")
+    address = joined.get("DataPathAddr") or joined.get("AdvertiseAddr", "").partition(":")[0]
+    if address in ("", state.address):
+        return ""
+    return f"its overlay networks use {address}, and not its cluster address"
+
+
+def _observe_kernel(host: Host, state: EncryptionState) -> Kernel:
+    settings = TunnelSettings.parse(state.files[paths.WIREGUARD_SETTINGS])
+    flags = host.files.read(Path("/sys/class/net", INTERFACE, "flags")) or "0"
+    rp_filter = host.files.read(Path("/proc/sys/net/ipv4/conf", INTERFACE, "rp_filter"))
+    is_up = bool(int(flags, 16) & 1) and rp_filter == "2\n"
+    priorities = {rule.priority for rule in host.network.rules()}
+    is_sending = settings is not None and settings.phase in SENDING_PHASES
+    silent_peers = None
+    heard: frozenset[str] = frozenset()
+    if is_up and (state.is_new or not is_sending):
+        peers = state.files[paths.WIREGUARD_PEERS] or ""
+        handshakes = host.network.show("wg", "show", INTERFACE, "latest-handshakes")
+        silent_peers = tuple(wireguard.silent_peers(peers, handshakes, host.clock.now()))
+        if settings is not None and state.firewall_plan.is_done:
+            listing = host.network.show(*wireguard.list_set_command(wireguard.PASSED))
+            heard = wireguard.addresses_in(listing)
+    return Kernel(
+        *units.observe_unit(paths.WIREGUARD_UNIT, host),
+        PendingReload.observe(host, paths.WIREGUARD_PENDING),
+        is_intact=is_up and (not is_sending or priorities >= _RULE_PRIORITIES),
+        silent_peers=silent_peers,
+        heard=heard,
+    )
+
+
+def _record(spec: NodeSpec, state: EncryptionState) -> Tunnels | None:
+    return Tunnels.parse(state.entries.get(KvKeys(spec.key_prefix).tunnels, ABSENT).value)
+
+
+def diff(spec: NodeSpec, state: EncryptionState) -> Plan:
+    record = _record(spec, state)
+    key = KvKeys(spec.key_prefix).tunnel_report(state.node)
+    reported = state.entries.get(key, ABSENT)
+    if state.kernel is None:
+        changes = removal(state.files)
+        if reported.value:
+            changes.append(DeleteKeys((key,), "report that this node has no tunnel"))
+        return change(*changes) if changes else done(MESSAGES["off"])
+    plan, report = _plan_tunnel(spec, state, state.kernel, record)
+    if plan.changes:
+        return plan
+    if reported.value != json_records.dump(report):
+        reason = "report this node's WireGuard key and phase to the servers"
+        return change(UpdateRecord(key, json_records.dump(report), reported.index, reason))
+    if state.cluster and (write := next_change(state.cluster, state.vxlan_port)):
+        return change(write)
+    if record is not None and record.phase in SENDING_PHASES:
+        if not plan.is_done:
+            return plan
+        if state.is_new:
+            return wait_before_joining(state, state.kernel, record)
+        if record.phase == "on" and not (state.cluster and state.cluster.goal == "off"):
+            is_probing = bool(state.cluster and state.cluster.awaiting_probe)
+            return done(MESSAGES["on"], is_pending=is_probing)
+    obstacle = state.cluster.obstacle()[0] if state.cluster else report.problem
+    notice = MESSAGES[record.phase if record else "connecting"]
+    notice = f"{notice}: {obstacle}" if obstacle else notice
+    return done(notice, notice=notice, is_pending=True)
+
+
+def _plan_tunnel(
+    spec: NodeSpec, state: EncryptionState, kernel: Kernel, record: Tunnels | None
+) -> tuple[Plan, TunnelReport]:
+    """Return the next plan towards the record's tunnel, and the report if it has no changes.
+
+    Without a record the tunnel stays as it is, since Consul may have lost its data.
+    """
+    report = TunnelReport(spec.network.is_encrypted, problem=state.problem, sends_probes=True)
+    if state.installer is not None:
+        if state.installer.active == "inactive":
+            return change(_INSTALL), report
+        awaited = f"apt to install {' and '.join(PACKAGES.values())}"
+        problem = f"it waits for {awaited}; see journalctl -u {_INSTALL.unit}"
+        return wait(awaited), replace(report, problem=problem)
+    generation = max([record.generation if record else 0, *state.public_keys])
+    if generation not in state.public_keys:
+        return change(CreateKey(generation)), report
+    report = replace(report, public_key=state.public_keys[generation], generation=generation)
+    plan = _plan_files(state, kernel, record) if record else None
+    settings = TunnelSettings.parse(state.files[paths.WIREGUARD_SETTINGS])
+    if plan is None and settings is not None:
+        plan = _plan_kernel(state, kernel)
+    if plan is not None:
+        return plan, replace(report, problem=plan.blocked or state.problem)
+    if record is not None and record.phase == "connecting" and kernel.silent_peers is not None:
+        answering = sorted(record.peers.keys() - {state.node, *kernel.silent_peers})
+        unheard = [name for name in answering if record.peers[name].address not in kernel.heard]
+        report = replace(
+            report,
+            peer_count=len(record.peers),
+            silent_peers=kernel.silent_peers[:_MAX_SILENT_PEERS],
+            unheard_peers=tuple(unheard[:_MAX_SILENT_PEERS]),
+        )
+    report = replace(report, awaits_probe=state.is_new and not kernel.heard)
+    return done(""), replace(report, phase=settings.phase if settings else "off")
+
+
+def _plan_files(state: EncryptionState, kernel: Kernel, record: Tunnels) -> Plan | None:
+    """In a rotation, a node takes its new key when the others do: once the record has it."""
+    own = record.peers.get(state.node)
+    in_record = [
+        number for number, key in state.public_keys.items() if own and key == own.public_key
+    ]
+    generation = max(in_record or state.public_keys)
+    settings = TunnelSettings(
+        record.phase,
+        record.vxlan_port,
+        port_numbers.WIREGUARD_PORT,
+        state.address,
+        state.mtu,
+        str(wireguard.private_key_file(generation)),
+    )
+    others = {name: peer for name, peer in record.peers.items() if name != state.node}
+    wanted = {
+        **_static_files(),
+        paths.WIREGUARD_PEERS: wireguard.peers_file(others),
+        paths.WIREGUARD_SETTINGS: json_records.dump(settings) + "\n",
+    }
+    writes: list[Change] = [
+        WriteFile(path, text, 0o644) for path, text in wanted.items() if state.files[path] != text
+    ]
+    if state.files[_UNIT] != wanted[_UNIT] or not kernel.unit.exists:
+        writes.append(DaemonReload())
+    if writes:
+        return change(*kernel.pending_restart.after(*writes))
+    for former in state.public_keys.keys() - {generation, max(state.public_keys)}:
+        file = wireguard.private_key_file(former)
+        return change(RemoveFile(file), RemoveFile(file.with_suffix(".pub")))
+    return None
+
+
+def _plan_kernel(state: EncryptionState, kernel: Kernel) -> Plan | None:
+    if start := units.ensure_running(paths.WIREGUARD_UNIT, kernel.unit, kernel.journal):
+        return start
+    if kernel.pending_restart.is_pending or not kernel.is_intact:
+        restart = RestartUnit(paths.WIREGUARD_UNIT, "the tunnel differs from its files")
+        return change(*kernel.pending_restart.finish(restart))
+    return None if state.firewall_plan.is_done else state.firewall_plan
+
+
+def wait_before_joining(state: EncryptionState, kernel: Kernel, record: Tunnels) -> Plan:
+    """A new node that reaches no peer would get tasks that nobody can reach.
+
+    A server counts only live peers: after a restore, all others may be lost machines.
+    """
+    if state.node not in record.peers:
+        return wait("the servers to make this node a WireGuard peer", poll_s=0.2)
+    others = record.peers.keys() - {state.node}
+    if state.cluster is not None:
+        others &= state.cluster.alive
+    if others and others.issubset(kernel.silent_peers or ()):
+        port = port_numbers.WIREGUARD_PORT
+        return wait(f"a WireGuard handshake with any other node, on UDP port {port}")
+    if record.probes_new_nodes and not kernel.heard:
+        awaited = f"a server's packet through the tunnel, on UDP port {record.vxlan_port}"
+        return wait(f"{awaited}; if none comes, {wireguard.FIREWALL_ADVICE}")
+    return done(MESSAGES[record.phase])
+
+
+def removal(files: Mapping[Path, str | None]) -> list[Change]:
+    """Return the changes that remove the tunnel; `reset` makes them too, without Consul.
+
+    The script goes last, so that a round after a kill finds the rest.
+    """
+    if not any(files.values()):
+        return []
+    changes: list[Change] = [RemoveFile(paths.WIREGUARD_SETTINGS)]
+    if files[_UNIT] is not None:
+        changes += [DaemonReload(), DisableUnit(paths.WIREGUARD_UNIT), RemoveFile(_UNIT)]
+    if files[_SCRIPT] is not None:
+        changes.append(RemoveTunnel())
+    return [*changes, DaemonReload(), RemoveTree(paths.WIREGUARD_KEYS), RemoveTree(paths.WIREGUARD)]
+
+
+@frozen_dataclass
+class RemoveTunnel:
+    """Remove the interface and the routing rules, which the agent's sandbox does not allow."""
+
+    def __str__(self) -> str:
+        return f"remove the interface {INTERFACE} and its routing rules"
+
+    def apply(self, host: Host) -> None:
+        command = subprocesses.systemd_run_command("sh", str(_SCRIPT), "down", options=("--wait",))
+        host.systemd.execute(*command)
+
+
+@functools.cache
+def _static_files() -> dict[Path, str]:
+    directory = resources.files("nodeagent") / "data/encryption"
+    return {path: (directory / path.name).read_text("utf-8") for path in (_SCRIPT, _UNIT)}
+
+
+# -- A server's part: keeps the list of peers, and takes the cluster from one phase to the next.
+#
+# Every server does it, by compare-and-set. Only the servers' specs count, so no worker can turn
+# encryption off.
+
+POLL_S = 0.5
+FIREWALL_TIMEOUT_S = 30.0  # WireGuard tries a handshake every 5 s, and the nodes a probe
+SWITCH_TIMEOUT_S = 300.0  # for one obstacle; a node may have to install packages
+
+
+@frozen_dataclass
+class ClusterState:
+    """The record, and what the nodes report."""
+
+    key: str
+    entry: Entry
+    addresses: Mapping[str, str]  # of the nodes in Consul's catalogue, also those that are down
+    reports: Mapping[str, TunnelReport]
+    alive: frozenset[str]
+    servers: frozenset[str]  # those that are alive
+
+    @classmethod
+    def read(cls, spec: Spec, host: Host) -> ClusterState:
+        keys = KvKeys(spec.key_prefix)
+        entries, addresses = host.consul.get(keys.prefix), host.consul.nodes()
+        reports = {}
+        for name in addresses:
+            text = entries.get(keys.tunnel_report(name), ABSENT).value
+            if report := json_records.parse(TunnelReport, text):
+                reports[name] = report
+        alive = [member for member in host.consul.members() if member.alive]
+        # Any member can call itself a server in gossip, but only servers can write this key.
+        servers = [each.name for each in alive if each.server and keys.server(each.name) in entries]
+        return cls(
+            keys.tunnels,
+            entries.get(keys.tunnels, ABSENT),
+            addresses,
+            reports,
+            frozenset(member.name for member in alive),
+            frozenset(servers),
+        )
+
+    @property
+    def record(self) -> Tunnels | None:
+        return Tunnels.parse(self.entry.value)
+
+    @property
+    def phase(self) -> Phase:
+        return self.record.phase if self.record else "off"
+
+    def report(self, node: str) -> TunnelReport:
+        return self.reports.get(node, TunnelReport(False))
+
+    @property
+    def goal(self) -> Phase | None:
+        """None while the servers' specs differ, as during a push."""
+        wishes = {self.report(server).is_wanted for server in self.servers}
+        if len(wishes) != 1:
+            return None
+        return "on" if wishes.pop() else "off"
+
+    @property
+    def awaiting_probe(self) -> set[str]:
+        return {node for node in self.alive if self.report(node).awaits_probe}
+
+    @property
+    def probes_new_nodes(self) -> bool:
+        """Whether a server sends probes that is not itself waiting for one."""
+        return any(self.report(each).sends_probes for each in self.servers - self.awaiting_probe)
+
+    def obstacle(self) -> tuple[str, str]:
+        """Return what the next phase waits for, or ""; and for a firewall, what to do about it."""
+        record = self.record
+        if self.goal is None:
+            return "the servers' specs differ in network.encryption", ""
+        if record is None:
+            return (
+                "the Swarm has no manager yet, or is a classic one" if self.goal == "on" else "",
+                "",
+            )
+        is_first_phase = record.phase == "connecting"
+        if is_first_phase and self.goal == "off" and not self._is_any_sending():
+            return "", ""
+        for node in sorted(self.alive):
+            report = self.report(node)
+            if report.problem and self.goal == "on":
+                return f"{node}: {safe_line(report.problem)}", ""
+            if node not in self.reports and self.goal == "on":
+                return f"{node} has not reported a key; it may be paused, or need an upgrade", ""
+            if report.phase not in (record.phase, self.goal if self.goal == "off" else None):
+                return f"{node} has not reached the phase {record.phase}", ""
+        return self._missing_packets(record) if is_first_phase and self.goal == "on" else ("", "")
+
+    def _is_any_sending(self) -> bool:
+        return any(self.report(node).phase in ("sending", "on") for node in self.alive)
+
+    def _missing_packets(self, record: Tunnels) -> tuple[str, str]:
+        for node in sorted(self.alive):
+            report = self.report(node)
+            if node not in record.peers or report.peer_count != len(record.peers):
+                return f"{node} does not have all its peers yet", ""
+            for peer in sorted(self.alive.intersection(report.silent_peers)):
+                port = port_numbers.WIREGUARD_PORT
+                text = f"{node} and {peer} have no WireGuard handshake on UDP port {port}"
+                return text, "open that port between all nodes in the provider's firewall"
+            for peer in sorted(self.alive.intersection(report.unheard_peers)):
+                if self.report(peer).sends_probes:
+                    text = f"packets from {peer} do not reach {node} through the tunnel"
+                    return f"{text} on UDP port {record.vxlan_port}", wireguard.FIREWALL_ADVICE
+        return "", ""
+
+
+def next_change(cluster: ClusterState, vxlan_port: int) -> Change | None:
+    """Return the next write of the record. `vxlan_port` is 0 unless this is a Swarm's manager."""
+    old, goal = cluster.record, cluster.goal
+    if old is None and (goal != "on" or not vxlan_port):
+        return None
+    if old is None:  # If Consul has lost its data, the servers are in a later phase already.
+        phases = [cluster.report(server).phase for server in cluster.servers]
+        first: Phase = max(["connecting", *phases], key=PHASES.index)
+        generation = max(cluster.report(server).generation for server in cluster.servers)
+        new = Tunnels(first, vxlan_port, generation, _peers(cluster, {}))
+        return write_record(cluster, new, "have all nodes connect through WireGuard")
+    new = replace(old, peers=_peers(cluster, old.peers), vxlan_port=vxlan_port or old.vxlan_port)
+    new = replace(new, probes_new_nodes=cluster.probes_new_nodes)
+    if new != old:
+        return write_record(cluster, new, "update the list of WireGuard's peers")
+    if goal in (None, old.phase) or cluster.obstacle()[0]:
+        return None
+    phase = PHASES[PHASES.index(old.phase) + (1 if goal == "on" else -1)]
+    if phase == "off":
+        return DeleteKeys((cluster.key,), "have all nodes remove WireGuard's interface")
+    return write_record(cluster, replace(old, phase=phase), f"take encryption to the phase {phase}")
+
+
+def write_record(cluster: ClusterState, record: Tunnels, reason: str) -> Change:
+    text = json.dumps(kv_keys.to_json(record))
+    return UpdateRecord(cluster.key, text, cluster.entry.index, reason)
+
+
+def _peers(cluster: ClusterState, present: Mapping[str, Peer]) -> dict[str, Peer]:
+    """Root on a worker can report another node's key or address; a live peer keeps both."""
+    offered = {
+        name: Peer(cluster.addresses[name], report.public_key)
+        for name, report in cluster.reports.items()
+        if kv_keys.is_name(name)
+    }
+
+    def rank(name: str) -> tuple[bool, bool, str]:
+        return name not in cluster.alive, present.get(name) != offered[name], name
+
+    peers = {}
+    taken: set[str] = set()
+    for name in sorted(offered, key=rank):
+        peer = offered[name]
+        if wireguard.is_valid(peer) and taken.isdisjoint((peer.address, peer.public_key)):
+            peers[name] = peer
+            taken |= {peer.address, peer.public_key}
+    return dict(sorted(peers.items()))
+
+
+def wait_until_switched(spec: Spec, host: Host) -> Phase:
+    """Return the phase once all live nodes are as this server's spec says; raises RefusedError."""
+    goal: Phase = "on" if spec.network.is_encrypted else "off"
+
+    def obstacle(cluster: ClusterState) -> tuple[str, str]:
+        is_there = all(cluster.report(node).phase == goal for node in cluster.alive)
+        if cluster.phase == goal and is_there:
+            return "", ""
+        text, advice = cluster.obstacle()
+        return text or "the nodes to take the next step", advice
+
+    wait_for_nodes(spec, host, obstacle, f"encryption is not turned {goal}")
+    return goal
+
+
+def wait_for_nodes(
+    spec: Spec, host: Host, obstacle: Callable[[ClusterState], tuple[str, str]], failure: str
+) -> None:
+    last_text, since_s = "", 0.0
+    for waited_s in polling.attempts(host.clock, interval_s=POLL_S):
+        try:
+            text, advice = obstacle(ClusterState.read(spec, host))
+        except HostError as error:
+            text, advice = str(error), ""
+        if not text:
+            return
+        if text != last_text:
+            last_text, since_s = text, waited_s
+        if advice and waited_s - since_s > FIREWALL_TIMEOUT_S:
+            raise RefusedError(
+                f"{text}, so nothing is switched. {advice[0].upper()}{advice[1:]}; they then go on "
+                "by themselves"
+            )
+        if waited_s - since_s > SWITCH_TIMEOUT_S or waited_s > 3 * SWITCH_TIMEOUT_S:
+            raise RefusedError(f"{failure}: {text}. The nodes go on once that is corrected")
+
+
+STEP = Step("encryption", requires=("access", "ports"), observe=observe, diff=diff)

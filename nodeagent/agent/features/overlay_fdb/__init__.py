@@ -1,1 +1,0 @@
-"""Restores the VXLAN forwarding (FDB) entries that the Engine loses from overlay networks."""

@@ -1,0 +1,473 @@
+"""The step `ports`: writes the files of the firewall, and has its unit load them.
+
+`nodeagent-ports.service` loads the tables before the Engine starts, without the agent;
+docs/decisions/0025 has the reasons. They filter published ports (@@published_ports_firewall.py),
+close the cluster's own ports (@@cluster_firewall.py), note who sends VXLAN through WireGuard's tunnel
+(wireguard.py), and drop it from outside. Without any of these, none of the files exists.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import ipaddress
+import logging
+import re
+import threading
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass, field
+from importlib import resources
+from pathlib import Path
+
+from nodeagent.agent.converge import units
+from nodeagent.agent.converge.changes import (
+    Change,
+    DaemonReload,
+    DisableUnit,
+    RemoveFile,
+    RemoveTree,
+    RestartUnit,
+    WriteFile,
+    WriteSecret,
+)
+from nodeagent.agent.converge.cycle import Cycle
+from nodeagent.agent.converge.markers import PendingReload
+from nodeagent.agent.converge.plan import Plan, Step, block, change, done
+from nodeagent.agent.features import wireguard
+from nodeagent.agent.features.wireguard import INTERFACE
+from nodeagent.agent.steps.consul_config import is_dns_name
+from nodeagent.core import paths, port_numbers
+from nodeagent.core.errors import HostError, Secret, SpecError
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.machine.model import ABSENT, Unit
+from nodeagent.machine.protocols import Host
+from nodeagent.shared.records.backup_records import RestoreRecord
+from nodeagent.shared.records.encryption_records import TunnelSettings
+from nodeagent.shared.records.kv_keys import KvKeys
+from nodeagent.shared.reports.port_access import CLOSED_MESSAGE, OPEN_MESSAGE, describe_access
+from nodeagent.spec import address, cluster_secrets
+from nodeagent.spec.address import IPV4, interface_with_address, node_address
+from nodeagent.spec.keys import Cluster, Ports, server_names
+from nodeagent.spec.spec import NodeSpec, Spec
+
+_SCRIPT = paths.PORTS / "tables.sh"
+_UNIT = paths.UNITS / paths.PORTS_UNIT
+_DROP_IN = paths.ENGINE_DROP_IN.with_name("nodeagent-ports.conf")
+_SOURCES = {_SCRIPT: "tables.sh", _UNIT: paths.PORTS_UNIT, _DROP_IN: "docker.conf"}  # in data/ports
+
+
+@frozen_dataclass
+class PortsState:
+    """The step's files and unit, and the values that its rules are made from."""
+
+    files: Mapping[Path, str | None] = field(repr=False)  # the rules may hold the secret knock
+    # The files have changed since the unit's last start.
+    pending_restart: PendingReload = PendingReload(paths.PORTS_RELOAD_PENDING)
+    unit: Unit = Unit("not-found", "inactive")
+    journal: tuple[str, ...] = ()
+    pending_daemon_reload: PendingReload = PendingReload(paths.PORTS_UNITS_PENDING)
+    has_nft: bool = True
+    interface: str = ""  # with the cluster address
+    nodes: frozenset[str] = frozenset()  # the cluster's addresses
+    other_bridges: tuple[str, ...] = ()  # named like the Engine's, but leading to other machines
+    senders: AllowedSenders | None = None  # where the cluster's ports are closed
+    tunnel: TunnelSettings | None = None
+
+
+def needs_rules(ports: Ports) -> bool:
+    return ports.public is not None or ports.is_cluster_closed
+
+
+def observe(spec: NodeSpec, host: Host) -> PortsState | None:
+    """Return None if the spec asks for no rules, and none are left from an earlier spec."""
+    pending_restart = PendingReload.observe(host, paths.PORTS_RELOAD_PENDING)
+    tunnel = TunnelSettings.parse(host.files.read(paths.WIREGUARD_SETTINGS))
+    has_rules = needs_rules(spec.ports) or tunnel is not None
+    if not (has_rules or pending_restart.is_pending or host.files.exists(_SCRIPT)):
+        return None
+    files = {path: host.files.read(path) for path in (*_SOURCES, RULES)}
+    unit, journal = units.observe_unit(paths.PORTS_UNIT, host)
+    if not has_rules:
+        return PortsState(files, pending_restart, unit)
+    interfaces = host.network.interfaces()
+    names = {interface.name for interface in interfaces} | set(host.network.uplinks())
+    return PortsState(
+        files,
+        pending_restart,
+        unit,
+        journal,
+        pending_daemon_reload=PendingReload.observe(host, paths.PORTS_UNITS_PENDING),
+        has_nft=host.files.exists(paths.NFT),
+        interface=interface_with_address(node_address(spec, host), interfaces),
+        nodes=_node_addresses(host, files[RULES] or ""),
+        other_bridges=tuple(sorted(filter(re.compile(r"br-(?![0-9a-f]{12}$)").match, names))),
+        senders=observe_senders(spec, host) if spec.ports.is_cluster_closed else None,
+        tunnel=tunnel,
+    )
+
+
+def diff(spec: NodeSpec, state: PortsState | None) -> Plan:
+    if state is None or not (needs_rules(spec.ports) or state.tunnel):
+        return undo(spec, state)
+    if not state.has_nft:
+        key = "ports.cluster" if spec.ports.public is None else "ports.public"
+        key = key if needs_rules(spec.ports) else "network.encryption"
+        return block(f"{key} needs {paths.NFT}", fix="apt-get install nftables")
+    wanted = {**_static_files(), RULES: _rules_file(spec, state)}
+    stale = [path for path, text in wanted.items() if state.files[path] != text]
+    if stale:
+        writes: list[Change] = [WriteFile(path, wanted[path], 0o644) for path in stale]
+        if RULES in stale:  # the last of them
+            writes[-1] = WriteSecret(RULES, Secret(wanted[RULES]))
+        changes = state.pending_restart.after(*writes)
+        if stale != [RULES]:
+            changes = state.pending_daemon_reload.after(*changes)
+        return change(*changes)
+    if state.pending_daemon_reload.is_pending:
+        return change(*state.pending_daemon_reload.finish(DaemonReload()))
+    if state.pending_restart.is_pending and not state.unit.has_failed:  # else systemd restarts it
+        restart = RestartUnit(paths.PORTS_UNIT, "its rules changed")
+        return change(*state.pending_restart.finish(restart))
+    summary = describe_access(spec.ports)
+    if state.senders is not None:
+        summary += f"; {CLOSED_MESSAGE}"
+    return units.ensure_running(paths.PORTS_UNIT, state.unit, state.journal) or done(summary)
+
+
+def undo(_spec: NodeSpec, state: PortsState | None) -> Plan:
+    """Remove the tables and then all files.
+
+    The unit removes its tables when it stops and the file with the rules is gone.
+    """
+    if state is None or not (state.pending_restart.is_pending or any(state.files.values())):
+        return done(OPEN_MESSAGE)
+    changes: list[Change] = []
+    if state.files[_UNIT] is not None and state.files[_SCRIPT] is not None:
+        changes += [RemoveFile(_DROP_IN), DaemonReload(), RemoveFile(RULES)]
+        changes += [_RemoveTables(), DisableUnit(paths.PORTS_UNIT)]
+    changes += [RemoveFile(_DROP_IN), RemoveFile(_UNIT), RemoveTree(paths.PORTS)]
+    pending = state.pending_restart
+    return change(*pending.after(*changes), *pending.finish(DaemonReload()))
+
+
+@frozen_dataclass
+class _RemoveTables:
+    """Restart the unit without its rules, because a stopped unit may have left its table behind.
+
+    The start fails, but only after the table is removed.
+    """
+
+    def __str__(self) -> str:
+        return "open all ports again"
+
+    def apply(self, host: Host) -> None:
+        with contextlib.suppress(HostError):
+            RestartUnit(paths.PORTS_UNIT, "").apply(host)
+
+
+@functools.cache
+def _static_files() -> dict[Path, str]:
+    """Return the contents of the files that do not depend on the spec, by their paths."""
+    directory = resources.files("nodeagent") / "data/ports"
+    return {path: (directory / name).read_text("utf-8") for path, name in _SOURCES.items()}
+
+
+def _rules_file(spec: NodeSpec, state: PortsState) -> str:
+    text = "# Written by nodeagent, from `ports` in the spec.\n"
+    if spec.ports.public is not None:
+        text += published_port_rules(spec.ports, state.interface, state.nodes, state.other_bridges)
+    if state.senders is not None:
+        text += "".join(f"{line}\n" for line in _cluster_port_rules(spec, state.senders))
+    if state.tunnel is None:
+        return text
+    port = state.tunnel.vxlan_port
+    text += wireguard.probe_rules(port)
+    if state.tunnel.phase == "on":
+        text += (
+            "chain encrypted {\n    type filter hook input priority -12\n"
+            f'    udp dport {port} iifname != {{ "{INTERFACE}", "lo" }} drop\n}}\n'
+        )
+    return text
+
+
+# -- The firewall rules that open published ports only to whom the spec names.
+#
+# The Engine forwards published ports past any firewall of the machine (moby #22054). So separate
+# nftables tables drop the unwanted packets, whatever other tables accept. They open nothing.
+
+_NODES_PREFIX = "# nodes:"  # begins the line of RULES that has their addresses
+_BRIDGES = '{ "docker0", "docker_gwbridge" }'  # the others are br-ID
+
+
+def _node_addresses(host: Host, rules: str) -> frozenset[str]:
+    """Return the live members' addresses; while Consul has no leader, those in `rules`."""
+    known = re.findall(rf"^{_NODES_PREFIX}(.*)$", rules, re.MULTILINE)
+    addresses = set(" ".join(known).split())
+    with contextlib.suppress(HostError):
+        members = host.consul.members()
+        if any(member.server and member.alive for member in members) and host.consul.leader():
+            addresses = {member.address for member in members if member.alive}
+    return frozenset(filter(IPV4.fullmatch, addresses))
+
+
+def published_port_rules(
+    ports: Ports, interface: str, nodes: Collection[str], other_bridges: Iterable[str]
+) -> str:
+    """Return the chains for published ports; data/ports/tables.sh adds the rule for docker-proxy.
+
+    The chain `published` gets outside packets for a published port. It matches the port that the
+    client connected to, before DNAT.
+    """
+    trusted = []
+    if nodes:
+        trusted.append(f'iifname "{interface}" ip saddr {_nft_set(nodes)} accept')
+    for network in ports.networks:
+        family = "ip" if ipaddress.ip_network(network).version == 4 else "ip6"
+        trusted.append(f"{family} saddr {network} accept")
+    names = [f'"{name}"' for name in other_bridges]
+    except_other_bridges = f" iifname != {_nft_set(names)}" if names else ""
+    trusted += [f"iifname {_BRIDGES} accept", f'iifname "br-*"{except_other_bridges} accept']
+    public = []
+    for entry in ports.public or ():
+        numbers, _, protocol = entry.partition("/")
+        for each in (protocol,) if protocol else ("tcp", "udp"):
+            public.append(f"meta l4proto {each} ct original proto-dst {numbers} accept")
+    swarm_ports = (
+        port_numbers.SWARM_MANAGER_PORT,
+        port_numbers.VXLAN_PORT,
+        port_numbers.ENGINE_GOSSIP_PORT,
+    )
+    accept_established = "ct state established,related accept"
+    chains = {
+        "trusted": trusted,
+        "published": ["jump trusted", *public, "drop"],
+        "unpublished": ["jump trusted", "drop"],
+        "forward": [
+            "type filter hook forward priority -10",
+            accept_established,
+            "ct status dnat goto published",
+            f"oifname {_BRIDGES} goto unpublished",
+            f'oifname "br-*"{except_other_bridges.replace("iifname", "oifname")} goto unpublished',
+        ],
+        "input": [
+            "type filter hook input priority -10",
+            accept_established,
+            'iifname "lo" accept',
+            f"meta l4proto {{ tcp, udp }} th dport {_nft_set(map(str, swarm_ports))} accept",
+        ],
+    }
+    lines = [" ".join((_NODES_PREFIX, *sorted(nodes)))]
+    for name, chain in chains.items():
+        lines += [f"chain {name} {{", *(f"    {rule}" for rule in chain), "}"]
+    return "\n".join(lines) + "\n"
+
+
+def _nft_set(elements: Iterable[str]) -> str:
+    return f"{{ {', '.join(sorted(elements))} }}"
+
+
+# -- Firewall rules that open the ports of Consul, the Swarm and the agent to nodes only.
+#
+# They apply with `ports.cluster: closed`. Two kinds of sender pass: Consul's members, and machines
+# that have knocked with the gossip key (@@accept_knocks.py). The step `ports` writes these rules;
+# docs/decisions/0025 has the reasons.
+
+RULES = paths.PORTS / "rules.nft"
+_MEMBERS_PREFIX = "# members:"  # begins the line of RULES that has their addresses
+
+
+@frozen_dataclass
+class AllowedSenders:
+    """The values that decide whose packets pass."""
+
+    address: str  # this node's
+    keys: tuple[Secret, ...]  # gossip keys; two during a rotation
+    members: frozenset[str]  # their addresses
+
+
+def closed_ports(cluster: Cluster) -> dict[str, tuple[int, ...]]:
+    """Return the ports that are closed, by protocol.
+
+    Consul's are computed from the spec, because `install` needs them before `port_numbers` knows
+    their offset.
+    """
+    offset = (cluster.consul.port_offset or 0) - port_numbers.CONSUL_OFFSET
+    tcp_and_udp = (
+        port_numbers.ENGINE_GOSSIP_PORT,
+        port_numbers.CONSUL_GOSSIP_PORT + offset,
+        port_numbers.FILES_PORT,
+    )
+    return {
+        "tcp": tuple(
+            sorted(
+                (
+                    port_numbers.SWARM_MANAGER_PORT,
+                    port_numbers.CONSUL_RPC_PORT + offset,
+                    *tcp_and_udp,
+                )
+            )
+        ),
+        "udp": tuple(sorted((port_numbers.VXLAN_PORT, *tcp_and_udp))),
+    }
+
+
+def observe_senders(spec: NodeSpec, host: Host) -> AllowedSenders:
+    """Return who may pass; raises HostError if the keys or the node's peers cannot be read.
+
+    Failed members are kept, because the Swarm has to keep working where only Consul is down.
+    Without a leader Consul's list may be incomplete, so addresses are then added but not removed.
+    """
+    members, has_leader = _query_members(host)
+    if not has_leader:
+        recorded = recorded_members(host)
+        if not recorded and host.files.exists(paths.SWARM_MODE):
+            raise HostError(
+                "close", "the cluster's ports", "Consul has no leader to list the nodes"
+            )
+        members |= recorded or set(spec.join)
+    address = node_address(spec, host)
+    addresses = frozenset(filter(IPV4.fullmatch, (address, *members)))
+    return AllowedSenders(address, gossip_keys(spec, host), addresses)
+
+
+def _query_members(host: Host) -> tuple[set[str], bool]:
+    """Return the members' addresses, and whether Consul has a leader."""
+    addresses: set[str] = set()
+    with contextlib.suppress(HostError):
+        members = host.consul.members()
+        addresses = {member.address for member in members}
+        if any(member.server and member.alive for member in members):
+            return addresses, host.consul.leader() != ""
+    return addresses, False
+
+
+def recorded_members(host: Host) -> set[str]:
+    """Return the addresses that the rules on the disk let pass."""
+    lines = re.findall(rf"^{_MEMBERS_PREFIX}(.*)$", host.files.read(RULES) or "", re.MULTILINE)
+    return set(filter(IPV4.fullmatch, " ".join(lines).split()))
+
+
+def gossip_keys(spec: Spec, host: Host) -> tuple[Secret, ...]:
+    """Return the gossip keys; raises HostError, for which the step `secrets` has the fix."""
+    try:
+        node_secrets = cluster_secrets.load(paths.SECRETS, spec.role, host.files, host.pki)
+    except SpecError as error:
+        raise HostError("read", paths.SECRETS, error.message) from error
+    return cluster_secrets.derive_keys(node_secrets, host.pki).gossip
+
+
+def _cluster_port_rules(spec: NodeSpec, senders: AllowedSenders) -> list[str]:
+    """Return the lines for the nftables table. Nodes use IPv4, so all of IPv6 is dropped."""
+    chain = ["type filter hook input priority -11"]
+    chain += [_rule_for_key(key, senders.address) for key in senders.keys]
+    addresses = sorted(senders.members)
+    chain += [
+        "ct state established,related accept",
+        'iifname "lo" accept',
+        f"ip saddr {{ {', '.join(addresses)} }} accept",
+        ACCEPT_SENDERS,
+    ]
+    for protocol, ports in closed_ports(spec).items():
+        chain.append(f"{protocol} dport {{ {', '.join(map(str, ports))} }} drop")
+    return [
+        " ".join((_MEMBERS_PREFIX, *addresses)),
+        DEFINE_SET,
+        "chain cluster {",
+        *(f"    {rule}" for rule in chain),
+        "}",
+    ]
+
+
+# -- Port knocking: the firewall rules that let a machine in for a while after it has knocked.
+#
+# The kernel itself checks a knock, so new machines also get in while the agent is stopped.
+# machine/network/firewall_knock.py has the packet.
+
+OPEN_AFTER_KNOCK = "10m"  # how long a sender passes, as a duration of nftables
+
+DEFINE_SET = (
+    "set knocked { type ipv4_addr; flags dynamic, timeout; "
+    f"timeout {OPEN_AFTER_KNOCK}; size 65535; }}"
+)
+ACCEPT_SENDERS = "ip saddr @knocked accept"
+
+
+def _rule_for_key(key: Secret, own_address: str) -> str:
+    """Return the rule that adds the sender of a knock with this gossip key to the set."""
+    from nodeagent.machine.network.firewall_knock import PAYLOAD_BYTES, payload
+
+    # The payload begins after the 64 bits of UDP's header.
+    expected = f"@th,64,{PAYLOAD_BYTES * 8} 0x{payload(key.reveal(), own_address).hex()}"
+    return f"udp dport {port_numbers.FILES_PORT} {expected} update @knocked {{ ip saddr }} accept"
+
+
+# -- Port knocking: with `ports.cluster: closed`, a node keeps knocking at all nodes that it knows.
+#
+# They then let it in before they list it as a member: when it is new, was off for a long time, or
+# has another address. A background thread knocks, because a round can wait for a server's port for
+# a long time.
+
+log = logging.getLogger(__name__)
+
+INTERVAL_S = 3.0
+# A large cluster knocks less often, though well within `accept_knocks.OPEN_AFTER_KNOCK`.
+KNOCKS_PER_S = 20
+
+
+@dataclass
+class PortKnocker:
+    """The agent's loop sets the keys and the addresses, and a thread knocks with them."""
+
+    host: Host
+    _targets: tuple[tuple[Secret, ...], tuple[str, ...]] = ((), ())  # the keys and the addresses
+    _has_changed: threading.Event = field(default_factory=threading.Event)
+    _thread: threading.Thread | None = None
+
+    def after_round(self, spec: NodeSpec, _cycle: Cycle) -> None:
+        self.update_targets(spec)
+
+    def update_targets(self, spec: Spec) -> None:
+        """Read the present keys and addresses; if that fails, the last ones stay in use."""
+        if not spec.ports.is_cluster_closed:
+            self._targets = ((), ())
+            return
+        try:
+            targets = (gossip_keys(spec, self.host), self._known_addresses(spec))
+        except HostError as error:
+            log.debug("%s", error)
+            return
+        if targets != self._targets:
+            self._targets = targets
+            self._has_changed.set()
+        if self._thread is None:
+            self._thread = threading.Thread(target=self._knock_forever, daemon=True)
+            self._thread.start()
+
+    def _known_addresses(self, spec: Spec) -> tuple[str, ...]:
+        addresses = recorded_members(self.host)
+        for entry in server_names(spec.join):
+            addresses.update(self.host.resolver.addresses(entry) if is_dns_name(entry) else [entry])
+        if spec.is_server and spec.restore.sha256:
+            addresses.update(self._surviving_workers(spec))
+        return tuple(sorted(addresses))
+
+    def _surviving_workers(self, spec: Spec) -> list[str]:
+        """Return the addresses of workers missing after a restore: they know no new server."""
+        key = KvKeys(spec.key_prefix).restored
+        try:
+            restored = RestoreRecord.parse(self.host.consul.get(key).get(key, ABSENT).value)
+        except HostError:
+            return []
+        missing = restored.unassigned if restored else ()
+        addresses = [node.address for node in missing if not node.is_server]
+        return list(filter(address.IPV4.fullmatch, addresses))
+
+    def _knock_forever(self) -> None:
+        while True:
+            self._has_changed.clear()
+            keys, addresses = self._targets
+            self.host.network.knock_ports(keys, addresses)
+            self._has_changed.wait(max(INTERVAL_S, len(addresses) / KNOCKS_PER_S))
+
+
+STEP = Step("ports", requires=("identity",), observe=observe, diff=diff, undo=undo)

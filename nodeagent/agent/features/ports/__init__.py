@@ -1,1 +1,0 @@
-"""Firewall rules for published ports and for the ports of the cluster itself."""

@@ -1,0 +1,168 @@
+"""On every node, answers the servers' requests about tasks that have failed here."""
+
+from __future__ import annotations
+
+import contextlib
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+
+from nodeagent.agent.features.service_failures.records import (
+    ENGINE_LOG_LINES,
+    MAX_FINDINGS,
+    MAX_REPORTS_BYTES,
+    FailureRecord,
+    NodeReports,
+    ReportRequest,
+    TaskReport,
+    bounded_report,
+)
+from nodeagent.core import json_records, json_text, paths
+from nodeagent.core.errors import HostError
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.machine.model import ABSENT, Op, short_hostname
+from nodeagent.machine.process import subprocesses
+from nodeagent.machine.protocols import Host
+from nodeagent.shared.findings import JsonResult
+from nodeagent.shared.records.kv_keys import KvKeys
+from nodeagent.shared.reports.diagnose_report import TASKS_CHECK
+
+EXAMINATION_S = 8.0  # for all requests together
+_CONTAINER_ID = re.compile(r"[0-9a-f]{64}")
+
+
+@dataclass
+class TaskReporter:
+    """Keeps this node's reports in Consul equal to what the servers ask for."""
+
+    host: Host
+    _answered: frozenset[ReportRequest] = frozenset()
+
+    def answer(self, keys: KvKeys) -> bool:
+        """Write or remove the reports, and return whether there are any; raises HostError."""
+        node = short_hostname(self.host.network.hostname())
+        key = keys.task_reports(node)
+        entries = self.host.consul.get(keys.service_failures, key)
+        record = FailureRecord.parse(entries.get(keys.service_failures, ABSENT).value)
+        requests = [request for request in record.requests if request.node == node]
+        if not requests or record.is_expired(self.host.clock.now()):
+            if key in entries:
+                self.host.consul.transact(Op("delete", key))
+            return False
+        stored = NodeReports.parse(entries.get(key, ABSENT).value).by_signature
+        reports = self._make_reports(requests, stored)
+        if reports != stored:
+            self.host.consul.transact(Op("set", key, json_records.dump(NodeReports(reports))))
+        self._answered = frozenset(requests)
+        return True
+
+    def _make_reports(
+        self, requests: Sequence[ReportRequest], stored: Mapping[str, TaskReport]
+    ) -> dict[str, TaskReport]:
+        """Return a report for each request. One stays if the task's container has gone since."""
+        from nodeagent.agent.features.service_failures.task_report import (
+            NodeExaminer,
+            make_task_report,
+        )
+
+        reports = {
+            each.signature: stored[each.signature] for each in requests if each.signature in stored
+        }
+        unanswered = [
+            each for each in requests if each not in self._answered or each.signature not in stored
+        ]
+        if not unanswered:
+            return reports
+        if not self.host.systemd.unit(paths.ENGINE_UNIT).is_active:  # a request would start it
+            raise HostError("inspect a task in", "the Docker Engine", "it does not run")
+        engine_log: Sequence[str] = ()
+        with contextlib.suppress(HostError):
+            engine_log = self.host.systemd.last_lines(paths.ENGINE_UNIT, ENGINE_LOG_LINES)
+        examiner = NodeExaminer(self.host, self.host.clock.monotonic() + EXAMINATION_S)
+        for request in unanswered:
+            container = None
+            if _CONTAINER_ID.fullmatch(request.container_id):
+                container = self.host.engine.query(f"/containers/{request.container_id}/json")
+            report = make_task_report(request.task_id, container, engine_log)
+            if report == TaskReport(task_id=request.task_id):
+                report = reports.get(request.signature, report)
+            examined = examiner.complete(report, request, container or {})
+            if container is None:  # it named the bind mounts
+                examined = replace(examined, sources=report.sources or examined.sources)
+            reports[request.signature] = bounded_report(examined)
+        return reports
+
+
+# -- Passes a node's own diagnosis to a server on which somebody asks about a service.
+#
+# The server writes a key for the node. The node's agent runs `diagnose`, and writes its findings
+# with the index of that key. Both keys stay, so that several questions at once cannot disturb each
+# other.
+
+DIAGNOSE_S = 40
+_CHECKS_OF_RUNNING_TASKS = ("use.limits", "use.listeners", "use.connections")
+
+
+@frozen_dataclass(kw_only=True)
+class NodeFinding(JsonResult):
+    """A part of an entry of `checks` in docs/diagnose.schema.json."""
+
+    service: str
+
+    @property
+    def is_unchecked(self) -> bool:
+        """Whether it says that a check of running tasks could not be made."""
+        return self.status in ("unknown", "skipped") and self.id in _CHECKS_OF_RUNNING_TASKS
+
+
+@frozen_dataclass
+class NodeDiagnosis:
+    """A node's answer. Root on a worker can write it, so none of it may be trusted."""
+
+    request_index: int = 0
+    is_done: bool = False  # if not, it only acknowledges the request
+    findings: tuple[NodeFinding, ...] = ()
+
+    @classmethod
+    def parse(cls, text: str) -> NodeDiagnosis:
+        parsed = json_records.parse(cls, text) if len(text) <= MAX_REPORTS_BYTES else None
+        return parsed or cls()
+
+
+def answer_diagnosis_request(host: Host, keys: KvKeys, node: str) -> None:
+    """Diagnose this node if a server has asked since the last time; raises HostError."""
+    request_key, key = keys.diagnosis_request(node), keys.diagnosis(node)
+    entries = host.consul.get(request_key, key)
+    answer = NodeDiagnosis(entries.get(request_key, ABSENT).index)
+    if answer.request_index in (
+        0,
+        NodeDiagnosis.parse(entries.get(key, ABSENT).value).request_index,
+    ):
+        return
+    host.consul.transact(Op("set", key, json_records.dump(answer)))
+    answer = replace(answer, is_done=True, findings=_diagnose())
+    while len(json_records.dump(answer)) > MAX_REPORTS_BYTES:
+        answer = replace(answer, findings=answer.findings[:-1])
+    host.consul.transact(Op("set", key, json_records.dump(answer)))
+
+
+def _diagnose() -> tuple[NodeFinding, ...]:
+    """Run `diagnose` outside the agent's sandbox. For a bundle it waits for all facts."""
+    script = f"{paths.LAUNCHER} diagnose --bundle - --with-logs 2>/dev/null || true"
+    command = subprocesses.systemd_run_command(
+        *("/bin/sh", "-c", script),
+        options=("--wait", "--pipe"),
+        properties=(f"RuntimeMaxSec={DIAGNOSE_S}",),
+    )
+    output = subprocesses.run(*command, timeout_s=DIAGNOSE_S)
+    try:
+        checks = json_text.parse(output)["verdict"]["checks"]
+        findings = [json_records.from_json(NodeFinding, each) for each in checks]
+    except (ValueError, KeyError, TypeError) as error:
+        raise HostError("diagnose", "this node", "its report is cut off") from error
+    # The servers explain failed tasks themselves, so the lines of their logs stay here.
+    kept = [each for each in findings if each.service and each.id != TASKS_CHECK]
+    cause_ids = {each.reason for each in kept} - {TASKS_CHECK}
+    causes = [each for each in findings if each.id in cause_ids and not each.service]
+    unchecked = [each for each in findings if each.is_unchecked]
+    return (*unchecked, *causes, *kept)[:MAX_FINDINGS]

@@ -1,0 +1,235 @@
+"""Reads the Swarm's services and tasks on a manager, and tells which of them keep failing."""
+
+from __future__ import annotations
+
+import json
+import urllib.parse
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import replace
+from typing import Any
+
+from nodeagent.agent.features.service_failures.records import SwarmState
+from nodeagent.core.errors import HostError
+from nodeagent.machine.model import JsonObject
+from nodeagent.machine.swarm.nodes import SwarmNode
+from nodeagent.machine.swarm.services import ON_NODE_STATES, SwarmService, SwarmTask
+
+# -- Reads a `SwarmState` from a manager's Engine, for the agent and for `diagnose`.
+
+#: Returns the body of the Engine's answer to `GET PATH`, or raises HostError.
+Query = Callable[[str], Any]
+
+SERVICES_PER_REQUEST = 20  # limits the size of an answer
+
+
+def list_services(query: Query) -> list[SwarmService]:
+    """Return all services with their numbers of tasks. A healthy Swarm needs no other request."""
+    return [SwarmService(entry) for entry in _list(query, "/services?status=true")]
+
+
+def select_suspects(
+    services: Sequence[SwarmService],
+    failing: Collection[str],
+    *,
+    trusts_global_counts: bool = False,
+) -> list[SwarmService]:
+    """Return the services whose tasks have to be read.
+
+    `failing` names those that failed a moment ago: between two crashes, their count looks right.
+    A global service's counts hide a node whose task has ended. `trusts_global_counts` is for
+    `diagnose`, which learns of that from the agents, through `failing`.
+    """
+    return [
+        service
+        for service in services
+        if service.name in failing or is_suspect(service, trusts_global_counts=trusts_global_counts)
+    ]
+
+
+def is_settled(service: SwarmService) -> bool:
+    """Whether a service has the number of tasks that the Swarm wants, and no unfinished update."""
+    has_its_tasks = service.running_tasks == service.desired_tasks
+    return has_its_tasks and service.update_state in ("", "completed")
+
+
+def is_suspect(service: SwarmService, *, trusts_global_counts: bool = False) -> bool:
+    """Whether a service, as listed with its counts, can be judged only with all of its tasks."""
+    if service.is_updating or service.is_paused or service.was_rolled_back_by_swarm:
+        return True
+    if service.is_job:
+        return service.is_global or service.completed_tasks < service.replicas
+    if service.is_global:
+        return not (trusts_global_counts and service.running_tasks and is_settled(service))
+    return service.has_task_counts and service.running_tasks != service.replicas
+
+
+def read_swarm_state(
+    query: Query, services: Sequence[SwarmService], suspects: Sequence[SwarmService], now: float
+) -> SwarmState:
+    """Return the state that explains the suspects, without reports and logs; raises HostError.
+
+    The tasks of other services are by far the longest list. They are read only while a task waits
+    for a node or an address, which they may hold.
+    """
+    suspect_ids = [service.id for service in suspects]
+    tasks: list[JsonObject] = []
+    for start in range(0, len(suspect_ids), SERVICES_PER_REQUEST):
+        tasks += _list(query, "/tasks", {"service": suspect_ids[start:][:SERVICES_PER_REQUEST]})
+    if any(_is_waiting(SwarmTask(task)) for task in tasks):
+        running = _list(query, "/tasks", {"desired-state": ["running"]})
+        tasks += [task for task in running if SwarmTask(task).service_id not in suspect_ids]
+    return SwarmState(
+        now=now,
+        services=[service.data for service in services],
+        tasks=tasks,
+        nodes=_list(query, "/nodes"),
+        networks=_list(query, "/networks", {"scope": ["swarm"]}),
+    )
+
+
+def _is_waiting(task: SwarmTask) -> bool:
+    return task.is_wanted and task.state in ("new", "pending")
+
+
+def _list(query: Query, path: str, filters: JsonObject | None = None) -> list[JsonObject]:
+    if filters:
+        path += f"?filters={urllib.parse.quote(json.dumps(filters))}"
+    objects = query(path)
+    if not isinstance(objects, list) or not all(isinstance(each, dict) for each in objects):
+        raise HostError("read", f"the Swarm's {path.partition('?')[0]}", "the answer is no list")
+    return objects
+
+
+# -- Looks up the tasks of a service or a node, and the service and node of a task.
+
+_REMOVED_NODE = SwarmNode("", "a node that was removed", role="", state="down")
+_REMOVED_SERVICE = SwarmService.with_spec({"Name": "that was removed"})
+
+
+class Swarm:
+    """All services with their tasks, and the nodes by name."""
+
+    def __init__(self, state: SwarmState) -> None:
+        self.state = state
+        self.now = state.now
+        self.services = {service.id: service for service in map(SwarmService, state.services)}
+        nodes = [
+            replace(node, name=node.name or node.id)
+            for node in map(SwarmNode.from_api, state.nodes)
+        ]
+        self.nodes = sorted(nodes, key=lambda node: (node.name, node.id))
+        self._nodes_by_id = {node.id: node for node in nodes}
+        self._tasks_by_service: dict[str, list[SwarmTask]] = {}
+        self._tasks_by_node: dict[str, list[SwarmTask]] = {}
+        for task in {task.id: task for task in map(SwarmTask, state.tasks)}.values():
+            self._tasks_by_service.setdefault(task.service_id, []).append(task)
+            if task.state in ON_NODE_STATES:
+                self._tasks_by_node.setdefault(task.node_id, []).append(task)
+
+    def node(self, node_id: str) -> SwarmNode:
+        return self._nodes_by_id.get(node_id, _REMOVED_NODE)
+
+    def node_of(self, task: SwarmTask) -> SwarmNode:
+        return self.node(task.node_id)
+
+    def service_of(self, task: SwarmTask) -> SwarmService:
+        return self.services.get(task.service_id, _REMOVED_SERVICE)
+
+    def tasks_of(self, service: SwarmService) -> list[SwarmTask]:
+        """Return a service's tasks, the oldest first; of a job, those of its last run."""
+        tasks = self._tasks_by_service.get(service.id, ())
+        of_last_run = [task for task in tasks if task.job_iteration == service.job_iteration]
+        return sorted(of_last_run, key=lambda task: task.created_at)
+
+    def slots_of(self, service: SwarmService) -> list[list[SwarmTask]]:
+        """Return its tasks by replica, or by node if it is global; in each the oldest first."""
+        slots: dict[object, list[SwarmTask]] = {}
+        for task in self.tasks_of(service):
+            slots.setdefault(task.node_id if service.is_global else task.slot, []).append(task)
+        return list(slots.values())
+
+    def tasks_on(self, node: SwarmNode) -> Sequence[SwarmTask]:
+        """Return the tasks that hold ports and reservations on a node."""
+        return self._tasks_by_node.get(node.id, ())
+
+    def is_running(self, task: SwarmTask) -> bool:
+        """The last state of a task stays `running` when its node goes down."""
+        return task.is_running and self.node_of(task).state != "down"
+
+
+# -- Tells from the states and times of a replica's tasks whether it is still failing.
+
+STABLE_S = 900.0  # a task that has lived so long was no part of a crash loop
+LOOP_MARGIN_S = 10.0  # a task has recovered after twice the life of its predecessors, plus this
+LONG_DELAY_S = 60.0  # a restart delay from which on a service runs periodically, or is down
+DEFAULT_DELAY_S = 5.0  # swarmkit api/defaults/service.go
+
+
+def unresolved_failures(
+    service: SwarmService, slot: Sequence[SwarmTask], now: float
+) -> list[SwarmTask]:
+    """Return the tasks of a replica that have just ended in a row, the newest first.
+
+    `slot` has all its tasks, the oldest first. There are none if it has recovered, or is given up.
+    """
+    ended = _recent_failures(service, slot)
+    if not ended or not any(task.is_wanted for task in slot):
+        return []
+    if slot[-1].is_active and _has_recovered(service, slot[-1], ended, now):
+        return []
+    return ended
+
+
+def waits_for_next_period(service: SwarmService, task: SwarmTask) -> bool:
+    """Whether it waits out the pause between its runs, which is a fault only after a failure."""
+    is_delayed = task.state == task.desired_state == "ready"
+    return is_delayed and _is_periodic(service)
+
+
+def may_complete(service: SwarmService) -> bool:
+    """Whether a service's spec expects its program to exit with 0."""
+    return service.is_job or service.template.restart_condition != "any" or _is_periodic(service)
+
+
+def _is_periodic(service: SwarmService) -> bool:
+    """Whether its owner has chosen a pause between its runs.
+
+    A server, which has a published port or a health check, may have a short one for its failures.
+    """
+    template = service.template
+    has_health_check = bool(template.health_check) and template.health_check.test != ["NONE"]
+    if service.ports or has_health_check:
+        return template.restart_delay_s >= LONG_DELAY_S
+    return template.restart_delay_s > DEFAULT_DELAY_S
+
+
+def _recent_failures(service: SwarmService, slot: Sequence[SwarmTask]) -> list[SwarmTask]:
+    """Return the last tasks of a replica that have ended one after the other, the newest first."""
+    ended: list[SwarmTask] = []
+    for task in reversed(slot[:-1] if slot[-1].is_active else slot):
+        if not task.has_ended or not service.is_current(task):
+            break
+        if task.state == "complete" and may_complete(service):
+            break
+        if ended and task.lifetime_s > STABLE_S + service.template.restart_delay_s:
+            break
+        ended.append(task)
+    return ended
+
+
+def _has_recovered(
+    service: SwarmService, task: SwarmTask, ended: Sequence[SwarmTask], now: float
+) -> bool:
+    """Whether a task has got further than those before it, so that their ends say nothing of it."""
+    age_s = now - task.created_at
+    if task.state != "running":
+        return age_s > STABLE_S + service.template.restart_delay_s
+    if not any(each.has_run for each in ended[:2]):
+        return True
+    # A task that was rejected says nothing of how long the program lives.
+    if sum(each.has_run for each in ended) == 1:
+        return age_s > LOOP_MARGIN_S + service.template.restart_delay_s
+    longest_s = min(
+        max(each.lifetime_s for each in ended), STABLE_S + service.template.restart_delay_s
+    )
+    return age_s > 2 * longest_s + LOOP_MARGIN_S

@@ -1,0 +1,620 @@
+"""Installs the program with its units and the spec, and enables the agent at boot.
+
+`install` validates its input, gets the remaining changes from `plan`, and applies them. There are
+none on a node that is up to date, and after a kill the next run applies the rest.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import logging
+import os
+import re
+import sys
+from collections.abc import Iterator, Sequence
+from importlib import resources
+from ipaddress import IPv4Network, collapse_addresses
+from pathlib import Path
+
+import nodeagent
+from nodeagent.agent.converge.changes import (
+    Change,
+    DaemonReload,
+    EnableUnit,
+    Link,
+    RemoveFile,
+    RemoveTree,
+    WriteFile,
+    WriteSecret,
+)
+from nodeagent.agent.converge.markers import PendingReload
+from nodeagent.agent.features import ports as ports_step
+from nodeagent.agent.steps import consul_binary, consul_config, dns, identity, node_spec
+from nodeagent.core import paths, port_numbers
+from nodeagent.core.errors import HostError, RefusedError, Secret, SpecError, UsageError
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.machine.protocols import Host
+from nodeagent.spec import cluster_secrets, document, spec
+from nodeagent.spec.address import IPV4, Interfaces, node_address, private_range, subnet_containing
+from nodeagent.spec.cluster_secrets import Secrets, ServerSecrets
+from nodeagent.spec.spec import Spec
+
+log = logging.getLogger(__name__)
+
+# The marker of a `PendingReload`. If it exists, an earlier run was killed, so systemd may not have
+# read the new units, and the old agent may still be running. A reboot removes it, and fixes both.
+PENDING_MARKER = paths.RUN / "install-pending"
+# The units that start at boot, and the links that systemd makes for that. The agent comes last, so
+# that systemd knows both before it starts.
+BOOT_UNIT_LINKS = {
+    name: paths.UNITS / "multi-user.target.wants" / name
+    for name in (paths.IDENTITY_UNIT, paths.AGENT_UNIT)
+}
+#: What every agent loads and `install` does not. Other modules are compiled when it imports them.
+AGENT_PACKAGES = ("nodeagent/agent", "consul", "docker", "requests", "urllib3")
+
+
+def install(
+    host: Host,
+    spec_source: Path | None,
+    secrets_source: Path | None = None,
+    *,
+    start: bool = True,
+    program: ProgramLocation | None = None,
+) -> tuple[Change, ...]:
+    """Apply the remaining changes, and return them.
+
+    Without a spec, only the program is brought up to date. Without `start`, or without a service
+    manager (in a chroot, for an image), the agent is enabled and not started.
+
+    Before anything is changed, it raises SpecError when the spec or the secrets are wrong,
+    UsageError when there is no spec to say which role the secrets are for, and RefusedError when a
+    newer nodeagent has run on this machine or when a server's keys would be left on a worker.
+    """
+    identity_record = host.files.read(paths.IDENTITY)
+    _refuse_older_program(identity_record)
+    node = spec_text = new_secrets = None
+    if spec_source is not None:
+        spec_text = document.read(spec_source)  # once, as it may be a pipe
+        node = spec.parse(spec_text, str(spec_source), Spec)
+        _refuse_keys_on_worker(host, node, identity_record)
+    if secrets_source is not None:
+        secrets_spec = node or _installed_spec(host)
+        new_secrets = _secrets_to_install(host, secrets_source, secrets_spec)
+
+    program = program or running_program()
+    changes: list[Change] = []
+    if node is not None and start:
+        changes += changes_to_open(node, host)
+    changes += plan(host, spec_text, new_secrets, start=start, program=program)
+    _compile(changes, host, program)
+    for change in changes:
+        log.info("%s", change)
+        change.apply(host)
+    if program.required_directories:
+        directories = map(str, program.required_directories)
+        log.warning(
+            "the installed nodeagent runs from %s, which has to stay where it is; a release's "
+            "file, run by /usr/bin/python3, needs nothing but %s",
+            " and ".join(directories),
+            paths.PROGRAM,
+        )
+    return tuple(changes)
+
+
+def _compile(changes: Sequence[Change], host: Host, program: ProgramLocation) -> None:
+    """Compile a release's modules: the agent cannot write to /opt, and would do it at every start.
+
+    That takes longer than all the rest of `install`. So a new machine compiles only what every
+    agent loads, and leaves the rest to `record-baseline`, two minutes after the node is ready.
+    """
+    if not program.is_self_contained:
+        return
+    is_first_start = StartAgent() in changes and not host.files.exists(paths.LAUNCHER)
+    for directory in AGENT_PACKAGES if is_first_start else (".",):
+        host.files.compile(program.source / directory)
+
+
+def _refuse_older_program(identity_record: str | None) -> None:
+    """Raise RefusedError when a newer nodeagent has written this node's state."""
+    try:
+        identity.IdentityRecord.parse(identity_record or "")
+    except identity.NewerStateError as error:
+        raise RefusedError(f"{error}: {identity.FIX_FOR_NEWER_STATE}") from error
+    except (ValueError, TypeError, KeyError):
+        pass  # there is none yet, or the agent says what is wrong with it
+
+
+def _refuse_keys_on_worker(host: Host, node: Spec, identity_record: str | None) -> None:
+    """Raise RefusedError when this machine is to be a worker and has a server's keys.
+
+    If the record says that it was a server until now, the agent removes them. Without a record,
+    they may be the last copy of the cluster's key.
+    """
+    secrets_text = host.files.read(paths.SECRETS) or ""
+    if node.role != "worker" or not cluster_secrets.has_cluster_key(secrets_text):
+        return
+    if identity.recorded_role(identity_record):
+        return
+    raise RefusedError(
+        "this machine was a server, and still has its cluster's keys, which a worker may "
+        "not have: nodeagent reset --drop-secrets, once you have a copy of them"
+    )
+
+
+def _installed_spec(host: Host) -> Spec:
+    """Return the spec that is installed; raises UsageError if there is none."""
+    text = host.files.read(paths.SPEC)
+    if text is None:
+        raise UsageError(
+            f"--secrets needs --spec as well: there is no {paths.SPEC} yet to say whether this "
+            "machine is a server or a worker"
+        )
+    return spec.parse(text, str(paths.SPEC), Spec)
+
+
+def _secrets_to_install(host: Host, source: Path, node: Spec) -> Secret | None:
+    """Return the text for secrets.json; None when the installed keys are newer and stay."""
+    if not node.is_secured:
+        raise UsageError("the spec says `security: off`, so --secrets has no use: drop one")
+    new = cluster_secrets.load(source, node.role, host.files, host.pki)
+    installed_text = host.files.read(paths.SECRETS) or ""
+    try:
+        installed = cluster_secrets.parse(installed_text, str(paths.SECRETS), node.role, host.pki)
+    except SpecError:  # there are none, or none that are of any use
+        return cluster_secrets.dump(new)
+    if _is_newer(installed, new):
+        log.warning(
+            "keep %s: its keys have been rotated since %s was created (serial %d, there %d)",
+            paths.SECRETS,
+            source,
+            installed.serial,
+            new.serial,
+        )
+        return None
+    return cluster_secrets.dump(new)
+
+
+def _is_newer(installed: Secrets, new: Secrets) -> bool:
+    """Whether the keys were rotated after `new` was written.
+
+    Serials of two clusters cannot be compared. Only servers' secrets show which cluster they belong
+    to.
+    """
+    if isinstance(installed, ServerSecrets) and isinstance(new, ServerSecrets):
+        is_same_cluster = installed.cluster_key == new.cluster_key
+        return is_same_cluster and installed.serial > new.serial
+    return installed.serial > new.serial
+
+
+def plan(
+    host: Host,
+    desired_spec: str | None,
+    desired_secrets: Secret | None,
+    *,
+    start: bool,
+    program: ProgramLocation,
+) -> tuple[Change, ...]:
+    """Return the changes that are left to make, in their order.
+
+    `desired_spec` is the text of a valid spec and `desired_secrets` that of its secrets. With None
+    for either, what is installed stays.
+    """
+    reload = PendingReload.observe(host, PENDING_MARKER)
+    changes = [*_program_files(host, program), *_data_files(host)]
+    changes += _consul_files(host, desired_spec)
+    # At a baked image's first boot only the spec and the secrets are new, and systemd reads
+    # neither.
+    has_unread_units = bool(changes) or reload.is_pending
+    has_spec = desired_spec is not None or host.files.exists(paths.SPEC)
+    spec_directory = paths.SPEC.parent
+    if desired_spec is not None and not host.files.exists(spec_directory):
+        changes.append(MakePrivateDirectory(spec_directory))
+    changes += _replace_keeping_original(host, paths.SECRETS, desired_secrets)
+    # The spec last: an agent that finds one begins to work, and needs the secrets then.
+    if desired_spec is not None:
+        changes += _replace_keeping_original(host, paths.SPEC, Secret(desired_spec))
+
+    is_new = bool(changes) or reload.is_pending
+    for name, link in BOOT_UNIT_LINKS.items():
+        if not host.files.exists(link):
+            changes.append(EnableUnit(name))
+    if not host.systemd.is_running():
+        return tuple(changes)
+
+    reloads: list[Change] = []
+    if has_unread_units:
+        reloads.append(DaemonReload())
+    is_to_run = start and has_spec
+    if is_to_run and (is_new or not _is_agent_active(host)):
+        reloads.append(StartAgent())
+    if not is_new:
+        return (*changes, *reloads)
+    return (*reload.after(*changes), *reload.finish(*reloads))
+
+
+def _consul_files(host: Host, desired_spec: str | None) -> Iterator[Change]:
+    """Record a new node's port offset, and write Consul's drop-ins together with its new unit.
+
+    systemd has to read them in the same reload: what the new unit denies to a running Consul, only
+    a restart gives back.
+    """
+    text = desired_spec or host.files.read(paths.SPEC)
+    try:
+        node = spec.parse(text or "", str(paths.SPEC), Spec)
+    except SpecError:  # the agent reports it
+        return
+    offset = f"{node.consul.port_offset}\n" if node.consul.port_offset else None
+    is_new = not host.files.exists(paths.SWARM_MODE)
+    if is_new and host.files.read(paths.CONSUL_OFFSET_FILE) != offset:
+        file = paths.CONSUL_OFFSET_FILE
+        yield WriteFile(file, offset, 0o644) if offset else RemoveFile(file)
+    drop_ins = [consul_config.drop_in_change(node, consul_config.observe_metadata_access(host))]
+    with contextlib.suppress(HostError):  # the agent says what is wrong with the Engine's program
+        drop_ins.append(consul_binary.drop_in_change(node, host))
+    yield from filter(None, drop_ins)
+
+
+def repair_changes(host: Host, program: ProgramLocation | None = None) -> tuple[Change, ...]:
+    """Return the changes that restore installed files which somebody has since changed.
+
+    There are none if the running program is not the installed one, whose files it cannot know.
+    """
+    program = program or running_program()
+    is_installed = program.source == program.target and program.target.is_relative_to(LIBRARY)
+    if not is_installed:
+        return ()
+    changes = [*_program_files(host, program), *_data_files(host)]
+    for name, link in BOOT_UNIT_LINKS.items():
+        if not host.files.exists(link):
+            changes.append(EnableUnit(name))
+    return tuple(changes)
+
+
+def _is_agent_active(host: Host) -> bool:
+    agent = host.systemd.unit(paths.AGENT_UNIT)
+    return agent.is_active
+
+
+def _data_files(host: Host) -> Iterator[Change]:
+    """Write the units, and the shells' completions and the manual page.
+
+    A shell's completions are written only if the directory for them exists, as it does where the
+    shell is installed. A checkout has none before a release is built from it.
+    """
+    data = resources.files("nodeagent") / "data"
+    unit_files = (data / "systemd").iterdir()
+    units = sorted(unit_files, key=lambda file: file.name)
+    files = {paths.UNITS / unit.name: unit for unit in units}
+    for path in paths.SHELL_FILES:
+        source = data / "shell" / path.name
+        if source.is_file() and host.files.exists(path.parent):
+            files[path] = source
+    for path, source in files.items():
+        text = source.read_text("utf-8")
+        if host.files.read(path) != text:
+            yield WriteFile(path, text, 0o644)
+
+
+def _replace_keeping_original(host: Host, path: Path, new: Secret | None) -> list[Change]:
+    """Return the changes that write a file and save its old content in paths.ORIGINALS."""
+    old = host.files.read(path)
+    if new is None or new.reveal() == old:
+        return []
+    if old is None:
+        return [WriteSecret(path, new)]
+    old_bytes = old.encode("utf-8", "surrogateescape")
+    digest = hashlib.sha256(old_bytes).hexdigest()
+    original = paths.ORIGINALS / f"{path.name}.{digest[:8]}"
+    keep_old = WriteSecret(original, Secret(old))
+    write_new = WriteSecret(path, new)
+    return [keep_old, write_new]
+
+
+@frozen_dataclass
+class MakePrivateDirectory:
+    """Make a directory that only root can access; an existing one stays as it is."""
+
+    path: Path
+
+    def __str__(self) -> str:
+        return f"create {self.path}, for root only"
+
+    def apply(self, host: Host) -> None:
+        host.files.make_private_directory(self.path)
+
+
+@frozen_dataclass
+class StartAgent:
+    """Start the agent, or restart it so that it runs the new program.
+
+    The start is not waited for: at a first boot cloud-init runs this command, and systemd can hold
+    back the agent's start until cloud-init has ended.
+    """
+
+    def __str__(self) -> str:
+        return f"start {paths.AGENT_UNIT}, or restart it if it runs"
+
+    def apply(self, host: Host) -> None:
+        host.systemd.restart_no_block(paths.AGENT_UNIT)
+
+
+# -- Copies the program to /opt/nodeagent, writes its launcher, and removes older releases.
+#
+# The program is installed in the form in which it is running (`running_program`): a release's file
+# is unpacked below /opt/nodeagent, and a virtual environment or a checkout stays where it is.
+# Either way, /opt/nodeagent/nodeagent is a small script that starts it.
+
+LIBRARY = paths.PROGRAM / "lib"  # releases, each unpacked in a directory of its own
+
+
+@frozen_dataclass
+class ProgramLocation:
+    """Where the running nodeagent is, and where the installed one is to run from."""
+
+    python: str  # the interpreter's path
+    source: Path  # the directory that has the package `nodeagent`
+    target: Path  # likewise once it is installed; equal to `source` if it is not copied
+    is_self_contained: bool  # `source` has all that the program imports, as in a release
+    file: Path | None = None  # the release's file, if it runs from one
+
+    @property
+    def launcher(self) -> str:
+        """Return the script that starts the installed program."""
+        # -I: what is imported depends neither on the environment nor on the current directory.
+        # -S: nor on this machine's site-packages, if the program brings all it needs.
+        flags = "-IS" if self.is_self_contained else "-I"
+        return (
+            f"#!{self.python} {flags}\n"
+            "import sys\n\n"
+            f"sys.path.insert(0, {str(self.target)!r})\n"
+            "from nodeagent.cli import main\n\n"
+            "sys.exit(main())\n"
+        )
+
+    @property
+    def required_directories(self) -> list[Path]:
+        """Return the directories without which the installed program would not start.
+
+        Those that nobody would remove, such as /usr, are left out.
+        """
+        used = [Path(self.python).parent.parent]  # the virtual environment, if there is one
+        if not self.is_self_contained:
+            used.append(self.source)
+        needed: list[Path] = []
+        for directory in used:
+            permanent = (Path("/usr"), paths.PROGRAM, *needed)
+            is_permanent = any(directory.is_relative_to(other) for other in permanent)
+            if directory != Path("/") and not is_permanent:
+                needed.append(directory)
+        return needed
+
+
+def running_program() -> ProgramLocation:
+    """Return the program that is running now.
+
+    It is a release's file (which shiv unpacks at its first start), a release that was installed, or
+    else a virtual environment or a checkout.
+    """
+    package = Path(nodeagent.__file__).resolve().parent
+    source = package.parent
+    is_from_file = "_bootstrap" in sys.modules  # shiv's own module, in every run of its file
+    is_installed = source.is_relative_to(LIBRARY)
+    if not is_from_file and not is_installed:
+        return ProgramLocation(sys.executable, source, target=source, is_self_contained=False)
+    python = sys.executable
+    if sys.prefix != sys.base_prefix:  # a release does not need the virtual environment around it
+        python = os.path.realpath(python)
+    target = source
+    if not is_installed:
+        unpacked = source.parent.name  # by shiv, into NAME_BUILD/site-packages
+        build = unpacked.rpartition("_")[2]
+        release = f"{nodeagent.__version__}-{build[:8]}"
+        target = LIBRARY / release / "site-packages"
+    file = None
+    if is_from_file:
+        file = Path(sys.argv[0]).resolve()
+    return ProgramLocation(python, source, target, is_self_contained=True, file=file)
+
+
+def _program_files(host: Host, program: ProgramLocation) -> Iterator[Change]:
+    """Yield the changes that install the program, its launcher, and the link in the PATH.
+
+    The previous release is kept along with the new one, because its processes may still be running.
+    Older releases are removed.
+    """
+    if not host.files.exists(program.target):
+        yield CopyProgram(program.source, program.target)
+    if program.file is not None:
+        yield from _keep_release(program.file, host)
+    old_launcher = host.files.read(paths.LAUNCHER)
+    if old_launcher != program.launcher:
+        # Before the launcher is replaced, because it says which release is the present one.
+        text_with_kept_releases = f"{old_launcher} {program.target}/"
+        for name in host.files.names(LIBRARY):
+            if name.startswith("."):  # one of shiv's locks
+                continue
+            release = LIBRARY / name
+            if f"{release}/" not in text_with_kept_releases:
+                yield RemoveTree(release)
+        yield WriteFile(paths.LAUNCHER, program.launcher, 0o755)
+    # Reading a correct link gives the launcher's text: the old one, or the new one if it has been
+    # written since.
+    launchers = (old_launcher or program.launcher, program.launcher)
+    if host.files.read(paths.COMMAND) not in launchers:
+        yield Link(paths.COMMAND, paths.LAUNCHER)
+
+
+def _keep_release(file: Path, host: Host) -> list[Change]:
+    """Keep the release's file, for new machines that ask the cluster's servers for it."""
+    changes: list[Change] = []
+    digest = host.web.digest(str(file))
+    kept_file = paths.release(digest)
+    if not host.files.exists(kept_file):
+        changes.append(KeepRelease(file, digest))
+    digest_line = f"{digest}\n"
+    if host.files.read(paths.RELEASE_DIGEST) != digest_line:
+        changes.append(WriteFile(paths.RELEASE_DIGEST, digest_line, 0o644))
+    return changes
+
+
+@frozen_dataclass
+class CopyProgram:
+    """Copy a release to where the installed program runs from, readable by everybody."""
+
+    source: Path
+    target: Path
+
+    def __str__(self) -> str:
+        return f"copy the program to {self.target}"
+
+    def apply(self, host: Host) -> None:
+        host.files.copy_tree(self.source, self.target, for_all=True)
+
+
+@frozen_dataclass
+class KeepRelease:
+    """Keep a copy of a release's file where the servers give it to new machines."""
+
+    file: Path
+    sha256: str
+
+    def __str__(self) -> str:
+        return f"keep {self.file.name}, for new machines that ask for it"
+
+    def apply(self, host: Host) -> None:
+        location = str(self.file)
+        kept_file = paths.release(self.sha256)
+        host.web.fetch(location, kept_file, self.sha256, lambda: None)
+
+
+# -- Opens the machine's own firewall for the cluster, if its image has one enabled.
+#
+# That firewall is ufw. The provider's Docker image enables it with none of the cluster's ports
+# open, so a new node could not communicate with any other. `install` applies `changes_to_open`
+# before the agent first starts, and `reset` reverts them with `changes_to_close`.
+#
+# A firewall that its owner has already configured for the cluster is left alone: `diagnose` reports
+# what it drops.
+
+UFW_CONF = Path("/etc/ufw/ufw.conf")  # says whether ufw is on
+UFW_USER_RULES = Path("/etc/ufw/user.rules")  # what the owner, or an image, has allowed
+ADDED_RULES = paths.STATE / "ufw-rules"  # the rules that nodeagent has added, one per line
+
+# docs/security.md says what each port is for. Those of both kinds of Swarm are opened.
+TCP_PORTS = (
+    port_numbers.ENGINE_PORT,
+    port_numbers.SWARM_MANAGER_PORT,
+    port_numbers.CLASSIC_MANAGER_PORT,
+    port_numbers.ENGINE_GOSSIP_PORT,
+    port_numbers.CONSUL_RPC_PORT,
+    port_numbers.CONSUL_GOSSIP_PORT,
+    port_numbers.FILES_PORT,
+)
+UDP_PORTS = (
+    port_numbers.VXLAN_PORT,
+    port_numbers.ENGINE_GOSSIP_PORT,
+    port_numbers.CONSUL_GOSSIP_PORT,
+    port_numbers.WIREGUARD_PORT,
+)
+
+
+def _port_with_offset(node: Spec, port: int) -> int:
+    """Return a port with the spec's Consul offset, which `port_numbers` could not read yet."""
+    if port not in (port_numbers.CONSUL_RPC_PORT, port_numbers.CONSUL_GOSSIP_PORT):
+        return port
+    return port - port_numbers.CONSUL_OFFSET + (node.consul.port_offset or 0)
+
+
+def changes_to_open(node: Spec, host: Host) -> list[Change]:
+    """Return the changes that let other nodes reach a new node, before it first starts.
+
+    There are none if ufw is off, if it already allows Consul's gossip, or if the node has no
+    cluster address yet, which the agent then reports.
+    """
+    settings = host.files.read(UFW_CONF) or ""
+    is_on = "ENABLED=yes" in settings
+    if not is_on or host.files.exists(paths.IDENTITY):
+        return []
+    owners_rules = host.files.read(UFW_USER_RULES) or ""
+    # Rules for the Swarm's ports say nothing: their owner may never have heard of Consul.
+    gossip_port = _port_with_offset(node, port_numbers.CONSUL_GOSSIP_PORT)
+    allows_gossip = re.search(rf"\b{gossip_port}\b", owners_rules)
+    # If there is a record, an earlier run was killed after adding some rules. ufw adds no rule
+    # twice.
+    if allows_gossip and not host.files.exists(ADDED_RULES):
+        return []
+    try:
+        resolved_spec = node_spec.with_address(node, host)
+        interfaces = host.network.interfaces()
+        address = node_address(resolved_spec, host)
+    except (HostError, SpecError):
+        return []
+    rules = _ufw_rules(node, _cluster_networks(node, address, interfaces))
+    record = "".join(f"{rule}\n" for rule in rules)
+    changes: list[Change] = [WriteFile(ADDED_RULES, record, 0o600)]
+    for rule in rules:
+        changes.append(ChangeUfw(rule))
+    return changes
+
+
+def _cluster_networks(node: Spec, address: str, interfaces: Interfaces) -> list[IPv4Network]:
+    """Return the networks of the cluster's present and future nodes.
+
+    That is this node's subnet, the network that the spec gives as `address`, and the servers. Where
+    a private subnet is too small for another machine or lacks a server, it is the whole private
+    range.
+    """
+    subnet = subnet_containing(address, interfaces)
+    servers = [IPv4Network(entry) for entry in node.join if IPV4.fullmatch(entry)]
+    own_networks = [subnet]
+    with contextlib.suppress(ValueError):  # it names no network
+        own_networks.append(IPv4Network(node.address, strict=False))
+    widest = min(own_networks, key=lambda network: network.prefixlen)
+    if widest.prefixlen == 32 or not all(server.subnet_of(widest) for server in servers):
+        widest = private_range(address) or widest
+    networks = collapse_addresses([widest, *servers])
+    return [network for network in networks if network != IPv4Network(address)]
+
+
+def _ufw_rules(node: Spec, networks: list[IPv4Network]) -> list[str]:
+    """Return the ufw rules for a cluster in these networks; see ufw(8)."""
+    tcp_ports = ",".join(str(_port_with_offset(node, port)) for port in TCP_PORTS)
+    udp_ports = ",".join(str(_port_with_offset(node, port)) for port in UDP_PORTS)
+    rules = []
+    for network in networks:
+        rules += [
+            f"allow proto tcp from {network} to any port {tcp_ports}",
+            f"allow proto udp from {network} to any port {udp_ports}",
+            f"allow proto esp from {network}",  # overlay networks with --opt encrypted
+        ]
+    if node.ports.is_cluster_closed:  # a later node can be anywhere; nftables admits only nodes
+        for protocol, ports in ports_step.closed_ports(node).items():
+            listed = ",".join(map(str, ports))
+            rules.append(f"allow proto {protocol} from 0.0.0.0/0 to any port {listed}")
+        rules.append("allow proto esp from 0.0.0.0/0")
+    return [*rules, f"allow to {dns.ADDRESS} port {dns.PORT}"]
+
+
+def changes_to_close(host: Host) -> list[Change]:
+    """Return the changes that delete the rules which `changes_to_open` has added."""
+    record = host.files.read(ADDED_RULES) or ""
+    return [ChangeUfw(f"delete {rule}") for rule in record.splitlines()]
+
+
+@frozen_dataclass
+class ChangeUfw:
+    """Run ufw once. It may fail: the node then waits for others, and `diagnose` says why."""
+
+    rule: str  # in ufw's syntax, such as `allow proto esp from 10.10.0.0/16`
+
+    def __str__(self) -> str:
+        return f"ufw {self.rule}"
+
+    def apply(self, host: Host) -> None:
+        arguments = self.rule.split()
+        try:
+            host.systemd.execute("ufw", *arguments)
+        except HostError as error:
+            log.warning("%s", error)

@@ -1,1 +1,0 @@
-"""Puts the program, its units and a spec on a machine."""

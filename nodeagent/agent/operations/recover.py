@@ -1,0 +1,915 @@
+"""Prints what `nodeagent recover` has found and would do, and applies that until it is done."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence, Set
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
+from typing import TypeVar
+
+from nodeagent.agent.converge.changes import Change, RemoveContainer, StartUnit, StopUnit
+from nodeagent.agent.converge.cluster_changes import ChangeSwarmNode, RemoveSwarmNode
+from nodeagent.agent.converge.cycle import Apply, apply_change, run_cycle
+from nodeagent.agent.converge.pause import between_rounds, refuse_if_paused
+from nodeagent.agent.converge.plan import Plan, block, change, done, wait
+from nodeagent.agent.steps import consul, consul_config, node_spec, voters
+from nodeagent.agent.steps import swarm_mode as steps_swarm_mode
+from nodeagent.agent.steps.acls import forget_now
+from nodeagent.agent.steps.consul_config import CONTAINER
+from nodeagent.agent.steps.members import NEW_TOKEN_COMMAND
+from nodeagent.core import json_text, paths, port_numbers
+from nodeagent.core.errors import HostError, RefusedError, UsageError
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.machine import polling
+from nodeagent.machine.consul import responses
+from nodeagent.machine.consul.responses import majority
+from nodeagent.machine.model import MANAGER_SERVICE, Member, Raft, RaftPeer, SwarmInfo
+from nodeagent.machine.protocols import Host
+from nodeagent.machine.swarm.nodes import SwarmNode
+from nodeagent.shared.records import kv_keys, swarm_records
+from nodeagent.spec.address import node_address
+from nodeagent.spec.spec import NodeSpec
+
+Say = Callable[[str], None]  # shows a line to the operator
+# For the whole run. The Engine needs most of it: it takes up to 90 s to stop, and then has to
+# start.
+TIMEOUT_S = 600.0
+WHICH_SERVER_TO_RECOVER = (
+    "Of the servers that answer, recover the one whose log ends at the highest term, then at the "
+    "highest index, then the one whose name comes first: compare what each says of itself here."
+)
+
+
+def run(host: Host, request: RecoveryRequest, *, is_plan: bool) -> None:
+    """Show the plan, or recover; raises UsageError on a worker."""
+    spec = node_spec.load(host)
+    if not spec.is_server:
+        raise UsageError("only a server can recover the cluster: run it on one")
+    say = partial(print, flush=True)
+    if is_plan:
+        show_plan(spec, host, request, say)
+    else:
+        refuse_if_paused(host.files)
+        recover(spec, host, request, say, apply_change)
+
+
+def evidence(state: RecoveryState) -> Iterator[str]:
+    """Yield the facts that the plan is based on: a line for each server, and one for the Swarm."""
+    if state.raft is None:
+        if state.database_error:
+            yield f"Consul cannot read its database here: {state.database_error}"
+        else:
+            yield "Consul does not answer here: systemctl start nodeagent"
+        return
+    leader = _without_port(state.leader) or "none"
+    yield f"Consul's leader: {leader}"
+    peers = sorted(state.raft.peers, key=lambda peer: peer.name)
+    for peer in peers:
+        if peer.address == state.address:
+            log = f"its log ends at term {state.raft.term}, index {state.raft.index}"
+            status = f"this server; {log}"
+        elif peer.name in state.answering:
+            status = "answers"
+        else:
+            status = "answers neither gossip nor connections"
+        yield f"  {peer.name} at {peer.address}: {status}"
+    if state.is_native and state.swarm is not None:
+        yield f"Swarm: {state.swarm.error or state.swarm.state}"
+
+
+def show_plan(spec: NodeSpec, host: Host, request: RecoveryRequest, say: Say) -> None:
+    """Print the cluster's state and what `recover` would do, and change nothing.
+
+    If the request names nobody, all servers that do not answer are assumed to be gone. Raises
+    RefusedError when `recover` would refuse.
+    """
+    state = observe(spec, host, request.copies_directory)
+    for line in evidence(state):
+        say(line)
+    names_nobody = not request.gone and not request.rejoin
+    if names_nobody and not _is_cluster_intact(state):
+        silent_servers = _find_silent_servers(state)
+        request = replace(request, gone=silent_servers)
+    plan = diff(spec, state, request)
+    _refuse_if_blocked(plan, state)
+    if plan.is_done:
+        say(f"Nothing is left to do: {plan.summary}")
+        return
+
+    changes = [*plan.changes]
+    is_to_lead = not request.rejoin and not state.leader
+    if state.raft is not None and is_to_lead:
+        say(WHICH_SERVER_TO_RECOVER)
+        changes += _later_changes(spec, state, state.raft, request)
+    say("It would:")
+    if plan.waits_for:
+        say(f"  wait for {plan.waits_for}")
+    for planned in changes:
+        say(f"  {planned}")
+    command = _recover_command(request.gone)
+    if request.rejoin:
+        command += " --rejoin"
+    say(f"Nothing is done yet: {command}")
+
+
+def _is_cluster_intact(state: RecoveryState) -> bool:
+    """Whether nothing of the cluster is lost: it has a leader and several servers."""
+    if not state.leader or state.has_lost_swarm:
+        return False
+    return bool(state.other_voters)
+
+
+def recover(spec: NodeSpec, host: Host, request: RecoveryRequest, say: Say, apply: Apply) -> None:
+    """Recover or rejoin, printing each change before it is made, and then what to do next.
+
+    The agent runs no round meanwhile. Raises RefusedError if it must not be done, and HostError if
+    it is not done after ten minutes. Running it again continues from there.
+    """
+    run = _RecoveryRun(spec, host, request, say, apply)
+    with between_rounds(host):
+        plan = run.run_until_done()
+    copies_directory = paths.RECOVERY_COPIES
+    if run.state is not None and run.state.copies:
+        copies_directory = request.copies_directory
+    say(f"done: {plan.summary}; what was there before is in {copies_directory}")
+    if spec.servers == 1:
+        say(f"Next, on each worker that is not ready: sudo {NEW_TOKEN_COMMAND}")
+    elif not request.rejoin:
+        say("Next, on each other server that survived: sudo nodeagent recover --yes --rejoin")
+        say(f"Then boot new servers with the same user-data, until there are {spec.servers}.")
+
+
+@dataclass
+class _RecoveryRun:
+    """Observes, plans and applies changes in a loop, without printing a line twice in a row."""
+
+    spec: NodeSpec
+    host: Host
+    request: RecoveryRequest
+    say: Say
+    apply: Apply
+    last_change: str = ""  # that was printed
+    last_wait: str = ""  # that was printed
+    has_printed_evidence: bool = False
+    state: RecoveryState | None = None  # of the last round that could observe it
+
+    def run_until_done(self) -> Plan:
+        """Return the last plan, which is done. Raises HostError after `TIMEOUT_S`."""
+        for _ in polling.attempts(self.host.clock, interval_s=1, timeout_s=TIMEOUT_S):
+            try:
+                plan = self._run_round()
+            except HostError as error:
+                plan = wait(f"a transient error to end: {error}")
+            if plan.is_done:
+                return plan
+            if plan.waits_for not in ("", self.last_wait):
+                self.last_wait = plan.waits_for
+                self.say(f"waiting for {plan.waits_for}")
+        raise HostError("recover", "the cluster", f"still waiting for {plan.waits_for}")
+
+    def _run_round(self) -> Plan:
+        """Apply the changes that are possible now, and return their plan."""
+        # The step starts Consul as the agent would, also after a run that was killed.
+        consul_step = replace(consul.STEP, requires=())
+        steps = (consul_step,)
+        cycle = run_cycle(self.spec, self.host, steps, lambda _result: None, self._print_and_apply)
+        consul_result = cycle.results[0]
+
+        state = observe(self.spec, self.host, self.request.copies_directory)
+        self.state = state
+        plan = diff(self.spec, state, self.request)
+        has_failed = consul_result.state in ("blocked", "failing")
+        if state.raft is None and has_failed and plan.waits_for:
+            plan = wait(f"Consul, which is {cycle.message}")
+        if not self.has_printed_evidence:
+            self.has_printed_evidence = True
+            lines = evidence(state)
+            self.say("\n".join(lines))
+        _refuse_if_blocked(plan, state)
+        for planned in plan.changes:
+            self._print_and_apply(planned, self.host)
+        return plan
+
+    def _print_and_apply(self, planned: Change, host: Host) -> None:
+        """Print a change, unless it is a retry, and apply it."""
+        message = str(planned)
+        if message != self.last_change:
+            self.last_change = message
+            self.say(message)
+        self.apply(planned, host)
+
+
+def _refuse_if_blocked(plan: Plan, state: RecoveryState) -> None:
+    if plan.blocked:
+        so_far = "no more" if state.copies else "nothing"
+        raise RefusedError(f"{so_far} is done: {plan.blocked}; {plan.fix}")
+
+
+def new_copies_directory(now: float) -> Path:
+    """Return the directory for the copies of a run that begins at `now`, in s since 1970."""
+    utc = time.gmtime(now)
+    return paths.RECOVERY_COPIES / time.strftime("%Y-%m-%dT%H%M%SZ", utc)
+
+
+# -- Recovers a cluster that has lost its quorum for good, from one surviving server.
+#
+# `nodeagent recover` shows what it would do, `--yes` does it, and `--rejoin` brings in the other
+# survivors afterwards. docs/decisions/0017-recovering-a-lost-quorum.md has the order and the
+# reasons.
+#
+# Consul and the Swarm each have their own Raft, so both lose their leader. Consul is recovered
+# first, because its record says which Swarm is the cluster's. Neither can distinguish servers that
+# are gone from servers that are cut off. So the operator names those that are gone
+# (`RecoveryRequest.gone`), and nothing is done if the observed state contradicts that.
+#
+# The code is built like a step: `observe` (@@recovery_state.py) reads, `diff` returns a plan, and
+# @@print_and_apply_plan.py applies the plan's changes (@@recovery_changes.py) and repeats until it is
+# done. The only state between two rounds is on the disk and in the cluster, so a run that was
+# killed is simply run again.
+
+
+@frozen_dataclass
+class RecoveryRequest:
+    """What the operator asks for."""
+
+    copies_directory: Path  # for this run's copies; see `new_copies_directory`
+    gone: tuple[str, ...] = ()  # names of servers that will never be back
+    rejoin: bool = False  # join the server that has recovered, instead of continuing alone
+
+
+def diff(spec: NodeSpec, state: RecoveryState, request: RecoveryRequest) -> Plan:
+    """Have this server lead Consul alone, then the Swarm, then forget the servers that are gone."""
+    if state.raft is None and state.database_error and "raft" not in state.copies:
+        return _replace_damaged_database(spec, state, request)
+    if state.raft is None:
+        return wait(f"Consul to answer on {port_numbers.CONSUL_HTTP}")
+    if request.rejoin:
+        return _rejoin(spec, state, request)
+    if state.leader:
+        return _continue_with_leader(spec, state, request)
+    return _lead_consul_alone(spec, state, state.raft, request)
+
+
+def _replace_damaged_database(
+    spec: NodeSpec, state: RecoveryState, request: RecoveryRequest
+) -> Plan:
+    """Move away a database that Consul cannot read: other servers have its contents, or none do.
+
+    The only server of a cluster starts again with an empty database. Its Swarm still exists, and
+    the agent records it again.
+    """
+    is_alone = spec.servers == 1
+    move_raft_away = MoveDataAway(paths.CONSUL_DATA / "raft", request.copies_directory / "raft")
+    if request.rejoin and not is_alone:
+        return change(_stop_consul(spec), DisableConsulBootstrap(), move_raft_away)
+    if is_alone and not request.rejoin and not request.gone:
+        return change(_stop_consul(spec), move_raft_away)
+    fix = "sudo nodeagent recover --yes"
+    if not is_alone:
+        fix = f"once another server leads: {fix} --rejoin"
+    return block(f"Consul cannot read its database here: {state.database_error}", fix=fix)
+
+
+def _lead_consul_alone(
+    spec: NodeSpec, state: RecoveryState, raft: Raft, request: RecoveryRequest
+) -> Plan:
+    if not state.other_voters:
+        return wait("Consul to lead alone")
+    own_peers = [peer for peer in raft.peers if peer.address == state.address]
+    if state.former_address:  # the Swarm's other nodes know this manager by it, too
+        return block(
+            f"this server's address was {state.former_address} and is {state.address} now",
+            fix=f"give this machine {state.former_address} back",
+        )
+    if not own_peers:
+        return block("this server has no vote in Consul", fix="recover another one")
+    if "consul" in state.copies:
+        return wait("Consul to read its peers.json and to lead alone")
+    refusal = _block_if_quorum_possible(state, request, votes=len(raft.peers))
+    if refusal is not None:
+        return refusal
+    return change(
+        _stop_consul(spec),
+        CopyData(paths.CONSUL_DATA, request.copies_directory / "consul"),
+        MakeOnlyVoter(own_peers[0]),
+    )
+
+
+def _block_if_quorum_possible(
+    state: RecoveryState, request: RecoveryRequest, votes: int
+) -> Plan | None:
+    """Block if the other servers may still have a quorum; return None if they cannot have one.
+
+    `votes` is the number of servers that Consul's quorum counts, this one included.
+    """
+    gone = set(request.gone)
+    other_servers = {peer.name for peer in state.other_voters}
+    unknown = sorted(gone - other_servers)
+    if unknown:
+        names = " and ".join(sorted(other_servers))
+        return block(f"{unknown[0]} is not one of the other servers", fix=f"those are {names}")
+    answering = sorted(gone & state.answering)
+    if answering:
+        return _block_on_living_server(answering[0])
+
+    remaining = votes - len(gone)
+    if remaining >= majority(votes):
+        names = " and ".join(request.gone) or "anybody gone"
+        return block(
+            f"Consul has no leader, and without {names} "
+            f"{remaining} of {votes} servers would be a quorum",
+            fix="start those that can be started; name with --gone each that is gone for good",
+        )
+    if state.unknown_servers:
+        return _block_on_unknown_servers(state, "power those off, recover, and boot them again")
+    return None
+
+
+def _block_on_living_server(name: str) -> Plan:
+    return block(f"{name} answers, so it is not gone", fix="name only servers that are")
+
+
+def _block_on_unknown_servers(state: RecoveryState, otherwise: str) -> Plan:
+    """Block because servers are alive that this server's Raft data does not know.
+
+    They joined while it was off, or replace those that are gone, and may have formed a cluster of
+    their own by now. `otherwise` says what to do if they have not.
+    """
+    return block(
+        f"this server's data does not know {', '.join(state.unknown_servers)}",
+        fix="if `nodeagent status` there names a leader, create this machine again; else "
+        f"{otherwise}",
+    )
+
+
+def _stop_consul(spec: NodeSpec) -> Change:
+    if spec.consul.runtime == "container":  # the step `consul` recreates it, with the same data
+        return RemoveContainer(consul_config.CONTAINER)
+    return StopUnit(paths.CONSUL_UNIT, "recover changes its data")
+
+
+def _continue_with_leader(spec: NodeSpec, state: RecoveryState, request: RecoveryRequest) -> Plan:
+    """Once Consul has a leader, recover the Swarm and remove the servers that are gone."""
+    is_under_way = _is_under_way(spec, state, request)
+    if state.is_native and state.swarm is None and is_under_way:
+        return change(StartUnit(paths.ENGINE_UNIT))
+    if state.swarm is not None and state.swarm.state == "locked":
+        return block("the Engine's Swarm is locked", fix="docker swarm unlock, and ask again")
+
+    changes = _forget_gone_servers(spec, state, request)
+    living = state.alive | state.answering
+    not_gone = sorted(living & set(request.gone))
+    has_work = state.has_lost_swarm or is_under_way or bool(changes)
+    if not_gone and has_work:
+        return _block_on_living_server(not_gone[0])
+    must_lead_swarm = state.has_lost_swarm and _has_no_manager_quorum(state, request)
+    if state.swarm is not None and must_lead_swarm:
+        return _lead_swarm_alone(state, state.swarm, request)
+    if changes:
+        return change(*changes)
+    if not is_under_way:
+        return block(
+            f"Consul has a leader, {_without_port(state.leader)}: its quorum is not lost",
+            fix="nodeagent status says what is wrong, if anything is",
+        )
+    return _final_plan(state, request)
+
+
+def _is_under_way(spec: NodeSpec, state: RecoveryState, request: RecoveryRequest) -> bool:
+    """Whether this run, or one that was killed, has made this server Consul's only voter.
+
+    That shows in one of three ways: this run has made copies; Consul still knows servers that are
+    gone and have no vote; or this server has the only vote of a cluster that should have more
+    servers.
+    """
+    if state.copies:
+        return True
+    voteless = _gone_without_vote(state, request)
+    if voteless & state.in_consul:
+        return True
+    return not state.other_voters and spec.servers > 1
+
+
+def _final_plan(state: RecoveryState, request: RecoveryRequest) -> Plan:
+    """Consul is recovered and no change is left: finish, or wait or block for the Swarm."""
+    if not state.has_lost_swarm:
+        swarm = ", and the Swarm has one" if state.is_native else ""
+        return done(f"Consul has a leader{swarm}")
+    if request.gone:
+        return wait("the Swarm's managers to elect a leader")
+    gone = _find_silent_servers(state) or ("NAME",)
+    return block("the Swarm has no leader yet", fix=f"go on with {_recover_command(gone)}")
+
+
+def _has_no_manager_quorum(state: RecoveryState, request: RecoveryRequest) -> bool:
+    """Whether the Swarm's managers have no quorum without those that are gone."""
+    if not request.gone:
+        return False
+    gone = set(request.gone)
+    managers = state.managers | gone  # Consul may have forgotten them by itself
+    remaining = managers - gone
+    if len(remaining) < majority(len(managers)):
+        return True
+    return not managers & state.answering
+
+
+def _lead_swarm_alone(state: RecoveryState, swarm: SwarmInfo, request: RecoveryRequest) -> Plan:
+    """Copy the Swarm's state, and make this node its only manager."""
+    if "swarm" not in state.copies:
+        return change(*_copy_swarm(state, request))
+    if swarm.state == UNKNOWN_SWARM_STATE:
+        return wait(swarm.error)
+    is_in_cluster = swarm.cluster_id in ("", state.swarm_id)
+    if not swarm.is_manager or not is_in_cluster:
+        return block(
+            f"this Engine is not a manager of the cluster's Swarm, {state.swarm_id}",
+            fix="recover another server",
+        )
+    return change(*_force_new_swarm_cluster(state))
+
+
+def _force_new_swarm_cluster(state: RecoveryState) -> tuple[Change, ...]:
+    return ForceNewSwarmCluster(state.address), RestartEngineWithoutGossip(state.address)
+
+
+def _copy_swarm(state: RecoveryState, request: RecoveryRequest) -> tuple[Change, ...]:
+    """Copy the Swarm's state from a stopped Engine: a copy from a running one could be torn."""
+    copy = CopyData(state.swarm_directory, request.copies_directory / "swarm")
+    return StopEngine(), copy, StartUnit(paths.ENGINE_UNIT)
+
+
+def _gone_without_vote(state: RecoveryState, request: RecoveryRequest) -> set[str]:
+    """Return the names of the servers that are gone and no longer have a vote.
+
+    Servers that are gone and have a vote are removed by the step `members`, after `reaper.after`.
+    """
+    voters = {peer.name for peer in state.other_voters}
+    return set(request.gone) - state.answering - voters
+
+
+def _forget_gone_servers(
+    spec: NodeSpec, state: RecoveryState, request: RecoveryRequest
+) -> list[Change]:
+    """Take the servers that are gone out of the Swarm, and then out of Consul."""
+    gone = _gone_without_vote(state, request)
+    changes: list[Change] = []
+    for node in state.swarm_nodes:
+        is_gone = node.name.lower() in gone
+        if not is_gone or node.state == "ready":
+            continue
+        if node.role == "manager":
+            reason = f"demote {node.name}, which is gone"
+            changes.append(ChangeSwarmNode(node.id, reason, role="worker"))
+        else:
+            changes.append(RemoveSwarmNode(node.id, node.name))
+    for name in sorted(gone & state.in_consul):
+        changes.append(ForgetServer(name, spec))
+    return changes
+
+
+def _rejoin(spec: NodeSpec, state: RecoveryState, request: RecoveryRequest) -> Plan:
+    """Move away the state that keeps this survivor from joining the recovered server.
+
+    The agent then joins it as it would on a new machine.
+    """
+    if not state.leader:
+        return _rejoin_consul(spec, state, request)
+    if state.is_native and state.swarm is None:
+        return change(StartUnit(paths.ENGINE_UNIT))
+    if state.has_lost_swarm and "swarm" not in state.copies:
+        move_swarm_away = MoveDataAway(state.swarm_directory, request.copies_directory / "swarm")
+        return change(StopEngine(), move_swarm_away, StartUnit(paths.ENGINE_UNIT))
+    if not state.copies:
+        return block(
+            f"this server follows Consul's leader {_without_port(state.leader)}",
+            fix="nodeagent status says more",
+        )
+    return done("the agent does the rest")
+
+
+def _rejoin_consul(spec: NodeSpec, state: RecoveryState, request: RecoveryRequest) -> Plan:
+    """Restart Consul without its Raft data, with which it finds no leader."""
+    if "raft" in state.copies:
+        return wait("the recovered server to accept this one")
+    if not state.answering and state.unknown_servers:
+        return _block_on_unknown_servers(state, "recover this one first")
+    if not state.answering:
+        return block("no other server answers", fix="recover one of them first")
+    move_raft_away = MoveDataAway(paths.CONSUL_DATA / "raft", request.copies_directory / "raft")
+    return change(_stop_consul(spec), DisableConsulBootstrap(), move_raft_away)
+
+
+def _find_silent_servers(state: RecoveryState) -> tuple[str, ...]:
+    """Return the servers that do not answer, and may be gone for good."""
+    voters = {peer.name for peer in state.other_voters}
+    servers = voters | state.managers | state.recorded_servers
+    alive = state.alive - set(state.unknown_servers)  # these may reuse the names of lost servers
+    return tuple(sorted(servers - state.answering - alive))
+
+
+def _without_port(leader: str) -> str:
+    """Return the leader's address without its port."""
+    return leader.partition(":")[0]
+
+
+def _recover_command(gone: tuple[str, ...]) -> str:
+    options = [f"--gone {name}" for name in gone]
+    return " ".join(["sudo nodeagent recover --yes", *options])
+
+
+def _later_changes(
+    spec: NodeSpec, state: RecoveryState, raft: Raft, request: RecoveryRequest
+) -> list[Change]:
+    """Return the changes that will remain once this server leads Consul alone."""
+    changes: list[Change] = []
+    if state.is_native:
+        changes += _copy_swarm(state, request)
+        changes += _force_new_swarm_cluster(state)
+    raft_without_peers = replace(raft, peers=())
+    alone = replace(state, raft=raft_without_peers, in_consul=set(request.gone))
+    changes += _forget_gone_servers(spec, alone, request)
+    return changes
+
+
+# -- Observes a cluster that has lost its quorum, from a surviving server.
+#
+# `@@lost_quorum.py` plans from this state. What needs a leader, in Consul or in the Swarm, can be
+# observed only after that part is recovered, so the later fields of `RecoveryState` are filled in
+# as the recovery proceeds.
+
+T = TypeVar("T")
+
+# The leader counts as lost after this long without one. An election takes about two seconds.
+LEADER_TIMEOUT_S = 10
+LOG_LINES = 200  # of Consul's log; after a crash, Go prints the stack of every goroutine
+# SwarmInfo.state of an Engine that waits for its leader and does not answer.
+UNKNOWN_SWARM_STATE = "unknown"
+
+
+@frozen_dataclass
+class RecoveryState:
+    """What can be observed from this server."""
+
+    address: str
+    # Consul's; None if Consul does not answer here. Then only `database_error` and `copies` are
+    # known.
+    raft: Raft | None
+    leader: str = ""  # Consul's, as `ip:port`
+    former_address: str = ""  # of this server, where raft has it at another one
+    answering: Set[str] = frozenset()  # other servers, in gossip or at their RPC port
+    # Servers alive in gossip and never in this raft: recreated machines, whatever their names.
+    unknown_servers: tuple[str, ...] = ()
+    alive: Set[str] = frozenset()  # all living members of gossip, this server included
+    is_native: bool = True  # else the Swarm is a classic one, which has no raft
+    swarm: SwarmInfo | None = None  # None if the Engine does not answer
+    copies: tuple[str, ...] = ()  # names of what this run has copied or moved away
+    swarm_directory: Path = Path()  # where the Engine keeps its Swarm's state
+    database_error: str = ""  # Consul's error, if it exits because of a damaged database
+
+    # With a leader in Consul only
+    in_consul: Set[str] = frozenset()  # nodes of the catalogue, and `recorded_servers`
+    recorded_servers: Set[str] = frozenset()  # names of servers with a key of their own
+    swarm_id: str = ""  # of the cluster's one Swarm, by the record
+    swarm_nodes: tuple[SwarmNode, ...] = ()
+    managers: Set[str] = frozenset()  # of the Swarm, by name, as Consul's catalogue has them
+
+    @property
+    def other_voters(self) -> tuple[RaftPeer, ...]:
+        """The other servers with a vote in Consul."""
+        if self.raft is None:
+            return ()
+        return tuple(peer for peer in self.raft.peers if peer.address != self.address)
+
+    @property
+    def has_lost_swarm(self) -> bool:
+        return self.is_native and _has_no_leader(self.swarm)
+
+
+def _has_no_leader(swarm: SwarmInfo | None) -> bool:
+    """Whether the Engine is in a Swarm and reaches no leader of it."""
+    if swarm is None:
+        return False
+    if swarm.error:
+        return True
+    return swarm.state in ("pending", "error", UNKNOWN_SWARM_STATE)
+
+
+def observe(spec: NodeSpec, host: Host, copies_directory: Path) -> RecoveryState:
+    """Observe this server and its cluster.
+
+    `copies_directory` is where this run keeps its copies. A missing leader is waited for, for up to
+    `LEADER_TIMEOUT_S`.
+    """
+    address = node_address(spec, host)
+    if host.consul.self() is None:
+        database_error = _wait_for_answer_or_database_error(spec, host)
+        if database_error or host.consul.self() is None:
+            copies = host.files.names(copies_directory)
+            return RecoveryState(address, raft=None, copies=copies, database_error=database_error)
+    raft = host.consul.raft()
+    leader = _poll_while(host, host.consul.leader, lambda leader: not leader)
+    state = RecoveryState(address, raft, leader)
+    state = _observe_servers(host, state, raft)
+    swarm_mode = steps_swarm_mode.decide(spec, host)
+    state = replace(
+        state,
+        is_native=not swarm_mode.is_classic,
+        copies=host.files.names(copies_directory),
+        swarm_directory=steps_swarm_mode.data_root(host) / "swarm",
+    )
+    if leader:
+        return _observe_with_leader(spec, host, state)
+    if state.is_native:
+        return replace(state, swarm=_observe_swarm(host))
+    return state
+
+
+def _wait_for_answer_or_database_error(spec: NodeSpec, host: Host) -> str:
+    """Wait until Consul answers or has exited with a database error; return that error, or ""."""
+
+    def is_undecided(database_error: str) -> bool:
+        return not database_error and host.consul.self() is None
+
+    return _poll_while(host, lambda: _database_error(spec, host), is_undecided)
+
+
+def _database_error(spec: NodeSpec, host: Host) -> str:
+    """Return the database error with which Consul exits at each start; "" if there is none.
+
+    A Consul that is running has been restarted since, so its log is ignored.
+    """
+    lines: tuple[str, ...] = ()
+    if spec.consul.runtime != "container":
+        if host.systemd.unit(paths.CONSUL_UNIT).has_failed:
+            lines = host.systemd.last_lines(paths.CONSUL_UNIT, LOG_LINES)
+    else:
+        container = host.system_engine.container(CONTAINER)
+        if container is not None and container.status != "running":
+            lines = container.last_lines
+    return responses.database_damage(lines)
+
+
+def _observe_servers(host: Host, state: RecoveryState, raft: Raft) -> RecoveryState:
+    """Add the servers' names, who is alive in gossip, and which of the other servers answer."""
+    members = host.consul.members()
+    raft = voters.with_peer_names(raft, members, host.files)
+    own_ids = [member.node_id for member in members if member.address == state.address]
+    own_addresses = [peer.address for peer in raft.peers if peer.id in own_ids]
+    if own_addresses and own_addresses[0] != state.address:
+        state = replace(state, former_address=own_addresses[0])
+    state = replace(state, raft=raft)
+    living = [member for member in members if member.alive]
+    servers = [member for member in living if member.server]
+    other_servers = [server for server in servers if server.address != state.address]
+    unknown: Mapping[str, str] = {}
+    if not state.leader:  # a leader would admit them
+        unknown = _unknown_servers(other_servers, raft)
+
+    answering = {server.name for server in other_servers if server.address not in unknown}
+    for peer in state.other_voters:
+        is_unknown = peer.address in unknown
+        if not is_unknown and host.consul.is_rpc_port_open(peer.address):
+            answering.add(peer.name)
+    unknown_names = sorted(unknown.values())
+    return replace(
+        state,
+        answering=answering,
+        unknown_servers=tuple(unknown_names),
+        alive={member.name for member in living},
+    )
+
+
+def _unknown_servers(servers: Sequence[Member], raft: Raft) -> Mapping[str, str]:
+    """Return the names, by address, of the servers that have no vote in this server's raft."""
+    voters = {peer.id for peer in raft.peers}
+    if not voters:
+        return {}
+    unknown = [server for server in servers if server.node_id not in voters]
+    return {server.address: server.name for server in unknown}
+
+
+def _observe_with_leader(spec: NodeSpec, host: Host, state: RecoveryState) -> RecoveryState:
+    """Add what only a Consul with a leader can report, and the Swarm's state to compare it with."""
+    if state.is_native:
+        swarm = _poll_while(host, lambda: _observe_swarm(host), _has_no_leader)
+        state = replace(state, swarm=swarm)
+    is_manager = state.swarm is not None and state.swarm.is_manager
+    swarm_nodes: tuple[SwarmNode, ...] = ()
+    if is_manager and not state.has_lost_swarm:
+        swarm_nodes = host.engine.swarm_nodes()
+    recorded_servers = _recorded_servers(spec, host)
+    catalogue = host.consul.nodes()
+    swarm_id = _recorded_swarm_id(spec, host)
+    managers = host.consul.registrations(MANAGER_SERVICE)
+    return replace(
+        state,
+        in_consul=recorded_servers.union(catalogue),
+        recorded_servers=recorded_servers,
+        swarm_id=swarm_id,
+        swarm_nodes=swarm_nodes,
+        managers=managers.keys(),
+    )
+
+
+def _recorded_servers(spec: NodeSpec, host: Host) -> set[str]:
+    """Return the names of the servers that have a key of their own in Consul.
+
+    A new leader takes servers that its gossip does not know out of the catalogue by itself. Their
+    keys stay, and show that the recovery is not finished.
+    """
+    keys = kv_keys.KvKeys(spec.key_prefix)
+    key_prefix = keys.server("")
+    entries = host.consul.get(key_prefix)
+    return {key.removeprefix(key_prefix) for key in entries}
+
+
+def _recorded_swarm_id(spec: NodeSpec, host: Host) -> str:
+    """Return the id of the cluster's Swarm; "" if the record has none or cannot be read."""
+    key = swarm_records.SwarmKeys.from_spec(spec).state
+    entries = host.consul.get(key)
+    try:
+        record = swarm_records.SwarmRecord.parse(entries.get(key))
+    except (ValueError, KeyError, TypeError):
+        return ""
+    return record.swarm_id if record else ""
+
+
+def _observe_swarm(host: Host) -> SwarmInfo | None:
+    """Return the Engine's Swarm; an Engine that waits for its leader counts as having lost it."""
+    try:
+        info = host.engine.info()
+    except HostError as error:
+        return SwarmInfo(UNKNOWN_SWARM_STATE, error=str(error))
+    return info.swarm if info else None
+
+
+def _poll_while(host: Host, read: Callable[[], T], is_missing: Callable[[T], bool]) -> T:
+    """Repeat `read` while `is_missing`, up to `LEADER_TIMEOUT_S`; return the last result."""
+    for _ in polling.attempts(host.clock, interval_s=1, timeout_s=LEADER_TIMEOUT_S):
+        result = read()
+        if not is_missing(result):
+            break
+    return result
+
+
+# -- The changes that `nodeagent recover` makes on a surviving server.
+#
+# Each one changes the files of a stopped daemon, or makes a running one continue without the
+# servers that are gone. `@@lost_quorum.py` decides their order. The process can be killed after any
+# of them, so each is safe to repeat.
+
+PEERS_JSON = paths.CONSUL_DATA / "raft" / "peers.json"  # read by Consul at its start, then removed
+GOSSIP_TIMEOUT_S = 15  # an Engine opens its gossip port as soon as it has registered in its Swarm
+
+
+@frozen_dataclass
+class StopEngine:
+    """Stop the user's Engine, so that its Swarm's state can be copied or moved away."""
+
+    def __str__(self) -> str:
+        return f"stop {paths.ENGINE_UNIT}, and this machine's containers with it"
+
+    def apply(self, host: Host) -> None:
+        # The socket first, or the next client would start the Engine again.
+        host.systemd.stop(paths.ENGINE_SOCKET_UNIT)
+        # The Engine may take longer than one call waits (50 s), but not longer than two: systemd
+        # kills it after 90 s.
+        with contextlib.suppress(HostError):
+            host.systemd.stop(paths.ENGINE_UNIT)
+        host.systemd.stop(paths.ENGINE_UNIT)
+
+
+@frozen_dataclass
+class CopyData:
+    """Copy a stopped daemon's data to a directory where nothing changes it.
+
+    Only root can read the copy, because it holds the cluster's secrets.
+    """
+
+    path: Path
+    to: Path
+
+    def __str__(self) -> str:
+        return f"copy {self.path} to {self.to}"
+
+    def apply(self, host: Host) -> None:
+        host.files.make_private_directory(paths.RECOVERY_COPIES)
+        host.files.make_private_directory(self.to.parent)
+        host.files.copy_tree(self.path, self.to)
+
+
+@frozen_dataclass
+class MoveDataAway:
+    """Move a stopped daemon's data away, by copying and then removing it."""
+
+    path: Path
+    to: Path
+
+    def __str__(self) -> str:
+        return f"copy {self.path} to {self.to} and remove it"
+
+    def apply(self, host: Host) -> None:
+        # Not renamed: the two may be on different file systems.
+        CopyData(self.path, self.to).apply(host)
+        host.files.remove_tree(self.path)
+
+
+@frozen_dataclass
+class DisableConsulBootstrap:
+    """Remove `bootstrap_expect`, so that this Consul joins a cluster and never starts one.
+
+    Otherwise several survivors that rejoin at once could elect a leader among themselves, and start
+    a new, empty cluster. The step `consul` keeps this setting as it finds it.
+    """
+
+    def __str__(self) -> str:
+        return "have Consul here join a cluster and never start one"
+
+    def apply(self, host: Host) -> None:
+        old_text = host.files.read(paths.CONSUL_CONFIG) or "{}"
+        config = json_text.parse(old_text)
+        if config.pop("bootstrap_expect", None) is not None:
+            new_text = json.dumps(config, indent=2) + "\n"
+            host.files.write(paths.CONSUL_CONFIG, new_text, 0o600)
+
+
+@frozen_dataclass
+class MakeOnlyVoter:
+    """Make this server the only one with a vote in Consul, from Consul's next start on.
+
+    https://developer.hashicorp.com/consul/docs/troubleshoot/recover-from-server-failures
+    """
+
+    peer: RaftPeer
+
+    def __str__(self) -> str:
+        return f"write {PEERS_JSON}: {self.peer.name} alone"
+
+    def apply(self, host: Host) -> None:
+        entry = {
+            "id": self.peer.id,
+            "address": f"{self.peer.address}:{port_numbers.CONSUL_RPC_PORT}",
+            "non_voter": False,
+        }
+        text = json.dumps([entry]) + "\n"
+        host.files.write(PEERS_JSON, text, 0o600)
+
+
+@frozen_dataclass
+class ForceNewSwarmCluster:
+    """Make this manager the only one of its Swarm: `docker swarm init --force-new-cluster`."""
+
+    address: str  # where the other nodes reach it
+
+    def __str__(self) -> str:
+        return "make this node the Swarm's only manager; services, networks and secrets stay"
+
+    def apply(self, host: Host) -> None:
+        host.engine.swarm_force_new_cluster(self.address)
+
+
+@frozen_dataclass
+class RestartEngineWithoutGossip:
+    """Restart the Engine if `ForceNewSwarmCluster` has left it without overlay networks.
+
+    That call stops the node and starts it again. If libnetwork handles the stop only after the
+    start, it takes the Swarm for inactive until the Engine restarts (moby libnetwork/agent.go,
+    `agentClose`). No task with a network then starts here, and the gossip port stays closed.
+    """
+
+    address: str
+
+    def __str__(self) -> str:
+        return f"restart {paths.ENGINE_UNIT} if its overlay networks do not start"
+
+    def apply(self, host: Host) -> None:
+        for _ in polling.attempts(host.clock, interval_s=0.5, timeout_s=GOSSIP_TIMEOUT_S):
+            if host.network.can_connect(f"{self.address}:{port_numbers.ENGINE_GOSSIP_PORT}"):
+                return
+        host.systemd.restart(paths.ENGINE_UNIT)
+
+
+@frozen_dataclass
+class ForgetServer:
+    """Take a server that is gone out of Consul: its tokens, its membership, its entries."""
+
+    name: str
+    spec: NodeSpec
+
+    def __str__(self) -> str:
+        return f"take {self.name} and its tokens out of Consul"
+
+    def apply(self, host: Host) -> None:
+        if self.spec.is_secured:
+            with contextlib.suppress(UsageError):  # it has no tokens
+                forget_now(self.spec, host, self.name, lambda _line: None)
+        members = {member.name for member in host.consul.members()}
+        if self.name in members:
+            host.consul.force_leave(self.name)
+        # This comes last, because `recover` treats a server that is still in the catalogue as
+        # unfinished work.
+        host.consul.deregister_node(self.name)

@@ -1,1 +1,0 @@
-"""Recovers a cluster that has lost its quorum, from one surviving server."""

@@ -1,0 +1,562 @@
+"""Restores volumes into a running cluster: plans which and where to, and waits for them."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from dataclasses import field, replace
+
+from nodeagent.agent.features.backups import restore as backups_restore
+from nodeagent.agent.features.volumes.backup_state import poll
+from nodeagent.agent.features.volumes.restores import (
+    UNBLOCK_TIMEOUT_S,
+    ClusterRecords,
+    Swarm,
+    allowed_nodes,
+)
+from nodeagent.core.control_characters import one_line
+from nodeagent.core.errors import Exit, HostError, RefusedError
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.core.quantities import MINUTE_S, format_duration
+from nodeagent.core.redaction import safe_line
+from nodeagent.machine import polling
+from nodeagent.machine.protocols import Host
+from nodeagent.machine.swarm.nodes import meets_constraints
+from nodeagent.machine.swarm.services import Mount, SwarmService
+from nodeagent.shared.backups import backup_volumes, choice, holds
+from nodeagent.shared.backups.backup_volumes import is_single
+from nodeagent.shared.backups.choice import Choice, Chooser, Selection
+from nodeagent.shared.backups.contents import Backup
+from nodeagent.shared.backups.storage import StoredBackups
+from nodeagent.shared.records.volume_records import VolumeRestore, WantedVolume
+from nodeagent.spec.spec import NodeSpec
+
+# -- Plans a restore of volumes into a running cluster: which, from which backups, onto which nodes.
+#
+# Nothing here has side effects. Where more than one plan could be meant, it raises RefusedError
+# with a command for each.
+
+
+@frozen_dataclass
+class RestoreRequest:
+    """The arguments of one `nodeagent restore` that names something; "" where none is given."""
+
+    kind: str  # service | stack | volume | secret | config | network; "": a service or a stack
+    name: str
+    directory: str  # what the owner calls the cluster, for the commands in messages
+    selection: Selection = Selection()
+    node: str = ""
+    new_name: str = ""  # --as
+    keep: tuple[str, ...] = ()  # volumes that are left as they are
+    is_empty: bool = False  # --empty: all of them are
+    is_plan: bool = False
+
+    @property
+    def command(self) -> list[str]:
+        """The words that the owner has typed, without the selection."""
+        words = [
+            "nodeagent",
+            "restore",
+            self.directory,
+            "/".join(filter(None, (self.kind, self.name))),
+        ]
+        options = [("--as", self.new_name), ("--node", self.node)]
+        for option, value in [*options, *(("--keep", each) for each in self.keep)]:
+            words += [option, value] if value else []
+        return words
+
+
+@frozen_dataclass
+class Subject:
+    """What a request means."""
+
+    services: Sequence[SwarmService] = ()  # that are to get the data
+    backup: Backup | None = None  # has those of them that the Swarm lacks
+    volumes: Sequence[str] = ()  # only those that were named themselves
+    former_names: Mapping[str, str] = field(default_factory=dict)  # by the new ones, with --as
+
+
+@frozen_dataclass
+class VolumePlanner:
+    """Plans for one request, in the cluster as it is now."""
+
+    request: RestoreRequest
+    subject: Subject
+    records: ClusterRecords
+    swarm: Swarm
+    now: float
+
+    @property
+    def services(self) -> dict[str, SwarmService]:
+        return {service.name: service for service in self.subject.services} | self.swarm.by_name
+
+    # -- which volumes
+
+    def wanted(self) -> list[VolumeRestore]:
+        """Return a restore, without backups, for each node on which the subject has data.
+
+        With a volume come the others of each service that writes to it.
+        """
+        subjects = {service.name for service in self.subject.services}
+        places = [place for service in self.services.values() for place in self._places(service)]
+        bound = [replace(each, volumes=self._bound(each, subjects)) for each in places]
+        found = [each for each in backup_volumes.merged(bound) if subjects & set(each.services)]
+        if named := self.subject.volumes:
+            found = self._with_named_volumes(found, named)
+        restores = []
+        for restore in found:
+            readers = [
+                place.services[0]
+                for place in places
+                if place.repository == restore.repository and set(place.names) & set(restore.names)
+            ]
+            volumes = tuple(filter(self._is_requested, map(self._renamed, restore.volumes)))
+            services = tuple(sorted({*restore.services, *readers}))
+            restores += [replace(restore, volumes=volumes, services=services)] if volumes else []
+        return restores
+
+    def _bound(self, place: VolumeRestore, subjects: set[str]) -> tuple[WantedVolume, ...]:
+        """Return the volumes that have to be restored together; all, for a task that moves."""
+        if place.services[0] in subjects and not self.subject.volumes:
+            return place.volumes
+        return tuple(
+            volume
+            for volume in place.volumes
+            if self.request.node or not Mount(volume.mount).is_read_only
+        )
+
+    def _with_named_volumes(
+        self, found: Sequence[VolumeRestore], names: Sequence[str]
+    ) -> list[VolumeRestore]:
+        """Return the restores of these volumes, also of those that no service writes to."""
+        found = [each for each in found if set(each.names) & set(names)]
+        if self.request.kind == "volume" and len(found) > 1:
+            found = self._only_one(found)
+        others = set(names) - {name for restore in found for name in restore.names}
+        volumes = tuple(WantedVolume(name, {"Source": name}) for name in sorted(others))
+        if volumes and self.request.kind == "volume":
+            return [*found, VolumeRestore("", self.now, volumes, ())]
+        return [*found, *(VolumeRestore("", self.now, (each,), ()) for each in volumes)]
+
+    def _only_one(self, found: Sequence[VolumeRestore]) -> list[VolumeRestore]:
+        """Return the one that is meant, where several nodes have a volume of one name."""
+        nodes = {self.request.node, *map(_node_of, self._whole_sources)}
+        meant = [each for each in found if _node_of(each.repository) in nodes - {""}]
+        if len(meant) == 1:
+            return meant
+        options = [
+            choice.Option(
+                f"that of {' and '.join(each.services)} on {_node_of(each.repository)}",
+                replace(self.request.selection, sources=(_node_of(each.repository),)),
+            )
+            for each in found
+        ]
+        reason = f"several nodes have a volume {self.request.name}"
+        raise RefusedError(choice.refusal([reason], options, self.request.command))
+
+    def _renamed(self, volume: WantedVolume) -> WantedVolume:
+        return replace(volume, former_name=self.subject.former_names.get(volume.name, ""))
+
+    def _is_requested(self, volume: WantedVolume) -> bool:
+        if self.subject.former_names and not volume.former_name:
+            return False
+        return not {volume.name, volume.stored_name} & set(self.request.keep)
+
+    @property
+    def _whole_sources(self) -> list[str]:
+        return [each.lower() for each in self.request.selection.sources if ":" not in each]
+
+    def _places(self, service: SwarmService) -> Iterator[VolumeRestore]:
+        """Yield its volumes on each node that has had them last."""
+        awaited = [
+            each
+            for each in self.records.restores
+            if each.is_unfinished and each.is_awaited and service.name in each.services
+        ]
+        homes = {each.repository: each.node for each in awaited}
+        if not homes or (self.request.selection.at and not is_single(service)):
+            present = self._present_homes(service)
+            homes = {
+                name: node for name, node in present.items() if node not in homes.values()
+            } | homes
+        is_subject = any(each.name == service.name for each in self.subject.services)
+        if is_single(service):
+            homes = dict(list(homes.items())[:1]) or {"": ""}
+        elif is_subject and self.request.kind != "stack":
+            homes = self._named_home(homes) or homes
+        for repository, node in homes.items():
+            known = backup_volumes.active_names(self.records.repositories, repository)
+            shared = self.records.shared_storage(node or _node_of(repository))
+            volumes = backup_volumes.of_service(service, {*known, *self.subject.volumes}, shared)
+            yield VolumeRestore("", self.now, volumes, (service.name,), repository, node)
+
+    def _present_homes(self, service: SwarmService) -> dict[str, str]:
+        """Return the nodes with its data by their repositories; "" for one that is not live."""
+        names = [node.name for node in self.swarm.nodes_of(service)]
+        repositories = [self.records.repository_of(name) for name in names]
+        if not names and self.subject.backup and service.name not in self.swarm.by_name:
+            nodes = self.subject.backup.manifest.nodes
+            repositories = [
+                each.repository for each in nodes if service.name in each.services_with_data
+            ]
+        if not repositories:
+            known = self.records.repositories
+            live = {node.repository for node in self.records.nodes.values()}
+            repositories = backup_volumes.last_repositories(service, known, live)
+        return {name: _node_of(name) if self.records.is_live(name) else "" for name in repositories}
+
+    def _named_home(self, homes: Mapping[str, str]) -> dict[str, str]:
+        """Return the one of a service's nodes that --from or --node names."""
+        if sources := self._whole_sources:
+            source = sources[-1]
+            own = [name for name in homes if source in (name, _node_of(name))]
+            repository = own[0] if own else self.records.repository_of(source) or source
+            return {repository: homes.get(repository, "")}
+        if not self.request.node:
+            return {}
+        own = [name for name, node in homes.items() if node == self.request.node]
+        without_node = [name for name, node in homes.items() if not node]
+        if not own and len(without_node) == 1:
+            own = without_node
+        return {(own or [self.records.repository_of(self.request.node)])[0]: self.request.node}
+
+    # -- from which backups, and onto which nodes
+
+    def choose(self, wanted: Sequence[VolumeRestore], stored: StoredBackups) -> list[Choice]:
+        """Return the restores with their backups and nodes, ready to be recorded."""
+        request = self.request
+        choice.check_sources(stored, request.selection)
+        stored = replace(stored, cluster=())
+        own = self.records.repository_names | {each.repository for each in wanted}
+        chooser = Chooser(stored, request.selection, self.now, own, self.services)
+        choices = [chooser.choose(restore) for restore in wanted]
+        for each in choices:
+            if each.missing:
+                raise RefusedError(choice.missing_text(each, request.selection, request.command))
+        if reasons := [doubt.reason for each in choices for doubt in each.doubts]:
+            raise RefusedError(choice.refusal(reasons, chooser.options(choices), request.command))
+        placed = [self._with_node(each) for each in choices]
+        targets = [(each.node, name) for each in placed for name in each.names]
+        if len(set(targets)) < len(targets):
+            raise RefusedError(
+                "one node would get two volumes of the same name: leave out --node, or restore "
+                "one service at a time"
+            )
+        return [Choice(self._completed(restore, placed)) for restore in placed]
+
+    def _with_node(self, chosen: Choice) -> VolumeRestore:
+        restore, request = chosen.restore, self.request
+        services = [self.services[name] for name in restore.services]
+        suitable = holds.suitable_nodes(services, self.swarm.nodes)
+        source = chosen.backups[0].node
+        is_source_meant = self._whole_sources and source in suitable and not request.new_name
+        preferred = [source] if is_source_meant and not self._superseded(restore) else []
+        preferred += [restore.node, *([source] if source in suitable else [])]
+        preferred += [*(suitable if len(suitable) == 1 else []), source]
+        live = self.records.nodes
+        node = request.node or next((name for name in preferred if name in live), "")
+        if node not in live:
+            names = [name for name in suitable if name in live] or sorted(live)
+            command = [*replace(request, node="").command, *request.selection.words]
+            lines = [f"{node or source} is no live node that backs up volumes. Name another:"]
+            lines += [
+                f"  {' '.join(command)} --node {name}" for name in names[: choice.MAX_OPTIONS]
+            ]
+            raise RefusedError("\n".join(lines))
+        outdated = [*self.records.outdated_servers, *([node] if live[node].is_outdated else [])]
+        if outdated:
+            raise RefusedError(
+                f"{outdated[0]} has an earlier release, which restores in another way. First "
+                f"finish the upgrade: nodeagent push {request.directory} --upgrade"
+            )
+        return replace(restore, node=node, consul_id=live[node].consul_id)
+
+    def _completed(self, restore: VolumeRestore, batch: Sequence[VolumeRestore]) -> VolumeRestore:
+        """Add what the servers need to hold its services, and no others."""
+        request, superseded = self.request, self._superseded(restore)
+        services = [self.services[name] for name in restore.services]
+        # One that runs, and cannot run on that node, would only be stopped.
+        services = [
+            service
+            for service in services
+            if restore.node in holds.suitable_nodes([service], self.swarm.nodes)
+            or not any(task.is_running for task in self.swarm.tasks_of(service))
+        ]
+        is_new = any(service.name not in self.swarm.by_name for service in services)
+        is_held = any(map(holds.is_held, services)) and not self._is_restored_already(services)
+        lost = {repository.name for repository, _ in self.records.lost_volumes()}
+        if not all(map(is_single, services)):
+            nodes = {restore.node, _node_of(restore.repository)}
+            lost = {name for name in lost if _node_of(name) in nodes}
+        has_options = request.selection != Selection() or request.node or request.new_name
+        return replace(
+            restore,
+            id=backup_volumes.new_id(self.now, restore.node, restore.names),
+            services=tuple(service.name for service in services),
+            state="downloading",
+            batch=backup_volumes.new_id(self.now, [each.names for each in batch]),
+            is_awaited=is_new
+            or is_held
+            or any(each.is_awaited and each.is_unfinished for each in superseded),
+            keeps_existing=is_new and not has_options,
+            other_nodes={service.name: self._other_nodes(service) for service in services},
+            replaces=tuple(sorted(lost)),
+        )
+
+    def _is_restored_already(self, services: Sequence[SwarmService]) -> bool:
+        names = {service.name for service in services}
+        return any(names & set(each.services) for each in self.records.restores)
+
+    def _other_nodes(self, service: SwarmService) -> tuple[str, ...]:
+        """Return the nodes on which it may run as it does now, while the backups are downloaded."""
+        own = [each for each in self.records.restores if service.name in each.services]
+        if holding := [each for each in own if each.holds_services]:
+            return tuple(sorted(allowed_nodes(service, holding, self.swarm)))
+        return tuple(sorted(node.id for node in self.swarm.nodes_of(service)))
+
+    def _superseded(self, restore: VolumeRestore) -> list[VolumeRestore]:
+        """Return the earlier restores whose place this one takes."""
+        has_one_node = all(is_single(self.services[name]) for name in restore.services)
+        return [
+            each
+            for each in self.records.restores
+            if each.state != "ended" and set(each.names) & set(restore.names)
+            if each.repository == restore.repository
+            or (each.node and each.node == restore.node)
+            or (has_one_node and set(each.services) & set(restore.services))
+        ]
+
+    def superseded(self, restores: Sequence[VolumeRestore]) -> list[VolumeRestore]:
+        """Return the earlier restores that end when these begin, in their last state."""
+        ended = {}
+        for earlier in [each for restore in restores for each in self._superseded(restore)]:
+            if earlier.is_unfinished:
+                earlier = replace(earlier, error="another restore has taken its place", replaces=())
+            ended[earlier.id] = replace(earlier, state="ended")
+        return list(ended.values())
+
+
+def _node_of(repository: str) -> str:
+    """Return the node in a repository's name; a node's own name stays as it is."""
+    node, _, digest = repository.rpartition("-")
+    return node if len(digest) == 16 else repository
+
+
+# -- Waits for restores of volumes, and says how they have ended.
+#
+# It returns only if every wanted volume has its data. Otherwise the first command in its error is
+# the one that brings it.
+
+POLL_S = 1.0
+PROGRESS_INTERVAL_S = 30.0
+RETRY_TIMEOUT_S = 45.0  # for a node to get new credentials, and to try them
+START_TIMEOUT_S = 10 * MINUTE_S  # for the services of a rehearsal, whose images are pulled first
+MAX_FAILED_TASKS = 3  # of one service in a rehearsal; its database may start later than it does
+Say = Callable[[str], None]
+
+
+class NotRestored(RefusedError):
+    """Some volumes lack their data. The text says why, and how to get it."""
+
+
+class _Progress:
+    """Says what is waited for, when that changes and again after an interval."""
+
+    def __init__(self, say: Say) -> None:
+        self._say = say
+        self._said_at: dict[str, float] = {}
+
+    def report(self, line: str, waited_s: float) -> None:
+        if line not in self._said_at:
+            self._say(line)
+        elif waited_s - self._said_at[line] >= PROGRESS_INTERVAL_S:
+            self._say(f"{line}, for {format_duration(waited_s)} now")
+        else:
+            return
+        self._said_at[line] = waited_s
+
+    def report_restores(self, restores: Sequence[VolumeRestore], waited_s: float) -> None:
+        for each in restores:
+            if each.node and each.is_unfinished:
+                work = "choosing backups for" if each.state == "waiting" else each.state
+                error = f" (the last attempt has failed: {each.error})" if each.error else ""
+                self.report(
+                    one_line(f"{each.node}: {work} {', '.join(each.names)}{error}"), waited_s
+                )
+
+
+def until_restored(
+    spec: NodeSpec,
+    host: Host,
+    restores: Sequence[VolumeRestore],
+    request: RestoreRequest,
+    say: Say,
+) -> None:
+    """Follow the restores of one request; raises NotRestored and HostError."""
+    ids, progress = {restore.id for restore in restores}, _Progress(say)
+    for waited_s, records in poll(spec, host):
+        restores = [each for each in records.restores if each.id in ids]
+        progress.report_restores(restores, waited_s)
+        running = [each for each in restores if each.state in ("downloading", "exchanging")]
+        if not running:
+            break
+        for restore in running:
+            if restore.node not in records.nodes:
+                raise HostError("wait for", restore.node, "it is down, and goes on when it is back")
+    swarm = Swarm.read(host)
+    _say_results(restores, say)
+    failed = [each for each in restores if each.error]
+    if len(restores) < len(ids):
+        raise HostError("follow", "the restore", "Consul has lost its record", "run this again")
+    if failed:
+        first = max(failed, key=lambda each: each.is_damaged)
+        selection = request.selection
+        if first.is_damaged:
+            selection = replace(selection, at=holds.time_before(first))
+        lines = [f"{_describe(each)}: {each.error}" for each in failed]
+        lines.append("To restore the backup before it:" if first.is_damaged else "To try again:")
+        error = NotRestored(
+            "\n".join([*lines, f"  {shlex.join([*request.command, *selection.words])}"])
+        )
+        error.exit_code = Exit.WAITING
+        raise error
+    for line in _placement_advice(restores, swarm):
+        say(line)
+
+
+def until_cluster_is_restored(spec: NodeSpec, host: Host, directory: str, say: Say) -> None:
+    """Follow the restores of a restored cluster, once all its new machines are nodes.
+
+    Raises NotRestored and HostError.
+    """
+    progress = _Progress(say)
+    failing_since: dict[str, float] = {}
+    for waited_s, records in poll(spec, host):
+        restored = records.restored
+        if restored is None:
+            return
+        members = [member for member in host.consul.members() if member.alive]
+        if spec.rehearsal and restored.unassigned:  # no former node returns, and no more will come
+            backups_restore.assign_all(spec, host, records, members)
+            continue
+        absent = {node.repository for node in restored.unassigned}
+        running = [
+            each
+            for each in records.restores
+            if each.is_unfinished and (each.is_automatic or each.state != "waiting")
+            if each.node or each.repository not in absent
+        ]
+        progress.report_restores(running, waited_s)
+        # An early failure may be that of the credentials which the backup had.
+        failing = [each.id for each in running if each.error or each.node not in records.nodes]
+        failing_since = {id_: failing_since.get(id_, waited_s) for id_ in failing}
+        has_hope = any(
+            waited_s - failing_since.get(each.id, waited_s) <= RETRY_TIMEOUT_S for each in running
+        )
+        if not has_hope and not backups_restore.can_assign(restored, members):
+            break
+    swarm = Swarm.read(host)
+    restores = [each for each in records.restores if each.at >= records.restored_at]
+    _say_results(restores, say)
+    if unfinished := [each for each in restores if each.is_unfinished]:
+        raise NotRestored("\n".join(_describe_unfinished(unfinished, records, swarm, directory)))
+    for line in _placement_advice(restores, swarm):
+        say(line)
+    if spec.rehearsal:
+        _until_services_run(host, directory, say)
+
+
+def _say_results(restores: Sequence[VolumeRestore], say: Say) -> None:
+    for restore in restores:
+        for line in () if restore.error else restore.message.splitlines():
+            say(one_line(f"{restore.node}: {line}"))
+
+
+def _describe(restore: VolumeRestore) -> str:
+    verb = "is" if len(restore.names) == 1 else "are"
+    node = f" on {restore.node}" if restore.node else ""
+    return f"{' and '.join(restore.names)} {verb} not restored{node}"
+
+
+def _describe_unfinished(
+    restores: Sequence[VolumeRestore], records: ClusterRecords, swarm: Swarm, directory: str
+) -> Iterator[str]:
+    for restore in restores:
+        former = restore.repository.rpartition("-")[0]
+        cause = "it does not report" if restore.node else f"no machine takes the place of {former}"
+        yield f"{_describe(restore)}: {restore.error or cause}."
+        if restore.state == "waiting" and not (restore.is_automatic and restore.node):
+            yield "To go on:"
+        else:
+            yield "It is tried again each minute. To try it now, and to see the result:"
+        yield f"  {holds.fix(restore, swarm.services, swarm.nodes, records.restores, directory)}"
+    services = sorted({name for restore in restores for name in restore.services})
+    yield f"Until then, {', '.join(services)} will not start on an empty volume."
+
+
+def _placement_advice(restores: Sequence[VolumeRestore], swarm: Swarm) -> Iterator[str]:
+    """Yield what keeps a service from running on the node that has got its data."""
+    for restore in restores:
+        node = swarm.ready_node(restore.node)
+        if node is None or restore.error:
+            continue
+        users = swarm.services_of(restore) or backup_volumes.users(swarm.by_name, restore.names)
+        for service in users:
+            if commands := holds.commands_to_admit(service, node):
+                yield f"{service.name} cannot run on {node.name}, which has its data. On a server:"
+                yield from (f"  {command}" for command in commands)
+
+
+def until_released(host: Host, names: Collection[str]) -> None:
+    """Return when these services have lost their constraints; raises HostError."""
+    for _ in polling.attempts(host.clock, interval_s=POLL_S, timeout_s=3 * UNBLOCK_TIMEOUT_S):
+        services = host.engine.swarm_services()
+        held = [each.name for each in services if each.name in names and holds.is_held(each)]
+        if not held:
+            return
+    raise HostError("release", held[0], "no server has done it", "see nodeagent status")
+
+
+def _until_services_run(host: Host, directory: str, say: Say) -> None:
+    """Return when all tasks run, and have passed their health checks; raises RefusedError."""
+    progress = _Progress(say)
+    for waited_s in polling.attempts(host.clock, interval_s=POLL_S, timeout_s=START_TIMEOUT_S):
+        swarm = Swarm.read(host)
+        services = [service for service in swarm.services if not service.is_job]
+        lacking = [service for service in services if not _runs(service, swarm)]
+        if not lacking:
+            say(f"All services run: {', '.join(sorted(each.name for each in services)) or 'none'}")
+            return
+        progress.report(f"waiting for {', '.join(each.name for each in lacking)} to run", waited_s)
+        if waited_s > RETRY_TIMEOUT_S and all(_cannot_start(each, swarm) for each in lacking):
+            break
+    lines = ["the data is restored, but not all services run:"]
+    lines += [f"  {service.name}: {_last_error(service, swarm)}" for service in lacking]
+    raise RefusedError("\n".join([*lines, f"To see why: nodeagent diagnose {directory}"]))
+
+
+def _runs(service: SwarmService, swarm: Swarm) -> bool:
+    """Tasks on the former nodes count as running until those are down."""
+    ready = {node.id for node in swarm.nodes if node.state == "ready"}
+    tasks = [task for task in swarm.tasks_of(service) if task.node_id in ready]
+    running = sum(task.is_running for task in tasks)
+    return running >= (max(len(tasks), 1) if service.is_global else service.replicas)
+
+
+def _cannot_start(service: SwarmService, swarm: Swarm) -> bool:
+    own = [task for task in swarm.tasks if task.service_id == service.id]
+    ready = [node for node in swarm.nodes if node.state == "ready"]
+    failed = [
+        task for task in own if task.has_ended and task.node_id in {each.id for each in ready}
+    ]
+    if any(task.state in ("preparing", "starting") and task.is_wanted for task in own):
+        return False
+    is_unplaced = any(task.is_wanted and task.state == "pending" and task.error for task in own)
+    has_node = any(meets_constraints(service.template, node) for node in ready)
+    return is_unplaced or not has_node or len(failed) >= MAX_FAILED_TASKS
+
+
+def _last_error(service: SwarmService, swarm: Swarm) -> str:
+    own = [task for task in swarm.tasks if task.service_id == service.id and task.error]
+    last = max(own, key=lambda task: task.created_at, default=None)
+    return safe_line(last.error) if last else "it has too few running tasks"

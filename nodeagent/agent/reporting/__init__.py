@@ -1,1 +1,0 @@
-"""How the agent reports its node's state: in files, in Consul and as metrics."""

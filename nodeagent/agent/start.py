@@ -1,0 +1,272 @@
+"""Assembles the agent: the loop (loop.py), and all that it does other than its steps.
+
+That is the boot's timeline, configuration snapshots, backups, the artifact server, the diagnosis of
+a stuck node, answers to other commands, and the containers' services in Consul.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import gc
+import logging
+import threading
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Protocol
+
+from nodeagent.agent import loop as agent_loop
+from nodeagent.agent import step_states, timeline, wakeups
+from nodeagent.agent.converge.changes import BackgroundJob, StartTransientUnit
+from nodeagent.agent.converge.cycle import Cycle
+from nodeagent.agent.features.backups.schedule import BackupTimer
+from nodeagent.agent.features.drain import request
+from nodeagent.agent.features.overlay_fdb import FdbRepairTimer
+from nodeagent.agent.features.ports import PortKnocker
+from nodeagent.agent.features.service_failures.thread import FailuresThread
+from nodeagent.agent.features.services import registration
+from nodeagent.agent.features.services.registration import IngressPublisher, Registrar, Relay
+from nodeagent.agent.features.volumes.schedule import VolumesTimer
+from nodeagent.agent.loop import Loop
+from nodeagent.agent.steps import identity, swarm_mode
+from nodeagent.core import json_text, paths, port_numbers
+from nodeagent.core.errors import HostError
+from nodeagent.machine import local_host
+from nodeagent.machine.consul.responses import dns_endpoint
+from nodeagent.machine.docker.watcher import ContainerWatcher, healthy_container_ids
+from nodeagent.machine.linux.files import LocalFiles
+from nodeagent.machine.process import threads
+from nodeagent.machine.protocols import Files, Host
+from nodeagent.machine.provider import TerminationNoticePoller
+from nodeagent.shared.backups import backup_names
+from nodeagent.shared.records.kv_keys import KvKeys
+from nodeagent.spec.address import node_address
+from nodeagent.spec.spec import NodeSpec, Spec
+
+# The background threads start this late at most, to leave the processor to a node that is booting.
+HEAD_START_S = 5.0
+
+
+def run(loop: Loop, node_spec: Spec) -> None:
+    """Run the loop and all else until the process ends; raises HostError if another agent runs."""
+    loop.diagnose = agent_loop.find_cause_when_stuck
+    host = loop.host
+    with host.files.try_lock(paths.AGENT_LOCK) as is_ours:
+        if not is_ours:
+            raise HostError("run alongside", "another nodeagent", f"it holds {paths.AGENT_LOCK}")
+        keys = KvKeys(node_spec.key_prefix)
+        timeline_key = keys.timeline(host.network.hostname())
+        loop.timeline = timeline.Timeline(host, timeline_key)
+        artifacts = ArtifactServer(host.files, _make_file_server)
+        artifacts.before_first_round(node_spec, host)
+        port_knocker = PortKnocker(host)
+        port_knocker.update_targets(node_spec)  # the first round needs the servers already
+        failures = FailuresThread(local_host.local_host())
+        registrar, publisher = _make_service_discovery(loop.wakeups.wake, failures.on_swarm_event)
+        shutdown_drain = request.ShutdownDrain(
+            local_host.local_host(), TerminationNoticePoller().poll
+        )
+        never = threading.Event()  # nothing sets it: the threads end with the process
+
+        def start_background_threads() -> None:
+            for run_one in (registrar.run, publisher.run, failures.run, shutdown_drain.run):
+                threading.Thread(target=run_one, args=(never,), daemon=True).start()
+            wakeups.watch(
+                host,
+                node_spec,
+                never,
+                loop.wakeups,
+                wake_registrar=registrar.request_resync,
+                wake_publisher=failures.on_consul_event,
+            )
+
+        dns_server = registration.ExternalDns(host.files, partial(_make_dns_relay, host.files))
+        loop.after_round = (
+            artifacts.after_round,
+            port_knocker.after_round,
+            registrar.after_round,
+            publisher.after_round,
+            failures.after_round,
+            shutdown_drain.after_round,
+            dns_server.after_round,
+            FdbRepairTimer(host).after_round,
+            BaselineTimer(host).after_round,
+            BackupTimer(host).after_round,
+            VolumesTimer(host).after_round,
+        )
+        with contextlib.suppress(HostError):  # the disk is full: commands then observe the node
+            threads.serve_socket(paths.STEPS_SOCKET, step_states.observe_step_states)
+            threads.serve_socket(paths.PLAN_SOCKET, step_states.report_plans)
+        gc.freeze()  # later collections skip the imported objects, too
+        gc.enable()
+        loop.run(until=_start_when_ready(start_background_threads))
+
+
+def _make_file_server() -> FileListener:
+    """Return the HTTP server of @@agent/serve_program_and_images.py."""
+    from nodeagent.machine.network.file_server import FileServer
+
+    return FileServer(partial(_artifact_paths, LocalFiles()))
+
+
+def _make_service_discovery(
+    wake: Callable[[], None], wake_failures: Callable[[], None]
+) -> tuple[Registrar, IngressPublisher]:
+    """Return the registrar of this node's containers, and the publisher of ingress services.
+
+    Each has its own connections, because they run in background threads.
+    """
+    host = local_host.local_host()
+
+    def query_healthy() -> frozenset[str] | None:
+        try:
+            is_up = host.systemd.unit(paths.ENGINE_UNIT).is_active
+        except HostError:
+            is_up = False
+        return healthy_container_ids() if is_up else None
+
+    containers = ContainerWatcher(partial(swarm_mode.data_root, host), query_healthy)
+    return Registrar(host, containers), IngressPublisher(
+        local_host.local_host(), containers, wake, wake_failures
+    )
+
+
+def _make_dns_relay(files: Files) -> Relay:
+    """Return the relay that forwards DNS queries from outside the cluster to Consul."""
+    from nodeagent.machine.network.dns_relay import DnsRelay
+
+    def consul_dns_endpoint() -> tuple[str, int]:
+        return dns_endpoint(json_text.parse(files.read(paths.CONSUL_CONFIG) or "{}"))
+
+    return DnsRelay(consul_dns_endpoint)
+
+
+def _start_when_ready(begin: Callable[[], None]) -> Callable[[Cycle], bool]:
+    """Call `begin` in a thread once the node is ready or blocked, or after HEAD_START_S.
+
+    Returns the loop's `until`, which observes the cycles and never ends the loop.
+    """
+    is_ready_or_blocked = threading.Event()
+
+    def wait_and_begin() -> None:
+        is_ready_or_blocked.wait(HEAD_START_S)
+        begin()
+
+    def check_cycle(cycle: Cycle) -> bool:
+        if cycle.is_final:
+            is_ready_or_blocked.set()
+        return False
+
+    threading.Thread(target=wait_and_begin, daemon=True).start()
+    return check_cycle
+
+
+# -- Starts the job that records this node's baseline (diagnose/baseline/), about once an hour.
+#
+# It is a separate job because the agent's sandbox cannot read the firewall, and the agent's memory
+# is to stay small.
+
+READY_S = 120.0  # how long the node has to be ready before a snapshot is taken
+MIN_INTERVAL_S = 300.0
+MAX_INTERVAL_S = 3600.0  # a snapshot takes 0.2 s of processor time
+#: Files in which the agent can see a change itself. Containers that start or stop change the
+#: mounts.
+WATCHED_FILES = (Path("/proc/self/mountinfo"), Path("/proc/net/route"))
+RECORD_BASELINE = StartTransientUnit(
+    paths.BASELINE_UNIT,
+    "record a snapshot of this node's configuration",
+    (str(paths.LAUNCHER), "record-baseline"),
+    ("RuntimeMaxSec=120", "LogLevelMax=notice", "Nice=10"),
+)
+
+
+class BaselineTimer:
+    """Starts the job each hour while the node is ready, and sooner after a watched file changed."""
+
+    def __init__(self, host: Host) -> None:
+        self._host = host
+        self._job = BackgroundJob(host, RECORD_BASELINE, MIN_INTERVAL_S)
+        self._ready_since: float | None = None  # by the monotonic clock
+        self._files_hash = 0  # at the last start
+
+    def after_round(self, _spec: NodeSpec, cycle: Cycle) -> None:
+        now = self._host.clock.monotonic()
+        if not cycle.is_ready:
+            self._ready_since = None
+            return
+        if self._ready_since is None:
+            self._ready_since = now
+        if now - self._ready_since < READY_S or not self._job.may_start:
+            return
+        files_hash = hash(tuple(map(self._host.files.read, WATCHED_FILES)))
+        is_due = files_hash != self._files_hash or self._job.since_start_s >= MAX_INTERVAL_S
+        if is_due and self._job.start():
+            self._files_hash = files_hash
+
+
+# -- Serves the program and Consul's image to new machines, and encrypted backups to other nodes.
+#
+# Every server does so, so a cluster needs no other hosting, and no server is special. The files are
+# sent over plain HTTP to any client: user-data names them by their SHA-256, and a machine accepts
+# nothing else. `machine/network/file_server.py` is the HTTP server; this module decides where it
+# listens and which files it has.
+
+log = logging.getLogger(__name__)
+
+
+class FileListener(Protocol):
+    """An HTTP server for files, which listens on one address at a time."""
+
+    def listen(self, address: str, port: int) -> None:
+        """Listen on this address only; an empty one stops listening. Raises HostError."""
+
+
+def _artifact_paths(files: Files, sha256: str) -> tuple[Path, ...]:
+    """Return the paths at which this node may have the file with this SHA-256."""
+    backups = []
+    with contextlib.suppress(HostError):
+        names = files.names(paths.BACKUPS)
+        backups = [
+            paths.BACKUPS / name
+            for name in names
+            if name.endswith(backup_names.name_suffix(sha256))
+        ]
+    return paths.release(sha256), paths.IMAGES / sha256, paths.RESTORE_FILES / sha256, *backups
+
+
+@dataclass
+class ArtifactServer:
+    """Serves files on a server's cluster address. A worker serves none."""
+
+    files: Files
+    make_server: Callable[[], FileListener]  # called only on servers, to save memory
+    server: FileListener | None = None
+
+    def after_round(self, _spec: NodeSpec, _cycle: Cycle) -> None:
+        """Listen on this node's present address. A failure is retried after the next round."""
+        self._listen(self._server_address())
+
+    def before_first_round(self, spec: Spec, host: Host) -> None:
+        """Listen already: a new cluster's other machines wait for the program from this one."""
+        if spec.is_server:
+            with contextlib.suppress(HostError):  # the step `identity` says why
+                self._listen(node_address(spec, host))
+
+    def _listen(self, address: str) -> None:
+        if self.server is None:
+            if not address:
+                return
+            self.server = self.make_server()
+        try:
+            self.server.listen(address, port_numbers.FILES_PORT)
+        except HostError as error:
+            log.debug("%s", error)
+
+    def _server_address(self) -> str:
+        """Return this node's cluster address; "" if it is not a server."""
+        try:
+            record = identity.IdentityRecord.parse(self.files.read(paths.IDENTITY) or "{}")
+        except (HostError, ValueError, TypeError, KeyError):
+            return ""  # there is no record yet, or the step `identity` says what is wrong
+        return record.address if record.role == "server" else ""

@@ -1,1 +1,0 @@
-"""The steps that only a classic Swarm needs: each Engine's TLS port, and Swarm's containers."""

@@ -1,0 +1,252 @@
+"""Asks on a node whether it may be restarted, rebooted or drained now, and postpones such plans.
+
+`guarded` wraps each step. It collects what shared/disruption.py needs for its answer, as do the
+verbs that disrupt a node.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+from collections.abc import Iterable, Sequence
+from dataclasses import replace
+
+from nodeagent.agent.converge.changes import (
+    Change,
+    DisableUnit,
+    Reboot,
+    RemoveContainer,
+    RestartContainer,
+    RestartUnit,
+    RunContainer,
+    StopUnit,
+)
+from nodeagent.agent.converge.cluster_changes import ChangeSwarmNode, SetSwarmNode
+from nodeagent.agent.converge.plan import AnyStep, Plan, done, wait
+from nodeagent.agent.steps import swarm_mode
+from nodeagent.agent.steps.consul_config import CONTAINER
+from nodeagent.core import json_records, paths
+from nodeagent.core.errors import HostError
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.machine.model import ABSENT, MANAGER_SERVICE, EngineInfo, Entries
+from nodeagent.machine.protocols import Host
+from nodeagent.machine.swarm.nodes import SwarmNode
+from nodeagent.machine.swarm.services import SwarmService
+from nodeagent.shared import disruption as shared_disruption
+from nodeagent.shared.disruption import (
+    NOTHING_SHARED,
+    ClusterView,
+    Disruption,
+    LocalData,
+    Objection,
+    SharedStorage,
+    Voters,
+)
+from nodeagent.shared.records import kv_keys
+from nodeagent.shared.records.kv_keys import KvKeys
+from nodeagent.spec.address import node_address
+from nodeagent.spec.spec import NodeSpec
+
+# -- Postpones any step's plan that would restart, reboot or drain a node while that does harm.
+#
+# `agent/step_order.py` puts this before the steps, so that none of them has to remember it. A step
+# that first takes a lock or reports to somebody asks `answer.objection` earlier, too.
+
+_DISRUPTION_BY_UNIT: dict[str, Disruption] = {
+    paths.ENGINE_UNIT: "restart-engine",
+    paths.ENGINE_SOCKET_UNIT: "restart-engine",  # docker.service requires it
+    paths.CONTAINERD_UNIT: "restart-engine",
+    paths.CONSUL_UNIT: "restart-consul",
+}
+_NAMES: dict[Disruption, str] = {
+    "drain": "the drain",
+    "restart-consul": "the restart of Consul",
+    "restart-engine": "the restart of the Engine",
+    "reboot": "the reboot",
+}
+
+
+def guarded(step: AnyStep) -> AnyStep:
+    return replace(step, guard=_postpone_if_harmful)
+
+
+def disruption_of(change: Change) -> Disruption | None:
+    """Return what a change does to a node's daemons or tasks; None if it leaves them running."""
+    match change:
+        case Reboot():
+            return "reboot"
+        case RestartUnit(unit=unit) | StopUnit(unit=unit) | DisableUnit(unit=unit):
+            return _DISRUPTION_BY_UNIT.get(unit)
+        case RestartContainer(name=name) | RemoveContainer(name=name) if name == CONTAINER:
+            return "restart-consul"
+        case RunContainer(container=container) if container.name == CONTAINER:
+            return "restart-consul"
+        case SetSwarmNode(availability="drain") if change.node.availability != "drain":
+            return "drain"
+        case ChangeSwarmNode(availability="drain"):
+            return "drain"
+    return None
+
+
+def postponed(disruption: Disruption, objection: Objection) -> Plan:
+    """Return the plan of a step whose change has to wait.
+
+    A Consul whose restart waits has a leader, so the later steps go on: among them is the one that
+    removes the server which is missing.
+    """
+    reason = objection.summary
+    if disruption == "restart-consul":
+        notice = f"{_NAMES[disruption]} is postponed: {reason}"
+        return done(notice, notice=notice, code=objection.code)
+    return wait(f"{_NAMES[disruption]}, which is postponed: {reason}", code=objection.code)
+
+
+def _postpone_if_harmful(spec: NodeSpec, host: Host, plan: Plan) -> Plan:
+    for change in plan.changes:
+        disruption = disruption_of(change)
+        if disruption is None:
+            continue
+        if isinstance(change, (SetSwarmNode, ChangeSwarmNode)):
+            objection = _objection_to_drain(spec, host, change)
+        else:
+            objection = own_objection(spec, host, disruption)
+        if objection is not None:
+            return postponed(disruption, objection)
+    return plan
+
+
+def _objection_to_drain(
+    spec: NodeSpec, host: Host, change: SetSwarmNode | ChangeSwarmNode
+) -> Objection | None:
+    """A manager can drain any node."""
+    if change.is_forced:
+        return None
+    node_id = change.node.id if isinstance(change, SetSwarmNode) else change.node_id
+    nodes = host.engine.swarm_nodes()
+    name = next((node.name for node in nodes if node.id == node_id), "")
+    view = ClusterView(local_data=swarm_local_data(spec, host, nodes))
+    return shared_disruption.objection(view, name, "drain")
+
+
+# -- Collects on a node what `answer.objection` needs, and keeps the records that it takes.
+#
+# Only a manager can list services, and only a node knows its own shared storage. So each node
+# publishes that storage, and one server publishes `LocalData` for the workers.
+#
+# A daemon that is down, hangs or has no leader has nothing to lose, and is left out of the view. So
+# a restart that is to repair it is not held up.
+
+
+@frozen_dataclass
+class _LocalDataRecord:
+    services: tuple[LocalData, ...]
+
+
+def dump_local_data(found: Sequence[LocalData]) -> str:
+    """Return the value of `KvKeys.local_data`; "" for no key."""
+    return json.dumps(kv_keys.to_json(_LocalDataRecord(tuple(found)))) if found else ""
+
+
+def parse_local_data(text: str) -> tuple[LocalData, ...]:
+    record = json_records.parse(_LocalDataRecord, text)
+    return record.services if record else ()
+
+
+def own_shared_storage(host: Host) -> SharedStorage:
+    """Return this node's shared storage; raises HostError."""
+    return SharedStorage.find(host.files.read(paths.MOUNT_TABLE) or "", host.engine.volumes())
+
+
+def swarm_local_data(
+    spec: NodeSpec,
+    host: Host,
+    nodes: Sequence[SwarmNode],
+    services: Iterable[SwarmService] | None = None,
+) -> tuple[LocalData, ...]:
+    """On a manager, return the services that could leave their data, on all these nodes."""
+    services = host.engine.swarm_services() if services is None else services
+    candidates = [
+        service for service in services if shared_disruption.may_leave_data(service, nodes)
+    ]
+    if not candidates:
+        return ()
+    keys = KvKeys(spec.key_prefix)
+    entries = _read_if_possible(host, keys.prefix)
+    shared = {}
+    for node in nodes:
+        text = entries.get(keys.shared_storage(node.name), ABSENT).value
+        shared[node.name] = json_records.parse(SharedStorage, text) or NOTHING_SHARED
+    return shared_disruption.find_local_data(
+        candidates, host.engine.swarm_service_tasks(), nodes, shared
+    )
+
+
+def own_objection(spec: NodeSpec, host: Host, disruption: Disruption) -> Objection | None:
+    """Return why this must not happen to this node now; None if it may. Raises HostError."""
+    view = ClusterView() if disruption == "restart-consul" else own_swarm_view(spec, host)
+    view = replace(view, consul_servers=_consul_servers(spec, host), servers=spec.servers)
+    return shared_disruption.objection(view, host.network.hostname(), disruption)
+
+
+def own_swarm_view(spec: NodeSpec, host: Host) -> ClusterView:
+    """Return the managers and the local data; this node has its host name in both.
+
+    The Swarm may know it by another one, until its Engine is restarted.
+    """
+    info = _running_engine(host)
+    if info is None:
+        return ClusterView()
+    if swarm_mode.decide(spec, host, info).is_classic:
+        return ClusterView(managers=_classic_managers(spec, host))
+    name, swarm = host.network.hostname(), info.swarm
+    if swarm.state != "active" or (swarm.is_manager and swarm.error):
+        return ClusterView()
+    if not swarm.is_manager:
+        key = KvKeys(spec.key_prefix).local_data
+        published = parse_local_data(_read_if_possible(host, key).get(key, ABSENT).value)
+        own = [replace(each, node=name) for each in published if each.node in (name, info.name)]
+        return ClusterView(local_data=own if own and host.engine.has_tasks() else ())
+    nodes = [
+        replace(node, name=name) if node.id == swarm.node_id else node
+        for node in host.engine.swarm_nodes()
+    ]
+    managers = shared_disruption.reachable_managers(nodes)
+    return ClusterView(managers=managers, local_data=swarm_local_data(spec, host, nodes))
+
+
+def _running_engine(host: Host) -> EngineInfo | None:
+    if not host.systemd.unit(paths.ENGINE_UNIT).is_active:  # a request would start it
+        return None
+    try:
+        return host.engine.info()
+    except HostError:
+        return None
+
+
+def _consul_servers(spec: NodeSpec, host: Host) -> Voters:
+    with contextlib.suppress(HostError):
+        agent = host.consul.self()
+        has_leader = agent is not None and agent.server and host.consul.leader()
+        # A Consul whose ACL system has not started serves nobody, although it has a leader.
+        if has_leader and (not spec.is_secured or host.consul.knows_token() is not None):
+            alive = {member.name for member in host.consul.members() if member.alive}
+            return {name: name in alive for name in host.consul.voters().values()}
+    return {}
+
+
+def _classic_managers(spec: NodeSpec, host: Host) -> Voters:
+    """Consul lists them by `ADDRESS:PORT`."""
+    own_prefix = f"{node_address(spec, host)}:"
+    managers = {}
+    with contextlib.suppress(HostError):
+        for endpoint, is_passing in host.consul.instances(MANAGER_SERVICE).items():
+            is_own = endpoint.startswith(own_prefix)
+            managers[host.network.hostname() if is_own else endpoint] = is_passing
+    return managers
+
+
+def _read_if_possible(host: Host, prefix: str) -> Entries:
+    try:
+        return host.consul.get(prefix)
+    except HostError:
+        return {}

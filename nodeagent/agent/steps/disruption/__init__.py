@@ -1,1 +1,0 @@
-"""Asks shared/disruption/ on a node, before a step or a verb restarts or drains anything."""

@@ -1,1 +1,0 @@
-"""The steps that configure the Docker Engine and restart it."""

@@ -1,0 +1,743 @@
+"""The step `members`: one server removes, drains and promotes the cluster's other nodes.
+
+`acting_server.py` says which server that is. There is no lock, because every change here can
+be made twice without harm. The acting server
+
+- removes old entries of running machines from the Swarm, and demotes dead managers that were
+  replaced,
+- drains nodes that leave,
+- promotes workers that have become servers,
+- removes nodes that left, or that were gone for the whole grace period.
+
+Every server, acting or not, restores the labels and availability of a node that joins the Swarm
+again (`labels.py`), makes nodes register again that the Swarm wrongly lists as
+down (`@@reconnect_falsely_down.py`), and reports workers whose tokens Consul has lost
+(`@@report_lost_acl_tokens.py`).
+
+The problems that this step sees are other nodes', so after an error its own node stays ready, and
+the step is retried. Root on a worker must not be able to have other nodes promoted, demoted or
+removed: hostnames and registrations count only if `MembersState.is_at_node_address` confirms them.
+
+`acting_server.py` has what is observed, and `@@reaper_grace_period.py` the grace periods. The reasons
+are in `docs/decisions/0015-who-is-gone.md`.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from typing import Annotated
+
+from nodeagent.agent.converge.changes import Change, CutConnections
+from nodeagent.agent.converge.cluster_changes import (
+    ChangeSwarmNode,
+    DeleteKeys,
+    DeregisterFormerNode,
+    PublishSwarm,
+    RemoveFromConsul,
+    RemoveSwarmNode,
+    SetMinQuorum,
+    UpdateRecord,
+)
+from nodeagent.agent.converge.markers import GracePeriod
+from nodeagent.agent.converge.plan import Plan, Step, change, done, wait
+from nodeagent.agent.steps import acls, labels, mtu, swarm_mode
+from nodeagent.agent.steps.acting_server import (
+    MembersState,
+    departures,
+    is_disposable,
+    node_names,
+    observe_nodes,
+    observe_servers,
+)
+from nodeagent.agent.steps.deferred import ADOPTED_META_KEY
+from nodeagent.core import json_records, paths, port_numbers
+from nodeagent.core.errors import HostError, Secret
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.core.quantities import format_duration
+from nodeagent.machine.consul.responses import majority
+from nodeagent.machine.protocols import Host
+from nodeagent.machine.swarm.nodes import SwarmNode
+from nodeagent.shared import swarm_nodes
+from nodeagent.shared.records import swarm_records
+from nodeagent.shared.records.drain_records import SHUTDOWN, TERMINATION_NOTICE, DrainRequest
+from nodeagent.shared.records.kv_keys import KvKeys
+from nodeagent.spec.spec import NodeSpec
+from nodeagent.spec.value_types import NODE_NAME_PATTERN
+
+
+def observe(spec: NodeSpec, host: Host) -> MembersState | None:
+    """Return None on a worker. The acting server observes more than the other servers do."""
+    if not spec.is_server:
+        return None
+    state = observe_servers(host)
+    if not state.acting:
+        return state
+    engine = host.engine.info()
+    is_classic = swarm_mode.decide(spec, host, engine).is_classic
+    state = observe_nodes(spec, host, state, is_classic=is_classic)
+    if spec.is_secured:
+        tokens = host.consul.tokens().values()  # the step `access` has asked for them, too
+        state = replace(state, token_holders=frozenset(map(acls.node_token_holder, tokens)))
+    state = replace(state, stale_status=GracePeriod.observe(host, paths.STALE_NODE_STATUS))
+    if state.acting != state.node:
+        return state
+    return _observe_on_acting_server(spec, host, state, is_classic=is_classic)
+
+
+def _observe_on_acting_server(
+    spec: NodeSpec, host: Host, state: MembersState, *, is_classic: bool
+) -> MembersState:
+    join_tokens = () if is_classic else host.engine.swarm_tokens()
+    state = replace(
+        state,
+        now=host.clock.now(),
+        catalogue=host.consul.node_ids(),
+        join_tokens=tuple(map(Secret, join_tokens)),
+        min_quorum=host.consul.min_quorum(),
+    )
+    tasks = _count_tasks_on_leaving_nodes(spec, host, state)
+    foreign_members = _failed_foreign_members(spec, host, state)
+    state = replace(state, tasks=tasks, failed_foreign_members=foreign_members)
+    objections = {}
+    for node in _overdue_nodes(spec, state):
+        objections[node] = _provider_objection(spec, host, node)
+    state = replace(state, provider_objections=objections)
+    if not spec.is_secured:
+        return state
+    is_removing = any(_nodes_to_remove(spec, state))
+    if not is_removing:
+        return state
+    return replace(
+        state,
+        tokens=host.consul.tokens(),
+        policies=host.consul.policies(),
+    )
+
+
+def _count_tasks_on_leaving_nodes(
+    spec: NodeSpec, host: Host, state: MembersState
+) -> dict[str, int]:
+    """Count the tasks that are left on nodes which ask to be drained, by their ids in the Swarm."""
+    listed_ids = {entry.id for entry in state.swarm}
+    tasks = {}
+    for departure in departures(spec, state):
+        swarm_id = departure.swarm_id
+        if departure.is_to_be_drained and swarm_id in listed_ids:
+            tasks[swarm_id] = host.engine.swarm_active_task_count(swarm_id)
+    return tasks
+
+
+def diff(spec: NodeSpec, state: MembersState | None) -> Plan:
+    if state is None:
+        return done("the servers manage the members")
+    if not state.has_vote:  # a rolling replacement of servers waits for this
+        return wait("Consul to give this server a vote")
+    # This comes before old entries are removed, because they have the labels to restore.
+    changes = [*_restore_labels_and_report_removals(spec, state)]
+    changes += reconnect_falsely_down(state)
+    if state.acting != state.node:
+        if changes:
+            return change(*changes)
+        acting = state.acting or "nobody yet"
+        return done(f"{acting} manages the members", notice=_lost_tokens_notice(state))
+    if state.min_quorum != spec.servers:
+        changes.append(SetMinQuorum(spec.servers))
+    changes += _publish_new_join_tokens(spec, state)
+    changes += mtu.record_smallest(spec, state.registered, state.entries)
+    changes += _update_absence_records(spec, state)
+    changes += _deregister_replaced(state)
+    changes += map(RemoveFromConsul, state.failed_foreign_members)
+    changes += _remove_old_entries(state)
+    changes += _demote_dead_managers(spec, state)
+    changes += _drain_leaving_nodes(spec, state)
+    changes += _promote_server(spec, state)
+    for node in _nodes_to_remove(spec, state):
+        if not _removal_obstacle(state, node):
+            changes += _remove_node(spec, state, node)
+    if changes:
+        return change(*changes)
+    summary = _summary(spec, state)
+    return done(
+        summary,
+        is_pending=_is_change_expected(spec, state),
+        notice=_lost_tokens_notice(state),
+    )
+
+
+def _summary(spec: NodeSpec, state: MembersState) -> str:
+    messages = [*_absence_summaries(spec, state)]
+    for departure in departures(spec, state):
+        if departure.is_to_be_drained:
+            tasks = state.tasks.get(departure.swarm_id, 0)
+            messages.append(f"{departure.node} is leaving, and tasks are left on it: {tasks}")
+    if messages:
+        return "; ".join(messages)
+    nodes = node_names(spec, state)
+    return f"nodes: {len(nodes)}, and none is gone"
+
+
+def _is_change_expected(spec: NodeSpec, state: MembersState) -> bool:
+    """Whether something here is about to change, so that the step should run again soon."""
+    for departure in departures(spec, state):
+        if departure.is_to_be_drained:
+            return True
+        if (departure.has_left or departure.is_released) and departure.node in state.alive:
+            return True
+    return _is_removal_near(spec, state)
+
+
+# -- nodes that leave on purpose
+
+
+def _drain_leaving_nodes(spec: NodeSpec, state: MembersState) -> Iterator[Change]:
+    """Drain each node that requests it in order to leave, and report when no task is left."""
+    keys = KvKeys(spec.key_prefix)
+    for departure in departures(spec, state):
+        node = departure.node
+        key = keys.leaving(node)
+        is_back = node in state.alive and node in state.passing
+        if departure.has_left and is_back:
+            yield DeleteKeys((key,), f"{node} has left, and is back")
+        if not departure.is_to_be_drained:
+            continue
+        entries = state.swarm_entries(node)
+        entry = swarm_nodes.by_id(entries, departure.swarm_id)
+        if entry is not None and entry.availability != "drain":
+            reason = f"drain {node}, which leaves"
+            # `leave` has asked about its data before it wrote this record.
+            yield ChangeSwarmNode(entry.id, reason, availability="drain", is_forced=True)
+        elif entry is None or not state.tasks.get(entry.id):
+            new_value = f"drained {departure.swarm_id}"
+            seen_index = state.entry(key).index
+            reason = f"report to {node} that it is drained"
+            yield UpdateRecord(key, new_value, seen_index, reason)
+
+
+# -- what is out of date
+
+
+def _publish_new_join_tokens(spec: NodeSpec, state: MembersState) -> Iterator[Change]:
+    """Publish the Swarm's join tokens again if the published ones are outdated or missing."""
+    keys = swarm_records.SwarmKeys.from_spec(spec)
+    record = state.entry(keys.state)
+    worker_entry = state.entry(keys.worker_entry)
+    manager_token = state.entry(keys.manager_token)
+    if not state.join_tokens or not record.value:  # the step `swarm` publishes it all at first
+        return
+    new_worker_token, new_manager_token = state.join_tokens
+    is_current = new_worker_token.reveal() in worker_entry.value
+    is_current &= new_manager_token.reveal() in manager_token.value
+    if not is_current:
+        yield PublishSwarm(
+            key=keys.state,
+            value=record.value,
+            seen_index=record.index,
+            worker_entry=keys.worker_entry,
+            manager_token=keys.manager_token,
+        )
+
+
+def _restore_labels_and_report_removals(spec: NodeSpec, state: MembersState) -> Iterator[Change]:
+    """Save and restore each node's labels and availability, and report removals to the nodes."""
+    if not state.swarm:
+        return
+    machine_ids = {}
+    for member in state.members:
+        if member.alive:
+            machine_ids[member.name] = member.node_id
+    listed_ids = {entry.id for entry in state.swarm}
+    ids_in_use = swarm_nodes.ids_in_use(state.registered)
+    for node, machine_id in machine_ids.items():
+        service = state.registered.get(node)  # one that was removed has none until it has joined
+        own_id = swarm_nodes.registered_id(service) if service else ""
+        removal_report = labels.report_removal(spec, state.entries, node, own_id, listed_ids)
+        if removal_report is not None:
+            yield removal_report
+        own_entry = state.own_entry(node) if service else None
+        if own_entry is None:
+            continue
+        former = swarm_nodes.former_entries(state.swarm, node, ids_in_use)
+        if (
+            service and ADOPTED_META_KEY in service.meta
+        ):  # what its owner has not set again is not restored
+            former = []
+        yield from labels.restore_and_save(spec, state.entries, own_entry, machine_id, former)
+
+
+# -- Promotes a worker that has become a server to a manager of the Swarm.
+
+
+def _promote_server(spec: NodeSpec, state: MembersState) -> Iterator[Change]:
+    """Promote a worker that has become a server to manager.
+
+    One at a time, and only while every ready manager is reachable: each promotion enlarges the
+    quorum.
+    """
+    ready_nodes = [node for node in state.swarm if node.state == swarm_nodes.READY]
+    ready_managers = swarm_nodes.managers(ready_nodes)
+    if not all(manager.is_reachable for manager in ready_managers):
+        return
+    ready_workers = [node for node in ready_nodes if node.role == "worker"]
+    for worker in ready_workers:
+        if _is_new_server(spec, state, worker):
+            reason = f"promote {worker.name.lower()}: it is a server now"
+            yield ChangeSwarmNode(worker.id, reason, role="manager")
+            return
+
+
+def _is_new_server(spec: NodeSpec, state: MembersState, entry: SwarmNode) -> bool:
+    """Whether this worker's entry belongs to a server of the cluster that is not about to leave.
+
+    Keys that only servers can write decide, not what root on a worker can register.
+    """
+    name = entry.name.lower()
+    keys = KvKeys(spec.key_prefix)
+    if name not in state.voters or name not in state.alive:
+        return False
+    if spec.is_secured and keys.server(name) not in state.entries:
+        return False
+    if keys.leaving(name) in state.entries:
+        return False
+    claimed = state.entry(keys.server_swarm_id(name))
+    return claimed.value == entry.id and state.is_at_node_address(name, entry)
+
+
+# -- Makes nodes register again that the Swarm wrongly lists as down, or under a wrong name.
+#
+# When an Engine returns about 15 s after it went away, its manager can mistake the end of the old
+# session for that of the new one (swarmkit manager/dispatcher, `register`). The node then gets no
+# tasks until it registers again. It does that when its connection breaks, so each manager cuts its
+# connections from such a node. Nothing else is disturbed, and the Engine reconnects at once. This
+# also corrects a manager that the leader has mistaken for another node
+# (`restart.py`).
+
+GRACE_PERIOD_S = 60.0  # a node that has just started is listed as down for some seconds, too
+
+
+def reconnect_falsely_down(state: MembersState) -> Iterator[Change]:
+    """Yield the changes that make such nodes register again, once in each grace period."""
+    reasons = dict(sorted(_wrongly_listed_nodes(state)))
+    addresses = " ".join(reasons)
+    grace_period = state.stale_status
+    if addresses == grace_period.fault:
+        elapsed_s = grace_period.elapsed_s(addresses)
+        if not addresses or (elapsed_s is not None and elapsed_s < GRACE_PERIOD_S):
+            return
+        for address, reason in reasons.items():
+            yield CutConnections(address, port_numbers.SWARM_MANAGER_PORT, reason)
+    yield grace_period.start(addresses)
+
+
+def _wrongly_listed_nodes(state: MembersState) -> Iterator[tuple[str, str]]:
+    """Yield the address of each healthy node that the Swarm lists wrongly, and what is wrong."""
+    for node, service in state.registered.items():
+        entry = swarm_nodes.by_id(state.swarm, swarm_nodes.registered_id(service))
+        if entry is None or node not in state.passing or not state.is_at_node_address(node, entry):
+            continue
+        # If another entry is not down, the node has just joined again.
+        is_down = all(each.state == swarm_nodes.DOWN for each in state.swarm_entries(node))
+        is_ready_manager = entry.role == "manager" and entry.state == swarm_nodes.READY
+        if entry.name == node and is_down:
+            yield entry.address, "the Swarm calls it down"
+        elif entry.name != node and is_ready_manager:
+            yield entry.address, f"the Swarm calls it {entry.name}"
+
+
+# -- Reports workers that are still in the Swarm, but whose tokens Consul has lost.
+#
+# A server whose Consul is empty continues as on a new machine: it records the Swarm that it is in,
+# and creates the tokens that derive from the cluster's secrets. Only a worker knows its own token,
+# and it does not request another by itself, because servers delete tokens to keep nodes out. So an
+# operator has to trigger that, and each server shows a notice until then.
+#
+# This cannot be detected in a classic Swarm, where only Consul knows the nodes.
+
+NEW_TOKEN_COMMAND = (
+    f"rm {paths.NODE_TOKEN}"  # on such a worker; its agent then requests a new token
+)
+MAX_NAMES = 5  # in one message
+
+
+def _lost_tokens_notice(state: MembersState) -> str:
+    """Return a message that names the workers without a token, and the fix; "" for none."""
+    workers = _workers_without_token(state)
+    if not workers:
+        return ""
+    names = ", ".join(workers[:MAX_NAMES])
+    if len(workers) > MAX_NAMES:
+        names += f" and {len(workers) - MAX_NAMES} more"
+    return (
+        f"Consul has lost its data, or these workers' tokens: {names}; restore its snapshot, or on "
+        f"each of them: {NEW_TOKEN_COMMAND}"
+    )
+
+
+def _workers_without_token(state: MembersState) -> list[str]:
+    """Return the workers without a token that are alive in gossip and Swarm, at one address.
+
+    A new worker has its token before it joins the Swarm. A server needs none, even if it is a
+    worker in the Swarm while its role changes.
+    """
+    if state.token_holders is None:
+        return []
+    servers = {member.name for member in state.members if member.server}
+    workers = []
+    for entry in state.swarm:
+        name = entry.name.lower()
+        is_ready_worker = entry.role == "worker" and entry.state == swarm_nodes.READY
+        has_name = re.fullmatch(NODE_NAME_PATTERN, name) is not None
+        has_token = name in state.token_holders or name in servers
+        if is_ready_worker and has_name and not has_token and state.is_at_node_address(name, entry):
+            workers.append(name)
+    return sorted(workers)
+
+
+# -- Removes nodes that have left or are gone, their old entries, and the votes of dead managers.
+
+
+def _failed_foreign_members(spec: NodeSpec, host: Host, state: MembersState) -> tuple[str, ...]:
+    """Return the failed members of the gossip pool that are not nodes of the cluster.
+
+    A removed node reappears in gossip if another has not yet learnt of its removal, and Consul then
+    lists it as failed for three days. A member with services is the owner's, and stays.
+    """
+    known_names = {*node_names(spec, state), *state.alive}
+    names = []
+    for member in state.members:
+        name = member.name
+        if member.server or name in known_names or state.swarm_entries(name):
+            continue
+        is_listed = name in state.catalogue and re.fullmatch(NODE_NAME_PATTERN, name)
+        if is_listed and not host.consul.has_services(name):
+            names.append(name)
+    return tuple(names)
+
+
+def _provider_objection(spec: NodeSpec, host: Host, node: str) -> str:
+    """Ask the provider whether it still has a machine; return its objection to removal, or "".
+
+    The owner's program (`reaper.evidence`) succeeds when the machine is gone for good.
+    """
+    if spec.reaper.evidence is None:
+        return ""
+    try:
+        host.systemd.notify(WATCHDOG="1")  # many may be due at once, and each call is slow
+        host.systemd.execute(spec.reaper.evidence, node)
+    except HostError as error:
+        return error.cause
+    return ""
+
+
+def _nodes_to_remove(spec: NodeSpec, state: MembersState) -> Iterator[str]:
+    """Yield the nodes that left on purpose, and those gone for long enough without objection."""
+    for departure in departures(spec, state):
+        if departure.has_left and state.is_gone(departure.node):
+            yield departure.node
+        if departure.is_released and departure.node not in state.alive:
+            yield departure.node
+    for node in _overdue_nodes(spec, state):
+        if not state.provider_objections.get(node):
+            yield node
+
+
+def _remove_node(spec: NodeSpec, state: MembersState, node: str) -> list[Change]:
+    """Return the changes that remove a node from the cluster.
+
+    A manager is demoted first, and the rest follows in a later round: the Swarm refuses to remove a
+    manager.
+    """
+    is_released = any(each.is_released for each in departures(spec, state) if each.node == node)
+    entries = []
+    for entry in state.swarm_entries(node):
+        if not is_released and not _is_renamed(state, node, entry):
+            entries.append(entry)
+    managers = swarm_nodes.managers(entries)
+    if managers:
+        return [_demote(manager) for manager in managers]
+    removals = [RemoveSwarmNode(entry.id, node) for entry in entries]
+    changes: list[Change] = [*removals, RemoveFromConsul(node)]
+    labels_key = labels.labels_key(spec, node)
+    if labels_key in state.entries:
+        reason = f"forget the labels of {node}"
+        changes.append(DeleteKeys((labels_key,), reason))
+    changes += acls.forget_node(spec, node, state.entries, state.tokens, state.policies)
+    return changes
+
+
+def _is_renamed(state: MembersState, node: str, entry: SwarmNode) -> bool:
+    """Whether this entry is in use by a machine that has another name now.
+
+    The Swarm goes on listing the old name for a while.
+    """
+    for name, service in state.registered.items():
+        if name == node:
+            continue
+        is_in_use = swarm_nodes.registered_id(service) == entry.id
+        if is_in_use and state.is_at_node_address(name, entry):
+            return True
+    return False
+
+
+def _demote(manager: SwarmNode) -> Change:
+    reason = f"demote {manager.name}, which is gone"
+    return ChangeSwarmNode(manager.id, reason, role="worker")
+
+
+def _deregister_replaced(state: MembersState) -> Iterator[Change]:
+    """Deregister former machines whose names now belong to new machines."""
+    for member in state.members:
+        if not member.alive or not member.node_id:
+            continue
+        registered_id = state.catalogue.get(member.name)
+        if registered_id and registered_id != member.node_id:
+            yield DeregisterFormerNode(member.name)
+
+
+def _remove_old_entries(state: MembersState) -> Iterator[Change]:
+    """Remove old entries of running machines that are in the Swarm under another id now.
+
+    Only entries that are `down` and that no node has registered are removed: a newly elected leader
+    lists some nodes as `unknown`, and under other nodes' hostnames (tried with Engine 26.1.5).
+    """
+    ids_in_use = swarm_nodes.ids_in_use(state.registered)
+    for node in state.registered:
+        if node not in state.alive:
+            continue
+        if state.own_entry(node) is None:
+            continue
+        for entry in state.swarm_entries(node):
+            if entry.id in ids_in_use or entry.state != swarm_nodes.DOWN:
+                continue
+            if entry.role != "manager":
+                yield RemoveSwarmNode(entry.id, node)
+            elif not _demotion_obstacle(state, [entry]):
+                yield _demote(entry)
+
+
+def _demote_dead_managers(spec: NodeSpec, state: MembersState) -> Iterator[Change]:
+    """Demote dead managers that have been replaced, without waiting for their grace period.
+
+    Otherwise three servers that are replaced in one day under new names leave a majority of dead
+    ones. Only managers with an absence record count: one that is just joining has no hostname yet.
+    """
+    managers = swarm_nodes.managers(state.swarm)
+    reachable = [manager for manager in managers if manager.is_reachable]
+    if len(reachable) < spec.servers:
+        return
+    absences = _absent_nodes(spec, state)
+    recorded_absent = {node for node, record in absences if record}
+    ids_of_alive_nodes = set()
+    for node, service in state.registered.items():
+        if node in state.alive:
+            ids_of_alive_nodes.add(swarm_nodes.registered_id(service))
+    for manager in managers:
+        if manager.state != swarm_nodes.DOWN:
+            continue
+        is_in_use = manager.id in ids_of_alive_nodes
+        if not is_in_use and manager.name in recorded_absent:
+            yield _demote(manager)
+
+
+# -- Tracks for how long nodes have been gone, and which of them are due to be removed.
+#
+# The acting server records each absence in Consul's KV store (`gone/NODE`), so that another server
+# can continue the count. It adds up what it has observed: each update adds the time since the last
+# one, up to a limit. So a clock that is hours off, or agents that were paused for days, bring no
+# node much closer to the end of its grace period (`reaper.after` in the spec).
+#
+# A node that left on purpose is not absent: see `Departure` in acting_server.py.
+
+WRITES_PER_GRACE_PERIOD = 100
+MIN_INTERVAL_S = 10.0  # between two writes of a record, however short the grace period is
+MAX_ADDED_S = 60.0  # by one update of a record; two intervals if those are longer
+DISPOSABLE_GRACE_S = 120  # if the machine has not announced its shutdown; enough for a reboot
+ENDS_SOON_S = 60.0  # this close to its end, a grace period is checked more often
+
+
+@frozen_dataclass
+class Absence:
+    """For how long a node had been gone when a server last recorded it."""
+
+    gone_s: Annotated[json_records.Seconds, json_records.Key("for_s")]
+    # By that server's clock, in s since 1970.
+    recorded_at: Annotated[json_records.Seconds, json_records.Key("at_s")]
+
+    def dump(self) -> str:
+        # The time is rounded down: one in the future would look like a clock that was set back.
+        return json_records.dump(Absence(round(self.gone_s), int(self.recorded_at)))
+
+
+def _grace_period_s(spec: NodeSpec, state: MembersState, node: str) -> int | None:
+    """Return for how long a node may be gone before it is removed; None if it never is."""
+    after_s = spec.reaper.after_s
+    if not is_disposable(spec, state, node):
+        return after_s
+    request = DrainRequest.parse(state.entry(KvKeys(spec.key_prefix).drain_request(node)).value)
+    if request is not None and request.reason in (SHUTDOWN, TERMINATION_NOTICE):
+        return 0
+    return min(DISPOSABLE_GRACE_S, after_s or DISPOSABLE_GRACE_S)
+
+
+def _absent_nodes(spec: NodeSpec, state: MembersState) -> Iterator[tuple[str, Absence | None]]:
+    """Yield each node that is gone without having left, with its record if it has a valid one."""
+    keys = KvKeys(spec.key_prefix)
+    leavers = departures(spec, state)
+    left = {leaver.node for leaver in leavers if leaver.has_left}
+    for node in node_names(spec, state):
+        if state.is_gone(node) and node not in left:
+            yield node, json_records.parse(Absence, state.entry(keys.absence(node)).value)
+
+
+def _overdue_nodes(spec: NodeSpec, state: MembersState) -> Iterator[str]:
+    """Yield the nodes that have been gone for the whole grace period.
+
+    If the provider is queried as well (`reaper.evidence`), a node is yielded only once an interval:
+    that program is slow, and may object for days.
+    """
+    for node, absence in _absent_nodes(spec, state):
+        grace_s = _grace_period_s(spec, state, node)
+        if absence is None or grace_s is None:
+            continue
+        is_over = _gone_for_s(state, absence, grace_s) >= grace_s
+        is_check_due = spec.reaper.evidence is None or _is_write_due(state, absence, grace_s)
+        if is_over and is_check_due:
+            yield node
+
+
+def _is_removal_near(spec: NodeSpec, state: MembersState) -> bool:
+    """Whether the grace period of any node ends within ENDS_SOON_S."""
+    for node, absence in _absent_nodes(spec, state):
+        grace_s = _grace_period_s(spec, state, node)
+        if absence is None or grace_s is None:
+            continue
+        left_s = grace_s - _gone_for_s(state, absence, grace_s)
+        if 0 < left_s <= ENDS_SOON_S:
+            return True
+    # A node without a grace period is removed as soon as the Swarm notices that it is gone.
+    without_grace = [
+        node for node in node_names(spec, state) if _grace_period_s(spec, state, node) == 0
+    ]
+    return any(node not in state.alive and not state.is_gone(node) for node in without_grace)
+
+
+def _update_absence_records(spec: NodeSpec, state: MembersState) -> Iterator[Change]:
+    """Yield the changes that bring the absence records in Consul up to date."""
+    keys = KvKeys(spec.key_prefix)
+    for node in node_names(spec, state):
+        key = keys.absence(node)
+        if key in state.entries and not state.is_gone(node):
+            yield DeleteKeys((key,), f"{node} is back")
+    for node, absence in _absent_nodes(spec, state):
+        grace_s = _grace_period_s(spec, state, node)
+        if grace_s is None:
+            continue
+        if absence is None:
+            yield _write_absence(keys, state, node, 0, f"{node} is gone")
+            continue
+        if _is_being_removed(state, node):
+            continue
+        if _is_write_due(state, absence, grace_s):
+            gone_s = _gone_for_s(state, absence, grace_s)
+            reason = _describe_absence(spec, state, node, gone_s)
+            yield _write_absence(keys, state, node, gone_s, reason)
+
+
+def _is_being_removed(state: MembersState, node: str) -> bool:
+    """Whether the step `members` removes the node now: it is overdue, and nothing prevents it."""
+    objection = state.provider_objections.get(node)  # None: not overdue, so nobody has asked
+    return objection == "" and not _removal_obstacle(state, node)
+
+
+def _describe_absence(spec: NodeSpec, state: MembersState, node: str, gone_s: float) -> str:
+    """Say for how long a node has been gone, or why the provider objects to removing it."""
+    objection = state.provider_objections.get(node)
+    if not objection:
+        return f"{node} has been gone for {format_duration(gone_s)}"
+    reason = f"{node} is gone, and {spec.reaper.evidence} does not confirm it: "
+    return reason + objection[:100]
+
+
+def _write_absence(
+    keys: KvKeys, state: MembersState, node: str, gone_s: float, reason: str
+) -> Change:
+    key = keys.absence(node)
+    seen_index = state.entry(key).index
+    absence = Absence(gone_s, recorded_at=state.now)
+    return UpdateRecord(key, absence.dump(), seen_index, reason)
+
+
+def _absence_summaries(spec: NodeSpec, state: MembersState) -> Iterator[str]:
+    """Yield a message for `status` about each node that is gone."""
+    for node, absence in _absent_nodes(spec, state):
+        grace_s = _grace_period_s(spec, state, node)
+        if grace_s is None or absence is None:
+            yield f"{node} is gone, and stays a member: reaper.after is never"
+            continue
+        gone_s = _gone_for_s(state, absence, grace_s)
+        summary = (
+            f"{node} has been gone for {format_duration(gone_s)} of {format_duration(grace_s)}"
+        )
+        if gone_s >= grace_s:
+            obstacle = _removal_obstacle(state, node)
+            if not obstacle:
+                obstacle = f"waiting for {spec.reaper.evidence} to confirm it"
+            summary += f": {obstacle}"
+        yield summary
+
+
+def _write_interval_s(grace_s: int) -> float:
+    """Return the time between two writes of an absence record."""
+    return max(grace_s / WRITES_PER_GRACE_PERIOD, MIN_INTERVAL_S)
+
+
+def _gone_for_s(state: MembersState, absence: Absence, grace_s: int) -> float:
+    """Return for how long a node has been gone by now."""
+    since_recorded_s = max(state.now - absence.recorded_at, 0.0)
+    max_added_s = max(2 * _write_interval_s(grace_s), MAX_ADDED_S)
+    added_s = min(since_recorded_s, max_added_s)
+    return absence.gone_s + added_s
+
+
+def _is_write_due(state: MembersState, absence: Absence, grace_s: int) -> bool:
+    """Whether an interval has passed since the last write, or the clock has been set back."""
+    since_recorded_s = state.now - absence.recorded_at
+    return since_recorded_s < 0 or since_recorded_s >= _write_interval_s(grace_s)
+
+
+# -- Says why a node cannot be removed, or a manager demoted, now.
+
+
+def _removal_obstacle(state: MembersState, node: str) -> str:
+    """Return why a node cannot be removed now, or "".
+
+    The other managers and the other voters that answer have to be a majority of all there are now.
+    Then they are a majority of those that remain, too.
+    """
+    objection = _demotion_obstacle(state, state.swarm_entries(node))
+    if objection or node not in state.voters:
+        return objection
+    other_voters = [voter for voter in state.voters if voter != node]
+    answering = [voter for voter in other_voters if voter in state.alive]
+    remaining = len(answering)
+    voters = len(state.voters)
+    if remaining >= majority(voters):
+        return ""
+    return f"only {remaining} of {voters} Consul servers answer without it"
+
+
+def _demotion_obstacle(state: MembersState, entries: Sequence[SwarmNode]) -> str:
+    """Return why these entries cannot be demoted now, or ""; workers among them do not matter."""
+    managers = swarm_nodes.managers(state.swarm)
+    if not any(entry in managers for entry in entries):
+        return ""
+    other_managers = [manager for manager in managers if manager not in entries]
+    answering = [manager for manager in other_managers if manager.is_reachable]
+    remaining = len(answering)
+    if remaining >= majority(len(managers)):
+        return ""
+    return f"only {remaining} of {len(managers)} Swarm managers answer without it"
+
+
+STEP = Step("members", requires=("services",), observe=observe, diff=diff, is_vital=False)

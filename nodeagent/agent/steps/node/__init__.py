@@ -1,1 +1,0 @@
-"""The steps that prepare the machine itself: identity, disks, kernel, DNS and routing rules."""

@@ -1,0 +1,288 @@
+"""The step `restart`: restarts the cluster's Engines one at a time, without losing a quorum.
+
+A restart is needed when the step `engine` has written new options, when `kernel` has written a new
+command line, when the Swarm has a wrong name for this node (`@@swarm/restart_on_wrong_hostname.py`),
+or when the Engine keeps the Swarm state `error` although it has recovered. A member of the Swarm
+waits here until it holds the cluster's restart lock, restarts its Engine or reboots, and releases
+the lock when it is a healthy member again. The lock belongs to a Consul session, so a holder that
+dies loses it.
+
+Every node may write the lock, workers too. Root on a worker can therefore delay restarts, or make
+two Engines restart together. So a server does not rely on the lock alone: `agent/steps/disruption/`
+decides whether the quorums can spare it, and whether a service could lose its data.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import re
+from dataclasses import replace
+
+from nodeagent.agent.converge.changes import Change, Reboot, RestartUnit, WriteFile
+from nodeagent.agent.converge.cluster_changes import ReleaseLock, TakeLock
+from nodeagent.agent.converge.markers import GracePeriod
+from nodeagent.agent.converge.plan import Plan, Step, change, done, wait
+from nodeagent.agent.steps import disruption, swarm_mode
+from nodeagent.agent.steps.disruption import own_objection
+from nodeagent.agent.steps.engine import mark_restart_pending
+from nodeagent.agent.steps.engine_state import PendingAction, awaits_restart
+from nodeagent.core import paths
+from nodeagent.core.errors import HostError
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.machine.model import ABSENT, EngineInfo, Entry
+from nodeagent.machine.protocols import Host
+from nodeagent.shared import swarm_nodes
+from nodeagent.shared.disruption import Disruption, Objection
+from nodeagent.shared.records.kv_keys import KvKeys
+from nodeagent.shared.records.update_records import UpdateSlot
+from nodeagent.spec.spec import NodeSpec
+from nodeagent.spec.value_types import NODE_NAME_PATTERN
+
+# Longer than an Engine may hang with new options, plus its restart with the old ones. Only one that
+# keeps using CPU time may take longer (`start_deadline.MAX_EXTRA_S`). A machine that dies loses its
+# sessions at once, when its health check fails.
+LOCK_TTL_S = 600
+
+
+@frozen_dataclass
+class HostnameState:
+    """The name that the Swarm has for this node if that is wrong, and since when it is."""
+
+    wrong_name: str | None = None  # "": the name is right; None: it is unknown at the moment
+    grace_period: GracePeriod = GracePeriod(paths.HOSTNAME_MISMATCH)  # its fault is the wrong name
+
+    @property
+    def message(self) -> str:
+        """The notice for the node's status line; "" if the name is right."""
+        return f"the Swarm calls this node {self.wrong_name}" if self.wrong_name else ""
+
+    @property
+    def is_restart_untried(self) -> bool:
+        """Whether the name is wrong, and the Engine has not been restarted for it yet."""
+        return bool(self.wrong_name) and self.grace_period.fault != f"{self.wrong_name}{_RESTARTED}"
+
+
+@frozen_dataclass
+class RestartState:
+    """What is pending on this node, who holds the lock, and what forbids a restart now."""
+
+    node: str  # this node's name, under which it takes the lock
+    pending: PendingAction | None  # what the Engine has yet to do about its options
+    began_s: float  # when the Engine was started last, by the monotonic clock
+    lock: Entry | None  # None: nobody has ever taken it
+    objection: Objection | None = None  # to the restart or reboot that is due
+    needs_reboot: bool = False  # the step `kernel` needs one, and the spec allows it
+    is_going_down: bool = False  # the reboot has been requested
+    store_missed: bool = False  # a classic Swarm's Engine has started without its cluster store
+    updated_node: str = ""  # another node that is being updated; see agent/features/updates/
+    hostname: HostnameState = HostnameState()
+    has_stale_error: bool = False  # see `SwarmInfo`
+
+    @property
+    def restart_reason(self) -> str:
+        if self.has_stale_error:
+            return "its Swarm state stays error although it has recovered"
+        return self.hostname.message or f"{paths.DAEMON_JSON} changed"
+
+    @property
+    def is_restart_due(self) -> bool:
+        """Whether the Engine has to be restarted, or was and has yet to confirm its options."""
+        return awaits_restart(self.pending)
+
+    @property
+    def disruption(self) -> Disruption:
+        return "reboot" if self.needs_reboot else "restart-engine"
+
+    @property
+    def is_restarted(self) -> bool:
+        """Whether the restart that was due has happened."""
+        if self.pending is None or not self.is_restart_due:
+            return False
+        return self.began_s > self.pending.at_s
+
+
+def observe(spec: NodeSpec, host: Host) -> RestartState:
+    """Read what is pending here. Only a node with a restart due observes the cluster."""
+    pending_text = host.files.read(paths.ENGINE_RESTART_PENDING)
+    engine = host.systemd.unit(paths.ENGINE_UNIT)
+    info = None
+    with contextlib.suppress(HostError):  # other steps report an Engine that does not answer
+        info = host.engine.info()
+    state = RestartState(
+        node=host.network.hostname(),
+        pending=PendingAction.parse(pending_text),
+        began_s=engine.started_at_s,
+        lock=_read_lock(spec, host),
+        needs_reboot=_is_reboot_due(spec, host),
+        is_going_down=host.files.exists(paths.REBOOT_REQUESTED),
+        hostname=_observe_hostname(host, info),
+        has_stale_error=info is not None and info.swarm.has_stale_error,
+    )
+    if host.files.exists(paths.CLUSTER_STORE_MISSED):
+        is_classic = _is_classic(spec, host)
+        state = replace(state, store_missed=is_classic)
+    has_something_to_do = state.needs_reboot or state.pending is not None
+    if has_something_to_do and spec.updates.window is not None:
+        state = replace(state, updated_node=_other_node_being_updated(spec, host))
+    if state.is_restarted or not (state.is_restart_due or state.needs_reboot):
+        return state
+    return replace(state, objection=own_objection(spec, host, state.disruption))
+
+
+def _read_lock(spec: NodeSpec, host: Host) -> Entry | None:
+    key = KvKeys(spec.key_prefix).restart_lock
+    entries = host.consul.get(key)
+    return entries.get(key)
+
+
+def _other_node_being_updated(spec: NodeSpec, host: Host) -> str:
+    """Return the other node that is being updated; "" for none, or if its update has failed."""
+    key = KvKeys(spec.key_prefix).update_slot
+    slot = UpdateSlot.parse(host.consul.get(key).get(key, ABSENT).value)
+    is_being_updated = slot.phase in ("drain", "update", "return")
+    return slot.node if is_being_updated and slot.node != host.network.hostname() else ""
+
+
+def _is_reboot_due(spec: NodeSpec, host: Host) -> bool:
+    """Whether the step `kernel` has requested a reboot in this boot, and the spec allows it."""
+    kernel = spec.kernel
+    if not kernel.memory_accounting or kernel.reboot != "once":
+        return False
+    boot_of_request = host.files.read(paths.KERNEL_REBOOT)
+    if boot_of_request is None:
+        return False
+    this_boot = host.files.read(paths.BOOT_ID)
+    return boot_of_request == this_boot
+
+
+def _is_classic(spec: NodeSpec, host: Host) -> bool:
+    info = host.engine.info()
+    return swarm_mode.decide(spec, host, info).is_classic
+
+
+def diff(spec: NodeSpec, state: RestartState) -> Plan:
+    """Take the lock, restart the Engine or reboot, and release the lock: each in its own round."""
+    if state.is_going_down:
+        return wait("the reboot")
+    if state.store_missed and not state.is_restart_due:  # the step `engine` handles it next round
+        return wait("the Engine's restart, because it has started without its store")
+    if state.has_stale_error and not state.is_restart_due:
+        return change(mark_restart_pending())
+    hostname = state.hostname
+    corrections = _plan_restart_for_hostname(hostname)
+    if corrections:
+        return change(*corrections)
+    key = KvKeys(spec.key_prefix).restart_lock
+    lock = state.lock or ABSENT
+    session = lock.held_by(state.node)
+    if not (state.is_restart_due or state.needs_reboot):
+        if session:
+            return change(ReleaseLock(key, session))
+        summary = "no restart of the Engine is due"
+        return done(summary, is_pending=hostname.is_restart_untried, notice=hostname.message)
+    if state.is_restarted:
+        return wait("the Engine to be a healthy member again")
+    return _restart_under_lock(state, key, lock)
+
+
+def _restart_under_lock(state: RestartState, key: str, lock: Entry) -> Plan:
+    session = lock.held_by(state.node)
+    awaited = _awaited_before_restart(state, lock)
+    if awaited:
+        return wait(awaited)
+    if state.objection:  # before the lock is taken, so that other nodes can have it
+        return disruption.postponed(state.disruption, state.objection)
+    if not session:
+        reason = "take the lock for restarting the Engine"
+        return change(TakeLock(key, state.node, lock.index, reason, LOCK_TTL_S))
+    if state.needs_reboot:
+        return change(Reboot(paths.REBOOT_REQUESTED, "for its new command line", session))
+    return change(RestartUnit(paths.ENGINE_UNIT, state.restart_reason, session))
+
+
+def _awaited_before_restart(state: RestartState, lock: Entry) -> str:
+    """Return the restart or update of another node that this one waits for; "" for none."""
+    is_ours = bool(lock.held_by(state.node))
+    if lock.session and not is_ours:
+        return f"{_holder_name(lock)} to restart its Engine"
+    if state.updated_node and not is_ours:
+        return f"{state.updated_node} to be updated"
+    return ""
+
+
+def _holder_name(lock: Entry) -> str:
+    """Return the name of the node that holds the lock, or "another node" if it is no valid name.
+
+    Root on a worker can write anything into the lock.
+    """
+    if re.fullmatch(NODE_NAME_PATTERN, lock.value):
+        return lock.value
+    return "another node"
+
+
+# -- Has the Engine restarted when the Swarm lists it under another name than its machine's
+# hostname.
+#
+# During an election, a request can be forwarded by two managers. The leader then attributes it to
+# the first of them (swarmkit ca/forward.go), and may list that manager with the name and the labels
+# of the requesting node, until it registers again. The other managers make it do so
+# (`members.py`), unless it is their leader. Also, an Engine with a hostname of its
+# own (ProtectHostname=) keeps the one that the machine had when the Engine started.
+#
+# Tasks that are pinned to a name then run on the wrong machine. So the step `restart` restarts the
+# Engine, once for each wrong name in a boot.
+
+# An Engine reports a new name after 20 s, and the other managers cut its connections after 60 s.
+GRACE_PERIOD_S = 150.0
+_RESTARTED = " (restarted)"  # appended to the wrong name in the marker file
+
+
+def _observe_hostname(host: Host, engine: EngineInfo | None) -> HostnameState:
+    name = None
+    with contextlib.suppress(HostError):  # other steps report an Engine that does not answer
+        name = _name_in_swarm(host, engine)
+    if name == host.network.hostname():
+        name = ""
+    return HostnameState(name, GracePeriod.observe(host, paths.HOSTNAME_MISMATCH))
+
+
+def _name_in_swarm(host: Host, engine: EngineInfo | None) -> str | None:
+    """Return this node's name in the Swarm; None if it is unknown.
+
+    A manager reads it in the Swarm's list. A worker can only see the name that its Engine reports.
+    """
+    if engine is None or engine.swarm.state != "active":
+        return None
+    if not engine.swarm.is_manager:
+        return engine.name or None
+    entry = swarm_nodes.by_id(host.engine.swarm_nodes(), engine.swarm.node_id)
+    if entry is None or entry.state != swarm_nodes.READY:
+        return None
+    return entry.name or None
+
+
+def _plan_restart_for_hostname(state: HostnameState) -> tuple[Change, ...]:
+    """Return the changes that start or end the grace period, and mark a restart once it is over."""
+    grace_period, wrong_name = state.grace_period, state.wrong_name
+    if wrong_name == "" and grace_period.is_started:
+        return (grace_period.clear(),)
+    if not wrong_name or not state.is_restart_untried:
+        return ()
+    elapsed_s = grace_period.elapsed_s(wrong_name)
+    if elapsed_s is None:
+        return (grace_period.start(wrong_name),)
+    if elapsed_s < GRACE_PERIOD_S:
+        return ()
+    restart = PendingAction("restart", grace_period.now_s)
+    return (
+        WriteFile(paths.ENGINE_RESTART_PENDING, restart.dump(), 0o600),
+        grace_period.start(f"{wrong_name}{_RESTARTED}"),
+    )
+
+
+STEP = Step(
+    "restart",
+    requires=("engine", "swarm", "services"),
+    observe=observe,
+    diff=diff,
+)
