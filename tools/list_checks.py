@@ -5,7 +5,7 @@ from __future__ import annotations
 from itertools import groupby
 from pathlib import Path
 
-from nodeagent.diagnose.all_checks import CHECKS
+from nodeagent.diagnose.checks import CHECKS
 
 FILE = Path(__file__).parents[1] / "docs" / "diagnose" / "README.md"
 INTRODUCTION = (

@@ -267,7 +267,7 @@ def run_wait_for_encryption(_arguments: argparse.Namespace) -> int:
 def run_record_baseline(_arguments: argparse.Namespace) -> int:
     """Return 0, whether the node is healthy or not."""
     require_root("record-baseline")
-    from nodeagent.diagnose.baseline.record_baseline import record_under_lock
+    from nodeagent.diagnose.baseline.record import record_under_lock
 
     _compile_missing_bytecode()
     record_under_lock(ignores_baseline=False)
@@ -292,7 +292,7 @@ def run_explain_failures(_arguments: argparse.Namespace) -> int:
 
     Workers have written a part of the input, so it is read without root's privileges.
     """
-    from nodeagent.diagnose.service_failures.record_for_workers import answer
+    from nodeagent.diagnose.services.failing import answer
     from nodeagent.machine.process.privileges import become_nobody
 
     become_nobody(EXPLAIN_LIMIT_S)

@@ -133,7 +133,7 @@ OWN_MTU = STATE / "own-mtu"  # the cluster interface's MTU, if it has been below
 CLUSTER_MTU = STATE / "cluster-mtu"  # the smallest MTU of all nodes, if that is below 1500
 DNS_ENVIRONMENT = STATE / "dns.env"  # for nodeagent-dns.service
 TIMELINE = STATE / "timeline.json"  # of the last boots; for `nodeagent timeline` only
-# This node's snapshot history, for `diagnose` and `changes`: diagnose/baseline/snapshot_history.py.
+# This node's snapshot history, for `diagnose` and `changes`: diagnose/baseline/snapshots.py.
 SNAPSHOTS = STATE / "pictures.json"
 UPDATES = STATE / "updates.json"  # what nodeagent-update.service has found and done
 UPDATE_SLOT = STATE / "update-turn"  # the update slot that nodeagent-update.service is to use

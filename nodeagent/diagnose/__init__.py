@@ -8,12 +8,11 @@ is unknown if a fact that it needs is. The subjects share these files:
 
 | file | contents |
 |---|---|
-| `diagnose_node.py` | the entry point: collects facts, and turns them into a verdict |
-| `all_checks.py` | every source of facts and every check, causes before consequences |
+| `diagnose.py` | the entry point: collects facts, and turns them into a verdict |
+| `checks.py` | every source of facts and every check, causes before consequences |
 | `collect.py` | runs the sources, each of which reads one part of this machine as plain JSON |
-| `startup_grace_periods.py` | decides whether the node is still coming up |
-| `run_checks_and_find_cause.py` | runs the checks, and tells the cause from its consequences |
-| `safe_advice.py` | keeps fixes from taking a running Engine down |
+| `judge.py` | runs the checks, and tells the cause from its consequences |
+| `advice.py` | keeps fixes from taking a running Engine down |
 | `bundle.py` | facts in a file, to be checked on another machine |
 
 The types of findings are in shared/findings.py, and shared/reports/ formats the verdict.

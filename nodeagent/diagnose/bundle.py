@@ -16,11 +16,11 @@ from typing import Any, cast
 from nodeagent.core import file_limits, json_records, json_text
 from nodeagent.core.errors import UsageError
 from nodeagent.core.redaction import Redactor
-from nodeagent.diagnose import diagnose_node
-from nodeagent.diagnose.service_failures.failure_types import ServiceFailure
-from nodeagent.diagnose.service_failures.on_worker import describe_code
-from nodeagent.diagnose.service_failures.read_services import SERVICES
-from nodeagent.diagnose.use.stopped_containers import CONTAINERS
+from nodeagent.diagnose import diagnose
+from nodeagent.diagnose.services.failures import ServiceFailure
+from nodeagent.diagnose.services.on_worker import describe_code
+from nodeagent.diagnose.services.tasks import SERVICES
+from nodeagent.diagnose.use.containers import CONTAINERS
 from nodeagent.machine import input_file
 from nodeagent.machine.linux.files import LocalFiles
 from nodeagent.machine.model import JsonObject
@@ -39,7 +39,7 @@ def write(path: Path, facts: Facts, took_s: float, *, only: Sequence[str], with_
     if not with_logs:
         facts = without_application_logs(facts)
         logs = "without applications' logs (--with-logs adds them)"
-    verdict = diagnose_node.diagnose(facts, only=only)
+    verdict = diagnose.diagnose(facts, only=only)
     text = pack(facts, diagnose_report.as_json(verdict, facts, took_s))
     if path == Path("-"):
         sys.stdout.write(text)

@@ -1,13 +1,13 @@
 """Collects the facts for `diagnose` from many sources, concurrently and in bounded time.
 
 A `FactSource` has a name and a function that takes a `Context` and returns plain JSON. Each
-subject's folder declares its own, all_checks.py lists them all, and `collect` runs each in its own
+subject's folder declares its own, checks.py lists them all, and `collect` runs each in its own
 thread. A fact that is not available in time is unknown, which is not an error: the command must
 answer on a machine where half of everything hangs.
 
-Collecting must leave nothing changed; only use/container_start.py creates a container, which
-ends at once and is removed. Above all, nothing may connect to the socket of a unit that is down,
-because systemd would start the unit: ask the Engine with `query_engine`.
+Collecting must leave nothing changed; only diagnose/use/start.py creates a container, which ends
+at once and is removed. Above all, nothing may connect to the socket of a unit that is down, because
+systemd would start the unit: ask the Engine with `query_engine`.
 """
 
 from __future__ import annotations
@@ -18,26 +18,22 @@ import queue
 import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypedDict, cast
 
 from nodeagent.core import json_text, paths
-from nodeagent.core.errors import CommandFailed, HostError, NodeagentError
+from nodeagent.core.errors import CommandFailed, HostError, NodeagentError, SpecError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.diagnose.timeouts import (
-    DEEP_TIMEOUT_S,
-    SLOW_TIMEOUT_S,
-    SYSTEMD_TIMEOUT_S,
-    TOTAL_TIMEOUT_S,
-)
 from nodeagent.machine.model import Interface, JsonObject
 from nodeagent.machine.probes.protocol import Probes, Stat
 from nodeagent.machine.systemd import parse_show
 from nodeagent.shared.findings import Fact, Facts, Value
+from nodeagent.shared.reason_codes import ReasonCode
 from nodeagent.spec.address import metadata_from_cache, pinned_address
 from nodeagent.spec.spec import Spec, load
 
-if TYPE_CHECKING:  # the baseline is captured with a Context
-    from nodeagent.diagnose.baseline.digest_for_peers import BaselineDigest
+if TYPE_CHECKING:
+    from nodeagent.diagnose.baseline.changes import BaselineDigest
+
 
 UnitProperties = dict[str, str]  # of a unit, by their names in `systemctl show`
 Reading = tuple[str, Any, str]  # a source's name, its value, and an error or ""
@@ -46,7 +42,7 @@ QuerySteps = Callable[[ReportStep], object]
 
 
 # All units on which a node depends, and the properties that some source or check uses.
-UNITS = (
+UNIT_NAMES = (
     paths.AGENT_UNIT,
     paths.IDENTITY_UNIT,
     paths.DNS_UNIT,
@@ -219,7 +215,7 @@ class Context:
         """An error is cached too, or every other source would wait for its own timeout."""
         properties = ",".join(UNIT_PROPERTIES)
         try:
-            command = ("systemctl", "show", "-p", properties, "--", *UNITS)
+            command = ("systemctl", "show", "-p", properties, "--", *UNIT_NAMES)
             output = self.probes.run(*command, timeout_s=SYSTEMD_TIMEOUT_S)
         except HostError as error:
             return error
@@ -367,3 +363,118 @@ def _read_source(source: FactSource[Any], context: Context, readings: queue.Queu
     except Exception as error:  # noqa: BLE001  a source that crashes must not hide the others
         problem = f"bug: {type(error).__name__}: {error}"
     readings.put((source.name, value, problem))
+
+
+# -- Facts that nearly every check needs: the user, the time, units, spec, status and identity.
+
+RUN = FactSource("run", lambda context: {"is_root": context.probes.is_root()})
+HOST_NAME = FactSource("host.name", lambda context: context.probes.hostname())
+UNITS = FactSource("units", lambda context: context.units)
+MODE = FactSource("mode", lambda context: context.mode)
+
+
+class SpecFacts(TypedDict, total=False):
+    """What checks need of the spec, by its own keys; or only `problem`."""
+
+    problem: str  # why it cannot be used; "" if it can
+    is_missing: bool  # the problem is that there is no such file
+    cluster: str
+    role: str
+    servers: int
+    join: list[str]
+    datacenter: str
+    runtime: str  # of Consul
+    mode: str  # of the Swarm
+    is_secured: bool
+    muted: list[str]
+
+
+class AgentStatus(TypedDict, total=False):
+    """What checks read of the agent's last status (agent/status.py)."""
+
+    state: str
+    sentence: str
+    step: str  # the one that the message is about; "" on a ready node
+    code: ReasonCode  # that step's
+    paused: str  # since when, by whom and why
+    began: float  # in s since 1970, as `updated` is
+    updated: float
+    ready_s: float | None  # how long it took; None: it has not been ready yet
+    steps: dict[str, Any]  # each like a StepFacts of steps.py
+
+
+class ClockFacts(TypedDict):
+    """The machine's times: see Probes.clock."""
+
+    now: float
+    up_s: float
+    uptime_s: float
+    is_synced: bool | None
+
+
+def _spec_facts(context: Context) -> SpecFacts:
+    if not context.exists(paths.SPEC):
+        return {"problem": f"{paths.SPEC} is not there", "is_missing": True}
+    try:
+        spec = context.load_spec()
+    except SpecError as error:
+        return {"problem": error.message}
+    # `provider=…` is for a cloud's API, and has a token of it.
+    addresses_to_join = [entry for entry in spec.join if not entry.startswith("provider=")]
+    return {
+        "problem": "",
+        "cluster": spec.cluster,
+        "role": spec.role,
+        "servers": spec.servers,
+        "join": addresses_to_join,
+        "datacenter": spec.datacenter,
+        "runtime": spec.consul.runtime,
+        "mode": spec.swarm.mode,
+        "is_secured": spec.is_secured,
+        "muted": list(spec.diagnose.mute),
+    }
+
+
+def read_agent_status(context: Context) -> AgentStatus:
+    """Return the agent's last status since boot; {} if it has written none."""
+    return cast("AgentStatus", parse_json_object(context.read_text(paths.STATUS)))
+
+
+def _backup_summary(context: Context) -> str:
+    """Return what the agent has last heard of the cluster's backups, for `Summary.parse`."""
+    return context.read_text(paths.BACKUP_SUMMARY)
+
+
+def read_clock(context: Context) -> ClockFacts:
+    return cast("ClockFacts", context.probes.clock())
+
+
+CLOCK = FactSource("clock", read_clock)
+SPEC = FactSource("spec", _spec_facts)
+STATUS = FactSource("status", read_agent_status)
+BACKUPS = FactSource("backups", _backup_summary)
+
+
+def _identity_record(context: Context) -> JsonObject:
+    """Return what this node recorded of the machine that it is on; {} before the first time."""
+    text = context.probes.read(str(paths.IDENTITY))
+    if not text:
+        return {}
+    record = parse_json_or_none(text)
+    if not isinstance(record, dict):
+        raise HostError("read", paths.IDENTITY, "no JSON object")
+    return record
+
+
+IDENTITY = FactSource("identity", _identity_record)
+
+
+SOURCES = (RUN, HOST_NAME, CLOCK, UNITS, SPEC, MODE, STATUS, BACKUPS, IDENTITY)
+
+
+# -- How long `diagnose` waits for all its facts; machine/probes/ has the limits of single probes.
+
+TOTAL_TIMEOUT_S = 1.6  # with Python's start-up, this stays below the 2 s that diagnose may take
+SYSTEMD_TIMEOUT_S = 2.0  # before that; systemd is slow while containers start
+SLOW_TIMEOUT_S = 12.0  # for probes that wait for other machines, if nothing else is broken
+DEEP_TIMEOUT_S = 28.0  # likewise below 30 s, for `diagnose --deep`

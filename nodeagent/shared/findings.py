@@ -1,6 +1,6 @@
 """The data model of `diagnose`: facts, checks, findings, results and the verdict.
 
-run_checks_and_find_cause.py turns facts and checks into a verdict. Nothing here knows where facts
+diagnose/judge.py turns facts and checks into a verdict. Nothing here knows where facts
 come from.
 """
 

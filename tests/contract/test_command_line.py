@@ -173,7 +173,7 @@ def test_only_the_typed_verb_is_loaded(argv: list[str], modules: list[str]) -> N
 def test_where_the_agent_reports_its_steps_nothing_heavy_is_loaded(tmp_path: Path) -> None:
     script = (
         "import sys; from pathlib import Path; from nodeagent.core import paths\n"
-        "from nodeagent.diagnose.agent import query_steps\n"
+        "from nodeagent.diagnose import steps as query_steps\n"
         "from nodeagent.machine.process import threads as steps_socket\n"
         f"paths.STEPS_SOCKET = Path({str(tmp_path / 'steps.sock')!r}); rows = []\n"
         "steps_socket.serve(paths.STEPS_SOCKET, lambda report: report({'name': 'dns'}))\n"

@@ -108,12 +108,12 @@ def _warn_of_fixed_address(cluster: Cluster, file_name: str, lines: Lines) -> No
 
 
 def _warn_of_unknown_checks(muted_checks: tuple[str, ...], file_name: str) -> None:
-    from nodeagent.diagnose import diagnose_node
+    from nodeagent.diagnose import diagnose
 
     for check in muted_checks:
-        if not diagnose_node.find_checks(check):
+        if not diagnose.find_checks(check):
             message = f"no check is called {check!r}"
-            hint = diagnose_node.suggest_name(check)
+            hint = diagnose.suggest_name(check)
             problem = Problem(file_name, None, "diagnose.mute", message, hint)
             log.warning("%s", problem)
 

@@ -21,7 +21,7 @@ from nodeagent.core.errors import Exit, HostError, UsageError
 from nodeagent.shared.reports import node_changes
 
 if TYPE_CHECKING:
-    from nodeagent.diagnose.baseline.digest_for_peers import BaselineDigest
+    from nodeagent.diagnose.baseline.changes import BaselineDigest
     from nodeagent.diagnose.collect import Context
     from nodeagent.machine.model import JsonObject
     from nodeagent.shared.reports.node_changes import NodeChanges
@@ -83,7 +83,7 @@ def add_like_option(parser: Any) -> None:
 def read_digest(path: Path) -> BaselineDigest:
     """Read a file that `--digest` printed; raises UsageError if it is unreadable or invalid."""
     from nodeagent.core import file_limits
-    from nodeagent.diagnose.baseline.digest_for_peers import BaselineDigest
+    from nodeagent.diagnose.baseline.changes import BaselineDigest
     from nodeagent.machine import input_file
     from nodeagent.spec import document
 
@@ -111,7 +111,7 @@ def run(arguments: argparse.Namespace) -> int:
     require_root("changes")
     if arguments.record_baseline:
         return _accept_as_baseline()
-    from nodeagent.diagnose.baseline.record_baseline import make_context
+    from nodeagent.diagnose.baseline.record import make_context
 
     context = make_context(peer=read_digest(arguments.like) if arguments.like else None)
     if arguments.digest:
@@ -158,7 +158,7 @@ def _run_over_ssh(arguments: argparse.Namespace) -> None:
 
 def _accept_as_baseline() -> int:
     """Accept the node's present state as its baseline, if it is healthy; return the exit code."""
-    from nodeagent.diagnose.baseline.record_baseline import record_under_lock
+    from nodeagent.diagnose.baseline.record import record_under_lock
     from nodeagent.shared.reports import diagnose_report
 
     verdict = record_under_lock(ignores_baseline=True)
@@ -171,10 +171,10 @@ def _accept_as_baseline() -> int:
 
 
 def _own_digest(context: Context) -> str:
-    from nodeagent.diagnose.baseline import choose_baseline
-    from nodeagent.diagnose.baseline.digest_for_peers import BaselineDigest
+    from nodeagent.diagnose.baseline import baseline as baseline_checks
+    from nodeagent.diagnose.baseline.changes import BaselineDigest
 
-    baseline = context.cached(choose_baseline.find_baseline)
+    baseline = context.cached(baseline_checks.find_baseline)
     if not baseline.at or baseline.peer:
         raise HostError("find", "a snapshot of this node while it was healthy", NO_SNAPSHOT_HINT)
     return BaselineDigest(
@@ -184,27 +184,27 @@ def _own_digest(context: Context) -> str:
 
 def _revert(context: Context, path: Path, since: float | None) -> str:
     """Revert a file to the baseline, or to the snapshot at `since`; return what was done."""
-    from nodeagent.diagnose.baseline import choose_baseline
-    from nodeagent.diagnose.baseline.revert_file import revert_file
+    from nodeagent.diagnose.baseline import baseline as baseline_checks
+    from nodeagent.diagnose.baseline.record import revert_file
     from nodeagent.machine.local_host import local_host
 
-    history = context.cached(choose_baseline.load_history)
+    history = context.cached(baseline_checks.load_history)
     at = since or history.healthy_at
     if not at or not history.latest:
         raise HostError("find", "a snapshot of this node while it was healthy", NO_SNAPSHOT_HINT)
     return revert_file(
-        local_host(), path, history.as_of(at), context.cached(choose_baseline.current_snapshot)
+        local_host(), path, history.as_of(at), context.cached(baseline_checks.current_snapshot)
     )
 
 
 def _print_changes(context: Context, arguments: argparse.Namespace) -> None:
-    from nodeagent.diagnose.baseline import change_list
+    from nodeagent.diagnose.baseline import record
     from nodeagent.machine.local_host import local_host
 
     if arguments.cluster:
-        nodes = change_list.cluster_changes(context, local_host(), arguments.since)
+        nodes = record.cluster_changes(context, local_host(), arguments.since)
     else:
-        nodes = [change_list.local_changes(context, arguments.since)]
+        nodes = [record.local_changes(context, arguments.since)]
         if not nodes[0]["since"]:
             raise HostError("find", "a snapshot to compare with", NO_SNAPSHOT_HINT)
     _print_list(nodes, is_json=arguments.json)

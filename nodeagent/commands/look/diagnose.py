@@ -196,23 +196,23 @@ def _refuse_unknown_checks(arguments: argparse.Namespace) -> None:
     if arguments.explain:
         names.append(arguments.explain)
     for name in names:
-        from nodeagent.diagnose import diagnose_node
+        from nodeagent.diagnose import diagnose
 
-        if not diagnose_node.find_checks(name):
-            raise UsageError(f"no check is called {name!r} ({diagnose_node.suggest_name(name)})")
+        if not diagnose.find_checks(name):
+            raise UsageError(f"no check is called {name!r} ({diagnose.suggest_name(name)})")
 
 
 def _print_checks(arguments: argparse.Namespace) -> None:
     """Print the page of one check or more, or the list of all."""
-    from nodeagent.diagnose import check_pages, diagnose_node
+    from nodeagent.diagnose import diagnose
 
     if arguments.explain:
-        for check in diagnose_node.find_checks(arguments.explain):
-            sys.stdout.write(check_pages.check_page(check))
+        for check in diagnose.find_checks(arguments.explain):
+            sys.stdout.write(diagnose.check_page(check))
     elif arguments.json:
-        print(json.dumps(check_pages.check_list_as_json(), indent=2))
+        print(json.dumps(diagnose.check_list_as_json(), indent=2))
     else:
-        sys.stdout.write(check_pages.check_list())
+        sys.stdout.write(diagnose.check_list())
 
 
 def _collect_and_judge(
@@ -229,9 +229,9 @@ def _collect_and_judge(
     container_probe = None if arguments.facts else ContainerProbe()
 
     from nodeagent.commands.require_root_or_linux import require_linux
-    from nodeagent.diagnose import diagnose_node
-    from nodeagent.diagnose.agent.query_steps import query_step_states
+    from nodeagent.diagnose import diagnose
     from nodeagent.diagnose.collect import Comparison, Context
+    from nodeagent.diagnose.steps import query_step_states
     from nodeagent.machine.linux.files import LocalFiles
     from nodeagent.machine.probes.local_probes import LocalProbes
     from nodeagent.shared.reports import diagnose_report
@@ -261,16 +261,14 @@ def _collect_and_judge(
             )
             # Another fault must not end the wait for the facts about a service.
             wait_for_all = bool(arguments.bundle or arguments.service)
-            facts = diagnose_node.collect_facts(
-                context, only=arguments.only, wait_for_all=wait_for_all
-            )
-        return facts, diagnose_node.diagnose(facts, only=arguments.only)
+            facts = diagnose.collect_facts(context, only=arguments.only, wait_for_all=wait_for_all)
+        return facts, diagnose.diagnose(facts, only=arguments.only)
 
     while True:
         began = time.monotonic()
         if bundled_facts is None:
             is_root = LocalProbes().is_root()
-            facts, verdict = diagnose_node.diagnose_until_stable(
+            facts, verdict = diagnose.diagnose_until_stable(
                 diagnose_once, LocalFiles(), is_root=is_root
             )
         else:
@@ -319,7 +317,7 @@ def _print_verdict(
 
 
 def _known_services(facts: Facts) -> JsonObject:
-    from nodeagent.diagnose.service_failures.read_services import NO_SERVICES, SERVICES
+    from nodeagent.diagnose.services.tasks import NO_SERVICES, SERVICES
 
     services = facts.sources.get(SERVICES.name)
     if not isinstance(services, dict):  # not known, or from a damaged bundle
@@ -353,7 +351,7 @@ def _with_task_nodes(
         return own
     if arguments.facts:
         return replace(own, not_examined="its containers on other nodes")
-    from nodeagent.diagnose.service_failures.ask_task_nodes import with_task_nodes
+    from nodeagent.diagnose.services.task_nodes import with_task_nodes
     from nodeagent.machine.local_host import local_host
     from nodeagent.shared.records.kv_keys import KvKeys
     from nodeagent.spec.spec import Spec, load

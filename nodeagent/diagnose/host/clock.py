@@ -10,13 +10,12 @@ from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.core.port_numbers import METADATA_ADDRESS
 from nodeagent.core.quantities import format_duration, format_time
-from nodeagent.diagnose.collect import Context, FactSource
-from nodeagent.diagnose.common_facts import CLOCK
-from nodeagent.diagnose.engine.find_data_root import data_root
+from nodeagent.diagnose.collect import CLOCK, Context, FactSource
+from nodeagent.diagnose.engine.data_root import data_root
 from nodeagent.diagnose.host.disks import JOURNAL
-from nodeagent.diagnose.host.kernel_modules_and_cgroups import KERNEL
-from nodeagent.diagnose.network.ports_taken_or_exposed import LISTENERS
-from nodeagent.diagnose.run_checks_and_find_cause import BROKEN_WITHOUT_CLUSTER
+from nodeagent.diagnose.host.kernel import KERNEL
+from nodeagent.diagnose.judge import BROKEN_WITHOUT_CLUSTER
+from nodeagent.diagnose.network.ports import LISTENERS
 from nodeagent.shared.findings import Facts, Finding, failure, post_startup_check, warning
 
 # Files that daemons of a node write to all the time: the newest is a lower bound for the time.

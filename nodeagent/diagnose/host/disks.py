@@ -16,9 +16,9 @@ from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.core.quantities import GIB, format_size
 from nodeagent.diagnose.collect import Context, FactSource
-from nodeagent.diagnose.engine.big_container_logs import BIG_LOGS, BigLog
-from nodeagent.diagnose.engine.docker_info import running_info
-from nodeagent.diagnose.engine.find_data_root import data_root
+from nodeagent.diagnose.engine.containers import BIG_LOGS, BigLog
+from nodeagent.diagnose.engine.data_root import data_root
+from nodeagent.diagnose.engine.facts import running_info
 from nodeagent.machine.systemd import parse_mounts, possible_mount_points, show_mounts_command
 from nodeagent.shared.findings import Check, Facts, Finding, failure
 from nodeagent.spec.engine_options import GRAPH_DRIVERS

@@ -9,9 +9,8 @@ from datetime import datetime, timezone
 from typing import TypedDict
 
 from nodeagent.core.quantities import format_size
-from nodeagent.diagnose.collect import Context, FactSource
-from nodeagent.diagnose.common_facts import CLOCK, UNITS
-from nodeagent.diagnose.run_checks_and_find_cause import BROKEN_WITHOUT_CLUSTER
+from nodeagent.diagnose.collect import CLOCK, UNITS, Context, FactSource
+from nodeagent.diagnose.judge import BROKEN_WITHOUT_CLUSTER
 from nodeagent.shared.findings import Check, Facts, Finding, warning
 
 # The kernel's two lines on each kill, of mm/oom_kill.c: which limit was reached and by whom, then

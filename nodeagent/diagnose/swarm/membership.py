@@ -7,26 +7,151 @@ from collections.abc import Iterator, Mapping
 from typing import TypedDict
 
 from nodeagent.agent.classic import swarm
-from nodeagent.core import port_numbers
+from nodeagent.agent.steps.swarm_mode import SWARM_STATE
+from nodeagent.core import json_text, paths, port_numbers
 from nodeagent.core.errors import HostError
+from nodeagent.core.quantities import DAY_S
 from nodeagent.core.redaction import shorten
-from nodeagent.diagnose.collect import Context, FactSource, parse_json_object
-from nodeagent.diagnose.common_facts import SPEC, STATUS
-from nodeagent.diagnose.consul.findings import RECOVER_COMMAND
-from nodeagent.diagnose.consul.query import query_consul
-from nodeagent.diagnose.engine.findings import BROKEN_WITHOUT_SWARM, REQUIRES_ENGINE
-from nodeagent.diagnose.engine.query import query_engine
-from nodeagent.diagnose.network.cluster_address import INTERFACES, interface_addresses
-from nodeagent.diagnose.swarm.node_certificate import (
-    SWARM_FILES,
-    certificate_file,
-    certificate_subject,
-    is_native,
+from nodeagent.diagnose.collect import (
+    CLOCK,
+    MODE,
+    SPEC,
+    STATUS,
+    Context,
+    FactSource,
+    parse_json_object,
 )
+from nodeagent.diagnose.consul.facts import RECOVER_COMMAND, query_consul
+from nodeagent.diagnose.engine.data_root import data_root
+from nodeagent.diagnose.engine.facts import BROKEN_WITHOUT_SWARM, REQUIRES_ENGINE, query_engine
+from nodeagent.diagnose.network.address import INTERFACES, interface_addresses
 from nodeagent.machine.docker.responses import local_node_state
+from nodeagent.machine.model import JsonObject
 from nodeagent.machine.probes.protocol import Probes
 from nodeagent.shared.findings import Check, Facts, Finding, failure, post_startup_check, warning
 from nodeagent.shared.records.swarm_records import SwarmKeys
+
+# -- Checks that this node's certificate in a native Swarm is valid.
+#
+# The certificate and the Engine's other files can be read while the Engine is down. Its subject has
+# the Swarm's id as O, the role as OU and the node's id as CN.
+
+
+class SwarmFiles(TypedDict, total=False):
+    """What the Engine keeps on disk of its membership in a native Swarm."""
+
+    is_member: bool  # if not, there is no other key
+    place: str  # the directory
+    address: str  # the advertised address, without a port
+    problem: str  # what is damaged
+    certificate: list[JsonObject]  # the node's or none, as Probes.certificates has it
+
+
+def _swarm_files(context: Context) -> SwarmFiles:
+    root = data_root(context)
+    directory = f"{root}/swarm"
+    state_file = f"{root}/{SWARM_STATE}"
+    certificate_file = f"{directory}/certificates/swarm-node.crt"
+    key_file = f"{directory}/certificates/swarm-node.key"
+    state = context.probes.read(state_file)
+    if state is None:
+        return {"is_member": False}
+
+    facts: SwarmFiles = {
+        "is_member": True,
+        "address": "",
+        "problem": "",
+        "certificate": [],
+        "place": directory,
+    }
+    try:
+        advertised = str(json_text.parse(state)["AdvertiseAddr"])  # ip:port
+        facts["address"] = advertised.rpartition(":")[0]
+    except (ValueError, KeyError, TypeError):
+        facts["problem"] = f"{state_file} is not the Engine's JSON"
+    if context.exists(paths.ADOPTED):  # its owner may have advertised an address behind a NAT
+        facts["address"] = ""
+    certificate = context.probes.read(certificate_file)
+    if certificate is None:
+        facts["problem"] = f"{certificate_file} is not there"
+    else:
+        try:
+            certificates = context.probes.certificates(certificate)
+            facts["certificate"] = certificates[:1]  # the first is the node's
+        except HostError as error:
+            facts["problem"] = f"{certificate_file}: {error.cause}"
+    if not context.exists(key_file):
+        facts["problem"] = f"{key_file} is not there"
+    return facts
+
+
+SWARM_FILES = FactSource("swarm.files", _swarm_files)
+
+
+def _is_native(facts: Facts) -> bool:
+    return facts[MODE] == "native"
+
+
+def _certificate_file(facts: Facts) -> str:
+    return f"{facts[SWARM_FILES]['place']}/certificates/swarm-node.crt"
+
+
+def _certificate_subject(facts: Facts) -> dict[str, str]:
+    """Return the parts of the subject of the node's certificate; {} without one."""
+    certificates = facts[SWARM_FILES].get("certificate")
+    if not certificates:
+        return {}
+    subject = {}
+    for part in certificates[0]["subject"].split(","):
+        name, _, value = part.partition("=")
+        subject[name] = value
+    return subject
+
+
+# -- from the Engine's files
+
+
+def _check_files(facts: Facts) -> Iterator[Finding]:
+    """Find a damaged Swarm state on disk, and an expired certificate.
+
+    One that is not valid yet is found by host.clock.skew.
+    """
+    files = facts[SWARM_FILES]
+    now = facts[CLOCK]["now"]
+    if not _is_native(facts) or not files["is_member"]:
+        return
+    if files["problem"]:
+        yield failure(
+            cause=f"this node's membership is damaged: {files['problem']}",
+            evidence=(files["place"],),
+            explains=(*BROKEN_WITHOUT_SWARM, "unit.docker"),
+        )
+    for certificate in files["certificate"]:
+        since_end_s = now - certificate["not_after"]
+        if since_end_s > 0:
+            yield _expired_certificate_finding(facts, days=since_end_s / DAY_S)
+
+
+def _expired_certificate_finding(facts: Facts, days: float) -> Finding:
+    """Return the failure for an expired node certificate, with a fix that suits the node's role.
+
+    Unless the clock is wrong, a worker can leave the Swarm, and the agent joins again. The last
+    manager to leave takes all services with it, so a manager must first check that the others have
+    a leader.
+    """
+    is_manager = _certificate_subject(facts).get("OU") == "swarm-manager"
+    leave = "docker swarm leave --force  # if `date` is right"
+    list_nodes = "docker node ls  # on another manager: have they a leader? see --explain"
+    return failure(
+        cause=f"its Swarm certificate expired {days:.0f} days ago: it was off for too long",
+        evidence=(_certificate_file(facts),),
+        fix=() if is_manager else (leave,),
+        look=(list_nodes,) if is_manager else (),
+        explains=(*BROKEN_WITHOUT_SWARM, "unit.docker"),
+    )
+
+
+# -- The checks of this node's membership in its native Swarm: its certificate, address and role.
 
 MAX_MANAGERS = 5  # that are probed
 CONNECT_TIMEOUT_S = 0.25
@@ -117,7 +242,7 @@ def _check_address(facts: Facts) -> Iterator[Finding]:
     files = facts[SWARM_FILES]
     address = files.get("address")
     own_addresses = set(interface_addresses(facts[INTERFACES]))
-    if not is_native(facts) or not address or not own_addresses:
+    if not _is_native(facts) or not address or not own_addresses:
         return
     if address not in own_addresses:
         yield failure(
@@ -133,15 +258,15 @@ def _check_address(facts: Facts) -> Iterator[Finding]:
 
 def _check_split(facts: Facts) -> Iterator[Finding]:
     """Find that Consul's record, or a manager's certificate, names another Swarm than ours."""
-    own_id = certificate_subject(facts).get("O", "")
+    own_id = _certificate_subject(facts).get("O", "")
     record = facts.known(SWARM_RECORD) or {}
     recorded_id = record.get("swarm_id")
-    if not is_native(facts) or not own_id:
+    if not _is_native(facts) or not own_id:
         return
     if recorded_id and recorded_id != own_id:
         yield failure(
             cause=f"this node is in Swarm {own_id}, but its cluster's is {recorded_id}",
-            evidence=(f"{certificate_file(facts)}: O={own_id}", "Consul's KV: swarm/state"),
+            evidence=(f"{_certificate_file(facts)}: O={own_id}", "Consul's KV: swarm/state"),
             look=("nodeagent plan",),
             explains=BROKEN_WITHOUT_SWARM,
         )
@@ -160,16 +285,16 @@ def _check_split(facts: Facts) -> Iterator[Finding]:
 
 def _check_role(facts: Facts) -> Iterator[Finding]:
     """Find that the role in the node's certificate is not the one that the spec gives it."""
-    subject = certificate_subject(facts)
+    subject = _certificate_subject(facts)
     role = subject.get("OU", "").removeprefix("swarm-")
     nodes_role = facts[SPEC].get("role", "")
     role_by_spec = SWARM_ROLES.get(nodes_role, "")
-    if not is_native(facts) or not role or not role_by_spec:
+    if not _is_native(facts) or not role or not role_by_spec:
         return
     if role != role_by_spec:
         yield warning(
             cause=f"this node is a {role} of the Swarm, and the spec makes it a {role_by_spec}",
-            evidence=(f"{certificate_file(facts)}: OU=swarm-{role}",),
+            evidence=(f"{_certificate_file(facts)}: OU=swarm-{role}",),
             look=("journalctl -b -u nodeagent",),
         )
 
@@ -179,7 +304,7 @@ def _check_role(facts: Facts) -> Iterator[Finding]:
 
 def _check_state(facts: Facts) -> Iterator[Finding]:
     """Report the Swarm state that the Engine shows, which it can without Consul or a leader."""
-    if not is_native(facts):
+    if not _is_native(facts):
         return
     engine = facts[SWARM_ENGINE]
     state = engine["state"]
@@ -233,7 +358,7 @@ def _check_managers(facts: Facts) -> Iterator[Finding]:
     """Find managers that accept no connection: a failure if none does, otherwise a warning."""
     managers = facts[SWARM_MANAGERS]
     silent = _silent_managers(managers)
-    if not is_native(facts) or not silent:
+    if not _is_native(facts) or not silent:
         return
     are_all_silent = len(silent) == len(managers)
     count = f"{len(silent)} of {len(managers)}"
@@ -246,6 +371,7 @@ def _check_managers(facts: Facts) -> Iterator[Finding]:
 
 
 CHECKS = (
+    Check("swarm.files", "swarm", "this node's Swarm certificate is valid", _check_files),
     Check(
         "swarm.address",
         "swarm",

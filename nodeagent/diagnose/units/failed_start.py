@@ -1,31 +1,263 @@
-"""Finds why systemd does not start a unit's program, in that unit's own files and journal.
+"""Finds why systemd does not start a unit: follows its dependencies to the one that has a reason.
 
-A reason is a `Finding` whose cause completes "the Docker Engine does not start: …". It is
-persistent if starting the unit is of no use until its owner has acted.
-
-dependencies.py has the reasons that lie in other units, and daemon_exit_log_patterns.py those that
-only the program knows. Where no other source is named, the messages are of systemd's
-src/core/service.c, socket.c, unit.c and execute.c.
+The kinds are those of systemd.unit(5): requirements, ordering, and conflicts. failed_start.py says
+what a reason is.
 """
 
 from __future__ import annotations
 
+import fnmatch
 import re
 import shlex
 from collections.abc import Sequence
 from dataclasses import replace
+from pathlib import PurePath
+from typing import NamedTuple
 
-from nodeagent.diagnose.units.details_facts import LOAD_ERROR, Setting, has_unmet
-from nodeagent.diagnose.units.exit_statuses import STEP_BY_STATUS, SetupStep
-from nodeagent.diagnose.units.unit_file_settings import (
-    Unit,
-    as_evidence,
-    describe,
-    in_force,
-    is_owners,
-    location,
+from nodeagent.agent.converge.units import unmask_command
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.diagnose.collect import UNITS, UnitProperties
+from nodeagent.diagnose.units.facts import (
+    CONFLICTS,
+    LOAD_ERROR,
+    REQUIREMENTS,
+    UNIT_DETAILS,
+    UNIT_LOGS,
+    ControlCommand,
+    Setting,
+    cycle_members,
+    has_unmet,
+    listed,
 )
-from nodeagent.shared.findings import Finding
+from nodeagent.shared.findings import Facts, Finding
+
+# A socket has these results because its service has failed, and not the other way round.
+_CONSEQUENT_RESULTS = ("service-start-limit-hit", "trigger-limit-hit")
+
+
+def find_unit(facts: Facts, name: str) -> Unit:
+    """Return all that the facts have of a unit."""
+    details = (facts.known(UNIT_DETAILS) or {}).get(name, {})
+    last_log = (facts.known(UNIT_LOGS) or {}).get(name, [])
+    return Unit(
+        name=name,
+        # The details are read later, when systemd may have started a failed unit again.
+        properties=details.get("properties", {}) | facts[UNITS].get(name, {}),
+        settings=details.get("settings", ()),
+        commands=details.get("commands", ()),
+        log=details.get("log") or last_log,
+        unmet=details.get("unmet", ()),
+    )
+
+
+def start_reason(facts: Facts, unit: Unit, path: Sequence[str] = ()) -> Finding | None:
+    """Return why a unit does not start, in the order in which systemd finds out.
+
+    Returns None if neither systemd nor the unit's files know. `path` has the units that led here.
+    """
+    if unit.get("LoadState") in ("bad-setting", "error"):
+        return _load_reason(unit)
+    return (
+        _cycle_reason(facts, unit)
+        or _requirement_reason(facts, unit, (*path, unit.name))
+        or _condition_reason(unit, "Condition")
+        or _condition_reason(unit, "Assert")
+        or _conflict_reason(facts, unit)
+        or _run_reason(unit)
+    )
+
+
+def _setting_about(unit: Unit, other: Unit, *names: str) -> Setting | None:
+    """Return a unit's last setting of one of these names that refers to `other`."""
+    aliases = (other.name, *listed(other.properties, "Names"))
+    mount_point = other.get("Where")
+    for setting in reversed(unit.settings):
+        if setting["name"] not in names:
+            continue
+        for word in setting["value"].split():
+            is_on_mount = bool(mount_point) and PurePath(word).is_relative_to(mount_point)
+            if word in aliases or is_on_mount:
+                return setting
+    return None
+
+
+def _dependency_evidence(unit: Unit, other: Unit, kind: str, *more_names: str) -> str:
+    setting = _setting_about(unit, other, kind, *more_names)
+    if setting:
+        return as_evidence(setting)
+    return f"systemctl show {unit.name}: {kind}={other.name}, which no line of its files says"
+
+
+def _requirement_reason(facts: Facts, unit: Unit, path: Sequence[str]) -> Finding | None:
+    """Return the first required unit that cannot be started, with its own reason."""
+    for kind in REQUIREMENTS:
+        for name in listed(unit.properties, kind):
+            other = find_unit(facts, name)
+            if name in path or other.get("ActiveState") in ("", "active", "reloading"):
+                continue
+            reason = _required_unit_reason(facts, unit, other, kind, path)
+            if reason is None:
+                continue
+            setting = _setting_about(unit, other, kind, "RequiresMountsFor")
+            place = ""  # of a unit that is loaded, its own reason needs the room
+            if setting and is_owners(setting) and other.get("LoadState") != "loaded":
+                place = f" ({_location(setting)})"
+            line = _dependency_evidence(unit, other, kind, "RequiresMountsFor")
+            return replace(
+                reason,
+                cause=f"it requires {name}{place}, which {reason.cause}",
+                evidence=(line, *reason.evidence),
+            )
+    return None
+
+
+def _required_unit_reason(
+    facts: Facts, unit: Unit, other: Unit, kind: str, path: Sequence[str]
+) -> Finding | None:
+    """Return how `other`, which is down, stops `unit`, to follow "which"; None if it does not."""
+    name = shlex.quote(other.name)
+    load = other.get("LoadState")
+    start = (f"systemctl start {name}",) if kind == "Requisite" else ()
+    if load == "masked":
+        unmask = unmask_command(name, other.get("UnitFileState"))
+        return Finding(cause="is masked", fix=(unmask, *start))
+    if load == "not-found":
+        return Finding(
+            cause="does not exist", look=(_show_files_command(unit),), is_persistent=True
+        )
+    is_ordered = other.name in listed(unit.properties, "After")
+    if load == "loaded" and kind == "Requires" and not is_ordered:
+        return None  # the two start side by side, and the other one's failure stops nothing
+    if other.name.endswith(".device"):
+        return Finding(
+            cause="is a device that is not there", look=("lsblk --fs",), is_persistent=True
+        )
+    is_skipped = _condition_reason(other, "Condition") is not None
+    if (is_skipped and kind == "Requires") or other.get("Result") in _CONSEQUENT_RESULTS:
+        return None
+    reason = start_reason(facts, other, path)
+    if reason is None and other.get("Result") not in ("", "success"):
+        reason = _exit_reason(other)
+    if reason is None:
+        return Finding(cause="is stopped", fix=start) if start else None
+    fix = (*reason.fix, *start)
+    if other.get("ActiveState") == "failed":
+        fix = (*reason.fix, f"systemctl reset-failed {name}", *start)
+    evidence = reason.evidence
+    if other.get("SourcePath"):
+        source = f"{other.get('SourcePath')}: {other.get('What')} {other.get('Where')}"
+        evidence = (source.strip(), *evidence)
+    return replace(reason, cause=f"does not start: {reason.cause}", evidence=evidence, fix=fix)
+
+
+def _exit_reason(unit: Unit) -> Finding:
+    """Return how another program's unit has failed, in that program's last words."""
+    output = program_lines(unit.name, last_run(unit))[-3:]
+    text = f"it has failed with result {unit.get('Result')}"
+    if unit.get("ExecMainStatus") not in ("", "0"):
+        text = f"it has exited with status {unit.get('ExecMainStatus')}"
+    # mount(8) follows each error with an indented hint at dmesg.
+    messages = [line for line in output if not line.startswith((" ", "\t"))]
+    if messages:
+        text += f": {messages[-1].rstrip('.')}"
+    return Finding(
+        cause=text,
+        evidence=(*output, f"if {unit.name} fails again, its own cause has to be removed first"),
+        look=(f"journalctl -b -n 50 -u {shlex.quote(unit.name)}",),
+    )
+
+
+def _cycle_reason(facts: Facts, unit: Unit) -> Finding | None:
+    """Return the ordering cycle for which systemd has dropped the unit's start, with its lines."""
+    members = [find_unit(facts, name) for name in cycle_members(list(unit.log))]
+    if not members or not all(_is_after_any(member, members) for member in members):
+        return None  # there was none, or it has been removed since
+    orderings: list[Setting] = []
+    for member in sorted(members, key=lambda each: each.name != unit.name):
+        settings = (_setting_about(member, other, "After", "Before") for other in members)
+        orderings += filter(None, settings)
+    owners = [setting for setting in orderings if is_owners(setting)]
+    text = f"it is in an ordering cycle of {', '.join(member.name for member in members)}"
+    if owners:
+        text += f" ({describe(owners[0])})"
+    return Finding(
+        cause=text,
+        evidence=tuple(dict.fromkeys(map(as_evidence, (*owners, *orderings)))),
+        look=(_show_files_command(unit),),
+        is_persistent=bool(owners),
+    )
+
+
+def _is_after_any(unit: Unit, others: Sequence[Unit]) -> bool:
+    after = listed(unit.properties, "After")
+    return any(other.name in after for other in others)
+
+
+def _conflict_reason(facts: Facts, unit: Unit) -> Finding | None:
+    """Return the running unit whose start has stopped this one."""
+    for name in listed(unit.properties, *CONFLICTS):
+        other = find_unit(facts, name)
+        if other.get("ActiveState") not in ("active", "activating"):
+            continue
+        own = _setting_about(unit, other, "Conflicts")
+        setting = own or _setting_about(other, unit, "Conflicts")
+        place = f" ({_location(setting)})" if setting else ""
+        reason = Finding(
+            cause=f"it conflicts with {name}{place}, which runs",
+            evidence=(as_evidence(setting),) if setting else (),
+        )
+        if own and is_owners(own):
+            return replace(reason, look=(_show_files_command(unit),), is_persistent=True)
+        return replace(reason, fix=(f"systemctl stop {shlex.quote(name)}",))
+    return None
+
+
+def waiting_reason(facts: Facts, unit: Unit) -> Finding | None:
+    """Return the job that a unit's start waits for, at the end of the queue; None if not known."""
+    chain = [unit]
+    evidence = []
+    while (earlier := _earlier_job(facts, chain)) is not None:
+        evidence.append(_dependency_evidence(chain[-1], earlier, "After", "RequiresMountsFor"))
+        chain.append(earlier)
+    if len(chain) == 1:
+        return None
+    last = chain[-1]
+    state = f"is {last.get('ActiveState')} ({last.get('SubState')})"
+    running = control_settings(last, "running")
+    if last.name.endswith(".device"):
+        state = "is a device that is not there"
+    elif running:
+        state = f"still runs {describe(running[0])}"
+    if last.get("TimeoutStartUSec"):
+        evidence.append(f"{last.name}: TimeoutStartSec={last.get('TimeoutStartUSec')}")
+    names = ", which waits for ".join(each.name for each in chain[1:])
+    return Finding(
+        cause=f"it waits for {names}, which {state}",
+        evidence=tuple(evidence),
+        look=(f"systemctl status {shlex.quote(last.name)}",),
+    )
+
+
+def _earlier_job(facts: Facts, chain: Sequence[Unit]) -> Unit | None:
+    """Return a unit that has a job, and that the last of the chain is ordered after."""
+    if chain[-1].get("ActiveState") in ("activating", "deactivating"):
+        return None  # its job runs
+    seen = [unit.name for unit in chain]
+    for name in listed(chain[-1].properties, "After"):
+        other = find_unit(facts, name)
+        if other.get("Job") and name not in seen:
+            return other
+    return None
+
+
+# -- Finds why systemd does not start a unit's program, in that unit's own files and journal.
+#
+# A reason is a `Finding` whose cause completes "the Docker Engine does not start: …". It is
+# persistent if starting the unit is of no use until its owner has acted.
+#
+# @@dependencies.py has the reasons that lie in other units, and units.py those
+# that only the program knows. Where no other source is named, the messages are of systemd's
+# src/core/service.c, socket.c, unit.c and execute.c.
 
 _RUN_BEGINS = re.compile(r"^Starting .*\.\.\.$|^Mounting |^Stopped |: Scheduled restart job")
 _PROCESS_EXITED = re.compile(r": (Main|Control|Mount) process exited, code=\w+,? status=(\d+)")
@@ -54,11 +286,11 @@ _SYSTEMD_MESSAGES = (
 )  # fmt: skip
 
 
-def show_files_command(unit: Unit) -> str:
+def _show_files_command(unit: Unit) -> str:
     return f"systemctl cat {shlex.quote(unit.name)}"
 
 
-def load_reason(unit: Unit) -> Finding:
+def _load_reason(unit: Unit) -> Finding:
     """Return why systemd refuses a unit whose LoadState is `bad-setting` or `error`."""
     wrong = f"its unit is wrong ({unit.get('LoadState')})"
     errors = [match for match in map(LOAD_ERROR.search, unit.log) if match]
@@ -81,7 +313,7 @@ def load_reason(unit: Unit) -> Finding:
     return Finding(
         cause=f"{wrong}: {place}: {message}",
         evidence=tuple(evidence),
-        look=(show_files_command(unit),),
+        look=(_show_files_command(unit),),
         is_persistent=True,
     )
 
@@ -91,7 +323,7 @@ def _locate_load_error(unit: Unit, error: re.Match[str]) -> tuple[str, str, list
     file, line, message, refusal = error.groups()
     if not file:
         settings = _last_setting_named_in(unit, refusal)
-        return location(settings[0]) if settings else unit.name, refusal, settings
+        return _location(settings[0]) if settings else unit.name, refusal, settings
     in_file = [each for each in unit.settings if each["file"] == file]
     settings = [each for each in in_file if each["line"] <= int(line) <= each["last_line"]]
     return f"{file}:{line}", message.rstrip("."), settings
@@ -106,7 +338,7 @@ def _last_setting_named_in(unit: Unit, message: str) -> list[Setting]:
     return (owners or found)[:1]
 
 
-def condition_reason(unit: Unit, kind: str) -> Finding | None:
+def _condition_reason(unit: Unit, kind: str) -> Finding | None:
     """Return the `Condition` or `Assert` that was not met at the last start; None if all were."""
     if not has_unmet(unit.properties, kind):
         return None
@@ -158,7 +390,7 @@ def program_lines(unit: str, lines: Sequence[str]) -> list[str]:
     return [line for line in lines if line.strip() and not line.startswith(systemd_prefixes)]
 
 
-def run_reason(unit: Unit) -> Finding | None:
+def _run_reason(unit: Unit) -> Finding | None:
     """Return why a unit's last run failed, if its files explain that; else None."""
     run = last_run(unit)
     is_retried = unit.get("ActiveState") != "inactive" and unit.get("NRestarts") not in ("", "0")
@@ -268,11 +500,11 @@ def _blame(unit: Unit, text: str, settings: Sequence[Setting], evidence: Sequenc
     if len(settings) == 1:
         text += f" ({describe(settings[0])})"
     elif settings and all(map(is_owners, settings)):
-        text += f" (one of {', '.join(map(location, settings))})"
+        text += f" (one of {', '.join(map(_location, settings))})"
     return Finding(
         cause=text,
         evidence=(*map(as_evidence, settings[:5]), *evidence),
-        look=(show_files_command(unit),),
+        look=(_show_files_command(unit),),
         is_persistent=any(map(is_owners, settings)),
         confidence="proved" if len(settings) == 1 else "likely",
     )
@@ -324,18 +556,145 @@ def _flag_reason(unit: Unit, run: Sequence[str]) -> Finding | None:
         written = re.search(rf"(?<![\w-])--?{name}(?![\w-])", setting["value"])
         if written:
             return Finding(
-                cause=f"it refuses the flag {written[0]} in {location(setting)}",
+                cause=f"it refuses the flag {written[0]} in {_location(setting)}",
                 evidence=(match.string.strip(),),
-                look=(show_files_command(unit),),
+                look=(_show_files_command(unit),),
                 is_persistent=is_owners(setting),
             )
     return Finding(
         cause=f"it refuses the flag {match[1]}",
         evidence=(match.string.strip(),),
-        look=(show_files_command(unit),),
+        look=(_show_files_command(unit),),
     )
 
 
 def _environment(unit: Unit) -> list[Setting]:
     """Return the assignments to variables, of which only the flags are known."""
     return [each for each in unit.settings if each["name"] == "Environment"]
+
+
+# -- The statuses with which systemd exits when it cannot set up a process, and the settings for
+# each.
+#
+# They are those of "Process exit codes" in systemd.exec(5).
+
+
+class SetupStep(NamedTuple):
+    name: str  # as in `Failed at step USER` and in `status=217/USER`
+    action: str  # completes "systemd cannot …"
+    settings: str = ""  # names, or patterns of names, with spaces between them
+
+
+_NAMESPACE_SETTINGS = (
+    "*Paths *Directories TemporaryFileSystem Protect* Private* ProcSubset Mount* RootDirectory "
+    "RootImage Extension* IPCNamespacePath WorkingDirectory"
+)
+STEP_BY_STATUS = {
+    200: SetupStep("CHDIR", "enter its working directory", "WorkingDirectory"),
+    201: SetupStep("NICE", "set its nice level", "Nice"),
+    202: SetupStep("FDS", "pass it its file descriptors", "OpenFile Sockets"),
+    203: SetupStep("EXEC", "execute its program", "ExecStart"),
+    204: SetupStep("MEMORY", "get memory for it", "MemoryMax LimitAS LimitDATA"),
+    205: SetupStep("LIMITS", "set its resource limits", "Limit* CoredumpFilter"),
+    206: SetupStep("OOM_ADJUST", "adjust its OOM score", "OOMScoreAdjust"),
+    207: SetupStep("SIGNAL_MASK", "set its signal mask"),
+    208: SetupStep("STDIN", "open its standard input", "StandardInput TTYPath"),
+    209: SetupStep("STDOUT", "open its standard output", "StandardOutput"),
+    210: SetupStep("CHROOT", "change its root directory", "RootDirectory RootImage"),
+    211: SetupStep("IOPRIO", "set its I/O priority", "IOScheduling*"),
+    212: SetupStep("TIMERSLACK", "set its timer slack", "TimerSlackNSec"),
+    213: SetupStep("SECUREBITS", "set its secure bits", "SecureBits"),
+    214: SetupStep("SETSCHEDULER", "set its CPU scheduling", "CPUScheduling*"),
+    215: SetupStep("CPUAFFINITY", "set its CPU affinity", "CPUAffinity"),
+    216: SetupStep("GROUP", "find or set its group", "Group SupplementaryGroups SocketGroup"),
+    217: SetupStep("USER", "find or set its user", "User DynamicUser PrivateUsers SocketUser"),
+    218: SetupStep("CAPABILITIES", "set its capabilities", "*Capabilit*"),
+    219: SetupStep("CGROUP", "set up its control group", "Slice Delegate*"),
+    220: SetupStep("SETSID", "create a session for it"),
+    221: SetupStep("CONFIRM", "get the confirmation that systemd.confirm_spawn asks for"),
+    222: SetupStep("STDERR", "open its standard error", "StandardError"),
+    224: SetupStep("PAM", "open its PAM session", "PAMName"),
+    225: SetupStep("NETWORK", "set up its network namespace", "PrivateNetwork NetworkNamespace*"),
+    226: SetupStep("NAMESPACE", "set up its namespaces", _NAMESPACE_SETTINGS),
+    227: SetupStep("NO_NEW_PRIVILEGES", "deny it new privileges", "NoNewPrivileges"),
+    228: SetupStep("SECCOMP", "filter its system calls", "SystemCall* Restrict* LockPersonality"),
+    229: SetupStep("SELINUX_CONTEXT", "set its SELinux context", "SELinuxContext"),
+    230: SetupStep("PERSONALITY", "set its execution domain", "Personality"),
+    231: SetupStep("APPARMOR", "set its AppArmor profile", "AppArmorProfile"),
+    232: SetupStep("ADDRESS_FAMILIES", "restrict its address families", "RestrictAddressFamilies"),
+    233: SetupStep("RUNTIME_DIRECTORY", "set up its runtime directory", "RuntimeDirectory"),
+    235: SetupStep("CHOWN", "set its socket's owner", "SocketUser SocketGroup"),
+    236: SetupStep("SMACK_PROCESS_LABEL", "set its SMACK label", "SmackProcessLabel"),
+    237: SetupStep("KEYRING", "set up its kernel keyring", "KeyringMode"),
+    238: SetupStep("STATE_DIRECTORY", "set up its state directory", "StateDirectory"),
+    239: SetupStep("CACHE_DIRECTORY", "set up its cache directory", "CacheDirectory"),
+    240: SetupStep("LOGS_DIRECTORY", "set up its logs directory", "LogsDirectory"),
+    241: SetupStep(
+        "CONFIGURATION_DIRECTORY", "set up its configuration directory", "ConfigurationDirectory"
+    ),
+    242: SetupStep("NUMA_POLICY", "set its NUMA policy", "NUMAPolicy NUMAMask"),
+    243: SetupStep("CREDENTIALS", "set up its credentials", "*Credential*"),
+    245: SetupStep("BPF", "restrict its file systems", "RestrictFileSystems"),
+}
+
+
+# -- Finds the settings that are in force in a unit's files, and says where each is written.
+
+# Settings whose assignments add up, until an empty one resets them. Of others the last one counts.
+_LIST_SETTING = re.compile(
+    r"Exec(Start|Condition)|Condition|Assert|Environment|Listen|\w+Paths$|\w+Credential"
+    r"|(Runtime|State|Cache|Logs|Configuration)Directory$|SupplementaryGroups|SystemCallFilter"
+    r"|TemporaryFileSystem|\w*Capabilit"
+)
+
+
+@frozen_dataclass(kw_only=True)
+class Unit:
+    """A unit as far as it is known. Facts of older releases have only properties and a log."""
+
+    name: str
+    properties: UnitProperties
+    settings: Sequence[Setting] = ()
+    commands: Sequence[ControlCommand] = ()
+    log: Sequence[str] = ()
+    unmet: Sequence[str] = ()
+
+    def get(self, name: str) -> str:
+        """Return a property; "" if it is not known."""
+        return self.properties.get(name, "")
+
+
+def in_force(settings: Sequence[Setting], *names: str) -> list[Setting]:
+    """Return the settings that no later one overrides, of these names or patterns of names."""
+    found: list[Setting] = []
+    for setting in settings:
+        name = setting["name"]
+        if not any(fnmatch.fnmatchcase(name, pattern) for pattern in names):
+            continue
+        if not setting["value"] or not _LIST_SETTING.match(name):
+            found = [each for each in found if each["name"] != name]
+        if setting["value"]:
+            found.append(setting)
+    return found
+
+
+def _location(setting: Setting) -> str:
+    return f"{setting['file']}:{setting['line']}"
+
+
+def describe(setting: Setting) -> str:
+    """Return `User=app in FILE:3`. Of a value with several words, only the first is given."""
+    words = setting["value"].split()
+    value = f"{words[0]} …" if len(words) > 1 else setting["value"]
+    return f"{setting['name']}={value} in {_location(setting)}"
+
+
+def as_evidence(setting: Setting) -> str:
+    return f"{_location(setting)}: {setting['name']}={setting['value']}"
+
+
+def is_owners(setting: Setting) -> bool:
+    """Whether the machine's owner wrote it, and not a package, a generator or nodeagent."""
+    file = PurePath(setting["file"])
+    is_local = setting["file"].startswith(("/etc/", "/run/systemd/system"))
+    return is_local and not file.name.startswith("nodeagent")

@@ -336,7 +336,7 @@ _NOT_JUDGED = ("unknown", "skipped", "crash")
 
 @frozen_dataclass
 class ListedService:
-    """A `KnownService` of diagnose/service_failures/read_services.py."""
+    """A `KnownService` of diagnose/services/tasks.py."""
 
     name: str
     stack: str

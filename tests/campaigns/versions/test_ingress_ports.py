@@ -10,7 +10,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from nodeagent.diagnose.engine.leaked_ports import CONTAINER_START_S
+from nodeagent.diagnose.engine.containers import CONTAINER_START_S
 from tests.lab.clusters import cluster
 from tests.lab.observers.diagnosis import wait_healthy
 from tests.lab.rig import images

@@ -26,12 +26,12 @@ from nodeagent.agent.status import HealthReports, catalogue_status_line
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.core.redaction import redact
-from nodeagent.diagnose import diagnose_node
-from nodeagent.diagnose.baseline.compare_snapshots import Item
-from nodeagent.diagnose.baseline.digest_for_peers import BaselineDigest
+from nodeagent.diagnose import diagnose
+from nodeagent.diagnose.baseline.changes import BaselineDigest
+from nodeagent.diagnose.baseline.snapshots import Item
 from nodeagent.diagnose.collect import Context
-from nodeagent.diagnose.engine.query import SOCKET
-from nodeagent.diagnose.service_failures import read_services
+from nodeagent.diagnose.engine.facts import SOCKET
+from nodeagent.diagnose.services import tasks
 from nodeagent.machine.docker.containers import ingress_service
 from nodeagent.machine.model import JsonObject, Op
 from nodeagent.machine.probes.protocol import HttpResponse
@@ -232,7 +232,7 @@ def collect_facts(swarm: FailingSwarm, node: str, monkeypatch: pytest.MonkeyPatc
     def read_key(_context: Context, key: str) -> str:
         return "".join(entry.value for entry in machine.host.consul.get(key).values())
 
-    monkeypatch.setattr(read_services, "read_consul_key", read_key)
+    monkeypatch.setattr(tasks, "read_consul_key", read_key)
     probes = NodeProbes(swarm=swarm, machine_name=node)
     probes.times["now"] = swarm.now
     probes.files[str(paths.DAEMON_JSON)] = json.dumps(DAEMON_JSON)
@@ -249,11 +249,11 @@ def collect_facts(swarm: FailingSwarm, node: str, monkeypatch: pytest.MonkeyPatc
         probes.files[f"{folder}/hostconfig.json"] = json.dumps(host_config)
     context = Context(probes)
     context.__dict__["spec"] = machine.spec
-    return diagnose_node.collect_facts(context, wait_for_all=True)
+    return diagnose.collect_facts(context, wait_for_all=True)
 
 
 def explanation_in(facts: Facts) -> str:
-    return json.dumps(facts[read_services.SERVICES]["failures"], ensure_ascii=False)
+    return json.dumps(facts[tasks.SERVICES]["failures"], ensure_ascii=False)
 
 
 def bundle_of(facts: Facts, directory: Path, *options: str) -> str:

@@ -11,7 +11,7 @@ import pytest
 from nodeagent import cli
 from nodeagent.agent import install
 from nodeagent.commands import internal_verbs
-from nodeagent.diagnose.baseline import record_baseline
+from nodeagent.diagnose.baseline import record
 
 
 @pytest.mark.parametrize("is_release", [True, False], ids=["a release", "the owner's checkout"])
@@ -24,7 +24,7 @@ def test_what_is_not_compiled_for_this_python_is_compiled(
     )
     monkeypatch.setattr(install, "running_program", lambda: program)
     monkeypatch.setattr(internal_verbs, "require_root", lambda _verb: None)
-    monkeypatch.setattr(record_baseline, "record_under_lock", lambda **_: None)
+    monkeypatch.setattr(record, "record_under_lock", lambda **_: None)
     internal_verbs.run_record_baseline(argparse.Namespace())
     compiled = tmp_path / f"__pycache__/module.{sys.implementation.cache_tag}.pyc"
     assert compiled.exists() == is_release

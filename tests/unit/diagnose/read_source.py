@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from nodeagent.diagnose.all_checks import SOURCES
+from nodeagent.diagnose.checks import SOURCES
 from nodeagent.diagnose.collect import Context
 from tests.unit.diagnose.probes import FakeProbes
 

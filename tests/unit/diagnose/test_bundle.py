@@ -11,8 +11,8 @@ import pytest
 from nodeagent import cli
 from nodeagent.core.errors import Exit
 from nodeagent.core.redaction import Redactor
-from nodeagent.diagnose import bundle, diagnose_node
-from nodeagent.diagnose.all_checks import CHECKS
+from nodeagent.diagnose import bundle, diagnose
+from nodeagent.diagnose.checks import CHECKS
 from nodeagent.shared.findings import Facts
 from nodeagent.shared.reports import diagnose_report
 from tests.unit.diagnose.test_diagnose import GOLDEN, healthy
@@ -82,10 +82,10 @@ def test_the_redactor_keeps_digests_ids_and_paths(text: str) -> None:
 
 def test_a_bundle_is_judged_as_the_node_was() -> None:
     facts = healthy()
-    said = diagnose_report.as_json(diagnose_node.diagnose(facts), facts, 0.1)
+    said = diagnose_report.as_json(diagnose.diagnose(facts), facts, 0.1)
     text = bundle.pack(facts, said)
     again = bundle.read_facts(text)
-    assert diagnose_report.as_json(diagnose_node.diagnose(again), again, 0.1) == said
+    assert diagnose_report.as_json(diagnose.diagnose(again), again, 0.1) == said
 
 
 def test_a_bundle_keeps_every_line_and_counts_its_redactions() -> None:
@@ -129,7 +129,7 @@ def test_a_bundle_of_a_machine_that_nobody_could_inspect_is_judged_itself(
     def collect_facts(*_arguments: object, **_options: object) -> Facts:
         raise AssertionError("this machine was inspected")
 
-    monkeypatch.setattr(diagnose_node, "collect_facts", collect_facts)
+    monkeypatch.setattr(diagnose, "collect_facts", collect_facts)
     file = tmp_path / "bundle.json"
     file.write_text(bundle.pack(Facts({}, {"units": "timed out"}), {}))
     assert cli.main(["diagnose", "--facts", str(file)]) == Exit.INCOMPLETE

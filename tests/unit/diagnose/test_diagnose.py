@@ -17,11 +17,12 @@ from nodeagent.agent import leave
 from nodeagent.agent.step_order import STEPS
 from nodeagent.core import paths
 from nodeagent.core.wrap_text import wrap_command
-from nodeagent.diagnose import check_pages, daemon_exit_log_patterns, diagnose_node
-from nodeagent.diagnose.agent.step_findings import STEP_LAYERS
-from nodeagent.diagnose.all_checks import CHECKS, SOURCES
+from nodeagent.diagnose import diagnose
+from nodeagent.diagnose.checks import CHECKS, SOURCES
 from nodeagent.diagnose.collect import Context
-from nodeagent.diagnose.run_checks_and_find_cause import judge
+from nodeagent.diagnose.judge import judge
+from nodeagent.diagnose.steps import STEP_LAYERS
+from nodeagent.diagnose.units import units
 from nodeagent.shared.findings import LAYERS, Check, Facts, Finding, NotKnownError, Verdict
 from nodeagent.shared.reports import diagnose_report
 from tests.unit.diagnose import cases
@@ -72,12 +73,12 @@ def facts_of(case: Case) -> Facts:
 def judged(case: Case) -> tuple[Facts, Verdict]:
     """Return the facts of a case and the verdict on them, which tests share and must not change."""
     facts = facts_of(case)
-    return facts, diagnose_node.diagnose(facts)
+    return facts, diagnose.diagnose(facts)
 
 
 @pytest.mark.parametrize("role", ["server", "worker", "classic"])
 def test_a_healthy_node_has_no_findings(role: str) -> None:
-    verdict = diagnose_node.diagnose(healthy(role))
+    verdict = diagnose.diagnose(healthy(role))
     assert verdict.root_cause is None, diagnose_report.headline(verdict)
     assert verdict.outcome == "ok", [each for each in verdict.results if each.status == "unknown"]
 
@@ -90,7 +91,7 @@ def test_a_paused_node_is_reported_as_paused_and_not_blamed() -> None:
         services[name] = {**services[name], "status": "critical", "output": said}
     facts.sources["consul.led"] = {**facts["consul.led"], "services": services}
     facts.sources["status"] = {**facts["status"], "state": "paused", "paused": said}
-    verdict = diagnose_node.diagnose(facts)
+    verdict = diagnose.diagnose(facts)
     assert verdict.outcome == "ok"
     [paused] = [each for each in verdict.results if each.check.id == "ag.paused"]
     assert paused.status == "info"
@@ -100,10 +101,10 @@ def test_a_node_that_is_drained_for_its_updates_is_not_blamed() -> None:
     facts = healthy("server")
     for node in facts["swarm.nodes"]:
         node["availability"] = "drain"
-    assert diagnose_node.diagnose(facts).outcome == "warn"
+    assert diagnose.diagnose(facts).outcome == "warn"
     message = "this node's tasks to move to others, before it is updated"
     facts.sources["steps"] = [step("updates", "waiting", message)]
-    assert diagnose_node.diagnose(facts).outcome == "ok"
+    assert diagnose.diagnose(facts).outcome == "ok"
 
 
 @pytest.mark.parametrize("case", ALL, ids=lambda case: f"{case.check}-{case.name}")
@@ -122,10 +123,10 @@ def test_the_first_finding_is_the_cause(case: Case) -> None:
 )
 def test_a_single_check_is_not_ok_without_what_it_requires(check: str) -> None:
     [case] = [each for each in ALL if each.name == "refused" and each.check == "consul.http"]
-    verdict = diagnose_node.diagnose(facts_of(case), only=[check])
+    verdict = diagnose.diagnose(facts_of(case), only=[check])
     assert [result.status for result in verdict.results] == ["fail", "skipped"]
     assert verdict.results[1].reason == "consul.http"
-    on_healthy_node = diagnose_node.diagnose(healthy("server"), only=[check])
+    on_healthy_node = diagnose.diagnose(healthy("server"), only=[check])
     assert [result.check.id for result in on_healthy_node.results] == [check]
 
 
@@ -133,7 +134,7 @@ def test_what_an_engine_has_started_with_is_not_called_impossible() -> None:
     for written, outcome in ((1.0, "ok"), (4e9, "fail")):
         odd = {"log-driver": "syslogs"}
         facts = facts_of(Case("", "", "", {"engine.file": plus(options=odd, mtime_s=written)}))
-        assert diagnose_node.diagnose(facts, only=["eng.cfg.logopts"]).outcome == outcome
+        assert diagnose.diagnose(facts, only=["eng.cfg.logopts"]).outcome == outcome
 
 
 @pytest.mark.parametrize(("reloaded_s", "outcome"), [(50, "ok"), (200, "warn")])
@@ -146,7 +147,7 @@ def test_an_engine_that_was_reloaded_has_read_its_file(reloaded_s: float, outcom
         "units": unit("docker.service", StateChangeTimestampMonotonic=at),
     }
     facts = facts_of(Case("", "", "", changes))
-    assert diagnose_node.diagnose(facts, only=["eng.cfg.drift"]).outcome == outcome
+    assert diagnose.diagnose(facts, only=["eng.cfg.drift"]).outcome == outcome
 
 
 def test_an_option_is_unknown_only_to_engines_from_before_it() -> None:
@@ -154,7 +155,7 @@ def test_an_option_is_unknown_only_to_engines_from_before_it() -> None:
     for version, outcome in (("29.2.0", "ok"), ("29.1.0", "fail"), ("28.5.1", "fail")):
         new["engine.program"] = plus(version=version)
         facts = facts_of(Case("", "", "", new))
-        assert diagnose_node.diagnose(facts, only=["eng.cfg.unknown"]).outcome == outcome
+        assert diagnose.diagnose(facts, only=["eng.cfg.unknown"]).outcome == outcome
 
 
 @pytest.mark.parametrize(
@@ -168,7 +169,7 @@ def test_options_that_the_engine_takes_are_not_blamed_for_its_end(options: dict[
         "engine.program": plus(version="30.1.0", refusal=""),
         "engine.file": fresh(**options),
     }
-    results = diagnose_node.diagnose(facts_of(Case("", "", "", died)), only=["eng.cfg.*"]).results
+    results = diagnose.diagnose(facts_of(Case("", "", "", died)), only=["eng.cfg.*"]).results
     assert [each.check.id for each in results if each.status == "fail"] == []
 
 
@@ -176,7 +177,7 @@ def test_options_that_the_engine_takes_are_not_blamed_for_its_end(options: dict[
 def test_an_engine_with_nftables_needs_no_chains_in_iptables(backend: str) -> None:
     changes = {"engine.info": plus(firewall=backend), "engine.firewall": NO_RULES}
     facts = facts_of(Case("", "", "", changes))
-    assert diagnose_node.diagnose(facts, only=["eng.iptables"]).outcome == "ok"
+    assert diagnose.diagnose(facts, only=["eng.iptables"]).outcome == "ok"
 
 
 @pytest.mark.parametrize("case", ALL, ids=lambda case: f"{case.check}-{case.name}")
@@ -184,7 +185,7 @@ def test_findings_explain_checks_that_there_are(case: Case) -> None:
     _, verdict = judged(case)
     for result in verdict.results:
         for name in result.finding.explains if result.finding else ():
-            assert diagnose_node.find_checks(name), name
+            assert diagnose.find_checks(name), name
 
 
 @pytest.mark.parametrize(
@@ -198,7 +199,7 @@ def test_an_agent_that_waits_for_consul_is_no_second_failure(
     changes: dict[str, Any], cause: str
 ) -> None:
     waits = stuck("waiting", state="waiting", sentence="Consul's quorum: 1 of 3 servers are alive")
-    verdict = diagnose_node.diagnose(facts_of(Case("", "", "", {**changes, **waits})))
+    verdict = diagnose.diagnose(facts_of(Case("", "", "", {**changes, **waits})))
     assert [each.check.id for each in verdict.results if each.status == "fail"] == [cause]
 
 
@@ -211,7 +212,7 @@ def test_an_agent_that_waits_for_consul_is_no_second_failure(
     ids=["missing", "invalid"],
 )
 def test_only_a_missing_spec_is_to_be_installed(spec: dict[str, Any], advice: str) -> None:
-    [result] = diagnose_node.diagnose(Facts({"spec": spec}, {}), only=["run.spec"]).results
+    [result] = diagnose.diagnose(Facts({"spec": spec}, {}), only=["run.spec"]).results
     assert result.finding is not None
     assert (result.finding.fix or result.finding.evidence)[0].startswith(advice)
 
@@ -223,7 +224,7 @@ def test_every_check_has_a_case_that_fails_it() -> None:
 
 @pytest.mark.parametrize("check", CHECKS, ids=lambda check: check.id)
 def test_every_check_has_a_page_and_a_layer(check: Check) -> None:
-    page = check_pages.check_page(check)
+    page = diagnose.check_page(check)
     heading, _, text = page.partition("\n\n")
     assert heading == f"# {check.id}"
     assert 10 <= len(text.split()) <= 100, "a paragraph or two beyond what the finding says"
@@ -254,11 +255,11 @@ def test_no_check_crashes_on_any_single_fact_that_is_missing_or_null() -> None:
         facts = healthy(role)
         for source in facts:
             others = {name: value for name, value in facts.sources.items() if name != source}
-            verdict = diagnose_node.diagnose(Facts(others, {**facts.unknown, source: "no answer"}))
+            verdict = diagnose.diagnose(Facts(others, {**facts.unknown, source: "no answer"}))
             assert [each for each in verdict.results if each.status == "crash"] == [], source
             empty: object
             for empty in (None, {}, []):
-                diagnose_node.diagnose(Facts({**others, source: empty}, facts.unknown))
+                diagnose.diagnose(Facts({**others, source: empty}, facts.unknown))
 
 
 @pytest.fixture(scope="module")
@@ -458,7 +459,7 @@ def test_an_engines_old_pid_file_is_removed_where_its_number_is_another_programs
     def is_left(*program: str) -> bool:
         with subprocess.Popen(program, stdin=subprocess.PIPE) as process:
             file.write_text(str(process.pid))
-            for command in daemon_exit_log_patterns.remedy_commands(refusal, ""):
+            for command in units.remedy_commands(refusal, ""):
                 subprocess.run(["sh", "-c", command], check=False)
             process.communicate()
         return file.exists()
@@ -479,7 +480,7 @@ def test_no_advice_takes_an_owners_drop_in_away(line: str) -> None:
         return units | {paths.ENGINE_UNIT: units[paths.ENGINE_UNIT] | state}
 
     changes = {"units": failed, "units.logs": {paths.ENGINE_UNIT: [line]}}
-    first = diagnose_node.diagnose(facts_of(Case("", "", "", changes))).root_cause
+    first = diagnose.diagnose(facts_of(Case("", "", "", changes))).root_cause
     assert first is not None
     assert first.finding is not None
     assert first.check.id == "unit.docker"
@@ -495,7 +496,7 @@ def test_a_consul_that_does_not_start_is_judged_by_its_last_start() -> None:
     log = consul["consul.log"]
     entries = [{**log["entries"][0], "text": keyring, "at": log["last"] - 40}, *log["entries"]]
     changes = {**consul, "consul.log": {**log, "entries": entries}}
-    first = diagnose_node.diagnose(facts_of(Case("", "", "", changes))).root_cause
+    first = diagnose.diagnose(facts_of(Case("", "", "", changes))).root_cause
     assert first is not None
     assert first.finding is not None
     assert "PEM" in first.finding.cause, first.finding
@@ -504,7 +505,7 @@ def test_a_consul_that_does_not_start_is_judged_by_its_last_start() -> None:
 def test_only_a_node_that_gossip_does_not_know_is_to_be_removed() -> None:
     def fix(**values: str) -> tuple[str, ...]:
         facts = facts_of(Case("", "", "", swarm_node(state="down", **values)))
-        cause = diagnose_node.diagnose(facts, only=["swarm.nodes"]).root_cause
+        cause = diagnose.diagnose(facts, only=["swarm.nodes"]).root_cause
         assert cause is not None
         assert cause.finding is not None
         return cause.finding.commands
@@ -519,9 +520,7 @@ def test_a_machine_that_was_renamed_is_no_failed_member() -> None:
     def is_blamed(address: str) -> bool:
         other = {**member(1, "failed"), "name": "other", "address": address}
         changes = {"consul.agent": lambda old: {**old, "members": [*old["members"], other]}}
-        results = diagnose_node.diagnose(
-            facts_of(Case("", "", "", changes)), only=["consul.members"]
-        )
+        results = diagnose.diagnose(facts_of(Case("", "", "", changes)), only=["consul.members"])
         return results.outcome != "ok"
 
     agent = facts_of(Case("", "", "", {}))["consul.agent"]
@@ -538,7 +537,7 @@ def test_what_kept_consul_from_starting_is_over_when_it_was_started_anew() -> No
 
     def is_blamed(**status: int) -> bool:
         changes = {**consul, "consul.log": log, "consul.status": alter(**status)}
-        results = diagnose_node.diagnose(facts_of(Case("", "", "", changes)), only=["consul.disk"])
+        results = diagnose.diagnose(facts_of(Case("", "", "", changes)), only=["consul.disk"])
         return results.outcome == "fail"
 
     assert is_blamed(restarts=3, age_s=1)
@@ -551,9 +550,7 @@ def test_a_unit_that_systemd_is_about_to_start_is_not_blamed() -> None:
     def outcome(**changes: str) -> str:
         state = unit(paths.ENGINE_UNIT, StateChangeTimestampMonotonic="9999000000", **changes)
         found = {"units": state, "units.logs": {paths.ENGINE_UNIT: []}, "clock": at_10_000_s}
-        return diagnose_node.diagnose(
-            facts_of(Case("", "", "", found)), only=["unit.docker"]
-        ).outcome
+        return diagnose.diagnose(facts_of(Case("", "", "", found)), only=["unit.docker"]).outcome
 
     def at_10_000_s(clock: dict[str, Any]) -> dict[str, Any]:
         return {**clock, "uptime_s": 10_000.0}
@@ -570,9 +567,7 @@ def test_what_the_agent_is_about_to_write_is_not_missed_yet() -> None:
 
     def outcome(*steps: dict[str, str], **agent: bool) -> str:
         changes = {**missing, "steps": list(steps), "agent": lambda facts: {**facts, **agent}}
-        results = diagnose_node.diagnose(
-            facts_of(Case("", "", "", changes)), only=["consul.config"]
-        )
+        results = diagnose.diagnose(facts_of(Case("", "", "", changes)), only=["consul.config"])
         return results.outcome
 
     assert outcome(to_come) == "converging"
@@ -584,14 +579,14 @@ def test_what_the_agent_is_about_to_write_is_not_missed_yet() -> None:
     # Nor has systemd answered, so that nothing is known of the agent but that the boot is young.
     boot = {"progress": {"is_coming_up": True, "waits_for": "systemd"}, "units": GONE}
     busy = facts_of(Case("", "", "", {**missing, **boot, "steps": [late]}))
-    assert diagnose_node.diagnose(busy, only=["consul.config"]).outcome == "converging"
+    assert diagnose.diagnose(busy, only=["consul.config"]).outcome == "converging"
 
 
 @pytest.mark.parametrize(("name", "outcome"), [("room", "ok"), ("services", "converging")])
 def test_a_new_image_is_nothing_to_wait_for(name: str, outcome: str) -> None:
     due = {"name": name, "state": "due", "sentence": "note something", "fix": ""}
     case = Case("", "", "", {"steps": [due]})
-    assert diagnose_node.diagnose(facts_of(case)).outcome == outcome
+    assert diagnose.diagnose(facts_of(case)).outcome == outcome
 
 
 def test_a_port_that_answers_again_is_not_blamed_by_an_old_health_check_of_consuls() -> None:
@@ -611,9 +606,7 @@ def test_a_port_that_answers_again_is_not_blamed_by_an_old_health_check_of_consu
             "consul.led": alter(services=lambda old: {**old, **critical}),
             "net.ports": list(listeners),
         }
-        results = diagnose_node.diagnose(
-            facts_of(Case("", "", "", changes)), only=["consul.services"]
-        )
+        results = diagnose.diagnose(facts_of(Case("", "", "", changes)), only=["consul.services"])
         return [result.finding.cause for result in results.results if result.finding]
 
     assert causes(listener) == []
@@ -625,9 +618,7 @@ def test_what_consul_said_before_it_was_repaired_is_over() -> None:
 
     def outcome(age_s: int) -> str:
         changes = {**said, "consul.status": alter(age_s=age_s)}
-        return diagnose_node.diagnose(
-            facts_of(Case("", "", "", changes)), only=["consul.disk"]
-        ).outcome
+        return diagnose.diagnose(facts_of(Case("", "", "", changes)), only=["consul.disk"]).outcome
 
     assert outcome(age_s=40) == "fail"
     assert outcome(age_s=20) == "ok"
@@ -635,7 +626,7 @@ def test_what_consul_said_before_it_was_repaired_is_over() -> None:
 
 def test_restarts_of_consul_are_no_elections_that_somebody_called() -> None:
     changes = {"consul.log": alter(entries=[elections(ELECTION)])}
-    verdict = diagnose_node.diagnose(facts_of(Case("", "", "", changes)), only=["consul.elections"])
+    verdict = diagnose.diagnose(facts_of(Case("", "", "", changes)), only=["consul.elections"])
     assert verdict.outcome == "ok"
 
 
@@ -655,7 +646,7 @@ def test_repeated_requests_for_votes_are_blamed_only_while_they_last(
     entry = elections(f"{ELECTION}10.10.0.12:8300")
     entry["times"] = [NOW - age_s for age_s in ages_s]
     changes = {"consul.log": alter(entries=[entry])}
-    verdict = diagnose_node.diagnose(facts_of(Case("", "", "", changes)), only=["consul.elections"])
+    verdict = diagnose.diagnose(facts_of(Case("", "", "", changes)), only=["consul.elections"])
     assert (verdict.outcome != "ok") == is_blamed
 
 
@@ -667,7 +658,7 @@ def test_an_engine_that_apt_has_yet_to_install_is_waited_for(
         "units": unit("docker.service", LoadState="not-found", ActiveState="inactive"),
         "progress": {"is_coming_up": True, "waits_for": "apt", "is_installing": is_installing},
     }
-    assert diagnose_node.diagnose(facts_of(Case("", "", "", changes))).outcome == outcome
+    assert diagnose.diagnose(facts_of(Case("", "", "", changes))).outcome == outcome
 
 
 def test_every_step_has_a_layer() -> None:
@@ -679,7 +670,7 @@ def test_every_step_has_a_layer() -> None:
 def test_a_consul_that_is_restarted_may_refuse_for_a_moment(age_s: float, outcome: str) -> None:
     agent = {"http": "refused", "listener": {}, "unit_age_s": age_s}
     facts = facts_of(Case("", "", "", {"consul.agent": agent, "consul.led": {}}))
-    assert diagnose_node.diagnose(facts).outcome == outcome
+    assert diagnose.diagnose(facts).outcome == outcome
 
 
 @pytest.mark.parametrize(("others", "outcome"), [((), "converging"), (("failed",) * 2, "fail")])
@@ -689,7 +680,7 @@ def test_a_server_that_has_just_started_has_met_nobody_yet(
     members = [member(number, status) for number, status in enumerate(("alive", *others), 1)]
     changes = trio(1)
     changes["consul.agent"] |= {"members": members, "unit_age_s": 0.3}
-    verdict = diagnose_node.diagnose(facts_of(Case("", "", "", changes)), only=["consul.quorum"])
+    verdict = diagnose.diagnose(facts_of(Case("", "", "", changes)), only=["consul.quorum"])
     assert verdict.outcome == outcome
 
 
@@ -704,7 +695,7 @@ def test_a_new_node_that_was_ready_does_not_wait_for_failed_servers(
     agent["self"] = {**agent["self"], "server": is_server}
     changes["status"] = plus(ready_s=ready_s)
     changes["progress"] = {"is_coming_up": True, "waits_for": "Consul's quorum"}
-    assert diagnose_node.diagnose(facts_of(Case("", "", "", changes))).outcome == outcome
+    assert diagnose.diagnose(facts_of(Case("", "", "", changes))).outcome == outcome
 
 
 @pytest.mark.parametrize(("third", "is_lost"), [("failed", True), ("alive", False)])
@@ -715,7 +706,7 @@ def test_a_lost_quorum_is_found_while_consul_does_not_describe_itself(
     changes = trio(1)
     members = [member(1, "alive"), member(2, "failed"), member(3, third)]
     changes["consul.agent"] |= {"self": None, "errors": {"self": "timeout"}, "members": members}
-    verdict = diagnose_node.diagnose(facts_of(Case("", "", "", changes)), only=["consul.quorum"])
+    verdict = diagnose.diagnose(facts_of(Case("", "", "", changes)), only=["consul.quorum"])
     assert ("quorum is lost: 1 of 3" in diagnose_report.headline(verdict)) == is_lost
 
 
@@ -724,9 +715,7 @@ def test_a_token_is_not_blamed_for_a_time_without_servers(ago_s: float, outcome:
     changes = log("agent: Coordinate update blocked by ACLs: accessorID=")
     gone = log('agent.client: RPC failed to server: error="No cluster leader"', ago_s=ago_s)
     changes["consul.log"]["entries"][:0] = gone["consul.log"]["entries"]
-    verdict = diagnose_node.diagnose(
-        facts_of(Case("", "", "", changes, "server")), only=["consul.acl"]
-    )
+    verdict = diagnose.diagnose(facts_of(Case("", "", "", changes, "server")), only=["consul.acl"])
     assert verdict.outcome == outcome
 
 
@@ -747,7 +736,7 @@ def test_consul_may_miss_the_port_of_an_engine_that_starts(engine: str, outcome:
         "consul.led": alter(services={"nodeagent:swarm-manager": refused}),
         "units": unit(paths.ENGINE_UNIT, ActiveState=engine),
     }
-    verdict = diagnose_node.diagnose(facts_of(Case("", "", "", changes)), only=["consul.services"])
+    verdict = diagnose.diagnose(facts_of(Case("", "", "", changes)), only=["consul.services"])
     assert verdict.outcome == outcome
 
 
@@ -766,6 +755,6 @@ def test_the_changes_are_waited_for_where_only_they_name_the_cause(
         answers.append(decide(facts))
         return facts
 
-    monkeypatch.setattr(diagnose_node, "collect", collect)
-    diagnose_node.collect_facts(Context(FakeProbes()))
+    monkeypatch.setattr(diagnose, "collect", collect)
+    diagnose.collect_facts(Context(FakeProbes()))
     assert answers == [is_enough]

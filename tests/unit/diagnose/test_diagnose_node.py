@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from nodeagent.core import paths
-from nodeagent.diagnose.diagnose_node import MAX_ATTEMPTS, diagnose_until_stable
+from nodeagent.diagnose.diagnose import MAX_ATTEMPTS, diagnose_until_stable
 from tests.unit.simulation.files import FakeFiles
 
 WRITING = ("changing", "write consul.json")

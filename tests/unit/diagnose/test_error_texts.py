@@ -7,11 +7,11 @@ import re
 import pytest
 
 from nodeagent.core import error_texts, paths
-from nodeagent.diagnose import daemon_exit_log_patterns
-from nodeagent.diagnose.limits import log_errors
-from nodeagent.diagnose.service_failures.failed_task import start_errors
-from nodeagent.diagnose.service_failures.log_patterns import trouble_in_log
-from nodeagent.diagnose.use import container_start
+from nodeagent.diagnose.limits import counters
+from nodeagent.diagnose.services import failed_task
+from nodeagent.diagnose.services.logs import trouble_in_log
+from nodeagent.diagnose.units import units
+from nodeagent.diagnose.use import start
 
 # For each fault: the kind of a task's error, the kind of a task's log line, and words of the cause
 # for a daemon.
@@ -38,14 +38,14 @@ def test_every_table_recognises_the_error(
     text: str, fault: tuple[str, str, str], limit: str | None
 ) -> None:
     task_kind, log_kind, daemon_cause = fault
-    of_task = next(each for each in start_errors.NODE_LIMITS if re.search(each.pattern, text))
+    of_task = next(each for each in failed_task.NODE_LIMITS if re.search(each.pattern, text))
     assert of_task.kind == task_kind
     in_log = trouble_in_log([text])
     assert in_log is not None
     assert in_log.kind == log_kind
-    assert container_start._FAULT_OF_NODE.search(text)
-    assert daemon_cause in daemon_exit_log_patterns.find_cause(paths.ENGINE_UNIT, [text])[0]
-    limits = [error.kind for error in log_errors._parse_errors(text, "", "")]
+    assert start._FAULT_OF_NODE.search(text)
+    assert daemon_cause in units.find_exit_cause(paths.ENGINE_UNIT, [text])[0]
+    limits = [error.kind for error in counters._parse_errors(text, "", "")]
     assert limit in limits if limit else limits == []
 
 
@@ -54,7 +54,7 @@ def test_every_table_recognises_the_error(
 )
 def test_a_similar_text_is_neither_a_full_disk_nor_a_lack_of_open_files(text: str) -> None:
     assert trouble_in_log([text]) is None
-    assert daemon_exit_log_patterns.find_cause(paths.ENGINE_UNIT, [text]) == ("", "")
+    assert units.find_exit_cause(paths.ENGINE_UNIT, [text]) == ("", "")
 
 
 def test_a_keyword_is_the_longest_literal_text_of_an_alternative() -> None:
@@ -64,4 +64,4 @@ def test_a_keyword_is_the_longest_literal_text_of_an_alternative() -> None:
 
 def test_no_keyword_of_the_limits_is_in_an_ordinary_line_of_a_go_stack() -> None:
     line = "goroutine 17 [syscall, locked to thread]: mount.go fork.go clone key"
-    assert [word for word in log_errors.KEYWORDS if word in line] == []
+    assert [word for word in counters.KEYWORDS if word in line] == []

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from nodeagent.diagnose import diagnose_node
+from nodeagent.diagnose import diagnose
 from nodeagent.shared.findings import Facts
 from tests.unit.clusters.garbling import WORDS
 from tests.unit.diagnose.test_diagnose import healthy
@@ -43,7 +43,7 @@ def test_no_check_crashes(role: str, word: str) -> None:
             holder = holder[key]
         original = holder[key_path[-1]]
         holder[key_path[-1]] = word
-        verdict = diagnose_node.diagnose(Facts(facts.sources, facts.unknown))
+        verdict = diagnose.diagnose(Facts(facts.sources, facts.unknown))
         holder[key_path[-1]] = original
         crashes = [result for result in verdict.results if result.status == "crash"]
         assert not crashes, (key_path, crashes[0].finding)

@@ -20,7 +20,7 @@ import pytest
 
 import nodeagent
 from nodeagent.core import paths
-from nodeagent.diagnose import diagnose_node, safe_advice
+from nodeagent.diagnose import advice, diagnose
 from nodeagent.shared.findings import Check, Facts, Finding, Result, Verdict, worst_risk
 from tests.unit.diagnose.cases import Case
 from tests.unit.diagnose.cases.engine import NO_RULES, fresh, plus
@@ -229,7 +229,7 @@ def test_a_full_disk_has_no_fix_unless_a_log_on_it_is_the_cause() -> None:
 
 def first_fix(changes: dict[str, Any], check: str, role: str = "server") -> str:
     facts = facts_of(Case("", check, "", changes, role))
-    results = diagnose_node.diagnose(facts, only=[check]).results
+    results = diagnose.diagnose(facts, only=[check]).results
     found = [each for each in results if each.check.id == check]
     assert found[0].finding is not None, found
     return "\n".join(found[0].finding.fix)
@@ -243,7 +243,7 @@ def test_no_engine_is_restarted_that_would_not_start() -> None:
     facts = facts_of(Case("", "", "", {**flushed, **misspelt}))
 
     def advice(*only: str) -> tuple[tuple[str, ...], tuple[str, ...]]:
-        results = diagnose_node.diagnose(facts, only=only).results
+        results = diagnose.diagnose(facts, only=only).results
         [finding] = [each.finding for each in results if each.check.id == "eng.iptables"]
         assert finding is not None
         return finding.fix, finding.look
@@ -297,14 +297,14 @@ def test_containers_are_started_only_after_a_fix_that_stops_the_engine(
 ) -> None:
     facts = facts_of(Case("", "", "", {"engine.unrestarted": ["db"]}))
     result = Result(Check("a.b", "host", "", lambda _: ()), "fail", Finding(cause="", fix=(fix,)))
-    [safe] = safe_advice.protect_running_engine(Verdict((result,)), Verdict(()), facts).results
+    [safe] = advice.protect_running_engine(Verdict((result,)), Verdict(()), facts).results
     assert safe.finding is not None
     assert safe.finding.fix == ((fix, "docker start db") if stops_engine else (fix,))
 
 
 def test_no_engine_of_a_classic_swarm_is_restarted_after_its_upgrade() -> None:
     facts = facts_of(Case("", "", "", {"engine.program": plus(version="26.1.5")}, "classic"))
-    results = diagnose_node.diagnose(facts, only=["eng.version"]).results
+    results = diagnose.diagnose(facts, only=["eng.version"]).results
     assert [(each.finding.fix, each.finding.look) for each in results if each.finding] == [
         ((), ("apt-cache policy docker.io docker-ce",))
     ]
@@ -313,7 +313,7 @@ def test_no_engine_of_a_classic_swarm_is_restarted_after_its_upgrade() -> None:
 def test_no_engine_is_restarted_into_an_empty_directory() -> None:
     moved = {"engine.root": plus(path="/data", entries=0), "engine.file": fresh(data_root="/data")}
     facts = facts_of(Case("", "", "", moved))
-    for result in diagnose_node.diagnose(facts, only=["eng.*"]).results:
+    for result in diagnose.diagnose(facts, only=["eng.*"]).results:
         if result.is_open and result.finding is not None:
             assert "restart" not in " ".join(result.finding.fix), result
 
@@ -338,7 +338,7 @@ def test_an_engine_that_was_stopped_is_not_judged_by_old_complaints() -> None:
 
 def test_what_is_moved_away_is_lost_by_no_second_command(tmp_path: Path) -> None:
     file = tmp_path / "swarm"
-    command = safe_advice.move_away_command(Facts({"clock": {"now": 1.7e9}}, {}), file)
+    command = advice.move_away_command(Facts({"clock": {"now": 1.7e9}}, {}), file)
     file.mkdir()
     (file / "old").touch()
     subprocess.run(["sh", "-c", command], check=True)
@@ -357,7 +357,7 @@ def test_an_overlay_that_is_given_the_underlay_mtu_is_healthy(mtu: int) -> None:
         "engine.file": at("options", **underlay_mtu_option(mtu)),
     }
     facts = facts_of(Case("", "", "", changes))
-    assert diagnose_node.diagnose(facts, only=["host.net.mtu"]).outcome == "ok"
+    assert diagnose.diagnose(facts, only=["host.net.mtu"]).outcome == "ok"
 
 
 # -- the agent's steps, whose advice `status` prints
@@ -434,7 +434,7 @@ def test_what_others_have_named_is_no_command_in_any_advice() -> None:
         commands = " ".join(commands_of(verdict))
         for word in set(words_in(dump)) & set(re.split(r"[\s'\"=,;:]+", commands)) - {""}:
             try:
-                found = commands_of(diagnose_node.diagnose(Facts.load(replaced(dump, word))))
+                found = commands_of(diagnose.diagnose(Facts.load(replaced(dump, word))))
             except ValueError:  # what should be a number is none
                 continue
             for command in found:

@@ -18,7 +18,7 @@ from nodeagent.cli import main
 from nodeagent.commands.arguments.cluster_argument import open_cluster
 from nodeagent.core import paths
 from nodeagent.core.errors import Exit, LoginError
-from nodeagent.diagnose.baseline.digest_for_peers import BaselineDigest
+from nodeagent.diagnose.baseline.changes import BaselineDigest
 from nodeagent.laptop import encryption
 from nodeagent.laptop.push.push import Pusher, Rollout
 from nodeagent.laptop.ssh import remote_verbs

@@ -9,7 +9,7 @@ from collections.abc import Callable
 import pytest
 
 from nodeagent.core.errors import SpecError
-from nodeagent.diagnose.engine.daemon_json import read_file
+from nodeagent.diagnose.engine import facts
 from nodeagent.spec import daemon_json, spec
 
 LARGER = 8  # times as large
@@ -20,7 +20,7 @@ MAX_LENGTH = 300  # characters of what is wrong
 
 def options(text: str) -> str:
     """Return what is wrong with this text of daemon.json, or ""; diagnose reads it, too."""
-    read_file.parse_daemon_json(text)
+    facts.parse_daemon_json(text)
     try:
         daemon_json.parse(text)
     except ValueError as error:

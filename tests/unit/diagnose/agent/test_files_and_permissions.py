@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from nodeagent.core import paths
-from nodeagent.diagnose.agent import files_and_permissions
+from nodeagent.diagnose import agent
 from nodeagent.diagnose.collect import Context
 from nodeagent.machine.probes.protocol import Stat
 from tests.unit.diagnose.probes import FakeProbes
@@ -15,7 +15,7 @@ from tests.unit.diagnose.read_source import read
 @pytest.mark.parametrize("path", [str(paths.CONSUL_BINARY), str(paths.CONSUL_ARCHIVE)])
 def test_consuls_program_or_archive_is_reported_if_others_can_change_it(path: str) -> None:
     probes = FakeProbes(stats={path: Stat(0o777, 0, 1, 0.0)})
-    assert list(files_and_permissions.WRITABLE_BY_OTHERS.read(Context(probes))) == [path]
+    assert list(agent.WRITABLE_BY_OTHERS.read(Context(probes))) == [path]
 
 
 def test_files_that_others_than_root_can_change_are_listed() -> None:

@@ -12,9 +12,9 @@ from nodeagent.agent.converge.cycle import run_cycle
 from nodeagent.agent.step_order import STEPS
 from nodeagent.agent.steps.consul_config import SYSTEM_DOCKER_COMMAND
 from nodeagent.core import paths
-from nodeagent.diagnose import diagnose_node
-from nodeagent.diagnose.agent.step_findings import StepFilter, step_findings
-from nodeagent.diagnose.run_checks_and_find_cause import judge
+from nodeagent.diagnose import diagnose
+from nodeagent.diagnose.judge import judge
+from nodeagent.diagnose.steps import StepFilter, step_findings
 from nodeagent.shared.findings import Check, Facts
 from tests.unit.clusters.classic import ready_classic_cluster
 from tests.unit.clusters.native import ready_cluster
@@ -86,7 +86,7 @@ def first_finding(machine: Machine, role: str = "server") -> tuple[str, str]:
         "steps": [result.as_json() for result in cycle.results],
         "agent": with_(is_paused=True),
     }
-    first = diagnose_node.diagnose(facts_of(Case("", "", "", changes, role))).root_cause
+    first = diagnose.diagnose(facts_of(Case("", "", "", changes, role))).root_cause
     assert first is not None
     assert first.finding is not None
     return first.check.id, " ".join((first.finding.cause, *first.finding.evidence))

@@ -9,7 +9,7 @@ import pytest
 
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError, SpecError
-from nodeagent.diagnose.agent import steps_facts
+from nodeagent.diagnose import steps
 from nodeagent.diagnose.collect import ReportStep
 from tests.unit.diagnose.probes import FakeProbes
 from tests.unit.diagnose.read_source import read
@@ -31,7 +31,7 @@ def test_the_steps_are_reported_in_their_order() -> None:
 
 
 def test_a_step_that_hangs_does_not_hide_what_others_said(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(steps_facts, "STEPS_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(steps, "STEPS_TIMEOUT_S", 0.05)
     end = threading.Event()
 
     def query(report: ReportStep) -> None:

@@ -6,19 +6,19 @@ from pathlib import Path
 
 import pytest
 
-from nodeagent.diagnose.baseline import capture_files, capture_workloads
-from nodeagent.diagnose.baseline.compare_snapshots import Items, compare, without_implied
-from nodeagent.diagnose.baseline.describe_change import message
+from nodeagent.diagnose.baseline import capture
+from nodeagent.diagnose.baseline.changes import describe_change
+from nodeagent.diagnose.baseline.snapshots import Items, compare, without_implied
 from nodeagent.diagnose.collect import Context
 from nodeagent.machine.probes.local_probes import LocalProbes
 
 
 @pytest.fixture
 def apt(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    monkeypatch.setattr(capture_files, "TREES", (str(tmp_path),))
+    monkeypatch.setattr(capture, "TREES", (str(tmp_path),))
     (tmp_path / "apt").mkdir()
-    monkeypatch.setattr(capture_files, "data_root", lambda _: str(tmp_path / "none"))
-    monkeypatch.setattr(capture_workloads, "mounted_paths", lambda _: set())
+    monkeypatch.setattr(capture, "data_root", lambda _: str(tmp_path / "none"))
+    monkeypatch.setattr(capture, "mounted_paths", lambda _: set())
     return tmp_path / "apt"
 
 
@@ -27,7 +27,7 @@ def capture_items(apt: Path, previous: Items | None = None) -> Items:
     probes.timeout_factor = 30
     return {
         path: item
-        for path, item in capture_files.files(Context(probes), previous or {}).items()
+        for path, item in capture.capture_files(Context(probes), previous or {}).items()
         if path.startswith(f"{apt}/")
     }
 
@@ -41,7 +41,7 @@ def capture_items(apt: Path, previous: Items | None = None) -> Items:
         (b"password = hunter22\n", 0o644, False),
         (b"[Service]\nEnvironment=KEY=hunter2\n", 0o644, False),
         (b"\xff\xfe", 0o644, False),
-        (b"x" * (capture_files.MAX_TEXT_BYTES + 1), 0o644, False),
+        (b"x" * (capture.MAX_TEXT_BYTES + 1), 0o644, False),
     ],
     ids=["plain", "private", "url", "named", "environment", "binary", "long"],
 )
@@ -74,13 +74,13 @@ def test_a_path_that_a_container_mounts_for_a_while_is_neither_new_nor_gone(
     data = tmp_path_factory.mktemp("data")
     probes = LocalProbes()
     probes.timeout_factor = 30
-    snapshots = [capture_files.files(Context(probes), {})]
+    snapshots = [capture.capture_files(Context(probes), {})]
 
     def changes_with(*mounted: str) -> list[str]:
-        monkeypatch.setattr(capture_workloads, "mounted_paths", lambda _: set(mounted))
-        snapshots.append(capture_files.files(Context(probes), snapshots[-1]))
+        monkeypatch.setattr(capture, "mounted_paths", lambda _: set(mounted))
+        snapshots.append(capture.capture_files(Context(probes), snapshots[-1]))
         differences = compare({"file": snapshots[-2]}, {"file": snapshots[-1]})
-        return [message(each) for each in without_implied(differences)]
+        return [describe_change(each) for each in without_implied(differences)]
 
     assert changes_with(str(data)) == []
     assert changes_with() == []

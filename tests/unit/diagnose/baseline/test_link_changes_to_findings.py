@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from nodeagent.diagnose import diagnose_node
-from nodeagent.diagnose.baseline import link_changes_to_findings
-from nodeagent.diagnose.baseline.compare_snapshots import Difference, Item
+from nodeagent.diagnose import diagnose
+from nodeagent.diagnose.baseline import baseline
+from nodeagent.diagnose.baseline.snapshots import Difference, Item
 from nodeagent.shared.findings import Check, Facts, Finding, Result, Verdict
 from nodeagent.shared.reports import diagnose_report
 from tests.unit.diagnose.cases import NOW, Case
@@ -36,7 +36,7 @@ READ_ONLY = Difference("mount", "/srv", Item("/dev/b ext4 rw"), Item("/dev/b ext
 
 
 def verdict_of(changes: dict[str, Any]) -> Verdict:
-    return diagnose_node.diagnose(facts_of(Case("", "", "", changes)))
+    return diagnose.diagnose(facts_of(Case("", "", "", changes)))
 
 
 def first(changes: dict[str, Any]) -> Finding:
@@ -116,7 +116,7 @@ def correlated(finding: Finding, change: Difference) -> Finding:
     """Return a finding of use.tasks on server1, after this one change."""
     result = Result(Check("use.tasks", "use", "", lambda _: ()), "fail", finding)
     facts = Facts({"host.name": "server1", **changed(change)}, {})
-    [result] = link_changes_to_findings.with_changes(Verdict((result,)), facts).results
+    [result] = baseline.with_changes(Verdict((result,)), facts).results
     assert result.finding is not None
     return result.finding
 

@@ -14,11 +14,10 @@ import pytest
 from nodeagent.commands.arguments.common_flags import parse_time
 from nodeagent.core import paths
 from nodeagent.core.errors import RefusedError, UsageError
-from nodeagent.diagnose.baseline import change_list, choose_baseline, record_baseline
-from nodeagent.diagnose.baseline.compare_snapshots import Item, Snapshot
-from nodeagent.diagnose.baseline.digest_for_peers import BaselineDigest
-from nodeagent.diagnose.baseline.revert_file import revert_file
-from nodeagent.diagnose.baseline.snapshot_history import SnapshotHistory
+from nodeagent.diagnose.baseline import baseline, record
+from nodeagent.diagnose.baseline.changes import BaselineDigest
+from nodeagent.diagnose.baseline.record import revert_file
+from nodeagent.diagnose.baseline.snapshots import Item, Snapshot, SnapshotHistory
 from nodeagent.diagnose.collect import Comparison, Context
 from nodeagent.machine.model import Op
 from nodeagent.shared.findings import Check, Result, Status, Verdict
@@ -46,15 +45,15 @@ class Node:
         probes = FakeProbes(files={str(paths.SNAPSHOTS): kept}, machine_name=self.name)
         context = Context(probes, comparison=Comparison(**comparison))
         context.__dict__.update(spec=self.machine.spec, load_spec=lambda: self.machine.spec)
-        self.monkeypatch.setattr(choose_baseline, "take_snapshot", lambda *_: self.snapshot)
+        self.monkeypatch.setattr(baseline, "take_snapshot", lambda *_: self.snapshot)
         return context
 
     def record(self, status: Status = "ok", layer: str = "use") -> bool:
         """Return whether the checks were run."""
         verdict = Verdict((Result(Check("a.b", layer, "", lambda _: ()), status),))
-        self.monkeypatch.setattr(record_baseline, "_run_checks", lambda _: (verdict, ("a probe",)))
+        self.monkeypatch.setattr(record, "_run_checks", lambda _: (verdict, ("a probe",)))
         self.machine.host.clock.wait(60)
-        return record_baseline.record_snapshot(self.context(), self.machine.host) is not None
+        return record.record_snapshot(self.context(), self.machine.host) is not None
 
     def add_rule(self, port: int) -> None:
         rule = f"iptables -t filter -A INPUT --dport {port} -j DROP"
@@ -89,7 +88,7 @@ def test_the_checks_run_when_something_has_changed_and_once_a_day(worker: Node) 
     assert [worker.record(), worker.record()] == [True, False]
     worker.add_rule(1)
     assert [worker.record(), worker.record()] == [True, False]
-    worker.machine.host.clock.wait(record_baseline.MAX_AGE_S)
+    worker.machine.host.clock.wait(record.MAX_AGE_S)
     assert worker.record()
 
 
@@ -143,10 +142,10 @@ def test_changes_are_listed_on_their_node_and_on_a_server(server: Node, worker: 
         worker.add_rule(port)
         worker.record("ok" if port < 13 else "fail")
     worker.add_rule(99)
-    here = change_list.local_changes(worker.context(), None)
+    here = record.local_changes(worker.context(), None)
     assert [row["at"] > 0 for row in here["changes"]] == [True, True, False]
-    assert len(change_list.local_changes(worker.context(), 1.0)["changes"]) == 15
-    [published] = change_list.cluster_changes(server.context(), server.machine.host, None)
+    assert len(record.local_changes(worker.context(), 1.0)["changes"]) == 15
+    [published] = record.cluster_changes(server.context(), server.machine.host, None)
     assert (published["node"], len(published["changes"]), published["left_out"]) == (
         worker.name,
         12,
@@ -158,7 +157,7 @@ def test_changes_are_listed_on_their_node_and_on_a_server(server: Node, worker: 
     assert lines[0].startswith(f"{worker.name}: 3 changes since it was last seen healthy, 20")
     assert lines[3].strip() == "firewall: iptables -t filter -A INPUT --dport 99 -j DROP is new"
     with pytest.raises(UsageError, match="only a server"):
-        change_list.cluster_changes(worker.context(), worker.machine.host, None)
+        record.cluster_changes(worker.context(), worker.machine.host, None)
 
 
 def test_a_file_whose_text_was_not_kept_is_left_alone(worker: Node) -> None:

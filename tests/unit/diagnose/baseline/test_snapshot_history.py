@@ -9,22 +9,17 @@ from dataclasses import replace
 
 import pytest
 
-from nodeagent.diagnose.baseline import (
-    changes_as_json,
-    describe_change,
-    digest_for_peers,
-    snapshot_history,
-)
-from nodeagent.diagnose.baseline.capture_files import EMPTY_TEXT
-from nodeagent.diagnose.baseline.compare_snapshots import (
+from nodeagent.diagnose.baseline import changes, snapshots
+from nodeagent.diagnose.baseline.changes import BaselineDigest
+from nodeagent.diagnose.baseline.snapshots import (
+    EMPTY_TEXT,
     Difference,
     Item,
     Snapshot,
+    SnapshotHistory,
     compare,
     without_implied,
 )
-from nodeagent.diagnose.baseline.digest_for_peers import BaselineDigest
-from nodeagent.diagnose.baseline.snapshot_history import SnapshotHistory
 from tests.unit.clusters.garbling import WORDS
 
 DAY_S = 86400.0
@@ -70,14 +65,14 @@ def test_the_entries_back_to_the_baseline_survive_the_age_and_size_limits() -> N
         history = history.with_snapshot(snapshot(str(day) * 10_000), day * DAY_S)
     assert history.as_of(history.healthy_at) == snapshot(1)
     assert (
-        snapshot_history.MAX_HISTORY_BYTES / 2
+        snapshots.MAX_HISTORY_BYTES / 2
         < len(json.dumps(history.entries))
-        <= snapshot_history.MAX_HISTORY_BYTES + 200
+        <= snapshots.MAX_HISTORY_BYTES + 200
     )
 
 
 def test_a_healthy_snapshot_is_kept_however_much_has_changed() -> None:
-    huge = snapshot("x" * snapshot_history.MAX_HISTORY_BYTES)
+    huge = snapshot("x" * snapshots.MAX_HISTORY_BYTES)
     history = replace(daily_history(3), healthy_at=4 * DAY_S).with_snapshot(huge, 4 * DAY_S)
     assert (history.as_of(history.healthy_at), history.entries) == (huge, ())
 
@@ -96,12 +91,12 @@ def test_an_unreadable_history_or_digest_counts_as_empty(text: str) -> None:
         )
         is None
     )
-    assert digest_for_peers.parse_changes(text) == (0, [])
+    assert changes.parse_changes(text) == (0, [])
 
 
 def test_a_change_has_the_time_at_which_it_was_first_seen() -> None:
     now = {"package": {"vim": Item("3"), "ed": Item("1"), "git": Item("1", at=9.0)}}
-    found = changes_as_json.changes_since(daily_history(3), DAY_S, now)
+    found = changes.changes_since(daily_history(3), DAY_S, now)
     assert [(each["name"], each["at"]) for each in found] == [
         ("git", 9.0),
         ("vim", 3 * DAY_S),
@@ -138,7 +133,7 @@ FILE = Item("644 0:0 0a", detail="a\n# b\nc\n")
     ],
 )
 def test_a_changed_file_is_described_by_what_differs(after: Item | None, message: str) -> None:
-    assert describe_change.message(Difference("file", "/etc/f", FILE, after)) == f"/etc/f {message}"
+    assert changes.describe_change(Difference("file", "/etc/f", FILE, after)) == f"/etc/f {message}"
 
 
 def test_a_digest_has_no_text_and_nothing_of_one_machine_or_secret() -> None:
@@ -157,12 +152,12 @@ def test_a_digest_has_no_text_and_nothing_of_one_machine_or_secret() -> None:
 def test_a_digest_lacks_the_routing_rules_for_its_nodes_own_subnets() -> None:
     owners = {"priority 32765 from all to 192.0.2.1 prohibit": Item()}
     own_subnet = {"priority 102 from 169.254.53.53 to 10.10.6.0/24 prohibit proto kernel": Item()}
-    compared = digest_for_peers.comparable_part({"routing rule": owners | own_subnet})
+    compared = changes.comparable_part({"routing rule": owners | own_subnet})
     assert compared == {"routing rule": owners}
 
 
 def test_a_digest_that_unpacks_to_gigabytes_is_none() -> None:
     text = json.dumps(["worker1", 1, {}, ["x" * 20_000_000]])
     packed = base64.b64encode(zlib.compress(text.encode())).decode()
-    assert len(packed) < digest_for_peers.MAX_PACKED_BYTES
+    assert len(packed) < changes.MAX_PACKED_BYTES
     assert BaselineDigest.parse(packed) is None

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 from nodeagent.core import paths
-from nodeagent.diagnose.engine.daemon_json.read_file import parse_daemon_json
+from nodeagent.diagnose.engine.facts import parse_daemon_json
 from tests.unit.diagnose.cases import Case
 from tests.unit.diagnose.cases.host import at, paused_at
 from tests.unit.diagnose.cases.units import failed

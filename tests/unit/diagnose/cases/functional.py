@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from nodeagent.diagnose.baseline import changes_as_json
-from nodeagent.diagnose.baseline.compare_snapshots import Difference, Item
+from nodeagent.diagnose.baseline import changes as baseline_changes
+from nodeagent.diagnose.baseline.snapshots import Difference, Item
 from tests.unit.diagnose.cases import NOW, Case
 
 BASELINE_AT = NOW - 3600
@@ -49,7 +49,7 @@ def failing(node: str, *, is_elsewhere: bool = False) -> dict[str, Any]:
 
 
 def changed(*differences: Difference, earlier: bool = False, sibling: str = "") -> dict[str, Any]:
-    changes = [changes_as_json.report_difference(difference, 0) for difference in differences]
+    changes = [baseline_changes.report_difference(difference, 0) for difference in differences]
     lists = {"since": [], "earlier": changes} if earlier else {"since": changes, "earlier": []}
     return {"changes": {"well_at": BASELINE_AT, "sibling": sibling, **lists}}
 

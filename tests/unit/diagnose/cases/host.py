@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Any
 
 from nodeagent.core import paths
-from nodeagent.diagnose.host.damaged_databases import CONSUL_DATABASES
+from nodeagent.diagnose.host.databases import CONSUL_DATABASES
 from tests.unit.diagnose.cases import NOW, Case
 from tests.unit.diagnose.cases.units import FAILED, step, unit, with_
 

@@ -6,7 +6,7 @@ from dataclasses import asdict
 from typing import Any
 
 from nodeagent.core.quantities import MIB
-from nodeagent.diagnose.limits.kinds_and_thresholds import Usage
+from nodeagent.diagnose.limits.counters import Usage
 from tests.unit.diagnose.cases import Case
 from tests.unit.diagnose.cases.host import deleted
 from tests.unit.diagnose.cases.units import FAILED, unit

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 from nodeagent.core import paths
-from nodeagent.diagnose.units.details_facts import parse_settings
+from nodeagent.diagnose.units.facts import parse_settings
 from tests.unit.diagnose.cases import NOW, Case
 
 E, S, A, D = paths.ENGINE_UNIT, paths.SYSTEM_ENGINE_UNIT, paths.AGENT_UNIT, "containerd.service"

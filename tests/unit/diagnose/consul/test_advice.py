@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from nodeagent.diagnose import diagnose_node
+from nodeagent.diagnose import diagnose
 from tests.unit.diagnose.cases import NOW, Case
 from tests.unit.diagnose.cases.consul import CONFIG_DUE, alter, down, trio, with_trio
 from tests.unit.diagnose.test_diagnose import facts_of
@@ -14,7 +14,7 @@ from tests.unit.diagnose.test_diagnose import facts_of
 
 def advice(check: str, changes: dict[str, Any]) -> str:
     """All commands that one check prints."""
-    verdict = diagnose_node.diagnose(facts_of(Case("", check, "", changes)), only=[check])
+    verdict = diagnose.diagnose(facts_of(Case("", check, "", changes)), only=[check])
     [found] = [result.finding for result in verdict.results if result.check.id == check]
     assert found is not None
     return "\n".join((*found.fix, *found.look))

@@ -11,9 +11,9 @@ import pytest
 
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
-from nodeagent.diagnose import all_checks, diagnose_node
+from nodeagent.diagnose import checks, diagnose
 from nodeagent.diagnose.collect import Context, FactSource
-from nodeagent.diagnose.consul.query import query_consul
+from nodeagent.diagnose.consul.facts import query_consul
 from nodeagent.machine.probes.protocol import HttpResponse
 from nodeagent.spec.spec import Spec, parse
 from tests.unit.diagnose.cases import Case
@@ -23,7 +23,7 @@ from tests.unit.diagnose.test_diagnose import facts_of
 from tests.unit.diagnose.use.test_probes_since_baseline import stored
 from tests.unit.fakes import make_spec
 
-SOURCES: dict[str, FactSource[Any]] = {source.name: source for source in all_checks.SOURCES}
+SOURCES: dict[str, FactSource[Any]] = {source.name: source for source in checks.SOURCES}
 UNITS = ("systemctl", "show")
 ENGINE_IS_UP = f"Id={paths.SYSTEM_ENGINE_UNIT}\nActiveState=active\n"
 INSPECT = f"unix:{paths.SYSTEM_ENGINE_SOCKET}:/containers/consul/json"
@@ -42,7 +42,7 @@ def ok(body: Any) -> HttpResponse:
 
 @pytest.mark.parametrize("case", CASES, ids=lambda case: f"{case.check}-{case.name}")
 def test_no_check_crashes_on_the_facts_of_another_checks_case(case: Case) -> None:
-    for result in diagnose_node.diagnose(facts_of(case)).results:
+    for result in diagnose.diagnose(facts_of(case)).results:
         assert result.finding is None or "this check crashed" not in result.finding.cause
 
 

@@ -8,10 +8,9 @@ from typing import Any
 import pytest
 
 from nodeagent.core.errors import HostError
-from nodeagent.diagnose.all_checks import SOURCES
+from nodeagent.diagnose.checks import SOURCES
 from nodeagent.diagnose.collect import Context
-from nodeagent.diagnose.engine.daemon_json.read_file import parse_daemon_json
-from nodeagent.diagnose.engine.journal import log_line_time
+from nodeagent.diagnose.engine.facts import log_line_time, parse_daemon_json
 from nodeagent.machine.docker import dockerd
 from nodeagent.machine.probes.protocol import HttpResponse, Stat
 from tests.unit.diagnose.probes import FakeProbes

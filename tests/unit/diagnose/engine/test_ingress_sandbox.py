@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from nodeagent.diagnose.collect import Context
-from nodeagent.diagnose.consul.ports_taken import CONSUL_INGRESS
-from nodeagent.diagnose.engine.leaked_ports import LEAKED_PORTS
-from nodeagent.diagnose.engine.query import SOCKET
+from nodeagent.diagnose.consul.agent import CONSUL_INGRESS
+from nodeagent.diagnose.engine.containers import LEAKED_PORTS
+from nodeagent.diagnose.engine.facts import SOCKET
 from nodeagent.machine.probes.protocol import HttpResponse
 from tests.unit.diagnose.probes import FakeProbes
 

@@ -12,7 +12,7 @@ import pytest
 from nodeagent.agent.classic import port
 from nodeagent.agent.converge.cycle import run_cycle
 from nodeagent.core import paths
-from nodeagent.diagnose import diagnose_node
+from nodeagent.diagnose import diagnose
 from nodeagent.machine.model import CommandWord
 from nodeagent.shared.findings import Verdict
 from tests.unit.agent.steps.classic.test_engine_tls_port import STEPS, converged, signed
@@ -27,7 +27,7 @@ def verdict_of(machine: Machine, **changes: Any) -> Verdict:
     cycle = run_cycle(machine.spec, machine.host, STEPS, lambda _: None, paused="for a test")
     steps = [result.as_json() for result in cycle.results]
     changes = {"steps": steps, "agent": plus(is_paused=True), **changes}
-    return diagnose_node.diagnose(facts_of(Case("", "", "", changes, "classic")))
+    return diagnose.diagnose(facts_of(Case("", "", "", changes, "classic")))
 
 
 def assert_named(verdict: Verdict, check: str, text: str) -> None:

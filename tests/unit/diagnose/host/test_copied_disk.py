@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from nodeagent.diagnose import diagnose_node
+from nodeagent.diagnose import diagnose
 from nodeagent.shared.findings import Facts
 from tests.unit.diagnose.cases import Case
 from tests.unit.diagnose.cases.units import with_
@@ -27,7 +27,7 @@ def facts_after(**changes: Any) -> Facts:
 
 
 def copies_reported(facts: Facts) -> list[str]:
-    verdict = diagnose_node.diagnose(facts, only=COPY_CHECKS)
+    verdict = diagnose.diagnose(facts, only=COPY_CHECKS)
     return [result.check.id for result in verdict.results if result.finding is not None]
 
 

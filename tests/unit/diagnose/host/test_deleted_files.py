@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from nodeagent.diagnose import diagnose_node
+from nodeagent.diagnose import diagnose
 from nodeagent.diagnose.collect import Context
 from nodeagent.diagnose.host.disks import DELETED_FILES, DeletedFile
 from nodeagent.machine.probes.local_probes import LocalProbes
@@ -50,7 +50,7 @@ def follow_advice(file: DeletedFile) -> None:
     changes = deleted(
         descriptor=file["descriptor"], inode=file["inode"], is_log=file["is_log"], pid=file["pid"]
     )
-    first = diagnose_node.diagnose(facts_of(Case("", "", "", changes))).root_cause
+    first = diagnose.diagnose(facts_of(Case("", "", "", changes))).root_cause
     assert first is not None
     assert first.finding is not None
     subprocess.run(["sh", "-c", "\n".join(first.finding.fix)], check=False, capture_output=True)

@@ -6,7 +6,7 @@ import pytest
 
 from nodeagent.core.errors import HostError
 from nodeagent.diagnose.collect import Context
-from nodeagent.diagnose.engine.find_data_root import data_root
+from nodeagent.diagnose.engine.data_root import data_root
 from nodeagent.diagnose.host import disks
 from nodeagent.machine.probes.protocol import Space, Stat
 from tests.unit.diagnose.probes import FakeProbes

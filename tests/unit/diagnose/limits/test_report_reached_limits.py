@@ -10,19 +10,15 @@ import pytest
 
 from nodeagent.core import paths
 from nodeagent.diagnose.collect import Context
-from nodeagent.diagnose.limits import report_reached_limits
-from nodeagent.diagnose.limits.select_daemons_and_containers import (
-    CONTAINER_LIMITS,
-    CONTAINER_SPACES,
-    NODE_LIMITS,
-)
-from nodeagent.diagnose.run_checks_and_find_cause import judge
+from nodeagent.diagnose.judge import judge
+from nodeagent.diagnose.limits import limits
+from nodeagent.diagnose.limits.limits import CONTAINER_LIMITS, CONTAINER_SPACES, NODE_LIMITS
 from nodeagent.machine.probes.protocol import HttpResponse, Space, Stat
 from nodeagent.shared.findings import Check, Facts, failure
 from tests.unit.diagnose.cases.limits import TASK, reached
 from tests.unit.diagnose.probes import FakeProbes
 
-CHECKS = (*report_reached_limits.HOST_CHECKS, *report_reached_limits.USE_CHECKS)
+CHECKS = (*limits.HOST_CHECKS, *limits.USE_CHECKS)
 NOW = 1.7e9
 MIB = 1 << 20
 ID = "c0ffee12" * 8

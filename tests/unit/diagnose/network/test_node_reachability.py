@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from nodeagent.diagnose.network import node_reachability
+from nodeagent.diagnose.network import peers
 from nodeagent.machine.probes.protocol import HttpResponse
 from tests.unit.diagnose.probes import FakeProbes
 from tests.unit.diagnose.read_source import read
@@ -12,7 +12,7 @@ def test_members_that_consul_saw_last_are_asked_while_it_is_down() -> None:
     probes = FakeProbes(
         files={
             str(
-                node_reachability.SERF_SNAPSHOT
+                peers.SERF_SNAPSHOT
             ): "alive: a 10.10.6.21:8301\nalive: b 10.10.6.22:8301\nclock: 9\nnot-alive: b\n",
         },
         connections={("10.10.6.21", 8301): "timeout"},
@@ -28,7 +28,7 @@ def test_members_come_from_the_running_consul_and_not_from_its_serf_snapshot() -
     member = {"Name": "b", "Addr": "10.10.6.22", "Status": 1, "Tags": {}}
     failed = {"Name": "c", "Addr": "10.10.6.23", "Status": 4, "Tags": {}}
     probes = FakeProbes(
-        files={str(node_reachability.SERF_SNAPSHOT): "alive: b 10.10.6.22:8301\nnot-alive: b\n"},
+        files={str(peers.SERF_SNAPSHOT): "alive: b 10.10.6.22:8301\nnot-alive: b\n"},
         answers={
             "http://127.0.0.1:8500/": HttpResponse(200, {}, "Consul Agent"),
             "http://127.0.0.1:8500/v1/agent/members": HttpResponse(200, {}, [member, failed]),

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from nodeagent.diagnose import diagnose_node
+from nodeagent.diagnose import diagnose
 from nodeagent.shared.findings import Facts
 from tests.unit.diagnose.probes import FakeProbes
 from tests.unit.diagnose.read_source import read
@@ -23,7 +23,7 @@ def test_a_time_service_is_known_by_its_port() -> None:
         **{"clock": {"is_synced": False, "uptime_s": 5000.0}, "units": {}},
         **{"host.kernel": {"is_container": False}, "net.ports": []},
     }
-    [check] = diagnose_node.find_checks("host.clock.sync")
+    [check] = diagnose.find_checks("host.clock.sync")
     assert list(check.judge(Facts(facts, {})))
     facts["net.ports"] = read("net.ports", FakeProbes(listening_ports=[listener]))
     assert not list(check.judge(Facts(facts, {})))

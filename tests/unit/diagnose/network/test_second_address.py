@@ -11,7 +11,7 @@ from nodeagent.cli import main
 from nodeagent.core import paths
 from nodeagent.core.errors import Exit
 from nodeagent.diagnose.collect import Context
-from nodeagent.diagnose.network.cluster_address import INTERFACES
+from nodeagent.diagnose.network.address import INTERFACES
 from nodeagent.machine.model import Interface, JsonObject
 from tests.unit.diagnose.probes import FakeProbes
 from tests.unit.fakes import Machine

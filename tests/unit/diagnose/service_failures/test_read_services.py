@@ -12,9 +12,9 @@ import pytest
 
 from nodeagent.cli import main
 from nodeagent.core.errors import Exit
-from nodeagent.diagnose import diagnose_node
+from nodeagent.diagnose import diagnose as diagnose_checks
 from nodeagent.diagnose.collect import Context
-from nodeagent.diagnose.service_failures import read_services
+from nodeagent.diagnose.services import tasks
 from nodeagent.laptop.diagnosis import cluster_report, cluster_verdict, fetch_reports
 from nodeagent.laptop.fetch_status import ClusterState
 from nodeagent.laptop.machine_lists.machine_list import Target
@@ -26,7 +26,7 @@ from tests.unit.fakes import make_spec
 GOLDEN = Path(__file__).parents[3] / "golden" / "facts.server.json"
 NOW = FakeProbes().clock()["now"]
 ELSEWHERE = failing("worker1", is_elsewhere=True)
-ON_A_WORKER = {"meant.services": read_services.NO_SERVICES}
+ON_A_WORKER = {"meant.services": tasks.NO_SERVICES}
 NO_LOGS = {"meant.logs": "log driver fluentd: refused"}
 
 
@@ -66,10 +66,10 @@ def test_diagnose_with_a_name_judges_only_that_service_or_stack(
 
 
 def test_a_failure_elsewhere_neither_is_nor_hides_a_fault_of_this_node() -> None:
-    own_facts = diagnose_node.without_failures_elsewhere(facts_with(ELSEWHERE))
-    assert diagnose_node.diagnose(own_facts).outcome == "ok"
+    own_facts = diagnose_checks.without_failures_elsewhere(facts_with(ELSEWHERE))
+    assert diagnose_checks.diagnose(own_facts).outcome == "ok"
     closed = {"try.ports": failed("port 8080 of container web", "refused")} | container()
-    results = diagnose_node.diagnose(facts_with(ELSEWHERE | closed)).results
+    results = diagnose_checks.diagnose(facts_with(ELSEWHERE | closed)).results
     assert [each.check.id for each in results if each.is_fault] == ["use.tasks", "use.ports"]
 
 
@@ -80,8 +80,10 @@ def test_a_service_that_is_starting_is_waited_for_and_keeps_no_baseline_back() -
         "is_transient": True,
     }
     facts = facts_with(starting)
-    assert diagnose_node.diagnose(facts).waits_for == "service web to start its tasks"
-    assert diagnose_node.diagnose(diagnose_node.without_failures_elsewhere(facts)).outcome == "ok"
+    assert diagnose_checks.diagnose(facts).waits_for == "service web to start its tasks"
+    assert (
+        diagnose_checks.diagnose(diagnose_checks.without_failures_elsewhere(facts)).outcome == "ok"
+    )
 
 
 @pytest.mark.parametrize(("node", "is_advised"), [("server-d1", False), ("worker1", True)])
@@ -89,7 +91,7 @@ def test_diagnose_does_not_advise_itself(node: str, *, is_advised: bool) -> None
     changes = failing(node)
     explanation = changes["meant.services"]["failures"][0]["failure"]["explanation"]
     explanation["look"] = [f"nodeagent diagnose  # on {node}"]
-    cause = diagnose_node.diagnose(facts_with(changes)).root_cause
+    cause = diagnose_checks.diagnose(facts_with(changes)).root_cause
     assert cause is not None
     assert cause.finding is not None
     assert bool(cause.finding.look) == is_advised
@@ -147,11 +149,11 @@ def test_a_worker_uses_its_journal_unless_the_servers_record_is_valid(
 
     at = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(NOW - 1))
     line = f'time="{at}" msg="fatal task error" error="No such image" module=a service.id=x4k1\n'
-    monkeypatch.setattr(read_services, "read_consul_key", read_key)
+    monkeypatch.setattr(tasks, "read_consul_key", read_key)
     context = Context(FakeProbes(commands={("journalctl",): line * 2}))
     context.__dict__["spec"] = make_spec()
-    reported = [each["failure"] for each in read_services.SERVICES.read(context)["failures"]]
-    unreported = read_services.MISSING_TASKS.read(context)
+    reported = [each["failure"] for each in tasks.SERVICES.read(context)["failures"]]
+    unreported = tasks.MISSING_TASKS.read(context)
     assert [each["service"] for each in reported] + [
         each["service"] for each in unreported
     ] == named

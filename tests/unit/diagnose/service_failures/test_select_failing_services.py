@@ -13,14 +13,9 @@ from nodeagent.agent.features.service_failures import tasks
 from nodeagent.agent.features.service_failures.publish import looks_healthy
 from nodeagent.agent.features.service_failures.records import SwarmState
 from nodeagent.agent.features.service_failures.tasks import Swarm
-from nodeagent.diagnose.service_failures import tasks_that_keep_ending
-from nodeagent.diagnose.service_failures.failure_types import (
-    Explanation,
-    FailedTask,
-    ServiceFailure,
-    on_node,
-)
-from nodeagent.diagnose.service_failures.select_failing_services import explain_services
+from nodeagent.diagnose.services import failing
+from nodeagent.diagnose.services.failing import explain_services
+from nodeagent.diagnose.services.failures import Explanation, FailedTask, ServiceFailure, on_node
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.swarm.nodes import SwarmNode, meets_constraints
 from nodeagent.machine.swarm.services import SwarmService
@@ -46,7 +41,7 @@ def _explain_by_node(monkeypatch: pytest.MonkeyPatch) -> None:
         kind = "exit-zero" if failed.task.state == "complete" else "ended"
         return Explanation(kind=kind, cause=f"it ends on {name}", fix=fix)
 
-    monkeypatch.setattr(tasks_that_keep_ending, "explain_failed_task", explain)
+    monkeypatch.setattr(failing, "explain_failed_task", explain)
 
 
 def ago(seconds: float) -> str:

@@ -9,8 +9,8 @@ import pytest
 
 from nodeagent.core import paths
 from nodeagent.diagnose.collect import Context
-from nodeagent.diagnose.engine.query import SOCKET
-from nodeagent.diagnose.swarm.forgotten_service_names import _DESIRED_RUNNING, UNKNOWN_TASKS
+from nodeagent.diagnose.engine.facts import SOCKET
+from nodeagent.diagnose.swarm.overlay import _DESIRED_RUNNING, UNKNOWN_TASKS
 from nodeagent.machine.probes.protocol import HttpResponse
 from tests.unit.diagnose.probes import FakeProbes
 from tests.unit.diagnose.swarm.test_nodes_down import INFO, NODE

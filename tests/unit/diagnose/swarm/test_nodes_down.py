@@ -6,9 +6,9 @@ import json
 from pathlib import Path
 
 from nodeagent.diagnose.collect import Context
-from nodeagent.diagnose.engine.query import SOCKET
+from nodeagent.diagnose.engine.facts import SOCKET
 from nodeagent.diagnose.swarm.membership import SWARM_ENGINE
-from nodeagent.diagnose.swarm.nodes_down import SWARM_NODES
+from nodeagent.diagnose.swarm.nodes import SWARM_NODES
 from nodeagent.machine.probes.protocol import HttpResponse
 from tests.unit.diagnose.probes import FakeProbes
 

@@ -11,7 +11,7 @@ import pytest
 
 from nodeagent.core.errors import HostError
 from nodeagent.diagnose.collect import Context
-from nodeagent.diagnose.swarm.overlay_ping import MAX_TARGETS, NAMESPACES, _probe_overlays
+from nodeagent.diagnose.swarm.overlay import MAX_TARGETS, NAMESPACES, _probe_overlays
 from nodeagent.machine.probes.protocol import COMMAND_TIMEOUT_S, Stat
 from tests.unit.diagnose.probes import FakeProbes
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from nodeagent.diagnose import diagnose_node
+from nodeagent.diagnose import diagnose
 from nodeagent.diagnose.collect import Context
-from nodeagent.diagnose.units.details_facts import UNIT_DETAILS, parse_settings
+from nodeagent.diagnose.units.facts import UNIT_DETAILS, parse_settings
 from nodeagent.shared.findings import Finding
 from tests.unit.diagnose.cases import Case
 from tests.unit.diagnose.cases.units import CASES, DROP_IN, NOT_STARTING
@@ -16,7 +16,7 @@ from tests.unit.diagnose.test_diagnose import facts_of, judged
 
 def finding_of(name: str) -> Finding:
     facts = facts_of(Case("", "", "", NOT_STARTING[name][1]))
-    cause = diagnose_node.diagnose(facts, only=["unit.docker"]).root_cause
+    cause = diagnose.diagnose(facts, only=["unit.docker"]).root_cause
     assert cause is not None
     assert cause.finding is not None
     return cause.finding

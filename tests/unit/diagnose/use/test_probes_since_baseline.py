@@ -11,16 +11,10 @@ import pytest
 
 from nodeagent.core import paths
 from nodeagent.diagnose import collect as diagnose_collect
-from nodeagent.diagnose.baseline import capture_workloads, choose_baseline
-from nodeagent.diagnose.baseline.compare_snapshots import Item
-from nodeagent.diagnose.baseline.snapshot_history import SnapshotHistory
+from nodeagent.diagnose.baseline import baseline, capture
+from nodeagent.diagnose.baseline.snapshots import Item, SnapshotHistory
 from nodeagent.diagnose.collect import Comparison, Context, FactSource, collect
-from nodeagent.diagnose.use import (
-    disk_writes,
-    drained_or_in_maintenance,
-    external_names_probe,
-    stopped_containers,
-)
+from nodeagent.diagnose.use import aside, containers, disks, names
 from tests.unit.diagnose.probes import FakeProbes
 
 HOST = "packages.example.net"
@@ -43,26 +37,26 @@ def test_a_name_counts_as_failed_only_if_it_resolved_in_the_baseline(
     passed_probes: tuple[str, ...], failed: dict[str, str]
 ) -> None:
     context = Context(machine(*passed_probes, resolved={HOST: TEMPORARY_FAILURE}))
-    assert external_names_probe.NAMES.read(context) == {"worked": [], "failed": failed}
+    assert names.NAMES.read(context) == {"worked": [], "failed": failed}
 
 
 def test_for_a_snapshot_all_probes_run_and_no_such_name_is_an_answer() -> None:
     context = Context(machine(resolved={HOST: ""}), comparison=Comparison(runs_all_probes=True))
     any_names = [f"any name below {host}" for host in (HOST, "registry-1.docker.io")]
-    assert external_names_probe.NAMES.read(context) == {"worked": [HOST, *any_names], "failed": {}}
+    assert names.NAMES.read(context) == {"worked": [HOST, *any_names], "failed": {}}
 
 
 def test_no_probe_counts_as_failed_when_the_baseline_is_ignored() -> None:
     comparison = Comparison(ignores_baseline=True, runs_all_probes=True)
     context = Context(machine(HOST, resolved={HOST: TEMPORARY_FAILURE}), comparison=comparison)
-    assert external_names_probe.NAMES.read(context)["failed"] == {}
+    assert names.NAMES.read(context)["failed"] == {}
 
 
 def test_an_unmounted_disk_of_fstab_and_an_unwritable_directory_fail_their_probes() -> None:
     passed_probes = ("mount /srv", "mount /mnt/old", "write to /var")
     probes = machine(*passed_probes, unwritable={"/var": "No space left on device", "/tmp": "No"})
     probes.files["/etc/fstab"] = "/dev/b /srv ext4 defaults 0 2\n#/dev/c /mnt/old ext4 defaults\n"
-    assert disk_writes.DISKS.read(Context(probes))["failed"] == {
+    assert disks.DISKS.read(Context(probes))["failed"] == {
         "mount /srv": "nothing is mounted there",
         "write to /var": "No space left on device",
     }
@@ -79,7 +73,7 @@ def test_the_socket_is_tried_as_each_user_who_had_it(
     name = f"use {paths.ENGINE_SOCKET} as user anna"
     probes = machine(name)
     probes.files |= {"/etc/passwd": users, "/etc/group": f"docker:x:103:{members}\n"}
-    target = disk_writes._socket_targets(Context(probes)).get(name)
+    target = disks._socket_targets(Context(probes)).get(name)
     assert (target.gid if target else None) == gid
 
 
@@ -117,11 +111,9 @@ def test_the_container_that_resolved_a_name_in_the_baseline_is_probed_again() ->
     probes = machine(name)
     for container in ("a-newer-one", "web"):
         stored(probes, container)
-    assert external_names_probe.NAMES.read(Context(probes))["failed"] == {
-        name: "no address from 169.254.53.53"
-    }
+    assert names.NAMES.read(Context(probes))["failed"] == {name: "no address from 169.254.53.53"}
     probes.commands["unshare",] = "192.0.2.7 STREAM"
-    assert external_names_probe.NAMES.read(Context(probes)) == {"worked": [name], "failed": {}}
+    assert names.NAMES.read(Context(probes)) == {"worked": [name], "failed": {}}
 
 
 def test_a_container_that_exits_during_a_lookup_has_neither_passed_nor_failed() -> None:
@@ -133,7 +125,7 @@ def test_a_container_that_exits_during_a_lookup_has_neither_passed_nor_failed() 
 
     probes = Exits(**vars(machine(f"in container web, {HOST}")))
     stored(probes, "web")
-    assert external_names_probe.NAMES.read(Context(probes)) == {"worked": [], "failed": {}}
+    assert names.NAMES.read(Context(probes)) == {"worked": [], "failed": {}}
 
 
 @pytest.mark.parametrize(("first", "pid"), [("docker-init", 8), ("bash", 0)])
@@ -141,7 +133,7 @@ def test_a_stopped_process_is_found_below_an_init_but_not_below_a_shell(
     first: str, pid: int
 ) -> None:
     files = {"/proc/7/comm": first, "/proc/7/task/7/children": "8 9", "/proc/8/stat": "8 (a) T"}
-    assert stopped_containers._frozen_pid(Context(FakeProbes(files=files)), 7) == pid
+    assert containers._frozen_pid(Context(FakeProbes(files=files)), 7) == pid
 
 
 @pytest.mark.parametrize("is_enough", [True, False])
@@ -174,8 +166,8 @@ def test_a_change_in_the_same_second_as_the_baseline_is_not_new(
     )
     history = history.with_snapshot(snapshot, NOW)
     context = Context(FakeProbes(files={str(paths.SNAPSHOTS): history.dump()}))
-    monkeypatch.setattr(choose_baseline, "take_snapshot", lambda *_: snapshot)
-    monkeypatch.setattr(capture_workloads, "maintenance", lambda _view: maintenance)
-    earlier = [change["name"] for change in choose_baseline.CHANGES.read(context)["earlier"]]
-    are_new = [entry["is_new"] for entry in drained_or_in_maintenance.OUT_OF_SERVICE.read(context)]
+    monkeypatch.setattr(baseline, "take_snapshot", lambda *_: snapshot)
+    monkeypatch.setattr(capture, "capture_maintenance", lambda _view: maintenance)
+    earlier = [change["name"] for change in baseline.CHANGES.read(context)["earlier"]]
+    are_new = [entry["is_new"] for entry in aside.OUT_OF_SERVICE.read(context)]
     assert (earlier, are_new) == ([path], [False])

@@ -10,14 +10,13 @@ import pytest
 
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
-from nodeagent.diagnose import diagnose_node
+from nodeagent.diagnose import diagnose
 from nodeagent.diagnose.collect import Context
-from nodeagent.diagnose.engine.container_crash_loops import RESTART_LOOPS
-from nodeagent.diagnose.engine.damaged_image_layers import DAMAGED_IMAGES
-from nodeagent.diagnose.engine.query import SOCKET
-from nodeagent.diagnose.network.names_facts import CLUSTER_NAMES
-from nodeagent.diagnose.use import container_start, ports_without_listener
-from nodeagent.diagnose.use.container_start import CONTAINER_START
+from nodeagent.diagnose.engine.containers import RESTART_LOOPS
+from nodeagent.diagnose.engine.facts import SOCKET
+from nodeagent.diagnose.use import listeners, start
+from nodeagent.diagnose.use.names import CLUSTER_NAMES
+from nodeagent.diagnose.use.start import CONTAINER_START, DAMAGED_IMAGES
 from nodeagent.machine.docker import stored_containers
 from nodeagent.machine.probes.protocol import PROBE_LABEL, ContainerRun, HttpResponse, Stat
 from nodeagent.shared.findings import Facts
@@ -61,7 +60,7 @@ def test_a_script_that_hides_the_real_program_is_renamed() -> None:
     script = SHIM.replace("/usr/", "/usr/local/")
     probes.stats = dict.fromkeys((script, SHIM), Stat(0o755, 0, 1, 0))
     facts = Facts({CONTAINER_START.name: CONTAINER_START.read(Context(probes))}, {})
-    (finding,) = container_start.CHECKS[0].judge(facts)
+    (finding,) = start.CHECKS[0].judge(facts)
     assert f"comes before {SHIM}" in finding.evidence[0]
     assert finding.fix == (f"mv -nT {script} {script}.0",)
 
@@ -100,9 +99,7 @@ def test_a_damaged_image_is_a_failure_once_the_engine_could_not_mount_it(
     line: str, status: str
 ) -> None:
     changes = damage() | {"engine.log": lambda log: {**log, "lines": [line]}}
-    cause = diagnose_node.diagnose(
-        facts_of(Case("", "", "", changes)), only=["use.images"]
-    ).root_cause
+    cause = diagnose.diagnose(facts_of(Case("", "", "", changes)), only=["use.images"]).root_cause
     assert cause is not None
     assert cause.finding is not None
     assert cause.status == status
@@ -168,7 +165,7 @@ def with_container(socket: str, health: str = "", label: str = "a", age_s: int =
 def test_a_published_port_without_a_listener_is_found(
     socket: str, health: str, expected: list[object]
 ) -> None:
-    found = ports_without_listener.DEAD_PORTS.read(Context(with_container(socket, health)))
+    found = listeners.DEAD_PORTS.read(Context(with_container(socket, health)))
     assert [(port["loopback"], port["other_ports"]) for port in found] == expected
 
 
@@ -176,8 +173,8 @@ def test_a_published_port_without_a_listener_is_found(
 def test_a_new_container_is_waited_for_only_if_it_listens_on_loopback(
     socket: str, count: int
 ) -> None:
-    found = ports_without_listener.DEAD_PORTS.read(Context(with_container(socket, age_s=5)))
-    findings = ports_without_listener.CHECKS[0].judge(Facts({"try.listeners": found}, {}))
+    found = listeners.DEAD_PORTS.read(Context(with_container(socket, age_s=5)))
+    findings = listeners.CHECKS[0].judge(Facts({"try.listeners": found}, {}))
     assert [finding.is_transient for finding in findings] == [True] * count
 
 

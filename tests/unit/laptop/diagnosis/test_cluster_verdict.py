@@ -14,7 +14,7 @@ from nodeagent.cli import main
 from nodeagent.commands.look import diagnose
 from nodeagent.core import paths
 from nodeagent.core.errors import Exit
-from nodeagent.diagnose import diagnose_node
+from nodeagent.diagnose import diagnose as diagnose_checks
 from nodeagent.machine.ssh.login import RemoteResult
 from nodeagent.shared.reports import diagnose_report
 from tests.unit.agent.reporting.test_status import jsonschema, schema
@@ -78,7 +78,7 @@ def report_of(fault: str) -> RemoteResult:
     """Return what `diagnose --json` prints on a node of 0.2.0, whose results have no `code`."""
     role = "worker" if fault == "cut-off" else "server"
     facts = facts_of(Case("", "", "", FAULTS[fault], role))
-    data = diagnose_report.as_json(diagnose_node.diagnose(facts), facts, 0.3)
+    data = diagnose_report.as_json(diagnose_checks.diagnose(facts), facts, 0.3)
     for check in data["checks"]:
         del check["code"]
     return printed(data)

@@ -8,7 +8,8 @@ import pytest
 
 from nodeagent.commands.look import diagnose
 from nodeagent.core import paths
-from nodeagent.diagnose import diagnose_node, startup_grace_periods
+from nodeagent.diagnose import diagnose as diagnose_checks
+from nodeagent.diagnose import judge
 from nodeagent.diagnose.collect import Context
 from nodeagent.shared.findings import Check, Finding, Result, Status, Verdict
 from nodeagent.shared.reports import diagnose_report
@@ -52,8 +53,8 @@ def test_a_ready_node_is_not_coming_up_because_systemd_answers_late(
         began = probes.times["now"] - 80
         status = {"state": state, "began": began, "ready_s": 9 if state == "ready" else None}
         probes.files[str(paths.STATUS)] = json.dumps(status)
-    changes = {"progress": startup_grace_periods.PROGRESS.read(Context(probes)), "units": GONE}
-    assert diagnose_node.diagnose(facts_of(Case("", "", "", changes))).outcome == outcome
+    changes = {"progress": judge.PROGRESS.read(Context(probes)), "units": GONE}
+    assert diagnose_checks.diagnose(facts_of(Case("", "", "", changes))).outcome == outcome
 
 
 def text_of(*results: Result) -> str:

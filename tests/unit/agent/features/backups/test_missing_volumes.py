@@ -10,7 +10,7 @@ from nodeagent.agent.features.backups import job
 from nodeagent.agent.features.backups.job import BackupJob
 from nodeagent.agent.features.backups.schedule import BackupTimer
 from nodeagent.core import json_records, paths
-from nodeagent.diagnose.swarm.missing_or_old_backups import CHECKS
+from nodeagent.diagnose.swarm.data import CHECKS
 from nodeagent.shared.findings import Facts
 from nodeagent.shared.reports import backup_list, diagnose_report
 from nodeagent.shared.reports.backup_list import BackupListing

@@ -16,7 +16,7 @@ from nodeagent.agent.features.backups import schedule
 from nodeagent.agent.features.backups.job import BackupJob
 from nodeagent.agent.features.backups.schedule import FIRST_BACKUP_DELAY_S, BackupTimer
 from nodeagent.core import json_records, paths
-from nodeagent.diagnose.swarm import missing_or_old_backups
+from nodeagent.diagnose.swarm import data
 from nodeagent.machine.backup.tools import BackupTools
 from nodeagent.machine.model import Op
 from nodeagent.shared.backups import backup_names, status_message
@@ -151,7 +151,7 @@ def test_restarts_of_the_agent_neither_postpone_the_first_backup_nor_hide_its_la
         summary = BackupSummary.parse(server.files.read(paths.BACKUP_SUMMARY))
         server.files.remove(paths.BACKUP_SUMMARY)  # as a reboot does
         assert summary is not None
-        if missing_or_old_backups.is_backup_overdue(summary, server.clock.now()):
+        if data.is_backup_overdue(summary, server.clock.now()):
             overdue.append(minute)
     assert (started[:1], overdue[:1]) == ([8], [28])
 

@@ -7,11 +7,11 @@ from unittest.mock import Mock
 import pytest
 
 from nodeagent.agent.features.service_failures import publish
-from nodeagent.diagnose.service_failures import record_for_workers
+from nodeagent.diagnose.services import failing
 
 
 def explain_in_process(monkeypatch: pytest.MonkeyPatch) -> Mock:
     """Return what is called in place of `subprocesses.run`."""
-    run = Mock(side_effect=lambda *_, **options: record_for_workers.answer(options["input_text"]))
+    run = Mock(side_effect=lambda *_, **options: failing.answer(options["input_text"]))
     monkeypatch.setattr(publish, "subprocesses", Mock(run=run))
     return run

@@ -8,8 +8,8 @@ from unittest.mock import Mock
 import pytest
 
 from nodeagent.agent.features.service_failures import answers
-from nodeagent.diagnose.all_checks import CHECKS
-from nodeagent.diagnose.service_failures import ask_task_nodes
+from nodeagent.diagnose.checks import CHECKS
+from nodeagent.diagnose.services import task_nodes
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.process import subprocesses
 from nodeagent.shared.findings import Verdict
@@ -26,7 +26,7 @@ def ask(monkeypatch: pytest.MonkeyPatch, finding: JsonObject | None) -> ServiceV
     machines = ready_cluster(workers=1).machines
     server, worker = machines["server11"], machines["worker21"]
     keys = KvKeys(server.spec.key_prefix)
-    monkeypatch.setattr(ask_task_nodes, "_services_by_node", lambda *_: {"worker21": {"web"}})
+    monkeypatch.setattr(task_nodes, "_services_by_node", lambda *_: {"worker21": {"web"}})
     if finding is not None:
         row = {**FULL, "confidence": "proved", "evidence": [], "fix": [], **finding}
         report = json.dumps({"verdict": {"checks": [row]}})
@@ -38,7 +38,7 @@ def ask(monkeypatch: pytest.MonkeyPatch, finding: JsonObject | None) -> ServiceV
         )
     own = ServiceVerdict(Verdict(()), frozenset({"web"}), "runs", is_from_manager=True)
     checks = {check.id: check for check in CHECKS}
-    return ask_task_nodes.with_task_nodes(own, checks, server.host, keys)
+    return task_nodes.with_task_nodes(own, checks, server.host, keys)
 
 
 @pytest.mark.parametrize(

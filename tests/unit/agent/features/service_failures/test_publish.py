@@ -21,8 +21,8 @@ from nodeagent.agent.features.service_failures.records import (
     TaskReport,
 )
 from nodeagent.core import json_records
-from nodeagent.diagnose.service_failures import record_for_workers
-from nodeagent.diagnose.service_failures.failure_types import Explanation, ServiceFailure
+from nodeagent.diagnose.services import failing
+from nodeagent.diagnose.services.failures import Explanation, ServiceFailure
 from nodeagent.machine.model import ABSENT, JsonObject, Op
 from nodeagent.machine.swarm.services import SwarmTask
 from nodeagent.shared.records.kv_keys import KvKeys
@@ -93,7 +93,7 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> Cluster:
     made = Cluster(ready_cluster(workers=2))
     report = TaskReport(task_id="t1", health_output="no curl, password=hunter22")
     explain_in_process(monkeypatch)
-    monkeypatch.setattr(record_for_workers, "explain_services", explain_last_task)
+    monkeypatch.setattr(failing, "explain_services", explain_last_task)
     monkeypatch.setattr(task_report, "make_task_report", lambda *_: report)
     for name in SERVERS:
         monkeypatch.setattr(made.world.machines[name].engine, "query", made.query)
@@ -173,10 +173,10 @@ def test_the_record_is_bounded_and_earlier_releases_can_read_it(
     failure = ServiceFailure(service="", symptom="", explanation=why, log_lines=("private",))
     names = [str(number) for number in range(120)]
     failures = [replace(failure, service=name) for name in names]
-    monkeypatch.setattr(record_for_workers, "explain_services", lambda *_: failures)
+    monkeypatch.setattr(failing, "explain_services", lambda *_: failures)
     services = [{"ID": name, "Spec": {"Name": name}} for name in names]
     state = SwarmState(now=0, services=services, tasks=[], nodes=[])
-    text = record_for_workers.answer(json_records.dump(ExplanationRequest(names, state)))
+    text = failing.answer(json_records.dump(ExplanationRequest(names, state)))
     assert len(json.loads(text)["failures"]) == MAX_FAILURES
     assert len(text) < 40_000
     assert "private" not in text

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from nodeagent.diagnose.baseline import capture_firewall
-from nodeagent.diagnose.baseline.compare_snapshots import Item
+from nodeagent.diagnose.baseline import capture
+from nodeagent.diagnose.baseline.snapshots import Item
 from nodeagent.diagnose.collect import Context
-from nodeagent.diagnose.consul.ports_taken import CONSUL_INGRESS
-from nodeagent.diagnose.engine.iptables_chains import CHAINS
-from nodeagent.diagnose.network.firewall.read_rules import FIREWALL
+from nodeagent.diagnose.consul.agent import CONSUL_INGRESS
+from nodeagent.diagnose.engine.network import CHAINS
+from nodeagent.diagnose.network.rules import FIREWALL
 from tests.unit.diagnose.probes import FakeProbes
 
 SAVED = """\
@@ -37,7 +37,7 @@ def test_iptables_save_is_run_once_for_the_facts_and_the_snapshot() -> None:
     del probes.commands["iptables-save",]
     assert CHAINS.read(context)["chains"] == ["nat DOCKER-INGRESS"]
     assert CONSUL_INGRESS.read(context) == {"8300": ""}
-    assert capture_firewall.iptables(context) == {
+    assert capture.capture_iptables(context) == {
         "iptables -t filter -P INPUT": Item("DROP"),
         "iptables -t filter -A INPUT -j ACCEPT": Item(detail="1"),
     }

@@ -8,10 +8,9 @@ from typing import Any
 import pytest
 
 from nodeagent.diagnose.collect import Context
-from nodeagent.diagnose.network.firewall import read_rules
-from nodeagent.diagnose.network.firewall.read_rules import FIREWALL
-from nodeagent.diagnose.network.firewall.rule_conditions import Packet
-from nodeagent.diagnose.network.firewall.trace_packet import find_dropping_rule, parse_firewall
+from nodeagent.diagnose.network import rules
+from nodeagent.diagnose.network.firewall import Packet, find_dropping_rule, parse_firewall
+from nodeagent.diagnose.network.rules import FIREWALL
 from tests.unit.diagnose.probes import FakeProbes
 
 ACCEPT = {"accept": None}
@@ -43,7 +42,7 @@ UFW = """\
 """
 
 
-def iptables(lines: list[str]) -> read_rules.Firewall:
+def iptables(lines: list[str]) -> rules.Firewall:
     return {"iptables": lines, "legacy": [], "nft": [], "has_ufw": False, "has_firewalld": False}
 
 

@@ -7,7 +7,7 @@ import json
 import pytest
 
 from nodeagent.diagnose.collect import Context
-from nodeagent.diagnose.service_failures.connections.read_recent_logs import TROUBLE
+from nodeagent.diagnose.services.connections import TROUBLE
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.probes.protocol import Stat
 from tests.unit.diagnose.service_failures.connections.test_read_recent_logs import Node, timestamp

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from nodeagent.diagnose.service_failures.connections import hosts_and_ports_in_logs
-from nodeagent.diagnose.service_failures.connections.hosts_and_ports_in_logs import Line
+from nodeagent.diagnose.services import logs
+from nodeagent.diagnose.services.logs import Line
 
 NGINX = (
     "[error] 7#7: *1 connect() failed (111: Connection refused) while connecting to upstream, "
@@ -30,7 +30,7 @@ NGINX = (
 def test_only_a_failed_connections_peer_is_taken_from_a_log_line(
     line: str, expected: set[tuple[str, int]] | None
 ) -> None:
-    found = hosts_and_ports_in_logs.failed_endpoints(line)
+    found = logs.failed_endpoints(line)
     assert (None if found is None else {each[:2] for each in found}) == expected
 
 
@@ -38,8 +38,6 @@ def test_only_a_failed_connections_peer_is_taken_from_a_log_line(
     ("times", "persists"), [((80, 90, 99), True), ((97, 98, 99), False), ((10, 20, 30), False)]
 )
 def test_trouble_persists_if_it_lasts_and_goes_on(times: tuple[int, ...], persists: bool) -> None:
-    repeated = hosts_and_ports_in_logs.repeated_trouble(
-        [Line(at, "WRONGPASS invalid") for at in times], 100
-    )
+    repeated = logs.repeated_trouble([Line(at, "WRONGPASS invalid") for at in times], 100)
     assert repeated is not None
     assert repeated[1] == persists

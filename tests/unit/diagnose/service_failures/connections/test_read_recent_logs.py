@@ -10,8 +10,9 @@ import pytest
 
 from nodeagent.core.errors import CommandFailed, HostError
 from nodeagent.diagnose.collect import Context
-from nodeagent.diagnose.engine import query as engine_query
-from nodeagent.diagnose.service_failures.connections.read_recent_logs import TROUBLE, Trouble
+from nodeagent.diagnose.engine import facts
+from nodeagent.diagnose.services.connections import TROUBLE
+from nodeagent.diagnose.services.trouble import Trouble
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.probes.protocol import HttpResponse, Stat
 from tests.unit.diagnose.probes import FakeProbes
@@ -58,7 +59,7 @@ class Node(FakeProbes):
         self.api |= {"/services": [], "/tasks": []}
 
     def get(self, url: str, *_: Any, **__: Any) -> HttpResponse:
-        path = url.removeprefix(engine_query.SOCKET).partition("?")[0]
+        path = url.removeprefix(facts.SOCKET).partition("?")[0]
         if path not in self.api or (path == "/services" and not self.is_manager):
             return HttpResponse(503, {}, "")
         return HttpResponse(200, {}, self.api[path])

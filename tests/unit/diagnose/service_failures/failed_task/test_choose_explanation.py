@@ -14,9 +14,9 @@ import pytest
 
 from nodeagent.agent.features.service_failures.records import TaskReport
 from nodeagent.agent.features.service_failures.task_report import make_task_report
-from nodeagent.diagnose.service_failures.failed_task.choose_explanation import explain_failed_task
-from nodeagent.diagnose.service_failures.failure_types import Explanation, FailedTask
-from nodeagent.diagnose.service_failures.log_patterns import trouble_in_log
+from nodeagent.diagnose.services.failed_task import explain_failed_task
+from nodeagent.diagnose.services.failures import Explanation, FailedTask
+from nodeagent.diagnose.services.logs import trouble_in_log
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask

@@ -1,0 +1,91 @@
+"""Keeps the fixes that `diagnose` prints from doing harm, whichever check they come from.
+
+People paste these commands unchanged: while the cause is still there, twice, or for another cause
+with the same symptom. tests/unit/diagnose/test_safe_advice.py has the rules that all of them
+follow.
+"""
+
+from __future__ import annotations
+
+import re
+import shlex
+from dataclasses import replace
+
+from nodeagent.core import paths
+from nodeagent.diagnose.collect import CLOCK
+from nodeagent.diagnose.engine.data_root import UNRESTARTED
+from nodeagent.diagnose.engine.facts import INFO, OPTIONS_FILE
+from nodeagent.shared.findings import Facts, Finding, Verdict
+
+# A step's fix may be prose with several commands in it, so the list of units ends at punctuation.
+STOPS_ENGINE = re.compile(
+    r"systemctl (?:stop|restart)(?: [^\s,;&|]+)* docker(?:\.service\b|(?![\w.-]))"
+    r"|\b(?:stop|restart) docker\.service\b"
+)
+# If one of these checks fails, the Engine would not start. The exceptions are DRIFT_CHECKS.
+ENGINE_CONFIG_CHECKS = "eng.cfg.*"
+DRIFT_CHECKS = ("eng.cfg.agent", "eng.cfg.drift")
+WOULD_NOT_START = (
+    "a restart of the Engine would help, but its configuration has to be corrected first: it would "
+    "not start with that"
+)
+CHECK_CONFIG = f"nodeagent diagnose --only '{ENGINE_CONFIG_CHECKS}'"
+
+
+def move_away_command(facts: Facts, path: object) -> str:
+    """Return a command that renames a file or directory, and never overwrites anything.
+
+    The timestamp in the new name is fixed here and not by the shell. So a second run of the command
+    finds the name taken, and leaves alone whatever has been created at the old path since.
+    """
+    clock = facts.known_object(CLOCK)
+    seconds = int(clock.get("now", 0))
+    return f"mv -nT {path} {path}.{seconds}"
+
+
+def protect_running_engine(verdict: Verdict, config_verdict: Verdict, facts: Facts) -> Verdict:
+    """Return the verdict without fixes that would take a running Engine down for good.
+
+    If the Engine would not start with its configuration, a fix that stops or restarts it is
+    left out, and the evidence says why. If a restart would stop containers that nothing
+    starts again, the fix starts them afterwards.
+
+    `config_verdict` is that of ENGINE_CONFIG_CHECKS, whichever checks the user has selected.
+    """
+    if not facts.is_active(paths.ENGINE_UNIT):
+        return verdict
+    config_faults = set()
+    for result in config_verdict.results:
+        if result.status == "fail" and result.check.id not in DRIFT_CHECKS:
+            config_faults.add(result.check.id)
+    is_reported = any(each.is_open and each.check.id in config_faults for each in verdict.results)
+    containers_to_start = _containers_lost_in_restart(facts)
+    results = []
+    for result in verdict.results:
+        finding = result.finding
+        if finding is None or not _stops_engine(finding):
+            results.append(result)
+            continue
+        if config_faults:
+            look = finding.look if is_reported else (CHECK_CONFIG, *finding.look)
+            evidence = (*finding.evidence, WOULD_NOT_START)
+            finding = replace(finding, evidence=evidence, fix=(), look=look)
+        elif containers_to_start:
+            start = f"docker start {shlex.join(containers_to_start)}"
+            finding = replace(finding, fix=(*finding.fix, start))
+        results.append(replace(result, finding=finding))
+    return replace(verdict, results=tuple(results))
+
+
+def _containers_lost_in_restart(facts: Facts) -> list[str]:
+    """Return the containers that stop with the Engine and are not started with it."""
+    options = facts.known_object(INFO).get("options") or {}
+    if not options:
+        options = facts.known_object(OPTIONS_FILE).get("options") or {}
+    if options.get("live-restore"):
+        return []
+    return facts.known(UNRESTARTED) or []
+
+
+def _stops_engine(finding: Finding) -> bool:
+    return any(STOPS_ENGINE.search(command) for command in finding.commands)

@@ -1,1 +1,0 @@
-"""The checks `ag.*`, and the findings that come from the steps of the agent."""

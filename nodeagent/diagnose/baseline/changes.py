@@ -1,0 +1,336 @@
+"""A node's changes since its baseline: their words, their topics, and the digest for peers."""
+
+from __future__ import annotations
+
+import base64
+import difflib
+import json
+import re
+import zlib
+from collections.abc import Mapping
+from typing import TypedDict
+
+from nodeagent.core import json_text
+from nodeagent.core.control_characters import one_line
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.core.port_numbers import DNS_ADDRESS
+from nodeagent.core.redaction import redact, shorten
+from nodeagent.diagnose.baseline.snapshots import (
+    EMPTY_TEXT,
+    ENGINE_BRIDGE,
+    Difference,
+    Item,
+    Snapshot,
+    SnapshotHistory,
+    compare,
+    parse_snapshot,
+    without_implied,
+)
+
+# -- Reports a node's changes as plain JSON, for `diagnose` and `nodeagent changes`.
+
+_ACCEPTING_RULE = re.compile(r"(-j (ACCEPT|RETURN|N?F?LOG)|\b(accept|return|log|counter)$)")
+_BLOCKING_RULE = re.compile(r"-j (DROP|REJECT)|\b(drop|reject)\b")
+
+
+class ReportedChange(TypedDict):
+    """A difference with its description. The keys are part of the format of bundles."""
+
+    subject: str
+    name: str
+    topic: str
+    sentence: str
+    at: float  # in s since 1970: when it was made, or else first seen; 0: first seen now
+    is_harmless: bool  # this kind of change breaks nothing, such as a rule that accepts more
+    take_back: list[str]  # always empty; earlier releases need the key to open a bundle
+
+
+def changes_since(history: SnapshotHistory, at: float, current: Snapshot) -> list[ReportedChange]:
+    """Return how `current` differs from the last snapshot up to a time, oldest change first."""
+    first_seen = {}
+    for entry in history.entries:
+        for difference in entry.differences:
+            first_seen[difference.subject, difference.name] = (entry.at, difference.after)
+    changes = []
+    for difference in without_implied(compare(history.as_of(at), current)):
+        seen_at, seen = first_seen.get((difference.subject, difference.name), (0.0, None))
+        after = difference.after
+        is_the_same = (seen and seen.value) == (after and after.value)
+        changes.append(report_difference(difference, seen_at if is_the_same else 0.0))
+    return sorted(changes, key=lambda change: change["at"] or float("inf"))
+
+
+def recorded_changes(history: SnapshotHistory) -> list[ReportedChange]:
+    """Return every change in the history, oldest first, including those undone later."""
+    changes = []
+    for entry in history.entries:
+        changes += [
+            report_difference(each, entry.at) for each in without_implied(entry.differences)
+        ]
+    return changes
+
+
+def report_difference(difference: Difference, seen_at: float) -> ReportedChange:
+    """Describe a difference that was first seen at `seen_at` (0: now)."""
+    made_at = difference.after.at if difference.after else 0.0
+    return {
+        "subject": difference.subject,
+        "name": difference.name,
+        "topic": _topic_of_difference(difference),
+        "sentence": describe_change(difference),
+        "at": made_at or seen_at,
+        "is_harmless": _is_harmless(difference),
+        "take_back": [],
+    }
+
+
+def _is_harmless(difference: Difference) -> bool:
+    subject, name, before, after = difference
+    if subject in ("iptables", "nft"):
+        text = f"{name} {after.value if after else ''}"
+        if " -N " in name or name.startswith("table ") or "policy accept" in text:
+            return True
+        if after is None:
+            return bool(_BLOCKING_RULE.search(name)) or " -P " in name
+        return bool(_ACCEPTING_RULE.search(name))
+    is_directory = (after or before or ("",))[0].endswith("directory")
+    if subject == "file" and is_directory and name.startswith(("/etc/", "/run/")):
+        return before is None or after is None  # the files in it are reported themselves
+    return before is None and subject in ("package", "unit", "container", "service", "node", "link")
+
+
+# -- Describes a difference in one line.
+
+MAX_LINES = 4  # of a file, in the message about it
+MAX_CHARACTERS = 300
+_SUBJECT_TITLES = {
+    "iptables": "firewall:",
+    "nft": "firewall: nft",
+    "file": "",
+    "resolver": "resolver of",
+}
+
+
+def describe_change(difference: Difference) -> str:
+    """Return `mount /data is gone: it was /dev/sdb ext4 rw`, and the like."""
+    subject, name, before, after = difference
+    title = f"{_SUBJECT_TITLES.get(subject, subject)} {name}".strip()
+    if subject == "file":
+        description = _describe_file_change(before, after)
+    elif before is None:
+        description = f"is new: {after.value}" if after and after.value else "is new"
+    elif after is None:
+        description = f"is gone: it was {before.value}" if before.value else "is gone"
+    else:
+        description = f"is {after.value or 'empty'}, and was {before.value or 'empty'}"
+    if subject == "unit" and after is None:
+        description = "is stopped"
+    return shorten(f"{title} {description}", MAX_CHARACTERS)
+
+
+def _describe_file_change(before: Item | None, after: Item | None) -> str:
+    if after is None:
+        return "is gone"
+    mode, owner, content = f"{after.value} ".split(" ", 2)
+    if before is None:
+        content_summary = _changed_lines("", after.detail) or (
+            content if content.startswith("->") else ""
+        )
+        return f"is new: {content_summary.strip()}" if content_summary else "is new"
+    old_mode, old_owner, old_content = f"{before.value} ".split(" ", 2)
+    if content == old_content:
+        if mode != old_mode:
+            return f"has mode {mode}, and had {old_mode}"
+        return f"belongs to {owner}, and belonged to {old_owner}"
+    if "->" in content + old_content or "directory" in content + old_content:
+        return f"is {_describe_file_type(content)}, and was {_describe_file_type(old_content)}"
+    if after.detail == EMPTY_TEXT:
+        return "was emptied"
+    lines = _changed_lines(before.detail, after.detail) if before.detail and after.detail else ""
+    return f"was edited: {lines}" if lines else "was edited"
+
+
+def _describe_file_type(content: str) -> str:
+    if content.startswith("->"):
+        return f"a link to {content[3:].strip()}"
+    return "a directory" if content.startswith("directory") else "a file"
+
+
+def _changed_lines(before: str, after: str) -> str:
+    """Return the difference between two texts as `+new line; -old line`, without comments."""
+    old, new = (text.strip(EMPTY_TEXT).splitlines() for text in (before, after))
+    lines = []
+    for line in list(difflib.unified_diff(old, new, n=0))[2:]:
+        text = " ".join(line[1:].split())
+        if line.startswith(("+", "-")) and text and not text.startswith(("#", "//")):
+            lines.append(f"{line[0]}{text}")
+    lines.sort(key=lambda line: line[0])  # added lines first
+    return "; ".join(lines[:MAX_LINES])
+
+
+# -- Assigns each difference a topic. A finding is explained by differences of a matching topic.
+
+_TOPIC_BY_SUBJECT = {
+    **dict.fromkeys(("link", "address", "route", "routing rule", "neighbour", "queue"), "network"),
+    **dict.fromkeys(("iptables", "nft"), "network"),
+    **dict.fromkeys(("node", "service", "maintenance"), "swarm"),
+    "mount": "disks",
+    "resolver": "names",
+    "container": "containers",
+    "port": "ports",
+}
+#: By topic, a pattern for a file's path or a package's or unit's name. The first match wins.
+_PATTERNS: Mapping[str, str] = {
+    "": r"^/etc/nodeagent|nodeagent.*\.(service|socket|target)$",
+    "names": r"resolv|^/etc/(hosts|hostname|gai\.conf)$|nss|dnsmasq|unbound|bind9|nscd",
+    "engine": r"docker|containerd|\brunc\b",
+    "network": r"netplan|network|NetworkManager|ufw|firewalld|nftables|iptables|iproute2|wireguard",
+    "kernel": r"sysctl|modprobe|modules-load|linux-image|/etc/default/grub|security/limits",
+    "disks": r"fstab|crypttab|\.mount$|^/tmp$",
+    "packages": r"\bapt\b|dpkg|keyring|gpg|\bsqv\b|^/etc/environment$",
+    "certificates": r"ca-certificates|ssl|gnutls",
+    "time": r"timesync|chrony|\bntp|localtime|timezone",
+    "units": r"systemd",
+}
+_COMPILED_PATTERNS = {topic: re.compile(pattern) for topic, pattern in _PATTERNS.items()}
+
+
+def topic_of_name(path: str) -> str:
+    """Return the topic of a file's path, or of a package's or unit's name; "" if it has none."""
+    return next(
+        (topic for topic, pattern in _COMPILED_PATTERNS.items() if pattern.search(path)), ""
+    )
+
+
+def _topic_of_difference(difference: Difference) -> str:
+    """Return the topic of a difference; "" where it has none."""
+    subject, name, _, _ = difference
+    if subject == "sysctl":
+        return "network" if name.startswith("net.") else "kernel"
+    if subject == "file" and not name.startswith(("/etc/", "/run/", "/usr/share/", "/usr/local/")):
+        return "disks"  # a container mounts it
+    if subject == "unit":
+        return topic_of_name(name) or "units"
+    return _TOPIC_BY_SUBJECT.get(subject) or topic_of_name(name)
+
+
+# -- Defines what nodes publish for each other: a digest of a baseline, and their latest changes.
+#
+# A digest is the part of a snapshot that should be the same on all nodes of a role, without the
+# text of any file or a firewall rule's comment. Root on a worker can write anything, so data from
+# another node is only shown, and never turned into advice.
+
+MAX_PACKED_BYTES = 32_768  # each worker reads it in each round
+MAX_UNPACKED_BYTES = 524_288
+MAX_CHANGES = 12  # that a node publishes: servers read them in each round
+_COMPARED_SUBJECTS = (
+    "mount",
+    "link",
+    "routing rule",
+    "queue",
+    "iptables",
+    "nft",
+    "sysctl",
+    "port",
+    "unit",
+)
+_COMPARED_IF_IN_TOPIC = ("file", "package")
+_MACHINE_SPECIFIC_FILE = re.compile(
+    r"^/etc/(hosts|hostname|fstab|netplan|network|systemd/network)|\.key$"
+)
+# iptables-save leaves a single word unquoted.
+_FREE_TEXT = re.compile(r'"(?:[^"\\]|\\.)*"|(?:(?<=--comment )|(?<=-prefix ))[^\s"]+')
+_COMPARED_SYSCTLS = re.compile(
+    r"net\.(bridge|ipv4\.(ip_|icmp_|conf\.(all|default)))|vm\.overcommit"
+)
+
+
+@frozen_dataclass
+class BaselineDigest:
+    """The baseline of a healthy node, in the form in which its peers compare themselves with it."""
+
+    node: str
+    at: float  # in s since 1970
+    snapshot: Snapshot
+    passed_probes: tuple[str, ...]  # the names of the active probes that passed there
+
+    def dump(self) -> str:
+        """Return the digest as one line of compressed base64; "" if that would be too long."""
+        text = json.dumps([self.node, self.at, comparable_part(self.snapshot), self.passed_probes])
+        packed = base64.b64encode(zlib.compress(text.encode())).decode()
+        return packed if len(packed) <= MAX_PACKED_BYTES else ""
+
+    @classmethod
+    def parse(cls, packed: str) -> BaselineDigest | None:
+        """Read what `dump` returned; None for anything else."""
+        if len(packed.strip()) > MAX_PACKED_BYTES:
+            return None
+        try:
+            text = (
+                zlib.decompressobj()
+                .decompress(base64.b64decode(packed), MAX_UNPACKED_BYTES)
+                .decode()
+            )
+            node, at, snapshot, passed_probes = json_text.parse(text)
+            name = one_line(str(node))[:63]
+            items = comparable_part(parse_snapshot(snapshot))
+            return cls(name, json_text.valid_seconds(at), items, tuple(map(str, passed_probes)))
+        except (ValueError, TypeError, AttributeError, IndexError, zlib.error):
+            return None
+
+
+def comparable_part(snapshot: Snapshot) -> Snapshot:
+    """Return the part of a snapshot that is compared with a peer's."""
+    part: Snapshot = {}
+    for subject in (*_COMPARED_SUBJECTS, *_COMPARED_IF_IN_TOPIC, "resolver"):
+        if subject in snapshot:
+            items = snapshot[subject].items()
+            part[subject] = {
+                _without_free_text(name): Item(_without_free_text(item.value))
+                for name, item in items
+                if _is_comparable(subject, name, item)
+            }
+    return part
+
+
+def _without_free_text(text: str) -> str:
+    """Return a firewall rule without its comment and strings, and a mount without a password."""
+    return redact(_FREE_TEXT.sub("…", text))
+
+
+def _is_comparable(subject: str, name: str, item: Item) -> bool:
+    if subject == "sysctl":
+        return bool(_COMPARED_SYSCTLS.match(name))
+    if subject == "routing rule" and f" from {DNS_ADDRESS} " in name:
+        return False  # the step `dns` makes one for each subnet that its own node is in
+    if subject == "file":
+        mode, _, _ = item.value.split(" ", 2)
+        is_world_readable = int(mode, 8) & 0o004  # the hash of a secret can give it away
+        if (
+            not is_world_readable
+            or _MACHINE_SPECIFIC_FILE.search(name)
+            or not name.startswith("/etc/")
+        ):
+            return False
+    if subject in _COMPARED_IF_IN_TOPIC:
+        return bool(_topic_of_difference(Difference(subject, name, None, item)))
+    return not ENGINE_BRIDGE.search(name)
+
+
+def dump_changes(changes: list[ReportedChange]) -> str:
+    """Return the JSON that a node publishes: how many changes it has recorded, and the latest."""
+    last = [[change["at"], shorten(change["sentence"], 120)] for change in changes[-MAX_CHANGES:]]
+    return json.dumps({"count": len(changes), "last": last})
+
+
+def parse_changes(text: str) -> tuple[int, list[tuple[float, str]]]:
+    """Return the count and the (time, message) pairs of `dump_changes`; (0, []) if invalid."""
+    try:
+        data = json_text.parse(text)
+        last = [
+            (json_text.valid_seconds(at), one_line(str(message))[:MAX_CHARACTERS])
+            for at, message in data["last"][:MAX_CHANGES]
+        ]
+        return int(data["count"]), last
+    except (ValueError, TypeError, KeyError, OverflowError):
+        return 0, []

@@ -1,0 +1,610 @@
+"""The facts about the Docker Engine: its unit, its API, its journal, its program and daemon.json.
+
+The last two parts have what the findings about the Engine share. The checks are in the other
+modules of this folder.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import re
+import urllib.parse
+from collections import Counter
+from pathlib import Path
+from typing import Any, TypedDict
+
+from nodeagent.agent.features.service_failures.records import excerpt, printable
+from nodeagent.agent.steps.engine_state import ROUTINE_LOG_LINE, STARTUP_LINE
+from nodeagent.core import file_limits, paths
+from nodeagent.core.errors import HostError
+from nodeagent.core.json_text import nested_object
+from nodeagent.core.redaction import redact_options, shorten
+from nodeagent.diagnose.collect import CLOCK, UNITS, Context, FactSource, since_boot_s
+from nodeagent.machine.docker import dockerd
+from nodeagent.machine.docker.dockerd import VALIDATE_SINCE, Dockerd, major_minor
+from nodeagent.machine.docker.timestamps import parse_timestamp
+from nodeagent.machine.model import CommandWord, JsonObject, effective_options
+from nodeagent.machine.systemd import PROPERTIES, parse_exec_start, parse_properties
+from nodeagent.shared.findings import Facts
+from nodeagent.spec import daemon_json, document
+from nodeagent.spec.daemon_json import EngineOptionsRecord, Options
+
+# -- Reads how systemd starts docker.service: the flags of dockerd, its drop-ins, and its state.
+
+
+class DockerdFlag(TypedDict):
+    """An option on the Engine's command line."""
+
+    values: list[str]
+    place: str  # the file that sets it
+
+
+class EngineService(TypedDict):
+    """How systemd starts the Engine."""
+
+    flags: dict[str, DockerdFlag]  # by their names in daemon.json
+    drop_ins: list[str]
+    environment_files: list[str]
+    containerd: str  # the socket that it is configured to use; "" for none
+    has_containerd: bool
+
+
+def _show_unit(context: Context) -> tuple[tuple[CommandWord, ...], list[str], list[str]]:
+    """Return the command of docker.service, its drop-ins, and its environment files.
+
+    The variables of these files are put into the command.
+    """
+    properties = ",".join(PROPERTIES)
+    output = context.output("systemctl", "show", "--property", properties, "--", paths.ENGINE_UNIT)
+    values, environment_files = parse_properties(output)
+    drop_ins = values["DropInPaths"].split()
+    texts = {file: context.read_text(file) for file in (*drop_ins, *environment_files)}
+    return parse_exec_start(values, texts), drop_ins, environment_files
+
+
+def _engine_service(context: Context) -> EngineService:
+    command, drop_ins, environment_files = _show_unit(context)
+    flags = {}
+    for key, flag in daemon_json.parse_flags(command).items():
+        flags[key] = DockerdFlag(
+            values=redact_options(list(flag.values), key), place=flag.source_file
+        )
+    containerd = ""
+    has_containerd = True
+    if "containerd" in flags:
+        containerd = flags["containerd"]["values"][-1]
+        socket = context.probes.stat(containerd)
+        has_containerd = socket is not None and not socket.is_directory
+    return {
+        "flags": flags,
+        "drop_ins": drop_ins,
+        "environment_files": environment_files,
+        "containerd": containerd,
+        "has_containerd": has_containerd,
+    }
+
+
+ENGINE_SERVICE = FactSource("engine.unit", _engine_service)
+
+
+def is_engine_running(facts: Facts) -> bool:
+    """Whether docker.service is active; assumed to be if systemd did not answer."""
+    state = _unit_properties(facts).get("ActiveState", "active")
+    return bool(state == "active")
+
+
+def _unit_properties(facts: Facts) -> dict[str, str]:
+    """Return the systemd properties of docker.service; {} if systemd did not answer."""
+    units = facts.known_object(UNITS)
+    return units.get(paths.ENGINE_UNIT) or {}
+
+
+def unit_event_time(facts: Facts, event: str = "ExecMainStart") -> float:
+    """Return the Unix time of the last such event of docker.service; 0 if none since boot.
+
+    `event` is one for which systemd shows a timestamp: ExecMainStart, StateChange.
+    """
+    event_s = since_boot_s(_unit_properties(facts), event)
+    clock = facts[CLOCK]
+    if not event_s:
+        return 0.0
+    booted = clock["now"] - clock["uptime_s"]
+    return float(booted + event_s)
+
+
+def dockerd_flags_by_name(facts: Facts) -> dict[str, DockerdFlag]:
+    """Return the options on the Engine's command line; {} where they are not known."""
+    service = facts.known(ENGINE_SERVICE)
+    return service["flags"] if service else {}
+
+
+def flag_value(facts: Facts, name: str, default: str = "") -> str:
+    """Return the value of a flag of dockerd. If it is repeated, the Engine takes the last."""
+    option = dockerd_flags_by_name(facts).get(name)
+    return option["values"][-1] if option else default
+
+
+# -- Reads what the running Engine says of itself, as in `docker info`, and tries its proxies.
+
+PROXY_PORTS = {"https": 443, "socks5": 1080}  # by the scheme of a URL without a port
+
+
+class EngineInfoFacts(TypedDict, total=False):
+    """What checks need of GET /info and GET /version; nothing while the Engine is down."""
+
+    version: str
+    api: list[str]  # the oldest and the newest API version that it supports
+    options: Options
+    driver: str
+    root: str
+    warnings: list[str]
+    firewall: str
+    proxies: dict[str, str]
+
+
+def read_engine_info(context: Context) -> EngineInfoFacts:
+    """Query the Engine. That makes it run several programs, so use `Context.cached`."""
+    if not context.is_active(paths.ENGINE_UNIT):
+        return {}
+    info = query_engine(context, "/info")
+    version = query_engine(context, "/version")
+    firewall = nested_object(info, "FirewallBackend")
+    warnings = info.get("Warnings") or []
+    return {
+        "version": info.get("ServerVersion", ""),
+        "api": [version.get("MinAPIVersion", ""), version.get("ApiVersion", "")],
+        "options": effective_options(info),
+        "driver": info.get("Driver", ""),
+        "root": info.get("DockerRootDir", ""),
+        "warnings": [str(warning) for warning in warnings],
+        "firewall": firewall.get("Driver", ""),
+        "proxies": _probe_proxies(context, info),
+    }
+
+
+def _probe_proxies(context: Context, info: JsonObject) -> dict[str, str]:
+    """Return the result of connecting to each of the Engine's proxies, by `HOST:PORT`."""
+    answers = {}
+    for key in ("HttpProxy", "HttpsProxy"):
+        url = urllib.parse.urlsplit(info.get(key, ""))
+        if url.hostname:
+            port = url.port or PROXY_PORTS.get(url.scheme, 80)
+            answers[f"{url.hostname}:{port}"] = context.probes.connect(url.hostname, port)
+    return answers
+
+
+INFO = FactSource("engine.info", lambda context: context.cached(read_engine_info))
+
+
+def running_info(facts: Facts) -> EngineInfoFacts:
+    """Return the running Engine's answer to GET /info; {} if it is not known."""
+    return facts.known(INFO) or {}
+
+
+def running_options(facts: Facts) -> Options:
+    """Return the options that the running Engine shows in GET /info; {} if they are not known."""
+    return running_info(facts).get("options") or {}
+
+
+# -- Reads the Engine's API for all sources of facts.
+#
+# Nothing touches the Engine's socket while its unit is inactive, because systemd would then start
+# the Engine. A source returns an empty value instead.
+
+SOCKET = f"unix:{paths.ENGINE_SOCKET}:"
+CALL_TIMEOUT_S = 0.6
+
+
+def query_engine(context: Context, path: str, timeout_s: float = CALL_TIMEOUT_S) -> Any:
+    """Return the body of the Engine's answer; raises HostError for any status but 200.
+
+    It also does while the Engine's unit is inactive, which a connection would start.
+    """
+    if not context.is_active(paths.ENGINE_UNIT):
+        raise HostError("ask", "the Docker Engine", "it does not run")
+    answer = context.probes.get(f"{SOCKET}{path}", timeout_s=timeout_s)
+    if answer.status != 200:
+        cause = f"status {answer.status}: {answer.body}"
+        raise HostError("ask the Engine for", path, shorten(cause, 200))
+    return answer.body
+
+
+def try_engine_query(
+    context: Context, path: str, timeout_s: float = CALL_TIMEOUT_S, **filters: list[str]
+) -> Any:
+    """Return the body of the Engine's answer; None on any failure, which other checks report."""
+    if filters:
+        path += f"?filters={urllib.parse.quote(json.dumps(filters))}"
+    with contextlib.suppress(HostError):
+        return query_engine(context, path, timeout_s)
+    return None
+
+
+# -- Reads the errors and warnings that the Engine has logged since its last start.
+
+JOURNAL_LINES = 200
+MAX_LINES = 60  # of the Engine's log
+MAX_CHARACTERS = 400  # of each of these lines
+STARTING_LINES = ("Starting docker.service", "Starting Docker ")  # as systemd logs it
+FAILED_LINE = "docker.service: Failed with result"
+
+
+def log_line_time(line: str) -> float:
+    """Return when dockerd wrote a line, in s since 1970; 0 if it does not say."""
+    time = re.match(r'time="(\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d[.\d]*(?:Z|[+-]\d\d:\d\d))"', line)
+    return parse_timestamp(time[1]) if time else 0.0
+
+
+class EngineLog(TypedDict):
+    lines: list[str]
+    reloaded_s: float  # since 1970; 0 if it was not reloaded
+
+
+def _read_log(context: Context) -> EngineLog:
+    """Return the Engine's errors and warnings since its last start, and when it was reloaded.
+
+    Its other lines are left out: some show keys of the Swarm.
+    """
+    lines = context.journal("-u", paths.ENGINE_UNIT, lines=JOURNAL_LINES)
+    if context.unit(paths.ENGINE_UNIT).get("Result", "success") != "success":
+        lines = _until_last_failure(lines)
+    problems: list[str] = []
+    reloaded_s = 0.0
+    for line in lines:
+        if STARTUP_LINE in line or line.startswith(STARTING_LINES):
+            problems = []  # those were from an earlier run
+            reloaded_s = 0.0
+        if "Got signal to reload" in line:
+            reloaded_s = max(reloaded_s, log_line_time(line))
+        if not ROUTINE_LOG_LINE.search(line):
+            problems.append(shorten(line, MAX_CHARACTERS))
+    return {"lines": problems[-MAX_LINES:], "reloaded_s": reloaded_s}
+
+
+def _until_last_failure(lines: list[str]) -> list[str]:
+    """Cut off a start that systemd has begun since the unit was seen to have failed."""
+    ends = [number for number, line in enumerate(lines, 1) if FAILED_LINE in line]
+    return lines[: ends[-1]] if ends else lines
+
+
+LOG = FactSource("engine.log", _read_log)
+
+
+def engine_log(facts: Facts) -> EngineLog:
+    """Return the Engine's log since its last start; an empty one where it is not known."""
+    return facts.known(LOG) or EngineLog(lines=[], reloaded_s=0.0)
+
+
+def search_exit_log(facts: Facts, pattern: str) -> re.Match[str] | None:
+    """Return the last match of a pattern in the log of an Engine that does not start.
+
+    Return None while it runs, and if daemon.json was changed after its last start, because the log
+    is then about another version of the file.
+    """
+    if is_engine_running(facts):
+        return None
+    file = facts.known(OPTIONS_FILE)
+    if file and file.get("mtime_s", 0.0) > unit_event_time(facts) + CLOCK_TOLERANCE_S:
+        return None
+    for line in reversed(engine_log(facts)["lines"]):
+        match = re.search(pattern, line)
+        if match:
+            return match
+    return None
+
+
+# -- Asks the installed dockerd for its version, and has it validate daemon.json.
+
+
+class DockerdProgram(TypedDict):
+    """The installed dockerd, which may be newer than the one that runs."""
+
+    version: str  # "" if there is none
+    # Whether it supports Consul as its cluster-store. None if that does not matter, or the Engine
+    # runs and so has proved it: finding out means searching the whole binary.
+    has_consul: bool | None
+    refusal: str | None  # of daemon.json: "" if it accepts the file, None if it cannot be asked
+
+
+def _dockerd_program(context: Context) -> DockerdProgram:
+    program = next(filter(context.exists, dockerd.PROGRAMS), None)
+    if program is None:
+        return {"version": "", "has_consul": None, "refusal": None}
+    output = context.probes.version_output(str(program))
+    version = dockerd.parse_version_output(output)
+    has_consul = None
+    names_store = daemon_json.has_cluster_store(context.read_text(paths.DAEMON_JSON))
+    if names_store and not context.is_active(paths.ENGINE_UNIT):
+        has_consul = Dockerd().has_consul()
+    refusal = _validation_error(context, program, version)
+    return {"version": version, "has_consul": has_consul, "refusal": refusal}
+
+
+def _validation_error(context: Context, program: Path, version: str) -> str | None:
+    """Return dockerd's error about daemon.json; "" if it accepts it, None if it cannot be asked.
+
+    An Engine before 23.0 can validate only with the help of another file, and diagnose writes none.
+    Only root can have it read the keys that daemon.json names.
+    """
+    if not context.exists(paths.DAEMON_JSON) or not context.probes.is_root():
+        return None
+    if not version or major_minor(version) < VALIDATE_SINCE:
+        return None
+    if _runs_with_current_file(context):
+        return ""
+    try:
+        command, _, _ = _show_unit(context)
+        validation = dockerd.validate_command(program, command, paths.DAEMON_JSON)
+        context.probes.run(*validation)
+    except HostError as error:
+        if error.__cause__:  # it could not be run, or did not answer in time
+            return None
+        return shorten(error.cause, MAX_CHARACTERS)
+    return ""
+
+
+def _runs_with_current_file(context: Context) -> bool:
+    """Whether the installed program runs, and has accepted the present daemon.json.
+
+    The Engine has read the file at its start, or the agent has seen it work since.
+    """
+    file = context.probes.stat(str(paths.DAEMON_JSON))
+    clock = context.probes.clock()
+    try:
+        unit = context.unit(paths.ENGINE_UNIT)
+        running_program = context.probes.stat(f"/proc/{unit.get('MainPID')}/exe")
+        record = EngineOptionsRecord.parse(context.probes.read(str(paths.ENGINE_RECORD)))
+    except (HostError, PermissionError, ValueError):
+        return False
+    if file is None or running_program is None or running_program.link.endswith(" (deleted)"):
+        return False
+    started_at = clock["now"] - clock["uptime_s"] + since_boot_s(unit, "ExecMainStart")
+    return bool(file.mtime_s < max(started_at - CLOCK_TOLERANCE_S, record.confirmed_at))
+
+
+PROGRAM = FactSource("engine.program", _dockerd_program)
+
+
+def installed_version(facts: Facts) -> str:
+    """Return the version of the installed program, which may be newer than the running one."""
+    return facts[PROGRAM]["version"]
+
+
+def installed_version_number(facts: Facts) -> tuple[int, ...]:
+    """Return (major, minor) of the installed program."""
+    return major_minor(installed_version(facts))
+
+
+def validation_error(facts: Facts) -> str | None:
+    """Return the error of `dockerd --validate` for daemon.json.
+
+    It is "" if the Engine accepts the file, and None if it could not be validated, as with any
+    Engine before 23.0.
+    """
+    return facts[PROGRAM].get("refusal")
+
+
+# -- Reads daemon.json, and what the agent has applied to it.
+#
+# Facts go into bundles that people send to others, so values that may be secret are masked here,
+# and all checks work without them.
+
+# Options whose value is a file that has to be there.
+FILE_OPTIONS = ("tlscacert", "tlscert", "tlskey", "init-path", "userland-proxy-path")
+
+CLOCK_TOLERANCE_S = 1.0  # between a file's time and systemd's, which come from two clocks
+
+DAEMON_JSON = str(paths.DAEMON_JSON)
+
+
+class JsonProblem(TypedDict):
+    """Where and why a text is not valid JSON."""
+
+    kind: str  # empty | html | encoding | comma | syntax
+    words: str  # a message that completes "daemon.json …"
+    line: int  # from 1 on; 0 where the decoder does not say
+    column: int
+
+
+class OptionsFile(TypedDict, total=False):
+    """daemon.json. One that cannot be read has a `state`, and little else."""
+
+    state: str  # absent | dangling (a link to nothing) | directory | unreadable | file
+    why: str  # why it is unreadable
+    mtime_s: float
+    options: Any  # without secrets; an object, if the file is valid
+    problem: JsonProblem | None
+    twice: list[str]  # names that are given more than once
+    has_mark: bool  # a byte order mark
+    missing: list[str]  # `OPTION PATH` for each file that does not exist
+
+
+def _options_file(context: Context) -> OptionsFile:
+    path = str(paths.DAEMON_JSON)
+    stat = context.probes.stat(path)
+    if stat is None:
+        is_link = bool(context.probes.glob(path))
+        return {"state": "dangling" if is_link else "absent"}
+    if stat.is_directory:
+        return {"state": "directory"}
+    try:
+        file = parse_daemon_json(context.read_text(path))
+    except HostError as error:
+        if not context.probes.is_root():
+            raise
+        return {"state": "unreadable", "mtime_s": stat.mtime_s, "why": error.cause}
+    missing = _missing_files(context, options_in(file))
+    return {**file, "state": "file", "mtime_s": stat.mtime_s, "missing": missing}
+
+
+def options_in(file: OptionsFile | None) -> Options:
+    """Return the options in daemon.json, as far as they can be read."""
+    options = file.get("options") if file else None
+    return options if isinstance(options, dict) else {}
+
+
+def daemon_options(context: Context) -> Options:
+    """Read daemon.json, and return its options without secrets."""
+    return options_in(parse_daemon_json(context.read_text(paths.DAEMON_JSON)))
+
+
+def _missing_files(context: Context, options: Options) -> list[str]:
+    missing = []
+    for key in FILE_OPTIONS:
+        path = options.get(key)
+        if not isinstance(path, str) or not path.startswith("/"):
+            continue
+        if not context.exists(path):
+            missing.append(f"{key} {path}")
+    return missing
+
+
+def parse_daemon_json(text: str) -> OptionsFile:
+    """Return the options in a text, without secrets, and what is wrong with it as JSON.
+
+    Unlike `daemon_json_merge.parse`, which refuses a file, this reads whatever any Engine accepts.
+    """
+    without_bom = text.removeprefix("\ufeff")
+    file = OptionsFile(has_mark=without_bom != text, twice=[], problem=None, options={})
+
+    def record_duplicates(pairs: list[tuple[str, Any]]) -> JsonObject:
+        counts = Counter(name for name, _ in pairs)
+        file["twice"] += [name for name in sorted(counts) if counts[name] > 1]
+        return dict(pairs)
+
+    try:
+        options = document.load_json(without_bom, file_limits.JSON_FILE, record_duplicates)
+        file["options"] = redact_options(options)
+    except json.JSONDecodeError as error:
+        file["problem"] = _syntax_error(without_bom, error)
+    except ValueError as error:
+        file["problem"] = JsonProblem(kind="syntax", words=f"holds {error}", line=0, column=0)
+    return file
+
+
+def _syntax_error(text: str, error: json.JSONDecodeError) -> JsonProblem:
+    """Describe a syntax error with the decoder's message, except where that would mislead."""
+    up_to_comma = text[: error.pos + 1].rstrip("]}").rstrip()
+    comma_at = len(up_to_comma) - 1
+    if not text.strip():
+        kind, message = "empty", "is empty"
+    elif text.lstrip().startswith("<"):
+        kind, message = "html", "holds HTML or XML (it begins with <), not JSON"
+    elif text.startswith(("\ufffd", "\0"), error.pos):
+        kind, message = "encoding", "is not UTF-8 text"
+    elif re.match(r",\s*[]}]", text[comma_at:]):
+        kind, message = "comma", "has a trailing comma"
+        error = json.JSONDecodeError(message, text, comma_at)  # some Pythons stop at the bracket
+    else:
+        found = repr(text[error.pos]) if error.pos < len(text) else "its end"
+        kind, message = "syntax", f"is not JSON: {error.msg.removesuffix(' at')} at {found}"
+    return JsonProblem(kind=kind, words=message, line=error.lineno, column=error.colno)
+
+
+class AppliedOptions(TypedDict):
+    """What the agent has put into daemon.json."""
+
+    options: Options  # flat
+    since: float  # when it saw the Engine run with them, in s since 1970
+    is_busy: bool  # it is about to restart the Engine, or to see whether it runs as it should
+
+
+def _applied_options(context: Context) -> AppliedOptions:
+    try:
+        record = EngineOptionsRecord.parse(context.probes.read(str(paths.ENGINE_RECORD)))
+    except ValueError:  # the step `engine` reports it
+        return {"options": {}, "since": 0.0, "is_busy": False}
+    is_busy = bool(record.unconfirmed_digest) or context.exists(paths.ENGINE_RESTART_PENDING)
+    return {
+        "options": redact_options(record.options),
+        "since": record.confirmed_at,
+        "is_busy": is_busy,
+    }
+
+
+OPTIONS_FILE = FactSource("engine.file", _options_file)
+APPLIED_OPTIONS = FactSource("engine.record", _applied_options)
+
+
+def is_agent_restarting_engine(facts: Facts) -> bool:
+    """Whether the agent is about to restart the Engine, or to verify that it runs after that."""
+    applied = facts.known(APPLIED_OPTIONS)
+    return applied is not None and applied["is_busy"]
+
+
+def daemon_json_options(facts: Facts) -> Options:
+    """Return the options in daemon.json, as far as they can be read."""
+    return options_in(facts[OPTIONS_FILE])
+
+
+def has_started_with_file(facts: Facts) -> bool:
+    """Whether the running Engine started with the current daemon.json, which is then valid."""
+    changed = facts[OPTIONS_FILE].get("mtime_s", 0.0)
+    return is_engine_running(facts) and changed < unit_event_time(facts) - CLOCK_TOLERANCE_S
+
+
+def short_json(value: Any) -> str:
+    """Return an option's value as JSON, short enough for a message."""
+    text = json.dumps(value, ensure_ascii=False)
+    if len(text) > 40:
+        return f"{text[:37]}…"
+    return text
+
+
+# -- What the findings about the Engine share: which checks they require and explain, and fixes.
+
+Commands = tuple[str, ...]  # of a fix, to be copied into a shell
+RESTART_ENGINE = ("systemctl restart docker.service",)
+START_ENGINE = (
+    "systemctl reset-failed docker.service",
+    *RESTART_ENGINE,
+)  # even after the start limit
+RESUME_AND_APPLY = ("nodeagent resume", "nodeagent apply")  # has the agent restore its own files
+REQUIRES_SOCKET = ("eng.socket",)  # for the checks of a running Engine's answers
+REQUIRES_ENGINE = ("unit.docker", "eng.socket")  # for the checks in later layers that query it
+# The checks that fail on a node that cannot take part in its Swarm.
+BROKEN_WITHOUT_SWARM = ("swarm.*", "ag.status")
+
+# The checks that fail when the Engine does not run: not eng.cfg.*, which is about daemon.json.
+BROKEN_WITHOUT_ENGINE = ("unit.docker", "eng.[!c]*", "eng.c[!f]*", "swarm.*", "ag.status")
+
+
+def with_start_if_down(facts: Facts, commands: Commands) -> Commands:
+    """Return the commands of a fix, followed by those that start the Engine if it is down.
+
+    A running Engine is left alone, because a restart would take it down if the cause were still
+    there. Once the file is valid, eng.cfg.drift advises the restart that the new options need.
+    """
+    if is_engine_running(facts):
+        return commands
+    return (*commands, *START_ENGINE)
+
+
+# -- Takes the cause out of an error of the Engine, to which each layer has added its own words.
+
+# What each layer adds to an error: moby daemon/cluster/executor/container/controller.go and
+# daemon/internal/libcontainerd/remote/client.go, containerd's shim, and runc's libcontainer.
+_WRAPPERS = re.compile(
+    r"(?:starting container failed|failed to create task for container|failed to create shim"
+    r"(?: task)?|failed to start task|OCI runtime \w+ failed|runc \w+ failed|exec failed"
+    r"|unable to start container process|error during container init|Error response from daemon"
+    r"|failed to set up container networking|\w+\.go:\d+|dockerexec): "
+    r"|(?:starting container process|container init) caused:? |rpc error: code = \w+ desc = "
+    r"|: unknown(?=$|: )| \(via /proc/\S+\)"
+)
+_ID = re.compile(r"@sha256:[0-9a-f]{64}| ?\(?\b(?:sha256:)?[0-9a-f]{64}\b\)?(?!/)")
+_ID_IN_PATH = re.compile(r"\b[0-9a-f]{64}\b")
+# Go quotes what it refuses. With a space or `=` in it, that may be a command line or a variable.
+_QUOTED = re.compile(r'"((?:[^"\\]|\\.)*)"')
+
+
+def innermost_error(error: str) -> str:
+    """Return an error without wrappers, ids, credentials, arguments and the values of variables."""
+    text = _WRAPPERS.sub("", printable(error))
+    for quoted in _QUOTED.findall(text):
+        first_word = re.split("[ =]", quoted)[0]
+        if first_word and first_word != quoted:
+            text = text.replace(quoted, f"{first_word} …")  # runc repeats it without quotes
+    text = _ID_IN_PATH.sub("…", _ID.sub("", text))
+    return excerpt(text.strip(" :."))

@@ -1,0 +1,115 @@
+"""Checks the BoltDB files without which containerd, the Engines and Consul do not start.
+
+With a damaged one, the daemon exits with a panic that names no file, and a restart does not help.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TypedDict
+
+from nodeagent.core import paths
+from nodeagent.diagnose.advice import move_away_command
+from nodeagent.diagnose.collect import Context, FactSource
+from nodeagent.diagnose.consul.facts import replace_database_command
+from nodeagent.diagnose.engine.data_root import data_root
+from nodeagent.diagnose.engine.facts import Commands
+from nodeagent.machine.linux.boltdb import EMPTY
+from nodeagent.shared.findings import Check, Facts, Finding, failure
+
+CONTAINERD_DATABASE = "/var/lib/containerd/io.containerd.metadata.v1.bolt/meta.db"
+CONTAINERD_SNAPSHOTS = "/var/lib/containerd/io.containerd.snapshotter.v1.*/snapshots/*"
+#: The second is used by servers that were created with Consul 1.20 or newer (hashicorp/raft-wal).
+CONSUL_DATABASES = (
+    f"{paths.CONSUL_DATA}/raft/raft.db",
+    f"{paths.CONSUL_DATA}/raft/wal/wal-meta.db",
+)
+SYSTEM_ENGINE_ROOT = str(paths.SYSTEM_CONTAINERS.parent)
+CREATION_GRACE_S = 2.0
+# Below an Engine's data-root.
+ENGINE_DATABASES = (
+    "buildkit/*.db",
+    "network/files/local-kv.db",
+    "swarm/worker/tasks.db",
+    "volumes/metadata.db",
+)
+
+# What is lost with a database, by the end of its path. The daemon recreates everything else.
+LOSSES = {
+    "network/files/local-kv.db": "networks that were made by hand have to be made again",
+    "volumes/metadata.db": "volumes stay, without their labels and options",
+}
+BROKEN_WITHOUT_DATABASE = ("unit.*", "eng.*", "consul.*", "swarm.*", "ag.status")
+
+
+class Databases(TypedDict):
+    troubles: dict[str, str]  # by path, the error of each that cannot be opened
+    # Whether containerd stores images or containers, which only its database records. With older
+    # Engines it only runs the containers.
+    has_snapshots: bool
+
+
+def _read_databases(context: Context) -> Databases:
+    databases = [CONTAINERD_DATABASE, *CONSUL_DATABASES]
+    for root in (data_root(context), SYSTEM_ENGINE_ROOT):
+        for pattern in ENGINE_DATABASES:
+            databases += context.probes.glob(f"{root}/{pattern}")
+    errors = {}
+    for path in databases:
+        error = context.probes.boltdb_error(path)
+        if error == EMPTY and _is_being_created(context, path):
+            continue
+        if error:
+            errors[path] = error
+    return {"troubles": errors, "has_snapshots": bool(context.probes.glob(CONTAINERD_SNAPSHOTS))}
+
+
+def _is_being_created(context: Context, path: str) -> bool:
+    """Whether a file was written a moment ago: a new database is empty at first."""
+    file = context.probes.stat(path)
+    return file is None or context.probes.clock()["now"] - file.mtime_s < CREATION_GRACE_S
+
+
+DATABASES = FactSource("databases", _read_databases)
+
+
+def _check_databases(facts: Facts) -> Iterator[Finding]:
+    databases = facts.if_collected(DATABASES, Databases(troubles={}, has_snapshots=False))
+    for path, error in databases["troubles"].items():
+        losses = [loss for end, loss in LOSSES.items() if path.endswith(end)]
+        fix: Commands = ()
+        look: Commands = ()
+        if path in CONSUL_DATABASES:
+            look = (replace_database_command(facts),)
+        elif path == CONTAINERD_DATABASE and facts[DATABASES]["has_snapshots"]:
+            losses.append("only a backup of it helps: images and containers are lost without it")
+        else:
+            fix = _new_database_commands(facts, path)
+        yield failure(
+            cause=f"the database {path} {error}",
+            evidence=("a power cut or a full disk can do that", *losses),
+            fix=fix,
+            look=look,
+            explains=BROKEN_WITHOUT_DATABASE,
+            is_persistent=True,
+        )
+
+
+def _new_database_commands(facts: Facts, path: str) -> Commands:
+    """Return the commands that give the daemon a new database, and keep the damaged one."""
+    unit = paths.ENGINE_UNIT
+    if path.startswith(SYSTEM_ENGINE_ROOT):
+        unit = paths.SYSTEM_ENGINE_UNIT
+    elif path == CONTAINERD_DATABASE:
+        unit = paths.CONTAINERD_UNIT
+    return (
+        f"systemctl stop {unit}",
+        move_away_command(facts, path),
+        f"systemctl reset-failed {unit}",
+        f"systemctl start {unit}",
+    )
+
+
+CHECKS = (
+    Check("host.databases", "host", "the daemons' databases can be opened", _check_databases),
+)

@@ -1,1 +1,0 @@
-"""Reads this machine's firewall, and finds the rules that drop what the cluster needs."""

@@ -1,0 +1,273 @@
+"""Reads the firewall's rules for all sources of facts, so that each program is run only once."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import re
+from collections.abc import Callable, Iterable, Mapping
+from ipaddress import IPv4Address, IPv4Interface
+from typing import TypedDict, TypeVar
+
+from nodeagent.core import paths
+from nodeagent.core.errors import HostError
+from nodeagent.diagnose.collect import Context, FactSource, parse_json_object
+from nodeagent.diagnose.consul.facts import query_consul
+from nodeagent.machine.model import Interface, JsonObject
+from nodeagent.machine.probes.protocol import NetworkPath, NetworkSetup
+
+LEGACY_TABLES = "/proc/net/ip_tables_names"  # those that are in use
+_IPTABLES_OR_ENGINE_TABLE = re.compile(r"ip6? (filter|nat|mangle|raw|security|docker-bridges)$")
+
+T = TypeVar("T")
+MAX_RULES = 200  # of a chain: some have thousands of addresses to shut out
+# iptables-save leaves out a table that nothing has been added to.
+UNUSED_FILTER_TABLE = [f":{chain} ACCEPT [0:0]" for chain in ("INPUT", "FORWARD", "OUTPUT")]
+NOT_INSTALLED = "No such file"  # in the error of a program that cannot be run
+IPTABLES_TABLES = ("filter", "nat", "mangle")  # of nftables, which iptables-nft keeps there
+
+
+def iptables_tables(context: Context, program: str = "iptables") -> dict[str, list[str]]:
+    """Return each table's chains (`:INPUT DROP [0:0]`) and rules (`-A INPUT …`), by its name."""
+    tables: dict[str, list[str]] = {}
+    lines: list[str] = []
+    for line in context.output(f"{program}-save").splitlines():
+        if line.startswith("*"):
+            lines = tables.setdefault(line[1:], [])
+        elif line.startswith((":", "-")):
+            lines.append(line)
+    return tables
+
+
+def iptables_backend(context: Context) -> str:
+    """Return which of the kernel's two rule sets `iptables` shows: nft | legacy."""
+    return "nft" if "nf_tables" in context.output("iptables", "--version") else "legacy"
+
+
+def ipv4_programs(context: Context) -> list[str]:
+    """Return the iptables program for each of the kernel's rule sets that is in use.
+
+    Listing the legacy rule set where it is not in use would load its kernel modules.
+    """
+    if context.read_text(LEGACY_TABLES) and iptables_backend(context) == "nft":
+        return ["iptables", "iptables-legacy"]
+    return ["iptables"]
+
+
+def is_third_party_table(table: str) -> bool:
+    """Whether a table (`FAMILY NAME`) belongs to none of iptables, the Engine and nodeagent."""
+    return (
+        not _IPTABLES_OR_ENGINE_TABLE.match(table)
+        and table.removeprefix("inet ") not in paths.PORTS_TABLES
+    )
+
+
+class Firewall(TypedDict):
+    iptables: list[str]
+    legacy: list[str]  # tables of their own, with the same names; a packet has to pass both
+    nft: list[JsonObject]
+    has_ufw: bool
+    has_firewalld: bool
+
+
+def _firewall(context: Context) -> Firewall:
+    """Return the iptables and nftables rules that filter this machine's own traffic."""
+    ufw_settings = context.read_text("/etc/ufw/ufw.conf")
+    has_legacy = "filter" in context.read_text(LEGACY_TABLES).split()
+    return {
+        "iptables": _iptables_rules(context, "iptables"),
+        "legacy": _iptables_rules(context, "iptables-legacy") if has_legacy else [],
+        "nft": _limit_per_chain(_nft_objects(context), _nft_chain),
+        "has_ufw": "ENABLED=yes" in ufw_settings,
+        "has_firewalld": context.exists("/run/firewalld"),
+    }
+
+
+def _iptables_rules(context: Context, program: str) -> list[str]:
+    """Return the chains and rules for the machine's own traffic, as iptables-save prints them."""
+    try:
+        lines = iptables_tables(context, program).get("filter", UNUSED_FILTER_TABLE)
+    except HostError as error:
+        if NOT_INSTALLED in error.cause:
+            return []
+        raise
+    of_host = [line for line in lines if not line.startswith(("-A FORWARD", "-A DOCKER"))]
+    return _limit_per_chain(of_host, _iptables_chain)
+
+
+def _nft_objects(context: Context) -> list[JsonObject]:
+    """Return the chains and rules that iptables-save does not print, as nft lists them."""
+    try:
+        ruleset = context.output("nft", "-j", "list", "ruleset")
+    except HostError as error:
+        if NOT_INSTALLED in error.cause:
+            return []
+        raise
+    nft_objects = parse_json_object(ruleset).get("nftables", [])
+    return [nft_object for nft_object in nft_objects if _is_only_in_nft(nft_object)]
+
+
+def _limit_per_chain(rules: Iterable[T], chain_of: Callable[[T], str]) -> list[T]:
+    """Return the first MAX_RULES of each chain."""
+    chains: dict[str, list[T]] = {}
+    for rule in rules:
+        name = chain_of(rule)
+        rules_of_chain = chains.setdefault(name, [])
+        if len(rules_of_chain) < MAX_RULES:
+            rules_of_chain.append(rule)
+    return list(itertools.chain.from_iterable(chains.values()))
+
+
+def _iptables_chain(line: str) -> str:
+    """Return `-A INPUT` of a rule of that chain, and `:INPUT DROP` of the chain itself."""
+    words = line.split()
+    return " ".join(words[:2])
+
+
+def nft_chain_or_rule(nft_object: JsonObject) -> JsonObject:
+    """Return the chain or the rule in an object of libnftables-json(5); {} if it has neither."""
+    for kind in ("chain", "rule"):
+        chain_or_rule: JsonObject = nft_object.get(kind) or {}
+        if chain_or_rule:
+            return chain_or_rule
+    return {}
+
+
+def _is_only_in_nft(nft_object: JsonObject) -> bool:
+    """Whether it is an IPv4 chain or rule, and in none of iptables' own tables."""
+    chain_or_rule = nft_chain_or_rule(nft_object)
+    family = chain_or_rule.get("family")
+    if family == "ip":
+        return chain_or_rule.get("table") not in IPTABLES_TABLES
+    return family == "inet" and chain_or_rule.get("table") not in paths.PORTS_TABLES
+
+
+def _nft_chain(nft_object: JsonObject) -> str:
+    """Return a key that is the same for all rules of one chain."""
+    chain_or_rule = nft_chain_or_rule(nft_object)
+    common_keys = ("family", "table", "chain", "name")
+    values = [chain_or_rule.get(key) for key in common_keys]
+    return str(values)
+
+
+FIREWALL = FactSource("net.firewall", _firewall)
+
+
+# -- Probes the routes between other machines and this node's containers, in a network namespace.
+#
+# machine/probes/firewall.py explains why they cannot be probed on the machine itself.
+
+MAX_ROUTES = 20  # each blocked route costs a full timeout
+# The Engine's DNAT rule: the published address and port, then the container's address and port.
+_DNAT_RULE = re.compile(
+    r"(?m)^-A DOCKER(?:-INGRESS)? (?:-d (\S+)/32 )?.*-p tcp .*--dport (\d+) "
+    r"-j DNAT --to-destination ([\d.]+):(\d+)$"
+)
+
+
+def _firewall_rules(context: Context) -> dict[str, str]:
+    """Return all rules for IPv4, by the command that loads them; {} where there is no iptables."""
+    rules = {}
+    with contextlib.suppress(HostError):
+        for program in ipv4_programs(context):
+            rules[f"{program}-restore"] = context.output(f"{program}-save")
+        ruleset = context.output("nft", "list", "ruleset")
+        tables = re.findall(r"(?ms)^table (\S+ \S+) (\{.*?^\})", ruleset)
+        third_party = [
+            f"table {name} {body}" for name, body in tables if is_third_party_table(name)
+        ]
+        rules |= {"nft -f -": "\n".join(third_party)} if third_party else {}
+    return rules
+
+
+def _interface_for_address(context: Context, address: str) -> Interface | None:
+    """Return the interface whose subnet contains an address."""
+    for interface in context.addresses:
+        if IPv4Address(address) in IPv4Interface(interface.address).network:
+            return interface
+    return None
+
+
+def routes_to_probe(
+    context: Context, own_address: str, titles: Mapping[str, str]
+) -> dict[str, NetworkPath]:
+    """Return the routes to probe, by probe name; `titles` names each published port's container."""
+    routes = {}
+    rules = context.cached(_firewall_rules).get("iptables-restore", "")
+    for published_at, port, address, container_port in _DNAT_RULE.findall(rules):
+        bridge = _interface_for_address(context, address)
+        if bridge is not None and published_at in ("", own_address):
+            publisher = titles.get(port, "the Swarm")
+            routes[f"port {port} of {publisher}, for other machines"] = NetworkPath(
+                bridge.name, address, int(container_port), int(port)
+            )
+            routes[f"the way out of {bridge.name}"] = NetworkPath(bridge.name, address)
+    return routes if own_address != "127.0.0.1" else {}
+
+
+def probe_routes(
+    context: Context, own_address: str, due: Mapping[str, NetworkPath]
+) -> dict[str, str]:
+    """Return the error of each route, or ""; {} if the firewall's rules cannot be copied."""
+    interface = next(
+        each for each in context.addresses if each.address.startswith(f"{own_address}/")
+    )
+    probed = dict(list(due.items())[:MAX_ROUTES])
+    used = {route.bridge for route in probed.values()}
+    bridges = {each.name: each.address for each in context.addresses if each.name in used}
+    settings = ["net/ipv4/ip_forward"]
+    settings += [f"net/ipv4/conf/{name}/forwarding" for name in (interface.name, *bridges)]
+    network = NetworkSetup(
+        interface=interface.name,
+        address=interface.address,
+        remote_address=_remote_address(context, own_address),
+        bridges=bridges,
+        settings={name: context.read_text(f"/proc/sys/{name}") for name in settings},
+        rules=context.cached(_firewall_rules),
+        paths=list(probed.values()),
+    )
+    try:
+        errors = context.probes.probe_paths(network)
+    except HostError:  # a rule refers to something that was not copied, such as an ipset(8)
+        return {}
+    results = {}
+    for (name, route), error in zip(probed.items(), errors, strict=True):
+        if error:
+            results[name] = f"on a copy of the firewall, {_describe_route(network, route)}: {error}"
+        else:
+            results[name] = _routing_error(context, network, route)
+    return results
+
+
+def _routing_error(context: Context, network: NetworkSetup, route: NetworkPath) -> str:
+    """Return the error if the kernel would misroute a route's first packet, else "".
+
+    The kernel is asked because the test namespace has none of the machine's routing tables.
+    """
+    source, destination = route.address, network.remote_address
+    in_interface, out_interface = route.bridge, network.interface
+    if route.port:  # inbound
+        source, destination = destination, source
+        in_interface, out_interface = out_interface, in_interface
+    command = ("ip", "route", "get", destination, "from", source, "iif", in_interface)
+    try:
+        answer = " ".join(context.probes.run(*command).split())
+    except HostError as error:
+        answer = error.cause
+        if "RTNETLINK" not in answer:  # it is not the kernel's answer
+            return ""
+    return "" if f" dev {out_interface} " in answer else f"{' '.join(command)}: {answer}"
+
+
+def _describe_route(network: NetworkSetup, route: NetworkPath) -> str:
+    if route.port:
+        endpoint = f"{route.address}:{route.container_port}"
+        return f"from {network.remote_address} to {endpoint} on {route.bridge}"
+    return f"from {route.address} to {network.remote_address}"
+
+
+def _remote_address(context: Context, own_address: str) -> str:
+    """Return another node's address; if there is none, a neighbouring address in the subnet."""
+    members, _ = query_consul(context, "agent/members", "recovery")
+    others = {str(member.get("Addr")) for member in members or ()} - {own_address}
+    return min(others, default=str(IPv4Address(int(IPv4Address(own_address)) ^ 2)))

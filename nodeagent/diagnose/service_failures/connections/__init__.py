@@ -1,1 +1,0 @@
-"""Checks that running containers reach their peers, the Docker socket and their files."""

@@ -1,1 +1,0 @@
-"""Explains one task that was rejected, has failed or has ended."""

@@ -1,0 +1,642 @@
+"""Decides which services are not as their spec wants them, and why. All of it is pure."""
+
+from __future__ import annotations
+
+import contextlib
+import ipaddress
+import shlex
+from collections import Counter
+from collections.abc import Collection, Iterable, Sequence
+from dataclasses import replace
+
+from nodeagent.agent.features.service_failures.records import (
+    MAX_FAILURES,
+    MAX_NODES,
+    ExplanationRequest,
+    FailureReason,
+    FailureRecord,
+    ListedFailure,
+    SwarmState,
+)
+from nodeagent.agent.features.service_failures.tasks import (
+    LONG_DELAY_S,
+    STABLE_S,
+    Swarm,
+    unresolved_failures,
+    waits_for_next_period,
+)
+from nodeagent.core import json_records
+from nodeagent.core.json_text import nested_object
+from nodeagent.core.quantities import HOUR_S, format_duration
+from nodeagent.diagnose.services import scheduler, settings
+from nodeagent.diagnose.services.failed_task import explain_failed_task
+from nodeagent.diagnose.services.failures import (
+    Explanation,
+    FailedTask,
+    ServiceFailure,
+    join_names,
+    on_node,
+    on_server,
+    rollback_command,
+    update_command,
+)
+from nodeagent.diagnose.services.scheduler import usable_nodes
+from nodeagent.diagnose.services.settings import can_roll_back, updates_service, with_new_tasks
+from nodeagent.machine.model import JsonObject
+from nodeagent.machine.swarm.services import (
+    DEFAULT_HEALTH_INTERVAL_S,
+    DEFAULT_HEALTH_RETRIES,
+    DEFAULT_HEALTH_TIMEOUT_S,
+    SwarmService,
+    SwarmTask,
+)
+from nodeagent.shared.findings import Severity
+from nodeagent.shared.records.kv_keys import is_name
+
+SEVERITIES = ("fail", "warn", "info")
+USUAL_START_S = 30.0  # a task that has been starting for longer is worth waiting for
+
+
+def explain_services(state: SwarmState, names: Collection[str]) -> list[ServiceFailure]:
+    """Return the failures of the named services, of which the state has all tasks.
+
+    The lasting ones come first, then by severity, and causes before their effects.
+    """
+    swarm = Swarm(state)
+    failures = []
+    for service in swarm.services.values():
+        if service.name in names:
+            failures += _explain_service(swarm, service)
+    return sorted(
+        failures,
+        key=lambda each: (
+            each.is_transient,
+            SEVERITIES.index(each.severity),
+            bool(each.explanation.waits_for),
+            each.service,
+        ),
+    )
+
+
+def _explain_service(swarm: Swarm, service: SwarmService) -> list[ServiceFailure]:
+    """Return the lasting failures of a service, or else one that is transient, if it has any."""
+    failures = [
+        *_explain_restarts(swarm, service),
+        *_explain_abandoned_slots(swarm, service),
+        *_explain_tasks_not_running(swarm, service),
+        *_explain_global_without_node(swarm, service),
+    ]
+    if service.is_paused:
+        failures = _explain_paused_update(swarm, service, failures)
+    elif service.was_rolled_back_by_swarm:
+        failures += _explain_rollback(swarm, service)
+    return [failure for failure in failures if not failure.is_transient] or failures[:1]
+
+
+def _explain_tasks_not_running(swarm: Swarm, service: SwarmService) -> list[ServiceFailure]:
+    """Return the failures of the tasks that are on their way to running."""
+    lasting = []
+    transient = []
+    explained_pending = set()
+    for slot in swarm.slots_of(service):
+        task = next((each for each in reversed(slot) if each.is_active), None)
+        if task is None or swarm.is_running(task) or waits_for_next_period(service, task):
+            continue
+        age_s = swarm.now - task.created_at
+        if task.state != "pending":
+            explanation, limit_s = _explain_waiting_task(swarm, service, task)
+            is_transient = swarm.now - task.updated_at < limit_s
+        elif task.node_id not in explained_pending:
+            explanation, limit_s = scheduler.explain_pending_task(swarm, service, slot, task)
+            is_transient = age_s < limit_s
+            explained_pending.add(task.node_id)  # all replicas without a node have the same reason
+        else:
+            continue
+        failure = ServiceFailure(
+            service=service.name, symptom=_symptom(swarm, service), explanation=explanation
+        )
+        if not is_transient:
+            lasting.append(failure)
+            continue
+        failure = replace(failure, symptom="is starting a task", is_transient=True)
+        is_usual = age_s < USUAL_START_S and not task.error
+        transient.append(replace(failure, severity="info" if is_usual else "warn"))
+    return _merge_nodes(lasting or transient)
+
+
+def _explain_global_without_node(swarm: Swarm, service: SwarmService) -> list[ServiceFailure]:
+    has_tasks = any(service.is_job or task.is_wanted for task in swarm.tasks_of(service))
+    if not service.is_global or has_tasks or usable_nodes(swarm, service):
+        return []
+    explanation = scheduler.explain_global_without_node(swarm, service)
+    if explanation is None:
+        return []
+    # A global service runs where a node suits it, which may be nowhere. Whoever drains a node
+    # means to stop the global services on it.
+    is_node_missing = explanation.kind in ("node-down", "node-unknown")
+    failure = ServiceFailure(
+        service=service.name,
+        symptom="is global, and runs on no node",
+        explanation=explanation,
+        severity="fail" if is_node_missing else "info",
+        is_transient=explanation.kind == "node-unknown",
+    )
+    return [failure]
+
+
+def _symptom(swarm: Swarm, service: SwarmService) -> str:
+    if service.is_job:
+        return "is a job that does not start"
+    slots = swarm.slots_of(service)
+    running = sum(any(map(swarm.is_running, slot)) for slot in slots)
+    wanted = service.replicas or sum(any(task.is_wanted for task in slot) for slot in slots)
+    count = f"runs {running} of {wanted} tasks"
+    if not service.is_updating:
+        return count
+    hang = (
+        "has an update that hangs"
+        if service.update_state == "updating"
+        else "has a rollback that hangs"
+    )
+    return hang if running >= wanted else f"{hang}, and {count}"
+
+
+# -- Explains tasks that keep ending, and those that are not replaced.
+#
+# The rules for restarts are those of swarmkit's manager/orchestrator/restart/restart.go. Why a
+# single task has ended is left to failed_task/.
+
+SHORT_RUN_S = 15.0  # a program that exits with 0 any sooner may have gone into the background
+
+
+def _explain_restarts(swarm: Swarm, service: SwarmService) -> list[ServiceFailure]:
+    """Return the failures of the replicas whose tasks end and are restarted, one for each kind."""
+    looping: list[SwarmTask] = []
+    doubtful: list[SwarmTask] = []
+    for slot in swarm.slots_of(service):
+        ended = unresolved_failures(service, slot, swarm.now)
+        if not ended:
+            continue
+        successor = slot[-1] if slot[-1].is_active else None
+        if successor is not None and successor.state == "running":
+            is_loop = len(ended) > 2 and any(task.node_id == successor.node_id for task in ended)
+        else:
+            is_loop = len(ended) > 1 or service.template.restart_delay_s >= LONG_DELAY_S
+        (looping if is_loop else doubtful).extend(ended)
+    failures = _explain_tasks(swarm, service, looping or doubtful, "has tasks that keep ending")
+    if not service.ports:
+        failures = _without_completed_work(service, failures, looping or doubtful)
+    if not looping:
+        symptom = "has a task that has just ended"
+        return [replace(each, symptom=symptom, is_transient=True) for each in failures]
+    if service.template.restart_delay_s >= LONG_DELAY_S:
+        delay = format_duration(service.template.restart_delay_s)
+        symptom = f"has a task that has ended, and a restart delay of {delay}"
+        return [replace(each, symptom=symptom) for each in failures]
+    return failures
+
+
+def _without_completed_work(
+    service: SwarmService, failures: Sequence[ServiceFailure], tasks: Sequence[SwarmTask]
+) -> list[ServiceFailure]:
+    """Leave out a program that works and then exits with 0; warn of one that does so at once.
+
+    The state `complete` does not tell: a container that was stopped as unhealthy may have it too.
+    """
+    limit_s = service.template.restart_delay_s + SHORT_RUN_S
+    has_worked = any(task.lifetime_s > limit_s for task in tasks)
+    remaining = []
+    for failure in failures:
+        if failure.explanation.kind != "exit-zero":
+            remaining.append(failure)
+        elif not has_worked:
+            remaining.append(replace(failure, severity="warn"))
+    return remaining
+
+
+def _explain_abandoned_slots(swarm: Swarm, service: SwarmService) -> list[ServiceFailure]:
+    """Return the failures of the replicas that the restart policy leaves without a task."""
+    last_tasks = _last_tasks_of_abandoned_slots(swarm, service)
+    failed = [task for task in last_tasks if task.state in ("failed", "rejected")]
+    completed = [task for task in last_tasks if task.state == "complete"]
+    stopped = [task for task in last_tasks if not task.has_ended]
+    policy = f"its restart condition is {service.template.restart_condition}"
+    if service.template.restart_condition != "none":
+        policy = (
+            f"it has used up its restart policy's max attempts of {service.template.max_restarts}"
+        )
+    if service.template.restart_condition == "any":
+        failed += completed
+    symptom = "is a failed job that is not restarted" if service.is_job else "is not restarted"
+    failures = []
+    for failure in _explain_tasks(swarm, service, failed, f"{symptom}, since {policy}"):
+        failures.append(_with_next_attempt(service, failure))
+    if completed and service.template.restart_condition == "on-failure":
+        failures.append(_explain_completed(swarm, service, completed))
+    if stopped:
+        nodes = sorted({swarm.node_of(task).name for task in stopped})
+        explanation = Explanation(
+            kind="not-restarted",
+            cause=f"its task ended when {join_names(nodes)} was drained or down, and {policy}",
+            nodes=tuple(nodes),
+            fix=(update_command(service.name, "--force"),),
+        )
+        failures.append(
+            ServiceFailure(service=service.name, symptom=symptom, explanation=explanation)
+        )
+    return failures
+
+
+def _with_next_attempt(service: SwarmService, failure: ServiceFailure) -> ServiceFailure:
+    """Say how to start a task again. Only its owner knows whether a job may run twice."""
+    explanation = failure.explanation
+    if not service.is_job:
+        return replace(failure, explanation=with_new_tasks(service, explanation, "--force"))
+    advice = f"this runs the whole job again: {update_command(service.name, '--force')}"
+    explanation = replace(explanation, evidence=(*explanation.evidence, advice))
+    return replace(failure, explanation=explanation, severity="warn")
+
+
+def _last_tasks_of_abandoned_slots(swarm: Swarm, service: SwarmService) -> list[SwarmTask]:
+    """Leave out the history that stays of a replica after scaling down, or of a drained node."""
+    if service.template.restart_condition == "any" and not service.template.max_restarts:
+        return []
+    last_tasks = []
+    filled = 0
+    for slot in swarm.slots_of(service):
+        is_done = slot[-1].state == "complete" and (
+            service.is_job or service.template.restart_condition == "none"
+        )
+        if is_done or any(task.is_wanted for task in slot):
+            filled += 1
+        elif slot[-1].desired_state == "shutdown":
+            last_tasks.append(slot[-1])
+    if service.is_updating:
+        last_tasks = list(filter(service.is_current, last_tasks))  # the others are yet to come
+    if service.template.restart_condition != "none" and not service.template.max_restarts:
+        last_tasks = [task for task in last_tasks if task.state == "complete"]
+    if service.is_global:
+        nodes = usable_nodes(swarm, service)
+        return [task for task in last_tasks if swarm.node_of(task) in nodes]
+    last_tasks.sort(key=lambda task: -task.created_at)
+    return last_tasks[: max(service.replicas - filled, 0)]
+
+
+def _explain_completed(
+    swarm: Swarm, service: SwarmService, tasks: Sequence[SwarmTask]
+) -> ServiceFailure:
+    """Only a published port shows that its program is not meant to run once."""
+    nodes = sorted({swarm.node_of(task).name for task in tasks})
+    has_run_long = any(task.lifetime_s > STABLE_S for task in tasks)
+    severity: Severity = "warn" if has_run_long or service.replicas > 1 else "info"
+    command = update_command(service.name, "--restart-condition", "any")
+    explanation = Explanation(
+        kind="completed-not-restarted",
+        cause=f"its program on {join_names(nodes)} exited with status 0, "
+        "which its restart condition on-failure does not restart",
+        nodes=tuple(nodes),
+        evidence=(
+            "many programs exit with 0 when their Engine or their machine stops",
+            "a service that is to keep running needs the condition any; one that runs once, none",
+        ),
+        fix=(command,) if service.ports else (),
+    )
+    return ServiceFailure(
+        service=service.name,
+        symptom="is not restarted",
+        explanation=explanation,
+        severity="fail" if service.ports else severity,
+        log_lines=tuple(swarm.state.log_lines.get(tasks[0].id, ())),
+    )
+
+
+def _explain_tasks(
+    swarm: Swarm, service: SwarmService, tasks: Iterable[SwarmTask], symptom: str
+) -> list[ServiceFailure]:
+    """Return one failure for each kind of reason for which these tasks have ended.
+
+    Each node's newest task stands for it; one that the node has reported on is preferred.
+    """
+    reports, log_lines = swarm.state.reports, swarm.state.log_lines
+    by_node = {}
+    for task in sorted(
+        tasks, key=lambda each: (each.id in reports, each.id in log_lines, each.created_at)
+    ):
+        by_node[swarm.node_of(task).name] = task
+    may_roll_back = bool(by_node) and can_roll_back(swarm, service)
+    failures = []
+    for name, task in sorted(by_node.items()):
+        failed = FailedTask(
+            service=service,
+            task=task,
+            node=swarm.node_of(task),
+            report=reports.get(task.id),
+            log_lines=log_lines.get(task.id, ()),
+            can_roll_back=may_roll_back,
+            services=list(swarm.services.values()),
+        )
+        failure = ServiceFailure(
+            service=service.name,
+            symptom=symptom,
+            explanation=replace(explain_failed_task(failed), nodes=(name,)),
+            log_lines=tuple(failed.log_lines),
+        )
+        failures.append(failure)
+    return _merge_nodes(failures)
+
+
+def _merge_nodes(failures: Iterable[ServiceFailure]) -> list[ServiceFailure]:
+    """Return one failure for each kind, which names all nodes and has the commands for each."""
+    by_kind: dict[str, list[ServiceFailure]] = {}
+    for failure in sorted(failures, key=lambda each: each.explanation.nodes):
+        by_kind.setdefault(failure.explanation.kind, []).append(failure)
+    merged = []
+    for same in by_kind.values():
+        first = same[0].explanation
+        nodes: dict[str, None] = {}
+        commands: dict[str, None] = {}
+        for failure in same:
+            nodes |= dict.fromkeys(failure.explanation.nodes)
+            commands |= dict.fromkeys(failure.explanation.fix)
+        others = [node for node in nodes if node not in first.nodes]
+        # The service is updated once, after all nodes have been mended.
+        fix = [command for command in commands if not updates_service(command)]
+        explanation = replace(
+            first,
+            cause=f"{first.cause}; likewise on {join_names(others)}" if others else first.cause,
+            nodes=tuple(nodes),
+            fix=(*fix, *filter(updates_service, first.fix)) if others else first.fix,
+        )
+        merged.append(replace(same[0], explanation=explanation))
+    return merged
+
+
+# -- Explains updates that are paused or were rolled back (swarmkit updater.go).
+
+ROLLBACK_SHOWN_S = HOUR_S  # the state stays until the next update, though the service runs
+_NO_HISTORY = "a new task ended, of which the Swarm has kept no record"
+
+
+def _explain_paused_update(
+    swarm: Swarm, service: SwarmService, failures: Sequence[ServiceFailure]
+) -> list[ServiceFailure]:
+    """Return the failures of a service whose update is paused, given those of its tasks."""
+    action = "rollback" if service.update_state == "rollback_paused" else "update"
+    symptom = f"has a paused {action}"
+    has_old_tasks = any(
+        task.is_active and not task.template.is_same_as(service.template, but_for="Placement")
+        for task in swarm.tasks_of(service)
+    )
+    lasting = [failure for failure in failures if not failure.is_transient]
+    if lasting:
+        return [
+            replace(
+                failure,
+                symptom=f"{symptom}, and {failure.symptom}",
+                explanation=_with_way_out(swarm, service, failure.explanation, has_old_tasks),
+            )
+            for failure in lasting
+        ]
+    if not has_old_tasks:
+        return list(failures)  # nothing is left to update
+    ended = [
+        task for task in swarm.tasks_of(service) if task.has_ended and service.is_current(task)
+    ]
+    found = _explain_tasks(swarm, service, ended, symptom) or [
+        _without_history(service, "update-paused", symptom)
+    ]
+    has_recovered = not failures and any(
+        swarm.is_running(task) and service.is_current(task) for task in swarm.tasks_of(service)
+    )
+    explanation = _with_way_out(swarm, service, found[0].explanation, has_old_tasks)
+    if has_recovered:
+        advice = f"a later task of the new spec runs; the fix resumes the {action}"
+        explanation = replace(
+            explanation,
+            evidence=(*explanation.evidence, advice),
+            fix=(update_command(service.name),),
+        )
+    return [replace(found[0], explanation=explanation, severity="warn")]
+
+
+def _with_way_out(
+    swarm: Swarm, service: SwarmService, explanation: Explanation, has_old_tasks: bool
+) -> Explanation:
+    """Have the fix end the pause: any update resumes, even one that changes nothing."""
+    if not explanation.fix and settings.can_roll_back(swarm, service):
+        return replace(explanation, fix=(rollback_command(service.name),))
+    if explanation.fix and has_old_tasks:
+        return settings.with_new_tasks(service, explanation)
+    return explanation
+
+
+def _explain_rollback(swarm: Swarm, service: SwarmService) -> list[ServiceFailure]:
+    """Return why the Swarm has recently rolled an update back, if it has."""
+    completed_at = service.update_completed_at
+    is_over = service.update_state == "rollback_completed"
+    if is_over and swarm.now - completed_at > ROLLBACK_SHOWN_S:
+        return []
+    started_at = service.update_started_at
+    ended = [
+        task
+        for task in swarm.tasks_of(service)
+        if task.has_ended and task.created_at >= started_at and not service.is_current(task)
+    ]
+    symptom = "was rolled back to its previous spec, because its update failed"
+    found = _explain_tasks(swarm, service, ended, symptom) or [
+        _without_history(service, "update-rolled-back", symptom)
+    ]
+    failures = []
+    for failure in found:
+        # The spec that has failed is gone, so no update of the present one mends it.
+        explanation = failure.explanation
+        updates = list(filter(settings.updates_service, explanation.fix))
+        evidence = (
+            *explanation.evidence,
+            "the update has to be deployed again once that is mended",
+            *(f"with that update: {command}" for command in updates),
+        )
+        fix = tuple(command for command in explanation.fix if command not in updates)
+        explanation = replace(explanation, evidence=evidence, fix=fix)
+        failures.append(replace(failure, explanation=explanation, severity="warn"))
+    return failures
+
+
+def _without_history(service: SwarmService, kind: str, symptom: str) -> ServiceFailure:
+    evidence = (f"the Swarm says: {service.update_message}",)
+    explanation = Explanation(kind=kind, cause=_NO_HISTORY, evidence=evidence)
+    return ServiceFailure(service=service.name, symptom=symptom, explanation=explanation)
+
+
+# -- Explains tasks that neither run nor end: without addresses, or slow on their node.
+
+ALLOCATE_S = 20.0  # the allocator takes milliseconds, but needs a leader
+ACCEPT_S = 120.0  # for a step that takes a node no time, and for an old task to stop
+PULL_S = 600.0
+START_S = 300.0  # the Swarm does not know the health check of an image
+RESERVED_ADDRESSES = 3  # of a subnet: the network's own, the gateway's, and the broadcast address
+
+
+def _explain_waiting_task(
+    swarm: Swarm, service: SwarmService, task: SwarmTask
+) -> tuple[Explanation, float]:
+    """Return what a task waits for, and for how many seconds in its state that is no fault."""
+    if task.state == "new":
+        return _explain_new_task(swarm, service), ALLOCATE_S
+    node = swarm.node_of(task)
+    look = on_node(node.name, "nodeagent diagnose")
+    evidence = [f"the Swarm says: {task.error}"] if task.error else []
+    if node.state != "ready":
+        kind, limit_s = "node-down", ACCEPT_S
+        cause = f"its task is assigned to {node.name}, which does not report to the Swarm"
+    elif task.state == "preparing":
+        kind, limit_s = "task-preparing", PULL_S
+        cause = f"{node.name} is still pulling its image, or setting up its volumes and networks"
+        evidence.append(f"its image is {task.template.image}")
+        look = on_node(node.name, "journalctl -u docker.service -n 50 --no-pager")
+    elif task.state == "starting":
+        return _explain_starting_task(swarm, task)
+    elif task.desired_state == "ready":
+        kind, limit_s = "task-delayed", service.template.restart_delay_s + ACCEPT_S
+        cause = (
+            f"its next task on {node.name} waits for the restart delay, or for the old one to stop"
+        )
+        evidence.append(f"its restart delay is {format_duration(service.template.restart_delay_s)}")
+    else:
+        kind, limit_s = "task-not-started", ACCEPT_S
+        cause = f"the Engine on {node.name} has been given its task, and has not started it yet"
+    explanation = Explanation(
+        kind=kind, cause=cause, nodes=(node.name,), evidence=tuple(evidence), look=(look,)
+    )
+    return explanation, limit_s
+
+
+def _explain_starting_task(swarm: Swarm, task: SwarmTask) -> tuple[Explanation, float]:
+    """A task with a health check is `starting` until that has passed."""
+    node = swarm.node_of(task).name
+    check = task.template.health_check
+    cause = f"its container on {node} has not started yet, or has not yet passed its health check"
+    evidence: tuple[str, ...] = ()
+    limit_s = START_S
+    if check and check.test != ["NONE"]:
+        interval_s = check.interval_s or DEFAULT_HEALTH_INTERVAL_S
+        timeout_s = check.timeout_s or DEFAULT_HEALTH_TIMEOUT_S
+        retries = check.retries or DEFAULT_HEALTH_RETRIES
+        limit_s = max(START_S, check.start_period_s + (retries + 1) * (interval_s + timeout_s))
+        cause = f"its container on {node} has not yet passed its health check"
+        evidence = (
+            f"the check runs every {format_duration(interval_s)}, "
+            f"with a start period of {format_duration(check.start_period_s)}",
+        )
+    container = task.container_id
+    look = "nodeagent diagnose"
+    if container:
+        look = shlex.join(["docker", "inspect", "--format", "{{json .State}}", container[:12]])
+    explanation = Explanation(
+        kind="task-starting",
+        cause=cause,
+        nodes=(node,),
+        evidence=evidence,
+        look=(on_node(node, look),),
+    )
+    return explanation, limit_s
+
+
+def _explain_new_task(swarm: Swarm, service: SwarmService) -> Explanation:
+    """Name the fullest of a service's networks: the allocator writes its error only to its log."""
+    look = on_server("journalctl -u docker.service -n 50 --no-pager --grep alloc")
+    networks = [each for each in swarm.state.networks if _is_attached(service, each)]
+    networks = [each for each in networks if _count_addresses(each)]
+    if not networks:
+        return Explanation(
+            kind="not-allocated",
+            cause="the Swarm's leader has not given its task the addresses and ports that it needs",
+            evidence=("a network has no subnet if the Swarm's address pool is used up",),
+            look=(look,),
+        )
+    network = min(networks, key=lambda each: _count_addresses(each) - _holders(swarm, each).total())
+    holders = _holders(swarm, network)
+    size = _count_addresses(network)
+    name = f"{network.get('Name')} ({', '.join(_subnets(network))})"
+    largest = sorted(holders.items(), key=lambda item: (-item[1], item[0]))[:5]
+    is_full = holders.total() >= size
+    cause = f"network {name} has no free IP address left for its tasks"
+    if not is_full:
+        cause = f"its task gets no IP address, probably because network {name} has none left"
+    return Explanation(
+        kind="subnet-full",
+        cause=cause,
+        evidence=(
+            f"it has {size}; each task, virtual IP, node and attached container needs one",
+            *(f"{count} for {holder}" for holder, count in largest),
+            "a subnet cannot grow: run fewer tasks on it, or create a network with a larger one",
+        ),
+        look=() if is_full else (look,),
+    )
+
+
+def _is_attached(service: SwarmService, network: JsonObject) -> bool:
+    if network.get("Ingress"):
+        return any(port.mode != "host" for port in service.ports)
+    return any(each.network_id == network.get("Id") for each in service.networks)
+
+
+def _subnets(network: JsonObject) -> list[str]:
+    pools = nested_object(network, "IPAM").get("Config") or ()
+    return [pool.get("IPRange") or pool.get("Subnet") or "" for pool in pools]
+
+
+def _count_addresses(network: JsonObject) -> int:
+    """Return how many IPv4 addresses a network can give out; 0 if that is not known."""
+    count = 0
+    for subnet in _subnets(network):
+        with contextlib.suppress(ValueError):
+            size = ipaddress.IPv4Network(subnet, strict=False).num_addresses
+            count += max(size - RESERVED_ADDRESSES, 1)
+    return count
+
+
+def _holders(swarm: Swarm, network: JsonObject) -> Counter[str]:
+    """Return how many of a network's addresses each service has, and how many the nodes have."""
+    holders: Counter[str] = Counter()
+    node_ids = set()
+    for service in swarm.services.values():
+        if not _is_attached(service, network):
+            continue
+        tasks = [task for task in swarm.tasks_of(service) if task.is_active and task.state != "new"]
+        has_virtual_ip = any(each.network_id == network.get("Id") for each in service.virtual_ips)
+        holders[f"service {service.name}"] = len(tasks) + has_virtual_ip
+        node_ids |= {task.node_id for task in tasks if task.node_id}
+    holders["nodes"] = len(swarm.nodes) if network.get("Ingress") else len(node_ids)
+    return +holders
+
+
+# -- Reduces the explanations of failing services to what workers may know: codes, names and counts.
+#
+# A manager's agent gets them from the verb `explain-failures`, and writes them to Consul.
+
+
+def answer(request_text: str) -> str:
+    """Return the `FailureRecord` for an `ExplanationRequest`, both as JSON; raises ValueError."""
+    request = json_records.load(ExplanationRequest, request_text)
+    services = {service.name: service for service in map(SwarmService, request.state.services)}
+    listed = []
+    for failure in explain_services(request.state, set(request.services)):
+        if failure.severity != "info":  # a note is not worth waking every agent
+            listed.append(_listed(failure, services[failure.service]))
+    return FailureRecord(failures=tuple(listed[:MAX_FAILURES])).dump()
+
+
+def _listed(failure: ServiceFailure, service: SwarmService) -> ListedFailure:
+    why = failure.explanation
+    nodes = tuple(filter(is_name, why.nodes))[:MAX_NODES]
+    return ListedFailure(
+        service=service.name,
+        service_id=service.id,
+        running_tasks=service.running_tasks,
+        desired_tasks=service.desired_tasks,
+        reason=FailureReason(kind=why.kind, nodes=nodes, waits_for=why.waits_for),
+        severity=failure.severity,
+        is_transient=failure.is_transient,
+        is_mended_by_rollback=why.fix == (rollback_command(service.name),),
+    )

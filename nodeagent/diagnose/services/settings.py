@@ -1,0 +1,324 @@
+"""What all explanations of a failed task need: its settings, its node, and the common remedies."""
+
+from __future__ import annotations
+
+import difflib
+import re
+import shlex
+from collections.abc import Iterable, Sequence
+from dataclasses import replace
+from string import Template
+from typing import Any, Literal, NamedTuple
+
+from nodeagent.agent.features.service_failures.records import TaskReport, excerpt, printable
+from nodeagent.agent.features.service_failures.tasks import STABLE_S, Swarm
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.core.quantities import DAY_S
+from nodeagent.diagnose.engine.facts import innermost_error
+from nodeagent.diagnose.services.failures import (
+    Explanation,
+    FailedTask,
+    on_node,
+    rollback_command,
+    update_command,
+)
+from nodeagent.machine.model import JsonObject
+from nodeagent.machine.swarm.services import SwarmService, TaskTemplate
+from nodeagent.shared.findings import Advice
+
+DIAGNOSE = "nodeagent diagnose"
+MAX_ERROR_IN_CAUSE = 160
+MAX_ERROR_LENGTH = 1500  # a node can send any text, and many patterns are tried on it
+#: The settings that decide which program a container starts, by their keys in the Engine's API.
+PROGRAM_SETTINGS = ("Image", "Command", "Args", "Mounts", "Configs", "Dir", "User", "Env")
+# They replace tasks, or apply to them, but cannot make one fail.
+_HARMLESS_SETTINGS = ("ForceUpdate", "Placement", "RestartPolicy", "Labels", "StopGracePeriod")
+
+
+@frozen_dataclass
+class KnownError:
+    """An error that a pattern recognises, and whose explanation needs no further logic.
+
+    The texts may have `$node`, `$image`, `$error`, and `$NAME` for each named group of the pattern.
+    """
+
+    kind: str
+    pattern: str
+    cause: str
+    advice: str = ""  # what the owner has to decide or find out
+    look: tuple[str, ...] = ()  # commands for the task's node
+    settings: tuple[str, ...] = ()  # a rollback helps if the last update has changed one of them
+
+
+class TaskContext:
+    """A failed task, with the values that explanations read from it."""
+
+    def __init__(self, failed: FailedTask) -> None:
+        self._failed = failed
+        self.services = failed.services
+        self.service = failed.service
+        self.service_name = printable(failed.service.name)
+        self.template = failed.task.template  # after an update it is not the service's
+        self.attachments = failed.task.attachments
+        self.state = failed.task.state
+        self.message = failed.task.message
+        self.error = excerpt(printable(failed.task.error), MAX_ERROR_LENGTH)
+        self.node_description = failed.node.description
+        self._hostname = excerpt(printable(self.node_description.hostname))
+        self.node = self._hostname or "a node that has left the Swarm"
+        self.report = failed.report or TaskReport(task_id="")
+        self.user = self.report.user or self.template.user  # "" for root, or if it is not known
+        self.log_lines = failed.log_lines
+
+    @property
+    def image(self) -> str:
+        """The image's name without its digest."""
+        return printable(self.template.image).partition("@")[0]
+
+    @property
+    def quoted_error(self) -> str:
+        """The task's error as a line of evidence; "" if it has none."""
+        return f"the task's error: {innermost_error(self.error)}" if self.error else ""
+
+    @property
+    def container_filter(self) -> str:
+        """The filter for `docker ps` and `docker events` that selects the service's containers."""
+        return shlex.quote(f"label=com.docker.swarm.service.name={self.service_name}")
+
+    def explanation(
+        self,
+        kind: str,
+        cause: str,
+        *evidence: str,
+        remedy: Advice | None = None,
+        look: Iterable[str] = (),
+    ) -> Explanation:
+        """Return an explanation. Empty evidence is left out, and `look` is for the task's node."""
+        remedy = remedy or Advice()
+        nodes = (self._hostname,) if self._hostname else ()
+        return Explanation(
+            kind=kind,
+            cause=cause,
+            nodes=nodes,
+            evidence=tuple(filter(None, (*evidence, *remedy.notes))),
+            fix=remedy.fix,
+            look=tuple(on_node(self.node, command) for command in look) if nodes else (),
+        )
+
+    def explain_known(
+        self, table: Iterable[KnownError], error: str = "", *evidence: str, **values: str
+    ) -> Explanation | None:
+        """Explain an error, by default the task's, by the first row that matches.
+
+        `values` are more names for its texts.
+        """
+        innermost = innermost_error(self.error)
+        values |= {"node": self.node, "image": self.image}
+        values["error"] = excerpt(innermost, MAX_ERROR_IN_CAUSE)
+        for known in table:
+            match = re.search(known.pattern, error or self.error)
+            if match is None:
+                continue
+            for name, text in match.groupdict("").items():
+                values[name] = excerpt(text)
+            cause = Template(known.cause).safe_substitute(values)
+            quoted = {name: shlex.quote(text) for name, text in values.items()}
+            return self.explanation(
+                known.kind,
+                cause,
+                *evidence,
+                "" if error or innermost in cause else self.quoted_error,
+                Template(known.advice).safe_substitute(values),
+                remedy=self.rollback(*known.settings) if known.settings else None,
+                look=[Template(command).safe_substitute(quoted) for command in known.look],
+            )
+        return None
+
+    def changed_settings(self) -> list[str]:
+        """Return the keys of the task's settings that the service's last update has changed."""
+        if not self.service.previous:
+            return []
+        previous = SwarmService.with_spec(self.service.previous)
+        before = {**_settings(previous.template), "Ports": previous.ports}
+        after = {**_settings(self.service.template), "Ports": self.service.ports}
+        keys = {*before, *after}.difference(_HARMLESS_SETTINGS)
+        return sorted(key for key in keys if before.get(key) != after.get(key))
+
+    def rollback(self, *settings: str) -> Advice | None:
+        """Return a rollback if it would change one of these settings; with none given, any."""
+        changed = [key for key in self.changed_settings() if key in settings or not settings]
+        if not self._failed.can_roll_back or not changed:
+            return None
+        if self.service.is_rolled_back:
+            return None
+        note = f"the service's last update has changed: {', '.join(changed)}"
+        return Advice((rollback_command(self.service_name),), (note,))
+
+    def update(self, *flags: str) -> Advice | None:
+        """Return a change of the service's spec, which also replaces tasks that were given up.
+
+        Returns None if the task is of another spec, as it is after a rollback.
+        """
+        of_task = _settings(self.template)
+        of_service = _settings(self.service.template)
+        for key in ("Image", "Command", "Args", "Healthcheck", "Resources"):
+            if of_task.get(key) != of_service.get(key):
+                return None
+        notes = []
+        if self.service.stack:
+            notes.append("change the stack's file too, or the next deployment undoes the fix")
+        if self.service.running_tasks:
+            notes.append("the fix also replaces the tasks that run")
+        return Advice((update_command(self.service_name, *flags),), tuple(notes))
+
+    def repair_node(self, command: str) -> Advice | None:
+        """Return a command for the task's node, and what it takes to start tasks after that."""
+        if not self._hostname:
+            return None
+        repair = on_node(self.node, command)
+        if self.template.restart_condition == "none" or self.template.max_restarts:
+            note = "its restart policy lets the Swarm give up, so the fix starts the tasks again"
+            if self.service.running_tasks:
+                note += ", also those that run"
+            return Advice((repair, update_command(self.service_name, "--force")), (note,))
+        if self.service.update_state == "paused":
+            # Any update resumes a paused one, and this one leaves up-to-date tasks alone.
+            return Advice(
+                (repair, update_command(self.service_name)), ("the fix resumes the paused update",)
+            )
+        return Advice((repair,))
+
+
+def _settings(template: TaskTemplate) -> JsonObject:
+    """Return a template's settings, to be compared key by key."""
+    return {key: _without_empty_values(value) for key, value in template.settings.items()}
+
+
+def _without_empty_values(value: Any) -> Any:
+    """Return None for a value that says nothing, since clients differ in what they leave out."""
+    if isinstance(value, dict):
+        members = {key: _without_empty_values(member) for key, member in value.items()}
+        value = {key: member for key, member in members.items() if member is not None}
+    return value or None
+
+
+def updates_service(command: str) -> bool:
+    return "docker service update " in command or "docker service rollback " in command
+
+
+def with_new_tasks(service: SwarmService, explanation: Explanation, *flags: str) -> Explanation:
+    """Add the update without which the Swarm would not try again, unless the fix has one."""
+    if any(map(updates_service, explanation.fix)):
+        return explanation
+    return replace(explanation, fix=(*explanation.fix, update_command(service.name, *flags)))
+
+
+def can_roll_back(swarm: Swarm, service: SwarmService) -> bool:
+    """Whether a recent update has brought the failure, and the spec before is not known to fail."""
+    previous = service.previous_template
+    if not previous or service.is_rolled_back:
+        return False
+    if previous.is_same_as(service.template, but_for="ForceUpdate"):
+        return False  # it was scaled, restarted, or moved by a drain
+    updated_at = service.update_started_at or service.updated_at
+    if swarm.now - updated_at > DAY_S and not (service.is_paused or service.is_updating):
+        return False
+    current = filter(service.is_current, swarm.tasks_of(service))
+    if any(task.has_run and task.lifetime_s > STABLE_S for task in current):
+        return False
+    earlier = [task for task in swarm.tasks_of(service) if task.template.is_same_as(previous)]
+    if any(map(swarm.is_running, earlier)):
+        return True
+    return not any(task.has_ended or not task.node_id for task in earlier[-2:])
+
+
+# -- Says by the Swarm's specs which service a host name means to a task, and why it does not
+# resolve.
+#
+# A name resolves only in a network that both share, and only while a task of the peer is healthy.
+
+MIN_SIMILARITY = 0.7  # of a misspelt name, from 0 to 1
+
+Outcome = Literal[
+    "resolves", "unknown-name", "similar-name", "no-shared-network", "scaled-to-zero", "no-task"
+]
+
+
+class Lookup(NamedTuple):
+    outcome: Outcome
+    peer: SwarmService | None = None  # None for an unknown name
+    similar_name: str = ""  # the peer's name or alias that may be meant
+
+
+@frozen_dataclass(kw_only=True)
+class PeerResolver:
+    """All services, as one client sees them."""
+
+    services: Sequence[SwarmService]
+    network_ids: set[str]  # the client's
+    own: SwarmService  # the client's; an empty one for a container that is no task
+
+    def shares_network(self, peer: SwarmService) -> bool:
+        return any(network.network_id in self.network_ids for network in peer.networks)
+
+    def find(self, host: str) -> SwarmService | None:
+        """Return the service that has this name or virtual address in any network.
+
+        Several stacks may use one alias: one in the client's networks comes first, then one in its
+        stack.
+        """
+        name = _without_prefix(host)
+        peers = [each for each in self.services if name in names_of(each) | _addresses(each)]
+        peers.sort(key=lambda each: (not self.shares_network(each), each.stack != self.own.stack))
+        return peers[0] if peers else None
+
+    def look_up(self, host: str) -> Lookup:
+        """Return whether the name or the virtual address leads to a task, and why not."""
+        name, peer = _without_prefix(host), self.find(host)
+        if peer is None:
+            return self._nearest(name)
+        if peer.id != self.own.id and not self.shares_network(peer):
+            return Lookup("no-shared-network", peer)
+        if name not in self._visible_names(peer) | _addresses(peer):
+            return Lookup("similar-name", peer, peer.name)
+        if peer.running_tasks:
+            return Lookup("resolves", peer)
+        return Lookup("no-task" if peer.desired_tasks or peer.replicas else "scaled-to-zero", peer)
+
+    def _visible_names(self, peer: SwarmService) -> set[str]:
+        """An alias is valid only in the network for which it is given."""
+        names = {peer.name.lower()}
+        for network in peer.networks:
+            if network.network_id in self.network_ids:
+                names.update(map(str.lower, network.aliases))
+        return names
+
+    def _nearest(self, name: str) -> Lookup:
+        """Return the service whose name is misspelt, or is a part of this one: `db` for `my-db`."""
+        by_name: dict[str, SwarmService] = {}
+        for peer in sorted(self.services, key=self.shares_network):
+            if peer.id != self.own.id:
+                names = names_of(peer) if self.shares_network(peer) else {peer.name}
+                by_name |= dict.fromkeys(sorted(names), peer)
+        nearest = difflib.get_close_matches(name, by_name, n=1, cutoff=MIN_SIMILARITY)
+        nearest += [part for part in re.split(r"[-_]", name) if part in by_name]
+        if not nearest:
+            return Lookup("unknown-name")
+        return Lookup("similar-name", by_name[nearest[0]], nearest[0])
+
+
+def names_of(service: SwarmService) -> set[str]:
+    """Return in lower case its name with and without its stack's, and its aliases."""
+    names = [service.name, service.name.removeprefix(f"{service.stack}_")]
+    for network in service.networks:
+        names += network.aliases
+    return {name.lower() for name in names}
+
+
+def _addresses(service: SwarmService) -> set[str]:
+    return {each.address for each in service.virtual_ips}
+
+
+def _without_prefix(host: str) -> str:
+    """`tasks.NAME` resolves to the tasks of NAME, in place of its virtual address."""
+    return host.lower().removeprefix("tasks.")

@@ -1,0 +1,387 @@
+"""The check `use.tasks`: that services are as their specs want them, and the facts that it needs.
+
+A manager reads the Swarm, and any other node the servers' record. failing.py is imported only if
+there is a service to explain.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import re
+import shlex
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING, Any, TypedDict
+
+from nodeagent.agent.features.service_failures import tasks
+from nodeagent.agent.features.service_failures.records import (
+    ENGINE_LOG_LINES,
+    FailureRecord,
+    ListedFailure,
+    NodeReports,
+    SwarmState,
+    TaskReport,
+    parse_legacy_record,
+)
+from nodeagent.agent.features.service_failures.tasks import may_complete
+from nodeagent.core import json_records, paths
+from nodeagent.core.errors import HostError
+from nodeagent.core.quantities import format_time
+from nodeagent.core.redaction import safe_line
+from nodeagent.diagnose.baseline.baseline import read_consul_key
+from nodeagent.diagnose.collect import CLOCK, HOST_NAME, Context, FactSource, map_concurrently
+from nodeagent.diagnose.engine.data_root import read_containers
+from nodeagent.diagnose.engine.facts import REQUIRES_ENGINE, query_engine
+from nodeagent.diagnose.services.failures import ServiceFailure, on_node, on_server
+from nodeagent.diagnose.use.containers import last_log_lines
+from nodeagent.machine.docker.timestamps import parse_timestamp
+from nodeagent.machine.model import JsonObject, short_hostname
+from nodeagent.machine.swarm.services import SwarmService
+from nodeagent.shared.findings import Facts, Finding, failure, post_startup_check
+from nodeagent.shared.records.kv_keys import KvKeys
+
+if TYPE_CHECKING:
+    from nodeagent.diagnose.services.on_worker import OwnTask
+
+
+# -- Checks that services are as their specs want them.
+
+OLD_REPORT_S = 60.0  # from this age on, a finding says when the servers have reported it
+
+
+def _check_tasks(facts: Facts) -> Iterator[Finding]:
+    """Report each failing service, those that fail on this node first."""
+    found = facts.if_collected(SERVICES, NO_SERVICES)
+    age_evidence: tuple[str, ...] = ()
+    if found["reported_at"] and facts[CLOCK]["now"] - found["reported_at"] > OLD_REPORT_S:
+        age_evidence = (f"a server reported this at {format_time(found['reported_at'])}",)
+    this_command = on_node(facts.known(HOST_NAME) or "", "nodeagent diagnose")
+    for entry in sorted(found["failures"], key=lambda each: each["is_elsewhere"]):
+        failed = json_records.from_json(ServiceFailure, entry["failure"])
+        why = failed.explanation
+        log_evidence = [f"its log: {line}" for line in failed.log_lines]
+        yield Finding(
+            cause=f"service {failed.service} {failed.symptom}: {why.cause}",
+            evidence=(*why.evidence, *log_evidence, *age_evidence),
+            fix=why.fix,
+            look=tuple(command for command in why.look if command != this_command),
+            service=failed.service,
+            nodes=tuple(map(short_hostname, why.nodes)),
+            is_elsewhere=entry["is_elsewhere"],
+            severity=failed.severity,
+            is_transient=failed.is_transient,
+            explains=("use.ports",),
+        )
+    for missing in facts.if_collected(MISSING_TASKS, []):
+        name, count = missing["service"], missing["count"]
+        symptom = f"runs {count} tasks" if count else "does not run on this node"
+        yield failure(
+            cause=f"service {name} {symptom}: {safe_line(missing['error'])}",
+            look=(on_server(f"docker service inspect --pretty {shlex.quote(name)}"),),
+            service=name,
+            is_transient=missing.get("is_new", False),
+            explains=("use.ports",),
+        )
+
+
+# -- Facts about the Swarm's services: a manager reads the Swarm, any other node the servers'
+# record.
+#
+# docs/service-failures.md describes how the two get their knowledge.
+
+MAX_EXPLAINED_ON_WORKER = 5  # services, each with a call of its own
+
+OWN_TASKS_TIMEOUT_S = 1.5
+FAILED_WITHIN_S = 120.0  # a task that failed earlier says nothing of now
+TASK_RETRY_S = 20.0  # the Swarm starts the next task after 5 s, and it takes a while to fail
+# moby/swarmkit agent/exec/controller.go, `Do`
+_TASK_ERROR = re.compile(r'time="([^"]+)".*"fatal task error" error="(.*)" .*service\.id=(\w+)')
+
+
+class KnownService(TypedDict):
+    """A service. Only a manager knows all of them, and their numbers of tasks in the Swarm."""
+
+    name: str
+    stack: str  # "" if it has none, or that is not known
+    running: int  # on a worker, the tasks on that node
+    desired: int | None  # None on a worker, and for a job
+
+
+class FailureFacts(TypedDict):
+    failure: JsonObject  # a ServiceFailure
+    is_elsewhere: bool  # nothing on this node can have caused it
+
+
+class ServiceFacts(TypedDict):
+    is_manager: bool  # `known` has all services
+    known: list[KnownService]
+    failures: list[FailureFacts]
+    reported_at: float  # when the servers wrote the failures, in s since 1970; 0 if read here
+
+
+class MissingTasks(TypedDict):
+    """A failure without an explanation: from a bundle of 0.2.0, or one that no server reports."""
+
+    service: str
+    count: str  # `0 of 2`; "" where it is not known
+    error: str  # as the Swarm reports it
+    is_new: bool  # the next task may run in a moment
+
+
+NO_SERVICES: ServiceFacts = {"is_manager": False, "known": [], "failures": [], "reported_at": 0}
+
+
+def list_services(context: Context) -> list[SwarmService] | None:
+    """Return all services; None unless this is a manager that answers."""
+    with contextlib.suppress(HostError):
+        return tasks.list_services(partial(query_engine, context))
+    return None
+
+
+def _read_record(context: Context) -> FailureRecord:
+    """Return the servers' record; one that has expired is returned without its failures."""
+    if context.spec is None:
+        return FailureRecord()
+    text = read_consul_key(context, KvKeys(context.spec.key_prefix).service_failures)
+    record = FailureRecord.parse(text)
+    return FailureRecord() if record.is_expired(context.probes.clock()["now"]) else record
+
+
+def _service_facts(context: Context) -> ServiceFacts:
+    services = context.cached(list_services)
+    record = context.cached(_read_record)
+    failures: Sequence[ServiceFailure] | None = None
+    if services is not None:
+        try:
+            failures = _explain(context, services, record)
+        except HostError:
+            if not record.failures:  # the agent has more time, and takes longer answers
+                raise
+    reported_at = 0.0
+    if failures is None:
+        failures = _explain_listed(context, record)
+        reported_at = record.written_at
+    is_manager = services is not None
+    unsettled = {each.service for each in failures if each.is_transient or each.severity != "info"}
+    known = [_known(each, is_settled=each.name not in unsettled) for each in services or ()]
+    return {
+        "is_manager": is_manager,
+        "known": known if is_manager else _local_services(context),
+        "failures": [_failure_facts(context, each, is_manager=is_manager) for each in failures],
+        "reported_at": reported_at,
+    }
+
+
+def _failure_facts(context: Context, failure: ServiceFailure, *, is_manager: bool) -> FailureFacts:
+    """A failure that names no node is about the Swarm's settings, which managers keep."""
+    is_own = _happens_here(context, failure) or (is_manager and not failure.explanation.nodes)
+    return {"failure": json_records.to_json(failure), "is_elsewhere": not is_own}
+
+
+def _happens_here(context: Context, failure: ServiceFailure) -> bool:
+    nodes = map(short_hostname, failure.explanation.nodes)
+    return short_hostname(context.probes.hostname()) in nodes
+
+
+def _known(service: SwarmService, *, is_settled: bool) -> KnownService:
+    """A service that has done its work counts as a job: no task of it is to be waited for."""
+    lacks_tasks = service.running_tasks < service.desired_tasks
+    is_job = service.is_job or (lacks_tasks and is_settled and may_complete(service))
+    return {
+        "name": service.name,
+        "stack": service.stack,
+        "running": service.running_tasks,
+        "desired": None if is_job else service.desired_tasks,
+    }
+
+
+def _local_services(context: Context) -> list[KnownService]:
+    containers = context.cached(read_containers)
+    names = [each["service"] for each in containers if each["state"] == "running"]
+    return [
+        {"name": name, "stack": "", "running": names.count(name), "desired": None}
+        for name in sorted(set(names) - {""})
+    ]
+
+
+def _explain(
+    context: Context, services: Sequence[SwarmService], record: FailureRecord
+) -> list[ServiceFailure]:
+    """Explain the Swarm's failures, with the reports that the agents have asked for."""
+    suspects = tasks.select_suspects(services, record.service_names, trusts_global_counts=True)
+    if not suspects:
+        return []
+    from nodeagent.agent.features.service_failures import publish
+    from nodeagent.diagnose.services.failing import explain_services
+
+    query, now = partial(query_engine, context), context.probes.clock()["now"]
+    state = tasks.read_swarm_state(query, services, suspects, now)
+    texts: dict[str, str] = {}
+    if context.spec is not None:
+        keys = KvKeys(context.spec.key_prefix)
+        texts = map_concurrently(
+            lambda node: read_consul_key(context, keys.task_reports(node)),
+            {request.node for request in record.requests},
+            LOG_TIMEOUT_S * context.probes.timeout_factor,
+        )
+    state = publish.with_reports(state, publish.accepted_reports(record.requests, texts))
+    names = {service.name for service in suspects}
+    failures = explain_services(state, names)
+    failing = {failure.service for failure in failures if failure.severity != "info"}
+    logs = _task_logs(context, state, [each for each in suspects if each.name in failing])
+    if not logs:
+        return failures
+    return explain_services(replace(state, log_lines=logs), names)
+
+
+def _explain_listed(context: Context, record: FailureRecord) -> list[ServiceFailure]:
+    """Return the record's failures, with the details of the tasks that have failed on this node."""
+    if not record.failures:
+        return []
+    from nodeagent.diagnose.services.on_worker import explain_listed
+
+    node = short_hostname(context.probes.hostname())
+    here = [each for each in record.failures if node in map(short_hostname, each.reason.nodes)]
+    worst_here = {each.service: each for each in reversed(here[:MAX_EXPLAINED_ON_WORKER])}
+    own_tasks = map_concurrently(
+        lambda name: _own_task(context, record, worst_here[name]),
+        worst_here,
+        OWN_TASKS_TIMEOUT_S * context.probes.timeout_factor,
+    )
+    return [
+        explain_listed(each, own_tasks.get(each.service) if each in here else None)
+        for each in record.failures
+    ]
+
+
+def _own_task(context: Context, record: FailureRecord, listed: ListedFailure) -> OwnTask | None:
+    """Return the service's last task that has ended here; None if the servers know of none."""
+    from nodeagent.diagnose.services.on_worker import OwnTask
+
+    node = short_hostname(context.probes.hostname())
+    requests = [each for each in record.requests if each.service == listed.service]
+    request = next((each for each in reversed(requests) if each.node == node), None)
+    if request is None:
+        return None
+    errors = [
+        error
+        for line in context.cached(_engine_log)
+        for _, error, service_id in _TASK_ERROR.findall(line)
+        if service_id == listed.service_id or f"task.id={request.task_id}" in line
+    ]
+    ended = [
+        each
+        for each in context.cached(read_containers)
+        if each["service"] == listed.service and (each["ended_at"] or each["error"])
+    ]
+    container, log_lines = None, []
+    if ended and request.container_id:
+        path = f"/containers/{max(ended, key=lambda each: each['ended_at'])['id']}"
+        log_lines = last_log_lines(context, path, LOG_LINES)
+        with contextlib.suppress(HostError):
+            container = query_engine(context, f"{path}/json")
+    return OwnTask(
+        node=node,
+        error="".join(errors[-1:]).replace('\\"', '"'),
+        container=container if isinstance(container, dict) else {},
+        report=context.cached(_own_reports).get(request.signature),
+        log_lines=log_lines,
+    )
+
+
+def _engine_log(context: Context) -> list[str]:
+    with contextlib.suppress(HostError):
+        return context.journal("-u", paths.ENGINE_UNIT, lines=ENGINE_LOG_LINES)
+    return []
+
+
+def _own_reports(context: Context) -> Mapping[str, TaskReport]:
+    node = short_hostname(context.probes.hostname())
+    key = KvKeys(context.spec.key_prefix).task_reports(node) if context.spec else ""
+    return NodeReports.parse(read_consul_key(context, key)).by_signature
+
+
+def _unreported_failures(context: Context) -> list[MissingTasks]:
+    """Return what a worker knows itself while no server reports a failure.
+
+    The servers may be of 0.2.0, or their agents may not run.
+    """
+    record = context.cached(_read_record)
+    if record.failures or context.cached(list_services) is not None:
+        return []
+    key = KvKeys(context.spec.key_prefix).unschedulable_tasks if context.spec else ""
+    lost_tasks, names = parse_legacy_record(read_consul_key(context, key) if key else "")
+    missing = _logged_failures(context, names, record.written_at)
+    for node, service, error in lost_tasks:
+        if node == short_hostname(context.probes.hostname()):
+            missing[service] = MissingTasks(service=service, count="", error=error, is_new=False)
+    return list(missing.values())
+
+
+def _logged_failures(
+    context: Context, known_names: dict[str, str], since: float
+) -> dict[str, MissingTasks]:
+    """Return the services whose tasks have failed here after `since`, by the Engine's log."""
+    errors: dict[str, list[tuple[float, str]]] = {}
+    recent = ("--since", f"-{FAILED_WITHIN_S:.0f}s")
+    for line in context.journal("-u", paths.ENGINE_UNIT, *recent, lines=500):
+        for at, error, service_id in _TASK_ERROR.findall(line):
+            if parse_timestamp(at) > since:
+                errors.setdefault(service_id, []).append((parse_timestamp(at), error))
+    containers = context.cached(read_containers)
+    names = known_names | {each["service_id"]: each["service"] for each in containers}
+    running = {each["service_id"] for each in containers if each["state"] == "running"}
+    missing = {}
+    for service_id, failures in errors.items():
+        failed_at, error = failures[-1]
+        is_first = len(failures) == 1
+        is_recent = context.probes.clock()["now"] - failed_at < TASK_RETRY_S
+        if is_recent and not (is_first and service_id in running):
+            name = names.get(service_id, service_id)
+            error = error.replace('\\"', '"')
+            missing[name] = MissingTasks(service=name, count="", error=error, is_new=is_first)
+    return missing
+
+
+SERVICES = FactSource("meant.services", _service_facts, is_slow=True)
+MISSING_TASKS = FactSource("meant.tasks", _unreported_failures)
+SOURCES: tuple[FactSource[Any], ...] = (SERVICES, MISSING_TASKS)
+
+
+# -- Reads the last log lines of failed tasks, which `diagnose` shows as evidence.
+
+LOG_LINES = 5
+LOG_TIMEOUT_S = 0.7  # a manager gets a log from the task's node, which may never answer
+
+
+def _task_logs(
+    context: Context, state: SwarmState, failing: Sequence[SwarmService]
+) -> dict[str, list[str]]:
+    """Return the end of the log of each service's last task that has ended, by the task's id."""
+    from nodeagent.agent.features.service_failures.publish import ended_tasks
+
+    local_ids = {container["id"] for container in context.cached(read_containers)}
+    path_by_task = {}
+    for service in failing[: tasks.SERVICES_PER_REQUEST]:
+        for task in ended_tasks(state, service.id)[:1]:
+            if task.container_id in local_ids:
+                path_by_task[task.id] = f"/containers/{task.container_id}"
+            elif task.container_id:
+                path_by_task[task.id] = f"/tasks/{task.id}"
+    return _read_logs(context, path_by_task)
+
+
+def _read_logs(context: Context, paths_by_name: dict[str, str]) -> dict[str, list[str]]:
+    return map_concurrently(
+        lambda name: last_log_lines(context, paths_by_name[name], LOG_LINES),
+        paths_by_name,
+        LOG_TIMEOUT_S * context.probes.timeout_factor,
+    )
+
+
+CHECKS = (
+    post_startup_check(
+        "use.tasks", "use", "services have their tasks", _check_tasks, REQUIRES_ENGINE
+    ),
+)

@@ -1,0 +1,181 @@
+"""The checks of the data on this node: what keeps it from being drained, and its backups."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+
+from nodeagent.agent.steps.disruption import parse_local_data
+from nodeagent.core import json_records, paths
+from nodeagent.core.quantities import format_duration
+from nodeagent.diagnose.baseline.baseline import read_consul_key
+from nodeagent.diagnose.collect import BACKUPS, CLOCK, SPEC, STATUS, Context, FactSource
+from nodeagent.diagnose.steps import all_steps
+from nodeagent.machine.model import JsonObject, short_hostname
+from nodeagent.shared import disruption
+from nodeagent.shared.backups import backup_volumes, status_message
+from nodeagent.shared.disruption import DISPOSABLE_LABEL, LocalData
+from nodeagent.shared.findings import Check, Facts, Finding, note, warning
+from nodeagent.shared.records import backup_records
+from nodeagent.shared.records.backup_records import MIN_OVERDUE_S, BackupSummary, is_overdue
+from nodeagent.shared.records.kv_keys import KvKeys
+from nodeagent.shared.records.volume_records import NEW_REPOSITORY, VolumeReport
+
+# -- Checks for what keeps a node from being drained, restarted or updated.
+
+_AWAITED = {"quorum-at-risk": "another server answers", "local-data": "a service is pinned"}
+
+
+def _local_data(context: Context) -> list[JsonObject]:
+    """Return each `LocalData` as JSON: on a server those of all nodes, on a worker its own."""
+    spec = context.spec
+    if spec is None:
+        return []
+    own_name = short_hostname(context.probes.hostname())
+    published = parse_local_data(read_consul_key(context, KvKeys(spec.key_prefix).local_data))
+    return [
+        json_records.to_json(each) for each in published if spec.is_server or each.node == own_name
+    ]
+
+
+LOCAL_DATA = FactSource("swarm.data", _local_data)
+
+
+def _check_local_data(facts: Facts) -> Iterator[Finding]:
+    """Warn of each service that a drain, a restart or a crash could start on an empty volume."""
+    by_service: dict[str, list[LocalData]] = {}
+    for entry in facts.if_collected(LOCAL_DATA, []):
+        data = json_records.from_json(LocalData, entry)
+        by_service.setdefault(data.service, []).append(data)
+    for service, entries in by_service.items():
+        nodes = tuple(data.node for data in entries)
+        pinning = entries[0].pinning
+        advice = disruption.UNEVEN_ADVICE
+        if pinning is not None:
+            advice = f"add to its `deploy` in the stack file, too: {pinning.stack_line}"
+        yield warning(
+            cause=f"service {service} has data on {', '.join(nodes)}, and could start elsewhere "
+            "without it",
+            code="local-data",
+            evidence=(
+                advice,
+                f"if its data may be lost, give it the label {DISPOSABLE_LABEL}=true",
+            ),
+            fix=tuple(f"{each}  # on a server" for each in (pinning.commands if pinning else ())),
+            service=service,
+            is_elsewhere=True,
+            is_persistent=True,
+            is_fix_complete=True,
+        )
+
+
+def _check_postponed(facts: Facts) -> Iterator[Finding]:
+    for step in all_steps(facts):
+        if awaited := _AWAITED.get(step.get("code", "")):
+            yield warning(
+                cause=f"the step {step['name']} has postponed its work until {awaited}",
+                code=step["code"],
+                evidence=(step.get("notice") or step["sentence"],),
+                is_persistent=True,
+            )
+
+
+# -- Checks that the cluster could be restored if it were lost now.
+
+
+def _check_backups(facts: Facts) -> Iterator[Finding]:
+    """Find backups that are overdue, not sent, incomplete or about to be deleted.
+
+    Only a ready node learns of new backups, and only a server can do something about them.
+    """
+    summary = BackupSummary.parse(facts.if_collected(BACKUPS, ""))
+    if summary is None or facts[SPEC].get("role") != "server":
+        return
+    if facts[STATUS].get("state") != "ready":
+        return
+    now = facts[CLOCK]["now"]
+    yield from _check_last_backup(summary, now)
+    if summary.expiring:
+        yield warning(cause=status_message.describe_expiring(summary, now), is_persistent=True)
+    if summary.volumes:
+        yield note(cause=backup_volumes.describe_missing(summary.volumes))
+
+
+def _check_last_backup(summary: BackupSummary, now: float) -> Iterator[Finding]:
+    is_unsent = summary.has_command and summary.sent_at < summary.taken_at
+    is_unsent &= is_overdue(summary.every_s, summary.sent_at, now)
+    if is_backup_overdue(summary, now) or (summary.error and is_unsent):
+        cause = f"backups: {status_message.message(summary, now)}"
+    elif (
+        backup_records.BEFORE_COMMAND in summary.error
+    ):  # the spec's key of the command that failed
+        cause = "the last backup lacks your files, for backups.before has failed"
+    else:
+        return
+    yield warning(cause=cause, fix=("nodeagent backup --now",), is_persistent=True)
+
+
+def is_backup_overdue(summary: BackupSummary, now: float) -> bool:
+    """Whether the next backup is overdue. The first is due within minutes, whatever `every` is."""
+    if not summary.taken_at:
+        return bool(summary.every_s) and now - summary.since > MIN_OVERDUE_S
+    return is_overdue(summary.every_s, summary.taken_at, now)
+
+
+# -- Checks that this node's volumes have recent and consistent backups.
+
+_CAUSES = {
+    "unreachable": "restic cannot open the repository for this node's volumes",
+    "full": "the repository for this node's volumes is full",
+    "locked": "the repository for this node's volumes is locked by another restic",
+    "": "the last backup of this node's volumes has failed",
+}
+
+
+def _read_report(context: Context) -> str:
+    """Return the report without the output of dumps; "" on a node that backs up no volumes."""
+    if not context.exists(paths.VOLUMES_GRANT):
+        return ""
+    report = VolumeReport.parse(context.read_text(paths.VOLUMES_REPORT))
+    volumes = [replace(each, dump_error=each.dump_error and "…") for each in report.volumes]
+    return json_records.dump(replace(report, volumes=tuple(volumes), restores={}))
+
+
+REPORT = FactSource("swarm.volumes", _read_report)
+
+
+def _check_volume_backups(facts: Facts) -> Iterator[Finding]:
+    report = VolumeReport.parse(facts.if_collected(REPORT, ""))
+    if damage := report.maintenance.damage:
+        yield warning(
+            cause="the repository for this node's volumes is damaged, and new backups may be too",
+            evidence=(damage, f"this begins another repository: {NEW_REPOSITORY}"),
+            is_persistent=True,
+        )
+    if report.error:
+        cause = _CAUSES[report.problem]
+        yield warning(cause=cause, evidence=(report.error,), is_persistent=True)
+        return
+    summary = BackupSummary.parse(facts.if_collected(BACKUPS, "")) or BackupSummary()
+    now = facts[CLOCK]["now"]
+    overdue = report.overdue(summary.every_s, now)
+    for volume in report.volumes:
+        if volume in overdue:
+            age = format_duration(now - (volume.taken_at or volume.found_at))
+            cause = f"the volume {volume.name} has not been backed up for {age}"
+        elif not volume.problems:
+            continue
+        elif volume.remark:
+            cause = f"the volume {volume.name} has no new backup that is consistent"
+        else:
+            cause = f"the dump for the backup of the volume {volume.name} has failed"
+        evidence = (volume.remark,) if volume.remark else ()
+        yield warning(cause=cause, evidence=evidence, is_persistent=True)
+
+
+CHECKS = (
+    Check("swarm.data", "swarm", "no service could start away from its data", _check_local_data),
+    Check("swarm.postponed", "swarm", "no restart or update is postponed", _check_postponed),
+    Check("swarm.backups", "swarm", "the cluster has a recent backup", _check_backups),
+    Check("swarm.volumes", "swarm", "this node's volumes are backed up", _check_volume_backups),
+)

@@ -1,0 +1,67 @@
+"""Checks that a program listens at the address to which a log driver sends containers' logs."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+
+from nodeagent.core import paths
+from nodeagent.diagnose.baseline.baseline import ProbeResults, failed_probes, probe_connections
+from nodeagent.diagnose.collect import Context, FactSource
+from nodeagent.diagnose.engine.data_root import container_title, running_containers
+from nodeagent.diagnose.engine.facts import daemon_options
+from nodeagent.machine.docker import stored_containers
+from nodeagent.shared.findings import Facts, Finding, failure, post_startup_check, warning
+
+
+def _probe_log_listeners(context: Context) -> ProbeResults:
+    """Connect to the log drivers' endpoints: a container cannot restart while its own is down."""
+    endpoints = {}
+    for container in running_containers(context):
+        driver, *addresses = container["logs"]
+        for host, port in re.findall(r"^(.+):(\d+)$", "".join(addresses)):
+            endpoints[f"{driver} at {host}:{port}, where {container_title(container)} logs"] = (
+                host,
+                int(port),
+            )
+    return probe_connections(context, endpoints)
+
+
+LOG_LISTENERS = FactSource("try.logs", _probe_log_listeners, is_slow=True)
+
+
+def _default_log_error(context: Context) -> str:
+    """Return why nobody takes the logs of new containers, which then do not start; or ""."""
+    options = daemon_options(context)
+    given = options.get("log-opts")
+    target = stored_containers.log_target(
+        str(options.get("log-driver")), given if isinstance(given, dict) else {}
+    )
+    for host, port in re.findall(r"^(.+):(\d+)$", "".join(target[1:])):
+        answer = context.probes.connect(host, int(port), 1.2)
+        if answer != "connected":
+            return f"log driver {target[0]}, connect to {host}:{port}: {answer}"
+    return ""
+
+
+DEFAULT_LOG_ERROR = FactSource("meant.logs", _default_log_error, is_slow=True)
+
+
+def _check_logs(facts: Facts) -> Iterator[Finding]:
+    """Report log drivers whose endpoint does not answer, so that containers do not start."""
+    default_driver_error = facts.if_collected(DEFAULT_LOG_ERROR, "")
+    if default_driver_error:
+        yield failure(
+            cause=f"no new container starts, for nobody takes its log: {default_driver_error}",
+            evidence=(f"{paths.DAEMON_JSON}: log-driver",),
+            explains=("use.start", "use.containers", "use.tasks", "eng.cfg.agent", "eng.cfg.drift"),
+        )
+    for name, error in failed_probes(facts, LOG_LISTENERS).items():
+        yield warning(
+            cause=f"nobody answers as {name}: it would not start again", evidence=(error,)
+        )
+
+
+CHECKS = (
+    post_startup_check("use.logs", "use", "somebody takes the logs of containers", _check_logs),
+)
