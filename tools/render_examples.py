@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import get_args
 
 from nodeagent.core.errors import Secret
-from nodeagent.laptop.user_data import cloud_config
+from nodeagent.laptop import user_data
 from nodeagent.spec import spec
 from nodeagent.spec.keys import Cluster
 
@@ -22,7 +22,7 @@ def path_of(role: spec.Role) -> Path:
 def example(role: spec.Role) -> str:
     """Return the user-data of the example's cluster."""
     cluster = spec.load(EXAMPLES / "cluster.example.yaml", Cluster)
-    return cloud_config.render(cluster, role, NO_KEYS)
+    return user_data.render(cluster, role, NO_KEYS)
 
 
 if __name__ == "__main__":

@@ -12,10 +12,10 @@ from dataclasses import field, replace
 
 from nodeagent.core.errors import HostError, RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.laptop.machine_lists.machine_list import Target
+from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.push import on_node
 from nodeagent.laptop.ssh import node_state
-from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
+from nodeagent.laptop.ssh.cluster import RemoteCluster
 from nodeagent.machine.docker.responses import (
     parse_swarm_node,
     parse_swarm_service,

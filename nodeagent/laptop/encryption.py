@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 from nodeagent.core.errors import RefusedError
-from nodeagent.laptop.directory.cluster_directory import ClusterDirectory
-from nodeagent.laptop.fetch_status import find_server
-from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
-from nodeagent.laptop.ssh.remote_verbs import relay_verb
+from nodeagent.laptop.directory.directory import ClusterDirectory
+from nodeagent.laptop.ssh.cluster import RemoteCluster, relay_verb
+from nodeagent.laptop.status import find_server
 
 
 def is_in_settings(directory: ClusterDirectory) -> bool:

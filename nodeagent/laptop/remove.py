@@ -13,22 +13,21 @@ from dataclasses import replace
 from nodeagent.core.control_characters import one_line
 from nodeagent.core.errors import HostError, NodeagentError, RefusedError, WrongMachine
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.laptop import disruption, lost_node
-from nodeagent.laptop.directory import write_cluster_yaml
-from nodeagent.laptop.fetch_status import find_server, listed_servers
-from nodeagent.laptop.machine_lists.machine_list import Target
-from nodeagent.laptop.push import install_and_roll_back, node_scripts
+from nodeagent.laptop import disruption
+from nodeagent.laptop import replace as laptop_replace
+from nodeagent.laptop.directory import records
+from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.push import lock as push_lock
+from nodeagent.laptop.push import node
 from nodeagent.laptop.push import plan as push_plan
-from nodeagent.laptop.push.describe_plan import PLAN_ENDING
 from nodeagent.laptop.push.lock import PushLock
+from nodeagent.laptop.push.plan import PLAN_ENDING
 from nodeagent.laptop.push.push import Pusher, Rollout
 from nodeagent.laptop.ssh import node_state
-from nodeagent.laptop.ssh.install_and_wait import failure_cause
-from nodeagent.laptop.ssh.leave_and_reset import leave_and_reset, save_keys
+from nodeagent.laptop.ssh.cluster import RemoteCluster, leave_and_reset, run_verb, save_keys
+from nodeagent.laptop.ssh.installer import failure_cause
 from nodeagent.laptop.ssh.node_state import NodeState
-from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
-from nodeagent.laptop.ssh.remote_verbs import run_verb
+from nodeagent.laptop.status import find_server, listed_servers
 from nodeagent.machine import polling
 from nodeagent.machine.ssh.login import RemoteResult
 from nodeagent.shared.records.kv_keys import KvKeys
@@ -62,7 +61,7 @@ def remove_machine(pusher: Pusher, request: RemoveRequest, held: PushLock | None
     """
     cluster = pusher.cluster
     is_unlisted = request.is_destroyed and cluster.find_machine(request.name) is None
-    if is_unlisted and lost_node.ask(cluster, request.name).entries:
+    if is_unlisted and laptop_replace.ask_about_lost_node(cluster, request.name).entries:
         _remove_unlisted(pusher, request)
         return
     machine = cluster.machine(request.name)
@@ -76,7 +75,7 @@ def remove_machine(pusher: Pusher, request: RemoveRequest, held: PushLock | None
         if request.is_destroyed:
             states.pop(machine, None)
         cluster.say(_describe(machine, is_destroyed=request.is_destroyed))
-        for line in lost_node.describe_backups_of(cluster, machine.name):
+        for line in laptop_replace.describe_backups_of(cluster, machine.name):
             cluster.say(line)
         removal = _Removal(pusher, lock, request, machine, states, has_answered)
         if not request.is_destroyed:  # only a server can tell what the removal does to services
@@ -104,9 +103,12 @@ def _remove_unlisted(pusher: Pusher, request: RemoveRequest) -> None:
     """
     cluster = pusher.cluster
     with push_lock.hold(cluster, is_plan=request.is_plan) as lock:
-        lost = lost_node.confirm_down(cluster, request.name)
+        lost = laptop_replace.confirm_down(cluster, request.name)
         cluster.say(f"{lost.name}: is down and not on the list; it is removed from the cluster")
-        for line in (*lost.describe_data(), *lost_node.describe_backups_of(cluster, lost.name)):
+        for line in (
+            *lost.describe_data(),
+            *laptop_replace.describe_backups_of(cluster, lost.name),
+        ):
             cluster.say(line)
         if request.is_plan or not lost.entries:
             return
@@ -117,9 +119,9 @@ def _remove_unlisted(pusher: Pusher, request: RemoveRequest) -> None:
         lock.confirm()
         run_verb(cluster, server, "consul", "kv", "put", key, f"left {lost.entries[0].id}")
     for _ in polling.attempts(
-        cluster.clock, interval_s=lost_node.POLL_S, timeout_s=REMOVAL_TIMEOUT_S
+        cluster.clock, interval_s=laptop_replace.POLL_S, timeout_s=REMOVAL_TIMEOUT_S
     ):
-        lost = lost_node.ask(cluster, lost.name)
+        lost = laptop_replace.ask_about_lost_node(cluster, lost.name)
         if lost.has_quorum and not lost.entries:
             return
     hint = f"see nodeagent diagnose {cluster.directory.path}"
@@ -205,7 +207,7 @@ class _Removal:
         if not any(server.role == "server" for server in servers):
             raise _only_server_error(self.cluster, machine)
         self.cluster.say(f"servers that remain: {', '.join(server.name for server in servers)}")
-        updated = write_cluster_yaml.with_servers(written, servers, [machine])
+        updated = records.with_servers(written, servers, [machine])
         updated = replace(updated, servers=min(updated.servers, written.servers))
         # The machine gets the new number, too, or `leave` would ask for a majority of the old one.
         is_member = machine in states and states[machine].status.is_running
@@ -245,7 +247,10 @@ class _Removal:
     def _forget_host_key(self) -> None:
         """The key stays if the machine has answered with it, or the cluster does not miss it."""
         with contextlib.suppress(HostError):
-            if not self.has_answered and lost_node.ask(self.cluster, self.machine.name).is_down:
+            if (
+                not self.has_answered
+                and laptop_replace.ask_about_lost_node(self.cluster, self.machine.name).is_down
+            ):
                 self.cluster.shell.forget_host_key(self.machine.ssh)
 
     def _take_out(self) -> None:
@@ -256,7 +261,7 @@ class _Removal:
         if self.request.is_forced and spec and state.status.is_running and not state.is_classic:
             self.cluster.say(f"{self.machine.name}: drain it, in spite of any data on it")
             key = KvKeys(spec.key_prefix).drain_request(self.machine.name)
-            result = self._call(node_scripts.DRAIN_SCRIPT, key, "--force")
+            result = self._call(node.DRAIN_SCRIPT, key, "--force")
             if result.exit_code != 0:  # it may have left half way; `leave` says what is missing
                 self.cluster.say(f"{self.machine.name}: {failure_cause(result)}")
         leave_and_reset(self.cluster, self.machine, self.pusher.pki)
@@ -267,7 +272,7 @@ class _Removal:
         try:
             self.lock.confirm()
             if self.request.is_forced:
-                self._call(node_scripts.UNDRAIN_SCRIPT)
+                self._call(node.UNDRAIN_SCRIPT)
             states = node_state.answered(node_state.read_states(cluster, cluster.machines))
             is_member = self.machine in states and states[self.machine].status.is_running
             if rollout is not None and is_member:
@@ -280,4 +285,4 @@ class _Removal:
             cluster.say(f"{error}; if {self.machine.name} is to stay in the cluster, run: {push}")
 
     def _call(self, script: str, *arguments: str) -> RemoteResult:
-        return install_and_roll_back.call_script(self.cluster, self.machine, script, *arguments)
+        return node.call_script(self.cluster, self.machine, script, *arguments)

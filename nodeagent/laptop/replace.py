@@ -8,23 +8,30 @@ down. That can be done twice, and `add` continues after an interruption, so this
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import contextlib
+from collections.abc import Callable, Iterator, Sequence
 
-from nodeagent.core.errors import Exit, RefusedError, UsageError
+from nodeagent.core.control_characters import one_line
+from nodeagent.core.errors import Exit, HostError, RefusedError, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.laptop import lost_node
+from nodeagent.laptop import backup, disruption
 from nodeagent.laptop.bootstrap.machine_facts import MachineFacts
-from nodeagent.laptop.machine_lists.machine_list import Target
+from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.push import lock as push_lock
 from nodeagent.laptop.push.lock import PushLock
 from nodeagent.laptop.push.push import Pusher
 from nodeagent.laptop.ssh import node_state
-from nodeagent.laptop.ssh.install_and_wait import SshInstaller
-from nodeagent.laptop.ssh.refuse_wrong_machine import CheckedShell
-from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
-from nodeagent.laptop.ssh.remote_verbs import VerbFailed, command_here, run_verb
+from nodeagent.laptop.ssh.cluster import RemoteCluster, VerbFailed, command_here, run_verb
+from nodeagent.laptop.ssh.installer import SshInstaller
+from nodeagent.laptop.ssh.shell import CheckedShell
+from nodeagent.machine import polling
+from nodeagent.machine.docker.responses import parse_swarm_node, parse_swarm_service
 from nodeagent.machine.model import short_hostname
 from nodeagent.machine.ssh.client import HostKeyMismatch
+from nodeagent.machine.swarm.nodes import SwarmNode
+from nodeagent.machine.swarm.services import SwarmService
+from nodeagent.shared import swarm_nodes
+from nodeagent.shared.disruption import local_mounts
 
 
 @frozen_dataclass
@@ -99,7 +106,7 @@ def _replace(
     pusher: Pusher, request: ReplaceRequest, facts: MachineFacts | None, lock: PushLock
 ) -> None:
     cluster, new = pusher.cluster, request.machine
-    lost = lost_node.confirm_down(cluster, new.name)
+    lost = confirm_down(cluster, new.name)
     server = _check_directory(pusher, new)
     cluster.say(f"{new.name}: is down, and the machine at {new.ssh} takes its place")
     if facts is None:
@@ -132,10 +139,10 @@ def _check_directory(pusher: Pusher, new: Target) -> Target:
     return max(servers, key=lambda server: states[server].status.state == "ready")
 
 
-def _describe_data(cluster: RemoteCluster, lost: lost_node.LostNode) -> list[str]:
+def _describe_data(cluster: RemoteCluster, lost: LostNode) -> list[str]:
     """Return the lines that say which data was on the old machine, and how to restore it."""
     lines = list(lost.describe_data())
-    restores = list(lost_node.describe_backups_of(cluster, lost.name, onto=lost.name))
+    restores = list(describe_backups_of(cluster, lost.name, onto=lost.name))
     if restores:
         lines.append("No task starts on the new machine without a volume that has a backup.")
     elif lines:
@@ -179,3 +186,91 @@ def _release_name(cluster: RemoteCluster, server: Target, name: str) -> None:
             raise
     else:
         cluster.say(f"{name}: the tokens of the old machine are revoked")
+
+
+# -- Asks the servers about a node that is lost or removed: whether it is down, and about its data.
+
+DOWN_TIMEOUT_S = 60.0  # Consul and the Swarm each miss a machine within about half a minute
+POLL_S = 3.0
+
+
+@frozen_dataclass
+class LostNode:
+    """What the servers say of the node with one name."""
+
+    name: str
+    has_quorum: bool  # without one, their answer may be stale
+    is_up: bool  # it is alive in Consul's gossip, or ready in the Swarm
+    entries: Sequence[SwarmNode]  # in the Swarm
+    services: Sequence[SwarmService]  # of which the Swarm remembers a task there
+
+    @property
+    def is_down(self) -> bool:
+        return self.has_quorum and not self.is_up
+
+    def describe_data(self) -> Iterator[str]:
+        """Yield a line for each service that had volumes or bind mounts on the node."""
+        for service in self.services:
+            sources = ", ".join(mount.source for mount in local_mounts(service))
+            if sources:
+                yield one_line(f"{service.name} had data on {self.name}, in {sources}.")
+
+
+def ask_about_lost_node(cluster: RemoteCluster, name: str) -> LostNode:
+    """Ask the other servers once; raises HostError if none answers."""
+    name = short_hostname(name)
+    others = [server for server in cluster.servers if short_hostname(server.name) != name]
+    report = disruption.ask_servers(cluster, others)
+    try:
+        entries = swarm_nodes.by_name(map(parse_swarm_node, report.nodes), name)
+        services = [parse_swarm_service(service) for service in report.services]
+    except (KeyError, TypeError) as error:
+        raise HostError("list the nodes of", "the Swarm", "unclear answer") from error
+    service_ids: set[str] = set()
+    for entry in entries:
+        service_ids.update(report.services_of_lost_nodes.get(entry.id, ()))
+    is_ready = any(entry.state == swarm_nodes.READY for entry in entries)
+    return LostNode(
+        name,
+        has_quorum=bool(report.peers),
+        is_up=is_ready or name in report.alive_members,
+        entries=entries,
+        services=[service for service in services if service.id in service_ids],
+    )
+
+
+def confirm_down(cluster: RemoteCluster, name: str) -> LostNode:
+    """Wait until the cluster misses this node; raises RefusedError if it does not, or HostError."""
+    is_announced = False
+    for _ in polling.attempts(cluster.clock, interval_s=POLL_S, timeout_s=DOWN_TIMEOUT_S):
+        node = ask_about_lost_node(cluster, name)
+        if node.is_down:
+            return node
+        if not is_announced:
+            cluster.say(f"{name}: wait for the cluster to confirm that it is down")
+            is_announced = True
+    if not node.has_quorum:
+        raise RefusedError(
+            f"the servers have no quorum, so they cannot confirm that {name} is down: start those "
+            "that are off. If they are lost, run this on one that is left: nodeagent recover"
+        )
+    raise RefusedError(
+        f"the cluster says that {name} is running, so nothing was changed: if you have just "
+        "destroyed it, run this again in a minute"
+    )
+
+
+def describe_backups_of(cluster: RemoteCluster, name: str, onto: str = "NODE") -> Iterator[str]:
+    """Yield lines that say how the volumes of a machine that is removed get onto another one."""
+    if not cluster.directory.storage_address():
+        return
+    together: dict[tuple[str, tuple[str, ...]], list[str]] = {}
+    with contextlib.suppress(HostError):
+        for volume in backup.read_listing(cluster)[1].stored_volumes:
+            if volume.node == name.lower() and volume.taken_at:
+                users = volume.services or (f"volume/{volume.name}",)
+                together.setdefault((volume.repository, users), []).append(volume.name)
+    for (repository, users), names in together.items():
+        subject = users[0] if names[1:] else f"volume/{names[0]}"
+        yield f"To restore the last backup of {' and '.join(names)}:"
+        yield f"  {command_here(cluster, 'restore', subject, '--from', repository, '--node', onto)}"

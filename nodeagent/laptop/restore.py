@@ -22,22 +22,22 @@ from nodeagent.core.errors import Exit, HostError, RefusedError, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.quantities import format_time
 from nodeagent.core.redaction import redact
-from nodeagent.laptop import push_restic_credentials
+from nodeagent.laptop import restic_credentials
 from nodeagent.laptop.bootstrap import bootstrap as bootstrap_verb
 from nodeagent.laptop.bootstrap import preflight
 from nodeagent.laptop.bootstrap.bootstrap import Bootstrap, BootstrapRequest
 from nodeagent.laptop.bootstrap.machine_facts import FactsByName
-from nodeagent.laptop.directory.cluster_directory import ClusterDirectory
-from nodeagent.laptop.directory.record_nodes import servers_among
-from nodeagent.laptop.fetch_status import find_server
-from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
-from nodeagent.laptop.ssh.remote_verbs import (
+from nodeagent.laptop.directory.directory import ClusterDirectory
+from nodeagent.laptop.directory.records import servers_among
+from nodeagent.laptop.ssh.cluster import (
     RUN_NODEAGENT,
     NoMachineAnswers,
+    RemoteCluster,
     command_here,
     follow_verb,
 )
-from nodeagent.laptop.timeouts_and_retries import COMMAND_TIMEOUT_S
+from nodeagent.laptop.ssh.parallel import COMMAND_TIMEOUT_S
+from nodeagent.laptop.status import find_server
 from nodeagent.machine.backup.tools import BackupTools
 from nodeagent.machine.volumes.restic import RemoteRestic, packages_for
 from nodeagent.shared.backups import backup_names, backup_volumes, choice, contents, storage
@@ -162,7 +162,7 @@ class ClusterRestore:
         """Give the rehearsal the cluster's keys and settings, but not its servers and commands."""
         files, own = self.directory.files, self.bootstrap.directory
         files.write(own.path / ".gitignore", "*\n", 0o644)
-        credentials = push_restic_credentials.read_credentials(self.directory)
+        credentials = restic_credentials.read_credentials(self.directory)
         for name, text in credentials.files.items():
             files.write(own.path / name, text, 0o600)
         if keys := files.read(self.directory.secrets_file):
@@ -205,7 +205,7 @@ class ClusterRestore:
                 f"{self.directory.cluster_yaml().path} has no backups.volumes.repository to read "
                 "backups from: add it, or name a backup's file with --file"
             )
-        credentials = push_restic_credentials.read_credentials(self.directory)
+        credentials = restic_credentials.read_credentials(self.directory)
         key = contents.encryption_key(self._keys, self.bootstrap.pki)
         reader = servers_among(self.request.targets)[0]
         remote = RemoteRestic(self.bootstrap.shell, reader.ssh)

@@ -16,23 +16,23 @@ from nodeagent.core.errors import Exit, HostError, RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.progress import Progress
 from nodeagent.laptop import disruption, encryption, remove
-from nodeagent.laptop.adoption.adopt_swarm import Adopter
+from nodeagent.laptop.adopt.adopt import Adopter
 from nodeagent.laptop.bootstrap.bootstrap import Bootstrap
-from nodeagent.laptop.directory import renew_secrets_json
-from nodeagent.laptop.machine_lists.machine_list import Target
+from nodeagent.laptop.directory import renewal
+from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.push import lock as push_lock
 from nodeagent.laptop.push.lock import PushLock
 from nodeagent.laptop.push.push import Pusher
 from nodeagent.laptop.ssh import node_state
-from nodeagent.laptop.ssh.leave_and_reset import (
+from nodeagent.laptop.ssh.cluster import (
     RESET_SCRIPT,
     STOP_SCRIPT,
+    RemoteCluster,
     run_script,
     save_keys,
 )
 from nodeagent.laptop.ssh.node_state import NodeState
 from nodeagent.laptop.ssh.parallel import in_parallel
-from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
 from nodeagent.machine.network.http_download import WebFetcher
 from nodeagent.machine.terminal import can_ask, confirm
 from nodeagent.shared.disruption import Disruption
@@ -74,7 +74,7 @@ def run(pusher: Pusher, request: UninstallRequest) -> Exit:
             _undo_adoption(pusher, nodes, lock, is_forced=request.is_forced)
         else:
             _reset_all(cluster, list(nodes))
-    key = ", with the cluster's key" if renew_secrets_json.is_saved(directory, pusher.pki) else ""
+    key = ", with the cluster's key" if renewal.are_secrets_saved(directory, pusher.pki) else ""
     cluster.say(f"nodeagent is off all these machines. {directory.path} stays{key}.")
     return Exit.OK
 

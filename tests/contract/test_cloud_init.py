@@ -12,7 +12,7 @@ import yaml
 
 from nodeagent.agent.steps.identity import PLACEHOLDER_INSTANCE_IDS
 from nodeagent.core import paths
-from nodeagent.laptop.user_data import cloud_config, merge_user_data
+from nodeagent.laptop import user_data
 from tests import programs
 from tests.contract.surroundings import needs_root
 from tests.lab.rig import images
@@ -105,8 +105,8 @@ def test_cloud_init_finds_all_of_both_sides_in_merged_user_data(tmp_path: Path) 
     rendered = TEMPLATE.replace("{{ v1.region }}", "ams3")
     own_configs = [yaml.safe_load(text) for text in (OWN, OCTAL, rendered, "{}")]
     [our_bootcmd] = yaml.safe_load(ours())["bootcmd"]
-    our_paths = [file.path for file in cloud_config.parse_files(ours())]
-    our_paths.append(merge_user_data.LAST_SCRIPT_PATH)
+    our_paths = [file.path for file in user_data.parse_files(ours())]
+    our_paths.append(user_data.LAST_SCRIPT_PATH)
     for own_config, result in zip(own_configs, results, strict=True):
         config = result["config"]
         config["bootcmd"].remove(our_bootcmd)
@@ -118,8 +118,8 @@ def test_cloud_init_finds_all_of_both_sides_in_merged_user_data(tmp_path: Path) 
 
     [(script_name, script)] = results[-1]["scripts"].items()
     assert script == SCRIPT
-    last_script = Path(merge_user_data.LAST_SCRIPT_PATH)
-    semaphore = Path(merge_user_data.SCRIPTS_USER_SEMAPHORE)
+    last_script = Path(user_data.LAST_SCRIPT_PATH)
+    semaphore = Path(user_data.SCRIPTS_USER_SEMAPHORE)
     assert max(script_name, "runcmd") < last_script.name
     assert answer["folders"] == [str(last_script.parent), str(semaphore.parent)]
     assert answer["semaphore_comes_first"] == [True]

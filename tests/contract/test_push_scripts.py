@@ -16,7 +16,7 @@ import pytest
 
 from nodeagent.core import paths
 from nodeagent.core.errors import Exit
-from nodeagent.laptop.push import node_scripts
+from nodeagent.laptop.push import node
 from tests.unit.laptop.cluster_model import Node
 from tests.unit.laptop.nodes import Shell
 from tests.unit.laptop.sequences import Sequencer, use_simulated_adapters
@@ -85,11 +85,11 @@ def test_each_script_of_a_push_does_what_its_copy_does(
         (tmp_path / "bin" / name).write_text(text)
         (tmp_path / "bin" / name).chmod(0o755)
     names = {
-        node_scripts.BEGIN_SCRIPT: "begin",
-        node_scripts.DRAIN_SCRIPT: "drain",
-        node_scripts.INSTALL_SCRIPT: "install",
-        node_scripts.UNDRAIN_SCRIPT: "undrain",
-        node_scripts.FINISH_SCRIPT: "finish",
+        node.BEGIN_SCRIPT: "begin",
+        node.DRAIN_SCRIPT: "drain",
+        node.INSTALL_SCRIPT: "install",
+        node.UNDRAIN_SCRIPT: "undrain",
+        node.FINISH_SCRIPT: "finish",
     }
     simulate, compared, differences = Shell._change, Counter[str](), []
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from nodeagent.core.errors import UsageError
 
 if TYPE_CHECKING:
-    from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
+    from nodeagent.laptop.ssh.cluster import RemoteCluster
 
 
 def add_cluster_argument(parser: argparse.ArgumentParser, *, is_optional: bool = False) -> None:
@@ -24,8 +24,8 @@ def add_cluster_argument(parser: argparse.ArgumentParser, *, is_optional: bool =
 def open_cluster(path: Path) -> RemoteCluster:
     """Return the cluster of this directory; raises UsageError if it lists no machines."""
     from nodeagent.commands.messages import say, say_on_stderr
-    from nodeagent.laptop.directory.cluster_directory import ClusterDirectory
-    from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
+    from nodeagent.laptop.directory.directory import ClusterDirectory
+    from nodeagent.laptop.ssh.cluster import RemoteCluster
     from nodeagent.machine.clock import SystemClock
     from nodeagent.machine.linux.files import LocalFiles
     from nodeagent.machine.ssh.client import SshClient

@@ -17,8 +17,8 @@ from nodeagent.core.errors import Exit, HostError, UsageError
 from nodeagent.machine.terminal import confirm
 
 if TYPE_CHECKING:
-    from nodeagent.laptop.machine_lists.machine_list import Target
-    from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
+    from nodeagent.laptop.machines.machine_list import Target
+    from nodeagent.laptop.ssh.cluster import RemoteCluster
 
 
 def add_to(verbs: Any) -> None:
@@ -43,7 +43,7 @@ def add_to(verbs: Any) -> None:
 def run(arguments: argparse.Namespace) -> int:
     """Make a machine a node and list it; one that is a node already is only listed."""
     from nodeagent.laptop.bootstrap.bootstrap import BootstrapRequest, add_machines
-    from nodeagent.laptop.push.describe_plan import PLAN_ENDING
+    from nodeagent.laptop.push.plan import PLAN_ENDING
     from nodeagent.laptop.replace import ReplaceRequest, replace_machine
     from nodeagent.machine.ssh.client import HostKeyMismatch
 
@@ -87,7 +87,7 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 def _print_context_if_outdated(cluster: RemoteCluster, old: Target, new: Target) -> None:
-    from nodeagent.laptop.bootstrap.print_next_steps import print_docker_context
+    from nodeagent.laptop.bootstrap.bootstrap import print_docker_context
     from nodeagent.machine.docker.context import context_host
 
     name = cluster.directory.cluster_name()
@@ -97,7 +97,7 @@ def _print_context_if_outdated(cluster: RemoteCluster, old: Target, new: Target)
 
 def _parse_target(arguments: argparse.Namespace, role: str | None) -> Target:
     """Return the machine that the arguments of `add` describe; raises UsageError."""
-    from nodeagent.laptop.machine_lists import machine_list
+    from nodeagent.laptop.machines import machine_list
 
     words = (arguments.name, arguments.login, arguments.address, role)
     target, *_ = machine_list.parse_lines(" ".join(filter(None, words)))

@@ -109,19 +109,19 @@ def _assign_single_word(arguments: argparse.Namespace) -> None:
 
 
 def _run_over_ssh(arguments: argparse.Namespace, kind: str) -> int:
-    from nodeagent.laptop import download_backup
-    from nodeagent.laptop.fetch_status import find_server
-    from nodeagent.laptop.ssh.remote_verbs import follow_verb, run_verb, say_output
+    from nodeagent.laptop import backup
+    from nodeagent.laptop.ssh.cluster import follow_verb, run_verb, say_output
+    from nodeagent.laptop.status import find_server
 
     refuse_options(
         {"--unpack": arguments.unpack, "--secrets": arguments.secrets_file},
         "is for a file on this computer: --download it, then name it without the directory",
     )
     cluster = open_cluster(arguments.directory)
-    name = download_backup.listed_name(cluster, arguments.file) if arguments.file else ""
+    name = backup.listed_name(cluster, arguments.file) if arguments.file else ""
     if arguments.download is not None:
-        download_backup.run(cluster, name, arguments.download)
-        _say_missing_volumes(download_backup.read_missing_volumes(cluster))
+        backup.run(cluster, name, arguments.download)
+        _say_missing_volumes(backup.read_missing_volumes(cluster))
         return Exit.OK
     words = [str(paths.BACKUPS / name)] if name else []
     if arguments.restore_object is not None:
@@ -136,9 +136,9 @@ def _run_over_ssh(arguments: argparse.Namespace, kind: str) -> int:
         server, _ = find_server(cluster)
         say_output(cluster, server, run_verb(cluster, server, "backup", *words))
         if arguments.now:
-            _say_missing_volumes(download_backup.read_missing_volumes(cluster))
+            _say_missing_volumes(backup.read_missing_volumes(cluster))
         return Exit.OK
-    machine, listed = download_backup.read_listing(cluster)
+    machine, listed = backup.read_listing(cluster)
     if not arguments.json:
         print(f"on {machine.name}:")
     return _print_list(listed, is_json=arguments.json)

@@ -101,8 +101,8 @@ def _cluster_and_node(arguments: argparse.Namespace) -> tuple[Path | None, str |
 
 
 def _drain_over_ssh(arguments: argparse.Namespace, directory: Path, node: str | None) -> int:
-    from nodeagent.laptop.relay_drain import drain_node
-    from nodeagent.laptop.ssh.remote_verbs import command_here
+    from nodeagent.laptop.drain import drain_node
+    from nodeagent.laptop.ssh.cluster import command_here
     from nodeagent.machine.process.command_output import merge_lines
 
     cluster = open_cluster(directory)

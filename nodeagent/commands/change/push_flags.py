@@ -11,12 +11,12 @@ from nodeagent.commands.arguments.cluster_argument import add_cluster_argument, 
 from nodeagent.commands.arguments.common_flags import seconds
 from nodeagent.commands.arguments.release_argument import release_finder
 from nodeagent.commands.verb_parser import add_verb
-from nodeagent.laptop.timeouts_and_retries import PUSH_TIMEOUT_S
+from nodeagent.laptop.ssh.parallel import PUSH_TIMEOUT_S
 
 if TYPE_CHECKING:
     from nodeagent.laptop.push.plan import Release
     from nodeagent.laptop.push.push import Pusher
-    from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
+    from nodeagent.laptop.ssh.cluster import RemoteCluster
 
 
 def add_to(verbs: Any) -> None:

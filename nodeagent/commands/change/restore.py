@@ -23,7 +23,7 @@ from nodeagent.machine.terminal import can_ask, confirm
 
 if TYPE_CHECKING:
     from nodeagent.laptop.bootstrap.bootstrap import BootstrapRequest
-    from nodeagent.laptop.directory.cluster_directory import ClusterDirectory
+    from nodeagent.laptop.directory.directory import ClusterDirectory
     from nodeagent.laptop.restore import ClusterRestore
     from nodeagent.shared.backups.choice import Selection
     from nodeagent.shared.backups.storage import StoredBackups
@@ -199,7 +199,7 @@ def _print_list(stored: StoredBackups, arguments: argparse.Namespace, directory:
 
 def _restore_cluster(arguments: argparse.Namespace, selection: Selection) -> int:
     from nodeagent.commands.create.bootstrap_flags import make_bootstrap, read_request
-    from nodeagent.laptop.directory.cluster_directory import ClusterDirectory
+    from nodeagent.laptop.directory.directory import ClusterDirectory
     from nodeagent.machine.linux.files import LocalFiles
     from nodeagent.shared.backups.holds import REHEARSAL_DIRECTORY
 

@@ -90,13 +90,13 @@ def _refuse_if_data_at_risk(spec: NodeSpec, host: Host) -> None:
 
 
 def _run_over_ssh(arguments: argparse.Namespace) -> None:
-    from nodeagent.laptop import relay_update
+    from nodeagent.laptop import update as laptop_update
 
     cluster = open_cluster(arguments.directory)
     if arguments.now:
-        relay_update.request_now(cluster, is_forced=arguments.force)
+        laptop_update.request_now(cluster, is_forced=arguments.force)
     else:
-        _print_list(relay_update.read(cluster), is_json=arguments.json)
+        _print_list(laptop_update.read(cluster), is_json=arguments.json)
 
 
 def _print_list(listed: UpdateList, *, is_json: bool) -> None:

@@ -1,6 +1,6 @@
 """The flags of `adopt`.
 
-With a name and machines it works over SSH (`laptop/adoption/adopt_swarm.py`), and without them on
+With a name and machines it works over SSH (`laptop/adopt/adopt.py`), and without them on
 this machine alone (`agent/operations/adopt.py`).
 """
 
@@ -21,7 +21,7 @@ from nodeagent.core.errors import Exit, UsageError
 from nodeagent.machine.ssh.login import Login
 
 if TYPE_CHECKING:
-    from nodeagent.laptop.machine_lists.machine_list import Target
+    from nodeagent.laptop.machines.machine_list import Target
 
 
 def add_to(verbs: Any) -> None:
@@ -80,7 +80,7 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 def _run_over_ssh(arguments: argparse.Namespace) -> int:
-    from nodeagent.laptop.adoption.adopt_swarm import Adopter
+    from nodeagent.laptop.adopt.adopt import Adopter
 
     check_cluster_name(arguments.name)
     targets = _parse_targets(arguments.machines)
@@ -98,7 +98,7 @@ def _run_over_ssh(arguments: argparse.Namespace) -> int:
 
 def _parse_targets(machines_or_login: str) -> tuple[Target, ...]:
     """Return the machines in a list file, or the one manager that a login names."""
-    from nodeagent.laptop.machine_lists import machine_list
+    from nodeagent.laptop.machines import machine_list
 
     if machines_or_login == "-" or Path(machines_or_login).exists():
         return machine_list.parse_lines(read_machine_list(Path(machines_or_login)))

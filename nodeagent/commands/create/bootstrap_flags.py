@@ -16,8 +16,8 @@ from nodeagent.core.errors import UsageError
 
 if TYPE_CHECKING:
     from nodeagent.laptop.bootstrap.bootstrap import Bootstrap, BootstrapRequest
-    from nodeagent.laptop.directory.cluster_directory import ClusterDirectory
-    from nodeagent.laptop.machine_lists.machine_list import Target
+    from nodeagent.laptop.directory.directory import ClusterDirectory
+    from nodeagent.laptop.machines.machine_list import Target
 
 
 def add_to(verbs: Any) -> None:
@@ -61,7 +61,7 @@ def run(arguments: argparse.Namespace) -> int:
     `Bootstrap.run` raises.
     """
     from nodeagent.laptop.bootstrap import bootstrap
-    from nodeagent.laptop.directory.cluster_directory import ClusterDirectory
+    from nodeagent.laptop.directory.directory import ClusterDirectory
     from nodeagent.machine.linux.files import LocalFiles
 
     if Path(arguments.name).is_file():
@@ -95,7 +95,7 @@ def read_request(
 
 
 def _read_targets(arguments: argparse.Namespace, directory: ClusterDirectory) -> tuple[Target, ...]:
-    from nodeagent.laptop.machine_lists import machine_list
+    from nodeagent.laptop.machines import machine_list
 
     if arguments.machines is None and not directory.files.exists(directory.machines_file):
         raise UsageError(f"name a list of machines: nodeagent bootstrap {arguments.name} FILE")
@@ -135,7 +135,7 @@ def make_bootstrap(path: Path, say: Callable[[str], None] = say) -> Bootstrap:
     """Return a `Bootstrap` with real adapters, and create the cluster's private directory."""
     from nodeagent.commands.arguments.validate_spec import check_strictly
     from nodeagent.laptop.bootstrap.bootstrap import Bootstrap
-    from nodeagent.laptop.directory.cluster_directory import ClusterDirectory
+    from nodeagent.laptop.directory.directory import ClusterDirectory
     from nodeagent.machine.clock import SystemClock
     from nodeagent.machine.linux.files import LocalFiles
     from nodeagent.machine.network.http_download import WebFetcher

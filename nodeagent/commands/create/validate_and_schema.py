@@ -23,9 +23,8 @@ from nodeagent.core import paths
 from nodeagent.core.errors import Exit, Problem, SpecError, UsageError
 
 if TYPE_CHECKING:
-    from nodeagent.laptop.directory.cluster_directory import ClusterDirectory
-    from nodeagent.laptop.directory.read_cluster_yaml import ClusterYaml
-    from nodeagent.laptop.machine_lists.machine_list import Target
+    from nodeagent.laptop.directory.directory import ClusterDirectory, ClusterYaml
+    from nodeagent.laptop.machines.machine_list import Target
     from nodeagent.spec.keys import Cluster
 
 log = logging.getLogger(__name__)
@@ -96,7 +95,7 @@ def run_validate(arguments: argparse.Namespace) -> int:
 
 def _validate_machines(arguments: argparse.Namespace) -> None:
     from nodeagent.commands.arguments.machines_argument import read_machine_list
-    from nodeagent.laptop.machine_lists import machine_list
+    from nodeagent.laptop.machines import machine_list
 
     servers = [name for name in arguments.servers.split(",") if name]
     targets = machine_list.parse_lines(read_machine_list(arguments.machines), servers)
@@ -116,7 +115,7 @@ def _machines_as_json(targets: Sequence[Target]) -> list[dict[str, str]]:
 
 
 def _warn_of_roles(targets: Sequence[Target]) -> None:
-    from nodeagent.laptop.machine_lists import machine_list
+    from nodeagent.laptop.machines import machine_list
 
     warning = machine_list.role_warning(targets)
     if warning:
@@ -177,7 +176,7 @@ def _load_spec_or_cluster(file: Path) -> Cluster:
 def _load_cluster_file(file: Path) -> Cluster:
     """Read a cluster file. For a partial one, the error says who needs the missing keys."""
     from nodeagent.commands.arguments import validate_spec
-    from nodeagent.laptop.directory.read_cluster_yaml import ClusterYaml
+    from nodeagent.laptop.directory.directory import ClusterYaml
     from nodeagent.spec import document
     from nodeagent.spec.keys import Cluster
 
@@ -226,7 +225,7 @@ def _problems_in(file: ClusterYaml, defaults: Mapping[str, Any]) -> list[Problem
 def _validate_directory(path: Path, arguments: argparse.Namespace) -> None:
     """Check those of cluster.yaml, machines.txt and nodes/*.yaml that exist."""
     from nodeagent.commands.arguments import validate_spec
-    from nodeagent.laptop.directory.cluster_directory import ClusterDirectory
+    from nodeagent.laptop.directory.directory import ClusterDirectory
     from nodeagent.machine.linux.files import LocalFiles
     from nodeagent.spec import spec
 
@@ -267,7 +266,7 @@ def _validate_directory(path: Path, arguments: argparse.Namespace) -> None:
 
 def _read_machines(directory: ClusterDirectory) -> tuple[Sequence[Target], list[Problem]]:
     """Return the machines in the directory's list, or else what is wrong with it."""
-    from nodeagent.laptop.machine_lists import machine_list
+    from nodeagent.laptop.machines import machine_list
 
     text = directory.files.read(directory.machines_file)
     if text is None:

@@ -75,7 +75,7 @@ def run(arguments: argparse.Namespace) -> int:
     """Write user-data; raises UsageError where the options do not go together."""
     from nodeagent.agent.operations import user_data
     from nodeagent.commands.arguments import validate_spec
-    from nodeagent.laptop.directory import write_keys_and_user_data
+    from nodeagent.laptop.directory import directory
     from nodeagent.machine.network.http_download import WebFetcher
     from nodeagent.spec import spec
     from nodeagent.spec.keys import Cluster
@@ -99,7 +99,7 @@ def run(arguments: argparse.Namespace) -> int:
         cluster_file = validate_spec.load(arguments.cluster, Cluster, default_image="")
         cluster = user_data.with_agent_digest(cluster_file, WebFetcher())
         location = arguments.restore or cluster.restore.archive
-        secrets_here = secrets_file or Path(write_keys_and_user_data.SECRETS_FILE_NAME)
+        secrets_here = secrets_file or Path(directory.SECRETS_FILE_NAME)
         if location and (arguments.restore or not cluster.restore.sha256):
             cluster, keys = with_backup(cluster, location, secrets_here)
         if not cluster.consul.image:
@@ -124,12 +124,12 @@ def merger_for(own_file: Path | None) -> Merge:
     """Read the file of `--merge`, if there is one; raises SpecError if it cannot be merged."""
     if own_file is None:
         return lambda ours: ours
-    from nodeagent.laptop.user_data import merge_user_data
+    from nodeagent.laptop import user_data as laptop_user_data
     from nodeagent.machine import input_file
 
-    own = merge_user_data.read_own(own_file)
+    own = laptop_user_data.read_own(own_file)
     own_name = input_file.display_name(own_file)
-    return lambda ours: merge_user_data.merge_cloud_config(ours, own, own_name)
+    return lambda ours: laptop_user_data.merge_cloud_config(ours, own, own_name)
 
 
 def warn_of_missing_settings(cluster: Cluster, image_remark: str) -> None:
@@ -149,11 +149,11 @@ def default_consul_image(name: str, secrets_file: Path, *, is_new: bool) -> tupl
     A release with a newer default must not bring a newer Consul into a cluster that runs. So this
     cluster's earlier user-data counts first, in this directory or in that of its keys.
     """
-    from nodeagent.laptop.directory import write_keys_and_user_data
+    from nodeagent.laptop.directory import directory
     from nodeagent.machine.linux.files import LocalFiles
     from nodeagent.spec.keys import NEW_CONSUL_IMAGE
 
-    for node in write_keys_and_user_data.earlier_specs((Path(), secrets_file.parent), LocalFiles()):
+    for node in directory.earlier_specs((Path(), secrets_file.parent), LocalFiles()):
         if node.cluster != name or node.consul.archive:
             continue
         image = node.consul.image
@@ -202,7 +202,7 @@ def write_files_for_all_roles(
     `secrets_file` names the keys' file; None for secrets.json here. `keys`, if given, are used
     instead.
     """
-    from nodeagent.laptop.directory import write_keys_and_user_data
+    from nodeagent.laptop.directory import directory
     from nodeagent.machine.clock import SystemClock
     from nodeagent.machine.linux.files import LocalFiles
     from nodeagent.machine.pki.local_pki import LocalPki
@@ -211,16 +211,14 @@ def write_files_for_all_roles(
     pki = LocalPki()
     clock = SystemClock()
     if cluster.is_secured and keys is None:
-        file = secrets_file or Path(write_keys_and_user_data.SECRETS_FILE_NAME)
+        file = secrets_file or Path(directory.SECRETS_FILE_NAME)
         if not files.exists(file):
             print(f"{file}: the keys of a new cluster. Keep it safe, there is no other copy")
-        keys = write_keys_and_user_data.load_or_create_keys(file, files, pki, clock)
+        keys = directory.load_or_create_keys(file, files, pki, clock)
     elif secrets_file is not None and not cluster.is_secured:
         raise UsageError("the cluster file says `security: off`, so --secrets has no use: drop one")
     now = clock.now()
-    paths_written = write_keys_and_user_data.write_user_data(
-        cluster, Path(), keys, pki, files, now, merge
-    )
+    paths_written = directory.write_user_data(cluster, Path(), keys, pki, files, now, merge)
     for path in paths_written:
         print(f"{path}: user-data for a {path.stem}")
     return Exit.OK
@@ -238,7 +236,7 @@ def print_for_role(
     `secrets_file` holds the servers' secrets, for workers' user-data too; None without security.
     If there are `keys`, they are used instead.
     """
-    from nodeagent.laptop.user_data import cloud_config
+    from nodeagent.laptop import user_data as laptop_user_data
 
     secrets_json = None
     if secrets_file is not None or keys is not None:
@@ -252,8 +250,8 @@ def print_for_role(
         server_secrets = keys or load(secrets_file or Path(), "server", LocalFiles(), pki)
         assert isinstance(server_secrets, cluster_secrets.ServerSecrets)
         now = SystemClock().now()
-        secrets_json = cloud_config.secrets_text(cluster, role, server_secrets, pki, now)
-    sys.stdout.write(merge(cloud_config.render(cluster, role, secrets_json)))
+        secrets_json = laptop_user_data.secrets_text(cluster, role, server_secrets, pki, now)
+    sys.stdout.write(merge(laptop_user_data.render(cluster, role, secrets_json)))
     if secrets_json is not None:
         warn_if_output_is_readable()
     return Exit.OK

@@ -14,8 +14,8 @@ from nodeagent.commands.arguments.node_or_cluster import refuse_options
 from nodeagent.core.errors import HostError
 
 if TYPE_CHECKING:
-    from nodeagent.laptop.machine_lists.machine_list import Target
-    from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
+    from nodeagent.laptop.machines.machine_list import Target
+    from nodeagent.laptop.ssh.cluster import RemoteCluster
     from nodeagent.machine.model import JsonObject
     from nodeagent.shared.findings import Outcome
     from nodeagent.shared.reports.diagnose_report import ServiceVerdict, Terminal
@@ -39,31 +39,29 @@ def diagnose_over_ssh(arguments: argparse.Namespace) -> Outcome:
 
 
 def _diagnose_cluster(arguments: argparse.Namespace, cluster: RemoteCluster) -> Outcome:
-    from nodeagent.laptop.diagnosis import cluster_report, fetch_reports
-    from nodeagent.laptop.diagnosis.cluster_verdict import judge_cluster, judge_cluster_service
-    from nodeagent.laptop.ssh.remote_verbs import command_here
+    from nodeagent.laptop import diagnose
+    from nodeagent.laptop.diagnose import judge_cluster, judge_cluster_service
+    from nodeagent.laptop.ssh.cluster import command_here
 
     progress = _Progress(is_shown=arguments.wait)
     for _ in _attempts(arguments, cluster):
         began = cluster.clock.monotonic()
-        reports = fetch_reports.diagnose_all(cluster, options=_node_options(arguments))
+        reports = diagnose.diagnose_all(cluster, options=_node_options(arguments))
         took_s = cluster.clock.monotonic() - began
         if arguments.service is None:
             verdict = judge_cluster(reports, with_notes=arguments.all)
         else:
-            reports = fetch_reports.with_servers_advice(cluster, reports, arguments.service)
+            reports = diagnose.with_servers_advice(cluster, reports, arguments.service)
             verdict = judge_cluster_service(reports, arguments.service)
         if verdict.outcome == "ok":
             break
-        progress.show(cluster_report.headline(verdict))
+        progress.show(diagnose.headline(verdict))
 
     if arguments.json:
-        print(json.dumps(cluster_report.as_json(verdict, took_s), indent=2))
+        print(json.dumps(diagnose.as_json(verdict, took_s), indent=2))
         return verdict.outcome
     command = command_here(cluster, "diagnose", *filter(None, [arguments.service]))
-    text = cluster_report.as_text(
-        verdict, _terminal(), took_s, is_all=arguments.all, command=command
-    )
+    text = diagnose.as_text(verdict, _terminal(), took_s, is_all=arguments.all, command=command)
     sys.stdout.write(text)
     return verdict.outcome
 
@@ -72,15 +70,15 @@ def _diagnose_node(
     arguments: argparse.Namespace, cluster: RemoteCluster, machine: Target
 ) -> Outcome:
     """Raises HostError if the node gives no report in the last attempt."""
-    from nodeagent.laptop.diagnosis import cluster_report, fetch_reports
-    from nodeagent.laptop.ssh.remote_verbs import command_here
+    from nodeagent.laptop import diagnose
+    from nodeagent.laptop.ssh.cluster import command_here
     from nodeagent.shared.reports import diagnose_report
 
     progress = _Progress(is_shown=arguments.wait)
-    answer: fetch_reports.NodeReport | HostError
+    answer: diagnose.NodeReport | HostError
     for _ in _attempts(arguments, cluster):
         try:
-            answer = fetch_reports.diagnose_node(cluster, machine, options=_node_options(arguments))
+            answer = diagnose.diagnose_node(cluster, machine, options=_node_options(arguments))
         except HostError as error:
             answer = error
             progress.show(str(error))
@@ -95,7 +93,7 @@ def _diagnose_node(
     if isinstance(answer, HostError):
         raise answer
     if arguments.service is not None:
-        location = cluster_report.fix_location([machine])
+        location = diagnose.fix_location([machine])
         print_service_verdict(arguments, service_verdict, answer.data, location)
         return outcome
 
@@ -110,7 +108,7 @@ def _diagnose_node(
         is_all=arguments.all,
         paint=terminal.paint,
         command=command_here(cluster, "diagnose", "--node", machine.name),
-        fix_location=cluster_report.fix_location([machine]),
+        fix_location=diagnose.fix_location([machine]),
         fix_columns=terminal.fix_columns,
     )
     sys.stdout.write(text)

@@ -210,7 +210,7 @@ def _cluster_status_source() -> _StatusSource:
 
 
 def _remote_status_source(arguments: argparse.Namespace) -> _StatusSource:
-    from nodeagent.laptop.fetch_status import ClusterStatusReader, NodeStatusReader
+    from nodeagent.laptop.status import ClusterStatusReader, NodeStatusReader
 
     cluster = open_cluster(arguments.directory)
     if arguments.node is None:

@@ -2,7 +2,7 @@
 
 Each machine gets the files that it would have found in its user-data, and continues by itself from
 there. The first machines get the program over SSH, and later ones fetch it from a server. The owner
-gets the cluster's directory (`cluster_directory.py`), with user-data for further machines.
+gets the cluster's directory (`laptop/directory/directory.py`), with user-data for further machines.
 
 What is left to do follows from what each machine reports. So the same command continues after an
 interruption, adds new machines to a running cluster, and completes the directory of an earlier
@@ -21,48 +21,30 @@ import yaml
 from nodeagent.core import paths, port_numbers
 from nodeagent.core.errors import Exit, RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.laptop import encryption, push_restic_credentials
-from nodeagent.laptop.bootstrap import (
-    machine_addresses,
-    preflight,
-    publicly_reachable_ports,
-    refuse_other_cluster,
-    start_over,
-)
-from nodeagent.laptop.bootstrap.cluster_yaml_defaults import (
-    NewClusterSettings,
-    Sections,
-    baked_sections,
-)
-from nodeagent.laptop.bootstrap.machine_addresses import check_owners_address
-from nodeagent.laptop.bootstrap.machine_facts import FactsByName, MachineFacts
-from nodeagent.laptop.bootstrap.print_next_steps import print_next_steps
-from nodeagent.laptop.directory import (
-    fingerprints,
-    record_nodes,
-    renew_user_data,
-    write_cluster_yaml,
-    write_keys_and_user_data,
-)
-from nodeagent.laptop.directory.cluster_directory import ClusterDirectory
-from nodeagent.laptop.directory.read_cluster_yaml import ClusterYaml, StrictCheck
-from nodeagent.laptop.directory.record_nodes import as_listed, not_among, servers_among
-from nodeagent.laptop.fetch_status import find_server
-from nodeagent.laptop.machine_lists import machine_list
-from nodeagent.laptop.machine_lists.machine_list import Target
-from nodeagent.laptop.push import file_names_in_errors
-from nodeagent.laptop.push.describe_plan import PLAN_ENDING
+from nodeagent.laptop import encryption, restic_credentials
+from nodeagent.laptop import user_data as laptop_user_data
+from nodeagent.laptop.bootstrap import machine_facts, preflight, start_over
+from nodeagent.laptop.bootstrap.machine_facts import FactsByName, MachineFacts, check_owners_address
+from nodeagent.laptop.bootstrap.settings import NewClusterSettings, Sections, baked_sections
+from nodeagent.laptop.directory import directory, records, renewal
+from nodeagent.laptop.directory.directory import ClusterDirectory, ClusterYaml, StrictCheck
+from nodeagent.laptop.directory.records import as_listed, not_among, servers_among
+from nodeagent.laptop.machines import machine_list
+from nodeagent.laptop.machines.machine_list import Target
+from nodeagent.laptop.push import plan
 from nodeagent.laptop.push.lock import PushLock
+from nodeagent.laptop.push.plan import PLAN_ENDING
 from nodeagent.laptop.push.push import Pusher
-from nodeagent.laptop.ssh.install_and_wait import NotReady, SshInstaller, parse_user_data
+from nodeagent.laptop.ssh.cluster import RemoteCluster, follow_verb
+from nodeagent.laptop.ssh.installer import NotReady, SshInstaller, parse_user_data
 from nodeagent.laptop.ssh.parallel import in_parallel
-from nodeagent.laptop.ssh.probe_between_machines import Probe, agent_ports, swarm_ports
-from nodeagent.laptop.ssh.refuse_wrong_machine import CheckedShell
-from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
-from nodeagent.laptop.ssh.remote_verbs import follow_verb
-from nodeagent.laptop.user_data import cloud_config
-from nodeagent.laptop.user_data.cloud_config import StagedFile, with_setting
+from nodeagent.laptop.ssh.probe import Probe, agent_ports, swarm_ports
+from nodeagent.laptop.ssh.shell import CheckedShell
+from nodeagent.laptop.status import find_server
+from nodeagent.laptop.user_data import StagedFile, with_setting
+from nodeagent.machine.docker import context
 from nodeagent.machine.protocols import Clock, Pki, RemoteShell, Web
+from nodeagent.machine.ssh.login import DEFAULT_USER, Login
 from nodeagent.shared.backups.choice import RestoreSource
 from nodeagent.shared.reports import port_access
 from nodeagent.spec import cluster_secrets, editing, spec
@@ -117,7 +99,7 @@ def run(bootstrap: Bootstrap, request: BootstrapRequest) -> int:
         say(f"The rehearsal has succeeded. To look at it: nodeagent status {directory.path}")
         say(f"To end it, destroy its machines, or run: nodeagent uninstall {directory.path}")
         return exit_code
-    push_restic_credentials.report_storage(cluster, (request.servers or cluster.servers)[0])
+    restic_credentials.report_storage(cluster, (request.servers or cluster.servers)[0])
     print_next_steps(directory, say)
     return exit_code
 
@@ -155,7 +137,7 @@ class Bootstrap:
 
     @cached_property
     def installer(self) -> SshInstaller:
-        reword = partial(file_names_in_errors.for_new_node, self.directory)
+        reword = partial(plan.for_new_node, self.directory)
         return SshInstaller(self.shell, self.clock, self.say, reword)
 
     def listed_cluster(self) -> RemoteCluster:
@@ -171,7 +153,7 @@ class Bootstrap:
         """
         self.directory.check_own_cloud_config()
         self.directory.cluster_name()  # it refuses a cluster.yaml past a limit, before any login
-        credentials = push_restic_credentials.read_credentials(self.directory)
+        credentials = restic_credentials.read_credentials(self.directory)
         targets, facts = self._inspect(request)
         requested_names = {target.name for target in request.targets}
         if self._start_over(request, targets, facts):
@@ -186,7 +168,7 @@ class Bootstrap:
         if running_servers:
             if self.directory.has_other_key():
                 raise self.directory.other_key_error()
-            record_nodes.check_cluster_yaml(
+            records.check_cluster_yaml(
                 self.directory, running_servers[0], nodes, facts, is_plan=request.is_plan
             )
         new_nodes = []
@@ -197,7 +179,7 @@ class Bootstrap:
         if request.is_plan:
             return bool(running_servers)
         if running_servers:
-            record_nodes.add_nodes(self.directory, [*nodes, *new_nodes], facts, running_servers[0])
+            records.add_nodes(self.directory, [*nodes, *new_nodes], facts, running_servers[0])
         unfinished = [node for node in nodes if facts[node.name].lacks_packages]
         self.installer.install_all(unfinished, {})
         requested = [target for target in request.targets if target.name in requested_names]
@@ -205,12 +187,12 @@ class Bootstrap:
         server = as_listed((running_servers or request.servers)[0], facts)
         cluster = self.write_user_data(server)
         # `add` leaves them to `push`.
-        if request.may_create and push_restic_credentials.are_new(
+        if request.may_create and restic_credentials.are_new(
             credentials, cluster, self.shell, server
         ):
-            push_restic_credentials.store(credentials, cluster, self.shell, server)
+            restic_credentials.store(credentials, cluster, self.shell, server)
         addresses = [node.address for node in new_nodes]
-        for line in publicly_reachable_ports.report(self.shell, cluster, requested, addresses):
+        for line in preflight.report_reachable_ports(self.shell, cluster, requested, addresses):
             self.say(line)
         return bool(running_servers)
 
@@ -271,9 +253,9 @@ class Bootstrap:
             return
         new = [target for target in request.targets if not facts[target.name].is_node]
         if new and (running_servers or self.directory.machines()):
-            refuse_other_cluster.check_directory_name(self.directory, new)
+            _check_directory_name(self.directory, new)
         if not running_servers:
-            refuse_other_cluster.check_listed_servers_are_gone(
+            _check_listed_servers_are_gone(
                 self.directory, self.installer, request.targets, are_destroyed=request.are_destroyed
             )
 
@@ -339,7 +321,7 @@ class Bootstrap:
             )
             # Before the installation, so that `diagnose` and `logs` can explain one that fails.
             nodes = [target for target in request.targets if facts[target.name].is_node]
-            write_cluster_yaml.complete_cluster_yaml(self.directory, cluster)
+            records.complete_cluster_yaml(self.directory, cluster)
             self._replace_list([as_listed(each, facts) for each in (*nodes, *targets)])
         self._install_all(targets, facts, staged, cluster)
         return targets
@@ -409,7 +391,7 @@ class Bootstrap:
         if cluster.ports.is_cluster_closed:
             preflight.check_nftables(targets, facts, spec_location)
         elif not request.may_be_open:
-            for line in publicly_reachable_ports.check_firewall(
+            for line in preflight.check_firewall(
                 self.shell, cluster, targets, facts, spec_location
             ):
                 self.say(line)
@@ -445,7 +427,7 @@ class Bootstrap:
         self, targets: Sequence[Target], facts: FactsByName, spec_address: str
     ) -> list[Target]:
         """Return new machines with their cluster addresses; raises RefusedError."""
-        located = [machine_addresses.with_address(t, facts[t.name], spec_address) for t in targets]
+        located = [machine_facts.with_address(t, facts[t.name], spec_address) for t in targets]
         cluster_yaml = self.directory.cluster_yaml()
         # Once there is a list of machines, the `address` in the file may be one that we chose.
         is_owners = spec_address == cluster_yaml.address and not self.directory.machines()
@@ -474,7 +456,7 @@ class Bootstrap:
         for target in targets:
             own_yaml = self.directory.node_yaml(facts[target.name].hostname)
             files[target.name] = _with_own_settings(staged[target.role], own_yaml)
-            if machine_addresses.resolve(cluster.address, facts[target.name]) != target.address:
+            if machine_facts.resolve_address(cluster.address, facts[target.name]) != target.address:
                 files[target.name] = with_setting(files[target.name], "address", target.address)
                 self.say(
                     f"{target.name}: gets `address: {target.address}`, which the cluster's "
@@ -488,10 +470,8 @@ class Bootstrap:
 
     def write_user_data(self, server: Target) -> Spec:
         """Write the user-data that this server generates, and return the spec that it has."""
-        user_data = renew_user_data.renew_user_data(
-            self.directory, self.installer, server, self.pki
-        )
-        node_yaml = cloud_config.parse_files(user_data)[0].text
+        user_data = renewal.renew_user_data(self.directory, self.installer, server, self.pki)
+        node_yaml = laptop_user_data.parse_files(user_data)[0].text
         node = spec.parse(node_yaml, f"the user-data of {server.name}", Spec)
         self.say(f"ports: {port_access.describe_access(node.ports)}")
         return node
@@ -529,9 +509,7 @@ class Bootstrap:
         staged: FilesByRole = {}
         roles = {target.role for target in targets}
         for role in sorted(roles):
-            user_data = renew_user_data.fetch_user_data(
-                self.directory, self.installer, server, role
-            )
+            user_data = renewal.fetch_user_data(self.directory, self.installer, server, role)
             staged[role] = parse_user_data(user_data, server)
         return staged
 
@@ -559,9 +537,9 @@ class Bootstrap:
             self.installer.upload(server, request.source.path, paths.RESTORE_FILES / sha256, sha256)
         elif cluster.is_secured:
             file, files = self.directory.secrets_file, self.directory.files
-            keys = write_keys_and_user_data.load_or_create_keys(file, files, self.pki, self.clock)
+            keys = directory.load_or_create_keys(file, files, self.pki, self.clock)
         keys_text = "" if keys is None else cluster_secrets.dump(keys).reveal()
-        self.directory.record_fingerprints(fingerprints.of_secrets(keys_text))
+        self.directory.record_fingerprints(directory.fingerprints_of_secrets(keys_text))
         if program is not None:
             digest = self.web.digest(str(program))
             cluster = replace(cluster, agent=Agent(sha256=digest))
@@ -575,8 +553,8 @@ class Bootstrap:
             secrets_json = None
             if keys is not None:
                 now = self.clock.now()
-                secrets_json = cloud_config.secrets_text(cluster, role, keys, self.pki, now)
-            staged[role] = cloud_config.staged_files(cluster, role, secrets_json)
+                secrets_json = laptop_user_data.secrets_text(cluster, role, keys, self.pki, now)
+            staged[role] = laptop_user_data.staged_files(cluster, role, secrets_json)
         return staged
 
     def _warn_of_differences(
@@ -617,3 +595,80 @@ def _with_own_settings(files: Sequence[StagedFile], own_yaml: ClusterYaml) -> Se
     node_yaml, *others = files
     node = spec.parse(editing.overlay(node_yaml.text, own_yaml.text), str(own_yaml.path), Spec)
     return (replace(node_yaml, text=yaml.safe_dump(spec.dump(node), sort_keys=False)), *others)
+
+
+# -- Keeps `bootstrap` from creating or joining another cluster than its owner means.
+
+
+def _check_directory_name(directory: ClusterDirectory, new_machines: Sequence[Target]) -> None:
+    """Raise RefusedError if the directory is not named after its cluster, as a copy is not."""
+    name = directory.cluster_name()
+    if name in (directory.path.name, directory.path.resolve().name):
+        return
+    first = min(new_machines, key=lambda machine: machine.role)
+    address = f" {first.address}" if first.has_separate_address else ""
+    raise RefusedError(
+        f"{directory.path} is the directory of cluster {name}, so these machines would get the "
+        f"name and the keys of {name}. For a new cluster, name a directory that does not exist "
+        f"yet. To add them to {name}, call the directory {name}, or add one at a time: "
+        f"nodeagent add {directory.path} {first.name} {first.ssh}{address} --role {first.role}"
+    )
+
+
+def _check_listed_servers_are_gone(
+    directory: ClusterDirectory,
+    installer: SshInstaller,
+    targets: Sequence[Target],
+    *,
+    are_destroyed: bool,
+) -> None:
+    """Before `targets` create a cluster: raise RefusedError if the directory's may still run.
+
+    `are_destroyed` is the owner's word for the servers that do not answer.
+    """
+    logins = {target.login[1:] for target in targets}
+    servers = [each for each in servers_among(directory.machines()) if each.login[1:] not in logins]
+    answers = installer.inspect_reachable(servers)
+    name = directory.cluster_name()
+    for server in servers:
+        if server.name in answers and answers[server.name].is_node:
+            raise RefusedError(
+                f"cluster {name} runs, with {server.name} at {server.ssh}, and these machines "
+                "would create a second one with its keys. For a new cluster, name a directory "
+                f"that does not exist yet. To add them to {name}, give them other names than "
+                f"those in {directory.machines_file}"
+            )
+    silent = [server.name for server in servers if server.name not in answers]
+    if silent and not are_destroyed:
+        raise RefusedError(
+            f"cluster {name} may still run, and these machines would create a second one with its "
+            f"keys: of the servers in {directory.machines_file}, {', '.join(silent)} cannot be "
+            f"reached. To add the machines to {name}, run this again when one answers. If they are "
+            "gone for good, add --destroyed"
+        )
+
+
+# -- The last lines of `bootstrap` and `adopt`: the directory's files, and Docker's context.
+
+
+def print_next_steps(directory: ClusterDirectory, say: Callable[[str], None]) -> None:
+    """Say what the files in a cluster's directory are for, and how to use Docker from here."""
+    if directory.files.exists(directory.secrets_file):
+        say(f"Keep {directory.secrets_file} safe: it is the cluster's key.")
+    user_data = " and ".join(str(directory.user_data_file(role)) for role in ("server", "worker"))
+    say(f"User-data for more machines: {user_data}")
+    push = f"nodeagent push {directory.path}"
+    say(f"To change settings, edit {directory.cluster_yaml().path} and run: {push}")
+    login = next(machine for machine in directory.machines() if machine.role == "server").login
+    print_docker_context(directory.cluster_name(), login, say)
+
+
+def print_docker_context(name: str, login: Login, say: Callable[[str], None]) -> None:
+    """Say how the Docker context of this name comes to reach a server; it may exist already."""
+
+    if login.user != DEFAULT_USER:
+        say(f"Docker's client does not use sudo, so {login.user} has to be allowed to use Docker:")
+        say(f"  {login.command_line(f'usermod -aG docker {login.user}')}")
+    say(f"For Docker's client on this computer, log in once ({login.command_line()}), then:")
+    verb = "create" if context.context_host(name) is None else "update"
+    say(f"  docker context {verb} {name} --docker host={login.url}")

@@ -11,16 +11,14 @@ from collections.abc import Iterator, Sequence
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.core.progress import Progress
-from nodeagent.laptop.bootstrap import machine_addresses
+from nodeagent.laptop.bootstrap import machine_facts
 from nodeagent.laptop.bootstrap.machine_facts import FactsByName, MachineFacts, top_level_value
-from nodeagent.laptop.directory.cluster_directory import ClusterDirectory
-from nodeagent.laptop.directory.read_cluster_yaml import shared_settings
-from nodeagent.laptop.directory.record_nodes import not_among
-from nodeagent.laptop.machine_lists.machine_list import Target
-from nodeagent.laptop.ssh.install_and_wait import NotReady, SshInstaller, failure_cause
-from nodeagent.laptop.ssh.leave_and_reset import SCRIPT_TIMEOUT_S
-from nodeagent.laptop.ssh.parallel import in_parallel
-from nodeagent.laptop.timeouts_and_retries import COMMAND_TIMEOUT_S
+from nodeagent.laptop.directory.directory import ClusterDirectory, shared_settings
+from nodeagent.laptop.directory.records import not_among
+from nodeagent.laptop.machines.machine_list import Target
+from nodeagent.laptop.ssh.cluster import SCRIPT_TIMEOUT_S
+from nodeagent.laptop.ssh.installer import NotReady, SshInstaller, failure_cause
+from nodeagent.laptop.ssh.parallel import COMMAND_TIMEOUT_S, in_parallel
 from nodeagent.shared.consul_version import image_tag
 from nodeagent.spec import editing, spec
 from nodeagent.spec.address import IPV4
@@ -77,7 +75,7 @@ def changed_settings(
             # A node has its own address where the cluster's `address` did not single that out.
             if key[0] != "agent" and not (key[0] == "address" and IPV4.fullmatch(node.address))
         }
-        address = machine_addresses.resolve(node.address, machine)
+        address = machine_facts.resolve_address(node.address, machine)
         if target.has_separate_address and target.address != address:
             changed.add("address")
     return sorted(changed)

@@ -2,24 +2,29 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from dataclasses import replace
+import re
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
+from typing import Any
 
 import yaml
 
 from nodeagent.core import paths
-from nodeagent.core.errors import SpecError
+from nodeagent.core.control_characters import one_line
+from nodeagent.core.errors import RefusedError, SpecError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.laptop.directory.cluster_directory import ClusterDirectory
-from nodeagent.laptop.machine_lists.machine_list import Target
-from nodeagent.laptop.push import spec_merge
-from nodeagent.laptop.push.spec_merge import Merge
+from nodeagent.laptop.directory.directory import ClusterDirectory
+from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.ssh.node_state import NodeState
+from nodeagent.machine.consul.responses import majority
+from nodeagent.shared import consul_version
+from nodeagent.shared.consul_version import format_version
 from nodeagent.shared.disruption import Disruption
 from nodeagent.spec import daemon_json, editing, spec, value_types
-from nodeagent.spec.editing import Key
+from nodeagent.spec.address import IPV4
+from nodeagent.spec.editing import Key, Settings
 from nodeagent.spec.keys import Cluster
 from nodeagent.spec.spec import Spec
 
@@ -172,7 +177,7 @@ def plan_node(
     if overwrite and parse_or_none(old_text) is None:
         old_text = state.pushed_spec if base else yaml.safe_dump(spec.dump(desired))
     old = spec.parse(old_text, f"{machine.name}:{paths.SPEC}", Spec)
-    merge = spec_merge.merge(
+    merge = _merge_specs(
         editing.flatten(base or desired),  # without a base, every difference is the node's own
         editing.flatten(old),
         editing.flatten(desired),
@@ -205,3 +210,312 @@ def with_release(plan: NodePlan, releases: Mapping[str, Release]) -> NodePlan:
     if has_it and plan.state.confirmed_release == plan.state.release:
         return plan
     return replace(plan, release=release)
+
+
+# -- Merges a node's spec with what the cluster's directory asks for, key by key.
+#
+# It is a three-way merge, as in git. The base is what the directory asked for at the last push, or
+# the spec that the node was installed with. A value on the node that differs from the base was
+# edited there, and is never replaced unless the owner says so.
+
+ADDRESS = ("address",)
+JOIN = ("join",)
+ROLE = ("role",)
+SERVERS = ("servers",)
+_CONSUL_DIGEST = ("consul", "sha256")
+_CONSUL_IMAGE = ("consul", "image")
+# These sections matter only to new machines.
+_IGNORED_SECTIONS = ("agent", "restore")
+
+
+@frozen_dataclass
+class Difference:
+    """A setting in which a node differs from the directory. None stands for the default."""
+
+    key: Key
+    on_node: Any
+    in_directory: Any
+
+
+@dataclass
+class Merge:
+    """The result for one node."""
+
+    merged: dict[Key, Any]  # the node's new spec
+    base: dict[Key, Any]  # for the next merge
+    changes: list[Difference] = field(default_factory=list)
+    local_edits: list[Difference] = field(default_factory=list)  # these stay on the node
+    conflicts: list[Difference] = field(default_factory=list)  # both sides have changed these
+    postponed: list[Difference] = field(default_factory=list)  # they are outside the scope
+    adopted: list[Key] = field(default_factory=list)  # the directory now has the node's own edit
+
+    @property
+    def pushed_keys(self) -> list[Key]:
+        """The keys for which the directory asks for something new."""
+        return [*(change.key for change in self.changes), *self.adopted]
+
+
+def _merge_specs(
+    base: Settings,
+    node: Settings,
+    directory: Settings,
+    *,
+    overwrite: bool = False,
+    is_in_scope: Callable[[Key], bool] = lambda _key: True,
+) -> Merge:
+    """Merge; with `overwrite`, the directory's values replace those that were edited on the node.
+
+    A node's `address` always stays, because its change needs more than a new spec.
+    """
+    desired = _with_equivalent_values(directory, node)
+    result = Merge(merged=dict(node), base=dict(desired))
+    for key in dict.fromkeys((*desired, *node)):
+        difference = Difference(key, node.get(key), desired.get(key))
+        if difference.on_node == difference.in_directory:
+            if key in directory and node.get(key) != base.get(key):
+                result.adopted.append(key)
+            continue
+        is_edited_on_node = node.get(key) != base.get(key) and not overwrite
+        is_edited_in_directory = desired.get(key) != base.get(key)
+        if key in (SERVERS, JOIN):  # user-data has other values, and nobody has edited them
+            is_edited_on_node = False
+        if key == ADDRESS or (is_edited_on_node and not is_edited_in_directory):
+            result.local_edits.append(difference)
+        elif not is_in_scope(key):
+            result.postponed.append(difference)
+            _assign(result.base, key, base.get(key))
+        elif is_edited_on_node:
+            result.conflicts.append(difference)
+        else:
+            result.changes.append(difference)
+            _assign(result.merged, key, difference.in_directory)
+    return result
+
+
+def _with_equivalent_values(directory: Settings, node: Settings) -> dict[Key, Any]:
+    """Return the directory's settings, with the node's values where these mean the same."""
+    desired = {key: value for key, value in directory.items() if key[0] not in _IGNORED_SECTIONS}
+    desired |= {key: value for key, value in node.items() if key[0] in _IGNORED_SECTIONS}
+    join, nodes_join = set(directory.get(JOIN, ())), set(node.get(JOIN, ()))
+    has_only_names = not any(map(IPV4.fullmatch, join))
+    # For user-data, a server adds the present addresses to the names in `join`.
+    if join == nodes_join or (has_only_names and join <= nodes_join):
+        _assign(desired, JOIN, node.get(JOIN))
+    # It also adds the digest of its copy of Consul's image.
+    is_same_image = directory.get(_CONSUL_IMAGE) == node.get(_CONSUL_IMAGE)
+    if is_same_image and _CONSUL_DIGEST not in directory and ("consul", "archive") not in node:
+        _assign(desired, _CONSUL_DIGEST, node.get(_CONSUL_DIGEST))
+    return desired
+
+
+def _assign(settings: dict[Key, Any], key: Key, value: Any) -> None:
+    if value is None:
+        settings.pop(key, None)
+    else:
+        settings[key] = value
+
+
+# -- Words what a push would change on each node, as `push` shows it before it begins.
+
+PLAN_ENDING = "Nothing was changed. To do it, leave out --plan."
+
+
+def describe_plan(plans: Sequence[NodePlan]) -> Iterator[str]:
+    """Yield the lines that show the plans; nodes with the same plan are shown together."""
+    names_by_lines: dict[tuple[str, ...], list[str]] = {}
+    for plan in plans:
+        lines = tuple(_describe_node(plan)) or ("no change",)
+        names_by_lines.setdefault(lines, []).append(plan.machine.name)
+    for lines, names in names_by_lines.items():
+        yield f"{', '.join(names)}:"
+        yield from (f"  {line}" for line in lines)
+
+
+def _describe_node(plan: NodePlan) -> Iterator[str]:
+    if plan.state.is_push_unfinished:
+        yield "an interrupted push is continued"
+    if plan.release is not None:
+        old = format_release(*plan.state.version_and_build)
+        yield f"nodeagent: {old} -> {format_release(plan.release.version, plan.release.build)}"
+    if plan.old_text != plan.state.confirmed_spec:
+        yield "its spec is invalid, and is replaced"
+    for change in plan.merge.changes:
+        yield describe_change(change)
+    yield from _describe_consequences(plan)
+    for edit in plan.merge.local_edits:
+        yield (
+            f"{_name(edit)}: keeps its own {_format_setting(edit.on_node)} "
+            f"(the directory has {_format_setting(edit.in_directory)})"
+        )
+    for conflict in plan.merge.conflicts:
+        yield (
+            f"{_name(conflict)}: conflict, {_format_setting(conflict.on_node)} on the node and "
+            f"{_format_setting(conflict.in_directory)} in the directory"
+        )
+
+
+def describe_change(change: Difference) -> str:
+    old, new = _format_setting(change.on_node), _format_setting(change.in_directory)
+    return f"{_name(change)}: {old} -> {new}"
+
+
+def _describe_consequences(plan: NodePlan) -> Iterator[str]:
+    if plan.is_promotion and plan.new.is_secured:
+        yield "it gets the cluster's key"
+    if plan.needs_nftables:
+        yield "it gets the package nftables"
+    if plan.new.network.fit_mtu != plan.old.network.fit_mtu:
+        yield "if that lowers the MTU, its Docker Engine restarts ten minutes later"
+    if plan.is_drained_first:
+        yield "it is drained: its tasks move to other nodes"
+    elif plan.state.is_drained_by_push:
+        yield "its drain is ended"
+    if plan.restarts_engine:
+        yield "its Docker Engine restarts"
+    if plan.state.is_as_found and plan.new.engine != plan.old.engine:
+        yield "its Docker Engine stays as it was found, until `nodeagent adopt --options`"
+
+
+def format_release(version: str, build: str) -> str:
+    return f"{version} (build {build})" if build else version or "unknown"
+
+
+def _name(difference: Difference) -> str:
+    return one_line(editing.dotted(difference.key))
+
+
+def _format_setting(value: object) -> str:
+    return one_line(editing.format_value(value))
+
+
+# -- Refuses a push that could do harm, such as one that changes a fixed key or downgrades Consul.
+
+# A running cluster cannot change these.
+FIXED_KEYS = (("cluster",), ("security",), ("datacenter",), ("domain",), ("consul", "port_offset"))
+
+
+def refuse_harmful_changes(
+    plans: Sequence[NodePlan], directory: ClusterDirectory, *, is_forced: bool
+) -> None:
+    """Raise RefusedError, with the fix, if the new specs could do harm."""
+    old_count = sum(plan.old.is_server for plan in plans)
+    for plan in plans:
+        name = plan.machine.name
+        _check_node(plan, directory)
+        _check_consul_version(plan, directory)
+        if not is_forced:
+            _check_backups_stay(plan, directory)
+        present_count = max(old_count, plan.old.servers)
+        if plan.is_promotion and majority(plan.new.servers) > present_count + 1:
+            raise RefusedError(
+                f"{present_count} servers and {name} would be no majority of {plan.new.servers}: "
+                f"make at most {present_count + 1} more machines servers in "
+                f"{directory.machines_file}, push, and then change the others"
+            )
+
+
+def check_server_count(
+    plans: Sequence[NodePlan], servers: Sequence[str], directory: ClusterDirectory
+) -> None:
+    """Raise RefusedError if `servers` is lowered below the number of these, which remain."""
+    for plan in plans:
+        if plan.new.servers < min(plan.old.servers, len(servers)):
+            raise RefusedError(
+                f"{directory.path} has `servers: {plan.new.servers}`, and the cluster has "
+                f"{len(servers)} ({', '.join(servers)}). If this is an older copy, update it with "
+                f"git pull; otherwise write `servers: {len(servers)}` in "
+                f"{directory.cluster_yaml().path}"
+            )
+
+
+def _check_consul_version(plan: NodePlan, directory: ClusterDirectory) -> None:
+    old = consul_version.requested_version(plan.old.consul)
+    new = consul_version.requested_version(plan.new.consul)
+    if old is not None and new is not None and new < old:
+        key = "archive" if plan.old.consul.runtime == "binary" else "image"
+        raise RefusedError(
+            f"{plan.machine.name} has Consul {format_version(old)}, whose data "
+            f"{format_version(new)} may not be able to read. If {directory.path} "
+            f"is an older copy, update it with git pull; otherwise set consul.{key} to "
+            f"{_format_setting(getattr(plan.old.consul, key))} again"
+        )
+
+
+def _check_backups_stay(plan: NodePlan, directory: ClusterDirectory) -> None:
+    old, new = plan.old.backups, plan.new.backups
+    if new.size_bytes < min(old.size_bytes, plan.state.backup_bytes):
+        raise RefusedError(
+            f"{plan.machine.name} has {plan.state.backup_bytes >> 20} MiB of backups, and would "
+            f"delete some for `backups.size: {new.size}`: write {old.size} again in "
+            f"{directory.cluster_yaml().path}; or, to delete them, add --force"
+        )
+
+
+def _check_node(plan: NodePlan, directory: ClusterDirectory) -> None:
+    name = plan.machine.name
+    for change in plan.merge.changes:
+        if change.key in FIXED_KEYS:
+            raise RefusedError(
+                f"a running cluster cannot change {editing.dotted(change.key)}: write "
+                f"{_format_setting(change.on_node)} again in {directory.cluster_yaml().path}"
+            )
+    if plan.merge.conflicts:
+        keys = ", ".join(one_line(editing.dotted(each.key)) for each in plan.merge.conflicts)
+        file = directory.node_yaml(name).path
+        if [each.key for each in plan.merge.conflicts] == [ROLE]:
+            file = directory.machines_file
+        raise RefusedError(
+            f"{keys} was edited on {name}, and differently in {directory.path}: to keep the "
+            f"node's value, write it into {file}; to replace it, add --overwrite"
+        )
+    if plan.has_work and plan.state.is_paused:
+        resume = plan.machine.login.command_line("nodeagent resume")
+        raise RefusedError(f"{name} is paused: add --without {name}, or run {resume}")
+    if plan.state.has_autolock and plan.restarts_engine:
+        command = plan.machine.login.command_line("docker swarm update --autolock=false")
+        raise RefusedError(
+            f"the Engine of {name} has to restart, and would be locked then: turn autolock off "
+            f"until the push is done, with {command}"
+        )
+
+
+# -- Finds the files in a cluster's directory that a node has its settings from, for errors.
+
+# With its line, which is not that of the edited file. A push validates it in a temporary directory.
+_NODES_SPEC = re.compile(rf"(?:{paths.SPEC}|(?<![\w/.-]){paths.SPEC.name})(?::[0-9]+)?")
+
+
+def describe_sources(directory: ClusterDirectory, plan: NodePlan) -> str:
+    """Return their names, as `demo/cluster.yaml and demo/nodes/birch.yaml`; "" if none changes."""
+    own_yaml = directory.node_yaml(plan.machine.name)
+    files = set()
+    for change in plan.merge.changes:
+        if change.key == ROLE:
+            files.add(directory.machines_file)
+        elif editing.dotted(change.key) in own_yaml.lines:
+            files.add(own_yaml.path)
+        else:
+            files.add(directory.cluster_yaml().path)
+    return " and ".join(sorted(map(str, files)))
+
+
+def in_place_of_spec(message: str, directory: ClusterDirectory, plan: NodePlan) -> str:
+    """Return a node's message about its new spec, with these files where it names its own."""
+    files = describe_sources(directory, plan)
+    return _NODES_SPEC.sub(lambda found: files or found[0], message)
+
+
+def for_new_node(directory: ClusterDirectory, machine: Target, message: str) -> str:
+    """Return a new node's message with the files to edit here, where it names its own spec.
+
+    A machine that is not yet in the list, as during `adopt`, would get no push.
+    """
+    if not _NODES_SPEC.search(message):
+        return message
+    if machine.name not in (each.name for each in directory.machines()):
+        return message
+    files = str(directory.cluster_yaml().path)
+    own_yaml = directory.node_yaml(machine.name)
+    if own_yaml.text:
+        files += f" or {own_yaml.path}"
+    return _NODES_SPEC.sub(lambda _found: files, message)

@@ -1,8 +1,8 @@
 """Brings the edits in a cluster's directory to its nodes (`nodeagent push`).
 
-This module reads the directory and the nodes, and goes through them. `plan.py` decides what
-each one gets, and `install_and_roll_back.py` changes it. `add`, `remove` and `bootstrap` write
-specs in the same way, so they all pass the lock, the serial and the check of disruptions here.
+This module reads the directory and the nodes, and goes through them. `plan.py` decides what each
+one gets, and `node.py` changes it. `add`, `remove` and `bootstrap` write specs in
+the same way, so they all pass the lock, the serial and the check of disruptions here.
 """
 
 from __future__ import annotations
@@ -12,30 +12,23 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 
 from nodeagent.core.control_characters import one_line
-from nodeagent.core.errors import (
-    Exit,
-    NodeagentError,
-    RefusedError,
-    SpecError,
-)
+from nodeagent.core.errors import Exit, NodeagentError, RefusedError, SpecError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.quantities import version_numbers
-from nodeagent.laptop import disruption, encryption, push_restic_credentials
+from nodeagent.laptop import disruption, encryption, restic_credentials
 from nodeagent.laptop.bootstrap import preflight
-from nodeagent.laptop.directory import renew_user_data, write_cluster_yaml
-from nodeagent.laptop.directory.read_cluster_yaml import StrictCheck
-from nodeagent.laptop.machine_lists.machine_list import Target
-from nodeagent.laptop.push import describe_plan, node_order, outdated_copy, refused_changes
+from nodeagent.laptop.directory import records, renewal
+from nodeagent.laptop.directory.directory import StrictCheck
+from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.push import lock as push_lock
 from nodeagent.laptop.push import plan as push_plan
-from nodeagent.laptop.push.install_and_roll_back import NodePush, run_in_parallel
 from nodeagent.laptop.push.lock import PushLock
+from nodeagent.laptop.push.node import NodePush, run_in_parallel
 from nodeagent.laptop.push.plan import NodePlan, Release
 from nodeagent.laptop.ssh import node_state
+from nodeagent.laptop.ssh.cluster import RemoteCluster
 from nodeagent.laptop.ssh.node_state import NodeState
-from nodeagent.laptop.ssh.parallel import in_parallel
-from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
-from nodeagent.laptop.timeouts_and_retries import PUSH_TIMEOUT_S
+from nodeagent.laptop.ssh.parallel import PUSH_TIMEOUT_S, in_parallel
 from nodeagent.machine.protocols import Pki
 from nodeagent.shared.records.volume_records import Credentials
 from nodeagent.spec.keys import Cluster
@@ -95,7 +88,7 @@ class Pusher:
         rolled back, and HostError.
         """
         self.cluster.directory.check_files()
-        credentials = push_restic_credentials.read_credentials(self.cluster.directory)
+        credentials = restic_credentials.read_credentials(self.cluster.directory)
         left_out = [self.cluster.machine(name) for name in request.left_out]
         self.cluster.connect(left_out)
         with push_lock.hold(self.cluster, left_out, is_plan=request.is_plan) as lock:
@@ -144,7 +137,7 @@ class Pusher:
             if not state.is_node or state.is_paused:
                 continue
             with contextlib.suppress(SpecError):
-                keys = write_cluster_yaml.SERVER_KEYS
+                keys = records.SERVER_KEYS
                 plan = push_plan.plan_node(
                     machine, state, desired[machine], overwrite=False, only=keys
                 )
@@ -152,7 +145,7 @@ class Pusher:
                     plans.append(plan)
         is_lowered = any(plan.new.servers < plan.old.servers for plan in plans)
         unlisted = self._find_unlisted_nodes(states) if is_lowered else {}
-        plans = node_order.in_order(plans)
+        plans = _in_order(plans)
         rollout = Rollout(written, cluster, plans, unlisted, is_servers_only=True, leaving=leaving)
         self._show(rollout.changing)
         return rollout
@@ -160,9 +153,9 @@ class Pusher:
     def check(self, rollout: Rollout, *, is_forced: bool = False) -> None:
         """Raise RefusedError, with the fix, if a rollout could do harm. It changes nothing."""
         directory = self.cluster.directory
-        outdated_copy.check(self.cluster, rollout.plans)
-        refused_changes.check(rollout.plans, directory, is_forced=is_forced)
-        refused_changes.check_server_count(rollout.plans, rollout.remaining_servers, directory)
+        push_lock.refuse_outdated_copy(self.cluster, rollout.plans)
+        push_plan.refuse_harmful_changes(rollout.plans, directory, is_forced=is_forced)
+        push_plan.check_server_count(rollout.plans, rollout.remaining_servers, directory)
         planned = [each for plan in rollout.changing for each in plan.disruptions]
         disruption.check(self.cluster, planned, is_forced=is_forced)
 
@@ -177,8 +170,8 @@ class Pusher:
         """Write a rollout that has passed `check`, under the lock with which it was planned."""
         plans = rollout.plans
         self.cluster.shell.record_fingerprints()
-        push = outdated_copy.begin(self.cluster, plans, lock)
-        write_cluster_yaml.write_servers(self.cluster.directory, rollout.written, rollout.cluster)
+        push = push_lock.begin_serial(self.cluster, plans, lock)
+        records.write_servers(self.cluster.directory, rollout.written, rollout.cluster)
         servers = [plan.machine for plan in plans if plan.is_trusted_server]
         pushes = {
             plan.machine: NodePush(self.cluster, lock, push, plan, servers, timeout_s, is_forced)
@@ -220,7 +213,7 @@ class Pusher:
             return
         server = min(servers, key=lambda plan: len(plan.merge.local_edits)).machine
         directory = self.cluster.directory
-        renew_user_data.renew_user_data(directory, self.cluster.installer, server, self.pki)
+        renewal.renew_user_data(directory, self.cluster.installer, server, self.pki)
 
     def _plan(self, request: PushRequest) -> Rollout:
         """Read the directory and the nodes, and show what a push would change."""
@@ -236,7 +229,7 @@ class Pusher:
         for machine, state in states.items():
             plan = self._plan_node(machine, state, desired[machine], overwrite=request.overwrite)
             plans.append(replace(plan, has_peers=has_peers))
-        plans = node_order.in_order(_with_releases(plans, request))
+        plans = _in_order(_with_releases(plans, request))
         self._show(plans)
         if unlisted:
             self.cluster.say(
@@ -255,7 +248,7 @@ class Pusher:
         states = {plan.machine: plan.state for plan in rollout.plans}
         servers = self.running_servers(states)
         server = max(servers, key=lambda each: states[each].status.state == "ready")
-        are_new = push_restic_credentials.are_new(
+        are_new = restic_credentials.are_new(
             credentials, rollout.cluster, self.cluster.shell, server
         )
         address = rollout.cluster.backups.volumes.repository
@@ -264,19 +257,17 @@ class Pusher:
             for plan in rollout.plans
         )
         if address and (are_new or has_moved) and not is_plan:
-            push_restic_credentials.try_storage(self.cluster, server, address, credentials)
+            restic_credentials.try_storage(self.cluster, server, address, credentials)
         if are_new:
             verb = "would get" if is_plan else "gets"
             self.cluster.say(f"The cluster {verb} new credentials: {', '.join(credentials.files)}")
             if not is_plan:
                 self.cluster.directory.ignore_keys_in_git()
-                push_restic_credentials.store(
-                    credentials, rollout.cluster, self.cluster.shell, server
-                )
+                restic_credentials.store(credentials, rollout.cluster, self.cluster.shell, server)
         return are_new
 
     def _show(self, plans: Sequence[NodePlan]) -> None:
-        for line in describe_plan.describe(plans):
+        for line in push_plan.describe_plan(plans):
             self.cluster.say(line)
         if any(plan.new.servers == 2 < plan.old.servers for plan in plans):
             self.cluster.say(
@@ -311,7 +302,7 @@ class Pusher:
         if has_same_roles and cluster.servers >= len(servers):
             return cluster
         former_servers = [machine for machine in present_servers if machine.role == "worker"]
-        return write_cluster_yaml.with_servers(cluster, servers, former_servers)
+        return records.with_servers(cluster, servers, former_servers)
 
     def _plan_node(
         self, machine: Target, state: NodeState, desired: Spec, *, overwrite: bool
@@ -347,7 +338,7 @@ class Pusher:
 
     def _has_outdated_base(self, plan: NodePlan) -> bool:
         is_new = plan.base_text != plan.state.pushed_spec
-        has_new_keys = bool(outdated_copy.pushed_keys(self.cluster.directory, plan))
+        has_new_keys = bool(push_lock.pushed_keys(self.cluster.directory, plan))
         return not plan.has_work and (is_new or has_new_keys)
 
     def _change_nodes(self, rollout: Rollout, pushes: Sequence[NodePush]) -> None:
@@ -355,7 +346,7 @@ class Pusher:
 
         One node always goes first and alone, so that a bad setting reaches no other.
         """
-        in_turn = pushes[:1] if node_order.can_run_in_parallel(rollout.plans) else pushes
+        in_turn = pushes[:1] if _can_run_in_parallel(rollout.plans) else pushes
         try:
             for node_push in in_turn:
                 plan = node_push.plan
@@ -397,7 +388,7 @@ def run(pusher: Pusher, request: PushRequest) -> int:
     is_encrypted = encryption.is_in_settings(cluster.directory)
     has_changes = bool(changed) or rollout.has_new_credentials
     if has_changes and request.is_plan:
-        cluster.say(describe_plan.PLAN_ENDING)
+        cluster.say(push_plan.PLAN_ENDING)
     elif changed:
         nodes = "1 node is" if len(changed) == 1 else f"{len(changed)} nodes are"
         cluster.say(f"{nodes} changed and ready, and the user-data in {path} is renewed.")
@@ -432,3 +423,55 @@ def _with_releases(plans: Sequence[NodePlan], request: PushRequest) -> list[Node
                 f"upgrade this computer; or, to go back, name the file: --program {release.file}"
             )
     return [push_plan.with_release(plan, releases) for plan in plans]
+
+
+# -- Decides in which order a push changes the nodes, and whether it changes them in parallel.
+
+# Only the agent reads these sections of a spec. No daemon, firewall rule or label depends on them.
+_AGENT_SECTIONS = ("backups", "balance", "diagnose", "disk", "reaper", "updates")
+
+
+def _can_run_in_parallel(plans: Sequence[NodePlan]) -> bool:
+    """Whether there are nodes to change, and those after the first need not take turns."""
+    changing = [plan for plan in plans if plan.has_work]
+    return bool(changing) and all(_concerns_only_agent(plan) for plan in changing)
+
+
+def _in_order(plans: Sequence[NodePlan]) -> list[NodePlan]:
+    """Return the plans in the order in which they are carried out.
+
+    An interrupted node comes first, then those that are not ready, as they have least to lose. New
+    servers come before all nodes count on them, and former ones after none does. Otherwise a bad
+    setting should meet a worker first; but Consul has to be upgraded on the servers first. If
+    all other nodes follow at once, the first one is a server, as workers ignore some settings.
+
+    The Swarm's leader is the last server whose Engine restarts. It does not hand over its
+    leadership, so the Swarm has none until an election 10 to 20 s later. A server that restarted
+    after it could have won that election, and cause another.
+    """
+    changes_consul = any(
+        change.key[0] == "consul" for plan in plans for change in plan.merge.changes
+    )
+    are_servers_first = changes_consul or _can_run_in_parallel(plans)
+
+    def rank(plan: NodePlan) -> tuple[bool, ...]:
+        is_demoted = plan.old.is_server and not plan.new.is_server
+        return (
+            not plan.state.is_push_unfinished,
+            is_demoted,
+            plan.state.status.state == "ready",
+            not plan.is_promotion,
+            plan.new.is_server != are_servers_first,
+            plan.state.is_swarm_leader and plan.restarts_engine,
+        )
+
+    return sorted(plans, key=rank)
+
+
+def _concerns_only_agent(plan: NodePlan) -> bool:
+    """Whether the node is ready, and gets nothing but settings of the agent's own work."""
+    state = plan.state
+    if state.status.state != "ready" or state.is_drained_by_push or plan.disruptions:
+        return False
+    changed_sections = {change.key[0] for change in plan.merge.changes}
+    return state.spec == plan.old_text and changed_sections.issubset(_AGENT_SECTIONS)

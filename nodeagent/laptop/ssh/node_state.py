@@ -12,11 +12,11 @@ from nodeagent.core.control_characters import one_line
 from nodeagent.core.errors import HostError, RefusedError, WrongMachine
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop.bootstrap.machine_facts import top_level_value
-from nodeagent.laptop.machine_lists.machine_list import Target
+from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.push import on_node
-from nodeagent.laptop.ssh.install_and_wait import NodeStatus
-from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
-from nodeagent.laptop.timeouts_and_retries import COMMAND_TIMEOUT_S
+from nodeagent.laptop.ssh.cluster import RemoteCluster
+from nodeagent.laptop.ssh.installer import NodeStatus
+from nodeagent.laptop.ssh.parallel import COMMAND_TIMEOUT_S
 from nodeagent.machine.ssh.remote_script import script_for
 from nodeagent.shared.records.swarm_records import Adoption
 
@@ -35,7 +35,7 @@ class NodeState:
     pushed_spec: str = field(default="", repr=False)  # before any push, that of its installation
     old_spec: str = field(default="", repr=False)  # these two are from a push that is under way
     installed_digests: str = ""
-    changed_json: str = ""  # these two are for `push/outdated_copy.py`
+    changed_json: str = ""  # these two are for `laptop/push/lock.py`
     serials_json: str = ""
     is_drained_by_push: bool = False
     backup_bytes: int = 0

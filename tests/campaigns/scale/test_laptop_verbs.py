@@ -99,7 +99,7 @@ def test_nothing_grows_faster_than_the_number_of_nodes(
 ) -> None:
     (tmp_path / "demo").mkdir()
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("nodeagent.laptop.timeouts_and_retries.HEAD_START_S", 60)
+    monkeypatch.setattr("nodeagent.laptop.ssh.parallel.HEAD_START_S", 60)
     monkeypatch.setattr("nodeagent.core.paths.SPEC", tmp_path / "etc/node.yaml")
     report_of(fault)
     costs(command, fault, 4, monkeypatch)  # imports, and what is computed once

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from nodeagent.core import paths
-from nodeagent.laptop.user_data import cloud_config
+from nodeagent.laptop import user_data
 from tests.lab.clusters import cluster
 from tests.lab.clusters.handmade_swarm import (
     WATCHER,
@@ -40,7 +40,7 @@ def test_a_single_manager_is_adopted_and_gets_its_files_back(lab: Lab, tmp_path:
         made.wait_engines()
         machine = made["juniper"]
         file = cluster.cluster_file(lab, servers=1, join=[machine.address])
-        for staged in cloud_config.parse_files(cluster.user_data(file, "server"))[:2]:
+        for staged in user_data.parse_files(cluster.user_data(file, "server"))[:2]:
             machine.write(f"/root/{Path(staged.path).name}", staged.text, 0o600)
         machine.sh(f"curl -sSfo /root/nodeagent.pyz {file['agent']['url']}")
         adopt, options = pages.printed("moving.md", "adopt --spec").splitlines()

@@ -15,7 +15,7 @@ import yaml
 
 from nodeagent import __version__
 from nodeagent.core import paths
-from nodeagent.laptop.user_data import cloud_config
+from nodeagent.laptop import user_data
 from nodeagent.spec import spec
 from tests.lab.clusters import cluster
 from tests.lab.rig import host, images
@@ -189,7 +189,7 @@ def test_cloud_init_finds_the_user_data_valid(
     indexed: Machine, data: dict[str, Any], role: spec.Role
 ) -> None:
     text = cluster.user_data({**data, "join": ["10.10.0.43"]}, role)
-    assert len(text.encode()) < cloud_config.MAX_BYTES
+    assert len(text.encode()) < user_data.MAX_BYTES
     indexed.write("/tmp/user-data", text)
     said = indexed.run("cloud-init", "schema", "--config-file", "/tmp/user-data")
     assert "Valid schema /tmp/user-data" in said.stdout + said.stderr

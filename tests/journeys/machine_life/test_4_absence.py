@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from nodeagent.core import paths
-from nodeagent.laptop.user_data import cloud_config
+from nodeagent.laptop import user_data
 from tests.lab.clusters import cluster
 from tests.lab.observers.membership import no_trace
 from tests.lab.rig.host import Waiting, wait_until
@@ -55,7 +55,7 @@ def test_a_worker_that_was_off_while_keys_were_rotated_is_told_how_to_get_them(
         server.run("nodeagent", "secrets", "rotate", keys, "--without", worker.name, timeout_s=120)
     worker.boot()
     assert "nodeagent install --secrets FILE" in wait_blocked(worker, "quorum")
-    files = cloud_config.parse_files(server.sh("nodeagent user-data --role worker"))
+    files = user_data.parse_files(server.sh("nodeagent user-data --role worker"))
     [keys_file] = [file for file in files if file.path.endswith("/secrets.json")]
     worker.write("/root/new.json", keys_file.text, 0o600)
     worker.sh(printed("keys.md", "install --secrets", {"FILE": "/root/new.json"}))

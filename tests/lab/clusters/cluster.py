@@ -30,7 +30,7 @@ from typing import Any
 import yaml
 
 from nodeagent.core import paths
-from nodeagent.laptop.user_data import cloud_config
+from nodeagent.laptop import user_data as laptop_user_data
 from nodeagent.machine.pki.local_pki import LocalPki
 from nodeagent.spec import cluster_secrets, spec
 from nodeagent.spec.keys import Cluster
@@ -120,8 +120,10 @@ def user_data(cluster: Mapping[str, Any], role: spec.Role) -> str:
     parsed = spec.parse(json.dumps(cluster), "cluster.yaml", Cluster)
     keys = None
     if parsed.is_secured:
-        keys = cloud_config.secrets_text(parsed, role, server_secrets(), LocalPki(), time.time())
-    return cloud_config.render(parsed, role, keys)
+        keys = laptop_user_data.secrets_text(
+            parsed, role, server_secrets(), LocalPki(), time.time()
+        )
+    return laptop_user_data.render(parsed, role, keys)
 
 
 def make(

@@ -11,9 +11,9 @@ import pytest
 
 from nodeagent.core.errors import LoginError
 from nodeagent.laptop import disruption
-from nodeagent.laptop.machine_lists import machine_list
-from nodeagent.laptop.machine_lists.machine_list import Target
-from nodeagent.laptop.ssh.machine_identity import IDENTITY_SCRIPT
+from nodeagent.laptop.machines import machine_list
+from nodeagent.laptop.machines.machine_list import Target
+from nodeagent.laptop.ssh.shell import IDENTITY_SCRIPT
 from nodeagent.machine.ssh.login import RemoteResult
 from tests.unit.fakes import FakeClock
 
@@ -105,7 +105,7 @@ def machines(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Machines:
     (tmp_path / "demo/machines.txt").write_text(machine_list.dump(targets))
     monkeypatch.chdir(tmp_path)
     shell = Machines()
-    monkeypatch.setattr("nodeagent.laptop.timeouts_and_retries.HEAD_START_S", 60)
+    monkeypatch.setattr("nodeagent.laptop.ssh.parallel.HEAD_START_S", 60)
     monkeypatch.setattr("nodeagent.core.paths.SPEC", tmp_path / "etc/node.yaml")
     monkeypatch.setattr("nodeagent.machine.ssh.client.SshClient", lambda _known_hosts: shell)
     monkeypatch.setattr("nodeagent.machine.clock.SystemClock", lambda: shell.clock)

@@ -14,9 +14,9 @@ from typing import Any
 
 from nodeagent.core import json_records, paths
 from nodeagent.core.errors import SpecError
-from nodeagent.laptop.directory import fingerprints
-from nodeagent.laptop.ssh.machine_identity import MachineIdentity
+from nodeagent.laptop.directory import directory
 from nodeagent.laptop.ssh.node_state import spec_digest
+from nodeagent.laptop.ssh.shell import MachineIdentity
 from nodeagent.spec import spec
 
 BAD_OPTION = "no-such-bridge"  # an Engine does not start with it
@@ -98,7 +98,7 @@ class Node:
 
     def identity(self) -> str:
         record = json.dumps({"cluster": self.joined_cluster}) if self.spec else ""
-        own = tuple(sorted(fingerprints.of_secrets(self.secrets)))
+        own = tuple(sorted(directory.fingerprints_of_secrets(self.secrets)))
         return json_records.dump(
             MachineIdentity(self.hostname, (self.address,), self.spec, record, own)
         )

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import yaml
 
-from nodeagent.laptop.user_data import cloud_config
+from nodeagent.laptop import user_data
 from tests.unit.cached_functions import cache_results
 
 
@@ -18,4 +18,4 @@ def _cache_yaml(monkeypatch: pytest.MonkeyPatch) -> None:
 def _short_bootstrap(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     """The script is most of all user-data, and only the tests in user_data/ look at it."""
     if request.path.parent.name != "user_data":
-        monkeypatch.setattr(cloud_config, "read_bootstrap_script", lambda: "import sys\npass\n")
+        monkeypatch.setattr(user_data, "read_bootstrap_script", lambda: "import sys\npass\n")

@@ -18,25 +18,18 @@ from typing import IO, Any
 from nodeagent.core import paths
 from nodeagent.core.errors import Exit, HostError, LoginError, Secret
 from nodeagent.laptop import disruption, remove
+from nodeagent.laptop import user_data as laptop_user_data
 from nodeagent.laptop.bootstrap import machine_facts
-from nodeagent.laptop.directory import renew_secrets_json
-from nodeagent.laptop.directory.cluster_directory import ClusterDirectory
-from nodeagent.laptop.machine_lists.machine_list import Target
-from nodeagent.laptop.push import lock as push_lock
-from nodeagent.laptop.push import node_scripts, outdated_copy
+from nodeagent.laptop.directory import renewal
+from nodeagent.laptop.directory.directory import ClusterDirectory
+from nodeagent.laptop.machines.machine_list import Target
+from nodeagent.laptop.push import lock
+from nodeagent.laptop.push import node as push_node
 from nodeagent.laptop.push.plan import Release
 from nodeagent.laptop.push.push import Pusher, PushRequest
-from nodeagent.laptop.ssh import (
-    install_and_wait,
-    leave_and_reset,
-    machine_identity,
-    node_state,
-    probe_between_machines,
-)
+from nodeagent.laptop.ssh import cluster, installer, node_state, probe, shell
+from nodeagent.laptop.ssh.cluster import RUN_NODEAGENT, RemoteCluster
 from nodeagent.laptop.ssh.node_state import spec_digest
-from nodeagent.laptop.ssh.remote_cluster import RemoteCluster
-from nodeagent.laptop.ssh.remote_verbs import RUN_NODEAGENT
-from nodeagent.laptop.user_data import cloud_config
 from nodeagent.machine.ssh.client import HostKeyMismatch
 from nodeagent.machine.ssh.login import RemoteResult
 from nodeagent.spec import cluster_secrets, spec
@@ -159,9 +152,9 @@ class Shell:
 
     def open_session(self, machine: str, script: str, *arguments: str) -> LockSession:
         node = self._log_in(machine, script)
-        if script == probe_between_machines.SCRIPT:
+        if script == probe.SCRIPT:
             return LockSession(node, "[]")  # it listens on no port, so all of them are unknown
-        assert script == push_lock.LOCK_SCRIPT
+        assert script == lock.LOCK_SCRIPT
         _, name, again, _ = arguments
         if node.lock_session is not None or (again and node.lock_file not in ("", name)):
             return LockSession(node, f"taken {node.lock_file}")
@@ -202,7 +195,7 @@ class Shell:
         if script == RUN_NODEAGENT and arguments[0] != "status":
             return None
         answers: dict[str, Callable[[], str]] = {
-            machine_identity.IDENTITY_SCRIPT: node.identity,
+            shell.IDENTITY_SCRIPT: node.identity,
             machine_facts.INSPECT_SCRIPT: node.facts,
             node_state.INSPECT_SCRIPT: node.state,
             node_state.SERVICES_SCRIPT: self._services,
@@ -210,10 +203,8 @@ class Shell:
             RUN_NODEAGENT: self.model.cluster_status,
             disruption.CLUSTER_SCRIPT: lambda: self.model.servers_report(node),
             disruption.STORAGE_SCRIPT: lambda: json.dumps({"mounts": "", "volumes": []}),
-            renew_secrets_json.READ_SCRIPT: lambda: (
-                node.secrets if "cluster_key" in node.secrets else ""
-            ),
-            install_and_wait.STATUS_SCRIPT: lambda: node.status,
+            renewal.READ_SCRIPT: lambda: node.secrets if "cluster_key" in node.secrets else "",
+            installer.STATUS_SCRIPT: lambda: node.status,
             f"cat {paths.SPEC}": lambda: node.spec,
         }
         return answers[script]() if script in answers else None
@@ -225,9 +216,9 @@ class Shell:
 
     def _change(self, node: Node, script: str, arguments: tuple[str, ...], stdin: bytes) -> int:
         match script:
-            case install_and_wait.UPLOAD_SCRIPT:
+            case installer.UPLOAD_SCRIPT:
                 pass
-            case install_and_wait.INSTALL_SCRIPT:
+            case installer.INSTALL_SCRIPT:
                 files = {Path(name).name: text for name, text in _unpack(stdin).items()}
                 node.spec = node.pushed_spec = files["node.yaml"]
                 node.secrets = files.get("secrets.json", "")
@@ -235,17 +226,17 @@ class Shell:
                 self.nodes[node.hostname] = node
             case _ if script == RUN_NODEAGENT:
                 return self._run_verb(arguments)
-            case node_scripts.NFTABLES_SCRIPT:
+            case push_node.NFTABLES_SCRIPT:
                 node.reported["lacks_nft"] = False
-            case outdated_copy.RECORD_SCRIPT:
+            case lock.RECORD_SCRIPT:
                 node.serials_json = stdin.decode()
-            case leave_and_reset.STOP_SCRIPT:
+            case cluster.STOP_SCRIPT:
                 node.is_running = False
-            case leave_and_reset.LEAVE_SCRIPT:
+            case cluster.LEAVE_SCRIPT:
                 if node.refuses_leave or (node.is_member and not self.model.has_quorum("consul")):
                     return Exit.BLOCKED
                 self.model.leave(node)
-            case leave_and_reset.RESET_SCRIPT:
+            case cluster.RESET_SCRIPT:
                 blank = Node(node.hostname, node.address, is_installed=False, is_member=False)
                 vars(node).update(vars(blank), lock_session=node.lock_session)
             case _:
@@ -274,17 +265,17 @@ class Shell:
         if is_checked and arguments[0] != spec_digest(node.spec):
             return Exit.BLOCKED
         match script:
-            case node_scripts.BEGIN_SCRIPT:
+            case push_node.BEGIN_SCRIPT:
                 if arguments[1] == "validate" and node.unknown_key in files["node.yaml"]:
                     return Exit.BAD_SPEC
                 node.old_spec, node.old_release = files["old.yaml"], files["old-release"]
-            case node_scripts.INSTALL_SCRIPT:
+            case push_node.INSTALL_SCRIPT:
                 self._install(node, arguments[1], files)
-            case node_scripts.DRAIN_SCRIPT:
+            case push_node.DRAIN_SCRIPT:
                 return self._drain(node, is_forced=arguments[1] == "--force")
-            case node_scripts.UNDRAIN_SCRIPT:
+            case push_node.UNDRAIN_SCRIPT:
                 pass
-            case node_scripts.FINISH_SCRIPT:
+            case push_node.FINISH_SCRIPT:
                 node.old_spec = node.old_release = node.installed_digests = ""
                 node.pushed_spec = files.get("pushed.yaml", node.pushed_spec)
                 node.changed_json = files.get("changed.json", node.changed_json)
@@ -320,7 +311,7 @@ def secrets_for(role: Role, servers_text: str) -> str:
     keys = cluster_secrets.parse(servers_text, "secrets.json", "server", PKI)
     assert isinstance(keys, cluster_secrets.ServerSecrets)
     cluster = spec.parse(CLUSTER_YAML.replace("security: off\n", ""), "", Cluster)
-    return cloud_config.secrets_text(cluster, role, keys, PKI, FakeClock().now()).reveal()
+    return laptop_user_data.secrets_text(cluster, role, keys, PKI, FakeClock().now()).reveal()
 
 
 @functools.lru_cache(maxsize=256)
@@ -329,10 +320,10 @@ def user_data(servers_spec: str, role: Role, servers_secrets: str) -> str:
     secrets = Secret(secrets_for(role, servers_secrets)) if servers_secrets else None
     entries = [
         {"path": file.path, "permissions": f"{file.mode:04o}", "content": file.text}
-        for file in cloud_config.staged_files(node_spec, role, secrets)
+        for file in laptop_user_data.staged_files(node_spec, role, secrets)
         if file.path != str(paths.CLOUD_INIT_SCRIPT)  # which is slow to write and to read as YAML
     ]
-    header = cloud_config.HEADER.format(role=role, cluster=node_spec.cluster)
+    header = laptop_user_data.HEADER.format(role=role, cluster=node_spec.cluster)
     return header + json.dumps({"write_files": entries})
 
 

@@ -14,14 +14,14 @@ import yaml
 
 from nodeagent.core import paths
 from nodeagent.core.errors import LoginError
+from nodeagent.laptop import user_data
 from nodeagent.laptop.bootstrap import start_over
 from nodeagent.laptop.bootstrap.bootstrap import Bootstrap, BootstrapRequest
-from nodeagent.laptop.directory import fingerprints
-from nodeagent.laptop.directory.cluster_directory import ClusterDirectory
-from nodeagent.laptop.machine_lists import machine_list
-from nodeagent.laptop.ssh import install_and_wait, probe_between_machines
-from nodeagent.laptop.ssh.machine_identity import IDENTITY_SCRIPT
-from nodeagent.laptop.user_data import cloud_config
+from nodeagent.laptop.directory import directory
+from nodeagent.laptop.directory.directory import ClusterDirectory
+from nodeagent.laptop.machines import machine_list
+from nodeagent.laptop.ssh import installer, probe
+from nodeagent.laptop.ssh.shell import IDENTITY_SCRIPT
 from nodeagent.machine.protocols import RemoteSession
 from nodeagent.machine.ssh.client import HostKeyMismatch
 from nodeagent.machine.ssh.login import RemoteResult
@@ -127,7 +127,7 @@ class FakeShell:
         self.commands.append((machine, word))
         if word == "python3":
             return json.dumps(_droplet(machine) | remote.about)
-        if command == install_and_wait.INSTALL_SCRIPT:
+        if command == installer.INSTALL_SCRIPT:
             with tarfile.TarFile(fileobj=io.BytesIO(stdin)) as archive:
                 for entry in archive:
                     file = archive.extractfile(entry)
@@ -149,13 +149,13 @@ class FakeShell:
         if stdin == IDENTITY_SCRIPT.encode():
             return RemoteResult(0, output, "")
         remote = self.remotes[machine]
-        if command == install_and_wait.INSTALL_SCRIPT:
+        if command == installer.INSTALL_SCRIPT:
             return RemoteResult(int(bool(remote.install_error)), "", remote.install_error)
         if command == start_over.RESET_SCRIPT:
             del remote.about["spec"]
             remote.waits_for.clear()
             return RemoteResult(0, "", "")
-        assert command == install_and_wait.STATUS_SCRIPT
+        assert command == installer.STATUS_SCRIPT
         waits = remote.waits_for
         message = waits.pop(0) if waits else "ready"
         state, _, step = message.partition(":")[0].partition(" at ")
@@ -176,7 +176,7 @@ class FakeShell:
         raise AssertionError((machine, script, arguments, output, stdin))
 
     def open_session(self, machine: str, script: str, *arguments: str) -> RemoteSession:
-        assert script == probe_between_machines.SCRIPT
+        assert script == probe.SCRIPT
         _, address, ports, endpoints = arguments
         session = ProbeSession(
             self, self.remotes[machine], address, ports.split(), endpoints.split()
@@ -209,7 +209,7 @@ def _identity(facts: dict[str, Any], secrets: str) -> str:
             "hostname": str(facts["hostname"]),
             "addresses": [str(each[1]).partition("/")[0] for each in facts["interfaces"]],
             "spec": str(facts["spec"] or ""),
-            "fingerprints": sorted(fingerprints.of_secrets(secrets)),
+            "fingerprints": sorted(directory.fingerprints_of_secrets(secrets)),
         }
     )
 
@@ -218,12 +218,12 @@ def _user_data(server: Remote, role: Role) -> str:
     node = spec.parse(server.about["spec"], "node.yaml", Spec)
     assert node.is_server, "only a server can do that"
     if not node.is_secured:
-        return cloud_config.render(node, role, None)
+        return user_data.render(node, role, None)
     text = server.installed[f"{paths.USER_DATA_FILES}/secrets.json"]
     keys = cluster_secrets.parse(text, "secrets.json", "server", PKI)
     assert isinstance(keys, cluster_secrets.ServerSecrets)
-    return cloud_config.render(
-        node, role, cloud_config.secrets_text(node, role, keys, PKI, FakeClock().now())
+    return user_data.render(
+        node, role, user_data.secrets_text(node, role, keys, PKI, FakeClock().now())
     )
 
 

@@ -23,11 +23,12 @@ import yaml
 
 from nodeagent.commands.main_parser_and_help import make_parser
 from nodeagent.core.errors import Exit, NodeagentError
-from nodeagent.laptop.machine_lists import machine_list
-from nodeagent.laptop.machine_lists.machine_list import Target
-from nodeagent.laptop.push import node_scripts, outdated_copy
-from nodeagent.laptop.ssh import leave_and_reset
-from nodeagent.laptop.user_data import cloud_config
+from nodeagent.laptop import user_data
+from nodeagent.laptop.machines import machine_list
+from nodeagent.laptop.machines.machine_list import Target
+from nodeagent.laptop.push import lock
+from nodeagent.laptop.push import node as push_node
+from nodeagent.laptop.ssh import cluster
 from nodeagent.machine.protocols import Files
 from nodeagent.spec import editing, spec
 from tests.unit.cached_functions import cache_results
@@ -360,7 +361,7 @@ class Sequencer:
 
     def _have_accident(self, command: _Command, node: Node, script: str) -> None:
         """Nothing can guard against what happens between the last check and the change."""
-        is_between_turns = script == node_scripts.FINISH_SCRIPT
+        is_between_turns = script == push_node.FINISH_SCRIPT
         if command.accident in ("sleep", "failure") and not is_between_turns:
             return
         accident, command.accident = command.accident, ""
@@ -384,24 +385,24 @@ class Sequencer:
     def _judge_change(self, command: _Command, node: Node, script: str) -> None:
         harms, name = self.model.harms, node.hostname
         is_reset = script in (
-            leave_and_reset.LEAVE_SCRIPT,
-            leave_and_reset.STOP_SCRIPT,
-            leave_and_reset.RESET_SCRIPT,
+            cluster.LEAVE_SCRIPT,
+            cluster.STOP_SCRIPT,
+            cluster.RESET_SCRIPT,
         )
         is_named = name in (command.may_reset if is_reset else command.may_change)
         if not is_named or node is not self.model.nodes[name]:
             harms.append(f"wrong machine: {name} is changed by {command.words}")
-        if script == leave_and_reset.RESET_SCRIPT and node.secrets == keys_of("demo"):
+        if script == cluster.RESET_SCRIPT and node.secrets == keys_of("demo"):
             others = [each.secrets for each in self.model.nodes.values() if each is not node]
             others += [copy.laptop.read("secrets.json") for copy in self.copies]
             if keys_of("demo") not in others:
                 harms.append(f"last key: it goes with {name}")
-        if script == node_scripts.INSTALL_SCRIPT:
+        if script == push_node.INSTALL_SCRIPT:
             if command.is_overtaken:
                 harms.append(f"two at once: {command.words} goes on after another push")
             for outer in self.running[:-1]:
                 outer.is_overtaken = True
-        if script == node_scripts.FINISH_SCRIPT and node.old_spec:
+        if script == push_node.FINISH_SCRIPT and node.old_spec:
             before, after = (_reaper_after(text) for text in (node.old_spec, node.spec))
             copy = next(copy for copy in self.copies if copy.laptop is command.laptop)
             if before != after and before not in copy.seen_values:
@@ -453,7 +454,7 @@ def run_verb(verb: str, words: Sequence[str]) -> tuple[str, int]:
 
 
 def _serial(copy: _Copy) -> int:
-    return outdated_copy.read(copy.laptop.directory).serial
+    return lock.read(copy.laptop.directory).serial
 
 
 def _reaper_after(spec_text: str) -> object:
@@ -469,9 +470,9 @@ def use_simulated_adapters(monkeypatch: pytest.MonkeyPatch, directory: Path) -> 
     monkeypatch.setattr(
         "nodeagent.commands.arguments.validate_spec.check_strictly", lambda *_: None
     )
-    monkeypatch.setattr("nodeagent.laptop.timeouts_and_retries.HEAD_START_S", 60)
+    monkeypatch.setattr("nodeagent.laptop.ssh.parallel.HEAD_START_S", 60)
     monkeypatch.setattr("concurrent.futures.ThreadPoolExecutor", _InTurn)
     cache_results(monkeypatch, spec, "parse")
     cache_results(monkeypatch, editing, "with_settings")
     cache_results(monkeypatch, machine_list, "parse_lines")
-    cache_results(monkeypatch, cloud_config, "parse_files", "load_yaml")
+    cache_results(monkeypatch, user_data, "parse_files", "load_yaml")

@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from nodeagent.core.errors import Exit
-from nodeagent.laptop.bootstrap.print_next_steps import print_next_steps
+from nodeagent.laptop.bootstrap.bootstrap import print_next_steps
 from nodeagent.laptop.push import lock as push_lock
-from nodeagent.laptop.ssh import install_and_wait
+from nodeagent.laptop.ssh import installer
 from tests.unit.laptop.cluster_model import Node, Service
 from tests.unit.laptop.nodes import Killed, Laptop
 from tests.unit.laptop.sequences import run_verb, use_simulated_adapters
@@ -158,7 +158,7 @@ def test_the_lock_is_held_while_the_machine_is_installed(laptop: Laptop) -> None
 
     laptop.shell.before_change = note_lock
     typed("add elm elm --replace")
-    assert is_locked[install_and_wait.INSTALL_SCRIPT]
+    assert is_locked[installer.INSTALL_SCRIPT]
 
 
 def test_a_machine_with_another_host_name_is_renamed_first(laptop: Laptop) -> None:

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from nodeagent.laptop.push import node_scripts
+from nodeagent.laptop.push import node
 from tests.unit.laptop.sequences import Sequencer, use_simulated_adapters
 
 BATCH = 50
@@ -48,7 +48,7 @@ def nothing(*_arguments: object, **_options: object) -> str:
     return ""
 
 
-WITHOUT_UNDRAIN = node_scripts.FINISH_SCRIPT.replace("nodeagent drain --back", "")
+WITHOUT_UNDRAIN = node.FINISH_SCRIPT.replace("nodeagent drain --back", "")
 #: The kind of harm, and what replaces the guards against it.
 UNGUARDED: dict[str, tuple[str, dict[str, object]]] = {
     "data": ("data", {"laptop.disruption.check": nothing}),

@@ -21,7 +21,7 @@ from nodeagent.core.errors import Exit, LoginError
 from nodeagent.diagnose.baseline.changes import BaselineDigest
 from nodeagent.laptop import encryption
 from nodeagent.laptop.push.push import Pusher, Rollout
-from nodeagent.laptop.ssh import remote_verbs
+from nodeagent.laptop.ssh import cluster
 from nodeagent.machine.ssh.login import RemoteResult
 from nodeagent.shared.backups import backup_names
 from nodeagent.spec.keys import Cluster
@@ -87,7 +87,7 @@ def test_machines_that_hang_are_not_waited_for(
         gave_up.append(not has_ended.wait(10))
         return NO_CONSUL
 
-    monkeypatch.setattr(remote_verbs, "HEAD_START_S", 0.01)
+    monkeypatch.setattr(cluster, "HEAD_START_S", 0.01)
     machines.own_answers |= {("server1", STATUS): hang, ("server2", STATUS): hang}
     machines.own_answers["server3", STATUS] = NO_CONSUL
     assert main(["status", "demo"]) == Exit.OK
@@ -110,7 +110,7 @@ def test_a_server_that_answers_just_after_a_worker_is_preferred(
         threading.Event().wait(0.1)  # until the worker's answer has arrived
         return cluster_status()
 
-    monkeypatch.setattr(remote_verbs, "HEAD_START_S", 1.0)
+    monkeypatch.setattr(cluster, "HEAD_START_S", 1.0)
     machines.off = {"server2", "server3"}
     machines.own_answers["server1", STATUS] = answer_of_server
     machines.own_answers["worker1", STATUS] = answer_of_worker

@@ -51,8 +51,8 @@ ALLOWED = {
     "agent/operations/images.py": "the machine is in no cluster",
     "agent/operations/recover.py": _LOST,
     "agent/operations/recover.py": _LOST,
-    "laptop/push/node_scripts.py": "`push` has asked, and the node's own verbs ask again",
-    "laptop/ssh/leave_and_reset.py": "`leave` asks on the node, or the whole cluster is removed",
+    "laptop/push/node.py": "`push` has asked, and the node's own verbs ask again",
+    "laptop/ssh/cluster.py": "`leave` asks on the node, or the whole cluster is removed",
     "agent/operations/reset.py": "the node has left, or the owner has added --force",
 }
 

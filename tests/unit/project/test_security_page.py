@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from nodeagent.agent.steps import acls, labels, swarm_mode
-from nodeagent.laptop.directory.cluster_directory import FILES_WITH_KEYS
+from nodeagent.laptop.directory.directory import FILES_WITH_KEYS
 from nodeagent.machine.model import RESERVED_SERVICE_NAMES
 from nodeagent.shared.records import kv_keys, swarm_records
 from tests.lab.observers.listeners import LISTENERS, ON_ALL_NODES

@@ -11,9 +11,9 @@ import pytest
 
 from nodeagent.core import file_limits
 from nodeagent.core.errors import HostError, NodeagentError, SpecError
-from nodeagent.laptop.directory.read_cluster_yaml import ClusterYaml
-from nodeagent.laptop.machine_lists import machine_list
-from nodeagent.laptop.user_data import cloud_config, merge_user_data
+from nodeagent.laptop import user_data
+from nodeagent.laptop.directory.directory import ClusterYaml
+from nodeagent.laptop.machines import machine_list
 from nodeagent.machine.linux import files
 from nodeagent.machine.pki.local_pki import LocalPki
 from nodeagent.spec import cluster_secrets, daemon_json, document, spec
@@ -22,7 +22,7 @@ Read = Callable[[str], object]
 
 
 def merged(text: str) -> None:
-    merge_user_data.check_own(f"#cloud-config\n{text}", "own.yaml")
+    user_data.check_own(f"#cloud-config\n{text}", "own.yaml")
 
 
 def tenfold(first: str, template: str) -> str:
@@ -37,7 +37,7 @@ def tenfold(first: str, template: str) -> str:
 YAML_READERS: dict[str, Read] = {
     "cluster.yaml": lambda text: ClusterYaml(Path("cluster.yaml"), text).content,
     "cloud-config": merged,
-    "user-data": cloud_config.parse_files,
+    "user-data": user_data.parse_files,
     "machines": machine_list.parse_lines,
 }
 YAML_TEXTS = {
@@ -125,4 +125,4 @@ def test_a_file_without_an_end_is_not_read_whole() -> None:
 
 def test_ordinary_aliases_and_merge_keys_are_read() -> None:
     text = "base: &base {shell: /bin/bash}\nusers: [{<<: *base, name: a}]"
-    assert cloud_config.load_yaml(text)["users"] == [{"shell": "/bin/bash", "name": "a"}]
+    assert user_data.load_yaml(text)["users"] == [{"shell": "/bin/bash", "name": "a"}]

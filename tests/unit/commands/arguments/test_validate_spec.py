@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from nodeagent import cli
-from nodeagent.laptop.user_data import cloud_config
+from nodeagent.laptop import user_data as laptop_user_data
 from nodeagent.spec import spec
 from tests.unit.agent.features.backups.test_backup_file import SAMPLE_BACKUPS, sample_backup
 
@@ -72,7 +72,7 @@ def test_user_data_for_both_roles_takes_one_call(
 
 
 def consul_image_in(user_data: str) -> str:
-    return spec.parse(cloud_config.parse_files(user_data)[0].text, "", spec.Spec).consul.image
+    return spec.parse(laptop_user_data.parse_files(user_data)[0].text, "", spec.Spec).consul.image
 
 
 @pytest.mark.parametrize(

@@ -15,9 +15,9 @@ from nodeagent.core.errors import Exit
 from nodeagent.diagnose import diagnose as diagnose_checks
 from nodeagent.diagnose.collect import Context
 from nodeagent.diagnose.services import tasks
-from nodeagent.laptop.diagnosis import cluster_report, cluster_verdict, fetch_reports
-from nodeagent.laptop.fetch_status import ClusterState
-from nodeagent.laptop.machine_lists.machine_list import Target
+from nodeagent.laptop import diagnose as laptop_diagnose
+from nodeagent.laptop.machines.machine_list import Target
+from nodeagent.laptop.status import ClusterState
 from nodeagent.shared.findings import Facts
 from tests.unit.diagnose.cases.functional import container, failed, failing
 from tests.unit.diagnose.probes import FakeProbes
@@ -117,12 +117,12 @@ def test_a_clusters_verdict_names_a_failing_service_once(
     for name, changes in (("server1", ELSEWHERE), ("worker1", worker)):
         diagnose(changes, tmp_path, "--json")
         machine = Target(name=name, ssh=name, address="", role="server")
-        by_machine[machine] = fetch_reports._parse_report(json.loads(capfd.readouterr().out))
-    reports = fetch_reports.ClusterReports(by_machine, ClusterState(""))
-    verdict = cluster_verdict.judge_cluster(reports, with_notes=False)
+        by_machine[machine] = laptop_diagnose._parse_report(json.loads(capfd.readouterr().out))
+    reports = laptop_diagnose.ClusterReports(by_machine, ClusterState(""))
+    verdict = laptop_diagnose.judge_cluster(reports, with_notes=False)
     if word:
-        verdict = cluster_verdict.judge_cluster_service(reports, word)
-    assert cluster_report.headline(verdict).startswith(start)
+        verdict = laptop_diagnose.judge_cluster_service(reports, word)
+    assert laptop_diagnose.headline(verdict).startswith(start)
     assert len(verdict.findings) == (verdict.outcome != "ok")
 
 
@@ -170,14 +170,14 @@ def test_a_workers_fix_for_a_service_reaches_the_laptop_through_a_server(
     server = Target(name="server1", ssh="server1", address="", role="server")
     worker = Target(name="worker1", ssh="worker1", address="", role="worker")
     by_machine: dict[Target, Any] = {
-        server: fetch_reports.parse_report_of(server, plain),
-        worker: fetch_reports.parse_report_of(worker, plain | {"checks": [row]}),
+        server: laptop_diagnose.parse_report_of(server, plain),
+        worker: laptop_diagnose.parse_report_of(worker, plain | {"checks": [row]}),
     }
     passed_on = plain | {"checks": [row | {"nodes": ["worker1"]}]}
-    answer = Mock(return_value=fetch_reports.parse_report_of(server, passed_on))
-    monkeypatch.setattr(fetch_reports, "diagnose_node", answer)
-    reports = fetch_reports.ClusterReports(by_machine, ClusterState(""))
-    reports = fetch_reports.with_servers_advice(Mock(), reports, "shop_db")
-    [finding] = cluster_verdict.judge_cluster_service(reports, "shop_db").findings
+    answer = Mock(return_value=laptop_diagnose.parse_report_of(server, passed_on))
+    monkeypatch.setattr(laptop_diagnose, "diagnose_node", answer)
+    reports = laptop_diagnose.ClusterReports(by_machine, ClusterState(""))
+    reports = laptop_diagnose.with_servers_advice(Mock(), reports, "shop_db")
+    [finding] = laptop_diagnose.judge_cluster_service(reports, "shop_db").findings
     assert (finding.names, list(finding.finding.fix)) == (["worker1"], fix)
     assert diagnose(ELSEWHERE, tmp_path, "--json", *answer.call_args.kwargs["options"]) == Exit.OK

@@ -9,15 +9,13 @@ from unittest.mock import Mock
 import pytest
 
 from nodeagent.core.errors import HostError, RefusedError
-from nodeagent.laptop.adoption import inspect_machine
-from nodeagent.laptop.adoption.adopt_swarm import Adopter
-from nodeagent.laptop.adoption.check_and_describe_plan import AdoptionCandidate, SwarmSurvey
-from nodeagent.laptop.adoption.cluster_yaml_defaults import default_cluster
-from nodeagent.laptop.machine_lists.machine_list import Target
+from nodeagent.laptop.adopt import adopt
+from nodeagent.laptop.adopt.adopt import Adopter, AdoptionCandidate, SwarmSurvey, default_cluster
+from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.machine.swarm.nodes import SwarmNode
 
 ENTRY = SwarmNode("id", "alder", "manager", "ready", address="10.0.0.1", is_reachable=True)
-FOUND = inspect_machine.SwarmMachineFacts(
+FOUND = adopt.SwarmMachineFacts(
     name="alder",
     processor="x86_64",
     python=(3, 11),
@@ -110,4 +108,4 @@ def test_a_worker_is_either_reached_or_named_as_left_out(
 @pytest.mark.parametrize("output", ["", "Welcome!", "[]", '{"addresses": ["x"]}'])
 def test_an_unclear_answer_is_an_error(output: str) -> None:
     with pytest.raises(HostError, match="unclear answer"):
-        inspect_machine.parse_facts("alder", output)
+        adopt.parse_facts("alder", output)

@@ -15,7 +15,7 @@ from nodeagent.agent.operations import images
 from nodeagent.core import paths, port_numbers
 from nodeagent.core.errors import HostError, NodeagentError, RefusedError, SpecError, UsageError
 from nodeagent.laptop.bootstrap import preflight
-from nodeagent.laptop.ssh import install_and_wait
+from nodeagent.laptop.ssh import installer
 from nodeagent.spec import spec
 from nodeagent.spec.keys import NEW_CONSUL_IMAGE, Cluster
 from tests.unit.clusters.native import cluster as simulated_cluster
@@ -286,7 +286,7 @@ def test_a_program_that_did_not_arrive_whole_is_not_kept(tmp_path: Path, *, is_w
     file = tmp_path / "kept here/program"
     digest = hashlib.sha256(PROGRAM.encode()).hexdigest()
     sent = PROGRAM if is_whole else PROGRAM[:-1]
-    command = ["sh", "-c", install_and_wait.UPLOAD_SCRIPT, "sh", str(file), digest]
+    command = ["sh", "-c", installer.UPLOAD_SCRIPT, "sh", str(file), digest]
     done = subprocess.run(command, input=sent, text=True, capture_output=True)
     assert (done.returncode == 0, file.exists()) == (is_whole, is_whole)
 

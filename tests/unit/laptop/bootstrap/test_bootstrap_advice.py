@@ -15,7 +15,7 @@ import pytest
 import yaml
 
 from nodeagent.core.errors import NodeagentError
-from nodeagent.laptop.machine_lists import machine_list
+from nodeagent.laptop.machines import machine_list
 from nodeagent.machine.backup.tools import LocalBackupTools
 from nodeagent.shared.backups.choice import open_local_file
 from tests.unit.fakes import PKI

@@ -10,9 +10,9 @@ import pytest
 
 from nodeagent.core import paths
 from nodeagent.core.errors import RefusedError
-from nodeagent.laptop.directory import renew_secrets_json
-from nodeagent.laptop.directory.cluster_directory import ClusterDirectory
-from nodeagent.laptop.machine_lists.machine_list import Target
+from nodeagent.laptop.directory import renewal
+from nodeagent.laptop.directory.directory import ClusterDirectory
+from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.spec import cluster_secrets
 from nodeagent.spec.spec import Role
 from tests.unit.fakes import PKI, FakeFiles
@@ -30,19 +30,17 @@ def directory_with(text: str | None) -> ClusterDirectory:
 
 def save(directory: ClusterDirectory, on_machine: str = KEYS, role: Role = "server") -> list[str]:
     shell: Any = SimpleNamespace(run=lambda *_words, **_options: on_machine)
-    return renew_secrets_json.save_before_reset(
-        directory, shell, [Target("alder", "a", "", role)], PKI
-    )
+    return renewal.save_before_reset(directory, shell, [Target("alder", "a", "", role)], PKI)
 
 
 @pytest.mark.parametrize("text", [None, "", KEYS[:100]], ids=["missing", "empty", "cut-off"])
 def test_a_file_that_cannot_be_read_is_replaced_and_kept(text: str | None) -> None:
     directory = directory_with(text)
-    assert "does not have the key" in renew_secrets_json.describe_for_backup(directory, PKI)
+    assert "does not have the key" in renewal.describe_for_backup(directory, PKI)
     notices = save(directory)
     assert (directory.files.read(FILE), directory.files.read(KEPT)) == (KEYS, text)
     assert [str(KEPT) in notice for notice in notices] == ([] if text is None else [True])
-    assert "which opens it" in renew_secrets_json.describe_for_backup(directory, PKI)
+    assert "which opens it" in renewal.describe_for_backup(directory, PKI)
 
 
 def test_the_key_of_another_cluster_is_refused_until_it_is_moved_away() -> None:
@@ -53,7 +51,7 @@ def test_the_key_of_another_cluster_is_refused_until_it_is_moved_away() -> None:
     save(directory)
     assert directory.files.read(FILE) == KEYS
     directory.files.write(FILE, OTHER_KEYS, 0o600)
-    assert not renew_secrets_json.is_saved(directory, PKI)
+    assert not renewal.are_secrets_saved(directory, PKI)
 
 
 def test_a_write_that_was_lost_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:

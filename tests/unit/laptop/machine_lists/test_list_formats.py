@@ -7,7 +7,7 @@ import json
 import pytest
 
 from nodeagent.core.errors import UsageError
-from nodeagent.laptop.machine_lists import machine_list
+from nodeagent.laptop.machines import machine_list
 
 
 def read(text: str) -> str:

@@ -15,9 +15,9 @@ import pytest
 
 from nodeagent.core.errors import HostError, UsageError
 from nodeagent.laptop.bootstrap import machine_facts
-from nodeagent.laptop.directory.cluster_directory import MACHINES_HEADER
-from nodeagent.laptop.machine_lists import machine_list
-from nodeagent.laptop.machine_lists.machine_list import Target
+from nodeagent.laptop.directory.directory import MACHINES_HEADER
+from nodeagent.laptop.machines import machine_list
+from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.machine.model import Interface
 
 

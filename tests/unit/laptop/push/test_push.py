@@ -15,9 +15,9 @@ from typing import Any
 import pytest
 
 from nodeagent.core.errors import NodeagentError, RefusedError
-from nodeagent.laptop.push import node_scripts
-from nodeagent.laptop.ssh.install_and_wait import STATUS_SCRIPT
-from nodeagent.laptop.ssh.machine_identity import IDENTITY_SCRIPT
+from nodeagent.laptop.push import node as push_node
+from nodeagent.laptop.ssh.installer import STATUS_SCRIPT
+from nodeagent.laptop.ssh.shell import IDENTITY_SCRIPT
 from tests.unit.laptop.cluster_model import BAD_OPTION, NEW_DIGEST, OLD_DIGEST, Node, Service
 from tests.unit.laptop.nodes import NEW_RELEASE, Killed, Laptop
 
@@ -94,7 +94,7 @@ def test_a_setting_of_the_agent_reaches_one_server_and_then_all_others_at_once()
     both_workers = threading.Barrier(2, timeout=10)
 
     def meet(node: Node, script: str) -> None:
-        if script == node_scripts.INSTALL_SCRIPT and not node.is_server:
+        if script == push_node.INSTALL_SCRIPT and not node.is_server:
             assert (laptop.shell.installed_on[0], laptop["alder"].old_spec) == ("alder", "")
             both_workers.wait()
 
@@ -126,7 +126,7 @@ def test_each_node_that_fails_with_a_setting_of_the_agent_is_rolled_back_and_nam
     both_workers = threading.Barrier(2, timeout=10)
 
     def meet(node: Node, script: str) -> None:
-        if script == node_scripts.BEGIN_SCRIPT and not node.is_server:
+        if script == push_node.BEGIN_SCRIPT and not node.is_server:
             both_workers.wait()
 
     laptop.shell.before_change = meet
@@ -363,7 +363,7 @@ def test_a_server_that_fails_during_a_push_stops_it_before_the_next_restart() ->
     laptop.edit("cluster.yaml", "1.22", "2.0")
 
     def fail(_node: Node, script: str) -> None:
-        if script == node_scripts.FINISH_SCRIPT:
+        if script == push_node.FINISH_SCRIPT:
             laptop["cedar"].is_up = False
 
     laptop.shell.before_change = fail
@@ -460,7 +460,7 @@ def interrupt_at(laptop: Laptop, last_script: str, error: type[BaseException]) -
 def test_ctrl_c_during_a_push_says_what_is_left() -> None:
     laptop = Laptop()
     laptop.write(OPTION)
-    interrupt_at(laptop, node_scripts.INSTALL_SCRIPT, KeyboardInterrupt)
+    interrupt_at(laptop, push_node.INSTALL_SCRIPT, KeyboardInterrupt)
     with pytest.raises(KeyboardInterrupt):
         laptop.push()
     assert "Not done: birch, cedar, alder" in laptop.said[-2]
@@ -472,7 +472,7 @@ def test_a_directory_without_keys_knows_its_cluster_after_a_killed_push() -> Non
     clone = original.clone()
     assert not clone.directory.fingerprints()
     clone.write(OPTION)
-    interrupt_at(clone, node_scripts.INSTALL_SCRIPT, Killed)
+    interrupt_at(clone, push_node.INSTALL_SCRIPT, Killed)
     with pytest.raises(Killed):
         clone.push()
     assert clone.directory.fingerprints() == original.directory.fingerprints()
@@ -482,7 +482,7 @@ def test_a_directory_without_keys_knows_its_cluster_after_a_killed_push() -> Non
 def test_the_next_verb_names_a_drained_node_and_ends_the_drain(next_verb: str) -> None:
     laptop = Laptop()
     laptop.write(OPTION)
-    interrupt_at(laptop, node_scripts.UNDRAIN_SCRIPT, Killed)
+    interrupt_at(laptop, push_node.UNDRAIN_SCRIPT, Killed)
     with pytest.raises(Killed):
         laptop.push()
     laptop.said.clear()

@@ -8,8 +8,8 @@ from unittest.mock import Mock
 import pytest
 
 from nodeagent.core.errors import RefusedError
-from nodeagent.laptop.machine_lists.machine_list import Target
-from nodeagent.laptop.ssh.probe_between_machines import Port, Probe
+from nodeagent.laptop.machines.machine_list import Target
+from nodeagent.laptop.ssh.probe import Port, Probe
 from nodeagent.machine.protocols import RemoteShell
 from nodeagent.machine.ssh.client import SshSession
 from tests.unit.fakes import FakeClock

@@ -17,11 +17,10 @@ import pytest
 
 from nodeagent.core import json_records, paths
 from nodeagent.core.errors import LoginError, WrongMachine
-from nodeagent.laptop.directory import fingerprints
-from nodeagent.laptop.directory.cluster_directory import ClusterDirectory
-from nodeagent.laptop.machine_lists.machine_list import Target
-from nodeagent.laptop.ssh.machine_identity import IDENTITY_SCRIPT, MachineIdentity
-from nodeagent.laptop.ssh.refuse_wrong_machine import CheckedShell
+from nodeagent.laptop.directory import directory
+from nodeagent.laptop.directory.directory import ClusterDirectory
+from nodeagent.laptop.machines.machine_list import Target
+from nodeagent.laptop.ssh.shell import IDENTITY_SCRIPT, CheckedShell, MachineIdentity
 from nodeagent.machine.protocols import RemoteShell
 from nodeagent.machine.ssh.login import RemoteResult
 from tests.unit.fakes import FakeFiles
@@ -32,12 +31,12 @@ def secrets(ca: str, key: str = "") -> str:
 
 
 def keys(ca: str, key: str = "") -> tuple[str, ...]:
-    return tuple(fingerprints.of_secrets(secrets(ca, key)))
+    return tuple(directory.fingerprints_of_secrets(secrets(ca, key)))
 
 
 ALDER = MachineIdentity("alder", ("10.0.0.1",), "cluster: demo", "", keys("ca", "key"))
 BIRCH = MachineIdentity("birch", ("10.0.0.2",), "cluster: demo", "", keys("ca"))
-RECORD = {"fingerprints": fingerprints.dump(frozenset(ALDER.fingerprints))}
+RECORD = {"fingerprints": directory.dump_fingerprints(frozenset(ALDER.fingerprints))}
 SECRETS = {"secrets.json": secrets("ca", "key")}
 DIRECTORIES = {"a-clone": RECORD, "of-the-last-release": SECRETS, "a-clone-of-that": {}}
 
@@ -193,7 +192,7 @@ def test_no_verb_reaches_a_machine_past_the_check() -> None:
     uses = set()
     for file in (*root.glob("commands/**/*.py"), *root.glob("laptop/**/*.py")):
         text = file.read_text("utf-8")
-        if file.name != "refuse_wrong_machine.py" and re.search(r"SshClient|\._?client\b", text):
+        if file.name != "laptop/ssh/shell.py" and re.search(r"SshClient|\._?client\b", text):
             uses |= {ast.unparse(parent) for parent in _users_of_the_client(ast.parse(text))}
     assert {re.split(r"[(.]", use)[0] for use in uses} == {
         *("CheckedShell", "RemoteCluster", "Bootstrap"),
@@ -221,5 +220,7 @@ def test_a_node_computes_the_same_fingerprints_and_does_not_send_its_key(tmp_pat
     script = IDENTITY_SCRIPT.replace(str(paths.SECRETS.parent), str(tmp_path))
     script = script.replace(str(paths.STATE), str(tmp_path))
     output = subprocess.check_output([sys.executable, "-"], input=script, text=True)
-    assert set(json.loads(output)["fingerprints"]) == fingerprints.of_secrets(text) != set()
+    assert (
+        set(json.loads(output)["fingerprints"]) == directory.fingerprints_of_secrets(text) != set()
+    )
     assert "the-key" not in output

@@ -16,7 +16,7 @@ import yaml
 
 from nodeagent.core import paths
 from nodeagent.core.errors import Secret, SpecError, UsageError
-from nodeagent.laptop.user_data import cloud_config
+from nodeagent.laptop import user_data
 from nodeagent.machine.pki.local_pki import LocalPki
 from nodeagent.machine.pki.seeds import ORDER
 from nodeagent.spec import cluster_secrets as spec_cluster_secrets
@@ -58,7 +58,7 @@ def files_of(document: str) -> dict[str, Any]:
 
 @pytest.mark.parametrize("role", ["server", "worker"])
 def test_user_data_carries_the_spec_of_its_role_for_root_alone(role: Role) -> None:
-    document = cloud_config.render(
+    document = user_data.render(
         cluster(Agent(url="https://example.com/x", sha256="0" * 64)), role, None
     )
     assert document.startswith(f"#cloud-config\n# {role} of cluster demo")
@@ -71,13 +71,13 @@ def test_user_data_carries_the_spec_of_its_role_for_root_alone(role: Role) -> No
 def test_the_example_of_machines_from_an_image_expects_the_program_there() -> None:
     path = PROJECT / "cloud-init/image-cluster.example.yaml"
     example = spec.load(path, Cluster)
-    staged = files_of(cloud_config.render(example, "server", render_examples.NO_KEYS))
+    staged = files_of(user_data.render(example, "server", render_examples.NO_KEYS))
     assert {"url", "package"}.isdisjoint(json.loads(staged[f"{STAGE}/bootstrap.json"]["content"]))
     assert "address: metadata:private\n" in staged[f"{STAGE}/node.yaml"]["content"]
 
 
 def test_user_data_runs_the_bootstrap_script_as_committed() -> None:
-    document = cloud_config.render(cluster(), "server", None)
+    document = user_data.render(cluster(), "server", None)
     assert files_of(document)[f"{STAGE}/bootstrap.py"]["content"] == BOOTSTRAP.read_text("utf-8")
     at_every_boot = files_of(document)["/var/lib/cloud/scripts/per-boot/nodeagent"]
     assert at_every_boot["permissions"] == "0755"
@@ -100,7 +100,7 @@ def test_user_data_runs_the_bootstrap_script_as_committed() -> None:
     ],
 )
 def test_the_script_gets_the_source_of_nodeagent(agent: dict[str, str]) -> None:
-    staged = files_of(cloud_config.render(cluster(Agent(**agent)), "worker", None))
+    staged = files_of(user_data.render(cluster(Agent(**agent)), "worker", None))
     assert json.loads(staged[f"{STAGE}/bootstrap.json"]["content"]) == {
         "spec": f"{STAGE}/node.yaml",
         "script": str(paths.CLOUD_INIT_SCRIPT),
@@ -111,18 +111,16 @@ def test_the_script_gets_the_source_of_nodeagent(agent: dict[str, str]) -> None:
 
 
 def test_more_than_a_provider_takes_is_refused() -> None:
-    assert (
-        len(cloud_config.render(cluster(join=("10.10.0.11",) * 1000), "server", None)) < 64 * 1024
-    )
+    assert len(user_data.render(cluster(join=("10.10.0.11",) * 1000), "server", None)) < 64 * 1024
     with pytest.raises(UsageError, match=r"providers take 65536 at most; .* a DNS name in `join`"):
-        cloud_config.render(cluster(join=("10.10.0.11",) * 4000), "server", None)
+        user_data.render(cluster(join=("10.10.0.11",) * 4000), "server", None)
 
 
 def test_a_worker_needs_somebody_to_join_where_a_lone_server_does_not() -> None:
     lone = cluster(servers=1, join=())
-    assert "role: server" in cloud_config.render(lone, "server", None)
+    assert "role: server" in user_data.render(lone, "server", None)
     with pytest.raises(SpecError, match=r"node\.yaml of a worker: join: found nothing"):
-        cloud_config.render(lone, "worker", None)
+        user_data.render(lone, "worker", None)
 
 
 # -- the secrets in it
@@ -146,8 +144,8 @@ def test_user_data_carries_the_secrets_of_its_role_for_root_alone(
     role: Role, cluster_secrets: ServerSecrets
 ) -> None:
     shared = cluster(security=None)
-    text = cloud_config.secrets_text(shared, role, cluster_secrets, PKI, NOW)
-    staged = files_of(cloud_config.render(shared, role, text))
+    text = user_data.secrets_text(shared, role, cluster_secrets, PKI, NOW)
+    staged = files_of(user_data.render(shared, role, text))
     assert json.loads(staged[f"{STAGE}/bootstrap.json"]["content"]) == {
         "spec": f"{STAGE}/node.yaml",
         "secrets": f"{STAGE}/secrets.json",
@@ -214,8 +212,8 @@ def test_a_workers_user_data_has_nothing_that_is_only_for_servers(
     shared = cluster(security=None)
 
     def carried(role: Role) -> set[str]:
-        text = cloud_config.render(
-            shared, role, cloud_config.secrets_text(shared, role, cluster_secrets, PKI, NOW)
+        text = user_data.render(
+            shared, role, user_data.secrets_text(shared, role, cluster_secrets, PKI, NOW)
         )
         everything = list(decoded(text))
         for wrapped in list(everything):  # base64 of base64
@@ -233,9 +231,9 @@ def test_a_workers_user_data_has_nothing_that_is_only_for_servers(
 @pytest.mark.parametrize("role", ["server", "worker"])
 def test_a_secured_cluster_needs_secrets_and_another_has_no_use_for_them(role: Role) -> None:
     with pytest.raises(UsageError, match=r"`nodeagent secrets new secrets\.json` .*`security: off"):
-        cloud_config.render(cluster(security=None), role, None)
+        user_data.render(cluster(security=None), role, None)
     with pytest.raises(UsageError, match="`security: off`, so --secrets has no use"):
-        cloud_config.render(cluster(), role, Secret("{}"))
+        user_data.render(cluster(), role, Secret("{}"))
 
 
 @pytest.mark.parametrize("role", ["server", "worker"])
@@ -258,8 +256,8 @@ def test_cloud_init_itself_finds_the_user_data_valid(role: Role, tmp_path: Path)
     programs.need("cloud-init", package="cloud-init")
     path = tmp_path / "user-data"
     shared = cluster(Agent(package="nodeagent"), security=None)
-    text = cloud_config.secrets_text(shared, role, spec_cluster_secrets.new(PKI, NOW), PKI, NOW)
-    path.write_text(cloud_config.render(shared, role, text))
+    text = user_data.secrets_text(shared, role, spec_cluster_secrets.new(PKI, NOW), PKI, NOW)
+    path.write_text(user_data.render(shared, role, text))
     checked = subprocess.run(
         ["cloud-init", "schema", "--config-file", str(path)],
         capture_output=True,

@@ -12,7 +12,7 @@ import yaml
 from nodeagent import cli
 from nodeagent.core import paths
 from nodeagent.core.errors import NodeagentError
-from nodeagent.laptop.user_data import cloud_config, merge_user_data
+from nodeagent.laptop import user_data
 from nodeagent.spec.keys import Cluster
 
 OWN = """\
@@ -31,12 +31,12 @@ TEMPLATE = (
 @functools.cache
 def ours() -> str:
     cluster = Cluster(cluster="c" * 40, servers=1, address="eth1", security="off")
-    return cloud_config.render(cluster, "server", None)
+    return user_data.render(cluster, "server", None)
 
 
 @functools.cache
 def merge(own: str) -> str:
-    return merge_user_data.merge_cloud_config(ours(), own, "own.yaml")
+    return user_data.merge_cloud_config(ours(), own, "own.yaml")
 
 
 @pytest.mark.parametrize(
@@ -44,11 +44,11 @@ def merge(own: str) -> str:
 )
 def test_our_files_are_found_again(own: str) -> None:
     merged = merge(own)
-    assert cloud_config.GENERATED_MARKER in merged[:200]
-    *files, script = cloud_config.parse_files(merged)
-    *our_files, our_script = cloud_config.parse_files(ours())
+    assert user_data.GENERATED_MARKER in merged[:200]
+    *files, script = user_data.parse_files(merged)
+    *our_files, our_script = user_data.parse_files(ours())
     assert files == our_files
-    assert script.text.replace(merge_user_data.WAIT_FOR_LAST_SCRIPT, "") == our_script.text
+    assert script.text.replace(user_data.WAIT_FOR_LAST_SCRIPT, "") == our_script.text
 
 
 @pytest.mark.parametrize(
@@ -100,13 +100,13 @@ def test_merged_user_data_installs_once_and_after_the_owners_commands(
     per_boot, last = tmp_path / "per-boot", tmp_path / "last"
     semaphore, state = tmp_path / "semaphore", tmp_path / "state"
     scripts = {
-        per_boot: f"{merge_user_data.WAIT_FOR_LAST_SCRIPT}echo installed; rm {per_boot}\n",
-        last: merge_user_data.LAST_SCRIPT,
+        per_boot: f"{user_data.WAIT_FOR_LAST_SCRIPT}echo installed; rm {per_boot}\n",
+        last: user_data.LAST_SCRIPT,
     }
     replacements = {
         str(paths.CLOUD_INIT_SCRIPT): str(per_boot),
-        merge_user_data.LAST_SCRIPT_PATH: str(last),
-        merge_user_data.SCRIPTS_USER_SEMAPHORE: str(semaphore),
+        user_data.LAST_SCRIPT_PATH: str(last),
+        user_data.SCRIPTS_USER_SEMAPHORE: str(semaphore),
         "systemctl is-system-running": f"cat {state}",
         "exec sync": "exit",
     }

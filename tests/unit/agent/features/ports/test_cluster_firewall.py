@@ -11,7 +11,7 @@ from nodeagent.agent.features import ports
 from nodeagent.agent.features.ports import PortKnocker
 from nodeagent.core import json_records, paths
 from nodeagent.core.errors import HostError, SpecError
-from nodeagent.laptop.user_data import cloud_config
+from nodeagent.laptop import user_data
 from nodeagent.machine.model import Entry, Unit
 from nodeagent.machine.network.firewall_knock import payload
 from nodeagent.shared.records.backup_records import FormerNode, RestoreRecord
@@ -113,11 +113,11 @@ def test_a_knock_is_good_for_one_node_and_one_key() -> None:
 def test_user_data_knocks_with_the_gossip_key_which_only_root_reads(role: Role) -> None:
     keys = cluster_secrets.new(PKI, 0)
     cluster = replace(make_spec(), ports=CLOSED, agent=Agent(sha256="a" * 64))
-    text = cloud_config.secrets_text(cluster, role, keys, PKI, 0)
-    script = cloud_config.staged_files(cluster, role, text)[-1]
+    text = user_data.secrets_text(cluster, role, keys, PKI, 0)
+    script = user_data.staged_files(cluster, role, text)[-1]
     assert f"\n{cluster_secrets.derive_keys(keys, PKI).gossip[0].reveal()}\n" in script.text
     assert script.mode == 0o700
-    assert "firewall_knock" not in cloud_config.render(replace(cluster, ports=Ports()), role, text)
+    assert "firewall_knock" not in user_data.render(replace(cluster, ports=Ports()), role, text)
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,118 @@
+"""Lists a cluster's backups, and copies one to the owner's computer."""
+
+from __future__ import annotations
+
+import sys
+from functools import partial
+from pathlib import Path
+from typing import BinaryIO
+
+from nodeagent.core import json_records, paths
+from nodeagent.core.errors import HostError, RefusedError, UsageError
+from nodeagent.laptop.directory import renewal
+from nodeagent.laptop.machines.machine_list import Target
+from nodeagent.laptop.ssh.cluster import (
+    NoMachineAnswers,
+    RemoteCluster,
+    VerbFailed,
+    command_here,
+    describe_error,
+    first_answer,
+    query_json,
+    servers_first,
+)
+from nodeagent.laptop.ssh.parallel import COMMAND_TIMEOUT_S
+from nodeagent.laptop.status import find_server
+from nodeagent.machine.pki.local_pki import LocalPki
+from nodeagent.machine.process.command_output import receive_file
+from nodeagent.shared.backups import backup_names
+from nodeagent.shared.records.backup_records import MissingVolume
+from nodeagent.shared.reports.backup_list import BackupListing
+
+HAS_FILE = 'test -f "$1"'
+PRINT_FILE = 'exec cat "$1"'
+
+
+def run(cluster: RemoteCluster, name: str, directory: Path) -> None:
+    """Download a backup, without a name the newest; print its path, and which key opens it."""
+    path = download(cluster, name or newest_name(cluster), directory)
+    print(path, flush=True)
+    print(renewal.describe_for_backup(cluster.directory, LocalPki()), file=sys.stderr)
+
+
+def read_listing(cluster: RemoteCluster) -> tuple[Target, BackupListing]:
+    """Return the list, and the machine that has given it.
+
+    That is a server whose Consul answers. If there is none, any machine lists its own files.
+    """
+    try:
+        machines = [find_server(cluster)[0]]
+    except NoMachineAnswers:
+        machines = servers_first(cluster.machines)
+    parse = partial(json_records.from_json, BackupListing)
+    return first_answer(partial(query_json, cluster, words=("backup",), parse=parse), machines)
+
+
+def read_missing_volumes(cluster: RemoteCluster) -> tuple[MissingVolume, ...] | None:
+    """Return the volumes that are in no backup; None if no machine can tell."""
+    try:
+        return read_listing(cluster)[1].volumes
+    except HostError:
+        return None
+
+
+def listed_name(cluster: RemoteCluster, file: Path) -> str:
+    """Return the name of a backup on the nodes; raises UsageError if `file` is none."""
+    if backup_names.taken_at(file.name) is None or file.parent not in (Path(), paths.BACKUPS):
+        raise UsageError(
+            f"{file} is not a name that `{command_here(cluster, 'backup')}` lists; to open a file "
+            "on this computer, leave out the cluster's directory and give --secrets"
+        )
+    return file.name
+
+
+def newest_name(cluster: RemoteCluster) -> str:
+    """Return the name of the newest backup; raises RefusedError if there is none."""
+    machine, listing = read_listing(cluster)
+    # A name becomes a path on this computer, so only well-formed ones count.
+    names = backup_names.backup_names([backup.name for backup in listing.backups])
+    if not names:
+        command = command_here(cluster, "backup", "--now")
+        raise RefusedError(f"{machine.name} knows of no backup: take one with {command}")
+    return names[-1]
+
+
+def download(cluster: RemoteCluster, name: str, directory: Path) -> Path:
+    """Copy a backup into a directory, from any machine that has an intact copy; return its path.
+
+    The end of a backup's name is the start of its SHA-256. Raises NoMachineAnswers.
+    """
+    target = directory / name
+    source = str(paths.BACKUPS / name)
+    failures: dict[Target, HostError] = {}
+
+    def check_has_copy(machine: Target) -> None:
+        if machine in failures:
+            raise failures[machine]
+        result = cluster.shell.call(machine.ssh, HAS_FILE, source, timeout_s=COMMAND_TIMEOUT_S)
+        if result.exit_code != 0:
+            raise VerbFailed(machine, f"there is no {name}")
+
+    def write_copy(machine: Target, output: BinaryIO) -> None:
+        try:
+            exit_code = cluster.shell.attach(machine.ssh, PRINT_FILE, source, output=output)
+        except HostError as error:
+            failures[machine] = error
+            return
+        if exit_code != 0:  # cat has failed there, or ssh could not write here
+            failures[machine] = VerbFailed(machine, "the copy broke off; is the disk here full?")
+
+    def is_intact(sha256: str) -> bool:
+        return name.endswith(backup_names.name_suffix(sha256))
+
+    while True:
+        machine, _ = first_answer(check_has_copy, servers_first(cluster.machines))
+        if receive_file(target, partial(write_copy, machine), is_intact):
+            return target
+        failures.setdefault(machine, VerbFailed(machine, "its copy has the wrong SHA-256"))
+        cluster.say(describe_error(machine, failures[machine]))

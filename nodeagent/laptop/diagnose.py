@@ -1,0 +1,813 @@
+"""`diagnose` and `changes` for a whole cluster: runs them on all nodes, and combines the reports.
+
+The nodes' reports are fetched first. A worker's is reduced to what a worker may advise. They are
+then combined into one verdict, which is formatted for a terminal or as JSON.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import re
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, field, replace
+from functools import partial
+from typing import Any, Literal
+
+from nodeagent.core import json_records
+from nodeagent.core.control_characters import one_line
+from nodeagent.core.errors import HostError, LoginError
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.laptop.machines.machine_list import Target
+from nodeagent.laptop.ssh.cluster import (
+    NoMachineAnswers,
+    RemoteCluster,
+    VerbFailed,
+    describe_error,
+    first_answer,
+    query_json,
+    servers_first,
+)
+from nodeagent.laptop.status import ClusterState, NodeState, ask_cluster_state, listed_servers
+from nodeagent.machine.model import JsonObject, short_hostname
+from nodeagent.shared.findings import (
+    LAYERS,
+    SCHEMA_VERSION,
+    Check,
+    CheckPatterns,
+    Confidence,
+    Finding,
+    JsonResult,
+    Outcome,
+    Result,
+    Status,
+    Verdict,
+    join_first,
+    matches_any,
+)
+from nodeagent.shared.reports import diagnose_report
+from nodeagent.shared.reports.diagnose_report import (
+    ALWAYS_SHOWN_NOTES,
+    MAX_SHOWN,
+    OUTCOME_LABELS,
+    TASKS_CHECK,
+    ServiceList,
+    ServiceVerdict,
+    Terminal,
+    awaited,
+    count_noun,
+    judge_service,
+    select_results,
+)
+from nodeagent.shared.reports.node_changes import NodeChanges
+
+# -- Runs `diagnose` on a cluster's machines, and reads their reports.
+
+TIMEOUT_S = 180.0  # a node makes up to four attempts, of 30 s each with --deep
+_UNPROVED: dict[str, Confidence] = {"likely": "likely", "possible": "possible"}
+# Release 0.2.0 names a service only in the cause (its nodeagent/diagnose/use/checks.py).
+_LEGACY_SERVICE = re.compile(r"service (\S+) ")
+
+
+@frozen_dataclass
+class NodeReport:
+    """What `diagnose` has found on one node."""
+
+    verdict: Verdict
+    took_s: float
+    data: JsonObject  # as the node has printed it: docs/diagnose.schema.json
+    services: ServiceList = ServiceList()
+
+    def about(self, word: str) -> ServiceVerdict:
+        """Return what the node says about a service or stack; raises as `judge_service`."""
+        return judge_service(self.verdict, self.services, word)
+
+
+@frozen_dataclass
+class ClusterReports:
+    """All that the machines have answered."""
+
+    by_machine: dict[Target, NodeReport | HostError]  # servers first
+    state: ClusterState  # without nodes if no machine's Consul answers
+    directory: str = "CLUSTER"  # as it was typed
+
+    @property
+    def answers(self) -> dict[Target, NodeReport]:
+        """The reports of the machines that have given one."""
+        return {key: each for key, each in self.by_machine.items() if isinstance(each, NodeReport)}
+
+    @property
+    def manager(self) -> Target | None:
+        """The first node that has judged all services itself, so that no worker's word counts."""
+        return next((key for key, each in self.answers.items() if each.services.is_manager), None)
+
+
+def diagnose_node(cluster: RemoteCluster, machine: Target, *, options: Sequence[str]) -> NodeReport:
+    """Return a node's report; raises HostError if it gives none."""
+    parse = partial(parse_report_of, machine)
+    return query_json(cluster, machine, ("diagnose", *options), parse, timeout_s=TIMEOUT_S)
+
+
+def diagnose_all(cluster: RemoteCluster, *, options: Sequence[str]) -> ClusterReports:
+    """Diagnose all listed machines in parallel, and ask one of them which nodes there are."""
+    machines = servers_first(cluster.machines)
+    reports = cluster.on_each(partial(diagnose_node, cluster, options=options), machines)
+    answering = [machine for machine in machines if isinstance(reports[machine], NodeReport)]
+    state = ClusterState("")
+    with contextlib.suppress(NoMachineAnswers):
+        _, state = first_answer(partial(ask_cluster_state, cluster), answering)
+    return ClusterReports(reports, state, str(cluster.directory.path))
+
+
+def with_servers_advice(
+    cluster: RemoteCluster, reports: ClusterReports, word: str
+) -> ClusterReports:
+    """Have a server ask about a service or stack, if a worker's fix for it was left out.
+
+    A server knows which services run on that worker, and passes on the fixes that it can check.
+    """
+    answers, server = reports.answers, reports.manager
+    if server is None:
+        return reports
+    own = answers[server].about(word)
+    findings = [each.finding for report in answers.values() for each in report.verdict.results]
+    is_left_out = any(
+        each and each.service in own.names and LEFT_OUT in each.evidence for each in findings
+    )
+    if own.outcome == "fail" or not is_left_out:
+        return reports
+    with contextlib.suppress(HostError):
+        report = diagnose_node(cluster, server, options=(word,))
+        return replace(reports, by_machine=reports.by_machine | {server: report})
+    return reports
+
+
+@frozen_dataclass
+class _JsonVerdict:
+    outcome: str
+    check: str
+    cause: str
+    waits_for: str
+
+
+@frozen_dataclass(kw_only=True)
+class _JsonResult(JsonResult):
+    layer: str
+    look: tuple[str, ...] = ()
+    service: str | None = None  # None from 0.2.0
+    nodes: tuple[str, ...] = ()
+
+
+@frozen_dataclass
+class _JsonReport:
+    duration_ms: int
+    verdict: _JsonVerdict
+    checks: tuple[_JsonResult, ...]
+    services: ServiceList = ServiceList()
+
+
+def parse_report_of(machine: Target, data: Any) -> NodeReport:
+    """Return as much of a report as counts for the machine's role; raises as `_parse_report`."""
+    report = _parse_report(data)
+    if machine.role == "server":
+        return report
+    return _parse_report(_limit_to_worker(report.data, machine.name))
+
+
+def _parse_report(data: Any) -> NodeReport:
+    """Reverse `report.as_json`; raises ValueError for anything else."""
+    report = json_records.from_json(_JsonReport, data)
+    results = tuple(_to_result(entry, report.verdict) for entry in report.checks)
+    verdict = Verdict(results, report.verdict.waits_for, report.verdict.outcome == "converging")
+    return NodeReport(verdict, report.duration_ms / 1000, data, report.services)
+
+
+def _service_of(entry: _JsonResult) -> str:
+    if entry.service is not None:
+        return entry.service
+    named = _LEGACY_SERVICE.match(entry.cause)
+    return named[1] if named and entry.id in (TASKS_CHECK, "use.aside") else ""
+
+
+def _to_result(entry: _JsonResult, verdict: _JsonVerdict) -> Result:
+    layer = entry.layer if entry.layer in LAYERS else LAYERS[-1]  # a later release may have more
+    check = Check(entry.id, layer, description="", judge=lambda _facts: ())
+    if not entry.cause:
+        return Result(check, entry.status, reason=entry.reason)
+    is_root_cause = (entry.id, entry.cause) == (verdict.check, verdict.cause)
+    finding = Finding(
+        cause=entry.cause,
+        evidence=entry.evidence,
+        fix=entry.fix,
+        look=entry.look,
+        service=_service_of(entry),
+        nodes=entry.nodes,
+        confidence=_UNPROVED.get(entry.confidence, "proved"),
+        # With a layer, a warning stays the `Verdict.root_cause` if it was on the node.
+        layer=layer if is_root_cause else "",
+    )
+    return Result(check, entry.status, finding, entry.reason)
+
+
+# -- Reduces a worker's report of `diagnose` to what a worker may advise: commands for itself.
+#
+# Root on a worker can print any report. All commands that remain are shown under that worker's name
+# and login, where they can do nothing that its root could not.
+
+LEFT_OUT = "its commands for other machines are left out, because a worker has written them"
+
+_CHECK_ID = re.compile(r"[\w.-]+", re.ASCII)  # it becomes a word of `diagnose --explain`
+# A comment that names a place, a login elsewhere, or a command that only a manager takes.
+_ELSEWHERE = re.compile(
+    r"(?i)#.*\bon\b|\b(?:ssh|scp) "
+    r"|\bdocker (?:(?:node|service|stack|secret|config) [a-z]|swarm join-token)"
+)
+
+
+def _limit_to_worker(report: JsonObject, worker: str) -> JsonObject:
+    """Return the report without commands for other machines, and without a manager's claims.
+
+    `report` has the shape of docs/diagnose.schema.json. Raises ValueError for an invalid check id.
+    """
+    limited = report | {"checks": [_limit_result(each, worker) for each in report["checks"]]}
+    if "services" in report:
+        limited["services"] = report["services"] | {"is_manager": False}
+    return limited
+
+
+def _limit_result(result: JsonObject, worker: str) -> JsonObject:
+    if not _CHECK_ID.fullmatch(result["id"]):
+        raise ValueError("the id of a check is invalid")
+
+    def is_own(line: str) -> bool:
+        return not _ELSEWHERE.search(line.removesuffix(f"  # on {short_hostname(worker)}"))
+
+    limited = dict(result)
+    # A part of a fix would do something else than the whole.
+    if not all(map(is_own, result["fix"])):
+        limited |= {"fix": [], "risk": "", "evidence": [*result["evidence"], LEFT_OUT]}
+    if "look" in result:
+        limited["look"] = list(filter(is_own, result["look"]))
+    return limited
+
+
+# -- Combines the reports of all nodes into one verdict, with causes before their effects.
+#
+# Each node has separated its own causes from their consequences. What remains is that nodes report
+# each other's faults. A finding is an effect of a fault on another node if all of this holds:
+#
+# - its check observes other nodes (OBSERVED_CHECKS);
+# - it is about that node;
+# - the fault there is in what the check observes, or has broken that by the node's own report.
+#
+# `Finding.nodes` says which nodes a finding is about. Only where that is empty, as from 0.2.0, is
+# its text searched for their names and addresses. This module is pure.
+
+# Findings that are made on the owner's computer, and have no page.
+SSH_LOGIN = Check("ssh.login", "run", "the machine answers over SSH", lambda _facts: ())
+SSH_REPORT = Check("ssh.report", "run", "diagnose runs there", lambda _facts: ())
+COMING_UP = Check("", "run", "the node has come up", lambda _facts: ())
+
+_MACHINE = ("ssh.*", "host.net.*")
+_CONSUL = (*_MACHINE, "unit.consul", "unit.systemengine", "consul")
+_ENGINE = (
+    *(*_MACHINE, "unit.docker", "unit.containerd"),
+    *("eng.containerd", "eng.socket", "eng.api", "swarm"),
+)
+#: For each check that observes other nodes: the checks whose failure there it notices.
+OBSERVED_CHECKS: dict[str, CheckPatterns] = {
+    "host.net.peers": (*_CONSUL, *_ENGINE),
+    **dict.fromkeys(("consul.tls", "consul.dc", "consul.nodeid", "consul.nodename"), _CONSUL),
+    **dict.fromkeys(("consul.gossip", "consul.split", "consul.bootstrap"), _CONSUL),
+    **dict.fromkeys(("consul.quorum", "consul.elections", "consul.members"), _CONSUL),
+    "consul.autopilot": _CONSUL,
+    **dict.fromkeys(("swarm.state", "swarm.managers", "swarm.nodes", "swarm.overlay"), _ENGINE),
+    TASKS_CHECK: ("ssh.login", TASKS_CHECK),
+}
+_CHECKS_THAT_LIST_ALL_SERVERS = ("consul.quorum", "consul.split")  # in their evidence
+_SEVERITY_RANKS = {"fail": 0, "crash": 0, "warn": 1, "converging": 2, "info": 3}
+
+
+@dataclass(eq=False)
+class ClusterFinding:
+    """A finding, with all machines that have it. The evidence is that of the first one."""
+
+    machines: list[Target]
+    check: Check
+    status: Status
+    finding: Finding
+    layer_rank: int = 0  # its index in LAYERS, by its place in the node's report
+    is_cause_of_failure: bool = False  # the root cause of a broken node, which may be a warning
+    broken_checks: list[Check] = field(default_factory=list)  # on its own node, by this fault
+    effects: list[ClusterFinding] = field(default_factory=list)  # on other nodes
+
+    @property
+    def is_service_failure(self) -> bool:
+        """Whether it is the failure of a service, which all nodes report alike."""
+        return self.check.id == TASKS_CHECK and bool(self.finding.service)
+
+    @property
+    def is_from_server(self) -> bool:
+        """Whether a server has written it. A worker's is only that worker's word."""
+        return self.machines[0].role == "server"
+
+    @property
+    def names(self) -> list[str]:
+        """The nodes that have it; if a server says which nodes it is about, those."""
+        if self.is_from_server and (self.is_service_failure or self.finding.nodes):
+            return list(self.finding.nodes)
+        return [machine.name for machine in self.machines]
+
+
+@frozen_dataclass
+class ClusterVerdict:
+    """The diagnosis of a whole cluster."""
+
+    reports: ClusterReports
+    findings: list[ClusterFinding]  # the cause first; effects are only in their causes
+    unlisted_nodes: list[NodeState]  # the cluster has them, but they were not examined
+    service: ServiceVerdict | None = None  # if one was asked about: by the node that knows most
+
+    @property
+    def root_cause(self) -> ClusterFinding | None:
+        return next((each for each in self.findings if each.status != "info"), None)
+
+    @property
+    def outcome(self) -> Outcome:
+        """As on a node, but one that is coming up hides no warning or unknown check of another."""
+        statuses = {finding.status for finding in self.findings}
+        if "fail" in statuses or "crash" in statuses:
+            return "fail"
+        if "warn" in statuses:
+            return "warn"
+        if self.service is not None and "converging" not in statuses:
+            return self.service.outcome
+        if self.names_with_outcome("incomplete"):
+            return "incomplete"
+        return "converging" if "converging" in statuses else "ok"
+
+    def names_with_outcome(self, *outcomes: Outcome) -> list[str]:
+        """Return the machines whose own report has one of these outcomes."""
+        answers = self.reports.answers
+        return [each.name for each in answers if answers[each].verdict.outcome in outcomes]
+
+
+def judge_cluster(reports: ClusterReports, *, with_notes: bool) -> ClusterVerdict:
+    """Return the verdict. Without `with_notes`, it has only the notes that a node always shows."""
+    node_findings: list[ClusterFinding] = []
+    for machine, report in reports.answers.items():
+        node_findings += _node_findings(machine, report.verdict, with_notes=with_notes)
+    if reports.manager is not None:
+        told = {
+            each.finding.cause
+            for each in node_findings
+            if each.is_from_server and each.finding.service
+        }
+        node_findings = [
+            each
+            for each in node_findings
+            if each.is_from_server or not (each.is_service_failure or each.finding.cause in told)
+        ]
+    findings = _merge_equal(_each_drained_node_once(_each_service_once(node_findings)))
+    findings += _ssh_findings(reports, findings)
+    findings = _without_effects(findings, reports.state)
+    listed = {reports.state.node_of(machine) for machine in reports.by_machine}
+    unlisted = [node for node in reports.state.nodes if node not in listed]
+    return ClusterVerdict(reports, sorted(findings, key=_rank), unlisted)
+
+
+def judge_cluster_service(reports: ClusterReports, word: str) -> ClusterVerdict:
+    """Return the verdict on a service or stack; raises UsageError if the Swarm has none such."""
+    answers, manager = reports.answers, reports.manager
+    if not answers:
+        return judge_cluster(reports, with_notes=False)
+    verdicts = [answers[each].about(word) for each in ([manager] if manager else answers)]
+    best = min(verdicts, key=lambda verdict: verdict.outcome == "incomplete")
+    names = frozenset(name for verdict in verdicts for name in verdict.names)
+    if silent := [machine.name for machine in reports.by_machine if machine not in answers]:
+        best = replace(best, not_examined=f"its containers on {', '.join(silent)}, if it has any")
+    by_machine = dict(reports.by_machine)
+    for machine, report in answers.items():
+        results = tuple(select_results(report.verdict, names))
+        by_machine[machine] = replace(report, verdict=Verdict(results))
+    whole = judge_cluster(replace(reports, by_machine=by_machine), with_notes=True)
+    # With a manager's answer, another node's fault counts only if it explains a service's failure.
+    findings = [
+        each for each in whole.findings if not manager or _concerns_service(each, best.verdict)
+    ]
+    return ClusterVerdict(reports, findings, whole.unlisted_nodes, best)
+
+
+def _concerns_service(finding: ClusterFinding, managers_verdict: Verdict) -> bool:
+    if any(each.finding.service for each in (finding, *finding.effects)):
+        return True
+    return any(result.finding is finding.finding for result in managers_verdict.results)
+
+
+def _each_service_once(findings: Sequence[ClusterFinding]) -> list[ClusterFinding]:
+    """Keep only one node's findings for each failing service: a server's, which are the newest.
+
+    Those that name nodes are preferred, because release 0.2.0 names neither nodes nor causes. Of
+    workers, only the one on which the service fails knows details.
+    """
+    failures = [each for each in findings if each.is_service_failure]
+    reporters: dict[str, list[Target]] = {}
+    for each in sorted(failures, key=_reporter_rank):
+        reporters.setdefault(each.finding.service, each.machines)
+    return [
+        each
+        for each in findings
+        if not each.is_service_failure or each.machines == reporters[each.finding.service]
+    ]
+
+
+def _reporter_rank(each: ClusterFinding) -> tuple[bool, bool, bool]:
+    is_own = each.is_from_server or each.machines[0].name in each.finding.nodes
+    return not each.is_from_server, not each.finding.nodes, not is_own
+
+
+def _each_drained_node_once(findings: Sequence[ClusterFinding]) -> list[ClusterFinding]:
+    """Keep one finding for a node that all others report too: a server's, with the worst status."""
+    about_nodes = [each for each in findings if each.finding.nodes and not each.finding.service]
+    kept: dict[tuple[str, ...], ClusterFinding] = {}
+    for each in sorted(about_nodes, key=lambda each: (not each.is_from_server, _rank(each))):
+        first = kept.setdefault(each.finding.nodes, each)
+        first.status = min(first, each, key=_rank).status
+    return [each for each in findings if each not in about_nodes] + list(kept.values())
+
+
+def _node_findings(
+    machine: Target, verdict: Verdict, *, with_notes: bool
+) -> Iterator[ClusterFinding]:
+    """Yield a node's own findings, and one more if it is coming up."""
+    failure_cause = verdict.root_cause if verdict.outcome == "fail" else None
+    for position, result in enumerate(verdict.results):
+        is_note = result.status == "info" and (with_notes or result.check.id in ALWAYS_SHOWN_NOTES)
+        if not result.is_open and not is_note:
+            continue
+        # A step's finding can be in an earlier layer than its check, which only its place shows.
+        layer_rank = min(LAYERS.index(later.check.layer) for later in verdict.results[position:])
+        consequences = _consequences(result, verdict)
+        yield ClusterFinding(
+            [machine],
+            result.check,
+            result.status,
+            result.finding or Finding(cause=""),
+            layer_rank,
+            is_cause_of_failure=result is failure_cause,
+            broken_checks=[result.check, *consequences],
+        )
+    if verdict.outcome == "converging":
+        finding = Finding(cause=f"waits for {awaited(verdict)}")
+        pending = [each.check for each in verdict.results if each.status == "converging"]
+        yield ClusterFinding([machine], COMING_UP, "converging", finding, broken_checks=pending)
+
+
+def _consequences(cause: Result, verdict: Verdict) -> list[Check]:
+    """Return the checks that fail, or cannot run, on the same node because of this result."""
+    return [
+        result.check
+        for result in verdict.results
+        if result.status in ("explained", "skipped") and result.reason == cause.check.id
+    ]
+
+
+def _merge_equal(findings: Iterable[ClusterFinding]) -> list[ClusterFinding]:
+    """Merge the findings that have the same check, status, cause and fix."""
+    merged: dict[object, ClusterFinding] = {}
+    for each in findings:
+        key = (each.check.id, each.status, each.finding.cause, each.finding.fix)
+        first = merged.setdefault(key, each)
+        if not first.is_from_server and first.finding.look != each.finding.look:
+            first.finding = replace(first.finding, look=())  # it would be shown for both
+        if each.machines[0] != first.machines[-1]:  # they come machine by machine
+            first.machines += each.machines
+            first.broken_checks += each.broken_checks
+    return list(merged.values())
+
+
+def _ssh_findings(
+    reports: ClusterReports, findings: Sequence[ClusterFinding]
+) -> list[ClusterFinding]:
+    """Return the findings for the machines that have given no report."""
+    errors = {
+        machine: error
+        for machine, error in reports.by_machine.items()
+        if isinstance(error, HostError)
+    }
+    is_nobody_examined = len(errors) == len(reports.by_machine)
+    groups: dict[tuple[Check, Status, str], list[Target]] = {}
+    for machine, error in errors.items():
+        kind: tuple[Check, Status, str]
+        if isinstance(error, VerbFailed):
+            kind = (SSH_REPORT, "fail", "SSH works, but nodeagent gives no diagnosis")
+        elif is_nobody_examined:
+            kind = (SSH_LOGIN, "fail", "no answer over SSH, so nothing was examined")
+        elif _is_missed(machine, findings, reports.state):
+            kind = (SSH_LOGIN, "fail", "no answer over SSH, and missing for other nodes too")
+        else:
+            kind = (SSH_LOGIN, "warn", "no answer over SSH, but no other node reports it missing")
+        groups.setdefault(kind, []).append(machine)
+
+    ssh_findings = []
+    for (check, status, cause), machines in groups.items():
+        fix = [machine.login.command_line() for machine in machines]
+        if check is SSH_REPORT:
+            fix = [machine.login.command_line("nodeagent diagnose") for machine in machines]
+        elif status == "fail":
+            fix.insert(0, "start each machine that is off, at its provider; then try:")
+            if not is_nobody_examined:
+                fix.append("if one is lost, rebuild it, or give the login of a new one:")
+                add = f"nodeagent add {reports.directory}"
+                fix += [f"{add} {each.name} {each.ssh} --replace" for each in machines]
+        evidence = tuple(_error_evidence(machine, errors[machine]) for machine in machines)
+        finding = Finding(cause=cause, evidence=evidence, fix=tuple(fix))
+        ssh_findings.append(ClusterFinding(machines, check, status, finding, broken_checks=[check]))
+    return ssh_findings
+
+
+def _error_evidence(machine: Target, error: HostError) -> str:
+    """Describe the error; the hint of a LoginError is left out, because it is the fix."""
+    if isinstance(error, LoginError):
+        return one_line(f"{machine.name}: {error.cause}")
+    return describe_error(machine, error)
+
+
+def _is_missed(machine: Target, findings: Iterable[ClusterFinding], state: ClusterState) -> bool:
+    """Whether other nodes miss a machine. Consul's state alone is stale without a leader."""
+    node = state.node_of(machine)
+    if node is not None and node.state == "missing":
+        return True
+    about_nodes = [finding for finding in findings if not finding.is_service_failure]
+    return any(_observes(finding, machine, state) for finding in about_nodes)
+
+
+def _observes(finding: ClusterFinding, machine: Target, state: ClusterState) -> bool:
+    """Whether this is another node's finding about that machine."""
+    if finding.check.id not in OBSERVED_CHECKS or finding.status == "info":
+        return False
+    if finding.machines == [machine] and not finding.is_service_failure:
+        return False
+    names = {machine.name.lower(), machine.address}
+    node = state.node_of(machine)
+    if node is not None:
+        names |= {node.name, node.address}
+    if finding.finding.nodes or finding.is_service_failure:
+        return not names.isdisjoint(finding.finding.nodes)
+    texts = [finding.finding.cause]
+    if finding.check.id not in _CHECKS_THAT_LIST_ALL_SERVERS:
+        texts += finding.finding.evidence
+    words = re.findall(r"[\w-]+(?:\.[\w-]+)*", " ".join(texts))
+    return not names.isdisjoint(words)
+
+
+def _without_effects(
+    findings: Sequence[ClusterFinding], state: ClusterState
+) -> list[ClusterFinding]:
+    """Move each effect into the first finding that can have caused it, and return the rest."""
+    remaining = list(findings)
+    for cause in sorted(findings, key=lambda each: (_is_indirect(each), _rank(each))):
+        if cause not in remaining:
+            continue
+        cause.effects = [other for other in remaining if _explains(cause, other, state)]
+        remaining = [other for other in remaining if other not in cause.effects]
+    return remaining
+
+
+def _is_indirect(finding: ClusterFinding) -> bool:
+    """Whether its node may itself suffer from another one: it is coming up, or misses others."""
+    return finding.status == "converging" or finding.check.id in OBSERVED_CHECKS
+
+
+def _explains(cause: ClusterFinding, other: ClusterFinding, state: ClusterState) -> bool:
+    """Whether `other` is an effect of `cause`.
+
+    Nodes that cannot reach each other all fail, and name each other. None of them is the cause, so
+    such a failure explains only warnings: a node that is cut off, and the others that miss it.
+    """
+    if cause.status not in ("fail", "converging") or cause.is_service_failure:
+        return False
+    if _is_indirect(cause) and other.status != "warn":
+        return False
+    observed = OBSERVED_CHECKS.get(other.check.id, ())
+    if not any(matches_any(check, observed) for check in cause.broken_checks):
+        return False
+    return any(_observes(other, machine, state) for machine in cause.machines)
+
+
+def _rank(finding: ClusterFinding) -> tuple[int, bool, int]:
+    """Sort failures first; among them, those that other nodes notice; then by layer."""
+    severity = 0 if finding.is_cause_of_failure else _SEVERITY_RANKS[finding.status]
+    return severity, not finding.effects, finding.layer_rank
+
+
+# -- Formats the verdict on a whole cluster in one line, for a terminal or as JSON.
+
+MAX_NAMES = 5  # of nodes in one list, without --all
+MAX_EFFECTS = 6  # of one cause, without --all
+INDENT = " " * 6
+
+
+def headline(verdict: ClusterVerdict, max_names: int = MAX_NAMES) -> str:
+    """Return the verdict in one line: `BROKEN worker1: unit.docker: docker.service is …`."""
+    label = OUTCOME_LABELS[verdict.outcome]
+    cause = verdict.root_cause
+    if cause is not None and verdict.outcome != "incomplete":
+        return f"{label} {_summary(cause, max_names)}"
+    if verdict.service is not None:
+        return verdict.service.headline
+    return f"{label} {count_noun(len(verdict.reports.by_machine), 'node')}, no fault found"
+
+
+def _summary(finding: ClusterFinding, max_names: int) -> str:
+    parts = (join_first(finding.names, max_names), finding.check.id, finding.finding.cause)
+    return ": ".join(part for part in parts if part)
+
+
+def fix_location(machines: Sequence[Target]) -> str:
+    """Return the line above a fix, which says where its commands are to be run."""
+    if len(machines) > 1:
+        return "as root on each of these nodes:"
+    return f"as root on {machines[0].name} ({machines[0].login.command_line()}):"
+
+
+def as_text(
+    verdict: ClusterVerdict, terminal: Terminal, took_s: float, *, is_all: bool, command: str
+) -> str:
+    """Return the report: the cause, its effects, other findings, and the nodes without any.
+
+    `command` is the one that was typed, without options.
+    """
+    node_count = len(verdict.reports.by_machine)
+    max_names = node_count if is_all else MAX_NAMES
+    notes = [finding for finding in verdict.findings if finding.status == "info"]
+    faults = [finding for finding in verdict.findings if finding.status != "info"]
+    shown_faults = faults if is_all else faults[:MAX_SHOWN]
+
+    lines = terminal.wrap_heading(headline(verdict, max_names), verdict.outcome, "  ")
+    for finding in (*shown_faults, *notes):
+        is_in_headline = finding is verdict.root_cause and verdict.outcome != "incomplete"
+        lines += _finding_lines(finding, terminal, max_names, has_heading=not is_in_headline)
+        lines += _effect_lines(finding.effects, terminal, max_names, is_all=is_all)
+    if len(faults) > len(shown_faults):
+        lines += ["", *terminal.wrap(f"{len(faults) - MAX_SHOWN} more: {command} --all", "  ")]
+    lines.append("")
+    for line in _node_lists(verdict, faults):
+        lines += terminal.wrap(line, "  ")
+    lines.append(f"{count_noun(node_count, 'machine')} in {took_s:.1f} s")
+    if not verdict.service and any(LEFT_OUT in each.finding.evidence for each in faults):
+        lines += terminal.wrap(f"a server's fix for a service: {command} SERVICE", "  ")
+    if verdict.outcome != "ok":
+        lines += terminal.wrap(f"one node's own report: {command} --node NAME", "  ")
+    return "\n".join(lines) + "\n"
+
+
+def _finding_lines(
+    each: ClusterFinding, terminal: Terminal, max_names: int, *, has_heading: bool
+) -> list[str]:
+    if each.check is COMING_UP:
+        heading = f"{OUTCOME_LABELS['converging']} {_summary(each, max_names)}"
+        return ["", *terminal.wrap_heading(heading, each.status, INDENT)] if has_heading else []
+    nodes = join_first(each.names, max_names)
+    lines_of = partial(diagnose_report.finding_lines, nodes=nodes, has_heading=has_heading)
+    finding = each.finding
+    if each.is_service_failure and each.is_from_server:  # each command says where to run it
+        return lines_of(Result(each.check, each.status, finding), terminal)
+    if each.check in (SSH_LOGIN, SSH_REPORT):  # its fix is to be run here
+        return lines_of(Result(each.check, each.status, finding), terminal, has_page=False)
+    if each.is_service_failure:
+        source = f"this is what {each.names[0]} reports, and no server has confirmed it"
+        finding = replace(finding, evidence=(source, *finding.evidence))
+    if len(each.machines) > 1:
+        evidence = tuple(f"on {each.names[0]}: {line}" for line in finding.evidence)
+        finding = replace(finding, evidence=evidence)
+    result = Result(each.check, each.status, finding)
+    return lines_of(result, terminal, fix_location=fix_location(each.machines))
+
+
+def _effect_lines(
+    effects: Sequence[ClusterFinding], terminal: Terminal, max_names: int, *, is_all: bool
+) -> list[str]:
+    if not effects:
+        return []
+    shown = effects if is_all else effects[:MAX_EFFECTS]
+    lines = ["", f"{INDENT}follows from that:"]
+    for effect in shown:
+        lines += terminal.wrap(f"{INDENT}- {_summary(effect, max_names)}", f"{INDENT}  ")
+    if len(effects) > len(shown):
+        lines.append(f"{INDENT}- and {len(effects) - len(shown)} more")
+    return lines
+
+
+def _node_lists(verdict: ClusterVerdict, faults: Sequence[ClusterFinding]) -> list[str]:
+    """Return a line for each kind of node that has no finding of its own."""
+    if verdict.service is not None:
+        return verdict.service.scope if verdict.outcome == "ok" else []
+    affected = verdict.names_with_outcome("warn", "fail")
+    faultless = [name for name in affected if not any(name in each.names for each in faults)]
+    names_by_label = {
+        "no fault of their own": faultless,
+        "healthy": verdict.names_with_outcome("ok"),
+        "no fault found, but some checks could not run": verdict.names_with_outcome("incomplete"),
+        "not examined, since machines.txt lacks them": [
+            f"{node.name} ({node.state})" for node in verdict.unlisted_nodes
+        ],
+    }
+    return [f"{label}: {', '.join(names)}" for label, names in names_by_label.items() if names]
+
+
+def as_json(verdict: ClusterVerdict, took_s: float) -> JsonObject:
+    """Return the verdict as data; docs/cluster-diagnosis.schema.json describes it."""
+    cause = verdict.root_cause
+    findings = []
+    for finding in verdict.findings:
+        effects = [_finding_as_json(effect) for effect in finding.effects]
+        findings.append({**_finding_as_json(finding), "effects": effects})
+    reports = verdict.reports.by_machine
+    return {
+        "schema_version": SCHEMA_VERSION,
+        "duration_ms": round(took_s * 1000),
+        "verdict": {
+            "outcome": verdict.outcome,
+            "sentence": headline(verdict),
+            "nodes": cause.names if cause else [],
+            "check": cause.check.id if cause else "",
+            "cause": cause.finding.cause if cause else "",
+        },
+        "findings": findings,
+        "nodes": [_node_as_json(machine, answer) for machine, answer in reports.items()],
+        "not_examined": [node.name for node in verdict.unlisted_nodes],
+    }
+
+
+def _finding_as_json(each: ClusterFinding) -> JsonObject:
+    finding = each.finding
+    return {
+        "nodes": each.names,
+        "check": each.check.id,
+        "status": each.status,
+        "cause": finding.cause,
+        "confidence": finding.confidence,
+        "evidence": list(finding.evidence),
+        "fix": list(finding.fix),
+        "look": list(finding.look),
+        "service": finding.service,
+        "risk": finding.risk if finding.fix else "",
+    }
+
+
+def _node_as_json(machine: Target, answer: NodeReport | HostError) -> JsonObject:
+    entry = {"name": machine.name, "login": machine.ssh}
+    if isinstance(answer, HostError):
+        return {**entry, "outcome": "", "error": describe_error(machine, answer), "report": None}
+    return {**entry, "outcome": answer.verdict.outcome, "error": "", "report": answer.data}
+
+
+# -- Runs `changes` on a cluster's machines.
+
+
+@frozen_dataclass
+class _JsonChange:
+    at: json_records.Seconds
+    sentence: str
+
+
+@frozen_dataclass
+class _JsonNode:
+    node: str
+    compared_with: Literal["well", "time", "sibling", "told"]
+    sibling: str
+    since: json_records.Seconds
+    changes: tuple[_JsonChange, ...]
+    left_out: int
+
+
+def since_option(since: float | None) -> list[str]:
+    """Return the option for a time in s since 1970, which `changes` and journalctl both take."""
+    return [] if since is None else [f"--since=@{int(since)}"]
+
+
+def of_all_nodes(cluster: RemoteCluster, since: float | None) -> list[NodeChanges]:
+    """Return the last changes that each node has published; raises NoMachineAnswers."""
+    words = ("changes", "--cluster", *since_option(since))
+    ask = partial(query_json, cluster, words=words, parse=_parse_nodes)
+    _, nodes = first_answer(ask, listed_servers(cluster))
+    return nodes
+
+
+def changes_of_node(
+    cluster: RemoteCluster, machine: Target, since: float | None, peer_digest: str = ""
+) -> list[NodeChanges]:
+    """Return one node's changes; with a digest, its differences from that node."""
+    like: Sequence[str] = ["--like=-"] if peer_digest else []
+    words = ("changes", *since_option(since), *like)
+    nodes = query_json(
+        cluster, machine, words, _parse_nodes, stdin=peer_digest.encode(), timeout_s=TIMEOUT_S
+    )
+    for node in nodes:  # root on a worker could answer in another node's name
+        node["node"] = short_hostname(machine.name)
+    return nodes
+
+
+def _parse_nodes(data: Any) -> list[NodeChanges]:
+    """Return the nodes of docs/changes.schema.json; raises if `data` has another shape."""
+    return [json_records.to_json(json_records.from_json(_JsonNode, node)) for node in data["nodes"]]

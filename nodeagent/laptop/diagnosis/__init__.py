@@ -1,1 +1,0 @@
-"""Runs `diagnose` and `changes` on all nodes, and combines their reports."""

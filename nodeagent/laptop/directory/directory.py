@@ -1,0 +1,495 @@
+"""A cluster's directory on the owner's computer: its settings, its machines and its keys.
+
+`bootstrap` and `adopt` create it, the owner edits it, and `push` brings the edits to the nodes. It
+holds no record of what the nodes have: they keep that themselves. So it can be shared through git,
+without the files that hold keys.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import itertools
+import re
+import shlex
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any, get_args
+
+import yaml
+
+from nodeagent.core import json_text, paths
+from nodeagent.core.errors import HostError, RefusedError, SpecError, UsageError
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.laptop import user_data
+from nodeagent.laptop.machines import machine_list
+from nodeagent.laptop.machines.machine_list import Target
+from nodeagent.laptop.user_data import check_own, merge_cloud_config
+from nodeagent.machine.protocols import Clock, Files, Pki
+from nodeagent.machine.ssh import remote_programs
+from nodeagent.spec import cluster_secrets, document, editing, keys, spec
+from nodeagent.spec.cluster_secrets import ServerSecrets
+from nodeagent.spec.keys import NEW_CONSUL_IMAGE, Cluster, Restore
+from nodeagent.spec.spec import Role, Spec
+
+MACHINES_HEADER = """\
+# The cluster's machines. `nodeagent add` and `nodeagent remove` rewrite this file.
+# You can edit a LOGIN, which is [USER@]HOST[:PORT], or edit a ROLE and run `nodeagent push`.
+"""
+_TABLE_HEADING = re.compile(r"^NAME\s+LOGIN\s+ADDRESS\s+ROLE\s*$", re.MULTILINE)
+#: As lines of .gitignore. The user-data holds keys, too.
+FILES_WITH_KEYS = ("/secrets.json", "/secrets.json.*", "/server.yaml", "/worker.yaml", "/restic.*")
+_OLD_KNOWN_HOSTS = "/known_hosts.old"  # which `ssh-keygen -R` leaves
+
+
+@frozen_dataclass
+class ClusterDirectory:
+    """Reads and writes the files in one cluster's directory."""
+
+    path: Path
+    files: Files
+
+    @property
+    def machines_file(self) -> Path:
+        return self.path / "machines.txt"
+
+    @property
+    def secrets_file(self) -> Path:
+        return self.path / SECRETS_FILE_NAME
+
+    @property
+    def known_hosts_file(self) -> Path:
+        return self.path / "known_hosts"
+
+    @property
+    def fingerprints_file(self) -> Path:
+        return self.path / "fingerprints"
+
+    def user_data_file(self, role: Role) -> Path:
+        return self.path / f"{role}.yaml"
+
+    def check_own_cloud_config(self) -> None:
+        """Raise SpecError if there is a cloud-config.yaml that cannot be merged."""
+        own = self.files.read(self._cloud_config_file)
+        if own is not None:
+            check_own(own, str(self._cloud_config_file))
+
+    def with_own_cloud_config(self, user_data: str) -> str:
+        """Return user-data merged with the owner's cloud-config.yaml, if there is one."""
+        own = self.files.read(self._cloud_config_file)
+        if own is None:
+            return user_data
+        return merge_cloud_config(user_data, own, str(self._cloud_config_file))
+
+    @property
+    def _cloud_config_file(self) -> Path:
+        return self.path / "cloud-config.yaml"
+
+    def write_cluster_yaml(self, text: str) -> None:
+        present = self.cluster_yaml()
+        if text != present.text:
+            self.files.write(present.path, text, None if present.text else 0o644)
+
+    def cluster_yaml(self) -> ClusterYaml:
+        file = self.path / "cluster.yaml"
+        return ClusterYaml(file, self.files.read(file) or "")
+
+    def cluster_name(self) -> str:
+        """Return `cluster` in cluster.yaml, or else the directory's own name."""
+        named = (self.cluster_yaml().content or {}).get("cluster")
+        return self.path.resolve().name if named is None else str(named)
+
+    def has_security_off(self) -> bool:
+        return (self.cluster_yaml().content or {}).get("security") in ("off", False)
+
+    def is_rehearsal(self) -> bool:
+        return (self.cluster_yaml().content or {}).get("rehearsal") is True
+
+    def volumes_settings(self) -> dict[str, Any]:
+        """Return the section `backups.volumes` of cluster.yaml; {} if it has no such mapping."""
+        section: Any = self.cluster_yaml().content
+        for key in ("backups", "volumes"):
+            section = section.get(key) if isinstance(section, dict) else None
+        return section if isinstance(section, dict) else {}
+
+    def storage_address(self) -> str:
+        """Return `backups.volumes.repository` in cluster.yaml; "" if it has none."""
+        return str(self.volumes_settings().get("repository") or "")
+
+    def fingerprints(self) -> Fingerprints:
+        """Return those of the cluster's keys; none without security, or if they are not known.
+
+        The directory of an earlier release has no record of them, and secrets.json stands in.
+        """
+        recorded = self._recorded_fingerprints()
+        return recorded if recorded or self.has_security_off() else self._secrets_fingerprints()
+
+    def fingerprints_source(self) -> Path:
+        return self.fingerprints_file if self._recorded_fingerprints() else self.secrets_file
+
+    def _recorded_fingerprints(self) -> Fingerprints:
+        return _parse_fingerprints(self.files.read(self.fingerprints_file) or "")
+
+    def _secrets_fingerprints(self) -> Fingerprints:
+        return fingerprints_of_secrets(self.files.read(self.secrets_file) or "")
+
+    def record_fingerprints(self, present: Fingerprints) -> None:
+        """Record these. Those of the same cluster stay: a node may have missed a rotation."""
+        known = self.fingerprints()
+        updated = known | present if known & present else present
+        if not updated:
+            self.files.remove(self.fingerprints_file)
+        elif updated != self._recorded_fingerprints():
+            self.files.write(self.fingerprints_file, dump_fingerprints(updated), 0o644)
+
+    def has_other_key(self) -> bool:
+        """Whether secrets.json is of another cluster, as after a colleague has created it anew."""
+        recorded, own = self._recorded_fingerprints(), self._secrets_fingerprints()
+        return bool(recorded and own) and recorded.isdisjoint(own)
+
+    def other_key_error(self) -> RefusedError:
+        return RefusedError(
+            f"{self.secrets_file} has the key of another cluster, perhaps of an earlier "
+            f"{self.cluster_name()}, whose backups it opens. Move it away, and run this again: "
+            f"{self._command_to_move(self.secrets_file)}"
+        )
+
+    def command_to_forget_keys(self) -> str:
+        """Return the command after which the directory takes its keys from the servers again."""
+        files = [self.fingerprints_file, self.secrets_file]
+        return " && ".join(self._command_to_move(file) for file in files if self.files.exists(file))
+
+    def _command_to_move(self, file: Path) -> str:
+        return shlex.join(["mv", str(file), str(self.unused_name(file))])
+
+    def unused_name(self, file: Path) -> Path:
+        """Return the name under which to keep a file that is replaced, such as secrets.json.1."""
+        names = (file.with_name(f"{file.name}.{number}") for number in itertools.count(1))
+        return next(name for name in names if not self.files.exists(name))
+
+    def check_files(self) -> None:
+        """Raise UsageError if cluster.yaml is missing, or a file in nodes/ would be ignored.
+
+        Raises SpecError for a cloud-config.yaml that cannot be merged, and RefusedError for the
+        key of another cluster.
+        """
+        if self.has_other_key():
+            raise self.other_key_error()
+        cluster_yaml = self.cluster_yaml()
+        if not cluster_yaml.text.strip():
+            raise UsageError(
+                f"there is no {cluster_yaml.path}; this writes it from the running cluster: "
+                f"nodeagent bootstrap {self.path}"
+            )
+        self.check_own_cloud_config()
+        expected = {self.node_yaml(machine.name).path.name for machine in self.machines()}
+        for name in self.files.names(self.path / "nodes"):
+            if name.endswith((".yaml", ".yml")) and name not in expected:
+                raise UsageError(
+                    f"{self.path / 'nodes' / name} belongs to no machine in {self.machines_file}: "
+                    "call it NAME.yaml, or remove it"
+                )
+
+    def check_settings(self, cluster: Cluster, check_strictly: StrictCheck) -> None:
+        """Check cluster.yaml, which reads as `cluster`, and the nodes' own Engine options."""
+        cluster_yaml = self.cluster_yaml()
+        check_strictly(cluster, str(cluster_yaml.path), cluster_yaml.lines)
+        for machine in self.machines():
+            self.check_node_yaml(machine.name, cluster, check_strictly)
+
+    def check_node_yaml(self, node: str, cluster: Cluster, check_strictly: StrictCheck) -> None:
+        """Raise SpecError if this node's own settings are invalid together with the cluster's."""
+        file = self.node_yaml(node)
+        merged = file.laid_over(shared_settings(cluster))
+        if "engine" in file.lines:  # otherwise only the cluster's warnings would be repeated
+            check_strictly(merged, str(file.path), file.lines)
+
+    def node_yaml(self, node: str) -> ClusterYaml:
+        """Return the file with the settings that only this node has; usually there is none."""
+        file = self.path / "nodes" / f"{node}.yaml"
+        return ClusterYaml(file, self.files.read(file) or "")
+
+    def machines(self) -> tuple[Target, ...]:
+        """Return the listed machines; raises UsageError for a mistake in the list.
+
+        There are none without a list, or with one that the owner has put here for `bootstrap`.
+        """
+        text = self.files.read(self.machines_file) or ""
+        if not _TABLE_HEADING.search(text):
+            return ()
+        try:
+            return machine_list.parse_lines(text)
+        except UsageError as error:
+            raise UsageError(f"{self.machines_file}: {error}") from error
+
+    def write_machines(self, targets: Sequence[Target]) -> None:
+        """Write the list, servers first. One that has these machines stays, with its comments.
+
+        A list of the owner's in another form is kept as machines.txt.orig.
+        """
+        if set(targets) == set(self.machines()):
+            return
+        present_text = self.files.read(self.machines_file)
+        if present_text and not _TABLE_HEADING.search(present_text):
+            self.files.write(self.machines_file.with_suffix(".txt.orig"), present_text, 0o600)
+        ordered = sorted(targets, key=lambda target: target.role)
+        self.files.write(self.machines_file, MACHINES_HEADER + machine_list.dump(ordered), 0o644)
+
+    def ignore_keys_in_git(self) -> None:
+        """Add the files that hold keys, and ssh's copy of old ones, to .gitignore."""
+        file = self.path / ".gitignore"
+        lines = (self.files.read(file) or "").splitlines()
+        missing = [pattern for pattern in FILES_WITH_KEYS if pattern not in lines]
+        if missing:
+            missing.insert(0, "# These hold the cluster's keys.")
+        if _OLD_KNOWN_HOSTS not in lines:
+            missing += ["# ssh-keygen -R leaves this.", _OLD_KNOWN_HOSTS]
+        if missing:
+            lines += missing
+            self.files.write(file, "\n".join(lines) + "\n", 0o644)
+
+
+# -- Fingerprints of a cluster's keys, by which its directory tells its nodes from those of others.
+#
+# A server has the cluster key, which no rotation changes. A worker has only the CA's certificate,
+# which `secrets rotate ca` replaces. So a cluster has a set of fingerprints, and two sets are of
+# the same cluster if they have one in common. They reveal nothing, and can be kept in git.
+
+Fingerprints = frozenset[str]  # each is `key SHA256:HEX` or `ca SHA256:HEX`
+
+HEADER = """\
+# The fingerprints of the cluster's key and CA, by which nodeagent recognises its nodes.
+# They are not secret. Keep this file in git; nodeagent rewrites it.
+"""
+_FINGERPRINT = re.compile(r"\b(?:key|ca) SHA256:[0-9a-f]{64}\b")
+
+
+def fingerprints_of_secrets(text: str) -> Fingerprints:
+    """Return the fingerprints of a server's or a worker's secrets.json; none if it is damaged."""
+    try:
+        secrets = json_text.parse(text.removeprefix("\ufeff"))
+    except ValueError:
+        return frozenset()
+    return frozenset(remote_programs.fingerprints_of(secrets))
+
+
+def has_key_fingerprint(fingerprints: Fingerprints) -> bool:
+    """Whether one of them is that of a cluster key."""
+    return any(fingerprint.startswith("key ") for fingerprint in fingerprints)
+
+
+def _parse_fingerprints(text: str) -> Fingerprints:
+    return frozenset(_FINGERPRINT.findall(text))
+
+
+def dump_fingerprints(fingerprints: Fingerprints) -> str:
+    return HEADER + "".join(f"{each}\n" for each in sorted(fingerprints, reverse=True))
+
+
+# -- Writes the files that the owner of a cluster keeps: its keys, and user-data for both roles.
+#
+# `nodeagent bootstrap` keeps them in a directory of the cluster's name, `nodeagent user-data` in
+# the current one. All of them hold keys, so they are written with mode 600.
+
+SECRETS_FILE_NAME = "secrets.json"
+
+
+def load_or_create_keys(file: Path, files: Files, pki: Pki, clock: Clock) -> ServerSecrets:
+    """Return the cluster's keys from `file`; if it does not exist, generate and write new ones.
+
+    Raises SpecError if the file is accessible to other users, or invalid.
+    """
+    if not files.exists(file):
+        new_secrets = cluster_secrets.new(pki, clock.now())
+        text = cluster_secrets.dump(new_secrets)
+        files.write(file, text.reveal(), 0o600)
+    server_secrets = cluster_secrets.load(file, "server", files, pki)
+    assert isinstance(server_secrets, ServerSecrets)
+    return server_secrets
+
+
+def write_user_data(
+    cluster: Cluster,
+    directory: Path,
+    server_secrets: ServerSecrets | None,
+    pki: Pki,
+    files: Files,
+    now: float,
+    merge: Callable[[str], str] = lambda ours: ours,
+) -> list[Path]:
+    """Write `server.yaml` and `worker.yaml`, with mode 600, and return their paths.
+
+    `server_secrets` are None for a cluster without security. `merge` adds the owner's own
+    user-data. What an earlier call has written is replaced. Raises RefusedError, with nothing
+    written, where another file has such a name.
+    """
+    texts: dict[Path, str] = {}
+    for role in possible_roles(cluster):
+        secrets_json = None
+        if server_secrets is not None:
+            secrets_json = user_data.secrets_text(cluster, role, server_secrets, pki, now)
+        file = directory / f"{role}.yaml"
+        texts[file] = merge(user_data.render(cluster, role, secrets_json))
+    replace_user_data(texts, files)
+    return list(texts)
+
+
+def replace_user_data(texts: Mapping[Path, str], files: Files) -> None:
+    """Write user-data; raises RefusedError, with nothing written, if another file is there."""
+    for path in texts:
+        old_text = files.read(path)
+        if old_text is None:
+            continue
+        header = old_text[: user_data.MARKER_WITHIN]
+        if user_data.GENERATED_MARKER not in header:
+            raise RefusedError(f"{path} exists, and is not user-data: move it, or go elsewhere")
+    for path, text in texts.items():
+        files.write(path, text, 0o600)
+
+
+def earlier_specs(directories: Iterable[Path], files: Files) -> Iterator[Spec]:
+    """Yield the specs in the user-data of these directories; any other file is skipped."""
+    for directory, role in itertools.product(directories, get_args(Role)):
+        path = directory / f"{role}.yaml"
+        try:
+            for file in user_data.parse_files(files.read(path) or ""):
+                if file.path == str(paths.USER_DATA_FILES / "node.yaml"):
+                    yield spec.parse(file.text, str(path), Spec)
+        except (HostError, SpecError, LookupError, TypeError, ValueError):
+            continue
+
+
+def possible_roles(cluster: Cluster) -> tuple[Role, ...]:
+    """Return the roles that this cluster file allows: without `join`, only the first server's."""
+    if cluster.join:
+        return get_args(Role)
+    return ("server",)
+
+
+# -- Reads the files with settings in a cluster's directory, which may leave out any key.
+
+# These keys are not compared with a node's: they only matter when a cluster is created, or follow
+# from its machines.
+_NOT_COMPARED = ("agent", "restore", "servers", "join", "address")
+_REQUIRED_KEYS = ("cluster", "servers", "address", "join")
+
+#: Gets settings, their file's name and its lines; raises SpecError for valid ones that cannot work.
+StrictCheck = Callable[[Cluster, str, Mapping[str, int]], None]
+
+
+@frozen_dataclass
+class ClusterYaml:
+    """The file as it was read."""
+
+    path: Path
+    text: str  # "": there is none
+
+    @property
+    def content(self) -> dict[str, Any] | None:
+        """The parsed mapping; None if the text is not a YAML mapping.
+
+        Raises SpecError for a file that is past a limit, so that no command goes on with it.
+        """
+        try:
+            content = document.load(self.text, str(self.path)) or {}
+        except document.SpecLimitError:
+            raise
+        except SpecError:
+            return None
+        return content if isinstance(content, dict) else None
+
+    @property
+    def address(self) -> str:
+        """Its `address`; "" if it has none, or one that `parse` will reject."""
+        address = (self.content or {}).get("address")
+        return str(address) if keys.ADDRESS.error_hint(address) is None else ""
+
+    def parse(self, defaults: Mapping[str, Any]) -> Cluster:
+        """Parse it, taking the keys that it lacks from `defaults`; raises SpecError."""
+        image = defaults.get("consul", {}).get("image", NEW_CONSUL_IMAGE)
+        return spec.parse(self._text_with_defaults(defaults), str(self.path), Cluster, image)
+
+    def _text_with_defaults(self, defaults: Mapping[str, Any]) -> str:
+        """Return the text with the missing keys appended, so that line numbers stay correct.
+
+        A text that is not a mapping is returned unchanged, for the parser to report.
+        """
+        content = self.content
+        if content is None:
+            return self.text
+        missing = {key: value for key, value in defaults.items() if key not in content}
+        if self.text.lstrip().startswith("{"):  # JSON, say, to which no line can be added
+            return yaml.safe_dump({**content, **missing}, sort_keys=False)
+        if not missing:
+            return self.text
+        return f"{self.text.rstrip()}\n{yaml.safe_dump(missing, sort_keys=False)}"
+
+    def parse_for(self, node: Spec) -> Cluster:
+        """Parse it for a running cluster: a required key that it lacks is as on this node.
+
+        So is Consul's image, whose default would upgrade that cluster. Raises SpecError.
+        """
+        present = spec.dump(node)
+        text = self._text_with_defaults(
+            {key: present[key] for key in _REQUIRED_KEYS if key in present}
+        )
+        return spec.parse(text, str(self.path), Cluster, node.consul.image)
+
+    def laid_over(self, cluster: Cluster) -> Cluster:
+        """Return a cluster's settings with those of this file in their place; raises SpecError."""
+        if self.content is None:
+            self.parse({})  # raises, with the line
+        if not self.content:
+            return cluster
+        below = yaml.safe_dump(spec.dump(cluster))
+        try:
+            merged = editing.overlay(below, self.text)
+            return spec.parse(merged, str(self.path), Cluster, cluster.consul.image)
+        except SpecError as error:  # its lines are those of the merged text
+            problems = (each._replace(line=self.lines.get(each.path)) for each in error.problems)
+            raise SpecError(tuple(problems)) from error
+
+    @property
+    def lines(self) -> dict[str, int]:
+        """The line of each key, by its path such as `ports.public`."""
+        lines = editing.lines_by_key(self.text) if self.content else {}
+        return {editing.dotted(key): line for key, line in lines.items()}
+
+    @property
+    def dotted_keys(self) -> list[str]:
+        """The keys that it has, those in sections in the form `ports.public`."""
+        return _dotted_keys(self.content or {})
+
+    def differing_keys(self, node: Spec) -> list[str]:
+        """Return the keys whose values here differ from the node's; raises SpecError."""
+        defaults = spec.dump(node)
+        del defaults["role"]
+        cluster = self.parse(defaults)
+        keys = [key for key in self.dotted_keys if not key.startswith(_NOT_COMPARED)]
+        return [key for key in keys if _value_at(cluster, key) != _value_at(node, key)]
+
+
+def shared_settings(node: Cluster) -> Cluster:
+    """Return the cluster file that a node's spec implies."""
+    values = {field.name: getattr(node, field.name) for field in dataclasses.fields(Cluster)}
+    values["restore"] = Restore()
+    if not node.consul.archive:  # the digest is that of a copy of the image, made by a server
+        values["consul"] = dataclasses.replace(node.consul, sha256=None)
+    return Cluster(**values)
+
+
+def _dotted_keys(content: Mapping[str, Any]) -> list[str]:
+    """Return the keys in a valid spec, those in sections in the form `ports.public`."""
+    keys: list[str] = []
+    for key, value in content.items():
+        if dataclasses.is_dataclass(getattr(Cluster, str(key), None)):
+            keys += [f"{key}.{inner}" for inner in (value if isinstance(value, dict) else ())]
+        else:
+            keys.append(key)
+    return keys
+
+
+def _value_at(cluster: Cluster, key: str) -> object:
+    value: object = cluster
+    for name in key.split("."):
+        value = getattr(value, name)
+    return value

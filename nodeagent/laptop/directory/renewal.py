@@ -1,0 +1,179 @@
+"""Keeps the user-data and the keys of a cluster's directory up to date."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Sequence
+
+from nodeagent.core import json_text, paths
+from nodeagent.core.errors import HostError, RefusedError, Secret, SpecError
+from nodeagent.laptop import user_data as laptop_user_data
+from nodeagent.laptop.directory import directory as directory_module
+from nodeagent.laptop.directory.directory import ClusterDirectory
+from nodeagent.laptop.machines.machine_list import Target
+from nodeagent.laptop.ssh.installer import SshInstaller
+from nodeagent.laptop.ssh.parallel import COMMAND_TIMEOUT_S
+from nodeagent.machine.protocols import Pki, RemoteShell
+from nodeagent.spec import cluster_secrets, spec
+from nodeagent.spec.cluster_secrets import ServerSecrets
+from nodeagent.spec.keys import Agent, Cluster
+from nodeagent.spec.spec import Role, Spec
+
+
+def renew_user_data(
+    directory: ClusterDirectory, installer: SshInstaller, server: Target, pki: Pki
+) -> str:
+    """Write the user-data and the keys that this server has now; return the servers' user-data.
+
+    That has all from which the workers' is made, and is written after it. So the workers' is
+    fetched only if the servers' has changed.
+    """
+    for_servers = fetch_user_data(directory, installer, server, "server")
+    server_file = directory.user_data_file("server")
+    worker_file = directory.user_data_file("worker")
+    texts = {server_file: directory.with_own_cloud_config(for_servers)}
+    is_current = directory.files.read(server_file) == texts[server_file]
+    if not is_current or not directory.files.exists(worker_file):
+        for_workers = fetch_user_data(directory, installer, server, "worker")
+        texts = {worker_file: directory.with_own_cloud_config(for_workers), **texts}
+    directory.ignore_keys_in_git()
+    notice = _renew_secrets(directory, secrets_in_user_data(for_servers), pki)
+    if notice:
+        installer.say(notice)
+    directory_module.replace_user_data(texts, directory.files)
+    return for_servers
+
+
+def fetch_user_data(
+    directory: ClusterDirectory, installer: SshInstaller, server: Target, role: Role
+) -> str:
+    """Return a server's user-data, without the settings that the directory gives only to it."""
+    user_data = installer.fetch_user_data(server, role)
+    own_sections = set(directory.node_yaml(server.name).content or ())
+    if not own_sections:
+        return user_data
+    source = f"the user-data of {server.name}"
+    node = spec.parse(_staged_text(user_data, "node.yaml"), source, Spec)
+    shared = directory.cluster_yaml().parse_for(node)
+    values = {
+        field.name: getattr(shared if field.name in own_sections else node, field.name)
+        for field in dataclasses.fields(Cluster)
+    }
+    try:
+        values["agent"] = Agent(
+            sha256=json_text.parse(_staged_text(user_data, "bootstrap.json")).get("sha256")
+        )
+    except (ValueError, AttributeError) as error:
+        raise HostError("read", source, "it names no release") from error
+    keys = secrets_in_user_data(user_data)
+    return laptop_user_data.render(Cluster(**values), role, Secret(keys) if keys else None)
+
+
+def secrets_in_user_data(user_data: str) -> str:
+    """Return the text of secrets.json; "" for a cluster without security."""
+    return _staged_text(user_data, directory_module.SECRETS_FILE_NAME)
+
+
+def _staged_text(user_data: str, name: str) -> str:
+    path = str(paths.USER_DATA_FILES / name)
+    return next(
+        (file.text for file in laptop_user_data.parse_files(user_data) if file.path == path), ""
+    )
+
+
+# -- Keeps the cluster's keys in its directory. No verb deletes them on a machine without that.
+
+# Prints secrets.json if it has the cluster key, as `secrets_file.has_cluster_key` finds it.
+READ_SCRIPT = f"""! grep -qs '"cluster_key"' {paths.SECRETS} || cat {paths.SECRETS}"""
+
+
+def _renew_secrets(directory: ClusterDirectory, servers_text: str, pki: Pki) -> str:
+    """Write a server's secrets.json, unless the directory has it or a newer one.
+
+    A file that cannot be read is moved away first; the result says so, and is else "". Raises
+    RefusedError if the directory has the key of another cluster.
+    """
+    servers_keys = _parse(servers_text, pki)
+    if servers_keys is None:
+        return ""
+    file = directory.secrets_file
+    own_text = directory.files.read(file)
+    own_keys = _parse(own_text or "", pki)
+    if own_keys is not None and own_keys.cluster_key != servers_keys.cluster_key:
+        raise directory.other_key_error()
+    directory.ignore_keys_in_git()
+    directory.record_fingerprints(directory_module.fingerprints_of_secrets(servers_text))
+    notice = ""
+    if own_text is not None and own_keys is None:
+        old_file = directory.unused_name(file)
+        directory.files.write(old_file, own_text, 0o600)
+        notice = f"{file} could not be read: it is kept as {old_file}, and fetched from a server"
+    if own_keys is None or own_keys.serial < servers_keys.serial:
+        directory.files.write(file, servers_text, 0o600)
+    return notice
+
+
+def save_before_reset(
+    directory: ClusterDirectory, shell: RemoteShell, machines: Sequence[Target], pki: Pki
+) -> list[str]:
+    """Copy the keys of these machines to the directory, and read them back; return any notices.
+
+    Raises RefusedError if one of them has a cluster key that the directory then lacks. A listed
+    worker may have it, since a role can be edited, but nothing that it sends is stored.
+    """
+    notices = []
+    texts = {}
+    for machine in machines:
+        texts[machine] = shell.run(machine.ssh, READ_SCRIPT, timeout_s=COMMAND_TIMEOUT_S)
+        if machine.role == "server":
+            notices.append(_renew_secrets(directory, texts[machine], pki))
+    saved = read(directory, pki)
+    for machine, text in texts.items():
+        if text and (saved is None or not _is_copy(saved, text, directory)):
+            copy = machine.login.command_line(f"cat {paths.SECRETS}")
+            raise RefusedError(
+                f"{machine.name} may have the last copy of the cluster's key, which could not be "
+                f"saved in {directory.secrets_file}: put an intact copy there, with mode 600. This "
+                f"shows what {machine.name} has: {copy}"
+            )
+    return [notice for notice in notices if notice]
+
+
+def _is_copy(saved: ServerSecrets, machines_text: str, directory: ClusterDirectory) -> bool:
+    """Whether the saved key is the machine's; if its file is damaged, by the fingerprints."""
+    if saved.cluster_key.reveal() in machines_text:
+        return True
+    is_recorded = directory.fingerprints_source() == directory.fingerprints_file
+    return is_recorded and not directory.has_other_key()
+
+
+def read(directory: ClusterDirectory, pki: Pki) -> ServerSecrets | None:
+    """Return the keys in the directory; None if it has none that can be read."""
+    return _parse(directory.files.read(directory.secrets_file) or "", pki)
+
+
+def are_secrets_saved(directory: ClusterDirectory, pki: Pki) -> bool:
+    """Whether the directory has its cluster's key, and so opens that cluster's backups."""
+    return read(directory, pki) is not None and not directory.has_other_key()
+
+
+def describe_for_backup(directory: ClusterDirectory, pki: Pki) -> str:
+    """Return what opens a backup of the cluster, which has just been downloaded."""
+    file = directory.secrets_file
+    if directory.has_security_off():
+        return "the cluster has no security, so anybody who has this file can open it"
+    if are_secrets_saved(directory, pki):
+        return f"it is encrypted: keep {file}, which opens it"
+    return (
+        f"it is encrypted, and {file} does not have the key that opens it. This fetches the key "
+        f"from a server: nodeagent bootstrap {directory.path}"
+    )
+
+
+def _parse(text: str, pki: Pki) -> ServerSecrets | None:
+    try:
+        keys = cluster_secrets.parse(text, directory_module.SECRETS_FILE_NAME, "server", pki)
+    except SpecError:
+        return None
+    assert isinstance(keys, ServerSecrets)
+    return keys

@@ -1,0 +1,69 @@
+"""Drains a node, or ends its drain, through one of the servers."""
+
+from __future__ import annotations
+
+import re
+from functools import partial
+from typing import BinaryIO
+
+from nodeagent.core.control_characters import one_line
+from nodeagent.core.errors import Exit, HostError, RefusedError
+from nodeagent.laptop import disruption
+from nodeagent.laptop.machines.machine_list import Target
+from nodeagent.laptop.ssh.cluster import RUN_NODEAGENT, RemoteCluster, command_here, may_have_begun
+from nodeagent.laptop.status import ClusterState, find_server
+from nodeagent.machine.model import short_hostname
+from nodeagent.machine.process.command_output import MergeLines
+from nodeagent.spec.value_types import NODE_NAME_PATTERN
+
+ON_SERVER = "sudo nodeagent drain"  # how a server's advice begins, in all releases
+
+
+def drain_node(
+    cluster: RemoteCluster,
+    name: str,
+    merge_lines: MergeLines,
+    *,
+    is_back: bool,
+    is_forced: bool,
+    timeout_s: float,
+) -> int:
+    """Run `drain` on a server, show its progress, and return its exit code.
+
+    The node need not be in the list, and need not answer over SSH.
+    """
+    server, state = find_server(cluster)
+    listed = [machine for machine in cluster.machines if machine.name.lower() == name.lower()]
+    if listed and not (is_back or is_forced):  # a server of an earlier release would not ask
+        disruption.check(cluster, [(listed[0], "drain")], is_forced=False)
+    options = ["--back"] if is_back else [f"--timeout={timeout_s:g}"]
+    if is_forced:
+        options.append("--force")
+    words = ["drain", *options, _node_name(cluster, state, name, may_be_gone=is_back or is_forced)]
+
+    exit_code: int = Exit.WAITING
+    for _, event in merge_lines({server.name: partial(_attach, cluster, server, words)}):
+        if isinstance(event, HostError):
+            raise may_have_begun(server, "drain", event) from event
+        if isinstance(event, int):
+            exit_code = event
+        else:
+            cluster.say(one_line(event).replace(ON_SERVER, command_here(cluster, "drain")))
+    return exit_code
+
+
+def _attach(cluster: RemoteCluster, server: Target, words: list[str], output: BinaryIO) -> int:
+    return cluster.shell.attach(server.ssh, RUN_NODEAGENT, *words, output=output)
+
+
+def _node_name(cluster: RemoteCluster, state: ClusterState, name: str, *, may_be_gone: bool) -> str:
+    """Return the name by which the cluster knows a machine, which may have another in the list."""
+    node_name = short_hostname(name)
+    for machine in cluster.machines:
+        node = state.node_of(machine)
+        if machine.name.lower() == name.lower() and node is not None:
+            node_name = node.name
+    is_known = may_be_gone or any(node.name == node_name for node in state.nodes)
+    if not is_known or not re.fullmatch(NODE_NAME_PATTERN, node_name):  # it could be an option
+        raise RefusedError(f"no node is called {name!r}: see {command_here(cluster, 'status')}")
+    return node_name

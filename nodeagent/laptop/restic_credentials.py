@@ -1,0 +1,89 @@
+"""Reads restic's credentials from the cluster's directory, tries them, and stores them."""
+
+from __future__ import annotations
+
+import hashlib
+
+from nodeagent.core import json_records, paths
+from nodeagent.core.errors import Exit, HostError, Problem, SpecError
+from nodeagent.laptop.directory.directory import ClusterDirectory
+from nodeagent.laptop.machines.machine_list import Target
+from nodeagent.laptop.ssh.cluster import RemoteCluster
+from nodeagent.laptop.ssh.installer import failure_cause
+from nodeagent.laptop.ssh.parallel import COMMAND_TIMEOUT_S, READY_TIMEOUT_S
+from nodeagent.machine.protocols import RemoteShell
+from nodeagent.shared.backups import storage
+from nodeagent.shared.backups.storage import MAX_CHARACTERS, PREFIX, VARIABLES_FILE
+from nodeagent.shared.records.kv_keys import KvKeys
+from nodeagent.shared.records.volume_records import Credentials
+from nodeagent.spec import document
+from nodeagent.spec.keys import Cluster
+
+DIGEST_SCRIPT = f'{paths.LAUNCHER} consul kv get "$1" 2>/dev/null | sha256sum'
+TRY_SCRIPT = f"exec {paths.LAUNCHER} try-storage"  # the address may have a password, too
+PUT_SCRIPT = f'exec {paths.LAUNCHER} consul kv put "$1" -'
+
+
+def read_credentials(directory: ClusterDirectory) -> Credentials:
+    """Return the directory's files `restic.*`; raises SpecError."""
+    files = {}
+    for name in directory.files.names(directory.path):
+        if name.startswith(PREFIX) and not name.endswith("~"):
+            text = document.read(directory.path / name).replace("\r\n", "\n")
+            files[name] = text.removesuffix("\n") + "\n"  # ssh refuses a key without the last one
+    if sum(map(len, files.values())) > MAX_CHARACTERS:
+        message = f"these files have more than {MAX_CHARACTERS} characters"
+        hint = "give other names to those that restic does not need"
+        raise SpecError((Problem(f"{directory.path}/{PREFIX}*", None, "", message, hint),))
+    variables_file = str(directory.path / VARIABLES_FILE)
+    storage.parse_variables(files.get(VARIABLES_FILE, ""), variables_file)
+    return Credentials(files)
+
+
+def are_new(credentials: Credentials, cluster: Cluster, shell: RemoteShell, server: Target) -> bool:
+    """Whether the cluster has others. A clone from git has none, and leaves those as they are."""
+    if not credentials.files:
+        return False
+    key = KvKeys(cluster.key_prefix).volume_credentials
+    stored = shell.run(server.ssh, DIGEST_SCRIPT, key, timeout_s=COMMAND_TIMEOUT_S)
+    return hashlib.sha256(f"{json_records.dump(credentials)}\n".encode()).hexdigest() not in stored
+
+
+def store(credentials: Credentials, cluster: Cluster, shell: RemoteShell, server: Target) -> None:
+    """Write them to Consul, from where the servers pass them on; raises HostError."""
+    key = KvKeys(cluster.key_prefix).volume_credentials
+    content = json_records.dump(credentials).encode()
+    shell.run(server.ssh, PUT_SCRIPT, key, stdin=content, timeout_s=COMMAND_TIMEOUT_S)
+
+
+def try_storage(
+    cluster: RemoteCluster, server: Target, address: str, credentials: Credentials
+) -> None:
+    """Have a server read and write the storage; raises HostError with restic's words.
+
+    Without credentials, it takes those that the cluster has.
+    """
+    cluster.say(f"{server.name}: trying the storage")
+    content = json_records.dump(credentials).encode() if credentials.files else b""
+    result = cluster.shell.call(
+        server.ssh, TRY_SCRIPT, stdin=f"{address}\n".encode() + content, timeout_s=READY_TIMEOUT_S
+    )
+    if result.exit_code == Exit.USAGE:
+        cluster.say(f"{server.name}: has an earlier release, and cannot try it")
+    elif result.exit_code != 0:
+        path = cluster.directory.path
+        files = f"backups.volumes.repository in {path}/cluster.yaml, or {path}/{VARIABLES_FILE}"
+        hint = f"correct {files}, and run: nodeagent push {path}"
+        raise HostError("use", "the storage", failure_cause(result), hint)
+
+
+def report_storage(cluster: RemoteCluster, server: Target) -> None:
+    """For a cluster that is ready: try its storage, or say that it has none; raises HostError."""
+    directory = cluster.directory
+    if address := directory.storage_address():
+        try_storage(cluster, server, address, Credentials({}))
+    else:
+        cluster.say(
+            "Volumes have no backups until you set backups.volumes.repository in "
+            f"{directory.cluster_yaml().path}."
+        )

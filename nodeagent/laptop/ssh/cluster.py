@@ -1,0 +1,345 @@
+"""The machines that a cluster's directory lists, and nodeagent's verbs on them."""
+
+from __future__ import annotations
+
+import logging
+import shlex
+import threading
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from concurrent.futures import FIRST_COMPLETED, Future, wait
+from functools import cached_property
+from typing import IO, Any, BinaryIO, TypeVar
+
+from nodeagent.core import json_text, paths
+from nodeagent.core.control_characters import one_line, one_line_each
+from nodeagent.core.errors import Exit, HostError, RefusedError, UsageError, WrongMachine
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.core.progress import Progress
+from nodeagent.laptop.directory import renewal
+from nodeagent.laptop.directory.directory import ClusterDirectory
+from nodeagent.laptop.machines.machine_list import Target
+from nodeagent.laptop.ssh.installer import SshInstaller, failure_cause, relayed_line
+from nodeagent.laptop.ssh.parallel import (
+    CHANGE_TIMEOUT_S,
+    COMMAND_TIMEOUT_S,
+    HEAD_START_S,
+    in_parallel,
+)
+from nodeagent.laptop.ssh.shell import CheckedShell
+from nodeagent.machine.process.command_output import merge_lines
+from nodeagent.machine.protocols import Clock, Pki, RemoteShell
+from nodeagent.machine.ssh.login import RemoteResult
+
+# -- Reaches the machines that a cluster's directory lists.
+
+T = TypeVar("T")
+
+
+@frozen_dataclass
+class RemoteCluster:
+    """A cluster as its owner's computer sees it; `say` prints a line of progress."""
+
+    directory: ClusterDirectory
+    machines: tuple[Target, ...]  # as in its list
+    client: RemoteShell  # only for `shell`, which checks whom it reaches
+    clock: Clock
+    say: Callable[[str], None]
+    say_aside: Callable[[str], None] | None = None  # where `say` would mix with JSON or a log
+
+    @cached_property
+    def shell(self) -> CheckedShell:
+        return CheckedShell(self.client, self.directory, self.say_aside or self.say)
+
+    @cached_property
+    def installer(self) -> SshInstaller:
+        return SshInstaller(self.shell, self.clock, self.say)
+
+    @property
+    def servers(self) -> list[Target]:
+        return [machine for machine in self.machines if machine.role == "server"]
+
+    def find_machine(self, name: str) -> Target | None:
+        return next((each for each in self.machines if each.name.lower() == name.lower()), None)
+
+    def machine(self, name: str) -> Target:
+        """Return the machine of this name; raises UsageError if the list has none."""
+        machine = self.find_machine(name)
+        if machine is not None:
+            return machine
+        names = ", ".join(machine.name for machine in self.machines)
+        raise UsageError(f"{self.directory.machines_file} has no {name}; it has {names}")
+
+    def connect(self, left_out: Sequence[Target] = ()) -> None:
+        """Log in to all other machines in parallel, for a verb that would reach them one by one."""
+        machines = [machine for machine in self.machines if machine not in left_out]
+        self.on_each(lambda machine: self.shell.connect(machine.ssh), machines)
+
+    def on_each(
+        self, action: Callable[[Target], T], machines: Sequence[Target]
+    ) -> dict[Target, T | HostError]:
+        """Call `action` for these machines in parallel; return its result or its error for each."""
+
+        def attempt(machine: Target) -> T | HostError:
+            try:
+                return action(machine)
+            except HostError as error:
+                return error
+
+        return dict(zip(machines, in_parallel(attempt, machines), strict=True))
+
+
+# -- Runs nodeagent's verbs on a cluster's machines, and finds a machine that answers.
+#
+# The machines may have an earlier release. So callers send only options that 0.2.0 knows, under the
+# names that they had there, and need only the JSON keys that it prints.
+
+RUN_NODEAGENT = f'exec {paths.LAUNCHER} "$@"'  # sudo's PATH may lack /usr/local/bin
+MAX_MESSAGE_CHARACTERS = 300  # of a machine's own error message
+COMMAND_NOT_FOUND = 127  # the shell's exit code
+_ERROR_EXIT_CODES = (Exit.BUG, Exit.USAGE, Exit.BLOCKED, Exit.NOT_ROOT, Exit.BAD_SPEC)
+log = logging.getLogger(__name__)
+
+
+class VerbFailed(HostError):
+    """SSH works, but the command there has failed. An error keeps the exit code that it had."""
+
+    def __init__(self, machine: Target, cause: str, exit_code: int = Exit.WAITING) -> None:
+        super().__init__("run nodeagent on", machine.name, cause[:MAX_MESSAGE_CHARACTERS])
+        if exit_code in _ERROR_EXIT_CODES:
+            self.exit_code = Exit(exit_code)
+
+    def __str__(self) -> str:
+        """Say first where it was, since any command in the message is meant for that machine."""
+        return f"on {self.target}: {one_line(self.cause)}"
+
+
+class NoMachineAnswers(HostError):
+    """All machines that were asked have failed; the message has a line for each."""
+
+    def __init__(self, errors: Mapping[Target, HostError]) -> None:
+        kind = "server" if all(machine.role == "server" for machine in errors) else "machine"
+        super().__init__("ask", "the cluster", f"no {kind} gives an answer")
+        self.lines = [describe_error(machine, error) for machine, error in errors.items()]
+        for error in errors.values():
+            if isinstance(error, (VerbFailed, WrongMachine)):
+                self.exit_code = error.exit_code
+                break
+
+    def __str__(self) -> str:
+        return "\n  ".join([f"{self.cause}:", *self.lines])
+
+
+def describe_error(machine: Target, error: HostError) -> str:
+    """Return one line with the machine's name, the cause and any hint."""
+    if isinstance(error, VerbFailed):
+        return str(error)
+    hint = f" ({error.hint})" if error.hint else ""
+    return one_line(f"{machine.name}: {error.cause}{hint}")
+
+
+def command_here(cluster: RemoteCluster, verb: str, *words: str) -> str:
+    """Return what the owner types on this computer to run a verb for this cluster."""
+    return shlex.join(["nodeagent", verb, str(cluster.directory.path), *words])
+
+
+def query_json(
+    cluster: RemoteCluster,
+    machine: Target,
+    words: Sequence[str],
+    parse: Callable[[Any], T],
+    *,
+    stdin: bytes = b"",
+    timeout_s: float = COMMAND_TIMEOUT_S,
+) -> T:
+    """Run a verb with `--json`, and return what `parse` makes of its output.
+
+    The exit code does not count, since `status` and `diagnose` report a state with it. Raises
+    VerbFailed if the output is not JSON, or if `parse` fails on its shape.
+    """
+    result = cluster.shell.call(
+        machine.ssh, RUN_NODEAGENT, *words, "--json", stdin=stdin, timeout_s=timeout_s
+    )
+    if result.exit_code != 0 and not result.output.strip():
+        raise _failure(machine, result)
+    try:
+        return parse(one_line_each(json_text.parse(result.output)))
+    except (ValueError, TypeError, KeyError, AttributeError) as error:
+        cause = f"`nodeagent {words[0]} --json` gives an unclear answer: {error}"
+        raise VerbFailed(machine, cause) from error
+
+
+def run_verb(cluster: RemoteCluster, machine: Target, *words: str) -> str:
+    """Run a verb that may change something, on this machine only; return its output.
+
+    Raises VerbFailed with the verb's exit code, and HostError if the connection fails.
+    """
+    result = _call_verb(cluster, machine, words)
+    if result.exit_code != 0:
+        raise _failure(machine, result)
+    return result.output
+
+
+def relay_verb(cluster: RemoteCluster, machine: Target, *words: str) -> int:
+    """As `run_verb`, for one whose refusals have several lines: print all, and return its code."""
+    result = _call_verb(cluster, machine, words)
+    if output := result.output + result.errors:
+        say_output(cluster, machine, output)
+    return result.exit_code
+
+
+def follow_verb(
+    cluster: RemoteCluster, machine: Target, *words: str, stdin: IO[bytes] | None = None
+) -> int:
+    """Run a verb that takes long, print each of its lines as it comes, and return its exit code."""
+
+    def attach(output: BinaryIO) -> int:
+        return cluster.shell.attach(machine.ssh, RUN_NODEAGENT, *words, output=output, stdin=stdin)
+
+    exit_code: int = Exit.WAITING
+    for _, event in merge_lines({machine.name: attach}):
+        if isinstance(event, HostError):
+            raise may_have_begun(machine, words[0], event) from event
+        if isinstance(event, int):
+            exit_code = event
+        elif "--json" in words:
+            print(one_line(event))
+        else:
+            cluster.say(one_line(event))
+    return exit_code
+
+
+def _call_verb(cluster: RemoteCluster, machine: Target, words: Sequence[str]) -> RemoteResult:
+    try:
+        return cluster.shell.call(machine.ssh, RUN_NODEAGENT, *words, timeout_s=CHANGE_TIMEOUT_S)
+    except HostError as error:
+        raise may_have_begun(machine, words[0], error) from error
+
+
+def may_have_begun(machine: Target, verb: str, error: HostError) -> HostError:
+    """Return the error for a command whose connection has failed, and that is not repeated."""
+    if isinstance(error, WrongMachine):  # it was not sent
+        return error
+    hints = [error.hint] if error.hint else []
+    hints.append("if it has begun there, it may go on; it was sent to no other machine")
+    return HostError(f"run {verb} on", machine.name, error.cause, "; ".join(hints))
+
+
+def _failure(machine: Target, result: RemoteResult) -> VerbFailed:
+    if result.exit_code == COMMAND_NOT_FOUND:
+        return VerbFailed(machine, "nodeagent is not installed")
+    return VerbFailed(machine, relayed_line(result.last_line), result.exit_code)
+
+
+def say_output(cluster: RemoteCluster, machine: Target, output: str) -> None:
+    """Print what a verb has printed on a machine, so that its paths and commands are in context."""
+    lines = [relayed_line(line) for line in output.splitlines()]
+    if len(lines) == 1:
+        cluster.say(f"on {machine.name}: {lines[0]}")
+        return
+    cluster.say(f"on {machine.name}:")
+    for line in lines:
+        cluster.say(f"  {line}")
+
+
+def servers_first(machines: Sequence[Target]) -> list[Target]:
+    return sorted(machines, key=lambda machine: machine.role != "server")
+
+
+def first_answer(ask: Callable[[Target], T], machines: Sequence[Target]) -> tuple[Target, T]:
+    """Return the first machine for which `ask` raises no HostError, and what it has returned.
+
+    The first of `machines` is asked alone, then the other servers together, then the workers. Each
+    group begins when those before it have failed, or have had their head start. So `ask` may run on
+    several machines, and must only read. Raises NoMachineAnswers.
+    """
+    first, others = machines[:1], machines[1:]
+    servers = [machine for machine in others if machine.role == "server"]
+    workers = [machine for machine in others if machine.role != "server"]
+    groups = [group for group in (first, servers, workers) if group]
+    pending: dict[Future[T], Target] = {}
+    errors: dict[Target, HostError] = {}
+    finished: set[Future[T]] = set()
+    while groups or pending:
+        is_head_start_over = not finished
+        if groups and (is_head_start_over or not pending):
+            pending |= {_ask_in_background(ask, machine): machine for machine in groups.pop(0)}
+        finished = wait(pending, HEAD_START_S, FIRST_COMPLETED).done
+        for future in finished:
+            machine = pending.pop(future)
+            try:
+                answer = future.result()
+            except HostError as error:
+                errors[machine] = error
+                continue
+            _warn_of_wrong_machines(errors.values())
+            if machine.role != "server":
+                return _late_answer_of_server(pending) or (machine, answer)
+            return machine, answer
+    raise NoMachineAnswers({machine: errors[machine] for machine in machines})
+
+
+def _late_answer_of_server(pending: dict[Future[T], Target]) -> tuple[Target, T] | None:
+    """Wait a little longer for the servers, which know more than a worker but may be busier."""
+    of_servers = [future for future, machine in pending.items() if machine.role == "server"]
+    for future in wait(of_servers, HEAD_START_S, FIRST_COMPLETED).done:
+        if future.exception() is None:
+            return pending[future], future.result()
+    return None
+
+
+def _warn_of_wrong_machines(errors: Iterable[HostError]) -> None:
+    """Name the wrong lines in the list, which the answer of another machine would hide."""
+    for error in errors:
+        if isinstance(error, WrongMachine):
+            log.warning("%s", error)
+
+
+def _ask_in_background(ask: Callable[[Target], T], machine: Target) -> Future[T]:
+    """Ask in a daemon thread. A pool's threads would delay the program's exit until ssh ends."""
+    future: Future[T] = Future()
+
+    def work() -> None:
+        try:
+            future.set_result(ask(machine))
+        except Exception as error:  # noqa: BLE001  `result` raises it again
+            future.set_exception(error)
+
+    threading.Thread(target=work, daemon=True).start()
+    return future
+
+
+# -- Runs `leave` and `reset` on a machine, once the cluster's directory has its keys.
+
+SCRIPT_TIMEOUT_S = 900.0  # longer than `nodeagent leave` waits by itself
+LEAVE_SCRIPT = f"[ ! -e {paths.IDENTITY} ] || nodeagent leave --timeout 600"
+STOP_SCRIPT = (
+    f"[ ! -e {paths.UNITS / paths.AGENT_UNIT} ] || systemctl disable --now {paths.AGENT_UNIT}"
+)
+# The arguments are those of `reset`. The launcher is the last file that it removes.
+RESET_SCRIPT = f"""{STOP_SCRIPT} || exit
+[ ! -x {paths.LAUNCHER} ] || exec {paths.LAUNCHER} reset --drop-secrets "$@"
+"""
+
+
+def save_keys(cluster: RemoteCluster, machines: Sequence[Target], pki: Pki) -> None:
+    """Raise RefusedError unless the directory has, or now gets, the keys of these machines."""
+    for notice in renewal.save_before_reset(cluster.directory, cluster.shell, machines, pki):
+        cluster.say(notice)
+
+
+def leave_and_reset(cluster: RemoteCluster, machine: Target, pki: Pki) -> None:
+    save_keys(cluster, [machine], pki)
+    cluster.say(Progress.of(machine.name, "leave the cluster"))
+    run_script(cluster, machine, LEAVE_SCRIPT)
+    cluster.say(Progress.of(machine.name, "remove nodeagent"))
+    run_script(cluster, machine, RESET_SCRIPT)
+
+
+def run_script(cluster: RemoteCluster, machine: Target, script: str, *arguments: str) -> None:
+    """Run a script; raises RefusedError if the owner has to act there, and else HostError."""
+    result = cluster.shell.call(machine.ssh, script, *arguments, timeout_s=SCRIPT_TIMEOUT_S)
+    cause = failure_cause(result)
+    if result.exit_code == Exit.BLOCKED:
+        raise RefusedError(f"on {machine.name} ({machine.login.command_line()}): {cause}")
+    if result.exit_code != 0:
+        raise HostError("go on with", machine.name, cause, "run this again")

@@ -1,0 +1,203 @@
+"""Finds out with real packets whether machines reach each other on the ports that they will need.
+
+`bootstrap`, `add` and `adopt` ask before their first change. machine/network/port_probe.py runs on
+each machine meanwhile. What it cannot judge is called unknown, and stops nothing.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from importlib import resources
+from typing import NamedTuple
+
+from nodeagent.core import json_text, port_numbers
+from nodeagent.core.errors import HostError, RefusedError
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.laptop.machines.machine_list import Target
+from nodeagent.laptop.ssh.parallel import COMMAND_TIMEOUT_S, in_parallel
+from nodeagent.machine.protocols import Clock, RemoteSession, RemoteShell
+from nodeagent.spec.keys import Cluster
+
+SCRIPT = 'exec python3 -c "$@"'
+MAX_NEIGHBOURS = 8  # to which one machine sends, besides the servers; so up to nine try all pairs
+ROUNDS = 4  # at most. UDP needs two: one sends it, and the next shows what has arrived
+ROUND_INTERVAL_S = 1.0  # after the second one
+MAX_LINES = 4  # of pairs in a refusal
+
+
+class Port(NamedTuple):
+    protocol: str  # tcp | udp
+    number: int
+    is_for_servers: bool = False  # only they listen on it
+
+    def __str__(self) -> str:
+        return f"{self.protocol}/{self.number}"
+
+
+class Route(NamedTuple):
+    """One machine's packets to one port of another."""
+
+    sender: Target
+    receiver: Target
+    port: Port
+
+
+FILES = Port("tcp", port_numbers.FILES_PORT, is_for_servers=True)
+
+
+def agent_ports(cluster: Cluster) -> list[Port]:
+    """Return the ports that Consul and the agent need between the nodes."""
+    offset = (cluster.consul.port_offset or 0) - port_numbers.CONSUL_OFFSET
+    gossip = port_numbers.CONSUL_GOSSIP_PORT + offset
+    rpc = Port("tcp", port_numbers.CONSUL_RPC_PORT + offset, is_for_servers=True)
+    ports = [rpc, Port("tcp", gossip), Port("udp", gossip), FILES]
+    if cluster.network.is_encrypted or cluster.ports.is_cluster_closed:
+        ports.append(Port("udp", port_numbers.WIREGUARD_PORT, not cluster.network.is_encrypted))
+    return ports
+
+
+def swarm_ports(cluster: Cluster, vxlan_port: int | None) -> list[Port]:
+    """Return the ports that Docker needs between the nodes; None for an unknown VXLAN port."""
+    gossip = port_numbers.ENGINE_GOSSIP_PORT
+    ports = [Port("tcp", gossip), Port("udp", gossip)]
+    if cluster.swarm.mode == "classic":
+        ports.append(Port("tcp", port_numbers.ENGINE_PORT))
+    else:
+        ports.append(Port("tcp", port_numbers.SWARM_MANAGER_PORT, is_for_servers=True))
+    if vxlan_port and not cluster.network.is_encrypted:
+        ports.append(Port("udp", vxlan_port))
+    return ports
+
+
+@frozen_dataclass
+class Probe:
+    """One probe between these machines, which have their cluster addresses."""
+
+    shell: RemoteShell
+    clock: Clock
+    machines: Sequence[Target]
+    ports: Sequence[Port]
+    #: The names of those that are nodes already. Their daemons would log our packets as errors, so
+    #: only the agent's port is tried there.
+    nodes: Collection[str] = ()
+    #: The names of those whose own firewall opens only once the new machines are installed.
+    filtered: Collection[str] = ()
+
+    def run(self) -> list[str]:
+        """Return the lines that say what was found; raises RefusedError if packets do not pass."""
+        routes = list(self._routes())
+        if not routes:
+            return []
+        sessions: dict[str, RemoteSession] = {}
+        try:
+            in_parallel(lambda each: self._start(each, routes, sessions), self.machines)
+            blocked, unknown = self._try(routes, sessions)
+        finally:
+            started = [each for each in self.machines if each.name in sessions]
+            in_parallel(lambda each: sessions[each.name].close(), started)
+        if blocked:
+            raise RefusedError("\n".join(self._refusal(blocked)))
+        if not unknown:
+            return ["The machines reach each other on the ports that were tried."]
+        names = ", ".join(dict.fromkeys(route.receiver.name for route in unknown))
+        ports = _describe(route.port for route in unknown)
+        return [f"It is unknown whether the others will reach {names} on {ports}."]
+
+    def _routes(self) -> Iterator[Route]:
+        for position, sender in enumerate(self.machines):
+            others = [*self.machines[position + 1 :], *self.machines[:position]]
+            for distance, receiver in enumerate(others):
+                is_neighbour, is_server = distance < MAX_NEIGHBOURS, receiver.role == "server"
+                for port in self.ports:
+                    is_needed = is_server or not port.is_for_servers
+                    is_tried = is_neighbour or (is_server and port.protocol == "tcp")
+                    if receiver.name in self.nodes:
+                        is_tried = port == FILES and sender.name not in self.nodes
+                    if is_needed and is_tried:
+                        yield Route(sender, receiver, port)
+
+    def _start(
+        self, machine: Target, routes: Sequence[Route], sessions: dict[str, RemoteSession]
+    ) -> None:
+        source = (resources.files("nodeagent") / "machine/network/port_probe.py").read_text("utf-8")
+        ports = {str(route.port) for route in routes if route.receiver == machine}
+        if machine.name in self.nodes:
+            ports = set()
+        own = [route for route in routes if route.sender == machine]
+        endpoints = [f"{route.port}/{route.receiver.address}" for route in own]
+        arguments = (source, machine.address, " ".join(sorted(ports)), " ".join(endpoints))
+        sessions[machine.name] = self.shell.open_session(machine.ssh, SCRIPT, *arguments)
+
+    def _try(
+        self, routes: Sequence[Route], sessions: Mapping[str, RemoteSession]
+    ) -> tuple[list[Route], list[Route]]:
+        """Return the routes on which no packets pass, and those of which that is unknown."""
+        listening = answers = self._ask(sessions, self.machines)
+        silent = list(routes)
+        for number in range(ROUNDS):
+            if number > 1:
+                self.clock.wait(ROUND_INTERVAL_S)
+            answers = self._ask(sessions, [each for each in self.machines if each.name in answers])
+            silent = [route for route in silent if not _has_passed(route, answers)]
+            judged = [route for route in silent if self._can_judge(route, listening, answers)]
+            if not judged and (number or not silent):
+                break
+        return judged, [route for route in silent if route not in judged]
+
+    def _ask(
+        self, sessions: Mapping[str, RemoteSession], machines: Sequence[Target]
+    ) -> dict[str, list[object]]:
+        """Return the next answer of each machine; none for one whose probe does not run."""
+        answers = {}
+
+        def ask(machine: Target) -> None:
+            with contextlib.suppress(HostError, ValueError):
+                answer = json_text.parse(sessions[machine.name].ask(timeout_s=COMMAND_TIMEOUT_S))
+                if isinstance(answer, list):
+                    answers[machine.name] = answer
+
+        in_parallel(ask, machines)
+        return answers
+
+    def _can_judge(
+        self, route: Route, listening: Mapping[str, list[object]], answers: Collection[str]
+    ) -> bool:
+        """Whether a packet that has not arrived shows that it cannot."""
+        sender, receiver = route.sender.name, route.receiver.name
+        if receiver in self.filtered or sender not in answers or receiver not in answers:
+            return False
+        return receiver in self.nodes or str(route.port) in listening[receiver]
+
+    def _refusal(self, blocked: Sequence[Route]) -> Iterator[str]:
+        yield "nothing was installed, because the machines do not reach each other:"
+        pairs: dict[tuple[Target, Target], list[Port]] = {}
+        for route in blocked:
+            pairs.setdefault((route.sender, route.receiver), []).append(route.port)
+        for (sender, receiver), ports in list(pairs.items())[:MAX_LINES]:
+            yield (
+                f"  {sender.name} does not reach {receiver.name} at {receiver.address} on "
+                f"{_describe(ports)}"
+            )
+        if len(pairs) > MAX_LINES:
+            yield f"  and likewise between {len(pairs) - MAX_LINES} more pairs"
+        yield (
+            f"Let {_describe(self.ports)} pass between the machines, in your provider's firewall "
+            "and in their own. If they have another network in common, list their addresses in "
+            "that. Then run this again."
+        )
+
+
+def _has_passed(route: Route, answers: Mapping[str, list[object]]) -> bool:
+    witness, other = route.sender, route.receiver
+    if route.port.protocol == "udp":
+        witness, other = other, witness
+    return f"{route.port}/{other.address}" in answers.get(witness.name, ())
+
+
+def _describe(ports: Iterable[Port]) -> str:
+    """Return a text such as `TCP 8300, 8301 and UDP 8301`."""
+    numbers: dict[str, list[str]] = {}
+    for protocol, number in sorted({port[:2] for port in ports}):
+        numbers.setdefault(protocol.upper(), []).append(str(number))
+    return " and ".join(f"{protocol} {', '.join(numbers[protocol])}" for protocol in numbers)

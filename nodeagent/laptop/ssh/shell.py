@@ -1,0 +1,355 @@
+"""The shell through which every verb reaches a cluster's machines, and only those.
+
+Before the first command on a connection, it asks the machine who it is. A node has to be of the
+directory's cluster, by that cluster's name and by a fingerprint of its keys, and it has to be the
+machine that its line in machines.txt names. Any other gets no command.
+
+This guards against accidents, such as swapped logins or a copied directory. Against a machine that
+lies, there is only its SSH host key.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import field
+from functools import cached_property
+from typing import IO
+
+from nodeagent.core import json_records
+from nodeagent.core.control_characters import one_line
+from nodeagent.core.errors import HostError, LoginError, WrongMachine
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.laptop.bootstrap.machine_facts import top_level_value
+from nodeagent.laptop.directory import directory
+from nodeagent.laptop.directory.directory import ClusterDirectory, Fingerprints
+from nodeagent.laptop.machines.machine_list import Target
+from nodeagent.machine.model import short_hostname
+from nodeagent.machine.protocols import RemoteSession, RemoteShell
+from nodeagent.machine.ssh import remote_programs
+from nodeagent.machine.ssh.login import Login, RemoteResult
+from nodeagent.machine.ssh.remote_script import script_for
+
+
+class CheckedShell:
+    """A RemoteShell whose commands raise WrongMachine instead of running on another machine."""
+
+    def __init__(
+        self,
+        client: RemoteShell,
+        directory: ClusterDirectory,
+        say: Callable[[str], None],
+        *,
+        accepts_new_machines: bool = False,
+    ) -> None:
+        """`say` reports new host keys.
+
+        With `accepts_new_machines`, one that is no node may have any name: it is to be installed.
+        """
+        self._client = client
+        self._directory = directory
+        self._say = say
+        self._accepts_new_machines = accepts_new_machines
+        self._targets: dict[str, Target] = {}  # these four by the login
+        self._identities: dict[str, MachineIdentity] = {}
+        self._connect_errors: dict[str, HostError] = {}
+        self._login_locks: dict[str, threading.Lock] = {}
+        self._new_machines: set[str] = set()  # their logins; they may have become nodes since
+        self._learned: Fingerprints = frozenset()  # from the servers
+        self._learned_from = ""  # the first of them
+        self._learning = threading.Lock()
+        self._asking_servers = threading.Lock()
+        self._has_asked_servers = False
+
+    def run(
+        self, machine: str, script: str, *arguments: str, stdin: bytes = b"", timeout_s: float
+    ) -> str:
+        with self._checked(machine):
+            return self._client.run(machine, script, *arguments, stdin=stdin, timeout_s=timeout_s)
+
+    def call(
+        self, machine: str, script: str, *arguments: str, stdin: bytes = b"", timeout_s: float
+    ) -> RemoteResult:
+        with self._checked(machine):
+            return self._client.call(machine, script, *arguments, stdin=stdin, timeout_s=timeout_s)
+
+    def attach(
+        self,
+        machine: str,
+        script: str,
+        *arguments: str,
+        output: IO[bytes] | None = None,
+        stdin: IO[bytes] | None = None,
+    ) -> int:
+        with self._checked(machine):
+            return self._client.attach(machine, script, *arguments, output=output, stdin=stdin)
+
+    def open_session(self, machine: str, script: str, *arguments: str) -> RemoteSession:
+        with self._checked(machine):
+            return self._client.open_session(machine, script, *arguments)
+
+    def known_host_key(self, machine: str) -> str:
+        return self._client.known_host_key(machine)
+
+    def replace_host_key(self, machine: str) -> list[str]:
+        self._identities.pop(machine, None)
+        return self._client.replace_host_key(machine)
+
+    def forget_host_key(self, machine: str) -> None:
+        self._client.forget_host_key(machine)
+
+    def is_port_reachable(self, machine: str, port: int) -> bool:
+        return self._client.is_port_reachable(machine, port)
+
+    def connect(self, machine: str) -> None:
+        """Log in ahead of the first command, which then raises any error without another wait."""
+        try:
+            self._identity(machine)
+        except HostError as error:
+            self._connect_errors[machine] = error
+
+    def add_targets(self, targets: Iterable[Target]) -> None:
+        """Tell it of machines that the list may lack: for their names, and to ask for the CA."""
+        self._targets = self._targets | {target.ssh: target for target in targets}
+
+    def record_fingerprints(self) -> None:
+        """Write those of the accepted servers to the directory, which then accepts no others."""
+        if self._learned:
+            self._directory.record_fingerprints(self._learned)
+
+    @property
+    def _known(self) -> Fingerprints:
+        """Those of the cluster: what the directory has, and what its servers have added so far."""
+        return self._recorded | self._learned
+
+    # -- the directory, as it was before the first command
+
+    @cached_property
+    def _listed(self) -> tuple[Target, ...]:
+        return self._directory.machines()
+
+    @cached_property
+    def _listed_by_location(self) -> dict[tuple[str, int | None], list[Target]]:
+        lines: dict[tuple[str, int | None], list[Target]] = {}
+        for line in self._listed:
+            lines.setdefault(line.login[1:], []).append(line)
+        return lines
+
+    @cached_property
+    def _recorded(self) -> Fingerprints:
+        return self._directory.fingerprints()
+
+    @cached_property
+    def _cluster_name(self) -> str:
+        """It is "" if cluster.yaml cannot be read and the fingerprints have to do."""
+        if self._recorded and self._directory.cluster_yaml().content is None:
+            return ""
+        return self._directory.cluster_name()
+
+    @cached_property
+    def _expects_keys(self) -> bool:
+        is_described = bool(self._listed and self._directory.cluster_yaml().content)
+        return bool(self._recorded) or (is_described and not self._directory.has_security_off())
+
+    # -- asking
+
+    @contextlib.contextmanager
+    def _checked(self, login: str) -> Iterator[None]:
+        try:
+            self._check(login)
+            yield
+        except (LoginError, WrongMachine):  # the next connection may reach another machine
+            self._identities.pop(login, None)
+            raise
+
+    def _identity(self, login: str) -> MachineIdentity:
+        """Return who answers at this login, and report a host key that is new; raises HostError."""
+        with self._login_locks.setdefault(login, threading.Lock()):
+            identity = self._identities.get(login)
+            if identity is not None:
+                return identity
+            if login in self._connect_errors:
+                raise self._connect_errors.pop(login)
+            was_known = self._client.known_host_key(login) != ""
+            try:
+                identity = self._identities[login] = _ask_identity(self._client, login)
+                return identity
+            finally:
+                key = "" if was_known else self._client.known_host_key(login)
+                if key:
+                    self._say(f"{self._name(login)}: first contact, trusted by its key {key}")
+
+    def _lines(self, login: str) -> list[Target]:
+        """Return the listed machines with this host and port, whatever the user's name."""
+        return self._listed_by_location.get(Login.parse(login)[1:], [])
+
+    def _name(self, login: str) -> str:
+        if login in self._targets:
+            return self._targets[login].name
+        return next((line.name for line in self._lines(login)), login)
+
+    # -- judging
+
+    def _check(self, login: str) -> None:
+        identity = self._identity(login)
+        if self._accepts_new_machines and not identity.is_node:
+            self._new_machines.add(login)
+        if login in self._new_machines:
+            return
+        self._check_names(login, identity)
+        if identity.is_node:
+            self._check_keys(login, identity)
+
+    def _check_names(self, login: str, identity: MachineIdentity) -> None:
+        if identity.is_node:
+            self._check_cluster_name(login, identity)
+        for line in self._lines(login):
+            if not self._is_machine_of(line, identity):
+                raise WrongMachine(
+                    line.name,
+                    f"has the login {line.ssh}, where {identity.name} answers",
+                    f"correct its line in {self._directory.machines_file}",
+                )
+
+    def _check_cluster_name(self, login: str, identity: MachineIdentity) -> None:
+        if not identity.clusters:
+            raise self._foreign(login, "has a spec in which no cluster's name can be read")
+        others = identity.clusters - {self._cluster_name}
+        if others and self._cluster_name:
+            problem = f"is a node of cluster {min(others)}, not of {self._cluster_name}"
+            if not self._lines(login):
+                raise self._foreign(login, problem)
+            places = f"{self._directory.machines_file}, or `cluster` in {self._cluster_yaml_path}"
+            raise WrongMachine(self._name(login), problem, f"correct its line in {places}")
+
+    def _is_machine_of(self, line: Target, identity: MachineIdentity) -> bool:
+        """Whether a line means this machine: by its name, or by its address if it was renamed."""
+        if short_hostname(line.name) in identity.names:
+            return True
+        if any(short_hostname(other.name) == identity.name for other in self._listed):
+            return False
+        # A line without an ADDRESS of its own, as one for `bootstrap`, has nothing to compare.
+        return not line.has_separate_address or line.address in identity.addresses
+
+    def _check_keys(self, login: str, identity: MachineIdentity) -> None:
+        if not identity.fingerprints:  # if its keys are damaged, `diagnose` has to reach it
+            if identity.has_security_off and self._expects_keys:
+                raise self._foreign(login, "is a node of another cluster, which has no security")
+            return
+        if not self._recorded and self._directory.has_security_off():
+            problem = f"has keys, and {self._cluster_yaml_path} says `security: off`"
+            raise self._foreign(login, problem)
+        self._learn(login, identity)
+        is_worker = not directory.has_key_fingerprint(frozenset(identity.fingerprints))
+        if is_worker and self._known.isdisjoint(identity.fingerprints):
+            self._ask_servers()
+        if self._known and self._known.isdisjoint(identity.fingerprints):
+            raise self._other_keys(login, is_worker=is_worker)
+
+    def _learn(self, login: str, identity: MachineIdentity) -> None:
+        """Take a server's word for the CA. A directory without fingerprints trusts the first."""
+        offered = frozenset(identity.fingerprints)
+        is_listed_worker = any(line.role == "worker" for line in self._lines(login))
+        if is_listed_worker or not directory.has_key_fingerprint(offered):
+            return
+        with self._learning:
+            if not self._known or self._known & offered:
+                self._learned |= offered
+                self._learned_from = self._learned_from or self._name(login)
+
+    def _ask_servers(self) -> None:
+        """Learn the CA from the first server that answers: it may have been rotated."""
+        with self._asking_servers:
+            if self._has_asked_servers:
+                return
+            servers = [line for line in self._listed if line.role == "server"]
+            # In a list of the owner's, a server need not be called one.
+            servers += sorted(self._targets.values(), key=lambda target: target.role)
+            for server in servers:
+                if not self._learned:
+                    with contextlib.suppress(HostError):
+                        identity = self._identity(server.ssh)
+                        self._check_names(server.ssh, identity)
+                        self._learn(server.ssh, identity)
+            self._has_asked_servers = True
+
+    # -- messages
+
+    @property
+    def _cluster_yaml_path(self) -> str:
+        return str(self._directory.cluster_yaml().path)
+
+    def _other_keys(self, login: str, *, is_worker: bool) -> WrongMachine:
+        source = self._directory.fingerprints_source() if self._recorded else self._learned_from
+        problem = f"is a node of another cluster of this name: its keys are not those of {source}"
+        other_fixes = []
+        if is_worker:
+            other_fixes.append("if it has missed `secrets rotate ca`, give it the new keys")
+        if not self._learned:  # no server has the directory's key
+            command = self._directory.command_to_forget_keys()
+            other_fixes.append(f"if the cluster was created anew: {command}")
+        return self._foreign(login, problem, *other_fixes)
+
+    def _foreign(self, login: str, problem: str, *other_fixes: str) -> WrongMachine:
+        fix = f"correct its line in {self._directory.machines_file}"
+        if not self._lines(login):
+            fix = (
+                "take it out of the list, or out of that cluster (nodeagent leave, then nodeagent "
+                "reset there)"
+            )
+        return WrongMachine(self._name(login), problem, "; or, ".join([fix, *other_fixes]))
+
+
+# -- Asks a machine who it is: its names, its addresses, and the cluster that it is a node of.
+
+TIMEOUT_S = 20.0  # ssh connects within 10 s
+IDENTITY_SCRIPT = script_for(remote_programs.identity)
+
+
+@frozen_dataclass
+class MachineIdentity:
+    """What a machine says of itself. A text is "" if it has no such file."""
+
+    hostname: str
+    addresses: tuple[str, ...] = ()
+    spec: str = field(default="", repr=False)
+    identity_json: str = ""  # the agent's record of the cluster and the name that it joined with
+    fingerprints: tuple[str, ...] = ()
+
+    @property
+    def is_node(self) -> bool:
+        return bool(self.spec or self.identity_json)
+
+    @property
+    def name(self) -> str:
+        """Its host name, in the form that names a node, and safe to print."""
+        return short_hostname(one_line(self.hostname[:64]))
+
+    @cached_property
+    def names(self) -> set[str]:
+        """Its name now, and the one that the agent has recorded, if it was renamed since."""
+        return {self.name, top_level_value(self.identity_json, "hostname")} - {""}
+
+    @cached_property
+    def clusters(self) -> set[str]:
+        """The cluster's name in its spec, and in the agent's record, as far as they can be read."""
+        return self._values_of("cluster")
+
+    @cached_property
+    def has_security_off(self) -> bool:
+        return bool(self._values_of("security") & {"off", "false"})
+
+    def _values_of(self, key: str) -> set[str]:
+        return {top_level_value(text, key) for text in (self.spec, self.identity_json)} - {""}
+
+
+def _ask_identity(client: RemoteShell, login: str) -> MachineIdentity:
+    """Return who answers at this login; raises HostError."""
+    result = client.call(login, "python3 -", stdin=IDENTITY_SCRIPT.encode(), timeout_s=TIMEOUT_S)
+    if result.exit_code != 0:
+        raise HostError("inspect", login, one_line(result.last_line[:200]))
+    identity = json_records.parse(MachineIdentity, result.output)
+    if identity is None:
+        raise HostError("inspect", login, f"unclear answer: {one_line(result.output[:200])}")
+    return identity

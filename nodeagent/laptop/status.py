@@ -1,0 +1,256 @@
+"""Reads the status of a cluster, or of one of its nodes, over SSH."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Sequence
+from dataclasses import replace
+from functools import cached_property, partial
+from typing import Annotated, Any, Literal
+
+from nodeagent.core import json_records, wrap_text
+from nodeagent.core.errors import HostError, UsageError
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.core.wrap_text import wrap_paragraph
+from nodeagent.laptop.machines.machine_list import Target
+from nodeagent.laptop.ssh.cluster import (
+    NoMachineAnswers,
+    RemoteCluster,
+    VerbFailed,
+    command_here,
+    first_answer,
+    query_json,
+    servers_first,
+)
+from nodeagent.machine.model import JsonObject, short_hostname
+from nodeagent.shared.records.encryption_records import Phase
+from nodeagent.shared.reports import cluster_status
+from nodeagent.shared.reports.node_status import SCHEMA_VERSION, status_line, status_text
+
+TIMEOUT_S = 25.0  # ssh connects within 10 s, and `status` has ten requests of 1 s at most
+
+
+@frozen_dataclass(kw_only=True)
+class NodeState:
+    """A node as Consul knows it."""
+
+    name: str
+    address: str
+    role: str
+    version: str = ""
+    build: str = ""
+    state: Literal["starting", "waiting", "blocked", "ready", "paused", "silent", "missing"]
+    message: Annotated[str, json_records.Key("sentence")]
+    is_old: bool = False
+    engine_version: str = ""
+    availability: Literal["active", "pause", "drain", ""] = ""
+    tasks: int | None = None
+
+
+@frozen_dataclass
+class _SwarmState:
+    id: str
+    leader: str
+
+
+@frozen_dataclass
+class _ServiceState:
+    name: str
+    is_critical: bool
+
+
+@frozen_dataclass
+class _BackupsState:
+    message: Annotated[str, json_records.Key("sentence")]
+    taken_at: float | None
+    sent_at: float | None
+
+
+@frozen_dataclass
+class ClusterState:
+    """What `status --cluster --json` prints: docs/cluster.schema.json."""
+
+    message: Annotated[str, json_records.Key("sentence")]
+    nodes: tuple[NodeState, ...] = ()
+    services: tuple[_ServiceState, ...] = ()
+    backups: _BackupsState | None = None
+    encryption: Phase | None = None
+    swarm: _SwarmState | None = None
+    consul_leader: str = ""
+
+    def node_of(self, machine: Target) -> NodeState | None:
+        """Return a listed machine's node. Its host name need not be its name in the list."""
+        by_name = self._nodes_by_name.get(short_hostname(machine.name))
+        return by_name or self._nodes_by_address.get(machine.address)
+
+    @cached_property
+    def _nodes_by_name(self) -> dict[str, NodeState]:
+        return {node.name: node for node in self.nodes}
+
+    @cached_property
+    def _nodes_by_address(self) -> dict[str, NodeState]:
+        """A machine that was renamed is there twice for a while, once as missing."""
+        missing_first = sorted(self.nodes, key=lambda node: node.state != "missing")
+        return {node.address: node for node in missing_first}
+
+
+def ask_cluster_state(cluster: RemoteCluster, machine: Target) -> ClusterState:
+    """Return the cluster as a machine sees it; raises HostError also if its Consul is down."""
+    parse = partial(json_records.from_json, ClusterState)
+    state = query_json(cluster, machine, ("status", "--cluster"), parse, timeout_s=TIMEOUT_S)
+    if not state.nodes:
+        raise VerbFailed(machine, state.message)
+    return state
+
+
+def find_server(cluster: RemoteCluster) -> tuple[Target, ClusterState]:
+    """Return a server to run a command on, and the cluster as it sees it.
+
+    Its Consul answers. It is paused only if no other one is ready, because a paused server refuses
+    to change anything. Raises NoMachineAnswers.
+    """
+    ask = partial(ask_cluster_state, cluster)
+    server, state = first_answer(ask, listed_servers(cluster))
+    if _has_state(state, server, "paused"):
+        ready_servers = [each for each in cluster.servers if _has_state(state, each, "ready")]
+        with contextlib.suppress(NoMachineAnswers):
+            return first_answer(ask, ready_servers)
+    return server, state
+
+
+def listed_servers(cluster: RemoteCluster) -> list[Target]:
+    """Return the servers in the list; raises UsageError if it has none."""
+    if not cluster.servers:
+        raise UsageError(f"this needs a server: add one to {cluster.directory.machines_file}")
+    return cluster.servers
+
+
+def _has_state(state: ClusterState, machine: Target, state_name: str) -> bool:
+    node = state.node_of(machine)
+    return node is not None and node.state == state_name
+
+
+class ClusterStatusReader:
+    """Reads the status of all nodes again and again, from one machine as long as it answers."""
+
+    def __init__(self, cluster: RemoteCluster) -> None:
+        self._cluster = cluster
+        self._machines = servers_first(cluster.machines)  # the one that has answered is first
+        self._error: NoMachineAnswers | None = None  # of the last `read`
+
+    def read(self) -> JsonObject:
+        """Return the status as on a node: without nodes, and with the reason, if nobody answers."""
+        try:
+            machine, state = first_answer(partial(ask_cluster_state, self._cluster), self._machines)
+        except NoMachineAnswers as error:
+            self._error = error
+            state = ClusterState(f"{error.cause}: {'; '.join(error.lines)}")
+        else:
+            self._error = None
+            self._machines.sort(key=lambda each: (each != machine, each.role != "server"))
+            state = self._with_unknown_machines(state)
+            if machine.role != "server":
+                source = f"no server has answered in time, so this is what {machine.name} reports"
+                state = replace(state, message=f"{state.message}; {source}")
+        return {"schema_version": SCHEMA_VERSION, **json_records.to_json(state)}
+
+    def _with_unknown_machines(self, state: ClusterState) -> ClusterState:
+        """Add the listed machines that the cluster does not know, as missing nodes."""
+        unknown = [machine for machine in self._cluster.machines if state.node_of(machine) is None]
+        if not unknown:
+            return state
+        message = f"listed in {self._cluster.directory.machines_file}, but not in the cluster"
+        nodes = [
+            NodeState(
+                name=each.name,
+                address=each.address,
+                role=each.role,
+                state="missing",
+                message=message,
+            )
+            for each in unknown
+        ]
+        names = ", ".join(machine.name for machine in unknown)
+        summary = f"listed, but not in the cluster: {names}; otherwise {state.message}"
+        return replace(state, message=summary, nodes=(*state.nodes, *nodes))
+
+    def text(self, status: JsonObject, columns: int) -> str:
+        """Return the result of the last `read` for a terminal `columns` wide."""
+        if self._error is not None:
+            lines = [f"{self._error.cause}:"]
+            for line in self._error.lines:
+                lines += [f"  {part}" for part in wrap_paragraph(line, columns - 2)]
+            return _join_lines(lines)
+        machine = self._machines[0]
+        table = cluster_status.format_table(
+            status,
+            columns,
+            services_command=machine.login.command_line("nodeagent services"),
+            read_on=machine.name,
+        )
+        if all(node["state"] == "ready" for node in status["nodes"]):
+            return table
+        advice = f"to find the cause: {command_here(self._cluster, 'diagnose')}"
+        return _join_lines([table, *wrap_paragraph(advice, columns)])
+
+
+class NodeStatusReader:
+    """Reads the status of one node.
+
+    If it `keeps_trying`, a machine that does not answer has no status: it may be rebooting.
+    Otherwise that is a HostError.
+    """
+
+    def __init__(
+        self, cluster: RemoteCluster, machine: Target, *, keeps_trying: bool, with_all_steps: bool
+    ) -> None:
+        self._cluster = cluster
+        self._machine = machine
+        self._keeps_trying = keeps_trying
+        self._with_all_steps = with_all_steps
+        self._error = ""  # of the last `read`
+
+    def read(self) -> JsonObject | None:
+        self._error = ""
+        try:
+            return query_json(
+                self._cluster, self._machine, ("status",), _valid_node_status, timeout_s=TIMEOUT_S
+            )
+        except HostError as error:
+            if not self._keeps_trying:
+                raise
+            self._error = str(error)
+            return None
+
+    def message(self, status: JsonObject | None) -> str:
+        return self._error or status_line(status)
+
+    def text(self, status: JsonObject | None, columns: int) -> str:
+        """Return the result of the last `read` for a terminal `columns` wide."""
+        if self._error:
+            return _join_lines(wrap_paragraph(self._error, columns))
+        text = status_text(
+            status,
+            columns,
+            fix_columns=wrap_text.fix_columns(),
+            with_all_steps=self._with_all_steps,
+        )
+        if status is not None and status["state"] == "ready" and status["is_running"]:
+            return text
+        machine = self._machine
+        notice = f"any command above is to be run on {machine.name}: {machine.login.command_line()}"
+        return text + _join_lines(wrap_paragraph(notice, columns))
+
+
+def _valid_node_status(status: Any) -> JsonObject | None:
+    """Return what `status --json` has printed; raises if it has another shape."""
+    if status is None:
+        return None
+    if not isinstance(status["state"], str):
+        raise TypeError("state is not a string")
+    status_text(status, columns=80, with_all_steps=True)
+    return dict(status)
+
+
+def _join_lines(lines: Sequence[str]) -> str:
+    return "\n".join(lines) + "\n"

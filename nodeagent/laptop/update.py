@@ -1,0 +1,88 @@
+"""Lists the updates that are due in a cluster, or requests them now, through one of the servers."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from nodeagent.core import json_records
+from nodeagent.core.errors import Exit, RefusedError
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.laptop import disruption
+from nodeagent.laptop.ssh.cluster import (
+    RemoteCluster,
+    VerbFailed,
+    command_here,
+    query_json,
+    run_verb,
+)
+from nodeagent.laptop.status import find_server
+from nodeagent.shared.reports.update_list import UPDATE_NOW_COMMAND, NextAction, UpdateList
+
+TIMEOUT_S = 660.0  # a server waits up to 600 s for its own check
+
+
+@frozen_dataclass
+class _JsonNode:
+    name: str
+    due: tuple[str, ...]
+
+
+@frozen_dataclass
+class _JsonList:
+    """What `update --json` prints: docs/update.schema.json."""
+
+    node: str
+    window: str
+    sentence: str
+    nodes: tuple[_JsonNode, ...]
+    held: tuple[str, ...]
+    trouble: str
+    turn: str | None
+    stopped: str | None
+
+
+def read(cluster: RemoteCluster) -> UpdateList:
+    """Return what is due on all nodes; raises RefusedError if the spec asks for no updates."""
+    server, _ = find_server(cluster)
+    parse = partial(json_records.from_json, _JsonList)
+    try:
+        listed = query_json(cluster, server, ("update",), parse, timeout_s=TIMEOUT_S)
+    except VerbFailed as error:
+        if error.exit_code != Exit.BLOCKED:
+            raise
+        file = cluster.directory.cluster_yaml().path
+        raise RefusedError(
+            f"{server.name} has no window for updates: add `updates: {{window: 02:00-05:00}}` to "
+            f"{file}, and run {command_here(cluster, 'push')}"
+        ) from error
+    return UpdateList(
+        node=listed.node,
+        window=listed.window,
+        due_by_node={node.name: node.due for node in listed.nodes},
+        held=listed.held,
+        check_error=listed.trouble,
+        next_action=_next_action(listed.sentence, command_here(cluster, "update", "--now")),
+        updating_node=listed.turn,
+        stop_reason=listed.stopped,
+    )
+
+
+def _next_action(sentence: str, update_now_command: str) -> NextAction:
+    """Return the server's sentence, with the command for this computer in place of the server's."""
+    if not sentence.endswith(UPDATE_NOW_COMMAND):
+        return NextAction(sentence)
+    return NextAction(sentence.removesuffix(UPDATE_NOW_COMMAND).rstrip(), update_now_command)
+
+
+def request_now(cluster: RemoteCluster, *, is_forced: bool) -> None:
+    """Have all nodes updated one after another, without waiting for the window."""
+    server, _ = find_server(cluster)
+    disruption.check(cluster, [(each, "drain") for each in cluster.machines], is_forced=is_forced)
+    try:
+        run_verb(cluster, server, "update", "--now", *(["--force"] if is_forced else []))
+    except VerbFailed as error:
+        if not is_forced or error.exit_code != Exit.USAGE:
+            raise
+        run_verb(cluster, server, "update", "--now")  # an earlier release, which needs no flag
+    cluster.say(f"asked {server.name} for the updates of all nodes, one after another")
+    cluster.say(f"to follow them: {command_here(cluster, 'status', '--watch')}")

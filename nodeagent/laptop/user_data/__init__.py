@@ -1,1 +1,0 @@
-"""Generates cloud-init's user-data for new machines."""
