@@ -22,7 +22,7 @@ import sys
 from collections.abc import Sequence
 from typing import ClassVar, TextIO
 
-from nodeagent.commands.main_parser_and_help import make_parser, with_current_verb
+from nodeagent.commands.parser import make_parser, with_current_verb
 from nodeagent.core.errors import Exit, HostError, NodeagentError
 from nodeagent.machine import standard_streams
 
@@ -60,7 +60,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def _wrap_errors(text: str, columns: int) -> str:
-    from nodeagent.commands.wrap_message import wrap_message
+    from nodeagent.commands.messages import wrap_message
 
     return wrap_message(text, columns)
 

@@ -7,8 +7,7 @@ import json
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 
-from nodeagent.commands.main_parser_and_help import make_parser
-from nodeagent.commands.verb_parser import Parser
+from nodeagent.commands.parser import Parser, make_parser
 from nodeagent.commands.verbs import GROUPS, INTERNAL_VERBS
 from nodeagent.spec import spec
 

@@ -7,8 +7,8 @@ from pathlib import Path
 from argparse_manpage.manpage import Manpage
 
 from nodeagent import __version__
-from nodeagent.commands import main_parser_and_help
-from nodeagent.commands.other import completion
+from nodeagent.commands import completion
+from nodeagent.commands import parser as parser_verb
 from nodeagent.commands.verbs import PUBLIC_VERBS
 from nodeagent.core import paths
 from nodeagent.machine.linux.files import LocalFiles
@@ -19,12 +19,12 @@ COMPLETIONS = {"nodeagent": "bash", "_nodeagent": "zsh", "nodeagent.fish": "fish
 
 
 def manual() -> str:
-    parser = main_parser_and_help.make_parser()
-    parser.description = f"{main_parser_and_help.SUMMARY} {main_parser_and_help.INTRODUCTION}"
+    parser = parser_verb.make_parser()
+    parser.description = f"{parser_verb.SUMMARY} {parser_verb.INTRODUCTION}"
     page = Manpage(parser)
     page.description = "create and manage a Docker Swarm cluster"
     page.source, page.manual = f"nodeagent {__version__}", "nodeagent"
-    codes = f"{main_parser_and_help.EXIT_CODES}\n\nThe verb consul returns Consul's exit code."
+    codes = f"{parser_verb.EXIT_CODES}\n\nThe verb consul returns Consul's exit code."
     typed = [
         (verb.epilog or "").removeprefix("example: ")
         for words, verb in parsers(parser)

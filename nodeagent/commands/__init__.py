@@ -1,10 +1,7 @@
-"""The verbs that people type, in the groups of `--help`: a file for each, or for a few together.
+"""The verbs that people type: a module for each, or for a few small ones.
 
-A file whose name ends in `_flags` reads the command line, and calls a module of one of the three
-programs. That module has what the verb does, refuses and prints. The other files have the verb's
-output, too.
-
-`cli.py` imports the file and calls its `add_to(verbs)`, which adds the verb's parser and names the
-function that runs it. That function gets the parsed arguments and returns an exit code. Everything
+`cli.py` imports the module and calls its `add_to(verbs)`, which adds the verb's parser and names
+the function that runs it. That function gets the parsed arguments and returns an exit code. What
+the verb does is mostly in the module of the same name in one of the three programs. Everything
 heavy is imported in the function that needs it, so that the program starts fast.
 """

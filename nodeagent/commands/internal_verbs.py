@@ -13,9 +13,8 @@ import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from nodeagent.commands.arguments.common_flags import add_spec_option, require_spec_file
-from nodeagent.commands.require_root_or_linux import require_root
-from nodeagent.commands.verb_parser import Parser, Run, add_verb
+from nodeagent.commands.arguments import add_spec_option, require_root, require_spec_file
+from nodeagent.commands.parser import Parser, Run, add_verb
 from nodeagent.core import paths
 from nodeagent.core.errors import Exit, HostError, RefusedError, SpecError
 
@@ -143,7 +142,7 @@ def run_update_here(_arguments: argparse.Namespace) -> int:
     """Return 0 once it has checked for updates, whether or not they succeeded."""
     require_root("update-here")
     from nodeagent.agent.features.updates.job import UpdateJob
-    from nodeagent.commands.change.update import spec_with_updates
+    from nodeagent.commands.update import spec_with_updates
     from nodeagent.machine.linux.apt import Apt
     from nodeagent.machine.local_host import local_host
 
@@ -154,7 +153,7 @@ def run_update_here(_arguments: argparse.Namespace) -> int:
 
 
 def run_backup_here(_arguments: argparse.Namespace) -> int:
-    from nodeagent.commands.change.backup import local_backup_job
+    from nodeagent.commands.backup import local_backup_job
 
     job = local_backup_job()
     with job.host.files.try_lock(paths.BACKUP_LOCK) as is_ours:
@@ -166,7 +165,7 @@ def run_backup_here(_arguments: argparse.Namespace) -> int:
 def run_restore_here(_arguments: argparse.Namespace) -> int:
     from nodeagent.agent.converge.cycle import apply_change
     from nodeagent.agent.features.backups.restore import Restorer
-    from nodeagent.commands.change.backup import local_backup_job
+    from nodeagent.commands.backup import local_backup_job
 
     job = local_backup_job()
     if not job.spec.is_server:
@@ -178,7 +177,7 @@ def run_restore_here(_arguments: argparse.Namespace) -> int:
 def run_volumes_here(arguments: argparse.Namespace) -> int:
     from nodeagent.agent.features.volumes import job
     from nodeagent.agent.features.volumes.job import VolumeJob
-    from nodeagent.commands.change.backup import local_backup_job
+    from nodeagent.commands.backup import local_backup_job
     from nodeagent.machine.volumes.containers import VolumeEngine
 
     local = local_backup_job()
@@ -200,7 +199,7 @@ def run_unpause_containers(arguments: argparse.Namespace) -> int:
 
 def run_send_to_restic(arguments: argparse.Namespace) -> int:
     from nodeagent.agent.features.volumes import repositories
-    from nodeagent.commands.change.backup import local_backup_job
+    from nodeagent.commands.backup import local_backup_job
 
     local = local_backup_job()
     repositories.send_cluster_backup(local.spec, local.host, Path(os.path.abspath(arguments.file)))
@@ -210,7 +209,7 @@ def run_send_to_restic(arguments: argparse.Namespace) -> int:
 def run_try_storage(_arguments: argparse.Namespace) -> int:
     """Standard input has a line with the address, and then any new credentials."""
     from nodeagent.agent.features.volumes import repositories
-    from nodeagent.commands.change.backup import local_backup_job
+    from nodeagent.commands.backup import local_backup_job
 
     local = local_backup_job()
     address, _, credentials = sys.stdin.read().partition("\n")
@@ -220,7 +219,7 @@ def run_try_storage(_arguments: argparse.Namespace) -> int:
 
 def run_wait_for_volumes(arguments: argparse.Namespace) -> int:
     from nodeagent.agent.operations import restore_volumes
-    from nodeagent.commands.change.backup import local_backup_job
+    from nodeagent.commands.backup import local_backup_job
     from nodeagent.commands.messages import say
     from nodeagent.shared.backups import holds
 
@@ -232,7 +231,7 @@ def run_wait_for_volumes(arguments: argparse.Namespace) -> int:
 
 def run_block_volumes(_arguments: argparse.Namespace) -> int:
     from nodeagent.agent.features.volumes import awaited
-    from nodeagent.commands.change.backup import local_backup_job
+    from nodeagent.commands.backup import local_backup_job
 
     local = local_backup_job()
     awaited.BlockVolumes(tuple(awaited.observe(local.spec, local.host).awaited)).apply(local.host)

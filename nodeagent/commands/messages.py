@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+import re
 import sys
+import textwrap
 import threading
+from collections.abc import Iterator
 
+from nodeagent.commands.verbs import VERBS
 from nodeagent.core.progress import Progress
+from nodeagent.core.wrap_text import wrap_command
 from nodeagent.machine import standard_streams, terminal
 from nodeagent.machine.terminal import ProgressRows
 
@@ -17,8 +22,6 @@ def say(message: str) -> None:
     """Print a message on standard output."""
     text = message
     if sys.stdout.isatty():
-        from nodeagent.commands.wrap_message import wrap_message
-
         text = wrap_message(message, standard_streams.terminal_size(sys.stdout).columns)
     with _lock:
         if isinstance(message, Progress) and terminal.supports_escape_sequences():
@@ -32,3 +35,79 @@ def say_on_stderr(message: str) -> None:
     """Print a message that must not mix with JSON or a log; that stream wraps it by itself."""
     with _lock:
         sys.stderr.write(f"{message}\n")
+
+
+# -- Lays out a message for a terminal: wrapped between words, with each command on its own line.
+#
+# A message is written as one line, which is what pipes, the journal and other releases get.
+# Commands are recognised by their form, since many come in the text of another machine. One that is
+# missed is only wrapped like the words around it.
+
+MIN_LONG_HINT_CHARACTERS = 40
+_PROGRAMS = (
+    rf"nodeagent (?:--help|{'|'.join(VERBS)})(?![\w-])",
+    r"ssh (?:-|\S+@)",
+    r"docker (?:--|context |node |service |stack |swarm |volume |login\b)",
+    r"systemctl (?:start|stop|restart|enable|disable|unmask) ",
+    r"(?:ssh-keygen|journalctl|git pull|mv|echo)(?![\w:-])",
+)
+# A word for the shell. Punctuation at its end belongs to the sentence, but `.` is a directory.
+_WORD = r"""(?:'[^']*'|"[^"]*"|\$\([^)]*\)|[^\s`(),;:.]|[,;:.]+(?=[^\s`),;:.]))+|\.\.?(?=\s|$)"""
+_SENTENCE_GOES_ON = r"(?:and|or|on|for|to|if|when|first|there|again|#)(?:\s|$)"
+_ARGUMENT = rf" (?!{_SENTENCE_GOES_ON})(?:{_WORD})"
+_COMMAND = rf"(?:sudo )?(?={'|'.join(_PROGRAMS)})(?:{_WORD})(?:{_ARGUMENT})*"
+# What a command to type follows. "could not run" names one that has failed.
+_INTRODUCTION = r"^ +|(?<!^usage)[:;] |(?<!not )\b(?:[Rr]un|[Ss]ee|with|then) "
+_COMMAND_TO_TYPE = re.compile(rf"(?:{_INTRODUCTION})(?P<quoted>`?(?P<command>{_COMMAND})`?)")
+_KEPT_TOGETHER = re.compile(rf"`[^`]+`|{_COMMAND}|(?<!\S)--[a-z-]+ [A-Z]+\b")
+_PARENTHESIS = re.compile(r" \(((?:[^()]|\([^()]*\))+)\)")
+_PUNCTUATION = ",;:. "  # which is dropped where a line of its own has taken its place
+_NO_BREAK = "\0"  # stands for a space while textwrap works
+
+
+def wrap_message(message: str, columns: int) -> str:
+    """Return the message in lines of this width; only a longer word, such as a path, exceeds it."""
+    return "\n".join(part for line in message.split("\n") for part in _lay_out(line, columns))
+
+
+def _lay_out(line: str, columns: int) -> Iterator[str]:
+    margin = " " * (len(line) - len(line.lstrip(" ")))
+    indent = f"{margin}  "
+    for rest in _split_off_hints(line, columns, indent):
+        while found := _COMMAND_TO_TYPE.search(rest):
+            if sentence := rest[: found.start("quoted")].rstrip():
+                yield from wrap_words(sentence, columns, indent)
+            command_indent = margin if found[0] == line else f"{indent}  "
+            yield from wrap_command(found["command"], columns, command_indent)
+            rest = indent + rest[found.end() :].lstrip(_PUNCTUATION)
+        if rest.strip() or rest == line:
+            yield from wrap_words(rest, columns, indent)
+
+
+def _split_off_hints(line: str, columns: int, indent: str) -> list[str]:
+    """Return the line in paragraphs: a parenthesis with a command, or a long last one, is one."""
+    for found in _PARENTHESIS.finditer(line):
+        is_long = len(line) > columns and len(found[1]) >= MIN_LONG_HINT_CHARACTERS
+        if _COMMAND_TO_TYPE.search(found[1]) or (is_long and found.end() == len(line)):
+            after = line[found.end() :].lstrip(_PUNCTUATION)
+            return [line[: found.start()], indent + found[1], indent + after]
+    return [line]
+
+
+def wrap_words(text: str, columns: int, indent: str) -> list[str]:
+    """Wrap a line between words, and begin the further lines with `indent`."""
+    if len(text) <= columns:
+        return [text]
+
+    def join_words(found: re.Match[str]) -> str:
+        fits = len(f"{indent}({found[0]}),") <= columns
+        return found[0].replace(" ", _NO_BREAK) if fits else found[0]
+
+    lines = textwrap.wrap(
+        _KEPT_TOGETHER.sub(join_words, text),
+        columns,
+        subsequent_indent=indent,
+        break_long_words=False,
+        break_on_hyphens=False,
+    )
+    return [line.replace(_NO_BREAK, " ") for line in lines]

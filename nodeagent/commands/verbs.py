@@ -18,112 +18,96 @@ class Verb(NamedTuple):
 #: The verbs that people type, by the title of their group.
 GROUPS = {
     "create a cluster": {
-        "bootstrap": Verb(
-            "create.bootstrap_flags", "create a cluster from existing machines, over SSH"
-        ),
-        "adopt": Verb(
-            "create.adopt_flags", "turn a running Swarm into a cluster, without disturbing it"
-        ),
-        "validate": Verb(
-            "create.validate_and_schema", "check a spec, a cluster file or a list of machines"
-        ),
+        "bootstrap": Verb("bootstrap", "create a cluster from existing machines, over SSH"),
+        "adopt": Verb("adopt", "turn a running Swarm into a cluster, without disturbing it"),
+        "validate": Verb("validate", "check a spec, a cluster file or a list of machines"),
     },
     "change a cluster": {
-        "push": Verb("change.push_flags", "give all nodes what the cluster's directory says"),
-        "add": Verb("change.add", "add a machine to a cluster, over SSH"),
-        "remove": Verb(
-            "change.remove_flags", "take a machine out of a cluster, and nodeagent off it"
-        ),
+        "push": Verb("push", "give all nodes what the cluster's directory says"),
+        "add": Verb("add", "add a machine to a cluster, over SSH"),
+        "remove": Verb("remove", "take a machine out of a cluster, and nodeagent off it"),
         "drain": Verb(
-            "change.drain",
+            "drain",
             "move a node's tasks to others without downtime, or end its drain",
             takes_cluster=True,
         ),
         "update": Verb(
-            "change.update",
+            "update",
             "show which updates are due in a cluster, or apply them now",
             takes_cluster=True,
         ),
         "backup": Verb(
-            "change.backup",
+            "backup",
             "show the state of the backups, take one, or download one",
             takes_cluster=True,
         ),
         "restore": Verb(
-            "change.restore",
+            "restore",
             "list what can be restored, or restore a service or the cluster",
             takes_cluster=True,
         ),
-        "uninstall": Verb("change.uninstall_flags", "take nodeagent off all machines of a cluster"),
+        "uninstall": Verb("uninstall", "take nodeagent off all machines of a cluster"),
     },
     "look at a cluster": {
         "status": Verb(
-            "look.status", "show the state of a cluster's nodes, or of one node", takes_cluster=True
+            "status", "show the state of a cluster's nodes, or of one node", takes_cluster=True
         ),
         "diagnose": Verb(
-            "look.diagnose",
+            "diagnose",
             "find what is wrong with a cluster or a node, and how to fix it",
             takes_cluster=True,
         ),
         "changes": Verb(
-            "look.changes",
+            "changes",
             "show what has changed on nodes since they were last healthy",
             takes_cluster=True,
         ),
         "logs": Verb(
-            "look.logs",
+            "logs",
             "show the log of the agent, of Consul or of the Docker Engine",
             takes_cluster=True,
         ),
     },
     "on a node": {
-        "apply": Verb("node.apply", "make this node what its spec says, once, showing progress"),
-        "plan": Verb("node.plan", "show what apply would change here; change nothing"),
-        "pause": Verb("node.pause", "have the agent watch and change nothing, until `resume`"),
-        "resume": Verb("node.pause", "have the agent continue after a pause"),
-        "services": Verb("node.services", "list the containers of all nodes that publish a port"),
+        "apply": Verb("apply", "make this node what its spec says, once, showing progress"),
+        "plan": Verb("plan", "show what apply would change here; change nothing"),
+        "pause": Verb("pause", "have the agent watch and change nothing, until `resume`"),
+        "resume": Verb("pause", "have the agent continue after a pause"),
+        "services": Verb("services", "list the containers of all nodes that publish a port"),
         "timeline": Verb(
-            "node.timeline", "show where the time of a boot went, until the node was ready"
+            "timeline", "show where the time of a boot went, until the node was ready"
         ),
-        "consul": Verb(
-            "node.compose_and_consul", "run Consul's own command, with this node's token"
-        ),
+        "consul": Verb("consul", "run Consul's own command, with this node's token"),
         "compose": Verb(
-            "node.compose_and_consul",
+            "consul",
             "print this node's Consul (and classic Swarm) as a Compose file",
         ),
-        "recover": Verb(
-            "node.recover_flags", "continue with only this server after losing quorum for good"
-        ),
-        "install": Verb("node.install_flags", "put the program, its units and a spec in place"),
-        "leave": Verb("node.leave", "take this node out of its cluster"),
-        "reset": Verb(
-            "node.reset_flags", "remove nodeagent and all it made, and restore the owner's files"
-        ),
+        "recover": Verb("recover", "continue with only this server after losing quorum for good"),
+        "install": Verb("install", "put the program, its units and a spec in place"),
+        "leave": Verb("leave", "take this node out of its cluster"),
+        "reset": Verb("reset", "remove nodeagent and all it made, and restore the owner's files"),
     },
     "user-data and images": {
-        "user-data": Verb("images.user_data", "write cloud-init user-data for new machines"),
+        "user-data": Verb("user_data", "write cloud-init user-data for new machines"),
         "bake": Verb(
-            "images.bake_seal_verify_flags",
+            "images",
             "install what all nodes share on a machine that becomes an image",
         ),
         "seal": Verb(
-            "images.bake_seal_verify_flags",
+            "images",
             "remove from a machine what must not be cloned with its image",
         ),
         "verify-image": Verb(
-            "images.bake_seal_verify_flags",
+            "images",
             "list what an image still has of the machine it was made on",
         ),
     },
     "other": {
-        "secrets": Verb("other.secrets", "create and change the keys that a cluster's nodes share"),
-        "schema": Verb(
-            "create.validate_and_schema", "write the JSON Schema of node.yaml to stdout"
-        ),
-        "completion": Verb("other.completion", "print the script for tab completion in a shell"),
-        "version": Verb("other.help_and_version", "show the version of nodeagent"),
-        "help": Verb("other.help_and_version", "list the verbs, or show the options of one"),
+        "secrets": Verb("secrets", "create and change the keys that a cluster's nodes share"),
+        "schema": Verb("validate", "write the JSON Schema of node.yaml to stdout"),
+        "completion": Verb("completion", "print the script for tab completion in a shell"),
+        "version": Verb("help", "show the version of nodeagent"),
+        "help": Verb("help", "list the verbs, or show the options of one"),
     },
 }
 

@@ -8,7 +8,7 @@ Which class to raise depends on who can fix the problem:
 
 The text is one message for the operator, with the command that helps if there is one. `cli.py`
 prints it and exits with `exit_code`. A terminal gets it wrapped, with the command on a line of its
-own if that follows a colon, "run" or "see" (commands/wrap_message.py).
+own if that follows a colon, "run" or "see" (commands/messages.py).
 
 All other exceptions are bugs and show a traceback.
 """

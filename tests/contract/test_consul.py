@@ -33,7 +33,7 @@ from nodeagent.agent.features.services.definitions import (
 )
 from nodeagent.agent.steps import acls, voters
 from nodeagent.agent.steps.secrets import certificate_names
-from nodeagent.commands.node import services
+from nodeagent.commands import services
 from nodeagent.core import paths
 from nodeagent.core.errors import AccessDenied, HostError, NoAnswer, Secret
 from nodeagent.machine.consul import client as adapter

@@ -34,7 +34,7 @@ THIRD_VERSION = "0.2.0"  # the fourth has the same number
 DOWNLOADED_WHEELS = build_release.CACHE / release_builder.WHEELS  # by `make dist`
 PRINT_BUILT_FILE = """
 import platform
-from nodeagent.commands.arguments.release_argument import release_finder
+from nodeagent.commands.file_arguments import release_finder
 print(release_finder(None)(platform.machine()))
 """
 

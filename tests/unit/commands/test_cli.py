@@ -20,9 +20,10 @@ from nodeagent.agent.converge.cycle import Cycle, StepResult
 from nodeagent.agent.status import StatusFile
 from nodeagent.agent.step_order import STEPS
 from nodeagent.cli import main
-from nodeagent.commands import main_parser_and_help, verbs
-from nodeagent.commands.require_root_or_linux import require_root
-from nodeagent.commands.verb_parser import Parser
+from nodeagent.commands import parser as parser_verb
+from nodeagent.commands import verbs
+from nodeagent.commands.arguments import require_root
+from nodeagent.commands.parser import Parser
 from nodeagent.core import paths
 from nodeagent.core.errors import Exit, HostError, NodeagentError
 from nodeagent.machine.linux.files import LocalFiles
@@ -124,7 +125,7 @@ def test_every_option_has_help() -> None:
 
 def test_version_prints_the_version(capfd: Out, monkeypatch: pytest.MonkeyPatch) -> None:
     assert shown(capfd, "--version") == f"nodeagent {__version__}\n"
-    monkeypatch.setattr(main_parser_and_help, "__build__", "1a2b3c4d")
+    monkeypatch.setattr(parser_verb, "__build__", "1a2b3c4d")
     assert main(["version"]) == Exit.OK
     assert capfd.readouterr().out == f"nodeagent {__version__} (build 1a2b3c4d)\n"
     assert shown(capfd, "--version") == f"nodeagent {__version__} (build 1a2b3c4d)\n"

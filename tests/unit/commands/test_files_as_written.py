@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from nodeagent.commands.arguments import validate_spec
+from nodeagent.commands import file_arguments
 from nodeagent.core.errors import SpecError
 from nodeagent.spec import spec
 from nodeagent.spec.keys import Cluster, Log
@@ -32,7 +32,7 @@ HARMFUL = f"""{OPTIONS}
 
 
 def read(text: str) -> Cluster:
-    return validate_spec.parse(text, "c.yaml", Cluster)
+    return file_arguments.parse(text, "c.yaml", Cluster)
 
 
 def first_words(messages: list[str]) -> list[str]:
@@ -133,7 +133,7 @@ def test_what_breaks_an_engine_is_said_to_a_person_and_still_read_by_a_node(
     ]
     node = spec.parse(f"{HARMFUL}role: server\n", "node.yaml", Spec)
     with pytest.raises(SpecError, match=r"node\.yaml: engine\.options: bip"):
-        validate_spec.check_strictly(node, "node.yaml")
+        file_arguments.check_strictly(node, "node.yaml")
 
 
 @pytest.mark.parametrize(
@@ -168,5 +168,5 @@ def test_a_manager_is_a_server_and_a_node_has_its_own_address(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     text = HEAD.replace("10.10.0.0/16", "10.10.0.11") + "role: manager\n"
-    assert spec.dump(validate_spec.parse(text, "node.yaml", Spec))["role"] == "server"
+    assert spec.dump(file_arguments.parse(text, "node.yaml", Spec))["role"] == "server"
     assert caplog.messages == []

@@ -9,8 +9,7 @@ import sys
 import pytest
 
 from nodeagent.cli import main
-from nodeagent.commands.messages import say
-from nodeagent.commands.wrap_message import wrap_message
+from nodeagent.commands.messages import say, wrap_message
 from nodeagent.core.errors import Exit
 from nodeagent.core.progress import Progress
 from nodeagent.machine import standard_streams

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from nodeagent.cli import main
-from nodeagent.commands.node import services
+from nodeagent.commands import services
 from nodeagent.core.errors import Exit, HostError
 from nodeagent.diagnose import bundle
 from nodeagent.machine.probes.local_probes import LocalProbes

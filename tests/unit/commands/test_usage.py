@@ -12,9 +12,8 @@ from pathlib import Path
 import pytest
 
 from nodeagent.cli import main, make_parser
-from nodeagent.commands import suggestions
-from nodeagent.commands.other import completion
-from nodeagent.commands.verb_parser import Parser
+from nodeagent.commands import completion, suggestions
+from nodeagent.commands.parser import Parser
 from nodeagent.commands.verbs import INTERNAL_VERBS, PUBLIC_VERBS
 from nodeagent.core.errors import Exit
 from tools import reference, shell_files

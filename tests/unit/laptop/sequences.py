@@ -21,7 +21,7 @@ from typing import Any
 import pytest
 import yaml
 
-from nodeagent.commands.main_parser_and_help import make_parser
+from nodeagent.commands.parser import make_parser
 from nodeagent.core.errors import Exit, NodeagentError
 from nodeagent.laptop import user_data
 from nodeagent.laptop.machines import machine_list
@@ -467,9 +467,7 @@ def use_simulated_adapters(monkeypatch: pytest.MonkeyPatch, directory: Path) -> 
     monkeypatch.chdir(directory)
     monkeypatch.setattr("nodeagent.machine.clock.SystemClock", FakeClock)
     monkeypatch.setattr("nodeagent.machine.pki.local_pki.LocalPki", lambda: PKI)
-    monkeypatch.setattr(
-        "nodeagent.commands.arguments.validate_spec.check_strictly", lambda *_: None
-    )
+    monkeypatch.setattr("nodeagent.commands.file_arguments.check_strictly", lambda *_: None)
     monkeypatch.setattr("nodeagent.laptop.ssh.parallel.HEAD_START_S", 60)
     monkeypatch.setattr("concurrent.futures.ThreadPoolExecutor", _InTurn)
     cache_results(monkeypatch, spec, "parse")

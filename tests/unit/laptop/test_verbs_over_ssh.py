@@ -15,7 +15,7 @@ import pytest
 
 from nodeagent import cli
 from nodeagent.cli import main
-from nodeagent.commands.arguments.cluster_argument import open_cluster
+from nodeagent.commands.cluster_argument import open_cluster
 from nodeagent.core import paths
 from nodeagent.core.errors import Exit, LoginError
 from nodeagent.diagnose.baseline.changes import BaselineDigest

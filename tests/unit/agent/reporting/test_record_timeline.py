@@ -19,7 +19,7 @@ from nodeagent.agent.converge.cycle import Cycle, StepResult, run_cycle
 from nodeagent.agent.step_order import STEPS
 from nodeagent.agent.timeline import MAX_BOOTS, MAX_MESSAGE_LENGTH, MAX_PHASES, Boot, Timeline
 from nodeagent.cli import main
-from nodeagent.commands.node.timeline_chart import svg, text
+from nodeagent.commands.timeline import svg_chart, text_chart
 from nodeagent.core import paths
 from nodeagent.core.control_characters import sanitize
 from nodeagent.core.errors import Exit, HostError
@@ -172,8 +172,8 @@ def test_a_boot_with_anything_wrong_is_no_boot_or_can_be_drawn(
     data = timeline.as_json([booted(machine)])
     data["boots"][0][key] = value
     for boots in (timeline.parse(json.dumps(data)),):
-        assert ElementTree.fromstring(svg(boots)) is not None
-        assert text(boots, 80, PLAIN)
+        assert ElementTree.fromstring(svg_chart(boots)) is not None
+        assert text_chart(boots, 80, PLAIN)
 
 
 def test_a_file_that_cannot_be_read_or_written_is_gone_without(machine: Machine) -> None:
@@ -322,29 +322,31 @@ SCENARIOS: dict[str, Callable[[Machine], list[Boot]]] = {
 
 @pytest.mark.parametrize("scenario", SCENARIOS)
 def test_the_bars_fit_into_80_columns(machine: Machine, scenario: str) -> None:
-    drawn = text(SCENARIOS[scenario](machine), 80, PLAIN)
+    drawn = text_chart(SCENARIOS[scenario](machine), 80, PLAIN)
     assert_golden(f"timeline.{scenario}.txt", drawn)
     assert max(map(len, drawn.splitlines())) <= 80
 
 
 @pytest.mark.parametrize("scenario", SCENARIOS)
 def test_the_svg_is_valid_and_equals_the_golden_file(machine: Machine, scenario: str) -> None:
-    drawn = svg(SCENARIOS[scenario](machine))
+    drawn = svg_chart(SCENARIOS[scenario](machine))
     assert_golden(f"timeline.{scenario}.svg", drawn)
     ElementTree.fromstring(drawn)
 
 
 def test_colours_do_not_change_the_text(machine: Machine) -> None:
     boots = cluster(machine)
-    painted = sanitize(text(boots, 80, Paint(is_on=True)))
-    assert painted != text(boots, 80, PLAIN)
-    assert re.sub(r"\x1b\[[0-9;]*m", "", painted) == text(boots, 80, PLAIN)
+    painted = sanitize(text_chart(boots, 80, Paint(is_on=True)))
+    assert painted != text_chart(boots, 80, PLAIN)
+    assert re.sub(r"\x1b\[[0-9;]*m", "", painted) == text_chart(boots, 80, PLAIN)
 
 
 def test_boots_of_other_days_have_an_axis_of_their_own(machine: Machine) -> None:
     boot = booted(machine)
     later = replace(boot, node="server2", began=boot.began + 86400)
-    assert text([later, boot], 80, PLAIN) == text([boot], 80, PLAIN) + text([later], 80, PLAIN)
+    assert text_chart([later, boot], 80, PLAIN) == text_chart([boot], 80, PLAIN) + text_chart(
+        [later], 80, PLAIN
+    )
 
 
 def test_names_and_messages_are_text_and_nothing_else(machine: Machine) -> None:
@@ -354,8 +356,8 @@ def test_names_and_messages_are_text_and_nothing_else(machine: Machine) -> None:
     (phase,) = data["boots"][0]["steps"]["quorum"]
     phase["sentence"] = phase["state"] = bad
     boots = timeline.parse(json.dumps(data))
-    assert "\x1b" not in text(boots, 80, PLAIN)
-    root = ElementTree.fromstring(svg(boots))
+    assert "\x1b" not in text_chart(boots, 80, PLAIN)
+    root = ElementTree.fromstring(svg_chart(boots))
     assert {element.tag.rpartition("}")[2] for element in root.iter()} == {
         *("svg", "style", "rect", "path", "text", "tspan", "title")
     }
@@ -364,9 +366,9 @@ def test_names_and_messages_are_text_and_nothing_else(machine: Machine) -> None:
 def test_a_wait_for_days_fits_into_80_columns(machine: Machine) -> None:
     recorder = start_agent(machine, "b1")
     make_round(recorder, machine, {"quorum": [(1e6, "waiting", QUORUM)]})
-    drawn = text(timeline.read(machine.files), 80, PLAIN)
+    drawn = text_chart(timeline.read(machine.files), 80, PLAIN)
     assert max(map(len, drawn.splitlines())) <= 80
-    assert "quorum" in text(timeline.read(machine.files), 10, PLAIN), "on whatever terminal"
+    assert "quorum" in text_chart(timeline.read(machine.files), 10, PLAIN), "on whatever terminal"
 
 
 @pytest.mark.parametrize(
@@ -402,7 +404,7 @@ def test_the_verb_shows_the_last_boot_or_one_before(
     paths.TIMELINE.write_text(machine.files.texts[paths.TIMELINE])
     for arguments, boot in (([], last), (["--boot", "1"], first), (["--boot", "-1"], first)):
         assert main(["timeline", *arguments]) == Exit.OK
-        assert capfd.readouterr().out == text([boot], 80, PLAIN)
+        assert capfd.readouterr().out == text_chart([boot], 80, PLAIN)
         assert main(["timeline", *arguments, "--json"]) == Exit.OK
         assert json.loads(capfd.readouterr().out) == {
             **timeline.as_json([boot]),
@@ -410,9 +412,9 @@ def test_the_verb_shows_the_last_boot_or_one_before(
         }
     svg_file = local_paths / "boot.svg"
     assert main(["timeline", "--svg", str(svg_file)]) == Exit.OK
-    assert svg_file.read_text() == svg([last])
+    assert svg_file.read_text() == svg_chart([last])
     assert main(["timeline", "--svg", "-"]) == Exit.OK
-    assert capfd.readouterr().out == svg([last])
+    assert capfd.readouterr().out == svg_chart([last])
     assert main(["timeline", "--json", "--svg", "-"]) == Exit.USAGE
     assert "give --svg a file" in capfd.readouterr().err
     assert main(["timeline", "--boot", "2"]) == Exit.USAGE

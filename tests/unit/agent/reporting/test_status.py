@@ -18,7 +18,7 @@ from nodeagent.agent.operations.progress import ProgressPrinter
 from nodeagent.agent.status import StatusFile
 from nodeagent.agent.step_order import STEPS
 from nodeagent.agent.step_states import plan_row
-from nodeagent.commands.node.plan import plan_json, plan_text
+from nodeagent.commands.plan import plan_json, plan_text
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.machine.protocols import Host

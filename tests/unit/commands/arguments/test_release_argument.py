@@ -10,7 +10,7 @@ import pytest
 
 from nodeagent import __version__
 from nodeagent.agent import install
-from nodeagent.commands.arguments.release_argument import release_finder
+from nodeagent.commands.file_arguments import release_finder
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError, UsageError
 from nodeagent.machine.release import builder

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from nodeagent.commands.change.update import spec_with_updates
+from nodeagent.commands.update import spec_with_updates
 from nodeagent.core import paths
 from nodeagent.core.errors import RefusedError
 from tests.unit.fakes import SPEC, World, make_spec

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from nodeagent.commands.node import services
-from nodeagent.commands.node.services import CONSUL_API
+from nodeagent.commands import services
+from nodeagent.commands.services import CONSUL_API
 from nodeagent.core.errors import HostError
 from nodeagent.machine.probes.protocol import HttpResponse
 from tests.unit.agent.reporting.test_status import assert_fits

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from nodeagent.commands.arguments.common_flags import parse_time
+from nodeagent.commands.arguments import parse_time
 from nodeagent.core import paths
 from nodeagent.core.errors import RefusedError, UsageError
 from nodeagent.diagnose.baseline import baseline, record

@@ -11,7 +11,7 @@ import pytest
 
 from nodeagent import cli
 from nodeagent.cli import main
-from nodeagent.commands.look import diagnose
+from nodeagent.commands import diagnose
 from nodeagent.core import paths
 from nodeagent.core.errors import Exit
 from nodeagent.diagnose import diagnose as diagnose_checks

@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from nodeagent.commands.look import diagnose
+from nodeagent.commands import diagnose
 from nodeagent.core import paths
 from nodeagent.diagnose import diagnose as diagnose_checks
 from nodeagent.diagnose import judge

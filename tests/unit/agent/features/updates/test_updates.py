@@ -18,7 +18,7 @@ from nodeagent.agent.converge.cycle import Cycle
 from nodeagent.agent.features.updates import updates
 from nodeagent.agent.features.updates.updates import EXCLUSION_FILES, OVERDUE_S, STEP, UpdatesState
 from nodeagent.agent.operations import update
-from nodeagent.commands.change import update as update_verb
+from nodeagent.commands import update as update_verb
 from nodeagent.core import paths
 from nodeagent.core.errors import Exit, HostError
 from nodeagent.machine.linux.apt_protocol import Upgrade

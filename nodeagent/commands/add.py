@@ -1,0 +1,109 @@
+"""The verb `add`: make a machine a node of a cluster, over SSH."""
+
+from __future__ import annotations
+
+import argparse
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from nodeagent.commands.arguments import PLAN_HELP
+from nodeagent.commands.bootstrap import make_bootstrap
+from nodeagent.commands.cluster_argument import add_cluster_argument, open_cluster
+from nodeagent.commands.file_arguments import release_finder
+from nodeagent.commands.messages import say
+from nodeagent.commands.parser import add_verb
+from nodeagent.commands.push import make_pusher
+from nodeagent.core.errors import Exit, HostError, UsageError
+from nodeagent.machine.terminal import confirm
+
+if TYPE_CHECKING:
+    from nodeagent.laptop.machines.machine_list import Target
+    from nodeagent.laptop.ssh.cluster import RemoteCluster
+
+
+def add_to(verbs: Any) -> None:
+    parser = add_verb(verbs, "add", run, example="nodeagent add demo worker2 192.0.2.22")
+    add_cluster_argument(parser)
+    parser.add_argument("name", metavar="NAME", help="the machine's host name")
+    parser.add_argument("login", metavar="LOGIN", help="where to log in: [USER@]HOST[:PORT]")
+    about = "its address in the cluster's network; default: as `address` in cluster.yaml says"
+    parser.add_argument("address", metavar="ADDRESS", nargs="?", help=about)
+    parser.allows_options_between_positionals = True
+    about = "default: server for a name such as server2, else worker"
+    parser.add_argument("--role", choices=("server", "worker"), help=about)
+    about = "continue without a firewall between here and the machine"
+    parser.add_argument("--open", action="store_true", dest="may_be_open", help=about)
+    parser.add_argument("--plan", action="store_true", help=PLAN_HELP)
+    about = "the node of this name is destroyed or rebuilt: put this new machine in its place"
+    parser.add_argument("--replace", action="store_true", help=about)
+    about = "with --replace: do not ask first on a terminal"
+    parser.add_argument("--yes", action="store_true", help=about)
+
+
+def run(arguments: argparse.Namespace) -> int:
+    """Make a machine a node and list it; one that is a node already is only listed."""
+    from nodeagent.laptop.bootstrap.bootstrap import BootstrapRequest, add_machines
+    from nodeagent.laptop.push.plan import PLAN_ENDING
+    from nodeagent.laptop.replace import ReplaceRequest, replace_machine
+    from nodeagent.machine.ssh.client import HostKeyMismatch
+
+    cluster = open_cluster(arguments.directory)
+    directory = cluster.directory
+    listed = cluster.find_machine(arguments.name)
+    role = listed.role if listed and arguments.replace else None
+    target = _parse_target(arguments, arguments.role or role)
+    request = BootstrapRequest(
+        directory.cluster_name(),
+        (target,),
+        release_finder(None),
+        may_be_open=arguments.may_be_open,
+        is_plan=arguments.plan,
+        may_create=False,
+    )
+    add = partial(add_machines, make_bootstrap(directory.path), request)
+    if arguments.replace:
+        ask = partial(confirm, is_confirmed=arguments.yes)
+        replace_machine(make_pusher(cluster), ReplaceRequest(target, add, arguments.plan, ask))
+    elif listed and listed.login != target.login:
+        raise UsageError(
+            f"{directory.machines_file} has a {listed.name} at {listed.ssh}: choose another "
+            "name; or, if that machine is destroyed, add --replace"
+        )
+    else:
+        try:
+            add()
+        except HostKeyMismatch as error:
+            if not listed:
+                raise
+            hint = "if you have rebuilt that machine, add --replace"
+            raise HostError("trust", error.target, error.cause, hint) from error
+    if arguments.plan:
+        say(PLAN_ENDING)
+        return Exit.OK
+    say(f"{target.name} is ready, and in {directory.machines_file}.")
+    if listed and listed.login != target.login:
+        _print_context_if_outdated(cluster, listed, target)
+    return Exit.OK
+
+
+def _print_context_if_outdated(cluster: RemoteCluster, old: Target, new: Target) -> None:
+    from nodeagent.laptop.bootstrap.bootstrap import print_docker_context
+    from nodeagent.machine.docker.context import context_host
+
+    name = cluster.directory.cluster_name()
+    if old.role == "server" and context_host(name) == old.login.url:
+        print_docker_context(name, new.login, say)
+
+
+def _parse_target(arguments: argparse.Namespace, role: str | None) -> Target:
+    """Return the machine that the arguments of `add` describe; raises UsageError."""
+    from nodeagent.laptop.machines import machine_list
+
+    words = (arguments.name, arguments.login, arguments.address, role)
+    target, *_ = machine_list.parse_lines(" ".join(filter(None, words)))
+    if target.is_role_unclear:
+        raise UsageError(
+            f"it is not clear whether {target.name} should manage the cluster and get its key: add "
+            "--role server or --role worker"
+        )
+    return target

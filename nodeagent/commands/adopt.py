@@ -1,0 +1,117 @@
+"""The flags of `adopt`.
+
+With a name and machines it works over SSH (`laptop/adopt/adopt.py`), and without them on
+this machine alone (`agent/operations/adopt.py`).
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from nodeagent.commands.arguments import require_root
+from nodeagent.commands.bootstrap import check_cluster_name, make_bootstrap
+from nodeagent.commands.file_arguments import read_machine_list, release_finder
+from nodeagent.commands.messages import say
+from nodeagent.commands.parser import add_verb
+from nodeagent.core.errors import Exit, UsageError
+from nodeagent.machine.ssh.login import Login
+
+if TYPE_CHECKING:
+    from nodeagent.laptop.machines.machine_list import Target
+
+
+def add_to(verbs: Any) -> None:
+    parser = add_verb(verbs, "adopt", run, example="nodeagent adopt demo 192.0.2.11 --plan")
+    about = "the cluster's name and directory, as for bootstrap; without it, this machine alone"
+    parser.add_argument("name", nargs="?", metavar="NAME", help=about)
+    about = "where to log in to a manager, as [USER@]HOST[:PORT]; or a list as for bootstrap"
+    parser.add_argument("machines", nargs="?", metavar="MANAGER", help=about)
+    actions = parser.add_mutually_exclusive_group()
+    about = "show what is found and what would be done; change nothing"
+    actions.add_argument("--plan", action="store_true", help=about)
+    about = "apply the whole spec to adopted nodes: each is drained, and its Engine restarted"
+    actions.add_argument("--options", action="store_true", help=about)
+    about = "on a node: revert --options, with the same drain and restart"
+    actions.add_argument("--as-found", action="store_true", help=about)
+    about = "with NAME: remove nodeagent from all nodes; the Swarm keeps running"
+    actions.add_argument("--back", action="store_true", help=about)
+    about = "the file of a release for these machines; default: the one that runs here"
+    parser.add_argument("--program", type=Path, metavar="FILE", help=about)
+    about = "without NAME: as for install"
+    parser.add_argument("--spec", type=Path, metavar="FILE", dest="spec_file", help=about)
+    parser.add_argument("--secrets", type=Path, metavar="FILE", dest="secrets_file", help=about)
+    about = "with --back: do not ask first on a terminal"
+    parser.add_argument("--yes", action="store_true", help=about)
+
+
+def run(arguments: argparse.Namespace) -> int:
+    """Return 0 when it is done; raises RefusedError, with nothing changed, where it cannot be."""
+    if arguments.name is not None:
+        if arguments.machines is None or arguments.spec_file or arguments.as_found:
+            raise UsageError("over SSH, it is: nodeagent adopt NAME MANAGER [--plan]")
+        return _run_over_ssh(arguments)
+    is_switch = arguments.options or arguments.as_found
+    if not is_switch and (arguments.spec_file is None or arguments.back):
+        raise UsageError("name a cluster and a manager; or, for this machine, --spec node.yaml")
+    require_root("adopt")
+    if not is_switch:
+        os.umask(0o022)  # as `install`
+    from nodeagent.agent.operations import adopt
+    from nodeagent.agent.operations.adopt import Autolock
+    from nodeagent.machine.local_host import local_host
+
+    host = local_host()
+    if is_switch:
+        autolock = Autolock.with_unlock_key(host)
+        adopt.switch_and_unlock(autolock, say, is_as_found=arguments.as_found)
+    else:
+        adopt.adopt(
+            host,
+            arguments.spec_file,
+            arguments.secrets_file,
+            _print_paragraph,
+            is_plan=arguments.plan,
+        )
+    return Exit.OK
+
+
+def _run_over_ssh(arguments: argparse.Namespace) -> int:
+    from nodeagent.laptop.adopt.adopt import Adopter
+
+    check_cluster_name(arguments.name)
+    targets = _parse_targets(arguments.machines)
+    directory = Path(arguments.name)
+    adopter = Adopter(make_bootstrap(directory), arguments.name, _print_paragraph)
+    survey = adopter.survey(targets)
+    if arguments.options:
+        adopter.apply_options(survey)
+    elif arguments.back:
+        adopter.ask_and_undo_adoption(survey, is_confirmed=arguments.yes)
+    else:
+        adopter.adopt(survey, release_finder(arguments.program), is_plan=arguments.plan)
+    return Exit.OK
+
+
+def _parse_targets(machines_or_login: str) -> tuple[Target, ...]:
+    """Return the machines in a list file, or the one manager that a login names."""
+    from nodeagent.laptop.machines import machine_list
+
+    if machines_or_login == "-" or Path(machines_or_login).exists():
+        return machine_list.parse_lines(read_machine_list(Path(machines_or_login)))
+    if not machine_list.LOGIN.fullmatch(machines_or_login):
+        raise UsageError(f"{machines_or_login!r} is neither a file nor an address to log in")
+    address = Login.parse(machines_or_login).host
+    return (machine_list.Target(address, machines_or_login, address, "server"),)
+
+
+def _print_paragraph(paragraph: str) -> None:
+    """Print a paragraph wrapped to the terminal; an indented one gets a hanging indent."""
+    import textwrap
+
+    from nodeagent.core.wrap_text import columns
+
+    indent = "    " if paragraph.startswith(" ") else ""
+    say(textwrap.fill(paragraph, columns(), subsequent_indent=indent, break_on_hyphens=False))

@@ -1,0 +1,107 @@
+"""What several verbs share: their common flags, and the refusal without root or Linux."""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import os
+import re
+import sys
+import time
+from pathlib import Path
+
+from nodeagent.commands.verbs import VERBS
+from nodeagent.core import paths
+from nodeagent.core.errors import NotRootError, UsageError
+from nodeagent.core.quantities import duration_s
+
+# -- The flags that several verbs have: --spec, --plan, and the values of --timeout and --since.
+
+PLAN_HELP = "show what would be done; change nothing"
+
+
+def add_spec_option(parser: argparse.ArgumentParser) -> None:
+    """Add `--spec`, for verbs that work on this node by its spec."""
+    parser.add_argument(
+        "--spec",
+        type=Path,
+        metavar="FILE",
+        default=paths.SPEC,
+        help=f"the spec; default {paths.SPEC}",
+    )
+
+
+def seconds(text: str) -> float:
+    """Read a time from the command line: finite and above 0, or argparse reports a mistake."""
+    with contextlib.suppress(ValueError):
+        value = float(text)
+        if 0 < value < float("inf"):
+            return value
+    raise argparse.ArgumentTypeError(f"{text!r}: a number of seconds above 0 is needed")
+
+
+def parse_time(text: str) -> float:
+    """Read `3d`, `2026-12-24`, `2026-12-24 18:00` (in UTC) or `@SECONDS`, as s since 1970."""
+    from datetime import datetime, timezone  # most verbs do not need it
+
+    span = re.fullmatch(r"(\d{1,6}) ?([mhdw])", text)
+    if span:
+        return max(time.time() - duration_s(span[1] + span[2]), 1.0)
+    if re.fullmatch(r"@\d{1,11}", text):
+        return float(text[1:])
+    try:
+        moment = datetime.fromisoformat(text.removesuffix("Z").removesuffix(" UTC"))
+    except ValueError:
+        forms = "a span such as 90m, 2h, 3d or 1w, or a time such as '2026-12-24 18:00', is needed"
+        raise argparse.ArgumentTypeError(f"{text!r}: {forms}") from None
+    return max(moment.replace(tzinfo=moment.tzinfo or timezone.utc).timestamp(), 1.0)
+
+
+def require_spec_file(arguments: argparse.Namespace) -> None:
+    """Raise UsageError if the spec is to come from standard input."""
+    from nodeagent.machine.input_file import STANDARD_INPUT
+
+    if arguments.spec == STANDARD_INPUT:
+        raise UsageError("--spec needs a file here, because every round reads it again")
+
+
+# -- Refuses a verb that needs root, or a node, and says what to type instead.
+
+
+def require_root(verb: str) -> None:
+    """Raise NotRootError, with the command to use instead, unless this process is root.
+
+    Raises UsageError on a system other than Linux, where sudo would not help.
+    """
+    require_linux(verb)
+    if os.geteuid() == 0:
+        return
+    if _takes_cluster(verb) and _has_no_spec():
+        raise NotRootError(_not_a_node_message(verb))
+    raise NotRootError(f"{verb} needs root: sudo nodeagent {verb}")
+
+
+def require_linux(verb: str) -> None:
+    """Raise UsageError where a verb that is about to work on this machine cannot, as on macOS."""
+    if sys.platform != "linux":
+        raise UsageError(_not_a_node_message(verb))
+
+
+def _not_a_node_message(verb: str) -> str:
+    advice = f"run it on one, or see nodeagent {verb} --help"
+    if _takes_cluster(verb):
+        advice = f"name the cluster's directory, as in nodeagent {verb} CLUSTER"
+    return f"this machine is not a node: {advice}"
+
+
+def _takes_cluster(verb: str) -> bool:
+    return verb in VERBS and VERBS[verb].takes_cluster
+
+
+def _has_no_spec() -> bool:
+    """Whether the spec is missing. One in a directory that only root can read may exist."""
+    try:
+        paths.SPEC.stat()
+    except OSError as error:
+        return not isinstance(error, PermissionError)
+    return False

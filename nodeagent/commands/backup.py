@@ -1,0 +1,320 @@
+"""The verb `backup`: list the cluster's backups, take one, or get something out of one."""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import sys
+import time
+from collections.abc import Iterable, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, TextIO
+
+from nodeagent.commands.arguments import require_root
+from nodeagent.commands.cluster_argument import (
+    add_cluster_argument,
+    is_cluster_directory,
+    is_node,
+    not_a_cluster_error,
+    open_cluster,
+    refuse_options,
+)
+from nodeagent.commands.messages import say
+from nodeagent.commands.parser import FormerOption, add_verb
+from nodeagent.core import json_records, paths
+from nodeagent.core.errors import Exit, HostError, RefusedError, UsageError
+
+if TYPE_CHECKING:
+    from nodeagent.agent.features.backups.job import BackupJob
+    from nodeagent.shared.backups.choice import RestoreSource
+    from nodeagent.shared.backups.contents import Backup
+    from nodeagent.shared.records.backup_records import MissingVolume
+    from nodeagent.shared.reports.backup_list import BackupListing
+
+NOW_TIMEOUT_S = 600.0  # how long --now waits for other work on the backups to end
+RETRY_S = 0.2
+# argparse before Python 3.13 cannot wrap a group of options.
+USAGE = """\
+%(prog)s [-h] [--secrets FILE]
+                        [--now | --restore-object KIND/NAME | --unpack DIR |
+                         --download DIR | --json] [--node NAME] [--from NAME]
+                        [--at TIME] [CLUSTER] [FILE]"""
+VOLUME = "volume"  # a KIND of --restore-object
+
+
+def add_to(verbs: Any) -> None:
+    parser = add_verb(verbs, "backup", run, example="nodeagent backup demo --now")
+    parser.allows_options_between_positionals = True
+    add_cluster_argument(parser, is_optional=True)
+    about = "a backup, by its path or its name in the list; alone, say what is in it"
+    parser.add_argument("file", type=Path, metavar="FILE", nargs="?", help=about)
+    actions = parser.add_mutually_exclusive_group()
+    actions.add_argument("--now", action="store_true", help="take one, on a server, and send it")
+    about = "the same as nodeagent restore KIND/NAME; an object can come from FILE"
+    actions.add_argument("--restore-object", metavar="KIND/NAME", help=about)
+    parser.usage = USAGE
+    parser.former_options = (FormerOption("--bring-back", "--b", "--restore-object"),)
+    about = "write the files of backups.before to this directory; from FILE, or the newest backup"
+    actions.add_argument("--unpack", type=Path, metavar="DIR", help=about)
+    about = "with CLUSTER: copy FILE, or the newest backup, to this directory"
+    actions.add_argument("--download", type=Path, metavar="DIR", help=about)
+    actions.add_argument("--json", action="store_true", help="the list as JSON")
+    about = "the cluster's secrets.json, to open FILE anywhere but on a server"
+    parser.add_argument("--secrets", type=Path, metavar="FILE", dest="secrets_file", help=about)
+    about = "restore the volume on this node; default: the one that it was backed up on"
+    parser.add_argument("--node", metavar="NAME", default="", help=about)
+    about = "restore the volume from the backups of this node, or from this repository"
+    parser.add_argument("--from", metavar="NAME", default="", dest="source", help=about)
+    about = "restore the volume's last backup up to this day or minute, in UTC"
+    parser.add_argument("--at", metavar="TIME", default="", help=about)
+
+
+def run(arguments: argparse.Namespace) -> int:
+    """Return the exit code; raises UsageError where the options do not go together."""
+    _assign_single_word(arguments)
+    if arguments.file is not None and (arguments.now or arguments.json):
+        raise UsageError("--now and --json take no FILE: leave it out")
+    kind, name = _parse_object(arguments.restore_object)
+    if kind == VOLUME and (arguments.file is not None or arguments.secrets_file is not None):
+        raise UsageError("a volume comes from restic: leave out FILE and --secrets")
+    if kind != VOLUME and (arguments.node or arguments.source or arguments.at):
+        raise UsageError("--node, --from and --at are for --restore-object volume/NAME")
+    if arguments.directory is not None:
+        return _run_over_ssh(arguments, kind)
+    if arguments.download is not None:
+        raise UsageError("--download needs a cluster's directory: name it before the option")
+    if arguments.restore_object is not None:
+        _restore_object(arguments, kind, name)
+    elif arguments.file is not None or arguments.unpack is not None:
+        _show_backup(arguments)
+    elif arguments.now:
+        _take_now()
+    else:
+        from nodeagent.agent.features.backups import job
+
+        return _print_list(job.read_stored_backups(local_backup_job()), is_json=arguments.json)
+    return Exit.OK
+
+
+def _assign_single_word(arguments: argparse.Namespace) -> None:
+    """Take a single word as FILE, unless it is a cluster's directory."""
+    word = arguments.directory
+    if word is None or arguments.file is not None or is_cluster_directory(word):
+        return
+    is_meant_as_file = word.suffix == ".backup" or arguments.secrets_file or arguments.unpack
+    is_file = os.path.exists(word) and not os.path.isdir(word)
+    if not (is_meant_as_file or is_file or is_node()):
+        raise not_a_cluster_error(word)
+    arguments.directory, arguments.file = None, word
+
+
+def _run_over_ssh(arguments: argparse.Namespace, kind: str) -> int:
+    from nodeagent.laptop import backup
+    from nodeagent.laptop.ssh.cluster import follow_verb, run_verb, say_output
+    from nodeagent.laptop.status import find_server
+
+    refuse_options(
+        {"--unpack": arguments.unpack, "--secrets": arguments.secrets_file},
+        "is for a file on this computer: --download it, then name it without the directory",
+    )
+    cluster = open_cluster(arguments.directory)
+    name = backup.listed_name(cluster, arguments.file) if arguments.file else ""
+    if arguments.download is not None:
+        backup.run(cluster, name, arguments.download)
+        _say_missing_volumes(backup.read_missing_volumes(cluster))
+        return Exit.OK
+    words = [str(paths.BACKUPS / name)] if name else []
+    if arguments.restore_object is not None:
+        words.append(f"--bring-back={arguments.restore_object}")  # the name that all releases know
+    if kind in (VOLUME, "service"):  # these take long, and can be refused in several lines
+        options = {"--node": arguments.node, "--from": arguments.source, "--at": arguments.at}
+        words += [f"{option}={value}" for option, value in options.items() if value]
+        return follow_verb(cluster, find_server(cluster)[0], "backup", *words)
+    if arguments.now:
+        words.append("--now")
+    if words:
+        server, _ = find_server(cluster)
+        say_output(cluster, server, run_verb(cluster, server, "backup", *words))
+        if arguments.now:
+            _say_missing_volumes(backup.read_missing_volumes(cluster))
+        return Exit.OK
+    machine, listed = backup.read_listing(cluster)
+    if not arguments.json:
+        print(f"on {machine.name}:")
+    return _print_list(listed, is_json=arguments.json)
+
+
+def local_backup_job(verb: str = "backup") -> BackupJob:
+    """Return this node's backup job, with the spec as the agent resolves it."""
+    require_root(verb)
+    from nodeagent.agent.features.backups.job import BackupJob
+    from nodeagent.agent.steps import node_spec
+    from nodeagent.machine.backup.tools import LocalBackupTools
+    from nodeagent.machine.host_wrappers import without_sd_notify
+    from nodeagent.machine.local_host import local_host
+
+    host = without_sd_notify(local_host())
+    return BackupJob(node_spec.load(host), host, LocalBackupTools())
+
+
+def _take_now() -> None:
+    """Take a backup and send it; raises HostError also if one of the spec's commands fails."""
+    from nodeagent.agent.features.backups.schedule import COMMANDS
+    from nodeagent.agent.features.volumes import backup_state, restores
+    from nodeagent.machine import polling
+    from nodeagent.shared.backups import backup_volumes
+
+    job = local_backup_job()
+    if not job.spec.is_server:
+        raise RefusedError("only servers take backups: run it on one")
+    if job.spec.rehearsal:
+        raise RefusedError("a rehearsal takes no backups: they could be taken for the cluster's")
+    problems = []
+    if job.spec.backups.volumes.repository:  # first, so that the cluster's backup knows of them
+        problems = backup_state.back_up_now(job.spec, job.host)
+    for _ in polling.attempts(job.host.clock, interval_s=RETRY_S, timeout_s=NOW_TIMEOUT_S):
+        with job.host.files.try_lock(paths.BACKUP_LOCK) as is_ours:
+            taken = job.take() if is_ours else None
+            if taken is not None:
+                print(paths.BACKUPS / taken.name, flush=True)
+                records = restores.read_if_possible(job.spec, job.host)
+                backed_up = restores.backed_up_volumes(records)
+                _say_missing_volumes(backup_volumes.missing_in_swarm(job.host, backed_up))
+                failures = job.send().failures
+                for command in failures.keys() & COMMANDS:
+                    raise HostError("run", command, failures[command].error)
+                if problems:
+                    raise HostError("back up", "all volumes", "; ".join(problems))
+                return
+    raise HostError("take", "a backup", "a server is still at work on another one")
+
+
+def _say_missing_volumes(volumes: Sequence[MissingVolume] | None) -> None:
+    """Say it on stderr, since scripts take a backup's path from stdout."""
+    from nodeagent.shared.backups import backup_volumes
+
+    if sentence := backup_volumes.describe_missing(volumes):
+        _print_wrapped([sentence], sys.stderr)
+
+
+def _print_list(listed: BackupListing, *, is_json: bool) -> int:
+    """Return the exit code. A script that asks for JSON finds any failures in that."""
+    from nodeagent.shared.reports import backup_list
+
+    if is_json:
+        print(json.dumps({"schema_version": 1, **json_records.to_json(listed)}, indent=2))
+        return Exit.OK
+    _print_wrapped(backup_list.lines(listed, time.time()))
+    return Exit.WARNINGS if listed.failures else Exit.OK
+
+
+def _show_backup(arguments: argparse.Namespace) -> None:
+    """Print what is in a backup, and with --unpack write its files to a directory."""
+    from nodeagent.shared.reports import backup_list
+
+    backup = _open_backup(arguments, _candidate_paths(arguments)[0])
+    _print_wrapped(backup_list.describe_backup(backup))
+    if arguments.unpack is not None:
+        if not backup.files:
+            raise RefusedError(
+                "it has no files of yours: they come from backups.before in the spec"
+            )
+        # It is unpacked in a second pass, now that it is known to be intact.
+        _open_backup(arguments, _candidate_paths(arguments)[0], into=arguments.unpack)
+        print(f"the files are in {arguments.unpack}")
+
+
+def _parse_object(text: str | None) -> tuple[str, str]:
+    """Split KIND/NAME, if that is given; raises UsageError for anything else."""
+    if text is None:
+        return "", ""
+    from nodeagent.shared.backups import contents
+
+    kind, _, name = text.partition("/")
+    if kind not in (*contents.OBJECT_KINDS, VOLUME) or not name:
+        kinds = ", ".join((*contents.OBJECT_KINDS, VOLUME))
+        raise UsageError(f"--restore-object needs KIND/NAME, such as secret/db; the kinds: {kinds}")
+    return kind, name
+
+
+def _restore_object(arguments: argparse.Namespace, kind: str, name: str) -> None:
+    """Do what `nodeagent restore` does, without asking."""
+    from nodeagent.agent.operations.restore import Restore
+    from nodeagent.agent.operations.restore_volumes import RestoreRequest
+    from nodeagent.shared.backups import holds
+    from nodeagent.shared.backups.choice import Selection
+
+    selection = Selection.parse(arguments.at, filter(None, [arguments.source]))
+    job = local_backup_job()
+    directory = holds.directory_name(job.spec)
+    request = RestoreRequest(kind, name, directory, selection, arguments.node.lower())
+    if kind == "service" and any(each.name == name for each in job.host.engine.swarm_services()):
+        raise RefusedError(
+            f"the Swarm has a service {name}: remove it first, if it is to be replaced. To "
+            f"restore its volumes, run: {holds.command(directory, name)}"
+        )
+    given = _open_backup(arguments, _candidate_paths(arguments)[0]) if arguments.file else None
+    Restore(job.spec, job.host, job.tools, request, say, given_backup=given).run()
+
+
+def _candidate_paths(arguments: argparse.Namespace) -> list[Path]:
+    """Return the path of FILE, or else those of this node's backups, the newest first."""
+    from nodeagent.machine.linux.files import LocalFiles
+    from nodeagent.shared.backups import backup_names
+
+    files = LocalFiles()
+    if arguments.file is not None:
+        is_listed_name = backup_names.taken_at(str(arguments.file)) and not files.exists(
+            arguments.file
+        )
+        return [paths.BACKUPS / arguments.file if is_listed_name else arguments.file]
+    require_root("backup")
+    names = backup_names.backup_names(files.names(paths.BACKUPS))
+    if not names:
+        raise RefusedError(f"there is no backup in {paths.BACKUPS}: name a FILE")
+    return [paths.BACKUPS / name for name in reversed(names)]
+
+
+def _open_backup(arguments: argparse.Namespace, path: Path, into: Path | None = None) -> Backup:
+    """Open a backup with the keys of --secrets, or else with this server's own."""
+    from nodeagent.machine.backup.tools import LocalBackupTools
+    from nodeagent.machine.linux.files import LocalFiles
+    from nodeagent.machine.pki.local_pki import LocalPki
+    from nodeagent.shared.backups import contents
+    from nodeagent.spec.cluster_secrets import has_cluster_key, load
+
+    files, pki = LocalFiles(), LocalPki()
+    secrets_file = arguments.secrets_file
+    if secrets_file is None and files.exists(paths.SECRETS):
+        require_root("backup")
+        if has_cluster_key(files.read(paths.SECRETS) or ""):
+            secrets_file = paths.SECRETS
+    keys = load(secrets_file, "server", files, pki) if secrets_file else None
+    return contents.read(LocalBackupTools(), path, contents.encryption_key(keys, pki), into)
+
+
+def open_restore_source(path: Path, cluster: str, secrets_file: Path | None) -> RestoreSource:
+    """Open the backup that a cluster is to be restored from, and describe it on stderr."""
+    from nodeagent.machine.backup.tools import LocalBackupTools
+    from nodeagent.machine.linux.files import LocalFiles
+    from nodeagent.machine.pki.local_pki import LocalPki
+    from nodeagent.shared.backups.choice import open_local_file
+    from nodeagent.shared.reports import backup_list
+
+    files = LocalFiles()
+    if not files.exists(path):
+        raise UsageError(f"there is no file {path}: name a backup of the cluster")
+    opened = open_local_file(path, cluster, secrets_file, LocalBackupTools(), files, LocalPki())
+    _print_wrapped(backup_list.describe_backup(opened.backup), sys.stderr)
+    return opened
+
+
+def _print_wrapped(lines: Iterable[str], file: TextIO | None = None) -> None:
+    """Print lines wrapped to the terminal; indented ones are rows of a table, and stay whole."""
+    from nodeagent.core.control_characters import one_line
+    from nodeagent.core.wrap_text import columns, wrap_paragraph
+
+    for line in lines:
+        is_row = line.startswith(" ")
+        print(line if is_row else "\n".join(wrap_paragraph(one_line(line), columns())), file=file)

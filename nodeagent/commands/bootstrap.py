@@ -1,0 +1,173 @@
+"""The flags of `bootstrap`. What it does and prints is in `laptop/bootstrap/bootstrap.py`."""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from nodeagent.commands.file_arguments import read_machine_list, release_finder
+from nodeagent.commands.messages import say
+from nodeagent.commands.parser import add_verb
+from nodeagent.core.errors import UsageError
+
+if TYPE_CHECKING:
+    from nodeagent.laptop.bootstrap.bootstrap import Bootstrap, BootstrapRequest
+    from nodeagent.laptop.directory.directory import ClusterDirectory
+    from nodeagent.laptop.machines.machine_list import Target
+    from nodeagent.laptop.restore import ClusterRestore
+
+
+def add_to(verbs: Any) -> None:
+    parser = add_verb(
+        verbs,
+        "bootstrap",
+        run,
+        example="nodeagent bootstrap demo machines.txt",
+    )
+    about = "the cluster's name, and the directory for its settings, its machines and its keys"
+    parser.add_argument("name", metavar="NAME", help=about)
+    parser.add_argument(
+        "machines",
+        type=Path,
+        metavar="MACHINES",
+        nargs="?",
+        help="a list with a name and a login for each machine, an Ansible inventory, or the output "
+        "of doctl, hcloud or Terraform; - for stdin; default: NAME/machines.txt",
+    )
+    about = "in place of a list: the login of each machine; the first three become servers"
+    parser.add_argument("logins", metavar="USER@HOST", nargs="*", help=about)
+    parser.allows_options_between_positionals = True
+    about = "the machines that become servers; default: server1, server2 and so on"
+    parser.add_argument("--servers", metavar="NAME,…", default="", help=about)
+    about = "the file of a release for a new cluster; default: the one that runs here"
+    parser.add_argument("--program", type=Path, metavar="FILE", help=about)
+    about = "continue without a firewall between here and the cluster"
+    parser.add_argument("--open", action="store_true", dest="may_be_open", help=about)
+    about = "restore the cluster from this backup: the same as restore --file"
+    parser.add_argument("--restore", type=Path, metavar="FILE", help=about)
+    about = "log in to the machines and show what would be done; change nothing there"
+    parser.add_argument("--plan", action="store_true", help=about)
+    about = "the servers in NAME/machines.txt that do not answer are destroyed: create it anew"
+    parser.add_argument("--destroyed", action="store_true", help=about)
+
+
+def run(arguments: argparse.Namespace) -> int:
+    """Make the cluster, and say what its directory has and how Docker's client reaches it.
+
+    Raises UsageError for a name or a list of machines that cannot be used, and what
+    `Bootstrap.run` raises.
+    """
+    from nodeagent.laptop.bootstrap import bootstrap
+    from nodeagent.laptop.directory.directory import ClusterDirectory
+    from nodeagent.machine.linux.files import LocalFiles
+
+    if Path(arguments.name).is_file():
+        raise UsageError(
+            f"{arguments.name} is a file, and the cluster's name comes first: nodeagent bootstrap "
+            f"demo {arguments.name}"
+        )
+    directory = ClusterDirectory(Path(arguments.name), LocalFiles())
+    name = directory.cluster_name() if directory.machines() else arguments.name.rstrip("/")
+    request = read_request(arguments, directory, name)
+    if arguments.restore is not None:
+        return make_cluster_restore(arguments, directory, request, arguments.restore).run()
+    request = replace(request, are_destroyed=arguments.destroyed)
+    return bootstrap.run(make_bootstrap(directory.path), request)
+
+
+def read_request(
+    arguments: argparse.Namespace, directory: ClusterDirectory, name: str
+) -> BootstrapRequest:
+    """Return what the options say that `bootstrap` and `restore --machines` share."""
+    from nodeagent.laptop.bootstrap.bootstrap import BootstrapRequest
+
+    check_cluster_name(name)
+    targets = _read_targets(arguments, directory)
+    find_program = release_finder(arguments.program)
+    return BootstrapRequest(
+        name, targets, find_program, arguments.may_be_open, is_plan=arguments.plan
+    )
+
+
+def _read_targets(arguments: argparse.Namespace, directory: ClusterDirectory) -> tuple[Target, ...]:
+    from nodeagent.laptop.machines import machine_list
+
+    if arguments.machines is None and not directory.files.exists(directory.machines_file):
+        raise UsageError(f"name a list of machines: nodeagent bootstrap {arguments.name} FILE")
+    servers = [name for name in arguments.servers.split(",") if name]
+    if logins := _logins(arguments):
+        return machine_list.from_logins(logins, servers, directory.machines())
+    text = read_machine_list(arguments.machines or directory.machines_file)
+    if directory.machines():  # the servers may be in the directory's list
+        return machine_list.parse_lines(text, servers)
+    return machine_list.parse(text, servers)
+
+
+def _logins(arguments: argparse.Namespace) -> list[str]:
+    """Return the machines that are named on the command line; none if that names a file."""
+    from nodeagent.spec.address import IPV4
+
+    if arguments.machines is None or "logins" not in arguments:
+        return []
+    first = str(arguments.machines)
+    if arguments.machines.exists() or first == "-":
+        if arguments.logins:
+            raise UsageError(f"name either the list {first} or the machines' logins, and not both")
+        return []
+    is_login = arguments.logins or "@" in first or IPV4.fullmatch(first.partition(":")[0])
+    return [first, *arguments.logins] if is_login else []
+
+
+def check_cluster_name(name: str) -> None:
+    """Raise UsageError unless a cluster can have this name."""
+    from nodeagent.spec.keys import NAME
+
+    if NAME.error_hint(name) is not None:
+        raise UsageError(f"{name!r} cannot name a cluster; allowed: {NAME.expected}")
+
+
+def make_bootstrap(path: Path, say: Callable[[str], None] = say) -> Bootstrap:
+    """Return a `Bootstrap` with real adapters, and create the cluster's private directory."""
+    from nodeagent.commands.file_arguments import check_strictly
+    from nodeagent.laptop.bootstrap.bootstrap import Bootstrap
+    from nodeagent.laptop.directory.directory import ClusterDirectory
+    from nodeagent.machine.clock import SystemClock
+    from nodeagent.machine.linux.files import LocalFiles
+    from nodeagent.machine.network.http_download import WebFetcher
+    from nodeagent.machine.pki.local_pki import LocalPki
+    from nodeagent.machine.ssh.client import SshClient
+
+    directory = ClusterDirectory(path, LocalFiles())
+    directory.files.make_private_directory(path)
+    return Bootstrap(
+        directory=directory,
+        client=SshClient(directory.known_hosts_file),
+        web=WebFetcher(),
+        pki=LocalPki(),
+        clock=SystemClock(),
+        say=say,
+        check_strictly=check_strictly,
+    )
+
+
+def make_cluster_restore(
+    arguments: argparse.Namespace,
+    directory: ClusterDirectory,
+    request: BootstrapRequest,
+    file: Path | None,
+) -> ClusterRestore:
+    """Return the restore of a whole cluster, with real adapters; `bootstrap --restore` is one."""
+    from nodeagent.laptop.restore import ClusterRestore
+    from nodeagent.machine.backup.tools import LocalBackupTools
+
+    values = {"--machines": arguments.machines or directory.machines_file, "--file": file}
+    values |= {"--servers": arguments.servers, "--program": arguments.program}
+    command = ["nodeagent", "restore", str(directory.path)]
+    for option, value in values.items():
+        command += [option, str(value)] if value else []
+    command += ["--open"] if arguments.may_be_open else []
+    bootstrap = make_bootstrap(directory.path)
+    return ClusterRestore(directory, bootstrap, request, LocalBackupTools(), command, file=file)

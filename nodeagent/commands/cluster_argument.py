@@ -1,0 +1,92 @@
+"""The argument CLUSTER: a cluster's directory, with which a verb works over SSH."""
+
+from __future__ import annotations
+
+import argparse
+import os
+from collections.abc import Mapping
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from nodeagent.core import paths
+from nodeagent.core.errors import UsageError
+
+if TYPE_CHECKING:
+    from nodeagent.laptop.ssh.cluster import RemoteCluster
+
+
+def add_cluster_argument(parser: argparse.ArgumentParser, *, is_optional: bool = False) -> None:
+    """Add CLUSTER, as `directory`. A verb for which it is optional works on this node otherwise."""
+    about = "the directory that bootstrap or adopt has made"
+    if is_optional:
+        about = "a cluster's directory, to do this over SSH; left out, on this node"
+    nargs = "?" if is_optional else None
+    parser.add_argument("directory", type=Path, metavar="CLUSTER", nargs=nargs, help=about)
+
+
+def open_cluster(path: Path) -> RemoteCluster:
+    """Return the cluster of this directory; raises UsageError if it lists no machines."""
+    from nodeagent.commands.messages import say, say_on_stderr
+    from nodeagent.laptop.directory.directory import ClusterDirectory
+    from nodeagent.laptop.ssh.cluster import RemoteCluster
+    from nodeagent.machine.clock import SystemClock
+    from nodeagent.machine.linux.files import LocalFiles
+    from nodeagent.machine.ssh.client import SshClient
+
+    if not path.is_dir():
+        raise UsageError(f"there is no directory {path}: name the one that bootstrap has made")
+    directory = ClusterDirectory(path, LocalFiles())
+    machines = directory.machines()
+    if not machines:
+        raise UsageError(
+            f"{path} has no list of machines; this adds it, and changes no node that runs: "
+            f"nodeagent bootstrap {path} MACHINES"
+        )
+    client = SshClient(directory.known_hosts_file)
+    return RemoteCluster(directory, machines, client, SystemClock(), say, say_on_stderr)
+
+
+# -- What the verbs share that work on this node, or with a cluster's directory over SSH.
+
+CLUSTER_FILES = ("machines.txt", "cluster.yaml", "secrets.json")  # any of them marks a directory
+
+
+def add_node_option(parser: argparse.ArgumentParser, about: str) -> None:
+    parser.add_argument("--node", metavar="NAME", help=f"with CLUSTER: {about}")
+
+
+def check_node_option(arguments: argparse.Namespace) -> None:
+    """Raise UsageError for `--node` without a cluster's directory, or with `--cluster`."""
+    if arguments.node is None:
+        return
+    if arguments.directory is None:
+        command = f"nodeagent {arguments.verb} CLUSTER --node {arguments.node}"
+        raise UsageError(f"--node needs a cluster's directory: {command}")
+    if getattr(arguments, "cluster", False):
+        raise UsageError("--node is for one node, and --cluster for all: drop one")
+
+
+def refuse_options(values: Mapping[str, object], reason: str) -> None:
+    """Raise UsageError if one of these options has a value; `reason` follows its name."""
+    for option, value in values.items():
+        if value:
+            raise UsageError(f"{option} {reason}")
+
+
+def is_cluster_directory(path: Path) -> bool:
+    return any(os.path.exists(path / name) for name in CLUSTER_FILES)
+
+
+def is_node() -> bool:
+    """Whether nodeagent is installed on this machine, as opposed to the owner's computer."""
+    return os.path.isdir(paths.SPEC.parent)
+
+
+def not_a_cluster_error(path: Path) -> UsageError:
+    """Return the error for a single word that can only have been meant as a cluster's directory."""
+    problem = f"there is no directory {path}"
+    if os.path.isdir(path):
+        problem = f"{path} has none of {', '.join(CLUSTER_FILES)}"
+    return UsageError(
+        f"{problem}, and this machine is no node: name the directory that bootstrap has made"
+    )

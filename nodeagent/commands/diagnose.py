@@ -1,0 +1,511 @@
+"""The verb `diagnose`: say in one line why this node misbehaves, and leave it as it was.
+
+The work is done in `diagnose/`, in two parts: facts are collected, and checks judge them. The
+options follow that division: `--bundle` writes the facts to a file, and `--facts` judges such a
+file on any other machine.
+
+With a cluster's directory, `@@diagnose_over_ssh.py` runs this verb on the nodes.
+
+The agent also runs this verb when its node makes no progress (agent/loop.py).
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import math
+import sys
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from nodeagent.commands.arguments import seconds
+from nodeagent.commands.changes import add_like_option, read_digest
+from nodeagent.commands.cluster_argument import (
+    add_node_option,
+    check_node_option,
+    is_cluster_directory,
+    is_node,
+    open_cluster,
+    refuse_options,
+)
+from nodeagent.commands.parser import add_verb
+from nodeagent.core import paths
+from nodeagent.core.errors import Exit, HostError, UsageError
+
+if TYPE_CHECKING:
+    from nodeagent.laptop.machines.machine_list import Target
+    from nodeagent.laptop.ssh.cluster import RemoteCluster
+    from nodeagent.machine.model import JsonObject
+    from nodeagent.shared.findings import Facts, Outcome, Verdict
+    from nodeagent.shared.reports.diagnose_report import ServiceVerdict, Terminal
+
+
+EXIT_CODES: Mapping[Outcome, Exit] = {
+    "ok": Exit.OK,
+    "converging": Exit.OK,
+    "fail": Exit.BLOCKED,
+    "warn": Exit.WARNINGS,
+    "incomplete": Exit.INCOMPLETE,
+}
+INTERVAL_S = 2.0  # between two diagnoses with --wait
+
+
+def add_to(verbs: Any) -> None:
+    verb = add_verb(
+        verbs,
+        "diagnose",
+        run,
+        example="sudo nodeagent diagnose",
+    )
+    # Not a Path, which would drop the slash of `./NAME`.
+    about = "a cluster's directory, to do this over SSH; left out, on this node"
+    verb.add_argument("directory", metavar="CLUSTER", nargs="?", help=about)
+    verb.add_argument(
+        "service", metavar="SERVICE", nargs="?", help="only this service, or this stack's services"
+    )
+    add_node_option(verb, "this node's own report; default: all nodes")
+    verb.add_argument("--json", action="store_true", help="as JSON")
+    verb.add_argument(
+        "--all", action="store_true", help="every finding, also those for information only"
+    )
+    verb.add_argument(
+        "--deep", action="store_true", help="try more of overlay networks, for up to 30 s"
+    )
+    add_like_option(verb)
+    verb.add_argument(
+        "--only",
+        action="append",
+        default=[],
+        metavar="ID",
+        help="only these checks: host.dns, 'consul.*' or a layer such as swarm; can be repeated",
+    )
+    verb.add_argument("--list", action="store_true", help="list all checks")
+    verb.add_argument("--explain", metavar="ID", help="what a check means, and what to do")
+    verb.add_argument("--wait", action="store_true", help="repeat until all is healthy")
+    about = "with --wait: give up after S seconds"
+    verb.add_argument("--timeout", type=seconds, metavar="S", help=about)
+    verb.add_argument(
+        "--fail-on",
+        choices=("warn", "fail"),
+        default="fail",
+        help="the lowest severity that gives exit code 3; default fail",
+    )
+    verb.add_argument(
+        "--bundle",
+        type=Path,
+        metavar="FILE",
+        help="write the facts, with secrets redacted, to check elsewhere; - for stdout",
+    )
+    verb.add_argument(
+        "--facts", type=Path, metavar="FILE", help="check the facts of a bundle; - for stdin"
+    )
+    about = "with --bundle: include what applications have logged, which may be confidential"
+    verb.add_argument("--with-logs", action="store_true", help=about)
+    verb.rewrite_former_words = _with_timeout_option
+    verb.allows_options_between_positionals = True
+
+
+def _with_timeout_option(words: Sequence[str]) -> list[str]:
+    """Rewrite `--wait S` and `--wait=S` of earlier releases as `--wait --timeout S`.
+
+    Any other word after `--wait` is a cluster or a service, which argparse could not tell apart.
+    """
+    rewritten = []
+    for word, next_word in zip(words, [*words[1:], ""], strict=False):
+        name, equals, value = word.partition("=")
+        is_wait = name.startswith("--w") and "--wait".startswith(name)
+        if is_wait and equals:
+            rewritten += ["--wait", f"--timeout={value}"]
+        elif is_wait and _is_number(next_word):
+            rewritten += ["--wait", "--timeout"]
+        else:
+            rewritten.append(word)
+    return rewritten
+
+
+def _is_number(word: str) -> bool:
+    try:
+        float(word)
+    except ValueError:
+        return False
+    return True
+
+
+def run(arguments: argparse.Namespace) -> int:
+    """Return an exit code of diagnose's own: 0, 3 (fail), 4 (warnings) or 5 (incomplete).
+
+    Raises UsageError when a check or a service does not exist, or a bundle cannot be read.
+    """
+    _tell_cluster_from_service(arguments)
+    check_node_option(arguments)
+    if arguments.service is not None:
+        refuse_options({"--only": arguments.only}, "selects checks, and SERVICE findings: drop one")
+    if arguments.timeout and not arguments.wait:
+        raise UsageError("--timeout is the limit of --wait: add that")
+    if arguments.with_logs and not arguments.bundle:
+        raise UsageError("--with-logs puts applications' logs into a bundle: add --bundle FILE")
+    _refuse_unknown_checks(arguments)
+    if arguments.explain or arguments.list:
+        _print_checks(arguments)
+        return Exit.OK
+    if arguments.directory is not None:
+        return _exit_code(arguments, _diagnose_over_ssh(arguments))
+
+    facts, verdict, service_verdict, took_s = _collect_and_judge(arguments)
+    if arguments.bundle:
+        from nodeagent.diagnose import bundle
+
+        bundle.write(
+            arguments.bundle, facts, took_s, only=arguments.only, with_logs=arguments.with_logs
+        )
+        if arguments.bundle == Path("-"):  # it is on standard output, and nothing may follow it
+            return EXIT_CODES[verdict.outcome]
+    if service_verdict is not None:
+        _print_service_verdict(arguments, service_verdict, _as_json(facts, verdict, took_s))
+        return _exit_code(arguments, service_verdict.outcome)
+    _print_verdict(arguments, facts, verdict, took_s)
+    return _exit_code(arguments, verdict.outcome)
+
+
+def _tell_cluster_from_service(arguments: argparse.Namespace) -> None:
+    """Take a single word for a service, unless it can only have been meant as a directory."""
+    word = arguments.directory
+    if word is None:
+        return
+    is_directory = "/" in word or word in (".", "..") or is_cluster_directory(Path(word))
+    has_services = is_node() or arguments.facts is not None
+    if arguments.service is None and not is_directory and has_services:
+        arguments.directory, arguments.service = None, word
+    else:
+        arguments.directory = Path(word)
+    if arguments.service == "":
+        raise UsageError("the name of the service is empty")
+
+
+def _exit_code(arguments: argparse.Namespace, outcome: Outcome) -> Exit:
+    if outcome == "warn" and arguments.fail_on == "warn":
+        return Exit.BLOCKED
+    return EXIT_CODES[outcome]
+
+
+def _refuse_unknown_checks(arguments: argparse.Namespace) -> None:
+    names = [*arguments.only]
+    if arguments.explain:
+        names.append(arguments.explain)
+    for name in names:
+        from nodeagent.diagnose import diagnose
+
+        if not diagnose.find_checks(name):
+            raise UsageError(f"no check is called {name!r} ({diagnose.suggest_name(name)})")
+
+
+def _print_checks(arguments: argparse.Namespace) -> None:
+    """Print the page of one check or more, or the list of all."""
+    from nodeagent.diagnose import diagnose
+
+    if arguments.explain:
+        for check in diagnose.find_checks(arguments.explain):
+            sys.stdout.write(diagnose.check_page(check))
+    elif arguments.json:
+        print(json.dumps(diagnose.check_list_as_json(), indent=2))
+    else:
+        sys.stdout.write(diagnose.check_list())
+
+
+def _collect_and_judge(
+    arguments: argparse.Namespace,
+) -> tuple[Facts, Verdict, ServiceVerdict | None, float]:
+    """Collect facts and judge them; with `--wait`, until the node is healthy or time runs out.
+
+    Return the last facts, their verdict, that on the service, and how many seconds they took. While
+    it waits, each new verdict is a line on standard error.
+    """
+    from nodeagent.machine.probes.container import ContainerProbe
+
+    # Before the other imports, which take about as long as the container.
+    container_probe = None if arguments.facts else ContainerProbe()
+
+    from nodeagent.commands.arguments import require_linux
+    from nodeagent.diagnose import diagnose
+    from nodeagent.diagnose.collect import Comparison, Context
+    from nodeagent.diagnose.steps import query_step_states
+    from nodeagent.machine.linux.files import LocalFiles
+    from nodeagent.machine.probes.local_probes import LocalProbes
+    from nodeagent.shared.reports import diagnose_report
+
+    bundled_facts = None
+    if arguments.facts:
+        from nodeagent.diagnose import bundle
+
+        bundled_facts = bundle.read(arguments.facts)  # only once, for the file may be a pipe
+    else:
+        require_linux("diagnose")
+    comparison = Comparison(peer=read_digest(arguments.like) if arguments.like else None)
+    deadline = time.monotonic()
+    if arguments.wait and bundled_facts is None:  # the facts in a file do not change
+        deadline += arguments.timeout or math.inf
+    last_message = ""
+
+    def diagnose_once() -> tuple[Facts, Verdict]:
+        facts = bundled_facts
+        if facts is None:
+            context = Context(
+                LocalProbes(container_probe),
+                is_deep=arguments.deep,
+                is_about_service=bool(arguments.service),
+                ask_steps=query_step_states,
+                comparison=comparison,
+            )
+            # Another fault must not end the wait for the facts about a service.
+            wait_for_all = bool(arguments.bundle or arguments.service)
+            facts = diagnose.collect_facts(context, only=arguments.only, wait_for_all=wait_for_all)
+        return facts, diagnose.diagnose(facts, only=arguments.only)
+
+    while True:
+        began = time.monotonic()
+        if bundled_facts is None:
+            is_root = LocalProbes().is_root()
+            facts, verdict = diagnose.diagnose_until_stable(
+                diagnose_once, LocalFiles(), is_root=is_root
+            )
+        else:
+            facts, verdict = diagnose_once()
+        service_verdict = None
+        outcome, message = verdict.outcome, diagnose_report.headline(verdict)
+        if arguments.service is not None:
+            service_verdict = _judge_service(arguments.service, facts, verdict)
+            service_verdict = _with_task_nodes(arguments, service_verdict, verdict)
+            outcome, message = service_verdict.outcome, service_verdict.headline
+        if outcome == "ok" or time.monotonic() >= deadline:
+            return facts, verdict, service_verdict, time.monotonic() - began
+        if message != last_message:
+            print(message, file=sys.stderr, flush=True)
+            last_message = message
+        _wait_for_next_attempt(deadline)
+
+
+def _wait_for_next_attempt(deadline: float) -> None:
+    from nodeagent.machine.clock import SystemClock
+
+    left_s = max(deadline - time.monotonic(), 0)
+    SystemClock().wait(min(INTERVAL_S, left_s))
+
+
+def _print_verdict(
+    arguments: argparse.Namespace, facts: Facts, verdict: Verdict, took_s: float
+) -> None:
+    from nodeagent.core import wrap_text
+    from nodeagent.machine.terminal import has_colours
+    from nodeagent.shared.reports import diagnose_report
+
+    if arguments.json:
+        print(json.dumps(_as_json(facts, verdict, took_s), indent=2))
+        return
+    paint = diagnose_report.Paint(is_on=has_colours())
+    text = diagnose_report.as_text(
+        verdict,
+        wrap_text.columns(),
+        took_s,
+        is_all=arguments.all,
+        paint=paint,
+        fix_columns=wrap_text.fix_columns(),
+    )
+    sys.stdout.write(text)
+
+
+def _known_services(facts: Facts) -> JsonObject:
+    from nodeagent.diagnose.services.tasks import NO_SERVICES, SERVICES
+
+    services = facts.sources.get(SERVICES.name)
+    if not isinstance(services, dict):  # not known, or from a damaged bundle
+        services = dict(NO_SERVICES)
+    return {"is_manager": services.get("is_manager"), "known": services.get("known")}
+
+
+def _as_json(facts: Facts, verdict: Verdict, took_s: float) -> JsonObject:
+    """Return the report, with the services from which `diagnose CLUSTER SERVICE` selects."""
+    from nodeagent.shared.reports import diagnose_report
+
+    return diagnose_report.as_json(verdict, facts, took_s) | {"services": _known_services(facts)}
+
+
+def _judge_service(word: str, facts: Facts, verdict: Verdict) -> ServiceVerdict:
+    from nodeagent.core import json_records
+    from nodeagent.shared.reports.diagnose_report import ServiceList, judge_service
+
+    try:
+        services = json_records.from_json(ServiceList, _known_services(facts))
+    except ValueError:  # the facts are from a damaged bundle
+        services = ServiceList()
+    return judge_service(verdict, services, word)
+
+
+def _with_task_nodes(
+    arguments: argparse.Namespace, own: ServiceVerdict, verdict: Verdict
+) -> ServiceVerdict:
+    """On a server, ask the nodes of the service's tasks, unless it has found a failure."""
+    if not own.is_from_manager or own.outcome not in ("ok", "warn"):
+        return own
+    if arguments.facts:
+        return replace(own, not_examined="its containers on other nodes")
+    from nodeagent.diagnose.services.task_nodes import with_task_nodes
+    from nodeagent.machine.local_host import local_host
+    from nodeagent.shared.records.kv_keys import KvKeys
+    from nodeagent.spec.spec import Spec, load
+
+    checks = {result.check.id: result.check for result in verdict.results}
+    keys = KvKeys(load(paths.SPEC, Spec).key_prefix)
+    return with_task_nodes(own, checks, local_host(), keys)
+
+
+# -- The verb `diagnose` with a cluster's directory: all nodes with one answer, or one node.
+
+CLUSTER_INTERVAL_S = 5.0  # between two diagnoses with --wait; each one runs on every node
+
+
+def _diagnose_over_ssh(arguments: argparse.Namespace) -> Outcome:
+    """Print the report, and return its outcome.
+
+    With `--wait` the waiting is done here and not on the nodes, so that a machine may reboot.
+    """
+    refuse_options(
+        {"--like": arguments.like, "--bundle": arguments.bundle, "--facts": arguments.facts},
+        "does not work over SSH: leave out the cluster's directory, and run it on the node",
+    )
+    cluster = open_cluster(arguments.directory)
+    if arguments.node is None:
+        return _diagnose_cluster(arguments, cluster)
+    return _diagnose_node(arguments, cluster, cluster.machine(arguments.node))
+
+
+def _diagnose_cluster(arguments: argparse.Namespace, cluster: RemoteCluster) -> Outcome:
+    from nodeagent.laptop import diagnose as laptop_diagnose
+    from nodeagent.laptop.diagnose import judge_cluster, judge_cluster_service
+    from nodeagent.laptop.ssh.cluster import command_here
+
+    progress = _Progress(is_shown=arguments.wait)
+    for _ in _attempts(arguments, cluster):
+        began = cluster.clock.monotonic()
+        reports = laptop_diagnose.diagnose_all(cluster, options=_node_options(arguments))
+        took_s = cluster.clock.monotonic() - began
+        if arguments.service is None:
+            verdict = judge_cluster(reports, with_notes=arguments.all)
+        else:
+            reports = laptop_diagnose.with_servers_advice(cluster, reports, arguments.service)
+            verdict = judge_cluster_service(reports, arguments.service)
+        if verdict.outcome == "ok":
+            break
+        progress.show(laptop_diagnose.headline(verdict))
+
+    if arguments.json:
+        print(json.dumps(laptop_diagnose.as_json(verdict, took_s), indent=2))
+        return verdict.outcome
+    command = command_here(cluster, "diagnose", *filter(None, [arguments.service]))
+    text = laptop_diagnose.as_text(
+        verdict, _terminal(), took_s, is_all=arguments.all, command=command
+    )
+    sys.stdout.write(text)
+    return verdict.outcome
+
+
+def _diagnose_node(
+    arguments: argparse.Namespace, cluster: RemoteCluster, machine: Target
+) -> Outcome:
+    """Raises HostError if the node gives no report in the last attempt."""
+    from nodeagent.laptop import diagnose as laptop_diagnose
+    from nodeagent.laptop.ssh.cluster import command_here
+    from nodeagent.shared.reports import diagnose_report
+
+    progress = _Progress(is_shown=arguments.wait)
+    answer: laptop_diagnose.NodeReport | HostError
+    for _ in _attempts(arguments, cluster):
+        try:
+            answer = laptop_diagnose.diagnose_node(
+                cluster, machine, options=_node_options(arguments)
+            )
+        except HostError as error:
+            answer = error
+            progress.show(str(error))
+            continue
+        outcome, message = answer.verdict.outcome, diagnose_report.headline(answer.verdict)
+        if arguments.service is not None:
+            service_verdict = answer.about(arguments.service)
+            outcome, message = service_verdict.outcome, service_verdict.headline
+        if outcome == "ok":
+            break
+        progress.show(message)
+    if isinstance(answer, HostError):
+        raise answer
+    if arguments.service is not None:
+        location = laptop_diagnose.fix_location([machine])
+        _print_service_verdict(arguments, service_verdict, answer.data, location)
+        return outcome
+
+    if arguments.json:
+        print(json.dumps(answer.data, indent=2))
+        return answer.verdict.outcome
+    terminal = _terminal()
+    text = diagnose_report.as_text(
+        answer.verdict,
+        terminal.columns,
+        answer.took_s,
+        is_all=arguments.all,
+        paint=terminal.paint,
+        command=command_here(cluster, "diagnose", "--node", machine.name),
+        fix_location=laptop_diagnose.fix_location([machine]),
+        fix_columns=terminal.fix_columns,
+    )
+    sys.stdout.write(text)
+    return answer.verdict.outcome
+
+
+def _print_service_verdict(
+    arguments: argparse.Namespace,
+    verdict: ServiceVerdict,
+    node_report: JsonObject,
+    fix_location: str = "",
+) -> None:
+    """Print what one node, this one or another, says about a service."""
+    if arguments.json:
+        print(json.dumps(verdict.in_json(node_report), indent=2))
+    else:
+        sys.stdout.write(verdict.as_text(_terminal(), fix_location))
+
+
+def _node_options(arguments: argparse.Namespace) -> list[str]:
+    """Return the options that decide what a node checks. The others are applied here."""
+    options = [f"--only={name}" for name in arguments.only]
+    if arguments.deep:
+        options.append("--deep")
+    return options
+
+
+def _attempts(arguments: argparse.Namespace, cluster: RemoteCluster) -> Iterator[float]:
+    from nodeagent.machine import polling
+
+    timeout_s = (arguments.timeout or math.inf) if arguments.wait else 0.0
+    return polling.attempts(cluster.clock, interval_s=CLUSTER_INTERVAL_S, timeout_s=timeout_s)
+
+
+def _terminal() -> Terminal:
+    from nodeagent.core.wrap_text import columns, fix_columns
+    from nodeagent.machine.terminal import has_colours
+    from nodeagent.shared.reports.diagnose_report import Paint, Terminal
+
+    return Terminal(columns(), Paint(is_on=has_colours()), fix_columns())
+
+
+class _Progress:
+    """Prints each new verdict on standard error, while `--wait` goes on."""
+
+    def __init__(self, *, is_shown: bool) -> None:
+        self._is_shown = is_shown
+        self._last_message = ""
+
+    def show(self, message: str) -> None:
+        if self._is_shown and message != self._last_message:
+            print(message, file=sys.stderr, flush=True)
+        self._last_message = message

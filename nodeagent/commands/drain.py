@@ -1,0 +1,149 @@
+"""The verb `drain`: move a node's tasks to others without downtime, or end its drain."""
+
+from __future__ import annotations
+
+import argparse
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from nodeagent.commands.arguments import require_root, seconds
+from nodeagent.commands.cluster_argument import (
+    add_cluster_argument,
+    is_cluster_directory,
+    is_node,
+    not_a_cluster_error,
+    open_cluster,
+)
+from nodeagent.commands.messages import say
+from nodeagent.commands.parser import add_verb
+from nodeagent.core import paths
+from nodeagent.core.errors import Exit, RefusedError, UsageError
+from nodeagent.shared.records.drain_records import MAX_MOVE_TIMEOUT_S, MOVE_TIMEOUT_S
+
+if TYPE_CHECKING:
+    from nodeagent.agent.features.drain.request import DrainClient
+
+
+def add_to(verbs: Any) -> None:
+    parser = add_verb(verbs, "drain", run, example="sudo nodeagent drain worker1")
+    parser.allows_options_between_positionals = True
+    add_cluster_argument(parser, is_optional=True)
+    about = "with CLUSTER or on a server, any node; default: this one"
+    parser.add_argument("node", nargs="?", metavar="NODE", help=about)
+    actions = parser.add_mutually_exclusive_group()
+    actions.add_argument("--back", action="store_true", help="let the node have tasks again")
+    actions.add_argument(
+        "--force",
+        action="store_true",
+        help="drain it even if a service has data there, or its new task does not run",
+    )
+    parser.add_argument(
+        "--timeout",
+        type=seconds,
+        metavar="S",
+        default=float(MOVE_TIMEOUT_S),
+        help="give up new tasks that do not run after S seconds, "
+        f"{MAX_MOVE_TIMEOUT_S} at most; default {MOVE_TIMEOUT_S}",
+    )
+
+
+def run(arguments: argparse.Namespace) -> int:
+    """Return 0 when the drain is done or ended, 3 if it would harm a service, and 6 on a timeout.
+
+    Raises RefusedError if no server can drain this node.
+    """
+    directory, node_name = _cluster_and_node(arguments)
+    if directory is None:
+        require_root("drain")
+    from nodeagent.shared.disruption import data_objection
+    from nodeagent.shared.records import drain_records
+
+    if arguments.timeout > MAX_MOVE_TIMEOUT_S:
+        raise RefusedError(f"--timeout is {MAX_MOVE_TIMEOUT_S} at most")
+    if directory is not None:
+        return _drain_over_ssh(arguments, directory, node_name)
+    from nodeagent.agent.features.drain.request import local_drain_client
+
+    drainer = local_drain_client(node_name)
+    _check_can_drain(drainer)
+    if arguments.back:
+        return _end_drain(drainer)
+    request = drainer.request_drain(
+        drain_records.MANUAL, int(arguments.timeout), is_forced=arguments.force
+    )
+    answer = drainer.wait_for_drain(request, say)
+    node = drainer.node
+    if answer.state == "done":
+        say(f"{answer.message}; to end that: sudo nodeagent drain --back {node}")
+        return Exit.OK
+    if answer.state == "stopped":
+        drainer.cancel_request()
+        if objection := data_objection(answer.local_data):
+            print(
+                objection.describe(f"To drain it regardless: sudo nodeagent drain --force {node}")
+            )
+            return Exit.BLOCKED
+        say(f"{node} keeps its tasks: {answer.message}")
+        say(f"correct that; or: sudo nodeagent drain --force {node}")
+        return Exit.BLOCKED
+    say(f"{answer.message}; it goes on, unless: sudo nodeagent drain --back {node}")
+    return Exit.WAITING
+
+
+def _cluster_and_node(arguments: argparse.Namespace) -> tuple[Path | None, str | None]:
+    """Return CLUSTER and NODE. A single word is the node, unless it is a cluster's directory."""
+    first_word = arguments.directory
+    if first_word is None or arguments.node is not None or is_cluster_directory(first_word):
+        return first_word, arguments.node
+    if not is_node():
+        raise not_a_cluster_error(first_word)
+    return None, str(first_word)
+
+
+def _drain_over_ssh(arguments: argparse.Namespace, directory: Path, node: str | None) -> int:
+    from nodeagent.laptop.drain import drain_node
+    from nodeagent.laptop.ssh.cluster import command_here
+    from nodeagent.machine.process.command_output import merge_lines
+
+    cluster = open_cluster(directory)
+    if node is None:
+        options = ["--back"] if arguments.back else []
+        raise UsageError(f"name the node: {command_here(cluster, 'drain', *options, 'NODE')}")
+    return drain_node(
+        cluster,
+        node,
+        merge_lines,
+        is_back=arguments.back,
+        is_forced=arguments.force,
+        timeout_s=arguments.timeout,
+    )
+
+
+def _check_can_drain(drainer: DrainClient) -> None:
+    """Raise RefusedError unless a server would act on a drain request for this node."""
+    from nodeagent.agent.converge import pause
+
+    node, host = drainer.node, drainer.host
+    pause.refuse_if_paused(host.files)
+    if node != host.network.hostname() and not drainer.spec.is_server:
+        raise RefusedError(f"a worker can drain only itself: run this on {node}, or on a server")
+    if (host.files.read(paths.SWARM_MODE) or "").strip() == "classic":
+        raise RefusedError("a classic Swarm moves no containers: start them elsewhere yourself")
+    if not drainer.is_drain_supported():
+        raise RefusedError("no server runs that can move tasks: see nodeagent status --cluster")
+    if not drainer.machine_id() and drainer.current_request() is None:
+        raise RefusedError(f"no node {node} runs in this cluster: see nodeagent status --cluster")
+
+
+def _end_drain(drainer: DrainClient) -> int:
+    node = drainer.node
+    if drainer.current_request() is None:
+        say(f"nobody has asked nodeagent to drain {node}; if Docker was asked, on a server:")
+        print(f"docker node update --availability active {node}")
+        return Exit.OK
+    drainer.cancel_request()
+    if not drainer.wait_until_undrained():
+        say(f"waiting for a server to give {node} its availability back")
+        return Exit.WAITING
+    say(f"{node} has the availability that it had before")
+    return Exit.OK

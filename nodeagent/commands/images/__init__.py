@@ -1,1 +1,0 @@
-"""The verbs for user-data and images."""

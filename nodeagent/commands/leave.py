@@ -1,0 +1,77 @@
+"""The verb `leave`: take this node out of its cluster.
+
+It is the agent's loop with one step in place of all others, `agent/leave.py`.
+That step drains the node and takes it out of the Swarm and out of Consul. Each round starts from
+the observed state, so the next run completes one that was killed or has timed out.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import sys
+import time
+from typing import Any
+
+from nodeagent.agent.operations.progress import ProgressPrinter
+from nodeagent.commands.arguments import add_spec_option, require_root, require_spec_file, seconds
+from nodeagent.commands.parser import add_verb
+from nodeagent.core.errors import HostError, SpecError
+
+
+def add_to(verbs: Any) -> None:
+    parser = add_verb(
+        verbs,
+        "leave",
+        run,
+        about="take this node out of its cluster; if interrupted, run it again to continue",
+        example="sudo nodeagent leave --timeout 600",
+    )
+    add_spec_option(parser)
+    parser.add_argument(
+        "--timeout",
+        type=seconds,
+        metavar="S",
+        default=300.0,
+        help="stop waiting for others after S seconds and say what for; default 300",
+    )
+    parser.add_argument(
+        "--without-quorum",
+        action="store_true",
+        help="leave even if the cluster's servers would lose their quorum, or have none",
+    )
+    parser.add_argument(
+        "--force",
+        action="store_true",
+        help="leave even if a service has data here, or its new task does not run",
+    )
+
+
+def run(arguments: argparse.Namespace) -> int:
+    """Return 0 when this node has left, 3 when it is blocked, and 6 on a timeout.
+
+    Raises RefusedError when the node is paused.
+    """
+    require_root("leave")
+    from nodeagent.agent import leave
+    from nodeagent.agent.converge import pause
+    from nodeagent.agent.converge.cycle import exit_code
+    from nodeagent.agent.features.drain.request import local_drain_client
+    from nodeagent.agent.loop import local_loop
+
+    attempt = str(time.time_ns())
+    step = leave.leave_step(
+        without_quorum=arguments.without_quorum,
+        is_forced=arguments.force,
+        attempt=attempt,
+    )
+    require_spec_file(arguments)
+    loop = local_loop(arguments.spec, ProgressPrinter(sys.stdout), steps=(step,))
+    pause.refuse_if_paused(loop.host.files)
+    last_cycle = loop.run(until=lambda cycle: cycle.is_final, deadline_s=arguments.timeout)
+    if not last_cycle.is_ready:
+        print(last_cycle.message)
+    if last_cycle.is_blocked:
+        with contextlib.suppress(HostError, SpecError):  # either may be why it is blocked
+            local_drain_client().cancel_if_stopped(attempt)
+    return exit_code(last_cycle)

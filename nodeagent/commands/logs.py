@@ -1,0 +1,220 @@
+"""The verb `logs`: show the journal of the agent, Consul or the Engine, of one node or of all."""
+
+from __future__ import annotations
+
+import argparse
+import re
+import sys
+import time
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import partial
+from typing import Any, BinaryIO, NamedTuple
+
+from nodeagent.commands.arguments import parse_time
+from nodeagent.commands.cluster_argument import (
+    add_cluster_argument,
+    add_node_option,
+    check_node_option,
+    is_node,
+    open_cluster,
+)
+from nodeagent.commands.parser import add_verb
+from nodeagent.core import paths
+from nodeagent.core.control_characters import one_line, sanitize
+from nodeagent.core.errors import Exit, HostError
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.core.redaction import redact
+from nodeagent.machine.process.command_output import Event
+
+UNITS = {"agent": paths.AGENT_UNIT, "consul": paths.CONSUL_UNIT, "docker": paths.ENGINE_UNIT}
+DEFAULT_LINES = 30
+MAX_LINES = 100_000  # of each node; they are merged in memory
+RUN_COMMAND = 'exec "$@"'
+THIS_MACHINE = "this machine"
+
+_TIMESTAMP = re.compile(r"([0-9]{1,11}\.[0-9]+) ")  # as --output=short-unix has it
+_REMARK = "-- "  # begins journalctl's own lines, such as `-- No entries --`
+_CURSOR = re.compile(r"-- cursor: ([0-9a-z=;]{1,500})")
+#: Runs a command line on each of these nodes at once, and yields the events with the node's name.
+RunCommands = Callable[[Mapping[str, Sequence[str]]], Iterable[tuple[str, Event]]]
+
+
+def add_to(verbs: Any) -> None:
+    parser = add_verb(verbs, "logs", run, example="nodeagent logs demo --since 2h")
+    add_cluster_argument(parser, is_optional=True)
+    add_node_option(parser, "only this node; default: all, merged by time")
+    parser.add_argument("--unit", choices=UNITS, default="agent", help="whose log; default agent")
+    about = "a span such as 2h or 3d, or a date; times are in UTC"
+    parser.add_argument("--since", type=parse_time, metavar="TIME", help=about)
+    about = f"the last N entries of each node; default {DEFAULT_LINES}, or all with --since"
+    parser.add_argument("--lines", type=_line_count, metavar="N", help=about)
+    about = "show new lines as they come, until interrupted"
+    parser.add_argument("--follow", action="store_true", help=about)
+
+
+def _line_count(text: str) -> int:
+    if text.isdecimal() and len(text) < 10 and int(text) <= MAX_LINES:
+        return int(text)
+    raise argparse.ArgumentTypeError(f"{text!r}: a number from 0 to {MAX_LINES} is needed")
+
+
+def run(arguments: argparse.Namespace) -> int:
+    """Return 0, or 6 if the log of some node could not be read; the others are still shown."""
+    from nodeagent.machine.process.command_output import merge_lines
+
+    check_node_option(arguments)
+    default_lines = DEFAULT_LINES if arguments.since is None else MAX_LINES
+    query = LogQuery(
+        unit=UNITS[arguments.unit],
+        since=arguments.since,
+        max_entries=default_lines if arguments.lines is None else arguments.lines,
+        follows=arguments.follow,
+    )
+    runners = _runners(arguments)
+
+    def run_commands(commands: Mapping[str, Sequence[str]]) -> Iterator[tuple[str, Event]]:
+        return merge_lines({node: partial(runners[node], commands[node]) for node in commands})
+
+    exit_code = Exit.OK
+    is_empty = True
+    for item in log_lines(run_commands, list(runners), query):
+        if isinstance(item, str):
+            is_empty = False
+            print(_for_terminal(item), flush=arguments.follow)
+        else:
+            node, error = item
+            print(f"nodeagent: no log from {node}: {error}", file=sys.stderr)
+            exit_code = Exit.WAITING
+    if is_empty and exit_code == Exit.OK:
+        print(_empty_log_notice(arguments), file=sys.stderr)
+    return exit_code
+
+
+def _for_terminal(line: str) -> str:
+    """Wrap a line on a terminal, so that only a node's name or a time is at the margin."""
+    from nodeagent.commands.messages import wrap_words
+    from nodeagent.core.wrap_text import columns
+
+    return "\n".join(wrap_words(line, columns(), "    ")) if sys.stdout.isatty() else line
+
+
+def _runners(arguments: argparse.Namespace) -> dict[str, Callable[[Sequence[str], BinaryIO], int]]:
+    """Return what runs a command on each machine, by the machine's name."""
+    from nodeagent.machine.process.command_output import run_into
+
+    if arguments.directory is None:
+        return {THIS_MACHINE: run_into}
+    cluster = open_cluster(arguments.directory)
+    machines = cluster.machines if arguments.node is None else [cluster.machine(arguments.node)]
+
+    def attach(login: str, command: Sequence[str], output: BinaryIO) -> int:
+        return cluster.shell.attach(login, RUN_COMMAND, *command, output=output)
+
+    return {machine.name: partial(attach, machine.ssh) for machine in machines}
+
+
+def _empty_log_notice(arguments: argparse.Namespace) -> str:
+    notice = f"the journal has no such entries of {UNITS[arguments.unit]}"
+    if arguments.directory is None and not is_node():
+        return f"{notice}, and this machine is no node: nodeagent logs CLUSTER"
+    return notice
+
+
+@frozen_dataclass(kw_only=True)
+class LogQuery:
+    """Which entries of the journal are wanted."""
+
+    unit: str
+    since: float | None  # in s since 1970
+    max_entries: int  # of each node, the latest
+    follows: bool
+
+    def command(self) -> list[str]:
+        """Return the command line for the entries that there are now."""
+        cursor = ["--show-cursor"] if self.follows else []
+        return [*self._journalctl(), self._start(), *cursor]
+
+    def follow_command(self, cursor: str) -> list[str]:
+        """Return the one for those after them, which ends when its reader does.
+
+        `cursor` is what the first command has printed; "" if it has found no entry.
+        """
+        start = [f"--after-cursor={cursor}", "--no-tail"] if cursor else [self._start()]
+        return [*self._journalctl(), *start, "--follow"]
+
+    def _journalctl(self) -> list[str]:
+        # Without --all, an entry with a control character is shown as `[blob data]`.
+        words = ["journalctl", f"--unit={self.unit}", "--output=short-unix", "--no-hostname"]
+        return [*words, "--all", "--no-pager"]
+
+    def _start(self) -> str:
+        if self.since is None:
+            return f"--lines={self.max_entries}"
+        # With --lines as well, some versions give the first entries, and others the last.
+        return f"--since=@{int(self.since)}"
+
+
+class _Entry(NamedTuple):
+    at: float  # in s since 1970
+    lines: list[str]
+
+
+def log_lines(
+    run_commands: RunCommands, nodes: Sequence[str], query: LogQuery
+) -> Iterator[str | tuple[str, HostError]]:
+    """Yield the lines to print, and each node that has failed with its error.
+
+    Lines are in the order of their times. If the query follows, later ones are then yielded as they
+    come. With several nodes, each line begins with its node's name.
+    """
+    width = max(map(len, nodes))
+    prefixes = {node: f"{node:{width}}  " if len(nodes) > 1 else "" for node in nodes}
+    entries: dict[str, deque[_Entry]] = {node: deque(maxlen=query.max_entries) for node in nodes}
+    cursors = dict.fromkeys(nodes, "")  # of the nodes that have not failed
+    for node, line in _lines_and_errors(run_commands(dict.fromkeys(nodes, query.command()))):
+        if isinstance(line, HostError):
+            del cursors[node]
+            yield node, line
+        elif cursor := _CURSOR.fullmatch(line):
+            cursors[node] = cursor[1]
+        elif not line.startswith(_REMARK):
+            at, text = _parse_line(line)
+            _add_line(entries[node], at, prefixes[node] + text)
+    merged = [entry for node in nodes for entry in entries[node]]
+    for entry in sorted(merged, key=lambda entry: entry.at):
+        yield from entry.lines
+    if not query.follows:
+        return
+    commands = {node: query.follow_command(cursor) for node, cursor in cursors.items()}
+    for node, line in _lines_and_errors(run_commands(commands)):
+        if isinstance(line, HostError):
+            yield node, line
+        elif not line.startswith(_REMARK):
+            yield prefixes[node] + _parse_line(line)[1]
+
+
+def _lines_and_errors(events: Iterable[tuple[str, Event]]) -> Iterator[tuple[str, str | HostError]]:
+    for node, event in events:
+        if not isinstance(event, int):
+            yield node, event
+        elif event != 0:
+            yield node, HostError("run", "journalctl", f"exit status {event}")
+
+
+def _parse_line(line: str) -> tuple[float | None, str]:
+    """Return a line's time, and its text with that time in UTC. A continuation line has none."""
+    text = redact(one_line(sanitize(line).expandtabs()))
+    timestamp = _TIMESTAMP.match(text)
+    if timestamp is None:
+        return None, text
+    at = float(timestamp[1])
+    return at, f"{time.strftime('%b %d %H:%M:%S', time.gmtime(at))} {text[timestamp.end() :]}"
+
+
+def _add_line(entries: deque[_Entry], at: float | None, line: str) -> None:
+    """Begin an entry, or continue the last one, such as a traceback."""
+    if at is None and entries:
+        entries[-1].lines.append(line)
+    else:
+        entries.append(_Entry(at or 0.0, [line]))

@@ -1,1 +1,0 @@
-"""The verbs that are typed on a node."""

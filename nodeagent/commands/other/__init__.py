@@ -1,1 +1,0 @@
-"""The verbs that `--help` lists under "other"."""

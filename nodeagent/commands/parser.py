@@ -1,0 +1,234 @@
+"""The parser of the command line and of each verb, and the text of `nodeagent --help`."""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Callable, Mapping, Sequence
+from importlib import import_module
+from typing import Any, NamedTuple, NoReturn
+
+from nodeagent import __build__, __version__
+from nodeagent.commands.verbs import FORMER_NAMES, GROUPS, INTERNAL_VERBS, PUBLIC_VERBS, VERBS
+
+# -- The parser of the whole command line, and the text of `nodeagent --help`.
+
+USAGE = "nodeagent [-v] VERB ..."
+SUMMARY = "Creates and manages a Docker Swarm cluster, with Consul, on Linux machines."
+INTRODUCTION = """\
+Begin with `nodeagent bootstrap demo machines.txt`, which creates the directory
+demo/. The verbs that change or look at a cluster take that directory and work
+over SSH, as in `nodeagent status demo`."""
+OPTIONS = """\
+options:
+  -h, --help     show this help; after a verb, its options and an example
+  -v, --verbose  log more; before or after the verb
+  --version      show the version of nodeagent"""
+EXIT_CODES = """\
+    0  done, or ready
+    1  a bug in nodeagent
+    2  the command line is wrong
+    3  blocked or refused, or diagnose found a fault: you have to act
+    4  diagnose found no fault, but has a warning
+    5  diagnose found nothing, but could not check all (without root, say)
+    6  not ready yet, or something outside failed; trying again may help
+   77  needs root
+   78  the spec or the secrets are wrong
+  130  interrupted by Ctrl-C"""
+
+
+class Parser(argparse.ArgumentParser):
+    """A parser that keeps old spellings working, and answers a mistake with what was likely meant.
+
+    As with argparse, a mistake ends the program with exit code 2.
+    """
+
+    former_options: Sequence[FormerOption] = ()
+    # Rewrites the words of earlier releases where more than an option's name has changed.
+    rewrite_former_words: Callable[[Sequence[str]], list[str]] | None = None
+    # argparse fills all optional positionals at the first one, and would reject the NODE in
+    # `drain demo --back NODE`.
+    allows_options_between_positionals = False
+    _is_parsing_intermixed = False
+
+    def verb_parsers(self) -> Mapping[str, Parser]:
+        """Return the parsers of the verbs that were added below this one, by name."""
+        for action in self._actions:
+            if isinstance(action, argparse._SubParsersAction):
+                return action.choices
+        return {}
+
+    def verb_names(self) -> Sequence[str]:
+        """Return the verbs that people can type after this parser's own words."""
+        return list(self.verb_parsers())
+
+    def parse_known_args(self, args: Any = None, namespace: Any = None) -> Any:
+        """Parse a verb's arguments, and reject unknown ones here, where its options are known.
+
+        The former names of options are replaced first. As hidden options they would appear in error
+        messages.
+        """
+        if self._is_parsing_intermixed:  # before 3.13, argparse calls this for each of two passes
+            return super().parse_known_args(args, namespace)
+        if self.rewrite_former_words:
+            args = self.rewrite_former_words(args)
+        if self.former_options:
+            args = [self._with_current_name(word) for word in args]
+        if self.allows_options_between_positionals:
+            namespace, unknown_words = self._parse_intermixed(args, namespace)
+        else:
+            namespace, unknown_words = super().parse_known_args(args, namespace)
+        if unknown_words:
+            self.error(self._unknown_words_message(unknown_words))
+        return namespace, []
+
+    def _parse_intermixed(self, args: Any, namespace: Any) -> tuple[Any, list[str]]:
+        self._is_parsing_intermixed = True
+        try:
+            return self.parse_known_intermixed_args(args, namespace)
+        finally:
+            self._is_parsing_intermixed = False
+
+    def _with_current_name(self, word: str) -> str:
+        typed, equals, value = word.partition("=")
+        for option in self.former_options:
+            if option.name.startswith(typed) and typed.startswith(option.shortest_abbreviation):
+                return f"{option.current_name}{equals}{value}"
+        return word
+
+    def _get_option_tuples(self, option_string: str) -> Any:
+        """Give an ambiguous abbreviation to the option that was added first.
+
+        So a new option, if it is added after the released ones, breaks none of their abbreviations.
+        """
+        return super()._get_option_tuples(option_string)[:1]
+
+    def _check_value(self, action: argparse.Action, value: Any) -> None:
+        """Reject a word that is none of the choices; argparse's message would list all verbs."""
+        if action.choices is None or value in action.choices:
+            return
+        from nodeagent.commands.suggestions import did_you_mean
+
+        if isinstance(action, argparse._SubParsersAction):
+            self.error(self.unknown_verb_message(value))
+        choices = [str(choice) for choice in action.choices]
+        hint = did_you_mean(str(value), choices) or f" (choose from {', '.join(choices)})"
+        raise argparse.ArgumentError(action, f"invalid choice: {value!r}{hint}")
+
+    def unknown_verb_message(self, word: str) -> str:
+        from nodeagent.commands.suggestions import did_you_mean
+
+        return f"there is no verb {word!r}{did_you_mean(word, self.verb_names())}"
+
+    def _unknown_words_message(self, words: Sequence[str]) -> str:
+        from nodeagent.commands.suggestions import COMMANDS_FOR_A_CLUSTER, did_you_mean
+
+        for word in words:
+            if word.startswith("-") and word.strip("-"):
+                option = word.partition("=")[0]
+                hint = did_you_mean(option, self._option_string_actions)
+                return f"there is no option {option}{hint}"
+        message = f"too many arguments: {' '.join(words)}"
+        command = COMMANDS_FOR_A_CLUSTER.get(self._verb)
+        if command:
+            message += f" ({self._verb} works on this node alone; for a cluster: {command})"
+        return message
+
+    @property
+    def _verb(self) -> str:
+        return self.prog.removeprefix("nodeagent ")
+
+    def error(self, message: str) -> NoReturn:
+        from nodeagent.commands.suggestions import COMMANDS_ON_A_NODE
+
+        command = COMMANDS_ON_A_NODE.get(self._verb)
+        if command and "arguments are required: CLUSTER" in message:  # argparse's words
+            message += f" (on a node, for that node alone: {command})"
+        super().error(f"{message}; see {self.prog} --help")
+
+
+class _MainParser(Parser):
+    """Lists the verbs from their table, since argparse has no groups for them."""
+
+    def format_help(self) -> str:
+        sections = [f"usage: {USAGE}", SUMMARY, INTRODUCTION]
+        for title, verbs in GROUPS.items():
+            lines = [f"  {name:<13} {verb.about}" for name, verb in verbs.items()]
+            sections.append("\n".join((f"{title}:", *lines)))
+        sections += [OPTIONS, f"exit codes:\n{EXIT_CODES}"]
+        return "\n\n".join(sections) + "\n"
+
+    def verb_names(self) -> Sequence[str]:
+        return list(PUBLIC_VERBS)
+
+
+def make_parser(argv: Sequence[str] | None = None) -> Parser:
+    """Return the parser of the whole command line; with `argv`, only of the verb that it names."""
+    parser = _MainParser(prog="nodeagent", usage=USAGE, description=SUMMARY)
+    parser.add_argument(
+        "--version", action="version", version=version_line(), help=VERBS["version"].about
+    )
+    parser.add_argument("-v", "--verbose", action="store_true", help="log more")
+    verbs = parser.add_subparsers(
+        title="verbs", dest="verb", metavar="VERB", prog="nodeagent", parser_class=Parser
+    )
+    names = list(VERBS) if argv is None else [word for word in argv if _is_operand(word)][:1]
+    for name in names:
+        if name in VERBS and name not in verbs.choices:  # a module may add several verbs
+            import_module(f"nodeagent.commands.{VERBS[name].module}").add_to(verbs)
+    return parser
+
+
+def with_current_verb(argv: Sequence[str]) -> Sequence[str]:
+    """Replace a former name of the verb, which is the first non-option, with its current name."""
+    for position, word in enumerate(argv):
+        if _is_operand(word):
+            return [*argv[:position], FORMER_NAMES.get(word, word), *argv[position + 1 :]]
+    return argv
+
+
+def _is_operand(word: str) -> bool:
+    return not word.startswith("-")
+
+
+def version_line() -> str:
+    """Return what `version` and `--version` print."""
+    build = f" (build {__build__})" if __build__ else ""
+    return f"nodeagent {__version__}{build}"
+
+
+# -- The parser class that all verbs share, and `add_verb`.
+
+Run = Callable[[argparse.Namespace], int]  # runs a verb and returns its exit code
+
+
+class FormerOption(NamedTuple):
+    """The name that an option had in an earlier release, and that still works."""
+
+    name: str
+    shortest_abbreviation: str  # that was unambiguous in that release
+    current_name: str
+
+
+def add_verb(verbs: Any, name: str, run: Run | None, *, example: str, about: str = "") -> Parser:
+    """Add a verb to what `add_subparsers` returned, and return its parser, for its options.
+
+    `run` gets the parsed arguments and returns the exit code; None for a verb that has verbs of its
+    own. `example` is shown at the end of the verb's help, and is a command that works. `about`
+    describes a sub-verb, or says more than a verb's line in commands/verbs.py.
+
+    Add a new option after those that are released: the first one gets an ambiguous abbreviation.
+    """
+    about = about or VERBS[name].about
+    parser: Parser = verbs.add_parser(
+        name,
+        help=argparse.SUPPRESS if name in INTERNAL_VERBS else about,
+        description=f"{about[0].upper()}{about[1:]}.",
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+        epilog=f"example: {example}",
+    )
+    # `nodeagent --help` describes it. With a default, it would overwrite a -v before the verb.
+    parser.add_argument(
+        "-v", "--verbose", action="store_true", default=argparse.SUPPRESS, help=argparse.SUPPRESS
+    )
+    parser.set_defaults(run=run)
+    return parser

@@ -1,0 +1,41 @@
+"""The flags of `remove`. What it does and prints is in `laptop/remove.py`."""
+
+from __future__ import annotations
+
+import argparse
+from functools import partial
+from typing import Any
+
+from nodeagent.commands.arguments import PLAN_HELP
+from nodeagent.commands.cluster_argument import add_cluster_argument, open_cluster
+from nodeagent.commands.parser import add_verb
+from nodeagent.commands.push import make_pusher
+from nodeagent.core.errors import Exit
+from nodeagent.machine.terminal import confirm
+
+
+def add_to(verbs: Any) -> None:
+    parser = add_verb(verbs, "remove", run, example="nodeagent remove demo worker2")
+    add_cluster_argument(parser)
+    parser.add_argument("node", metavar="NODE", help="its name in the cluster's machines.txt")
+    about = "the machine is destroyed: take it off the list, or, if unlisted, out of the Swarm"
+    parser.add_argument("--destroyed", action="store_true", help=about)
+    parser.add_argument("--plan", action="store_true", help=PLAN_HELP)
+    about = "go on although a service would start on another node without its data"
+    parser.add_argument("--force", action="store_true", help=about)
+    parser.add_argument("--yes", action="store_true", help="do not ask first on a terminal")
+
+
+def run(arguments: argparse.Namespace) -> int:
+    from nodeagent.laptop import remove
+
+    cluster = open_cluster(arguments.directory)
+    request = remove.RemoveRequest(
+        arguments.node,
+        is_destroyed=arguments.destroyed,
+        is_plan=arguments.plan,
+        is_forced=arguments.force,
+        confirm=partial(confirm, is_confirmed=arguments.yes),
+    )
+    remove.run(make_pusher(cluster), request)
+    return Exit.OK

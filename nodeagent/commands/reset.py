@@ -1,0 +1,42 @@
+"""The flags of `reset`. What it does and prints is in `agent/operations/reset.py`."""
+
+from __future__ import annotations
+
+import argparse
+from typing import Any
+
+from nodeagent.commands.arguments import require_root
+from nodeagent.commands.messages import say
+from nodeagent.commands.parser import add_verb
+from nodeagent.core import paths
+
+
+def add_to(verbs: Any) -> None:
+    parser = add_verb(
+        verbs,
+        "reset",
+        run,
+        example="sudo nodeagent leave; sudo nodeagent reset",
+    )
+    parser.add_argument(
+        "--force",
+        action="store_true",
+        help="even if this node has not left its cluster; also removes the copies from recover",
+    )
+    parser.add_argument(
+        "--drop-secrets",
+        action="store_true",
+        help=f"remove {paths.SECRETS}, too: it may be the last copy of the cluster's key",
+    )
+    parser.add_argument("--yes", action="store_true", help="do not ask first on a terminal")
+
+
+def run(arguments: argparse.Namespace) -> int:
+    require_root("reset")
+    from nodeagent.agent.operations import reset
+    from nodeagent.machine.local_host import local_host
+
+    request = reset.ResetRequest(
+        force=arguments.force, drop_secrets=arguments.drop_secrets, is_confirmed=arguments.yes
+    )
+    return reset.run(local_host(), request, say)

@@ -1,0 +1,218 @@
+"""The verb `restore`: list what can be restored, or restore a service, an object or the cluster."""
+
+from __future__ import annotations
+
+import argparse
+import sys
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from nodeagent.commands.bootstrap import make_cluster_restore
+from nodeagent.commands.cluster_argument import (
+    is_cluster_directory,
+    is_node,
+    not_a_cluster_error,
+    open_cluster,
+    refuse_options,
+)
+from nodeagent.commands.messages import say, say_on_stderr
+from nodeagent.commands.parser import add_verb
+from nodeagent.core.errors import Exit, RefusedError, UsageError
+from nodeagent.machine.terminal import can_ask, confirm
+
+if TYPE_CHECKING:
+    from nodeagent.shared.backups.choice import Selection
+    from nodeagent.shared.backups.storage import StoredBackups
+
+
+KINDS = ("service", "stack", "volume", "secret", "config", "network")
+USAGE = """\
+%(prog)s [CLUSTER] [WHAT] [--list | --json]
+       %(prog)s [CLUSTER] WHAT [--at TIME] [--from NAME] [--node NAME]
+                         [--as NAME] [--keep VOLUME | --empty] [--plan]
+       %(prog)s CLUSTER --machines FILE [--at TIME] [--from NAME]
+                         [--rehearse] [--file FILE] [--plan]"""
+
+
+def add_to(verbs: Any) -> None:
+    parser = add_verb(verbs, "restore", run, example="nodeagent restore demo site_db --plan")
+    parser.usage = USAGE
+    parser.allows_options_between_positionals = True
+    # A word, and no path: on a server it is WHAT, in which `volume//srv` has to keep its slashes.
+    about = "a cluster's directory, to do this over SSH; left out, on this server"
+    parser.add_argument("directory", metavar="CLUSTER", nargs="?", default="", help=about)
+    about = (
+        "a service or a stack, with its volumes; or volume/NAME, secret/NAME, config/NAME or "
+        "network/NAME; left out, list the backups"
+    )
+    parser.add_argument("what", metavar="WHAT", nargs="?", default="", help=about)
+    about = "take the last backups up to this day, minute or second, in UTC"
+    parser.add_argument("--at", metavar="TIME", default="", help=about)
+    about = "take the backups of this node, repository or cluster; can be repeated"
+    parser.add_argument("--from", metavar="NAME", action="append", dest="sources", help=about)
+    about = "restore the volumes on this node"
+    parser.add_argument("--node", metavar="NAME", default="", help=about)
+    about = "restore it under this name"
+    parser.add_argument("--as", metavar="NAME", default="", dest="new_name", help=about)
+    about = "leave this volume as it is; can be repeated"
+    parser.add_argument("--keep", metavar="VOLUME", action="append", help=about)
+    about = "restore no volume, and let a service that waits for one start without it"
+    parser.add_argument("--empty", action="store_true", help=about)
+    about = "restore the whole cluster onto the new machines in this list"
+    parser.add_argument("--machines", type=Path, metavar="FILE", help=about)
+    about = "with --machines: beside the running cluster, which is left alone"
+    parser.add_argument("--rehearse", action="store_true", help=about)
+    about = "with --machines: take this backup of the cluster, and none from the storage"
+    parser.add_argument("--file", type=Path, metavar="FILE", help=about)
+    about = "with --machines: as for bootstrap"
+    parser.add_argument("--servers", metavar="NAME,…", default="", help=about)
+    parser.add_argument("--program", type=Path, metavar="FILE", help=about)
+    parser.add_argument("--open", action="store_true", dest="may_be_open", help=about)
+    parser.add_argument("--plan", action="store_true", help="say what would be restored, and stop")
+    parser.add_argument("--yes", action="store_true", help="do not ask first on a terminal")
+    parser.add_argument("--list", action="store_true", help="list all backups, and restore none")
+    parser.add_argument("--json", action="store_true", help="the same as JSON")
+    # The owner's computer gives these to a server: its word for the cluster, and a terminal.
+    parser.add_argument(
+        "--directory", metavar="NAME", default="", dest="called", help=argparse.SUPPRESS
+    )
+    parser.add_argument("--ask", action="store_true", help=argparse.SUPPRESS)
+
+
+def run(arguments: argparse.Namespace) -> int:
+    """Return the exit code; raises UsageError, RefusedError and HostError."""
+    from nodeagent.shared.backups.choice import Selection
+
+    selection = Selection.parse(arguments.at, arguments.sources or ())
+    word = arguments.directory
+    is_here = arguments.called or not (word and is_cluster_directory(Path(word)))
+    if is_here and not is_node():
+        if word:
+            raise not_a_cluster_error(Path(word))
+        raise UsageError("this machine is no node: name the directory that bootstrap has made")
+    if arguments.machines is not None and not is_here:
+        return _restore_cluster(arguments, selection)
+    options = {"--rehearse": arguments.rehearse, "--file": arguments.file}
+    options |= {"--servers": arguments.servers, "--program": arguments.program}
+    refuse_options(options | {"--open": arguments.may_be_open}, "needs --machines")
+    refuse_options({"--machines": arguments.machines}, "needs the cluster's directory")
+    return _run_here(arguments, selection) if is_here else _relay(arguments, selection)
+
+
+def _options_for_one_subject(arguments: argparse.Namespace) -> dict[str, Any]:
+    options = {"--node": arguments.node, "--as": arguments.new_name}
+    return options | {"--keep": arguments.keep, "--empty": arguments.empty}
+
+
+def parse_subject(text: str) -> tuple[str, str]:
+    """Return the kind, or "", and the name in WHAT; raises UsageError."""
+    kind, slash, name = text.partition("/")
+    if not slash:
+        return "", text
+    if kind not in KINDS or not name:
+        raise UsageError(
+            f"{text} is no KIND/NAME, such as secret/db; the kinds: {', '.join(KINDS)}"
+        )
+    return kind, name
+
+
+def _check_subject(arguments: argparse.Namespace, what: str, selection: Selection) -> None:
+    kind, _ = parse_subject(what)
+    choosing = {"--at": selection.at, "--from": selection.sources, "--plan": arguments.plan}
+    if not what or arguments.list or arguments.json:
+        refuse_options(choosing | _options_for_one_subject(arguments), "is not for the list")
+    if kind in ("secret", "config", "network"):
+        options = _options_for_one_subject(arguments) | {"--as": ""}
+        refuse_options(options | {"--list": arguments.list or arguments.json}, "is for volumes")
+    if arguments.empty:
+        options = _options_for_one_subject(arguments) | {"--empty": False}
+        refuse_options(options, "does not go with --empty, which restores no volume")
+
+
+def _relay(arguments: argparse.Namespace, selection: Selection) -> int:
+    from nodeagent.laptop import restore as laptop_restore
+
+    _check_subject(arguments, arguments.what, selection)
+    words = selection.words
+    for option, value in {"--node": arguments.node, "--as": arguments.new_name}.items():
+        words += [f"{option}={value}"] if value else []
+    words += [f"--keep={name}" for name in arguments.keep or ()]
+    words += [f"--{flag}" for flag in ("empty", "plan", "list", "json") if getattr(arguments, flag)]
+    words += [arguments.what] if arguments.what else []
+    answers = sys.stdin.buffer if can_ask() and not arguments.yes else None
+    return laptop_restore.relay(open_cluster(Path(arguments.directory)), words, answers)
+
+
+def _run_here(arguments: argparse.Namespace, selection: Selection) -> int:
+    from nodeagent.agent.operations import restore
+    from nodeagent.agent.operations.restore_volumes import RestoreRequest
+    from nodeagent.commands.backup import local_backup_job
+    from nodeagent.shared.backups import holds
+
+    local = local_backup_job("restore")
+    directory = arguments.called or holds.directory_name(local.spec)
+    words = [word for word in (arguments.directory, arguments.what) if word]
+    if not arguments.called and words[:1] == [directory]:  # as messages have it, for both places
+        del words[0]
+    if len(words) > 1:
+        raise UsageError(f"this is cluster {directory}, and {words[0]} is no cluster's directory")
+    what = "".join(words)
+    _check_subject(arguments, what, selection)
+    request = RestoreRequest(
+        *parse_subject(what),
+        directory,
+        selection,
+        arguments.node.lower(),
+        arguments.new_name,
+        tuple(arguments.keep or ()),
+        arguments.empty,
+        arguments.plan,
+    )
+    if not what or arguments.list or arguments.json:
+        _print_list(restore.read_all(local.spec, local.host, request), arguments, directory)
+        return Exit.OK
+    ask = _ask_owners_computer if arguments.ask else partial(confirm, is_confirmed=arguments.yes)
+    restore.Restore(local.spec, local.host, local.tools, request, say, ask).run()
+    return Exit.OK
+
+
+def _ask_owners_computer(question: str) -> None:
+    """Its terminal is this process's standard input, and it shows only whole lines."""
+    say(f"{question} [y/N]")
+    if sys.stdin.readline().strip().lower() not in ("y", "yes"):
+        raise RefusedError("the answer was not yes, so nothing was changed")
+
+
+def _print_list(stored: StoredBackups, arguments: argparse.Namespace, directory: str) -> None:
+    from nodeagent.shared.backups import holds
+    from nodeagent.shared.reports import restore_list
+
+    if arguments.json:
+        print(restore_list.as_json(stored))
+        return
+    for line in restore_list.lines(stored, holds.command(directory), is_short=not arguments.list):
+        say(line)
+
+
+def _restore_cluster(arguments: argparse.Namespace, selection: Selection) -> int:
+    from nodeagent.commands.bootstrap import make_bootstrap, read_request
+    from nodeagent.laptop.directory.directory import ClusterDirectory
+    from nodeagent.machine.linux.files import LocalFiles
+    from nodeagent.shared.backups.holds import REHEARSAL_DIRECTORY
+
+    options = _options_for_one_subject(arguments) | {arguments.what: arguments.what}
+    refuse_options(options, "does not go with --machines, which restores all")
+    directory = ClusterDirectory(Path(arguments.directory), LocalFiles())
+    request = read_request(arguments, directory, directory.cluster_name())
+    restore = make_cluster_restore(arguments, directory, request, arguments.file)
+    if arguments.list or arguments.json:
+        restore = replace(restore, bootstrap=make_bootstrap(directory.path, say_on_stderr))
+        _print_list(restore.read_all(), arguments, str(directory.path))
+        return Exit.OK
+    if arguments.rehearse:
+        rehearsal = make_bootstrap(directory.path / REHEARSAL_DIRECTORY)
+        restore = replace(restore, bootstrap=rehearsal, command=[*restore.command, "--rehearse"])
+    ask = partial(confirm, is_confirmed=arguments.yes)
+    return replace(restore, selection=selection, confirm=ask).run()

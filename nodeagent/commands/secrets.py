@@ -1,0 +1,144 @@
+"""The verb `secrets` and its sub-verbs: `new`, `rotate` and `forget`.
+
+`new` works anywhere and writes a file. The other two change the running cluster whose server they
+run on.
+"""
+
+from __future__ import annotations
+
+import argparse
+import sys
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from nodeagent.commands.arguments import require_root
+from nodeagent.commands.parser import add_verb
+from nodeagent.core import paths
+from nodeagent.core.errors import Exit, UsageError
+from nodeagent.machine.terminal import confirm
+
+if TYPE_CHECKING:
+    from nodeagent.machine.protocols import Host
+    from nodeagent.spec.spec import Spec
+
+
+def add_to(verbs: Any) -> None:
+    parser = add_verb(
+        verbs,
+        "secrets",
+        None,
+        example="nodeagent secrets new secrets.json",
+    )
+    sub_verbs = parser.add_subparsers(
+        title="verbs", dest="of_secrets", required=True, metavar="VERB"
+    )
+    new = add_verb(
+        sub_verbs,
+        "new",
+        run_new,
+        about="write a new cluster's keys to a file",
+        example="nodeagent secrets new secrets.json",
+    )
+    about = "which must not exist yet, and gets mode 600; - for stdout"
+    new.add_argument("file", type=Path, metavar="FILE", help=about)
+
+    rotate = add_verb(
+        sub_verbs,
+        "rotate",
+        run_rotate,
+        about="change keys of the running cluster, on a server; if interrupted, run it again",
+        example="sudo nodeagent secrets rotate gossip",
+    )
+    rotate.add_argument(
+        "what",
+        choices=("gossip", "tokens", "ca", "swarm", "wireguard"),
+        metavar="{gossip,tokens,ca,swarm,wireguard}",
+        help="Consul's gossip key, its access tokens, the CA, the Swarm's join tokens, or each "
+        "node's key for WireGuard",
+    )
+    rotate.add_argument(
+        "--without",
+        action="append",
+        default=[],
+        metavar="NODE",
+        help="do not wait for this node, which is gone: it needs new keys if it comes back",
+    )
+
+    forget = add_verb(
+        sub_verbs,
+        "forget",
+        run_forget,
+        about="on a server: revoke a lost node's token, so that a new one can have its name",
+        example="sudo nodeagent secrets forget worker1",
+    )
+    forget.add_argument("node", metavar="NODE", help="its host name")
+    forget.add_argument("--yes", action="store_true", help="do not ask first on a terminal")
+
+
+def run_new(arguments: argparse.Namespace) -> int:
+    """Write the keys of a new cluster; raises UsageError where it would replace a file."""
+    from nodeagent.commands.user_data import warn_if_output_is_readable
+    from nodeagent.machine.clock import SystemClock
+    from nodeagent.machine.linux.files import LocalFiles
+    from nodeagent.machine.pki.local_pki import LocalPki
+    from nodeagent.spec import cluster_secrets
+
+    files = LocalFiles()
+    file = arguments.file
+    if file == Path("-"):
+        new_secrets = cluster_secrets.new(LocalPki(), SystemClock().now())
+        text = cluster_secrets.dump(new_secrets)
+        sys.stdout.write(text.reveal())
+        warn_if_output_is_readable()
+        return Exit.OK
+    if files.exists(file):
+        raise UsageError(
+            f"{file} is there already, and a lost cluster key is a lost cluster: name another file"
+        )
+    new_secrets = cluster_secrets.new(LocalPki(), SystemClock().now())
+    text = cluster_secrets.dump(new_secrets)
+    files.write(file, text.reveal(), 0o600)
+    print(
+        f"{file}: the keys of a new cluster. Keep it safe, there is no other copy; "
+        f"nodeagent user-data --secrets {file} gives machines what they need of it"
+    )
+    return Exit.OK
+
+
+def run_rotate(arguments: argparse.Namespace) -> int:
+    """Rotate one kind of keys on all nodes; returns when no node uses the old one."""
+    spec, host = _secured_server("secrets rotate")
+    from nodeagent.agent.operations.secrets import Rotation
+
+    Rotation(spec, host, _say, arguments.without).run(arguments.what)
+    return Exit.OK
+
+
+def run_forget(arguments: argparse.Namespace) -> int:
+    """Take the tokens of a lost node out of Consul."""
+    spec, host = _secured_server("secrets forget")
+    from nodeagent.agent.steps.acls import forget_now
+
+    question = f"Revoke the tokens of {arguments.node}? If it still runs, Consul will refuse it."
+    confirm(question, is_confirmed=arguments.yes)
+    forget_now(spec, host, arguments.node, _say)
+    return Exit.OK
+
+
+def _secured_server(verb: str) -> tuple[Spec, Host]:
+    """Return this node's spec and host.
+
+    Raises NotRootError, and UsageError anywhere but on a server of a secured cluster.
+    """
+    require_root(verb)
+    from nodeagent.machine.local_host import local_host
+    from nodeagent.spec import spec
+
+    node = spec.load(paths.SPEC, spec.Spec)
+    if not (node.is_server and node.is_secured):
+        raise UsageError("only a server of a secured cluster can do that: run it on one")
+    return node, local_host()
+
+
+def _say(line: str) -> None:
+    print(line, flush=True)

@@ -1,0 +1,38 @@
+"""The flags of `uninstall`. What it does and prints is in `laptop/uninstall.py`."""
+
+from __future__ import annotations
+
+import argparse
+from typing import Any
+
+from nodeagent.commands.arguments import PLAN_HELP
+from nodeagent.commands.cluster_argument import add_cluster_argument, open_cluster
+from nodeagent.commands.parser import add_verb
+from nodeagent.commands.push import make_pusher
+
+
+def add_to(verbs: Any) -> None:
+    parser = add_verb(verbs, "uninstall", run, example="nodeagent uninstall demo --yes")
+    add_cluster_argument(parser)
+    about = "leave out a node that is down; can be repeated"
+    parser.add_argument("--without", action="append", default=[], metavar="NODE", help=about)
+    actions = parser.add_mutually_exclusive_group()
+    actions.add_argument("--plan", action="store_true", help=PLAN_HELP)
+    actions.add_argument(
+        "--yes", action="store_true", help="do it without asking; this cannot be undone"
+    )
+    about = "in an adopted Swarm: go on although a service would start without its data"
+    parser.add_argument("--force", action="store_true", help=about)
+
+
+def run(arguments: argparse.Namespace) -> int:
+    """Return 0 when it is done or only planned, and 3 in a script without --plan or --yes."""
+    from nodeagent.laptop import uninstall
+
+    request = uninstall.UninstallRequest(
+        left_out=arguments.without,
+        is_plan=arguments.plan,
+        is_confirmed=arguments.yes,
+        is_forced=arguments.force,
+    )
+    return uninstall.run(make_pusher(open_cluster(arguments.directory)), request)

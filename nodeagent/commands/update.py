@@ -1,0 +1,131 @@
+"""The verb `update`: show which updates are due in the cluster, or request them now."""
+
+from __future__ import annotations
+
+import argparse
+import json
+import sys
+from typing import TYPE_CHECKING, Any
+
+from nodeagent.commands.arguments import require_root
+from nodeagent.commands.cluster_argument import add_cluster_argument, open_cluster
+from nodeagent.commands.parser import FormerOption, add_verb
+from nodeagent.core import paths
+from nodeagent.core.errors import Exit, RefusedError, UsageError
+
+if TYPE_CHECKING:
+    from nodeagent.machine.protocols import Host
+    from nodeagent.shared.reports.update_list import UpdateList
+    from nodeagent.spec.spec import NodeSpec
+
+CHECK_TIMEOUT_S = 600  # how long a check for updates is waited for
+
+
+def add_to(verbs: Any) -> None:
+    parser = add_verb(
+        verbs,
+        "update",
+        run,
+        example="sudo nodeagent update --now",
+    )
+    add_cluster_argument(parser, is_optional=True)
+    parser.former_options = (FormerOption("--check", "--c", "--plan"),)
+    actions = parser.add_mutually_exclusive_group()
+    actions.add_argument(
+        "--plan",
+        action="store_true",
+        help="show what is due, with CLUSTER or on a server for all nodes; this is the default",
+    )
+    actions.add_argument(
+        "--now",
+        action="store_true",
+        help="do not wait for the window; for all nodes, but on a worker only for that one",
+    )
+    parser.add_argument("--json", action="store_true", help="what is due, as JSON")
+    about = "with --now: update a node even if a service could start elsewhere without its data"
+    parser.add_argument("--force", action="store_true", help=about)
+
+
+def run(arguments: argparse.Namespace) -> int:
+    """Return 0; raises RefusedError where the spec asks for no updates."""
+    if arguments.now and arguments.json:
+        raise UsageError("--now lists nothing, so --json has no use: drop one")
+    if arguments.force and not arguments.now:
+        raise UsageError("--force has no use without --now: add that, or drop it")
+    if arguments.directory is not None:
+        _run_over_ssh(arguments)
+        return Exit.OK
+    require_root("update")
+    from nodeagent.agent.converge import pause
+    from nodeagent.agent.operations import update
+    from nodeagent.machine.local_host import local_host
+    from nodeagent.shared.records.update_records import FORCED_SUFFIX
+
+    host = local_host()
+    spec = spec_with_updates(host)
+    if arguments.now:
+        pause.refuse_if_paused(host.files)
+        if not arguments.force:
+            _refuse_if_data_at_risk(spec, host)
+        if not spec.is_server:  # a server's request makes all nodes check by themselves
+            _check_for_updates(host)
+        request = f"{host.clock.now()}{FORCED_SUFFIX if arguments.force else ''}"
+        host.files.write(paths.UPDATE_REQUESTED, request, 0o600)
+        nodes = "all nodes, one after another" if spec.is_server else "this node"
+        print(f"asked for the updates of {nodes}; see nodeagent status --cluster --watch")
+        return Exit.OK
+    _check_for_updates(host)
+    _print_list(update.read(spec, host), is_json=arguments.json)
+    return Exit.OK
+
+
+def _refuse_if_data_at_risk(spec: NodeSpec, host: Host) -> None:
+    """A server's view has the services of all nodes, and a worker's its own."""
+    from nodeagent.agent.steps import disruption as steps_disruption
+    from nodeagent.shared import disruption
+
+    objection = disruption.data_objection(steps_disruption.own_swarm_view(spec, host).local_data)
+    if objection is not None:
+        raise RefusedError(objection.describe(disruption.FORCE_ADVICE))
+
+
+def _run_over_ssh(arguments: argparse.Namespace) -> None:
+    from nodeagent.laptop import update as laptop_update
+
+    cluster = open_cluster(arguments.directory)
+    if arguments.now:
+        laptop_update.request_now(cluster, is_forced=arguments.force)
+    else:
+        _print_list(laptop_update.read(cluster), is_json=arguments.json)
+
+
+def _print_list(listed: UpdateList, *, is_json: bool) -> None:
+    from nodeagent.core.wrap_text import columns
+    from nodeagent.shared.reports.update_list import update_list_text
+
+    if is_json:
+        print(json.dumps(listed.as_json(), indent=2))
+    else:
+        sys.stdout.write(update_list_text(listed, columns()))
+
+
+def spec_with_updates(host: Host) -> NodeSpec:
+    """Return this node's spec; raises RefusedError if it asks for no updates."""
+    from nodeagent.agent.steps import node_spec
+
+    spec = node_spec.load(host)
+    if spec.updates.window is None:
+        raise RefusedError(
+            f"{paths.SPEC} asks for no updates: add `updates: {{window: 02:00-05:00}}`"
+        )
+    return spec
+
+
+def _check_for_updates(host: Host) -> None:
+    """Start the unit that checks for updates, and wait for it."""
+    from nodeagent.machine import polling
+
+    host.systemd.start_no_block(paths.UPDATE_UNIT)
+    for _ in polling.attempts(host.clock, interval_s=0.2, timeout_s=CHECK_TIMEOUT_S):
+        if host.systemd.unit(paths.UPDATE_UNIT).active != "activating":
+            return

@@ -1,0 +1,269 @@
+"""The verb `user-data`: generate the cloud-init user-data for new machines.
+
+With a cluster file it works anywhere. Without one it runs on a server, and asks the running
+cluster. With `--role` the result goes to standard output, for a provider's command line; without it
+there is a file for each role, and one with the cluster's keys.
+"""
+
+from __future__ import annotations
+
+import argparse
+import logging
+import os
+import stat
+import sys
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from nodeagent.commands.arguments import require_root
+from nodeagent.commands.backup import open_restore_source
+from nodeagent.commands.parser import add_verb
+from nodeagent.core import paths
+from nodeagent.core.errors import Exit, UsageError
+
+if TYPE_CHECKING:
+    from nodeagent.spec.cluster_secrets import ServerSecrets
+    from nodeagent.spec.keys import Cluster
+    from nodeagent.spec.spec import Role
+
+log = logging.getLogger(__name__)
+
+Merge = Callable[[str], str]  # adds the owner's own user-data to ours
+
+
+def add_to(verbs: Any) -> None:
+    parser = add_verb(
+        verbs,
+        "user-data",
+        run,
+        example="nodeagent user-data cluster.yaml",
+    )
+    about = (
+        "the role of these machines, whose user-data goes to stdout; left out, a file for each role"
+    )
+    parser.add_argument("--role", type=role_name, choices=("server", "worker"), help=about)
+    parser.add_argument(
+        "--merge",
+        type=Path,
+        metavar="FILE",
+        dest="own_file",
+        help="your own cloud-config or shell script, which the machines run before they install "
+        "nodeagent",
+    )
+    parser.add_argument(
+        "--secrets",
+        type=Path,
+        metavar="FILE",
+        dest="secrets_file",
+        help="what nodeagent secrets new wrote; servers get all of it, workers no cluster key; "
+        "without --role, secrets.json, which is created if it is missing",
+    )
+    about = "a backup, as a file or URL, from which the new servers restore the cluster"
+    parser.add_argument("--restore", metavar="FILE", help=about)
+    about = "a spec without role; left out on a server, the cluster as it is now"
+    parser.add_argument("cluster", type=Path, metavar="CLUSTER.yaml", nargs="?", help=about)
+
+
+def role_name(word: str) -> str:
+    """Return the role that a word of the command line names: Docker's `manager` is a server."""
+    return "server" if word == "manager" else word
+
+
+def run(arguments: argparse.Namespace) -> int:
+    """Write user-data; raises UsageError where the options do not go together."""
+    from nodeagent.agent.operations import user_data
+    from nodeagent.commands import file_arguments
+    from nodeagent.laptop.directory import directory
+    from nodeagent.machine.network.http_download import WebFetcher
+    from nodeagent.spec import spec
+    from nodeagent.spec.keys import Cluster
+
+    merge = merger_for(arguments.own_file)
+    secrets_file: Path | None = arguments.secrets_file
+    keys = None
+    remark = ""
+    if arguments.cluster is None:
+        if arguments.restore is not None:
+            raise UsageError("--restore is for a new cluster: name its cluster file, too")
+        require_root("user-data")
+        from nodeagent.machine.local_host import local_host
+
+        if arguments.role is None:
+            raise UsageError("name the machine's role: --role server or --role worker")
+        cluster = user_data.running_cluster(local_host())
+        if secrets_file is None and cluster.is_secured:
+            secrets_file = paths.SECRETS
+    else:
+        cluster_file = file_arguments.load(arguments.cluster, Cluster, default_image="")
+        cluster = user_data.with_agent_digest(cluster_file, WebFetcher())
+        location = arguments.restore or cluster.restore.archive
+        secrets_here = secrets_file or Path(directory.SECRETS_FILE_NAME)
+        if location and (arguments.restore or not cluster.restore.sha256):
+            cluster, keys = with_backup(cluster, location, secrets_here)
+        if not cluster.consul.image:
+            # With `--role`, earlier user-data may never have been in a file.
+            is_new = arguments.role is None and not secrets_here.exists()
+            image, remark = default_consul_image(cluster.cluster, secrets_here, is_new=is_new)
+            cluster = spec.with_consul_image(cluster, image)
+    if not cluster.join and cluster.servers > 1:
+        log.warning(
+            "the cluster file has no `join`, so this is for the first server alone; the others "
+            "need its address there"
+        )
+    if arguments.role is None:
+        code = write_files_for_all_roles(cluster, secrets_file, keys, merge)
+    else:
+        code = print_for_role(cluster, arguments.role, secrets_file, keys, merge)
+    warn_of_missing_settings(cluster, remark)
+    return code
+
+
+def merger_for(own_file: Path | None) -> Merge:
+    """Read the file of `--merge`, if there is one; raises SpecError if it cannot be merged."""
+    if own_file is None:
+        return lambda ours: ours
+    from nodeagent.laptop import user_data as laptop_user_data
+    from nodeagent.machine import input_file
+
+    own = laptop_user_data.read_own(own_file)
+    own_name = input_file.display_name(own_file)
+    return lambda ours: laptop_user_data.merge_cloud_config(ours, own, own_name)
+
+
+def warn_of_missing_settings(cluster: Cluster, image_remark: str) -> None:
+    """Warn if the cluster file leaves out `consul.image` or `agent`."""
+    if image_remark:
+        log.warning("the cluster file has no `consul.image`, so %s", image_remark)
+    if not (cluster.agent.url or cluster.agent.package or cluster.agent.sha256):
+        log.warning(
+            "the cluster file has no `agent`, so this installs no nodeagent, and is for machines "
+            "from an image that has it; for others, set agent.url to the file of a release"
+        )
+
+
+def default_consul_image(name: str, secrets_file: Path, *, is_new: bool) -> tuple[str, str]:
+    """Return the image for a cluster file that names none, and a warning for its owner, or "".
+
+    A release with a newer default must not bring a newer Consul into a cluster that runs. So this
+    cluster's earlier user-data counts first, in this directory or in that of its keys.
+    """
+    from nodeagent.laptop.directory import directory
+    from nodeagent.machine.linux.files import LocalFiles
+    from nodeagent.spec.keys import NEW_CONSUL_IMAGE
+
+    for node in directory.earlier_specs((Path(), secrets_file.parent), LocalFiles()):
+        if node.cluster != name or node.consul.archive:
+            continue
+        image = node.consul.image
+        remark = (
+            f"this keeps {image} of the earlier user-data; "
+            f"for a new cluster, set {NEW_CONSUL_IMAGE}"
+        )
+        return image, "" if image == NEW_CONSUL_IMAGE else remark
+    remark = (
+        f"these machines get {NEW_CONSUL_IMAGE}; for a cluster that runs, set its servers' image"
+    )
+    return NEW_CONSUL_IMAGE, "" if is_new else remark
+
+
+def with_backup(
+    cluster: Cluster, location: str, secrets_file: Path
+) -> tuple[Cluster, ServerSecrets | None]:
+    """Check a backup; return the cluster that begins with it, and the keys that it has to have.
+
+    Where the cluster file names no image of Consul, it gets the version that wrote the backup.
+    """
+    from nodeagent.machine.network.http_download import as_local_file
+    from nodeagent.shared import consul_version
+    from nodeagent.spec.keys import Restore
+    from nodeagent.spec.spec import with_consul_image
+
+    archive = location if "://" in location else cluster.restore.archive
+    with as_local_file(location) as path:
+        source = open_restore_source(
+            path, cluster.cluster, secrets_file if cluster.is_secured else None
+        )
+    saved_version = consul_version.parse(source.backup.manifest.consul)
+    if saved_version is not None and not cluster.consul.image:
+        cluster = with_consul_image(cluster, consul_version.official_image(saved_version))
+    if archive is None:
+        destination = paths.RESTORE_FILES / source.sha256
+        print(f"Copy {location} to one of the new servers, as\n{destination}", file=sys.stderr)
+    return replace(cluster, restore=Restore(archive=archive, sha256=source.sha256)), source.keys
+
+
+def write_files_for_all_roles(
+    cluster: Cluster, secrets_file: Path | None, keys: ServerSecrets | None, merge: Merge
+) -> int:
+    """Write the keys, if there are none, and user-data for each role to this directory.
+
+    `secrets_file` names the keys' file; None for secrets.json here. `keys`, if given, are used
+    instead.
+    """
+    from nodeagent.laptop.directory import directory
+    from nodeagent.machine.clock import SystemClock
+    from nodeagent.machine.linux.files import LocalFiles
+    from nodeagent.machine.pki.local_pki import LocalPki
+
+    files = LocalFiles()
+    pki = LocalPki()
+    clock = SystemClock()
+    if cluster.is_secured and keys is None:
+        file = secrets_file or Path(directory.SECRETS_FILE_NAME)
+        if not files.exists(file):
+            print(f"{file}: the keys of a new cluster. Keep it safe, there is no other copy")
+        keys = directory.load_or_create_keys(file, files, pki, clock)
+    elif secrets_file is not None and not cluster.is_secured:
+        raise UsageError("the cluster file says `security: off`, so --secrets has no use: drop one")
+    now = clock.now()
+    paths_written = directory.write_user_data(cluster, Path(), keys, pki, files, now, merge)
+    for path in paths_written:
+        print(f"{path}: user-data for a {path.stem}")
+    return Exit.OK
+
+
+def print_for_role(
+    cluster: Cluster,
+    role: Role,
+    secrets_file: Path | None,
+    keys: ServerSecrets | None,
+    merge: Merge,
+) -> int:
+    """Write user-data for one role to standard output.
+
+    `secrets_file` holds the servers' secrets, for workers' user-data too; None without security.
+    If there are `keys`, they are used instead.
+    """
+    from nodeagent.laptop import user_data as laptop_user_data
+
+    secrets_json = None
+    if secrets_file is not None or keys is not None:
+        from nodeagent.machine.clock import SystemClock
+        from nodeagent.machine.linux.files import LocalFiles
+        from nodeagent.machine.pki.local_pki import LocalPki
+        from nodeagent.spec import cluster_secrets
+        from nodeagent.spec.cluster_secrets import load
+
+        pki = LocalPki()
+        server_secrets = keys or load(secrets_file or Path(), "server", LocalFiles(), pki)
+        assert isinstance(server_secrets, cluster_secrets.ServerSecrets)
+        now = SystemClock().now()
+        secrets_json = laptop_user_data.secrets_text(cluster, role, server_secrets, pki, now)
+    sys.stdout.write(merge(laptop_user_data.render(cluster, role, secrets_json)))
+    if secrets_json is not None:
+        warn_if_output_is_readable()
+    return Exit.OK
+
+
+def warn_if_output_is_readable() -> None:
+    """Warn if standard output, which has received keys, is a file that others can read."""
+    out = os.fstat(sys.stdout.fileno())
+    mode = stat.S_IMODE(out.st_mode)
+    if stat.S_ISREG(out.st_mode) and mode & 0o077:
+        log.warning(
+            "the output holds keys, and others can read that file (mode %o): chmod 600 it, "
+            "and set umask 077 first the next time",
+            mode,
+        )
