@@ -9,8 +9,8 @@ a worker asks the servers to drain it, and they confirm when no task is left on 
 itself and leaves the managers' quorum. `--without-quorum` is for a cluster that no longer answers,
 or that would lose its quorum without this node.
 
-`@@observe_before_leaving.py` observes the node. `@@departure.py` has the plans that are shared with a
-change of role or name (`@@change_role_or_hostname.py`, the step `role` of the agent's loop).
+The last part observes the node. The part before it has the plans that are shared with a
+change of role or name (the step `role` of the agent's loop).
 """
 
 from __future__ import annotations

@@ -104,7 +104,7 @@ def run(loop: Loop, node_spec: Spec) -> None:
 
 
 def _make_file_server() -> FileListener:
-    """Return the HTTP server of @@agent/serve_program_and_images.py."""
+    """Return the HTTP server of `ArtifactServer`."""
     from nodeagent.machine.network.file_server import FileServer
 
     return FileServer(partial(_artifact_paths, LocalFiles()))

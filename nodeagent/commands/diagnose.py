@@ -4,7 +4,7 @@ The work is done in `diagnose/`, in two parts: facts are collected, and checks j
 options follow that division: `--bundle` writes the facts to a file, and `--facts` judges such a
 file on any other machine.
 
-With a cluster's directory, `@@diagnose_over_ssh.py` runs this verb on the nodes.
+With a cluster's directory, the second half of this file runs this verb on the nodes.
 
 The agent also runs this verb when its node makes no progress (agent/loop.py).
 """

@@ -1,4 +1,4 @@
-"""The flags of `recover`. What it does and prints is in `agent/operations/recover/`."""
+"""The flags of `recover`. What it does and prints is in `agent/operations/recover.py`."""
 
 from __future__ import annotations
 

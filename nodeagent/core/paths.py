@@ -20,7 +20,7 @@ from pathlib import Path
 SPEC = Path("/etc/nodeagent/node.yaml")
 SECRETS = Path("/etc/nodeagent/secrets.json")
 DISKS = Path("/etc/nodeagent/disks.json")  # the agent's: the disks of STATE and the data-root
-# The agent's: the firewall rules for published ports, see agent/features/ports/.
+# The agent's: the firewall rules for published ports, see agent/features/ports.py.
 PORTS = Path("/etc/nodeagent/ports")
 NFT = Path("/usr/sbin/nft")
 # The agent's: the tunnel for overlay networks, see agent/features/encryption.py.

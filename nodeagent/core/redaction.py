@@ -2,7 +2,7 @@
 
 Those quote the logs, configuration and command lines of other programs, so any text may contain a
 secret. Hexadecimal digests and ids are kept, because they are needed for comparisons. No pattern
-recognises half of a secret, so `shorten` of @@short_text.py redacts before it cuts.
+recognises half of a secret, so `shorten` redacts before it cuts.
 
 No pattern finds a password that stands alone. So this is not what keeps secrets from workers: see
 shared/records/kv_keys.py.

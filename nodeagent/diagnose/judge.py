@@ -284,9 +284,9 @@ def _mark_if_muted(result: Result, names: CheckPatterns) -> Result:
 
 # -- Decides whether a node is still coming up, and for how long it may.
 #
-# While it is, a check that needs time to converge is reported as converging, not as failed
-# (@@run_checks_and_find_cause.py). If that lasts too long, a broken node looks healthy; if it ends
-# too early, a node that boots slowly looks broken.
+# While it is, a check that needs time to converge is reported as converging, not as failed. If that
+# lasts too long, a broken node looks healthy; if it ends too early, a node that boots slowly looks
+# broken.
 
 # Units that a node needs, and that take a while to start.
 SLOW_UNITS = (

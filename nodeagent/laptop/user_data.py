@@ -332,7 +332,7 @@ def check_own(own: str, own_name: str) -> None:
 def merge_cloud_config(ours: str, own: str, own_name: str) -> str:
     """Return user-data that does all that `ours` and `own` do; `own_name` is for messages.
 
-    `ours` is from `cloud_config.render`. Raises SpecError if `own` is invalid or conflicts with it,
+    `ours` is from `render`. Raises SpecError if `own` is invalid or conflicts with it,
     and UsageError if the result is longer than a provider takes.
     """
     part_type, own_content = _parse_own(own, own_name)

@@ -1,4 +1,16 @@
-"""+The file `secrets.json` holds them. A worker asks the servers for its own token and certificate."""
+"""The cluster's secrets: the cluster key, and the keys and tokens that are derived from it.
+
+A server's `secrets.json` holds the cluster key. A worker's file holds only the derived keys that it
+needs to be a member. All keys that the nodes share are derived from seeds of 32 bytes, one for each
+purpose (`PURPOSES`). Until a purpose is first rotated, its seed is the cluster key. During a
+rotation the purpose has two seeds: the first is in use, and the second (the next or the previous
+one) is accepted too.
+
+The derivations must stay the same in every later version, or the nodes of a running cluster could
+no longer communicate. tests/unit/machine/pki/test_keys_and_certificates.py pins the values.
+
+The file `secrets.json` holds them. A worker asks the servers for its own token and certificate.
+"""
 
 from __future__ import annotations
 

@@ -228,7 +228,7 @@ def _keys_and_values(value: Any) -> Iterator[Any]:
 
 # -- Converts, refuses and warns of `engine.options`, into which people paste a whole daemon.json.
 #
-# `@@daemon_json_schema.py` knows what any Engine accepts. This module adds what a node's Engine
+# The part above knows what any Engine accepts. This one adds what a node's Engine
 # cannot have. Each option is refused by itself, so that every problem is reported with the line of
 # its key.
 

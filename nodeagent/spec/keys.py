@@ -1,4 +1,4 @@
-"""!The keys of the spec, with their types and default values.
+"""The keys of the spec, with their types and default values.
 
 Each section of the spec is a dataclass, and `spec_key` makes a field of it a key. The JSON Schema
 and docs/spec.md are generated from them. The top-level keys, in `Cluster`, hold the sections.
@@ -22,7 +22,7 @@ from nodeagent.core.quantities import duration_s
 from nodeagent.machine.consul.responses import majority
 from nodeagent.spec import engine_options, value_types
 
-# -- The spec's top-level keys, such as `servers`, `join`, `domain`, `machine` and `labels`.
+# -- The values of the top-level keys.
 
 MAX_SERVERS = 9
 
@@ -126,6 +126,9 @@ REQUIREMENT = value_types.string_matching(
 )
 
 
+# -- The sections.
+
+
 def spec_key(
     kind: value_types.ValueType | type,
     doc: str,
@@ -173,6 +176,9 @@ REPOSITORY = value_types.string_matching(
     r"/[^\n]*|[a-z][a-z0-9]*:[^\n]+",
     "an address that restic takes, such as s3:HOST/BUCKET or sftp:USER@HOST:/PATH",
 )
+
+
+SEND_TO_RESTIC = f'{paths.LAUNCHER} send-to-restic "$1"'
 
 
 @frozen_dataclass(kw_only=True)
@@ -250,6 +256,7 @@ DURATION = value_types.string_matching(r"[1-9][0-9]{0,4}[mhd]", "a duration such
 FIRST_CONSUL_IMAGE = "hashicorp/consul:1.21"
 
 NEW_CONSUL_IMAGE = "hashicorp/consul:2.1.0"
+TESTED_CONSUL_TAG = "1.20"  # the newest release in docs/tried.md
 
 
 @frozen_dataclass(kw_only=True)
@@ -599,6 +606,9 @@ class Updates:
     )
 
 
+# -- The top-level keys.
+
+
 @frozen_dataclass(kw_only=True)
 class Cluster:
     """What all nodes of a cluster share: a cluster file."""
@@ -691,13 +701,3 @@ def server_names(join: tuple[str, ...]) -> tuple[str, ...]:
     The others are Consul's cloud auto-join strings, which only Consul can resolve.
     """
     return tuple(entry for entry in join if not entry.startswith(AUTO_JOIN))
-
-
-# -- The spec's section `backups`: how often, how much space, and where they are sent.
-
-SEND_TO_RESTIC = f'{paths.LAUNCHER} send-to-restic "$1"'
-
-
-# -- The spec's section `consul`: Consul's image and version, its ports' offset, its certificate.
-
-TESTED_CONSUL_TAG = "1.20"  # the newest release in docs/tried.md

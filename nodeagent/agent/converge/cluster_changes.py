@@ -297,7 +297,7 @@ class LeaveConsul:
         host.consul.leave()
 
 
-# -- The changes that create a Swarm and change its members; see @@consul_changes.py for their rules.
+# -- The changes that create a Swarm and change its members, by the same rules.
 
 CLUSTER_LABEL = "nodeagent.cluster"  # on a Swarm: the cluster whose agents made it
 

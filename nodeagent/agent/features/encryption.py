@@ -3,8 +3,8 @@
 The agent only writes files. nodeagent-wireguard.service makes the tunnel from them, also at a boot
 and before the Engine starts. The step `ports` has the rule that drops packets from outside of it.
 
-docs/decisions/0029-encryption.md has the reasons. The first half of this file is each node's part,
-and the second the servers'.
+The first half of this file is each node's part, and the second the servers'.
+docs/decisions/0029-encryption.md has the reasons.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """The step `ports`: writes the files of the firewall, and has its unit load them.
 
 `nodeagent-ports.service` loads the tables before the Engine starts, without the agent;
-docs/decisions/0025 has the reasons. They filter published ports (@@published_ports_firewall.py),
-close the cluster's own ports (@@cluster_firewall.py), note who sends VXLAN through WireGuard's tunnel
+docs/decisions/0025 has the reasons. They filter published ports,
+close the cluster's own ports, note who sends VXLAN through WireGuard's tunnel
 (wireguard.py), and drop it from outside. Without any of these, none of the files exists.
 """
 
@@ -269,7 +269,7 @@ def _nft_set(elements: Iterable[str]) -> str:
 # -- Firewall rules that open the ports of Consul, the Swarm and the agent to nodes only.
 #
 # They apply with `ports.cluster: closed`. Two kinds of sender pass: Consul's members, and machines
-# that have knocked with the gossip key (@@accept_knocks.py). The step `ports` writes these rules;
+# that have knocked with the gossip key. The step `ports` writes these rules;
 # docs/decisions/0025 has the reasons.
 
 RULES = paths.PORTS / "rules.nft"
@@ -410,7 +410,7 @@ def _rule_for_key(key: Secret, own_address: str) -> str:
 log = logging.getLogger(__name__)
 
 INTERVAL_S = 3.0
-# A large cluster knocks less often, though well within `accept_knocks.OPEN_AFTER_KNOCK`.
+# A large cluster knocks less often, though well within `OPEN_AFTER_KNOCK`.
 KNOCKS_PER_S = 20
 
 

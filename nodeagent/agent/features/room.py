@@ -1,8 +1,8 @@
 """Image garbage collection, the step `room`: frees disk space by removing the Swarm's old images.
 
-An image is removed only if the Swarm has pulled it (@@image_origins.py), no container uses it, and no
+An image is removed only if the Swarm has pulled it, no container uses it, and no
 service names it, now or after a rollback. A manager lists the services itself, and a worker queries
-the servers (@@images_in_use.py). Without a recent answer nothing is removed.
+the servers. Without a recent answer nothing is removed.
 
 The step never waits and never blocks: a node that is short of disk space is still ready. With
 `keep_free: never` it still records the origin of each image, which cannot be determined later.
@@ -33,7 +33,7 @@ from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.spec.spec import NodeSpec
 
 QUERY_INTERVAL_S = 300.0  # for images that services needed: each query wakes all servers
-MAX_QUERIED = 200  # images in one query, which keeps it below `images_in_use.MAX_CHARACTERS`
+MAX_QUERIED = 200  # images in one query, which keeps it below `MAX_CHARACTERS`
 MAX_REMOVED = 10  # images, before the age of the answer is checked again
 MAX_NAMED = 5  # images in one message
 

@@ -30,7 +30,7 @@ from nodeagent.spec.spec import NodeSpec, for_role
 # -- Prepares a machine to become an image from which nodes are cloned (`nodeagent bake`).
 #
 # It gets what every node of a cluster needs, so that a clone's first boot downloads nothing and
-# restarts nothing. `@@seal_image.py` then removes what is specific to this machine.
+# restarts nothing. `seal` then removes what is specific to this machine.
 
 BAKE_TIMEOUT_S = 300.0  # how long `bake` retries failures and waits for the Engines
 RETRY_S = 0.5

@@ -226,8 +226,8 @@ def new_copies_directory(now: float) -> Path:
 # are gone from servers that are cut off. So the operator names those that are gone
 # (`RecoveryRequest.gone`), and nothing is done if the observed state contradicts that.
 #
-# The code is built like a step: `observe` (@@recovery_state.py) reads, `diff` returns a plan, and
-# @@print_and_apply_plan.py applies the plan's changes (@@recovery_changes.py) and repeats until it is
+# The code is built like a step: `observe` reads, `diff` returns a plan, and
+# the first part applies the plan's changes and repeats until it is
 # done. The only state between two rounds is on the disk and in the cluster, so a run that was
 # killed is simply run again.
 
@@ -537,7 +537,7 @@ def _later_changes(
 
 # -- Observes a cluster that has lost its quorum, from a surviving server.
 #
-# `@@lost_quorum.py` plans from this state. What needs a leader, in Consul or in the Swarm, can be
+# `diff` plans from this state. What needs a leader, in Consul or in the Swarm, can be
 # observed only after that part is recovered, so the later fields of `RecoveryState` are filled in
 # as the recovery proceeds.
 
@@ -759,7 +759,7 @@ def _poll_while(host: Host, read: Callable[[], T], is_missing: Callable[[T], boo
 # -- The changes that `nodeagent recover` makes on a surviving server.
 #
 # Each one changes the files of a stopped daemon, or makes a running one continue without the
-# servers that are gone. `@@lost_quorum.py` decides their order. The process can be killed after any
+# servers that are gone. `diff` decides their order. The process can be killed after any
 # of them, so each is safe to repeat.
 
 PEERS_JSON = paths.CONSUL_DATA / "raft" / "peers.json"  # read by Consul at its start, then removed

@@ -347,7 +347,7 @@ def _decide_admission(
     return ADMITTED
 
 
-# -- Finds the workers' token requests in Consul that this server should answer (@@admit_workers.py).
+# -- Finds the workers' token requests in Consul that this server should answer.
 #
 # Any server can answer. But unsealing a request takes a helper process with the keys, and servers
 # that create the same token at the same time make each other fail. So the other servers leave a new

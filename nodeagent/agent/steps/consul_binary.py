@@ -185,7 +185,7 @@ def drop_in_change(spec: Spec, host: Host) -> WriteFile | None:
 
 # -- The changes that let systemd run Consul's binary from its image, without a container.
 #
-# @@agent/steps/consul/unit_or_container.py decides when that is done.
+# `resolve_runtime` decides when that is done.
 
 log = logging.getLogger(__name__)
 

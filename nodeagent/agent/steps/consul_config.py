@@ -5,7 +5,7 @@ keeps differences that are not worth a restart of a running Consul. Keys, tokens
 in separate files in the same directory, which Consul reads again on a reload.
 
 Consul refuses to start if there is a key that it does not know. The names here are those of 1.8,
-and @@key_names.py has those of later versions.
+and `_config_for_version` gives those of later versions.
 """
 
 from __future__ import annotations
@@ -358,7 +358,7 @@ class MetadataAccessState:
 
 # -- The state that the step `consul` observes of this node's Consul.
 #
-# It is a module of its own so that @@consul_config.py can read it, and consul.py can use both.
+# It stands here so that the configuration can be rendered from it, and consul.py can use both.
 
 
 @frozen_dataclass
@@ -387,7 +387,7 @@ class ConsulState:
 
     # Where systemd runs Consul
     binary_source: str | None = None  # the image or archive from which the binary was installed
-    binary_version: str = ""  # for @@key_names.py
+    binary_version: str = ""  # for the names of keys
     keys: str = field(default="", repr=False)  # the text of keys.json
     invocation_to_restart: str | None = None  # of the unit; it has an older binary or configuration
     system_engine_drop_in: str | None = None

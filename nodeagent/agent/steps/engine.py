@@ -2,7 +2,7 @@
 
 `engine_state.py` observes the Engine and its files. `diff` merges the spec's options into
 daemon.json, by the rules of `spec/daemon_json.py`, and refuses what this Engine does not support.
-`@@config_rollback.py` then has the Engine run with the new file, or restores the old one.
+The transaction below it then has the Engine run with the new file, or restores the old one.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ def diff(spec: NodeSpec, state: EngineState) -> Plan:
 
     Options that the Engine did not run with are rolled back first, whatever else is wrong. If the
     file has the merged options already, there is nothing to write, and
-    `config_rollback.activate_file` verifies that the Engine runs with them.
+    `_activate_file` verifies that the Engine runs with them.
     """
     unusable = _block_if_unusable(state)
     if unusable is not None:
@@ -197,8 +197,8 @@ def _restore_owner_options(state: EngineState, owner_options: Options) -> Plan:
 # 1. `_begin_change`: dockerd validates the new file before it is written. Then the working file and
 #    the new options are recorded, a reload or restart is marked as pending, and the new file is
 #    written.
-# 2. `_activate_file`: the Engine reads the file and is asked which options it runs with. If it shows
-#    the new ones, they are confirmed.
+# 2. `_activate_file`: the Engine reads the file and is asked which options it runs with. If it
+#    shows the new ones, they are confirmed.
 # 3. `_roll_back`: after any failure until then, the old file is restored. The same attempt is not
 #    repeated until the spec, the file or the Engine's version changes.
 #
@@ -653,7 +653,7 @@ def _block_if_too_old(state: EngineState) -> Plan | None:
 #
 # An Engine that starts with another value does not find what it had stored before. So a value is
 # written only if the running Engine has it already, or holds nothing. From then on it counts as the
-# owner's (`daemon_json_merge.our_options`): neither a later spec nor `reset` changes or removes it.
+# owner's (`daemon_json.our_options`): neither a later spec nor `reset` changes or removes it.
 
 
 def _check_storage_change(

@@ -109,7 +109,7 @@ class EngineState:
     address: str = ""  # this node's in the cluster's network; read only for a classic Swarm
     store_ready: bool = False  # Consul has a quorum, and knows the Engine's token
     store_missed: bool = False  # the Engine has started without its cluster store
-    confirmed_run: str = ""  # see `config_rollback.run_digest`; "" before a file of ours ran
+    confirmed_run: str = ""  # see `engine.run_digest`; "" before a file of ours ran
     query_error: str = ""  # why it does not answer, although its unit is active
     mtus: mtu.Mtus = mtu.Mtus()
     has_snap: bool = False  # Ubuntu's installer offers it, as an Engine with files of its own

@@ -11,14 +11,13 @@ be made twice without harm. The acting server
 
 Every server, acting or not, restores the labels and availability of a node that joins the Swarm
 again (`labels.py`), makes nodes register again that the Swarm wrongly lists as
-down (`@@reconnect_falsely_down.py`), and reports workers whose tokens Consul has lost
-(`@@report_lost_acl_tokens.py`).
+down, and reports workers whose tokens Consul has lost.
 
 The problems that this step sees are other nodes', so after an error its own node stays ready, and
 the step is retried. Root on a worker must not be able to have other nodes promoted, demoted or
 removed: hostnames and registrations count only if `MembersState.is_at_node_address` confirms them.
 
-`acting_server.py` has what is observed, and `@@reaper_grace_period.py` the grace periods. The reasons
+`acting_server.py` has what is observed, and a part below the grace periods. The reasons
 are in `docs/decisions/0015-who-is-gone.md`.
 """
 

@@ -1,15 +1,16 @@
 """The step `restart`: restarts the cluster's Engines one at a time, without losing a quorum.
 
 A restart is needed when the step `engine` has written new options, when `kernel` has written a new
-command line, when the Swarm has a wrong name for this node (`@@swarm/restart_on_wrong_hostname.py`),
+command line, when the Swarm has a wrong name for this node,
 or when the Engine keeps the Swarm state `error` although it has recovered. A member of the Swarm
 waits here until it holds the cluster's restart lock, restarts its Engine or reboots, and releases
 the lock when it is a healthy member again. The lock belongs to a Consul session, so a holder that
 dies loses it.
 
 Every node may write the lock, workers too. Root on a worker can therefore delay restarts, or make
-two Engines restart together. So a server does not rely on the lock alone: `agent/steps/disruption/`
-decides whether the quorums can spare it, and whether a service could lose its data.
+two Engines restart together. So a server does not rely on the lock alone:
+`agent/steps/disruption.py` decides whether the quorums can spare it, and whether a service could
+lose its data.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ from nodeagent.spec.spec import NodeSpec
 from nodeagent.spec.value_types import NODE_NAME_PATTERN
 
 # Longer than an Engine may hang with new options, plus its restart with the old ones. Only one that
-# keeps using CPU time may take longer (`start_deadline.MAX_EXTRA_S`). A machine that dies loses its
+# keeps using CPU time may take longer (`engine_state.MAX_EXTRA_S`). A machine that dies loses its
 # sessions at once, when its health check fails.
 LOCK_TTL_S = 600
 

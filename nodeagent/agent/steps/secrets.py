@@ -86,7 +86,7 @@ class SecretsState:
     files: Mapping[Path, str | None] = field(default_factory=dict, repr=False)
     keyring: str | None = field(default=None, repr=False)  # Consul's own file of gossip keys
     reaches_cluster: bool = False  # Consul does; checked only if its keyring lacks our key
-    consul_version: str = ""  # for consul_config.py
+    consul_version: str = ""  # for the names of keys
 
 
 def observe(spec: NodeSpec, host: Host) -> SecretsState:
@@ -444,7 +444,8 @@ def _describe_time_left(state: SecretsState) -> str:
     return f"certificate valid for {count:.0f} more {unit}"
 
 
-# -- The changes to certificates, tokens and secrets; agent/converge/cluster_changes.py says what holds for them.
+# -- The changes to certificates, tokens and secrets; agent/converge/cluster_changes.py says what
+# holds for them.
 
 
 @frozen_dataclass

@@ -1,7 +1,7 @@
 """The step `swarm`: makes this node a member of the cluster's one Swarm.
 
-There are two kinds: the Engine's own (`@@init_join.py`), and a classic one, which runs in containers
-(`agent/classic/swarm.py`). The first server that gets here records the cluster's kind in
+There are two kinds: the Engine's own, which is in this file, and a classic one, which runs in
+containers (`agent/classic/swarm.py`). The first server that gets here records the cluster's kind in
 Consul, and each node records its own on its disk; neither changes by itself. This module makes the
 two agree, and leaves the rest to the module of that kind. A node that has no kind of its own yet
 follows the cluster; one that became the other kind earlier, or does not support this one, is

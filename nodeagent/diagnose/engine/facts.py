@@ -463,7 +463,7 @@ def _missing_files(context: Context, options: Options) -> list[str]:
 def parse_daemon_json(text: str) -> OptionsFile:
     """Return the options in a text, without secrets, and what is wrong with it as JSON.
 
-    Unlike `daemon_json_merge.parse`, which refuses a file, this reads whatever any Engine accepts.
+    Unlike `daemon_json.parse`, which refuses a file, this reads whatever any Engine accepts.
     """
     without_bom = text.removeprefix("\ufeff")
     file = OptionsFile(has_mark=without_bom != text, twice=[], problem=None, options={})

@@ -255,7 +255,7 @@ def _earlier_job(facts: Facts, chain: Sequence[Unit]) -> Unit | None:
 # A reason is a `Finding` whose cause completes "the Docker Engine does not start: …". It is
 # persistent if starting the unit is of no use until its owner has acted.
 #
-# @@dependencies.py has the reasons that lie in other units, and units.py those
+# The part above has the reasons that lie in other units, and units.py those
 # that only the program knows. Where no other source is named, the messages are of systemd's
 # src/core/service.c, socket.c, unit.c and execute.c.
 

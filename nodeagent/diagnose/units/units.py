@@ -197,10 +197,9 @@ def _check_daemon_reload(facts: Facts) -> Iterator[Finding]:
 
 # -- Finds out whether one systemd unit is down, hangs or keeps restarting, and why.
 #
-# `unit_failure` asks: is it installed, is it active, does its process do anything? Of a unit that
-# is down, systemd's reason comes first (failed_start.py, failed_start.py), and then its program's
-# (@@daemon_exit_log_patterns.py). The properties of all units are the source UNITS in
-# diagnose/collect.py.
+# `_unit_failure` asks: is it installed, is it active, does its process do anything? Of a unit that
+# is down, systemd's reason comes first (failed_start.py, failed_start.py), and then its program's.
+# The properties of all units are the source UNITS in diagnose/collect.py.
 
 MAX_LENGTH_WITH_PATHS = 160  # of a cause; a longer one names files without UNIT_DIRECTORY
 MAX_RESTARTS = 3
@@ -459,7 +458,7 @@ def _was_stopped(unit: Unit) -> bool:
 # "containerd does not run: …". `{0}` and `{1}` in the cause are the matched groups. The first entry
 # that matches any of the lines wins, so specific entries come before general ones.
 #
-# If none matches, @@units/down_or_restarting.py reports how the unit ended, and its last line. So an
+# If none matches, the part above reports how the unit ended, and its last line. So an
 # entry is needed only for a message that does not explain itself, or that is seldom the last line.
 
 MAX_CAUSE_LENGTH = 110  # characters
@@ -542,7 +541,7 @@ def remedy_commands(line: str, data_root: str, now: float = 0.0) -> tuple[str, .
     """Return the commands that remove the cause which a log line shows; () if none are known.
 
     `now` is a Unix time. It is the suffix of what they move away, as in
-    `safe_advice.move_away_command`.
+    `advice.move_away_command`.
     """
     for pattern, commands in REMEDIES:
         match = re.search(pattern, line)

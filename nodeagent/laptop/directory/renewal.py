@@ -83,7 +83,7 @@ def _staged_text(user_data: str, name: str) -> str:
 
 # -- Keeps the cluster's keys in its directory. No verb deletes them on a machine without that.
 
-# Prints secrets.json if it has the cluster key, as `secrets_file.has_cluster_key` finds it.
+# Prints secrets.json if it has the cluster key, as `cluster_secrets.has_cluster_key` finds it.
 READ_SCRIPT = f"""! grep -qs '"cluster_key"' {paths.SECRETS} || cat {paths.SECRETS}"""
 
 

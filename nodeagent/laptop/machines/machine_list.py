@@ -1,6 +1,6 @@
 """Parses a list of machines, and writes the one in a cluster's directory.
 
-@@detect_format.py knows the formats. This module checks the list as a whole.
+The first part checks the list as a whole, and the second recognises its format.
 """
 
 from __future__ import annotations

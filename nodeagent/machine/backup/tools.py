@@ -1,4 +1,4 @@
-"""Implements `BackupTools`; @@machine/backup/protocol.py says what its methods do."""
+"""The programs that take and send a backup; the protocol `BackupTools` says what each does."""
 
 from __future__ import annotations
 

@@ -2,7 +2,7 @@
 
 `LocalConsul` implements the protocol `ConsulAgent` (machine/consul/protocol.py), which documents
 its methods. Every request goes through `_call`, which chooses the token, sets the timeout, and
-converts errors to HostError. sdk.py sets up the library, @@services.py converts services, and
+converts errors to HostError. sdk.py sets up the library, the last part converts services, and
 machine/consul/responses.py parses the responses that `diagnose` reads, too.
 
 tests/contract/test_consul.py runs the same tests on a real Consul and on the fake.

@@ -116,7 +116,7 @@ class ConsulClient(consul.Consul):  # type: ignore[misc]  # py-consul has no typ
 def open_client(
     connections: ConsulConnections, port: int, token: str, timeout_s: float
 ) -> Iterator[ConsulClient]:
-    """Yield a client whose calls raise only `api_error_types.REQUEST_ERRORS`."""
+    """Yield a client whose calls raise only `api_errors.REQUEST_ERRORS`."""
     try:
         yield connections.client(port, token, timeout_s)
     except consul.ConsulException as error:

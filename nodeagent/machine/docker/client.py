@@ -21,7 +21,7 @@ MAX_API_VERSION = "1.45"  # requests to newer daemons use this version; to older
 class EngineSocket:
     """The socket of one daemon. Nothing is imported or connected before the first request.
 
-    Requests raise `api_error_types.REQUEST_ERRORS`. A request starts a socket-activated Engine.
+    Requests raise `api_errors.REQUEST_ERRORS`. A request starts a socket-activated Engine.
     """
 
     def __init__(self, path: Path) -> None:

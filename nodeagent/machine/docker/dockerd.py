@@ -1,7 +1,7 @@
 """Inspects the dockerd executable and has it validate options, without touching the running daemon.
 
 It implements `EngineProgram` of machine/docker/protocols.py. The facts about dockerd that other
-code needs, too, are in @@machine/docker/dockerd_command_line.py.
+code needs, too, are in the second part.
 """
 
 from __future__ import annotations

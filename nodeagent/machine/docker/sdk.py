@@ -115,7 +115,7 @@ class _RaisingClient(EngineClient):
 def open_client(
     socket: Path, timeout_s: float | None, api_version: str = DEFAULT_DOCKER_API_VERSION
 ) -> Iterator[EngineClient]:
-    """Yield a client whose calls raise only `api_error_types.REQUEST_ERRORS`, then close it.
+    """Yield a client whose calls raise only `api_errors.REQUEST_ERRORS`, then close it.
 
     No connection is kept, so the next client also reaches a daemon that has a new socket.
     """

@@ -480,7 +480,7 @@ def _http_get(
 ) -> tuple[int, dict[str, str], bytes]:
     """Return the status, the headers by their names in lower case, and the body up to its limit.
 
-    The URL is as for `Probes.get`. Raises one of `api_error_types.REQUEST_ERRORS`.
+    The URL is as for `Probes.get`. Raises one of `api_errors.REQUEST_ERRORS`.
     """
     with contextlib.closing(http.client.HTTPConnection("localhost")) as connection:
         if url.startswith("unix:"):

@@ -29,7 +29,7 @@ _Events = queue.Queue[tuple[str, Event | Exception]]
 
 
 def merge_lines(producers: Mapping[str, Producer]) -> Iterator[tuple[str, Event]]:
-    """Implements `MergeLines` of @@machine/process/output_lines.py.
+    """Implements `MergeLines`.
 
     The threads are daemons, so that a command that never ends does not delay the program's exit.
     """

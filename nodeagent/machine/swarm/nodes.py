@@ -115,11 +115,11 @@ class Constraint:
 def parse_constraints(template: TaskTemplate) -> list[Constraint]:
     """Return the constraints in a task's spec."""
     constraints = []
-    for text in template.constraints:
-        key, operator, value = text.partition("==" if "==" in text else "!=")
+    for written in template.constraints:
+        key, operator, value = written.partition("==" if "==" in written else "!=")
         prefix, label = re.findall(r"(?is)^(\w+\.labels\.|.*)(.*)", key.strip())[0]
         constraints.append(
-            Constraint(text, prefix.lower() + label, operator == "==", value.strip())
+            Constraint(written, prefix.lower() + label, operator == "==", value.strip())
         )
     return constraints
 

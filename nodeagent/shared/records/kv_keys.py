@@ -63,7 +63,7 @@ class KvKeys:
 
     @property
     def local_data(self) -> str:
-        """The services that could start away from their data: see agent/steps/disruption/."""
+        """The services that could start away from their data: see agent/steps/disruption.py."""
         return f"{self.prefix}worker/local-data"
 
     @property
@@ -240,7 +240,7 @@ class KvKeys:
         return f"{self.node_prefix(node)}task-reports"
 
     def diagnosis_request(self, node: str) -> str:
-        """When a server has last asked this node to diagnose itself: see agent/features/service_failures/answers.py."""
+        """When a server has last asked this node to diagnose itself."""
         return f"{self.prefix}worker/diagnose/{node}/asked"
 
     def diagnosis(self, node: str) -> str:

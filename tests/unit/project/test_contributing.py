@@ -72,7 +72,7 @@ def test_a_check_is_added_by_the_page_alone(tree: Path) -> None:
 def test_a_step_is_added_by_the_page_alone(tree: Path) -> None:
     run(tree, "pytest", "-q", "tests/unit/commands/test_cli.py", NODEAGENT_GOLDEN="write")
     files = (
-        "tests/unit/agent/steps/node/test_banner.py",
+        "tests/unit/agent/steps/test_banner.py",
         "tests/unit/project/test_architecture.py",
     )
     run(tree, "pytest", "-q", *files)

@@ -31,7 +31,7 @@ JUDGED_CHANGES = set(re.findall(r"(?:case|\|) ([A-Z]\w+)\(", SOURCES["agent/step
 GUARDED_FOLDERS = ("agent/steps/", "agent/features/")
 OPERATIONS = ("agent/install/", "agent/leave/", "agent/operations/", "laptop/")
 
-_LEAVE = "`departure.objection` is asked before each plan"
+_LEAVE = "`leave._objection_to_leaving` is asked before each plan"
 _LOST = "the quorum is lost already"
 _NO_DAEMON = "the unit is none of Docker's or Consul's"
 ALLOWED = {

@@ -5,8 +5,8 @@
 2. A server claims the rest of the work. It joins the surviving workers to Consul, makes its Engine
    the only manager of the restored Swarm, and removes the former managers.
 3. It marks the restore as complete. The agents continue as on any new machine of a running cluster.
-4. For a day, new machines get the labels and the volumes of the nodes that are gone
-   (@@labels_for_new_nodes.py), from the backups that @@choose_volume_backups.py chooses.
+4. For a day, new machines get the labels and the volumes of the nodes that are gone, from the
+   backups that `_next_volume_changes` chooses.
 
 A rehearsal forgets the addresses of the former nodes before anything can use them, since they run.
 
@@ -558,7 +558,7 @@ def _with_backups(restore: VolumeRestore, chooser: Chooser) -> VolumeRestore:
     return replace(chosen.restore, state="downloading", error="")
 
 
-# -- The changes by which a server restores its cluster; @@whole_cluster.py has their order.
+# -- The changes by which a server restores its cluster; the first part has their order.
 
 # How long the surviving workers are waited for. A worker's Consul may cache for 30 s that the empty
 # cluster did not know its token.
@@ -755,10 +755,10 @@ def assign_all(
     """Assign what can be assigned, and give up on the other former nodes; raises HostError."""
     assert records.restored is not None
     tokens, now = host.consul.tokens() if spec.is_secured else {}, host.clock.now()
-    for change in assign_replacements(
+    for assignment in assign_replacements(
         spec, records.entries, members, tokens, records.restored, now, are_all=True
     ):
-        change.apply(host)
+        assignment.apply(host)
 
 
 def can_assign(restored: RestoreRecord, members: Sequence[Member]) -> bool:

@@ -1,11 +1,11 @@
 """The step `drain`: one server moves tasks off the nodes that are to be drained.
 
-A node requests that (`DrainRequest`), or has the update slot. `@@pause_then_drain.py` decides what
+A node requests that (`DrainRequest`), or has the update slot. `_plan_phase` decides what
 happens to the node, and `moves.py` what happens to a service. `moves.py`
 spreads tasks at other times. All progress is kept in the node's labels and in Consul, so another
 server can continue.
 
-`agent/steps/disruption/` may object to a drain, and `@@publish_local_data.py` publishes what it
+`agent/steps/disruption.py` may object to a drain, and the last part publishes what it
 needs.
 
 A node that requested a drain at its shutdown cancels the request once it has booted again.

@@ -333,7 +333,7 @@ def _spec_digest(spec: JsonObject) -> str:
     return hashlib.sha256(text.encode()).hexdigest()[:16]
 
 
-# -- Cleans up services and tasks that release 0.2.0 has moved (see `@@legacy_move_label.py`).
+# -- Cleans up services and tasks that release 0.2.0 has moved by the label below.
 #
 # A move that it began is ended, and `docker service rollback` still restores the version in its
 # label. A task that it moved keeps the constraint `node.id != X` for as long as it runs, and the

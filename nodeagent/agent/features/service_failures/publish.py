@@ -1,6 +1,6 @@
 """On a manager, keeps the record of failing services in Consul up to date.
 
-The agent only notices failures (@@notice_failures.py). Their reason codes rest on text from workers,
+The agent only notices failures. Their reason codes rest on text from workers,
 so it gets them from a process without privileges: the verb `explain-failures`.
 
 Every write makes all agents read the record. So only news is written at once: a service begins or

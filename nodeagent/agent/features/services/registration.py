@@ -219,7 +219,7 @@ class Registrar:
 # -- Publishes the list of Swarm services with ingress ports, which the routing mesh serves.
 #
 # Every node answers on those ports, but only managers can list them. So managers write the list to
-# Consul, and each node registers the services for which it answers (@@register_containers.py).
+# Consul, and each node registers the services for which it answers.
 
 INTERVAL_S = 60.0  # between two runs if there is no event
 MIN_NODES_INTERVAL_S = 2.0  # between two requests for the list of nodes, which may be long

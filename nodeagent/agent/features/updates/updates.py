@@ -3,7 +3,7 @@
 The package manager runs in nodeagent-update.service (`job.py`), outside the agent's sandbox. This
 step starts that unit every few hours to check for updates, and in the node's slot to install them.
 Then it reboots the machine if an update needs that, and reports the result to the servers.
-`@@rolling_update.py` is the acting server's part, which assigns the slot.
+The acting server, which assigns the slot, has the second half of this file.
 """
 
 from __future__ import annotations
@@ -343,7 +343,7 @@ EXCLUSION_FILES: Mapping[Path, tuple[Path, str]] = {
 # -- The acting server gives the update slot to one node at a time, managers last.
 #
 # The step `members` says which server acts. All that it does follows from what is in Consul and in
-# the Swarm, so another server can continue at any point. `@@phases_and_timeouts.py` does the rest.
+# the Swarm, so another server can continue at any point. The next part does the rest.
 #
 # No node gets the slot while any node is away, so at most one node is missing for an update. A node
 # whose services could lose their data is passed over, and says so in its own status.

@@ -1,7 +1,7 @@
 """The step `volumes`: each node gets what it needs to back up its volumes, and reports on them.
 
 A node publishes its secret and its report, and keeps a copy of the grant with which the servers
-answer. @@grants.py and restores.py are the servers' part.
+answer. The grants below and restores.py are the servers' part.
 """
 
 from __future__ import annotations
