@@ -1,7 +1,7 @@
 """Keeps the fixes that `diagnose` prints from doing harm, whichever check they come from.
 
 People paste these commands unchanged: while the cause is still there, twice, or for another cause
-with the same symptom. tests/unit/diagnose/test_safe_advice.py has the rules that all of them
+with the same symptom. tests/unit/diagnose/test_advice.py has the rules that all of them
 follow.
 """
 

@@ -323,7 +323,7 @@ def join_first(items: Sequence[str], limit: int) -> str:
 # -- Says what the commands that `diagnose` advises risk.
 #
 # The risk belongs to the command, whichever check or step advises it, on a node of any release. A
-# command is `safe` only if it is listed as that here. tests/unit/diagnose/test_safe_advice.py fails
+# command is `safe` only if it is listed as that here. tests/unit/diagnose/test_advice.py fails
 # for a check's command that is not listed; a step's fix may be prose, whose risk is `unknown`.
 
 Risk = Literal["safe", "restarts", "stops", "unknown", "loses-data"]

@@ -7,7 +7,7 @@ rotation the purpose has two seeds: the first is in use, and the second (the nex
 one) is accepted too.
 
 The derivations must stay the same in every later version, or the nodes of a running cluster could
-no longer communicate. tests/unit/machine/pki/test_keys_and_certificates.py pins the values.
+no longer communicate. tests/unit/machine/pki/test_local_pki.py pins the values.
 
 The file `secrets.json` holds them. A worker asks the servers for its own token and certificate.
 """

@@ -16,7 +16,7 @@ from nodeagent.core import paths
 from nodeagent.shared.records.backup_records import BackupSummary
 from nodeagent.shared.records.volume_records import VolumeReport, VolumeState
 from tests import programs
-from tests.unit.agent.reporting.test_status import ABOUT, SCENARIOS, status_after
+from tests.unit.agent.status.test_status import ABOUT, SCENARIOS, status_after
 
 EXAMPLE = Path(__file__).parents[2] / "examples/production"
 NODE = 'job="node",instance="server1"'

@@ -17,7 +17,7 @@ import pytest
 
 from nodeagent.core import paths
 from tests.servers import serving
-from tests.unit.agent.operations.test_bake_image import locked_apt
+from tests.unit.agent.operations.images.test_bake_image import locked_apt
 
 BOOTSTRAP = Path(__file__).parents[2] / "cloud-init/bootstrap.py"
 STAGE = "/opt/nodeagent/user-data"

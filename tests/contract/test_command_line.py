@@ -156,7 +156,7 @@ def test_status_imports_a_quarter_of_the_program() -> None:
 
 @pytest.mark.parametrize(
     ("argv", "modules"),
-    [(["--help"], []), (["stauts"], []), (["-v", "pause", "for", "update"], ["node.pause"])],
+    [(["--help"], []), (["stauts"], []), (["-v", "pause", "for", "update"], ["pause"])],
     ids=str,
 )
 def test_only_the_typed_verb_is_loaded(argv: list[str], modules: list[str]) -> None:
@@ -218,7 +218,7 @@ def test_run_without_a_spec_loads_no_steps_and_no_keys() -> None:
     assert said == f"{int(Exit.BAD_SPEC)} False False"
 
 
-@pytest.mark.parametrize("module", ["agent.install.install", "agent.boot.set_cloned_state_aside"])
+@pytest.mark.parametrize("module", ["agent.install", "agent.boot"])
 def test_what_runs_before_the_agent_loads_only_the_steps_it_needs(module: str) -> None:
     swarm_step = "nodeagent.agent.steps.swarm"
     script = f"import sys, nodeagent.{module}; print({swarm_step!r} in sys.modules)"
@@ -230,8 +230,8 @@ def test_what_runs_before_the_agent_loads_only_the_steps_it_needs(module: str) -
     [
         "local_host",
         "probes.local_probes",
-        "backup.snapshots_and_shell_commands",
-        "swarm.overlay_netlink",
+        "backup.tools",
+        "swarm.overlay",
     ],
 )
 def test_importing_an_adapter_loads_no_client_library(module: str) -> None:

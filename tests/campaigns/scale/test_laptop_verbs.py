@@ -20,8 +20,8 @@ import nodeagent
 from nodeagent.cli import main
 from nodeagent.core.errors import Exit
 from nodeagent.machine.ssh.login import RemoteResult
-from tests.unit.laptop.diagnosis.test_cluster_verdict import report_of
 from tests.unit.laptop.nodes import Laptop, Shell
+from tests.unit.laptop.test_diagnose import report_of
 
 SIZES = (10, 55, 100)  # in equal steps, so that a linear cost grows by the same amount twice
 PACKAGE = str(Path(nodeagent.__file__).parent)

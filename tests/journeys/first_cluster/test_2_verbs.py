@@ -19,8 +19,8 @@ from tests.lab.observers.units import engine_pid
 from tests.lab.rig import pages
 from tests.lab.rig.host import Waiting, wait_until
 from tests.lab.rig.lab import Machine
-from tests.unit.agent.operations.test_system_containers_as_compose import read_by_compose
-from tests.unit.agent.reporting.test_prometheus_metrics import promtool, samples
+from tests.unit.agent.operations.test_compose import read_by_compose
+from tests.unit.agent.status.test_prometheus_metrics import promtool, samples
 
 KEYS = ("name", "role", "state", "sentence")  # of a node in `status --cluster --json`
 OWNED = "/etc/nodeagent /var/lib/nodeagent /etc/docker /opt/nodeagent /etc/systemd/system"

@@ -46,7 +46,7 @@ from tests.unit.agent.features.updates import test_updates
 from tests.unit.clusters.native import cycle, ready_cluster
 from tests.unit.clusters.test_moves import shop_with_web
 from tests.unit.diagnose.probes import FakeProbes
-from tests.unit.diagnose.service_failures.failed_task.test_choose_explanation import (
+from tests.unit.diagnose.services.failed_task.test_choose_explanation import (
     ID,
     NO_SOURCE,
     RUNC,

@@ -31,7 +31,7 @@ from nodeagent.machine.model import Unit
 from nodeagent.machine.pki.local_pki import LocalPki
 from nodeagent.machine.protocols import Host
 from nodeagent.spec import cluster_secrets
-from tests.unit.agent.reporting.test_status import READY, SCENARIOS, assert_fits
+from tests.unit.agent.status.test_status import READY, SCENARIOS, assert_fits
 from tests.unit.expect import assert_golden
 from tests.unit.fakes import SPEC, FakeClock, Machine
 from tools import reference

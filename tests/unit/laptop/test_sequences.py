@@ -52,18 +52,12 @@ WITHOUT_UNDRAIN = node.FINISH_SCRIPT.replace("nodeagent drain --back", "")
 #: The kind of harm, and what replaces the guards against it.
 UNGUARDED: dict[str, tuple[str, dict[str, object]]] = {
     "data": ("data", {"laptop.disruption.check": nothing}),
-    "quorum": ("quorum", {"shared.disruption.quorum_and_data_rules._quorums_of": lambda *_: {}}),
-    "keys": ("last key", {"laptop.directory.renew_secrets_json.save_before_reset": lambda *_: []}),
-    "identity": ("wrong machine", {"laptop.ssh.refuse_wrong_machine.CheckedShell._check": nothing}),
+    "quorum": ("quorum", {"shared.disruption._quorums_of": lambda *_: {}}),
+    "keys": ("last key", {"laptop.directory.renewal.save_before_reset": lambda *_: []}),
+    "identity": ("wrong machine", {"laptop.ssh.shell.CheckedShell._check": nothing}),
     "message": ("drained", {"laptop.ssh.node_state.describe_drained": nothing}),
-    "undrain": (
-        "drained",
-        {
-            "laptop.push.install_and_roll_back.FINISH_SCRIPT": WITHOUT_UNDRAIN,
-            "laptop.push.node_scripts.FINISH_SCRIPT": WITHOUT_UNDRAIN,  # as the model knows it
-        },
-    ),
-    "serial": ("undone", {"laptop.push.outdated_copy.check": nothing}),
+    "undrain": ("drained", {"laptop.push.node.FINISH_SCRIPT": WITHOUT_UNDRAIN}),
+    "serial": ("undone", {"laptop.push.lock.refuse_outdated_copy": nothing}),
     "lock": (
         "two at once",
         {"laptop.push.lock.PushLock.take": nothing, "laptop.push.lock.PushLock.confirm": nothing},

@@ -25,7 +25,7 @@ from nodeagent.laptop.ssh import cluster
 from nodeagent.machine.ssh.login import RemoteResult
 from nodeagent.shared.backups import backup_names
 from nodeagent.spec.keys import Cluster
-from tests.unit.agent.reporting.test_status import assert_fits
+from tests.unit.agent.status.test_status import assert_fits
 from tests.unit.expect import GOLDEN
 from tests.unit.laptop.answering_machines import (
     ADDRESSES,

@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import dataclasses
 import functools
+import graphlib
 import importlib
 import importlib.util
 import inspect
@@ -173,6 +174,12 @@ def test_a_folder_imports_only_what_is_below_it() -> None:
             if layer_of(FILES[other], order) not in (here, *allowed)
         ]
     assert upwards == []
+
+
+def test_no_imports_form_a_circle() -> None:
+    """Also those in a function, and those for annotations."""
+    imports = {module_name(file): imported_by(file, text) for file, text in SOURCES.items()}
+    graphlib.TopologicalSorter(imports).prepare()  # its CycleError names the modules
 
 
 # Methods that only a path has, and that change what is on the disk or open it.

@@ -1,4 +1,4 @@
-"""Nothing restarts a daemon, drains a node or reboots a machine past `agent/steps/disruption/`.
+"""Nothing restarts a daemon, drains a node or reboots a machine past `agent/steps/disruption.py`.
 
 A step's plan cannot: it passes the guard, which has to know each kind of change that could. All
 other code that could is listed here, with the reason for which it may.
@@ -9,6 +9,7 @@ from __future__ import annotations
 import ast
 import re
 from collections.abc import Mapping
+from pathlib import Path
 
 import pytest
 
@@ -28,32 +29,30 @@ COMMAND = re.compile(
     r"|nodeagent (drain|leave)\b"
 )
 JUDGED_CHANGES = set(re.findall(r"(?:case|\|) ([A-Z]\w+)\(", SOURCES["agent/steps/disruption.py"]))
-GUARDED_FOLDERS = ("agent/steps/", "agent/features/")
-OPERATIONS = ("agent/install/", "agent/leave/", "agent/operations/", "laptop/")
+GUARDED_FOLDERS = ("agent/steps/", "agent/classic/", "agent/features/")
+OPERATIONS = ("agent/install.py", "agent/leave.py", "agent/operations/", "laptop/")
 
-_LEAVE = "`leave._objection_to_leaving` is asked before each plan"
-_LOST = "the quorum is lost already"
+_LEAVE = "`leave` asks before each plan"
 _NO_DAEMON = "the unit is none of Docker's or Consul's"
+#: By the name of the class or function; an operation by that of its module.
 ALLOWED = {
-    "agent/converge/cluster_changes.py DemoteThisNode": _LEAVE,
-    "agent/converge/cluster_changes.py LeaveConsul": _LEAVE,
-    "agent/converge/cluster_changes.py LeaveSwarm": "the node cannot work in that Swarm",
-    "agent/converge/cluster_changes.py RemoveSwarmNode": "the node is down, or has left",
-    "agent/features/drain/request.py ShutdownDrain": _NO_DAEMON,
-    "agent/features/overlay_fdb.py FdbRepairTimer": _NO_DAEMON,
-    "agent/features/ports.py _RemoveTables": _NO_DAEMON,
-    "agent/features/updates/job.py UpdateJob": "a server has asked for its update slot",
-    "agent/features/volumes/job.py Copier": _NO_DAEMON,
-    "agent/operations/adopt.py": _NO_DAEMON,
-    "agent/leave.py": _LEAVE,
-    "agent/leave.py": _LEAVE,
-    "agent/install.py": _NO_DAEMON,
-    "agent/operations/images.py": "the machine is in no cluster",
-    "agent/operations/recover.py": _LOST,
-    "agent/operations/recover.py": _LOST,
-    "laptop/push/node.py": "`push` has asked, and the node's own verbs ask again",
-    "laptop/ssh/cluster.py": "`leave` asks on the node, or the whole cluster is removed",
-    "agent/operations/reset.py": "the node has left, or the owner has added --force",
+    "DemoteThisNode": _LEAVE,
+    "LeaveConsul": _LEAVE,
+    "LeaveSwarm": "the node cannot work in that Swarm",
+    "RemoveSwarmNode": "the node is down, or has left",
+    "ShutdownDrain": _NO_DAEMON,
+    "FdbRepairTimer": _NO_DAEMON,
+    "_RemoveTables": _NO_DAEMON,
+    "UpdateJob": "a server has asked for its update slot",
+    "Copier": _NO_DAEMON,
+    "adopt": _NO_DAEMON,
+    "leave": _LEAVE,
+    "install": _NO_DAEMON,
+    "images": "the machine is in no cluster",
+    "recover": "the quorum is lost already",
+    "node": "`push` has asked, and the node's own verbs ask again",
+    "cluster": "`leave` asks on the node, or the whole cluster is removed",
+    "reset": "the node has left, or the owner has added --force",
 }
 
 
@@ -72,7 +71,7 @@ def is_disruptive(file: str, node: ast.AST) -> bool:
 
 
 def ways_past_the_guard(sources: Mapping[str, str]) -> set[str]:
-    """Return each as `FILE`, for an operation, or else as `FILE DEFINITION`."""
+    """Return the name of each definition; for an operation, that of its module."""
     found = set()
     for file, text in sources.items():
         module = nodes_of(text)[0]
@@ -81,7 +80,7 @@ def ways_past_the_guard(sources: Mapping[str, str]) -> set[str]:
             name = getattr(statement, "name", "")
             is_judged = file.startswith("agent/converge/") and name in JUDGED_CHANGES
             if not is_judged and any(is_disruptive(file, node) for node in ast.walk(statement)):
-                found.add(file if file.startswith(OPERATIONS) else f"{file} {name}")
+                found.add(Path(file).stem if file.startswith(OPERATIONS) else name)
     return found
 
 

@@ -19,7 +19,7 @@ from nodeagent.core.errors import Exit, HostError, RefusedError
 from nodeagent.machine.linux import files
 from nodeagent.machine.model import service_id
 from nodeagent.shared.reports import node_status
-from tests.unit.agent.reporting.test_status import NAMES, assert_fits
+from tests.unit.agent.status.test_status import NAMES, assert_fits
 from tests.unit.commands.test_cli import Out
 from tests.unit.expect import assert_golden
 from tests.unit.fakes import SPEC, FakeFiles, Machine, World, make_spec

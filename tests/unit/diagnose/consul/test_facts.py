@@ -16,11 +16,11 @@ from nodeagent.diagnose.collect import Context, FactSource
 from nodeagent.diagnose.consul.facts import query_consul
 from nodeagent.machine.probes.protocol import HttpResponse
 from nodeagent.spec.spec import Spec, parse
+from tests.unit.diagnose.baseline.test_probes_since_baseline import stored
 from tests.unit.diagnose.cases import Case
 from tests.unit.diagnose.cases.consul import CASES
 from tests.unit.diagnose.probes import FakeProbes
 from tests.unit.diagnose.test_diagnose import facts_of
-from tests.unit.diagnose.use.test_probes_since_baseline import stored
 from tests.unit.fakes import make_spec
 
 SOURCES: dict[str, FactSource[Any]] = {source.name: source for source in checks.SOURCES}

@@ -15,7 +15,7 @@ from nodeagent.core import paths
 from nodeagent.diagnose import diagnose
 from nodeagent.machine.model import CommandWord
 from nodeagent.shared.findings import Verdict
-from tests.unit.agent.steps.classic.test_engine_tls_port import STEPS, converged, signed
+from tests.unit.agent.classic.test_port import STEPS, converged, signed
 from tests.unit.diagnose.cases import Case
 from tests.unit.diagnose.cases.engine import options, plus
 from tests.unit.diagnose.test_diagnose import facts_of

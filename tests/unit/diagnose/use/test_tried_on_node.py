@@ -23,7 +23,7 @@ from nodeagent.shared.findings import Facts
 from tests.unit.diagnose.cases import Case
 from tests.unit.diagnose.cases.tried_on_node import SHIM, damage
 from tests.unit.diagnose.probes import FakeProbes
-from tests.unit.diagnose.service_failures.connections.test_read_recent_logs import timestamp
+from tests.unit.diagnose.services.test_connections import timestamp
 from tests.unit.diagnose.test_diagnose import facts_of
 from tests.unit.fakes import make_spec
 

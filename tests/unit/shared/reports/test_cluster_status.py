@@ -11,7 +11,7 @@ import pytest
 from nodeagent.machine.model import RESERVED_SERVICE_NAMES
 from nodeagent.machine.probes.protocol import HttpResponse
 from nodeagent.shared.reports import cluster_status
-from tests.unit.agent.reporting.test_status import assert_fits
+from tests.unit.agent.status.test_status import assert_fits
 from tests.unit.clusters.garbling import WORDS
 from tests.unit.diagnose.probes import FakeProbes
 from tests.unit.expect import assert_golden

@@ -26,7 +26,7 @@ from nodeagent.machine.process.privileges import NOBODY
 from nodeagent.shared.records.kv_keys import KvKeys
 from tests.unit.agent.features.service_failures.explain_in_process import explain_in_process
 from tests.unit.clusters.native import ready_cluster
-from tests.unit.diagnose.service_failures.test_select_failing_services import (
+from tests.unit.diagnose.services.test_failing import (
     GLOBAL,
     NOW,
     node,

@@ -30,7 +30,7 @@ from nodeagent.shared.records.update_records import (
     UpdateSlot,
 )
 from nodeagent.shared.reports.update_list import update_list_text
-from tests.unit.agent.reporting.test_status import assert_fits
+from tests.unit.agent.status.test_status import assert_fits
 from tests.unit.branches import Killed, killer
 from tests.unit.clusters.native import cluster, converge, cycle, rounds_until_idle, run_until_idle
 from tests.unit.expect import assert_golden

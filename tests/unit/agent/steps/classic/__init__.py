@@ -1,1 +1,0 @@
-"""The steps that only a classic Swarm has."""

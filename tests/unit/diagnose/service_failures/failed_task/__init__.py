@@ -1,1 +1,0 @@
-"""Tests of nodeagent/diagnose/service_failures/failed_task/."""

@@ -1,1 +1,0 @@
-"""Tests of nodeagent/laptop/machine_lists/."""
