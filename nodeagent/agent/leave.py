@@ -21,7 +21,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import field, replace
 from typing import Any
 
-from nodeagent.agent.classic import port, swarm
+from nodeagent.agent.classic import classic_swarm, port
 from nodeagent.agent.converge.changes import (
     Change,
     DaemonReload,
@@ -590,8 +590,8 @@ CLUSTER_FILES = (
 # What the System Engine runs for a cluster.
 _CONTAINERS = (
     consul_config.CONTAINER,
-    swarm.JOIN_CONTAINER,
-    swarm.MANAGER_CONTAINER,
+    classic_swarm.JOIN_CONTAINER,
+    classic_swarm.MANAGER_CONTAINER,
 )
 
 _NO_UNIT = Unit("not-found", "inactive")

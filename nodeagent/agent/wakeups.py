@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from functools import partial
 
-from nodeagent.agent.classic import swarm
+from nodeagent.agent.classic import classic_swarm
 from nodeagent.agent.converge.cycle import Cycle
 from nodeagent.agent.steps import quorum, swarm_mode
 from nodeagent.core import paths
@@ -62,7 +62,7 @@ def watch(
         with contextlib.suppress(HostError):  # dockerd cannot be read: the timer has to do
             is_classic = swarm_mode.decide(spec, host).is_classic
         if is_classic:
-            host.consul.watch(swarm.LEADER_KEY, lambda _changed_keys: wake(), stop)
+            host.consul.watch(classic_swarm.LEADER_KEY, lambda _changed_keys: wake(), stop)
 
     def on_containers() -> None:
         host.system_engine.watch(wake, stop)

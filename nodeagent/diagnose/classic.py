@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from typing import TypedDict
 
-from nodeagent.agent.classic import swarm
+from nodeagent.agent.classic import classic_swarm
 from nodeagent.agent.steps.consul_config import SYSTEM_DOCKER_COMMAND
 from nodeagent.core import paths
 from nodeagent.core.quantities import DAY_S
@@ -48,7 +48,7 @@ def _classic_containers(context: Context) -> dict[str, SwarmContainer]:
     if context.mode != "classic" or not context.is_active(paths.SYSTEM_ENGINE_UNIT):
         return {}
     containers: dict[str, SwarmContainer] = {}
-    for name in (swarm.JOIN_CONTAINER, swarm.MANAGER_CONTAINER):
+    for name in (classic_swarm.JOIN_CONTAINER, classic_swarm.MANAGER_CONTAINER):
         answer = context.probes.get(f"{SYSTEM_ENGINE}/containers/{name}/json")
         if answer.status != 404:
             pid = answer.body["State"]["Pid"]
@@ -95,13 +95,13 @@ def _check_registration(facts: Facts) -> Iterator[Finding]:
         yield failure(
             cause="this Engine is not registered in Consul: no manager of the Swarm sees it",
             evidence=(f"docker/swarm/nodes: {', '.join(engines) or 'nothing'}",),
-            fix=(f"{SYSTEM_DOCKER_COMMAND} restart {swarm.JOIN_CONTAINER}",),
+            fix=(f"{SYSTEM_DOCKER_COMMAND} restart {classic_swarm.JOIN_CONTAINER}",),
         )
     if not record.get("primary"):
         yield failure(
             cause="the Swarm has no primary manager: nobody has its lock in Consul",
             evidence=("docker/swarm/leader is empty",),
-            fix=(f"{SYSTEM_DOCKER_COMMAND} restart {swarm.MANAGER_CONTAINER}",),
+            fix=(f"{SYSTEM_DOCKER_COMMAND} restart {classic_swarm.MANAGER_CONTAINER}",),
         )
 
 

@@ -173,11 +173,11 @@ def test_only_the_typed_verb_is_loaded(argv: list[str], modules: list[str]) -> N
 def test_where_the_agent_reports_its_steps_nothing_heavy_is_loaded(tmp_path: Path) -> None:
     script = (
         "import sys; from pathlib import Path; from nodeagent.core import paths\n"
-        "from nodeagent.diagnose import steps as query_steps\n"
-        "from nodeagent.machine.process import threads as steps_socket\n"
+        "from nodeagent.diagnose import steps\n"
+        "from nodeagent.machine.process import threads\n"
         f"paths.STEPS_SOCKET = Path({str(tmp_path / 'steps.sock')!r}); rows = []\n"
-        "steps_socket.serve(paths.STEPS_SOCKET, lambda report: report({'name': 'dns'}))\n"
-        "query_steps.query_step_states(rows.append)\n"
+        "threads.serve_socket(paths.STEPS_SOCKET, lambda report: report({'name': 'dns'}))\n"
+        "steps.query_step_states(rows.append)\n"
         f"print(rows, [name for name in {HEAVY!r} if name in sys.modules])"
     )
     assert command("-c", script).stdout.splitlines()[-1] == "[{'name': 'dns'}] []"
@@ -191,7 +191,7 @@ def after_run(spec: Path, expression: str) -> str:
         "internal_verbs.require_root = lambda _: None\n"
         "paths.AGENT_LOCK = Path('/dev/null/alive')\n"
         f"code = cli.main(['run', '--spec', {str(spec)!r}])\n"
-        "from nodeagent.machine.process import helper_process as startup_warmup\n"
+        "from nodeagent.machine.process import helper_process\n"
         f"print(int(code), {expression})"
     )
     return command("-c", script).stdout.splitlines()[-1]
@@ -200,7 +200,7 @@ def after_run(spec: Path, expression: str) -> str:
 HAS_STEPS = "'nodeagent.agent.step_order' in sys.modules"
 
 
-HAS_KEYS = "startup_warmup.PKI_PROCESS.running is not None"
+HAS_KEYS = "helper_process.PKI_PROCESS.running is not None"
 
 
 def test_run_loads_what_diagnoses_only_after_a_failure(spec: Path) -> None:
@@ -245,7 +245,7 @@ def test_importing_an_adapter_loads_no_client_library(module: str) -> None:
 
 def test_an_archive_is_unpacked_without_the_libraries_for_registries() -> None:
     script = (
-        "import sys; from nodeagent.machine.docker import archives as image_pull_extract\n"
+        "import sys; from nodeagent.machine.docker import archives\n"
         "print({'docker', 'requests'} & set(sys.modules))"
     )
     assert command("-c", script).stdout == "set()\n"

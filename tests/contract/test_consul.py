@@ -25,7 +25,7 @@ from typing import Any
 
 import pytest
 
-from nodeagent.agent.classic import swarm
+from nodeagent.agent.classic import classic_swarm
 from nodeagent.agent.features.services.definitions import (
     ENDLESS_TTL,
     PublishedService,
@@ -1026,7 +1026,7 @@ def test_a_workers_engine_cannot_have_managers_follow_it(rig: Rig) -> None:
     rig.agent.put_token(Token(str(uuid.uuid4()), (policy.name,), "an engine's", secret))
     engine = rig.showing(secret)
     assert engine.transact(Op("set", "docker/swarm/nodes/10.10.0.21:2376", "x"))
-    assert denied(lambda: engine.transact(Op("set", swarm.LEADER_KEY, "10.10.0.21:2376")))
+    assert denied(lambda: engine.transact(Op("set", classic_swarm.LEADER_KEY, "10.10.0.21:2376")))
 
 
 def test_a_new_worker_can_only_ask(rig: Rig) -> None:

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import logging
 
-from nodeagent.agent.classic import swarm
+from nodeagent.agent.classic import classic_swarm
 from nodeagent.agent.converge import pause
 from nodeagent.agent.converge.changes import KEEP_MODE
 from nodeagent.agent.steps import swarm_mode
@@ -89,7 +89,7 @@ def _wait_for_quorum(host: Host) -> None:
 
 def _has_quorum(host: Host) -> bool:
     try:
-        host.consul.get(swarm.LEADER_KEY)  # consistent: only a leader with a quorum answers
+        host.consul.get(classic_swarm.LEADER_KEY)  # consistent: only a leader with a quorum answers
     except HostError:
         return False
     return True

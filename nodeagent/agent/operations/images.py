@@ -10,7 +10,7 @@ from fnmatch import fnmatch
 from pathlib import Path
 
 from nodeagent.agent.boot import QUARANTINE_DIRECTORY_NAME
-from nodeagent.agent.classic import swarm
+from nodeagent.agent.classic import classic_swarm
 from nodeagent.agent.converge.changes import DaemonReload, RemoveTree, StopUnit, WriteFile
 from nodeagent.agent.converge.cycle import Apply, apply_change, run_cycle
 from nodeagent.agent.converge.plan import AnyStep, Plan, Step, done
@@ -95,8 +95,8 @@ def _diff_consul_program(spec: NodeSpec, state: ConsulState) -> Plan:
     return unfinished or done("Consul can be started")
 
 
-def _diff_classic_swarm_image(spec: NodeSpec, state: swarm.MembershipState) -> Plan:
-    unfinished = swarm.ensure_containers(spec, state, ())
+def _diff_classic_swarm_image(spec: NodeSpec, state: classic_swarm.MembershipState) -> Plan:
+    unfinished = classic_swarm.ensure_containers(spec, state, ())
     return unfinished or done("a classic Swarm can be started")
 
 
@@ -107,7 +107,7 @@ _BAKE_STEPS = (
     replace(engine.STEP, requires=()),
 )
 _CLASSIC_SWARM_STEP = Step(
-    "swarm", requires=(), observe=swarm.observe_image, diff=_diff_classic_swarm_image
+    "swarm", requires=(), observe=classic_swarm.observe_image, diff=_diff_classic_swarm_image
 )
 
 

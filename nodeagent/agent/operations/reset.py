@@ -17,7 +17,7 @@ from pathlib import Path
 
 from nodeagent.agent import install, leave
 from nodeagent.agent.boot import QUARANTINE_DIRECTORY_NAME
-from nodeagent.agent.classic import swarm
+from nodeagent.agent.classic import classic_swarm
 from nodeagent.agent.converge import pause
 from nodeagent.agent.converge.changes import (
     Change,
@@ -66,8 +66,8 @@ _DIRECTORIES_TO_PRUNE = (
 )
 # What the program runs in the System Engine.
 _CONTAINERS = (
-    swarm.JOIN_CONTAINER,
-    swarm.MANAGER_CONTAINER,
+    classic_swarm.JOIN_CONTAINER,
+    classic_swarm.MANAGER_CONTAINER,
     consul_config.CONTAINER,
 )
 # All that is below these is the program's.

@@ -10,7 +10,7 @@ import uuid
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import replace
 
-from nodeagent.agent.classic import swarm
+from nodeagent.agent.classic import classic_swarm
 from nodeagent.agent.converge.changes import Change
 from nodeagent.agent.converge.cluster_changes import (
     DeleteKeys,
@@ -157,7 +157,7 @@ def engine_policy(spec: Spec, node: str, *, is_server: bool) -> Policy:
         *PUBLIC_READ_RULES,
         ("session", node, "write"),
         ("key_prefix", "docker/", "write"),
-        ("key", swarm.LEADER_KEY, "write" if is_server else "read"),
+        ("key", classic_swarm.LEADER_KEY, "write" if is_server else "read"),
     )
     return Policy(f"{NAME_PREFIX}-{spec.cluster}-engine-{node}", rules)
 

@@ -23,7 +23,7 @@ from pathlib import Path
 from typing import Literal
 
 from nodeagent import __version__
-from nodeagent.agent.classic import swarm
+from nodeagent.agent.classic import classic_swarm
 from nodeagent.agent.converge.changes import RemoveContainer, RestartUnit, StopUnit, WriteFile
 from nodeagent.agent.converge.plan import Plan, Step, block, change, done
 from nodeagent.agent.steps import consul_config, mounts
@@ -58,8 +58,8 @@ HOSTNAME_FILE = Path("/etc/hostname")  # the name for the next boot, hostname(5)
 # The units, and the containers in the System Engine, that use the state on a copied disk.
 STATEFUL_UNITS = (paths.ENGINE_UNIT, paths.CONSUL_UNIT, paths.SYSTEM_ENGINE_UNIT)
 _STATEFUL_CONTAINERS = (
-    swarm.MANAGER_CONTAINER,
-    swarm.JOIN_CONTAINER,
+    classic_swarm.MANAGER_CONTAINER,
+    classic_swarm.JOIN_CONTAINER,
     consul_config.CONTAINER,
 )
 
@@ -227,7 +227,7 @@ def observe(spec: NodeSpec, host: Host) -> IdentityState:
     unwanted: tuple[str, ...] = ()
     if mounts.check_missing_disks(state.disks):
         # It would offer a classic Swarm an Engine without its data.
-        unwanted = (swarm.JOIN_CONTAINER,)
+        unwanted = (classic_swarm.JOIN_CONTAINER,)
     if state.recorded is None:
         state = replace(state, namesake_address=_find_live_namesake(state, host))
     elif is_copied(spec, state):

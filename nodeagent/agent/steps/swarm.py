@@ -1,11 +1,11 @@
 """The step `swarm`: makes this node a member of the cluster's one Swarm.
 
 There are two kinds: the Engine's own, which is in this file, and a classic one, which runs in
-containers (`agent/classic/swarm.py`). The first server that gets here records the cluster's kind in
-Consul, and each node records its own on its disk; neither changes by itself. This module makes the
-two agree, and leaves the rest to the module of that kind. A node that has no kind of its own yet
-follows the cluster; one that became the other kind earlier, or does not support this one, is
-blocked.
+containers (`agent/classic/classic_swarm.py`). The first server that gets here records the cluster's
+kind in Consul, and each node records its own on its disk; neither changes by itself. This module
+makes the two agree, and leaves the rest to the module of that kind. A node that has no kind of its
+own yet follows the cluster; one that became the other kind earlier, or does not support this one,
+is blocked.
 """
 
 from __future__ import annotations
@@ -13,8 +13,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
-from nodeagent.agent.classic import swarm
-from nodeagent.agent.classic.swarm import MembershipState
+from nodeagent.agent.classic import classic_swarm
+from nodeagent.agent.classic.classic_swarm import MembershipState
 from nodeagent.agent.converge.changes import Change, RemoveContainer, RestartUnit, WriteFile
 from nodeagent.agent.converge.cluster_changes import (
     CLUSTER_LABEL,
@@ -62,7 +62,7 @@ def observe(spec: NodeSpec, host: Host) -> SwarmState:
     chosen = swarm_mode.decide(spec, host, engine)
     agreed = readable_entries(spec, host).get(swarm_mode.cluster_mode_key(spec))
     if chosen.is_classic:
-        classic_state = swarm.observe(spec, host)
+        classic_state = classic_swarm.observe(spec, host)
         return SwarmState(chosen, agreed, classic_state)
     containers = _left_over_containers(host, chosen)
     if chosen.kind == "classic":
@@ -76,7 +76,7 @@ def _left_over_containers(host: Host, chosen: Mode) -> tuple[str, ...]:
         return ()
     if host.system_engine.info() is None:
         return ()
-    containers = swarm.existing_containers(host)
+    containers = classic_swarm.existing_containers(host)
     return tuple(containers)
 
 
@@ -99,7 +99,7 @@ def diff(spec: NodeSpec, state: SwarmState) -> Plan:
     if isinstance(state.member, NativeState):
         return diff_native(spec, state.member)
     assert state.member is not None
-    return swarm.diff(spec, state.member)
+    return classic_swarm.diff(spec, state.member)
 
 
 def _agree_on_kind(spec: NodeSpec, state: SwarmState) -> Plan | None:

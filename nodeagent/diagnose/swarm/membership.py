@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterator, Mapping
 from typing import TypedDict
 
-from nodeagent.agent.classic import swarm
+from nodeagent.agent.classic import classic_swarm
 from nodeagent.agent.steps.swarm_mode import SWARM_STATE
 from nodeagent.core import json_text, paths, port_numbers
 from nodeagent.core.errors import HostError
@@ -221,9 +221,9 @@ def _swarm_record(context: Context) -> SwarmRecord:
     record, _ = query_consul(context, f"kv/{record_key}?raw")
     swarm_id = parse_json_object(record).get("swarm_id", "")
     facts: SwarmRecord = {"swarm_id": str(swarm_id)}
-    nodes_key = swarm.NODES_PREFIX.rstrip("/")
+    nodes_key = classic_swarm.NODES_PREFIX.rstrip("/")
     node_keys, _ = query_consul(context, f"kv/{nodes_key}?keys")
-    primary, refusal = query_consul(context, f"kv/{swarm.LEADER_KEY}?raw")
+    primary, refusal = query_consul(context, f"kv/{classic_swarm.LEADER_KEY}?raw")
     is_primary_known = not refusal or refusal.startswith("404")
     if node_keys is not None and is_primary_known:
         engines = [key.rpartition("/")[2] for key in node_keys]

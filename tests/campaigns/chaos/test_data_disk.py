@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from nodeagent.agent.classic import swarm
+from nodeagent.agent.classic import classic_swarm
 from nodeagent.core import paths
 from tests.lab.clusters import cluster
 from tests.lab.clusters.classic_cluster import SYSTEM, classic_file
@@ -71,7 +71,7 @@ def test_a_node_waits_for_a_data_disk_that_is_away_at_boot(
         assert worker.sh(f"ls -A {MOUNT_POINT}") in ("", "docker"), "only the Engine writes there"
         if kind == "classic":
             containers = worker.sh(f"{SYSTEM} ps --all --format '{{{{.Names}}}}'").split()
-            assert swarm.JOIN_CONTAINER not in containers
+            assert classic_swarm.JOIN_CONTAINER not in containers
         diagnosis = worker.run("nodeagent", "diagnose", check=False).stdout
         assert missing in " ".join(diagnosis.split())
 

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from nodeagent.agent.classic.swarm import LEADER_KEY, LOCK_TTL_S, MANAGER_CONTAINER
+from nodeagent.agent.classic.classic_swarm import LEADER_KEY, LOCK_TTL_S, MANAGER_CONTAINER
 from nodeagent.core import paths, port_numbers
 from tests.lab.clusters import cluster
 from tests.lab.clusters.classic_cluster import (

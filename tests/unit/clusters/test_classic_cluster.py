@@ -9,7 +9,7 @@ from dataclasses import replace
 
 import pytest
 
-from nodeagent.agent.classic import swarm
+from nodeagent.agent.classic import classic_swarm
 from nodeagent.agent.converge.changes import Change, ReloadUnit
 from nodeagent.agent.converge.cycle import apply_change
 from nodeagent.agent.steps import dns
@@ -167,14 +167,16 @@ def test_the_primarys_machine_dies_and_another_leads() -> None:
 def test_a_manager_that_died_finds_its_old_lock_in_its_way_and_gets_rid_of_it() -> None:
     world = ready_classic_cluster()
     machine = primary_of(world)
-    lock = world.kv[swarm.LEADER_KEY].session
-    machine.system_engine.restart_container(swarm.MANAGER_CONTAINER)
+    lock = world.kv[classic_swarm.LEADER_KEY].session
+    machine.system_engine.restart_container(classic_swarm.MANAGER_CONTAINER)
     assert manager_infos(world)[machine.name].role == "replica"
-    assert world.kv[swarm.LEADER_KEY].session == lock, "which nobody else can take"
+    assert world.kv[classic_swarm.LEADER_KEY].session == lock, "which nobody else can take"
     cycle(machine)
-    assert world.kv[swarm.LEADER_KEY].session == lock, "not at once: it may be new in its role"
+    assert world.kv[classic_swarm.LEADER_KEY].session == lock, (
+        "not at once: it may be new in its role"
+    )
     converge_classic(world)
-    assert world.kv[swarm.LEADER_KEY].session not in ("", lock)
+    assert world.kv[classic_swarm.LEADER_KEY].session not in ("", lock)
     assert_one_classic_swarm(world)
 
 

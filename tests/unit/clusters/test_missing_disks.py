@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from nodeagent.agent.classic import swarm
+from nodeagent.agent.classic import classic_swarm
 from nodeagent.agent.steps import mounts
 from nodeagent.core import paths
 from nodeagent.machine.model import LogSettings, Mount, Unit
@@ -124,7 +124,7 @@ def test_a_classic_node_without_its_disk_takes_no_containers(
     for _ in range(3):
         message = cycle(machine).message
     assert "the disk with this node's data is not mounted" in message
-    assert not machine.system_engine.has_running(swarm.JOIN_CONTAINER)
+    assert not machine.system_engine.has_running(classic_swarm.JOIN_CONTAINER)
 
     disk.is_mounted_again()
     converge_classic(world)

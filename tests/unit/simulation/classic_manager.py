@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from nodeagent.agent.classic import swarm
+from nodeagent.agent.classic import classic_swarm
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.machine.model import ManagerInfo
@@ -30,14 +30,14 @@ class FakeManager:
         self.world.run_classic_swarm()
         primary = ""
         is_primary = False
-        lock = self.world.kv.get(swarm.LEADER_KEY)
+        lock = self.world.kv.get(classic_swarm.LEADER_KEY)
         if lock is not None and lock.session:
             primary = lock.value
             is_primary = lock.session == server.system_engine.manager_session
         nodes = {}
         engines = {f"{machine.address}:2376": machine.engine for machine in self._machines()}
         for key in self.world.kv:
-            node = key.removeprefix(swarm.NODES_PREFIX)
+            node = key.removeprefix(classic_swarm.NODES_PREFIX)
             if node in engines:
                 is_healthy = engines[node].is_open_for(manager_tls)
                 nodes[node] = "Healthy" if is_healthy else "Pending"
@@ -60,7 +60,9 @@ class FakeManager:
         machine = next((known for known in self._machines() if known.address == address), None)
         if machine is None or machine.is_off:
             return None
-        return machine if machine.system_engine.has_running(swarm.MANAGER_CONTAINER) else None
+        return (
+            machine if machine.system_engine.has_running(classic_swarm.MANAGER_CONTAINER) else None
+        )
 
     def _require_trust(self, address: str, manager_tls: tuple[str, str]) -> None:
         """Raise HostError unless this machine and the manager accept each other's certificates."""

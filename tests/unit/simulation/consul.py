@@ -12,7 +12,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from nodeagent.agent.classic import swarm
+from nodeagent.agent.classic import classic_swarm
 from nodeagent.agent.operations.recover import PEERS_JSON
 from nodeagent.agent.steps.acls import MANAGEMENT_POLICY
 from nodeagent.core import paths, port_numbers
@@ -461,7 +461,7 @@ class FakeConsul:
         if not service.tcp:
             return self.ttl_checks.get(service.id, "passing") == "passing"
         if service.port == port_numbers.CLASSIC_MANAGER_PORT:
-            return self.machine.system_engine.has_running(swarm.MANAGER_CONTAINER)
+            return self.machine.system_engine.has_running(classic_swarm.MANAGER_CONTAINER)
         return self.machine.engine_is_up
 
     def services(self) -> Mapping[str, Service]:

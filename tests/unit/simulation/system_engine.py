@@ -10,7 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from nodeagent.agent.classic import swarm
+from nodeagent.agent.classic import classic_swarm
 from nodeagent.core import paths, port_numbers
 from nodeagent.core.errors import HostError, NoAnswer
 from nodeagent.machine.model import Container, ContainerState, EngineInfo, Entry, SwarmInfo
@@ -174,7 +174,7 @@ class FakeSystemEngine:
         self.lives[name] += 1
         if name == "consul":
             self.machine.start_consul()
-        elif name == swarm.MANAGER_CONTAINER:
+        elif name == classic_swarm.MANAGER_CONTAINER:
             files = self.machine.files.texts
             self.manager_session = ""
             self.manager_tls = (files[paths.ENGINE_CERTIFICATE], files[paths.ENGINE_AUTHORITIES])
@@ -187,11 +187,13 @@ class FakeSystemEngine:
         """
         address = self.machine.address
         engine = f"{address}:2376"
-        session = self._lock(swarm.JOIN_CONTAINER, f"{swarm.NODES_PREFIX}{engine}", engine)
+        session = self._lock(
+            classic_swarm.JOIN_CONTAINER, f"{classic_swarm.NODES_PREFIX}{engine}", engine
+        )
         if session:
             self.machine.world.deleting_sessions.add(session)
         manager = f"{address}:{port_numbers.CLASSIC_MANAGER_PORT}"
-        session = self._lock(swarm.MANAGER_CONTAINER, swarm.LEADER_KEY, manager)
+        session = self._lock(classic_swarm.MANAGER_CONTAINER, classic_swarm.LEADER_KEY, manager)
         if session:
             self.manager_session = session
 

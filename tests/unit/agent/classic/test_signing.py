@@ -14,7 +14,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives import serialization
 from cryptography.x509 import verification
 
-from nodeagent.agent.classic import port, signing, swarm
+from nodeagent.agent.classic import classic_swarm, port, signing
 from nodeagent.agent.converge.changes import Change
 from nodeagent.agent.converge.cycle import Cycle, run_cycle
 from nodeagent.agent.operations.secrets import Rotation
@@ -177,7 +177,7 @@ def test_an_engines_token_allows_only_what_an_engine_needs() -> None:
         KEYS.server_secrets,
         KEYS.engine_request("worker21"),
         "elsewhere",
-        swarm.LEADER_KEY,
+        classic_swarm.LEADER_KEY,
     ):
         assert denied(lambda key=key: machine.consul.transact(Op("set", key, "x")))  # type: ignore[misc]
     assert machine.consul.get("nodeagent/") == {}

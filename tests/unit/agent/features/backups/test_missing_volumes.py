@@ -55,7 +55,7 @@ def test_diagnose_names_missing_volumes_as_no_fault() -> None:
         "status": {"state": "ready"},
         "clock": {"now": server.clock.now()},
     }
-    [check] = CHECKS
+    [check] = [each for each in CHECKS if each.id == "swarm.backups"]
     [finding] = check.judge(Facts(sources, {}))
     assert (finding.severity, finding.cause) == ("info", SENTENCE)
     assert check.id in diagnose_report.ALWAYS_SHOWN_NOTES

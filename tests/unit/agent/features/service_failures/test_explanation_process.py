@@ -162,7 +162,7 @@ def test_the_installed_verb_gives_the_reason_code(
 def test_the_verb_reads_its_input_as_nobody() -> None:
     script = (
         "import os; from nodeagent import cli; "
-        "from nodeagent.diagnose.services import failing as record_for_workers as record; "
+        "from nodeagent.diagnose.services import failing as record; "
         "record.answer = lambda _: [*os.getresuid(), *os.getresgid(), *os.getgroups()]; "
         "cli.main(['explain-failures'])"
     )

@@ -6,7 +6,7 @@ import itertools
 
 import pytest
 
-from nodeagent.agent.classic import swarm
+from nodeagent.agent.classic import classic_swarm
 from nodeagent.agent.converge.cycle import Cycle, run_cycle
 from nodeagent.agent.step_order import STEPS
 from nodeagent.agent.steps import swarm as swarm_step
@@ -29,9 +29,9 @@ SPECS = {
 SERVER, WORKER = SPECS["server", "auto"], SPECS["worker", "auto"]
 NO_CONSUL = "this build of Docker Engine 20.10.24+dfsg1 has no Consul in it"
 SWARM = SwarmInfo("active", "node-1", True, "swarm-1")
-MEMBER_STATES: dict[str, NativeState | swarm.MembershipState] = {
+MEMBER_STATES: dict[str, NativeState | classic_swarm.MembershipState] = {
     "native": NativeState("server11", "10.10.0.11", None, {}, {}),
-    "classic": swarm.MembershipState(
+    "classic": classic_swarm.MembershipState(
         "10.10.0.11", EngineInfo("20.10.5", {}, SwarmInfo()), Unit("", "")
     ),
 }

@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from nodeagent.agent.classic import swarm
-from nodeagent.agent.classic.swarm import (
+from nodeagent.agent.classic import classic_swarm
+from nodeagent.agent.classic.classic_swarm import (
     JOIN_CONTAINER,
     LEADER_KEY,
     MANAGER_CONTAINER,
@@ -254,7 +254,7 @@ def changed(state: MembershipState, name: str, **fields: Any) -> MembershipState
 def test_each_state_of_a_classic_membership_has_its_plan(
     spec: NodeSpec, state: MembershipState, plan: list[str]
 ) -> None:
-    assert plan_lines(swarm.diff(spec, state)) == plan
+    assert plan_lines(classic_swarm.diff(spec, state)) == plan
 
 
 # Each mismatch: the observed state, its description, its grace period, and the remedy.
@@ -308,7 +308,7 @@ CLEAR_GRACE = f"do remove {paths.MANAGER_MISMATCH}"
 def test_a_mismatch_counts_once_it_has_lasted(name: str) -> None:
     state, description, grace_s, remedy = MISMATCHES[name]
     began = 100.0
-    plan = swarm.diff(SERVER, state)
+    plan = classic_swarm.diff(SERVER, state)
     assert plan_lines(plan) == START_GRACE
     [made] = plan.changes
     assert isinstance(made, WriteFile)
@@ -317,7 +317,7 @@ def test_a_mismatch_counts_once_it_has_lasted(name: str) -> None:
 
     def after(elapsed_s: float) -> list[str]:
         later = replace(state, mismatch_grace=grace(marker_text, began + elapsed_s))
-        return plan_lines(swarm.diff(SERVER, later))
+        return plan_lines(classic_swarm.diff(SERVER, later))
 
     wait = [f"wait the Swarm manager to agree with Consul: {description}"]
     assert after(0.0) == wait
@@ -328,7 +328,9 @@ def test_a_mismatch_counts_once_it_has_lasted(name: str) -> None:
 @pytest.mark.parametrize(("earlier", "later"), list(itertools.permutations(MISMATCHES, 2)))
 def test_another_mismatch_begins_anew(earlier: str, later: str) -> None:
     old, (state, description, grace_s, remedy) = MISMATCHES[earlier][1], MISMATCHES[later]
-    plan = plan_lines(swarm.diff(SERVER, replace(state, mismatch_grace=grace(f"0.000 {old}"))))
+    plan = plan_lines(
+        classic_swarm.diff(SERVER, replace(state, mismatch_grace=grace(f"0.000 {old}")))
+    )
     assert plan == ([CLEAR_GRACE, remedy] if old == description else START_GRACE)
     assert grace_s < 100.0
 
@@ -348,11 +350,11 @@ def test_a_mismatch_that_ends_is_forgotten(state: MembershipState) -> None:
     """Or the same mismatch, on another day, would seem to have lasted since then."""
     for _, description, _, _ in MISMATCHES.values():
         with_marker = replace(state, mismatch_grace=grace(f"1.000 {description}"))
-        assert plan_lines(swarm.diff(SERVER, with_marker)) == [CLEAR_GRACE]
+        assert plan_lines(classic_swarm.diff(SERVER, with_marker)) == [CLEAR_GRACE]
 
 
 def test_a_manager_that_does_not_answer_and_leads_nobody_is_waited_for() -> None:
-    plan = plan_lines(swarm.diff(SERVER, replace(REPLICA, manager=None)))
+    plan = plan_lines(classic_swarm.diff(SERVER, replace(REPLICA, manager=None)))
     assert plan == [f"wait the Swarm manager to answer at {ME}"]
 
 
@@ -360,14 +362,14 @@ def test_a_lock_of_another_life_and_a_manager_that_crashes_is_left_to_its_time()
     state = changed(
         replace(MISMATCHES["its-own-old-lock-is-in-its-way"][0]), MANAGER_CONTAINER, status="exited"
     )
-    assert plan_lines(swarm.diff(SERVER, state)) == [
+    assert plan_lines(classic_swarm.diff(SERVER, state)) == [
         "do start container swarm-manager in the System Engine"
     ]
 
 
 def test_the_lock_that_is_released_is_the_one_that_was_seen() -> None:
     state, description, _, _ = MISMATCHES["its-own-old-lock-is-in-its-way"]
-    [_, release] = swarm.diff(
+    [_, release] = classic_swarm.diff(
         SERVER, replace(state, mismatch_grace=grace(f"0.000 {description}"))
     ).changes
     assert isinstance(release, ReleaseLock)
@@ -375,7 +377,7 @@ def test_the_lock_that_is_released_is_the_one_that_was_seen() -> None:
     renewed = replace(
         state, leader=held(ME, "session-2"), mismatch_grace=grace(f"0.000 {description}")
     )
-    assert plan_lines(swarm.diff(SERVER, renewed)) == START_GRACE, "that one is younger"
+    assert plan_lines(classic_swarm.diff(SERVER, renewed)) == START_GRACE, "that one is younger"
 
 
 def definitions(
@@ -437,7 +439,7 @@ def test_a_definition_shows_what_needs_another_container(
 
 def test_the_token_is_shown_nowhere() -> None:
     containers = container_definitions(SERVER, "10.10.0.11", "tls", Secret(TOKEN))
-    plan = swarm.diff(SERVER, replace(PRIMARY, containers={}))
+    plan = classic_swarm.diff(SERVER, replace(PRIMARY, containers={}))
     assert all(isinstance(change, RunContainer) for change in plan.changes)
     assert len(plan.changes) == len(containers) == 2
     for shown in (containers, plan, PRIMARY, definitions(SERVER), plan_lines(plan)):
