@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import TypedDict
 
 from nodeagent.core import paths
 from nodeagent.core.redaction import shorten
@@ -18,6 +17,7 @@ from nodeagent.diagnose.collect import (
     since_boot_s,
 )
 from nodeagent.diagnose.steps import (
+    AGENT,
     STEP_LAYERS,
     STEPS,
     StepFacts,
@@ -25,7 +25,7 @@ from nodeagent.diagnose.steps import (
     is_agent_paused,
     step_advice,
 )
-from nodeagent.diagnose.units.facts import UNIT_LOGS, ProcessFacts
+from nodeagent.diagnose.units.facts import UNIT_LOGS
 from nodeagent.shared.findings import (
     Check,
     Facts,
@@ -74,17 +74,6 @@ ROOT_OWNED_FILES = (
 WRITABLE_BITS = 0o022  # mode bits: by the group, by others
 USER_DATA = "/var/lib/cloud/instances/*/user-data.txt*"
 
-RESOLVED_DROP_IN = "/etc/systemd/resolved.conf.d/nodeagent.conf"  # exists if we need resolved
-
-
-class AgentFiles(TypedDict, total=False):
-    is_paused: bool
-    has_program: bool
-    is_executable: bool
-    installed: float  # when the program was written, in s since 1970
-    uses_resolved: bool
-    lock_holder: ProcessFacts
-
 
 def _private_file_modes(context: Context) -> dict[str, list[int]]:
     """Return mode and owner's uid of each file that is for root alone, as far as it is there."""
@@ -107,42 +96,8 @@ def _files_writable_by_others(context: Context) -> dict[str, list[int]]:
     }
 
 
-def _agent_files(context: Context) -> AgentFiles:
-    program = context.probes.stat(str(paths.LAUNCHER))
-    return {
-        "is_paused": context.exists(paths.PAUSED),
-        "has_program": program is not None,
-        "is_executable": program is not None and program.mode & 0o100 != 0,
-        "installed": program.mtime_s if program else 0.0,
-        "uses_resolved": context.exists(RESOLVED_DROP_IN),
-        "lock_holder": _lock_holder(context, str(paths.LOCK)),
-    }
-
-
-def _lock_holder(context: Context, path: str) -> ProcessFacts:
-    """Return pid and command of the process that holds the lock on a file; {} for none.
-
-    /proc/locks names files by their inodes, and processes that wait for a lock after `->`:
-    proc_locks(5).
-    """
-    if not context.exists(path):
-        return {}
-    inode = context.probes.run("stat", "-c", "%i", path).strip()
-    for line in context.read_text("/proc/locks").splitlines():
-        fields = line.split()
-        if len(fields) <= 5 or fields[1] == "->":
-            continue
-        pid = fields[4]
-        locked_inode = fields[5].rpartition(":")[2]
-        if locked_inode == inode:
-            command = context.read_text(f"/proc/{pid}/cmdline")  # a zero byte ends each word
-            return {"pid": int(pid), "command": command.replace("\0", " ").strip()}
-    return {}
-
-
 PRIVATE_FILE_MODES = FactSource("private", _private_file_modes)
 WRITABLE_BY_OTHERS = FactSource("changeable", _files_writable_by_others)
-AGENT = FactSource("agent", _agent_files)
 
 
 def _check_program(facts: Facts) -> Iterator[Finding]:

@@ -63,7 +63,7 @@ SOURCES: tuple[FactSource[Any], ...] = (
     cloud_init.CLOUD_INIT,
     agent.PRIVATE_FILE_MODES,
     agent.WRITABLE_BY_OTHERS,
-    agent.AGENT,
+    steps.AGENT,
     facts.CONSUL_AGENT,
     facts.CONSUL_QUORUM,
     facts.CONSUL_STATUS,

@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, TypedDict, cast
 
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError, SpecError
-from nodeagent.diagnose.agent import AGENT
 from nodeagent.diagnose.collect import STATUS, TOTAL_TIMEOUT_S, Context, FactSource
+from nodeagent.diagnose.units.facts import ProcessFacts
 from nodeagent.machine.model import JsonObject
 from nodeagent.shared.findings import LAYERS, Advice, CheckPatterns, Facts, Finding, failure, note
 from nodeagent.shared.reason_codes import ReasonCode
@@ -320,3 +320,53 @@ def query_step_states(report: StepCallback) -> None:
         from nodeagent.agent.step_states import observe_step_states
 
         observe_step_states(report_once)
+
+
+# -- The agent's program, its lock, and whether it is paused.
+
+RESOLVED_DROP_IN = "/etc/systemd/resolved.conf.d/nodeagent.conf"  # exists if we need resolved
+
+
+class AgentFiles(TypedDict, total=False):
+    is_paused: bool
+    has_program: bool
+    is_executable: bool
+    installed: float  # when the program was written, in s since 1970
+    uses_resolved: bool
+    lock_holder: ProcessFacts
+
+
+def _agent_files(context: Context) -> AgentFiles:
+    program = context.probes.stat(str(paths.LAUNCHER))
+    return {
+        "is_paused": context.exists(paths.PAUSED),
+        "has_program": program is not None,
+        "is_executable": program is not None and program.mode & 0o100 != 0,
+        "installed": program.mtime_s if program else 0.0,
+        "uses_resolved": context.exists(RESOLVED_DROP_IN),
+        "lock_holder": _lock_holder(context, str(paths.LOCK)),
+    }
+
+
+def _lock_holder(context: Context, path: str) -> ProcessFacts:
+    """Return pid and command of the process that holds the lock on a file; {} for none.
+
+    /proc/locks names files by their inodes, and processes that wait for a lock after `->`:
+    proc_locks(5).
+    """
+    if not context.exists(path):
+        return {}
+    inode = context.probes.run("stat", "-c", "%i", path).strip()
+    for line in context.read_text("/proc/locks").splitlines():
+        fields = line.split()
+        if len(fields) <= 5 or fields[1] == "->":
+            continue
+        pid = fields[4]
+        locked_inode = fields[5].rpartition(":")[2]
+        if locked_inode == inode:
+            command = context.read_text(f"/proc/{pid}/cmdline")  # a zero byte ends each word
+            return {"pid": int(pid), "command": command.replace("\0", " ").strip()}
+    return {}
+
+
+AGENT = FactSource("agent", _agent_files)

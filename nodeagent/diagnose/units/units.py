@@ -14,13 +14,12 @@ from dataclasses import replace
 from nodeagent.agent.converge.units import unmask_command
 from nodeagent.core import error_texts, paths
 from nodeagent.core.redaction import shorten
-from nodeagent.diagnose.agent import AGENT
 from nodeagent.diagnose.collect import CLOCK, MODE, SPEC, STATUS, UNITS, since_boot_s
 from nodeagent.diagnose.consul.facts import CONSUL_FILES, exit_reason
 from nodeagent.diagnose.engine.daemon import PING, socket_is_directory_finding
 from nodeagent.diagnose.engine.data_root import DATA_ROOT
 from nodeagent.diagnose.judge import PROGRESS
-from nodeagent.diagnose.steps import layers_to_repair, wake_agent_command
+from nodeagent.diagnose.steps import AGENT, layers_to_repair, wake_agent_command
 from nodeagent.diagnose.units.facts import PROCESS_STATES, RECENT_CHANGE_S
 from nodeagent.diagnose.units.failed_start import (
     Unit,
