@@ -5,7 +5,7 @@ but its standard library, at every boot until it has succeeded. What it prints g
 /var/log/cloud-init-output.log: a line per step, and on failure one with the fix. Running it
 again is harmless.
 
-apt runs in the background, and steps wait for it where they have to (wait_for_packages.py).
+apt runs in the background, and steps wait for it where they have to (agent/steps/deferred.py).
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """The verb `timeline`: show where the time of a boot went, until the node was ready.
 
-`agent/timeline.py` has recorded it, here and in Consul; `timeline_chart` draws it, for a terminal
+`agent/timeline.py` has recorded it, here and in Consul; the second half draws it, for a terminal
 or as an SVG image.
 """
 

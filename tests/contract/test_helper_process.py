@@ -94,7 +94,7 @@ def test_the_helper_can_start_before_it_is_asked() -> None:
 
 @pytest.mark.parametrize(
     ("adapter", "unneeded"),
-    [("seeds", "cryptography.x509"), ("keys_and_certificates", "nodeagent.machine.model")],
+    [("seeds", "cryptography.x509"), ("local_pki", "nodeagent.machine.model")],
 )
 def test_the_helper_imports_only_what_an_adapter_needs(adapter: str, unneeded: str) -> None:
     script = (
@@ -173,7 +173,7 @@ import contextlib, pathlib, sys
 from nodeagent.core import paths, port_numbers
 port_numbers.CONSUL_HTTP_PORT = {closed_port}
 paths.CONSUL_TOKENS = paths.ENGINE_SOCKET = pathlib.Path({str(tmp_path / "absent")!r})
-from nodeagent.agent import loop as main_loop
+from nodeagent.agent import loop
 from nodeagent.core.errors import HostError
 from nodeagent.machine.network import resolver
 from nodeagent.machine.local_host import local_host

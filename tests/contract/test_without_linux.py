@@ -35,13 +35,13 @@ COMMAND_LINES = (
 #: The adapters that use what only Linux has, in functions that are called only on a node.
 LINUX_ADAPTERS = {
     "clock.py",  # for the uptime
-    "machine/probes/firewall.py",
-    "machine/docker/registry.py",
+    "firewall.py",
+    "registry.py",
     "local_network.py",
-    "machine/swarm/overlay.py",
-    "machine/backup/tools.py",  # to write a backup, not to read one
-    "machine/systemd.py",
-    "machine/probes/local_probes.py",
+    "overlay.py",
+    "tools.py",  # to write a backup, not to read one
+    "systemd.py",
+    "local_probes.py",
 }
 
 

@@ -188,7 +188,7 @@ def test_a_muted_check_blames_nothing(nodes: Nodes) -> None:
 
 def test_a_consul_that_hangs_is_named_and_then_restarted(nodes: Nodes) -> None:
     server = nodes.healthy("server")
-    with cluster.shorter_waits([server], {"agent.steps.consul.restart_when_hung.HANG_GRACE_S": 25}):
+    with cluster.shorter_waits([server], {"agent.steps.consul.HANG_GRACE_S": 25}):
         hung = cluster.consul_pid(server)
         server.sh(f"kill -STOP {hung}; systemctl restart nodeagent", timeout_s=90)
         wait_says(server, "Consul to answer: it hangs")

@@ -18,7 +18,7 @@ def test_a_node_that_does_not_get_on_names_the_cause_by_itself(worker: Machine) 
         return is_it or Waiting(f"{said.get('sentence')}; {said.get('diagnosis')}")
 
     fault = BY_NAME["docker-masked"]
-    with cluster.shorter_waits([worker], {"agent.diagnose_when_stuck.STUCK_S": 5}):
+    with cluster.shorter_waits([worker], {"agent.loop.STUCK_S": 5}):
         fault.inject(worker)
         try:
             wait_until(is_named, 180, "the cause to be named")
@@ -29,6 +29,6 @@ def test_a_node_that_does_not_get_on_names_the_cause_by_itself(worker: Machine) 
 def test_the_agent_has_a_snapshot_taken_of_a_healthy_node(server: Machine) -> None:
     wait_healthy(server, 150)
     server.sh(f"rm -f {paths.SNAPSHOTS}")
-    with cluster.shorter_waits([server], {"agent.baseline_timer.READY_S": 1}):
+    with cluster.shorter_waits([server], {"agent.start.READY_S": 1}):
         wait_until(cluster.inside(server, str(paths.SNAPSHOTS)).exists, 120, "a snapshot")
         backups.wait_said(server, "nodeagent changes 2>&1", "since it was last seen healthy")

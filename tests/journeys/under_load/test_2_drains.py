@@ -79,8 +79,8 @@ def test_with_balance_an_empty_node_gets_a_task(serving: Serving) -> None:
         return (worker.name in nodes and state == "completed") or Waiting([nodes, state])
 
     waits = {
-        "agent.features.drain.rebalance.NODE_CHANGE_DELAY_S": 2,
-        "agent.features.drain.rebalance.MIN_MOVE_INTERVAL_S": 2,
+        "agent.features.drain.moves.NODE_CHANGE_DELAY_S": 2,
+        "agent.features.drain.moves.MIN_MOVE_INTERVAL_S": 2,
     }
     with cluster.shorter_waits([server], waits), no_request_lost(serving):
         cluster.edit_spec(server, balance=True)

@@ -218,7 +218,7 @@ systemctl start nodeagent
 def shorter_waits(machines: Sequence[Machine], seconds: Mapping[str, float]) -> Iterator[None]:
     """Have the agents of these machines wait less long, for as long as the block lasts.
 
-    `seconds` has values for constants of the program, named like `agent.baseline_timer.READY_S`.
+    `seconds` has values for constants of the program, named like `agent.start.READY_S`.
     """
     for machine in machines:
         machine.write("/srv/waits.json", json.dumps(seconds))

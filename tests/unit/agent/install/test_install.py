@@ -629,7 +629,7 @@ def test_the_launcher_runs_the_program_it_names(self_contained: bool, tmp_path: 
 def test_a_checkout_or_a_venv_is_referred_to_where_it_is() -> None:
     program = install.running_program()
     assert program == ProgramLocation(
-        sys.executable, Path(install.__file__).parents[3], Path(install.__file__).parents[3], False
+        sys.executable, Path(install.__file__).parents[2], Path(install.__file__).parents[2], False
     )
 
 

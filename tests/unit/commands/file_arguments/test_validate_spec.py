@@ -81,7 +81,7 @@ def consul_image_in(user_data: str) -> str:
         pytest.param("1.22", GOOD, "1.22", id="a-cluster-of-0.2.0"),
         pytest.param("1.21", GOOD, "1.21", id="a-cluster-of-0.1.0-whose-spec-names-none"),
         pytest.param("1.22", GOOD + "consul: {image: 'hashicorp/consul:2.1'}", "2.1", id="named"),
-        pytest.param("1.22", GOOD.replace("demo", "other"), "2.1", id="another-cluster"),
+        pytest.param("1.22", GOOD.replace("demo", "other"), "2.1.0", id="another-cluster"),
     ],
 )
 def test_a_newer_default_brings_no_newer_consul_into_a_cluster(

@@ -392,15 +392,12 @@ def test_every_refusal_has_a_case() -> None:
         frame = traceback.extract_tb(refusal(fault)[1].__traceback__)[-1]
         met.add((Path(frame.filename).name, frame.lineno))
     raised = set()
-    modules = ("bootstrap", "record_nodes", "machine_addresses", "preflight", "machine_list")
-    for name in (
-        *modules,
-        "publicly_reachable_ports",
-        "refuse_other_cluster",
-        "bootstrap/cluster_yaml_defaults",
-    ):
-        [file] = Path(machine_list.__file__).parents[1].rglob(f"{name}.py")
-        for node in ast.walk(ast.parse(file.read_text("utf-8"))):
+    laptop = Path(machine_list.__file__).parents[1]
+    others = ("directory/records.py", "machines/machine_list.py")
+    for file in (*laptop.glob("bootstrap/*.py"), *(laptop / name for name in others)):
+        # The refusals of a list's format have their cases with those formats.
+        text = file.read_text("utf-8").partition("# -- Recognises the format")[0]
+        for node in ast.walk(ast.parse(text)):
             if isinstance(node, ast.Raise) and re.match("raise (Refused|Usage)", ast.unparse(node)):
                 raised.add((file.name, node.lineno))
     assert len(raised) > 15

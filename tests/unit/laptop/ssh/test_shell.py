@@ -192,7 +192,7 @@ def test_no_verb_reaches_a_machine_past_the_check() -> None:
     uses = set()
     for file in (*root.glob("commands/**/*.py"), *root.glob("laptop/**/*.py")):
         text = file.read_text("utf-8")
-        if file.name != "laptop/ssh/shell.py" and re.search(r"SshClient|\._?client\b", text):
+        if file.name != "shell.py" and re.search(r"SshClient|\._?client\b", text):
             uses |= {ast.unparse(parent) for parent in _users_of_the_client(ast.parse(text))}
     assert {re.split(r"[(.]", use)[0] for use in uses} == {
         *("CheckedShell", "RemoteCluster", "Bootstrap"),
