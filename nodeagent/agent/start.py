@@ -209,7 +209,7 @@ class BaselineTimer:
 #
 # Every server does so, so a cluster needs no other hosting, and no server is special. The files are
 # sent over plain HTTP to any client: user-data names them by their SHA-256, and a machine accepts
-# nothing else. `machine/network/file_server.py` is the HTTP server; this module decides where it
+# nothing else. `machine/network/file_server.py` is the HTTP server; this part decides where it
 # listens and which files it has.
 
 log = logging.getLogger(__name__)

@@ -171,10 +171,10 @@ def _accept_as_baseline() -> int:
 
 
 def _own_digest(context: Context) -> str:
-    from nodeagent.diagnose.baseline import baseline as baseline_checks
+    from nodeagent.diagnose.baseline import baseline as node_baseline
     from nodeagent.diagnose.baseline.changes import BaselineDigest
 
-    baseline = context.cached(baseline_checks.find_baseline)
+    baseline = context.cached(node_baseline.find_baseline)
     if not baseline.at or baseline.peer:
         raise HostError("find", "a snapshot of this node while it was healthy", NO_SNAPSHOT_HINT)
     return BaselineDigest(
@@ -184,16 +184,16 @@ def _own_digest(context: Context) -> str:
 
 def _revert(context: Context, path: Path, since: float | None) -> str:
     """Revert a file to the baseline, or to the snapshot at `since`; return what was done."""
-    from nodeagent.diagnose.baseline import baseline as baseline_checks
+    from nodeagent.diagnose.baseline import baseline as node_baseline
     from nodeagent.diagnose.baseline.record import revert_file
     from nodeagent.machine.local_host import local_host
 
-    history = context.cached(baseline_checks.load_history)
+    history = context.cached(node_baseline.load_history)
     at = since or history.healthy_at
     if not at or not history.latest:
         raise HostError("find", "a snapshot of this node while it was healthy", NO_SNAPSHOT_HINT)
     return revert_file(
-        local_host(), path, history.as_of(at), context.cached(baseline_checks.current_snapshot)
+        local_host(), path, history.as_of(at), context.cached(node_baseline.current_snapshot)
     )
 
 

@@ -1,8 +1,8 @@
 """The verb `leave`: take this node out of its cluster.
 
-It is the agent's loop with one step in place of all others, `agent/leave.py`.
-That step drains the node and takes it out of the Swarm and out of Consul. Each round starts from
-the observed state, so the next run completes one that was killed or has timed out.
+It is the agent's loop with one step in place of all others, `agent/leave.py`. That step drains the
+node and takes it out of the Swarm and out of Consul. Each round starts from the observed state, so
+the next run completes one that was killed or has timed out.
 """
 
 from __future__ import annotations

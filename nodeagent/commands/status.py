@@ -1,9 +1,9 @@
 """The verb `status`: show the state of this node or of all, once, until ready, or continuously.
 
-The agent writes its node's state to a file (`agent/status.py`), and publishes
-a one-line summary in Consul. This verb reads the file, or with `--cluster` Consul, so it needs no
-root and answers at once. With `--wait` and `--watch` it reads again and again. With a cluster's
-directory, it runs itself on one of the machines, and formats the JSON here.
+The agent writes its node's state to a file (`agent/status.py`), and publishes a one-line summary in
+Consul. This verb reads the file, or with `--cluster` Consul, so it needs no root and answers at
+once. With `--wait` and `--watch` it reads again and again. With a cluster's directory, it runs
+itself on one of the machines, and formats the JSON here.
 """
 
 from __future__ import annotations

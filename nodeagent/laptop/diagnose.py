@@ -260,7 +260,7 @@ def _limit_result(result: JsonObject, worker: str) -> JsonObject:
 # - the fault there is in what the check observes, or has broken that by the node's own report.
 #
 # `Finding.nodes` says which nodes a finding is about. Only where that is empty, as from 0.2.0, is
-# its text searched for their names and addresses. This module is pure.
+# its text searched for their names and addresses. This part is pure.
 
 # Findings that are made on the owner's computer, and have no page.
 SSH_LOGIN = Check("ssh.login", "run", "the machine answers over SSH", lambda _facts: ())

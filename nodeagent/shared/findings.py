@@ -1,7 +1,6 @@
 """The data model of `diagnose`: facts, checks, findings, results and the verdict.
 
-diagnose/judge.py turns facts and checks into a verdict. Nothing here knows where facts
-come from.
+diagnose/judge.py turns facts and checks into a verdict. Nothing here knows where facts come from.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
 """The step `ports`: writes the files of the firewall, and has its unit load them.
 
 `nodeagent-ports.service` loads the tables before the Engine starts, without the agent;
-docs/decisions/0025 has the reasons. They filter published ports,
-close the cluster's own ports, note who sends VXLAN through WireGuard's tunnel
-(wireguard.py), and drop it from outside. Without any of these, none of the files exists.
+docs/decisions/0025 has the reasons. They filter published ports, close the cluster's own ports,
+note who sends VXLAN through WireGuard's tunnel (wireguard.py), and drop it from outside. Without
+any of these, none of the files exists.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Image garbage collection, the step `room`: frees disk space by removing the Swarm's old images.
 
-An image is removed only if the Swarm has pulled it, no container uses it, and no
-service names it, now or after a rollback. A manager lists the services itself, and a worker queries
-the servers. Without a recent answer nothing is removed.
+An image is removed only if the Swarm has pulled it, no container uses it, and no service names it,
+now or after a rollback. A manager lists the services itself, and a worker queries the servers.
+Without a recent answer nothing is removed.
 
 The step never waits and never blocks: a node that is short of disk space is still ready. With
 `keep_free: never` it still records the origin of each image, which cannot be determined later.

@@ -24,7 +24,7 @@ from nodeagent.agent.converge.changes import (
 )
 from nodeagent.agent.converge.plan import Plan, Step, block, change, done, wait
 from nodeagent.agent.steps import engine_state, mounts
-from nodeagent.agent.steps import mtu as steps_mtu
+from nodeagent.agent.steps import mtu as overlay_mtu
 from nodeagent.agent.steps.engine_state import (
     ROUTINE_LOG_LINE,
     EngineState,
@@ -72,7 +72,7 @@ def diff(spec: NodeSpec, state: EngineState) -> Plan:
     obstacle = _revert_if_unsafe(state, record) or _block_if_too_old(state)
     if obstacle is not None:
         return obstacle
-    new_mtu = steps_mtu.track_interface_mtu(state.mtus)
+    new_mtu = overlay_mtu.track_interface_mtu(state.mtus)
     if new_mtu is not None:
         return change(new_mtu)
     merged = _merge_options(spec, state, record)
@@ -101,8 +101,8 @@ def _merge_options(
         is_in_file = file_options.get("cluster-store") == daemon_json.CLUSTER_STORE_URL
         has_store = state.store_ready or is_in_file
         classic = daemon_json.classic_swarm_options(state.address, has_store=has_store)
-    has_mtu_option = dockerd.major_minor(state.version) >= steps_mtu.MTU_OPTION_MIN_VERSION
-    is_below_default = state.mtus.for_overlays < steps_mtu.DEFAULT_MTU
+    has_mtu_option = dockerd.major_minor(state.version) >= overlay_mtu.MTU_OPTION_MIN_VERSION
+    is_below_default = state.mtus.for_overlays < overlay_mtu.DEFAULT_MTU
     mtu = state.mtus.for_overlays if has_mtu_option and is_below_default else None
     merged = daemon_json.merge(spec.engine, state.dns, file_options, record, flags, classic, mtu)
     if merged.conflict:
@@ -125,7 +125,7 @@ def diff_as_found(spec: NodeSpec, state: EngineState) -> Plan:
     """Leave an adopted Engine as it is, and report which of the spec's options it lacks."""
     if state.info is None:
         return wait("docker.service to answer on its socket")
-    new_mtu = steps_mtu.track_interface_mtu(state.mtus)
+    new_mtu = overlay_mtu.track_interface_mtu(state.mtus)
     if new_mtu is not None:  # it is only recorded, so that one restart applies all options
         return change(new_mtu)
     summary = f"Docker Engine {state.info.version}, as found"

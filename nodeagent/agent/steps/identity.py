@@ -6,9 +6,8 @@ node keeps an `IdentityRecord` in identity.json, and compares it with the machin
 (docs/decisions/0014).
 
 This step only detects a copy, and stops the daemons that use the copied state. That state is moved
-away at boot, before any daemon starts, by nodeagent-identity.service
-(agent/boot.py). `diagnose` also calls `IdentityRecord.is_same_machine`, so
-that all three agree on what a copy is.
+away at boot, before any daemon starts, by nodeagent-identity.service (agent/boot.py). `diagnose`
+also calls `IdentityRecord.is_same_machine`, so that all three agree on what a copy is.
 
 identity.json is kept across upgrades and downgrades. A new field needs a default, for the files
 that older releases wrote; older releases ignore fields that they do not know.

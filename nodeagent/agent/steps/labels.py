@@ -196,8 +196,8 @@ def _desired_labels(
 # The servers also report to a node that the Swarm has removed it, which its own Engine never shows:
 # it keeps running as a worker, or waits for managers that no longer know it.
 #
-# This module only plans the changes; the steps `members` and `swarm` (swarm.py) call it with
-# what they have observed. Other releases read the records too, and need all four fields.
+# This part only plans the changes; the steps `members` and `swarm` call it with what they have
+# observed. Other releases read the records too, and need all four fields.
 
 
 @frozen_dataclass

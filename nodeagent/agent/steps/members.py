@@ -1,7 +1,7 @@
 """The step `members`: one server removes, drains and promotes the cluster's other nodes.
 
-`acting_server.py` says which server that is. There is no lock, because every change here can
-be made twice without harm. The acting server
+`acting_server.py` says which server that is, and observes the nodes. There is no lock, because
+every change here can be made twice without harm. The acting server
 
 - removes old entries of running machines from the Swarm, and demotes dead managers that were
   replaced,
@@ -10,15 +10,14 @@ be made twice without harm. The acting server
 - removes nodes that left, or that were gone for the whole grace period.
 
 Every server, acting or not, restores the labels and availability of a node that joins the Swarm
-again (`labels.py`), makes nodes register again that the Swarm wrongly lists as
-down, and reports workers whose tokens Consul has lost.
+again (`labels.py`), makes nodes register again that the Swarm wrongly lists as down, and reports
+workers whose tokens Consul has lost.
 
 The problems that this step sees are other nodes', so after an error its own node stays ready, and
 the step is retried. Root on a worker must not be able to have other nodes promoted, demoted or
 removed: hostnames and registrations count only if `MembersState.is_at_node_address` confirms them.
 
-`acting_server.py` has what is observed, and a part below the grace periods. The reasons
-are in `docs/decisions/0015-who-is-gone.md`.
+The reasons are in `docs/decisions/0015-who-is-gone.md`.
 """
 
 from __future__ import annotations

@@ -26,7 +26,7 @@ from nodeagent.agent.converge.cluster_changes import DeleteKeys, JoinConsul
 from nodeagent.agent.converge.markers import GracePeriod
 from nodeagent.agent.converge.plan import Plan, Step, block, change, done, wait
 from nodeagent.agent.steps import secrets
-from nodeagent.agent.steps import voters as steps_voters
+from nodeagent.agent.steps import voters as saved_voters
 from nodeagent.agent.steps.acls import AclState, cluster_acl_changes, observe_acls
 from nodeagent.agent.steps.consul_config import CONTAINER, is_dns_name, uses_cloud_auto_join
 from nodeagent.core import paths
@@ -172,12 +172,12 @@ def _new_voter_names(host: Host, state: QuorumState) -> str | None:
     Consul is queried for its voters only while the live servers differ from the recorded ones.
     """
     record = host.files.read(paths.VOTER_NAMES)
-    recorded = steps_voters.parse(record)
+    recorded = saved_voters.parse(record)
     living = {server.node_id: server.name for server in state.live_servers}
     if recorded == living:
         return None
     voters = host.consul.voters()
-    new_names = steps_voters.dump(recorded, voters)
+    new_names = saved_voters.dump(recorded, voters)
     return None if record == new_names else new_names
 
 

@@ -1,11 +1,10 @@
 """The step `restart`: restarts the cluster's Engines one at a time, without losing a quorum.
 
 A restart is needed when the step `engine` has written new options, when `kernel` has written a new
-command line, when the Swarm has a wrong name for this node,
-or when the Engine keeps the Swarm state `error` although it has recovered. A member of the Swarm
-waits here until it holds the cluster's restart lock, restarts its Engine or reboots, and releases
-the lock when it is a healthy member again. The lock belongs to a Consul session, so a holder that
-dies loses it.
+command line, when the Swarm has a wrong name for this node, or when the Engine keeps the Swarm
+state `error` although it has recovered. A member of the Swarm waits here until it holds the
+cluster's restart lock, restarts its Engine or reboots, and releases the lock when it is a healthy
+member again. The lock belongs to a Consul session, so a holder that dies loses it.
 
 Every node may write the lock, workers too. Root on a worker can therefore delay restarts, or make
 two Engines restart together. So a server does not rely on the lock alone:

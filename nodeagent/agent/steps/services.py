@@ -1,8 +1,8 @@
 """The step `services`: registers this node, its Engine and a server's Swarm manager in Consul.
 
 A service is passing only while something checks it. Consul itself connects to the Swarm manager's
-port, and the agent updates the TTL checks of the node and its Engine
-(agent/status.py). If the agent ends, these checks fail after CHECK_TTL_S.
+port, and the agent updates the TTL checks of the node and its Engine (agent/status.py). If the
+agent ends, these checks fail after CHECK_TTL_S.
 """
 
 from __future__ import annotations

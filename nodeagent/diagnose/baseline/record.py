@@ -10,7 +10,7 @@ from typing import Any
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError, RefusedError, UsageError
 from nodeagent.core.quantities import DAY_S
-from nodeagent.diagnose.baseline import baseline as baseline_checks
+from nodeagent.diagnose.baseline import baseline as node_baseline
 from nodeagent.diagnose.baseline import changes
 from nodeagent.diagnose.baseline.changes import BaselineDigest, ReportedChange
 from nodeagent.diagnose.baseline.snapshots import EMPTY_TEXT, Snapshot, SnapshotHistory, compare
@@ -39,8 +39,8 @@ def record_snapshot(context: Context, host: Host) -> Verdict | None:
     Returns None if the checks were skipped, because the node still matches a baseline that is less
     than a day old. Raises HostError if the history cannot be written.
     """
-    history = context.cached(baseline_checks.load_history)
-    snapshot = context.cached(baseline_checks.current_snapshot)
+    history = context.cached(node_baseline.load_history)
+    snapshot = context.cached(node_baseline.current_snapshot)
     now = history.next_snapshot_time(host.clock.now())
     matches_baseline = history.healthy_at and not compare(
         history.as_of(history.healthy_at), snapshot
@@ -52,7 +52,7 @@ def record_snapshot(context: Context, host: Host) -> Verdict | None:
         if is_healthy_verdict(verdict):
             history = replace(history, healthy_at=now, passed_probes=passed_probes)
         history = history.with_snapshot(snapshot, now)
-        if history != context.cached(baseline_checks.load_history):
+        if history != context.cached(node_baseline.load_history):
             host.files.write(paths.SNAPSHOTS, history.dump(), 0o600)
     if context.spec is not None:
         with contextlib.suppress(HostError):  # the next run tries again
@@ -75,7 +75,7 @@ def _run_checks(context: Context) -> tuple[Verdict, tuple[str, ...]]:
     facts = diagnose.collect_facts(context)
     passed_probes: list[str] = []
     for source in checks.BASELINE_PROBES:
-        passed_probes += (facts.known(source) or baseline_checks.NO_RESULTS)["worked"]
+        passed_probes += (facts.known(source) or node_baseline.NO_RESULTS)["worked"]
     own_facts = diagnose.without_failures_elsewhere(facts)
     return diagnose.diagnose(own_facts), tuple(passed_probes)
 
@@ -164,8 +164,8 @@ def record_under_lock(*, ignores_baseline: bool) -> Verdict | None:
 
 def local_changes(context: Context, since: float | None) -> NodeChanges:
     """Return how this node differs from its baseline or a peer's, or its changes since a time."""
-    history = context.cached(baseline_checks.load_history)
-    baseline = context.cached(baseline_checks.find_baseline)
+    history = context.cached(node_baseline.load_history)
+    baseline = context.cached(node_baseline.find_baseline)
     node = short_hostname(context.probes.hostname())
     result = NodeChanges(
         node=node, compared_with="well", sibling="", since=baseline.at, changes=[], left_out=0
@@ -173,9 +173,9 @@ def local_changes(context: Context, since: float | None) -> NodeChanges:
     listed: list[ReportedChange] = []
     if baseline.peer and (context.comparison.peer or not since):
         result.update({"compared_with": "sibling", "sibling": baseline.peer})
-        listed = baseline_checks.CHANGES.read(context)["since"]
+        listed = node_baseline.CHANGES.read(context)["since"]
     elif history.latest:
-        current = context.cached(baseline_checks.current_snapshot)
+        current = context.cached(node_baseline.current_snapshot)
         if since or not baseline.at:
             result.update({"compared_with": "time", "since": max(since or 0, history.first_at)})
         if result["compared_with"] == "well":

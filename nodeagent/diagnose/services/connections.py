@@ -124,7 +124,7 @@ def _look(trouble: Trouble) -> tuple[str, ...]:
 # -- Facts about running containers that do not reach a peer, the Docker socket or their own files.
 #
 # A recent log line or a variable is only a hint; what it names is then tried, or looked up in the
-# Swarm's specs. The other files are imported only if there is a task or a log.
+# Swarm's specs. examine.py and peers.py are imported only if there is a task or a log.
 
 MAX_REMOTE_LOGS = 10  # services
 

@@ -17,7 +17,7 @@ from nodeagent.diagnose.collect import Context, map_concurrently, parse_json_obj
 from nodeagent.diagnose.engine.data_root import container_directory, read_containers, read_log_tails
 from nodeagent.diagnose.engine.facts import query_engine
 from nodeagent.diagnose.limits import counters
-from nodeagent.diagnose.services import logs as services_logs
+from nodeagent.diagnose.services import logs as task_logs
 from nodeagent.diagnose.services import peers
 from nodeagent.diagnose.services.logs import (
     Endpoint,
@@ -64,7 +64,7 @@ def examine_logs(context: Context, logs: Sequence[Log]) -> list[Trouble]:
     now = context.probes.clock()["now"]
     lines_by_writer: dict[str, list[Line]] = {}  # by the id of a container or a task
     for log in logs:
-        for line in services_logs.parse_lines(_text_with_times(context, log), now - RECENT_S):
+        for line in task_logs.parse_lines(_text_with_times(context, log), now - RECENT_S):
             lines_by_writer.setdefault(log.container_id or line.task_id, []).append(line)
     suspects = {
         writer: lines[-TAIL_LINES:]
@@ -103,7 +103,7 @@ def _text_with_times(context: Context, log: Log) -> str:
 
 def _has_hint(lines: Sequence[Line]) -> bool:
     return any(
-        services_logs.failed_endpoints(text) is not None or trouble_in_log([text])
+        task_logs.failed_endpoints(text) is not None or trouble_in_log([text])
         for text in {line.text for line in lines}
     )
 
@@ -119,7 +119,7 @@ def _examine(client: Client, lines: Sequence[Line], now: float) -> Trouble | Non
 
 def _logged_trouble(client: Client, lines: Sequence[Line], now: float) -> Trouble | None:
     """Return a task's own error, where no more is known about it."""
-    repeated = services_logs.repeated_trouble(lines, now) if client.container.is_task else None
+    repeated = task_logs.repeated_trouble(lines, now) if client.container.is_task else None
     if repeated is None:
         return None
     logged, persists = repeated
@@ -148,11 +148,11 @@ def _with_cause_in_spec(client: Client, logged: LogTrouble, log: str) -> LogTrou
 
 
 def _unreached_peer(client: Client, lines: Sequence[Line], now: float) -> Trouble | None:
-    configured = services_logs.endpoints_in_environment(client.container.environment)
+    configured = task_logs.endpoints_in_environment(client.container.environment)
     lines_by_endpoint: dict[Endpoint, list[Line]] = {}
     logged_hosts: set[str] = set()
     for line in lines:
-        logged = services_logs.failed_endpoints(line.text)
+        logged = task_logs.failed_endpoints(line.text)
         if logged is not None:
             logged_hosts.update(each.host for each in logged)
             for endpoint in set(_completed(client, logged, configured)):
@@ -163,7 +163,7 @@ def _unreached_peer(client: Client, lines: Sequence[Line], now: float) -> Troubl
         return endpoint.host in logged_hosts, bool(endpoint.port), last_at
 
     for endpoint in sorted(lines_by_endpoint, key=priority, reverse=True)[:MAX_ENDPOINTS]:
-        is_ongoing = services_logs.is_ongoing(lines_by_endpoint[endpoint], now)
+        is_ongoing = task_logs.is_ongoing(lines_by_endpoint[endpoint], now)
         if (
             client.network_of(endpoint.host) and client.inventory.services
         ):  # a manager knows when tasks began

@@ -273,7 +273,7 @@ def _subject(known: LogPattern, line: str) -> str:
     return ""
 
 
-# -- Finds hosts, ports and repeated trouble in log lines. This module is pure.
+# -- Finds hosts, ports and repeated trouble in log lines. This part is pure.
 
 MAX_PARSED_LENGTH = 1000
 MIN_REPEATS = 3

@@ -1,8 +1,8 @@
 """Brings the edits in a cluster's directory to its nodes (`nodeagent push`).
 
 This module reads the directory and the nodes, and goes through them. `plan.py` decides what each
-one gets, and `node.py` changes it. `add`, `remove` and `bootstrap` write specs in
-the same way, so they all pass the lock, the serial and the check of disruptions here.
+one gets, and `node.py` changes it. `add`, `remove` and `bootstrap` write specs in the same way, so
+they all pass the lock, the serial and the check of disruptions here.
 """
 
 from __future__ import annotations

@@ -195,8 +195,8 @@ def _strip_error(line: str, options: Path) -> str:
 
 # -- Where dockerd is installed, how to run it for its version or a validation, and its output.
 #
-# The adapter `dockerd.py` and the facts of `diagnose` both run dockerd, each with its own timeouts.
-# This module has what they share.
+# The adapter above and the facts of `diagnose` both run dockerd, each with its own timeouts.
+# This part has what they share.
 
 # The first version with `--validate`, which checks a file without starting the daemon: moby v23.0.0
 # cmd/dockerd/options.go.

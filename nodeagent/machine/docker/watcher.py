@@ -1,7 +1,7 @@
 """Watches the files in which the user's Engine stores the state of its containers.
 
-containers.py explains what is read from them, and why. The kernel
-reports each new file (inotify(7)), so no work is done while nothing changes.
+containers.py explains what is read from them, and why. The kernel reports each new file
+(inotify(7)), so no work is done while nothing changes.
 
 A container's health is in its file only up to Engine 24. So the Engine is also queried, as long as
 there is a container with a HEALTHCHECK.

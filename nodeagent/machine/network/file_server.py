@@ -4,8 +4,8 @@ This is how new machines get the program and Consul's image from the servers of 
 client knows the digest and verifies it, so neither side has to trust the other, and nothing is
 encrypted.
 
-It runs in background threads, which share only `candidate_paths` with the
-agent. Python's own HTTP server would take 0.4 MB of the agent's memory.
+It runs in background threads, which share only `candidate_paths` with the agent. Python's own HTTP
+server would take 0.4 MB of the agent's memory.
 """
 
 from __future__ import annotations

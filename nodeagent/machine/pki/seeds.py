@@ -1,8 +1,8 @@
 """The part of `Pki` that needs no certificates: seeds, and the keys that are derived from them.
 
-It is all that a server needs to admit a worker. The library's `x509`, which
-local_pki.py adds, would double the time that the helper process takes to start.
-local_pki.py says why derivations never change.
+It is all that a server needs to admit a worker. The library's `x509`, which local_pki.py adds,
+would double the time that the helper process takes to start. local_pki.py says why derivations
+never change.
 """
 
 from __future__ import annotations

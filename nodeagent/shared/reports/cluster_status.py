@@ -1,10 +1,10 @@
 """Collects the state of every node of the cluster, for `nodeagent status --cluster`.
 
 Each agent registers the service `nodeagent` in Consul, and the output of that service's check is
-the node's status line (agent/status.py). Consul notes when that report is
-overdue, and gossip knows which nodes are members. So any node can report on all of them, without a
-token of its own and without contacting them. Only the tasks and the Swarm's leader come from the
-Engine. `format_table` formats the result.
+the node's status line (agent/status.py). Consul notes when that report is overdue, and gossip knows
+which nodes are members. So any node can report on all of them, without a token of its own and
+without contacting them. Only the tasks and the Swarm's leader come from the Engine. `format_table`
+formats the result.
 
 Root on a worker controls what Consul has about that worker, so all of it is reduced to printable
 text on one line.

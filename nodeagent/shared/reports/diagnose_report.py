@@ -324,7 +324,7 @@ def _result_as_json(result: Result) -> JsonObject:
 
 # -- Reduces a node's verdict to one service, or one stack, for `nodeagent diagnose SERVICE`.
 #
-# This module is pure, and needs only what a node prints as JSON. So it also works over SSH, and
+# This part is pure, and needs only what a node prints as JSON. So it also works over SSH, and
 # with nodes of releases that do not take a service's name.
 
 TASKS_CHECK = "use.tasks"

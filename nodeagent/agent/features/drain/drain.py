@@ -1,9 +1,8 @@
 """The step `drain`: one server moves tasks off the nodes that are to be drained.
 
-A node requests that (`DrainRequest`), or has the update slot. `_plan_phase` decides what
-happens to the node, and `moves.py` what happens to a service. `moves.py`
-spreads tasks at other times. All progress is kept in the node's labels and in Consul, so another
-server can continue.
+A node requests that (`DrainRequest`), or has the update slot. `_plan_phase` decides what happens to
+the node, and `moves.py` what happens to a service. That module also spreads tasks at other times.
+All progress is kept in the node's labels and in Consul, so another server can continue.
 
 `agent/steps/disruption.py` may object to a drain, and the last part publishes what it
 needs.

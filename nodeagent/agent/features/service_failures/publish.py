@@ -1,7 +1,7 @@
 """On a manager, keeps the record of failing services in Consul up to date.
 
-The agent only notices failures. Their reason codes rest on text from workers,
-so it gets them from a process without privileges: the verb `explain-failures`.
+The agent only notices failures. Their reason codes rest on text from workers, so it gets them from
+a process without privileges: the verb `explain-failures`.
 
 Every write makes all agents read the record. So only news is written at once: a service begins or
 stops to fail, fails in a way that is not in `FailureRecord.published`, or a node has answered.

@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 
 from nodeagent import __version__
 from nodeagent.agent.converge.changes import fetch_from_servers
-from nodeagent.agent.features.updates import due as updates_due
+from nodeagent.agent.features.updates import due as due_updates
 from nodeagent.agent.features.updates.due import (
     DuePackages,
     DueUpdates,
@@ -98,7 +98,7 @@ class UpdateJob:
         packages = DuePackages()
         restarts_engine = False
         if "security" in wanted or "engine" in wanted:
-            packages = updates_due.select_upgrades(self.spec.updates, self.updater)
+            packages = due_updates.select_upgrades(self.spec.updates, self.updater)
             self.updater.fetch(packages.upgrades)
             restarts_engine = is_engine_outdated(self.host, self.updater)
         return DueUpdates(
@@ -204,7 +204,7 @@ class UpdateJob:
         """Return an error text if packages are still due, so that they are not tried for ever."""
         if not due.packages:
             return ""
-        still_due = updates_due.select_upgrades(self.spec.updates, self.updater)
+        still_due = due_updates.select_upgrades(self.spec.updates, self.updater)
         left = {upgrade.name for upgrade in still_due.upgrades}
         names = [package.name for package in due.packages if package.name in left]
         return f"apt-get has left {', '.join(names)} as it was" if names else ""
