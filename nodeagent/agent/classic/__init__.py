@@ -2,7 +2,7 @@
 
 The rest of the agent reaches this folder at these places:
 
-- step_order.py has the two steps, and the step `swarm` hands over to swarm.py.
+- step_order.py has the two steps, and the step `swarm` hands over to classic_swarm.py.
 - The steps `identity` and `access`, the ACLs and the wake-ups know its containers and keys.
 - `bake`, `leave` and `reset` get or remove its containers and files.
 - docker.service runs cluster_store.py before each start, by the verb `before-engine`.
