@@ -51,8 +51,11 @@ BOOT_UNIT_LINKS = {
     name: paths.UNITS / "multi-user.target.wants" / name
     for name in (paths.IDENTITY_UNIT, paths.AGENT_UNIT)
 }
-#: What every agent loads and `install` does not. Other modules are compiled when it imports them.
-AGENT_PACKAGES = ("nodeagent/agent", "consul", "docker", "requests", "urllib3")
+#: What every agent loads. If it compiled these itself, it would keep megabytes of that work.
+AGENT_PACKAGES = (
+    *(f"nodeagent/{layer}" for layer in ("agent", "shared", "spec", "machine")),
+    *("certifi", "consul", "dns", "docker", "idna", "requests", "urllib3"),
+)
 
 
 def install(
