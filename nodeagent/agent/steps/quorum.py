@@ -66,6 +66,7 @@ class QuorumState:
     address: str  # this node's
     leader: str  # ADDRESS:PORT; "" for none
     members: tuple[Member, ...]  # of the gossip pool, with this node; () on a worker with a leader
+    unmet_leader: str = ""  # its address, if this server follows it and their gossip has not met
     servers_by_srv: tuple[str, ...] = ()  # names that Consul's DNS gives its servers
     join_addresses: tuple[str, ...] = ()  # where `join` says the servers are
     unresolved_names: tuple[str, ...] = ()  # names in `join` that have no address
@@ -118,6 +119,11 @@ def observe(spec: NodeSpec, host: Host) -> QuorumState:
         lost_grace=GracePeriod.observe(host, paths.QUORUM_LOST),
         legacy_acls_grace=GracePeriod.observe(host, paths.CONSUL_LEGACY_ACLS),
     )
+    # After a power cut, Raft finds its peers again. Gossip tries each only once, and Consul
+    # forwards no request to a leader that is not among its members.
+    leader_address = leader.partition(":")[0]
+    if leader and spec.is_server and all(each.address != leader_address for each in state.members):
+        return replace(state, unmet_leader=leader_address)
     if leader:
         return _observe_with_leader(spec, host, state)
     return _observe_without_leader(spec, host, state)
@@ -263,6 +269,8 @@ def diff(spec: NodeSpec, state: QuorumState) -> Plan:
     """Wait for a leader and a majority of servers in DNS; join servers that `join` names."""
     if state.key_problem:
         return block(state.key_problem, fix=_FIX_FOR_WRONG_KEYS)
+    if state.unmet_leader:
+        return change(JoinConsul((state.unmet_leader,)))
     if state.legacy_acls_grace.is_started and state.is_token_known is not None:
         return change(state.legacy_acls_grace.clear())
     if state.leader:

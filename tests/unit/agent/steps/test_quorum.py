@@ -15,6 +15,7 @@ from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.machine.model import Member
 from nodeagent.spec.spec import NodeSpec
+from tests.unit.clusters.native import cluster, converge
 from tests.unit.expect import plan_lines
 from tests.unit.fakes import World, make_spec
 
@@ -391,3 +392,16 @@ def test_names_are_resolved_again_each_time_and_addresses_taken_as_they_are() ->
     state = quorum.observe(spec, machine.host)
     assert state.join_addresses == ("10.10.0.12", "10.10.0.13")
     assert state.unresolved_names == ("gone.example.com",)
+
+
+def test_a_server_joins_a_leader_that_is_not_in_its_gossip(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Seen with Consul 1.23.0-dev, after all machines had lost power at once."""
+    world = cluster(workers=0)
+    converge(world)
+    follower = world.machines["server12"]
+    leader = follower.consul.leader().partition(":")[0]
+    assert leader != follower.address
+    others = tuple(each for each in follower.consul.members() if each.address != leader)
+    monkeypatch.setattr(follower.consul, "members", lambda: others)
+    plan = quorum.diff(follower.spec, quorum.observe(follower.spec, follower.host))
+    assert plan_lines(plan) == [f"do join Consul through {leader}"]
