@@ -23,7 +23,6 @@ from nodeagent.machine.linux import mtime_cache
 from nodeagent.machine.model import CommandWord
 from nodeagent.machine.network.api_errors import REQUEST_ERRORS
 from nodeagent.machine.process.subprocesses import run, version_output
-from nodeagent.machine.systemd import SystemdManager
 
 TIMEOUT_S = 10
 NOBODY = 2**31 - 7  # a user that no account and no process has
@@ -268,6 +267,8 @@ def version_if_running(program: Path) -> str:
 
 def _is_running(program: Path) -> bool:
     """Raises OSError if the Engine's unit is stopped."""
+    from nodeagent.machine.systemd import SystemdManager  # all else here needs only Python
+
     started_ns = mtime_cache.invocation_link(paths.ENGINE_UNIT).lstat().st_mtime_ns
     # A package sets the modification time of its files, but cannot set this one: inode(7).
     installed_ns = max(program.stat().st_ctime_ns, program.lstat().st_ctime_ns)

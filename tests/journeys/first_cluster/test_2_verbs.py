@@ -142,6 +142,7 @@ def test_compose_lists_the_containers_that_run(four: list[Machine], tmp_path: Pa
 def test_apply_again_changes_nothing(four: list[Machine]) -> None:
     for machine in four:
         cluster.wait_images_noted(machine)
+        machine.sh("nodeagent record-baseline", timeout_s=120)  # or the verbs compile modules
         before = owned_files(machine), engine_pid(machine), cluster.consul_pid(machine)
         said = machine.run("nodeagent", "apply", timeout_s=60)
         assert said.stdout.strip().endswith("(0 changes made)")
