@@ -10,7 +10,7 @@ from collections.abc import Mapping
 
 from nodeagent.spec.keys import NEW_CONSUL_IMAGE
 from tests.lab.clusters import cluster
-from tests.lab.rig import host
+from tests.lab.rig import host, images
 from tests.lab.rig.host import LabError, run
 from tests.lab.rig.lab import Machine
 
@@ -45,7 +45,7 @@ def note(machine: Machine) -> None:
     commit = run(*git, "rev-parse", "--short=7", "HEAD").stdout.strip()
     system = machine.sh('. /etc/os-release; echo "$PRETTY_NAME"')
     engine = machine.sh("docker version --format '{{.Server.Version}}'").partition("+")[0]
-    consul = json.loads(cluster.ask_consul(machine, "agent/self"))["Config"]["Version"]
+    consul = images.CONSUL_VERSION  # Consul's API leaves out a suffix such as -dev
     table = json.loads(RESULTS.read_text("utf-8")) if RESULTS.exists() else {}
     table.setdefault(f"{system}, Engine {engine}", {})[consul] = f"{time.strftime('%F')} {commit}"
     host.write_atomically(RESULTS, json.dumps(table, indent=1, sort_keys=True) + "\n")
