@@ -307,7 +307,6 @@ class StartTransientUnit:
     purpose: str  # completes "it is to …"
     command: tuple[str, ...]
     properties: tuple[str, ...] = ()  # of the unit, as NAME=VALUE
-    waits: bool = True  # until the unit has started, which is after the agent has
 
     def __str__(self) -> str:
         return self.purpose
@@ -315,8 +314,6 @@ class StartTransientUnit:
     def apply(self, host: Host) -> None:
         properties = [f"PartOf={paths.AGENT_UNIT}", f"After={paths.AGENT_UNIT}", *self.properties]
         options = [f"--unit={self.unit}", f"--description=nodeagent: {self.purpose}"]
-        if not self.waits:
-            options.append("--no-block")
         command = subprocesses.systemd_run_command(
             *self.command, options=options, properties=properties
         )
