@@ -154,6 +154,8 @@ def run(arguments: argparse.Namespace) -> int:
     if arguments.directory is not None:
         return _exit_code(arguments, _diagnose_over_ssh(arguments))
 
+    # It changes no file, also on a new node whose program is not compiled yet.
+    sys.dont_write_bytecode = True
     facts, verdict, service_verdict, took_s = _collect_and_judge(arguments)
     if arguments.bundle:
         from nodeagent.diagnose import bundle
