@@ -260,8 +260,7 @@ class _Removal:
         spec = push_plan.parse_or_none(state.spec)
         if self.request.is_forced and spec and state.status.is_running and not state.is_classic:
             self.cluster.say(f"{self.machine.name}: drain it, in spite of any data on it")
-            key = KvKeys(spec.key_prefix).drain_request(self.machine.name)
-            result = self._call(node.DRAIN_SCRIPT, key, "--force")
+            result = self._call(node.DRAIN_SCRIPT, node.drain_request_key(spec, state), "--force")
             if result.exit_code != 0:  # it may have left half way; `leave` says what is missing
                 self.cluster.say(f"{self.machine.name}: {failure_cause(result)}")
         leave_and_reset(self.cluster, self.machine, self.pusher.pki)

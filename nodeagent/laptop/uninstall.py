@@ -149,6 +149,12 @@ def check(cluster: RemoteCluster, states: Mapping[Target, NodeState], *, is_forc
     directory = cluster.directory
     if directory.has_other_key():
         raise directory.other_key_error()
+    if not (directory.fingerprints() or directory.has_security_off() or is_forced):
+        raise RefusedError(
+            f"{directory.path} has neither keys nor fingerprints, so these machines could be "
+            f"another cluster of its name: check their logins in {directory.machines_file}, and "
+            "add --force"
+        )
     for machine, state in states.items():
         if state.is_paused:
             resume = machine.login.command_line("nodeagent resume")

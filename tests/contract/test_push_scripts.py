@@ -34,7 +34,9 @@ REQUEST = Path("/drain-request")  # in place of the key in Consul
 NODEAGENT = f"""#!/bin/sh
 case "$*" in
 validate*) ! grep -qF "$UNKNOWN_KEY" "$2" || exit {Exit.BAD_SPEC:d} ;;
-"consul kv get"*) [ -e "$ROOT{REQUEST}" ] ;;
+"consul kv get"*) 
+    [ "$4" != unreadable ] || {{ echo "Error querying Consul agent: 500" >&2; exit 1; }}
+    [ -e "$ROOT{REQUEST}" ] || {{ echo "Error! No key exists at: $4" >&2; exit 1; }} ;;
 "drain --back") rm "$ROOT{REQUEST}" ;;
 drain*) touch "$ROOT{REQUEST}"; [ -z "$REFUSES_DRAIN" ] || exit {Exit.BLOCKED:d} ;;
 "install --spec"*) cp "$3" "$ROOT{paths.SPEC}" ;;
@@ -76,14 +78,25 @@ def really_run(
     return done.returncode, {path: file.read_text() for path, file in left.items()}
 
 
-def test_each_script_of_a_push_does_what_its_copy_does(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
-    use_simulated_adapters(monkeypatch, tmp_path)
+@pytest.fixture(autouse=True)
+def _programs(tmp_path: Path) -> None:
     (tmp_path / "bin").mkdir()
     for name, text in PROGRAMS.items():
         (tmp_path / "bin" / name).write_text(text)
         (tmp_path / "bin" / name).chmod(0o755)
+
+
+def test_an_error_of_consul_does_not_make_the_owners_drain_ours(tmp_path: Path) -> None:
+    drained = Node("alder", "10.0.0.1", drained_by="owner")
+    empty_archive = bytes(10240)
+    result = really_run(tmp_path, drained, node.DRAIN_SCRIPT, ("unreadable", ""), empty_archive)
+    assert result == (Exit.WAITING, files_of(drained))
+
+
+def test_each_script_of_a_push_does_what_its_copy_does(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    use_simulated_adapters(monkeypatch, tmp_path)
     names = {
         node.BEGIN_SCRIPT: "begin",
         node.DRAIN_SCRIPT: "drain",

@@ -34,12 +34,14 @@ from nodeagent.laptop.ssh.installer import (
     relayed_line,
     tar_archive,
 )
-from nodeagent.laptop.ssh.node_state import ServiceTasks
+from nodeagent.laptop.ssh.node_state import NodeState, ServiceTasks
 from nodeagent.laptop.ssh.parallel import MAX_PARALLEL
 from nodeagent.laptop.user_data import StagedFile
 from nodeagent.machine import polling
+from nodeagent.machine.model import short_hostname
 from nodeagent.machine.ssh.login import RemoteResult
 from nodeagent.shared.records.kv_keys import KvKeys
+from nodeagent.spec.spec import Spec
 
 SCRIPT_TIMEOUT_S = 600.0  # longer than `nodeagent drain` waits by itself
 SERVICES_POLL_S = 1.0
@@ -150,7 +152,7 @@ class NodePush:
     def _request_drain(self) -> RemoteResult:
         self._show_progress("drain it, because its Docker Engine restarts")
         self.has_drained = True
-        key = KvKeys(self.plan.old.key_prefix).drain_request(self.plan.machine.name)
+        key = drain_request_key(self.plan.old, self.plan.state)
         return self._call(DRAIN_SCRIPT, key, "--force" if self.is_forced else "")
 
     def _undrain(self) -> None:
@@ -329,6 +331,11 @@ def call_script(
     )
 
 
+def drain_request_key(spec: Spec, state: NodeState) -> str:
+    """Return the first argument of `DRAIN_SCRIPT`."""
+    return KvKeys(spec.key_prefix).drain_request(short_hostname(state.hostname))
+
+
 def _has_recovered(before: ServiceTasks, now: ServiceTasks) -> bool:
     """Whether a service has as many tasks as before, or as many as its owner has asked for since.
 
@@ -384,13 +391,18 @@ apt-get -q update >/dev/null 2>&1
 apt-get -q -y -o DPkg::Lock::Timeout=300 install --no-install-recommends nftables >/dev/null
 """
 # $1 is the key of the node's drain request, and $2 is "--force" or "". A drain that the owner has
-# asked for is not ours to end.
+# asked for is not ours to end, and only Consul's own word shows that there is none.
 DRAIN_SCRIPT = f"""{_PREAMBLE}
-if [ -e {paths.PUSH_DRAINED} ] || ! nodeagent consul kv get "$1" >/dev/null 2>&1; then
-    touch {paths.PUSH_DRAINED}
-    sync {paths.PUSH}
-elif [ -z "$2" ]; then
-    exit 0
+if [ ! -e {paths.PUSH_DRAINED} ]; then
+    if answer=$(nodeagent consul kv get "$1" 2>&1); then
+        [ -n "$2" ] || exit 0
+    elif echo "$answer" | grep -q 'No key exists'; then
+        touch {paths.PUSH_DRAINED}
+        sync {paths.PUSH}
+    else
+        echo "$answer" >&2
+        exit {Exit.WAITING:d}
+    fi
 fi
 nodeagent drain $2
 """

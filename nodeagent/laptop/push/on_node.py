@@ -28,6 +28,7 @@ def node_state() -> "dict[str, Any]":
     info = ask_running_engine("/info") or {}
     return {
         "processor": platform.machine(),
+        "hostname": platform.node(),
         "is_installed": os.path.exists(paths.LAUNCHER),
         "spec": read_text(paths.SPEC),
         "pushed_spec": read_text(paths.PUSHED_SPEC)

@@ -32,6 +32,7 @@ class NodeState:
     processor: str
     is_installed: bool
     spec: str = field(repr=False)
+    hostname: str = ""  # by which the cluster knows it; the list may have another name
     pushed_spec: str = field(default="", repr=False)  # before any push, that of its installation
     old_spec: str = field(default="", repr=False)  # these two are from a push that is under way
     installed_digests: str = ""

@@ -87,7 +87,7 @@ class Node:
 
     def state(self) -> str:
         names = ["spec", "pushed_spec", "old_spec", "installed_digests", "release", "old_release"]
-        names += ["changed_json", "serials_json", "is_installed"]
+        names += ["changed_json", "serials_json", "is_installed", "hostname"]
         version = "0.2.0" if self.release == OLD_DIGEST else "0.3.0 (build beef)"
         return json.dumps(
             {name: getattr(self, name) for name in names}

@@ -272,6 +272,7 @@ class Shell:
             case push_node.INSTALL_SCRIPT:
                 self._install(node, arguments[1], files)
             case push_node.DRAIN_SCRIPT:
+                assert f"/{node.hostname}/" in arguments[0], "the key is not this node's"
                 return self._drain(node, is_forced=arguments[1] == "--force")
             case push_node.UNDRAIN_SCRIPT:
                 pass

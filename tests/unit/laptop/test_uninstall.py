@@ -36,6 +36,15 @@ def test_later_servers_leave_and_the_manager_counts_only_itself() -> None:
     assert laptop["alder"].settings["servers"] == 1
 
 
+def test_a_directory_that_cannot_tell_its_cluster_from_another_needs_force() -> None:
+    laptop = Laptop(is_secured=True).clone()
+    with pytest.raises(RefusedError, match=r"neither keys nor fingerprints.* add --force"):
+        uninstall.run(laptop.pusher, uninstall.UninstallRequest(is_confirmed=True))
+    assert laptop["alder"].is_installed
+    uninstall.run(laptop.pusher, uninstall.UninstallRequest(is_confirmed=True, is_forced=True))
+    assert not laptop["alder"].is_installed
+
+
 def test_a_swarm_that_would_have_no_manager_is_refused_until_it_has_one() -> None:
     laptop = adopted("birch")
     with pytest.raises(RefusedError, match=r"birch\. Give one the role server"):

@@ -80,6 +80,15 @@ def test_a_push_logs_in_everywhere_first_and_waits_only_once_for_a_worker_that_i
     assert [name for name, _ in calls].count("cedar") == 1
 
 
+def test_a_drain_is_looked_up_by_the_host_name_and_not_by_the_name_in_the_list() -> None:
+    laptop = Laptop()
+    laptop["cedar"].drained_by = "owner"
+    laptop.edit("machines.txt", "\ncedar", "\nCedar")
+    laptop.write(OPTION)
+    laptop.push()
+    assert laptop["cedar"].restarts == ["owner"]
+
+
 def test_an_option_that_a_reload_applies_drains_nobody() -> None:
     laptop = Laptop()
     laptop["cedar"].reported["engine_version"] = "29.1.0"  # which loses DNS servers in a reload
