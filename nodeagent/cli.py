@@ -90,7 +90,7 @@ def _set_up_log(verb: str, *, is_verbose: bool) -> None:
     """
     stream: TextIO = sys.stdout if verb == "run" else sys.stderr
     level = logging.INFO
-    if verb in ("apply", "leave", "recover"):
+    if verb in ("apply", "leave", "recover", "recovery-task"):
         level = logging.WARNING  # they print each change themselves
     if is_verbose:
         level = logging.DEBUG

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 from nodeagent.commands.arguments import add_spec_option, require_root, require_spec_file
 from nodeagent.commands.parser import Parser, Run, add_verb
 from nodeagent.core import paths
-from nodeagent.core.errors import Exit, HostError, RefusedError, SpecError
+from nodeagent.core.errors import Exit, HostError, RefusedError, SpecError, UsageError
 
 if TYPE_CHECKING:
     from nodeagent.spec.spec import Spec
@@ -61,6 +61,12 @@ def add_to(verbs: Any) -> None:
     add("try-storage", run_try_storage, "sudo nodeagent try-storage")
     add("install-wireguard", run_install_wireguard)
     add("wait-for-encryption", run_wait_for_encryption)
+    parser = add(
+        "recovery-task",
+        run_recovery_task,
+        """sudo nodeagent recovery-task '{"action":"survey"}'""",
+    )
+    parser.add_argument("task", metavar="JSON", help="what is to be done")
     add("record-baseline", run_record_baseline)
     add("explain-failures", run_explain_failures, "nodeagent explain-failures")
     add("repair-fdb", run_repair_fdb)
@@ -260,6 +266,31 @@ def run_wait_for_encryption(_arguments: argparse.Namespace) -> int:
     from nodeagent.spec import spec
 
     print(MESSAGES[encryption.wait_until_switched(spec.load(paths.SPEC, spec.Spec), local_host())])
+    return Exit.OK
+
+
+def run_recovery_task(arguments: argparse.Namespace) -> int:
+    """Print a survey as JSON, or each change of another task; raises UsageError for an unknown."""
+    require_root("recovery-task")
+    from functools import partial
+
+    from nodeagent.agent.converge.cycle import apply_change
+    from nodeagent.agent.operations import recovery_tasks
+    from nodeagent.agent.steps import node_spec
+    from nodeagent.core import json_records
+    from nodeagent.machine.local_host import local_host
+    from nodeagent.shared.records.recovery_records import Task
+
+    task = json_records.parse(Task, arguments.task)
+    if task is None:
+        raise UsageError("this release does not know that task: upgrade it")
+    host = local_host()
+    spec = node_spec.load(host)
+    if task.action in ("survey", "survey-consul"):
+        survey = recovery_tasks.survey(spec, host, with_swarm=task.action == "survey")
+        print(json_records.dump(survey))
+    else:
+        recovery_tasks.carry_out(spec, host, task, partial(print, flush=True), apply_change)
     return Exit.OK
 
 

@@ -49,7 +49,7 @@ def run(arguments: argparse.Namespace) -> int:
         overwrite=arguments.overwrite,
         left_out=arguments.without,
         timeout_s=arguments.timeout,
-        find_release=_release_reader(arguments.program)
+        find_release=release_reader(arguments.program)
         if arguments.upgrade or has_program
         else None,
         may_downgrade=has_program,
@@ -66,7 +66,7 @@ def make_pusher(cluster: RemoteCluster) -> Pusher:
     return Pusher(cluster, LocalPki(), check_strictly)
 
 
-def _release_reader(named_file: Path | None) -> Callable[[str], Release]:
+def release_reader(named_file: Path | None) -> Callable[[str], Release]:
     """Return a function that describes the release for a kind of processor."""
     from nodeagent.laptop.push.plan import Release
     from nodeagent.machine.network.http_download import WebFetcher

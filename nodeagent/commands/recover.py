@@ -1,4 +1,4 @@
-"""The flags of `recover`. What it does and prints is in `agent/operations/recover.py`."""
+"""The flags of `recover`. Its work is in `laptop/recover/`, or `agent/operations/recover.py`."""
 
 from __future__ import annotations
 
@@ -6,17 +6,19 @@ import argparse
 from typing import Any
 
 from nodeagent.commands.arguments import require_root
+from nodeagent.commands.cluster_argument import (
+    add_cluster_argument,
+    is_node,
+    open_cluster,
+    refuse_options,
+)
 from nodeagent.commands.parser import add_verb
 from nodeagent.core.errors import Exit, UsageError
 
 
 def add_to(verbs: Any) -> None:
-    parser = add_verb(
-        verbs,
-        "recover",
-        run,
-        example="sudo nodeagent recover --yes --gone server2 --gone server3",
-    )
+    parser = add_verb(verbs, "recover", run, example="nodeagent recover demo --plan")
+    add_cluster_argument(parser, is_optional=True)
     parser.add_argument(
         "--gone",
         action="append",
@@ -27,11 +29,13 @@ def add_to(verbs: Any) -> None:
     parser.add_argument(
         "--rejoin",
         action="store_true",
-        help="another server has recovered: join it, and keep a copy of this one's old state",
+        help="on a server: another one has recovered; join it, and keep a copy of the old state",
     )
     actions = parser.add_mutually_exclusive_group()
-    actions.add_argument("--yes", action="store_true", help="make the changes")
-    about = "show what would be done, and change nothing; this is the default"
+    actions.add_argument(
+        "--yes", action="store_true", help="make the changes, and do not ask first"
+    )
+    about = "show what would be done, and change nothing; on a server, this is the default"
     actions.add_argument("--plan", action="store_true", help=about)
 
 
@@ -41,6 +45,8 @@ def run(arguments: argparse.Namespace) -> int:
     Raises UsageError on a worker, and RefusedError where recovering would do harm or the node is
     paused.
     """
+    if arguments.directory is not None:
+        return _recover_over_ssh(arguments)
     require_root("recover")
     from nodeagent.agent.operations import recover
     from nodeagent.machine.local_host import local_host
@@ -55,3 +61,21 @@ def run(arguments: argparse.Namespace) -> int:
     request = recover.RecoveryRequest(copies, gone_servers, arguments.rejoin)
     recover.run(host, request, is_plan=not arguments.yes)
     return Exit.OK
+
+
+def _recover_over_ssh(arguments: argparse.Namespace) -> int:
+    from nodeagent.commands.push import make_pusher, release_reader
+    from nodeagent.laptop.recover import recover
+
+    refuse_options(
+        {"--rejoin": arguments.rejoin}, "is for one server, and CLUSTER for all: drop it"
+    )
+    if is_node() and not arguments.directory.is_dir():
+        raise UsageError(
+            f"there is no directory {arguments.directory}: run this on your computer. If the "
+            "cluster has no directory, run this on a server: sudo nodeagent recover"
+        )
+    request = recover.RecoverRequest(
+        release_reader(None), arguments.gone, is_plan=arguments.plan, is_confirmed=arguments.yes
+    )
+    return recover.run(make_pusher(open_cluster(arguments.directory)), request)

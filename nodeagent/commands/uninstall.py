@@ -21,7 +21,7 @@ def add_to(verbs: Any) -> None:
     actions.add_argument(
         "--yes", action="store_true", help="do it without asking; this cannot be undone"
     )
-    about = "in an adopted Swarm: go on although a service would start without its data"
+    about = "go on although the directory has no keys, or an adopted Swarm could lose data"
     parser.add_argument("--force", action="store_true", help=about)
 
 

@@ -46,6 +46,11 @@ GROUPS = {
             "list what can be restored, or restore a service or the cluster",
             takes_cluster=True,
         ),
+        "recover": Verb(
+            "recover",
+            "continue after a lost quorum, new addresses or a damaged Consul",
+            takes_cluster=True,
+        ),
         "uninstall": Verb("uninstall", "take nodeagent off all machines of a cluster"),
     },
     "look at a cluster": {
@@ -82,7 +87,6 @@ GROUPS = {
             "consul",
             "print this node's Consul (and classic Swarm) as a Compose file",
         ),
-        "recover": Verb("recover", "continue with only this server after losing quorum for good"),
         "install": Verb("install", "put the program, its units and a spec in place"),
         "leave": Verb("leave", "take this node out of its cluster"),
         "reset": Verb("reset", "remove nodeagent and all it made, and restore the owner's files"),
@@ -157,6 +161,9 @@ INTERNAL_VERBS = {
     ),
     "wait-for-encryption": Verb(
         "internal_verbs", "wait until encryption is as the spec says; push runs it"
+    ),
+    "recovery-task": Verb(
+        "internal_verbs", "survey this node, or do its part of a recovery; recover runs it"
     ),
     "record-baseline": Verb(
         "internal_verbs",

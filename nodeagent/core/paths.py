@@ -91,6 +91,7 @@ FDB_REPAIR_UNIT = "nodeagent-rows.service"  # likewise
 SHUTDOWN_DRAIN_UNIT = "nodeagent-farewell.service"  # likewise
 BACKUP_UNIT = "nodeagent-backup.service"  # likewise, as the next two
 RESTORE_UNIT = "nodeagent-restore.service"
+RENEWAL_UNIT = "nodeagent-renewal.service"  # of a manager's expired certificate
 REDIRECT_UNIT = "nodeagent-redirect.service"
 VOLUMES_UNIT = "nodeagent-volumes.service"  # transient
 BLOCK_VOLUMES_UNIT = "nodeagent-block-volumes.service"  # transient
@@ -225,6 +226,7 @@ EXCHANGE_LOCK = RUN / "exchange-lock"  # locked while a volume's directory is mo
 RESTIC_FILES_PREFIX = Path("/run/nodeagent-restic-")
 BACKUP_SUMMARY = RUN / "backups.json"  # for `status --cluster` and `diagnose`
 RESTORE_PROGRESS = RUN / "restore.json"  # what the restore is waiting for
+RENEWAL_STARTED = RUN / "renewal-started"  # RENEWAL_UNIT was started for the present error
 RESTORE_SEEN = RUN / "restore-seen"  # the restore for which a restart of the Engine is planned
 REBOOT_REQUESTED = RUN / "reboot-asked"
 

@@ -252,7 +252,7 @@ def confirm_down(cluster: RemoteCluster, name: str) -> LostNode:
     if not node.has_quorum:
         raise RefusedError(
             f"the servers have no quorum, so they cannot confirm that {name} is down: start those "
-            "that are off. If they are lost, run this on one that is left: nodeagent recover"
+            f"that are off. If they are lost, run: {command_here(cluster, 'recover')}"
         )
     raise RefusedError(
         f"the cluster says that {name} is running, so nothing was changed: if you have just "

@@ -91,6 +91,7 @@ class SwarmInfo:
     address: str = ""  # where the other nodes reach it; without a port
     managers: tuple[str, ...] = field(default=(), compare=False)  # ip:port of those that it knows
     data_path_port: int = field(default=0, compare=False)  # VXLAN's; managers only
+    certificate_life_s: int = field(default=0, compare=False)  # of new ones; managers only
     has_stale_error: bool = False  # it is active again, but `docker info` still says `error`
 
 
@@ -251,6 +252,25 @@ class RaftPeer:
     id: str  # its node id
     name: str  # its address until its name is known: see agent/steps/voters.py
     address: str
+
+
+@frozen_dataclass
+class LogEnd:
+    """The last entry of a Raft log. The newest log ends at the highest term, and then index."""
+
+    term: int
+    index: int
+
+
+@frozen_dataclass
+class SwarmFiles:
+    """What an Engine in a native Swarm has stored below `<data-root>/swarm`."""
+
+    swarm_id: str
+    node_id: str
+    expires_at: float  # its certificate, in s since 1970
+    log_end: LogEnd | None = None  # None: it has no log, as on a worker
+    has_autolock: bool = False
 
 
 @frozen_dataclass

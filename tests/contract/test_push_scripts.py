@@ -34,7 +34,7 @@ REQUEST = Path("/drain-request")  # in place of the key in Consul
 NODEAGENT = f"""#!/bin/sh
 case "$*" in
 validate*) ! grep -qF "$UNKNOWN_KEY" "$2" || exit {Exit.BAD_SPEC:d} ;;
-"consul kv get"*) 
+"consul kv get"*)
     [ "$4" != unreadable ] || {{ echo "Error querying Consul agent: 500" >&2; exit 1; }}
     [ -e "$ROOT{REQUEST}" ] || {{ echo "Error! No key exists at: $4" >&2; exit 1; }} ;;
 "drain --back") rm "$ROOT{REQUEST}" ;;

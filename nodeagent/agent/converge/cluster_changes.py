@@ -12,6 +12,7 @@ from nodeagent.agent.converge.changes import compare_and_set, renew_lock_session
 from nodeagent.core import json_text
 from nodeagent.core.errors import Secret
 from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.core.quantities import DAY_S
 from nodeagent.machine.model import JsonObject, Op, Policy, Service, Token
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.nodes import SwarmNode
@@ -318,6 +319,26 @@ class InitSwarm:
         renew_lock_session(self.session, host)
         labels = {CLUSTER_LABEL: self.cluster}
         host.engine.swarm_init(self.address, labels, self.pool)
+
+
+# On a Swarm whose certificates' life was set once. Whatever it is now, it is the owner's choice.
+CERTIFICATE_LIFE_LABEL = "nodeagent.cert-expiry"
+
+
+@frozen_dataclass
+class SetCertificateLife:
+    """Set how long the Swarm's new certificates last.
+
+    A running leader keeps the value that it began with (swarmkit ca/server.go, `UpdateRootCA`).
+    """
+
+    life_s: int
+
+    def __str__(self) -> str:
+        return f"have the Swarm issue certificates for {self.life_s // DAY_S} days"
+
+    def apply(self, host: Host) -> None:
+        host.engine.swarm_set_certificate_life(self.life_s, {CERTIFICATE_LIFE_LABEL: "set"})
 
 
 @frozen_dataclass

@@ -31,6 +31,7 @@ from nodeagent.machine.model import MANAGER_SERVICE, Member, Raft, RaftPeer, Swa
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.shared.records import kv_keys, swarm_records
+from nodeagent.shared.records.recovery_records import laptop_command
 from nodeagent.spec.address import node_address
 from nodeagent.spec.spec import NodeSpec
 
@@ -265,9 +266,9 @@ def _replace_damaged_database(
     is_alone = spec.servers == 1
     move_raft_away = MoveDataAway(paths.CONSUL_DATA / "raft", request.copies_directory / "raft")
     if request.rejoin and not is_alone:
-        return change(_stop_consul(spec), DisableConsulBootstrap(), move_raft_away)
+        return change(stop_consul(spec), SetConsulBootstrap(None), move_raft_away)
     if is_alone and not request.rejoin and not request.gone:
-        return change(_stop_consul(spec), move_raft_away)
+        return change(stop_consul(spec), move_raft_away)
     fix = "sudo nodeagent recover --yes"
     if not is_alone:
         fix = f"once another server leads: {fix} --rejoin"
@@ -283,7 +284,8 @@ def _lead_consul_alone(
     if state.former_address:  # the Swarm's other nodes know this manager by it, too
         return block(
             f"this server's address was {state.former_address} and is {state.address} now",
-            fix=f"give this machine {state.former_address} back",
+            fix=f"give this machine {state.former_address} back, or on your computer: "
+            f"{laptop_command(spec.cluster)}",
         )
     if not own_peers:
         return block("this server has no vote in Consul", fix="recover another one")
@@ -293,7 +295,7 @@ def _lead_consul_alone(
     if refusal is not None:
         return refusal
     return change(
-        _stop_consul(spec),
+        stop_consul(spec),
         CopyData(paths.CONSUL_DATA, request.copies_directory / "consul"),
         MakeOnlyVoter(own_peers[0]),
     )
@@ -346,7 +348,7 @@ def _block_on_unknown_servers(state: RecoveryState, otherwise: str) -> Plan:
     )
 
 
-def _stop_consul(spec: NodeSpec) -> Change:
+def stop_consul(spec: NodeSpec) -> Change:
     if spec.consul.runtime == "container":  # the step `consul` recreates it, with the same data
         return RemoveContainer(consul_config.CONTAINER)
     return StopUnit(paths.CONSUL_UNIT, "recover changes its data")
@@ -429,11 +431,11 @@ def _lead_swarm_alone(state: RecoveryState, swarm: SwarmInfo, request: RecoveryR
             f"this Engine is not a manager of the cluster's Swarm, {state.swarm_id}",
             fix="recover another server",
         )
-    return change(*_force_new_swarm_cluster(state))
+    return change(*force_new_swarm_cluster(state.address))
 
 
-def _force_new_swarm_cluster(state: RecoveryState) -> tuple[Change, ...]:
-    return ForceNewSwarmCluster(state.address), RestartEngineWithoutGossip(state.address)
+def force_new_swarm_cluster(address: str) -> tuple[Change, ...]:
+    return ForceNewSwarmCluster(address), RestartEngineWithoutGossip(address)
 
 
 def _copy_swarm(state: RecoveryState, request: RecoveryRequest) -> tuple[Change, ...]:
@@ -500,7 +502,7 @@ def _rejoin_consul(spec: NodeSpec, state: RecoveryState, request: RecoveryReques
     if not state.answering:
         return block("no other server answers", fix="recover one of them first")
     move_raft_away = MoveDataAway(paths.CONSUL_DATA / "raft", request.copies_directory / "raft")
-    return change(_stop_consul(spec), DisableConsulBootstrap(), move_raft_away)
+    return change(stop_consul(spec), SetConsulBootstrap(None), move_raft_away)
 
 
 def _find_silent_servers(state: RecoveryState) -> tuple[str, ...]:
@@ -528,7 +530,7 @@ def _later_changes(
     changes: list[Change] = []
     if state.is_native:
         changes += _copy_swarm(state, request)
-        changes += _force_new_swarm_cluster(state)
+        changes += force_new_swarm_cluster(state.address)
     raft_without_peers = replace(raft, peers=())
     alone = replace(state, raft=raft_without_peers, in_consul=set(request.gone))
     changes += _forget_gone_servers(spec, alone, request)
@@ -606,10 +608,10 @@ def observe(spec: NodeSpec, host: Host, copies_directory: Path) -> RecoveryState
     """
     address = node_address(spec, host)
     if host.consul.self() is None:
-        database_error = _wait_for_answer_or_database_error(spec, host)
-        if database_error or host.consul.self() is None:
+        error = wait_for_answer_or_database_error(spec, host)
+        if error or host.consul.self() is None:
             copies = host.files.names(copies_directory)
-            return RecoveryState(address, raft=None, copies=copies, database_error=database_error)
+            return RecoveryState(address, raft=None, copies=copies, database_error=error)
     raft = host.consul.raft()
     leader = _poll_while(host, host.consul.leader, lambda leader: not leader)
     state = RecoveryState(address, raft, leader)
@@ -624,15 +626,15 @@ def observe(spec: NodeSpec, host: Host, copies_directory: Path) -> RecoveryState
     if leader:
         return _observe_with_leader(spec, host, state)
     if state.is_native:
-        return replace(state, swarm=_observe_swarm(host))
+        return replace(state, swarm=observe_swarm(host))
     return state
 
 
-def _wait_for_answer_or_database_error(spec: NodeSpec, host: Host) -> str:
+def wait_for_answer_or_database_error(spec: NodeSpec, host: Host) -> str:
     """Wait until Consul answers or has exited with a database error; return that error, or ""."""
 
-    def is_undecided(database_error: str) -> bool:
-        return not database_error and host.consul.self() is None
+    def is_undecided(error: str) -> bool:
+        return not error and host.consul.self() is None
 
     return _poll_while(host, lambda: _database_error(spec, host), is_undecided)
 
@@ -695,7 +697,7 @@ def _unknown_servers(servers: Sequence[Member], raft: Raft) -> Mapping[str, str]
 def _observe_with_leader(spec: NodeSpec, host: Host, state: RecoveryState) -> RecoveryState:
     """Add what only a Consul with a leader can report, and the Swarm's state to compare it with."""
     if state.is_native:
-        swarm = _poll_while(host, lambda: _observe_swarm(host), _has_no_leader)
+        swarm = _poll_while(host, lambda: observe_swarm(host), _has_no_leader)
         state = replace(state, swarm=swarm)
     is_manager = state.swarm is not None and state.swarm.is_manager
     swarm_nodes: tuple[SwarmNode, ...] = ()
@@ -703,7 +705,7 @@ def _observe_with_leader(spec: NodeSpec, host: Host, state: RecoveryState) -> Re
         swarm_nodes = host.engine.swarm_nodes()
     recorded_servers = _recorded_servers(spec, host)
     catalogue = host.consul.nodes()
-    swarm_id = _recorded_swarm_id(spec, host)
+    swarm_id = recorded_swarm_id(spec, host)
     managers = host.consul.registrations(MANAGER_SERVICE)
     return replace(
         state,
@@ -727,7 +729,7 @@ def _recorded_servers(spec: NodeSpec, host: Host) -> set[str]:
     return {key.removeprefix(key_prefix) for key in entries}
 
 
-def _recorded_swarm_id(spec: NodeSpec, host: Host) -> str:
+def recorded_swarm_id(spec: NodeSpec, host: Host) -> str:
     """Return the id of the cluster's Swarm; "" if the record has none or cannot be read."""
     key = swarm_records.SwarmKeys.from_spec(spec).state
     entries = host.consul.get(key)
@@ -738,7 +740,7 @@ def _recorded_swarm_id(spec: NodeSpec, host: Host) -> str:
     return record.swarm_id if record else ""
 
 
-def _observe_swarm(host: Host) -> SwarmInfo | None:
+def observe_swarm(host: Host) -> SwarmInfo | None:
     """Return the Engine's Swarm; an Engine that waits for its leader counts as having lost it."""
     try:
         info = host.engine.info()
@@ -819,22 +821,27 @@ class MoveDataAway:
 
 
 @frozen_dataclass
-class DisableConsulBootstrap:
-    """Remove `bootstrap_expect`, so that this Consul joins a cluster and never starts one.
+class SetConsulBootstrap:
+    """Set `bootstrap_expect`, which the step `consul` keeps as it finds it.
 
-    Otherwise several survivors that rejoin at once could elect a leader among themselves, and start
-    a new, empty cluster. The step `consul` keeps this setting as it finds it.
+    With None, this Consul joins a cluster and never starts one. Otherwise several survivors that
+    rejoin at once could elect a leader among themselves, and start a new, empty cluster.
     """
 
+    servers: int | None
+
     def __str__(self) -> str:
-        return "have Consul here join a cluster and never start one"
+        if self.servers is None:
+            return "have Consul here join a cluster and never start one"
+        return f"have Consul start a new cluster once {self.servers} servers have met"
 
     def apply(self, host: Host) -> None:
-        old_text = host.files.read(paths.CONSUL_CONFIG) or "{}"
-        config = json_text.parse(old_text)
-        if config.pop("bootstrap_expect", None) is not None:
-            new_text = json.dumps(config, indent=2) + "\n"
-            host.files.write(paths.CONSUL_CONFIG, new_text, 0o600)
+        config = json_text.parse(host.files.read(paths.CONSUL_CONFIG) or "{}")
+        if config.pop("bootstrap_expect", None) == self.servers:
+            return
+        if self.servers is not None:
+            config["bootstrap_expect"] = self.servers
+        host.files.write(paths.CONSUL_CONFIG, json.dumps(config, indent=2) + "\n", 0o600)
 
 
 @frozen_dataclass

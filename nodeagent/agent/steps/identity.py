@@ -32,6 +32,7 @@ from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import short_hostname
 from nodeagent.machine.protocols import Files, Host
+from nodeagent.shared.records.recovery_records import laptop_command
 from nodeagent.spec.address import NoAddress, node_address
 from nodeagent.spec.spec import NodeSpec, Role
 from nodeagent.spec.value_types import NODE_NAME_PATTERN
@@ -371,7 +372,9 @@ def diff(spec: NodeSpec, state: IdentityState) -> Plan:
         removals = [RemoveContainer(name) for name in state.containers]
         return change(*removals) if removals else missing_disk_plan
     disk_plan = mounts.restart_for_late_mounts(state.disks) or mounts.update_record(state.disks)
-    return disk_plan or _check_address_and_name(state) or _update_record(spec, state, recorded)
+    return (
+        disk_plan or _check_address_and_name(spec, state) or _update_record(spec, state, recorded)
+    )
 
 
 def _quarantine_copied_state(state: IdentityState) -> Plan:
@@ -388,10 +391,14 @@ def _quarantine_copied_state(state: IdentityState) -> Plan:
     )
 
 
-def _check_address_and_name(state: IdentityState) -> Plan | None:
+def _check_address_and_name(spec: NodeSpec, state: IdentityState) -> Plan | None:
     """Block if this machine cannot be in the cluster with its address or its name; else None."""
     if state.address_problem:
-        return block(state.address_problem, fix=f"edit address in {paths.SPEC}")
+        fix = f"edit address in {paths.SPEC}"
+        if state.recorded:  # it has had one
+            recover = laptop_command(spec.cluster)
+            fix += f"; if its network has new addresses, on your computer: {recover}"
+        return block(state.address_problem, fix=fix)
     if state.namesake_address:
         # In Consul it would treat that node's services and checks as its own, and deregister them.
         return block(

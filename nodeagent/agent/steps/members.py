@@ -61,6 +61,7 @@ from nodeagent.shared import swarm_nodes
 from nodeagent.shared.records import swarm_records
 from nodeagent.shared.records.drain_records import SHUTDOWN, TERMINATION_NOTICE, DrainRequest
 from nodeagent.shared.records.kv_keys import KvKeys
+from nodeagent.shared.records.recovery_records import laptop_command
 from nodeagent.spec.spec import NodeSpec
 from nodeagent.spec.value_types import NODE_NAME_PATTERN
 
@@ -139,7 +140,7 @@ def diff(spec: NodeSpec, state: MembersState | None) -> Plan:
         if changes:
             return change(*changes)
         acting = state.acting or "nobody yet"
-        return done(f"{acting} manages the members", notice=_lost_tokens_notice(state))
+        return done(f"{acting} manages the members", notice=_lost_tokens_notice(spec, state))
     if state.min_quorum != spec.servers:
         changes.append(SetMinQuorum(spec.servers))
     changes += _publish_new_join_tokens(spec, state)
@@ -160,7 +161,7 @@ def diff(spec: NodeSpec, state: MembersState | None) -> Plan:
     return done(
         summary,
         is_pending=_is_change_expected(spec, state),
-        notice=_lost_tokens_notice(state),
+        notice=_lost_tokens_notice(spec, state),
     )
 
 
@@ -358,7 +359,7 @@ NEW_TOKEN_COMMAND = (
 MAX_NAMES = 5  # in one message
 
 
-def _lost_tokens_notice(state: MembersState) -> str:
+def _lost_tokens_notice(spec: NodeSpec, state: MembersState) -> str:
     """Return a message that names the workers without a token, and the fix; "" for none."""
     workers = _workers_without_token(state)
     if not workers:
@@ -367,8 +368,9 @@ def _lost_tokens_notice(state: MembersState) -> str:
     if len(workers) > MAX_NAMES:
         names += f" and {len(workers) - MAX_NAMES} more"
     return (
-        f"Consul has lost its data, or these workers' tokens: {names}; restore its snapshot, or on "
-        f"each of them: {NEW_TOKEN_COMMAND}"
+        f"Consul has lost its data, or these workers' tokens: {names}; restore its snapshot, or "
+        f"run `{laptop_command(spec.cluster)}` on your computer, or on each of them: "
+        f"{NEW_TOKEN_COMMAND}"
     )
 
 

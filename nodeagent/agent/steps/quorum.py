@@ -38,6 +38,7 @@ from nodeagent.shared.reason_codes import ReasonCode
 from nodeagent.shared.records import kv_keys
 from nodeagent.shared.records.backup_records import RestoreProgress, RestoreRecord
 from nodeagent.shared.records.kv_keys import readable_entries
+from nodeagent.shared.records.recovery_records import laptop_command
 from nodeagent.spec.address import node_address
 from nodeagent.spec.keys import server_names
 from nodeagent.spec.spec import NodeSpec, Spec
@@ -152,7 +153,7 @@ def _observe_with_leader(spec: NodeSpec, host: Host, state: QuorumState) -> Quor
     if spec.is_secured and not spec.is_server:
         is_known = host.consul.knows_token()
         if not is_known:
-            is_own_token = spec.is_disposable and _uses_own_token(spec, host)
+            is_own_token = spec.is_disposable and uses_own_token(spec, host)
             return replace(state, is_token_known=is_known, is_own_token_unknown=is_own_token)
     # SRV records are also served from stale state, so they count only together with a leader and a
     # read that went through it.
@@ -166,7 +167,7 @@ def _observe_with_leader(spec: NodeSpec, host: Host, state: QuorumState) -> Quor
     )
 
 
-def _uses_own_token(spec: NodeSpec, host: Host) -> bool:
+def uses_own_token(spec: NodeSpec, host: Host) -> bool:
     """Whether this worker has been admitted, and sends its node token to Consul."""
     _, own_tokens = secrets.read_node_secrets(spec, host)
     return bool(own_tokens.in_use)
@@ -358,7 +359,9 @@ def _wait_for_servers(
         if lost_for_s is None:
             return change(state.lost_grace.start())
         if lost_for_s >= SUGGEST_RECOVER_AFTER_S:
-            details += "; if servers are gone for good: nodeagent recover"
+            details += (
+                f"; if servers are gone for good, on your computer: {laptop_command(spec.cluster)}"
+            )
             code = "quorum-lost-for-good"
     awaited = f"Consul's quorum: {server_count} of {spec.servers} servers are alive{details}"
     if state.is_alone:

@@ -15,8 +15,16 @@ from dataclasses import replace
 
 from nodeagent.agent.classic import classic_swarm
 from nodeagent.agent.classic.classic_swarm import MembershipState
-from nodeagent.agent.converge.changes import Change, RemoveContainer, RestartUnit, WriteFile
+from nodeagent.agent.converge.changes import (
+    Change,
+    RemoveContainer,
+    RemoveFile,
+    RestartUnit,
+    StartTransientUnit,
+    WriteFile,
+)
 from nodeagent.agent.converge.cluster_changes import (
+    CERTIFICATE_LIFE_LABEL,
     CLUSTER_LABEL,
     ChangeSwarmNode,
     InitSwarm,
@@ -25,6 +33,7 @@ from nodeagent.agent.converge.cluster_changes import (
     PublishSwarm,
     ReleaseLock,
     RemoveSwarmNode,
+    SetCertificateLife,
     TakeLock,
     UpdateRecord,
 )
@@ -33,9 +42,10 @@ from nodeagent.agent.steps import labels, swarm_mode, swarm_state
 from nodeagent.agent.steps.engine import mark_restart_pending
 from nodeagent.agent.steps.swarm_mode import Kind, Mode
 from nodeagent.agent.steps.swarm_state import NativeState
-from nodeagent.core import paths, port_numbers
+from nodeagent.core import json_records, paths, port_numbers
 from nodeagent.core.errors import Secret
 from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.core.quantities import DAY_S
 from nodeagent.machine.consul.responses import majority
 from nodeagent.machine.model import Entry, SwarmInfo
 from nodeagent.machine.protocols import Host
@@ -43,6 +53,7 @@ from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.shared.reason_codes import ReasonCode
 from nodeagent.shared.records import kv_keys
 from nodeagent.shared.records.kv_keys import readable_entries
+from nodeagent.shared.records.recovery_records import Task, laptop_command
 from nodeagent.shared.records.swarm_records import SwarmKeys, SwarmRecord, record_text
 from nodeagent.spec.spec import NodeSpec
 
@@ -191,6 +202,9 @@ def diff_native(spec: NodeSpec, state: NativeState) -> Plan:
             fix=f"nodeagent consul kv get {record_key}; if nobody needs it, kv delete",
         )
     is_member = record is not None and swarm.cluster_id in ("", record.swarm_id)
+    certificates = _plan_certificates(spec, state, swarm) if is_member or spec.is_server else None
+    if certificates is not None:
+        return certificates
     if state.has_new_address and is_member and swarm.state != "locked":
         return _rejoin_at_new_address(spec, state, swarm)
     unusable = _handle_unusable_engine(spec, state, swarm)
@@ -337,7 +351,7 @@ def _plan_membership(
     if spec.is_server != swarm.is_manager:
         return _plan_for_wrong_role(spec, state, swarm)
     if swarm.error:
-        return wait(f"the Swarm: {swarm.error}")
+        return wait(f"the Swarm: {swarm.error}{_recovery_hint(spec, state)}")
     clean_up = _clean_up_after_join(spec, state, record)
     if clean_up is not None:
         return clean_up
@@ -357,7 +371,15 @@ def _wait_for_managers(spec: NodeSpec, state: NativeState, swarm: SwarmInfo) -> 
     awaited = "the Engine to reach its Swarm's managers"
     if not spec.is_server:
         awaited += _HINT_IF_REMOVED
-    return wait(awaited)
+    return wait(awaited + _recovery_hint(spec, state))
+
+
+def _recovery_hint(spec: NodeSpec, state: NativeState) -> str:
+    if not state.has_lost_managers:
+        return ""
+    return (
+        f"; too few of its managers are left, so on your computer: {laptop_command(spec.cluster)}"
+    )
 
 
 def _plan_for_other_swarm(
@@ -510,12 +532,17 @@ def _rejoin_at_new_address(spec: NodeSpec, state: NativeState, swarm: SwarmInfo)
     answering = len(other_managers) - len(unreachable_managers)
     managers = len(other_managers) + 1
     needed = majority(max(spec.servers, managers))
+    problem = f"this server's address was {swarm.address} and is {state.address} now"
+    fix = f"give this machine {swarm.address} back; otherwise, on your computer: "
+    fix += laptop_command(spec.cluster)
+    if answering < needed and not unreachable_managers:
+        return block(f"{problem}, and the Swarm has no quorum without it", fix=fix)
     if answering < needed:
         unreachable = _describe_unreachable(state, unreachable_managers)
         return block(
-            f"this server's address was {swarm.address} and is {state.address} now; it can re-join "
-            f"the Swarm once {needed} of the other managers answer: {unreachable}",
-            fix=f"bring them back, or give this machine {swarm.address} back",
+            f"{problem}; it can re-join the Swarm once {needed} of the other managers answer: "
+            f"{unreachable}",
+            fix=f"bring them back, or {fix}",
         )
     session = _join_lock_session(spec, state)
     if isinstance(session, Plan):
@@ -525,8 +552,6 @@ def _rejoin_at_new_address(spec: NodeSpec, state: NativeState, swarm: SwarmInfo)
 
 def _describe_unreachable(state: NativeState, managers: Sequence[str]) -> str:
     """Say that these managers (by ip:port) do not answer, by their nodes' names if known."""
-    if not managers:
-        return "there are none"
     names = []
     for manager in managers:
         address = manager.rpartition(":")[0]
@@ -534,6 +559,56 @@ def _describe_unreachable(state: NativeState, managers: Sequence[str]) -> str:
     subject = " and ".join(sorted(names))
     verb = "do" if len(names) > 1 else "does"
     return f"{subject} {verb} not"
+
+
+# -- certificates
+
+_DEFAULT_CERTIFICATE_LIFE_S = 90 * DAY_S  # swarmkit ca/certificates.go
+# An Engine renews its certificate after 50 to 80 % of its life (swarmkit ca/config.go), so more
+# than a year of this is left whenever a machine is switched off.
+CERTIFICATE_LIFE_S = 6 * 365 * DAY_S
+_EXPIRED_ERROR = "not valid after"  # swarmkit ca/certificates.go, `checkExpiry`
+
+
+def _plan_certificates(spec: NodeSpec, state: NativeState, swarm: SwarmInfo) -> Plan | None:
+    """Have them last long, and replace this node's if it has expired; None if that is done."""
+    if _EXPIRED_ERROR in swarm.error:
+        return _replace_expired_certificate(spec, state, swarm)
+    if state.was_renewal_started and swarm.state == "active":
+        return change(RemoveFile(paths.RENEWAL_STARTED))
+    if not swarm.error and _has_default_certificate_life(spec, swarm):
+        return change(SetCertificateLife(CERTIFICATE_LIFE_S))
+    return None
+
+
+def _has_default_certificate_life(spec: NodeSpec, swarm: SwarmInfo) -> bool:
+    """Whether nobody has set it. An adopted Swarm is its owner's, and keeps its settings."""
+    is_default = swarm.certificate_life_s == _DEFAULT_CERTIFICATE_LIFE_S
+    is_ours = _is_made_by_cluster(spec, swarm)
+    return is_default and is_ours and CERTIFICATE_LIFE_LABEL not in swarm.labels
+
+
+def _replace_expired_certificate(spec: NodeSpec, state: NativeState, swarm: SwarmInfo) -> Plan:
+    """A worker joins again. A manager has the CA's key, and signs its own certificate.
+
+    That is done outside the agent's sandbox, and tried once.
+    """
+    if not spec.is_server:
+        return change(LeaveSwarm("its certificate has expired"))
+    if not state.was_renewal_started:
+        task = json_records.dump(Task("restart-engine"))
+        command = (str(paths.LAUNCHER), "recovery-task", task)
+        purpose = "renew this manager's expired certificate"
+        start = StartTransientUnit(paths.RENEWAL_UNIT, purpose, command)
+        return change(start, WriteFile(paths.RENEWAL_STARTED, "", 0o600))
+    if state.is_renewing:
+        return wait("the renewal of this manager's expired certificate")
+    return block(
+        f"this manager's certificate has expired, and {paths.RENEWAL_UNIT} could not renew it: "
+        f"{swarm.error}",
+        fix="if the other managers have a quorum: docker swarm leave --force, to join again; "
+        f"otherwise, on your computer: {laptop_command(spec.cluster)}",
+    )
 
 
 # -- other Swarms

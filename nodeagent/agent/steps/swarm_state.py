@@ -76,6 +76,10 @@ class NativeState:
     # Only for a manager that holds the join lock:
     former_entries: tuple[SwarmNode, ...] = ()  # its entries from before it joined again
     machine_id: str = ""  # its node id in Consul
+    # Only on a server:
+    was_renewal_started: bool = False  # of an expired certificate
+    is_renewing: bool = False
+    has_lost_managers: bool = False  # it has no leader, and most managers are no live servers
 
     def entry(self, key: str) -> Entry:
         """Return a key of Consul's KV; ABSENT if it is not there."""
@@ -122,9 +126,14 @@ def observe(spec: NodeSpec, host: Host, engine: EngineInfo | None) -> NativeStat
         entries=host.consul.get(f"{spec.key_prefix}{readable_keys}"),
         pool=free_pool(interfaces),
         adoption=Adoption.read(host.files),
+        was_renewal_started=host.files.exists(paths.RENEWAL_STARTED),
     )
     if engine is None or swarm is None:
         return state
+    if state.was_renewal_started:
+        state = replace(state, is_renewing=host.systemd.unit(paths.RENEWAL_UNIT).is_active)
+    if spec.is_server and (swarm.error or swarm.state == "pending"):
+        state = replace(state, has_lost_managers=_has_lost_managers(host, swarm))
     published_id = _published_swarm_id(spec, state)
     is_in_other_swarm = published_id != "" and swarm.cluster_id not in ("", published_id)
     is_joining = published_id != "" and swarm.state == "inactive"
@@ -150,6 +159,13 @@ def observe(spec: NodeSpec, host: Host, engine: EngineInfo | None) -> NativeStat
     if state.is_active_manager and state.own_join_lock(spec):
         return _with_former_entries(spec, host, state, swarm)
     return state
+
+
+def _has_lost_managers(host: Host, swarm: SwarmInfo) -> bool:
+    """Whether the managers that this Engine knows would lack a quorum if all servers took part."""
+    servers = {each.address for each in host.consul.members() if each.server and each.alive}
+    known = _without_ports(swarm.managers)
+    return bool(known) and len(servers.intersection(known)) < majority(len(known))
 
 
 def _published_swarm_id(spec: NodeSpec, state: NativeState) -> str:
@@ -365,25 +381,30 @@ def diff_after_restore(spec: NodeSpec, state: LostManagers) -> Plan:
     restart: Change = RestartUnit(paths.CONSUL_UNIT, reason)
     if spec.consul.runtime == "container":
         restart = RestartContainer(CONTAINER, reason)
-    return change(_redirect_unit(state), restart)
+    return change(redirect_unit(state.manager, state.former, state.unused), restart)
 
 
-def _redirect_unit(state: LostManagers) -> StartTransientUnit:
-    """Return a unit that has the NAT rules while it runs; they are removed however it ends."""
+def redirect_unit(
+    manager: str, managers: Sequence[str], gossip_peers: Sequence[str]
+) -> StartTransientUnit:
+    """Return a unit that redirects what the Engine sends to these former addresses to `manager`.
+
+    It has the NAT rules while it runs; they are removed however it ends.
+    """
     ports = (
-        (state.former, port_numbers.SWARM_MANAGER_PORT),
-        (state.unused, port_numbers.ENGINE_GOSSIP_PORT),
+        (managers, port_numbers.SWARM_MANAGER_PORT),
+        (gossip_peers, port_numbers.ENGINE_GOSSIP_PORT),
     )
     properties = []
     for addresses, port in ports:
         if addresses:
             rule = f"OUTPUT -p tcp -d {','.join(addresses)} --dport {port}"
-            rule += f" -m comment --comment nodeagent -j DNAT --to-destination {state.manager}"
+            rule += f" -m comment --comment nodeagent -j DNAT --to-destination {manager}"
             properties.append(f"ExecStartPre=iptables -w -t nat -I {rule}")
             properties.append(f"ExecStopPost=-iptables -w -t nat -D {rule}")
     return StartTransientUnit(
         paths.REDIRECT_UNIT,
-        f"redirect the Engine from its former managers to {state.manager}",
+        f"redirect the Engine from its former managers to {manager}",
         ("sleep", str(REDIRECT_DURATION_S)),
         tuple(properties),
     )

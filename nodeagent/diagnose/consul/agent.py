@@ -35,7 +35,7 @@ from nodeagent.diagnose.consul.facts import (
     is_consul_down,
     log_evidence,
     recent_log_messages,
-    replace_database_command,
+    recover_command,
     request_error,
     restart_consul_command,
     warning_if_leader,
@@ -120,7 +120,7 @@ class _DataFault:
 
     pattern: str  # in Consul's log
     cause: str
-    advice: Advice | None = None  # None: replace_database_command() applies
+    advice: Advice | None = None  # None: recover_command() applies
     # Consul cannot run with this fault. If it does run, a matching line is an ACL error that sounds
     # the same, or is from an earlier run.
     is_fatal: bool = False
@@ -173,7 +173,7 @@ def _check_data_directory(facts: Facts) -> Iterator[Finding]:
         if message and not re.search(rf"bind: |{_TLS_ERROR}", message):
             cause = f"Consul cannot use its data in {paths.CONSUL_DATA}: {fault.cause}"
             explains = (*BROKEN_WITHOUT_CONSUL, "host.databases")  # Consul's log is more specific
-            advice = fault.advice or Advice(look=(replace_database_command(facts),))
+            advice = fault.advice or Advice(look=(recover_command(facts),))
             yield failure(
                 cause=cause,
                 evidence=evidence_lines(log_evidence(facts, message)),

@@ -16,7 +16,6 @@ from nodeagent.diagnose.consul.facts import (
     CONSUL_QUORUM,
     IPV4_ADDRESS,
     RAFT_RETRY_S,
-    RECOVER_COMMAND,
     REQUIRES_HTTP,
     REQUIRES_LEADER,
     REQUIRES_TOKEN,
@@ -30,6 +29,7 @@ from nodeagent.diagnose.consul.facts import (
     is_consul_down,
     is_electing,
     recent_log_messages,
+    recover_command,
     request_error,
     warning_if_leader,
 )
@@ -392,7 +392,7 @@ def _lost_quorum_finding(facts: Facts, own: ConsulSelfFacts) -> Finding:
             f"raft's calls to {_join_sorted(silent)}: {rpc_error}" if silent else "",
             START_MISSING,
         ),
-        look=(_lost_quorum_command(facts),),
+        look=(recover_command(facts) if moved else _lost_quorum_command(facts),),
         confidence="proved" if missing or moved else "likely",
         explains=BROKEN_WITHOUT_CONSUL,
         is_transient=may_elect and not moved and is_electing(facts),
@@ -431,7 +431,7 @@ def _unreachable_raft_peers(facts: Facts) -> tuple[set[str], str]:
 def _lost_quorum_command(facts: Facts) -> str:
     """Return the command to advise: a recovery only once the agent advises it too."""
     if find_step(facts, "quorum").get("code") == "quorum-lost-for-good":
-        return RECOVER_COMMAND
+        return recover_command(facts)
     return DIAGNOSE_THERE
 
 

@@ -44,6 +44,7 @@ from nodeagent.machine.model import (
 from nodeagent.machine.probes.protocol import Probes
 from nodeagent.shared.findings import Facts, Finding
 from nodeagent.shared.reason_codes import ReasonCode
+from nodeagent.shared.records.recovery_records import laptop_command
 
 # -- Reads what this node's Consul agent says about itself and its cluster, over HTTP.
 #
@@ -679,9 +680,6 @@ BROKEN_WITHOUT_CONSUL = ("consul.*", "eng.clusterstore", "eng.dns", "ag.status")
 # The checks that another member's fault explains while this node works.
 BROKEN_BY_OTHER_MEMBER = ("consul.members", "consul.autopilot")
 
-# A recovery removes the missing servers for good.
-RECOVER_COMMAND = "nodeagent recover  # if they are gone for good; it shows what it would do"
-
 
 # What a check requires: that Consul answers, that it accepts our token, that it has a leader.
 REQUIRES_HTTP = ("consul.http",)
@@ -730,8 +728,7 @@ def restart_consul_command(facts: Facts) -> str:
     return f"systemctl restart {paths.CONSUL_UNIT}"
 
 
-def replace_database_command(facts: Facts) -> str:
-    """Return the command that shows how Consul gets a new database: from other servers, if any."""
-    spec = facts.known(SPEC) or {}
-    verb = "nodeagent recover" if spec.get("servers") == 1 else "nodeagent recover --rejoin"
-    return f"{verb}  # shows what it would do"
+def recover_command(facts: Facts) -> str:
+    """Return the command for a lost quorum, new addresses or a damaged database."""
+    cluster = facts.known_object(SPEC).get("cluster", "CLUSTER")
+    return f"{laptop_command(cluster)} --plan  # on your computer"

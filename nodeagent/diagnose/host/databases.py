@@ -11,7 +11,7 @@ from typing import TypedDict
 from nodeagent.core import paths
 from nodeagent.diagnose.advice import move_away_command
 from nodeagent.diagnose.collect import Context, FactSource
-from nodeagent.diagnose.consul.facts import replace_database_command
+from nodeagent.diagnose.consul.facts import recover_command
 from nodeagent.diagnose.engine.data_root import data_root
 from nodeagent.diagnose.engine.facts import Commands
 from nodeagent.machine.linux.boltdb import EMPTY
@@ -80,7 +80,7 @@ def _check_databases(facts: Facts) -> Iterator[Finding]:
         fix: Commands = ()
         look: Commands = ()
         if path in CONSUL_DATABASES:
-            look = (replace_database_command(facts),)
+            look = (recover_command(facts),)
         elif path == CONTAINERD_DATABASE and facts[DATABASES]["has_snapshots"]:
             losses.append("only a backup of it helps: images and containers are lost without it")
         else:

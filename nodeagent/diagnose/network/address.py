@@ -8,10 +8,11 @@ from ipaddress import IPv4Network
 from typing import TypedDict, cast
 
 from nodeagent.core import paths
-from nodeagent.diagnose.collect import IDENTITY, Context, FactSource
+from nodeagent.diagnose.collect import IDENTITY, SPEC, Context, FactSource
 from nodeagent.diagnose.engine.facts import Commands
 from nodeagent.diagnose.judge import BROKEN_WITHOUT_CLUSTER
 from nodeagent.shared.findings import Facts, Finding, failure, post_startup_check
+from nodeagent.shared.records.recovery_records import laptop_command
 from nodeagent.spec.address import NoAddress, cluster_address
 
 BRIDGE_NAMES = ("docker", "br-")  # the prefixes of Docker's bridges
@@ -159,9 +160,14 @@ def _lost_address_finding(facts: Facts, explains: tuple[str, ...]) -> Finding | 
         cause=cause,
         evidence=tuple(evidence),
         fix=_bring_up_commands(faulty),
-        look=() if faulty else ("ip address",),
+        look=() if faulty else _look_for_new_address(facts),
         explains=explains,
     )
+
+
+def _look_for_new_address(facts: Facts) -> Commands:
+    cluster = facts.known_object(SPEC).get("cluster", "CLUSTER")
+    return "ip address", f"{laptop_command(cluster)} --plan  # on your computer, if it has moved"
 
 
 def _bring_up_commands(interfaces: Sequence[str]) -> Commands:

@@ -21,7 +21,7 @@ from nodeagent.diagnose.collect import (
     FactSource,
     parse_json_object,
 )
-from nodeagent.diagnose.consul.facts import RECOVER_COMMAND, query_consul
+from nodeagent.diagnose.consul.facts import query_consul, recover_command
 from nodeagent.diagnose.engine.data_root import data_root
 from nodeagent.diagnose.engine.facts import BROKEN_WITHOUT_SWARM, REQUIRES_ENGINE, query_engine
 from nodeagent.diagnose.network.address import INTERFACES, interface_addresses
@@ -135,18 +135,16 @@ def _check_files(facts: Facts) -> Iterator[Finding]:
 def _expired_certificate_finding(facts: Facts, days: float) -> Finding:
     """Return the failure for an expired node certificate, with a fix that suits the node's role.
 
-    Unless the clock is wrong, a worker can leave the Swarm, and the agent joins again. The last
-    manager to leave takes all services with it, so a manager must first check that the others have
-    a leader.
+    Its agent replaces it, unless that is paused or Consul has no leader. A manager must not leave:
+    the last one takes all services with it.
     """
     is_manager = _certificate_subject(facts).get("OU") == "swarm-manager"
     leave = "docker swarm leave --force  # if `date` is right"
-    list_nodes = "docker node ls  # on another manager: have they a leader? see --explain"
     return failure(
         cause=f"its Swarm certificate expired {days:.0f} days ago: it was off for too long",
         evidence=(_certificate_file(facts),),
         fix=() if is_manager else (leave,),
-        look=(list_nodes,) if is_manager else (),
+        look=(recover_command(facts),) if is_manager else (),
         explains=(*BROKEN_WITHOUT_SWARM, "unit.docker"),
     )
 
@@ -244,6 +242,8 @@ def _check_address(facts: Facts) -> Iterator[Finding]:
     own_addresses = set(interface_addresses(facts[INTERFACES]))
     if not _is_native(facts) or not address or not own_addresses:
         return
+    is_manager = _certificate_subject(facts).get("OU") == "swarm-manager"
+    restart = "systemctl restart nodeagent-identity.service nodeagent.service"
     if address not in own_addresses:
         yield failure(
             cause=f"the Swarm knows this node at {address}, which is not one of its addresses",
@@ -251,7 +251,8 @@ def _check_address(facts: Facts) -> Iterator[Finding]:
                 f"{files['place']}/docker-state.json",
                 f"ip -4 address: {', '.join(sorted(own_addresses))}",
             ),
-            fix=("systemctl restart nodeagent-identity.service nodeagent.service",),
+            fix=() if is_manager else (restart,),
+            look=(recover_command(facts),) if is_manager else (),
             explains=BROKEN_WITHOUT_SWARM,
         )
 
@@ -343,9 +344,14 @@ def _not_active_finding(facts: Facts, state: str, error: str, evidence: tuple[st
     return failure(
         cause=f"{cause}: {reason}".rstrip(" ."),
         evidence=(*evidence, *silent),
-        look=(RECOVER_COMMAND,) if "leader" in error else (),
+        look=(recover_command(facts),) if _is_recovery_advised(facts) else (),
         explains=BROKEN_WITHOUT_SWARM,
     )
+
+
+def _is_recovery_advised(facts: Facts) -> bool:
+    """Whether the agent advises it: it knows when the missing managers are not just restarting."""
+    return "nodeagent recover" in facts[STATUS].get("sentence", "")
 
 
 def _silent_managers(managers: Mapping[str, list[str]]) -> list[str]:

@@ -346,7 +346,7 @@ def _has_recovered(before: ServiceTasks, now: ServiceTasks) -> bool:
 
 # -- The shell scripts that a push runs on a node: to begin, drain, install and finish.
 
-_UNPACKED_RELEASE = paths.PUSH / "unpacked"  # /run may be too small for it, or mounted noexec
+UNPACKED_RELEASE = paths.PUSH / "unpacked"  # /run may be too small for it, or mounted noexec
 
 
 def _preamble(parent: Path) -> str:
@@ -358,7 +358,7 @@ def _preamble(parent: Path) -> str:
 umask 077
 mkdir -p {paths.PUSH}
 work=$(mktemp -d {parent}/nodeagent-push.XXXXXX)
-trap 'rm -rf "$work" {_UNPACKED_RELEASE}' EXIT
+trap 'rm -rf "$work" {UNPACKED_RELEASE}' EXIT
 trap 'exit 1' HUP INT PIPE TERM
 cd "$work"
 tar -x --no-same-owner
@@ -421,9 +421,9 @@ release=$2
 set -- install --spec node.yaml
 [ ! -e secrets.json ] || set -- "$@" --secrets secrets.json
 if [ -n "$release" ]; then
-    rm -rf {_UNPACKED_RELEASE}
-    mkdir {_UNPACKED_RELEASE}
-    SHIV_ROOT={_UNPACKED_RELEASE} python3 "$release" "$@"
+    rm -rf {UNPACKED_RELEASE}
+    mkdir {UNPACKED_RELEASE}
+    SHIV_ROOT={UNPACKED_RELEASE} python3 "$release" "$@"
 else
     nodeagent "$@"
 fi

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
@@ -182,7 +182,7 @@ def plan_node(
         editing.flatten(old),
         editing.flatten(desired),
         overwrite=overwrite,
-        is_in_scope=lambda key: not only or key in only,
+        only=only,
     )
     merged_text = yaml.safe_dump(editing.nest(merge.merged))
     try:
@@ -261,11 +261,12 @@ def _merge_specs(
     directory: Settings,
     *,
     overwrite: bool = False,
-    is_in_scope: Callable[[Key], bool] = lambda _key: True,
+    only: Sequence[Key] = (),
 ) -> Merge:
     """Merge; with `overwrite`, the directory's values replace those that were edited on the node.
 
-    A node's `address` always stays, because its change needs more than a new spec.
+    Other keys than `only`, if given, are postponed. A node's `address` stays unless it is among
+    these, because its change needs more than a new spec.
     """
     desired = _with_equivalent_values(directory, node)
     result = Merge(merged=dict(node), base=dict(desired))
@@ -277,11 +278,14 @@ def _merge_specs(
             continue
         is_edited_on_node = node.get(key) != base.get(key) and not overwrite
         is_edited_in_directory = desired.get(key) != base.get(key)
-        if key in (SERVERS, JOIN):  # user-data has other values, and nobody has edited them
+        # User-data has other values, and nobody has edited them; an address no longer matches.
+        if key in (SERVERS, JOIN, ADDRESS):
             is_edited_on_node = False
-        if key == ADDRESS or (is_edited_on_node and not is_edited_in_directory):
+        if (key == ADDRESS and key not in only) or (
+            is_edited_on_node and not is_edited_in_directory
+        ):
             result.local_edits.append(difference)
-        elif not is_in_scope(key):
+        elif only and key not in only:
             result.postponed.append(difference)
             _assign(result.base, key, base.get(key))
         elif is_edited_on_node:

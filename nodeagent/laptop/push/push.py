@@ -17,6 +17,7 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.quantities import version_numbers
 from nodeagent.laptop import disruption, encryption, restic_credentials
 from nodeagent.laptop.bootstrap import preflight
+from nodeagent.laptop.bootstrap.machine_facts import top_level_value
 from nodeagent.laptop.directory import records, renewal
 from nodeagent.laptop.directory.directory import StrictCheck
 from nodeagent.laptop.machines.machine_list import Target
@@ -150,6 +151,32 @@ class Pusher:
         self._show(rollout.changing)
         return rollout
 
+    def plan_recovery(
+        self,
+        states: Mapping[Target, NodeState],
+        written: Cluster,
+        cluster: Cluster,
+        moved: Sequence[Target],
+    ) -> Rollout:
+        """Return the plans for `servers` and `join`, and for `address` on the `moved` nodes."""
+        desired = push_plan.desired_specs(self.cluster.directory, cluster, self.cluster.machines)
+        plans = []
+        for machine, state in states.items():
+            keys = [*records.SERVER_KEYS]
+            # An interrupted run may have installed the new address, which is not to be undone.
+            texts = (state.spec, state.confirmed_spec)
+            if machine in moved or len({top_level_value(each, "address") for each in texts}) > 1:
+                keys.append(push_plan.ADDRESS)
+            plan = push_plan.plan_node(machine, state, desired[machine], overwrite=False, only=keys)
+            plans.append(plan)
+        return Rollout(written, cluster, plans, {}, is_servers_only=True)
+
+    def install_without_waiting(self, rollout: Rollout, lock: PushLock) -> None:
+        """As `carry_out`, on all nodes at once, where this alone does not make them ready."""
+        pushes = self._begin(rollout, lock, PUSH_TIMEOUT_S, is_forced=False)
+        changing = [plan.machine for plan in rollout.changing]
+        in_parallel(lambda machine: pushes[machine].run_without_waiting(), changing)
+
     def check(self, rollout: Rollout, *, is_forced: bool = False) -> None:
         """Raise RefusedError, with the fix, if a rollout could do harm. It changes nothing."""
         directory = self.cluster.directory
@@ -169,14 +196,7 @@ class Pusher:
     ) -> None:
         """Write a rollout that has passed `check`, under the lock with which it was planned."""
         plans = rollout.plans
-        self.cluster.shell.record_fingerprints()
-        push = push_lock.begin_serial(self.cluster, plans, lock)
-        records.write_servers(self.cluster.directory, rollout.written, rollout.cluster)
-        servers = [plan.machine for plan in plans if plan.is_trusted_server]
-        pushes = {
-            plan.machine: NodePush(self.cluster, lock, push, plan, servers, timeout_s, is_forced)
-            for plan in plans
-        }
+        pushes = self._begin(rollout, lock, timeout_s, is_forced=is_forced)
         self._change_nodes(rollout, [pushes[plan.machine] for plan in rollout.changing])
         # Record what the directory asks for on those nodes that needed no change for it.
         outdated = [plan.machine for plan in plans if self._has_outdated_base(plan)]
@@ -185,6 +205,20 @@ class Pusher:
             self.renew_user_data(plans)
         if rollout.is_servers_only:
             self._report_nodes_behind(rollout)
+
+    def _begin(
+        self, rollout: Rollout, lock: PushLock, timeout_s: float, *, is_forced: bool
+    ) -> dict[Target, NodePush]:
+        """Write the serial and cluster.yaml, and return the push to each node."""
+        plans = rollout.plans
+        self.cluster.shell.record_fingerprints()
+        push = push_lock.begin_serial(self.cluster, plans, lock)
+        records.write_servers(self.cluster.directory, rollout.written, rollout.cluster)
+        servers = [plan.machine for plan in plans if plan.is_trusted_server]
+        return {
+            plan.machine: NodePush(self.cluster, lock, push, plan, servers, timeout_s, is_forced)
+            for plan in plans
+        }
 
     def running_servers(self, states: Mapping[Target, NodeState]) -> list[Target]:
         """Return the listed servers that are servers now; raises RefusedError if there is none."""

@@ -11,7 +11,7 @@ import mmap
 import os
 import re
 import subprocess
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 
@@ -20,7 +20,7 @@ from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.docker.client import EngineSocket
 from nodeagent.machine.linux import mtime_cache
-from nodeagent.machine.model import CommandWord
+from nodeagent.machine.model import CommandWord, SwarmFiles
 from nodeagent.machine.network.api_errors import REQUEST_ERRORS
 from nodeagent.machine.process.subprocesses import run, version_output
 
@@ -137,6 +137,34 @@ class Dockerd:
         encoded_names = re.findall(rb'"name":"([^"]*)","networkType":"', contents)
         names = {name.decode("utf-8", "replace") for name in encoded_names}
         return tuple(sorted(names))
+
+    # These import `cryptography`, which an agent at rest does not load.
+
+    def swarm_files(self, directory: Path) -> SwarmFiles:
+        from nodeagent.machine.swarm import raft_wal
+
+        with _as_host_error("read", directory):
+            return raft_wal.describe(directory)
+
+    def rewrite_swarm_log(self, directory: Path, endpoint: str) -> None:
+        from nodeagent.machine.swarm import raft_wal
+
+        with _as_host_error("rewrite the log in", directory):
+            raft_wal.rewrite(directory, endpoint)
+
+    def renew_swarm_certificate(self, directory: Path) -> None:
+        from nodeagent.machine.swarm import raft_wal
+
+        with _as_host_error("renew the certificate in", directory):
+            raft_wal.renew_certificate(directory)
+
+
+@contextlib.contextmanager
+def _as_host_error(operation: str, directory: Path) -> Iterator[None]:
+    try:
+        yield
+    except (OSError, ValueError) as error:
+        raise HostError(operation, directory, error) from error
 
 
 def _contains(program: Path, text: bytes) -> bool:

@@ -205,6 +205,14 @@ class DockerDaemon:
         with self._call("unlock the Swarm on", JOIN_TIMEOUT_S) as client:
             client.unlock_swarm(key.reveal())
 
+    def swarm_set_certificate_life(self, life_s: int, labels: Mapping[str, str]) -> None:
+        with self._call("change the Swarm on") as client, _ignore_version_conflict():
+            swarm = client.inspect_swarm()
+            spec = swarm["Spec"]  # all of it: the Engine resets what is left out
+            spec["CAConfig"]["NodeCertExpiry"] = life_s * 10**9
+            spec["Labels"] = {**(spec.get("Labels") or {}), **labels}
+            client.update_swarm(version=swarm["Version"]["Index"], swarm_spec=spec)
+
     def swarm_rotate_tokens(self) -> None:
         with self._call("create new join tokens on") as client:
             swarm = client.inspect_swarm()

@@ -27,6 +27,7 @@ from nodeagent.machine.model import (
     JsonObject,
     LogSettings,
     ManagerInfo,
+    SwarmFiles,
 )
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask
@@ -53,6 +54,15 @@ class EngineProgram(Protocol):
 
     def networks(self, data_root: str) -> tuple[str, ...]:
         """Return the names in the Engine's network database, even while the Engine is stopped."""
+
+    def swarm_files(self, directory: Path) -> SwarmFiles:
+        """Describe `<data-root>/swarm` of an Engine that is in a native Swarm."""
+
+    def rewrite_swarm_log(self, directory: Path, endpoint: str) -> None:
+        """Make a stopped manager the only one of its Swarm, at `ip:port`; it keeps its id."""
+
+    def renew_swarm_certificate(self, directory: Path) -> None:
+        """Sign a stopped manager's certificate again, with the CA's key in its own log."""
 
 
 class SwarmEngine(Protocol):
@@ -87,6 +97,9 @@ class SwarmEngine(Protocol):
 
     def swarm_unlock(self, key: Secret) -> None:
         """Unlock a locked manager."""
+
+    def swarm_set_certificate_life(self, life_s: int, labels: Mapping[str, str]) -> None:
+        """Set how long new certificates last, and add these labels to the Swarm; managers only."""
 
     def swarm_rotate_tokens(self) -> None:
         """Replace both join tokens, which invalidates the old ones; managers only."""

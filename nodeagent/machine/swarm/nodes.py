@@ -50,6 +50,7 @@ class SwarmNode:
     # From which it connects to a manager; the leader's own can be 0.0.0.0 or 127.0.0.1.
     seen_address: str = field(default="", compare=False)
     description: NodeDescription = field(default_factory=NodeDescription, compare=False)
+    is_raft_member: bool = field(default=False, compare=False)  # reachable or not
 
     @classmethod
     def from_api(cls, entry: JsonObject) -> SwarmNode:
@@ -70,6 +71,7 @@ class SwarmNode:
             labels=spec.get("Labels") or {},
             seen_address=seen_address,
             description=description,
+            is_raft_member=bool(manager),
         )
 
     @property

@@ -1,5 +1,7 @@
 """Reads a running manager's Raft state below `<data-root>/swarm`, and writes it for a new one.
 
+For `recover`, it also gives a stopped manager a log with another address, or a valid certificate.
+
 The Swarm's state is its newest snapshot plus the later entries of the write-ahead log (WAL). Each
 entry is one transaction, so wherever reading stops, the result is a state that the Swarm has had.
 
@@ -18,27 +20,31 @@ import secrets
 import shutil
 import string
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
+from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKeyTypes
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from nacl.exceptions import CryptoError
 from nacl.secret import SecretBox
 
 from nodeagent.machine.linux.files import replacing
+from nodeagent.machine.model import LogEnd, SwarmFiles
 from nodeagent.machine.pki.certificate import BACKDATE_S
 from nodeagent.machine.pki.seeds import CURVE
 from nodeagent.machine.swarm import protobuf
 from nodeagent.machine.swarm.raft_store import SwarmStore
+from nodeagent.machine.volumes.directories import exchange
 
 _WAL = Path("raft/wal-v3-encrypted")
 _SNAPSHOTS = Path("raft/snap-v3-encrypted")
 _KEY = Path("certificates/swarm-node.key")  # its PEM headers have the WAL's keys
 _CERTIFICATE = Path("certificates/swarm-node.crt")
 _AUTHORITY = Path("certificates/swarm-root-ca.crt")
+_MANAGERS = Path("state.json")  # those that the Engine knows
 
 _METADATA, _ENTRY, _STATE, _CRC, _SNAPSHOT = 1, 2, 3, 4, 5  # types of the log's records
 _PLAIN, _SECRETBOX = 0, 1  # `MaybeEncryptedRecord.Algorithm`
@@ -138,30 +144,95 @@ def write(directory: Path, store: SwarmStore, endpoint: str) -> None:
     characters = string.ascii_lowercase + string.digits
     node_id = "".join(secrets.choice(characters) for _ in range(_NODE_ID_CHARACTERS))
     store = store.with_manager(node_id, int(time.time())).with_lamport_clock_advanced()
-    raft_id = secrets.randbits(62) + 1
     wal_key = secrets.token_bytes(SecretBox.KEY_SIZE)
-    member = protobuf.message((1, raft_id), (2, node_id.encode()), (3, endpoint.encode()))
-    voters = protobuf.message((1, raft_id))
-    certificate, key = _manager_certificate(store, node_id)
+    key = ec.generate_private_key(CURVE)
+    valid_from = _now() - datetime.timedelta(seconds=BACKDATE_S)
+    unencrypted = (serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
+    key_pem = key.private_bytes(serialization.Encoding.PEM, *unencrypted)
     header = base64.b64encode(protobuf.message((2, wal_key)))
-    first_line, _, rest = key.partition(b"\n")
-    snapshot_name = f"{store.term:016x}-{store.index:016x}.snap"
+    first_line, _, rest = key_pem.partition(b"\n")
     files = {
-        _SNAPSHOTS / snapshot_name: _encode_snapshot(store, member, voters, wal_key),
-        _WAL / f"{0:016x}-{0:016x}.wal": _encode_wal(store, member, voters, wal_key),
+        **_log_files(store, node_id, endpoint, wal_key),
         _AUTHORITY: store.authority[0],
-        _CERTIFICATE: certificate,
+        _CERTIFICATE: _manager_certificate(store, node_id, key.public_key(), valid_from),
         _KEY: b"%s\nkek-version: 0\nraft-dek: %s\n\n%s" % (first_line, header, rest),
     }
     for name in ("certificates", "raft"):
         if (directory / name).exists():
             shutil.rmtree(directory / name)
         (directory / name).mkdir(0o700, parents=True)
-    (directory / "state.json").unlink(missing_ok=True)  # it lists the former managers
+    (directory / _MANAGERS).unlink(missing_ok=True)
+    _write_files(directory, files)
+
+
+def describe(directory: Path) -> SwarmFiles:
+    """Return what the files of a manager or a worker say without any key."""
+    certificate = _read_certificate(directory)
+    names = {name.oid: str(name.value) for name in certificate.subject}
+    log_end = None
+    snapshots = sorted((directory / _SNAPSHOTS).glob("*.snap"))
+    if snapshots:
+        log_end = LogEnd(*(int(number, 16) for number in snapshots[-1].stem.split("-")))
+    snapshot_index = log_end.index if log_end else 0
+    for entry in _read_wal_entries(directory, snapshot_index):
+        if protobuf.int_field(entry, 3) > snapshot_index:
+            log_end = LogEnd(protobuf.int_field(entry, 2), protobuf.int_field(entry, 3))
+    return SwarmFiles(
+        swarm_id=names.get(NameOID.ORGANIZATION_NAME, ""),
+        node_id=names.get(NameOID.COMMON_NAME, ""),
+        expires_at=certificate.not_valid_after_utc.timestamp(),
+        log_end=log_end,
+        has_autolock=b"ENCRYPTED" in (directory / _KEY).read_bytes(),
+    )
+
+
+def rewrite(directory: Path, endpoint: str) -> None:
+    """Replace a stopped manager's log, atomically, by one in which it is alone at `endpoint`."""
+    wal_key = _wal_keys((directory / _KEY).read_text("ascii"), "")[0]
+    files = _log_files(read(directory, ""), describe(directory).node_id, endpoint, wal_key)
+    staged = directory / "nodeagent-new"
+    shutil.rmtree(staged, ignore_errors=True)  # of a run that was killed
+    (staged / "raft").mkdir(0o700, parents=True)
+    _write_files(staged, files)
+    exchange(staged / "raft", directory / "raft")
+    shutil.rmtree(staged)
+    (directory / _MANAGERS).unlink(missing_ok=True)
+
+
+def renew_certificate(directory: Path) -> None:
+    """Sign a stopped manager's key again, for a time in which the Engine renews it as usual.
+
+    It stays valid from the same time on, in case the clock is ahead and is corrected later.
+    """
+    old = _read_certificate(directory)
+    node_id = describe(directory).node_id
+    new = _manager_certificate(
+        read(directory, ""), node_id, old.public_key(), old.not_valid_before_utc
+    )
+    _write_files(directory, {_CERTIFICATE: new})
+
+
+def _read_certificate(directory: Path) -> x509.Certificate:
+    return x509.load_pem_x509_certificate((directory / _CERTIFICATE).read_bytes())
+
+
+def _write_files(directory: Path, files: Mapping[Path, bytes]) -> None:
     for path, content in files.items():
         (directory / path).parent.mkdir(0o700, exist_ok=True)
         with replacing(directory / path) as (temporary, _):
             temporary.write_bytes(content)
+
+
+def _log_files(store: SwarmStore, node_id: str, endpoint: str, key: bytes) -> dict[Path, bytes]:
+    """Return the snapshot and the WAL of a Raft whose only member is this node."""
+    raft_id = secrets.randbits(62) + 1
+    member = protobuf.message((1, raft_id), (2, node_id.encode()), (3, endpoint.encode()))
+    voters = protobuf.message((1, raft_id))
+    snapshot_name = f"{store.term:016x}-{store.index:016x}.snap"
+    return {
+        _SNAPSHOTS / snapshot_name: _encode_snapshot(store, member, voters, key),
+        _WAL / f"{0:016x}-{0:016x}.wal": _encode_wal(store, member, voters, key),
+    }
 
 
 def _encode_snapshot(store: SwarmStore, member: bytes, voters: bytes, key: bytes) -> bytes:
@@ -221,14 +292,17 @@ def _crc32c(data: bytes, crc: int = 0) -> int:
     return crc ^ 0xFFFFFFFF
 
 
-def _manager_certificate(store: SwarmStore, node_id: str) -> tuple[bytes, bytes]:
-    """Return a certificate and its key, in PEM, as in swarmkit's ca/certificates.go."""
+def _manager_certificate(
+    store: SwarmStore, node_id: str, key: CertificatePublicKeyTypes, valid_from: datetime.datetime
+) -> bytes:
+    """Return a certificate in PEM, as in swarmkit's ca/certificates.go."""
     authority_pem, authority_key_pem = store.authority
+    if not authority_key_pem:
+        raise ValueError("the Swarm has an external CA")
     authority_key = serialization.load_pem_private_key(authority_key_pem, password=None)
     if not isinstance(authority_key, (ec.EllipticCurvePrivateKey, rsa.RSAPrivateKey)):
         raise ValueError("the Swarm's CA has a key of an unknown kind")
     authority = x509.load_pem_x509_certificate(authority_pem)
-    key = ec.generate_private_key(CURVE)
     subject = (
         x509.NameAttribute(NameOID.ORGANIZATION_NAME, store.swarm_id),
         x509.NameAttribute(NameOID.ORGANIZATIONAL_UNIT_NAME, "swarm-manager"),
@@ -236,18 +310,18 @@ def _manager_certificate(store: SwarmStore, node_id: str) -> tuple[bytes, bytes]
     )
     names = [x509.DNSName(name) for name in ("swarm-manager", node_id, "swarm-ca")]
     uses = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
-    now = datetime.datetime.now(datetime.timezone.utc)
     builder = x509.CertificateBuilder(
         issuer_name=authority.subject,
         subject_name=x509.Name(subject),
-        public_key=key.public_key(),
+        public_key=key,
         serial_number=x509.random_serial_number(),
-        not_valid_before=now - datetime.timedelta(seconds=BACKDATE_S),
-        not_valid_after=now + _CERTIFICATE_LIFETIME,
+        not_valid_before=valid_from,
+        not_valid_after=_now() + _CERTIFICATE_LIFETIME,
     )
     builder = builder.add_extension(x509.SubjectAlternativeName(names), critical=False)
     builder = builder.add_extension(x509.ExtendedKeyUsage(uses), critical=False)
-    certificate = builder.sign(authority_key, hashes.SHA256())
-    pem = serialization.Encoding.PEM
-    unencrypted = (serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
-    return certificate.public_bytes(pem), key.private_bytes(pem, *unencrypted)
+    return builder.sign(authority_key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM)
+
+
+def _now() -> datetime.datetime:
+    return datetime.datetime.now(datetime.timezone.utc)

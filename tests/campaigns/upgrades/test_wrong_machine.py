@@ -175,7 +175,7 @@ def test_uninstall_keeps_the_key_whatever_the_directory_had(owner: Owner) -> Non
     owner.must("cp other/demo/secrets.json demo/ && truncate --size 100 other/demo/secrets.json")
     owner.must("rm -rf copy && cp -r demo copy && rm copy/fingerprints")  # as of the last release
     owner.must(owner.refused("nodeagent uninstall copy --yes").rpartition("created anew: ")[2])
-    owner.must("nodeagent uninstall copy --plan")
+    owner.must("nodeagent uninstall copy --plan --force")
     owner.must(owner.refused(UNINSTALL).rpartition("run this again: ")[2])
     on_terminal = "echo {} | script -qec 'nodeagent uninstall demo' /dev/null"
     assert "nothing was changed" in owner.refused(on_terminal.format("no"))

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import pytest
 
 from nodeagent.core.errors import Exit
@@ -11,7 +13,9 @@ from tests.lab.clusters.owners_machines import Site
 from tests.lab.observers.membership import no_trace, traces, voters
 from tests.lab.rig.host import wait_until
 from tests.lab.scenarios import backups
-from tests.lab.scenarios.recovery import printed_command, recover, type_in
+from tests.lab.scenarios.recovery import recover
+from tests.lab.standins.account import let_in, make_laptop
+from tests.lab.standins.laptop import Laptop
 
 
 def test_recover_refuses_while_there_is_a_quorum(site: Site) -> None:
@@ -21,22 +25,34 @@ def test_recover_refuses_while_there_is_a_quorum(site: Site) -> None:
     assert len(voters(first)) == 3
 
 
-def test_recover_keeps_the_swarm_when_two_of_three_servers_are_gone_for_good(site: Site) -> None:
+def laptop_of(site: Site, home: Path) -> Laptop:
+    """Let the owner log in to the machines, and give the cluster a directory."""
+    laptop, key = Laptop(site.lab, home), make_laptop(home)
+    (home / "bin/nodeagent").symlink_to(cluster.release())
+    for machine in site.all:
+        let_in(machine, None, key)
+    cluster.on_all(site.all, "systemctl daemon-reload; systemctl start ssh")
+    lines = [f"{machine.name} {machine.address}\n" for machine in site.all]
+    (home / "machines.txt").write_text("".join(lines))
+    laptop.must("nodeagent bootstrap demo machines.txt --open")
+    return laptop
+
+
+def test_one_command_keeps_the_swarm_when_two_of_three_servers_are_gone_for_good(
+    site: Site, tmp_path: Path
+) -> None:
     first, *lost = site.servers
+    laptop = laptop_of(site, tmp_path)
     swarm_id = cluster.swarm(first)["Cluster"]["ID"]
     cluster.ask_consul(first, "kv/owner", "-X", "PUT", "-d", "kept")
     site.destroy(server.name for server in lost)
     servers_name.publish(site)
-    command = printed_command(first)
-    assert command == "nodeagent recover --yes" + "".join(f" --gone {each.name}" for each in lost)
-    type_in(first, command)
+    gone = "".join(f" --gone {server.name}" for server in lost)
+    assert "--role server" in laptop.must(f"nodeagent recover demo{gone} --yes")
     assert voters(first) == [first.name]
     assert cluster.swarm(first)["Cluster"]["ID"] == swarm_id
     assert cluster.ask_consul(first, "kv/owner?raw") == "kept"
-
-    site.add("server5", "10.10.0.15")  # with it, most of the spec's three servers are there again
-    servers_name.publish(site)
-    cluster.wait_ready(site.all)
+    assert lost[0].name not in (tmp_path / "demo/machines.txt").read_text()
     backups.wait_members(first, site.machines)
     backups.wait_stack(site.all, "worker1")
 

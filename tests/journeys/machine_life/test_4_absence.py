@@ -118,9 +118,9 @@ def test_the_printed_commands_repair_the_only_servers_damaged_consul_database(
         commands = [command for finding in first for command in finding["look"]]
         return commands[0] if "nodeagent recover" in str(commands[:1]) else Waiting(first)
 
-    assert wait_until(advice, 60, "diagnose to name the database").startswith(
-        "nodeagent recover  #"
-    )
+    advised = wait_until(advice, 60, "diagnose to name the database")
+    without_laptop = server.sh(f"exec 2>&1; {advised}", check=False)
+    assert without_laptop.endswith("run this on a server: sudo nodeagent recover")
     command = printed_command(server)
     assert command == "nodeagent recover --yes"
     said = type_in(server, command)

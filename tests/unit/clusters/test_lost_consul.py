@@ -66,7 +66,7 @@ def test_the_command_that_the_servers_name_brings_workers_back(servers: int) -> 
         assert message.startswith("ready: manager in Swarm ")
         workers_named, _, way_back = message.partition("; restore its snapshot, or ")
         assert workers_named.endswith("these workers' tokens: worker21, worker22")
-    assert way_back == "on each of them: rm /var/lib/nodeagent/node-token.json"
+    assert way_back.endswith("on each of them: rm /var/lib/nodeagent/node-token.json")
     for worker in workers:
         worker.clock.t += TOKEN_CACHE_S
         worker.files.remove(Path(way_back.rpartition(" ")[2]))

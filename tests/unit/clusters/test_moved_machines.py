@@ -99,7 +99,8 @@ def test_two_servers_at_once_are_blocked_until_one_has_its_old_address_again() -
     assert cycles["server11"].message == (
         "blocked at swarm: this server's address was 10.10.0.11 and is 10.10.0.90 now; it can "
         "re-join the Swarm once 2 of the other managers answer: server12 does not; bring them "
-        "back, or give this machine 10.10.0.11 back"
+        "back, or give this machine 10.10.0.11 back; otherwise, on your computer: "
+        "nodeagent recover demo"
     )
     assert "server11 does not" in cycles["server12"].message
     assert next(iter(world.swarms.values())).departed == [], "nobody has left"

@@ -50,6 +50,7 @@ ALLOWED = {
     "install": _NO_DAEMON,
     "images": "the machine is in no cluster",
     "recover": "the quorum is lost already",
+    "recovery_tasks": "the daemon has no leader, or cannot be in its Swarm",
     "node": "`push` has asked, and the node's own verbs ask again",
     "cluster": "`leave` asks on the node, or the whole cluster is removed",
     "reset": "the node has left, or the owner has added --force",

@@ -14,7 +14,15 @@ from nodeagent.core import paths, port_numbers
 from nodeagent.core.errors import HostError, Secret
 from nodeagent.machine.docker import dockerd
 from nodeagent.machine.docker.containers import RunningContainer
-from nodeagent.machine.model import CommandWord, EngineInfo, JsonObject, LogSettings, SwarmInfo
+from nodeagent.machine.model import (
+    CommandWord,
+    EngineInfo,
+    JsonObject,
+    LogEnd,
+    LogSettings,
+    SwarmFiles,
+    SwarmInfo,
+)
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask
 from nodeagent.spec import daemon_json
@@ -27,6 +35,9 @@ if TYPE_CHECKING:
 #: The file in which an Engine keeps that it is in a Swarm. Only managers have the raft beside it.
 SWARM_STATE = Path("/var/lib/docker") / swarm_mode.SWARM_STATE
 _RAFT = SWARM_STATE.parent / "raft"
+SWARM_LOG = _RAFT / "wal"  # it has one character for each entry
+#: If it exists at the Engine's start, the node's certificate has expired.
+EXPIRED = SWARM_STATE.with_name("expired")
 
 _NO_LEADER = "rpc error: code = Unknown desc = The swarm does not have a leader."
 
@@ -57,6 +68,26 @@ class FakeProgram:
     def networks(self, data_root: str) -> tuple[str, ...]:
         return self.stored_networks
 
+    def swarm_files(self, directory: Path) -> SwarmFiles:
+        files = self.machine.files
+        state = json.loads(files.texts[SWARM_STATE])
+        log = files.read(SWARM_LOG)
+        return SwarmFiles(
+            state["swarm"],
+            state["node"],
+            expires_at=0.0 if files.exists(EXPIRED) else 1e12,
+            log_end=None if log is None else LogEnd(2, len(log)),
+        )
+
+    def rewrite_swarm_log(self, directory: Path, endpoint: str) -> None:
+        assert not self.machine.engine_is_up
+        self.machine.engine.become_only_manager()
+
+    def renew_swarm_certificate(self, directory: Path) -> None:
+        assert not self.machine.engine_is_up
+        assert self.machine.files.exists(SWARM_LOG), "the CA's key is there"
+        self.machine.files.remove(EXPIRED)
+
 
 class FakeEngine:
     """Fulfils `SwarmEngine`: answers as the running Engine does.
@@ -86,6 +117,7 @@ class FakeEngine:
         self.neighbours = {machine.name}  # whom it knows by a classic Swarm's gossip
         self.own_name = ""  # a host name of its own, until its next start
         self.has_stale_error = False  # of a manager, until its next start
+        self.start_failure = ""  # of its Swarm node, until its next start
         self.is_removed_from_swarm = False  # the Swarm that it believes to be in refuses it
 
     # Options.
@@ -176,7 +208,7 @@ class FakeEngine:
 
         A manager listens only at the address that it was first given. A worker does not listen.
         """
-        if not self.machine.engine_is_up:
+        if not self.machine.engine_is_up or self.start_failure:
             return False
         swarm = self.world.swarms.get(self.swarm_id)
         is_worker = swarm is not None and self.machine.name not in swarm.managers
@@ -187,7 +219,11 @@ class FakeEngine:
         address = self.advertised_address
         if swarm is None:
             return SwarmInfo(state=self.state)
-        if self.is_removed_from_swarm:
+        if self.start_failure:
+            return SwarmInfo(
+                "error", cluster_id=swarm.id, error=self.start_failure, address=address
+            )
+        if self.is_removed_from_swarm or self.node_id in swarm.outside_raft:
             return SwarmInfo("pending", self.node_id, cluster_id=swarm.id, address=address)
         if self.machine.name not in swarm.managers:
             return SwarmInfo("active", self.node_id, cluster_id=swarm.id, address=address)
@@ -204,7 +240,14 @@ class FakeEngine:
             error="" if self._has_leader(swarm) else _NO_LEADER,
             address=address,
             has_stale_error=self.has_stale_error,
+            managers=tuple(f"{each.address}:2377" for each in self._raft_members(swarm)),
+            certificate_life_s=swarm.certificate_life_s,
         )
+
+    def _raft_members(self, swarm: Swarm) -> list[SwarmNode]:
+        managers = [self.node_in(swarm, name) for name in sorted(swarm.managers)]
+        departed = [node for node in swarm.departed if node.role == "manager"]
+        return managers + [node for node in departed if node.id not in swarm.outside_raft]
 
     def _has_leader(self, swarm: Swarm) -> bool:
         reachable = sum(self.world.machines[name].engine.is_reachable for name in swarm.managers)
@@ -222,7 +265,7 @@ class FakeEngine:
         files = self.machine.files
         files.write(SWARM_STATE, json.dumps(state), 0o600)
         if self.machine.name in self.world.swarms[self.swarm_id].managers:
-            files.write(_RAFT / "wal", "", 0o600)
+            files.write(SWARM_LOG, "", 0o600)
         else:
             files.remove_tree(_RAFT)
 
@@ -241,8 +284,7 @@ class FakeEngine:
         self.node_id = state.get("node", "")
         self.advertised_address = str(state.get("AdvertiseAddr", "")).partition(":")[0]
         swarm = self.world.swarms.get(self.swarm_id)
-        if swarm is not None:
-            self._return_to(swarm)
+        self.start_failure = self._start_swarm_node(swarm, state) if swarm else ""
         self.is_removed_from_swarm = (
             swarm is not None and name not in swarm.managers | swarm.workers
         )
@@ -250,6 +292,29 @@ class FakeEngine:
             if other is not self.machine and self.node_id and other.engine.node_id == self.node_id:
                 message = f"{name} has started as Swarm node {self.node_id}"
                 self.world.duplicate_starts.append(message)
+
+    def _start_swarm_node(self, swarm: Swarm, state: JsonObject) -> str:
+        """Return the error, if any. A manager without a log joins the Raft, or begins another."""
+        if self.machine.files.exists(EXPIRED):
+            return "certificate (1 - id) not valid after Thu, 01 Jan 2026 00:00:00 UTC"
+        listed = [node for node in swarm.departed if node.id == self.node_id]
+        is_manager = self.machine.name in swarm.managers or self.node_id in swarm.outside_raft
+        if not is_manager or self.machine.files.exists(SWARM_LOG):
+            if self.node_id not in swarm.outside_raft:
+                self._return_to(swarm)
+            return ""
+        if not state.get("JoinInProgress"):
+            self.world.duplicate_starts.append(f"{self.machine.name} has begun a second Swarm")
+        self.start_failure = "manager stopped: failed to join the raft"  # so it has no vote
+        if self._swarm_managed_at(state.get("RemoteAddr", "")) is None:
+            return self.start_failure
+        if not self._has_leader(swarm):
+            return self.start_failure
+        assert listed, "a member of the Raft that has lost its log panics"
+        swarm.outside_raft.discard(self.node_id)
+        self._return_to(swarm)
+        self._write_membership()
+        return ""
 
     def _return_to(self, swarm: Swarm) -> None:
         """Be a member again whom the Swarm has listed as down, and has not removed."""
@@ -301,6 +366,7 @@ class FakeEngine:
             is_reachable=is_manager and is_up,
             is_leader=name == leader,
             labels=dict(swarm.node_labels.get(name, {})),
+            is_raft_member=is_manager,
         )
 
     def swarm_ingress_options(self) -> Mapping[str, str]:
@@ -398,7 +464,7 @@ class FakeEngine:
     def query(self, path: str) -> Any:
         """No service is simulated in the API's own form: a test replaces this method for that."""
         self._require_running()
-        if path.startswith("/containers/"):
+        if path.startswith(("/containers/", "/networks")):
             return None
         self._require_manager()
         return []
@@ -443,14 +509,23 @@ class FakeEngine:
         return is_member and invocation != self.invocation_without_gossip
 
     def swarm_force_new_cluster(self, address: str) -> None:
-        swarm = self._require_manager(needs_leader=False)
-        own_name = self.machine.name
+        self._require_manager(needs_leader=False)
+        assert address == self.advertised_address, "it would go on announcing the old one"
+        self.become_only_manager()
+
+    def become_only_manager(self) -> None:
+        swarm, own_name = self.world.swarms[self.swarm_id], self.machine.name
         for name in sorted(swarm.managers - {own_name}):
             node = self.node_in(swarm, name, leader=own_name)
             swarm.departed.append(replace(node, state="down", is_reachable=False))
         swarm.managers = {own_name}
+        swarm.departed = [replace(node, is_raft_member=False) for node in swarm.departed]
         swarm.outside_raft |= {node.id for node in swarm.departed}
-        self.advertised_address = address
+        swarm.continued_from.add(own_name)
+
+    def swarm_set_certificate_life(self, life_s: int, labels: Mapping[str, str]) -> None:
+        swarm = self._require_manager()
+        swarm.certificate_life_s, swarm.labels = life_s, {**swarm.labels, **labels}
 
     def swarm_tokens(self) -> tuple[str, str]:
         return self._require_manager().tokens
@@ -543,4 +618,5 @@ class FakeEngine:
         self.node_id = ""
         self.advertised_address = ""
         self.state = "inactive"
+        self.start_failure = ""
         self.is_removed_from_swarm = False

@@ -23,6 +23,8 @@ class Swarm:
     rotations: int = 0  # how often the join tokens were changed
     departed: list[SwarmNode] = field(default_factory=list)  # listed as down until removed
     outside_raft: set[str] = field(default_factory=set)  # ids of managers lost to a forced new raft
+    continued_from: set[str] = field(default_factory=set)  # managers that were made the only one
+    certificate_life_s: int = 90 * 86400
     drained: set[str] = field(default_factory=set)
     paused: set[str] = field(default_factory=set)
     orchestrator: Orchestrator = field(default_factory=Orchestrator)  # services and their tasks

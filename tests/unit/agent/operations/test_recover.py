@@ -133,7 +133,8 @@ def test_recover_keeps_one_of_three_servers_and_two_new_ones_join() -> None:
     )
     assert cycles(survivor) == [waiting]
     survivor.clock.t += SUGGEST_RECOVER_AFTER_S
-    assert cycles(survivor) == [f"{waiting}; if servers are gone for good: nodeagent recover"]
+    advice = "if servers are gone for good, on your computer: nodeagent recover demo"
+    assert cycles(survivor) == [f"{waiting}; {advice}"]
     lines = run(survivor, asked(*BOTH))
     assert_recovered(world)
     assert_kept(survivor)

@@ -38,6 +38,10 @@ BASE = IdentityState(
     recorded=RECORDED,
 )
 DROPLET = replace(BASE, instance="3164444", recorded=recorded(instance="3164444"))
+EDIT_OR_RECOVER = (
+    "fix edit address in /etc/nodeagent/node.yaml; if its network has new addresses, on your "
+    "computer: nodeagent recover demo"
+)
 EDITED = replace(
     BASE,
     instance="edited",
@@ -107,7 +111,7 @@ UNREADABLE = [
         pytest.param(replace(EDITED, address="10.10.0.33"), WRITE, id="and-its-address"),
         pytest.param(
             replace(EDITED, address="", address_problem="it has none"),
-            ["block it has none", "fix edit address in /etc/nodeagent/node.yaml"],
+            ["block it has none", EDIT_OR_RECOVER],
             id="and-its-address-is-not-there-yet",
         ),
         pytest.param(
@@ -197,7 +201,7 @@ UNREADABLE = [
         ),
         pytest.param(
             replace(BASE, address="", address_problem="address eth9 matches none"),
-            ["block address eth9 matches none", "fix edit address in /etc/nodeagent/node.yaml"],
+            ["block address eth9 matches none", EDIT_OR_RECOVER],
             id="no-such-address",
         ),
         pytest.param(

@@ -421,7 +421,8 @@ def test_each_state_of_init_and_join_has_its_plan(
 OLD = "10.10.0.10"
 GONE = SwarmInfo("error", cluster_id=OURS, error="bind: cannot assign", address=OLD)
 LEAVE = "do leave this Engine's Swarm: this machine's address was 10.10.0.10 and is 10.10.0.11 now"
-BACK = f"fix bring them back, or give this machine {OLD} back"
+FIX = f"give this machine {OLD} back; otherwise, on your computer: nodeagent recover demo"
+BACK = f"fix bring them back, or {FIX}"
 CANNOT = (
     "block this server's address was 10.10.0.10 and is 10.10.0.11 now; it can re-join the Swarm "
     "once 2 of the other managers answer: "
@@ -455,7 +456,7 @@ def locked_by(node: str) -> dict[str, Entry]:
         pytest.param(
             SERVER,
             {"managers": {f"{OLD}:2377": True, "10.10.0.11:2377": True, "10.10.0.12:2377": True}},
-            [f"{CANNOT}there are none", BACK],
+            [f"{CANNOT.partition(';')[0]}, and the Swarm has no quorum without it", f"fix {FIX}"],
             id="its-own-registration-is-no-other",
         ),
         pytest.param(WORKER, {}, [LEAVE], id="worker"),

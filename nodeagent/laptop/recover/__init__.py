@@ -1,0 +1,1 @@
+"""`nodeagent recover CLUSTER`: plan.py decides what is done, and recover.py has it done."""

@@ -1,0 +1,373 @@
+"""Decides how a cluster continues, from what its machines report. It has no side effects.
+
+Consul and the Swarm each have a Raft, and each is judged by itself. One that has a leader keeps it.
+One that has none continues from the server with its newest log. All other servers give up their
+logs before that, so that no interruption leaves two that could continue.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from functools import cached_property
+
+from nodeagent.core import paths, port_numbers
+from nodeagent.core.control_characters import one_line
+from nodeagent.core.errors import RefusedError
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.laptop.machines.machine_list import Target
+from nodeagent.machine.model import LogEnd, short_hostname
+from nodeagent.shared.records.recovery_records import Survey, SwarmEntry, SwarmSurvey, Task
+
+Tasks = dict[Target, Task]  # they run at the same time
+
+
+@frozen_dataclass
+class Situation:
+    """What is left of a cluster."""
+
+    directory: str  # as the owner types it
+    surveys: Mapping[Target, Survey]  # of the nodes that answer
+    addresses: Mapping[Target, str]  # that those have now
+    silent: Mapping[Target, str]  # the other machines of the list, each with the reason
+
+    @cached_property
+    def servers(self) -> list[Target]:
+        """Those that answer. The list has to name them: root on a worker can report anything."""
+        listed = [machine for machine in self.surveys if machine.role == "server"]
+        return sorted((each for each in listed if self.surveys[each].is_server), key=_name)
+
+    @property
+    def workers(self) -> list[Target]:
+        return [machine for machine in self.surveys if machine not in self.servers]
+
+    @cached_property
+    def lost(self) -> dict[str, str]:
+        """The addresses of the servers that do not answer, listed or not, by their names."""
+        lost = {_name(each): each.address for each in self.silent if each.role == "server"}
+        answering = {survey.name for survey in self.surveys.values()}
+        own_addresses = set(self.addresses.values())
+        for server in self.servers:
+            for name, address in self.surveys[server].consul.voters.items():
+                if name not in answering and address not in {*own_addresses, *lost.values()}:
+                    lost.setdefault(name, address)
+        return dict(sorted(lost.items()))
+
+    @property
+    def moved(self) -> list[Target]:
+        """The machines whose address is not the one in their spec, their Swarm or the list."""
+        return [
+            machine
+            for machine, address in self.addresses.items()
+            if not self.surveys[machine].address
+            or (machine.has_separate_address and machine.address != address)
+            or self._has_engine_moved(machine)
+        ]
+
+    def _has_engine_moved(self, machine: Target) -> bool:
+        own = [each.address.partition("/")[0] for each in self.surveys[machine].interfaces]
+        return self.swarm(machine).address not in ("", *own)
+
+    # -- Consul
+
+    @property
+    def consul_leader(self) -> Target | None:
+        """A server whose Consul has a leader."""
+        return next((each for each in self.servers if self.surveys[each].consul.has_leader), None)
+
+    @property
+    def consul_source(self) -> Target | None:
+        """The server with Consul's newest log; None if none has any."""
+        return _newest({each: self.surveys[each].consul.log_end for each in self.servers})
+
+    def consul_stages(self) -> list[Tasks]:
+        """Return the tasks that give Consul a leader on all servers, in their order."""
+        if self.consul_leader:
+            damaged = [each for each in self.servers if self.surveys[each].consul.damage]
+            return [dict.fromkeys(damaged, Task("follow-consul"))]
+        source = self.consul_source
+        if source is None:
+            return [dict.fromkeys(self.servers, Task("empty-consul"))]
+        others = [server for server in self.servers if server != source]
+        lead = Task("lead-consul", self.addresses[source])
+        return [dict.fromkeys(others, Task("follow-consul")), {source: lead}]
+
+    def token_tasks(self) -> Tasks:
+        """Return a task for each worker whose token Consul has lost."""
+        leader = self.consul_leader
+        holders = self.surveys[leader].consul.token_holders if leader else None
+        if holders is None:
+            return {}
+        admitted = [each for each in self.workers if self.surveys[each].consul.uses_own_token]
+        forgotten = [each for each in admitted if self.surveys[each].name not in holders]
+        return dict.fromkeys(forgotten, Task("renew-token"))
+
+    # -- the Swarm
+
+    def swarm(self, machine: Target) -> SwarmSurvey:
+        return self.surveys[machine].swarm or SwarmSurvey()
+
+    @property
+    def is_native(self) -> bool:
+        return any(self.surveys[server].swarm for server in self.servers)
+
+    @cached_property
+    def _swarm_ids(self) -> set[str]:
+        """The id of the cluster's Swarm, if Consul has it; else those of the servers' Swarms."""
+        recorded = {self.surveys[server].consul.swarm_id for server in self.servers} - {""}
+        files = [self.swarm(server).files for server in self.servers]
+        return recorded or {each.swarm_id for each in files if each}
+
+    @cached_property
+    def _node_ids(self) -> dict[Target, str]:
+        """The machines that are in the cluster's Swarm, with their ids there."""
+        files = {machine: self.swarm(machine).files for machine in self.surveys}
+        return {
+            machine: each.node_id
+            for machine, each in files.items()
+            if each and each.swarm_id in self._swarm_ids
+        }
+
+    @property
+    def swarm_leader(self) -> Target | None:
+        """A server whose Engine reaches the leader of the cluster's Swarm."""
+        members = [server for server in self.servers if server in self._node_ids]
+        return next((server for server in members if self.swarm(server).has_leader), None)
+
+    @property
+    def swarm_source(self) -> Target | None:
+        """The server that the Swarm continues from; None if none has its log."""
+        members = [server for server in self.servers if server in self._node_ids]
+        return self.swarm_leader or _newest({each: self.swarm(each).log_end for each in members})
+
+    @cached_property
+    def _entries(self) -> dict[str, SwarmEntry]:
+        entries = self.swarm(self.swarm_leader).entries if self.swarm_leader else ()
+        return {entry.id: entry for entry in entries}
+
+    def follow_tasks(self) -> Tasks:
+        """Return the tasks of the nodes whose Engines would not find the Swarm by themselves."""
+        source = self.swarm_source
+        if source is None:
+            return {}
+        others = [machine for machine in self._node_ids if machine != source]
+        tasks = {machine: self._follow_task(machine, source) for machine in others}
+        return {machine: task for machine, task in tasks.items() if task}
+
+    def _follow_task(self, machine: Target, source: Target) -> Task | None:
+        swarm, has_moved = self.swarm(machine), self._has_engine_moved(machine)
+        leader = self.addresses[source]
+        follow = Task("follow-swarm", self.addresses[machine], leader, swarm.log_end)
+        if swarm.log_end is None and machine not in self.servers:
+            if swarm.is_expired:
+                return Task("leave-swarm")
+            managers = [each for each in self.servers if self.swarm(each).has_leader] or [source]
+            known = {self.addresses[each] for each in managers}.intersection(swarm.managers)
+            return follow if has_moved or (swarm.managers and not known) else None
+        if not self.swarm_leader:
+            return follow
+        entry = self._entries.get(self._node_ids[machine])
+        if entry is None:
+            return Task("leave-swarm")
+        if entry.is_manager and not entry.is_raft_member:
+            return follow
+        # A member of the Raft must keep its log. At a new address, its agent joins again.
+        return Task("restart-engine") if swarm.is_expired else None
+
+    def lead_tasks(self) -> Tasks:
+        source = self.swarm_source
+        if self.swarm_leader or source is None:
+            return {}
+        return {source: Task("lead-swarm", self.addresses[source])}
+
+    def forget_tasks(self, names: Iterable[str]) -> Tasks:
+        """Return the task that removes these servers, and the managers that no machine is."""
+        managers = [entry.id for entry in self._entries.values() if entry.is_manager]
+        former = tuple(node_id for node_id in managers if node_id not in self._node_ids.values())
+        task = Task("forget", servers=tuple(names), node_ids=former)
+        return {self.swarm_leader or self.servers[0]: task} if task.servers or task.node_ids else {}
+
+    def gossip_tasks(self, lost_addresses: Iterable[str] = ()) -> Tasks:
+        """Return a task for each worker that is missing in the managers' gossip."""
+        leader = self.swarm_leader
+        peers = self.swarm(leader).gossip_peers if leader else None
+        if leader is None or peers is None:
+            return {}
+        members = [each for each in self.workers if each in self._node_ids]
+        missing = [each for each in members if self.swarm(each).address not in ("", *peers)]
+        task = Task("redirect-gossip", leader=self.addresses[leader], servers=(*lost_addresses,))
+        return dict.fromkeys(missing, task)
+
+    # -- the whole
+
+    @property
+    def has_leaders(self) -> bool:
+        return bool(self.consul_leader and (self.swarm_leader or not self.is_native))
+
+    @property
+    def has_work(self) -> bool:
+        """Whether anything is to be recovered, or is left from a run that was interrupted.
+
+        A lost server that still has its vote is not: the others have kept their quorum without it.
+        """
+        if self.consul_leader is None or not self.has_leaders:
+            return True
+        without_vote = self.lost.keys() - self.surveys[self.consul_leader].consul.voters.keys()
+        former_managers = [
+            entry
+            for entry in self._entries.values()
+            if entry.is_manager and not entry.is_raft_member
+        ]
+        tasks = (
+            *self.consul_stages(),
+            self.follow_tasks(),
+            self.token_tasks(),
+            self.gossip_tasks(),
+        )
+        return bool(without_vote or former_managers or self.moved or any(tasks))
+
+    def check(self) -> None:
+        """Raise RefusedError, with the way on, where continuing could not work or would do harm."""
+        restore = f"nodeagent restore {self.directory} --machines FILE"
+        if not self.servers:
+            raise RefusedError(
+                f"no server answers: start one, or correct its line in {self.directory}/"
+                f"machines.txt. If all are gone, list new machines in a FILE, and run: {restore}"
+            )
+        restore = f"switch the servers off, list new machines in a FILE, and run: {restore}"
+        if self.is_native and self.swarm_source is None:
+            raise RefusedError(f"no server that answers has the Swarm's log: {restore}")
+        if len(self._swarm_ids) > 1:
+            raise RefusedError(
+                "the servers are in different Swarms, and Consul cannot say which is the "
+                "cluster's. On those in the wrong one, run: docker swarm leave --force"
+            )
+        for machine in self.lead_tasks():
+            files = self.swarm(machine).files
+            if files and files.has_autolock:
+                raise RefusedError(
+                    "the Swarm has autolock, with which Docker cannot continue from one manager. "
+                    "If most managers are left, run `docker swarm unlock` on each; otherwise "
+                    f"{restore}"
+                )
+        self._check_daemons()
+        self._check_connections()
+
+    def _check_daemons(self) -> None:
+        """A daemon that is only down may have the newest log, or complete a quorum."""
+        for server in self.servers:
+            survey = self.surveys[server]
+            is_consul_down = not (survey.consul.is_running or survey.consul.damage)
+            is_engine_down = survey.swarm is not None and not survey.swarm.is_running
+            if survey.address and (is_consul_down or is_engine_down):
+                raise RefusedError(
+                    f"{'Consul' if is_consul_down else 'Docker'} does not run on {server.name}, "
+                    f"which has to be mended first: nodeagent diagnose {self.directory}"
+                )
+
+    def _check_connections(self) -> None:
+        """Refuse if a lost server answers, or if only the network keeps the servers apart."""
+        names = {address: name for name, address in self.lost.items()}
+        owners = {address: machine for machine, address in self.addresses.items()}
+        for server in self.servers:
+            for endpoint, is_open in self.surveys[server].connections.items():
+                address, _, port = endpoint.partition(":")
+                owner = owners.get(address)
+                if owner is None and is_open:
+                    raise RefusedError(
+                        f"{names.get(address, 'a server')} answers {server.name} at {endpoint}, so "
+                        "it is not gone: switch it off, or give it a line with a login that works "
+                        f"in {self.directory}/machines.txt"
+                    )
+                is_swarms = port == str(port_numbers.SWARM_MANAGER_PORT)
+                has_leader = self.swarm_leader if is_swarms else self.consul_leader
+                is_listening = owner and self.surveys[owner].connections.get(endpoint)
+                if owner and is_listening and not is_open and not has_leader:
+                    raise RefusedError(
+                        f"{server.name} cannot reach {owner.name} at {endpoint}, which has to be "
+                        f"mended first: nodeagent diagnose {self.directory}"
+                    )
+
+    # -- in words
+
+    def describe_machines(self) -> Iterator[str]:
+        """Yield a line for each server, and for each worker that has moved or does not answer."""
+        for machine in (*self.servers, *self.workers):
+            facts = list(self._describe_server(machine)) if machine in self.servers else []
+            if machine in self.moved:
+                facts.insert(0, f"its address is {self.addresses[machine]} now")
+            if self.swarm(machine).is_expired:
+                facts.append("its certificate in the Swarm has expired")
+            if facts:
+                yield one_line(f"{machine.name}: {'; '.join(facts)}")
+        for machine, reason in self.silent.items():
+            yield one_line(f"{machine.name}: does not answer: {reason}")
+        for name in sorted(self.lost.keys() - set(map(_name, self.silent))):
+            yield f"{name}: is a server that the list lacks"
+
+    def _describe_server(self, server: Target) -> Iterator[str]:
+        consul, swarm = self.surveys[server].consul, self.surveys[server].swarm
+        if consul.damage:
+            yield f"Consul cannot read its database ({consul.damage})"
+        elif consul.is_running:
+            yield _describe_log("Consul", consul.log_end, has_leader=consul.has_leader)
+        else:
+            yield "Consul does not run"
+        if swarm is not None:
+            yield _describe_log("the Swarm", swarm.log_end, has_leader=swarm.has_leader)
+
+    def describe_plan(self) -> Iterator[str]:
+        """Yield a sentence for each thing that will be done."""
+        yield from self._describe_consul()
+        for source in self.lead_tasks():
+            yield f"The Swarm continues from {source.name}, which has its newest log."
+        if restarted := [*self.lead_tasks(), *self.follow_tasks()]:
+            yield (
+                f"Docker restarts on {_names(restarted)}, with the containers there. A service "
+                "that no constraint holds can then start on another node, without its volumes."
+            )
+        if workers := self.token_tasks():
+            yield f"Consul has lost the tokens of {_names(workers)}, and issues new ones."
+        if workers := self.gossip_tasks():
+            yield f"The Swarm's gossip is joined by {_names(workers)} again, without a restart."
+        if self.moved:
+            yield f"The new addresses are written to the nodes and to {self.directory}."
+        if self.lost:
+            yield f"These servers are removed for good: {', '.join(self.lost)}."
+        yield f"What is replaced on a node is kept there, in {paths.RECOVERY_COPIES}."
+
+    def _describe_consul(self) -> Iterator[str]:
+        source = self.consul_source
+        if self.consul_leader:
+            for machine in self.consul_stages()[0]:
+                yield f"Consul on {machine.name} gets its data from the other servers."
+        elif self.moved:
+            yield "Consul starts at the new addresses, and continues from its newest log."
+        elif source:
+            yield f"Consul continues from {source.name}, which has its newest log."
+        else:
+            yield (
+                "No server has Consul's data, so it starts empty: keys that you have stored in it "
+                "are lost. The Swarm does not depend on them."
+            )
+
+
+def _newest(log_ends: Mapping[Target, LogEnd | None]) -> Target | None:
+    """Return the first of the machines whose log ends at the highest term, and then index."""
+    positions = {machine: (end.term, end.index) for machine, end in log_ends.items() if end}
+    return max(positions, key=positions.__getitem__, default=None)
+
+
+def _describe_log(owner: str, log_end: LogEnd | None, *, has_leader: bool) -> str:
+    if has_leader:
+        return f"{owner} has a leader"
+    if log_end is None:
+        return f"{owner} has no data here"
+    return f"{owner} has no leader, and its log ends at term {log_end.term}, index {log_end.index}"
+
+
+def _name(machine: Target) -> str:
+    return short_hostname(machine.name)
+
+
+def _names(machines: Iterable[Target]) -> str:
+    return ", ".join(sorted(machine.name for machine in machines))

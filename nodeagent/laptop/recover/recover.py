@@ -1,0 +1,410 @@
+"""Has a cluster continue after it has lost a quorum, its addresses or Consul's data.
+
+`run` surveys all machines, says what `plan.py` makes of that, and asks. `Recovery.carry_out` has
+the order of the work. Nothing is recorded in between: a run that was interrupted leaves a state
+like any other, and the next one goes on from its own survey. The list of machines is written last.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from functools import partial
+from typing import BinaryIO
+
+from nodeagent.core import json_records, paths
+from nodeagent.core.control_characters import one_line
+from nodeagent.core.errors import Exit, HostError, LoginError, RefusedError, UsageError
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.core.progress import Progress
+from nodeagent.laptop.machines.machine_list import Target
+from nodeagent.laptop.push import lock as push_lock
+from nodeagent.laptop.push import plan as push_plan
+from nodeagent.laptop.push.lock import PushLock
+from nodeagent.laptop.push.node import UNPACKED_RELEASE
+from nodeagent.laptop.push.plan import PLAN_ENDING, Release
+from nodeagent.laptop.push.push import Pusher, Rollout
+from nodeagent.laptop.recover.plan import Situation, Tasks
+from nodeagent.laptop.ssh import node_state
+from nodeagent.laptop.ssh.cluster import RemoteCluster, command_here
+from nodeagent.laptop.ssh.installer import failure_cause, relayed_line
+from nodeagent.laptop.ssh.node_state import NodeState
+from nodeagent.machine import polling
+from nodeagent.machine.model import short_hostname
+from nodeagent.machine.process.command_output import merge_lines
+from nodeagent.machine.terminal import can_ask, confirm
+from nodeagent.shared.records.recovery_records import (
+    MIN_SELF_CORRECTING_SERVERS,
+    Action,
+    Survey,
+    Task,
+)
+from nodeagent.spec import address as spec_address
+from nodeagent.spec.address import IPV4
+
+ELECTION_TIMEOUT_S = 30.0  # the Swarm's managers begin one 10 to 20 s after their leader has gone
+TIMEOUT_S = 180.0  # for a daemon to have a leader after its task, or for gossip to meet
+POLL_S = 3.0
+
+
+@frozen_dataclass
+class RecoverRequest:
+    """The arguments of one `nodeagent recover CLUSTER`."""
+
+    find_release: Callable[[str], Release]  # this computer's, for a kind of processor
+    gone: Sequence[str] = ()  # names of servers
+    is_plan: bool = False
+    is_confirmed: bool = False  # --yes
+
+
+def run(pusher: Pusher, request: RecoverRequest) -> Exit:
+    """Say what is left, ask, and recover. Raises RefusedError and HostError.
+
+    The owner's word on which servers are gone is `--gone`, or the answer on a terminal.
+    """
+    cluster = pusher.cluster
+    cluster.directory.check_files()
+    recovery = Recovery.begin(pusher, request.find_release)
+    situation = recovery.survey_settled()
+    for line in situation.describe_machines():
+        cluster.say(line)
+    _check_gone(situation, request.gone)
+    if situation.servers and not situation.has_work:
+        return _end_without_work(cluster, situation, recovery.states)
+    situation.check()
+    recovery.plan_specs(situation)
+    for line in situation.describe_plan():
+        cluster.say(line)
+
+    lost = list(situation.lost)
+    are_all_named = set(lost) <= set(map(short_hostname, request.gone))
+    is_asked = not request.is_confirmed and can_ask()
+    if request.is_plan or not (is_asked or (request.is_confirmed and are_all_named)):
+        options = [word for name in lost for word in ("--gone", name)]
+        command = command_here(cluster, "recover", *options, "--yes")
+        if lost:
+            cluster.say(f"Nothing was changed. Once those servers are off for good, run: {command}")
+        else:
+            cluster.say(PLAN_ENDING if is_asked else f"Nothing was changed. To do it: {command}")
+        return Exit.OK if request.is_plan else Exit.BLOCKED
+    question = f"Recover cluster {cluster.directory.cluster_name()}?"
+    if lost:
+        question = f"Answer yes only if {' and '.join(lost)} will never run again. {question}"
+    confirm(question, is_confirmed=request.is_confirmed)
+
+    with push_lock.hold(cluster, list(recovery.silent)) as lock:
+        if is_asked:  # the answer may have taken hours
+            recovery = Recovery.begin(pusher, request.find_release)
+            situation = recovery.survey_settled()
+            if list(situation.lost) != lost:
+                raise RefusedError("other servers answer now than before: run this again")
+            situation.check()
+        recovery.carry_out(situation, lock)
+    for line in _describe_end(cluster, situation):
+        cluster.say(line)
+    return Exit.OK
+
+
+def _check_gone(situation: Situation, gone: Sequence[str]) -> None:
+    answering = {short_hostname(machine.name) for machine in situation.surveys}
+    for name in gone:
+        if short_hostname(name) in answering:
+            raise RefusedError(f"{name} answers, so it is not gone: leave out --gone {name}")
+        if situation.lost and short_hostname(name) not in situation.lost:
+            names = ", ".join(situation.lost)
+            raise UsageError(f"{name} is not among the servers that do not answer: {names}")
+
+
+def _end_without_work(
+    cluster: RemoteCluster, situation: Situation, states: Mapping[Target, NodeState]
+) -> Exit:
+    cluster.say("The cluster has its quorum, and there is nothing to recover.")
+    for machine in situation.silent:
+        remove = command_here(cluster, "remove", machine.name, "--destroyed")
+        cluster.say(f"If {machine.name} is gone for good, run: {remove}")
+    waiting = [each.name for each, state in states.items() if state.status.state != "ready"]
+    if waiting:
+        cluster.say(f"Not ready: {', '.join(waiting)}; see {command_here(cluster, 'diagnose')}")
+    return Exit.BLOCKED if waiting or situation.silent else Exit.OK
+
+
+def _describe_end(cluster: RemoteCluster, situation: Situation) -> Iterator[str]:
+    names = ", ".join(machine.name for machine in situation.surveys)
+    yield f"The cluster is recovered. These nodes are ready: {names}."
+    for machine in situation.silent:
+        if machine.role == "worker":
+            yield f"When {machine.name} is back, run: {command_here(cluster, 'recover')}"
+    if situation.lost:
+        add = command_here(cluster, "add", "NAME", "LOGIN", "--role", "server")
+        count = len(situation.servers)
+        yield (
+            f"It has {count} of its {count + len(situation.lost)} servers left. For each new one, "
+            f"run: {add}"
+        )
+
+
+# -- Surveys the nodes, and has them carry out their tasks.
+
+SURVEY_TIMEOUT_S = 120.0
+# $1 is the task. $2 is the file of this computer's release, if the installed one is too old; the
+# next push removes what that unpacks.
+TASK_SCRIPT = f"""
+[ -n "$2" ] || exec {paths.LAUNCHER} recovery-task "$1"
+SHIV_ROOT={UNPACKED_RELEASE} exec python3 "$2" recovery-task "$1"
+"""
+
+
+@dataclass
+class Recovery:
+    """The machines that answered at the beginning, and the work on them."""
+
+    pusher: Pusher
+    find_release: Callable[[str], Release]
+    states: Mapping[Target, NodeState]
+    silent: Mapping[Target, str]
+    _releases: dict[Target, str] = field(default_factory=dict)  # on nodes of an earlier one
+
+    @classmethod
+    def begin(cls, pusher: Pusher, find_release: Callable[[str], Release]) -> Recovery:
+        """Log in to all machines. Raises for one that is paused, or answers and cannot be read."""
+        states, silent = {}, {}
+        for machine, answer in node_state.read_states(
+            pusher.cluster, pusher.cluster.machines
+        ).items():
+            if isinstance(answer, LoginError):
+                silent[machine] = answer.cause
+            elif isinstance(answer, HostError):
+                raise answer
+            elif not answer.is_node:
+                silent[machine] = "the machine at its login is no node"
+            elif answer.is_paused:
+                resume = machine.login.command_line("nodeagent resume")
+                raise RefusedError(f"{machine.name} is paused: run {resume}")
+            else:
+                states[machine] = answer
+        return cls(pusher, find_release, states, silent)
+
+    @property
+    def cluster(self) -> RemoteCluster:
+        return self.pusher.cluster
+
+    def carry_out(self, situation: Situation, lock: PushLock) -> None:
+        """Return when all nodes that answer are ready, and the directory says what they are.
+
+        The Engines are told where to turn before the Swarm has a leader again, which gives up the
+        tasks of nodes that it does not hear from within 30 s.
+        """
+        run_tasks = partial(self._run_tasks, lock)
+        rollout = self.plan_specs(situation)
+        followers = situation.follow_tasks()
+        run_tasks(followers)
+        self.pusher.install_without_waiting(rollout, lock)
+
+        present = self._survey_consul(situation)
+        if present.consul_source is None:  # a server in no Swarm would then begin another one
+            run_tasks(situation.lead_tasks())
+        for stage in present.consul_stages():
+            run_tasks(stage)
+        self._wait("Consul to have a leader", "survey-consul", _servers_without_consul)
+        run_tasks(situation.lead_tasks())
+        managers = [each for each in situation.servers if each in followers]
+        joining = [each for each in managers if followers[each].action == "follow-swarm"]
+        run_tasks(dict.fromkeys(joining, Task("restart-engine")))
+
+        present = self._wait("the Swarm to have a leader", "survey", _servers_without_swarm)
+        run_tasks(present.forget_tasks(situation.lost))
+        run_tasks(present.token_tasks())
+        run_tasks(present.gossip_tasks(situation.lost.values()))
+        self.cluster.installer.wait_ready(list(self.states))
+        self._wait_for_gossip()
+        self._write_directory(situation, rollout)
+
+    def plan_specs(self, situation: Situation) -> Rollout:
+        """Return the checked plans that give all nodes the servers and addresses that there are."""
+        written = self.pusher.read_cluster_yaml(self.states)
+        servers = [situation.addresses[server] for server in situation.servers]
+        join = written.join
+        if any(map(IPV4.fullmatch, join)):
+            kept = [entry for entry in join if entry in servers or not IPV4.fullmatch(entry)]
+            join = tuple(dict.fromkeys((*kept, *servers)))
+        updated = replace(written, servers=len(servers), join=join)
+        moved = [each for each in self.states if not situation.surveys[each].address]
+        rollout = self.pusher.plan_recovery(self.states, written, updated, moved)
+        self.pusher.check(rollout)
+        return rollout
+
+    def _write_directory(self, situation: Situation, rollout: Rollout) -> None:
+        self.pusher.renew_user_data(rollout.plans)
+        remaining = []
+        for machine in self.cluster.machines:
+            if machine in situation.moved:
+                remaining.append(replace(machine, address=situation.addresses[machine]))
+            elif machine in self.states or machine.role == "worker":
+                remaining.append(machine)
+            else:
+                self.cluster.shell.forget_host_key(machine.ssh)
+        self.cluster.directory.write_machines(remaining)
+
+    # -- surveys
+
+    def survey_settled(self) -> Situation:
+        """Survey all nodes. Where most servers answer, an election gets its time."""
+        clock = self.cluster.clock
+        for waited_s in polling.attempts(clock, interval_s=POLL_S, timeout_s=ELECTION_TIMEOUT_S):
+            situation = self._survey("survey")
+            is_in_vain = situation.moved or len(situation.servers) <= len(situation.lost)
+            if situation.has_leaders or is_in_vain:
+                break
+            if waited_s < POLL_S:
+                self.cluster.say("Waiting for the servers to elect a leader by themselves.")
+        return situation
+
+    def _survey_consul(self, before: Situation) -> Situation:
+        """Survey Consul after the new specs; at new addresses, it may find its quorum by itself."""
+        present = self._wait("Consul to start", "survey-consul", _servers_with_stopped_consul)
+        may_elect = before.moved and len(before.servers) >= MIN_SELF_CORRECTING_SERVERS
+        clock = self.cluster.clock
+        for _ in polling.attempts(clock, interval_s=POLL_S, timeout_s=ELECTION_TIMEOUT_S):
+            if present.consul_leader or not may_elect:
+                break
+            present = self._survey("survey-consul")
+        if not present.consul_leader:
+            present.check()
+            if unnamed := sorted(present.lost.keys() - before.lost.keys()):
+                raise RefusedError(f"Consul also misses {', '.join(unnamed)}: run this again")
+        return present
+
+    def _wait(
+        self, awaited: str, action: Action, find_late: Callable[[Situation], Sequence[Target]]
+    ) -> Situation:
+        """Survey the nodes until none is late; raises HostError after `TIMEOUT_S`."""
+        reported: set[Target] = set()
+        for _ in polling.attempts(self.cluster.clock, interval_s=POLL_S, timeout_s=TIMEOUT_S):
+            situation = self._survey(action)
+            late = find_late(situation)
+            if not late:
+                return situation
+            for machine in set(late) - reported:
+                self.cluster.say(Progress.of(machine.name, f"wait for {awaited}"))
+            reported.update(late)
+        raise _Late(late[0], awaited, command_here(self.cluster, "diagnose"))
+
+    def _wait_for_gossip(self) -> None:
+        try:
+            self._wait("its Engine to join the gossip", "survey", _workers_outside_gossip)
+        except _Late as error:
+            restart = error.machine.login.command_line("systemctl restart docker")
+            hint = f"this restarts its containers: {restart}; then run this again"
+            raise HostError("wait for", error.target, error.cause, hint) from error
+
+    def _survey(self, action: Action) -> Situation:
+        asked = [each for each in self.states if action == "survey" or each.role == "server"]
+        answers = self.cluster.on_each(partial(self._ask, action), asked)
+        surveys = {}
+        for machine, answer in answers.items():
+            if isinstance(answer, HostError):
+                raise answer
+            surveys[machine] = answer
+        addresses = {machine: self._address(machine, each) for machine, each in surveys.items()}
+        return Situation(str(self.cluster.directory.path), surveys, addresses, self.silent)
+
+    def _ask(self, action: Action, machine: Target) -> Survey:
+        """Return a node's survey. It is tried again, since a daemon may be starting."""
+        clock = self.cluster.clock
+        for _ in polling.attempts(clock, interval_s=POLL_S, timeout_s=ELECTION_TIMEOUT_S):
+            arguments = self._arguments(machine, Task(action))
+            answer = self.cluster.shell.call(
+                machine.ssh, TASK_SCRIPT, *arguments, timeout_s=SURVEY_TIMEOUT_S
+            )
+            survey = json_records.parse(Survey, answer.output)
+            if survey is not None:
+                return survey
+            if answer.exit_code == Exit.USAGE and machine not in self._releases:
+                self._send_release(machine)
+                return self._ask(action, machine)
+        hint = f"see {command_here(self.cluster, 'diagnose')}"
+        raise HostError("survey", machine.name, failure_cause(answer), hint)
+
+    def _send_release(self, machine: Target) -> None:
+        """A cluster without a quorum cannot be upgraded, so the release is run, not installed."""
+        release = self.find_release(self.states[machine].processor)
+        file = paths.release(release.sha256)
+        self.cluster.installer.upload(machine, release.file, file, release.sha256)
+        self._releases[machine] = str(file)
+
+    def _address(self, machine: Target, survey: Survey) -> str:
+        """Return the address that a node's spec selects, or else the directory's `address`."""
+        if survey.address:
+            return survey.address
+        directory = self.cluster.directory
+        written = self.pusher.read_cluster_yaml(self.states)
+        desired = push_plan.desired_specs(directory, written, [machine])[machine]
+        try:
+            return spec_address.cluster_address(desired.address, survey.interfaces)
+        except spec_address.NoAddress as error:
+            own_yaml = directory.node_yaml(machine.name)
+            file = own_yaml if "address" in own_yaml.dotted_keys else directory.cluster_yaml()
+            raise RefusedError(
+                f"on {machine.name}, {one_line(error.cause)}: correct `address` in {file.path}, "
+                "and run this again"
+            ) from error
+
+    # -- tasks
+
+    def _run_tasks(self, lock: PushLock, tasks: Tasks) -> None:
+        """Run them at the same time, and show each change; raises HostError once all have ended."""
+        if not tasks:
+            return
+        lock.confirm()
+        producers = {each.name: partial(self._attach, each, task) for each, task in tasks.items()}
+        last_lines: dict[str, str] = {}
+        errors = []
+        for name, event in merge_lines(producers):
+            if isinstance(event, str):
+                last_lines[name] = relayed_line(event)
+                self.cluster.say(Progress.of(name, last_lines[name]))
+            elif event != 0:
+                cause = event.cause if isinstance(event, HostError) else last_lines.get(name, "")
+                errors.append(HostError("go on with", name, cause, "run this again"))
+        if errors:
+            raise errors[0]
+
+    def _attach(self, machine: Target, task: Task, output: BinaryIO) -> int:
+        arguments = self._arguments(machine, task)
+        return self.cluster.shell.attach(machine.ssh, TASK_SCRIPT, *arguments, output=output)
+
+    def _arguments(self, machine: Target, task: Task) -> tuple[str, str]:
+        return json_records.dump(task), self._releases.get(machine, "")
+
+
+class _Late(HostError):
+    """A node has not come to the awaited state in time."""
+
+    def __init__(self, machine: Target, awaited: str, diagnose: str) -> None:
+        cause = f"it has waited {TIMEOUT_S:.0f} s for {awaited}"
+        super().__init__("wait for", machine.name, cause, f"see {diagnose}, and run this again")
+        self.machine = machine
+
+
+def _servers_with_stopped_consul(situation: Situation) -> list[Target]:
+    consuls = {server: situation.surveys[server].consul for server in situation.servers}
+    return [server for server, each in consuls.items() if not (each.is_running or each.damage)]
+
+
+def _servers_without_consul(situation: Situation) -> list[Target]:
+    return [each for each in situation.servers if not situation.surveys[each].consul.has_leader]
+
+
+def _servers_without_swarm(situation: Situation) -> list[Target]:
+    """The servers' agents have recorded the Swarm in Consul by then, if that had lost its data."""
+    if not situation.is_native:
+        return []
+    return [
+        each
+        for each in situation.servers
+        if not (situation.swarm(each).has_leader and situation.surveys[each].consul.swarm_id)
+    ]
+
+
+def _workers_outside_gossip(situation: Situation) -> list[Target]:
+    return list(situation.gossip_tasks())
