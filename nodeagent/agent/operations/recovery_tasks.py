@@ -20,7 +20,7 @@ from nodeagent.agent.operations import recover
 from nodeagent.agent.operations.recover import CopyData, MoveDataAway, StopEngine
 from nodeagent.agent.steps import acls, quorum, swarm_mode, swarm_state, voters
 from nodeagent.core import json_text, paths, port_numbers
-from nodeagent.core.errors import HostError
+from nodeagent.core.errors import HostError, NoAnswer
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine import polling
 from nodeagent.machine.model import JsonObject, LogEnd, RaftPeer
@@ -166,18 +166,29 @@ def _without_port(endpoint: str) -> str:
 # -- Carries out a task.
 
 START_TIMEOUT_S = 60.0  # for an Engine that has started to be a manager
+ANSWER_TIMEOUT_S = 120.0
 
 
 def carry_out(
     spec: NodeSpec, host: Host, task: Task, say: Callable[[str], None], apply: Apply
 ) -> None:
-    """Print and apply each change, between the agent's rounds; raises RefusedError or HostError."""
+    """Print and apply each change, between the agent's rounds; raises RefusedError or HostError.
+
+    A daemon without a leader is slow to answer at times, so the task then begins again.
+    """
     refuse_if_paused(host.files)
     with between_rounds(host):
-        node = _Node(spec, host, task, recover.new_copies_directory(host.clock.now()))
-        for change in _ACTIONS[task.action](node):
-            say(str(change))
-            apply(change, host)
+        for _ in polling.attempts(host.clock, interval_s=1, timeout_s=ANSWER_TIMEOUT_S):
+            node = _Node(spec, host, task, recover.new_copies_directory(host.clock.now()))
+            try:
+                for change in _ACTIONS[task.action](node):
+                    say(str(change))
+                    apply(change, host)
+            except NoAnswer as error:
+                last_error = error
+            else:
+                return
+    raise last_error
 
 
 @frozen_dataclass

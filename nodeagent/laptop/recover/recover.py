@@ -152,6 +152,7 @@ TASK_SCRIPT = f"""
 [ -n "$2" ] || exec {paths.LAUNCHER} recovery-task "$1"
 SHIV_ROOT={UNPACKED_RELEASE} exec python3 "$2" recovery-task "$1"
 """
+RELAYED_TASK_SCRIPT = "exec 2>&1" + TASK_SCRIPT  # so that an error is shown with its node's name
 
 
 @dataclass
@@ -357,21 +358,21 @@ class Recovery:
             return
         lock.confirm()
         producers = {each.name: partial(self._attach, each, task) for each, task in tasks.items()}
-        last_lines: dict[str, str] = {}
+        last_lines = dict.fromkeys(producers, "it has printed nothing")
         errors = []
         for name, event in merge_lines(producers):
             if isinstance(event, str):
                 last_lines[name] = relayed_line(event)
                 self.cluster.say(Progress.of(name, last_lines[name]))
             elif event != 0:
-                cause = event.cause if isinstance(event, HostError) else last_lines.get(name, "")
+                cause = event.cause if isinstance(event, HostError) else last_lines[name]
                 errors.append(HostError("go on with", name, cause, "run this again"))
         if errors:
             raise errors[0]
 
     def _attach(self, machine: Target, task: Task, output: BinaryIO) -> int:
         arguments = self._arguments(machine, task)
-        return self.cluster.shell.attach(machine.ssh, TASK_SCRIPT, *arguments, output=output)
+        return self.cluster.shell.attach(machine.ssh, RELAYED_TASK_SCRIPT, *arguments, output=output)
 
     def _arguments(self, machine: Target, task: Task) -> tuple[str, str]:
         return json_records.dump(task), self._releases.get(machine, "")

@@ -22,7 +22,7 @@ from nodeagent.agent.converge.cycle import apply_change, run_cycle
 from nodeagent.agent.operations import recovery_tasks
 from nodeagent.agent.step_order import STEPS
 from nodeagent.core import json_records, paths
-from nodeagent.core.errors import Exit, RefusedError
+from nodeagent.core.errors import Exit, NoAnswer, RefusedError
 from nodeagent.laptop.push.push import Pusher
 from nodeagent.laptop.recover import recover
 from nodeagent.laptop.ssh import installer
@@ -96,7 +96,7 @@ class ShellToWorld(Shell):
         output: IO[bytes] | None = None,
         stdin: IO[bytes] | None = None,
     ) -> int:
-        assert (script, stdin, output is None) == (recover.TASK_SCRIPT, None, False)
+        assert (script, stdin, output is None) == (recover.RELAYED_TASK_SCRIPT, None, False)
         there, task = self.world.machines[machine], json_records.load(Task, arguments[0])
         there.clock.t += 1
         recovery_tasks.carry_out(there.spec, there.host, task, print, self._apply)
@@ -234,6 +234,20 @@ def test_the_plan_changes_nothing_and_its_command_recovers(fault: Callable[[], S
     assert_recovered(site, before)
     assert site.recover(is_confirmed=True) == Exit.OK
     assert site.laptop.said[-1].endswith("there is nothing to recover.")
+
+
+def test_a_task_begins_again_when_consul_is_slow(monkeypatch: pytest.MonkeyPatch) -> None:
+    site = two_of_three()
+    before, apply = site.texts(), site.shell._apply
+
+    def fail_once(change: Change, host: Host) -> None:
+        apply(change, host)
+        raise NoAnswer("ask", "Consul", 10)
+
+    failures = iter([fail_once])
+    monkeypatch.setattr(site.shell, "_apply", lambda *change: next(failures, apply)(*change))
+    site.follow_plan()
+    assert_recovered(site, before)
 
 
 @pytest.mark.full
