@@ -372,7 +372,9 @@ class Recovery:
 
     def _attach(self, machine: Target, task: Task, output: BinaryIO) -> int:
         arguments = self._arguments(machine, task)
-        return self.cluster.shell.attach(machine.ssh, RELAYED_TASK_SCRIPT, *arguments, output=output)
+        return self.cluster.shell.attach(
+            machine.ssh, RELAYED_TASK_SCRIPT, *arguments, output=output
+        )
 
     def _arguments(self, machine: Target, task: Task) -> tuple[str, str]:
         return json_records.dump(task), self._releases.get(machine, "")
