@@ -54,6 +54,7 @@ SOURCES: tuple[FactSource[Any], ...] = (
     routes.ROUTES,
     ports.LISTENERS,
     rules.FIREWALL,
+    firewall.DROPPED,
     peers.PEERS,
     dns.RESOLVER,
     units_facts.UNIT_LOGS,

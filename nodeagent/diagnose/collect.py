@@ -285,6 +285,9 @@ class FactSource(Fact[Value]):
     is_slow: bool = False  # it may wait for other machines, or for a disk
 
 
+NO_ANSWER = "no answer within"  # begins the reason for a source that is late
+
+
 def collect(
     sources: Sequence[FactSource[Any]],
     context: Context,
@@ -309,7 +312,7 @@ def collect(
     pending = {source.name for source in sources}
 
     def wait_for(names: set[str], limit_s: float) -> None:
-        facts.unknown.update(dict.fromkeys(pending & names, f"no answer within {limit_s:g} s"))
+        facts.unknown.update(dict.fromkeys(pending & names, f"{NO_ANSWER} {limit_s:g} s"))
         while pending & names:
             remaining_s = limit_s - (clock()["uptime_s"] - began_s)
             try:

@@ -17,8 +17,9 @@ from nodeagent.core.redaction import Redactor
 from nodeagent.diagnose.advice import ENGINE_CONFIG_CHECKS, protect_running_engine
 from nodeagent.diagnose.baseline.baseline import CHANGES, needs_changes, with_changes
 from nodeagent.diagnose.checks import CHECKS, SOURCES
-from nodeagent.diagnose.collect import SPEC, Context, collect
+from nodeagent.diagnose.collect import NO_ANSWER, SPEC, Context, collect
 from nodeagent.diagnose.judge import judge
+from nodeagent.diagnose.network.firewall import DROPPED
 from nodeagent.diagnose.services.connections import TROUBLE
 from nodeagent.diagnose.services.tasks import SERVICES
 from nodeagent.machine.model import JsonObject
@@ -39,6 +40,8 @@ def collect_facts(
     """
 
     def is_enough(facts: Facts) -> bool:
+        if facts.unknown.get(DROPPED.name, "").startswith(NO_ANSWER):
+            return False  # a firewall would be the cause of all that has failed so far
         verdict = diagnose(facts, only=only)
         cause = verdict.root_cause
         lacks_changes = cause is not None and needs_changes(cause) and facts.known(CHANGES) is None

@@ -13,18 +13,18 @@ import re
 import shlex
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from typing import TypedDict
+from typing import TypedDict, TypeVar
 
 from nodeagent.core import paths, port_numbers
 from nodeagent.diagnose.collect import SPEC, Context, FactSource, retry_on_timeout
 from nodeagent.diagnose.consul.facts import CONSUL_AGENT, query_consul
 from nodeagent.diagnose.judge import BROKEN_WITHOUT_CLUSTER
 from nodeagent.diagnose.network.address import read_own_address
-from nodeagent.diagnose.network.rules import T
 from nodeagent.machine.consul import responses as consul_responses
 from nodeagent.machine.model import JsonObject
 from nodeagent.shared.findings import Facts, Finding, failure, post_startup_check, warning
 
+T = TypeVar("T")
 ResultsByPort = dict[str, str]  # of one machine, by the port: connected, refused, timeout, …
 SERF_SNAPSHOT = paths.CONSUL_DATA / "serf/local.snapshot"  # the members that Consul saw last
 GOSSIP_PORTS = (port_numbers.CONSUL_GOSSIP_PORT, port_numbers.ENGINE_GOSSIP_PORT)
@@ -56,7 +56,7 @@ def _probe_peers(context: Context) -> Peers:
     other_servers = [server for server in join if server != own_address]
     servers = [server for server in other_servers if IPV4.fullmatch(server)]
     machines = [*servers]
-    alive_members, failed_members = _member_addresses(context)
+    alive_members, failed_members = context.cached(_member_addresses)
     for member in alive_members:
         if member not in (own_address, *servers):
             machines.append(member)
@@ -87,6 +87,15 @@ def _probe_peers(context: Context) -> Peers:
         "joins_by_name": len(servers) < len(other_servers),
         "neighbours": {},
     }
+
+
+def known_peers(context: Context) -> list[str]:
+    """Return the other nodes' addresses, without a probe. One that failed may only be cut off."""
+    own_address, _ = read_own_address(context)
+    alive_members, failed_members = context.cached(_member_addresses)
+    join = context.spec.join if context.spec else ()
+    addresses = dict.fromkeys(filter(IPV4.fullmatch, (*join, *alive_members, *failed_members)))
+    return [address for address in addresses if address != own_address]
 
 
 def _member_addresses(context: Context) -> tuple[list[str], list[str]]:

@@ -3,28 +3,24 @@
 from __future__ import annotations
 
 import contextlib
-import itertools
 import re
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Mapping
 from ipaddress import IPv4Address, IPv4Interface
-from typing import TypedDict, TypeVar
+from typing import TypedDict
 
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
-from nodeagent.diagnose.collect import Context, FactSource, parse_json_object
+from nodeagent.diagnose.collect import Context, FactSource
 from nodeagent.diagnose.consul.facts import query_consul
-from nodeagent.machine.model import Interface, JsonObject
+from nodeagent.machine.model import Interface
 from nodeagent.machine.probes.protocol import NetworkPath, NetworkSetup
 
 LEGACY_TABLES = "/proc/net/ip_tables_names"  # those that are in use
 _IPTABLES_OR_ENGINE_TABLE = re.compile(r"ip6? (filter|nat|mangle|raw|security|docker-bridges)$")
 
-T = TypeVar("T")
-MAX_RULES = 200  # of a chain: some have thousands of addresses to shut out
-# iptables-save leaves out a table that nothing has been added to.
-UNUSED_FILTER_TABLE = [f":{chain} ACCEPT [0:0]" for chain in ("INPUT", "FORWARD", "OUTPUT")]
-NOT_INSTALLED = "No such file"  # in the error of a program that cannot be run
-IPTABLES_TABLES = ("filter", "nat", "mangle")  # of nftables, which iptables-nft keeps there
+NFT_LOADER = "nft -f -"
+MAX_LINES = 500  # of a rule set in a bundle: some have thousands of addresses to shut out
+_LEFT_OUT = ("#", "-A FORWARD", "-A DOCKER")
 
 
 def iptables_tables(context: Context, program: str = "iptables") -> dict[str, list[str]]:
@@ -63,91 +59,49 @@ def is_third_party_table(table: str) -> bool:
 
 
 class Firewall(TypedDict):
+    """The rules that filter this machine's own traffic, for whoever reads a bundle."""
+
     iptables: list[str]
     legacy: list[str]  # tables of their own, with the same names; a packet has to pass both
-    nft: list[JsonObject]
+    nft: list[str]
     has_ufw: bool
     has_firewalld: bool
 
 
 def _firewall(context: Context) -> Firewall:
-    """Return the iptables and nftables rules that filter this machine's own traffic."""
-    ufw_settings = context.read_text("/etc/ufw/ufw.conf")
-    has_legacy = "filter" in context.read_text(LEGACY_TABLES).split()
+    rule_sets = context.cached(rules_by_loader)
+
+    def lines(loader: str) -> list[str]:
+        listed = rule_sets.get(loader, "").splitlines()
+        return [line for line in listed if not line.startswith(_LEFT_OUT)][:MAX_LINES]
+
     return {
-        "iptables": _iptables_rules(context, "iptables"),
-        "legacy": _iptables_rules(context, "iptables-legacy") if has_legacy else [],
-        "nft": _limit_per_chain(_nft_objects(context), _nft_chain),
-        "has_ufw": "ENABLED=yes" in ufw_settings,
+        "iptables": lines("iptables-restore"),
+        "legacy": lines("iptables-legacy-restore"),
+        "nft": lines(NFT_LOADER),
+        "has_ufw": "ENABLED=yes" in context.read_text("/etc/ufw/ufw.conf"),
         "has_firewalld": context.exists("/run/firewalld"),
     }
 
 
-def _iptables_rules(context: Context, program: str) -> list[str]:
-    """Return the chains and rules for the machine's own traffic, as iptables-save prints them."""
-    try:
-        lines = iptables_tables(context, program).get("filter", UNUSED_FILTER_TABLE)
-    except HostError as error:
-        if NOT_INSTALLED in error.cause:
-            return []
-        raise
-    of_host = [line for line in lines if not line.startswith(("-A FORWARD", "-A DOCKER"))]
-    return _limit_per_chain(of_host, _iptables_chain)
+def rules_by_loader(context: Context) -> dict[str, str]:
+    """Return all rules for IPv4, by the command that loads them, as far as they can be listed."""
+    rules = {}
+    with contextlib.suppress(HostError):
+        for program in ipv4_programs(context):
+            rules[f"{program}-restore"] = context.output(f"{program}-save")
+    with contextlib.suppress(HostError):
+        tables = nft_tables(context.output("nft", "list", "ruleset"))
+        third_party = "\n".join(text for name, text in tables.items() if is_third_party_table(name))
+        if third_party:  # a table with an owner would end with the program that loads it
+            rules[NFT_LOADER] = re.sub(r"(?m)^\s*flags owner.*$", "", third_party)
+    return rules
 
 
-def _nft_objects(context: Context) -> list[JsonObject]:
-    """Return the chains and rules that iptables-save does not print, as nft lists them."""
-    try:
-        ruleset = context.output("nft", "-j", "list", "ruleset")
-    except HostError as error:
-        if NOT_INSTALLED in error.cause:
-            return []
-        raise
-    nft_objects = parse_json_object(ruleset).get("nftables", [])
-    return [nft_object for nft_object in nft_objects if _is_only_in_nft(nft_object)]
-
-
-def _limit_per_chain(rules: Iterable[T], chain_of: Callable[[T], str]) -> list[T]:
-    """Return the first MAX_RULES of each chain."""
-    chains: dict[str, list[T]] = {}
-    for rule in rules:
-        name = chain_of(rule)
-        rules_of_chain = chains.setdefault(name, [])
-        if len(rules_of_chain) < MAX_RULES:
-            rules_of_chain.append(rule)
-    return list(itertools.chain.from_iterable(chains.values()))
-
-
-def _iptables_chain(line: str) -> str:
-    """Return `-A INPUT` of a rule of that chain, and `:INPUT DROP` of the chain itself."""
-    words = line.split()
-    return " ".join(words[:2])
-
-
-def nft_chain_or_rule(nft_object: JsonObject) -> JsonObject:
-    """Return the chain or the rule in an object of libnftables-json(5); {} if it has neither."""
-    for kind in ("chain", "rule"):
-        chain_or_rule: JsonObject = nft_object.get(kind) or {}
-        if chain_or_rule:
-            return chain_or_rule
-    return {}
-
-
-def _is_only_in_nft(nft_object: JsonObject) -> bool:
-    """Whether it is an IPv4 chain or rule, and in none of iptables' own tables."""
-    chain_or_rule = nft_chain_or_rule(nft_object)
-    family = chain_or_rule.get("family")
-    if family == "ip":
-        return chain_or_rule.get("table") not in IPTABLES_TABLES
-    return family == "inet" and chain_or_rule.get("table") not in paths.PORTS_TABLES
-
-
-def _nft_chain(nft_object: JsonObject) -> str:
-    """Return a key that is the same for all rules of one chain."""
-    chain_or_rule = nft_chain_or_rule(nft_object)
-    common_keys = ("family", "table", "chain", "name")
-    values = [chain_or_rule.get(key) for key in common_keys]
-    return str(values)
+def nft_tables(ruleset: str) -> dict[str, str]:
+    """Return the text of each table in what `nft list` prints, by `FAMILY NAME`."""
+    tables = re.finditer(r"(?ms)^table (\S+ \S+) \{.*?^\}", ruleset)
+    return {table[1]: table[0] for table in tables}
 
 
 FIREWALL = FactSource("net.firewall", _firewall)
@@ -165,21 +119,6 @@ _DNAT_RULE = re.compile(
 )
 
 
-def _firewall_rules(context: Context) -> dict[str, str]:
-    """Return all rules for IPv4, by the command that loads them; {} where there is no iptables."""
-    rules = {}
-    with contextlib.suppress(HostError):
-        for program in ipv4_programs(context):
-            rules[f"{program}-restore"] = context.output(f"{program}-save")
-        ruleset = context.output("nft", "list", "ruleset")
-        tables = re.findall(r"(?ms)^table (\S+ \S+) (\{.*?^\})", ruleset)
-        third_party = [
-            f"table {name} {body}" for name, body in tables if is_third_party_table(name)
-        ]
-        rules |= {"nft -f -": "\n".join(third_party)} if third_party else {}
-    return rules
-
-
 def _interface_for_address(context: Context, address: str) -> Interface | None:
     """Return the interface whose subnet contains an address."""
     for interface in context.addresses:
@@ -193,7 +132,7 @@ def routes_to_probe(
 ) -> dict[str, NetworkPath]:
     """Return the routes to probe, by probe name; `titles` names each published port's container."""
     routes = {}
-    rules = context.cached(_firewall_rules).get("iptables-restore", "")
+    rules = context.cached(rules_by_loader).get("iptables-restore", "")
     for published_at, port, address, container_port in _DNAT_RULE.findall(rules):
         bridge = _interface_for_address(context, address)
         if bridge is not None and published_at in ("", own_address):
@@ -223,7 +162,7 @@ def probe_routes(
         remote_address=_remote_address(context, own_address),
         bridges=bridges,
         settings={name: context.read_text(f"/proc/sys/{name}") for name in settings},
-        rules=context.cached(_firewall_rules),
+        rules=context.cached(rules_by_loader),
         paths=list(probed.values()),
     )
     try:

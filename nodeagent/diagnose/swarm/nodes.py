@@ -205,7 +205,7 @@ def _dropped_finding(facts: Facts, handshakes: Handshakes) -> Finding:
             wireguard.FIREWALL_ADVICE,
         ),
         look=("nft list ruleset",),
-        explains=("swarm.overlay", "host.net.firewall"),  # which only reads the rules
+        explains=("swarm.overlay",),
     )
 
 

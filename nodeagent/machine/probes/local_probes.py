@@ -43,6 +43,8 @@ from nodeagent.machine.probes.protocol import (
     ContainerRun,
     HttpResponse,
     NetworkSetup,
+    Packet,
+    PacketResult,
     Space,
     Stat,
     WriteTarget,
@@ -276,6 +278,13 @@ class LocalProbes:
         from nodeagent.machine.probes.firewall import probe_paths
 
         return probe_paths(setup, self.timeout_factor)
+
+    def probe_packets(
+        self, setup: NetworkSetup, packets: Sequence[Packet], attempts: Sequence[Sequence[str]]
+    ) -> PacketResult:
+        from nodeagent.machine.probes.firewall import probe_packets
+
+        return probe_packets(setup, packets, attempts, self.timeout_factor)
 
     def certificates(self, pem: str) -> list[dict[str, Any]]:
         from cryptography import x509

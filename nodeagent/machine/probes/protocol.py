@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping, Sequence
+from dataclasses import field
 from typing import Any, Protocol
 
 from nodeagent.core.frozen_dataclass import frozen_dataclass
@@ -78,11 +79,33 @@ class NetworkSetup:
 
     interface: str  # the interface that leads to other machines
     address: str  # of this machine there, such as 10.0.0.1/16
-    remote_address: str  # the address of one of those machines
     bridges: Mapping[str, str]  # this machine's address on each, likewise
-    settings: Mapping[str, str]  # sysctls, by their paths below /proc/sys/
     rules: Mapping[str, str]  # firewall rules, by the command that loads them
-    paths: Sequence[NetworkPath]
+    other_interfaces: Sequence[str] = ()  # their names, which rules may refer to
+    # Only for `probe_paths`:
+    remote_address: str = ""  # the address of one of those machines
+    settings: Mapping[str, str] = field(default_factory=dict)  # sysctls, by paths below /proc/sys/
+    paths: Sequence[NetworkPath] = ()
+
+
+@frozen_dataclass
+class Packet:
+    """The first packet of a connection to or from this machine itself."""
+
+    protocol: str  # tcp | udp
+    port: int  # of the destination
+    source: str
+    destination: str
+    bridge: str = ""  # by which it arrives from a container; "": it is another machine's
+
+
+@frozen_dataclass
+class PacketResult:
+    """Which packets a copy of the firewall drops."""
+
+    dropped: frozenset[Packet] = frozenset()
+    rules: Sequence[str] = ()  # of iptables, with a drop that has counted any packet
+    dropped_after: Sequence[frozenset[Packet]] = ()  # each attempt, up to one that lets all pass
 
 
 @frozen_dataclass(kw_only=True)
@@ -186,6 +209,14 @@ class Probes(Protocol):
 
     def probe_paths(self, setup: NetworkSetup) -> list[str]:
         """Test each path in a copy of the network, in namespaces; return an error or "" each."""
+
+    def probe_packets(
+        self, setup: NetworkSetup, packets: Sequence[Packet], attempts: Sequence[Sequence[str]]
+    ) -> PacketResult:
+        """Send packets through a copy of the firewall, in namespaces; raises HostError without one.
+
+        Those that are dropped are sent again after the commands of each attempt, on a fresh copy.
+        """
 
     def certificates(self, pem: str) -> list[JsonObject]:
         """Describe each certificate in a text.

@@ -37,12 +37,6 @@ from tests.lab.scenarios.published_ports import (
 from tests.lab.standins import repositories
 
 ADDRESSES = {"server-p1": "10.10.21.11", "worker-p1": "10.10.21.21"}
-FIREWALLD = (
-    *("firewalld", "python3-firewall", "python3-nftables", "python3-dbus", "python3-gi", "libnm0"),
-    *("libpam-systemd", "libatomic1", "libglib2.0-0t64", "gir1.2-glib-2.0", "gir1.2-nm-1.0"),
-    *("sgml-base", "xml-core", "libduktape207", "libpolkit-gobject-1-0", "libpolkit-agent-1-0"),
-    *("polkitd", "libgirepository-1.0-1", "gir1.2-girepository-2.0"),
-)
 
 
 @pytest.fixture(scope="module")
@@ -51,7 +45,7 @@ def pair(lab: Lab) -> Iterator[list[Machine]]:
     file = cluster.cluster_file(lab, servers=1, join=[ADDRESSES["server-p1"]])
     server, worker = cluster.make(lab, file, ADDRESSES)
     give_public_addresses(server)
-    repositories.install(server, ("ufw",), FIREWALLD)
+    repositories.install(server, ("ufw",), repositories.FIREWALLD)
     for link in (server.root / "etc/systemd/system").rglob("*irewall*.service"):
         link.unlink()
     with strangers(lab), cluster.ready([server, worker]):

@@ -40,6 +40,12 @@ systemctl daemon-reload
 systemctl reset-failed docker || :
 systemctl start docker
 """
+FIREWALLD = (
+    *("firewalld", "python3-firewall", "python3-nftables", "python3-dbus", "python3-gi", "libnm0"),
+    *("libpam-systemd", "libatomic1", "libglib2.0-0t64", "gir1.2-glib-2.0", "gir1.2-nm-1.0"),
+    *("sgml-base", "xml-core", "libduktape207", "libpolkit-gobject-1-0", "libpolkit-agent-1-0"),
+    *("polkitd", "libgirepository-1.0-1", "gir1.2-girepository-2.0"),
+)
 
 
 def package(directory: Path, version: str, script: str = "", name: str = KERNEL) -> Path:

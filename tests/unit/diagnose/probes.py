@@ -16,6 +16,8 @@ from nodeagent.machine.probes.protocol import (
     ContainerRun,
     HttpResponse,
     NetworkSetup,
+    Packet,
+    PacketResult,
     Space,
     Stat,
     WriteTarget,
@@ -132,6 +134,12 @@ class FakeProbes:
 
     def probe_paths(self, setup: NetworkSetup) -> list[str]:
         return [self.path_errors.get(path.port, "") for path in setup.paths]
+
+    def probe_packets(
+        self, setup: NetworkSetup, packets: Sequence[Packet], attempts: Sequence[Sequence[str]]
+    ) -> PacketResult:
+        """Only the kernel knows: tests/contract/test_firewall.py."""
+        raise HostError("copy", "the firewall", "there is no kernel")
 
     def certificates(self, pem: str) -> list[dict[str, Any]]:
         return self.parsed_certificates[pem]

@@ -87,7 +87,11 @@ HARMLESS: tuple[tuple[str, str], ...] = (
     (r"(ip link set \S+ up|networkctl reconfigure \S+)$", "touches a card that has no address"),
     (r"iptables(-legacy)? -I (IN|OUT)PUT .* -j ACCEPT$", "lets more in, of the cluster's machines"),
     (r"iptables -I INPUT ! -i lo .* -j DROP$", "closes what is open to everybody, and says so"),
-    (r"(ufw allow|firewall-cmd (--permanent )?--zone=trusted --add-source=)", "lets more in"),
+    (r"nft insert rule .* accept$", "lets more in, of the cluster's machines"),
+    (
+        r"(ufw (prepend )?allow|firewall-cmd (--permanent )?--zone=trusted --add-source=)",
+        "lets more in",
+    ),
     (r"(apt-get install|dpkg --configure -a)", "packages that are there already, made whole"),
 )
 # What shows the error of a task, or the report itself, once more.

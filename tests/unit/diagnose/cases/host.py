@@ -88,8 +88,12 @@ def listens(port: int, program: str, address: str = "0.0.0.0", where: str = "") 
     }
 
 
-def rules(*lines: str, **values: Any) -> dict[str, Any]:
-    return {"net.firewall": with_(iptables=[":INPUT ACCEPT [0:0]", *lines], **values)}
+def dropped(*ports: str, **values: Any) -> dict[str, Any]:
+    """What a copy of the firewall drops; tests/contract/test_firewall.py has the real kernel."""
+    fix = ["iptables -I INPUT -s 10.10.6.21 -p tcp -m multiport --dports 8301 -j ACCEPT"]
+    usual = {"direction": "from", "peer": "10.10.6.21", "is_peer_known": True, "tables": []}
+    rules = ["iptables -P INPUT DROP"]
+    return {"net.dropped": [{**usual, "ports": ports, "rules": rules, "fix": fix, **values}]}
 
 
 def asked(address: str, **answers: Any) -> Change:
@@ -118,29 +122,6 @@ def killed(program: str, **values: Any) -> Change:
 
 SILENT: dict[str, Any] = {"p8300": "timeout", "p8301": "timeout", "p2377": "timeout"}
 DEAD = {"10.10.0.1": "timeout"}
-NFT_DROP = [
-    {
-        "chain": {
-            **{"family": "inet", "table": "filter", "name": "input", "type": "filter"},
-            **{"hook": "input", "policy": "drop"},
-        }
-    },
-    {
-        "rule": {
-            **{"family": "inet", "table": "filter", "chain": "input"},
-            "expr": [
-                {
-                    "match": {
-                        "op": "==",
-                        "left": {"payload": {"protocol": "tcp", "field": "dport"}},
-                        "right": {"set": [22, {"range": [8300, 8302]}]},
-                    }
-                },
-                {"accept": None},
-            ],
-        }
-    },
-]
 
 CASES = (
     Case(
@@ -477,56 +458,24 @@ CASES = (
         "port 2375 of dockerd is open to everybody",
         listens(2375, "dockerd"),
     ),
-    Case(
-        "rule",
-        "host.net.firewall",
-        "drops tcp 8301 from 10.10.6.21",
-        rules("-A INPUT -p tcp -m tcp --dport 8301 -j DROP"),
-    ),
-    Case(
-        "from-a-member-that-has-failed-for-it",
-        "host.net.firewall",
-        "drops tcp 8301 from 10.10.6.21",
-        {
-            **rules("-A INPUT -p tcp -m tcp --dport 8301 -j DROP"),
-            "net.peers": with_(asked={}, engines={}, failed=["10.10.6.21"]),
-        },
-    ),
-    Case(
-        "policy",
-        "host.net.firewall",
-        "tcp 8301, udp 8301",
-        {"net.firewall": with_(iptables=[":INPUT DROP [0:0]", "-A INPUT -i lo -j ACCEPT"])},
-    ),
+    Case("rule", "host.net.firewall", "drops tcp 8301 from 10.10.6.21", dropped("tcp 8301")),
     Case(
         "containers",
         "host.net.firewall",
         "drops containers' DNS queries",
-        {
-            **rules("-A INPUT -i docker0 -j DROP", has_ufw=True),
-            "engine.file": with_(options={"dns": ["169.254.53.53"]}),
-        },
-    ),
-    Case(
-        "containers-of-a-bridge-without-addresses",
-        "host.net.firewall",
-        "tcp 8301",
-        {
-            **rules("-A INPUT -p tcp --dport 8301 -j DROP"),
-            "net.cards": at("cards", "docker0", addresses=["172.17.0.1/32"]),
-        },
-    ),
-    Case(
-        "output",
-        "host.net.firewall",
-        "tcp 2377 to 10.10.6.21",
-        rules("-A OUTPUT -d 10.10.0.0/16 -p tcp -m multiport --dports 2377 -j REJECT"),
+        dropped("udp 53", direction="dns", fix=["ufw prepend allow to 169.254.53.53 port 53"]),
     ),
     Case(
         "nftables",
         "host.net.firewall",
-        "udp 8301, tcp 7946",
-        {"net.firewall": with_(nft=NFT_DROP)},
+        "udp 8301, tcp 2377 to 10.10.6.21",
+        dropped(
+            *("udp 8301", "tcp 2377"),
+            direction="to",
+            rules=[],
+            tables=["inet filter"],
+            fix=["nft insert rule inet filter output 'ip daddr { 10.10.6.21 } accept'"],
+        ),
     ),
     Case(
         "off",

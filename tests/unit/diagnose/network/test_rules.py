@@ -32,7 +32,7 @@ def test_iptables_save_is_run_once_for_the_facts_and_the_snapshot() -> None:
         }
     )
     context = Context(probes)
-    assert FIREWALL.read(context)["iptables"] == [":INPUT DROP [0:0]", "-A INPUT -j ACCEPT"]
+    assert FIREWALL.read(context)["iptables"][1:3] == [":INPUT DROP [0:0]", "-A INPUT -j ACCEPT"]
 
     del probes.commands["iptables-save",]
     assert CHAINS.read(context)["chains"] == ["nat DOCKER-INGRESS"]

@@ -1,0 +1,122 @@
+"""`host.net.firewall` on real rules in a network namespace: its findings and its fixes."""
+
+from __future__ import annotations
+
+import subprocess
+from collections.abc import Iterator
+
+import pytest
+
+from nodeagent.diagnose.collect import Context
+from nodeagent.diagnose.network import firewall
+from nodeagent.diagnose.network.firewall import Dropped
+from nodeagent.machine.probes.local_probes import LocalProbes
+from tests.contract.surroundings import needs_root, own_network
+from tests.unit.fakes import make_spec
+
+pytestmark = needs_root
+
+PEERS = ("10.10.0.12", "198.51.100.7")  # the second is in another subnet
+NETWORK = """
+ip link add eth1 up type veth peer name other; ip address add 10.10.0.11/24 dev eth1
+ip link add docker0 up type veth peer name container; ip address add 172.17.0.1/16 dev docker0
+"""
+ALL_PORTS = "tcp 8301, udp 8301, tcp 7946, udp 7946, tcp 8300, tcp 2377, tcp 8310, udp 4789"
+
+
+class Server(Context):
+    mode = "native"
+    spec = make_spec(join=f"[{', '.join(PEERS)}]", address="10.10.0.11")
+
+
+@pytest.fixture(autouse=True)
+def _network(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    monkeypatch.setattr(firewall, "daemon_options", lambda _: {"dns": ["169.254.53.53"]})
+    with own_network():
+        sh(NETWORK)
+        yield
+
+
+def sh(script: str) -> None:
+    subprocess.run(["sh", "-ec", script], check=True)
+
+
+def nft(rules: str, hook: str = "input", policy: str = "accept", table: str = "own") -> str:
+    chain = f"chain c {{ type filter hook {hook} priority 0; policy {policy}; {rules}; }}"
+    return f"echo 'table inet {table} {{\n{chain}\n}}' | nft -f -\n"
+
+
+def probe() -> list[Dropped]:
+    return firewall.DROPPED.read(Server(LocalProbes()))
+
+
+@pytest.mark.parametrize(
+    "rules",
+    [
+        nft("ip6 saddr != fd00::/8 drop"),
+        nft("udp dport != { 53, 4789, 7946, 8301 } ct state new drop"),
+        nft("tcp dport > 8310 ct state new drop"),
+        nft('iif "eth1" accept; iifname "docker0" accept; iif "other" drop', policy="drop"),
+        "iptables -A INPUT -p tcp -m recent --rcheck --name x --rsource -j DROP",
+        "iptables -t nat -A POSTROUTING -j SNAT --to 10.10.0.99; iptables -A INPUT -p 47 -j DROP",
+    ],
+)
+def test_nothing_is_found_while_packets_pass(rules: str) -> None:
+    sh(rules)
+    assert probe() == []
+    sh("iptables -I INPUT -p tcp --dport 2377 -j DROP")
+    assert [each["ports"] for each in probe()] == [["tcp 2377"]], "the rules were not copied"
+
+
+ESTABLISHED = "ct state established accept"
+
+
+@pytest.mark.parametrize(
+    ("rules", "expected", "evidence"),
+    [
+        (
+            "iptables -A INPUT -p udp --dport 4789 -j REJECT",
+            ["udp 4789 from 10.10.0.12"],
+            "iptables -A INPUT -p udp -m udp --dport 4789 -j REJECT",
+        ),
+        (
+            "iptables -A INPUT -m state --state ESTABLISHED -j ACCEPT; iptables -P INPUT DROP",
+            [f"{ALL_PORTS} from 10.10.0.12", "udp 53 dns 172.17.255.254"],
+            "iptables -P INPUT DROP",
+        ),
+        (
+            "iptables -A OUTPUT -p udp --dport 8301 -j DROP",
+            ["udp 8301 to 10.10.0.12"],
+            "iptables -A OUTPUT",
+        ),
+        (
+            nft(
+                f'{ESTABLISHED}; ip saddr 10.10.0.0/24 accept; iifname "docker0" accept',
+                policy="drop",
+            ),
+            [f"{ALL_PORTS} from 198.51.100.7"],
+            "inet own",
+        ),
+        (
+            nft("tcp dport 8310 drop") + "iptables -A INPUT -p tcp --dport 8310 -j DROP",
+            ["tcp 8310 from 10.10.0.12"],
+            "inet own",
+        ),
+    ],
+    ids=["a-rule", "a-policy", "outgoing", "another-subnet", "in-two-tables"],
+)
+def test_what_is_dropped_is_named_and_the_fix_admits_only_the_peers(
+    rules: str, expected: list[str], evidence: str
+) -> None:
+    sh(rules)
+    found = probe()
+    assert [f"{', '.join(x['ports'])} {x['direction']} {x['peer']}" for x in found] == expected
+    assert evidence in " ".join([*found[0]["rules"], *found[0]["tables"]])
+    assert all(peer in line and "/" not in line for peer in PEERS for line in found[0]["fix"])
+    sh("\n".join(line for each in found for line in each["fix"]))
+    assert probe() == []
+
+
+def test_there_is_no_fix_that_would_not_work() -> None:
+    sh(nft("udp dport 4789 drop", hook="prerouting") + "iptables -A INPUT -p 47 -j DROP")
+    assert [(each["ports"], each["fix"]) for each in probe()] == [(["udp 4789"], [])]
