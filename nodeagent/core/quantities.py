@@ -66,3 +66,8 @@ def version_numbers(version: str) -> tuple[int, ...]:
     is split into several.
     """
     return tuple(int(number) for number in re.findall("[0-9]{1,18}", version))
+
+
+def is_disk_full(free_bytes: int, size_bytes: int) -> bool:
+    """Whether less than 5 % is free, and less than 512 MiB."""
+    return free_bytes < min(size_bytes / 20, GIB / 2)

@@ -40,6 +40,7 @@ SOURCES: tuple[FactSource[Any], ...] = (
     steps.STEPS,
     disks.DISKS,
     disks.DELETED_FILES,
+    disks.UNUSED_IMAGES,
     memory.MEMORY,
     clock.TIME_BOUNDS,
     identity.MACHINE_NAMES,

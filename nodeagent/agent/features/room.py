@@ -25,6 +25,7 @@ from nodeagent.agent.features.drain.service_updates import Workload
 from nodeagent.agent.steps import mounts
 from nodeagent.core import json_records, json_text, paths
 from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.core.quantities import is_disk_full
 from nodeagent.machine.docker.protocols import ImageStore, StoredImage
 from nodeagent.machine.model import ABSENT, Entries, Entry
 from nodeagent.machine.protocols import Host
@@ -145,7 +146,12 @@ def _plan_local_images(spec: NodeSpec, state: ImageGcState) -> Plan:
 
     is_unanswered = query is not None and query.needed is None
     summary = _summary(spec, store, unused, is_unanswered=is_unanswered)
-    return done(summary, is_pending=query is not None and query.is_awaited(state.now))
+    is_full = is_disk_full(store.free_bytes, store.size_bytes)
+    return done(
+        summary,
+        notice=f"the disk of {store.directory} is full; see nodeagent diagnose" if is_full else "",
+        is_pending=query is not None and query.is_awaited(state.now),
+    )
 
 
 def _updated_origins(

@@ -6,7 +6,7 @@ import contextlib
 import os
 import re
 import shlex
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, TypedDict, cast
@@ -14,21 +14,21 @@ from typing import Any, TypedDict, cast
 from nodeagent.agent.steps import mounts
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
-from nodeagent.core.quantities import GIB, format_size
+from nodeagent.core.quantities import GIB, format_size, is_disk_full
 from nodeagent.diagnose.collect import Context, FactSource
 from nodeagent.diagnose.engine.containers import BIG_LOGS, BigLog
 from nodeagent.diagnose.engine.data_root import data_root
-from nodeagent.diagnose.engine.facts import running_info
+from nodeagent.diagnose.engine.facts import running_info, try_engine_query
 from nodeagent.machine.systemd import parse_mounts, possible_mount_points, show_mounts_command
 from nodeagent.shared.findings import Check, Facts, Finding, failure
 from nodeagent.spec.engine_options import GRAPH_DRIVERS
 
 JOURNAL = "/var/log/journal"
-# A disk is full, or nearly full, if its free space is below both the share and the bytes.
-FULL_SHARE, FULL_BYTES = 0.05, GIB // 2
+# A disk is nearly full if its free space is below both the share and the bytes.
 NEARLY_FULL_SHARE, NEARLY_FULL_BYTES = 0.1, 10 * GIB
 MAX_DESCRIPTORS = 20_000  # of open files that are looked at
 MAX_DELETED = 5
+IMAGES_TIMEOUT_S = 3.0
 MAX_FILES = 500  # that are looked at in each directory of logs
 
 # The checks that fail because a daemon cannot write. Not eng.cfg.*: a wrong file is wrong on any
@@ -56,15 +56,14 @@ class AbsentDisk(TypedDict):
 
 class Disks(TypedDict):
     places: dict[str, FileSystem]  # by each directory that a node writes to
-    biggest: list[list[Any]]  # logs, as path and size in bytes, if a disk is short of space
+    biggest: list[list[Any]]  # logs on disks that are short of space: path, bytes, the disk's bytes
     not_mounted: list[AbsentDisk]
 
 
 def _disk_facts(context: Context) -> Disks:
     file_systems = _read_file_systems(context)
-    biggest = []
-    if any(map(_is_low_on_space, file_systems.values())):
-        biggest = _biggest_logs(context)
+    low = {space["size_bytes"] for space in file_systems.values() if _is_low_on_space(space)}
+    biggest = _biggest_logs(context, low) if low else []
     return {"places": file_systems, "biggest": biggest, "not_mounted": _unmounted_disks(context)}
 
 
@@ -106,12 +105,37 @@ def _containerd_root(context: Context) -> str:
     return str(mounts.parse_containerd_root(config))
 
 
-def _biggest_logs(context: Context) -> list[list[Any]]:
-    """Return path and size in bytes of the three biggest, of containers, journal and /var/log."""
+def _biggest_logs(context: Context, disk_sizes: Collection[int]) -> list[list[Any]]:
+    """Return the three biggest on these disks, of containers, the journal and /var/log."""
     patterns = (f"{data_root(context)}/containers/*/*.log", f"{JOURNAL}/*/*.journal", "/var/log/*")
     logs = context.files(*patterns, limit=MAX_FILES)
-    sizes = sorted(((file.size_bytes, path) for path, file in logs.items()), reverse=True)
-    return [[path, size_bytes] for size_bytes, path in sizes[:3]]
+    biggest: list[list[Any]] = []
+    for path in sorted(logs, key=lambda path: -logs[path].size_bytes):
+        space = context.probes.space(path)
+        if space and space.size_bytes in disk_sizes and len(biggest) < 3:
+            biggest.append([path, logs[path].size_bytes, space.size_bytes])
+    return biggest
+
+
+class UnusedImages(TypedDict):
+    count: int
+    size_bytes: int  # without the layers that they share
+    disk_bytes: int  # the size of their file system
+
+
+def _unused_images(context: Context) -> UnusedImages | None:
+    """Return those that no container has, if their disk is short of space."""
+    places = _read_file_systems(context)
+    if not any(map(_is_low_on_space, places.values())):
+        return None
+    driver = (try_engine_query(context, "/info") or {}).get("Driver")
+    space = places.get(data_root(context) if driver in GRAPH_DRIVERS else _containerd_root(context))
+    if space is None or not _is_low_on_space(space):
+        return None
+    usage = try_engine_query(context, "/system/df?type=image", IMAGES_TIMEOUT_S) or {}
+    unused = [image for image in usage.get("Images") or () if not image.get("Containers")]
+    size_bytes = sum(image["Size"] - max(image.get("SharedSize", 0), 0) for image in unused)
+    return {"count": len(unused), "size_bytes": size_bytes, "disk_bytes": space["size_bytes"]}
 
 
 class DeletedFile(TypedDict):
@@ -171,6 +195,7 @@ def _deleted_file(context: Context, descriptor: str, path: str) -> DeletedFile |
 
 DISKS = FactSource("host.disks", _disk_facts)
 DELETED_FILES = FactSource("host.deleted", _open_deleted_files)
+UNUSED_IMAGES = FactSource("host.images", _unused_images)
 
 
 def _file_systems(facts: Facts) -> Iterator[tuple[str, FileSystem]]:
@@ -210,7 +235,7 @@ def _check_space(facts: Facts) -> Iterator[Finding]:
     for directory, space in _file_systems(facts):
         size = space["size_bytes"]
         free = space["free_bytes"]
-        is_full = free < min(FULL_SHARE * size, FULL_BYTES)
+        is_full = is_disk_full(free, size)
         is_nearly_full = free < min(NEARLY_FULL_SHARE * size, NEARLY_FULL_BYTES)
         if space["is_read_only"] or not (is_full or is_nearly_full):
             continue
@@ -252,9 +277,20 @@ def _with_what_fills(finding: Finding, facts: Facts, space: FileSystem) -> Findi
             fix=(f"truncate --no-create --size 0 {shlex.quote(log['path'])}",),
             explains=(*finding.explains, "eng.log"),
         )
-    logs = [f"{path}: {format_size(size_bytes)}" for path, size_bytes in facts[DISKS]["biggest"]]
+    # A bundle of an earlier release does not say on which disk a log is.
+    sizes = [
+        (size_bytes, path)
+        for path, size_bytes, *disk in facts[DISKS]["biggest"]
+        if disk in ([], [space["size_bytes"]])
+    ]
+    images = facts.known(UNUSED_IMAGES)
+    if images and images["count"] and images["disk_bytes"] == space["size_bytes"]:
+        sizes.append((images["size_bytes"], f"images that no container uses ({images['count']})"))
+        finding = replace(finding, look=("docker system df -v", *finding.look))
+    biggest = [f"{what}: {format_size(size)}" for size, what in sorted(sizes, reverse=True)]
     left = f"{format_size(space['free_bytes'])} of {format_size(space['size_bytes'])} are free"
-    return replace(finding, cause=f"{finding.cause}: {left}", evidence=(*finding.evidence, *logs))
+    evidence = (*finding.evidence, *biggest)
+    return replace(finding, cause=f"{finding.cause}: {left}", evidence=evidence)
 
 
 def _big_container_log(facts: Facts, space: FileSystem) -> BigLog | None:

@@ -15,16 +15,17 @@ from tests.unit.diagnose.read_source import read
 GIB = 1 << 30
 
 
-def test_the_biggest_logs_are_named_when_the_data_root_is_short_of_space() -> None:
-    log = "/data/docker/containers/1/1-json.log"
+def test_the_biggest_logs_are_named_on_the_disk_that_is_short_of_space() -> None:
+    log, elsewhere = "/data/docker/containers/1/1-json.log", "/var/log/syslog"
+    root, full = Space(20 * GIB, 8 * GIB, 1, 1), Space(9 * GIB, 0, 0, 0)
     probes = FakeProbes(
         files={"/etc/docker/daemon.json": '{"data-root": "/data/docker"}'},
-        stats={log: Stat(0o640, 0, 3 * GIB, 0.0)},
-        file_systems={"/": Space(9 * GIB, 8 * GIB, 1, 1), "/data/docker": Space(9 * GIB, 0, 0, 0)},
+        stats={log: Stat(0o640, 0, 3 * GIB, 0.0), elsewhere: Stat(0o640, 0, 5 * GIB, 0.0)},
+        file_systems={"/": root, elsewhere: root, "/data/docker": full, log: full},
     )
     found = read("host.disks", probes)
     assert list(found["places"]) == ["/", "/data/docker"]
-    assert found["biggest"] == [[log, 3 * GIB]]
+    assert found["biggest"] == [[log, 3 * GIB, 9 * GIB]]
 
 
 @pytest.mark.parametrize(
