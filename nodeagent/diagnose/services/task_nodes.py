@@ -120,6 +120,7 @@ def _finding(node: str, found: NodeFinding) -> Finding:
 def ask(host: Host, keys: KvKeys, nodes: Collection[str]) -> dict[str, NodeDiagnosis]:
     """Return the answers of the nodes whose agents take the request; raises HostError."""
     request_keys = [keys.diagnosis_request(node) for node in nodes]
+    earlier = host.consul.get(*request_keys)
     host.consul.transact(*(Op("set", key, str(host.clock.now())) for key in request_keys))
     requests = host.consul.get(*request_keys)
     answers: dict[str, NodeDiagnosis] = {}
@@ -127,10 +128,11 @@ def ask(host: Host, keys: KvKeys, nodes: Collection[str]) -> dict[str, NodeDiagn
         entries = host.consul.get(*map(keys.diagnosis, nodes))
         for node in nodes:
             answer = NodeDiagnosis.parse(entries.get(keys.diagnosis(node), ABSENT).value)
-            is_new = (
-                answer.request_index >= requests.get(keys.diagnosis_request(node), ABSENT).index
-            )
-            is_busy = answer.request_index > 0 and not answer.is_done  # with an earlier request
+            request_key = keys.diagnosis_request(node)
+            is_new = answer.request_index >= requests.get(request_key, ABSENT).index
+            # An agent that is still at a request before the last one has died.
+            has_last = answer.request_index == earlier.get(request_key, ABSENT).index > 0
+            is_busy = has_last and not answer.is_done
             if (is_new or is_busy) and not answers.get(node, NodeDiagnosis()).is_done:
                 answers[node] = answer
         has_all = len(answers) == len(nodes) or waited_s > ACKNOWLEDGE_S

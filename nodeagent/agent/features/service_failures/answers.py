@@ -115,6 +115,18 @@ class NodeFinding(JsonResult):
         return self.status in ("unknown", "skipped") and self.id in _CHECKS_OF_RUNNING_TASKS
 
 
+_NOT_EXAMINED = NodeFinding(
+    id=_CHECKS_OF_RUNNING_TASKS[0],
+    status="unknown",
+    reason="diagnose has failed",
+    cause="",
+    confidence="",
+    evidence=(),
+    fix=(),
+    service="",
+)
+
+
 @frozen_dataclass
 class NodeDiagnosis:
     """A node's answer. Root on a worker can write it, so none of it may be trusted."""
@@ -134,13 +146,16 @@ def answer_diagnosis_request(host: Host, keys: KvKeys, node: str) -> None:
     request_key, key = keys.diagnosis_request(node), keys.diagnosis(node)
     entries = host.consul.get(request_key, key)
     answer = NodeDiagnosis(entries.get(request_key, ABSENT).index)
-    if answer.request_index in (
-        0,
-        NodeDiagnosis.parse(entries.get(key, ABSENT).value).request_index,
-    ):
+    stored = NodeDiagnosis.parse(entries.get(key, ABSENT).value)
+    is_answered = stored.is_done and stored.request_index == answer.request_index
+    if is_answered or not answer.request_index:
         return
     host.consul.transact(Op("set", key, json_records.dump(answer)))
-    answer = replace(answer, is_done=True, findings=_diagnose())
+    try:
+        findings = _diagnose()
+    except HostError:
+        findings = (_NOT_EXAMINED,)
+    answer = replace(answer, is_done=True, findings=findings)
     while len(json_records.dump(answer)) > MAX_REPORTS_BYTES:
         answer = replace(answer, findings=answer.findings[:-1])
     host.consul.transact(Op("set", key, json_records.dump(answer)))

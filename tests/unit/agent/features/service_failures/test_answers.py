@@ -8,9 +8,11 @@ from unittest.mock import Mock
 import pytest
 
 from nodeagent.agent.features.service_failures import answers
+from nodeagent.core import json_records
+from nodeagent.core.errors import HostError
 from nodeagent.diagnose.checks import CHECKS
 from nodeagent.diagnose.services import task_nodes
-from nodeagent.machine.model import JsonObject
+from nodeagent.machine.model import JsonObject, Op
 from nodeagent.machine.process import subprocesses
 from nodeagent.shared.findings import Verdict
 from nodeagent.shared.records.kv_keys import KvKeys
@@ -69,6 +71,28 @@ def test_other_answers_do_not_blame_the_service(
     finding: JsonObject, outcome: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert ask(monkeypatch, finding).outcome == outcome
+
+
+def test_a_diagnosis_that_fails_is_answered_as_such(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(answers, "_diagnose", Mock(side_effect=HostError("run", "it", "killed")))
+    machines = ready_cluster(workers=1).machines
+    server, worker = machines["server11"], machines["worker21"]
+    keys = KvKeys(worker.spec.key_prefix)
+    monkeypatch.setattr(
+        server.host.clock,
+        "wait",
+        lambda _: answers.answer_diagnosis_request(worker.host, keys, "worker21"),
+    )
+    [found] = task_nodes.ask(server.host, keys, ["worker21"]).values()
+    assert (found.is_done, found.findings[0].is_unchecked) == (True, True)
+
+
+def test_an_agent_that_has_died_is_not_waited_for_again() -> None:
+    server = ready_cluster(workers=1).machines["server11"]
+    keys = KvKeys(server.spec.key_prefix)
+    begun = json_records.dump(answers.NodeDiagnosis(request_index=1))
+    server.host.consul.transact(Op("set", keys.diagnosis("worker21"), begun))
+    assert task_nodes.ask(server.host, keys, ["worker21"]) == {}
 
 
 def test_ok_names_the_node_that_does_not_answer(monkeypatch: pytest.MonkeyPatch) -> None:
