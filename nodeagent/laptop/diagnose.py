@@ -703,10 +703,10 @@ def _node_lists(verdict: ClusterVerdict, faults: Sequence[ClusterFinding]) -> li
     if verdict.service is not None:
         return verdict.service.scope if verdict.outcome == "ok" else []
     affected = verdict.names_with_outcome("warn", "fail")
-    faultless = [name for name in affected if not any(name in each.names for each in faults)]
+    named = {name for each in faults for name in each.names}
     names_by_label = {
-        "no fault of their own": faultless,
-        "healthy": verdict.names_with_outcome("ok"),
+        "no fault of their own": [name for name in affected if name not in named],
+        "healthy": [name for name in verdict.names_with_outcome("ok") if name not in named],
         "no fault found, but some checks could not run": verdict.names_with_outcome("incomplete"),
         "not examined, since machines.txt lacks them": [
             f"{node.name} ({node.state})" for node in verdict.unlisted_nodes
