@@ -100,6 +100,7 @@ SOURCES: tuple[FactSource[Any], ...] = (
     overlay.OVERLAY,
     overlay.UNKNOWN_TASKS,
     data.LOCAL_DATA,
+    data.DATA_RISKS,
     data.REPORT,
     nodes.HANDSHAKES,
     baseline.CHANGES,

@@ -10,7 +10,7 @@ import re
 import shlex
 import textwrap
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import field
 from pathlib import PurePosixPath
 from typing import Literal
@@ -323,6 +323,11 @@ class SharedStorage:
             if not _is_local_volume(volume.get("Driver"), nested_object(volume, "Options"), paths)
         ]
         return cls(tuple(sorted(names)), tuple(sorted(set(paths))))
+
+    @classmethod
+    def union(cls, of_nodes: Collection[SharedStorage]) -> SharedStorage:
+        volumes = tuple(name for each in of_nodes for name in each.volumes)
+        return cls(volumes, tuple(path for each in of_nodes for path in each.paths))
 
 
 NOTHING_SHARED = SharedStorage()

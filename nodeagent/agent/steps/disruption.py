@@ -170,15 +170,20 @@ def swarm_local_data(
     ]
     if not candidates:
         return ()
+    tasks = host.engine.swarm_service_tasks()
     keys = KvKeys(spec.key_prefix)
-    entries = _read_if_possible(host, keys.prefix)
+    shared = shared_storage_by_node(keys, _read_if_possible(host, keys.prefix), nodes)
+    return shared_disruption.find_local_data(candidates, tasks, nodes, shared)
+
+
+def shared_storage_by_node(
+    keys: KvKeys, entries: Entries, nodes: Sequence[SwarmNode]
+) -> dict[str, SharedStorage]:
     shared = {}
     for node in nodes:
         text = entries.get(keys.shared_storage(node.name), ABSENT).value
         shared[node.name] = json_records.parse(SharedStorage, text) or NOTHING_SHARED
-    return shared_disruption.find_local_data(
-        candidates, host.engine.swarm_service_tasks(), nodes, shared
-    )
+    return shared
 
 
 def own_objection(spec: NodeSpec, host: Host, disruption: Disruption) -> Objection | None:

@@ -5,14 +5,12 @@ from __future__ import annotations
 import contextlib
 import posixpath
 import re
-from collections import Counter
 from collections.abc import Iterator, Sequence
 from functools import partial
 
 from nodeagent.agent.features.service_failures.tasks import Swarm, read_swarm_state
-from nodeagent.core import json_records, paths
+from nodeagent.core import paths
 from nodeagent.core.errors import HostError
-from nodeagent.diagnose.baseline.baseline import read_consul_key
 from nodeagent.diagnose.collect import Context, map_concurrently, parse_json_object
 from nodeagent.diagnose.engine.data_root import container_directory, read_containers, read_log_tails
 from nodeagent.diagnose.engine.facts import query_engine
@@ -47,11 +45,11 @@ from nodeagent.diagnose.services.trouble import (
     is_thorough,
 )
 from nodeagent.diagnose.services.variables import odd_variables
+from nodeagent.diagnose.swarm.data import read_shared_storage
 from nodeagent.diagnose.use.listeners import STARTUP_S
-from nodeagent.machine.swarm.nodes import meets_constraints
-from nodeagent.machine.swarm.services import SECRETS_DIRECTORY, SwarmService, SwarmTask
-from nodeagent.shared.disruption import SharedStorage, local_mounts
-from nodeagent.shared.records.kv_keys import KvKeys
+from nodeagent.machine.swarm.services import SECRETS_DIRECTORY, SwarmService
+from nodeagent.shared.data_risks import LeftData, describe_mount, find_left_data
+from nodeagent.shared.disruption import local_mounts
 
 # -- Examines concurrently each log that shows trouble.
 
@@ -325,7 +323,7 @@ def examine_specs(context: Context, services: Sequence[SwarmService]) -> Iterato
             resolver = PeerResolver(
                 services=named or services, network_ids=network_ids, own=service
             )
-            if _is_suspect(resolver, endpoint, services):
+            if _is_suspect(context, resolver, endpoint, services):
                 found += _explain(context, service.name, endpoint)
         is_new = context.probes.clock()["now"] - service.updated_at < STARTUP_S
         for trouble in found[:1]:
@@ -352,10 +350,10 @@ def _endpoints(service: SwarmService) -> list[Endpoint]:
 
 
 def _is_suspect(
-    resolver: PeerResolver, endpoint: Endpoint, services: Sequence[SwarmService]
+    context: Context, resolver: PeerResolver, endpoint: Endpoint, services: Sequence[SwarmService]
 ) -> bool:
     if endpoint.is_address:
-        return endpoint.host.startswith("10.")  # the Swarm's default pool
+        return any(each.is_overlay_with(endpoint.host) for each in context.cached(read_networks))
     outcome, peer, _ = resolver.look_up(endpoint.host)
     if peer is None or any(each.template.hostname == endpoint.host for each in services):
         return False
@@ -425,43 +423,24 @@ def examine_moves(context: Context, services: Sequence[SwarmService]) -> Iterato
     now = context.probes.clock()["now"]
     swarm = Swarm(read_swarm_state(partial(query_engine, context), services, with_data, now))
     for service in with_data:
-        moves = (_explain_move(context, swarm, service, slot) for slot in swarm.slots_of(service))
-        yield from list(filter(None, moves))[:1]
+        left = find_left_data(service, swarm.tasks_of(service), swarm.nodes)
+        if left and (mounts := local_mounts(service, read_shared_storage(context, [left.home]))):
+            yield _explain_move(service, left, describe_mount(mounts[0]), now)
 
 
-def _explain_move(
-    context: Context, swarm: Swarm, service: SwarmService, slot: Sequence[SwarmTask]
-) -> Trouble | None:
-    """The data is on the node on which the earlier tasks of this replica have run longest."""
-    task = slot[-1]
-    lifetimes: Counter[str] = Counter()
-    for earlier in slot[:-1]:
-        if earlier.container_id and earlier.template.mounts == task.template.mounts:
-            lifetimes[earlier.node_id] += round(earlier.lifetime_s)
-    if not lifetimes or not swarm.is_running(task):
-        return None
-    home_id, home_s = lifetimes.most_common(1)[0]
-    home = swarm.node(home_id)
-    is_used = any(each.is_wanted and each.node_id == home_id for each in swarm.tasks_of(service))
-    # With a constraint that rules that node out, the owner has decided.
-    if is_used or not home.id or not meets_constraints(service.template, home):
-        return None
-    key = KvKeys(context.spec.key_prefix).shared_storage(home.name) if context.spec else ""
-    shared = json_records.parse(SharedStorage, read_consul_key(context, key) if key else "")
-    mounts = local_mounts(service, shared or SharedStorage())
-    if not mounts:
-        return None
+def _explain_move(service: SwarmService, left: LeftData, mount: str, now: float) -> Trouble:
+    home = left.home
     trouble: Trouble = {
         "kind": "data-left",
         "client": service.name,
-        "node": swarm.node_of(task).name,
+        "node": left.node.name,
         "peer_nodes": [home.name],
-        "detail": f"{'volume' if mounts[0].kind == 'volume' else 'mount'} {mounts[0].source}",
+        "detail": mount,
     }
     constraint = f"node.hostname=={home.hostname}"
     if (home.state, home.availability) != ("ready", "active"):
         return {**trouble, "advice": f"once {home.name} takes tasks, {constraint} brings it back"}
-    if service.replicas > 1 or swarm.now - task.created_at > max(home_s, SETTLED_S):
+    if service.replicas > 1 or now - left.task.created_at > max(left.home_s, SETTLED_S):
         return {**trouble, "advice": "decide which data counts, and constrain it to that node"}
     advice = f"the constraint {constraint} brings it back; add it to the stack file too"
     return {**trouble, "advice": advice, "constraints": [constraint]}

@@ -90,10 +90,8 @@ class Client:
     def network_of(self, host: str) -> str:
         """Return the client's overlay network in whose subnet an address is; "" for none."""
         for network in self.inventory.networks:
-            if network.name in self.networks and network.driver == "overlay":
-                with contextlib.suppress(ValueError):  # it is a name
-                    if any(ip_address(host) in ip_network(each) for each in network.subnets):
-                        return network.name
+            if network.name in self.networks and network.is_overlay_with(host):
+                return network.name
         return ""
 
     def complete(self, trouble: Trouble) -> Trouble:
@@ -376,6 +374,13 @@ class Network(JsonView):
     is_internal = flag("Internal")
     gateways = views("IPAM.Config", lambda pool: str(pool.get("Gateway") or ""))
     subnets = views("IPAM.Config", lambda pool: str(pool.get("Subnet") or ""))
+
+    def is_overlay_with(self, host: str) -> bool:
+        """Whether it is an overlay network, and `host` is an address in it."""
+        with contextlib.suppress(ValueError):  # it is a name
+            is_inside = any(ip_address(host) in ip_network(each) for each in self.subnets)
+            return is_inside and self.driver == "overlay"
+        return False
 
 
 @frozen_dataclass(kw_only=True)

@@ -32,12 +32,18 @@ from nodeagent.core.redaction import safe_line
 from nodeagent.diagnose.baseline.baseline import read_consul_key
 from nodeagent.diagnose.collect import CLOCK, HOST_NAME, Context, FactSource, map_concurrently
 from nodeagent.diagnose.engine.data_root import read_containers
-from nodeagent.diagnose.engine.facts import REQUIRES_ENGINE, query_engine
+from nodeagent.diagnose.engine.facts import (
+    CALL_TIMEOUT_S,
+    REQUIRES_ENGINE,
+    query_engine,
+    try_engine_query,
+)
 from nodeagent.diagnose.services.failures import ServiceFailure, on_node, on_server
 from nodeagent.diagnose.use.containers import last_log_lines
 from nodeagent.machine.docker.timestamps import parse_timestamp
 from nodeagent.machine.model import JsonObject, short_hostname
-from nodeagent.machine.swarm.services import SwarmService
+from nodeagent.machine.swarm.nodes import SwarmNode
+from nodeagent.machine.swarm.services import SwarmService, SwarmTask
 from nodeagent.shared.findings import Facts, Finding, failure, post_startup_check
 from nodeagent.shared.records.kv_keys import KvKeys
 
@@ -93,6 +99,7 @@ def _check_tasks(facts: Facts) -> Iterator[Finding]:
 MAX_EXPLAINED_ON_WORKER = 5  # services, each with a call of its own
 
 OWN_TASKS_TIMEOUT_S = 1.5
+REPLACED_WITHIN_S = 3600.0
 FAILED_WITHIN_S = 120.0  # a task that failed earlier says nothing of now
 TASK_RETRY_S = 20.0  # the Swarm starts the next task after 5 s, and it takes a while to fail
 # moby/swarmkit agent/exec/controller.go, `Do`
@@ -106,6 +113,7 @@ class KnownService(TypedDict):
     stack: str  # "" if it has none, or that is not known
     running: int  # on a worker, the tasks on that node
     desired: int | None  # None on a worker, and for a job
+    replaced_on: list[str]  # the node of each task that `_replaced_tasks` finds
 
 
 class FailureFacts(TypedDict):
@@ -164,7 +172,11 @@ def _service_facts(context: Context) -> ServiceFacts:
         reported_at = record.written_at
     is_manager = services is not None
     unsettled = {each.service for each in failures if each.is_transient or each.severity != "info"}
-    known = [_known(each, is_settled=each.name not in unsettled) for each in services or ()]
+    replaced = _replaced_tasks(context, services) if services else {}
+    known = [
+        _known(each, replaced.get(each.id, []), is_settled=each.name not in unsettled)
+        for each in services or ()
+    ]
     return {
         "is_manager": is_manager,
         "known": known if is_manager else _local_services(context),
@@ -184,7 +196,29 @@ def _happens_here(context: Context, failure: ServiceFailure) -> bool:
     return short_hostname(context.probes.hostname()) in nodes
 
 
-def _known(service: SwarmService, *, is_settled: bool) -> KnownService:
+def _replaced_tasks(context: Context, services: Sequence[SwarmService]) -> dict[str, list[str]]:
+    """Return, by the service's id, the nodes of the tasks that were recently taken from them.
+
+    The Swarm records no reason. A task that has neither ended by itself nor was outdated by an
+    update has lost its node, which was down or drained.
+    """
+    since = context.probes.clock()["now"] - REPLACED_WITHIN_S
+    by_id = {service.id: service for service in services}
+    node_ids: dict[str, list[str]] = {}
+    listed = try_engine_query(context, "/tasks", CALL_TIMEOUT_S, **{"desired-state": ["shutdown"]})
+    for task in map(SwarmTask, listed or ()):
+        service = by_id.get(task.service_id)
+        if service is None or task.is_wanted or task.has_ended or not task.container_id:
+            continue
+        is_recent = task.updated_at > max(since, service.updated_at)
+        if is_recent and task.template.is_same_as(service.template):
+            node_ids.setdefault(service.id, []).append(task.node_id)
+    nodes = try_engine_query(context, "/nodes") if node_ids else None
+    names = {node.id: node.name for node in map(SwarmNode.from_api, nodes or ())}
+    return {id_: [names.get(each, each) for each in ids] for id_, ids in node_ids.items()}
+
+
+def _known(service: SwarmService, replaced_on: list[str], *, is_settled: bool) -> KnownService:
     """A service that has done its work counts as a job: no task of it is to be waited for."""
     lacks_tasks = service.running_tasks < service.desired_tasks
     is_job = service.is_job or (lacks_tasks and is_settled and may_complete(service))
@@ -193,6 +227,7 @@ def _known(service: SwarmService, *, is_settled: bool) -> KnownService:
         "stack": service.stack,
         "running": service.running_tasks,
         "desired": None if is_job else service.desired_tasks,
+        "replaced_on": replaced_on,
     }
 
 
@@ -200,7 +235,13 @@ def _local_services(context: Context) -> list[KnownService]:
     containers = context.cached(read_containers)
     names = [each["service"] for each in containers if each["state"] == "running"]
     return [
-        {"name": name, "stack": "", "running": names.count(name), "desired": None}
+        {
+            "name": name,
+            "stack": "",
+            "running": names.count(name),
+            "desired": None,
+            "replaced_on": [],
+        }
         for name in sorted(set(names) - {""})
     ]
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import replace
 
 from nodeagent.agent.steps.disruption import parse_local_data
@@ -10,11 +10,16 @@ from nodeagent.core import json_records, paths
 from nodeagent.core.quantities import format_duration
 from nodeagent.diagnose.baseline.baseline import read_consul_key
 from nodeagent.diagnose.collect import BACKUPS, CLOCK, SPEC, STATUS, Context, FactSource
+from nodeagent.diagnose.engine.facts import query_engine
+from nodeagent.diagnose.services.failures import update_command
+from nodeagent.diagnose.services.tasks import list_services
 from nodeagent.diagnose.steps import all_steps
 from nodeagent.machine.model import JsonObject, short_hostname
+from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.shared import disruption
 from nodeagent.shared.backups import backup_volumes, status_message
-from nodeagent.shared.disruption import DISPOSABLE_LABEL, LocalData
+from nodeagent.shared.data_risks import CONCURRENT_LABEL, DataRisk, find_risks
+from nodeagent.shared.disruption import DISPOSABLE_LABEL, NOTHING_SHARED, LocalData, SharedStorage
 from nodeagent.shared.findings import Check, Facts, Finding, note, warning
 from nodeagent.shared.records import backup_records
 from nodeagent.shared.records.backup_records import MIN_OVERDUE_S, BackupSummary, is_overdue
@@ -67,6 +72,58 @@ def _check_local_data(facts: Facts) -> Iterator[Finding]:
             is_persistent=True,
             is_fix_complete=True,
         )
+
+
+def read_shared_storage(context: Context, nodes: Iterable[SwarmNode]) -> SharedStorage:
+    """Return what these nodes have published of theirs."""
+    if context.spec is None:
+        return NOTHING_SHARED
+    keys = KvKeys(context.spec.key_prefix)
+    texts = [read_consul_key(context, keys.shared_storage(node.name)) for node in nodes]
+    return SharedStorage.union(
+        [json_records.parse(SharedStorage, text) or NOTHING_SHARED for text in texts]
+    )
+
+
+def _data_risks(context: Context) -> list[JsonObject]:
+    """Return each `DataRisk` as JSON, on a manager. The nodes are read only if there is one."""
+    services = context.cached(list_services) or ()
+    if not find_risks(services, NOTHING_SHARED):
+        return []
+    nodes = map(SwarmNode.from_api, query_engine(context, "/nodes"))
+    return list(
+        map(json_records.to_json, find_risks(services, read_shared_storage(context, nodes)))
+    )
+
+
+DATA_RISKS = FactSource("swarm.risks", _data_risks)
+_IF_CONCURRENT = f"if its program allows that, give the service the label {CONCURRENT_LABEL}=true"
+
+
+def _check_data_risks(facts: Facts) -> Iterator[Finding]:
+    for entry in facts.if_collected(DATA_RISKS, []):
+        risk = json_records.from_json(DataRisk, entry)
+        fix: tuple[str, ...] = ()
+        evidence = ["keep it to one replica, or set `max_replicas_per_node: 1`", _IF_CONCURRENT]
+        if risk.kind == "start-first":
+            fix = (update_command(risk.service, "--update-order", "stop-first"),)
+            evidence[0] = "take `order: start-first` out of its stack file, too"
+        elif risk.kind == "ambiguous-name":
+            evidence = ["either can answer: write the full name of the one that is meant"]
+        yield warning(
+            cause=risk.message,
+            evidence=tuple(evidence),
+            fix=fix,
+            service=risk.service,
+            is_elsewhere=True,
+            is_persistent=True,
+            is_fix_complete=True,
+        )
+
+
+def _check_data(facts: Facts) -> Iterator[Finding]:
+    yield from _check_data_risks(facts)
+    yield from _check_local_data(facts)
 
 
 def _check_postponed(facts: Facts) -> Iterator[Finding]:
@@ -174,7 +231,7 @@ def _check_volume_backups(facts: Facts) -> Iterator[Finding]:
 
 
 CHECKS = (
-    Check("swarm.data", "swarm", "no service could start away from its data", _check_local_data),
+    Check("swarm.data", "swarm", "no service puts its data at risk", _check_data),
     Check("swarm.postponed", "swarm", "no restart or update is postponed", _check_postponed),
     Check("swarm.backups", "swarm", "the cluster has a recent backup", _check_backups),
     Check("swarm.volumes", "swarm", "this node's volumes are backed up", _check_volume_backups),

@@ -26,6 +26,7 @@ from nodeagent.shared.findings import (
     Result,
     Status,
     Verdict,
+    join_first,
 )
 
 PAGE_IN_REPOSITORY = "docs/diagnose/{id}.md"
@@ -342,6 +343,7 @@ class ListedService:
     stack: str
     running: int
     desired: int | None
+    replaced_on: tuple[str, ...] = ()
 
 
 @frozen_dataclass
@@ -499,7 +501,14 @@ def _describe(service: ListedService, services: ServiceList) -> str:
         return f"service {service.name} runs {tasks} on this node, and no server reports a failure"
     if service.desired is None:
         return f"job {service.name} runs {tasks}, and has not failed"
-    return f"service {service.name} runs {service.running} of {service.desired} tasks"
+    runs = f"service {service.name} runs {service.running} of {service.desired} tasks"
+    if not service.replaced_on:
+        return runs
+    nodes = join_first(sorted(set(service.replaced_on)), 3)
+    return (
+        f"{runs}, and in the last hour the Swarm has replaced {len(service.replaced_on)} whose "
+        f"node was down or drained: {one_line(nodes)}"
+    )
 
 
 def _waits_for(results: Sequence[Result], selected: Sequence[ListedService]) -> str:

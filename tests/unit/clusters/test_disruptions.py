@@ -207,3 +207,12 @@ def test_a_new_step_is_held_back_without_asking_itself(kind: str) -> None:
     step = guarded(Step("new", (), lambda _spec, _host: None, lambda _spec, _state: plan))
     [result] = run_cycle(server.spec, server.host, [step], lambda _: None).results
     assert (result.state, result.code, result.changes) == ("waiting", "local-data", 0)
+
+
+def test_a_drain_does_not_start_a_second_task_of_a_service_with_data() -> None:
+    shop = Shop()
+    shop.create("db", "worker21", UpdateConfig=START_FIRST, TaskTemplate=WITH_DATA)
+    warning = "two tasks of service db can write to mount /srv/db in an update"
+    assert warning in cycle(shop["server11"]).message
+    assert shop.drain("worker21", is_forced=True).state == "done"
+    assert not shop.orchestrator.updates

@@ -13,7 +13,7 @@ A node that requested a drain at its shutdown cancels the request once it has bo
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import field, replace
 
 from nodeagent.agent.converge.changes import Change, RemoveFile
@@ -24,7 +24,7 @@ from nodeagent.agent.features.drain.moves import NO_SUITABLE_NODE, Drain
 from nodeagent.agent.features.drain.service_updates import MoveRecord, Workload
 from nodeagent.agent.steps import acting_server, disruption
 from nodeagent.agent.steps.acting_server import MembersState, is_disposable, node_names
-from nodeagent.agent.steps.disruption import own_shared_storage, swarm_local_data
+from nodeagent.agent.steps.disruption import own_shared_storage
 from nodeagent.core import json_records, paths
 from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
@@ -32,9 +32,16 @@ from nodeagent.core.quantities import format_duration
 from nodeagent.machine.model import ABSENT, Entries, Entry
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.nodes import SwarmNode
-from nodeagent.machine.swarm.services import SwarmService
-from nodeagent.shared import swarm_nodes
-from nodeagent.shared.disruption import NOTHING_SHARED, LocalData, SharedStorage
+from nodeagent.machine.swarm.services import SwarmService, SwarmTask
+from nodeagent.shared import data_risks, swarm_nodes
+from nodeagent.shared.disruption import (
+    NOTHING_SHARED,
+    LocalData,
+    SharedStorage,
+    find_local_data,
+    local_mounts,
+    may_leave_data,
+)
 from nodeagent.shared.records import drain_records
 from nodeagent.shared.records.drain_records import CORDON_LABEL, Cordon, DrainRequest, DrainStatus
 from nodeagent.shared.records.kv_keys import KvKeys
@@ -55,6 +62,7 @@ class DrainState:
     cluster: MembersState | None = None
     workloads: Sequence[Workload] = ()
     local_data: Sequence[LocalData] = ()
+    data_warnings: Sequence[str] = ()
     are_tasks_listed: bool = False  # tasks are listed only if there may be something to do
     attached_nodes: frozenset[str] = frozenset()  # ids; listed only while a node is being drained
     now: float = 0.0  # in s since 1970
@@ -82,17 +90,41 @@ def observe(spec: NodeSpec, host: Host) -> DrainState:
     are_tasks_listed = has_work or any(
         _may_need_update(keys, cluster, each, now) for each in services
     )
-    tasks = host.engine.swarm_service_tasks() if are_tasks_listed else ()
+    movable = [each for each in services if may_leave_data(each, cluster.swarm)]
+    tasks = host.engine.swarm_service_tasks() if are_tasks_listed or movable else ()
+    shared = disruption.shared_storage_by_node(keys, cluster.entries, cluster.swarm)
+    risks = data_risks.find_risks(services, SharedStorage.union(shared.values()))
+    at_risk = {risk.service for risk in risks if risk.kind != "ambiguous-name"}
+    listed = tasks if are_tasks_listed else ()
     return replace(
         state,
         cluster=cluster,
-        workloads=service_updates.collect(services, tasks, keys, cluster.entries),
-        local_data=swarm_local_data(spec, host, cluster.swarm, services),
+        workloads=[
+            replace(each, must_run_once=each.name in at_risk)
+            for each in service_updates.collect(services, listed, keys, cluster.entries)
+        ],
+        local_data=find_local_data(movable, tasks, cluster.swarm, shared),
+        data_warnings=[
+            *_describe_left_data(movable, tasks, cluster.swarm, shared),
+            *(risk.message for risk in risks),
+        ],
         are_tasks_listed=are_tasks_listed,
         attached_nodes=host.engine.swarm_attached_nodes() if is_cordoned else frozenset(),
         now=now,
         boot_id=boot_id,
     )
+
+
+def _describe_left_data(
+    services: Sequence[SwarmService],
+    tasks: Sequence[SwarmTask],
+    nodes: Sequence[SwarmNode],
+    shared_by_node: Mapping[str, SharedStorage],
+) -> Iterator[str]:
+    for service in services:
+        left = data_risks.find_left_data(service, tasks, nodes)
+        if left and local_mounts(service, shared_by_node[left.home.name]):
+            yield f"service {service.name} has left its data on {left.home.name}"
 
 
 def _may_need_update(
@@ -121,7 +153,8 @@ def diff(spec: NodeSpec, state: DrainState) -> Plan:
     if records := list(_publish_storage(keys, state)):
         return change(*records)
     plan = done(IDLE_SUMMARY) if state.cluster is None else _plan_drains(spec, state, state.cluster)
-    return replace(plan, notice=_own_drain_notice(keys, state))
+    notices = (_own_drain_notice(keys, state), _data_notice(state.data_warnings))
+    return replace(plan, notice="; ".join(filter(None, notices)))
 
 
 def _publish_storage(keys: KvKeys, state: DrainState) -> Iterator[Change]:
@@ -141,6 +174,12 @@ def _own_drain_notice(keys: KvKeys, state: DrainState) -> str:
         return ""
     is_drained = status is not None and status.id == request.id and status.state != "stopped"
     return "it is drained, until: nodeagent drain --back" if is_drained else ""
+
+
+def _data_notice(warnings: Sequence[str]) -> str:
+    """A status line has room for one of them."""
+    which = f"this and {len(warnings) - 1} more" if len(warnings) > 1 else "this"
+    return f"{warnings[0]} (nodeagent diagnose explains {which})" if warnings else ""
 
 
 def _plan_drains(spec: NodeSpec, state: DrainState, cluster: MembersState) -> Plan:

@@ -189,10 +189,10 @@ def _is_start_first(workload: Workload) -> bool:
     """Whether it has `order: start-first`, so that a replica may run twice for a while.
 
     A task that the Swarm would not restart is a job: it must not be repeated, and does not
-    count.
+    count. Nor does a service whose two tasks could write to one volume.
     """
     service = workload.as_owner_wrote
-    if service.template.restart_condition == "none":
+    if service.template.restart_condition == "none" or workload.must_run_once:
         return False
     return service.is_replicated and service.update_order == "start-first"
 

@@ -43,6 +43,7 @@ class Workload:
     entry: Entry = ABSENT  # the KV entry that holds `record`
     record: MoveRecord | None = None  # the owner may have updated the service since
     refusal: str = ""  # why the Swarm has refused to update the service as it is now
+    must_run_once: bool = False  # two of its tasks could write to one volume
 
     @property
     def name(self) -> str:

@@ -8,6 +8,7 @@ import pytest
 
 from nodeagent.diagnose.collect import Context
 from nodeagent.diagnose.services.connections import TROUBLE
+from nodeagent.diagnose.services.tasks import SERVICES
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.probes.protocol import Stat
 from tests.unit.diagnose.services.test_connections import Node, timestamp
@@ -178,3 +179,30 @@ def test_a_task_that_has_left_its_volume_is_brought_back_only_if_that_is_safe(
     node.api["/tasks"].append(task | times | earlier)
     trouble = node.trouble()
     assert (trouble["kind"], trouble.get("constraints")) == (kind, fix)
+
+
+def test_a_fixed_address_is_found_in_any_overlay_network() -> None:
+    node = shop({"Env": ["DB_HOST=172.30.0.99"]})
+    node.api["/networks"][0]["IPAM"] = {"Config": [{"Subnet": "172.30.0.0/24"}]}
+    assert node.trouble()["kind"] == "fixed-address"
+
+
+@pytest.mark.parametrize(
+    ("ended", "nodes"),
+    [
+        pytest.param({}, ["worker1"], id="lost-its-node"),
+        pytest.param({"UpdatedAt": timestamp(4000)}, [], id="long-ago"),
+        pytest.param({"Spec": {"ForceUpdate": 1}}, [], id="updated"),
+        pytest.param({"Status": {"State": "failed"}}, [], id="failed"),
+    ],
+)
+def test_tasks_that_were_replaced_with_their_node_are_listed(
+    ended: JsonObject, nodes: list[str]
+) -> None:
+    node = Node()
+    node.add_service("web")
+    earlier = {"ID": "earlier", "NodeID": "worker1", "DesiredState": "shutdown"}
+    node.api["/tasks"].append(
+        node.api["/tasks"][0] | earlier | {"UpdatedAt": timestamp(60)} | ended
+    )
+    assert SERVICES.read(Context(node))["known"][0]["replaced_on"] == nodes

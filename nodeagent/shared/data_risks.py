@@ -1,0 +1,139 @@
+"""Finds the services whose data is at risk, or is left behind. It has no side effects.
+
+`status` and `diagnose` both ask it. That a service could start away from its data is the subject of
+disruption.py.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Collection, Iterator, Sequence
+from typing import Literal
+
+from nodeagent.core.control_characters import one_line
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.machine.swarm.nodes import SwarmNode, meets_constraints
+from nodeagent.machine.swarm.services import Mount, SwarmService, SwarmTask
+from nodeagent.shared.disruption import SharedStorage, local_mounts
+
+#: A label of a service: several of its tasks can safely write to its volumes at the same time.
+CONCURRENT_LABEL = "nodeagent.concurrent"
+
+
+@frozen_dataclass
+class DataRisk:
+    """What a service's spec allows, and would lose or mix up its data."""
+
+    kind: Literal["start-first", "replicas", "ambiguous-name"]
+    service: str
+    subject: str  # a mount, as `describe_mount` has it; or the name
+    services: tuple[str, ...] = ()  # that have the name
+
+    @property
+    def message(self) -> str:
+        if self.kind == "ambiguous-name":
+            others = " and ".join(self.services)
+            return one_line(f"service {self.service} uses the name {self.subject} of {others}")
+        when = "in an update" if self.kind == "start-first" else "on one node"
+        return one_line(f"two tasks of service {self.service} can write to {self.subject} {when}")
+
+
+def find_risks(services: Sequence[SwarmService], shared: SharedStorage) -> list[DataRisk]:
+    """Return them by the service's name. `shared` is what any node has of shared storage."""
+    found = [*_ambiguous_names(services)]
+    for service in services:
+        found += _two_writers(service, shared)
+    return sorted(found, key=lambda risk: risk.service)
+
+
+def describe_mount(mount: Mount) -> str:
+    return f"{'volume' if mount.kind == 'volume' else 'mount'} {mount.source}"
+
+
+# -- Two tasks that write to one local volume.
+
+_PER_TASK = re.compile(r"{{[^}]*\.Task\.(ID|Name)\b")  # in the template of a mount's source
+_PER_REPLICA = re.compile(r"{{[^}]*\.Task\.Slot\b")
+
+
+def _two_writers(service: SwarmService, shared: SharedStorage) -> list[DataRisk]:
+    """Return at most one risk. A port in host mode keeps two tasks apart, as a limit does."""
+    has_host_port = any(port.mode == "host" and port.published for port in service.ports)
+    is_alone = service.template.max_replicas_per_node == 1 or has_host_port
+    labels = {**service.template.labels, **service.labels}
+    if is_alone or service.is_job or str(labels.get(CONCURRENT_LABEL)).lower() == "true":
+        return []
+    for mount in local_mounts(service, shared):
+        if mount.is_read_only or _PER_TASK.search(mount.source):
+            continue
+        if service.replicas > 1 and not _PER_REPLICA.search(mount.source):
+            return [DataRisk("replicas", service.name, describe_mount(mount))]
+        if service.update_order == "start-first":
+            return [DataRisk("start-first", service.name, describe_mount(mount))]
+    return []
+
+
+# -- A name that two stacks have in the networks of a service that uses it.
+
+_WORD = re.compile(r"[\w.-]+")
+
+
+def _ambiguous_names(services: Sequence[SwarmService]) -> Iterator[DataRisk]:
+    """Within one stack, the owner has given two services the same alias on purpose."""
+    holders: dict[str, list[tuple[str, SwarmService]]] = {}  # networks' ids and services, by alias
+    for service in services:
+        for network in service.networks:
+            for alias in network.aliases:
+                holders.setdefault(alias.lower(), []).append((network.network_id, service))
+    repeated = {alias for alias, held in holders.items() if len(held) > 1}
+    for service in services if repeated else ():
+        own_networks = {network.network_id for network in service.networks}
+        for alias in sorted(repeated & _words_in_settings(service)):
+            stacks = {each.name: each.stack for id_, each in holders[alias] if id_ in own_networks}
+            if len(set(stacks.values())) > 1 and service.name not in stacks:
+                yield DataRisk("ambiguous-name", service.name, alias, tuple(sorted(stacks)))
+
+
+def _words_in_settings(service: SwarmService) -> set[str]:
+    values = [variable.partition("=")[2] for variable in service.template.environment]
+    words = _WORD.findall(" ".join((*values, *service.template.arguments)).lower())
+    return {word.removeprefix("tasks.") for word in words}
+
+
+# -- A task that has left the node of its data.
+
+
+@frozen_dataclass
+class LeftData:
+    """A running task, whose predecessors have run longest on another node."""
+
+    task: SwarmTask
+    node: SwarmNode  # of the task
+    home: SwarmNode  # of the data
+    home_s: float  # how long they have run there
+
+
+def find_left_data(
+    service: SwarmService, tasks: Sequence[SwarmTask], nodes: Collection[SwarmNode]
+) -> LeftData | None:
+    """Return the first such task of a service with local data; `tasks` has its history."""
+    nodes_by_id = {node.id: node for node in nodes}
+    own = [task for task in tasks if task.service_id == service.id]
+    own.sort(key=lambda task: task.created_at)
+    used = {task.node_id for task in own if task.is_wanted}
+    for task in {task.slot: task for task in own}.values():
+        lifetimes: Counter[str] = Counter()
+        for earlier in own:
+            has_run = earlier.slot == task.slot and earlier is not task and earlier.container_id
+            if has_run and earlier.template.mounts == task.template.mounts:
+                lifetimes[earlier.node_id] += round(earlier.lifetime_s)
+        node = nodes_by_id.get(task.node_id)
+        if not (lifetimes and task.is_running and node and node.state != "down"):
+            continue
+        home_id, home_s = lifetimes.most_common(1)[0]
+        home = nodes_by_id.get(home_id)
+        # With a constraint that rules that node out, the owner has decided.
+        if home and home_id not in used and meets_constraints(service.template, home):
+            return LeftData(task, node, home, home_s)
+    return None

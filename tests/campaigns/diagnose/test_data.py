@@ -1,0 +1,120 @@
+"""What `diagnose` and `status` say of data at risk, of replaced tasks and of a full disk."""
+
+from __future__ import annotations
+
+import textwrap
+from collections.abc import Iterator
+
+import pytest
+
+from tests.lab.clusters import cluster
+from tests.lab.faults.named import follow_advice
+from tests.lab.observers import traffic
+from tests.lab.observers.diagnosis import finding_with, wait_healthy
+from tests.lab.rig import images
+from tests.lab.rig.host import Waiting, wait_until
+from tests.lab.rig.lab import Lab, Machine
+from tests.lab.scenarios import image_disk
+
+ADDRESSES = {"server-d1": "10.10.23.11", "worker-d1": "10.10.23.21"}
+TASK = f"{cluster.BOX_IMAGE} sleep 99999"
+CREATE = "docker service create -d --no-resolve-image --stop-signal KILL --endpoint-mode dnsrr"
+STACK = f"""
+version: "3.8"
+networks: {{shared: {{external: true}}}}
+services:
+  db: &task
+    image: {cluster.BOX_IMAGE}
+    command: sleep 99999
+    stop_grace_period: 0s
+    networks: [shared]
+    deploy: {{endpoint_mode: dnsrr}}
+"""
+WEB = "web:\n  <<: *task\n  environment: [DB_HOST=%s]\n"
+
+
+@pytest.fixture(scope="module")
+def pair(lab: Lab) -> Iterator[list[Machine]]:
+    file = cluster.cluster_file(lab, servers=1, join=[ADDRESSES["server-d1"]])
+    server, worker = cluster.make(lab, file, ADDRESSES)
+    image_disk.attach_disk(worker)
+    with cluster.ready([server, worker]):
+        for machine in (server, worker):
+            machine.sh(f"curl -sSf {lab.serve(images.box_archive())} | docker load")
+        yield [server, worker]
+
+
+def wait_in_status(machine: Machine, words: str) -> None:
+    def is_there() -> bool | Waiting:
+        said = machine.sh("nodeagent status", check=False)
+        return words in " ".join(said.split()) or Waiting(said)
+
+    wait_until(is_there, 120, f"status to say {words!r}")
+
+
+def test_start_first_with_a_volume(pair: list[Machine]) -> None:
+    server, _ = pair
+    options = "--mount source=rows,target=/data --constraint node.role==worker"
+    server.sh(f"{CREATE} --name db {options} --update-order start-first {TASK}")
+    traffic.wait_running(server, {"db": 1})
+    warning = "two tasks of service db can write to volume rows"
+    finding_with(server, "swarm.data", warning)
+    wait_in_status(server, warning)
+    task = server.sh("docker service ps -q db")
+    follow_advice(server, "swarm.data")
+    wait_healthy(server, 60)
+    assert server.sh("docker service ps -q db") == task
+    server.sh("docker service rm db")
+
+
+def test_a_name_of_two_stacks(pair: list[Machine]) -> None:
+    server, _ = pair
+
+    def deploy(stack: str, services: str = "") -> None:
+        server.write("/root/stack.yaml", STACK + textwrap.indent(services, "  "))
+        server.sh(f"docker stack deploy --resolve-image never -c /root/stack.yaml {stack}")
+
+    server.sh("docker network create --driver overlay shared")
+    deploy("blog")
+    deploy("shop", WEB % "db")
+    finding_with(server, "swarm.data", "shop_web uses the name db of blog_db and shop_db")
+    deploy("shop", WEB % "shop_db")
+    wait_healthy(server, 90)
+    server.sh("docker stack rm blog shop")
+
+
+def test_a_worker_that_was_cut_off(pair: list[Machine]) -> None:
+    server, worker = pair
+    server.sh(f"docker node update --availability pause {server.name}")
+    server.sh(f"{CREATE} --name web {TASK}")
+    server.sh(f"{CREATE} --name notes --mount source=notes,target=/data {TASK}")
+    traffic.wait_running(server, {"web": 1, "notes": 1})
+    server.sh(f"docker node update --availability active {server.name}")
+    worker.cut()
+    try:
+        wait_until(lambda: len(server.sh("docker ps -q").split()) >= 2, 120, "the tasks to move")
+    finally:
+        worker.heal()
+    wait_in_status(server, f"service notes has left its data on {worker.name}")
+    server.sh("docker service rm notes")
+    wait_healthy(server, 120)
+    said = server.sh("nodeagent diagnose web", timeout_s=90)
+    print(said)
+    assert f"replaced 1 whose node was down or drained: {worker.name}" in " ".join(said.split())
+    server.sh("docker service rm web")
+
+
+def test_a_disk_that_is_full_of_unused_images(pair: list[Machine]) -> None:
+    _, worker = pair
+    filler = f"{image_disk.MOUNT_POINT}/filler"
+    worker.sh("head -c 200m /dev/zero >/var/log/big; tar -cf - /var/log/big | docker import - old")
+    free = int(worker.sh(f"df -B1 --output=avail {image_disk.MOUNT_POINT} | tail -1"))
+    worker.sh(f"fallocate --length {free - 10 * image_disk.MB} {filler}")
+    try:
+        finding = finding_with(
+            worker, "host.disk.space", "is full", "images that no container uses"
+        )
+        assert not any("/var/log/big" in line for line in finding["evidence"])
+        wait_in_status(worker, "is full; see nodeagent diagnose")
+    finally:
+        worker.sh(f"rm {filler}")
