@@ -353,7 +353,7 @@ _SAFE_COMMANDS = (
     r"ln -sf \S+ /etc/resolv\.conf|update-alternatives --set|docker node update --label-add",
     # They add something.
     r"docker network (connect|create)",
-    r"mkdir|groupadd|ufw (prepend )?allow|firewall-cmd .*--add-source=\S+",
+    r"mkdir|groupadd|ufw (prepend )?allow|firewall-cmd .*--add-(source|rich-rule)=.+",
     r"iptables\S* -I .* -j ACCEPT|nft insert rule .* accept'",
     r"(echo|printf) .*>\S*(/zz-\S+|/modules-load\.d/\S+)\.conf",
     # They keep what they move, or remove only what holds nothing.

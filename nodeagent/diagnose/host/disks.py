@@ -28,6 +28,7 @@ JOURNAL = "/var/log/journal"
 NEARLY_FULL_SHARE, NEARLY_FULL_BYTES = 0.1, 10 * GIB
 MAX_DESCRIPTORS = 20_000  # of open files that are looked at
 MAX_DELETED = 5
+MIN_LOG_BYTES = 1 << 20  # a smaller log is not worth a line
 IMAGES_TIMEOUT_S = 3.0
 MAX_FILES = 500  # that are looked at in each directory of logs
 
@@ -111,7 +112,7 @@ def _biggest_logs(context: Context, disk_sizes: Collection[int]) -> list[list[An
     logs = context.files(*patterns, limit=MAX_FILES)
     biggest: list[list[Any]] = []
     for path in sorted(logs, key=lambda path: -logs[path].size_bytes):
-        space = context.probes.space(path)
+        space = context.probes.space(path) if logs[path].size_bytes >= MIN_LOG_BYTES else None
         if space and space.size_bytes in disk_sizes and len(biggest) < 3:
             biggest.append([path, logs[path].size_bytes, space.size_bytes])
     return biggest

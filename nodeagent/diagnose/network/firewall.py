@@ -237,12 +237,16 @@ def _in_ufw(program: str, direction: str, peers: Sequence[str]) -> _Fix:
 
 def _in_firewalld(direction: str, peers: Sequence[str]) -> _Fix:
     """Its zones decide only on what comes in. A reload would flush the rules of others."""
-    if direction != INBOUND or not peers:
+    if direction == DNS:
+        rule = f"rule family=ipv4 destination address={dns.ADDRESS} service name=dns accept"
+        options, match = f"--add-rich-rule='{rule}'", f"daddr {dns.ADDRESS}"
+    elif direction == INBOUND and peers:
+        options = " ".join(["--zone=trusted", *(f"--add-source={peer}" for peer in peers)])
+        match = f"saddr {{ {', '.join(peers)} }}"
+    else:
         return _Fix([], [])
-    trust = " ".join(["--zone=trusted", *(f"--add-source={peer}" for peer in peers)])
-    zones = "insert rule inet firewalld filter_INPUT_POLICIES"
-    tried = shlex.join(["nft", f"{zones} ip saddr {{ {', '.join(peers)} }} accept"])
-    return _Fix([f"firewall-cmd {trust}", f"firewall-cmd --permanent {trust}"], [tried])
+    tried = f"nft 'insert rule inet firewalld filter_INPUT_POLICIES ip {match} accept'"
+    return _Fix([f"firewall-cmd {options}", f"firewall-cmd --permanent {options}"], [tried])
 
 
 def _in_nft(

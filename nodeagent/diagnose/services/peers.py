@@ -94,6 +94,20 @@ class Client:
                 return network.name
         return ""
 
+    def owner_elsewhere(self, host: str) -> tuple[str, str] | None:
+        """Return who has an address, and in which overlay network, unless the client is in that."""
+        if self.network_of(host) or "host" in self.container.addresses:
+            return None
+        for network in self.inventory.networks:
+            if network.name in NETWORKS_WITHOUT_NAMES or not network.is_overlay_with(host):
+                continue
+            for each in self.inventory.containers:
+                if each.addresses.get(network.name) == host:
+                    return each.name, network.name
+            if service := self.resolver.find(host):
+                return service.name, network.name
+        return None
+
     def complete(self, trouble: Trouble) -> Trouble:
         """Return the trouble with what is known about the client."""
         age_s = self.context.probes.clock()["now"] - self.container.began_at
@@ -110,8 +124,8 @@ class Client:
     def may_try(self, endpoint: Endpoint) -> bool:
         """Whether it is the cluster's own, or a name without a dot, which is meant to be."""
         host = endpoint.host
-        is_known = host in LOCALHOST or bool(self.find_peer(host) or self.network_of(host))
-        return is_known or (endpoint.is_surely_host and "." not in host)
+        is_known = self.find_peer(host) or self.network_of(host) or self.owner_elsewhere(host)
+        return bool(is_known) or host in LOCALHOST or (endpoint.is_surely_host and "." not in host)
 
 
 def explain(client: Client, endpoint: Endpoint, *, is_ongoing: bool) -> Trouble | None:
@@ -124,6 +138,8 @@ def explain(client: Client, endpoint: Endpoint, *, is_ongoing: bool) -> Trouble 
         return None
     if host in LOCALHOST:
         return explain_localhost(client, port) if client.container.pid or is_ongoing else None
+    if owner := client.owner_elsewhere(host):
+        return _explain_other_network(client, *owner, port) if is_ongoing else None
     if endpoint.is_address and not client.find_peer(host):
         return _explain_old_address(client, endpoint) if is_ongoing else None
     if not endpoint.is_address:
@@ -157,6 +173,13 @@ def explain_setting(client: Client, endpoint: Endpoint) -> Trouble | None:
     if _resolve_as_container(client.context, client.container, host):
         return None  # a container that is no task, or a machine in the search domain
     return _explain_name(client, host, is_tried=False)
+
+
+def _explain_other_network(client: Client, peer: str, network: str, port: int) -> Trouble | None:
+    """It is not tried: the packet would leave the node, and may reach a stranger's machine."""
+    if port >= FIRST_EPHEMERAL_PORT:
+        return None
+    return {**_trouble(client, "other-network", peer), "detail": network, "is_inferred": True}
 
 
 def _explain_old_address(client: Client, endpoint: Endpoint) -> Trouble | None:

@@ -71,6 +71,10 @@ WORDINGS = {
         "does not reach {endpoint}: it shares no network with {peer}",
         "a name resolves only in a network that both are attached to; add it to the stack file too",
     ),
+    "other-network": Wording(
+        "asks {endpoint}, the address of {peer} in {detail}, a network to which it is not attached",
+        "have it use that peer's address in a network that both share, or attach it to {detail}",
+    ),
     "similar-name": Wording(
         "asks for {host}, which is no name in its networks: it may mean {peer}", _NAMES
     ),

@@ -1,7 +1,8 @@
-"""What `diagnose` and `status` say of data at risk, of replaced tasks and of a full disk."""
+"""What `diagnose` and `status` say of data at risk, addresses, replaced tasks and a full disk."""
 
 from __future__ import annotations
 
+import json
 import textwrap
 from collections.abc import Iterator
 
@@ -83,6 +84,26 @@ def test_a_name_of_two_stacks(pair: list[Machine]) -> None:
     server.sh("docker stack rm blog shop")
 
 
+def test_an_address_in_another_network(pair: list[Machine]) -> None:
+    server, _ = pair
+    for network in ("front", "back"):
+        server.sh(f"docker network create --driver overlay {network}")
+    server.sh(f"{CREATE} --name api --network front --network back {TASK}")
+    traffic.wait_running(server, {"api": 1})
+    task = json.loads(server.sh("docker inspect $(docker service ps -q api)"))[0]
+    [address] = [
+        each["Addresses"][0].partition("/")[0]
+        for each in task["NetworksAttachments"]
+        if each["Network"]["Spec"]["Name"] == "back"
+    ]
+    failure = f"echo dial tcp {address}:80: i/o timeout"
+    loop = f"sh -c 'while sleep 1; do nc -w 1 {address} 80 || {failure}; done'"
+    options = "--name proxy --network front --constraint node.role==manager"
+    server.sh(f"{CREATE} {options} {cluster.BOX_IMAGE} {loop}")
+    finding_with(server, "use.connections", f"{address}:80, the address of service api in back")
+    server.sh("docker service rm proxy api")
+
+
 def test_a_worker_that_was_cut_off(pair: list[Machine]) -> None:
     server, worker = pair
     server.sh(f"docker node update --availability pause {server.name}")
@@ -92,7 +113,8 @@ def test_a_worker_that_was_cut_off(pair: list[Machine]) -> None:
     server.sh(f"docker node update --availability active {server.name}")
     worker.cut()
     try:
-        wait_until(lambda: len(server.sh("docker ps -q").split()) >= 2, 120, "the tasks to move")
+        listing = "docker ps -q --filter name=^web --filter name=^notes"
+        wait_until(lambda: len(server.sh(listing).split()) == 2, 120, "the tasks to move")
     finally:
         worker.heal()
     wait_in_status(server, f"service notes has left its data on {worker.name}")

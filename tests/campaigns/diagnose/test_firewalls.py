@@ -26,7 +26,7 @@ FIREWALLS = {
 def pair(lab: Lab) -> Iterator[list[Machine]]:
     file = cluster.cluster_file(lab, servers=1, join=[ADDRESSES["server-f1"]])
     server, worker = cluster.make(lab, file, ADDRESSES)
-    repositories.install(server, ("ufw",), repositories.FIREWALLD)
+    repositories.install(server, ("ufw",), repositories.NFTABLES, repositories.FIREWALLD)
     for link in (server.root / "etc/systemd/system").rglob("*irewall*.service"):
         link.unlink()
     with cluster.ready([server, worker]):

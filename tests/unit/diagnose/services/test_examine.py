@@ -206,3 +206,14 @@ def test_tasks_that_were_replaced_with_their_node_are_listed(
         node.api["/tasks"][0] | earlier | {"UpdatedAt": timestamp(60)} | ended
     )
     assert SERVICES.read(Context(node))["known"][0]["replaced_on"] == nodes
+
+
+def test_a_logged_address_in_another_network_is_named_with_its_owner_and_not_tried() -> None:
+    node = shop({}, log="dial tcp 10.0.2.2:80: i/o timeout")
+    node.api["/networks"][1]["IPAM"] = {"Config": [{"Subnet": "10.0.2.0/24"}]}
+    node.add_service("api", node="worker1")
+    attachment = {"Network": {"Spec": {"Name": "back"}}, "Addresses": ["10.0.2.2/24"]}
+    node.api["/tasks"][-1]["NetworksAttachments"].append(attachment)
+    trouble = node.trouble()
+    assert (trouble["kind"], trouble["peer"], trouble["detail"]) == ("other-network", "api", "back")
+    assert not node.tried
