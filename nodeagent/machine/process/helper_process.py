@@ -129,11 +129,13 @@ class HelperProcess:
 
 def _new_process(preload: str) -> subprocess.Popen[bytes]:
     no_site = ["-S"] if sys.flags.no_site else []
+    no_bytecode = ["-B"] if sys.dont_write_bytecode else []
     process = subprocess.Popen(
         [
             sys.executable,
             "-I",
             *no_site,
+            *no_bytecode,
             "-c",
             _HELPER_SCRIPT.format(path=sys.path, preload=preload),
         ],

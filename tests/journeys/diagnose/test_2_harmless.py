@@ -78,6 +78,9 @@ def all_stopped(machine: Machine) -> Iterator[None]:
 def test_with_everything_stopped_diagnose_changes_nothing(node: Machine) -> None:
     """No file, no process, and no unit that a socket would have started."""
     with all_stopped(node):
+        # This unit compiles the program at some time. Until then, bytecode is missing.
+        node.run("systemctl", "stop", paths.BASELINE_UNIT, check=False)
+        node.sh(f"find {paths.PROGRAM} -path '*/cryptography/hazmat/backends/*.pyc' -delete")
         stamp = "/run/before-diagnose"
         node.sh(f"touch {stamp}")
         processes = "ps -eo pid,comm --no-headers | grep -v -e 'ps$' -e 'kworker' -e 'nsenter'"
