@@ -23,6 +23,7 @@ from nodeagent.core import json_text, paths, port_numbers
 from nodeagent.core.errors import HostError, NoAnswer
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine import polling
+from nodeagent.machine.consul.responses import majority
 from nodeagent.machine.model import JsonObject, LogEnd, RaftPeer
 from nodeagent.machine.protocols import Host
 from nodeagent.shared.records.recovery_records import (
@@ -139,11 +140,21 @@ def _known_managers(host: Host, membership: JsonObject) -> tuple[str, ...]:
 
 
 def _has_swarm_leader(host: Host) -> bool:
-    """Whether this is a manager that reaches its leader; a stopped Engine is not started."""
+    """Whether this is a manager that reaches its leader; a stopped Engine is not started.
+
+    A leader goes on answering for up to 20 s after it has lost the others, so they are tried.
+    """
     if not host.systemd.unit(paths.ENGINE_UNIT).is_active:
         return False
     swarm = recover.observe_swarm(host)
-    return swarm is not None and swarm.is_manager and swarm.state == "active" and not swarm.error
+    if swarm is None or not swarm.is_manager or swarm.state != "active" or swarm.error:
+        return False
+    members = [node for node in host.engine.swarm_nodes() if node.is_raft_member]
+    answers = [
+        node.id == swarm.node_id or host.network.can_connect(_manager_endpoint(node.address))
+        for node in members
+    ]
+    return sum(answers) >= majority(len(members))
 
 
 def _gossip_peers(host: Host) -> tuple[str, ...] | None:

@@ -236,6 +236,15 @@ def test_the_plan_changes_nothing_and_its_command_recovers(fault: Callable[[], S
     assert site.laptop.said[-1].endswith("there is nothing to recover.")
 
 
+def test_a_leader_that_has_not_noticed_the_loss_does_not_count(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    site = two_of_three()
+    monkeypatch.setattr(site["server2"].engine, "_has_leader", lambda _: True)
+    site.recover(is_plan=True)
+    assert "The Swarm continues from server2, which has its newest log." in site.laptop.said
+
+
 def test_a_task_begins_again_when_consul_is_slow(monkeypatch: pytest.MonkeyPatch) -> None:
     site = two_of_three()
     before, apply = site.texts(), site.shell._apply
