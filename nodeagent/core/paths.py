@@ -93,6 +93,7 @@ BACKUP_UNIT = "nodeagent-backup.service"  # likewise, as the next two
 RESTORE_UNIT = "nodeagent-restore.service"
 RENEWAL_UNIT = "nodeagent-renewal.service"  # of a manager's expired certificate
 REDIRECT_UNIT = "nodeagent-redirect.service"
+GOSSIP_REDIRECT_UNIT = "nodeagent-redirect-gossip.service"  # a restore must not wait for it
 VOLUMES_UNIT = "nodeagent-volumes.service"  # transient
 BLOCK_VOLUMES_UNIT = "nodeagent-block-volumes.service"  # transient
 UNPAUSE_UNIT_PREFIX = "nodeagent-unpause-"  # of transient timers, and of their services

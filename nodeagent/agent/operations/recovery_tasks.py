@@ -341,8 +341,9 @@ class _Node:
         first_manager = _without_port(_read_membership(self.host).get("RemoteAddr") or "")
         in_use = {member.address for member in self.host.consul.members() if member.alive}
         unused = tuple(sorted({first_manager, *self.task.servers} - in_use - {""}))
-        if unused and not self.host.systemd.unit(paths.REDIRECT_UNIT).is_active:
-            yield swarm_state.redirect_unit(self.task.leader, managers=(), gossip_peers=unused)
+        if unused and not self.host.systemd.unit(paths.GOSSIP_REDIRECT_UNIT).is_active:
+            start = swarm_state.redirect_unit(self.task.leader, managers=(), gossip_peers=unused)
+            yield replace(start, unit=paths.GOSSIP_REDIRECT_UNIT)
 
 
 _ACTIONS: dict[Action, Callable[[_Node], Iterator[Change]]] = {

@@ -50,6 +50,8 @@ def test_three_of_five_are_lost_and_each_log_continues_from_its_newest(owner: Ow
 def test_only_the_swarm_has_lost_its_quorum(owner: Owner) -> None:
     owner.create(1)
     server, worker = owner.all
+    # The worker will be a new node, and gets the labels that the servers save in each round.
+    backups.wait_said(server, "journalctl -u nodeagent", "save the labels and the availability")
     server.sh("docker node promote worker1")
     wait_until(lambda: len(cluster.swarm(server)["RemoteManagers"]) == 2, 60, "two managers")
     worker.sh("docker swarm leave --force", timeout_s=60)
