@@ -8,6 +8,7 @@ from typing import Any
 
 from tests.lab.faults import named
 from tests.lab.faults.named import Fault
+from tests.lab.observers.answer_lengths import note_answers
 from tests.lab.observers.diagnosis import diagnose, paused
 from tests.lab.rig.host import Waiting, wait_until
 from tests.lab.rig.lab import Machine
@@ -51,5 +52,6 @@ def assert_named_and_repair(machine: Machine, fault: Fault) -> None:
             fault.inject(machine)
             said = wait_until(found, 180, f"diagnose to name {fault.check}: {fault.words}")
             print(f"\n{fault.name}: {said['verdict']['sentence']}")
+            note_answers(machine, fault.name)
         finally:
             fault.repair(machine, said)

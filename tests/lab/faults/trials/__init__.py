@@ -20,6 +20,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Literal, NamedTuple
 
+from tests.lab.observers.answer_lengths import note_answers
 from tests.lab.observers.diagnosis import diagnose, first_finding
 from tests.lab.rig import images
 from tests.lab.rig.host import Waiting, wait_until
@@ -165,6 +166,7 @@ def assert_named(pair: Pair, trial: Trial, timeout_s: float = DIAGNOSIS_TIMEOUT_
     """Make it go wrong; it has to be named first wherever one asks, and the advice has to help."""
     with gone_wrong(pair, trial):
         findings = [named_first(pair, trial, role, timeout_s) for role in trial.asked_on]
+        note_answers(pair.machine(trial.asked_on[0]), trial.name, *filter(None, [trial.service]))
         if trial.mended is None:
             return
         if trial.by_hand:
