@@ -348,19 +348,21 @@ def _judge_service(word: str, facts: Facts, verdict: Verdict) -> ServiceVerdict:
 def _with_task_nodes(
     arguments: argparse.Namespace, own: ServiceVerdict, verdict: Verdict
 ) -> ServiceVerdict:
-    """On a server, ask the nodes of the service's tasks, unless it has found a failure."""
-    if not own.is_from_manager or own.outcome not in ("ok", "warn"):
+    """On a server, ask the nodes of the service's tasks and of the peers that it does not reach."""
+    if not own.is_from_manager:
         return own
     if arguments.facts:
         return replace(own, not_examined="its containers on other nodes")
-    from nodeagent.diagnose.services.task_nodes import with_task_nodes
+    from nodeagent.diagnose.services.task_nodes import with_peers_listeners, with_task_nodes
     from nodeagent.machine.local_host import local_host
     from nodeagent.shared.records.kv_keys import KvKeys
     from nodeagent.spec.spec import Spec, load
 
-    checks = {result.check.id: result.check for result in verdict.results}
-    keys = KvKeys(load(paths.SPEC, Spec).key_prefix)
-    return with_task_nodes(own, checks, local_host(), keys)
+    host, keys = local_host(), KvKeys(load(paths.SPEC, Spec).key_prefix)
+    if own.outcome in ("ok", "warn"):  # else this server has found the failure itself
+        checks = {result.check.id: result.check for result in verdict.results}
+        own = with_task_nodes(own, checks, host, keys)
+    return with_peers_listeners(own, host, keys)
 
 
 # -- The verb `diagnose` with a cluster's directory: all nodes with one answer, or one node.

@@ -7,7 +7,6 @@ follow.
 
 from __future__ import annotations
 
-import re
 import shlex
 from dataclasses import replace
 
@@ -15,13 +14,9 @@ from nodeagent.core import paths
 from nodeagent.diagnose.collect import CLOCK
 from nodeagent.diagnose.engine.data_root import UNRESTARTED
 from nodeagent.diagnose.engine.facts import INFO, OPTIONS_FILE
-from nodeagent.shared.findings import Facts, Finding, Verdict
+from nodeagent.shared.findings import Facts, Verdict
+from nodeagent.shared.fixes import Fix, safe
 
-# A step's fix may be prose with several commands in it, so the list of units ends at punctuation.
-STOPS_ENGINE = re.compile(
-    r"systemctl (?:stop|restart)(?: [^\s,;&|]+)* docker(?:\.service\b|(?![\w.-]))"
-    r"|\b(?:stop|restart) docker\.service\b"
-)
 # If one of these checks fails, the Engine would not start. The exceptions are DRIFT_CHECKS.
 ENGINE_CONFIG_CHECKS = "eng.cfg.*"
 DRIFT_CHECKS = ("eng.cfg.agent", "eng.cfg.drift")
@@ -32,7 +27,7 @@ WOULD_NOT_START = (
 CHECK_CONFIG = f"nodeagent diagnose --only '{ENGINE_CONFIG_CHECKS}'"
 
 
-def move_away_command(facts: Facts, path: object) -> str:
+def move_away_command(facts: Facts, path: object) -> Fix:
     """Return a command that renames a file or directory, and never overwrites anything.
 
     The timestamp in the new name is fixed here and not by the shell. So a second run of the command
@@ -40,7 +35,7 @@ def move_away_command(facts: Facts, path: object) -> str:
     """
     clock = facts.known_object(CLOCK)
     seconds = int(clock.get("now", 0))
-    return f"mv -nT {path} {path}.{seconds}"
+    return safe(f"mv -nT {path} {path}.{seconds}")
 
 
 def protect_running_engine(verdict: Verdict, config_verdict: Verdict, facts: Facts) -> Verdict:
@@ -63,7 +58,7 @@ def protect_running_engine(verdict: Verdict, config_verdict: Verdict, facts: Fac
     results = []
     for result in verdict.results:
         finding = result.finding
-        if finding is None or not _stops_engine(finding):
+        if finding is None or not any(fix.stops_engine for fix in finding.fix):
             results.append(result)
             continue
         if config_faults:
@@ -71,7 +66,7 @@ def protect_running_engine(verdict: Verdict, config_verdict: Verdict, facts: Fac
             evidence = (*finding.evidence, WOULD_NOT_START)
             finding = replace(finding, evidence=evidence, fix=(), look=look)
         elif containers_to_start:
-            start = f"docker start {shlex.join(containers_to_start)}"
+            start = safe(f"docker start {shlex.join(containers_to_start)}")
             finding = replace(finding, fix=(*finding.fix, start))
         results.append(replace(result, finding=finding))
     return replace(verdict, results=tuple(results))
@@ -85,7 +80,3 @@ def _containers_lost_in_restart(facts: Facts) -> list[str]:
     if options.get("live-restore"):
         return []
     return facts.known(UNRESTARTED) or []
-
-
-def _stops_engine(finding: Finding) -> bool:
-    return any(STOPS_ENGINE.search(command) for command in finding.commands)

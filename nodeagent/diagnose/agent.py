@@ -35,6 +35,7 @@ from nodeagent.shared.findings import (
     post_startup_check,
     warning,
 )
+from nodeagent.shared.fixes import restarts, safe
 from nodeagent.shared.reason_codes import POSTPONED_CODES
 from nodeagent.shared.reports.node_status import describe_step
 
@@ -106,13 +107,13 @@ def _check_program(facts: Facts) -> Iterator[Finding]:
     if not agent["has_program"]:
         yield failure(
             cause=f"the program is not there: {paths.LAUNCHER} is missing",
-            fix=("nodeagent install",),
+            fix=(restarts("nodeagent install"),),
             explains=("unit.agent", "ag.*"),
         )
     elif not agent["is_executable"]:
         yield failure(
             cause=f"{paths.LAUNCHER} cannot be executed",
-            fix=(f"chmod 755 {paths.LAUNCHER}", "systemctl restart nodeagent"),
+            fix=(safe(f"chmod 755 {paths.LAUNCHER}"), restarts("systemctl restart nodeagent")),
             explains=("unit.agent", "ag.*"),
         )
 
@@ -137,13 +138,13 @@ def _check_secrets(facts: Facts) -> Iterator[Finding]:
         yield failure(
             cause=f"{next(iter(readable))} can be read by users other than root: it holds keys",
             evidence=tuple(f"stat {path}: mode {mode:o}" for path, mode in readable.items()),
-            fix=tuple(f"chmod go= {path}" for path in readable),
+            fix=tuple(safe(f"chmod go= {path}") for path in readable),
             explains=("ag.status",),
         )
     elif foreign:
         yield failure(
             cause=f"{foreign[0]} does not belong to root",
-            fix=tuple(f"chown root: {path}" for path in foreign),
+            fix=tuple(safe(f"chown root: {path}") for path in foreign),
         )
 
 
@@ -155,7 +156,7 @@ def _check_installed_files(facts: Facts) -> Iterator[Finding]:
             yield failure(
                 cause=f"a file of nodeagent's own is not as it was installed: {step['sentence']}",
                 evidence=("nodeagent install repairs it, and leaves spec and state alone",),
-                fix=(step["fix"],),
+                fix=(restarts(step["fix"]),),
                 explains=("unit.network", "unit.agent", "unit.systemengine", "unit.consul"),
                 is_persistent=True,
                 layer="host",  # for example, systemd treats an empty unit file as masked
@@ -166,7 +167,7 @@ def _check_installed_files(facts: Facts) -> Iterator[Finding]:
         yield warning(
             cause=f"{path} can be changed by users other than root",
             evidence=(f"stat {path}: mode {mode:o}, uid {owner}",),
-            fix=(fix,),
+            fix=(safe(fix),),
             is_persistent=True,
         )
 
@@ -216,7 +217,7 @@ def _check_watchdog(facts: Facts) -> Iterator[Finding]:
         yield failure(
             cause=f"the agent hangs: no watchdog signal for {silent_s:.0f} s",
             evidence=(f"systemctl show {paths.AGENT_UNIT}: WatchdogTimestampMonotonic",),
-            fix=("systemctl restart nodeagent",),
+            fix=(restarts("systemctl restart nodeagent"),),
             explains=("ag.status", "ag.silent"),
         )
 
@@ -237,7 +238,7 @@ def _check_version(facts: Facts) -> Iterator[Finding]:
         yield warning(
             cause="the agent runs an older program than the one that is installed",
             evidence=(f"{paths.LAUNCHER}: written {age_s:.0f} s after the agent began",),
-            fix=("systemctl restart nodeagent",),
+            fix=(restarts("systemctl restart nodeagent"),),
             confidence="likely",
         )
 
@@ -257,7 +258,7 @@ def _check_paused(facts: Facts) -> Iterator[Finding]:
     if reason:
         yield note(
             cause=f"the agent changes nothing here: {reason}",
-            fix=("nodeagent resume",),
+            fix=(restarts("nodeagent resume"),),
         )
 
 
@@ -267,7 +268,7 @@ def _check_status_written(facts: Facts) -> Iterator[Finding]:
         yield failure(
             cause="the agent runs and has written no status since this machine booted",
             evidence=(f"{paths.STATUS} is not there",),
-            fix=("systemctl restart nodeagent",),
+            fix=(restarts("systemctl restart nodeagent"),),
             look=("journalctl -b -u nodeagent",),
         )
 
@@ -342,7 +343,7 @@ def _check_due_while_paused(steps: list[StepFacts]) -> Iterator[Finding]:
         yield warning(
             cause=f"the agent is paused, and {name} is due: {steps[0]['sentence']}",
             evidence=("nodeagent plan",),
-            fix=("nodeagent resume",),
+            fix=(restarts("nodeagent resume"),),
             layer=STEP_LAYERS.get(name, ""),
         )
 

@@ -32,6 +32,7 @@ from nodeagent.diagnose.use import disks as use_disks
 from nodeagent.diagnose.use import packages as use_packages
 from nodeagent.diagnose.use import ports as use_ports
 from nodeagent.shared.findings import Check, Facts, Finding, failure, note
+from nodeagent.shared.fixes import Fixes, safe
 
 SOURCES: tuple[FactSource[Any], ...] = (
     start.CONTAINER_START,  # first, because it takes longest
@@ -115,6 +116,7 @@ SOURCES: tuple[FactSource[Any], ...] = (
     names.CLUSTER_NAMES,
     start.DAMAGED_IMAGES,
     listeners.DEAD_PORTS,
+    listeners.TASK_LISTENERS,
     use_containers.CONTAINERS,
     aside.OUT_OF_SERVICE,
     *tasks.SOURCES,
@@ -153,7 +155,10 @@ def _check_spec(facts: Facts) -> Iterator[Finding]:
         return
     evidence = str(paths.SPEC)
     # An agent that has started with an invalid spec stays failed.
-    fix: tuple[str, ...] = (f"sudoedit {paths.SPEC}", f"systemctl start {paths.AGENT_UNIT}")
+    fix: Fixes = (
+        safe(f"sudoedit {paths.SPEC}"),
+        safe(f"systemctl start {paths.AGENT_UNIT}"),
+    )
     if facts[SPEC].get("is_missing"):
         evidence = "`nodeagent install` writes it, from your files for --spec and --secrets"
         fix = ()

@@ -32,6 +32,7 @@ from nodeagent.diagnose.units.facts import read_process
 from nodeagent.machine.docker.dockerd import CONSUL_TOKEN_VARIABLE
 from nodeagent.machine.model import JsonObject
 from nodeagent.shared.findings import Check, Facts, Finding, failure, post_startup_check
+from nodeagent.shared.fixes import restarts, safe
 
 # -- Checks that a classic Swarm's own containers run, and that it lists this node.
 
@@ -73,7 +74,7 @@ def _check_containers(facts: Facts) -> Iterator[Finding]:
             yield failure(
                 cause=f"{name} is stopped by a signal: it exists but does not answer",
                 evidence=(f"/proc/{container['pid']}/stat: state T",),
-                fix=(f"kill -CONT {int(container['pid'])}",),
+                fix=(safe(f"kill -CONT {int(container['pid'])}"),),
                 explains=BROKEN_WITHOUT_SWARM,
             )
     not_running = step_finding(
@@ -95,13 +96,13 @@ def _check_registration(facts: Facts) -> Iterator[Finding]:
         yield failure(
             cause="this Engine is not registered in Consul: no manager of the Swarm sees it",
             evidence=(f"docker/swarm/nodes: {', '.join(engines) or 'nothing'}",),
-            fix=(f"{SYSTEM_DOCKER_COMMAND} restart {classic_swarm.JOIN_CONTAINER}",),
+            fix=(restarts(f"{SYSTEM_DOCKER_COMMAND} restart {classic_swarm.JOIN_CONTAINER}"),),
         )
     if not record.get("primary"):
         yield failure(
             cause="the Swarm has no primary manager: nobody has its lock in Consul",
             evidence=("docker/swarm/leader is empty",),
-            fix=(f"{SYSTEM_DOCKER_COMMAND} restart {classic_swarm.MANAGER_CONTAINER}",),
+            fix=(restarts(f"{SYSTEM_DOCKER_COMMAND} restart {classic_swarm.MANAGER_CONTAINER}"),),
         )
 
 
@@ -151,7 +152,7 @@ def _check_drop_in(facts: Facts) -> Iterator[Finding]:
         step_findings(facts, "port", (paths.ENGINE_DROP_IN, "no-socket-activation"), ("swarm.*",))
     )
     service = facts[ENGINE_SERVICE]
-    reload = ("systemctl daemon-reload", *RESTART_ENGINE)
+    reload = (safe("systemctl daemon-reload"), *RESTART_ENGINE)
     if from_step:
         yield from from_step
     elif ours not in service["drop_ins"]:

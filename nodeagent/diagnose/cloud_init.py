@@ -17,6 +17,7 @@ from nodeagent.diagnose.host.identity import is_copied_disk
 from nodeagent.diagnose.judge import CLOUD_INIT_GRACE_S
 from nodeagent.diagnose.units.facts import JOBS
 from nodeagent.shared.findings import Check, Facts, Finding, failure, note, warning
+from nodeagent.shared.fixes import restarts
 
 # Errors of the modules that run the user-data's runcmd and scripts. ci.userdata reports these, and
 # ci.status all others.
@@ -162,7 +163,7 @@ def _check_instance(facts: Facts) -> Iterator[Finding]:
                 f"/var/lib/nodeagent/identity.json: instance {recorded_instance}",
                 f"/var/lib/cloud/data/instance-id: {instance}",
             ),
-            fix=("systemctl restart nodeagent-identity.service nodeagent.service",),
+            fix=(restarts("systemctl restart nodeagent-identity.service nodeagent.service"),),
             explains=("consul.*", "swarm.*", "host.identity.*", "ag.*"),
         )
 

@@ -5,7 +5,6 @@ What a step judges already is not judged again by a check.
 
 from __future__ import annotations
 
-import re
 import threading
 from collections.abc import Iterator
 from pathlib import Path
@@ -17,6 +16,7 @@ from nodeagent.diagnose.collect import STATUS, TOTAL_TIMEOUT_S, Context, FactSou
 from nodeagent.diagnose.units.facts import ProcessFacts
 from nodeagent.machine.model import JsonObject
 from nodeagent.shared.findings import LAYERS, Advice, CheckPatterns, Facts, Finding, failure, note
+from nodeagent.shared.fixes import Fix, loses_data, restarts, restarts_engine, safe, stops
 from nodeagent.shared.reason_codes import ReasonCode
 
 if TYPE_CHECKING:
@@ -59,7 +59,13 @@ STEP_LAYERS = {
 #: Selects results of a step by their reason code, or by the file or directory that is due to be
 #: changed. An empty filter selects all.
 StepFilter = tuple[ReasonCode | Path, ...]
-_SHOWS_LOG = re.compile(r"journalctl -u [\w.@-]+|docker (-H \S+ )?logs [\w.-]+")
+_RECORD_BY_EFFECT = {
+    "safe": safe,
+    "restarts": restarts,
+    "restarts-engine": restarts_engine,
+    "stops": stops,
+    "loses-data": loses_data,
+}
 _PENDING_STATES = ("changing", "due", "held")  # of a step whose work the agent has yet to do
 
 
@@ -115,7 +121,7 @@ def step_finding(
     step = find_step(facts, name)
     if step.get("state") not in ("blocked", "due") or not _is_selected(step, step_filter):
         return None
-    evidence = (f"nodeagent plan: {name}: {step['sentence']}",)
+    evidence = (f"nodeagent plan, step {name}: {step['sentence']}",)
     if step["state"] == "blocked":
         advice = step_advice(step)
         return failure(
@@ -143,9 +149,14 @@ def step_finding(
 
 def step_advice(step: StepFacts) -> Advice:
     """Return a blocked step's advice. If that only shows a daemon's log, it is a `look`."""
-    if _SHOWS_LOG.fullmatch(step["fix"]):
-        return Advice(look=(step["fix"],))
-    return Advice(fix=(step["fix"],) if step["fix"] else ())
+    text, effect = step["fix"], step.get("fix_effect", "")
+    if not text:
+        return Advice()
+    if effect == "shows-log":
+        return Advice(look=(text,))
+    if effect not in _RECORD_BY_EFFECT:
+        return Advice(fix=(Fix(text, "unknown"),))
+    return Advice(fix=(_RECORD_BY_EFFECT[effect](text),))
 
 
 def _is_selected(step: StepFacts, step_filter: StepFilter) -> bool:
@@ -155,9 +166,11 @@ def _is_selected(step: StepFacts, step_filter: StepFilter) -> bool:
     return any(isinstance(each, Path) and subject.is_relative_to(each) for each in step_filter)
 
 
-def wake_agent_command(facts: Facts) -> str:
+def wake_agent_command(facts: Facts) -> Fix:
     """Return the command that makes the agent run a round now, and so repair its own files."""
-    return "nodeagent resume" if is_agent_paused(facts) else f"systemctl restart {paths.AGENT_UNIT}"
+    if is_agent_paused(facts):
+        return restarts("nodeagent resume")
+    return restarts(f"systemctl restart {paths.AGENT_UNIT}")
 
 
 def is_agent_paused(facts: Facts) -> bool:
@@ -247,6 +260,7 @@ class StepFacts(TypedDict, total=False):
     state: str
     sentence: str
     fix: str
+    fix_effect: str  # a FixEffect; the agent's last status lacks it
     notice: str
     detail: str
     code: ReasonCode

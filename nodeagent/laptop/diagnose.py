@@ -44,6 +44,7 @@ from nodeagent.shared.findings import (
     join_first,
     matches_any,
 )
+from nodeagent.shared.fixes import RISK_SENTENCES, Fix, Risk, loses_data, safe
 from nodeagent.shared.reports import diagnose_report
 from nodeagent.shared.reports.diagnose_report import (
     ALWAYS_SHOWN_NOTES,
@@ -121,19 +122,20 @@ def diagnose_all(cluster: RemoteCluster, *, options: Sequence[str]) -> ClusterRe
 def with_servers_advice(
     cluster: RemoteCluster, reports: ClusterReports, word: str
 ) -> ClusterReports:
-    """Have a server ask about a service or stack, if a worker's fix for it was left out.
+    """Have a server ask about a service or stack, where it can add to what the nodes have said.
 
-    A server knows which services run on that worker, and passes on the fixes that it can check.
+    It passes on the fixes of a worker that it can check, and asks a peer's node what listens there.
     """
     answers, server = reports.answers, reports.manager
     if server is None:
         return reports
     own = answers[server].about(word)
-    findings = [each.finding for report in answers.values() for each in report.verdict.results]
-    is_left_out = any(
-        each and each.service in own.names and LEFT_OUT in each.evidence for each in findings
-    )
-    if own.outcome == "fail" or not is_left_out:
+    results = [each for report in answers.values() for each in report.verdict.results]
+    findings = [
+        each.finding for each in results if each.finding and each.finding.service in own.names
+    ]
+    is_left_out = own.outcome != "fail" and any(LEFT_OUT in each.evidence for each in findings)
+    if not is_left_out and not any(each.peer for each in findings):
         return reports
     with contextlib.suppress(HostError):
         report = diagnose_node(cluster, server, options=(word,))
@@ -152,8 +154,10 @@ class _JsonVerdict:
 @frozen_dataclass(kw_only=True)
 class _JsonResult(JsonResult):
     layer: str
+    risk: str
     look: tuple[str, ...] = ()
     service: str | None = None  # None from 0.2.0
+    peer: str = ""
     nodes: tuple[str, ...] = ()
 
 
@@ -188,6 +192,13 @@ def _service_of(entry: _JsonResult) -> str:
     return named[1] if named and entry.id in (TASKS_CHECK, "use.aside") else ""
 
 
+def _risk_of(entry: _JsonResult) -> Risk:
+    """Release 0.2.0 calls each fix `safe` whose risk nobody has stated."""
+    if entry.service is None and entry.risk == "safe":
+        return "unknown"
+    return next((risk for risk in RISK_SENTENCES if risk == entry.risk), "unknown")
+
+
 def _to_result(entry: _JsonResult, verdict: _JsonVerdict) -> Result:
     layer = entry.layer if entry.layer in LAYERS else LAYERS[-1]  # a later release may have more
     check = Check(entry.id, layer, description="", judge=lambda _facts: ())
@@ -197,9 +208,10 @@ def _to_result(entry: _JsonResult, verdict: _JsonVerdict) -> Result:
     finding = Finding(
         cause=entry.cause,
         evidence=entry.evidence,
-        fix=entry.fix,
+        fix=tuple(Fix(line, _risk_of(entry)) for line in entry.fix),
         look=entry.look,
         service=_service_of(entry),
+        peer=entry.peer,
         nodes=entry.nodes,
         confidence=_UNPROVED.get(entry.confidence, "proved"),
         # With a layer, a warning stays the `Verdict.root_cause` if it was on the node.
@@ -510,15 +522,15 @@ def _ssh_findings(
 
     ssh_findings = []
     for (check, status, cause), machines in groups.items():
-        fix = [machine.login.command_line() for machine in machines]
+        fix = [safe(machine.login.command_line()) for machine in machines]
         if check is SSH_REPORT:
-            fix = [machine.login.command_line("nodeagent diagnose") for machine in machines]
+            fix = [safe(machine.login.command_line("nodeagent diagnose")) for machine in machines]
         elif status == "fail":
-            fix.insert(0, "start each machine that is off, at its provider; then try:")
+            fix.insert(0, safe("start each machine that is off, at its provider; then try:"))
             if not is_nobody_examined:
-                fix.append("if one is lost, rebuild it, or give the login of a new one:")
+                fix.append(safe("if one is lost, rebuild it, or give the login of a new one:"))
                 add = f"nodeagent add {reports.directory}"
-                fix += [f"{add} {each.name} {each.ssh} --replace" for each in machines]
+                fix += [loses_data(f"{add} {each.name} {each.ssh} --replace") for each in machines]
         evidence = tuple(_error_evidence(machine, errors[machine]) for machine in machines)
         finding = Finding(cause=cause, evidence=evidence, fix=tuple(fix))
         ssh_findings.append(ClusterFinding(machines, check, status, finding, broken_checks=[check]))
@@ -748,7 +760,7 @@ def _finding_as_json(each: ClusterFinding) -> JsonObject:
         "cause": finding.cause,
         "confidence": finding.confidence,
         "evidence": list(finding.evidence),
-        "fix": list(finding.fix),
+        "fix": [str(fix) for fix in finding.fix],
         "look": list(finding.look),
         "service": finding.service,
         "risk": finding.risk if finding.fix else "",

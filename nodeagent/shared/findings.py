@@ -6,13 +6,13 @@ diagnose/judge.py turns facts and checks into a verdict. Nothing here knows wher
 from __future__ import annotations
 
 import fnmatch
-import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, Generic, Literal, TypeVar, cast, overload
 
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import JsonObject
+from nodeagent.shared.fixes import Fixes, Risk, worst_risk
 from nodeagent.shared.reason_codes import ReasonCode
 
 Severity = Literal["fail", "warn", "info"]
@@ -34,11 +34,6 @@ Outcome = Literal["ok", "converging", "warn", "fail", "incomplete"]
 SCHEMA_VERSION = 1  # of facts and of the verdict as JSON (docs/diagnose.schema.json)
 # The order of cause and effect: a fault in an earlier layer causes faults in later ones.
 LAYERS = ("run", "host", "cloud-init", "unit", "consul", "engine", "swarm", "agent", "use")
-
-
-# Matches a quoted string or an escaped character as group 1, or else a shell comment. An apostrophe
-# after a letter ("the provider's firewall") is prose, and opens no string.
-_QUOTED_OR_COMMENT = re.compile(r"""((?<!\w)'[^']*'|"(?:\\.|[^"\\])*"|\\.)|(?:^|\s+)#.*""")
 
 CheckPatterns = tuple[str, ...]  # each is a check's id, a layer, or a glob such as `consul.*`
 
@@ -144,7 +139,7 @@ class Facts(Mapping[str, Any]):
 class Advice:
     """What to do about a fault, before it is part of a `Finding`."""
 
-    fix: tuple[str, ...] = ()  # commands that change something
+    fix: Fixes = ()  # commands that change something
     notes: tuple[str, ...] = ()  # what the owner has to know or to decide before pasting them
     look: tuple[str, ...] = ()  # commands that change nothing, and show more
 
@@ -160,9 +155,10 @@ class Finding:
     cause: str  # one sentence without a full stop, at most 100 characters or so
     code: ReasonCode = ""  # of the step's plan, where a step has caused it
     evidence: tuple[str, ...] = ()  # where it shows: file or command, and the value
-    fix: tuple[str, ...] = ()  # commands that change something; `risk` says what they may cost
+    fix: Fixes = ()  # commands that change something
     look: tuple[str, ...] = ()  # commands that change nothing, and show more than the finding does
     service: str = ""  # the Swarm service that it is about, if any
+    peer: str = ""  # a service that it does not reach, whose node knows what listens there
     nodes: tuple[str, ...] = ()  # the nodes that it is about, if not simply the one that is asked
     is_elsewhere: bool = False  # nothing on the node that is asked can have caused it
     severity: Severity = "fail"
@@ -175,14 +171,9 @@ class Finding:
     layer: str = ""  # one of LAYERS, if the fault is not in the layer of its check
 
     @property
-    def commands(self) -> tuple[str, ...]:
-        """The lines of `fix` without their shell comments."""
-        return tuple(_QUOTED_OR_COMMENT.sub(r"\1", line) for line in self.fix)
-
-    @property
     def risk(self) -> Risk:
         """The worst effect that a command of the fix has on programs or data."""
-        return worst_risk(self.commands)
+        return worst_risk(self.fix)
 
 
 failure = partial(Finding, severity="fail")  # something does not work
@@ -317,82 +308,3 @@ def join_first(items: Sequence[str], limit: int) -> str:
     """Join the first items for a message, and count the rest: `a, b, c and 2 more`."""
     listed = ", ".join(items[:limit])
     return f"{listed} and {len(items) - limit} more" if len(items) > limit else listed
-
-
-# -- Says what the commands that `diagnose` advises risk.
-#
-# The risk belongs to the command, whichever check or step advises it, on a node of any release. A
-# command is `safe` only if it is listed as that here. tests/unit/diagnose/test_advice.py fails
-# for a check's command that is not listed; a step's fix may be prose, whose risk is `unknown`.
-
-Risk = Literal["safe", "restarts", "stops", "unknown", "loses-data"]
-_WORST_FIRST: tuple[Risk, ...] = ("loses-data", "unknown", "stops", "restarts", "safe")
-#: What a report says below a fix that is not safe.
-RISK_SENTENCES: dict[Risk, str] = {
-    "restarts": "this restarts something",
-    "stops": "this stops something",
-    "unknown": "read this first: what it risks is not known",
-    "loses-data": "this deletes something for good",
-}
-
-# Commands that stop nothing and delete nothing, by how they begin.
-_SAFE_COMMANDS = (
-    # They only read.
-    r"\[|date|df|grep|journalctl|ss|docker (ps|\w+ inspect)",
-    r"ssh( -p \d+)? \S+(( sudo)? nodeagent diagnose)?$",
-    # They open an editor, or ask for a password.
-    r"sudoedit|systemctl edit|docker (login|swarm unlock)",
-    # They start something, or let it go on.
-    r"systemctl (start|enable|unmask|thaw|reset-failed|daemon-reload)|kill -CONT|modprobe|mount",
-    r"docker( -H \S+)? (start|unpause|pull)|docker node update --availability active",
-    r"nodeagent (backup --now|drain --back|consul maint -disable)",
-    r"ip link set \S+ up|networkctl reconfigure|apt-get update",
-    # They set one value, or raise a limit.
-    r"chmod|chown|hostnamectl set-hostname|timedatectl set-ntp|systemd-machine-id-setup",
-    r"(nsenter .* )?sysctl -w|prlimit|systemctl set-property|docker update",
-    r"ln -sf \S+ /etc/resolv\.conf|update-alternatives --set|docker node update --label-add",
-    # They add something.
-    r"docker network (connect|create)",
-    r"mkdir|groupadd|ufw (prepend )?allow|firewall-cmd .*--add-(source|rich-rule)=.+",
-    r"iptables\S* -I .* -j ACCEPT|nft insert rule .* accept'",
-    r"(echo|printf) .*>\S*(/zz-\S+|/modules-load\.d/\S+)\.conf",
-    # They keep what they move, or remove only what holds nothing.
-    r"echo '\{\}' >/etc/docker/daemon\.json|sed -i '1s/\^\\xEF\\xBB\\xBF//'",  # empty, or a BOM
-    r"mv -nT|rmdir|(rm|mv) \S+/(node-token\.json|local\.keyring|docker\.pid)",
-)
-# The first that matches counts. `stops` is for a program or a port that somebody else may need.
-# A step's fix may have words before a command, so all but the safe ones match anywhere.
-_PATTERNS: tuple[tuple[Risk, str], ...] = (
-    (
-        "loses-data",
-        r"\btruncate |--vacuum-|docker (\w+ (prune|rm)|swarm leave --force)|kv delete"
-        r"|nodeagent (remove |add .*--replace)",
-    ),
-    (
-        "stops",
-        r"systemctl (stop (?!docker\.|nodeagent)|disable)|\bkill \d| -I .*DROP\b|swarm leave"
-        r"|docker stop\b",
-    ),
-    ("safe", rf"^({'|'.join(_SAFE_COMMANDS)})(\s|$)"),
-    (
-        "restarts",
-        r"\b(restart|reboot)\b|systemctl stop|nodeagent (apply|install|resume)|apt-get install"
-        r"|dpkg --configure|docker service (update|rollback)",
-    ),
-)
-_QUOTED = re.compile(r"""(?<!\w)'[^']*'|"(?:\\.|[^"\\])*["]""")
-_BETWEEN_COMMANDS = re.compile(r"[;&|]+|, (?:then |and |or )?")  # of a shell, and of prose
-
-
-def worst_risk(lines: Iterable[str]) -> Risk:
-    """Return the worst effect of the commands in lines of shell that have no comments."""
-    risks: set[Risk] = {"safe"}
-    for line in lines:
-        masked = _QUOTED.sub(lambda quoted: _BETWEEN_COMMANDS.sub(" ", quoted[0]), line)
-        commands = _BETWEEN_COMMANDS.split(masked)
-        risks.update(_risk_of(command.strip()) for command in commands if command.strip())
-    return min(risks, key=_WORST_FIRST.index)
-
-
-def _risk_of(command: str) -> Risk:
-    return next((risk for risk, pattern in _PATTERNS if re.search(pattern, command)), "unknown")

@@ -17,8 +17,7 @@ from nodeagent.core.port_numbers import DNS_ADDRESS
 # with `dockerd --validate`.
 #
 # The tables hold for all minor versions from 20.10 to 29.7. To extend them for a newer Engine, read
-# its daemon/config and the flags of cmd/dockerd in moby, and raise NEWEST_KNOWN_VERSION: up to that
-# version a key that is not listed here is reported as unknown.
+# its daemon/config and the flags of cmd/dockerd in moby.
 
 # Keyed by the Python type of the value, and by what messages call that type. Fields of moby's
 # daemon/config for which cmd/dockerd has no flag are not listed if the Engine refuses them.
@@ -84,30 +83,12 @@ FLAT_OPTIONS = frozenset(
 # With these an Engine before 23.0 keeps its networks in Consul, for a classic Swarm.
 CLUSTER_STORE_KEYS = ("cluster-store", "cluster-advertise", "cluster-store-opts")
 
-ADDED_IN = {  # the first version that has a key, where that is later than 20.10
-    "http-proxy": (23, 0),
-    "https-proxy": (23, 0),
-    "no-proxy": (23, 0),
-    "default-network-opts": (24, 0),
-    "log-format": (25, 0),
-    "cdi-spec-dirs": (25, 0),
-    "bip6": (28, 0),
-    "host-gateway-ips": (28, 0),
-    "ip-forward-no-drop": (28, 0),
-    "allow-direct-routing": (28, 2),
-    "firewall-backend": (29, 0),
-    "bridge-accept-fwmark": (29, 0),
-    "min-api-version": (29, 0),
-    "nri-opts": (29, 2),
-    "default-stop-timeout": (29, 7),
-}
 REMOVED_IN = {  # the first version that no longer has a key
     **dict.fromkeys(CLUSTER_STORE_KEYS, (23, 0)),
     "graph": (23, 0),
     "oom-score-adjust": (26, 0),
     "api-cors-header": (29, 0),
 }
-NEWEST_KNOWN_VERSION = (29, 7)  # a newer Engine may have keys that are not here
 
 # With these the Engine keeps images itself (moby daemon/graphdriver); with others, and with the
 # feature `containerd-snapshotter`, containerd does. btrfs and zfs are names of both kinds.
@@ -121,14 +102,7 @@ GRAPH_DRIVERS = (
     "devicemapper",
     "fuse-overlayfs",
 )
-CHOICES = {  # all values that a key can have
-    "log-level": ("panic", "fatal", "error", "warn", "warning", "info", "debug", "trace"),
-    "log-format": ("text", "json"),
-    "default-ipc-mode": ("private", "shareable"),
-    "default-cgroupns-mode": ("private", "host"),
-    "firewall-backend": ("iptables", "nftables"),
-    "storage-driver": (*GRAPH_DRIVERS, "overlayfs", "native", "stargz"),
-}
+STORAGE_DRIVERS = (*GRAPH_DRIVERS, "overlayfs", "native", "stargz")
 
 # Flags of dockerd whose key in daemon.json has another name (moby cmd/dockerd/config.go,
 # `New…OptsRef`). Most keys are the flag's name in the plural.
@@ -303,10 +277,9 @@ def problem_and_hint(key: str, value: Any) -> tuple[str, str]:
 
 def _storage_driver_problem(name: str) -> str:
     """Return a message if the name is misspelt; any other may be a plugin's or a snapshotter's."""
-    drivers = CHOICES["storage-driver"]
-    if name in drivers:
+    if name in STORAGE_DRIVERS:
         return ""
-    intended_name = closest_match(name, drivers)
+    intended_name = closest_match(name, STORAGE_DRIVERS)
     if intended_name:
         return f"storage-driver is {json.dumps(name)}: did you mean {intended_name}?"
     return ""

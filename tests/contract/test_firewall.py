@@ -47,7 +47,9 @@ def nft(rules: str, hook: str = "input", policy: str = "accept", table: str = "o
 
 
 def probe() -> list[Dropped]:
-    return firewall.DROPPED.read(Server(LocalProbes()))
+    found = firewall.DROPPED.read(Server(LocalProbes()))
+    assert "error" not in found
+    return found.get("dropped", [])
 
 
 @pytest.mark.parametrize(

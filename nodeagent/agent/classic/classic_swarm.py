@@ -208,6 +208,7 @@ def diff(spec: NodeSpec, state: MembershipState) -> Plan:
         return block(
             "this Engine is in a native Swarm, and the cluster's is classic",
             fix="if nobody needs that one: docker swarm leave --force",
+            effect="loses-data",
         )
     if not state.engine.options.get("cluster-store"):
         return wait("the Engine to keep its networks in Consul")
@@ -330,6 +331,7 @@ def _start_container(container: Container, present: ContainerState | None) -> Ch
     return block(
         f"container {container.name} does not start: {last_line}",
         fix=f"{consul_config.SYSTEM_DOCKER_COMMAND} logs {container.name}",
+        effect="shows-log",
         code="container-not-running",
     )
 

@@ -228,6 +228,7 @@ def diff(spec: NodeSpec, state: EnginePortState) -> Plan:
             f"the Engine runs without its port: {paths.ENGINE_PORT_UNIT} is {state.socket.active}",
             fix=f"ss -ltnp 'sport = :{port_numbers.ENGINE_PORT}'; once that is free: "
             "systemctl restart docker.service",
+            effect="restarts-engine",
             code="engine-port-closed",
         )
     return done(f"the Engine's port is {state.classic.address}:{port_numbers.ENGINE_PORT}")

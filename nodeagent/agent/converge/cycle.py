@@ -26,7 +26,7 @@ from nodeagent.agent.converge.changes import (
     leaves_consul_alone,
     leaves_daemons_alone,
 )
-from nodeagent.agent.converge.plan import AnyStep, Plan, Step
+from nodeagent.agent.converge.plan import AnyStep, FixEffect, Plan, Step
 from nodeagent.core.control_characters import one_line
 from nodeagent.core.errors import (
     Exit,
@@ -74,6 +74,7 @@ class StepResult:
     state: State
     message: str  # what was done, what is waited for, what failed: it goes with the state
     fix: str = ""  # what the operator can do about a blocked step
+    fix_effect: FixEffect = "unknown"
     changes: int = 0  # made in this cycle
     is_pending: bool = False  # done, but to be run again soon
     notice: str = ""  # done, and shown in the status line of the whole node
@@ -97,6 +98,7 @@ class StepResult:
             "state": self.state,
             "sentence": self.message,
             "fix": self.fix,
+            "fix_effect": self.fix_effect,
             "notice": self.notice,
             "detail": self.detail,
             "code": self.code,
@@ -340,7 +342,9 @@ def _due_result(step: AnyStep, plan: Plan, due_changes: Sequence[Change]) -> Ste
 
 def _result_without_changes(step: AnyStep, plan: Plan) -> StepResult:
     if plan.blocked:
-        return StepResult(step.name, "blocked", plan.blocked, plan.fix, code=plan.code)
+        return StepResult(
+            step.name, "blocked", plan.blocked, plan.fix, plan.fix_effect, code=plan.code
+        )
     if plan.waits_for:
         return StepResult(step.name, "waiting", plan.waits_for, code=plan.code, poll_s=plan.poll_s)
     return StepResult(

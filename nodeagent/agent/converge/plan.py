@@ -15,13 +15,19 @@ The texts are for people. Where code has to recognise a plan, give it a `code`.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Generic, TypeVar
+from typing import Any, Generic, Literal, TypeVar
 
 from nodeagent.agent.converge.changes import Change
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.protocols import Host
 from nodeagent.shared.reason_codes import ReasonCode
 from nodeagent.spec.spec import NodeSpec
+
+#: What the `fix` of a blocked step does, for `diagnose`; shared/fixes.py has the risks. Advice that
+#: leaves the commands to the owner is `unknown`.
+FixEffect = Literal[
+    "shows-log", "safe", "restarts", "restarts-engine", "stops", "unknown", "loses-data"
+]
 
 
 @frozen_dataclass
@@ -32,6 +38,7 @@ class Plan:
     waits_for: str = ""
     blocked: str = ""
     fix: str = ""  # what the operator can do about `blocked`
+    fix_effect: FixEffect = "unknown"
     summary: str = ""  # what is true, when nothing is left to do
     is_pending: bool = False  # this node is done; others are not, so the step is soon asked again
     notice: str = ""  # shown in the status line of the whole node, though the step is done
@@ -56,9 +63,9 @@ def wait(awaited: str, *, code: ReasonCode = "", poll_s: float = 0.0) -> Plan:
     return Plan(waits_for=awaited, code=code, poll_s=poll_s)
 
 
-def block(problem: str, *, fix: str, code: ReasonCode = "") -> Plan:
+def block(problem: str, *, fix: str, effect: FixEffect = "unknown", code: ReasonCode = "") -> Plan:
     """The node cannot go on before an operator has acted; `fix` says what to do."""
-    return Plan(blocked=problem, fix=fix, code=code)
+    return Plan(blocked=problem, fix=fix, fix_effect=effect, code=code)
 
 
 def done(

@@ -50,9 +50,9 @@ def ensure_running(
 def block_if_unavailable(name: str, unit: Unit) -> Plan | None:
     """Return a block if systemd has no such unit, or must not start it; None if it can."""
     if unit.load == "masked":
-        return block(f"{name} is masked", fix=unmask_command(name, unit.enabled))
+        return block(f"{name} is masked", fix=unmask_command(name, unit.enabled), effect="safe")
     if not unit.exists:
-        return block(f"{name} is not installed", fix="nodeagent install")
+        return block(f"{name} is not installed", fix="nodeagent install", effect="restarts")
     return None
 
 
@@ -70,4 +70,4 @@ def block_if_failed(name: str, unit: Unit, journal: tuple[str, ...]) -> Plan | N
     if not unit.has_failed:
         return None
     last_line = f": {journal[-1]}" if journal else ""
-    return block(f"{name} fails{last_line}", fix=f"journalctl -u {name}")
+    return block(f"{name} fails{last_line}", fix=f"journalctl -u {name}", effect="shows-log")

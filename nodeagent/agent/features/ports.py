@@ -112,7 +112,7 @@ def diff(spec: NodeSpec, state: PortsState | None) -> Plan:
     if not state.has_nft:
         key = "ports.cluster" if spec.ports.public is None else "ports.public"
         key = key if needs_rules(spec.ports) else "network.encryption"
-        return block(f"{key} needs {paths.NFT}", fix="apt-get install nftables")
+        return block(f"{key} needs {paths.NFT}", fix="apt-get install nftables", effect="restarts")
     wanted = {**_static_files(), RULES: _rules_file(spec, state)}
     stale = [path for path, text in wanted.items() if state.files[path] != text]
     if stale:

@@ -171,6 +171,7 @@ def diff(spec: NodeSpec, state: AccessState) -> Plan:
             state.problem,
             fix=f"nodeagent consul kv delete {_published_secrets_key(spec)}, on a server: its own "
             "file counts",
+            effect="loses-data",
         )
     if state.newer_secrets is not None:
         return change(WriteSecret(paths.SECRETS, state.newer_secrets))

@@ -257,6 +257,7 @@ def _handle_crash_loop(state: ConsulState, container: ContainerState) -> Plan:
     return block(
         f"Consul does not start: {responses.exit_reason(container.last_lines)}",
         fix=f"{SYSTEM_DOCKER_COMMAND} logs {CONTAINER}",
+        effect="shows-log",
     )
 
 
@@ -398,7 +399,11 @@ def _block_on_other_consul(spec: NodeSpec, state: ConsulState, agent: ConsulSelf
         stop = f"systemctl disable --now {paths.CONSUL_UNIT}"
         if spec.consul.runtime != "container":
             stop = f"{SYSTEM_DOCKER_COMMAND} rm -f {CONTAINER}"
-        return block(f"Consul still runs under the other consul.runtime: {description}", fix=stop)
+        return block(
+            f"Consul still runs under the other consul.runtime: {description}",
+            fix=stop,
+            effect="stops",
+        )
     return block(
         f"another Consul runs here already: {description}",
         fix="stop and disable it (systemctl disable --now consul), or leave this node to it",

@@ -485,4 +485,5 @@ def block_on_full_disk(free_bytes: int) -> Plan:
     return block(
         f"the disk is full: {paths.STATE} has {free_bytes >> 20} MiB left",
         fix="df -h; then docker image prune, or journalctl --vacuum-size=100M",
+        effect="loses-data",
     )

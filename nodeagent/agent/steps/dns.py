@@ -199,6 +199,7 @@ def _serve_through_resolved(spec: NodeSpec, state: DnsState) -> Plan:
         return block(
             f"{RESOLVED_UNIT} does not run, although this machine's programs ask it for names",
             fix=f"systemctl restart {RESOLVED_UNIT}",
+            effect="restarts",
         )
     if state.drop_in != DROP_IN_TEXT:
         return change(
@@ -213,6 +214,7 @@ def _serve_through_resolved(spec: NodeSpec, state: DnsState) -> Plan:
         return block(
             f"{RESOLVED_UNIT} does not listen on {ADDRESS}, although {RESOLVED_DROP_IN} says so",
             fix=f"journalctl -u {RESOLVED_UNIT}; then systemctl restart {RESOLVED_UNIT}",
+            effect="restarts",
         )
     if state.invocation_to_restart is not None:
         return change(RemoveFile(paths.RESOLVED_RESTART_PENDING))

@@ -117,7 +117,7 @@ def _merge_options(
         flags=daemon_json.flag_values(flags),
     )
     if refusal:
-        return block(refusal, fix=fix)
+        return block(refusal, fix=fix, effect="restarts-engine")
     return merged.options
 
 
@@ -449,6 +449,7 @@ def _start_unit(state: EngineState) -> Plan | None:
             problem,
             fix="journalctl -u docker.service, correct the error, then systemctl reset-failed "
             "docker.service; systemctl restart docker.service",
+            effect="restarts-engine",
         )
     if state.unit.active == "activating":
         return wait("docker.service to start")  # interrupting that can corrupt its network database
@@ -621,7 +622,7 @@ def _block_if_unusable(state: EngineState) -> Plan | None:
     """Block if this machine has no Engine that nodeagent can configure; else return None."""
     if state.unit.load == "masked":
         fix = units.unmask_command(paths.ENGINE_UNIT, state.unit.enabled)
-        return block("docker.service is masked", fix=fix)
+        return block("docker.service is masked", fix=fix, effect="safe")
     if state.has_snap:
         return block(
             "the Docker Engine here is the docker snap, which takes no options from "
@@ -633,6 +634,7 @@ def _block_if_unusable(state: EngineState) -> Plan | None:
         return block(
             "no Docker Engine is installed (there is no docker.service)",
             fix="apt-get install docker.io",
+            effect="restarts",
         )
     return None
 
@@ -748,6 +750,7 @@ def _check_new_data_root(state: EngineState, data_root: Path) -> Plan | None:
             "membership of a node, which may be another machine",
             fix=f"if it is this machine's, set data-root in {paths.DAEMON_JSON} and restart "
             f"docker.service; if not, move {data_root / 'swarm'} away",
+            effect="restarts-engine",
         )
     return None
 

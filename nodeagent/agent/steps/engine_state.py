@@ -378,6 +378,7 @@ def plan_network_database_reset(
             "(moby issue 49291); without that file it can, but your own networks are in it, too"
             f"{names}",
             fix=f"mv -n {db_path} /root/; systemctl restart docker; docker network create …",
+            effect="restarts-engine",
         )
     reason = "the Engine cannot start with it, and it has no networks of yours"
     return change(RenameOutsideSandbox(db_path, _moved_network_database(db_path), reason), restart)

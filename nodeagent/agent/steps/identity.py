@@ -350,9 +350,14 @@ def diff(spec: NodeSpec, state: IdentityState) -> Plan:
         return block(
             f"the host name {state.hostname!r} cannot name a node: letters, digits and dashes can",
             fix="hostnamectl set-hostname NAME",
+            effect="safe",
         )
     if not state.has_machine_id:
-        return block(f"{paths.MACHINE_ID} is empty", fix="systemd-machine-id-setup, then reboot")
+        return block(
+            f"{paths.MACHINE_ID} is empty",
+            fix="systemd-machine-id-setup, then reboot",
+            effect="restarts",
+        )
     missing_disk_plan = mounts.check_missing_disks(state.disks)
     try:
         copied_from = state.copied_from(spec)

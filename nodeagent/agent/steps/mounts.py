@@ -173,6 +173,7 @@ def check_missing_disks(state: DisksState) -> Plan | None:
                 f"this node's data was on {disk.disk}; now {current.disk} is mounted at "
                 f"{current.mount_point}, and has none of it",
                 fix=f"mount {disk.disk} there, and restart docker.service; {_FIX_IF_DATA_IS_LOST}",
+                effect="restarts-engine",
             )
     return None
 
@@ -212,6 +213,7 @@ def restart_for_late_mounts(state: DisksState) -> Plan | None:
             "the Engine has started before the disk with its data was mounted, and has made "
             f"containers outside that disk: {names}",
             fix=f"once nobody needs what is in them: systemctl restart {units}",
+            effect="restarts",
         )
     restarts = []
     for unit, mount in state.late_mounts.items():

@@ -201,7 +201,9 @@ def diff(spec: NodeSpec, state: SecretsState) -> Plan:
         try:
             own_tokens = NodeTokens.parse(state.node_tokens)
         except (ValueError, TypeError, KeyError, AttributeError):
-            return block(f"{paths.NODE_TOKEN} is damaged", fix=f"rm {paths.NODE_TOKEN}")
+            return block(
+                f"{paths.NODE_TOKEN} is damaged", fix=f"rm {paths.NODE_TOKEN}", effect="safe"
+            )
     # In Consul's ACLs all servers share one token, and each worker has its own.
     generation = "" if spec.is_server else loaded.keys.generation
     if own_tokens is None or (generation and generation not in own_tokens.tokens):
@@ -425,6 +427,7 @@ def block_until_valid(subject: str, certificate: Certificate, now: float) -> Pla
     return block(
         f"{subject} is not valid yet, for another {hours:.1f} hours, by this machine's clock",
         fix="date; timedatectl set-ntp true",
+        effect="safe",
         code="certificate-invalid",
     )
 

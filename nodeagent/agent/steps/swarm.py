@@ -142,7 +142,7 @@ def _block_on_other_kind(spec: NodeSpec, chosen: Mode, agreed: str) -> Plan:
     delete_key = f"nodeagent consul kv delete {key}"
     if agreed not in ("classic", "native"):
         problem = f"Consul's key {key} says neither classic nor native"
-        return block(problem, fix=delete_key)
+        return block(problem, fix=delete_key, effect="loses-data")
     problem = f"the cluster's Swarm is {agreed}, and this node's is {chosen.kind}"
     if chosen.classic_obstacle:
         problem += f": {chosen.classic_obstacle}"
@@ -150,6 +150,7 @@ def _block_on_other_kind(spec: NodeSpec, chosen: Mode, agreed: str) -> Plan:
         problem,
         fix=f"give every node the same swarm.mode in {paths.SPEC}; if that is to be "
         f"{chosen.kind}: {delete_key}",
+        effect="loses-data",
     )
 
 
@@ -200,6 +201,7 @@ def diff_native(spec: NodeSpec, state: NativeState) -> Plan:
         return block(
             f"Consul's key {record_key} does not hold a record from nodeagent",
             fix=f"nodeagent consul kv get {record_key}; if nobody needs it, kv delete",
+            effect="loses-data",
         )
     is_member = record is not None and swarm.cluster_id in ("", record.swarm_id)
     certificates = _plan_certificates(spec, state, swarm) if is_member or spec.is_server else None
@@ -229,8 +231,13 @@ def _handle_unusable_engine(spec: NodeSpec, state: NativeState, swarm: SwarmInfo
         code: ReasonCode = "swarm-locked" if swarm.state == "locked" else ""
         is_only_manager = spec.is_server and spec.servers == 1
         if swarm.state == "error" and is_only_manager:  # leaving would delete the Swarm
-            return block(problem, fix=_FIX_FOR_ONLY_MANAGER)
-        return block(problem, fix=_FIX_BY_SWARM_STATE[swarm.state], code=code)
+            return block(problem, fix=_FIX_FOR_ONLY_MANAGER, effect="restarts-engine")
+        return block(
+            problem,
+            fix=_FIX_BY_SWARM_STATE[swarm.state],
+            effect="safe" if swarm.state == "locked" else "loses-data",
+            code=code,
+        )
     if swarm.state == "pending" and not swarm.cluster_id:
         return change(LeaveSwarm("an earlier join to it never finished"))
     return None
@@ -468,6 +475,7 @@ def _join_as_manager(spec: NodeSpec, state: NativeState, record: SwarmRecord) ->
         return block(
             f"Swarm {record.swarm_id} is gone: its one manager, this machine, has left it",
             fix=f"to begin another: nodeagent consul kv delete {keys.state}",
+            effect="loses-data",
         )
     if not managers:
         return wait(_AWAITED_MANAGER)
@@ -608,6 +616,7 @@ def _replace_expired_certificate(spec: NodeSpec, state: NativeState, swarm: Swar
         f"{swarm.error}",
         fix="if the other managers have a quorum: docker swarm leave --force, to join again; "
         f"otherwise, on your computer: {laptop_command(spec.cluster)}",
+        effect="loses-data",
     )
 
 
@@ -640,6 +649,7 @@ def _refuse_other_swarm(swarm: SwarmInfo, own_swarm: str, needed_elsewhere: str 
     return block(
         f"this Engine is in another Swarm ({swarm_id}); this cluster {own_swarm}",
         fix=f"if {condition}: docker swarm leave --force",
+        effect="loses-data",
     )
 
 

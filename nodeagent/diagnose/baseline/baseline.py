@@ -354,7 +354,13 @@ def _find_suspects(result: Result, finding: Finding, changes: BaselineChanges) -
     finding_text = " ".join((finding.cause, *finding.evidence, *quoted_names))
     dependencies = _DEPENDENCIES_BY_CHECK.get(result.check.id, "")
     suspects = _rank_changes(changes.since, f"{finding_text} {dependencies}", _topics_for(result))
-    if result.check.layer == "unit" and not _named(suspects):
+    if result.check.layer != "unit":
+        return suspects
+    # A daemon that ends closes its ports, so one counts only if the daemon's error names it.
+    suspects = [
+        each for each in suspects if each.change["subject"] != "port" or each.shared_keywords
+    ]
+    if not _named(suspects):
         # A daemon reads its files only at its start, so a change before the baseline may show now.
         return _rank_changes(changes.earlier[::-1], finding_text, ())[:1] + suspects
     return suspects
@@ -363,16 +369,18 @@ def _find_suspects(result: Result, finding: Finding, changes: BaselineChanges) -
 def _with_suspects(
     finding: Finding, suspects: Sequence[Suspect], changes: BaselineChanges
 ) -> Finding:
-    """Return the finding with the suspects before its own evidence."""
-    evidence = [
-        _evidence_line(suspect.change, changes) for suspect in suspects[:MAX_LINKED_CHANGES]
-    ]
+    """Return the finding with likely suspects before its own evidence, and the others after it."""
+    before: list[str] = []
+    after: list[str] = []
+    for suspect in suspects[:MAX_LINKED_CHANGES]:
+        lines = after if suspect.likelihood == Likelihood.POSSIBLE else before
+        lines.append(_evidence_line(suspect.change, changes))
     if len(suspects) > MAX_LINKED_CHANGES:
-        evidence.append(f"{len(suspects) - MAX_LINKED_CHANGES} more changes may have caused it")
+        after.append(f"{len(suspects) - MAX_LINKED_CHANGES} more changes may have caused it")
     look = finding.look
     if any(suspect.change in changes.since for suspect in suspects):
         look += ("nodeagent changes",)
-    return replace(finding, evidence=(*evidence, *finding.evidence), look=look)
+    return replace(finding, evidence=(*before, *finding.evidence, *after), look=look)
 
 
 def _topics_for(result: Result) -> tuple[str, ...]:

@@ -57,6 +57,7 @@ from nodeagent.shared.findings import (
     post_startup_check,
     warning,
 )
+from nodeagent.shared.fixes import Fix, restarts, safe
 
 # -- Checks that consul.json is usable, and that it and keys.json are what the agent would write.
 
@@ -143,7 +144,7 @@ _DATA_FAULTS = (
     _DataFault(
         "permission denied|not permitted",
         "it has no permission to write",
-        Advice(fix=(f"chown -R --reference={paths.CONSUL_DATA} {paths.CONSUL_DATA}",)),
+        Advice(fix=(safe(f"chown -R --reference={paths.CONSUL_DATA} {paths.CONSUL_DATA}"),)),
         is_fatal=True,
     ),
     _DataFault(
@@ -155,7 +156,7 @@ _DATA_FAULTS = (
     _DataFault(
         "configure keyring",
         "local.keyring is damaged",
-        Advice(fix=(f"mv {paths.CONSUL_KEYRING} {paths.CONSUL_KEYRING}.damaged",)),
+        Advice(fix=(safe(f"mv {paths.CONSUL_KEYRING} {paths.CONSUL_KEYRING}.damaged"),)),
     ),
     _DataFault(
         r"start Raft|invalid database|checksum error|^panic: .*(page|bolt|freelist)|corrupt"
@@ -257,7 +258,9 @@ def port_conflict_finding(facts: Facts, port: int) -> Finding:
     return failure(
         cause=f"port {port}, which Consul needs, is taken by another program",
         evidence=evidence_lines(log_evidence(facts, last_message)),
-        fix=(f"{restart_consul_command(facts)}  # once that program has freed the port",),
+        fix=(
+            replace(restart_consul_command(facts), comment="once that program has freed the port"),
+        ),
         look=(f"ss -lnp 'sport = :{port}'",),
         explains=BROKEN_WITHOUT_CONSUL,
     )
@@ -401,7 +404,7 @@ def _check_running(facts: Facts) -> Iterator[Finding]:
         yield failure(
             cause=f"the System Engine, in which Consul runs, does not answer: {status['engine']}",
             evidence=evidence_lines(paths.SYSTEM_ENGINE_SOCKET),
-            fix=(f"systemctl restart {paths.SYSTEM_ENGINE_UNIT}",),
+            fix=(restarts(f"systemctl restart {paths.SYSTEM_ENGINE_UNIT}"),),
             explains=("consul.http",),
         )
         return
@@ -411,11 +414,11 @@ def _check_running(facts: Facts) -> Iterator[Finding]:
         return
     kind = status["kind"]
     cause, fix = _why_not_running(facts, status, reason)
-    restarts = f"{kind} consul: {status['status']}, restarted {status.get('restarts', 0)} times"
+    state = f"{kind} consul: {status['status']}, restarted {status.get('restarts', 0)} times"
     unnamed_file = paths.CONSUL_CERTIFICATE if "cert/key pair" in reason else ""
     yield failure(
         cause=cause,
-        evidence=evidence_lines(restarts, log_evidence(facts, reason), unnamed_file),
+        evidence=evidence_lines(state, log_evidence(facts, reason), unnamed_file),
         fix=(fix,),
         explains=BROKEN_WITHOUT_CONSUL,
     )
@@ -423,14 +426,14 @@ def _check_running(facts: Facts) -> Iterator[Finding]:
 
 def _check_crash_loop(status: ConsulStatus) -> Iterator[Finding]:
     """Find a Consul that runs at the moment, but keeps exiting."""
-    restarts = status.get("restarts", 0)
+    exits = status.get("restarts", 0)
     uptime_s = status.get("age_s", CRASH_LOOP_UPTIME_S)
-    if restarts >= CRASH_LOOP_RESTARTS and uptime_s < CRASH_LOOP_UPTIME_S:
-        cause = f"Consul has exited {restarts} times, last {uptime_s} s ago"
+    if exits >= CRASH_LOOP_RESTARTS and uptime_s < CRASH_LOOP_UPTIME_S:
+        cause = f"Consul has exited {exits} times, last {uptime_s} s ago"
         yield warning(cause=cause, look=(f"{SYSTEM_DOCKER_COMMAND} logs --tail 50 consul",))
 
 
-def _why_not_running(facts: Facts, status: ConsulStatus, reason: str) -> tuple[str, str]:
+def _why_not_running(facts: Facts, status: ConsulStatus, reason: str) -> tuple[str, Fix]:
     """Return why Consul does not run, and the command that starts it."""
     state = status["status"]
     kind = status["kind"]
@@ -438,10 +441,10 @@ def _why_not_running(facts: Facts, status: ConsulStatus, reason: str) -> tuple[s
     if state == "absent":
         return f"there is no Consul {kind} on this node", wake_agent_command(facts)
     if state == "paused":
-        return "Consul's container is paused", f"{SYSTEM_DOCKER_COMMAND} unpause consul"
+        return "Consul's container is paused", safe(f"{SYSTEM_DOCKER_COMMAND} unpause consul")
     if state == "lost":
         return "Consul has ended, and the System Engine has not noticed", restart
-    start = f"{SYSTEM_DOCKER_COMMAND} start consul" if kind == "container" else restart
+    start = safe(f"{SYSTEM_DOCKER_COMMAND} start consul") if kind == "container" else restart
     if reason:
         return f"Consul does not start: {reason}", start
     if status.get("is_oom"):
@@ -494,14 +497,14 @@ def _describe_process(listener: ProcessFacts | None) -> str:
     return f"{listener['program']} (process {listener['pid']})" if listener else "some process"
 
 
-def _why_no_answer(facts: Facts, listener: ProcessFacts) -> tuple[str, str]:
+def _why_no_answer(facts: Facts, listener: ProcessFacts) -> tuple[str, Fix]:
     """Return why the listener accepts connections but does not answer, and the fix."""
     program = _describe_process(listener)
     state = listener.get("state")  # see proc(5)
     busy_percent = listener.get("busy_percent", 0)
     if state == "T":
         cause = f"Consul is stopped by a signal: {program} accepts connections but does not answer"
-        return cause, f"kill -CONT {int(listener['pid'])}"
+        return cause, safe(f"kill -CONT {int(listener['pid'])}")
     if state == "D":
         cause = f"Consul hangs: {program} waits for a disk"
     elif busy_percent >= 80:
@@ -538,7 +541,7 @@ def _check_acl(facts: Facts) -> Iterator[Finding]:
         yield warning(
             cause=cause,
             evidence=(orphaned_workers,),
-            fix=(f"{NEW_TOKEN_COMMAND}  # on each of those workers",),
+            fix=(safe(NEW_TOKEN_COMMAND, place="each of those workers"),),
         )
     # Ignore ACL errors from before the current token, and from times without a reachable server.
     entries = (facts.known(CONSUL_LOG) or {}).get("entries", ())
@@ -568,7 +571,7 @@ def _token_refusal_finding(facts: Facts) -> Finding | None:
     elif token_refusal.startswith("4") and facts[SPEC].get("role") == "worker":
         cause = f"Consul does not know this node's token, or has lost all its data: {token_refusal}"
         # A worker without that file requests a new token.
-        fix = f"mv {paths.NODE_TOKEN} {paths.NODE_TOKEN}.old && {fix}"
+        fix = restarts(f"mv {paths.NODE_TOKEN} {paths.NODE_TOKEN}.old && {fix.command}")
     elif token_refusal.startswith("4"):
         cause = f"Consul does not know this node's token: {token_refusal}"
     elif consul_agent(facts).get("members") == []:

@@ -43,6 +43,7 @@ from nodeagent.machine.model import (
 )
 from nodeagent.machine.probes.protocol import Probes
 from nodeagent.shared.findings import Facts, Finding
+from nodeagent.shared.fixes import LAPTOP, Fix, restarts, with_comment
 from nodeagent.shared.reason_codes import ReasonCode
 from nodeagent.shared.records.recovery_records import laptop_command
 
@@ -721,14 +722,14 @@ def warning_if_leader(facts: Facts, finding: Finding) -> Finding:
     return replace(finding, severity="warn", explains=BROKEN_BY_OTHER_MEMBER)
 
 
-def restart_consul_command(facts: Facts) -> str:
+def restart_consul_command(facts: Facts) -> Fix:
     spec = facts.known(SPEC) or {}
     if spec.get("runtime") == "container":
-        return f"{SYSTEM_DOCKER_COMMAND} restart {CONTAINER}"
-    return f"systemctl restart {paths.CONSUL_UNIT}"
+        return restarts(f"{SYSTEM_DOCKER_COMMAND} restart {CONTAINER}")
+    return restarts(f"systemctl restart {paths.CONSUL_UNIT}")
 
 
 def recover_command(facts: Facts) -> str:
     """Return the command for a lost quorum, new addresses or a damaged database."""
     cluster = facts.known_object(SPEC).get("cluster", "CLUSTER")
-    return f"{laptop_command(cluster)} --plan  # on your computer"
+    return with_comment(f"{laptop_command(cluster)} --plan", LAPTOP)

@@ -21,7 +21,6 @@ from nodeagent.diagnose.engine.facts import (
     REQUIRES_SOCKET,
     RESTART_ENGINE,
     SOCKET,
-    Commands,
     daemon_json_options,
     dockerd_flags_by_name,
     installed_version,
@@ -43,6 +42,7 @@ from nodeagent.shared.findings import (
     post_startup_check,
     warning,
 )
+from nodeagent.shared.fixes import Fixes, restarts, restarts_engine, safe
 from nodeagent.spec import start_failures
 from nodeagent.spec.daemon_json import CLUSTER_STORE_REMOVED_IN, DEFAULT_DATA_ROOT
 
@@ -63,7 +63,7 @@ def _check_version(facts: Facts) -> Iterator[Finding]:
         major, minor = MIN_ENGINE_VERSION
         yield failure(
             cause=f"Docker Engine {installed} is older than {major}.{minor}",
-            fix=("apt-get update && apt-get install --only-upgrade docker.io",),
+            fix=(restarts("apt-get update && apt-get install --only-upgrade docker.io"),),
             explains=BROKEN_WITHOUT_SWARM,
         )
         return
@@ -150,12 +150,17 @@ def _check_data_root(facts: Facts) -> Iterator[Finding]:
         yield warning(
             cause=f"the Engine uses {path_in_use}, and {path}, which is empty, from its next start",
             evidence=(f"data-root: {path}",),
-            fix=(f"sudoedit {paths.DAEMON_JSON}  # data-root: {path_in_use}, or move its data",),
+            fix=(
+                safe(
+                    f"sudoedit {paths.DAEMON_JSON}",
+                    comment=f"data-root: {path_in_use}, or move its data",
+                ),
+            ),
             explains=("eng.cfg.drift",),
         )
 
 
-def _data_root_fix(facts: Facts) -> Commands:
+def _data_root_fix(facts: Facts) -> Fixes:
     """Return the commands that give the Engine its data-root back.
 
     The Engine is started only if the mount succeeds, because without its disk it would start afresh
@@ -165,15 +170,15 @@ def _data_root_fix(facts: Facts) -> Commands:
     path = shlex.quote(root["path"])
     mount_point = shlex.quote(root["not_mounted"]) if root["not_mounted"] else ""
     if mount_point and is_engine_running(facts):
-        stop = "systemctl stop docker.socket docker.service"
-        return (stop, f"mount {mount_point}", "systemctl start docker.service")
+        stop = restarts_engine("systemctl stop docker.socket docker.service")
+        return (stop, safe(f"mount {mount_point}"), safe("systemctl start docker.service"))
     if mount_point:
         return (
-            "systemctl reset-failed docker.service",
-            f"mount {mount_point} && {RESTART_ENGINE[0]}",
+            safe("systemctl reset-failed docker.service"),
+            restarts_engine(f"mount {mount_point} && systemctl restart docker.service"),
         )
     if root["uid"]:
-        return with_start_if_down(facts, (f"chown root: {path}",))
+        return with_start_if_down(facts, (safe(f"chown root: {path}"),))
     return ()  # only the owner knows where the data is
 
 
@@ -213,7 +218,11 @@ def _check_containerd(facts: Facts) -> Iterator[Finding]:
             evidence=(f"dockerd --containerd={socket}",),
             # Containers keep running, and the Engine finds the new socket by itself. Docker creates
             # a directory at that path if a container mounts the socket while it is gone.
-            fix=(f"[ ! -d {path} ] || rmdir {path} && systemctl restart {paths.CONTAINERD_UNIT}",),
+            fix=(
+                restarts(
+                    f"[ ! -d {path} ] || rmdir {path} && systemctl restart {paths.CONTAINERD_UNIT}"
+                ),
+            ),
             explains=(*BROKEN_WITHOUT_ENGINE, "consul.*"),
         )
 
@@ -261,13 +270,13 @@ def socket_is_directory_finding(facts: Facts) -> Finding:
     """
     socket = paths.ENGINE_SOCKET
     units = f"{paths.ENGINE_SOCKET_UNIT} {paths.ENGINE_UNIT}"
-    fix: Commands = (f"rmdir {socket} && systemctl restart {units}",)
+    fix: Fixes = (restarts_engine(f"rmdir {socket} && systemctl restart {units}"),)
     if not is_engine_running(facts):
-        fix = (f"systemctl reset-failed {units}", *fix)
+        fix = (safe(f"systemctl reset-failed {units}"), *fix)
     options = options_in(facts.known(OPTIONS_FILE))
     if options.get("live-restore"):  # otherwise all containers restart, and find the new socket
         mounts = f"--filter volume={socket} --filter volume=/var{socket}"
-        fix = (*fix, f"docker ps -q {mounts} | xargs -r docker restart")
+        fix = (*fix, restarts(f"docker ps -q {mounts} | xargs -r docker restart"))
     return failure(
         cause=f"{socket} is a directory, and no socket: nobody reaches the Engine",
         evidence=(
@@ -297,8 +306,8 @@ def _check_socket(facts: Facts) -> Iterator[Finding]:
         "refused": f"nobody listens at {paths.ENGINE_SOCKET}, although docker.service runs",
         "timeout": f"dockerd runs and does not answer at {paths.ENGINE_SOCKET}: it hangs",
     }
-    fix: Commands = ("systemctl restart docker.socket docker.service",)
-    look: Commands = ()
+    fix: Fixes = (restarts_engine("systemctl restart docker.socket docker.service"),)
+    look: tuple[str, ...] = ()
     if state == "timeout":
         fix, look = RESTART_ENGINE, ("journalctl -b -u docker.service -n 30",)
     cause = causes.get(state, f"dockerd answers {state} at {paths.ENGINE_SOCKET}")
@@ -334,7 +343,12 @@ def _check_api(facts: Facts) -> Iterator[Finding]:
             cause=f"the Engine speaks API {oldest_api} and newer, "
             f"and nodeagent speaks {ours} and older",
             evidence=("GET /version: MinAPIVersion",),
-            fix=("systemctl edit docker.service  # Environment=DOCKER_MIN_API_VERSION=1.24",),
+            fix=(
+                safe(
+                    "systemctl edit docker.service",
+                    comment="Environment=DOCKER_MIN_API_VERSION=1.24",
+                ),
+            ),
             explains=BROKEN_WITHOUT_SWARM,
         )
 

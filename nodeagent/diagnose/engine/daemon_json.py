@@ -3,18 +3,16 @@
 Each check needs the one before it: the syntax, the keys and their types, the values, the options
 that exclude a Swarm, and then what differs from the running Engine.
 
-A running Engine has read the file at its start, or at a reload. So each check first asks whether
-the file has changed since. If not, it is valid, whatever our tables say. A changed file is
-validated by dockerd itself where possible (`dockerd --validate`, since 23.0), otherwise by the
-tables in spec/engine_options.py, and by the Engine's last log lines if it does not start.
+A running Engine has read the file at its start, or at a reload. If the file has not changed since,
+it is valid. A changed file is judged by dockerd itself.
 """
 
 from __future__ import annotations
 
-import ipaddress
 import re
 import shlex
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator
+from functools import partial
 from typing import Any
 
 from nodeagent.core import paths
@@ -30,7 +28,6 @@ from nodeagent.diagnose.engine.facts import (
     OPTIONS_FILE,
     RESTART_ENGINE,
     RESUME_AND_APPLY,
-    Commands,
     JsonProblem,
     OptionsFile,
     daemon_json_options,
@@ -48,20 +45,14 @@ from nodeagent.diagnose.engine.facts import (
     validation_error,
     with_start_if_down,
 )
-from nodeagent.diagnose.network.address import INTERFACES, interface_addresses
 from nodeagent.diagnose.steps import StepFilter, find_step, step_findings
-from nodeagent.machine.docker import dockerd
 from nodeagent.machine.model import JsonObject
 from nodeagent.shared.findings import Check, Facts, Finding, failure, warning
+from nodeagent.shared.fixes import Fixes, safe
 from nodeagent.spec import daemon_json, engine_options, start_failures
 from nodeagent.spec.daemon_json import Options
 from nodeagent.spec.engine_options import (
-    ADDED_IN,
-    CHOICES,
-    CLUSTER_STORE_KEYS,
     FLAT_OPTIONS,
-    KEYS_OF_SEVERAL_TYPES,
-    NEWEST_KNOWN_VERSION,
     REMOVED_IN,
     TYPE_BY_KEY,
     closest_match,
@@ -95,7 +86,7 @@ def _check_syntax(facts: Facts, file: OptionsFile) -> Iterator[Finding]:
         if _refuses_empty_file(facts):
             version = installed_version(facts)
             cause = f"{DAEMON_JSON} is empty, and Engine {version} needs at least {{}} in it"
-            yield _start_failure_finding(facts, cause, fix=(f"echo '{{}}' >{DAEMON_JSON}",))
+            yield _start_failure_finding(facts, cause, fix=(safe(f"echo '{{}}' >{DAEMON_JSON}"),))
     elif problem:
         yield _syntax_error_finding(facts, problem)
     elif not isinstance(file.get("options"), dict):
@@ -105,14 +96,14 @@ def _check_syntax(facts: Facts, file: OptionsFile) -> Iterator[Finding]:
         version = installed_version(facts)
         cause = f"{DAEMON_JSON} begins with a byte-order mark, which Engine {version} refuses"
         remove_bom = rf"sed -i '1s/^\xEF\xBB\xBF//' {DAEMON_JSON}"
-        yield _start_failure_finding(facts, cause, fix=(remove_bom,))
+        yield _start_failure_finding(facts, cause, fix=(safe(remove_bom),))
     repeated_keys = file.get("twice") or []
     if repeated_keys:
         key = repeated_keys[0]
         yield warning(
             cause=f"{DAEMON_JSON} gives {key} twice: the Engine takes the last, "
             "and the agent neither",
-            fix=(f"sudoedit {DAEMON_JSON}",),
+            fix=(safe(f"sudoedit {DAEMON_JSON}"),),
             explains=("ag.status",),
         )
 
@@ -131,97 +122,127 @@ def _syntax_error_finding(facts: Facts, problem: JsonProblem) -> Finding:
     line = problem.get("line", 0)
     column = problem.get("column", 0)
     position = f" (line {line}, column {column})" if line else ""
-    fix: Commands = (f"sudoedit +{line} {DAEMON_JSON}",)
+    fix: Fixes = (safe(f"sudoedit +{line} {DAEMON_JSON}"),)
     if kind in ("html", "encoding"):  # nothing in it is worth keeping
         fix = _replace_file_commands(facts)
     cause = f"{DAEMON_JSON} {problem['words']}{position}"
     return _start_failure_finding(facts, cause, f"{DAEMON_JSON}:{line}:{column}: {kind}", fix=fix)
 
 
-def _replace_file_commands(facts: Facts) -> Commands:
+def _replace_file_commands(facts: Facts) -> Fixes:
     """Return commands that move an unusable daemon.json away and open a new one in an editor.
 
     The comment reminds the user of data-root, without which the Engine starts afresh in an empty
     directory.
     """
-    edit = f'sudoedit {DAEMON_JSON}  # {{}}, or {{"data-root": …}} if its data is not in '
-    return (move_away_command(facts, DAEMON_JSON), f"{edit}{daemon_json.DEFAULT_DATA_ROOT}")
+    content = f'{{}}, or {{"data-root": …}} if its data is not in {daemon_json.DEFAULT_DATA_ROOT}'
+    return (move_away_command(facts, DAEMON_JSON), safe(f"sudoedit {DAEMON_JSON}", comment=content))
 
 
-# -- Checks that the Engine knows each key of daemon.json, with that type, and has no flag for it.
+# -- Checks that dockerd accepts the options, by what it says of them.
+#
+# That is the error of `dockerd --validate`, or the line with which the Engine has exited. The first
+# exists only since 23.0, and tries few values. So until dockerd has spoken, the rules count that
+# the step `engine` applies before it writes the file.
 
-MEMBER_TYPES = {  # for options that are objects: the type of their values, and its name
-    "log-opts": (str, "a text in quotes"),
-    "features": (bool, "true or false"),
+UNKNOWN, TYPE, LOG_OPTIONS, VALUE = "unknown", "type", "logopts", "value"  # end the checks' ids
+# dockerd's words for each of them. Any other refusal is that of a value.
+_KIND_BY_WORDS = {
+    "don't match any configuration option": UNKNOWN,
+    "cannot unmarshal": TYPE,
+    "log opt|log driver": LOG_OPTIONS,
+    "both as a flag|incompatible with swarm mode": "",  # their own checks know the flag's file
 }
+_REFUSES_FILE = r"unable to configure the Docker daemon with file \S+: (.*)"
 
 
-UNKNOWN_OPTION_ERROR = r"don't match any configuration option: (.*)"
-
-
-def _check_types(facts: Facts) -> Iterator[Finding]:
-    """Find values of another type than the Engine wants, such as a number in quotes."""
-    if validation_error(facts) == "":
+def _check_options(kind: str, facts: Facts) -> Iterator[Finding]:
+    """Find the options of one kind with which the Engine does not start."""
+    file, options = facts[OPTIONS_FILE], daemon_json_options(facts)
+    if kind == VALUE and (options.get("tls") or options.get("tlsverify")):
+        for option_and_path in file.get("missing", ()):
+            option, _, path = option_and_path.partition(" ")
+            cause = f"{option} names {path}, which is not there ({DAEMON_JSON})"
+            yield _start_failure_finding(facts, cause)
+    if file.get("problem") or has_started_with_file(facts):
         return
-    for key, value in daemon_json_options(facts).items():
-        if key in TYPE_BY_KEY and value is not None:
-            for fault in _type_faults(key, value):
-                yield _start_failure_finding(facts, f"{shorten(fault, 130)} ({DAEMON_JSON})")
-
-
-def _type_faults(key: str, value: Any) -> Iterator[str]:
-    """Yield a message for each part of an option's value that has the wrong type."""
-    fault = engine_options.first_problem({key: value})
-    if fault:
-        yield fault
-    elif key in MEMBER_TYPES:
-        kind, type_name = MEMBER_TYPES[key]
-        for name, inner in value.items():
-            if not isinstance(inner, kind):
-                yield f"{key} {name} is {short_json(inner)}, and has to be {type_name}"
-
-
-def _check_unknown_keys(facts: Facts) -> Iterator[Finding]:
-    """Find keys that this Engine does not know: misspelt, removed, or from a newer version."""
-    error = validation_error(facts)
-    if error == "" or (error is None and has_started_with_file(facts)):
+    refusal = _refusal(facts)
+    if not refusal:
+        for problem_kind, problem in _foreseen_problems(facts):
+            if problem_kind == kind:
+                yield _start_failure_finding(facts, f"{shorten(problem, 130)} ({DAEMON_JSON})")
         return
-    build = installed_version(facts)
-    refused_keys = _unknown_keys_in(error or "")
-    for key, value in _options_by_flag_name(daemon_json_options(facts)):
-        if error is None:
-            reason = _why_unknown(key, build, also_known=dockerd_flags_by_name(facts))
-        elif key in refused_keys:
-            reason = _why_unknown(key, build) or f"Docker Engine {build} has no option {key}"
-        else:
-            continue
-        if reason:
-            evidence = f"{DAEMON_JSON}: {key}: {short_json(value)}"
-            yield _start_failure_finding(facts, f"{reason} ({DAEMON_JSON})", evidence)
+    kinds = [each for words, each in _KIND_BY_WORDS.items() if re.search(words, refusal)]
+    if kind == (kinds[0] if kinds else VALUE):
+        cause = f"dockerd refuses {DAEMON_JSON}: {refusal}"
+        yield _start_failure_finding(facts, cause, *_mentioned_options(refusal, options))
 
 
-def _unknown_keys_in(error: str) -> list[str]:
-    """Return the keys that an error of `dockerd --validate` calls unknown."""
-    named = re.search(UNKNOWN_OPTION_ERROR, error)
-    return named[1].split(", ") if named else []
-
-
-def _why_unknown(key: str, build: str, also_known: Iterable[str] = ()) -> str:
-    """Return why this Engine cannot know a key, according to our tables; "" if it may know it."""
-    number = dockerd.major_minor(build)
-    if key in REMOVED_IN and number >= REMOVED_IN[key]:
-        if key in CLUSTER_STORE_KEYS:
-            return start_failures.store_removed_message(key, build)
-        return f"{key} was removed before Docker Engine {build}"
-    if key in ADDED_IN and number < ADDED_IN[key]:
-        return f"{key} came after Docker Engine {build}"
-    known = {*TYPE_BY_KEY, *KEYS_OF_SEVERAL_TYPES, *also_known}
-    if key in known:
+def _refusal(facts: Facts) -> str:
+    """Return what dockerd says against daemon.json; "" for nothing."""
+    if error := validation_error(facts):
+        match = re.search(_REFUSES_FILE, error)
+        return match[1] if match else ""  # else it refuses its flags, which unit.docker reports
+    if match := search_exit_log(facts, _REFUSES_FILE):
+        return match[1]
+    match = search_exit_log(facts, r"failed to start daemon: (.*)")
+    if match is None:
         return ""
-    suggestion = closest_match(key, known)
-    if suggestion:
-        return f"the Engine knows no option {key}: did you mean {suggestion}?"
-    return "" if number > NEWEST_KNOWN_VERSION else f"the Engine knows no option {key}"
+    values = [value for _, value in _options_by_flag_name(daemon_json_options(facts))]
+    is_about_file = "log opt" in match[1] or any(_has_value(match[1], each) for each in values)
+    return match[1] if is_about_file else ""
+
+
+def _has_value(message: str, value: Any) -> bool:
+    """Whether a message has an option's value. A short one may occur in it by chance."""
+    entries = value if isinstance(value, list) else [value]
+    return any(isinstance(each, str) and len(each) > 3 and each in message for each in entries)
+
+
+def _mentioned_options(message: str, options: Options) -> Iterator[str]:
+    """Yield as evidence the options whose key or value dockerd's message has."""
+    for key, value in _options_by_flag_name(options):
+        has_key = re.search(rf"(?<![\w-]){re.escape(key)}(?![\w-])", message)
+        if has_key or _has_value(message, value):
+            yield f"{DAEMON_JSON}: {key}: {short_json(value)}"
+        if has_key and key not in TYPE_BY_KEY and (meant := closest_match(key, TYPE_BY_KEY)):
+            yield f"did you mean {meant}?"
+
+
+def _foreseen_problems(facts: Facts) -> Iterator[tuple[str, str]]:
+    """Yield the kind and the message of each problem that the step `engine` would find."""
+    options = daemon_json_options(facts)
+    if validation_error(facts) is None:
+        problems = {
+            key: engine_options.first_problem({key: value})
+            for key, value in options.items()
+            if value is not None
+        }
+        for key, problem in problems.items():
+            if problem:
+                yield TYPE if key in TYPE_BY_KEY else UNKNOWN, problem
+        if any(problems.values()):
+            return
+    for name, value in (options.get("log-opts") or {}).items():
+        if not isinstance(value, str):
+            yield TYPE, f"log-opts {name} is {short_json(value)}, and has to be a text in quotes"
+            return
+    given = {key: value for key, value in options.items() if value is not None}
+    given["log-driver"] = flag_value(facts, "log-driver") or given.get("log-driver") or "json-file"
+    for key, problem in start_failures.problems_on_any_engine(given).items():
+        yield LOG_OPTIONS if key.startswith("log-") else VALUE, problem
+
+
+def _options_by_flag_name(options: Options) -> Iterator[tuple[str, Any]]:
+    """Yield keys and values as the Engine compares them with its flags.
+
+    For example, `proxies: {http-proxy: …}` corresponds to the flag --http-proxy.
+    """
+    for key, value in options.items():
+        if isinstance(value, dict) and key not in FLAT_OPTIONS:
+            yield from _options_by_flag_name(value)
+        else:
+            yield key, value
 
 
 def _check_flags(facts: Facts) -> Iterator[Finding]:
@@ -246,247 +267,8 @@ def _check_flags(facts: Facts) -> Iterator[Finding]:
             cause=f"{other_file['place']} gives dockerd another file of options: "
             f"{other_file['values'][-1]}",
             evidence=(f"the agent's options are in {DAEMON_JSON}, which nobody reads",),
-            fix=with_start_if_down(facts, ("systemctl edit --full docker.service",)),
+            fix=with_start_if_down(facts, (safe("systemctl edit --full docker.service"),)),
         )
-
-
-# -- Checks for values in daemon.json that make the Engine exit, although they have the right type.
-#
-# Values that `dockerd --validate` checks itself are skipped if it has accepted the file.
-
-NETWORK_OPTIONS = ("bip", "default-address-pools", "registry-mirrors")
-ADDRESS_OPTIONS = ("dns", "host-gateway-ip", "ip", "default-gateway")
-CONTAINERD_STORE_SINCE = (29, 0)  # by default, for a new data-root
-
-
-INVALID_VALUE_ERROR = (
-    r"unable to configure the Docker daemon with file \S+: (?!the following|json:)(.*)"
-    r"|failed to start daemon: (.*(?:bip|[Cc][Ii][Dd][Rr]|address pool|invalid(?! database)).*)"
-)
-
-
-def impossible_values(facts: Facts) -> Iterator[str]:
-    """Yield a cause for each value with which this Engine cannot start on this machine."""
-    options = daemon_json_options(facts)
-    yield from _invalid_networks(options)
-    yield from _invalid_choices(facts, options)
-    if validation_error(facts) != "":
-        yield from _invalid_addresses(options)
-    yield from _invalid_hosts(facts, options)
-    yield from _invalid_default_runtime(options)
-    yield from _invalid_labels_and_limits(options)
-
-
-def _invalid_networks(options: Options) -> Iterator[str]:
-    """Yield invalid networks and registry URLs, which the step `engine` refuses too."""
-    networks = {key: options.get(key) for key in NETWORK_OPTIONS}
-    reason, _ = start_failures.problem_and_fix(networks, "", has_consul=True, is_classic=True)
-    bip = options.get("bip")
-    if reason:
-        yield reason
-    elif isinstance(bip, str) and bip and "/" not in bip:
-        yield f"bip is {short_json(bip)}, which lacks the length of its network (/24)"
-
-
-def _invalid_choices(facts: Facts, options: Options) -> Iterator[str]:
-    """Yield values that are not among the few that their key allows."""
-    is_accepted = validation_error(facts) == ""
-    features = options.get("features")
-    installed = installed_version_number(facts)
-    has_containerd_store = installed >= CONTAINERD_STORE_SINCE
-    if isinstance(features, dict) and start_failures.CONTAINERD_STORE in features:
-        has_containerd_store = True
-    for key, choices in CHOICES.items():
-        # `dockerd --validate` checks all of these but the storage driver. With containerd's image
-        # store, that may be any snapshotter of containerd.
-        may_be_another = is_accepted
-        if key == "storage-driver":
-            may_be_another = has_containerd_store
-        value = options.get(key)
-        if may_be_another or not isinstance(value, str):
-            continue
-        if value and value.lower() not in choices:
-            yield f"{key} is {short_json(value)}, but must be one of {_join_choices(choices)}"
-
-
-def _join_choices(choices: Sequence[str]) -> str:
-    if len(choices) < 10:
-        return ", ".join(choices)
-    first_three = ", ".join(choices[:3])
-    return f"{first_three}, …"
-
-
-def _as_list(value: Any) -> list[Any]:
-    """Return the entries of a list, and any other value as the only entry."""
-    if isinstance(value, list):
-        return value
-    return [value]
-
-
-def _invalid_addresses(options: Options) -> Iterator[str]:
-    for key in ADDRESS_OPTIONS:
-        for address in _as_list(options.get(key)):
-            if isinstance(address, str) and address and not _is_address(address):
-                yield f"{key} is {short_json(address)}, which is not an address"
-
-
-def _is_address(text: str) -> bool:
-    try:
-        ipaddress.ip_address(text)
-    except ValueError:
-        return False
-    return True
-
-
-def _invalid_hosts(facts: Facts, options: Options) -> Iterator[str]:
-    """Yield entries of `hosts` with an unknown scheme, or an address that this machine lacks."""
-    hosts = options.get("hosts")
-    if not isinstance(hosts, list):
-        return
-    own_addresses = interface_addresses(facts.known(INTERFACES))
-    for host in hosts:
-        scheme, _, endpoint = str(host).rpartition("://")
-        address, _, _ = endpoint.rpartition(":")
-        address = address.strip("[]")
-        if scheme not in ("", "tcp", "unix", "fd"):
-            yield f"hosts has {short_json(host)}, and the Engine has no {scheme}://"
-        elif scheme == "tcp" and own_addresses and _is_foreign_ipv4(address, own_addresses):
-            yield f"hosts has {short_json(host)}, and this machine has no {address}"
-
-
-def _is_foreign_ipv4(address: str, own_addresses: Sequence[str]) -> bool:
-    """Whether it is an IPv4 address that this machine lacks. The facts have no IPv6 addresses."""
-    if not _is_address(address) or ":" in address:
-        return False
-    return address not in (*own_addresses, "0.0.0.0") and not address.startswith("127.")
-
-
-def _invalid_default_runtime(options: Options) -> Iterator[str]:
-    """Yield a default runtime that is neither built in, nor containerd's, nor in `runtimes`."""
-    runtimes = options.get("runtimes") or {}
-    default = options.get("default-runtime")
-    if not isinstance(default, str) or default in ("", "runc", *runtimes):
-        return
-    if not default.startswith("io.containerd."):
-        yield f"default-runtime is {short_json(default)}, which is not in runtimes"
-
-
-def _invalid_labels_and_limits(options: Options) -> Iterator[str]:
-    labels = options.get("labels")
-    if not isinstance(labels, list):
-        labels = []
-    for label in labels:
-        if isinstance(label, str) and "=" not in label:
-            yield f"labels has {short_json(label)}, which is not key=value"
-    for key in ("max-concurrent-downloads", "max-concurrent-uploads"):
-        value = options.get(key)
-        if type(value) is int and value < 0:
-            yield f"{key} is {value}, below 0"
-
-
-def values_named_in(exit_message: str, options: Options) -> Iterator[str]:
-    """Yield a cause for the first option whose value occurs in the Engine's exit message."""
-    for key, value in _options_by_flag_name(options):
-        for entry in _as_list(value):
-            if not isinstance(entry, str) or len(entry) <= 3:
-                continue  # a shorter one may occur in the message by chance
-            if entry in exit_message:
-                reason = shorten(exit_message, 60)
-                yield f"the Engine exits because of {key} {short_json(entry)}: {reason}"
-                return
-
-
-def _options_by_flag_name(options: Options) -> Iterator[tuple[str, Any]]:
-    """Yield keys and values as the Engine compares them with its flags.
-
-    For example, `proxies: {http-proxy: …}` corresponds to the flag --http-proxy.
-    """
-    for key, value in options.items():
-        if isinstance(value, dict) and key not in FLAT_OPTIONS:
-            yield from _options_by_flag_name(value)
-        else:
-            yield key, value
-
-
-def _check_log_options(facts: Facts) -> Iterator[Finding]:
-    """Find a log driver that does not exist, and `log-opts` that the driver does not know.
-
-    `dockerd --validate` does not check them.
-    """
-    if has_started_with_file(facts):
-        return
-    driver = (
-        flag_value(facts, "log-driver")
-        or daemon_json_options(facts).get("log-driver")
-        or "json-file"
-    )
-    log_opts = daemon_json_options(facts).get("log-opts") or {}
-    if not isinstance(log_opts, dict):  # eng.cfg.type reports that
-        return
-    if not all(isinstance(text, str) for text in log_opts.values()):
-        return
-    options = {"log-driver": driver, "log-opts": log_opts}
-    reason, _ = start_failures.problem_and_fix(
-        options, installed_version(facts), has_consul=True, is_classic=True
-    )
-    if not reason:
-        match = search_exit_log(
-            facts,
-            r"unknown log opt '[^']*' for [\w-]+|no log driver named '[^']*' is registered",
-        )
-        reason = match[0] if match else ""
-    if reason:
-        yield _start_failure_finding(
-            facts, f"{reason} ({DAEMON_JSON})", f"{DAEMON_JSON}: {short_json(log_opts)}"
-        )
-
-
-def _check_values(facts: Facts) -> Iterator[Finding]:
-    """Find values that make the Engine exit.
-
-    They come from the first of these that names any: our tables, `dockerd --validate`, the Engine's
-    last log lines.
-    """
-    causes: list[str] = []
-    if not has_started_with_file(facts):
-        causes += impossible_values(facts)
-    causes += _missing_tls_files(facts)
-    if not causes and not facts[OPTIONS_FILE].get("problem"):
-        causes += _values_refused_by_engine(facts)
-    if not causes:
-        causes += _values_in_exit_message(facts)
-    for cause in causes:
-        yield _start_failure_finding(facts, f"{cause} ({DAEMON_JSON})")
-
-
-def _missing_tls_files(facts: Facts) -> Iterator[str]:
-    """Yield a cause for each TLS file that daemon.json names and that is missing, if TLS is on."""
-    options = daemon_json_options(facts)
-    if not options.get("tls") and not options.get("tlsverify"):
-        return
-    for option_and_path in facts[OPTIONS_FILE].get("missing", ()):
-        option, _, path = option_and_path.partition(" ")
-        yield f"{option} names {path}, which is not there"
-
-
-def _values_refused_by_engine(facts: Facts) -> Iterator[str]:
-    """Yield a cause if `dockerd --validate` or the Engine's log calls a value invalid."""
-    error = ""
-    if not has_started_with_file(facts):
-        error = validation_error(facts) or ""
-    match = re.search(INVALID_VALUE_ERROR, error)
-    if match is None:
-        match = search_exit_log(facts, INVALID_VALUE_ERROR)
-    if match:
-        reason = match[1] or match[2]
-        yield f"the Engine refuses a value: {shorten(reason, 80)}"
-
-
-def _values_in_exit_message(facts: Facts) -> Iterator[str]:
-    """Yield a cause if the message with which the Engine exited contains an option's value."""
-    match = search_exit_log(facts, r"failed to start daemon: (.*)")
-    if match:
-        yield from values_named_in(match[1], daemon_json_options(facts))
 
 
 # -- Checks for options that exclude a native Swarm, such as `live-restore`.
@@ -509,9 +291,9 @@ def _check_swarm_conflicts(facts: Facts) -> Iterator[Finding]:
         cause = (
             f"{setting} in {source_file}, and the Engine is in a native Swarm, which excludes that"
         )
-        fix: Commands = (f"sudoedit {shlex.quote(source_file)}  # remove {key}",)
+        fix: Fixes = (safe(f"sudoedit {shlex.quote(source_file)}", comment=f"remove {key}"),)
         if key in flags:
-            fix += ("systemctl daemon-reload",)
+            fix += (safe("systemctl daemon-reload"),)
         yield _start_failure_finding(facts, cause, evidence, fix=fix)
 
 
@@ -604,12 +386,13 @@ def _check_drift(facts: Facts) -> Iterator[Finding]:
         causes = [
             f"{DAEMON_JSON} was changed {minutes:.0f} min ago, and the Engine has not read it since"
         ]
-    for cause in causes[:1]:
-        yield warning(
-            cause=cause,
-            evidence=(f"{DAEMON_JSON} is newer than the Engine's start",) if is_newer else (),
-            fix=RESTART_ENGINE,
+    evidence = [f"{DAEMON_JSON} is newer than the Engine's start"] if is_newer else []
+    if causes and validation_error(facts) is None:
+        evidence.append(
+            "this Engine cannot check the file first, and does not start with a mistake"
         )
+    for cause in causes[:1]:
+        yield warning(cause=cause, evidence=tuple(evidence), fix=RESTART_ENGINE)
 
 
 def _differences_from_running(facts: Facts, *, is_newer: bool) -> Iterator[str]:
@@ -640,11 +423,11 @@ def _differences_from_running(facts: Facts, *, is_newer: bool) -> Iterator[str]:
 
 # -- The finding for a daemon.json with which the Engine does not start.
 
-EDIT_DAEMON_JSON = (f"sudoedit {DAEMON_JSON}",)  # only the owner knows what was meant
+EDIT_DAEMON_JSON = (safe(f"sudoedit {DAEMON_JSON}"),)  # only the owner knows what was meant
 
 
 def _start_failure_finding(
-    facts: Facts, cause: str, *evidence: str, fix: Commands = EDIT_DAEMON_JSON
+    facts: Facts, cause: str, *evidence: str, fix: Fixes = EDIT_DAEMON_JSON
 ) -> Finding:
     """Return the failure for a configuration with which the Engine does not start.
 
@@ -662,12 +445,17 @@ def _start_failure_finding(
 
 CHECKS = (
     Check("eng.cfg.parse", "engine", "daemon.json is JSON that the Engine can read", _check_parse),
-    Check("eng.cfg.type", "engine", "every option in daemon.json is of its type", _check_types),
+    Check(
+        "eng.cfg.type",
+        "engine",
+        "every option in daemon.json is of its type",
+        partial(_check_options, TYPE),
+    ),
     Check(
         "eng.cfg.unknown",
         "engine",
         "every option in daemon.json is one of this Engine's",
-        _check_unknown_keys,
+        partial(_check_options, UNKNOWN),
     ),
     Check(
         "eng.cfg.flags",
@@ -679,9 +467,14 @@ CHECKS = (
         "eng.cfg.logopts",
         "engine",
         "the log driver is there and knows its options",
-        _check_log_options,
+        partial(_check_options, LOG_OPTIONS),
     ),
-    Check("eng.cfg.value", "engine", "every value in daemon.json can work", _check_values),
+    Check(
+        "eng.cfg.value",
+        "engine",
+        "every value in daemon.json can work",
+        partial(_check_options, VALUE),
+    ),
     Check(
         "eng.cfg.swarm",
         "engine",

@@ -27,6 +27,7 @@ from nodeagent.machine.docker.timestamps import parse_timestamp
 from nodeagent.machine.model import CommandWord, JsonObject, effective_options
 from nodeagent.machine.systemd import PROPERTIES, parse_exec_start, parse_properties
 from nodeagent.shared.findings import Facts
+from nodeagent.shared.fixes import Fixes, restarts, restarts_engine, safe
 from nodeagent.spec import daemon_json, document
 from nodeagent.spec.daemon_json import EngineOptionsRecord, Options
 
@@ -554,13 +555,15 @@ def short_json(value: Any) -> str:
 
 # -- What the findings about the Engine share: which checks they require and explain, and fixes.
 
-Commands = tuple[str, ...]  # of a fix, to be copied into a shell
-RESTART_ENGINE = ("systemctl restart docker.service",)
+RESTART_ENGINE = (restarts_engine("systemctl restart docker.service"),)
 START_ENGINE = (
-    "systemctl reset-failed docker.service",
+    safe("systemctl reset-failed docker.service"),
     *RESTART_ENGINE,
 )  # even after the start limit
-RESUME_AND_APPLY = ("nodeagent resume", "nodeagent apply")  # has the agent restore its own files
+RESUME_AND_APPLY = (
+    restarts("nodeagent resume"),
+    restarts("nodeagent apply"),
+)  # has the agent restore its own files
 REQUIRES_SOCKET = ("eng.socket",)  # for the checks of a running Engine's answers
 REQUIRES_ENGINE = ("unit.docker", "eng.socket")  # for the checks in later layers that query it
 # The checks that fail on a node that cannot take part in its Swarm.
@@ -570,7 +573,7 @@ BROKEN_WITHOUT_SWARM = ("swarm.*", "ag.status")
 BROKEN_WITHOUT_ENGINE = ("unit.docker", "eng.[!c]*", "eng.c[!f]*", "swarm.*", "ag.status")
 
 
-def with_start_if_down(facts: Facts, commands: Commands) -> Commands:
+def with_start_if_down(facts: Facts, commands: Fixes) -> Fixes:
     """Return the commands of a fix, followed by those that start the Engine if it is down.
 
     A running Engine is left alone, because a restart would take it down if the cause were still

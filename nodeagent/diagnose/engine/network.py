@@ -17,7 +17,6 @@ from nodeagent.diagnose.engine.facts import (
     BROKEN_WITHOUT_SWARM,
     REQUIRES_SOCKET,
     RESTART_ENGINE,
-    Commands,
     daemon_json_options,
     daemon_options,
     dockerd_flags_by_name,
@@ -31,6 +30,7 @@ from nodeagent.diagnose.network import rules as network_rules
 from nodeagent.diagnose.network.address import BRIDGE_NAMES, INTERFACES
 from nodeagent.machine.model import JsonObject
 from nodeagent.shared.findings import Facts, Finding, failure, post_startup_check, warning
+from nodeagent.shared.fixes import Fixes, restarts, safe
 from nodeagent.spec import daemon_json
 
 # -- Checks that the Engine's chains are in iptables.
@@ -166,10 +166,10 @@ def _other_rule_set_finding(other: OtherChains, *, is_moved: bool) -> Finding:
             cause=f"iptables was switched from {name} to {current} under the running Engine: "
             "networks and ports that it makes now do not work",
             evidence=evidence,
-            fix=(f"update-alternatives --set iptables /usr/sbin/iptables-{name}",),
+            fix=(safe(f"update-alternatives --set iptables /usr/sbin/iptables-{name}"),),
         )
     cause = f"the Engine's rules are in both rule sets of iptables, {current} and {name}"
-    fix = ("systemctl reboot",)  # it empties both, and the Engine then fills one
+    fix = (restarts("systemctl reboot"),)  # it empties both, and the Engine then fills one
     if not other["drops"]:
         return warning(cause=cause, evidence=evidence, fix=fix)
     return failure(
@@ -299,11 +299,13 @@ def _check_dns(facts: Facts) -> Iterator[Finding]:
     silent = {server: answer for server, answer in answers.items() if answer in no_answers}
     for server, answer in silent.items():
         reason = f"which does not answer ({answer})"
-        fix: Commands = (f"sudoedit {paths.DAEMON_JSON}  # dns",)  # eng.cfg.drift follows
+        fix: Fixes = (
+            safe(f"sudoedit {paths.DAEMON_JSON}", comment="dns"),
+        )  # eng.cfg.drift follows
         if answer == "loopback":
             reason = "which in a container is the container itself"
         elif server == ADDRESS:
-            fix = ("systemctl restart systemd-resolved.service",)
+            fix = (restarts("systemctl restart systemd-resolved.service"),)
         yield Finding(
             cause=f"containers use the DNS server {server}, {reason}",
             evidence=(f"{paths.DAEMON_JSON}: dns", f"localhost. of {server}: {answer}"),

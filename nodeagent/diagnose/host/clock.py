@@ -17,6 +17,7 @@ from nodeagent.diagnose.host.kernel import KERNEL
 from nodeagent.diagnose.judge import BROKEN_WITHOUT_CLUSTER
 from nodeagent.diagnose.network.ports import LISTENERS
 from nodeagent.shared.findings import Facts, Finding, failure, post_startup_check, warning
+from nodeagent.shared.fixes import restarts, safe
 
 # Files that daemons of a node write to all the time: the newest is a lower bound for the time.
 OFTEN_WRITTEN_FILES = (
@@ -40,7 +41,7 @@ MAX_SKEW_S = 60.0
 FATAL_SKEW_S = 3600.0  # Swarm's certificates are valid an hour before they are made
 MAX_UNSYNCED_S = 900.0  # how long after boot a time service may take to reach its servers
 
-SYNC_CLOCK = ("timedatectl set-ntp true; systemctl restart systemd-timesyncd",)
+SYNC_CLOCK = (restarts("timedatectl set-ntp true; systemctl restart systemd-timesyncd"),)
 # With a wrong clock, certificates are not valid yet, or no longer.
 BROKEN_BY_WRONG_CLOCK = (*BROKEN_WITHOUT_CLUSTER, "host.clock.sync")
 
@@ -163,7 +164,7 @@ def _check_clock_sync(facts: Facts) -> Iterator[Finding]:
     yield warning(
         cause=f"the clock is not synchronised: {reason}",
         evidence=("adjtimex(2): STA_UNSYNC",),
-        fix=() if has_service else ("timedatectl set-ntp true",),
+        fix=() if has_service else (safe("timedatectl set-ntp true"),),
         look=("timedatectl timesync-status",) if has_service else (),
     )
 

@@ -13,9 +13,9 @@ from nodeagent.diagnose.advice import move_away_command
 from nodeagent.diagnose.collect import Context, FactSource
 from nodeagent.diagnose.consul.facts import recover_command
 from nodeagent.diagnose.engine.data_root import data_root
-from nodeagent.diagnose.engine.facts import Commands
 from nodeagent.machine.linux.boltdb import EMPTY
 from nodeagent.shared.findings import Check, Facts, Finding, failure
+from nodeagent.shared.fixes import Fixes, restarts, safe
 
 CONTAINERD_DATABASE = "/var/lib/containerd/io.containerd.metadata.v1.bolt/meta.db"
 CONTAINERD_SNAPSHOTS = "/var/lib/containerd/io.containerd.snapshotter.v1.*/snapshots/*"
@@ -77,8 +77,8 @@ def _check_databases(facts: Facts) -> Iterator[Finding]:
     databases = facts.if_collected(DATABASES, Databases(troubles={}, has_snapshots=False))
     for path, error in databases["troubles"].items():
         losses = [loss for end, loss in LOSSES.items() if path.endswith(end)]
-        fix: Commands = ()
-        look: Commands = ()
+        fix: Fixes = ()
+        look: tuple[str, ...] = ()
         if path in CONSUL_DATABASES:
             look = (recover_command(facts),)
         elif path == CONTAINERD_DATABASE and facts[DATABASES]["has_snapshots"]:
@@ -95,7 +95,7 @@ def _check_databases(facts: Facts) -> Iterator[Finding]:
         )
 
 
-def _new_database_commands(facts: Facts, path: str) -> Commands:
+def _new_database_commands(facts: Facts, path: str) -> Fixes:
     """Return the commands that give the daemon a new database, and keep the damaged one."""
     unit = paths.ENGINE_UNIT
     if path.startswith(SYSTEM_ENGINE_ROOT):
@@ -103,10 +103,10 @@ def _new_database_commands(facts: Facts, path: str) -> Commands:
     elif path == CONTAINERD_DATABASE:
         unit = paths.CONTAINERD_UNIT
     return (
-        f"systemctl stop {unit}",
+        restarts(f"systemctl stop {unit}", stops_engine=unit == paths.ENGINE_UNIT),
         move_away_command(facts, path),
-        f"systemctl reset-failed {unit}",
-        f"systemctl start {unit}",
+        safe(f"systemctl reset-failed {unit}"),
+        safe(f"systemctl start {unit}"),
     )
 
 

@@ -21,6 +21,7 @@ from nodeagent.diagnose.engine.data_root import data_root
 from nodeagent.diagnose.engine.facts import running_info, try_engine_query
 from nodeagent.machine.systemd import parse_mounts, possible_mount_points, show_mounts_command
 from nodeagent.shared.findings import Check, Facts, Finding, failure
+from nodeagent.shared.fixes import Fix, loses_data, restarts_engine
 from nodeagent.spec.engine_options import GRAPH_DRIVERS
 
 JOURNAL = "/var/log/journal"
@@ -275,7 +276,7 @@ def _with_what_fills(finding: Finding, facts: Facts, space: FileSystem) -> Findi
                 "the fix empties that log; it grows again until the container is created anew, "
                 "with a limit such as --log-opt max-size=10m",
             ),
-            fix=(f"truncate --no-create --size 0 {shlex.quote(log['path'])}",),
+            fix=(loses_data(f"truncate --no-create --size 0 {shlex.quote(log['path'])}"),),
             explains=(*finding.explains, "eng.log"),
         )
     # A bundle of an earlier release does not say on which disk a log is.
@@ -314,11 +315,11 @@ def _big_deleted_file(facts: Facts, disk_bytes: int) -> DeletedFile | None:
     return max(big_files, key=lambda file: (file["size_bytes"], file["is_log"]), default=None)
 
 
-def _truncate_command(file: DeletedFile) -> str:
+def _truncate_command(file: DeletedFile) -> Fix:
     """Return the command that truncates a deleted log. Another kind of file may still be needed."""
     # By the time this is typed, the descriptor may be another file's.
     same_file = f"{shlex.quote(file['descriptor'])} -maxdepth 0 -links 0 -inum {int(file['inode'])}"
-    return f"find -L {same_file} -exec truncate -s 0 {{}} +"
+    return loses_data(f"find -L {same_file} -exec truncate -s 0 {{}} +")
 
 
 def _check_image_disk(facts: Facts) -> Iterator[Finding]:
@@ -336,7 +337,7 @@ def _check_image_disk(facts: Facts) -> Iterator[Finding]:
             cause="the disk with images and containers is not mounted: "
             f"{mount['disk']} at {mount_point}",
             evidence=(f"systemctl status {mount_point}",),
-            fix=(f"systemctl start {shlex.quote(mount_point)} && {restart}",),
+            fix=(restarts_engine(f"systemctl start {shlex.quote(mount_point)} && {restart}"),),
             explains=("ag.status", "eng.*", "swarm.containers"),
         )
 

@@ -17,6 +17,7 @@ from nodeagent.diagnose.network.address import INTERFACES
 from nodeagent.diagnose.network.peers import PEERS
 from nodeagent.machine.model import short_hostname
 from nodeagent.shared.findings import Check, Facts, Finding, failure, warning
+from nodeagent.shared.fixes import restarts, safe
 from nodeagent.spec.value_types import NODE_NAME_PATTERN
 
 
@@ -101,7 +102,7 @@ def _check_machine_id(facts: Facts) -> Iterator[Finding]:
         yield failure(
             cause=f"{paths.MACHINE_ID} is empty: this machine has no identity",
             evidence=(f"{paths.MACHINE_ID}: {machine_id or 'empty'}",),
-            fix=("systemd-machine-id-setup", "systemctl reboot"),
+            fix=(safe("systemd-machine-id-setup"), restarts("systemctl reboot")),
             explains=("ag.*", "unit.agent"),
         )
         return
@@ -109,7 +110,10 @@ def _check_machine_id(facts: Facts) -> Iterator[Finding]:
         yield warning(
             cause=f"{paths.MACHINE_ID} holds no id, which has 32 hexadecimal digits",
             evidence=(f"{paths.MACHINE_ID}: {machine_id[:40]}",),
-            fix=("systemd-machine-id-setup", f"systemctl restart {paths.AGENT_UNIT}"),
+            fix=(
+                safe("systemd-machine-id-setup"),
+                restarts(f"systemctl restart {paths.AGENT_UNIT}"),
+            ),
         )
         return
     has_new_id = machine_id != recorded.machine_id
@@ -121,7 +125,7 @@ def _check_machine_id(facts: Facts) -> Iterator[Finding]:
         f"{paths.MACHINE_ID}: {machine_id}",
         f"{paths.IDENTITY}: {recorded.machine_id}",
     )
-    restart = f"systemctl restart {paths.IDENTITY_UNIT} {paths.AGENT_UNIT}"
+    restart = restarts(f"systemctl restart {paths.IDENTITY_UNIT} {paths.AGENT_UNIT}")
     if is_copied_disk(facts, current["instance"]):
         former = f"its product was {recorded.product}"
         if has_new_id:
@@ -153,14 +157,16 @@ def _check_hostname(facts: Facts) -> Iterator[Finding]:
         yield failure(
             cause=f"the host name {hostname!r} cannot name a node in a cluster",
             evidence=(f"hostname: {hostname}",),
-            fix=(f"hostnamectl set-hostname {shlex.quote(node_name) if node_name else 'NAME'}",),
+            fix=(
+                safe(f"hostnamectl set-hostname {shlex.quote(node_name) if node_name else 'NAME'}"),
+            ),
             explains=("ag.*", "consul.nodename"),
         )
     elif node_name and name != node_name:
         yield failure(
             cause=f"the host name was changed: it is {name}, and {node_name} in the cluster",
             evidence=(f"hostname: {hostname}", f"{paths.IDENTITY}: {node_name}"),
-            fix=(f"hostnamectl set-hostname {shlex.quote(node_name)}",),
+            fix=(safe(f"hostnamectl set-hostname {shlex.quote(node_name)}"),),
             explains=("ag.*", "consul.config", "consul.nodename"),
         )
     elif next_name not in ("", "localhost", name):
@@ -168,7 +174,7 @@ def _check_hostname(facts: Facts) -> Iterator[Finding]:
             cause=f"the host name is {name} now, and {next_name} in /etc/hostname for the "
             "next boot",
             evidence=(f"/etc/hostname: {next_name}",),
-            fix=(f"hostnamectl set-hostname {shlex.quote(name)}",),
+            fix=(safe(f"hostnamectl set-hostname {shlex.quote(name)}"),),
         )
 
 

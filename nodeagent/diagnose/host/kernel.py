@@ -13,6 +13,7 @@ from nodeagent.diagnose.collect import Context, FactSource
 from nodeagent.diagnose.steps import find_step, step_findings
 from nodeagent.machine.linux.proc import parse_mount_table
 from nodeagent.shared.findings import Check, Facts, Finding, failure, post_startup_check, warning
+from nodeagent.shared.fixes import restarts, safe
 
 # -- Checks that the kernel can load the modules that containers need, and accounts for memory.
 
@@ -115,7 +116,7 @@ def _check_kernel_modules(facts: Facts) -> Iterator[Finding]:
         yield Finding(
             cause=f"/lib/modules/{release} is gone: the kernel was upgraded without a reboot",
             evidence=(f"uname -r: {release}", f"not loaded: {', '.join(missing) or 'none'}"),
-            fix=("systemctl reboot",),
+            fix=(restarts("systemctl reboot"),),
             severity="fail" if missing else "warn",
             explains=explains if missing else (),
         )
@@ -124,7 +125,10 @@ def _check_kernel_modules(facts: Facts) -> Iterator[Finding]:
         yield failure(
             cause=f"the kernel module {refused[0]} may not be loaded: {path} has `{line}`",
             evidence=(f"/proc/modules: no {refused[0]}",),
-            fix=(f"sudoedit {shlex.quote(path)}  # remove that line", f"modprobe {refused[0]}"),
+            fix=(
+                safe(f"sudoedit {shlex.quote(path)}", comment="remove that line"),
+                safe(f"modprobe {refused[0]}"),
+            ),
             explains=explains,
         )
     elif missing:
@@ -148,7 +152,7 @@ def _check_cgroups(facts: Facts) -> Iterator[Finding]:
         yield failure(
             cause="no cgroups are mounted: no container can run",
             evidence=("/proc/mounts: neither cgroup nor cgroup2",),
-            fix=("mount -t cgroup2 none /sys/fs/cgroup",),
+            fix=(safe("mount -t cgroup2 none /sys/fs/cgroup"),),
             explains=("unit.*", "eng.*", "consul.*", "swarm.*"),
         )
     elif step.get("state") == "done" and step.get("code") in _ACCOUNTING_OFF:
@@ -194,7 +198,7 @@ def _check_sysctls(facts: Facts) -> Iterator[Finding]:
         yield failure(
             cause="net.ipv4.ip_forward is 0: no container reaches anything beyond this machine",
             evidence=("/proc/sys/net/ipv4/ip_forward: 0",),
-            fix=("sysctl -w net.ipv4.ip_forward=1",),
+            fix=(safe("sysctl -w net.ipv4.ip_forward=1"),),
             look=("grep -rs ip_forward /etc/sysctl.*",),
             explains=("eng.*",),
         )
@@ -202,7 +206,7 @@ def _check_sysctls(facts: Facts) -> Iterator[Finding]:
         yield warning(
             cause="net.bridge.bridge-nf-call-iptables is 0: containers of one bridge go unfiltered",
             evidence=("/proc/sys/net/bridge/bridge-nf-call-iptables: 0",),
-            fix=("sysctl -w net.bridge.bridge-nf-call-iptables=1",),
+            fix=(safe("sysctl -w net.bridge.bridge-nf-call-iptables=1"),),
         )
 
 

@@ -12,6 +12,7 @@ from nodeagent.core.quantities import format_size
 from nodeagent.diagnose.collect import CLOCK, UNITS, Context, FactSource
 from nodeagent.diagnose.judge import BROKEN_WITHOUT_CLUSTER
 from nodeagent.shared.findings import Check, Facts, Finding, warning
+from nodeagent.shared.fixes import safe
 
 # The kernel's two lines on each kill, of mm/oom_kill.c: which limit was reached and by whom, then
 # what was killed. The number is the process's id.
@@ -131,7 +132,7 @@ def _oom_kill_finding(facts: Facts, kill: OomKill, now: float) -> Finding | None
     return replace(
         finding,
         severity="fail",
-        fix=(f"systemctl start {unit}",),
+        fix=(safe(f"systemctl start {unit}"),),
         explains=("unit.*", *BROKEN_WITHOUT_CLUSTER, "eng.*"),
     )
 

@@ -7,6 +7,7 @@ from typing import TypedDict
 
 from nodeagent.diagnose.collect import Context, FactSource
 from nodeagent.shared.findings import Check, Facts, Finding, failure, warning
+from nodeagent.shared.fixes import restarts
 
 DPKG = "/usr/bin/dpkg"
 # Debian's, Ubuntu's and Docker's packages of what a node runs. Those that are not installed have no
@@ -78,7 +79,7 @@ def _check_packages(facts: Facts) -> Iterator[Finding]:
         yield failure(
             cause=f"{files[0]} is not there: it belongs to the package {package}",
             evidence=tuple(f"missing: {path}" for path in files[:5]),
-            fix=(f"apt-get install --reinstall {package}",),
+            fix=(restarts(f"apt-get install --reinstall {package}"),),
             explains=BROKEN_WITHOUT_PROGRAM,
             is_persistent=True,
         )
@@ -87,7 +88,7 @@ def _check_packages(facts: Facts) -> Iterator[Finding]:
         yield warning(
             cause=f"the installation of packages was interrupted: {names}",
             evidence=("dpkg --audit",),
-            fix=("dpkg --configure -a", "apt-get install --fix-broken"),
+            fix=(restarts("dpkg --configure -a"), restarts("apt-get install --fix-broken")),
         )
 
 

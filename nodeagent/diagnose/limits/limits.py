@@ -37,6 +37,7 @@ from nodeagent.diagnose.limits.measurements import Program, with_owner
 from nodeagent.machine.docker.stored_containers import StoredContainer
 from nodeagent.machine.model import JsonObject
 from nodeagent.shared.findings import Advice, Check, CheckPatterns, Facts, Finding, Severity
+from nodeagent.shared.fixes import A_SERVER, Fix, Fixes, restarts, safe
 
 MAX_CAUSE_LENGTH = 160
 SEVERITIES: tuple[Severity, ...] = ("fail", "warn", "info")
@@ -371,7 +372,6 @@ CONTAINER_SPACES = FactSource("limits.volumes", _container_spaces)
 # Commands name the new value, so that typing them twice does not raise it twice.
 
 RAISE_FACTOR = 2  # for every limit, also that of a task that has run out of memory
-ON_SERVER = "  # on a server"
 LAST_PORT = 65535
 DEFAULT_FIRST_PORT = 32768  # below it are the ports that the Swarm publishes by itself
 PORT_REUSE = "net.ipv4.tcp_tw_reuse=1"  # of ports in TIME_WAIT
@@ -401,20 +401,20 @@ def _advise(usage: Usage) -> Advice:
     return Advice(notes=("no unit sets this limit: raise it where the cgroup or machine was made",))
 
 
-def _set_sysctl(assignment: str) -> str:
+def _set_sysctl(assignment: str) -> Fix:
     """The file's name sorts after those of packages and of the owner, so its value is the last."""
     file = f"/etc/sysctl.d/zz-{assignment.partition('=')[0]}.conf"
-    return f"sysctl -w {quote(assignment)} && echo {quote(assignment)} >{file}"
+    return safe(f"sysctl -w {quote(assignment)} && echo {quote(assignment)} >{file}")
 
 
-def _sysctl_commands(kind: str, setting: str, value: int) -> tuple[str, ...]:
+def _sysctl_commands(kind: str, setting: str, value: int) -> Fixes:
     commands = [_set_sysctl(f"{setting}={value}")]
     if kind == "conntrack":  # the setting exists only once the module is loaded
-        commands.append("echo nf_conntrack >/etc/modules-load.d/nf_conntrack.conf")
+        commands.append(safe("echo nf_conntrack >/etc/modules-load.d/nf_conntrack.conf"))
     return tuple(commands)
 
 
-def _unit_commands(usage: Usage, value: int) -> tuple[str, ...]:
+def _unit_commands(usage: Usage, value: int) -> Fixes:
     """A lasting `set-property` would lose against an owner's override.conf, which sorts later."""
     unit = quote(usage.unit)
     setting = LIMITS[usage.kind].setting
@@ -429,8 +429,8 @@ def _unit_commands(usage: Usage, value: int) -> tuple[str, ...]:
     write = f"printf '[{section}]\\n{setting}={text}\\n' >{directory}/zz-{setting}.conf"
     lasting = f"mkdir -p {directory} && {write} && systemctl daemon-reload"
     if usage.is_down:
-        return (lasting, f"systemctl reset-failed {unit} && systemctl start {unit}")
-    return (now, lasting)
+        return (safe(lasting), safe(f"systemctl reset-failed {unit} && systemctl start {unit}"))
+    return (safe(now), safe(lasting))
 
 
 def _soft_and_hard(usage: Usage, value: int) -> str:
@@ -438,8 +438,9 @@ def _soft_and_hard(usage: Usage, value: int) -> str:
 
 
 def _update_service(usage: Usage, options: str) -> Advice:
-    command = f"docker service update --detach {options} {quote(usage.service)}{ON_SERVER}"
-    return Advice((command,), ("the update replaces its tasks; change its stack file too, if any",))
+    command = f"docker service update --detach {options} {quote(usage.service)}"
+    update = restarts(command, place=A_SERVER, updates_service=True)
+    return Advice((update,), ("the update replaces its tasks; change its stack file too, if any",))
 
 
 def _for_service(usage: Usage, value: int) -> Advice:
@@ -451,7 +452,9 @@ def _for_service(usage: Usage, value: int) -> Advice:
 
 
 def _until_recreated(command: str, option: str) -> Advice:
-    return Advice((command,), (f"that lasts until it restarts: create it again with {option}",))
+    return Advice(
+        (safe(command),), (f"that lasts until it restarts: create it again with {option}",)
+    )
 
 
 def _for_container(usage: Usage, value: int) -> Advice:
@@ -465,10 +468,10 @@ def _for_container(usage: Usage, value: int) -> Advice:
     if usage.kind == "tasks":
         note = "nothing waits for its processes: create it again with --init"
         command = f"docker update --pids-limit {value} {name}"
-        return Advice((command,), (note,) if usage.has_zombies else ())
+        return Advice((safe(command),), (note,) if usage.has_zombies else ())
     # The Engine refuses a limit above that for memory and swap, which is twice it by default.
-    update = f"docker update --memory {value} --memory-swap {2 * value} {name}"
-    return Advice((update, f"docker start {name}") if usage.is_down else (update,))
+    update = safe(f"docker update --memory {value} --memory-swap {2 * value} {name}")
+    return Advice((update, safe(f"docker start {name}")) if usage.is_down else (update,))
 
 
 def _container_pid(usage: Usage) -> str:
@@ -499,7 +502,7 @@ def _for_file_system(usage: Usage, value: int) -> Advice:
     if is_on_host:
         remount = f'mount -o remount,{option} "$(findmnt -fno TARGET -T {quote(path)})"'
         note = f"that lasts until the next boot: for longer, give it {option} in /etc/fstab"
-        return Advice((remount,), (note,), look)
+        return Advice((safe(remount),), (note,), look)
     if usage.service and not is_inodes:
         mount = f"type=tmpfs,target={path},tmpfs-size={value}"
         return _update_service(usage, f"--mount-add {quote(mount)}")

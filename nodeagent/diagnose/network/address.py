@@ -9,9 +9,9 @@ from typing import TypedDict, cast
 
 from nodeagent.core import paths
 from nodeagent.diagnose.collect import IDENTITY, SPEC, Context, FactSource
-from nodeagent.diagnose.engine.facts import Commands
 from nodeagent.diagnose.judge import BROKEN_WITHOUT_CLUSTER
 from nodeagent.shared.findings import Facts, Finding, failure, post_startup_check
+from nodeagent.shared.fixes import LAPTOP, Fixes, restarts, safe, with_comment
 from nodeagent.shared.records.recovery_records import laptop_command
 from nodeagent.spec.address import NoAddress, cluster_address
 
@@ -89,6 +89,10 @@ def without_prefix(address: str) -> str:
     return address.partition("/")[0]
 
 
+# The kernel removes an interface's routes with its last address.
+BROKEN_WITHOUT_ROUTES = ("use.names", "use.packages", "use.ports", "eng.dns")
+
+
 def _check_address(facts: Facts) -> Iterator[Finding]:
     """Find a cluster address that is gone, ambiguous in the spec, on a dead interface, or new."""
     problem = facts[INTERFACES]["problem"]  # why the spec's `address` selects no address here
@@ -97,7 +101,7 @@ def _check_address(facts: Facts) -> Iterator[Finding]:
     explains = (*BROKEN_WITHOUT_CLUSTER, "unit.consul", "ag.*", "host.net.*", "host.dns")
 
     if not own_name:
-        lost = _lost_address_finding(facts, explains)
+        lost = _lost_address_finding(facts, (*explains, *BROKEN_WITHOUT_ROUTES))
         if lost is not None:
             yield lost
             return
@@ -105,7 +109,12 @@ def _check_address(facts: Facts) -> Iterator[Finding]:
         yield failure(
             cause=problem,
             evidence=(f"{paths.IDENTITY}: {recorded or 'no address'}",),
-            fix=(f"sudoedit {paths.SPEC}  # address: the one by which the others reach this node",),
+            fix=(
+                safe(
+                    f"sudoedit {paths.SPEC}",
+                    comment="address: the one by which the others reach this node",
+                ),
+            ),
             explains=explains,
         )
     elif own_interface and (not own_interface["is_up"] or own_interface["state"] == "down"):
@@ -120,7 +129,7 @@ def _check_address(facts: Facts) -> Iterator[Finding]:
         yield failure(
             cause=f"the cluster address is {address} now, and this node joined as {recorded}",
             evidence=(f"ip address: {address} on {own_name}", f"{paths.IDENTITY}: {recorded}"),
-            fix=("systemctl restart nodeagent",),
+            fix=(restarts("systemctl restart nodeagent"),),
             explains=BROKEN_WITHOUT_CLUSTER,
         )
 
@@ -165,12 +174,14 @@ def _lost_address_finding(facts: Facts, explains: tuple[str, ...]) -> Finding | 
     )
 
 
-def _look_for_new_address(facts: Facts) -> Commands:
+def _look_for_new_address(facts: Facts) -> tuple[str, ...]:
     cluster = facts.known_object(SPEC).get("cluster", "CLUSTER")
-    return "ip address", f"{laptop_command(cluster)} --plan  # on your computer, if it has moved"
+    return "ip address", with_comment(
+        f"{laptop_command(cluster)} --plan", LAPTOP, "if it has moved"
+    )
 
 
-def _bring_up_commands(interfaces: Sequence[str]) -> Commands:
+def _bring_up_commands(interfaces: Sequence[str]) -> Fixes:
     """Return the commands that set these interfaces up and give them their addresses again.
 
     No others are touched: a restart of the network would remove what was added by hand, and perhaps
@@ -178,8 +189,8 @@ def _bring_up_commands(interfaces: Sequence[str]) -> Commands:
     """
     commands = []
     for name in interfaces:
-        commands.append(f"ip link set {name} up")
-        commands.append(f"networkctl reconfigure {name}  # or ifup --force {name}")
+        commands.append(safe(f"ip link set {name} up"))
+        commands.append(safe(f"networkctl reconfigure {name}", comment=f"or ifup --force {name}"))
     return tuple(commands)
 
 

@@ -25,6 +25,7 @@ from nodeagent.diagnose.network.peers import PEERS, probe_concurrently
 from nodeagent.diagnose.steps import step_findings
 from nodeagent.machine.probes.protocol import Probes
 from nodeagent.shared.findings import Facts, Finding, Severity, failure, post_startup_check
+from nodeagent.shared.fixes import safe
 
 UPSTREAM_RESOLV_CONF = "/run/systemd/resolve/resolv.conf"  # systemd-resolved's upstream servers
 
@@ -113,9 +114,9 @@ def _no_server_finding(dns: ResolverFacts) -> Finding:
         problem = "is a link that leads nowhere"
     else:
         problem = "is missing"
-    fix = "sudoedit /etc/resolv.conf  # add a line for a nameserver"
+    fix = safe("sudoedit /etc/resolv.conf", comment="add a line for a nameserver")
     if dns["is_resolved"] or dns["is_dangling"]:
-        fix = "ln -sf /run/systemd/resolve/stub-resolv.conf /etc/resolv.conf"
+        fix = safe("ln -sf /run/systemd/resolve/stub-resolv.conf /etc/resolv.conf")
     return failure(
         cause=f"/etc/resolv.conf {problem}: no name can be resolved here",
         evidence=("ls -l /etc/resolv.conf",),

@@ -24,7 +24,8 @@ from nodeagent.diagnose.network import rules
 from nodeagent.diagnose.network.address import read_own_address
 from nodeagent.diagnose.network.peers import MAX_PEERS, known_peers
 from nodeagent.machine.probes.protocol import NetworkSetup, Packet
-from nodeagent.shared.findings import Check, Facts, Finding
+from nodeagent.shared.findings import Check, Facts, Finding, note
+from nodeagent.shared.fixes import safe
 from nodeagent.shared.records.encryption_records import SENDING_PHASES, TunnelSettings
 
 # The directions in which packets are tried: from other nodes, to them, and containers' DNS queries.
@@ -48,8 +49,19 @@ class Dropped(TypedDict):
     fix: list[str]  # after which they pass on the copy
 
 
+class FirewallFacts(TypedDict, total=False):
+    dropped: list[Dropped]
+    error: str  # why the rules could not be copied, as when one refers to an ipset(8)
+
+
 def _check_firewall(facts: Facts) -> Iterator[Finding]:
-    for dropped in facts.if_collected(DROPPED, []):
+    tried = facts.if_collected(DROPPED, FirewallFacts())
+    if "error" in tried:
+        yield note(
+            cause="the firewall's rules cannot be copied, so only the other nodes try them",
+            evidence=(tried["error"],),
+        )
+    for dropped in tried.get("dropped", ()):
         direction, ports = dropped["direction"], dropped["ports"]
         cause = f"the firewall here drops {', '.join(ports)} {direction} {dropped['peer']}"
         if direction == DNS:
@@ -60,7 +72,7 @@ def _check_firewall(facts: Facts) -> Iterator[Finding]:
         finding = Finding(
             cause=cause,
             evidence=(*dropped["rules"], *(f"nftables has the table {each}" for each in tables)),
-            fix=tuple(dropped["fix"]),
+            fix=tuple(map(safe, dropped["fix"])),
             look=tuple(f"nft list table {shlex.join(each.split())}" for each in tables),
             severity="warn" if is_only_for_downloads else "fail",
             explains=("host.net.peers", *BROKEN_WITHOUT_CLUSTER) if is_cut_off else (),
@@ -73,12 +85,11 @@ def _check_firewall(facts: Facts) -> Iterator[Finding]:
 Packets = Mapping[str, Sequence[Packet]]  # by the direction
 
 
-def _probe_firewall(context: Context) -> list[Dropped]:
-    """Return [] also if the rules cannot be copied, as when one refers to an ipset(8)."""
+def _probe_firewall(context: Context) -> FirewallFacts:
     address, _ = read_own_address(context)
     rule_sets = context.cached(rules.rules_by_loader)
     if not address or not any(map(_can_drop, rule_sets.values())):
-        return []
+        return {}
     peers = context.cached(known_peers)
     stand_in = str(IPv4Address(int(IPv4Address(address)) ^ 2))
     packets = _packets(context, address, peers[:MAX_PEERS] or [stand_in])
@@ -89,8 +100,8 @@ def _probe_firewall(context: Context) -> list[Dropped]:
             [packet for direction in packets.values() for packet in direction],
             [[line for fix in each.values() for line in fix.tried] for each in firewalls],
         )
-    except HostError:
-        return []
+    except HostError as error:
+        return {"error": str(error)}
 
     found: list[Dropped] = []
     tables = rules.nft_tables(rule_sets.get(rules.NFT_LOADER, ""))
@@ -111,7 +122,7 @@ def _probe_firewall(context: Context) -> list[Dropped]:
                 "fix": list(fixes[0]) if fixes else [],
             }
         )
-    return found
+    return {"dropped": found}
 
 
 DROPPED = FactSource("net.dropped", _probe_firewall, is_slow=True)

@@ -23,6 +23,7 @@ from nodeagent.diagnose.network.address import read_own_address
 from nodeagent.machine.consul import responses as consul_responses
 from nodeagent.machine.model import JsonObject
 from nodeagent.shared.findings import Facts, Finding, failure, post_startup_check, warning
+from nodeagent.shared.fixes import safe
 
 T = TypeVar("T")
 ResultsByPort = dict[str, str]  # of one machine, by the port: connected, refused, timeout, …
@@ -175,7 +176,12 @@ def _outdated_join_finding(facts: Facts) -> Finding | None:
             return warning(
                 cause=f"join names {server}, where no server of this cluster is",
                 evidence=(f"{paths.SPEC}: join", f"GET /v1/status/peers: {present_servers}"),
-                fix=(f"sudoedit {paths.SPEC}  # join: the addresses of the present servers",),
+                fix=(
+                    safe(
+                        f"sudoedit {paths.SPEC}",
+                        comment="join: the addresses of the present servers",
+                    ),
+                ),
             )
     return None
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Iterator
+from dataclasses import replace
 from ipaddress import IPv4Address
 from typing import TypedDict, cast
 
@@ -15,6 +16,7 @@ from nodeagent.diagnose.judge import BROKEN_WITHOUT_CLUSTER
 from nodeagent.diagnose.network.address import INTERFACES, cluster_address_of, interface_addresses
 from nodeagent.machine.linux import proc
 from nodeagent.shared.findings import Check, Facts, Finding, failure, warning
+from nodeagent.shared.fixes import Fix, stops
 
 # The ports whose listeners are reported; docs/security.md has more on the cluster's own ports.
 PORTS = (
@@ -129,7 +131,7 @@ def _is_our_listener(listener: PortListener, programs: Programs) -> bool:
     return listener["unit"] in our_units
 
 
-def _free_port_command(listener: PortListener, programs: Programs) -> str:
+def _free_port_command(listener: PortListener, programs: Programs) -> Fix:
     """Return the command that frees a port for `programs`.
 
     Most daemons retry their port by themselves. An Engine that cannot listen for its Swarm keeps
@@ -137,7 +139,8 @@ def _free_port_command(listener: PortListener, programs: Programs) -> str:
     """
     if listener["program"] == "docker-proxy":
         published = shlex.quote(f"publish={listener['port']}/{listener['protocol'][:3]}")
-        return f"docker ps -q --filter {published} | xargs -r docker stop  # if nobody needs it"
+        stop = f"docker ps -q --filter {published} | xargs -r docker stop"
+        return stops(stop, comment="if nobody needs it")
     # By the time this is typed, the number may be another program's.
     program = shlex.quote(listener["program"])
     pid = listener["pid"]
@@ -146,9 +149,11 @@ def _free_port_command(listener: PortListener, programs: Programs) -> str:
         # One that is transient or generated cannot be disabled, and is stopped all the same.
         unit = shlex.quote(listener["unit"])
         stop = f"systemctl disable {unit}; systemctl stop {unit}"
-    if programs[0] == "dockerd":
-        stop = f"{stop} && systemctl restart {paths.ENGINE_UNIT}"
-    return f"{stop}  # if nobody needs {program}"
+    fix = stops(stop, comment=f"if nobody needs {program}")
+    if programs[0] != "dockerd":
+        return fix
+    command = f"{stop} && systemctl restart {paths.ENGINE_UNIT}"
+    return replace(fix, command=command, stops_engine=True)
 
 
 def _check_exposed_ports(facts: Facts) -> Iterator[Finding]:
@@ -176,7 +181,7 @@ def _check_exposed_ports(facts: Facts) -> Iterator[Finding]:
         yield warning(
             cause=f"port {port} of {program or '?'} is open to everybody at {reached_at}",
             evidence=(f"ss -lntp 'sport = {port}': {address}",),
-            fix=(f"iptables -I INPUT ! -i lo {destination}-p tcp --dport {port} -j DROP",),
+            fix=(stops(f"iptables -I INPUT ! -i lo {destination}-p tcp --dport {port} -j DROP"),),
         )
         return
 

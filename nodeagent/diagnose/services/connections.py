@@ -23,6 +23,7 @@ from nodeagent.diagnose.services.trouble import (
     is_thorough,
 )
 from nodeagent.shared.findings import Facts, Finding, join_first, post_startup_check
+from nodeagent.shared.fixes import A_SERVER, Fixes, safe
 
 
 def _check_connections(facts: Facts) -> Iterator[Finding]:
@@ -43,6 +44,7 @@ def _check_connections(facts: Facts) -> Iterator[Finding]:
             fix=_fix(trouble),
             look=_look(trouble),
             service=trouble["client"] if trouble["is_service"] else "",
+            peer=trouble["peer"] if trouble["kind"] in ("refused", "other-network") else "",
             nodes=(trouble["node"],) if trouble["node"] else (),
             is_elsewhere=trouble["is_elsewhere"],
             severity=severity,
@@ -89,7 +91,7 @@ def _failure_of(facts: Facts, service: str) -> str:
     return ""
 
 
-def _fix(trouble: Trouble) -> tuple[str, ...]:
+def _fix(trouble: Trouble) -> Fixes:
     client = trouble["client"]
     if trouble["kind"] == "data-left" and "constraints" in trouble:
         return (update_command(client, "--constraint-add", *trouble["constraints"]),)
@@ -99,7 +101,8 @@ def _fix(trouble: Trouble) -> tuple[str, ...]:
         return ()
     network, peer = trouble["detail"], trouble["peer"]
     if not trouble["is_service"]:
-        return (shlex.join(("docker", "network", "connect", network, client)),) if network else ()
+        connect = safe(shlex.join(("docker", "network", "connect", network, client)))
+        return (connect,) if network else ()
     if network:
         return (update_command(client, "--network-add", network),)
     if not trouble["is_peer_service"]:
@@ -108,7 +111,7 @@ def _fix(trouble: Trouble) -> tuple[str, ...]:
     host = trouble["host"].removeprefix("tasks.")
     attachment = network if host == peer else f"name={network},alias={host}"
     return (
-        on_server(f"docker network create --driver overlay {shlex.quote(network)}"),
+        safe(f"docker network create --driver overlay {shlex.quote(network)}", place=A_SERVER),
         update_command(peer, "--network-add", attachment),
         update_command(client, "--network-add", network),
     )
@@ -116,6 +119,8 @@ def _fix(trouble: Trouble) -> tuple[str, ...]:
 
 def _look(trouble: Trouble) -> tuple[str, ...]:
     name = shlex.quote(trouble["client"])
+    if trouble["is_service"] and trouble["kind"] == "refused":
+        return (on_server(f"nodeagent diagnose {name}"),)  # it asks the peer's node
     if trouble["is_service"]:
         return (on_server(f"docker service logs --tail 20 {name}"),)
     return (f"docker logs --tail 20 {name}",)

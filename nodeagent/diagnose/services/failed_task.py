@@ -19,7 +19,6 @@ from nodeagent.diagnose.services.failures import (
     Explanation,
     FailedTask,
     on_node,
-    on_server,
     update_command,
 )
 from nodeagent.diagnose.services.mounts import (
@@ -36,6 +35,7 @@ from nodeagent.diagnose.services.settings import (
 )
 from nodeagent.diagnose.services.variables import odd_variables
 from nodeagent.shared.findings import Advice
+from nodeagent.shared.fixes import A_SERVER, safe
 
 MAX_VARIABLES = 5
 
@@ -526,7 +526,10 @@ def _explain_login(task: TaskContext, error: str, quote: str) -> Explanation | N
         reason = f"it has no login that {registry} accepts: none was passed, or it has expired"
     login = "docker login" if registry == DOCKER_HUB else f"docker login {shlex.quote(registry)}"
     # A new login replaces only tasks that do not run (swarmkit orchestrator/task.go, IsTaskDirty).
-    commands = (on_server(login), update_command(task.service_name, "--with-registry-auth"))
+    commands = (
+        safe(login, place=A_SERVER),
+        update_command(task.service_name, "--with-registry-auth"),
+    )
     return task.explanation(
         kind,
         f"{task.node} cannot pull {task.image}: {reason}",
@@ -580,7 +583,7 @@ def _registry(image: str) -> str:
 
 # The Engine moves a VXLAN interface into its network's namespace as soon as it has made it. One
 # with such a name in the host's namespace is left over (drivers/overlay/ov_network.go).
-_DELETE_LEFTOVER_VXLAN = (
+_DELETE_LEFTOVER_VXLAN = safe(
     "ls /sys/class/net | grep -E '^vx-[0-9a-f]{6}-' | xargs -r -n 1 ip link delete"
 )
 _LIST_SUBNETS = (

@@ -41,7 +41,7 @@ from nodeagent.diagnose.services.failures import (
     update_command,
 )
 from nodeagent.diagnose.services.scheduler import usable_nodes
-from nodeagent.diagnose.services.settings import can_roll_back, updates_service, with_new_tasks
+from nodeagent.diagnose.services.settings import can_roll_back, with_new_tasks
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.swarm.services import (
     DEFAULT_HEALTH_INTERVAL_S,
@@ -51,6 +51,7 @@ from nodeagent.machine.swarm.services import (
     SwarmTask,
 )
 from nodeagent.shared.findings import Severity
+from nodeagent.shared.fixes import Fix
 from nodeagent.shared.records.kv_keys import is_name
 
 SEVERITIES = ("fail", "warn", "info")
@@ -354,18 +355,19 @@ def _merge_nodes(failures: Iterable[ServiceFailure]) -> list[ServiceFailure]:
     for same in by_kind.values():
         first = same[0].explanation
         nodes: dict[str, None] = {}
-        commands: dict[str, None] = {}
+        commands: dict[Fix, None] = {}
         for failure in same:
             nodes |= dict.fromkeys(failure.explanation.nodes)
             commands |= dict.fromkeys(failure.explanation.fix)
         others = [node for node in nodes if node not in first.nodes]
         # The service is updated once, after all nodes have been mended.
-        fix = [command for command in commands if not updates_service(command)]
+        repairs = [fix for fix in commands if not fix.updates_service]
+        updates = [fix for fix in first.fix if fix.updates_service]
         explanation = replace(
             first,
             cause=f"{first.cause}; likewise on {join_names(others)}" if others else first.cause,
             nodes=tuple(nodes),
-            fix=(*fix, *filter(updates_service, first.fix)) if others else first.fix,
+            fix=(*repairs, *updates) if others else first.fix,
         )
         merged.append(replace(same[0], explanation=explanation))
     return merged
@@ -450,7 +452,7 @@ def _explain_rollback(swarm: Swarm, service: SwarmService) -> list[ServiceFailur
     for failure in found:
         # The spec that has failed is gone, so no update of the present one mends it.
         explanation = failure.explanation
-        updates = list(filter(settings.updates_service, explanation.fix))
+        updates = [fix for fix in explanation.fix if fix.updates_service]
         evidence = (
             *explanation.evidence,
             "the update has to be deployed again once that is mended",

@@ -12,6 +12,7 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask
 from nodeagent.shared.findings import Advice
+from nodeagent.shared.fixes import A_SERVER, Fix, Fixes, node_place, restarts, with_comment
 
 MAX_NAMES = 5  # in one sentence
 
@@ -37,8 +38,8 @@ class Explanation:
     cause: str  # a sentence without a full stop, which names the nodes
     nodes: tuple[str, ...] = ()  # the names of those on which it happens
     evidence: tuple[str, ...] = ()
-    fix: tuple[str, ...] = ()  # commands that change something, from `on_server` and `on_node`
-    look: tuple[str, ...] = ()  # commands that only show more, likewise
+    fix: Fixes = ()  # each has a place
+    look: tuple[str, ...] = ()  # commands that only show more, from `on_server` and `on_node`
     waits_for: str = ""  # a service that it needs and that is down, whose failure comes first
 
 
@@ -64,29 +65,28 @@ class Obstacle:
     advice: Advice = field(default_factory=Advice)
 
 
-def on_server(command: str) -> str:
-    """Return a command with the comment that says that it needs a manager."""
-    return f"{command}  # on a server"
-
-
-def update_command(service: str, *flags: str) -> str:
+def update_command(service: str, *flags: str) -> Fix:
     """Return `docker service update` with these flags."""
-    return on_server(shlex.join(["docker", "service", "update", "--detach", *flags, service]))
+    command = shlex.join(["docker", "service", "update", "--detach", *flags, service])
+    return restarts(command, place=A_SERVER, updates_service=True)
 
 
-def rollback_command(service: str) -> str:
+def rollback_command(service: str) -> Fix:
     """Return a command that rolls back only once: a second rollback would undo the first."""
     name = shlex.quote(service)
     status = f"docker service inspect --format '{{{{json .UpdateStatus}}}}' {name}"
-    return on_server(f"{status} | grep -q rollback_ || docker service rollback --detach {name}")
+    command = f"{status} | grep -q rollback_ || docker service rollback --detach {name}"
+    return restarts(command, place=A_SERVER, updates_service=True)
 
 
-def on_node(node: str, command: str) -> str:
-    """Return a command with the comment that says on which node to run it.
+def on_server(look: str) -> str:
+    """Return a command that only shows something, with the comment that it needs a manager."""
+    return with_comment(look, A_SERVER)
 
-    A node chooses its own name, and an interactive zsh takes no comments: so that is quoted too.
-    """
-    return f"{command}  # on {shlex.quote(node)}"
+
+def on_node(node: str, look: str) -> str:
+    """Return such a command with the comment that says on which node to run it."""
+    return with_comment(look, node_place(node))
 
 
 def join_names(names: Iterable[str]) -> str:

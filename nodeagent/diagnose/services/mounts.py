@@ -24,6 +24,7 @@ from nodeagent.diagnose.services.logs import trouble_in_log
 from nodeagent.diagnose.services.settings import DIAGNOSE, KnownError, TaskContext
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.swarm.services import FileReference, Mount
+from nodeagent.shared.fixes import loses_data, safe
 
 # -- Explains a task whose bind mounts, volumes, secrets or configs could not be set up.
 #
@@ -250,7 +251,7 @@ def _missing_source(task: TaskContext, source: str) -> Explanation:
         "the Swarm neither creates nor copies it: every node that may run the service needs it",
         "the fix makes an empty directory; if the data are on another node or on a disk that is "
         "not mounted, add a constraint or mount the disk instead",
-        remedy=task.repair_node(f"mkdir -p {shlex.quote(source)}"),
+        remedy=task.repair_node(safe(f"mkdir -p {shlex.quote(source)}")),
     )
 
 
@@ -473,11 +474,12 @@ def explain_outdated_volume(task: TaskContext) -> Explanation | None:
         has_device = f"{inspect} | grep -q '\"device\":'"
         is_here = f"[ \"$(docker info -f '{{{{.Name}}}}')\" = {shlex.quote(task.node)} ]"
         # The Swarm may create the next container between the two commands.
-        remedy = task.repair_node(
+        remove = (
             f"{is_here} && {has_device} && "
             f"for attempt in 1 2 3 4 5; do docker ps -aq {ended} | xargs -r docker rm; "
             f"docker volume rm -f {name} && break; done"
         )
+        remedy = task.repair_node(loses_data(remove))
         advice = "the volume only refers to its device or share, so removing it loses no data"
     return task.explanation(
         "volume-outdated", volume.describe(task.node), task.quoted_error, advice, remedy=remedy

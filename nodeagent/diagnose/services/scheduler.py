@@ -31,6 +31,7 @@ from nodeagent.machine.swarm.services import Platform, Port, Resources, SwarmSer
 from nodeagent.shared.backups import holds
 from nodeagent.shared.disruption import local_mounts
 from nodeagent.shared.findings import Advice
+from nodeagent.shared.fixes import A_SERVER, Fix, safe
 from nodeagent.shared.records.drain_records import CORDON_LABEL
 
 RESCHEDULE_S = 10.0  # within which a task gets a node, if there is one
@@ -99,7 +100,7 @@ def _explain_refusals(swarm: Swarm, service: SwarmService, refusals: Refusals) -
     ]
     if len(nodes) > MAX_NAMES:
         evidence.append(f"none of the other {len(nodes) - MAX_NAMES} nodes comes closer")
-    fix: list[str] = []
+    fix: list[Fix] = []
     look: list[str] = []
     for obstacle in obstacles:
         evidence += obstacle.advice.notes
@@ -265,7 +266,7 @@ def _check_readiness(node: SwarmNode) -> Iterator[Obstacle]:
             kind="node-drained",
             cause=f"it needs node {node.name}, which {detail} and gets no tasks",
             detail=detail,
-            advice=Advice(fix=(on_server(shlex.join(command)),)),
+            advice=Advice(fix=(safe(shlex.join(command), place=A_SERVER),)),
         )
 
 

@@ -25,6 +25,7 @@ from nodeagent.diagnose.services.failures import (
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.swarm.services import SwarmService, TaskTemplate
 from nodeagent.shared.findings import Advice
+from nodeagent.shared.fixes import Fix, node_place
 
 DIAGNOSE = "nodeagent diagnose"
 MAX_ERROR_IN_CAUSE = 160
@@ -171,11 +172,11 @@ class TaskContext:
             notes.append("the fix also replaces the tasks that run")
         return Advice((update_command(self.service_name, *flags),), tuple(notes))
 
-    def repair_node(self, command: str) -> Advice | None:
+    def repair_node(self, fix: Fix) -> Advice | None:
         """Return a command for the task's node, and what it takes to start tasks after that."""
         if not self._hostname:
             return None
-        repair = on_node(self.node, command)
+        repair = replace(fix, place=node_place(self.node))
         if self.template.restart_condition == "none" or self.template.max_restarts:
             note = "its restart policy lets the Swarm give up, so the fix starts the tasks again"
             if self.service.running_tasks:
@@ -202,13 +203,9 @@ def _without_empty_values(value: Any) -> Any:
     return value or None
 
 
-def updates_service(command: str) -> bool:
-    return "docker service update " in command or "docker service rollback " in command
-
-
 def with_new_tasks(service: SwarmService, explanation: Explanation, *flags: str) -> Explanation:
     """Add the update without which the Swarm would not try again, unless the fix has one."""
-    if any(map(updates_service, explanation.fix)):
+    if any(fix.updates_service for fix in explanation.fix):
         return explanation
     return replace(explanation, fix=(*explanation.fix, update_command(service.name, *flags)))
 

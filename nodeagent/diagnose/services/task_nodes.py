@@ -19,6 +19,7 @@ from nodeagent.machine.model import ABSENT, Op, short_hostname
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.services import SwarmTask
 from nodeagent.shared.findings import Check, Finding, Result, Verdict
+from nodeagent.shared.fixes import A_SERVER, Fixes, restarts
 from nodeagent.shared.records.kv_keys import KvKeys, is_name
 from nodeagent.shared.reports.diagnose_report import TASKS_CHECK, ServiceVerdict, select_results
 
@@ -29,9 +30,9 @@ MAX_ASKED_NODES = 20
 
 # All that a node may advise for a server: to restart a service that it runs, or to set its limits.
 _SERVICE_UPDATE = re.compile(
-    r"docker service update --detach (?:--force|--init|--limit-(?:memory|pids) \d+"
+    r"(docker service update --detach (?:--force|--init|--limit-(?:memory|pids) \d+"
     r"|--ulimit-add nofile=\d+:\d+|--mount-add type=tmpfs,target=/dev/shm,tmpfs-size=\d+)"
-    r" ([\w-]+)  # on a server",
+    r" ([\w-]+))  # on a server",
     re.ASCII,
 )
 
@@ -44,7 +45,7 @@ def with_task_nodes(
     unknown = ""
     try:
         services_by_node = _services_by_node(host, own.names)
-        nodes = sorted(services_by_node)
+        nodes = sorted(set(services_by_node) - {short_hostname(host.network.hostname())})
         answers = ask(host, keys, nodes[:MAX_ASKED_NODES]) if nodes else {}
     except HostError as error:
         nodes, answers, unknown = [], {}, f"the nodes of its tasks could not be asked: {error}"
@@ -73,8 +74,37 @@ def with_task_nodes(
     )
 
 
+def with_peers_listeners(own: ServiceVerdict, host: Host, keys: KvKeys) -> ServiceVerdict:
+    """Add to each finding about a peer what listens in that peer, as one of its nodes reports."""
+    peers = {result.finding.peer for result in own.verdict.results if result.finding} - {""}
+    if not peers:
+        return own
+    try:
+        by_node = _services_by_node(host, peers)
+        node_by_peer = {peer: node for node in sorted(by_node) for peer in by_node[node]}
+        answers = ask(host, keys, set(node_by_peer.values())) if node_by_peer else {}
+    except HostError:
+        return own
+    results = []
+    for result in own.verdict.results:
+        finding = result.finding
+        if finding is None or finding.peer not in node_by_peer:
+            results.append(result)
+            continue
+        node = node_by_peer[finding.peer]
+        listeners = answers.get(node, NodeDiagnosis()).listeners.get(finding.peer)
+        said = f"{node} has not said what listens in {finding.peer}"
+        if listeners is not None:
+            said = (
+                f"{node} reports that {finding.peer} listens on {', '.join(listeners) or 'no port'}"
+            )
+        evidence = (safe_line(said), *finding.evidence)
+        results.append(replace(result, finding=replace(finding, evidence=evidence, look=())))
+    return replace(own, verdict=replace(own.verdict, results=tuple(results)))
+
+
 def _services_by_node(host: Host, names: Collection[str]) -> dict[str, set[str]]:
-    """Return which of these services run on each of the other nodes; raises HostError."""
+    """Return which of these services run on each node; raises HostError."""
     services = {each.id: each.name for each in host.engine.swarm_services() if each.name in names}
     node_names = {node.id: node.name for node in host.engine.swarm_nodes()}
     filters = urllib.parse.quote(json.dumps({"service": [*services]}))
@@ -83,7 +113,6 @@ def _services_by_node(host: Host, names: Collection[str]) -> dict[str, set[str]]
         node = node_names.get(task.node_id, "")
         if task.is_running and task.service_id in services and node and is_name(node):
             by_node.setdefault(node, set()).add(services[task.service_id])
-    by_node.pop(short_hostname(host.network.hostname()), None)
     return by_node
 
 
@@ -101,16 +130,18 @@ def _results(
 
 def _finding(node: str, found: NodeFinding) -> Finding:
     """Root on a worker can report anything, so only a fix of a known form is passed on."""
-    updates = [_SERVICE_UPDATE.fullmatch(command) for command in found.fix]
-    is_known = all(update and update[1] == found.service for update in updates)
-    has_fix = is_known and len(found.fix) == 1
+    update = _SERVICE_UPDATE.fullmatch("\n".join(found.fix))
+    fix: Fixes = ()
+    if update and update[2] == found.service:
+        fix = (restarts(update[1], place=A_SERVER, updates_service=True),)
     command = shlex.join(filter(None, ("nodeagent", "diagnose", found.service)))
     return Finding(
         cause=safe_line(found.cause),
         evidence=(*map(safe_line, found.evidence[:MAX_EXAMINED]), f"this is what {node} reports"),
-        fix=found.fix if has_fix else (),
-        look=() if has_fix else (on_node(node, command),),
+        fix=fix,
+        look=() if fix else (on_node(node, command),),
         service=found.service,
+        peer=found.peer,
         nodes=(node,),
         is_elsewhere=True,
         confidence="proved" if found.confidence == "proved" else "likely",

@@ -38,14 +38,15 @@ from nodeagent.diagnose.engine.facts import (
     query_engine,
     try_engine_query,
 )
-from nodeagent.diagnose.services.failures import ServiceFailure, on_node, on_server
+from nodeagent.diagnose.services.failures import ServiceFailure, join_names, on_node, on_server
 from nodeagent.diagnose.use.containers import last_log_lines
 from nodeagent.machine.docker.timestamps import parse_timestamp
 from nodeagent.machine.model import JsonObject, short_hostname
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask
-from nodeagent.shared.findings import Facts, Finding, failure, post_startup_check
+from nodeagent.shared.findings import Check, Facts, Finding, failure, note, post_startup_check
 from nodeagent.shared.records.kv_keys import KvKeys
+from nodeagent.shared.reports.diagnose_report import count_noun
 
 if TYPE_CHECKING:
     from nodeagent.diagnose.services.on_worker import OwnTask
@@ -64,7 +65,7 @@ def _check_tasks(facts: Facts) -> Iterator[Finding]:
         age_evidence = (f"a server reported this at {format_time(found['reported_at'])}",)
     this_command = on_node(facts.known(HOST_NAME) or "", "nodeagent diagnose")
     for entry in sorted(found["failures"], key=lambda each: each["is_elsewhere"]):
-        failed = json_records.from_json(ServiceFailure, entry["failure"])
+        failed = _parse_failure(entry["failure"])
         why = failed.explanation
         log_evidence = [f"its log: {line}" for line in failed.log_lines]
         yield Finding(
@@ -89,6 +90,29 @@ def _check_tasks(facts: Facts) -> Iterator[Finding]:
             is_transient=missing.get("is_new", False),
             explains=("use.ports",),
         )
+
+
+def _check_replaced(facts: Facts) -> Iterator[Finding]:
+    """Note a fault that is over: the services run, but their clients may have noticed it."""
+    known = facts.if_collected(SERVICES, NO_SERVICES)["known"]
+    services = [each for each in known if each.get("replaced_on")]
+    nodes = [node for each in services for node in each["replaced_on"]]
+    if nodes:
+        yield note(
+            cause=f"in the last hour the Swarm has replaced {count_noun(len(nodes), 'task')} whose "
+            f"node was down or drained: {safe_line(join_names(nodes))}",
+            evidence=(f"of {join_names(each['name'] for each in services)}",),
+        )
+
+
+def _parse_failure(data: JsonObject) -> ServiceFailure:
+    """In a bundle of 0.3.0, a fix is only its line."""
+    fixes = [
+        {"command": fix, "risk": "unknown"} if isinstance(fix, str) else fix
+        for fix in data["explanation"].get("fix", ())
+    ]
+    explanation = data["explanation"] | {"fix": fixes}
+    return json_records.from_json(ServiceFailure, data | {"explanation": explanation})
 
 
 # -- Facts about the Swarm's services: a manager reads the Swarm, any other node the servers'
@@ -424,5 +448,8 @@ def _read_logs(context: Context, paths_by_name: dict[str, str]) -> dict[str, lis
 CHECKS = (
     post_startup_check(
         "use.tasks", "use", "services have their tasks", _check_tasks, REQUIRES_ENGINE
+    ),
+    Check(
+        "use.replaced", "use", "no task was replaced for its node in the last hour", _check_replaced
     ),
 )

@@ -109,7 +109,7 @@ WORDINGS = {
     ),
     "refused": Wording(
         "asks {endpoint}, but {peer} on {peer_nodes} refuses connections to port {port}",
-        "it listens on another port, or only on loopback: `nodeagent diagnose` there shows more",
+        "it listens on another port, or only on loopback",
     ),
     "loopback": Wording(
         "asks {endpoint}, but {peer} listens on port {port} only on loopback (127.0.0.1)",

@@ -21,6 +21,7 @@ from nodeagent.shared.backups import backup_volumes, status_message
 from nodeagent.shared.data_risks import CONCURRENT_LABEL, DataRisk, find_risks
 from nodeagent.shared.disruption import DISPOSABLE_LABEL, NOTHING_SHARED, LocalData, SharedStorage
 from nodeagent.shared.findings import Check, Facts, Finding, note, warning
+from nodeagent.shared.fixes import A_SERVER, Fixes, safe
 from nodeagent.shared.records import backup_records
 from nodeagent.shared.records.backup_records import MIN_OVERDUE_S, BackupSummary, is_overdue
 from nodeagent.shared.records.kv_keys import KvKeys
@@ -66,7 +67,7 @@ def _check_local_data(facts: Facts) -> Iterator[Finding]:
                 advice,
                 f"if its data may be lost, give it the label {DISPOSABLE_LABEL}=true",
             ),
-            fix=tuple(f"{each}  # on a server" for each in (pinning.commands if pinning else ())),
+            fix=tuple(safe(each, place=A_SERVER) for each in (pinning.commands if pinning else ())),
             service=service,
             is_elsewhere=True,
             is_persistent=True,
@@ -103,10 +104,11 @@ _IF_CONCURRENT = f"if its program allows that, give the service the label {CONCU
 def _check_data_risks(facts: Facts) -> Iterator[Finding]:
     for entry in facts.if_collected(DATA_RISKS, []):
         risk = json_records.from_json(DataRisk, entry)
-        fix: tuple[str, ...] = ()
+        fix: Fixes = ()
         evidence = ["keep it to one replica, or set `max_replicas_per_node: 1`", _IF_CONCURRENT]
         if risk.kind == "start-first":
-            fix = (update_command(risk.service, "--update-order", "stop-first"),)
+            update = update_command(risk.service, "--update-order", "stop-first")
+            fix = (replace(update, risk="safe"),)  # that setting is no part of the tasks' spec
             evidence[0] = "take `order: start-first` out of its stack file, too"
         elif risk.kind == "ambiguous-name":
             evidence = ["either can answer: write the full name of the one that is meant"]
@@ -169,7 +171,7 @@ def _check_last_backup(summary: BackupSummary, now: float) -> Iterator[Finding]:
         cause = "the last backup lacks your files, for backups.before has failed"
     else:
         return
-    yield warning(cause=cause, fix=("nodeagent backup --now",), is_persistent=True)
+    yield warning(cause=cause, fix=(safe("nodeagent backup --now"),), is_persistent=True)
 
 
 def is_backup_overdue(summary: BackupSummary, now: float) -> bool:

@@ -29,6 +29,7 @@ from nodeagent.machine.docker.responses import local_node_state
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.probes.protocol import Probes
 from nodeagent.shared.findings import Check, Facts, Finding, failure, post_startup_check, warning
+from nodeagent.shared.fixes import loses_data, restarts, safe
 from nodeagent.shared.records.swarm_records import SwarmKeys
 
 # -- Checks that this node's certificate in a native Swarm is valid.
@@ -139,7 +140,7 @@ def _expired_certificate_finding(facts: Facts, days: float) -> Finding:
     the last one takes all services with it.
     """
     is_manager = _certificate_subject(facts).get("OU") == "swarm-manager"
-    leave = "docker swarm leave --force  # if `date` is right"
+    leave = loses_data("docker swarm leave --force", comment="if `date` is right")
     return failure(
         cause=f"its Swarm certificate expired {days:.0f} days ago: it was off for too long",
         evidence=(_certificate_file(facts),),
@@ -243,7 +244,7 @@ def _check_address(facts: Facts) -> Iterator[Finding]:
     if not _is_native(facts) or not address or not own_addresses:
         return
     is_manager = _certificate_subject(facts).get("OU") == "swarm-manager"
-    restart = "systemctl restart nodeagent-identity.service nodeagent.service"
+    restart = restarts("systemctl restart nodeagent-identity.service nodeagent.service")
     if address not in own_addresses:
         yield failure(
             cause=f"the Swarm knows this node at {address}, which is not one of its addresses",
@@ -319,14 +320,14 @@ def _check_state(facts: Facts) -> Iterator[Finding]:
         yield failure(
             cause="the Swarm is locked on this manager: it needs its unlock key after a restart",
             evidence=evidence,
-            fix=("docker swarm unlock",),
+            fix=(safe("docker swarm unlock"),),
             explains=BROKEN_WITHOUT_SWARM,
         )
     elif state == "inactive":
         yield failure(
             cause="this node is in no Swarm any more: it was made to leave",
             evidence=evidence,
-            fix=("nodeagent apply",),
+            fix=(restarts("nodeagent apply"),),
             explains=BROKEN_WITHOUT_SWARM,
         )
     elif state != "active" or error:

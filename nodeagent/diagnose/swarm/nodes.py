@@ -29,6 +29,7 @@ from nodeagent.shared.findings import (
     post_startup_check,
     warning,
 )
+from nodeagent.shared.fixes import LAPTOP, Fix, loses_data, safe
 from nodeagent.shared.records.drain_records import LEAVE, MANUAL, Cordon
 from nodeagent.shared.records.encryption_records import SENDING_PHASES, TunnelSettings
 
@@ -89,11 +90,13 @@ def _check_nodes(facts: Facts) -> Iterator[Finding]:
         is_drained_or_paused = node["id"] == own_id and node["availability"] != "active"
         held_for = node.get("held_for", "")
         if is_drained_or_paused and not is_being_updated and held_for in ("", MANUAL, LEAVE):
-            fix = f"docker node update --availability active {shlex.quote(own_id)}"
+            command = f"docker node update --availability active {shlex.quote(own_id)}"
+            if held_for:
+                command = "nodeagent drain --back"
             yield warning(
                 cause=f"this node takes no new tasks: its availability is {node['availability']}",
                 evidence=("docker node ls",),
-                fix=(f"{'nodeagent drain --back' if held_for else fix}  # if it is to work",),
+                fix=(safe(command, comment="if it is to work"),),
                 nodes=(short_hostname(node["name"]),),
             )
     down = [node for node in nodes if swarm_nodes.is_missing(node["state"])]
@@ -114,14 +117,14 @@ def _check_nodes(facts: Facts) -> Iterator[Finding]:
         )
 
 
-def _removals(facts: Facts, nodes: list[SwarmNodeFacts]) -> Iterator[str]:
+def _removals(facts: Facts, nodes: list[SwarmNodeFacts]) -> Iterator[Fix]:
     """Yield a command for each node that is not even a failed member, as after a restore."""
     members = {member["name"] for member in facts.known_object(CONSUL_AGENT).get("members") or ()}
     cluster = facts.known_object(SPEC).get("cluster", "CLUSTER")
     for node in nodes:
         if members and node["name"].lower() not in members:
             command = shlex.join(["nodeagent", "remove", cluster, node["name"], "--destroyed"])
-            yield f"{command}  # on your computer, if it is gone for good"
+            yield loses_data(command, place=LAPTOP, comment="if it is gone for good")
 
 
 # -- Checks that this node has a WireGuard session with each live node, and takes their packets.

@@ -33,6 +33,7 @@ from nodeagent.machine.probes.protocol import Probes
 from nodeagent.machine.swarm.overlay import parse_endpoints
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask
 from nodeagent.shared.findings import Facts, Finding, failure, join_first, note, post_startup_check
+from nodeagent.shared.fixes import restarts
 
 NAMESPACES = "/run/docker/netns"  # the Engine's; an overlay network's has a hyphen in its name
 MAX_TARGETS = 30  # that are probed: each is one node in one network
@@ -354,7 +355,9 @@ def _check_service_names(facts: Facts) -> Iterator[Finding]:
             f"not in `network inspect -v`: {description}"
             for description in sorted(descriptions)[:5]
         ),
-        fix=tuple(f"docker service update --force {shlex.quote(name)}" for name in services),
+        fix=tuple(
+            restarts(f"docker service update --force {shlex.quote(name)}") for name in services
+        ),
     )
 
 

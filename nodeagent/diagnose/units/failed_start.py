@@ -1,7 +1,8 @@
-"""Finds why systemd does not start a unit: follows its dependencies to the one that has a reason.
+"""Finds why systemd does not start a unit: follows its dependencies, and quotes its last run.
 
-The kinds are those of systemd.unit(5): requirements, ordering, and conflicts. failed_start.py says
-what a reason is.
+A reason is a `Finding` whose cause completes "the Docker Engine does not start: …". It is
+persistent if starting the unit is of no use until its owner has acted. The kinds of dependencies
+are those of systemd.unit(5): requirements, ordering, and conflicts.
 """
 
 from __future__ import annotations
@@ -12,13 +13,14 @@ import shlex
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import PurePath
-from typing import NamedTuple
 
 from nodeagent.agent.converge.units import unmask_command
+from nodeagent.agent.features.service_failures.records import excerpt
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.diagnose.collect import UNITS, UnitProperties
 from nodeagent.diagnose.units.facts import (
     CONFLICTS,
+    CONTROL_COMMANDS,
     LOAD_ERROR,
     REQUIREMENTS,
     UNIT_DETAILS,
@@ -29,7 +31,9 @@ from nodeagent.diagnose.units.facts import (
     has_unmet,
     listed,
 )
+from nodeagent.machine.docker import dockerd
 from nodeagent.shared.findings import Facts, Finding
+from nodeagent.shared.fixes import safe, stops
 
 # A socket has these results because its service has failed, and not the other way round.
 _CONSEQUENT_RESULTS = ("service-start-limit-hit", "trigger-limit-hit")
@@ -117,9 +121,9 @@ def _required_unit_reason(
     """Return how `other`, which is down, stops `unit`, to follow "which"; None if it does not."""
     name = shlex.quote(other.name)
     load = other.get("LoadState")
-    start = (f"systemctl start {name}",) if kind == "Requisite" else ()
+    start = (safe(f"systemctl start {name}"),) if kind == "Requisite" else ()
     if load == "masked":
-        unmask = unmask_command(name, other.get("UnitFileState"))
+        unmask = safe(unmask_command(name, other.get("UnitFileState")))
         return Finding(cause="is masked", fix=(unmask, *start))
     if load == "not-found":
         return Finding(
@@ -137,34 +141,15 @@ def _required_unit_reason(
         return None
     reason = start_reason(facts, other, path)
     if reason is None and other.get("Result") not in ("", "success"):
-        reason = _exit_reason(other)
+        reason = exit_reason_of(other)
     if reason is None:
         return Finding(cause="is stopped", fix=start) if start else None
-    fix = (*reason.fix, *start)
-    if other.get("ActiveState") == "failed":
-        fix = (*reason.fix, f"systemctl reset-failed {name}", *start)
+    fix = (*reason.fix, safe(f"systemctl reset-failed {name}"), *start) if reason.fix else ()
     evidence = reason.evidence
     if other.get("SourcePath"):
         source = f"{other.get('SourcePath')}: {other.get('What')} {other.get('Where')}"
         evidence = (source.strip(), *evidence)
     return replace(reason, cause=f"does not start: {reason.cause}", evidence=evidence, fix=fix)
-
-
-def _exit_reason(unit: Unit) -> Finding:
-    """Return how another program's unit has failed, in that program's last words."""
-    output = program_lines(unit.name, last_run(unit))[-3:]
-    text = f"it has failed with result {unit.get('Result')}"
-    if unit.get("ExecMainStatus") not in ("", "0"):
-        text = f"it has exited with status {unit.get('ExecMainStatus')}"
-    # mount(8) follows each error with an indented hint at dmesg.
-    messages = [line for line in output if not line.startswith((" ", "\t"))]
-    if messages:
-        text += f": {messages[-1].rstrip('.')}"
-    return Finding(
-        cause=text,
-        evidence=(*output, f"if {unit.name} fails again, its own cause has to be removed first"),
-        look=(f"journalctl -b -n 50 -u {shlex.quote(unit.name)}",),
-    )
 
 
 def _cycle_reason(facts: Facts, unit: Unit) -> Finding | None:
@@ -208,7 +193,7 @@ def _conflict_reason(facts: Facts, unit: Unit) -> Finding | None:
         )
         if own and is_owners(own):
             return replace(reason, look=(_show_files_command(unit),), is_persistent=True)
-        return replace(reason, fix=(f"systemctl stop {shlex.quote(name)}",))
+        return replace(reason, fix=(stops(f"systemctl stop {shlex.quote(name)}"),))
     return None
 
 
@@ -250,40 +235,24 @@ def _earlier_job(facts: Facts, chain: Sequence[Unit]) -> Unit | None:
     return None
 
 
-# -- Finds why systemd does not start a unit's program, in that unit's own files and journal.
+# -- Quotes what systemd or the program has said of a unit, with the settings that this mentions.
 #
-# A reason is a `Finding` whose cause completes "the Docker Engine does not start: …". It is
-# persistent if starting the unit is of no use until its owner has acted.
-#
-# The part above has the reasons that lie in other units, and units.py those
-# that only the program knows. Where no other source is named, the messages are of systemd's
-# src/core/service.c, socket.c, unit.c and execute.c.
+# The messages are of systemd's src/core/service.c, socket.c, unit.c and execute.c.
 
+MAX_SETTINGS = 5  # in the evidence
+MAX_QUOTE_LENGTH = 130  # characters, in a cause
 _RUN_BEGINS = re.compile(r"^Starting .*\.\.\.$|^Mounting |^Stopped |: Scheduled restart job")
-_PROCESS_EXITED = re.compile(r": (Main|Control|Mount) process exited, code=\w+,? status=(\d+)")
 _RUN_ENDS = re.compile(r": (Failed with result|Skipped due to|Deactivated successfully|Succeeded)")
 _START_LIMIT = "Start request repeated too quickly"
 _SKIPPED = "Skipped due to 'exec-condition'"
-_REFUSED_FLAG = re.compile(
-    r"(?:unknown flag: |unknown shorthand flag: '.' in |flag needs an argument: "  # spf13/pflag
-    r'|invalid argument ".*" for "(?:-\w, )?'
-    r'|flag provided but not defined: |invalid (?:boolean )?value ".*" for (?:flag )?'  # Go's flag
-    r"|unrecognized arguments: )"  # Python's argparse
-    r"(--?[a-zA-Z][\w-]*)"
+# The first such line of a run says what has ended it. The group matches if the program itself has
+# exited. The statuses from 200 on are systemd's, and 31 is SIGSYS: systemd.exec(5).
+_RUN_FAILS = re.compile(
+    r": (?:((?:Main|Mount) process exited(?!.* status=(?:2[0-4]\d|31)/))|\w+ process exited"
+    r"|\S+ operation timed out|Skipped due to|Failed with result '(?:resources|protocol)')"
 )
-# A line of the journal, the reason that it means, and the settings that can cause it.
-_SYSTEMD_MESSAGES = (
-    (r"Failed to load environment files: (.*)", "its environment file cannot be read: {0}",
-     ("EnvironmentFile",)),
-    (r"Failed to (?:create listening socket|listen on sockets).*: (.*)", "it cannot listen: {0}",
-     ("Listen*",)),
-    (r": start operation timed out", "it does not report in time that it has started",
-     ("TimeoutStartSec", "TimeoutSec", "Type", "NotifyAccess")),
-    (r": Failed with result 'protocol'", "it does not start in the way that its unit expects",
-     ("Type", "PIDFile", "NotifyAccess")),
-    (r": Main process exited, .* status=31/SYS", "it is killed for a forbidden system call",
-     ("SystemCallFilter",)),
-)  # fmt: skip
+_HELP = re.compile(r"\s*(Usage|See '|Run ')")  # follows the error about a command line
+_CRASH = re.compile("|".join(dockerd.CRASH_PATTERNS))
 
 
 def _show_files_command(unit: Unit) -> str:
@@ -292,50 +261,17 @@ def _show_files_command(unit: Unit) -> str:
 
 def _load_reason(unit: Unit) -> Finding:
     """Return why systemd refuses a unit whose LoadState is `bad-setting` or `error`."""
-    wrong = f"its unit is wrong ({unit.get('LoadState')})"
-    errors = [match for match in map(LOAD_ERROR.search, unit.log) if match]
+    # The last error may only follow from a line that systemd has dropped.
+    errors = list(dict.fromkeys(line for line in unit.log if LOAD_ERROR.search(line)))[-2:]
+    errors = [line.removeprefix(f"{unit.name}: ") for line in errors]
     if not errors:
-        return Finding(
-            cause=wrong,
-            evidence=(f"systemctl show {unit.name}: LoadError={unit.get('LoadError')}",),
-            look=(f"systemd-analyze verify {shlex.quote(unit.name)}",),
-            is_persistent=True,
-        )
-    place, message, settings = _locate_load_error(unit, errors[-1])
-    if len(errors) > 1:  # the last error may only follow from a line that systemd has dropped
-        earlier_place, earlier_message, _ = _locate_load_error(unit, errors[-2])
-        if earlier_place == place and errors[-2][1]:
-            message = earlier_message
-    evidence = [errors[-1].string, *map(as_evidence, settings)]
-    if "more than one ExecStart=" in message:
-        message = "a second ExecStart="
-        evidence.append("to replace the first command, write an empty ExecStart= above it")
-    return Finding(
-        cause=f"{wrong}: {place}: {message}",
-        evidence=tuple(evidence),
-        look=(_show_files_command(unit),),
-        is_persistent=True,
-    )
-
-
-def _locate_load_error(unit: Unit, error: re.Match[str]) -> tuple[str, str, list[Setting]]:
-    """Return the place of a LOAD_ERROR, its message, and the setting there if there is one."""
-    file, line, message, refusal = error.groups()
-    if not file:
-        settings = _last_setting_named_in(unit, refusal)
-        return _location(settings[0]) if settings else unit.name, refusal, settings
-    in_file = [each for each in unit.settings if each["file"] == file]
-    settings = [each for each in in_file if each["line"] <= int(line) <= each["last_line"]]
-    return f"{file}:{line}", message.rstrip("."), settings
-
-
-def _last_setting_named_in(unit: Unit, message: str) -> list[Setting]:
-    """Return the last assignment of a setting that a message names, the owner's if there is one."""
-    found = []
-    for name in re.findall(r"\b([A-Z]\w+)=", message):
-        found += [each for each in unit.settings if each["name"] == name][-1:]
-    owners = [each for each in found if is_owners(each)]
-    return (owners or found)[:1]
+        errors = [f"its unit is wrong ({unit.get('LoadState')}) {unit.get('LoadError')}".strip()]
+    settings = _mentioned(unit, errors[:1])[-1:]
+    if "more than one ExecStart=" in errors[-1]:
+        errors[-1] = errors[-1].partition(",")[0]
+        errors.append("to replace the first command, write an empty ExecStart= above it")
+    reason = _with_correction(_blame(unit, errors[0], settings, errors[1:]), settings)
+    return replace(reason, is_persistent=True)
 
 
 def _condition_reason(unit: Unit, kind: str) -> Finding | None:
@@ -354,7 +290,7 @@ def _condition_reason(unit: Unit, kind: str) -> Finding | None:
         return Finding(
             cause=f"{text}: nothing is mounted for {describe(mount_points[0])}",
             evidence=(as_evidence(mount_points[0]),),
-            fix=(f"mount {shlex.quote(mount_points[0]['value'])}",),
+            fix=(safe(f"mount {shlex.quote(mount_points[0]['value'])}"),),
         )
     return _blame(unit, text, settings, () if named else unit.unmet)
 
@@ -390,124 +326,150 @@ def program_lines(unit: str, lines: Sequence[str]) -> list[str]:
     return [line for line in lines if line.strip() and not line.startswith(systemd_prefixes)]
 
 
+def _last_words(unit: Unit) -> tuple[str, bool]:
+    """Return the line with which a unit's program has ended, and whether its help follows."""
+    last = ""
+    for line in program_lines(unit.name, last_run(unit)):
+        if _CRASH.search(line):  # its call stack follows
+            return line.strip(), False
+        if _HELP.match(line):
+            return last, True
+        if not line[0].isspace():  # mount(8) follows each error with an indented hint at dmesg
+            last = line.strip()
+    return last, False
+
+
+def exit_reason_of(unit: Unit) -> Finding:
+    """Return the last words of a unit's program, with the owner's settings that they mention."""
+    line, has_refused_command = _last_words(unit)
+    message = re.search(r'\bmsg="((?:[^"\\]|\\.)*)"$', line)  # logrus, of dockerd and containerd
+    text = excerpt(message[1] if message else line, MAX_QUOTE_LENGTH)
+    evidence = [f"journalctl -u {unit.name}: {line if text != line else 'its last line'}"]
+    if not line:
+        text = f"result {unit.get('Result')}, exit status {unit.get('ExecMainStatus') or 0}"
+        evidence = [f"systemctl show {unit.name}"]
+    command = list(filter(is_owners, in_force(unit.settings, "ExecStart")))
+    settings = list(filter(is_owners, _with_value_in(unit, [line])))
+    if has_refused_command:
+        settings = settings or command
+    evidence += [as_evidence(each) for each in command if each not in settings]
+    reason = _blame(unit, text, settings, evidence)
+    look = f"journalctl -b -n 50 -u {shlex.quote(unit.name)}"
+    if has_refused_command and settings:
+        return _with_correction(reason, settings)
+    # A path in its error may be right, and have a fault of its own.
+    return replace(reason, look=(look,), is_persistent=False)
+
+
 def _run_reason(unit: Unit) -> Finding | None:
-    """Return why a unit's last run failed, if its files explain that; else None."""
+    """Return why a unit's last run has failed, if systemd or its command line explains that."""
     run = last_run(unit)
     is_retried = unit.get("ActiveState") != "inactive" and unit.get("NRestarts") not in ("", "0")
-    if any(_SKIPPED in line for line in run):
-        return _control_command_reason(unit, run, "fails", ("ExecCondition",))
-    if unit.get("Result") in ("", "success") and not is_retried:
+    is_skipped = any(_SKIPPED in line for line in run)
+    if unit.get("Result") in ("", "success") and not is_retried and not is_skipped:
         return None
-    step = _failed_step(unit, run)
-    has_control_failed = _find(r": Control process exited", run) is not None
-    timeout = _find(r": (condition|start-pre|start-post) operation timed out", run)
-    if step and not (step.name == "EXEC" and has_control_failed):
-        return _setup_reason(unit, run, step)
-    if timeout:
-        return _control_command_reason(unit, run, "does not end in time")
-    for pattern, meaning, names in _SYSTEMD_MESSAGES:
-        match = _find(pattern, run)
-        if match:
-            settings = _narrow(in_force(unit.settings, *names), [match.string])
-            return _blame(unit, meaning.format(*match.groups()), settings, [match.string])
-    if has_control_failed and _has_failed_before_stop(run):
-        return _control_command_reason(unit, run, "fails")
-    return _flag_reason(unit, run)
+    failure = next(filter(None, map(_RUN_FAILS.search, run)), None)
+    if failure is None or failure[1]:
+        _, has_refused_command = _last_words(unit)
+        return exit_reason_of(unit) if has_refused_command else None
+    before = run[: run.index(failure.string)]
+    if "Control" in failure[0] and any(
+        line.startswith(("Started ", "Stopping ")) for line in before
+    ):
+        return None  # that is an ExecStop= or an ExecReload=
+    errors = [line for line in before if re.match(r"\S+: (Failed|Unable|Changing) ", line)]
+    errors = [line.partition(": ")[2] for line in (*errors[-3:], failure.string)]
+    errors = list(dict.fromkeys(errors))
+    evidence = [*errors[1:-1], *program_lines(unit.name, before)[-3:]]
+    if settings := _mentioned(unit, errors):
+        return _with_correction(_blame(unit, errors[0], settings, evidence), settings)
+    if re.search("Control|Skipped|start-p|condition", failure[0]):
+        commands = in_force(unit.settings, *CONTROL_COMMANDS)
+        counting = [each for each in commands if not re.match(r"[@:+!]*-", each["value"])]
+        # systemd forgets their statuses at each reload and at each start.
+        settings = control_settings(unit, "failed")[:1] or _owners_or_all(counting)
+    if any(re.search(r"\b(mountpoint|findmnt|mount)\b", each["value"]) for each in settings):
+        evidence.append("the command is about a mount, so do not remove it: mount the disk first")
+    settings = settings or list(filter(is_owners, in_force(unit.settings, "*")))
+    return _blame(unit, errors[0], settings, evidence)
 
 
-def _find(pattern: str | re.Pattern[str], lines: Sequence[str]) -> re.Match[str] | None:
-    """Return the first match in any of the lines."""
-    for line in lines:
-        match = re.search(pattern, line)
-        if match:
-            return match
-    return None
-
-
-def _has_failed_before_stop(run: Sequence[str]) -> bool:
-    """Whether a control process failed first, and is no ExecStop= or ExecReload=."""
-    first_exit = _find(_PROCESS_EXITED, run)
-    has_started = _find(r"^(Started|Stopping) ", run) is not None
-    return first_exit is not None and first_exit[1] == "Control" and not has_started
-
-
-def _failed_step(unit: Unit, run: Sequence[str]) -> SetupStep | None:
-    """Return the step at which systemd could not set up the process; None if it could.
-
-    A command with `-` may fail at a step without harm, so the exit status decides.
-    """
-    exited = _find(_PROCESS_EXITED, run)
-    status = exited[2] if exited else unit.get("ExecMainStatus")
-    return STEP_BY_STATUS.get(int(status)) if status.isdecimal() else None
-
-
-def _setup_reason(unit: Unit, run: Sequence[str], step: SetupStep) -> Finding:
-    """Return the setting for which systemd could not set up the process."""
-    errors = [
-        line for line in run if re.search(r"(Failed|Unable) (to|at) (?!start |listen )", line)
+def _mentioned(unit: Unit, messages: Sequence[str]) -> list[Setting]:
+    """Return the settings that systemd's messages mention: by line, by value, or by name."""
+    # Whatever has failed, the path of the program is in the message.
+    messages = [re.sub(r" spawning [^:]+", "", message) for message in messages]
+    text = " ".join(messages)
+    places = re.findall(r"(/[^:\s]+):(\d+): ", text)
+    by_line = [
+        each
+        for each in unit.settings
+        if any(
+            each["file"] == file and each["line"] <= int(line) <= each["last_line"]
+            for file, line in places
+        )
     ]
-    errors = list(dict.fromkeys(errors))[-2:]
-    text = f"systemd cannot {step.action}"
-    error = _find(r"Failed at step \w+ spawning [^:]+: (.*)", errors)
-    if error and step.name not in ("USER", "GROUP"):  # for these it says "No such process"
-        text += f": {error[1]}"
-    # The program's path is in every `Failed at step` line, whatever the step.
-    details = [line for line in errors if "Failed at step" not in line]
-    settings = _narrow(in_force(unit.settings, *step.settings.split()), details)
-    evidence = [*errors, f"systemd.exec(5): exit status {step.name}"]
-    reason = _blame(unit, text, settings, evidence)
-    if len(settings) != 1:
-        return reason
-    [setting] = settings
-    if setting["name"] == "SocketGroup" and step.name == "GROUP" and not is_owners(setting):
-        add_group = f"groupadd --force --system {shlex.quote(setting['value'])}"
-        return replace(reason, fix=(add_group,), look=())
-    if step.name == "EXEC" and _is_original_program(unit, setting):
-        look = f"ls -lL {shlex.quote(_program(setting))}"
-        return replace(reason, look=(look,), is_persistent=False)
-    return reason
+    step = re.search(r"status=2\d\d/([A-Z_]+)", text)
+    by_name = []
+    for setting in in_force(unit.settings, "*"):
+        words = re.sub(r"(?<=[a-z])(?=[A-Z])", " ?", re.escape(setting["name"]))
+        is_of_step = step is not None and step[1].replace("_", "") in setting["name"].upper()
+        # A path that begins with `-` may be missing, so it is never the cause.
+        if (is_of_step or re.search(rf"(?i)\b{words}", text)) and not setting["value"].startswith(
+            "-/"
+        ):
+            by_name.append(setting)
+    by_value = _with_value_in(unit, messages)
+    by_both = [each for each in by_value if each in by_name]
+    return _owners_or_all(by_line or by_both or list(filter(is_owners, by_value)) or by_name)
 
 
-def _program(setting: Setting) -> str:
-    return setting["value"].partition(" ")[0].lstrip("@-:+!")
+def _with_value_in(unit: Unit, messages: Sequence[str]) -> list[Setting]:
+    """Return the settings of which the messages have a path, a flag, or the whole value."""
+    text = " ".join(messages)
+    found = []
+    for setting in in_force(unit.settings, "*"):
+        words = re.findall(r"(?<![\w-])(?:/[^\s:]+|--?[a-zA-Z][\w-]*)", setting["value"])
+        # Go's package flag reports one dash, however many were given.
+        patterns = [re.sub(r"^(\\-)+", "--?", re.escape(word)) for word in words]
+        if len(setting["value"]) > 3:
+            patterns.append(re.escape(setting["value"]))
+        if any(re.search(rf"(?<![\w/.-]){each}(?![\w/-]|\.\w)", text) for each in patterns):
+            found.append(setting)
+    return found
 
 
-def _is_original_program(unit: Unit, setting: Setting) -> bool:
-    """Whether a command runs the same program as the unit's own file, so that no edit helps."""
-    commands = [each for each in unit.settings if each["name"] == "ExecStart"]
-    return _program(commands[0]) == _program(setting)
-
-
-def _narrow(settings: list[Setting], errors: Sequence[str]) -> list[Setting]:
-    """Return those of the settings that the errors point to; else the owner's; else all.
-
-    A value that begins with `-` may be missing, so it is never the cause.
-    """
-    text = " ".join(errors)
-    candidates = [each for each in settings if not each["value"].startswith("-/")]
-    named = []
-    for setting in candidates:
-        words = [word for word in re.split(r"[\s:]", setting["value"]) if len(word) > 3]
-        words.append(setting["name"].replace("Limit", "RLIMIT_"))
-        if any(re.search(rf"{re.escape(word)}(?![\w/.-])", text) for word in words):
-            named.append(setting)
-    candidates = named or candidates
-    return [each for each in candidates if is_owners(each)] or candidates
+def _owners_or_all(settings: list[Setting]) -> list[Setting]:
+    return list(filter(is_owners, settings)) or settings
 
 
 def _blame(unit: Unit, text: str, settings: Sequence[Setting], evidence: Sequence[str]) -> Finding:
     """Return a reason that names the settings which can cause it."""
-    if len(settings) == 1:
+    text = text.rstrip(".")
+    if len(settings) == 1 and _location(settings[0]) not in text:
         text += f" ({describe(settings[0])})"
-    elif settings and all(map(is_owners, settings)):
-        text += f" (one of {', '.join(map(_location, settings))})"
     return Finding(
         cause=text,
-        evidence=(*map(as_evidence, settings[:5]), *evidence),
+        evidence=(*map(as_evidence, settings[:MAX_SETTINGS]), *evidence),
         look=(_show_files_command(unit),),
         is_persistent=any(map(is_owners, settings)),
-        confidence="proved" if len(settings) == 1 else "likely",
+        confidence="likely" if len(settings) > 1 else "proved",
     )
+
+
+def _with_correction(reason: Finding, settings: Sequence[Setting]) -> Finding:
+    """Add the fix for one wrong setting. A failed condition is none: it may protect data."""
+    if len(settings) != 1:
+        return reason
+    [setting] = settings
+    if is_owners(setting):
+        edit = safe(
+            f"sudoedit {shlex.quote(setting['file'])}", comment=f"line {int(setting['line'])}"
+        )
+        return replace(reason, fix=(edit, safe("systemctl daemon-reload")), look=())
+    if setting["name"] == "SocketGroup":  # the package's own, which somebody has removed
+        add_group = safe(f"groupadd --force --system {shlex.quote(setting['value'])}")
+        return replace(reason, fix=(add_group,), look=())
+    return reason
 
 
 def control_settings(unit: Unit, state: str) -> list[Setting]:
@@ -518,124 +480,6 @@ def control_settings(unit: Unit, state: str) -> list[Setting]:
             position = command["position"]
             found += in_force(unit.settings, command["name"])[position : position + 1]
     return found
-
-
-def _control_command_reason(
-    unit: Unit,
-    run: Sequence[str],
-    outcome: str,
-    names: Sequence[str] = ("ExecCondition", "ExecStartPre", "ExecStartPost"),
-) -> Finding:
-    """Return the command beside the unit's program that has failed, with its last output."""
-    settings = control_settings(unit, "failed")[:1]
-    if not settings:  # systemd forgets their statuses at each reload and at each start
-        commands = in_force(unit.settings, *names)
-        counting = [each for each in commands if not re.match(r"[@:+!]*-", each["value"])]
-        settings = _narrow(counting, [line for line in run if "Failed at step" in line])
-    text = f"a command of its unit {outcome}"
-    exited = _find(_PROCESS_EXITED, run)
-    if exited and outcome == "fails":
-        step = STEP_BY_STATUS.get(int(exited[2]))
-        text += f" with status {exited[2]}"
-        if step:
-            text = "a command of its unit cannot be executed"
-    output = program_lines(unit.name, run)[-3:]
-    if any(re.search(r"\b(mountpoint|findmnt|mount)\b", each["value"]) for each in settings):
-        output.append("the command is about a mount, so do not remove it: mount the disk first")
-    return _blame(unit, text, settings, output)
-
-
-def _flag_reason(unit: Unit, run: Sequence[str]) -> Finding | None:
-    """Return the flag that the program has refused, and where it is set; None if there is none."""
-    match = _find(_REFUSED_FLAG, program_lines(unit.name, run))
-    if match is None:
-        return None
-    name = match[1].lstrip("-")
-    for setting in reversed(in_force(unit.settings, "ExecStart") + _environment(unit)):
-        # Go's package flag reports one dash, however many were given.
-        written = re.search(rf"(?<![\w-])--?{name}(?![\w-])", setting["value"])
-        if written:
-            return Finding(
-                cause=f"it refuses the flag {written[0]} in {_location(setting)}",
-                evidence=(match.string.strip(),),
-                look=(_show_files_command(unit),),
-                is_persistent=is_owners(setting),
-            )
-    return Finding(
-        cause=f"it refuses the flag {match[1]}",
-        evidence=(match.string.strip(),),
-        look=(_show_files_command(unit),),
-    )
-
-
-def _environment(unit: Unit) -> list[Setting]:
-    """Return the assignments to variables, of which only the flags are known."""
-    return [each for each in unit.settings if each["name"] == "Environment"]
-
-
-# -- The statuses with which systemd exits when it cannot set up a process, and the settings for
-# each.
-#
-# They are those of "Process exit codes" in systemd.exec(5).
-
-
-class SetupStep(NamedTuple):
-    name: str  # as in `Failed at step USER` and in `status=217/USER`
-    action: str  # completes "systemd cannot …"
-    settings: str = ""  # names, or patterns of names, with spaces between them
-
-
-_NAMESPACE_SETTINGS = (
-    "*Paths *Directories TemporaryFileSystem Protect* Private* ProcSubset Mount* RootDirectory "
-    "RootImage Extension* IPCNamespacePath WorkingDirectory"
-)
-STEP_BY_STATUS = {
-    200: SetupStep("CHDIR", "enter its working directory", "WorkingDirectory"),
-    201: SetupStep("NICE", "set its nice level", "Nice"),
-    202: SetupStep("FDS", "pass it its file descriptors", "OpenFile Sockets"),
-    203: SetupStep("EXEC", "execute its program", "ExecStart"),
-    204: SetupStep("MEMORY", "get memory for it", "MemoryMax LimitAS LimitDATA"),
-    205: SetupStep("LIMITS", "set its resource limits", "Limit* CoredumpFilter"),
-    206: SetupStep("OOM_ADJUST", "adjust its OOM score", "OOMScoreAdjust"),
-    207: SetupStep("SIGNAL_MASK", "set its signal mask"),
-    208: SetupStep("STDIN", "open its standard input", "StandardInput TTYPath"),
-    209: SetupStep("STDOUT", "open its standard output", "StandardOutput"),
-    210: SetupStep("CHROOT", "change its root directory", "RootDirectory RootImage"),
-    211: SetupStep("IOPRIO", "set its I/O priority", "IOScheduling*"),
-    212: SetupStep("TIMERSLACK", "set its timer slack", "TimerSlackNSec"),
-    213: SetupStep("SECUREBITS", "set its secure bits", "SecureBits"),
-    214: SetupStep("SETSCHEDULER", "set its CPU scheduling", "CPUScheduling*"),
-    215: SetupStep("CPUAFFINITY", "set its CPU affinity", "CPUAffinity"),
-    216: SetupStep("GROUP", "find or set its group", "Group SupplementaryGroups SocketGroup"),
-    217: SetupStep("USER", "find or set its user", "User DynamicUser PrivateUsers SocketUser"),
-    218: SetupStep("CAPABILITIES", "set its capabilities", "*Capabilit*"),
-    219: SetupStep("CGROUP", "set up its control group", "Slice Delegate*"),
-    220: SetupStep("SETSID", "create a session for it"),
-    221: SetupStep("CONFIRM", "get the confirmation that systemd.confirm_spawn asks for"),
-    222: SetupStep("STDERR", "open its standard error", "StandardError"),
-    224: SetupStep("PAM", "open its PAM session", "PAMName"),
-    225: SetupStep("NETWORK", "set up its network namespace", "PrivateNetwork NetworkNamespace*"),
-    226: SetupStep("NAMESPACE", "set up its namespaces", _NAMESPACE_SETTINGS),
-    227: SetupStep("NO_NEW_PRIVILEGES", "deny it new privileges", "NoNewPrivileges"),
-    228: SetupStep("SECCOMP", "filter its system calls", "SystemCall* Restrict* LockPersonality"),
-    229: SetupStep("SELINUX_CONTEXT", "set its SELinux context", "SELinuxContext"),
-    230: SetupStep("PERSONALITY", "set its execution domain", "Personality"),
-    231: SetupStep("APPARMOR", "set its AppArmor profile", "AppArmorProfile"),
-    232: SetupStep("ADDRESS_FAMILIES", "restrict its address families", "RestrictAddressFamilies"),
-    233: SetupStep("RUNTIME_DIRECTORY", "set up its runtime directory", "RuntimeDirectory"),
-    235: SetupStep("CHOWN", "set its socket's owner", "SocketUser SocketGroup"),
-    236: SetupStep("SMACK_PROCESS_LABEL", "set its SMACK label", "SmackProcessLabel"),
-    237: SetupStep("KEYRING", "set up its kernel keyring", "KeyringMode"),
-    238: SetupStep("STATE_DIRECTORY", "set up its state directory", "StateDirectory"),
-    239: SetupStep("CACHE_DIRECTORY", "set up its cache directory", "CacheDirectory"),
-    240: SetupStep("LOGS_DIRECTORY", "set up its logs directory", "LogsDirectory"),
-    241: SetupStep(
-        "CONFIGURATION_DIRECTORY", "set up its configuration directory", "ConfigurationDirectory"
-    ),
-    242: SetupStep("NUMA_POLICY", "set its NUMA policy", "NUMAPolicy NUMAMask"),
-    243: SetupStep("CREDENTIALS", "set up its credentials", "*Credential*"),
-    245: SetupStep("BPF", "restrict its file systems", "RestrictFileSystems"),
-}
 
 
 # -- Finds the settings that are in force in a unit's files, and says where each is written.

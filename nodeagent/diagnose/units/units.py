@@ -8,12 +8,11 @@ from __future__ import annotations
 
 import re
 import shlex
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from dataclasses import replace
 
 from nodeagent.agent.converge.units import unmask_command
-from nodeagent.core import error_texts, paths
-from nodeagent.core.redaction import shorten
+from nodeagent.core import paths
 from nodeagent.diagnose.collect import CLOCK, MODE, SPEC, STATUS, UNITS, since_boot_s
 from nodeagent.diagnose.consul.facts import CONSUL_FILES, exit_reason
 from nodeagent.diagnose.engine.daemon import PING, socket_is_directory_finding
@@ -26,17 +25,16 @@ from nodeagent.diagnose.units.failed_start import (
     as_evidence,
     control_settings,
     describe,
+    exit_reason_of,
     find_unit,
     has_hit_start_limit,
-    in_force,
-    is_owners,
     last_run,
     program_lines,
     start_reason,
     waiting_reason,
 )
-from nodeagent.machine.docker import dockerd
 from nodeagent.shared.findings import Check, Facts, Finding, failure, post_startup_check, warning
+from nodeagent.shared.fixes import Fix, Fixes, restarts, safe
 
 # The checks that fail when the Engine does not run: not eng.cfg.*, which is about daemon.json.
 BROKEN_WITHOUT_ENGINE_UNIT = ("eng.[!c]*", "eng.c[!f]*", "swarm.*", "ag.status")
@@ -86,13 +84,11 @@ def _check_consul_restarts(facts: Facts, unit: Unit) -> Iterator[Finding]:
     is_excused = is_coming_up or "consul" in layers_to_repair(facts)
     if not is_excused or _restart_count(unit) < PERSISTENT_RESTARTS:
         return
-    output = program_lines(unit.name, last_run(unit))[-3:]
-    reason = exit_reason(facts) or "".join(output[-1:]) or f"status {unit.get('ExecMainStatus')}"
-    cause = f"Consul has exited {_restart_count(unit)} times in a row: {reason}"
-    yield failure(
-        cause=cause,
-        evidence=(_state_evidence(unit), *_owners_command(unit), *output),
-        look=(f"journalctl -b -n 50 -u {unit.name}",),
+    reason = exit_reason_of(unit)
+    words = exit_reason(facts) or reason.cause
+    yield replace(
+        reason,
+        cause=f"Consul has exited {_restart_count(unit)} times in a row: {words}",
         explains=BROKEN_WITHOUT_CONSUL_UNIT,
         is_persistent=True,
     )
@@ -139,7 +135,7 @@ def _check_agent(facts: Facts) -> Iterator[Finding]:
         yield warning(
             cause="the agent is not enabled: nothing starts it at the next boot",
             evidence=(f"systemctl is-enabled {unit}: disabled",),
-            fix=(f"systemctl enable {unit}",),
+            fix=(safe(f"systemctl enable {unit}"),),
         )
     shutdown_drain_state = facts[UNITS].get(paths.SHUTDOWN_DRAIN_UNIT, {}).get("ActiveState")
     has_made_a_round = (facts.known(STATUS) or {}).get("state") in ("ready", "paused")
@@ -148,7 +144,7 @@ def _check_agent(facts: Facts) -> Iterator[Finding]:
         yield warning(
             cause=f"{paths.SHUTDOWN_DRAIN_UNIT} is not active: "
             "a shutdown would move no tasks first",
-            fix=(f"systemctl restart {unit}",),
+            fix=(restarts(f"systemctl restart {unit}"),),
             look=(f"journalctl -b -u {paths.SHUTDOWN_DRAIN_UNIT}",),
         )
 
@@ -190,14 +186,14 @@ def _check_daemon_reload(facts: Facts) -> Iterator[Finding]:
         yield warning(
             cause=f"{changed[0]} was changed on disk, and systemd has not read it again",
             evidence=tuple(f"systemctl show {unit}: NeedDaemonReload=yes" for unit in changed),
-            fix=("systemctl daemon-reload",),
+            fix=(safe("systemctl daemon-reload"),),
         )
 
 
 # -- Finds out whether one systemd unit is down, hangs or keeps restarting, and why.
 #
 # `_unit_failure` asks: is it installed, is it active, does its process do anything? Of a unit that
-# is down, systemd's reason comes first (failed_start.py, failed_start.py), and then its program's.
+# is down, systemd's reason comes first (failed_start.py), and then its program's.
 # The properties of all units are the source UNITS in diagnose/collect.py.
 
 MAX_LENGTH_WITH_PATHS = 160  # of a cause; a longer one names files without UNIT_DIRECTORY
@@ -208,15 +204,12 @@ PERSISTENT_RESTARTS = 20
 SHORT_RUN_S = 5.0  # a program that cannot start exits within this time
 UNIT_DIRECTORY = re.compile(r"/(etc|run|lib|usr/lib)/systemd/system/")
 LIVE_STATES = ("active", "reloading", "activating", "deactivating")  # values of ActiveState
-# Values of the property Result: $SERVICE_RESULT in systemd.exec(5). For any other one the exit
-# status is reported.
-RESULT_DESCRIPTIONS = {
+# The values of the property Result after which a new start is the remedy: $SERVICE_RESULT in
+# systemd.exec(5).
+KILLED = {
     "oom-kill": "was killed because the machine ran out of memory",
     "watchdog": "hung, and was killed by its watchdog",
-    "timeout": "did not start in time",
     "signal": "was killed by a signal",
-    "core-dump": "crashed and dumped core",
-    "resources": "could not be started: systemd ran out of a resource",
     "start-limit-hit": "was started too often in a row; systemd gave up",
 }
 
@@ -245,8 +238,8 @@ def _unit_failure(facts: Facts, unit: str, name: str) -> Finding | None:
             cause=f"{unit} is masked: it cannot start",
             evidence=(state,),
             fix=(
-                unmask_command(unit, properties.get("UnitFileState", "")),
-                f"systemctl start {unit}",
+                safe(unmask_command(unit, properties.get("UnitFileState", ""))),
+                safe(f"systemctl start {unit}"),
             ),
             is_persistent=True,
         )
@@ -272,8 +265,8 @@ def _seconds_since(facts: Facts, unit: Unit, event: str) -> float:
     return facts[CLOCK]["uptime_s"] - since_boot_s(unit.properties, event)
 
 
-def _start_again_command(unit: Unit) -> str:
-    return f"systemctl reset-failed {unit.name}; systemctl start {unit.name}"
+def _start_again_command(unit: Unit) -> Fix:
+    return safe(f"systemctl reset-failed {unit.name}; systemctl start {unit.name}")
 
 
 def _state_evidence(unit: Unit) -> str:
@@ -291,15 +284,19 @@ def _reason_finding(unit: Unit, subject: str, reason: Finding) -> Finding:
         unit.get("ActiveState") == "activating" and _restart_count(unit) <= MAX_RESTARTS
     )
     cause = f"{subject}: {reason.cause}"
-    evidence = (*reason.evidence, _state_evidence(unit))
     if len(cause) > MAX_LENGTH_WITH_PATHS:
         cause = UNIT_DIRECTORY.sub("", cause)  # the evidence has the whole paths
+    evidence, fix = reason.evidence, reason.fix
+    if fix:
+        fix += (_start_again_command(unit),)
+    elif unit.get("ActiveState") in ("failed", "inactive") and not unit.get("Job"):
+        evidence += (f"once that is corrected: {_start_again_command(unit)}",)
     return replace(
         reason,
         cause=cause,
         evidence=evidence,
-        fix=() if reason.is_persistent else (*reason.fix, _start_again_command(unit)),
-        is_fix_complete=bool(reason.fix) and not reason.is_persistent,
+        fix=fix,
+        is_fix_complete=bool(fix),
         is_persistent=reason.is_persistent and not may_succeed_yet,
     )
 
@@ -333,13 +330,13 @@ def _running_unit_failure(facts: Facts, unit: Unit, name: str) -> Finding | None
         return failure(
             cause=f"{name} is stopped by a signal: it exists but does nothing",
             evidence=(f"{unit.name}: /proc/{pid}/stat: state T",),
-            fix=(f"kill -CONT {int(pid)}",),
+            fix=(safe(f"kill -CONT {int(pid)}"),),
             is_persistent=True,
         )
     if unit.get("FreezerState") in ("frozen", "freezing"):
         return failure(
             cause=f"{unit.name} is frozen: it exists but does nothing",
-            fix=(f"systemctl thaw {unit.name}",),
+            fix=(safe(f"systemctl thaw {unit.name}"),),
             is_persistent=True,
         )
     is_starting = unit.get("ActiveState") == "activating"
@@ -366,9 +363,9 @@ def _running_unit_failure(facts: Facts, unit: Unit, name: str) -> Finding | None
         look=(f"journalctl -b -n 50 -u {unit.name}",),
     )
     if run_s < SHORT_RUN_S:
-        output = program_lines(unit.name, last_run(unit))[-3:]
-        finding = replace(finding, evidence=(*finding.evidence, *output))
-        finding = _systemd_finding(facts, unit, name) or _log_finding(facts, unit, name) or finding
+        if program_lines(unit.name, last_run(unit)):
+            finding = _program_finding(facts, unit, f"{name} keeps exiting")
+        finding = _systemd_finding(facts, unit, name) or finding
         finding = _persistent_if_endless(finding, unit)
     return replace(finding, is_transient=not is_loop)  # this start may be the one that succeeds
 
@@ -384,24 +381,14 @@ def _systemd_finding(facts: Facts, unit: Unit, name: str) -> Finding | None:
     return _reason_finding(unit, f"{name} does not start", reason) if reason else None
 
 
-def _log_finding(facts: Facts, unit: Unit, name: str) -> Finding | None:
-    """Return the failure that a known message of the unit's program shows, or None."""
-    cause, line = find_exit_cause(unit.name, last_run(unit))
-    if not cause:
-        return None
+def _program_finding(facts: Facts, unit: Unit, subject: str) -> Finding:
+    """Return the failure of a program that has exited by itself, in its own words."""
+    reason = exit_reason_of(unit)
     engine_root = facts.known_object(DATA_ROOT).get("path", "/var/lib/docker")
-    remedy = remedy_commands(line, engine_root, facts[CLOCK]["now"])
-    return failure(
-        cause=f"{name} does not run: {cause}",
-        evidence=(line, *_owners_command(unit), _state_evidence(unit)),
-        fix=(*remedy, _start_again_command(unit)),
-        look=("df -h",) if re.search(error_texts.NO_SPACE, line, re.IGNORECASE) else (),
-    )
-
-
-def _owners_command(unit: Unit) -> list[str]:
-    """Return as evidence the ExecStart= with which the owner has replaced the original one."""
-    return [as_evidence(each) for each in in_force(unit.settings, "ExecStart") if is_owners(each)]
+    for line in reversed(last_run(unit)):
+        if remedy := remedy_commands(line, engine_root, facts[CLOCK]["now"]):
+            return _reason_finding(unit, subject, replace(reason, fix=remedy, look=()))
+    return _reason_finding(unit, subject, reason)
 
 
 def _exited_unit_finding(facts: Facts, unit: Unit, name: str) -> Finding:
@@ -409,7 +396,14 @@ def _exited_unit_finding(facts: Facts, unit: Unit, name: str) -> Finding:
     finding = _systemd_finding(facts, unit, name)
     if finding is None and _was_stopped(unit):
         return _stopped_finding(unit, name)  # the errors in its log did not end it
-    finding = finding or _log_finding(facts, unit, name) or _result_finding(unit, name)
+    if finding is None and unit.get("Result") in KILLED:
+        finding = failure(
+            cause=f"{name} {KILLED[unit.get('Result')]}",
+            evidence=(_state_evidence(unit),),
+            fix=(_start_again_command(unit),),
+            look=(f"journalctl -b -n 50 -u {unit.name}",),
+        )
+    finding = finding or _program_finding(facts, unit, f"{name} does not run")
     return _persistent_if_endless(finding, unit)
 
 
@@ -420,24 +414,9 @@ def _stopped_finding(unit: Unit, name: str) -> Finding:
         cause += f": {unit.name} is not enabled, so it stays down after a boot too"
         command = "enable --now"
     return failure(
-        cause=cause, evidence=(_state_evidence(unit),), fix=(f"systemctl {command} {unit.name}",)
-    )
-
-
-def _result_finding(unit: Unit, name: str) -> Finding:
-    """Return the failure that says how a unit has ended, with its program's last line."""
-    result = unit.get("Result")
-    ending = RESULT_DESCRIPTIONS.get(result, f"exited with status {unit.get('ExecMainStatus')}")
-    output = program_lines(unit.name, last_run(unit))
-    if output and result == "exit-code":
-        ending += f": {output[-1]}"
-    return failure(
-        cause=f"{name} {ending}".rstrip(" ."),
-        evidence=(_state_evidence(unit), *_owners_command(unit), *output[-3:]),
-        fix=(_start_again_command(unit),),
-        look=(f"journalctl -b -n 50 -u {unit.name}",),
-        # These two say why it ended, the others only how.
-        confidence="proved" if result in ("oom-kill", "watchdog") else "possible",
+        cause=cause,
+        evidence=(_state_evidence(unit),),
+        fix=(safe(f"systemctl {command} {unit.name}"),),
     )
 
 
@@ -451,103 +430,40 @@ def _was_stopped(unit: Unit) -> bool:
     return unit.get("Result") in ("", "success")
 
 
-# -- Recognises in a daemon's last log lines why it exited.
-#
-# Each entry is a regular expression for a line of the daemon's journal, and a cause that completes
-# "containerd does not run: …". `{0}` and `{1}` in the cause are the matched groups. The first entry
-# that matches any of the lines wins, so specific entries come before general ones.
-#
-# If none matches, the part above reports how the unit ended, and its last line. So an
-# entry is needed only for a message that does not explain itself, or that is seldom the last line.
+# -- The few errors of dockerd and containerd that a command removes.
 
-MAX_CAUSE_LENGTH = 110  # characters
-
-CONTAINERD_SOCKET = "/run/containerd/containerd.sock"
-
-# For every daemon: the error strings of system calls, as Go programs log them.
-COMMON_PATTERNS = (
-    (f"(?i){error_texts.DISK_FULL}", "its disk is full"),
-    (f"(?i){error_texts.READ_ONLY}", "its disk cannot be written to"),
-    (f"(?i){error_texts.NO_OPEN_FILES}", "it has run out of open files"),
-    (f"(?i){error_texts.NO_MEMORY}", "there was no memory left for it"),
-    (f"(?i){error_texts.NO_PROCESSES}", "it has reached a limit on processes"),
-    (r"listener for main endpoint: is a directory", f"{CONTAINERD_SOCKET} is a directory"),
-    (r"(/\S+\.sock): is a directory", "{0} is a directory"),
-)
-# For dockerd, which includes the System Engine.
-ENGINE_PATTERNS = (
-    (r"unable to configure the Docker daemon with file (\S+): (.*)", "{0}: {1}"),
-    (r"(--[\w-]+[^\"]*incompatible with swarm mode)", "{0}"),
-    (r"discovery service not supported", "its build has no Consul backend"),
-    (r"pid file found, .* or delete (\S+)", "another Engine runs, or left its pid file {0}"),
-    (
-        r"(?:failed to dial|dial unix) \"?(\S*containerd\S*sock)",
-        "containerd does not answer at {0}",
-    ),
-    (r"no sockets found via socket activation", "docker.socket does not hand it its socket"),
-    (r"[Ff]ailed to load listeners: (.*?)(?:\"|$)", "it cannot listen: {0}"),
-    (
-        r"iptables.*(?:not found|No chain|Permission denied|failed)([^\"]{0,80})",
-        "iptables fails:{0}",
-    ),
-    (
-        r"tocommit\(\d+\) is out of range",
-        "its copy of the Swarm's data is older than it was: a restored disk",
-    ),
-    (r"failed to start daemon: (.*?)\"?$", "{0}"),
-)
-# Crashes and fatal errors of any kind.
-FATAL_PATTERNS = (
-    *((pattern, "it crashed: {0}") for pattern in dockerd.CRASH_PATTERNS),
-    (r'level=fatal msg="((?:[^"\\]|\\.)*)"', "{0}"),
-    (r"^containerd: (.*)", "{0}"),
-)
-
-# The commands that remove a cause, by the line that shows it. `{engine}` is the Engine's data-root.
-REMEDIES: tuple[tuple[str, tuple[str, ...]], ...] = (
+# By the line that shows it. `{engine}` is the Engine's data-root.
+REMEDIES: tuple[tuple[str, Fix], ...] = (
     (
         r"pid file found, ensure docker is not running or delete ([^\s:\"]+)",
         # dockerd only tests whether a process has that pid, but it may be another program.
-        ("grep -qs dockerd /proc/$(cat {0})/cmdline || rm {0}",),
+        safe("grep -qs dockerd /proc/$(cat {0})/cmdline || rm {0}"),
     ),
-    # The other managers have newer Raft entries than its disk. Without its data, it rejoins them.
-    (r"tocommit\(\d+\) is out of range", ("mv -nT {engine}/swarm {engine}/swarm.{now}",)),
+    (
+        r"tocommit\(\d+\) is out of range",
+        safe(
+            "mv -nT {engine}/swarm {engine}/swarm.{now}",
+            comment="older than the other managers know it; the node joins them again",
+        ),
+    ),
     # A container that mounts a socket has Docker make a directory if there is none.
-    (r"listener for main endpoint: is a directory", (f"rmdir {CONTAINERD_SOCKET}",)),
-    (r"(/\S+\.sock): is a directory", ("rmdir {0}",)),
+    (r"listener for main endpoint: is a directory", safe("rmdir /run/containerd/containerd.sock")),
+    (r"(/\S+\.sock): is a directory", safe("rmdir {0}")),
 )
 
 
-def find_exit_cause(unit: str, lines: Iterable[str]) -> tuple[str, str]:
-    """Return the cause that a unit's last lines show, and the line; ("", "") if none is known.
-
-    `lines` are ordered oldest first. Of several lines that match one pattern, the newest counts.
-    """
-    newest_first = list(lines)[::-1]
-    engine_patterns = (
-        ENGINE_PATTERNS if unit in (paths.ENGINE_UNIT, paths.SYSTEM_ENGINE_UNIT) else ()
-    )
-    for pattern, meaning in (*COMMON_PATTERNS, *engine_patterns, *FATAL_PATTERNS):
-        for line in newest_first:
-            match = re.search(pattern, line)
-            if match:
-                groups = [(group or "").strip(' "\\') for group in match.groups()]
-                return shorten(meaning.format(*groups), MAX_CAUSE_LENGTH), line.strip()
-    return "", ""
-
-
-def remedy_commands(line: str, data_root: str, now: float = 0.0) -> tuple[str, ...]:
+def remedy_commands(line: str, data_root: str, now: float = 0.0) -> Fixes:
     """Return the commands that remove the cause which a log line shows; () if none are known.
 
     `now` is a Unix time. It is the suffix of what they move away, as in
     `advice.move_away_command`.
     """
-    for pattern, commands in REMEDIES:
+    for pattern, fix in REMEDIES:
         match = re.search(pattern, line)
         if match:
             values = {"engine": shlex.quote(data_root), "now": int(now)}
             groups = [shlex.quote(group) for group in match.groups()]
-            return tuple(command.format(*groups, **values) for command in commands)
+            return (replace(fix, command=fix.command.format(*groups, **values)),)
     return ()
 
 

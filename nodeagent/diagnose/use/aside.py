@@ -22,6 +22,7 @@ from nodeagent.diagnose.use.containers import CONTAINERS, JUST_EXITED_S
 from nodeagent.machine.model import short_hostname
 from nodeagent.machine.swarm.services import SwarmService
 from nodeagent.shared.findings import Facts, Finding, note, post_startup_check, warning
+from nodeagent.shared.fixes import A_SERVER, safe
 from nodeagent.shared.records import drain_records
 from nodeagent.shared.records.kv_keys import KvKeys
 
@@ -79,7 +80,7 @@ def _check_out_of_service(facts: Facts) -> Iterator[Finding]:
             make_finding = warning if container["did_run"] or container["service"] else note
             yield make_finding(
                 cause=f"container {name} was paused",
-                fix=(f"docker unpause {shlex.quote(name)}",),
+                fix=(safe(f"docker unpause {shlex.quote(name)}"),),
                 service=container["service"],
             )
         elif container["state"] == "stopped" and (
@@ -91,7 +92,7 @@ def _check_out_of_service(facts: Facts) -> Iterator[Finding]:
             yield make_finding(
                 cause=f"container {name} was stopped by hand "
                 f"at {format_time(container['ended_at'])}",
-                fix=(f"docker start {shlex.quote(name)}",),
+                fix=(safe(f"docker start {shlex.quote(name)}"),),
                 is_transient=now - container["ended_at"] < JUST_EXITED_S,
             )
 
@@ -104,7 +105,11 @@ def _out_of_service_finding(entry: OutOfService) -> Finding:
         state = "drained" if how == "drain" else "paused"
         return make_finding(
             cause=f"node {name} gets no tasks: it is {state} in the Swarm since {since}",
-            fix=(f"docker node update --availability active {shlex.quote(name)}  # on a server",),
+            fix=(
+                safe(
+                    f"docker node update --availability active {shlex.quote(name)}", place=A_SERVER
+                ),
+            ),
             nodes=(name,),
         )
     if entry["kind"] == "service":
@@ -118,7 +123,7 @@ def _out_of_service_finding(entry: OutOfService) -> Finding:
             f"its reason: {shorten(how, MAX_ERROR_LENGTH)}",
             *((IF_INTENDED,) if entry["is_new"] else ()),
         ),
-        fix=(f"nodeagent consul maint -disable{which}",),
+        fix=(safe(f"nodeagent consul maint -disable{which}"),),
         explains=("consul.dns", "consul.services", "use.names"),
     )
 

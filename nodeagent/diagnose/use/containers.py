@@ -19,6 +19,7 @@ from nodeagent.diagnose.engine.facts import REQUIRES_ENGINE, innermost_error, tr
 from nodeagent.diagnose.units.facts import read_process
 from nodeagent.machine.docker.stored_containers import StoredContainer
 from nodeagent.shared.findings import Facts, Finding, post_startup_check
+from nodeagent.shared.fixes import Fixes, safe
 
 MAX_INSPECTED = 5  # containers, each with a call of its own
 INIT_PROGRAMS = (
@@ -165,13 +166,13 @@ def _container_problem(container: ContainerFacts) -> str:
     return ""
 
 
-def _container_fix(container: ContainerFacts) -> tuple[str, ...]:
+def _container_fix(container: ContainerFacts) -> Fixes:
     """Return the command that gets a container running, if there is one."""
     if container["is_frozen"]:
-        return (f"kill -CONT {int(container['pid'])}",)
+        return (safe(f"kill -CONT {int(container['pid'])}"),)
     if container["state"] in ("running", "restarting"):
         return ()
-    return (f"docker start {shlex.quote(container['name'])}",)
+    return (safe(f"docker start {shlex.quote(container['name'])}"),)
 
 
 def _container_look(container: ContainerFacts) -> tuple[str, ...]:

@@ -8,6 +8,7 @@ import shlex
 from collections.abc import Iterator
 from typing import NamedTuple, TypedDict
 
+from nodeagent.agent.features.service_failures.answers import LISTENERS_SOURCE
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.core.json_text import nested_object
@@ -168,6 +169,23 @@ def _has_started(context: Context, container: StoredContainer) -> bool:
 
 
 DEAD_PORTS = FactSource("try.listeners", _find_dead_ports, is_slow=True)
+
+
+def _task_listeners(context: Context) -> dict[str, list[str]]:
+    """Return for each service where one of its tasks here listens on TCP, as `ADDRESS:PORT`."""
+    if not context.probes.is_root() or not context.is_active(paths.ENGINE_UNIT):
+        return {}
+    pids = {each["service"]: each["pid"] for each in running_containers(context) if each["service"]}
+    return {
+        service: sorted(
+            {f"{each.address}:{each.port}" for each in read_listeners(context, pid, "tcp")}
+        )
+        for service, pid in list(pids.items())[:MAX_CONTAINERS]
+    }
+
+
+# No check of this node judges it: a server asks for it (services/task_nodes.py).
+TASK_LISTENERS = FactSource(LISTENERS_SOURCE, _task_listeners, is_slow=True)
 
 
 def _check_listeners(facts: Facts) -> Iterator[Finding]:

@@ -41,6 +41,7 @@ from nodeagent.machine.consul.responses import dns_endpoint
 from nodeagent.machine.docker.stored_containers import StoredContainer
 from nodeagent.machine.model import short_hostname
 from nodeagent.shared.findings import Facts, Finding, failure, post_startup_check, warning
+from nodeagent.shared.fixes import restarts, safe
 
 # -- Checks that programs resolve names: the cluster's own always, others if they did before.
 
@@ -93,7 +94,7 @@ def _cluster_name_finding(facts: Facts, names: ClusterNames, lost_names: list[st
     if wrong["is_in_hosts_file"] and found:
         return finding(
             cause=f"{HOSTS_FILE} gives {name} the address {found}, which is not Consul's answer",
-            fix=(f"sudoedit {HOSTS_FILE}  # remove {shlex.quote(name)}",),
+            fix=(safe(f"sudoedit {HOSTS_FILE}", comment=f"remove {shlex.quote(name)}"),),
             explains=(),
         )
     symptom = "the cluster's names do not resolve on this machine"
@@ -104,7 +105,11 @@ def _cluster_name_finding(facts: Facts, names: ClusterNames, lost_names: list[st
         return finding(
             cause=f"names do not resolve on this machine: `hosts: {sources}` in {NSSWITCH} "
             "never asks DNS",
-            fix=(f"sudoedit {NSSWITCH}  # hosts: add dns, before any action that returns",),
+            fix=(
+                safe(
+                    f"sudoedit {NSSWITCH}", comment="hosts: add dns, before any action that returns"
+                ),
+            ),
             is_persistent=is_awaited,
         )
     server = next(iter(names["servers"]), "no server")
@@ -115,7 +120,7 @@ def _cluster_name_finding(facts: Facts, names: ClusterNames, lost_names: list[st
             return finding(cause=f"{cause} {ADDRESS}", fix=RESUME_AND_APPLY)
         # The file also names systemd-resolved, so the agent leaves it alone.
         stub = STUB_SERVERS[0]
-        fix = (f"sudoedit {RESOLV_CONF}  # nameserver {stub} has to come first",)
+        fix = (safe(f"sudoedit {RESOLV_CONF}", comment=f"nameserver {stub} has to come first"),)
         return finding(cause=f"{cause} {stub}", fix=fix, is_persistent=is_awaited)
     if server == ADDRESS and not uses_resolved:
         return finding(
@@ -125,7 +130,7 @@ def _cluster_name_finding(facts: Facts, names: ClusterNames, lost_names: list[st
         )
     return finding(
         cause=f"{symptom}: systemd-resolved does not pass on Consul's answers",
-        fix=(f"systemctl restart {RESOLVED_UNIT} {paths.DNS_UNIT}",),
+        fix=(restarts(f"systemctl restart {RESOLVED_UNIT} {paths.DNS_UNIT}"),),
         look=("resolvectl status", "systemd-analyze cat-config systemd/resolved.conf"),
         confidence="likely",
         keywords=_name_server_keywords(facts),

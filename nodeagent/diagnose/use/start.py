@@ -19,7 +19,6 @@ from nodeagent.diagnose.baseline.baseline import NO_RESULTS, ProbeResults
 from nodeagent.diagnose.collect import Context, FactSource, parse_json_object
 from nodeagent.diagnose.engine.facts import (
     REQUIRES_ENGINE,
-    Commands,
     daemon_options,
     engine_log,
     innermost_error,
@@ -36,6 +35,7 @@ from nodeagent.shared.findings import (
     post_startup_check,
     warning,
 )
+from nodeagent.shared.fixes import Fixes, restarts, safe
 
 START_TIMEOUT_S = 8.0  # a start takes a few tenths of a second
 SHIM = "containerd-shim-runc-v2"
@@ -198,11 +198,13 @@ def _check_start(facts: Facts) -> Iterator[Finding]:
 
 def _broken_program_finding(facts: Facts, program: BrokenProgram) -> Finding:
     name, path, package = program["name"], program["path"], program["package"]
-    fix: Commands = (f"apt-get install --reinstall {shlex.quote(package)}",) if package else ()
+    fix: Fixes = (
+        (restarts(f"apt-get install --reinstall {shlex.quote(package)}"),) if package else ()
+    )
     evidence = () if package else ("no package has it: restore it as it was installed",)
     problem = f"is {program['state']}"
     if program["state"] == "not executable":
-        fix, evidence = (f"chmod +x {shlex.quote(path)}",), ()
+        fix, evidence = (safe(f"chmod +x {shlex.quote(path)}"),), ()
     elif program["state"] == "fails":
         problem = f"cannot be run ({' '.join(program['error'].split()[:20])})"
         if program.get("hides") and path.startswith("/usr/local/") and not package:
@@ -222,12 +224,12 @@ def _engine_error_finding(facts: Facts, error: str, status: int) -> Finding:
     if re.search(rf"{re.escape(links)}/\w+: no such file", error):
         return failure(
             cause=f"{NO_START}: the storage driver's directory {links} is missing",
-            fix=(f"mkdir -p -m 700 {shlex.quote(links)}",),
+            fix=(safe(f"mkdir -p -m 700 {shlex.quote(links)}"),),
         )
     if re.search(r"apparmor_parser.*(not found|no such file)", error):
         return failure(
             cause=f"{NO_START}: AppArmor is on, and apparmor_parser is missing",
-            fix=("apt-get install --reinstall --yes apparmor",),
+            fix=(restarts("apt-get install --reinstall --yes apparmor"),),
         )
     # An authorization plugin, or an Engine that wants an image.
     is_refused = status in (403, 404) or "invalid reference format" in error

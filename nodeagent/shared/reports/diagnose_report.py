@@ -17,7 +17,6 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.wrap_text import wrap_advice
 from nodeagent.machine.model import JsonObject
 from nodeagent.shared.findings import (
-    RISK_SENTENCES,
     SCHEMA_VERSION,
     Check,
     Facts,
@@ -28,6 +27,7 @@ from nodeagent.shared.findings import (
     Verdict,
     join_first,
 )
+from nodeagent.shared.fixes import RISK_SENTENCES
 
 PAGE_IN_REPOSITORY = "docs/diagnose/{id}.md"
 OUTCOME_LABELS: Mapping[Outcome, str] = {
@@ -38,8 +38,9 @@ OUTCOME_LABELS: Mapping[Outcome, str] = {
     "incomplete": "INCOMPLETE",
 }
 # The checks whose notes are shown without --all.
-ALWAYS_SHOWN_NOTES = ("ag.paused", "use.aside", "swarm.backups")
+ALWAYS_SHOWN_NOTES = ("ag.paused", "use.aside", "use.replaced", "swarm.backups")
 INDENT = " " * 6  # of the lines below a finding's heading
+MIN_REPEATED_LENGTH = 8  # characters; a shorter value may be in the cause by chance
 MAX_SHOWN = 3  # findings without --all, and skipped checks that are named
 # The SGR code (console_codes(4)) of each outcome or status.
 COLOURS = {
@@ -150,15 +151,20 @@ def as_text(
         lines += finding_lines(result, terminal, fix_location=fix_location, has_heading=has_heading)
     for result in verdict.results:
         if result.status == "info" and result.check.id in ALWAYS_SHOWN_NOTES and not is_all:
-            lines += finding_lines(result, terminal, fix_location=fix_location)
+            lines += finding_lines(result, terminal, fix_location=fix_location, has_page=False)
     left_out = len(results) - max_shown
     if left_out > 0:
         lines += ["", f"{left_out} more: {command} --all"]
-    lines += _other_status_lines(verdict, terminal, is_all=is_all)
     checks = count_noun(len(verdict.results), "check")
     unknown = verdict.count("unknown")
-    not_made = f", of which {unknown} could not be made" if unknown else ""
-    lines += ["", f"{checks} in {took_s:.1f} s{not_made}"]
+    summary = f"{checks} in {took_s:.1f} s"
+    if unknown:
+        summary += f", of which {unknown} could not be made"
+    if is_all or verdict.outcome != "fail":
+        lines += _other_status_lines(verdict, terminal, is_all=is_all)
+    elif others := verdict.count("explained", "skipped"):
+        summary += f"; --all lists the effects on {others} of them"
+    lines += ["", *terminal.wrap(summary, "  ")]
     return "\n".join(lines) + "\n"
 
 
@@ -212,15 +218,21 @@ def _detail_lines(result: Result, terminal: Terminal, location: str) -> list[str
     if finding.confidence != "proved":
         lines += terminal.wrap(f"{INDENT}this is {finding.confidence}, not proved", INDENT)
     for evidence in finding.evidence:
-        lines += _evidence_lines(evidence, terminal)
+        if not _repeats(evidence, finding.cause):
+            lines += _evidence_lines(evidence, terminal)
     if finding.fix:
-        lines += _command_lines("fix:", finding.fix, location, terminal)
+        lines += _command_lines("fix:", [*map(str, finding.fix)], location, terminal)
         if finding.risk != "safe":
             lines.append(f"{INDENT * 2}({RISK_SENTENCES[finding.risk]})")
     if finding.look:
         lines += _command_lines("look:", finding.look, location, terminal)
-        lines.append(f"{INDENT * 2}(this only looks, and changes nothing)")
     return lines
+
+
+def _repeats(evidence: str, cause: str) -> bool:
+    """Whether evidence of the form `SOURCE: VALUE` has only a value that the cause has already."""
+    value = evidence.partition(": ")[2] or evidence
+    return len(value) >= MIN_REPEATED_LENGTH and value in cause
 
 
 def _evidence_lines(evidence: str, terminal: Terminal) -> list[str]:
@@ -314,9 +326,10 @@ def _result_as_json(result: Result) -> JsonObject:
         "code": finding.code,
         "confidence": finding.confidence if result.finding else "",
         "evidence": list(finding.evidence),
-        "fix": list(finding.fix),
+        "fix": [str(fix) for fix in finding.fix],
         "look": list(finding.look),
         "service": finding.service,
+        "peer": finding.peer,
         "nodes": list(finding.nodes),
         "risk": finding.risk if finding.fix else "",
         "page": PAGE_IN_REPOSITORY.format(id=check.id),
@@ -394,7 +407,10 @@ class ServiceVerdict:
         rows = []
         for row in own["checks"]:
             whole_row = whole_rows.get((row["id"], row["cause"]), row)
-            rows.append(whole_row | {key: row[key] for key in ("status", "reason", "service")})
+            rows.append(
+                whole_row
+                | {key: row[key] for key in ("status", "reason", "service", "evidence", "look")}
+            )
         verdict = own["verdict"] | {"sentence": self.headline, "scope": self.scope}
         return node_report | {"verdict": verdict, "checks": rows}
 

@@ -16,7 +16,6 @@ MISSED = {
     "client-sends-no-password": "it says OK for the client; the server warns about vote_db's log",
     "volume-keeps-the-first-password": "it says OK on both nodes and for the service",
     "proxy-sees-only-its-own-node": "it says OK on both nodes and for the service",
-    "old-unit-hides-the-packages": "it shows the unit, but its fix only starts the Engine again",
 }
 
 

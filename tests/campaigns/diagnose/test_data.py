@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import textwrap
 from collections.abc import Iterator
 
@@ -11,7 +12,7 @@ import pytest
 from tests.lab.clusters import cluster
 from tests.lab.faults.named import follow_advice
 from tests.lab.observers import traffic
-from tests.lab.observers.diagnosis import finding_with, wait_healthy
+from tests.lab.observers.diagnosis import finding_with, paused, record_baseline, wait_healthy
 from tests.lab.rig import images
 from tests.lab.rig.host import Waiting, wait_until
 from tests.lab.rig.lab import Lab, Machine
@@ -88,7 +89,7 @@ def test_an_address_in_another_network(pair: list[Machine]) -> None:
     server, _ = pair
     for network in ("front", "back"):
         server.sh(f"docker network create --driver overlay {network}")
-    server.sh(f"{CREATE} --name api --network front --network back {TASK}")
+    server.sh(f"{CREATE} --name api --network front --network back {cluster.BOX_IMAGE} httpd -f")
     traffic.wait_running(server, {"api": 1})
     task = json.loads(server.sh("docker inspect $(docker service ps -q api)"))[0]
     [address] = [
@@ -101,7 +102,70 @@ def test_an_address_in_another_network(pair: list[Machine]) -> None:
     options = "--name proxy --network front --constraint node.role==manager"
     server.sh(f"{CREATE} {options} {cluster.BOX_IMAGE} {loop}")
     finding_with(server, "use.connections", f"{address}:80, the address of service api in back")
+    server.sh("docker service update -d --network-add back proxy")
+    wait_healthy(server, 150)
     server.sh("docker service rm proxy api")
+
+
+def test_the_node_of_a_peer_says_what_listens_there(pair: list[Machine]) -> None:
+    server, worker = pair
+    server.sh("docker network create --driver overlay shop")
+    on = "--network shop --constraint node.role=="
+    server.sh(f"{CREATE} --name db {on}worker {cluster.BOX_IMAGE} httpd -fp 127.0.0.1:5432")
+    traffic.wait_running(server, {"db": 1})
+    failure = "echo dial tcp db:5432: connect: connection refused"
+    loop = f"sh -c 'while sleep 1; do nc -w 1 db 5432 || {failure}; done'"
+    server.sh(f"{CREATE} --name app {on}manager {cluster.BOX_IMAGE} {loop}")
+    finding = finding_with(server, "use.connections", "refuses connections to port 5432")
+    [look] = finding["look"]
+    said = server.sh(look, check=False, timeout_s=120)
+    print(said)
+    assert f"{worker.name} reports that db listens on 127.0.0.1:5432" in " ".join(said.split())
+    server.sh("docker service rm app db")
+
+
+def test_two_replicas_on_one_volume(pair: list[Machine]) -> None:
+    server, _ = pair
+    options = "--mount source=queue,target=/data --constraint node.role==worker --replicas 2"
+    server.sh(f"{CREATE} --name queue {options} {TASK}")
+    finding_with(server, "swarm.data", "can write to volume queue", "keep it to one replica")
+    server.sh("docker service scale -d queue=1")
+    wait_healthy(server, 60)
+    server.sh("docker service rm queue")
+
+
+def test_a_lost_address_is_one_finding(pair: list[Machine]) -> None:
+    _, worker = pair
+    record_baseline(worker)
+    worker.sh(f"ip address delete {worker.address}/16 dev host0")
+    try:
+        finding_with(worker, "host.net.address", "has lost its cluster address")
+        said = worker.sh("nodeagent diagnose", check=False, timeout_s=60)
+        assert len(re.findall(r"(?m)^(?:BROKEN|WARN)", said)) == 1
+    finally:
+        worker.sh(f"ip address replace {worker.address}/16 dev host0")
+
+
+def test_the_port_of_a_removed_service_is_no_evidence_against_docker(pair: list[Machine]) -> None:
+    server, _ = pair
+    publish = "--publish mode=host,published=8080,target=80 --constraint node.role==manager"
+    server.sh(f"{CREATE} --name old {publish} {cluster.BOX_IMAGE} httpd -f")
+    traffic.wait_running(server, {"old": 1})
+    record_baseline(server)
+    server.sh("docker service rm old")
+    volumes = "/var/lib/docker/volumes"
+    with paused(server):
+        server.sh(f"systemctl stop docker; mv {volumes} /root; touch {volumes}", timeout_s=90)
+        server.sh("systemctl start docker", check=False, timeout_s=90)
+        try:
+            finding = finding_with(
+                server, "unit.docker", "not a directory", "once that is corrected"
+            )
+        finally:
+            server.sh(f"rm {volumes}; mv /root/volumes {volumes}")
+        assert (finding["fix"], "8080" in str(finding["evidence"])) == ([], False)
+        server.sh(finding["evidence"][-1].partition(": ")[2], timeout_s=90)
+    wait_healthy(server, 120)
 
 
 def test_a_worker_that_was_cut_off(pair: list[Machine]) -> None:
@@ -123,6 +187,8 @@ def test_a_worker_that_was_cut_off(pair: list[Machine]) -> None:
     said = server.sh("nodeagent diagnose web", timeout_s=90)
     print(said)
     assert f"replaced 1 whose node was down or drained: {worker.name}" in " ".join(said.split())
+    said = server.sh("nodeagent diagnose", timeout_s=90)
+    assert f"1 task whose node was down or drained: {worker.name}" in " ".join(said.split())
     server.sh("docker service rm web")
 
 

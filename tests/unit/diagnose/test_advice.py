@@ -21,7 +21,8 @@ import pytest
 import nodeagent
 from nodeagent.core import paths
 from nodeagent.diagnose import advice, diagnose
-from nodeagent.shared.findings import Check, Facts, Finding, Result, Verdict, worst_risk
+from nodeagent.shared.findings import Check, Facts, Finding, Result, Verdict
+from nodeagent.shared.fixes import Fix, restarts_engine, stops
 from tests.unit.diagnose.cases import Case
 from tests.unit.diagnose.cases.engine import NO_RULES, fresh, plus
 from tests.unit.diagnose.cases.host import FULL_OF_LOGS, LOG, at, disk, underlay_mtu_option
@@ -144,7 +145,7 @@ def is_known(command: str) -> bool:
 def test_every_command_has_a_reason_why_it_does_no_harm(given: list[Advice]) -> None:
     unknown = set()
     for each in given:
-        for line in each.finding.fix:
+        for line in map(str, each.finding.fix):
             for command in commands_in(line):
                 if not is_known(command):
                     unknown.add((each.check, command))
@@ -158,7 +159,7 @@ def only_looks(line: str) -> bool:
 def test_a_fix_changes_something_and_can_be_pasted(given: list[Advice]) -> None:
     wrong = set()
     for each in given:
-        for line in each.finding.commands:
+        for line in (fix.command for fix in each.finding.fix):
             if only_looks(line) or PLACEHOLDER.search(line):
                 wrong.add((each.check, line))
     assert wrong == set(), "move it to `look`, or say in the evidence what the owner has to decide"
@@ -193,7 +194,7 @@ def test_a_running_engine_is_restarted_only_when_the_cause_is_gone(given: list[A
         if not is_engine_up(each.facts):
             continue
         last_change = ""
-        for line in each.finding.fix:
+        for line in map(str, each.finding.fix):
             if re.match(r"systemctl restart .*docker\.service", line) and last_change:
                 wrong.append((each.check, last_change, line))
             if not READ_ONLY.match(line) and line != "systemctl daemon-reload":
@@ -203,25 +204,24 @@ def test_a_running_engine_is_restarted_only_when_the_cause_is_gone(given: list[A
 
 def test_what_stops_or_restarts_something_says_so(given: list[Advice]) -> None:
     for each in given:
-        for line in each.finding.fix:
+        for line in map(str, each.finding.fix):
             if re.search(r"systemctl (stop|restart|disable --now)|kill \d|-I .*DROP|reboot$", line):
                 assert each.finding.risk != "safe", (each.check, line)
 
 
-def test_the_risk_of_each_fix_of_a_check_is_known(given: list[Advice]) -> None:
-    unknown: set[str] = set()
-    for each in given:
-        unknown.update(line for line in each.finding.commands if worst_risk([line]) == "unknown")
-    assert unknown == set(), "add the command to shared/findings.py"
+def test_what_stops_the_engine_says_so(given: list[Advice]) -> None:
+    for fix in {fix for each in given for fix in each.finding.fix}:
+        stops_engine = re.search(r"systemctl (stop|restart) [^;&]*docker\.service", fix.command)
+        assert fix.stops_engine == bool(stops_engine), fix
 
 
 def test_what_replaces_tasks_or_empties_a_log_says_so(given: list[Advice]) -> None:
-    risks: dict[str, set[str]] = {"docker service ": set(), "truncate ": set()}
+    risks: dict[str, set[str]] = {"--limit-": set(), "truncate ": set()}
     for each in given:
         for command, seen in risks.items():
-            if command in " ".join(each.finding.commands):
+            if command in " ".join(map(str, each.finding.fix)):
                 seen.add(each.finding.risk)
-    assert risks == {"docker service ": {"restarts"}, "truncate ": {"loses-data"}}
+    assert risks == {"--limit-": {"restarts"}, "truncate ": {"loses-data"}}
 
 
 def test_a_full_disk_has_no_fix_unless_a_log_on_it_is_the_cause() -> None:
@@ -236,7 +236,7 @@ def first_fix(changes: dict[str, Any], check: str, role: str = "server") -> str:
     results = diagnose.diagnose(facts, only=[check]).results
     found = [each for each in results if each.check.id == check]
     assert found[0].finding is not None, found
-    return "\n".join(found[0].finding.fix)
+    return "\n".join(map(str, found[0].finding.fix))
 
 
 def test_no_engine_is_restarted_that_would_not_start() -> None:
@@ -250,60 +250,20 @@ def test_no_engine_is_restarted_that_would_not_start() -> None:
         results = diagnose.diagnose(facts, only=only).results
         [finding] = [each.finding for each in results if each.check.id == "eng.iptables"]
         assert finding is not None
-        return finding.fix, finding.look
+        return tuple(map(str, finding.fix)), finding.look
 
     assert advice("eng.iptables") == ((), ("nodeagent diagnose --only 'eng.cfg.*'",))
     assert advice() == ((), ()), "the report has that finding already"
 
 
-@pytest.mark.parametrize(
-    ("fix", "risk"),
-    [
-        ("sudoedit /etc/docker/daemon.json  # data-root: /srv/reboot, or move its data", "safe"),
-        ("# on a server: systemctl stop consul", "safe"),
-        ("ask the provider's support  # they won't reboot it", "unknown"),
-        ("systemctl restart nodeagent  # or kill 1234", "restarts"),
-        ("iptables -I INPUT -p tcp --dport 2375 -j DROP  # closes it", "stops"),
-        ("iptables -I INPUT -p tcp --dport 2375 -j DROP, then save the rules", "unknown"),
-        ("grep ' # ' /etc/a.conf && systemctl reboot", "restarts"),
-        ('grep "a # b" /tmp/a#b; systemctl stop consul', "stops"),
-        ("if the node's data isn't needed: docker swarm leave --force", "loses-data"),
-        ("nodeagent remove demo worker1 --destroyed  # on your computer", "loses-data"),
-        ("wipefs --all /dev/sdb", "unknown"),
-        ("systemctl start db && rm -r /srv/db", "unknown"),
-        ("rm -r /srv/db; systemctl restart docker.service", "unknown"),
-        ("systemctl start /srv, or else delete /etc/fstab", "unknown"),
-        ("docker start restart", "safe"),
-        ("systemctl stop docker-gc.service", "stops"),
-        ("systemd-machine-id-setup, then reboot", "restarts"),
-    ],
-)
-def test_the_risk_is_that_of_the_commands_and_not_of_a_comment(fix: str, risk: str) -> None:
-    assert Finding(cause="", fix=(fix,)).risk == risk
-
-
-@pytest.mark.parametrize(
-    ("fix", "stops_engine"),
-    [
-        ("systemctl restart docker.socket docker.service  # its containers restart", True),
-        ("once that is free: systemctl restart docker.service", True),
-        ("mount /dev/sdb there, and restart docker.service; or give it up", True),
-        ("mv -n /a /root/; systemctl restart docker; docker network create …", True),
-        ("systemctl stop proxy.service  # if docker.service does not need it", False),
-        ("sudoedit /etc/docker/daemon.json  # later: systemctl restart docker.service", False),
-        ("systemctl restart nodeagent, then read the log of docker.service", False),
-        ("systemctl stop prune-docker.service", False),
-        ("systemctl stop docker-gc.service", False),
-    ],
-)
-def test_containers_are_started_only_after_a_fix_that_stops_the_engine(
-    fix: str, stops_engine: bool
-) -> None:
+@pytest.mark.parametrize("fix", [restarts_engine("restart it"), stops("stop its proxy")], ids=str)
+def test_containers_are_started_only_after_a_fix_that_stops_the_engine(fix: Fix) -> None:
     facts = facts_of(Case("", "", "", {"engine.unrestarted": ["db"]}))
     result = Result(Check("a.b", "host", "", lambda _: ()), "fail", Finding(cause="", fix=(fix,)))
     [safe] = advice.protect_running_engine(Verdict((result,)), Verdict(()), facts).results
     assert safe.finding is not None
-    assert safe.finding.fix == ((fix, "docker start db") if stops_engine else (fix,))
+    added = [each.command for each in safe.finding.fix[1:]]
+    assert added == (["docker start db"] if fix.stops_engine else [])
 
 
 def test_no_engine_of_a_classic_swarm_is_restarted_after_its_upgrade() -> None:
@@ -319,7 +279,7 @@ def test_no_engine_is_restarted_into_an_empty_directory() -> None:
     facts = facts_of(Case("", "", "", moved))
     for result in diagnose.diagnose(facts, only=["eng.*"]).results:
         if result.is_open and result.finding is not None:
-            assert "restart" not in " ".join(result.finding.fix), result
+            assert "restart" not in " ".join(map(str, result.finding.fix)), result
 
 
 def test_containers_that_nobody_starts_again_are_started_after_the_engine() -> None:
@@ -342,7 +302,7 @@ def test_an_engine_that_was_stopped_is_not_judged_by_old_complaints() -> None:
 
 def test_what_is_moved_away_is_lost_by_no_second_command(tmp_path: Path) -> None:
     file = tmp_path / "swarm"
-    command = advice.move_away_command(Facts({"clock": {"now": 1.7e9}}, {}), file)
+    command = advice.move_away_command(Facts({"clock": {"now": 1.7e9}}, {}), file).command
     file.mkdir()
     (file / "old").touch()
     subprocess.run(["sh", "-c", command], check=True)
@@ -449,4 +409,4 @@ def test_what_others_have_named_is_no_command_in_any_advice() -> None:
 
 def commands_of(verdict: Verdict) -> list[str]:
     findings = [result.finding for result in verdict.results if result.finding]
-    return [command for finding in findings for command in (*finding.fix, *finding.look)]
+    return [str(command) for finding in findings for command in (*finding.fix, *finding.look)]

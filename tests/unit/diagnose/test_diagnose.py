@@ -24,6 +24,7 @@ from nodeagent.diagnose.judge import judge
 from nodeagent.diagnose.steps import STEP_LAYERS
 from nodeagent.diagnose.units import units
 from nodeagent.shared.findings import LAYERS, Check, Facts, Finding, NotKnownError, Verdict
+from nodeagent.shared.fixes import safe
 from nodeagent.shared.reports import diagnose_report
 from tests.unit.diagnose import cases
 from tests.unit.diagnose.cases import GONE, NOW, Case
@@ -150,14 +151,6 @@ def test_an_engine_that_was_reloaded_has_read_its_file(reloaded_s: float, outcom
     assert diagnose.diagnose(facts, only=["eng.cfg.drift"]).outcome == outcome
 
 
-def test_an_option_is_unknown_only_to_engines_from_before_it() -> None:
-    new = {"engine.file": fresh(min_api_version="1.24", nri_opts={"enable": True})}
-    for version, outcome in (("29.2.0", "ok"), ("29.1.0", "fail"), ("28.5.1", "fail")):
-        new["engine.program"] = plus(version=version)
-        facts = facts_of(Case("", "", "", new))
-        assert diagnose.diagnose(facts, only=["eng.cfg.unknown"]).outcome == outcome
-
-
 @pytest.mark.parametrize(
     "options",
     [{"default_stop_timeout": 5}, {"quantum": 1}, {"mtu": "auto"}, {"log_level": "whisper"}],
@@ -214,7 +207,7 @@ def test_an_agent_that_waits_for_consul_is_no_second_failure(
 def test_only_a_missing_spec_is_to_be_installed(spec: dict[str, Any], advice: str) -> None:
     [result] = diagnose.diagnose(Facts({"spec": spec}, {}), only=["run.spec"]).results
     assert result.finding is not None
-    assert (result.finding.fix or result.finding.evidence)[0].startswith(advice)
+    assert str((result.finding.fix or result.finding.evidence)[0]).startswith(advice)
 
 
 def test_every_check_has_a_case_that_fails_it() -> None:
@@ -287,12 +280,12 @@ def test_text_fits_a_terminal(case: Case, is_all: bool) -> None:
     wide = [line for line in said if len(line) > 80 and not re.fullmatch(' +".*"', line)]
     assert [line for line in wide if max(map(len, line.split())) < 40] == []
     assert said[0].startswith(diagnose_report.OUTCOME_LABELS[verdict.outcome])
-    assert said[-1].startswith(f"{len(verdict.results)} checks in 0.1 s")
+    assert f"\n{len(verdict.results)} checks in 0.1 s" in "\n".join(said[-3:])
 
 
 def test_a_wrapped_command_is_the_same_for_the_shell() -> None:
     findings = [result.finding for case in ALL for result in judged(case)[1].results]
-    commands = {line for each in findings if each for line in (*each.fix, *each.look)}
+    commands = {str(line) for each in findings if each for line in (*each.fix, *each.look)}
     commands.add("""echo "$(printf "%s and %s" 'a  # b' "c  d  e  f  g  h  i")" it\\ is  # 'x' y""")
 
     def as_bash_reads(texts: list[str]) -> str:
@@ -312,7 +305,7 @@ def test_commands_lose_no_data_but_logs_and_causes_are_short(case: Case) -> None
             assert len(result.finding.cause) <= 160, result.finding.cause
             assert not result.finding.cause.endswith(".")
             assert result.finding.risk != "loses-data" or result.check.id == "host.disk.space"
-            for command in result.finding.fix:
+            for command in map(str, result.finding.fix):
                 assert not re.search(r"rm -r|force-new-cluster|leave --force|peers\.json", command)
                 assert not re.search(r"ip link set .* mtu", command)  # cuts off who carries less
 
@@ -344,11 +337,11 @@ def test_what_is_skipped_or_explained_stays_in_the_report() -> None:
 
 
 def test_only_the_cause_keeps_its_fix() -> None:
-    cause = Finding(cause="down", fix=("start it",), explains=("b.*",))
-    effect = Finding(cause="follows", fix=("pin it",))
+    cause = Finding(cause="down", fix=(safe("start it"),), explains=("b.*",))
+    effect = Finding(cause="follows", fix=(safe("pin it"),))
     checks = (Check("a.down", "unit", "", yields(cause)), Check("b.x", "use", "", yields(effect)))
     fixes = [each.finding.fix for each in verdict_of(*checks).results if each.finding]
-    assert fixes == [("start it",), ()]
+    assert fixes == [(safe("start it"),), ()]
 
 
 def test_of_two_that_explain_each_other_the_exact_one_is_the_cause() -> None:
@@ -460,7 +453,7 @@ def test_an_engines_old_pid_file_is_removed_where_its_number_is_another_programs
         with subprocess.Popen(program, stdin=subprocess.PIPE) as process:
             file.write_text(str(process.pid))
             for command in units.remedy_commands(refusal, ""):
-                subprocess.run(["sh", "-c", command], check=False)
+                subprocess.run(["sh", "-c", command.command], check=False)
             process.communicate()
         return file.exists()
 
@@ -485,7 +478,7 @@ def test_no_advice_takes_an_owners_drop_in_away(line: str) -> None:
     assert first.finding is not None
     assert first.check.id == "unit.docker"
     assert drop_in not in first.finding.cause
-    assert not any(command.startswith("mv ") for command in first.finding.fix)
+    assert not any(fix.command.startswith("mv ") for fix in first.finding.fix)
 
 
 def test_a_consul_that_does_not_start_is_judged_by_its_last_start() -> None:
@@ -508,7 +501,7 @@ def test_only_a_node_that_gossip_does_not_know_is_to_be_removed() -> None:
         cause = diagnose.diagnose(facts, only=["swarm.nodes"]).root_cause
         assert cause is not None
         assert cause.finding is not None
-        return cause.finding.commands
+        return tuple(fix.command for fix in cause.finding.fix)
 
     assert fix() == ()
     assert [command.strip() for command in fix(name="lost")] == [

@@ -6,19 +6,18 @@ import re
 
 import pytest
 
-from nodeagent.core import error_texts, paths
+from nodeagent.core import error_texts
 from nodeagent.diagnose.limits import counters
 from nodeagent.diagnose.services import failed_task
 from nodeagent.diagnose.services.logs import trouble_in_log
-from nodeagent.diagnose.units import units
 from nodeagent.diagnose.use import start
 
 # For each fault: the kind of a task's error, the kind of a task's log line, and words of the cause
 # for a daemon.
-DISK = ("node-limit-space", "log-no-space", "its disk is full")
-FILES = ("node-limit", "log-limit-reached", "out of open files")
-PROCESSES = ("node-limit", "log-limit-reached", "a limit on processes")
-MEMORY = ("node-limit", "log-out-of-memory", "no memory left")
+DISK = ("node-limit-space", "log-no-space")
+FILES = ("node-limit", "log-limit-reached")
+PROCESSES = ("node-limit", "log-limit-reached")
+MEMORY = ("node-limit", "log-out-of-memory")
 
 
 @pytest.mark.parametrize(
@@ -35,16 +34,15 @@ MEMORY = ("node-limit", "log-out-of-memory", "no memory left")
     ],
 )
 def test_every_table_recognises_the_error(
-    text: str, fault: tuple[str, str, str], limit: str | None
+    text: str, fault: tuple[str, str], limit: str | None
 ) -> None:
-    task_kind, log_kind, daemon_cause = fault
+    task_kind, log_kind = fault
     of_task = next(each for each in failed_task.NODE_LIMITS if re.search(each.pattern, text))
     assert of_task.kind == task_kind
     in_log = trouble_in_log([text])
     assert in_log is not None
     assert in_log.kind == log_kind
     assert start._FAULT_OF_NODE.search(text)
-    assert daemon_cause in units.find_exit_cause(paths.ENGINE_UNIT, [text])[0]
     limits = [error.kind for error in counters._parse_errors(text, "", "")]
     assert limit in limits if limit else limits == []
 
@@ -54,7 +52,6 @@ def test_every_table_recognises_the_error(
 )
 def test_a_similar_text_is_neither_a_full_disk_nor_a_lack_of_open_files(text: str) -> None:
     assert trouble_in_log([text]) is None
-    assert units.find_exit_cause(paths.ENGINE_UNIT, [text]) == ("", "")
 
 
 def test_a_keyword_is_the_longest_literal_text_of_an_alternative() -> None:

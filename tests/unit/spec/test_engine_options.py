@@ -10,7 +10,6 @@ import pytest
 from nodeagent.core.errors import SpecError
 from nodeagent.spec import daemon_json
 from nodeagent.spec.engine_options import (
-    ADDED_IN,
     KEY_BY_FLAG,
     KEYS_OF_SEVERAL_TYPES,
     REMOVED_IN,
@@ -100,5 +99,5 @@ def test_a_mistake_is_named_where_there_is_no_engine_to_ask(
 
 def test_the_tables_of_daemon_json_options_agree() -> None:
     known = {*TYPE_BY_KEY, *KEYS_OF_SEVERAL_TYPES}
-    assert {*ADDED_IN, *REMOVED_IN, *KEY_BY_FLAG.values()} <= known
+    assert {*REMOVED_IN, *KEY_BY_FLAG.values()} <= known
     assert not {*KEY_BY_FLAG} & known

@@ -391,11 +391,12 @@ def _stale_catalogue_nodes(spec: NodeSpec, state: RestoreState, backup: Backup) 
 def _swarm_obstacle(state: RestoreState, swarm: SwarmInfo, swarm_id: str) -> Plan | None:
     """Return a wait or a block unless the Engine is the manager of the restored Swarm."""
     if swarm.state == "locked":
-        return block("the Engine's Swarm is locked", fix="docker swarm unlock")
+        return block("the Engine's Swarm is locked", fix="docker swarm unlock", effect="safe")
     if not state.has_begun_swarm or swarm.cluster_id not in ("", swarm_id):
         return block(
             f"this Engine is in a Swarm already ({swarm.cluster_id or 'id unknown'})",
             fix="if nobody needs that one: docker swarm leave --force",
+            effect="loses-data",
         )
     if not any(node.id == swarm.node_id for node in state.swarm_nodes):
         return wait(f"the restored Swarm to start: {swarm.error or swarm.state}")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import re
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
 from nodeagent.agent.features.service_failures.records import (
     ENGINE_LOG_LINES,
@@ -100,6 +100,8 @@ class TaskReporter:
 # other.
 
 DIAGNOSE_S = 40
+LISTENERS_SOURCE = "try.task_listeners"  # among the facts of a bundle
+MAX_LISTENERS = 5  # of a service
 _CHECKS_OF_RUNNING_TASKS = ("use.limits", "use.listeners", "use.connections")
 
 
@@ -108,6 +110,7 @@ class NodeFinding(JsonResult):
     """A part of an entry of `checks` in docs/diagnose.schema.json."""
 
     service: str
+    peer: str = ""
 
     @property
     def is_unchecked(self) -> bool:
@@ -134,6 +137,7 @@ class NodeDiagnosis:
     request_index: int = 0
     is_done: bool = False  # if not, it only acknowledges the request
     findings: tuple[NodeFinding, ...] = ()
+    listeners: dict[str, tuple[str, ...]] = field(default_factory=dict)  # by the service
 
     @classmethod
     def parse(cls, text: str) -> NodeDiagnosis:
@@ -152,16 +156,18 @@ def answer_diagnosis_request(host: Host, keys: KvKeys, node: str) -> None:
         return
     host.consul.transact(Op("set", key, json_records.dump(answer)))
     try:
-        findings = _diagnose()
+        found = _diagnose()
     except HostError:
-        findings = (_NOT_EXAMINED,)
-    answer = replace(answer, is_done=True, findings=findings)
+        found = NodeDiagnosis(findings=(_NOT_EXAMINED,))
+    answer = replace(found, request_index=answer.request_index, is_done=True)
+    if len(json_records.dump(answer)) > MAX_REPORTS_BYTES:
+        answer = replace(answer, listeners={})
     while len(json_records.dump(answer)) > MAX_REPORTS_BYTES:
         answer = replace(answer, findings=answer.findings[:-1])
     host.consul.transact(Op("set", key, json_records.dump(answer)))
 
 
-def _diagnose() -> tuple[NodeFinding, ...]:
+def _diagnose() -> NodeDiagnosis:
     """Run `diagnose` outside the agent's sandbox. For a bundle it waits for all facts."""
     script = f"{paths.LAUNCHER} diagnose --bundle - --with-logs 2>/dev/null || true"
     command = subprocesses.systemd_run_command(
@@ -171,8 +177,11 @@ def _diagnose() -> tuple[NodeFinding, ...]:
     )
     output = subprocesses.run(*command, timeout_s=DIAGNOSE_S)
     try:
-        checks = json_text.parse(output)["verdict"]["checks"]
-        findings = [json_records.from_json(NodeFinding, each) for each in checks]
+        bundle = json_text.parse(output)
+        findings = [
+            json_records.from_json(NodeFinding, each) for each in bundle["verdict"]["checks"]
+        ]
+        listeners = json_text.nested_object(bundle, "facts", "sources", LISTENERS_SOURCE)
     except (ValueError, KeyError, TypeError) as error:
         raise HostError("diagnose", "this node", "its report is cut off") from error
     # The servers explain failed tasks themselves, so the lines of their logs stay here.
@@ -180,4 +189,7 @@ def _diagnose() -> tuple[NodeFinding, ...]:
     cause_ids = {each.reason for each in kept} - {TASKS_CHECK}
     causes = [each for each in findings if each.id in cause_ids and not each.service]
     unchecked = [each for each in findings if each.is_unchecked]
-    return (*unchecked, *causes, *kept)[:MAX_FINDINGS]
+    return NodeDiagnosis(
+        findings=(*unchecked, *causes, *kept)[:MAX_FINDINGS],
+        listeners={service: tuple(each[:MAX_LISTENERS]) for service, each in listeners.items()},
+    )

@@ -134,7 +134,7 @@ FAULTS = (
         "swarm-data-restored",
         restore_disk,
         "unit.docker",
-        "its copy of the Swarm's data is older than it was",
+        "is out of range",
         on="trio",
     ),
     Fault(

@@ -68,13 +68,17 @@ def trial(
 
 def wrong_line(name: str, text: str, *words: str, unit: str = DOCKER, before: str = ":") -> Trial:
     """Return the trial of a drop-in whose line the finding names, and the owner removes."""
+    return replace(trial(name, text, *words, unit=unit, before=before), edit="1!d")
+
+
+def without_fix(with_drop_in: Trial, unit: str = DOCKER) -> Trial:
+    """Return a trial in which the owner removes the drop-in, and starts the unit again."""
     correct = f"""
         rm {drop_in(unit)}
         systemctl daemon-reload
-        systemctl reset-failed {unit}
-        systemctl start {unit}
+        systemctl reset-failed {unit}; systemctl start {unit}
     """
-    return replace(trial(name, text, *words, unit=unit, before=before), by_hand=(server(correct),))
+    return replace(with_drop_in, by_hand=(server(correct),))
 
 
 NEEDS_OTHER = f"[Unit]\nRequires={OTHER}\nAfter={OTHER}"
@@ -82,9 +86,14 @@ IDLE_OTHER = write(OTHER_FILE, "[Service]\nExecStart=/bin/sleep 600")
 
 TRIALS: tuple[Trial, ...] = (
     wrong_line(
-        "second-command", "[Service]\nExecStart=/bin/true", "second ExecStart", "trial.conf:2"
+        "second-command",
+        "[Service]\nExecStart=/bin/true",
+        "more than one ExecStart",
+        "trial.conf:2",
     ),
-    wrong_line("condition", "[Unit]\nConditionPathExists=/nowhere", "condition", "trial.conf:2"),
+    without_fix(
+        trial("condition", "[Unit]\nConditionPathExists=/nowhere", "condition", "trial.conf:2")
+    ),
     wrong_line("user", "[Service]\nNice=1\nUser=nobody-here", "User=nobody-here", "trial.conf:3"),
     wrong_line(
         "environment", "[Service]\nEnvironmentFile=/nowhere", "environment file", "trial.conf:2"
@@ -92,30 +101,35 @@ TRIALS: tuple[Trial, ...] = (
     wrong_line(
         "flag",
         "[Service]\nExecStart=",
-        "refuses the flag --no-such",
+        "unknown flag: --no-such",
         "trial.conf:3",
         before=f'echo "ExecStart={ENGINE_COMMAND} --no-such 1 --debug" >>{drop_in(DOCKER)}',
     ),
-    wrong_line(
-        "command-before",
-        "[Service]\nExecStartPre=/bin/true\nExecStartPre=/bin/false",
-        "Consul does not start",
-        "trial.conf:3",
-        unit=CONSUL,
+    without_fix(
+        trial(
+            "command-before",
+            "[Service]\nExecStartPre=/bin/true\nExecStartPre=/bin/false",
+            "Consul does not start",
+            "trial.conf:3",
+            unit=CONSUL,
+        ),
+        CONSUL,
     ),
     wrong_line(
         "namespace",
         "[Service]\nReadWritePaths=/nowhere\nProtectHome=yes",
-        "namespaces",
+        "namespacing",
         "ReadWritePaths=/nowhere in .*trial.conf:2",
         unit=CONSUL,
     ),
-    wrong_line(
-        "missing-dependency",
-        f"[Unit]\nRequires={OTHER} containerd.service",
-        f"requires {OTHER}",
-        "does not exist",
-        "trial.conf:2",
+    without_fix(
+        trial(
+            "missing-dependency",
+            f"[Unit]\nRequires={OTHER} containerd.service",
+            f"requires {OTHER}",
+            "does not exist",
+            "trial.conf:2",
+        ),
     ),
     trial(
         "masked-dependency",
@@ -125,19 +139,21 @@ TRIALS: tuple[Trial, ...] = (
         before=f"{IDLE_OTHER}; mv {OTHER_FILE} /run/systemd/system; systemctl mask {OTHER}",
         undo=f"rm -f /run/systemd/system/{OTHER}",
     ),
-    trial(
-        "failed-dependency",
-        NEEDS_OTHER,
-        f"requires {OTHER}",
-        "no tunnel",
-        before=write(
-            OTHER_FILE,
-            # It fails once. The limit keeps a client of docker.socket from starting it again.
-            "[Unit]\nStartLimitBurst=1\nStartLimitIntervalSec=1h\n"
-            "[Service]\nType=oneshot\nRemainAfterExit=yes\n"
-            'ExecStart=/bin/sh -c "! mkdir /run/trial-once || { echo no tunnel; exit 3; }"',
+    without_fix(
+        trial(
+            "failed-dependency",
+            NEEDS_OTHER,
+            f"requires {OTHER}",
+            "no tunnel",
+            before=write(
+                OTHER_FILE,
+                # It fails once. The limit keeps a client of docker.socket from starting it again.
+                "[Unit]\nStartLimitBurst=1\nStartLimitIntervalSec=1h\n"
+                "[Service]\nType=oneshot\nRemainAfterExit=yes\n"
+                'ExecStart=/bin/sh -c "! mkdir /run/trial-once || { echo no tunnel; exit 3; }"',
+            ),
+            undo="rmdir /run/trial-once",
         ),
-        undo="rmdir /run/trial-once",
     ),
     trial(
         "requisite",
@@ -153,12 +169,16 @@ TRIALS: tuple[Trial, ...] = (
         before=f"mkdir {MOUNT_POINT}; echo 'none {MOUNT_POINT} tmpfs noauto' >>/etc/fstab",
         undo=f"umount {MOUNT_POINT}; rmdir {MOUNT_POINT}; sed -i '\\,{MOUNT_POINT},d' /etc/fstab",
     ),
-    wrong_line(
-        "cycle",
-        NEEDS_OTHER,
-        "ordering cycle",
-        "trial.conf:3",
-        before=write(OTHER_FILE, f"[Unit]\nAfter={DOCKER}\n[Service]\nExecStart=/bin/sleep 600"),
+    without_fix(
+        trial(
+            "cycle",
+            NEEDS_OTHER,
+            "ordering cycle",
+            "trial.conf:3",
+            before=write(
+                OTHER_FILE, f"[Unit]\nAfter={DOCKER}\n[Service]\nExecStart=/bin/sleep 600"
+            ),
+        ),
     ),
     trial(
         "conflict",

@@ -92,9 +92,9 @@ def test_a_file_from_before_the_baseline_is_named_for_a_unit_that_has_read_it_si
     assert "/etc/containerd/config.toml is new" in finding.evidence[0]
 
 
-def test_a_change_that_may_have_ended_a_daemon_is_named() -> None:
+def test_a_change_that_may_have_ended_a_daemon_is_named_after_its_own_words() -> None:
     finding = first(failed_unit("containerd.service", "panic") | changed(OTHER_PORT))
-    assert OTHER_PORT.name in finding.evidence[0]
+    assert OTHER_PORT.name in finding.evidence[-1]
 
 
 def test_the_revert_commands_in_a_bundle_of_an_earlier_release_are_not_advised() -> None:

@@ -15,7 +15,15 @@ def case(kind: str, cause_text: str, **values: Any) -> Case:
     return Case(kind, "use.connections", cause_text, {"try.connections": [trouble]})
 
 
+WEB = {"name": "web", "stack": "", "running": 2, "desired": 2, "replaced_on": ["w1", "w1"]}
+REPLACED = {"is_manager": True, "known": [WEB], "failures": [], "reported_at": 0}
 CASES = (
+    Case(
+        "over",
+        "use.replaced",
+        "replaced 2 tasks whose node was down or drained: w1",
+        {"meant.services": REPLACED},
+    ),
     case("no-shared-network", "shares no network with service db", detail="back"),
     case("other-port", "asks db:80, but service db listens on port 8080", ports=[8080]),
     case("not-a-manager", "runs on w1, a worker", node="w1", is_elsewhere=True),

@@ -61,6 +61,12 @@ def value(name: str, cause: str, **more: Any) -> Case:
     return Case(name, "eng.cfg.value", cause, {**DEAD, "engine.file": fresh(**more)})
 
 
+def refused(name: str, check: str, words: str, **more: Any) -> Case:
+    """`dockerd --validate` refuses these options, in the words of Engine 26.1."""
+    changes = {"engine.program": plus(refusal=f"{REFUSES}{words}"), "engine.file": fresh(**more)}
+    return Case(name, check, words, {**DEAD, **changes})
+
+
 def flags(**values: str) -> Callable[[Any], Any]:
     more = {
         name.replace("_", "-"): {"values": [value], "place": "/etc/default/docker"}
@@ -137,28 +143,16 @@ CONFIG = (
         "did you mean registry-mirrors?",
         {"engine.file": fresh(registry_mirors=["https://mirror.example"])},
     ),
-    Case(
-        "nested",
-        "eng.cfg.unknown",
-        "no option http",
-        {**DEAD, "engine.file": fresh(proxy={"http": "x"})},
-    ),
-    Case(
-        "store-removed",
-        "eng.cfg.unknown",
-        "cluster-store was removed in Docker Engine 23.0",
-        {**DEAD, "engine.file": fresh(cluster_store="consul://127.0.0.1:8500")},
-    ),
-    Case(
-        "too-new",
-        "eng.cfg.unknown",
-        "firewall-backend came after",
-        {**DEAD, "engine.file": fresh(firewall_backend="iptables")},
+    refused(
+        "text-for-a-number",
+        "eng.cfg.type",
+        "json: cannot unmarshal string into Go struct field Config.mtu of type int",
+        mtu="1500",
     ),
     Case(
         "unknown-by-its-own-message",
         "eng.cfg.unknown",
-        "Docker Engine 29.7.2 has no option dns-opts",
+        "any configuration option: dns-opts",
         {
             **DEAD,
             "engine.program": plus(version="29.7.2", refusal=f"{NO_SUCH}dns-opts"),
@@ -210,30 +204,9 @@ CONFIG = (
         },
     ),
     value("bip", "bip is", bip="junk"),
-    value("bip-without-length", "length of its network", bip="172.20.0.1"),
+    value("bip-without-length", "an address with its prefix", bip="172.20.0.1"),
     value("pool", "default-address-pools is", default_address_pools=[{"base": "10/8", "size": 24}]),
-    value("dns", "is not an address", dns=["dns.example"]),
-    value("level", 'log-level is "loud"', log_level="loud"),
-    value("driver", "storage-driver is", storage_driver="overlay3"),
-    value("runtime", "which is not in runtimes", default_runtime="nvidia"),
-    value("label", "is not key=value", labels=["blue"]),
-    value("negative", "below 0", max_concurrent_downloads=-1),
-    Case(
-        "hosts-address",
-        "eng.cfg.value",
-        "this machine has no 10.9.9.9",
-        {
-            **DEAD,
-            "engine.file": fresh(hosts=["tcp://10.9.9.9:2375"]),
-            "engine.unit": plus(flags={}),
-        },
-    ),
-    Case(
-        "hosts-scheme",
-        "eng.cfg.value",
-        "no foo://",
-        {**DEAD, "engine.file": fresh(hosts=["foo://x"]), "engine.unit": plus(flags={})},
-    ),
+    refused("level", "eng.cfg.value", "invalid logging level: loud", log_level="loud"),
     Case(
         "tls-file",
         "eng.cfg.value",
@@ -254,7 +227,7 @@ CONFIG = (
     Case(
         "a-file-the-engine-names",
         "eng.cfg.value",
-        "the Engine exits because of seccomp-profile",
+        "daemon.json: opening seccomp profile",
         {
             **DEAD,
             "engine.file": options(seccomp_profile="/etc/none.json"),
@@ -267,7 +240,7 @@ CONFIG = (
     Case(
         "by-its-program",
         "eng.cfg.value",
-        "the Engine refuses a value: invalid widget",
+        "daemon.json: invalid widget",
         {
             "engine.program": plus(refusal=f"{REFUSES}invalid widget"),
             "engine.file": fresh(bridge="x"),
@@ -495,7 +468,7 @@ RUNNING = (
     Case(
         "containerd-has-no-such-driver",
         "eng.cfg.value",
-        'exits because of storage-driver "overlay2"',
+        'configured driver "overlay2" not available',
         {
             **DEAD,
             "engine.file": options(storage_driver="overlay2"),

@@ -93,7 +93,8 @@ def dropped(*ports: str, **values: Any) -> dict[str, Any]:
     fix = ["iptables -I INPUT -s 10.10.6.21 -p tcp -m multiport --dports 8301 -j ACCEPT"]
     usual = {"direction": "from", "peer": "10.10.6.21", "is_peer_known": True, "tables": []}
     rules = ["iptables -P INPUT DROP"]
-    return {"net.dropped": [{**usual, "ports": ports, "rules": rules, "fix": fix, **values}]}
+    entry = {**usual, "ports": ports, "rules": rules, "fix": fix, **values}
+    return {"net.dropped": {"dropped": [entry]}}
 
 
 def asked(address: str, **answers: Any) -> Change:
@@ -124,6 +125,9 @@ SILENT: dict[str, Any] = {"p8300": "timeout", "p8301": "timeout", "p2377": "time
 DEAD = {"10.10.0.1": "timeout"}
 
 CASES = (
+    Case(
+        "ipset", "host.net.firewall", "cannot be copied", {"net.dropped": {"error": "no such set"}}
+    ),
     Case(
         "images-away",
         "host.disk.mounted",

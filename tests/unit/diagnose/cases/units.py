@@ -83,7 +83,7 @@ NO_USER = exited("217/USER", f"{E}: Failed at step USER spawning /bin/x: No such
 #: Why the Engine does not start, by the name of the case: words of the cause, and the facts.
 NOT_STARTING: dict[str, tuple[str, dict[str, Any]]] = {
     "second-command": (
-        f"{DROP_IN}:2: a second ExecStart=",
+        f"ExecStart= setting (ExecStart=/bin/true in {DROP_IN}:2)",
         engine_with(
             "[Service]\nExecStart=/bin/true",
             f"{E}: Service has more than one ExecStart= setting, which is only allowed for "
@@ -107,7 +107,7 @@ NOT_STARTING: dict[str, tuple[str, dict[str, Any]]] = {
         ),
     ),
     "user": (
-        f"its user (User=nob in {DROP_IN}:3)",
+        f"No such process (User=nob in {DROP_IN}:3)",
         engine_with("[Service]\nNice=1\nUser=nob", *NO_USER, Result="exit-code"),
     ),
     "one-of-two-paths": (
@@ -128,7 +128,7 @@ NOT_STARTING: dict[str, tuple[str, dict[str, Any]]] = {
         ),
     ),
     "command-before": (
-        f"fails with status 3 (ExecStartPre=/bin/check in {DROP_IN}:3)",
+        "status=3/NOTIMPLEMENTED (ExecStartPre=/bin/check in docker.service.d/o.conf:3)",
         engine_with(
             "[Service]\nExecStartPre=-/bin/false\nExecStartPre=/bin/check",
             *exited("3/NOTIMPLEMENTED", "no", process="Control"),
@@ -145,16 +145,18 @@ NOT_STARTING: dict[str, tuple[str, dict[str, Any]]] = {
         ),
     ),
     "flag-after-an-earlier-fault": (
-        f"refuses the flag --no-such in {DROP_IN}:3",
+        f"unknown flag: --no-such (ExecStart=/usr/sbin/dockerd … in {DROP_IN}:3)",
         engine_with(
             "[Service]\nExecStart=\nExecStart=/usr/sbin/dockerd --no-such 1 --data-root /srv",
             *NO_USER,
-            *exited("1/FAILURE", "unknown flag: --no-such"),
+            *exited(
+                "1/FAILURE", "unknown flag: --no-such", "Usage: dockerd", "      --data-root string"
+            ),
             Result="exit-code",
         ),
     ),
     "renamed-flag-in-a-variable": (
-        f"refuses the flag -g in {DROP_IN}:2",
+        f"in -g (Environment=-g in {DROP_IN}:2)",
         engine_with(
             '[Service]\nEnvironment="OPTS=-g /srv"',
             *exited("125/n/a", "unknown shorthand flag: 'g' in -g"),
@@ -178,7 +180,7 @@ NOT_STARTING: dict[str, tuple[str, dict[str, Any]]] = {
         needs("srv.mount", other(STOPPED, LoadState="not-found")),
     ),
     "failed-dependency": (
-        "which does not start: it has exited with status 3: no tunnel",
+        "which does not start: no tunnel",
         needs(OTHER, other(FAILED, "no tunnel", ExecMainStatus="3")),
     ),
     "requisite": ("which is stopped", needs(OTHER, other(STOPPED), "Requisite")),
@@ -264,7 +266,7 @@ CASES = (
     Case(
         "started-again-between-two-facts",
         "unit.docker",
-        "exited with status",
+        "result exit-code",
         engine_with("", ActiveState="activating", Result="success") | {"units": unit(E, **FAILED)},
     ),
     Case(
@@ -314,36 +316,41 @@ CASES = (
         "ran out of memory",
         {"units": unit(E, **{**FAILED, "Result": "oom-kill"}), "units.logs": {E: []}},
     ),
-    Case("flag", "unit.docker", "the flag --no-such", failed(E, "unknown flag: --no-such")),
+    Case("flag", "unit.docker", "unknown flag: --no-such", failed(E, "unknown flag: --no-such")),
     Case(
         "socket-is-a-directory",
         "unit.containerd",
-        "/run/containerd/containerd.sock is a directory",
+        "main endpoint: is a directory",
         failed(D, "containerd: failed to get listener for main endpoint: is a directory"),
     ),
     Case(
         "disk",
         "unit.docker",
-        "its disk is full",
+        "no space left on device",
         failed(E, "write /var/lib/docker/x: no space left on device"),
     ),
     Case(
         "restored-disk",
         "unit.docker",
-        "its copy of the Swarm's data is older than it was",
+        "tocommit(37) is out of range",
         failed(E, 'level=panic msg="tocommit(37) is out of range [lastIndex(24)]. Was the raft"'),
     ),
-    Case("crashed", "unit.docker", "crashed: no leader", failed(E, 'level=panic msg="no leader"')),
+    Case(
+        "crashed",
+        "unit.docker",
+        "does not run: no leader",
+        failed(E, 'level=panic msg="no leader"'),
+    ),
     Case(
         "unknown-error",
         "unit.docker",
-        "exited with status 0: something new",
+        "does not run: something new",
         failed(E, "something new"),
     ),
     Case(
         "unknown-error-before-systemds-lines",
         "unit.docker",
-        "exited with status 0: something new",
+        "does not run: something new",
         {
             "units": unit(E, **FAILED),
             "units.logs": {
@@ -417,21 +424,21 @@ CASES = (
     Case(
         "no-user",
         "unit.consul",
-        "Consul does not start: systemd cannot find or set its user",
+        "Consul does not start: Failed at step USER",
         {
             "spec": with_(runtime="unit"),
             "units": unit(C, **FAILED | {"ActiveState": "activating", "ExecMainStatus": "217"}),
-            "units.logs": {C: [f"{C}: Failed at step USER spawning /bin/consul: No such process"]},
+            "units.logs": {C: [line.replace(E, C) for line in NO_USER]},
         },
     ),
     Case(
         "not-executed",
         "unit.consul",
-        "Consul does not start: systemd cannot execute its program",
+        "Consul does not start: Main process exited, code=exited, status=203/EXEC",
         {
             "spec": with_(runtime="unit"),
             "units": unit(C, **FAILED | {"ActiveState": "activating", "ExecMainStatus": "203"}),
-            "units.logs": {C: ["agent: Exit code: code=1"]},
+            "units.logs": {C: [line.replace(E, C) for line in exited("203/EXEC")]},
         },
     ),
     Case(
@@ -455,7 +462,7 @@ CASES = (
     Case(
         "failed",
         "unit.resolved",
-        "systemd-resolved exited with status 1",
+        "systemd-resolved does not run: result exit-code, exit status 1",
         {
             "units": unit(
                 "systemd-resolved.service", **FAILED, ExecMainStatus="1", UnitFileState="enabled"
@@ -602,7 +609,7 @@ CASES = (
     Case(
         "dns-unit-failed",
         "unit.network",
-        "the unit for DNS does not start: systemd cannot find or set its user",
+        "the unit for DNS does not start: Failed at step USER",
         {
             "units": lambda units: (
                 units
@@ -615,7 +622,7 @@ CASES = (
                     }
                 }
             ),
-            "units.logs": {paths.DNS_UNIT: ["x: Failed at step USER spawning sh: No such process"]},
+            "units.logs": {paths.DNS_UNIT: [line.replace(E, paths.DNS_UNIT) for line in NO_USER]},
         },
     ),
     Case(

@@ -53,7 +53,9 @@ def follow_advice(file: DeletedFile) -> None:
     first = diagnose.diagnose(facts_of(Case("", "", "", changes))).root_cause
     assert first is not None
     assert first.finding is not None
-    subprocess.run(["sh", "-c", "\n".join(first.finding.fix)], check=False, capture_output=True)
+    subprocess.run(
+        ["sh", "-c", "\n".join(map(str, first.finding.fix))], check=False, capture_output=True
+    )
 
 
 @pytest.mark.parametrize(("mode", "left"), [("a", 0), ("w+", len(TEXT))], ids=["log", "data"])

@@ -115,7 +115,7 @@ def said(probes: FakeProbes) -> str:
     for result in judge(CHECKS, Facts(sources, {})).results:
         if finding := result.finding:
             lines += [f"{result.status}: {finding.cause}", *finding.evidence, *finding.fix]
-    return " | ".join(lines)
+    return " | ".join(map(str, lines))
 
 
 def memory(cache: int, kills: int, **values: object) -> dict[str, Any]:

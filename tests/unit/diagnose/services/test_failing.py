@@ -15,10 +15,11 @@ from nodeagent.agent.features.service_failures.records import SwarmState
 from nodeagent.agent.features.service_failures.tasks import Swarm
 from nodeagent.diagnose.services import failing
 from nodeagent.diagnose.services.failing import explain_services
-from nodeagent.diagnose.services.failures import Explanation, FailedTask, ServiceFailure, on_node
+from nodeagent.diagnose.services.failures import Explanation, FailedTask, ServiceFailure
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.swarm.nodes import SwarmNode, meets_constraints
 from nodeagent.machine.swarm.services import SwarmService
+from nodeagent.shared.fixes import safe
 
 NOW = 1_798_539_371.0
 GIB = 2**30
@@ -37,7 +38,7 @@ _ids = itertools.count()
 def _explain_by_node(monkeypatch: pytest.MonkeyPatch) -> None:
     def explain(failed: FailedTask) -> Explanation:
         name = failed.node.hostname
-        fix = (on_node(name, "mkdir /data"),) if failed.task.state == "rejected" else ()
+        fix = (safe("mkdir /data", place=name),) if failed.task.state == "rejected" else ()
         kind = "exit-zero" if failed.task.state == "complete" else "ended"
         return Explanation(kind=kind, cause=f"it ends on {name}", fix=fix)
 
@@ -459,7 +460,7 @@ def test_a_fault_is_named_with_its_fix(story: str) -> None:
     explanation = failure.explanation
     assert (explanation.kind, failure.is_transient) == (kind, False)
     assert words in " ".join([failure.symptom, explanation.cause, *explanation.evidence])
-    assert [shlex.join(shlex.split(each, comments=True)) for each in explanation.fix] == commands
+    assert [shlex.join(shlex.split(each.command)) for each in explanation.fix] == commands
     assert "secret" not in repr(failure)
 
 
@@ -506,7 +507,10 @@ def test_a_paused_update_is_rolled_back_only_to_a_spec_that_worked(
 ) -> None:
     paused = service(update="paused", previous=previous)
     [failure] = judge(paused, task(earlier_state, 900, Spec=OLD), *LOOP, task("ready", 2))
-    assert any("docker service rollback" in each for each in failure.explanation.fix) == is_advised
+    assert (
+        any("docker service rollback" in each.command for each in failure.explanation.fix)
+        == is_advised
+    )
 
 
 @pytest.mark.parametrize(

@@ -179,5 +179,5 @@ def test_a_workers_fix_for_a_service_reaches_the_laptop_through_a_server(
     reports = laptop_diagnose.ClusterReports(by_machine, ClusterState(""))
     reports = laptop_diagnose.with_servers_advice(Mock(), reports, "shop_db")
     [finding] = laptop_diagnose.judge_cluster_service(reports, "shop_db").findings
-    assert (finding.names, list(finding.finding.fix)) == (["worker1"], fix)
+    assert (finding.names, [*map(str, finding.finding.fix)]) == (["worker1"], fix)
     assert diagnose(ELSEWHERE, tmp_path, "--json", *answer.call_args.kwargs["options"]) == Exit.OK

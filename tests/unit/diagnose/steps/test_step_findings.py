@@ -10,12 +10,12 @@ import pytest
 from nodeagent.agent.converge.changes import RemoveContainer
 from nodeagent.agent.converge.cycle import run_cycle
 from nodeagent.agent.step_order import STEPS
-from nodeagent.agent.steps.consul_config import SYSTEM_DOCKER_COMMAND
 from nodeagent.core import paths
 from nodeagent.diagnose import diagnose
 from nodeagent.diagnose.judge import judge
 from nodeagent.diagnose.steps import StepFilter, step_findings
 from nodeagent.shared.findings import Check, Facts
+from nodeagent.shared.fixes import Fix, Fixes, restarts_engine
 from tests.unit.clusters.classic import ready_classic_cluster
 from tests.unit.clusters.native import ready_cluster
 from tests.unit.clusters.test_lost_consul import lose_consuls_data, small_cluster
@@ -60,23 +60,22 @@ def test_a_steps_message_is_the_finding_whatever_its_wording(
     assert result.status == status
     if result.finding is not None:
         assert message in result.finding.cause
-        assert result.finding.fix == fix
+        assert tuple(map(str, result.finding.fix)) == fix
 
 
 @pytest.mark.parametrize(
-    ("advice", "only_looks"),
+    ("effect", "fix", "look"),
     [
-        (f"journalctl -u {paths.CONSUL_UNIT}", True),
-        (f"{SYSTEM_DOCKER_COMMAND} logs swarm-join", True),
-        ("journalctl -u a.service; then systemctl restart a.service", False),
+        ("shows-log", (), ("advice",)),
+        ("restarts-engine", (restarts_engine("advice"),), ()),
+        ("unknown", (Fix("advice", "unknown"),), ()),
     ],
 )
-def test_a_steps_advice_that_shows_a_log_is_no_fix(advice: str, only_looks: bool) -> None:
-    step = {"name": "consul", "state": "blocked", "sentence": "fails", "fix": advice, **OTHER}
-    [result] = judge([CHECK], Facts({"steps": [step]}, {})).results
+def test_a_step_says_what_its_advice_does(effect: str, fix: Fixes, look: tuple[str, ...]) -> None:
+    step = {"name": "consul", "state": "blocked", "sentence": "fails", "fix": "advice", **OTHER}
+    [result] = judge([CHECK], Facts({"steps": [step | {"fix_effect": effect}]}, {})).results
     assert result.finding is not None
-    expected = ((), (advice,)) if only_looks else ((advice,), ())
-    assert (result.finding.fix, result.finding.look) == expected
+    assert (result.finding.fix, result.finding.look) == (fix, look)
 
 
 def first_finding(machine: Machine, role: str = "server") -> tuple[str, str]:

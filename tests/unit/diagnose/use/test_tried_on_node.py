@@ -20,6 +20,7 @@ from nodeagent.diagnose.use.start import CONTAINER_START, DAMAGED_IMAGES
 from nodeagent.machine.docker import stored_containers
 from nodeagent.machine.probes.protocol import PROBE_LABEL, ContainerRun, HttpResponse, Stat
 from nodeagent.shared.findings import Facts
+from nodeagent.shared.fixes import safe
 from tests.unit.diagnose.cases import Case
 from tests.unit.diagnose.cases.tried_on_node import SHIM, damage
 from tests.unit.diagnose.probes import FakeProbes
@@ -62,7 +63,7 @@ def test_a_script_that_hides_the_real_program_is_renamed() -> None:
     facts = Facts({CONTAINER_START.name: CONTAINER_START.read(Context(probes))}, {})
     (finding,) = start.CHECKS[0].judge(facts)
     assert f"comes before {SHIM}" in finding.evidence[0]
-    assert finding.fix == (f"mv -nT {script} {script}.0",)
+    assert finding.fix == (safe(f"mv -nT {script} {script}.0"),)
 
 
 def test_a_late_container_is_not_known_on_a_busy_machine() -> None:

@@ -12,6 +12,7 @@ from nodeagent.diagnose import diagnose as diagnose_checks
 from nodeagent.diagnose import judge
 from nodeagent.diagnose.collect import Context
 from nodeagent.shared.findings import Check, Finding, Result, Status, Verdict
+from nodeagent.shared.fixes import A_SERVER, restarts
 from nodeagent.shared.reports import diagnose_report
 from tests.unit.diagnose.cases import GONE, Case
 from tests.unit.diagnose.probes import FakeProbes
@@ -66,7 +67,7 @@ def text_of(*results: Result) -> str:
 FINDING = Finding(
     cause="service web runs 0 of 2 tasks: on worker1 its program ends with exit status 1 at once",
     evidence=(f"its last lines:\nreading the settings\nerror: {'no database, ' * 5}giving up",),
-    fix=("docker service rollback web  # on a server",),
+    fix=(restarts("docker service rollback web", place=A_SERVER),),
     look=("docker service logs web  # on a server",),
 )
 
@@ -83,10 +84,7 @@ BROKEN use.tasks: service web runs 0 of 2 tasks: on worker1 its program ends
       fix:  docker service rollback web  # on a server
             (this restarts something)
       look: docker service logs web  # on a server
-            (this only looks, and changes nothing)
       more: nodeagent diagnose --explain use.tasks
-
-host.mem: could not be checked: no answer
 
 2 checks in 0.1 s, of which 1 could not be made
 """

@@ -185,7 +185,7 @@ def test_a_failed_pull_is_explained_by_the_engines_log(kind: str, error: str) ->
 
 def test_a_missing_login_is_passed_on_without_restarting_tasks() -> None:
     said = explain("No such image: x", report=report(pull_error="no basic auth credentials"))
-    assert said.fix == (
+    assert tuple(map(str, said.fix)) == (
         "docker login reg.example  # on a server",
         "docker service update --detach --with-registry-auth web  # on a server",
     )
@@ -219,7 +219,8 @@ def test_a_failed_pull_does_not_hide_why_an_image_that_is_there_fails() -> None:
 def test_the_fix_creates_a_missing_bind_source_only_if_it_is_a_directory(
     written: str, missing: str, fix: object
 ) -> None:
-    assert explain(NO_SOURCE + missing, container=bind(written)).fix == fix
+    found = explain(NO_SOURCE + missing, container=bind(written))
+    assert tuple(map(str, found.fix)) == fix
 
 
 @pytest.mark.parametrize(
@@ -239,7 +240,7 @@ def test_the_fix_restarts_tasks_that_the_swarm_has_given_up(
         task_spec={"RestartPolicy": policy},
         service={"UpdateStatus": {"State": update_state}},
     )
-    assert said.fix[1:] == (f"{then}  # on a server",)
+    assert [str(fix) for fix in said.fix[1:]] == [f"{then}  # on a server"]
 
 
 def test_a_node_that_has_left_gets_no_command() -> None:
@@ -288,7 +289,7 @@ def test_a_failing_health_check_is_explained_by_its_output(
     said = explain(UNHEALTHY, report=checked(*results))
     assert said.kind == kind
     assert results[0][1].strip().replace("-f a", "…") in said.evidence[0]
-    assert [flag in command for command in said.fix] == ([True] if flag else [])
+    assert [flag in str(command) for command in said.fix] == ([True] if flag else [])
 
 
 def test_a_spec_that_was_rolled_back_to_keeps_its_health_check() -> None:
@@ -305,7 +306,9 @@ def test_exit_0_is_put_down_to_the_health_check_only_if_that_has_stopped_the_tas
 def test_an_oom_kill_is_put_down_to_the_memory_limit_or_else_to_the_node() -> None:
     killed = make_task_report("t", {"State": {"OOMKilled": True}}, [])
     limit = {"Resources": {"Limits": {"MemoryBytes": 100 * 2**20}}}
-    assert "--limit-memory 200M" in explain(UNHEALTHY, task_spec=limit, report=killed).fix[0]
+    assert (
+        "--limit-memory 200M" in explain(UNHEALTHY, task_spec=limit, report=killed).fix[0].command
+    )
     assert explain(EXIT_1, report=killed).look[0] == "nodeagent diagnose  # on w1"
 
 

@@ -24,12 +24,21 @@ def finding_of(name: str) -> Finding:
 
 @pytest.mark.parametrize(
     "name",
-    ["second-command", "user", "flag-after-an-earlier-fault", "missing-dependency", "cycle"],
+    [
+        "second-command",
+        "user",
+        "flag-after-an-earlier-fault",
+        "missing-dependency",
+        "cycle",
+        "condition",
+    ],
 )
 def test_a_wrong_line_of_the_owners_is_shown_and_left_to_the_owner(name: str) -> None:
     finding = finding_of(name)
     assert f"{DROP_IN}:" in finding.cause
-    assert (finding.fix, finding.look) == ((), ("systemctl cat docker.service",))
+    advice = finding.fix[0].command if finding.fix else finding.look[0]
+    is_mistake = name not in ("missing-dependency", "cycle", "condition")
+    assert advice == (f"sudoedit {DROP_IN}" if is_mistake else "systemctl cat docker.service")
     assert finding.is_persistent
 
 
