@@ -23,6 +23,7 @@ from collections.abc import Sequence
 from typing import ClassVar, TextIO
 
 from nodeagent.commands.parser import make_parser, with_current_verb
+from nodeagent.commands.relay import find_relay
 from nodeagent.core.errors import Exit, HostError, NodeagentError
 from nodeagent.machine import standard_streams
 
@@ -68,14 +69,15 @@ def _wrap_errors(text: str, columns: int) -> str:
 def _run(argv: Sequence[str]) -> int:
     """Parse the command line, set up the log and call the verb's function."""
     argv = with_current_verb(argv)
-    parser = make_parser(argv)
-    arguments = parser.parse_args(argv)
-    if arguments.verb is None:
-        parser.print_help(sys.stderr)
-        return Exit.USAGE
-    _set_up_log(arguments.verb, is_verbose=arguments.verbose)
     try:
-        return int(arguments.run(arguments))
+        relay = find_relay(argv)
+        parser = make_parser(argv)
+        arguments = parser.parse_args(relay.words if relay else argv)
+        if arguments.verb is None:
+            parser.print_help(sys.stderr)
+            return Exit.USAGE
+        _set_up_log(arguments.verb, is_verbose=arguments.verbose)
+        return relay.run(arguments) if relay else int(arguments.run(arguments))
     except NodeagentError as error:
         print(f"nodeagent: {error}", file=sys.stderr)
         return error.exit_code

@@ -23,7 +23,7 @@ def parsers(parser: Parser | None = None, words: str = "") -> Iterator[tuple[str
 
 
 def commands() -> str:
-    """A table for each group of `nodeagent --help`, and the names of the internal verbs."""
+    """A table for each group of `nodeagent help --all`, and the names of the internal verbs."""
     verb_parsers = make_parser().verb_parsers()
     sections = ["## All verbs"]
     for title, verbs in GROUPS.items():

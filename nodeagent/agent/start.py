@@ -22,6 +22,7 @@ from nodeagent.agent.converge.changes import BackgroundJob, StartTransientUnit
 from nodeagent.agent.converge.cycle import Cycle
 from nodeagent.agent.features.backups.schedule import BackupTimer
 from nodeagent.agent.features.drain import request
+from nodeagent.agent.features.heartbeat import HeartbeatTimer
 from nodeagent.agent.features.overlay_fdb import FdbRepairTimer
 from nodeagent.agent.features.ports import PortKnocker
 from nodeagent.agent.features.service_failures.thread import FailuresThread
@@ -94,6 +95,7 @@ def run(loop: Loop, node_spec: Spec) -> None:
             BaselineTimer(host).after_round,
             BackupTimer(host).after_round,
             VolumesTimer(host).after_round,
+            HeartbeatTimer(host).after_round,
         )
         with contextlib.suppress(HostError):  # the disk is full: commands then observe the node
             threads.serve_socket(paths.STEPS_SOCKET, step_states.observe_step_states)

@@ -75,10 +75,19 @@ def require_root(verb: str) -> None:
     """
     require_linux(verb)
     if os.geteuid() == 0:
+        require_node(verb)
         return
     if _takes_cluster(verb) and _has_no_spec():
         raise NotRootError(_not_a_node_message(verb))
     raise NotRootError(f"{verb} needs root: sudo nodeagent {verb}")
+
+
+def require_node(verb: str) -> None:
+    """Raise UsageError if the verb is for nodes, and nodeagent is not installed on this machine."""
+    require_linux(verb)
+    entry = VERBS.get(verb.split()[0])
+    if entry and entry.needs_node and _has_no_spec() and not paths.LAUNCHER.exists():
+        raise UsageError(_not_a_node_message(verb))
 
 
 def require_linux(verb: str) -> None:
@@ -95,7 +104,8 @@ def _not_a_node_message(verb: str) -> str:
 
 
 def _takes_cluster(verb: str) -> bool:
-    return verb in VERBS and VERBS[verb].takes_cluster
+    entry = VERBS.get(verb.split()[0])
+    return entry is not None and entry.takes_cluster
 
 
 def _has_no_spec() -> bool:

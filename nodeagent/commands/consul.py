@@ -27,7 +27,7 @@ def add_to(verbs: Any) -> None:
         run_compose,
         example="sudo nodeagent compose > docker-compose.yml",
     )
-    compose.description = f"{compose.description}\nYour own services are not in it."
+    compose.description = f"{compose.description}\n\nYour own services are not in the file."
     consul = add_verb(
         verbs,
         "consul",

@@ -68,6 +68,7 @@ def add_to(verbs: Any) -> None:
     )
     parser.add_argument("task", metavar="JSON", help="what is to be done")
     add("record-baseline", run_record_baseline)
+    add("heartbeat-here", run_heartbeat_here)
     add("explain-failures", run_explain_failures, "nodeagent explain-failures")
     add("repair-fdb", run_repair_fdb)
 
@@ -165,6 +166,16 @@ def run_backup_here(_arguments: argparse.Namespace) -> int:
     with job.host.files.try_lock(paths.BACKUP_LOCK) as is_ours:
         if is_ours:
             job.run_due_tasks()
+    return Exit.OK
+
+
+def run_heartbeat_here(_arguments: argparse.Namespace) -> int:
+    from nodeagent.agent.features import heartbeat
+    from nodeagent.commands.backup import local_backup_job
+    from nodeagent.machine.network import http_download
+
+    local = local_backup_job("heartbeat-here")
+    heartbeat.run_job(local.spec, local.host, http_download.call_secret_url)
     return Exit.OK
 
 

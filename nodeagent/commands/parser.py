@@ -8,7 +8,14 @@ from importlib import import_module
 from typing import Any, NamedTuple, NoReturn
 
 from nodeagent import __build__, __version__
-from nodeagent.commands.verbs import FORMER_NAMES, GROUPS, INTERNAL_VERBS, PUBLIC_VERBS, VERBS
+from nodeagent.commands.verbs import (
+    EVERYDAY_VERBS,
+    FORMER_NAMES,
+    GROUPS,
+    INTERNAL_VERBS,
+    PUBLIC_VERBS,
+    VERBS,
+)
 
 # -- The parser of the whole command line, and the text of `nodeagent --help`.
 
@@ -16,8 +23,12 @@ USAGE = "nodeagent [-v] VERB ..."
 SUMMARY = "Creates and manages a Docker Swarm cluster, with Consul, on Linux machines."
 INTRODUCTION = """\
 Begin with `nodeagent bootstrap demo machines.txt`, which creates the directory
-demo/. The verbs that change or look at a cluster take that directory and work
-over SSH, as in `nodeagent status demo`."""
+demo/. The other verbs take that directory, as in `nodeagent status demo`."""
+MORE_HELP = "`nodeagent help VERB` shows a verb's options, and `help --all` all verbs."
+#: For the help of a verb that commands/relay.py runs, by where it does.
+RELAY_HELP = """\
+With a cluster's directory as its first argument, this runs over SSH on
+{}, or on the node that --node NAME names."""
 OPTIONS = """\
 options:
   -h, --help     show this help; after a verb, its options and an example
@@ -48,6 +59,7 @@ class Parser(argparse.ArgumentParser):
     # argparse fills all optional positionals at the first one, and would reject the NODE in
     # `drain demo --back NODE`.
     allows_options_between_positionals = False
+    takes_command = False  # the words after `--` are the argument `command`
     _is_parsing_intermixed = False
 
     def verb_parsers(self) -> Mapping[str, Parser]:
@@ -71,6 +83,9 @@ class Parser(argparse.ArgumentParser):
             return super().parse_known_args(args, namespace)
         if self.rewrite_former_words:
             args = self.rewrite_former_words(args)
+        command: list[str] = []
+        if self.takes_command and "--" in args:
+            args, command = args[: args.index("--")], args[args.index("--") + 1 :]
         if self.former_options:
             args = [self._with_current_name(word) for word in args]
         if self.allows_options_between_positionals:
@@ -79,6 +94,8 @@ class Parser(argparse.ArgumentParser):
             namespace, unknown_words = super().parse_known_args(args, namespace)
         if unknown_words:
             self.error(self._unknown_words_message(unknown_words))
+        if self.takes_command:
+            namespace.command = command
         return namespace, []
 
     def _parse_intermixed(self, args: Any, namespace: Any) -> tuple[Any, list[str]]:
@@ -122,6 +139,8 @@ class Parser(argparse.ArgumentParser):
     def _unknown_words_message(self, words: Sequence[str]) -> str:
         from nodeagent.commands.suggestions import COMMANDS_FOR_A_CLUSTER, did_you_mean
 
+        if self.takes_command:
+            return f"the command has to follow -- ({self.epilog})"
         for word in words:
             if word.startswith("-") and word.strip("-"):
                 option = word.partition("=")[0]
@@ -129,7 +148,7 @@ class Parser(argparse.ArgumentParser):
                 return f"there is no option {option}{hint}"
         message = f"too many arguments: {' '.join(words)}"
         command = COMMANDS_FOR_A_CLUSTER.get(self._verb)
-        if command:
+        if command and self._verb != "user-data":
             message += f" ({self._verb} works on this node alone; for a cluster: {command})"
         return message
 
@@ -150,15 +169,21 @@ class _MainParser(Parser):
     """Lists the verbs from their table, since argparse has no groups for them."""
 
     def format_help(self) -> str:
-        sections = [f"usage: {USAGE}", SUMMARY, INTRODUCTION]
-        for title, verbs in GROUPS.items():
-            lines = [f"  {name:<13} {verb.about}" for name, verb in verbs.items()]
-            sections.append("\n".join((f"{title}:", *lines)))
-        sections += [OPTIONS, f"exit codes:\n{EXIT_CODES}"]
-        return "\n\n".join(sections) + "\n"
+        verbs = "\n".join(f"  {name:<10} {VERBS[name].about}" for name in EVERYDAY_VERBS)
+        return f"usage: {USAGE}\n\n{verbs}\n\n{INTRODUCTION}\n{MORE_HELP}\n"
 
     def verb_names(self) -> Sequence[str]:
         return list(PUBLIC_VERBS)
+
+
+def full_help() -> str:
+    """Return what `help --all` prints."""
+    sections = [f"usage: {USAGE}", SUMMARY, INTRODUCTION]
+    for title, verbs in GROUPS.items():
+        lines = [f"  {name:<13} {verb.about}" for name, verb in verbs.items()]
+        sections.append("\n".join((f"{title}:", *lines)))
+    sections += [OPTIONS, f"exit codes:\n{EXIT_CODES}"]
+    return "\n\n".join(sections) + "\n"
 
 
 def make_parser(argv: Sequence[str] | None = None) -> Parser:
@@ -219,10 +244,13 @@ def add_verb(verbs: Any, name: str, run: Run | None, *, example: str, about: str
     Add a new option after those that are released: the first one gets an ambiguous abbreviation.
     """
     about = about or VERBS[name].about
+    description = f"{about[0].upper()}{about[1:]}."
+    if name in VERBS and VERBS[name].with_cluster in ("a server", "all nodes"):
+        description += f"\n\n{RELAY_HELP.format(VERBS[name].with_cluster)}"
     parser: Parser = verbs.add_parser(
         name,
         help=argparse.SUPPRESS if name in INTERNAL_VERBS else about,
-        description=f"{about[0].upper()}{about[1:]}.",
+        description=description,
         formatter_class=argparse.RawDescriptionHelpFormatter,
         epilog=f"example: {example}",
     )

@@ -13,7 +13,7 @@ import sys
 import urllib.parse
 from typing import TYPE_CHECKING, Any
 
-from nodeagent.commands.arguments import require_linux
+from nodeagent.commands.arguments import require_node
 from nodeagent.commands.parser import add_verb
 from nodeagent.core import port_numbers, wrap_text
 from nodeagent.core.control_characters import one_line_each
@@ -52,7 +52,7 @@ def add_to(verbs: Any) -> None:
 
 def run(arguments: argparse.Namespace) -> int:
     """Return 0, whatever runs; raises HostError where Consul does not answer."""
-    require_linux("services")
+    require_node("services")
     from nodeagent.machine.probes.local_probes import LocalProbes
 
     listed = read(LocalProbes())

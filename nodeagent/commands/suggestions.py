@@ -24,6 +24,7 @@ SYNONYMS = {
     "list": ("status",),
     "nodes": ("status",),
     "doctor": ("diagnose",),
+    "shell": ("ssh", "exec"),
     "diff": ("push --plan",),
     "upgrade": ("push --upgrade",),
     "downgrade": ("push --program",),
@@ -51,6 +52,8 @@ COMMANDS_FOR_A_CLUSTER = {
     "install": "nodeagent bootstrap CLUSTER MACHINES",
     "leave": "nodeagent remove CLUSTER NODE",
     "reset": "nodeagent uninstall CLUSTER",
+    "user-data": "nodeagent push CLUSTER, which renews server.yaml and worker.yaml in it",
+    "secrets": "nodeagent secrets rotate CLUSTER gossip",
 }
 
 MIN_SIMILARITY = 0.75  # that of a word of four letters, two of which are swapped

@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from nodeagent.agent.timeline import MIN_PHASE_SHARE, Boot, Phase
-from nodeagent.commands.arguments import require_linux, require_root
+from nodeagent.commands.arguments import require_node, require_root
 from nodeagent.commands.parser import add_verb
 from nodeagent.core import paths
 from nodeagent.core.errors import Exit, HostError, UsageError
@@ -53,7 +53,7 @@ def add_to(verbs: Any) -> None:
 
 def run(arguments: argparse.Namespace) -> int:
     """Return 0 when there was a boot to show; raises HostError when none is known."""
-    require_linux("timeline")
+    require_node("timeline")
     from nodeagent.agent import timeline
     from nodeagent.core import wrap_text
     from nodeagent.machine.linux.files import LocalFiles

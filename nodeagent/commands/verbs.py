@@ -1,10 +1,10 @@
-"""All verbs, in the groups in which `nodeagent --help` lists them.
+"""All verbs, in the groups in which `nodeagent help --all` lists them.
 
 Listing them here, without importing their modules, keeps the program quick to start.
 """
 
 from itertools import chain
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 
 class Verb(NamedTuple):
@@ -13,6 +13,21 @@ class Verb(NamedTuple):
     module: str  # the module in commands/ that adds it, perhaps with others
     about: str  # the end of the sentence "This verb is there to …"; one line of the help
     takes_cluster: bool = False  # it works on this node, or over SSH with a cluster's directory
+    # What becomes of a cluster's directory among its arguments. Unless that is the verb's own
+    # matter, commands/relay.py runs it on those nodes, or refuses it.
+    with_cluster: Literal["own", "a server", "all nodes", "refused"] = "own"
+    takes_any_words: bool = False  # so only the first can be a cluster's directory
+    needs_node: bool = False  # without a cluster's directory, it refuses any other machine
+
+
+def _relayed(
+    module: str, about: str, to: Literal["a server", "all nodes"], *, takes_any_words: bool = False
+) -> Verb:
+    return Verb(module, about, True, to, takes_any_words, needs_node=True)
+
+
+def _local(module: str, about: str) -> Verb:
+    return Verb(module, about, with_cluster="refused")
 
 
 #: The verbs that people type, by the title of their group.
@@ -30,11 +45,14 @@ GROUPS = {
             "drain",
             "move a node's tasks to others without downtime, or end its drain",
             takes_cluster=True,
+            needs_node=True,
         ),
+        "reboot": Verb("reboot", "reboot a cluster's nodes, one at a time"),
         "update": Verb(
             "update",
             "show which updates are due in a cluster, or apply them now",
             takes_cluster=True,
+            needs_node=True,
         ),
         "backup": Verb(
             "backup",
@@ -50,6 +68,7 @@ GROUPS = {
             "recover",
             "continue after a lost quorum, new addresses or a damaged Consul",
             takes_cluster=True,
+            needs_node=True,
         ),
         "uninstall": Verb("uninstall", "take nodeagent off all machines of a cluster"),
     },
@@ -66,54 +85,69 @@ GROUPS = {
             "changes",
             "show what has changed on nodes since they were last healthy",
             takes_cluster=True,
+            needs_node=True,
         ),
         "logs": Verb(
             "logs",
             "show the log of the agent, of Consul or of the Docker Engine",
             takes_cluster=True,
         ),
+        "ssh": Verb("ssh", "open a shell, or run a command, on a node"),
+        "exec": Verb("ssh", "open a shell, or run a command, in a service's container"),
     },
     "on a node": {
-        "apply": Verb("apply", "make this node what its spec says, once, showing progress"),
-        "plan": Verb("plan", "show what apply would change here; change nothing"),
-        "pause": Verb("pause", "have the agent watch and change nothing, until `resume`"),
-        "resume": Verb("pause", "have the agent continue after a pause"),
-        "services": Verb("services", "list the containers of all nodes that publish a port"),
-        "timeline": Verb(
-            "timeline", "show where the time of a boot went, until the node was ready"
+        "apply": _local("apply", "make this node what its spec says, once, showing progress"),
+        "plan": _local("plan", "show what apply would change here; change nothing"),
+        "pause": _relayed(
+            "pause",
+            "have the agent watch and change nothing, until `resume`",
+            "all nodes",
+            takes_any_words=True,
         ),
-        "consul": Verb("consul", "run Consul's own command, with this node's token"),
-        "compose": Verb(
+        "resume": _relayed("pause", "have the agent continue after a pause", "all nodes"),
+        "services": _relayed(
+            "services", "list the containers of all nodes that publish a port", "a server"
+        ),
+        "timeline": _relayed(
+            "timeline", "show where the time of a boot went, until the node was ready", "a server"
+        ),
+        "consul": _relayed(
             "consul",
-            "print this node's Consul (and classic Swarm) as a Compose file",
+            "run Consul's own command, with this node's token",
+            "a server",
+            takes_any_words=True,
         ),
-        "install": Verb("install", "put the program, its units and a spec in place"),
-        "leave": Verb("leave", "take this node out of its cluster"),
-        "reset": Verb("reset", "remove nodeagent and all it made, and restore the owner's files"),
+        "compose": _relayed(
+            "consul", "print this node's Consul (and classic Swarm) as a Compose file", "a server"
+        ),
+        "install": _local("install", "put the program, its units and a spec in place"),
+        "leave": _local("leave", "take this node out of its cluster"),
+        "reset": _local("reset", "remove nodeagent and all it made, and restore the owner's files"),
     },
     "user-data and images": {
-        "user-data": Verb("user_data", "write cloud-init user-data for new machines"),
-        "bake": Verb(
-            "images",
-            "install what all nodes share on a machine that becomes an image",
-        ),
-        "seal": Verb(
-            "images",
-            "remove from a machine what must not be cloned with its image",
-        ),
-        "verify-image": Verb(
-            "images",
-            "list what an image still has of the machine it was made on",
+        "user-data": _local("user_data", "write cloud-init user-data for new machines"),
+        "bake": _local("images", "install what all nodes share on a machine that becomes an image"),
+        "seal": _local("images", "remove from a machine what must not be cloned with its image"),
+        "verify-image": _local(
+            "images", "list what an image still has of the machine it was made on"
         ),
     },
     "other": {
-        "secrets": Verb("secrets", "create and change the keys that a cluster's nodes share"),
+        "secrets": _relayed(
+            "secrets", "create and change the keys that a cluster's nodes share", "a server"
+        ),
         "schema": Verb("validate", "write the JSON Schema of node.yaml to stdout"),
         "completion": Verb("completion", "print the script for tab completion in a shell"),
         "version": Verb("help", "show the version of nodeagent"),
         "help": Verb("help", "list the verbs, or show the options of one"),
     },
 }
+
+#: What `nodeagent --help` lists, on one screen: what an owner with a laptop needs.
+EVERYDAY_VERBS = (
+    *("bootstrap", "adopt", "status", "diagnose", "logs", "ssh", "exec", "push", "add", "remove"),
+    *("drain", "reboot", "update", "backup", "restore", "recover", "uninstall"),
+)
 
 #: The verbs that only the agent and systemd run. No help lists them, and none is ever suggested.
 INTERNAL_VERBS = {
@@ -168,6 +202,9 @@ INTERNAL_VERBS = {
     "record-baseline": Verb(
         "internal_verbs",
         "record a snapshot of this node's configuration; the agent runs it",
+    ),
+    "heartbeat-here": Verb(
+        "internal_verbs", "call the heartbeat's address if all is well; the agent runs it"
     ),
     "explain-failures": Verb(
         "internal_verbs",

@@ -89,7 +89,8 @@ UPDATE_UNIT = "nodeagent-update.service"
 BASELINE_UNIT = "nodeagent-picture.service"  # transient: the agent starts it with systemd-run
 FDB_REPAIR_UNIT = "nodeagent-rows.service"  # likewise
 SHUTDOWN_DRAIN_UNIT = "nodeagent-farewell.service"  # likewise
-BACKUP_UNIT = "nodeagent-backup.service"  # likewise, as the next two
+BACKUP_UNIT = "nodeagent-backup.service"  # likewise, as the next three
+HEARTBEAT_UNIT = "nodeagent-heartbeat.service"
 RESTORE_UNIT = "nodeagent-restore.service"
 RENEWAL_UNIT = "nodeagent-renewal.service"  # of a manager's expired certificate
 REDIRECT_UNIT = "nodeagent-redirect.service"
@@ -229,6 +230,7 @@ BACKUP_SUMMARY = RUN / "backups.json"  # for `status --cluster` and `diagnose`
 RESTORE_PROGRESS = RUN / "restore.json"  # what the restore is waiting for
 RENEWAL_STARTED = RUN / "renewal-started"  # RENEWAL_UNIT was started for the present error
 RESTORE_SEEN = RUN / "restore-seen"  # the restore for which a restart of the Engine is planned
+HEARTBEAT = RUN / "heartbeat.json"  # on a server, for `status --cluster`
 REBOOT_REQUESTED = RUN / "reboot-asked"
 
 # For one boot: markers of pending reloads and restarts. A step writes the marker before a change

@@ -67,6 +67,12 @@ class _BackupsState:
 
 
 @frozen_dataclass
+class _HeartbeatState:
+    message: Annotated[str, json_records.Key("sentence")]
+    called_at: float | None
+
+
+@frozen_dataclass
 class ClusterState:
     """What `status --cluster --json` prints: docs/cluster.schema.json."""
 
@@ -77,6 +83,7 @@ class ClusterState:
     encryption: Phase | None = None
     swarm: _SwarmState | None = None
     consul_leader: str = ""
+    heartbeat: _HeartbeatState | None = None
 
     def node_of(self, machine: Target) -> NodeState | None:
         """Return a listed machine's node. Its host name need not be its name in the list."""

@@ -459,6 +459,9 @@ class RemoteShell(Protocol):
         It has no time limit. Raises LoginError when there is no session, or it breaks off.
         """
 
+    def interact(self, machine: str, script: str, *arguments: str, has_terminal: bool) -> int:
+        """Run a script with this process's streams; return its exit code, or ssh's 255."""
+
     def open_session(self, machine: str, script: str, *arguments: str) -> RemoteSession:
         """Start a script as `run` does, without waiting for it."""
 

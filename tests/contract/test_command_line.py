@@ -165,7 +165,7 @@ def test_only_the_typed_verb_is_loaded(argv: list[str], modules: list[str]) -> N
         f"parser = cli.make_parser({argv!r})\n"
         "names = {verb.module for verb in VERBS.values()}\n"
         "loaded = [name for name in names if f'nodeagent.commands.{name}' in sys.modules]\n"
-        "print('schema' in parser.format_help(), loaded)"
+        "print('uninstall' in parser.format_help(), loaded)"
     )
     assert command("-c", script).stdout.splitlines()[-1] == f"True {modules}"
 

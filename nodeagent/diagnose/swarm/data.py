@@ -23,7 +23,11 @@ from nodeagent.shared.disruption import DISPOSABLE_LABEL, NOTHING_SHARED, LocalD
 from nodeagent.shared.findings import Check, Facts, Finding, note, warning
 from nodeagent.shared.fixes import A_SERVER, Fixes, safe
 from nodeagent.shared.records import backup_records
-from nodeagent.shared.records.backup_records import MIN_OVERDUE_S, BackupSummary, is_overdue
+from nodeagent.shared.records.backup_records import (
+    BackupSummary,
+    is_backup_overdue,
+    is_overdue,
+)
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.records.volume_records import NEW_REPOSITORY, VolumeReport
 
@@ -172,13 +176,6 @@ def _check_last_backup(summary: BackupSummary, now: float) -> Iterator[Finding]:
     else:
         return
     yield warning(cause=cause, fix=(safe("nodeagent backup --now"),), is_persistent=True)
-
-
-def is_backup_overdue(summary: BackupSummary, now: float) -> bool:
-    """Whether the next backup is overdue. The first is due within minutes, whatever `every` is."""
-    if not summary.taken_at:
-        return bool(summary.every_s) and now - summary.since > MIN_OVERDUE_S
-    return is_overdue(summary.every_s, summary.taken_at, now)
 
 
 # -- Checks that this node's volumes have recent and consistent backups.

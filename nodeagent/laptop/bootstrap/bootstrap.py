@@ -19,9 +19,9 @@ from pathlib import Path
 import yaml
 
 from nodeagent.core import paths, port_numbers
-from nodeagent.core.errors import Exit, RefusedError
+from nodeagent.core.errors import Exit, RefusedError, Secret
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.laptop import encryption, restic_credentials
+from nodeagent.laptop import encryption, heartbeat, restic_credentials
 from nodeagent.laptop import user_data as laptop_user_data
 from nodeagent.laptop.bootstrap import machine_facts, preflight, start_over
 from nodeagent.laptop.bootstrap.machine_facts import FactsByName, MachineFacts, check_owners_address
@@ -46,6 +46,7 @@ from nodeagent.machine.docker import context
 from nodeagent.machine.protocols import Clock, Pki, RemoteShell, Web
 from nodeagent.machine.ssh.login import DEFAULT_USER, Login
 from nodeagent.shared.backups.choice import RestoreSource
+from nodeagent.shared.records.volume_records import Credentials
 from nodeagent.shared.reports import port_access
 from nodeagent.spec import cluster_secrets, editing, spec
 from nodeagent.spec.keys import Agent, Cluster, Restore
@@ -154,6 +155,7 @@ class Bootstrap:
         self.directory.check_own_cloud_config()
         self.directory.cluster_name()  # it refuses a cluster.yaml past a limit, before any login
         credentials = restic_credentials.read_credentials(self.directory)
+        url = heartbeat.read_url(self.directory)
         targets, facts = self._inspect(request)
         requested_names = {target.name for target in request.targets}
         if self._start_over(request, targets, facts):
@@ -186,15 +188,20 @@ class Bootstrap:
         self._wait_ready(request, requested)
         server = as_listed((running_servers or request.servers)[0], facts)
         cluster = self.write_user_data(server)
-        # `add` leaves them to `push`.
-        if request.may_create and restic_credentials.are_new(
-            credentials, cluster, self.shell, server
-        ):
-            restic_credentials.store(credentials, cluster, self.shell, server)
+        if request.may_create:  # `add` leaves them to `push`
+            self._store_secrets(credentials, url, cluster, server)
         addresses = [node.address for node in new_nodes]
         for line in preflight.report_reachable_ports(self.shell, cluster, requested, addresses):
             self.say(line)
         return bool(running_servers)
+
+    def _store_secrets(
+        self, credentials: Credentials, url: Secret | None, cluster: Cluster, server: Target
+    ) -> None:
+        """Give the cluster the credentials of its storage, and the address of its heartbeat."""
+        if restic_credentials.are_new(credentials, cluster, self.shell, server):
+            restic_credentials.store(credentials, cluster, self.shell, server)
+        heartbeat.push_url(url, self.directory, cluster, self.shell, server, self.say)
 
     def _inspect(self, request: BootstrapRequest) -> tuple[Sequence[Target], FactsByName]:
         """Return the request's machines after the listed nodes that they join, and their facts."""

@@ -36,8 +36,16 @@ MACHINES_HEADER = """\
 # You can edit a LOGIN, which is [USER@]HOST[:PORT], or edit a ROLE and run `nodeagent push`.
 """
 _TABLE_HEADING = re.compile(r"^NAME\s+LOGIN\s+ADDRESS\s+ROLE\s*$", re.MULTILINE)
+HEARTBEAT_FILE_NAME = "heartbeat.url"
 #: As lines of .gitignore. The user-data holds keys, too.
-FILES_WITH_KEYS = ("/secrets.json", "/secrets.json.*", "/server.yaml", "/worker.yaml", "/restic.*")
+FILES_WITH_KEYS = (
+    "/secrets.json",
+    "/secrets.json.*",
+    "/server.yaml",
+    "/worker.yaml",
+    "/restic.*",
+    "/heartbeat.url",
+)
 _OLD_KNOWN_HOSTS = "/known_hosts.old"  # which `ssh-keygen -R` leaves
 
 

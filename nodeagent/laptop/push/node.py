@@ -69,7 +69,8 @@ class NodePush:
         node cannot be reached; the next push then continues with it.
         """
         plan = self.plan
-        services = self._complete_services() if plan.restarts_engine else {}
+        has_services = plan.restarts_engine and not plan.state.is_classic
+        services = complete_services(self.cluster, self.servers) if has_services else {}
         if plan.needs_nftables:
             self._show_progress("install the package nftables")
             self._run(NFTABLES_SCRIPT)
@@ -84,7 +85,7 @@ class NodePush:
             self._roll_back(problem)
         if services:
             self._undrain()
-            problem = self._wait_for_services(services)
+            problem = wait_for_services(self.cluster, self.servers, services, self.timeout_s)
         if problem:
             self._prepare_second_restart(problem)
             self._roll_back(problem)
@@ -205,35 +206,6 @@ class NodePush:
             self._raise_if_interrupted()
         return f"it is not ready after {self.timeout_s:g} s: {status.message}"
 
-    def _read_services(self) -> Mapping[str, ServiceTasks] | None:
-        """Return the services as the first server that answers sees them; None if none does."""
-        for server in self.servers:
-            with contextlib.suppress(HostError):
-                return node_state.read_services(self.cluster, server)
-        return None
-
-    def _complete_services(self) -> dict[str, ServiceTasks]:
-        """Return the services that have all their tasks, by their ids."""
-        services = {} if self.plan.state.is_classic else self._read_services() or {}
-        return {id_: each for id_, each in services.items() if each.running >= each.desired > 0}
-
-    def _wait_for_services(self, before: Mapping[str, ServiceTasks]) -> str:
-        """Wait until these services have their tasks again; return which have not, or ""."""
-        awaited = dict(before)
-        clock = self.cluster.clock
-        for _ in polling.attempts(clock, interval_s=SERVICES_POLL_S, timeout_s=self.timeout_s):
-            present = self._read_services() if awaited else {}
-            if present is not None:
-                awaited = {
-                    id_: service
-                    for id_, service in awaited.items()
-                    if id_ in present and not _has_recovered(service, present[id_])
-                }
-            if not awaited:
-                return ""
-        names = ", ".join(one_line(service.name[:64]) for service in awaited.values())
-        return f"tasks of {names} do not run again after {self.timeout_s:g} s"
-
     def _roll_back(self, problem: str) -> NoReturn:
         """Give the node its old spec and release back, and raise RefusedError."""
         plan = self.plan
@@ -334,6 +306,44 @@ def call_script(
 def drain_request_key(spec: Spec, state: NodeState) -> str:
     """Return the first argument of `DRAIN_SCRIPT`."""
     return KvKeys(spec.key_prefix).drain_request(short_hostname(state.hostname))
+
+
+def _read_services(
+    cluster: RemoteCluster, servers: Sequence[Target]
+) -> Mapping[str, ServiceTasks] | None:
+    """Return the services as the first server that answers sees them; None if none does."""
+    for server in servers:
+        with contextlib.suppress(HostError):
+            return node_state.read_services(cluster, server)
+    return None
+
+
+def complete_services(cluster: RemoteCluster, servers: Sequence[Target]) -> dict[str, ServiceTasks]:
+    """Return the services that have all their tasks, by their ids."""
+    services = _read_services(cluster, servers) or {}
+    return {id_: each for id_, each in services.items() if each.running >= each.desired > 0}
+
+
+def wait_for_services(
+    cluster: RemoteCluster,
+    servers: Sequence[Target],
+    before: Mapping[str, ServiceTasks],
+    timeout_s: float,
+) -> str:
+    """Wait until these services have their tasks again; return which have not, or ""."""
+    awaited = dict(before)
+    for _ in polling.attempts(cluster.clock, interval_s=SERVICES_POLL_S, timeout_s=timeout_s):
+        present = _read_services(cluster, servers) if awaited else {}
+        if present is not None:
+            awaited = {
+                id_: service
+                for id_, service in awaited.items()
+                if id_ in present and not _has_recovered(service, present[id_])
+            }
+        if not awaited:
+            return ""
+    names = ", ".join(one_line(service.name[:64]) for service in awaited.values())
+    return f"tasks of {names} do not run again after {timeout_s:g} s"
 
 
 def _has_recovered(before: ServiceTasks, now: ServiceTasks) -> bool:

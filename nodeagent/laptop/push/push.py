@@ -12,10 +12,10 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 
 from nodeagent.core.control_characters import one_line
-from nodeagent.core.errors import Exit, NodeagentError, RefusedError, SpecError
+from nodeagent.core.errors import Exit, NodeagentError, RefusedError, Secret, SpecError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.quantities import version_numbers
-from nodeagent.laptop import disruption, encryption, restic_credentials
+from nodeagent.laptop import disruption, encryption, heartbeat, restic_credentials
 from nodeagent.laptop.bootstrap import preflight
 from nodeagent.laptop.bootstrap.machine_facts import top_level_value
 from nodeagent.laptop.directory import records, renewal
@@ -61,6 +61,7 @@ class Rollout:
     is_servers_only: bool = False  # no other setting is written
     leaving: Sequence[Target] = ()  # what `remove` is about to take out
     has_new_credentials: bool = False  # for the repository of the volumes' backups
+    has_new_heartbeat: bool = False
 
     @property
     def changing(self) -> list[NodePlan]:
@@ -90,15 +91,17 @@ class Pusher:
         """
         self.cluster.directory.check_files()
         credentials = restic_credentials.read_credentials(self.cluster.directory)
+        url = heartbeat.read_url(self.cluster.directory)
         left_out = [self.cluster.machine(name) for name in request.left_out]
         self.cluster.connect(left_out)
         with push_lock.hold(self.cluster, left_out, is_plan=request.is_plan) as lock:
             rollout = self._plan(request)
             self.check(rollout, is_forced=request.is_forced)
             are_new = self._push_credentials(credentials, rollout, is_plan=request.is_plan)
+            has_new_url = self._push_heartbeat(url, rollout, is_plan=request.is_plan)
             if not request.is_plan:
                 self.carry_out(rollout, lock, request.timeout_s, is_forced=request.is_forced)
-        return replace(rollout, has_new_credentials=are_new)
+        return replace(rollout, has_new_credentials=are_new, has_new_heartbeat=has_new_url)
 
     def push_servers(self, held: PushLock | None = None) -> None:
         """Give the nodes `servers` and `join` of cluster.yaml, and none of its other changes.
@@ -279,9 +282,7 @@ class Pusher:
 
         Nothing is written before storage that is new, or has new credentials, has been tried.
         """
-        states = {plan.machine: plan.state for plan in rollout.plans}
-        servers = self.running_servers(states)
-        server = max(servers, key=lambda each: states[each].status.state == "ready")
+        server = self._best_server(rollout)
         are_new = restic_credentials.are_new(
             credentials, rollout.cluster, self.cluster.shell, server
         )
@@ -299,6 +300,25 @@ class Pusher:
                 self.cluster.directory.ignore_keys_in_git()
                 restic_credentials.store(credentials, rollout.cluster, self.cluster.shell, server)
         return are_new
+
+    def _push_heartbeat(self, url: Secret | None, rollout: Rollout, *, is_plan: bool) -> bool:
+        """Return whether the heartbeat's address is new."""
+        cluster, server = self.cluster, self._best_server(rollout)
+        return heartbeat.push_url(
+            url,
+            cluster.directory,
+            rollout.cluster,
+            cluster.shell,
+            server,
+            cluster.say,
+            is_plan=is_plan,
+        )
+
+    def _best_server(self, rollout: Rollout) -> Target:
+        states = {plan.machine: plan.state for plan in rollout.plans}
+        return max(
+            self.running_servers(states), key=lambda each: states[each].status.state == "ready"
+        )
 
     def _show(self, plans: Sequence[NodePlan]) -> None:
         for line in push_plan.describe_plan(plans):
@@ -420,7 +440,7 @@ def run(pusher: Pusher, request: PushRequest) -> int:
     rollout = pusher.push(request)
     changed = rollout.changing
     is_encrypted = encryption.is_in_settings(cluster.directory)
-    has_changes = bool(changed) or rollout.has_new_credentials
+    has_changes = bool(changed) or rollout.has_new_credentials or rollout.has_new_heartbeat
     if has_changes and request.is_plan:
         cluster.say(push_plan.PLAN_ENDING)
     elif changed:
@@ -430,7 +450,7 @@ def run(pusher: Pusher, request: PushRequest) -> int:
         cluster.say("The credentials are stored, and the servers pass them on to the nodes.")
     elif is_encrypted and not encryption.is_on(cluster):
         cluster.say("The nodes have these settings already, and are still turning encryption on.")
-    else:
+    elif not has_changes:
         cluster.say("There is nothing to change on the nodes.")
     was_encrypted = any(plan.old.network.is_encrypted for plan in changed)
     if not request.is_plan and (was_encrypted or is_encrypted):

@@ -85,6 +85,10 @@ class CheckedShell:
         with self._checked(machine):
             return self._client.attach(machine, script, *arguments, output=output, stdin=stdin)
 
+    def interact(self, machine: str, script: str, *arguments: str, has_terminal: bool) -> int:
+        with self._checked(machine):
+            return self._client.interact(machine, script, *arguments, has_terminal=has_terminal)
+
     def open_session(self, machine: str, script: str, *arguments: str) -> RemoteSession:
         with self._checked(machine):
             return self._client.open_session(machine, script, *arguments)

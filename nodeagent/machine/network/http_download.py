@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+import re
 import tempfile
+import urllib.parse
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -24,6 +26,7 @@ READ_TIMEOUT_S = 20  # without a single byte
 # All downloads use one temporary name, so that killed ones cannot pile up and fill the disk.
 TEMPORARY_NAME = "download"
 CA_FILE = Path("/etc/ssl/certs/ca-certificates.crt")  # of Debian's package ca-certificates
+MAX_ANSWER_BYTES = 100  # that are read after a call
 CHUNK_BYTES = 1 << 16  # small, so that a slow link fills one well within the watchdog's 60 s
 
 
@@ -72,6 +75,29 @@ def as_local_file(location: str) -> Iterator[Path]:
         yield path
 
 
+def call_secret_url(url: str) -> None:
+    """Send a GET request; raises a HostError that has nothing of the URL but its host."""
+    host = "its address"
+    try:
+        host = urllib.parse.urlsplit(url).hostname or host
+        with _get(url) as response:
+            answer = response.raw.read(MAX_ANSWER_BYTES, decode_content=True)
+    except (OSError, ValueError, urllib3.exceptions.HTTPError) as error:
+        raise HostError("call", host, type(error).__name__) from None
+    if not response.ok:
+        raise HostError("call", host, f"it answers with status {response.status_code}")
+    # For a UUID, healthchecks.io reports a refusal with status 200, as in `OK (not found)`.
+    if refusal := re.fullmatch(rb"OK \(([a-z ]+)\)", answer):
+        raise HostError("call", host, f"it answers: {refusal[1].decode()}")
+
+
+def _get(url: str) -> requests.Response:
+    # Use the system's CAs, as other programs do: the owner may have added their own.
+    authorities = str(CA_FILE) if CA_FILE.exists() else True
+    timeouts = (CONNECT_TIMEOUT_S, READ_TIMEOUT_S)
+    return requests.get(url, stream=True, timeout=timeouts, verify=authorities)
+
+
 def _read_chunks(location: str) -> Iterator[bytes]:
     """Yield a file's bytes as they arrive, in chunks of at most CHUNK_BYTES.
 
@@ -82,11 +108,7 @@ def _read_chunks(location: str) -> Iterator[bytes]:
             while chunk := file.read(CHUNK_BYTES):
                 yield chunk
         return
-    # Use the system's CAs, as other programs do: the owner may have added their own.
-    authorities = str(CA_FILE) if CA_FILE.exists() else True
-    timeouts = (CONNECT_TIMEOUT_S, READ_TIMEOUT_S)
-    response = requests.get(location, stream=True, timeout=timeouts, verify=authorities)
-    with response:
+    with _get(location) as response:
         raise_for_status(response, "fetch", location)
         # Do not decode: some servers send an archive with a Content-Encoding, and requests would
         # decompress it.

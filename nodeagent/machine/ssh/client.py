@@ -150,6 +150,20 @@ class SshClient:
             raise LoginError("run a command on", machine, "the connection has failed", hint)
         return exit_code
 
+    def interact(self, machine: str, script: str, *arguments: str, has_terminal: bool) -> int:
+        """Run a script with this process's three streams, and return its exit code, or ssh's 255.
+
+        Nothing is filtered, as when the user runs ssh: the output may be binary, or for an editor.
+        """
+        command = self._ssh_command(machine, script, arguments)
+        if has_terminal:
+            command[command.index("-T")] = "-t"
+        try:
+            exit_code = subprocess.call(command)
+        except OSError as error:
+            raise HostError("run", "ssh", error) from error
+        return exit_code if exit_code >= 0 else 128 - exit_code  # as shells report a signal
+
     def open_session(self, machine: str, script: str, *arguments: str) -> SshSession:
         """Start a script that runs until the session is closed, or until this process ends."""
         return SshSession(machine, self._ssh_command(machine, script, arguments))

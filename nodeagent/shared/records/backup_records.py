@@ -165,4 +165,11 @@ def is_overdue(every_s: int, at: float, now: float) -> bool:
     return bool(every_s) and now - at > max(OVERDUE_FACTOR * every_s, MIN_OVERDUE_S)
 
 
+def is_backup_overdue(summary: BackupSummary, now: float) -> bool:
+    """Whether the next backup is overdue. The first is due within minutes, whatever `every` is."""
+    if not summary.taken_at:
+        return bool(summary.every_s) and now - summary.since > MIN_OVERDUE_S
+    return is_overdue(summary.every_s, summary.taken_at, now)
+
+
 BEFORE_COMMAND = "backups.before"

@@ -120,6 +120,19 @@ class KvKeys:
         return f"{self.prefix}volumes/credentials"
 
     @property
+    def heartbeat(self) -> str:
+        """The prefix of `heartbeat_url` and `heartbeat_record`: see heartbeat_records.py."""
+        return f"{self.prefix}heartbeat/"
+
+    @property
+    def heartbeat_url(self) -> str:
+        return f"{self.heartbeat}url"
+
+    @property
+    def heartbeat_record(self) -> str:
+        return f"{self.heartbeat}record"
+
+    @property
     def volumes_requested(self) -> str:
         """When the owner has last asked for a backup of all volumes."""
         return f"{self.prefix}volumes/requested"

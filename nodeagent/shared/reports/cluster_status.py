@@ -40,6 +40,7 @@ from nodeagent.machine.swarm.services import SwarmTask
 from nodeagent.shared.backups import backup_volumes, status_message
 from nodeagent.shared.records import encryption_records
 from nodeagent.shared.records.backup_records import BackupSummary
+from nodeagent.shared.records.heartbeat_records import HeartbeatRecord
 from nodeagent.shared.reports.node_status import SCHEMA_VERSION, notices_in
 
 CONSUL_API = f"http://127.0.0.1:{port_numbers.CONSUL_HTTP_PORT}/v1"
@@ -98,6 +99,22 @@ def read(probes: Probes) -> JsonObject:
         "services": one_line_each(services),
         "backups": one_line_each(_backup_summary(probes)),
         "encryption": encryption_records.read_phase(probes),
+        "heartbeat": one_line_each(_heartbeat(probes)),
+    }
+
+
+def _heartbeat(probes: Probes) -> JsonObject | None:
+    """Return what this server last knew of it; None on a worker, or if there is no address."""
+    try:
+        text = probes.read(str(paths.HEARTBEAT))
+    except (HostError, OSError):
+        return None
+    if not text:
+        return None
+    record = HeartbeatRecord.parse(text)
+    return {
+        "sentence": record.message(probes.clock()["now"]),
+        "called_at": record.called_at or None,
     }
 
 
@@ -447,6 +464,8 @@ def _cluster_facts(cluster: JsonObject, read_on: str, services_command: str) -> 
         facts["Encryption"] = encryption_records.MESSAGES[cluster["encryption"]]
     if cluster["backups"]:
         facts["Backups"] = cluster["backups"]["sentence"]
+    if cluster.get("heartbeat"):
+        facts["Heartbeat"] = cluster["heartbeat"]["sentence"]
     if read_on:  # the messages above may have commands for that machine
         facts["Reported by"] = read_on
     return facts

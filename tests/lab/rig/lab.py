@@ -241,6 +241,10 @@ class Lab:
 
         wait_until(is_listening, 10, f"the lab's {name} server")
 
+    def log_of(self, name: str) -> str:
+        """Return what one of the lab's services has printed."""
+        return (self.logs_dir / f"{name}.log").read_text("utf-8")
+
     def stop(self, name: str) -> None:
         """End the server of that name, if it runs."""
         process = Process.load(self._service_file(name))

@@ -392,8 +392,9 @@ def test_the_schema_refuses_an_invalid_timeline(machine: Machine, spoil: dict[st
 @pytest.fixture
 def local_paths(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Path:
     """What this machine's own files are for the verb."""
-    for name in ("TIMELINE", "BOOT_ID"):
+    for name in ("TIMELINE", "BOOT_ID", "SPEC"):
         monkeypatch.setattr(paths, name, tmp_path / name)
+    paths.SPEC.touch()
     return tmp_path
 
 

@@ -98,6 +98,9 @@ def test_help_lists_exit_codes_one_a_line(capfd: Out, monkeypatch: pytest.Monkey
     monkeypatch.setenv("COLUMNS", "80")
     text = shown(capfd, "--help")
     assert_golden("help.txt", text)
+    assert len(text.splitlines()) < 24, "one screen, with the prompt"
+    assert main(["help", "--all"]) == Exit.OK
+    text += capfd.readouterr().out
     assert max(map(len, text.splitlines())) <= 80
     for code in Exit:
         assert any(line.split()[:1] == [str(int(code))] for line in text.splitlines()), code
@@ -191,7 +194,7 @@ def test_a_verb_that_needs_root_exits_with_77_without_it(
         ("drain", "linux", False, Exit.NOT_ROOT, "directory, as in nodeagent drain CLUSTER"),
         ("drain", "darwin", False, Exit.USAGE, "directory, as in nodeagent drain CLUSTER"),
         ("install", "linux", False, Exit.NOT_ROOT, "sudo nodeagent install"),
-        ("secrets rotate", "darwin", False, Exit.USAGE, "run it on one"),
+        ("secrets rotate", "darwin", False, Exit.USAGE, "as in nodeagent secrets rotate CLUSTER"),
     ],
 )
 def test_sudo_is_advised_only_where_it_helps(
@@ -543,7 +546,8 @@ def test_new_secrets_are_for_their_owner_alone(tmp_path: Path, capfd: Out) -> No
 
 @pytest.mark.parametrize("in_the_way", ["keys", "a-directory"])
 def test_secrets_are_never_written_over(in_the_way: str, keys: Path, capfd: Out) -> None:
-    path = keys if in_the_way == "keys" else keys.parent
+    path = keys if in_the_way == "keys" else keys.with_name("empty")
+    keys.with_name("empty").mkdir()
     before = keys.read_text()
     assert main(["secrets", "new", str(path)]) == Exit.USAGE
     printed = capfd.readouterr()

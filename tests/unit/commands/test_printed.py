@@ -78,6 +78,7 @@ def test_what_a_worker_writes_into_consul_cannot_control_the_terminal(
         return HttpResponse(200, {}, answers.get(url, []))
 
     monkeypatch.setattr(LocalProbes, "get", get)
+    monkeypatch.setattr(services, "require_node", lambda *_: None)
     main(argv)
     printed = capfd.readouterr().out
     assert "all is well" in printed, "this proves nothing"

@@ -14,7 +14,7 @@ import pytest
 from nodeagent.cli import main, make_parser
 from nodeagent.commands import completion, suggestions
 from nodeagent.commands.parser import Parser
-from nodeagent.commands.verbs import INTERNAL_VERBS, PUBLIC_VERBS
+from nodeagent.commands.verbs import EVERYDAY_VERBS, INTERNAL_VERBS, PUBLIC_VERBS
 from nodeagent.core.errors import Exit
 from tools import reference, shell_files
 
@@ -33,13 +33,14 @@ def error_line(words: str, capsys: Out) -> str:
     return capsys.readouterr().err.splitlines()[-1]
 
 
-def test_without_a_verb_the_public_verbs_are_listed(capfd: Out) -> None:
+def test_without_a_verb_the_everyday_verbs_are_listed(capfd: Out) -> None:
     assert main([]) == Exit.USAGE
     printed = capfd.readouterr()
     assert printed.out == ""
     listed = re.findall(r"^  ([a-z][\w-]*) ", printed.err, re.MULTILINE)
-    assert listed == list(PUBLIC_VERBS)
-    assert listed[0] == "bootstrap"
+    assert listed == list(EVERYDAY_VERBS)
+    assert main(["help", "--all"]) == Exit.OK
+    assert re.findall(r"^  ([a-z][\w-]*) ", capfd.readouterr().out, re.MULTILINE) == [*PUBLIC_VERBS]
 
 
 @pytest.mark.parametrize(

@@ -57,6 +57,7 @@ class Machines:
         self.hostnames: dict[str, str] = {}  # by the name, where another machine answers
         self.swarm: dict[str, Any] = {}  # nodes, services and tasks, as the Engine lists them
         self.calls: list[tuple[str, str]] = []
+        self.sessions: list[tuple[str, tuple[str, ...]]] = []
         self.stdin = b""
 
     def call(
@@ -86,6 +87,16 @@ class Machines:
         result = self.call(machine, script, *arguments)
         output.write(result.output.encode())
         return result.exit_code
+
+    def run(
+        self, machine: str, script: str, *arguments: str, stdin: bytes = b"", timeout_s: float
+    ) -> str:
+        return self.call(machine, script, *arguments, stdin=stdin, timeout_s=timeout_s).output
+
+    def interact(self, machine: str, _script: str, *arguments: str, has_terminal: bool) -> int:
+        assert not has_terminal
+        self.sessions.append((NAMES_BY_LOGIN[machine], arguments))
+        return 42
 
     def known_host_key(self, machine: str) -> str:
         return f"ED25519 of {machine}"

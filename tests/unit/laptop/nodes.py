@@ -17,7 +17,7 @@ from typing import IO, Any
 
 from nodeagent.core import paths
 from nodeagent.core.errors import Exit, HostError, LoginError, Secret
-from nodeagent.laptop import disruption, remove
+from nodeagent.laptop import disruption, reboot, remove
 from nodeagent.laptop import user_data as laptop_user_data
 from nodeagent.laptop.bootstrap import machine_facts
 from nodeagent.laptop.directory import renewal
@@ -96,6 +96,7 @@ class Shell:
     installed_on: list[str] = field(default_factory=list)
     keys_sent_to: list[str] = field(default_factory=list)
     forced_drains: list[str] = field(default_factory=list)
+    reboots: list[tuple[str, str]] = field(default_factory=list)  # each with who had drained it
     user_data_from: set[str] = field(default_factory=set)
     stops_tasks_with: str = "never"  # a service has no task while a spec has this
 
@@ -125,6 +126,9 @@ class Shell:
             raise Killed
         self.before_change(node, script)
         return RemoteResult(self._change(node, script, arguments, stdin), "", "it has failed")
+
+    def interact(self, machine: str, script: str, *arguments: str, has_terminal: bool) -> int:
+        raise AssertionError((machine, script, arguments, has_terminal))
 
     def attach(
         self,
@@ -206,6 +210,8 @@ class Shell:
             renewal.READ_SCRIPT: lambda: node.secrets if "cluster_key" in node.secrets else "",
             installer.STATUS_SCRIPT: lambda: node.status,
             f"cat {paths.SPEC}": lambda: node.spec,
+            reboot.BOOT_ID_SCRIPT: lambda: str(len(self.reboots)),
+            reboot.GET_KEY_SCRIPT: lambda: "",
         }
         return answers[script]() if script in answers else None
 
@@ -240,7 +246,7 @@ class Shell:
                 blank = Node(node.hostname, node.address, is_installed=False, is_member=False)
                 vars(node).update(vars(blank), lock_session=node.lock_session)
             case _:
-                return self._push(node, script, arguments, _unpack(stdin))
+                return self._push(node, script, arguments, _unpack(stdin) if stdin else {})
         return 0
 
     def _run_verb(self, words: tuple[str, ...]) -> int:
@@ -274,6 +280,8 @@ class Shell:
             case push_node.DRAIN_SCRIPT:
                 assert f"/{node.hostname}/" in arguments[0], "the key is not this node's"
                 return self._drain(node, is_forced=arguments[1] == "--force")
+            case reboot.REBOOT_SCRIPT:
+                self.reboots.append((node.hostname, node.drained_by))
             case push_node.UNDRAIN_SCRIPT:
                 pass
             case push_node.FINISH_SCRIPT:

@@ -165,6 +165,9 @@ class FakeShell:
         steps = {"step": step, "steps": {step: {"state": state}}, "is_running": True}
         return RemoteResult(0, json.dumps(status | steps), "")
 
+    def interact(self, machine: str, script: str, *arguments: str, has_terminal: bool) -> int:
+        raise AssertionError((machine, script, arguments, has_terminal))
+
     def attach(
         self,
         machine: str,

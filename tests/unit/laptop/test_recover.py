@@ -88,6 +88,9 @@ class ShellToWorld(Shell):
         survey = recovery_tasks.survey(machine.spec, machine.host, with_swarm=with_swarm)
         return json_records.dump(survey)
 
+    def interact(self, machine: str, script: str, *arguments: str, has_terminal: bool) -> int:
+        raise AssertionError((machine, script, arguments, has_terminal))
+
     def attach(
         self,
         machine: str,

@@ -53,6 +53,7 @@ ALLOWED = {
     "recovery_tasks": "the daemon has no leader, or cannot be in its Swarm",
     "node": "`push` has asked, and the node's own verbs ask again",
     "cluster": "`leave` asks on the node, or the whole cluster is removed",
+    "reboot": "it asks before each node, and the node's own `drain` asks again",
     "reset": "the node has left, or the owner has added --force",
 }
 

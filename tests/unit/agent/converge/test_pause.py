@@ -161,13 +161,13 @@ def test_apply_refuses_and_plan_says_why(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setenv("SUDO_USER", "alice")
+    monkeypatch.setattr(paths, "SPEC", spec)
     assert main(["pause", "disks", "are", "slow"]) == Exit.OK
     paused = "paused since 2023-11-14 22:30:00 UTC by alice (disks are slow)"
     assert capfd.readouterr().out.startswith(paused)
     before = dict(machine.files.texts)
     assert main(["apply", "--spec", str(spec)]) == Exit.BLOCKED
     assert capfd.readouterr().err == f"nodeagent: this node is {paused}: sudo nodeagent resume\n"
-    monkeypatch.setattr(paths, "SPEC", spec)
     assert main(["recover", "--yes"]) == Exit.BLOCKED
     assert capfd.readouterr().err == f"nodeagent: this node is {paused}: sudo nodeagent resume\n"
     monkeypatch.setattr(files, "LocalFiles", lambda: machine.files)

@@ -180,7 +180,8 @@ def test_a_machine_is_asked_once_for_each_connection_and_its_new_host_key_is_pri
 def test_every_way_to_run_a_script_is_checked(name: str) -> None:
     client = Client({"b": ALDER})
     method = getattr(shell_for(client, RECORD), name)
-    options = {"timeout_s": 1} if "timeout_s" in inspect.signature(method).parameters else {}
+    needed = {"timeout_s", "has_terminal"} & inspect.signature(method).parameters.keys()
+    options = dict.fromkeys(needed, 1)
     with pytest.raises(WrongMachine):
         method("b", "reboot", **options)
     assert client.reached == []

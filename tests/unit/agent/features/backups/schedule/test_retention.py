@@ -16,7 +16,6 @@ from nodeagent.agent.features.backups import schedule
 from nodeagent.agent.features.backups.job import BackupJob
 from nodeagent.agent.features.backups.schedule import FIRST_BACKUP_DELAY_S, BackupTimer
 from nodeagent.core import json_records, paths
-from nodeagent.diagnose.swarm import data
 from nodeagent.machine.backup.tools import BackupTools
 from nodeagent.machine.model import Op
 from nodeagent.shared.backups import backup_names, status_message
@@ -26,6 +25,7 @@ from nodeagent.shared.records.backup_records import (
     BackupIndex,
     BackupSummary,
     StoredBackup,
+    is_backup_overdue,
 )
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.spec.keys import Backups
@@ -151,7 +151,7 @@ def test_restarts_of_the_agent_neither_postpone_the_first_backup_nor_hide_its_la
         summary = BackupSummary.parse(server.files.read(paths.BACKUP_SUMMARY))
         server.files.remove(paths.BACKUP_SUMMARY)  # as a reboot does
         assert summary is not None
-        if data.is_backup_overdue(summary, server.clock.now()):
+        if is_backup_overdue(summary, server.clock.now()):
             overdue.append(minute)
     assert (started[:1], overdue[:1]) == ([8], [28])
 

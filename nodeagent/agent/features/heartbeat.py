@@ -1,0 +1,134 @@
+"""Calls the owner's address every few minutes while all is well, so that silence is the alarm.
+
+The acting server starts the job for that in a transient unit, since a call may hang. Everything is
+in Consul, so another server continues when that one is lost, and none without a quorum.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+
+from nodeagent.agent.converge.changes import BackgroundJob, StartTransientUnit
+from nodeagent.agent.converge.cycle import Cycle
+from nodeagent.agent.features.service_failures.records import FailureRecord
+from nodeagent.agent.features.volumes.restores import ClusterRecords
+from nodeagent.agent.steps import acting_server, swarm_mode
+from nodeagent.core import json_records, paths
+from nodeagent.core.errors import HostError
+from nodeagent.core.redaction import safe_line
+from nodeagent.machine.model import ABSENT, NODE_SERVICE, Op
+from nodeagent.machine.protocols import Host
+from nodeagent.shared import swarm_nodes
+from nodeagent.shared.records import heartbeat_records
+from nodeagent.shared.records.backup_records import BackupSummary, is_backup_overdue
+from nodeagent.shared.records.heartbeat_records import HeartbeatRecord
+from nodeagent.shared.records.kv_keys import KvKeys
+from nodeagent.spec.spec import NodeSpec
+
+JOB = StartTransientUnit(
+    paths.HEARTBEAT_UNIT,
+    "call the heartbeat's address if all is well",
+    (str(paths.LAUNCHER), "heartbeat-here"),
+    ("LogLevelMax=notice", "RuntimeMaxSec=90"),
+)
+MIN_START_INTERVAL_S = 10.0  # of a job that fails before it has written its record
+
+
+class HeartbeatTimer:
+    """On a server, copies the record for `status`, and starts the job when it is due here."""
+
+    def __init__(self, host: Host) -> None:
+        self._host = host
+        self._job = BackgroundJob(host, JOB, MIN_START_INTERVAL_S)
+
+    def after_round(self, spec: NodeSpec, cycle: Cycle) -> None:
+        # A rehearsal has the address from its backup, and would hide the loss of the real cluster.
+        if not spec.is_server or spec.rehearsal or cycle.is_partial:
+            return
+        host, keys = self._host, KvKeys(spec.key_prefix)
+        entries = host.consul.get(keys.heartbeat)
+        if not entries.get(keys.heartbeat_url, ABSENT).value.strip():
+            host.files.remove(paths.HEARTBEAT)
+            return
+        record = HeartbeatRecord.parse(entries.get(keys.heartbeat_record, ABSENT).value)
+        if host.files.read(paths.HEARTBEAT) != json_records.dump(record):
+            host.files.write(paths.HEARTBEAT, json_records.dump(record), 0o644)
+        is_due = abs(host.clock.now() - record.checked_at) >= heartbeat_records.INTERVAL_S
+        if is_due and not cycle.paused:
+            servers = acting_server.observe_servers(host)
+            if servers.acting == servers.node:
+                self._job.start()
+
+
+def run_job(spec: NodeSpec, host: Host, call: Callable[[str], None]) -> None:
+    """Check the cluster, call the address if all is well, and record which it was.
+
+    Raises HostError while Consul has no leader, and calls nothing then.
+    """
+    keys = KvKeys(spec.key_prefix)
+    entries = host.consul.get(keys.heartbeat)
+    url = entries.get(keys.heartbeat_url, ABSENT).value.strip()
+    if not url:
+        return
+    record = HeartbeatRecord.parse(entries.get(keys.heartbeat_record, ABSENT).value)
+    try:
+        problem = next(find_problems(spec, host), "")
+        if not problem:
+            call(url)
+            record = replace(record, called_at=host.clock.now())
+    except HostError as error:
+        problem = f"it {error}"
+    record = replace(
+        record,
+        checked_at=host.clock.now(),
+        server=host.network.hostname(),
+        problem=safe_line(problem),
+    )
+    host.consul.transact(Op("set", keys.heartbeat_record, json_records.dump(record)))
+
+
+def find_problems(spec: NodeSpec, host: Host) -> Iterator[str]:
+    """Yield what is not well, each to follow "because"; raises HostError."""
+    yield from _node_problems(spec, host)
+    key = KvKeys(spec.key_prefix).service_failures
+    for failure in FailureRecord.parse(host.consul.get(key).get(key, ABSENT).value).failures:
+        if failure.severity == "fail" and not failure.is_transient:
+            yield f"service {failure.service} is failing"
+    yield from _backup_problems(spec, host)
+
+
+def _node_problems(spec: NodeSpec, host: Host) -> Iterator[str]:
+    """A node that shuts down leaves Consul's catalogue, so the Swarm is asked too."""
+    servers = acting_server.observe_servers(host)
+    not_ready = set(host.consul.registrations(NODE_SERVICE)) - (servers.passing & servers.alive)
+    if not swarm_mode.decide(spec, host, host.engine.info()).is_classic:
+        nodes = host.engine.swarm_nodes()
+        not_ready |= {node.name for node in nodes if swarm_nodes.is_missing(node.state)}
+    for name in sorted(not_ready):
+        yield f"{name} is not ready"
+    if len(servers.voters) < spec.servers:
+        yield f"there are only {len(servers.voters)} of {spec.servers} servers"
+
+
+def _backup_problems(spec: NodeSpec, host: Host) -> Iterator[str]:
+    """The errors themselves may quote a password, and any user may read the record."""
+    now = host.clock.now()
+    summary = BackupSummary.parse(host.files.read(paths.BACKUP_SUMMARY))
+    if summary is None:
+        yield "this server does not know the state of the backups yet"
+    elif summary.error:
+        yield f"of the backups, {summary.error}"
+    elif is_backup_overdue(summary, now):
+        yield "the cluster's backup is overdue"
+    if not spec.backups.volumes.repository:
+        return
+    records = ClusterRecords.read(spec, host)
+    if records.maintenance.damage:
+        yield "the storage for backups is damaged"
+    for name, node in records.nodes.items():
+        has_failed_dump = any(each.is_active and each.dump_error for each in node.report.volumes)
+        if node.report.failures(name) or has_failed_dump:
+            yield f"the backup of the volumes on {name} has failed"
+        for volume in node.report.overdue(spec.backups.every_s, now):
+            yield f"the backup of the volume {volume.name} on {name} is overdue"

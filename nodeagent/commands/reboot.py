@@ -1,0 +1,43 @@
+"""The flags of `reboot`. What it does and prints is in `laptop/reboot.py`."""
+
+from __future__ import annotations
+
+import argparse
+from functools import partial
+from typing import Any
+
+from nodeagent.commands.arguments import PLAN_HELP, seconds
+from nodeagent.commands.cluster_argument import add_cluster_argument, open_cluster
+from nodeagent.commands.parser import add_verb
+from nodeagent.core.errors import Exit
+from nodeagent.machine.terminal import confirm
+
+TIMEOUT_S = 900.0  # enough for the firmware of a large machine
+
+
+def add_to(verbs: Any) -> None:
+    parser = add_verb(verbs, "reboot", run, example="nodeagent reboot demo worker1")
+    parser.allows_options_between_positionals = True
+    add_cluster_argument(parser)
+    about = "names in the cluster's machines.txt; default: all"
+    parser.add_argument("nodes", nargs="*", default=[], metavar="NODE", help=about)
+    parser.add_argument("--plan", action="store_true", help=PLAN_HELP)
+    about = "go on although a service could start without its data, or a drain fails"
+    parser.add_argument("--force", action="store_true", help=about)
+    about = f"for each node to be ready again; default {TIMEOUT_S:g}"
+    parser.add_argument("--timeout", type=seconds, default=TIMEOUT_S, metavar="S", help=about)
+    parser.add_argument("--yes", action="store_true", help="do not ask first on a terminal")
+
+
+def run(arguments: argparse.Namespace) -> int:
+    from nodeagent.laptop import reboot
+
+    request = reboot.RebootRequest(
+        names=tuple(arguments.nodes),
+        is_plan=arguments.plan,
+        is_forced=arguments.force,
+        timeout_s=arguments.timeout,
+        confirm=partial(confirm, is_confirmed=arguments.yes),
+    )
+    reboot.run(open_cluster(arguments.directory), request)
+    return Exit.OK

@@ -1,0 +1,122 @@
+"""What a verb for one machine does when it is given a cluster's directory.
+
+It runs over SSH on the nodes that commands/verbs.py names, or is refused with the command that
+does the same there. So no such verb takes the directory for an argument of its own, and then
+changes the owner's computer.
+"""
+
+from __future__ import annotations
+
+import argparse
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from nodeagent.commands.cluster_argument import is_cluster_directory, open_cluster
+from nodeagent.commands.verbs import PUBLIC_VERBS
+from nodeagent.core.errors import Exit, UsageError
+
+OPTIONS_WITH_PATH = ("--merge", "--restore", "--root", "--secrets", "--spec", "--svg")
+
+
+class Relay(NamedTuple):
+    """A command line with a cluster's directory, taken apart."""
+
+    directory: Path
+    node: str | None  # the value of --node
+    words: list[str]  # the rest, which is the command line on a node
+
+    def run(self, arguments: argparse.Namespace) -> int:
+        """Run the verb on its nodes; `arguments` are the words, as this release parses them."""
+        return _run(self, arguments)
+
+
+def find_relay(argv: Sequence[str]) -> Relay | None:
+    """Return None unless this is a verb for one machine, with a cluster's directory.
+
+    Raises UsageError if that verb is not relayed.
+    """
+    operands = [word for word in argv if not word.startswith("-")]
+    verb = PUBLIC_VERBS.get(operands[0]) if operands else None
+    if verb is None or verb.with_cluster == "own":
+        return None
+    words, node = _without_node_option(argv)
+    operands = _operands(words)[1:]
+    # A reason for a pause and Consul's arguments can be any words.
+    candidates = operands[:1] if verb.takes_any_words else operands
+    directory = next((word for word in candidates if is_cluster_directory(Path(word))), None)
+    if directory is None:
+        return None
+    position = next(index for index, word in enumerate(words) if word in PUBLIC_VERBS)
+    del words[words.index(directory, position + 1)]
+    relay = Relay(Path(directory), node, words[position:])
+    if verb.with_cluster == "refused" or relay.words[:2] == ["secrets", "new"]:
+        raise _refusal(relay)
+    return relay
+
+
+def _operands(words: Sequence[str]) -> list[str]:
+    return [
+        word
+        for before, word in zip(["", *words], words, strict=False)
+        if not word.startswith("-") and before not in OPTIONS_WITH_PATH
+    ]
+
+
+def _without_node_option(argv: Sequence[str]) -> tuple[list[str], str | None]:
+    words = list(argv)
+    for position, word in enumerate(argv):
+        if word.startswith("--node="):
+            return words[:position] + words[position + 1 :], word.partition("=")[2]
+        if word == "--node" and position + 1 < len(argv):
+            return words[:position] + words[position + 2 :], argv[position + 1]
+    return words, None
+
+
+def _refusal(relay: Relay) -> UsageError:
+    import shlex
+
+    from nodeagent.commands.suggestions import COMMANDS_FOR_A_CLUSTER
+
+    verb = relay.words[0]
+    directory = shlex.quote(str(relay.directory))
+    node = [relay.node] if relay.node else []
+    on_node = shlex.join(
+        ["nodeagent", "ssh", str(relay.directory), *node, "--", "nodeagent", *relay.words]
+    )
+    command = COMMANDS_FOR_A_CLUSTER.get(verb, "").replace("CLUSTER", directory) or on_node
+    verb = "secrets new" if verb == "secrets" else verb
+    return UsageError(f"{verb} takes no cluster's directory; for that cluster: {command}")
+
+
+def _run(relay: Relay, arguments: argparse.Namespace) -> int:
+    from nodeagent.laptop import relay as laptop_relay
+    from nodeagent.laptop.ssh.cluster import command_here
+    from nodeagent.laptop.status import find_server
+    from nodeagent.machine.terminal import confirm
+
+    verb, words = arguments.verb, list(relay.words)
+    if getattr(arguments, "svg", None) not in (None, Path("-")):
+        raise UsageError("--svg would write its file on a node: use --svg - > FILE")
+    cluster = open_cluster(relay.directory)
+    machines = [cluster.machine(relay.node)] if relay.node else list(cluster.machines)
+    if PUBLIC_VERBS[verb].with_cluster == "all nodes":
+        exit_code = laptop_relay.run_on_each(cluster, machines, words)
+        if verb == "pause":
+            option = ["--node", relay.node] if relay.node else []
+            cluster.say(f"To end the pause: {command_here(cluster, 'resume', *option)}")
+        return exit_code
+
+    machine = machines[0] if relay.node else find_server(cluster)[0]
+    if verb == "timeline" and not (relay.node or arguments.cluster or arguments.boot):
+        words.append("--cluster")
+    if words[:2] == ["secrets", "forget"]:  # the server has no terminal on which to ask
+        from nodeagent.commands.secrets import forget_question
+
+        confirm(forget_question(arguments.node), is_confirmed=arguments.yes)
+    stdin = sys.stdin.buffer if verb == "consul" and not sys.stdin.isatty() else None
+    exit_code = laptop_relay.run_on(cluster, machine, words, stdin)
+    if words[:2] == ["secrets", "rotate"] and exit_code == Exit.OK:
+        cluster.say(f"To renew the directory's keys and user-data: {command_here(cluster, 'push')}")
+    return exit_code

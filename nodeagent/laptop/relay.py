@@ -1,0 +1,56 @@
+"""Runs a verb for one node on a cluster's machines, and passes on its output and exit code."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import IO, BinaryIO
+
+from nodeagent.core import paths, wrap_text
+from nodeagent.core.errors import Exit, HostError
+from nodeagent.laptop.machines.machine_list import Target
+from nodeagent.laptop.ssh.cluster import (
+    RemoteCluster,
+    describe_error,
+    may_have_begun,
+    run_verb,
+    say_output,
+)
+from nodeagent.machine.process.command_output import merge_lines
+
+# $1 is the width of this computer's terminal.
+RUN_WITH_COLUMNS = f'export COLUMNS="$1"; shift; exec {paths.LAUNCHER} "$@"'
+
+
+def run_on(
+    cluster: RemoteCluster, machine: Target, words: Sequence[str], stdin: IO[bytes] | None
+) -> int:
+    """Print the verb's lines as they come, and return its exit code; raises HostError."""
+
+    def attach(output: BinaryIO) -> int:
+        arguments = (str(wrap_text.columns()), *words)
+        return cluster.shell.attach(
+            machine.ssh, RUN_WITH_COLUMNS, *arguments, output=output, stdin=stdin
+        )
+
+    exit_code: int = Exit.WAITING
+    for _, event in merge_lines({machine.name: attach}):
+        if isinstance(event, HostError):
+            raise may_have_begun(machine, words[0], event) from event
+        if isinstance(event, int):
+            exit_code = event
+        else:
+            print(event, flush=True)
+    return exit_code
+
+
+def run_on_each(cluster: RemoteCluster, machines: Sequence[Target], words: Sequence[str]) -> int:
+    """Print what each machine says, and return 0 only if the verb has succeeded on all."""
+    exit_code: int = Exit.OK
+    answers = cluster.on_each(lambda machine: run_verb(cluster, machine, *words), machines)
+    for machine, answer in answers.items():
+        if isinstance(answer, HostError):
+            cluster.say(describe_error(machine, answer))
+            exit_code = answer.exit_code
+        else:
+            say_output(cluster, machine, answer)
+    return exit_code

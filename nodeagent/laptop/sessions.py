@@ -1,0 +1,185 @@
+"""`ssh` and `exec`: a shell or a command on a node, or in the container of a service's task."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from functools import partial
+from typing import NamedTuple
+
+from nodeagent.core.control_characters import one_line
+from nodeagent.core.errors import HostError, RefusedError, UsageError
+from nodeagent.laptop import disruption
+from nodeagent.laptop.disruption import ServersReport
+from nodeagent.laptop.machines.machine_list import Target
+from nodeagent.laptop.ssh import node_state
+from nodeagent.laptop.ssh.cluster import (
+    RemoteCluster,
+    VerbFailed,
+    command_here,
+    describe_error,
+    first_answer,
+)
+from nodeagent.laptop.ssh.parallel import COMMAND_TIMEOUT_S
+from nodeagent.laptop.status import listed_servers
+from nodeagent.machine.model import short_hostname
+from nodeagent.machine.swarm.nodes import SwarmNode
+from nodeagent.machine.swarm.services import SwarmService, SwarmTask
+from nodeagent.shared.findings import join_first
+
+RUN_COMMAND = 'exec "$@"'
+LOGIN_SHELL = 'cd ~root; exec "${SHELL:-sh}" -l'
+CONTAINER_SHELL = ("sh", "-c", "command -v bash >/dev/null && exec bash; exec sh")
+# $1 is the container, and $2 is "terminal" or "".
+DOCKER_EXEC = (
+    "container=$1 terminal=$2; shift 2; exec docker exec --interactive "
+    '${terminal:+--tty --env=TERM} -- "$container" "$@"'
+)
+MAX_NAMES = 8  # in a message
+
+
+def run_on_node(
+    cluster: RemoteCluster, name: str | None, command: Sequence[str], *, has_terminal: bool
+) -> int:
+    """Return the exit code of the command, or of root's shell; raises HostError."""
+    log_in = partial(_log_in, cluster)
+    if name is None:
+        machine, _ = first_answer(log_in, listed_servers(cluster))
+    else:
+        machine = cluster.machine(name)
+    script = RUN_COMMAND if command else LOGIN_SHELL
+    return cluster.shell.interact(machine.ssh, script, *command, has_terminal=has_terminal)
+
+
+def _log_in(cluster: RemoteCluster, machine: Target) -> None:
+    cluster.shell.run(machine.ssh, "true", timeout_s=COMMAND_TIMEOUT_S)
+
+
+class ChosenTask(NamedTuple):
+    machine: Target
+    container_id: str
+
+
+def run_in_task(
+    cluster: RemoteCluster, task: ChosenTask, command: Sequence[str], *, has_terminal: bool
+) -> int:
+    """Return the exit code of `docker exec`, which is the command's; raises HostError."""
+    arguments = (
+        task.container_id,
+        "terminal" if has_terminal else "",
+        *(command or CONTAINER_SHELL),
+    )
+    return cluster.shell.interact(
+        task.machine.ssh, DOCKER_EXEC, *arguments, has_terminal=has_terminal
+    )
+
+
+# -- Finds the task that a word of the command line means, on a machine that answers.
+
+
+class _Task(NamedTuple):
+    """A task that the Swarm wants to run."""
+
+    name: str  # as `docker service ps` shows it
+    service: SwarmService
+    task: SwarmTask
+    node: SwarmNode
+
+
+def choose_task(cluster: RemoteCluster, word: str, node_name: str | None) -> ChosenTask:
+    """Return the first running task of a service whose machine answers, or the named task.
+
+    Raises UsageError for a word that means no service, or several, and RefusedError if no such
+    task can be reached.
+    """
+    _, report = first_answer(partial(_ask_swarm, cluster), listed_servers(cluster))
+    services = [SwarmService(each) for each in report.services]
+    nodes = {node.id: node for node in map(SwarmNode.from_api, report.nodes)}
+    service, tasks = _named_tasks(word, services, _tasks(report, services, nodes))
+    if node_name is not None:
+        wanted = cluster.machine(node_name)
+        tasks = [each for each in tasks if _machine_of(cluster, each.node) == wanted]
+    running = [each for each in tasks if each.task.is_running and each.node.state == "ready"]
+    problems = []
+    for each in running:
+        try:
+            chosen = _reach(cluster, each)
+        except RefusedError as error:
+            problems.append(str(error))
+            continue
+        if len(running) > 1:
+            (cluster.say_aside or cluster.say)(
+                one_line(f"task {each.name} on {chosen.machine.name}")
+            )
+        return chosen
+
+    for node_id, service_ids in report.services_of_lost_nodes.items():
+        if service.id in service_ids and node_id in nodes:
+            problems.append(f"its node {nodes[node_id].name} is {nodes[node_id].state}")
+    place = f" on {node_name}" if node_name else ""
+    reason = "; ".join(problems) or "none runs"
+    diagnose = command_here(cluster, "diagnose", service.name)
+    raise RefusedError(
+        one_line(f"no task of {word}{place} can be reached: {reason}; see {diagnose}")
+    )
+
+
+def _ask_swarm(cluster: RemoteCluster, server: Target) -> ServersReport:
+    report = node_state.read_record(cluster, server, disruption.CLUSTER_SCRIPT, ServersReport)
+    if not report.nodes:
+        raise VerbFailed(server, "its Docker Engine is no manager of a Swarm that has a leader")
+    return report
+
+
+def _tasks(
+    report: ServersReport, services: Sequence[SwarmService], nodes: dict[str, SwarmNode]
+) -> list[_Task]:
+    by_id = {service.id: service for service in services}
+    tasks = []
+    for task in sorted(map(SwarmTask, report.tasks), key=lambda each: (each.slot, each.node_id)):
+        if task.service_id in by_id and task.node_id in nodes:
+            service = by_id[task.service_id]
+            name = f"{service.name}.{task.slot or task.node_id}"
+            tasks.append(_Task(name, service, task, nodes[task.node_id]))
+    return tasks
+
+
+def _named_tasks(
+    word: str, services: Sequence[SwarmService], tasks: Sequence[_Task]
+) -> tuple[SwarmService, list[_Task]]:
+    """Return the service that a word means, and those of its tasks that it means."""
+    name, _, slot = word.partition(".")
+    matching = [each for each in services if each.name == name]
+    matching = matching or [each for each in services if each.name == f"{each.stack}_{name}"]
+    if len(matching) > 1:
+        names = join_first(sorted(each.name for each in matching), MAX_NAMES)
+        raise UsageError(one_line(f"several stacks have a service {name}: write one of {names}"))
+    if matching:
+        [service] = matching
+        own = [each for each in tasks if each.service.id == service.id]
+        return service, [each for each in own if not slot or each.name == f"{service.name}.{slot}"]
+    # `docker service ps` shows the first 12 characters of an id.
+    by_id = [each for each in tasks if len(word) >= 12 and each.task.id.startswith(word)]
+    if by_id:
+        return by_id[0].service, by_id
+    names = join_first(sorted(each.name for each in services), MAX_NAMES) or "none"
+    raise UsageError(one_line(f"there is no service or task {word!r}; the services are: {names}"))
+
+
+def _machine_of(cluster: RemoteCluster, node: SwarmNode) -> Target | None:
+    by_address = (each for each in cluster.machines if each.address == node.address)
+    return next(by_address, None) or cluster.find_machine(short_hostname(node.name))
+
+
+def _reach(cluster: RemoteCluster, running: _Task) -> ChosenTask:
+    """Raises RefusedError. The Swarm calls a node ready for some seconds after it has stopped."""
+    machine = _machine_of(cluster, running.node)
+    if machine is None:
+        raise RefusedError(f"{cluster.directory.machines_file} lacks its node {running.node.name}")
+    if not re.fullmatch("[0-9a-f]{64}", running.task.container_id):  # its node has reported it
+        raise RefusedError(f"{machine.name} has not reported its container")
+    try:
+        _log_in(cluster, machine)
+    except HostError as error:
+        raise RefusedError(describe_error(machine, error)) from error
+    return ChosenTask(machine, running.task.container_id)

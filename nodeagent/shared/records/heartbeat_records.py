@@ -1,0 +1,40 @@
+"""What the servers record about the heartbeat, and how `status` words it.
+
+The address itself is in `KvKeys.heartbeat_url`, which only servers can read. This record never has
+more of it than the host's name.
+"""
+
+from __future__ import annotations
+
+from nodeagent.core import json_records
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.core.json_records import Seconds
+from nodeagent.core.quantities import format_duration
+
+INTERVAL_S = 120.0  # between two checks, each of which ends with a call if all is well
+OVERDUE_S = 3 * INTERVAL_S
+
+
+@frozen_dataclass
+class HeartbeatRecord:
+    """The last check. Times are in s since 1970, and 0 for never."""
+
+    checked_at: Seconds = 0.0
+    server: str = ""  # that has made it
+    problem: str = ""  # why it has ended without a call; "" if there was one
+    called_at: Seconds = 0.0  # the last call that has succeeded
+
+    @classmethod
+    def parse(cls, text: str | None) -> HeartbeatRecord:
+        return json_records.parse(cls, text) or cls()
+
+    def message(self, now: float) -> str:
+        """Return when the address was last called, and why not since."""
+        text = "not called yet"
+        if self.called_at:
+            text = f"last called {format_duration(max(now - self.called_at, 0))} ago"
+        if self.checked_at and now - self.checked_at > OVERDUE_S:
+            return f"{text}, because no server is ready to call it"
+        if self.problem:
+            return f"{text}, because {self.problem}"
+        return f"{text}, by {self.server}" if self.called_at else text

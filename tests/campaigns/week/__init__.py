@@ -1,0 +1,1 @@
+"""An ordinary week from the laptop: shells, reboots, pauses and the heartbeat."""

@@ -1,0 +1,115 @@
+"""The heartbeat is called from one server, and only while all is well."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from dataclasses import replace
+from http.server import BaseHTTPRequestHandler, HTTPServer
+
+import pytest
+
+from nodeagent.agent.features import heartbeat
+from nodeagent.agent.features.service_failures.records import (
+    FailureReason,
+    FailureRecord,
+    ListedFailure,
+)
+from nodeagent.agent.status import HealthReports
+from nodeagent.core import json_records, paths
+from nodeagent.core.errors import HostError
+from nodeagent.machine.model import Op
+from nodeagent.machine.network.http_download import call_secret_url
+from nodeagent.shared.records.backup_records import BackupSummary
+from nodeagent.shared.records.heartbeat_records import OVERDUE_S, HeartbeatRecord
+from nodeagent.shared.records.kv_keys import KvKeys
+from tests.unit.clusters.native import cycle, ready_cluster
+from tests.unit.fakes import Machine, World, make_spec
+
+URL = "https://hc.example/secret-uuid"
+KEYS = KvKeys(make_spec().key_prefix)
+
+
+def summarise(server: Machine, age_s: float = 0, error: str = "") -> None:
+    summary = BackupSummary(every_s=3600, taken_at=server.clock.now() - age_s, error=error)
+    server.files.write(paths.BACKUP_SUMMARY, json_records.dump(summary), 0o644)
+
+
+def cluster_with_heartbeat() -> tuple[World, Machine]:
+    world = ready_cluster()
+    server = world.machines["server11"]
+    for machine in world.machines.values():
+        HealthReports(machine.host).update_consul(cycle(machine))
+    server.host.consul.transact(Op("set", KEYS.heartbeat_url, URL))
+    summarise(server)
+    return world, server
+
+
+def check(server: Machine) -> tuple[list[str], str]:
+    """Run the job; return what it has called, and what `status` then says."""
+    called: list[str] = []
+    heartbeat.run_job(server.spec, server.host, called.append)
+    [entry] = server.host.consul.get(KEYS.heartbeat_record).values()
+    return called, HeartbeatRecord.parse(entry.value).message(server.clock.now())
+
+
+def fail_service(_world: World, server: Machine) -> None:
+    failure = ListedFailure(service="web", reason=FailureReason(kind="exit-code"))
+    text = FailureRecord(written_at=server.clock.now(), failures=(failure,)).dump()
+    server.host.consul.transact(Op("set", KEYS.service_failures, text))
+
+
+@pytest.mark.parametrize(
+    ("fault", "reason"),
+    [
+        (lambda world, _: world.machines["worker21"].lose_power(), "worker21 is not ready"),
+        (fail_service, "service web is failing"),
+        (lambda _, server: summarise(server, age_s=4 * 3600), "backup is overdue"),
+        (lambda _, server: summarise(server, error="backups.send has failed"), "send has failed"),
+    ],
+)
+def test_a_fault_ends_the_calls(fault: Callable[[World, Machine], None], reason: str) -> None:
+    world, server = cluster_with_heartbeat()
+    assert check(server) == ([URL], "last called 0 s ago, by server11")
+    fault(world, server)
+    called, message = check(server)
+    assert called == []
+    assert message.startswith("last called 0 s ago, because")
+    assert message.endswith(reason)
+
+
+@pytest.mark.parametrize("is_rehearsal", [False, True])
+def test_one_server_starts_the_job_but_not_in_a_rehearsal(is_rehearsal: bool) -> None:
+    world, _ = cluster_with_heartbeat()
+    for machine in world.machines.values():
+        spec = replace(machine.spec, rehearsal=is_rehearsal)
+        heartbeat.HeartbeatTimer(machine.host).after_round(spec, cycle(machine))
+    started = [
+        name
+        for name, machine in world.machines.items()
+        if any("heartbeat-here" in command for command in machine.systemd.executed)
+    ]
+    assert started == ([] if is_rehearsal else ["server11"])
+
+
+def test_an_old_record_is_not_taken_for_the_present() -> None:
+    record = HeartbeatRecord(checked_at=1.0, server="server11", called_at=1.0)
+    assert record.message(OVERDUE_S + 2).endswith("because no server is ready to call it")
+
+
+@pytest.mark.parametrize(("status", "body"), [(404, b"no /secret-uuid"), (200, b"OK (not found)")])
+def test_a_refused_call_is_an_error_without_the_address(status: int, body: bytes) -> None:
+    class Handler(BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            self.send_response(status)
+            self.end_headers()
+            self.wfile.write(body)
+
+    with HTTPServer(("127.0.0.1", 0), Handler) as server:
+        url = f"http://127.0.0.1:{server.server_port}/secret-uuid"
+        threading.Thread(target=server.handle_request).start()
+        with pytest.raises(HostError, match="it answers") as refused:
+            call_secret_url(url)
+    with pytest.raises(HostError, match="ConnectionError") as unreachable:
+        call_secret_url(url)
+    assert "secret" not in f"{refused.value} {unreachable.value}"

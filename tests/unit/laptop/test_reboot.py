@@ -1,0 +1,73 @@
+"""`reboot`, on the model of a cluster that the tests of `push` use."""
+
+from __future__ import annotations
+
+import itertools
+
+import pytest
+
+from nodeagent.core.errors import RefusedError
+from nodeagent.laptop import reboot
+from tests.unit.laptop.cluster_model import Node
+from tests.unit.laptop.nodes import Killed, Laptop
+
+NAMES = ("alder", "birch", "cedar", "daisy")
+
+
+def run(laptop: Laptop, *names: str) -> list[tuple[str, str]]:
+    """Return each node that was rebooted, and who had drained it."""
+    request = reboot.RebootRequest(
+        names=names, is_plan=False, is_forced=False, timeout_s=60, confirm=lambda _: None
+    )
+    reboot.run(laptop.pusher.cluster, request)
+    return laptop.shell.reboots
+
+
+def test_workers_come_first_and_the_leader_last_each_while_it_is_drained() -> None:
+    laptop = Laptop(NAMES, servers=3)
+    laptop["alder"].reported["is_swarm_leader"] = True
+    assert run(laptop) == [(name, "push") for name in ("daisy", "birch", "cedar", "alder")]
+    assert {laptop[name].drained_by for name in NAMES} == {""}
+
+
+def test_a_server_is_not_rebooted_while_another_is_down() -> None:
+    laptop = Laptop(NAMES, servers=3)
+    laptop["birch"].is_up = False
+    with pytest.raises(RefusedError, match="birch"):
+        run(laptop, "daisy", "alder")
+    assert laptop.shell.reboots == []
+
+
+def test_a_node_that_cannot_be_drained_is_left_as_it_was() -> None:
+    laptop = Laptop()
+    laptop["birch"].refuses_drain = True
+    with pytest.raises(RefusedError, match="birch could not be drained"):
+        run(laptop)
+    assert (laptop.shell.reboots, laptop["birch"].drained_by) == ([], "")
+
+
+def test_a_node_that_does_not_come_back_stops_the_others() -> None:
+    laptop = Laptop()
+
+    def stay_down(node: Node, _script: str) -> None:
+        node.is_up = (node.hostname, "push") not in laptop.shell.reboots
+
+    laptop.shell.before_call = stay_down
+    with pytest.raises(RefusedError, match="birch is not back from its reboot"):
+        run(laptop)
+    assert laptop.shell.reboots == [("birch", "push")]
+    assert any("nodeagent reboot demo birch cedar alder" in line for line in laptop.said)
+
+
+def test_push_ends_the_drain_that_a_kill_has_left() -> None:
+    for commands in itertools.count():
+        laptop = Laptop()
+        laptop.shell.commands_left = commands
+        try:
+            run(laptop, "birch")
+            break
+        except Killed:
+            laptop.shell.commands_left = float("inf")
+        laptop.push()
+        assert laptop["birch"].drained_by == ""
+    assert commands == 3
