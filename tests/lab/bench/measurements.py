@@ -17,7 +17,7 @@ DOCUMENT = cluster.PROJECT / "docs/bench.md"
 CAMPAIGNS_HEADING = "## Measured by campaigns"
 WAITS = "What an owner waits for"  # how the titles of the first tables begin
 
-INTRODUCTION = f"""# Measured
+INTRODUCTION = """# Measured
 
 All machines are containers that share the processors of one computer, so times on yours will \
 differ. A cell has the median, with the lowest and highest value in brackets. `make bench` writes \
@@ -30,10 +30,9 @@ sudo make bench PARTS=waits DELAY=50 ROUNDS=3  # one table; other parts: memory,
 
 In the first tables, four machines without Docker become three managers and a worker, with \
 packages from a local mirror. The script uses `ssh` in parallel, and the playbook has eight tasks. \
-Both make a bare Swarm, without Consul, a firewall or backups. {targets.LAST_RELEASE} is \
-nodeagent's previous release. The delay lies only between the laptop and the machines, and one \
-server already has Consul's image. No services run, and each short command is typed five times. \
-Processor time is that of the laptop and all machines together.
+Both make a bare Swarm, without Consul, a firewall or backups. The delay lies only between the \
+laptop and the machines, and one server already has Consul's image. No services run, and each \
+short command is typed five times. Processor time is that of the laptop and all machines together.
 """
 
 

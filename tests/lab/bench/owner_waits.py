@@ -1,6 +1,6 @@
 """What an owner waits for: four machines without Docker become a Swarm, and are then managed.
 
-A script, Ansible, this tree and the last release take turns, each on new machines. A time counts
+A script, Ansible and this tree take turns, each on new machines. A time counts
 only if the command has succeeded and has had its effect.
 """
 
@@ -28,7 +28,7 @@ from tests.lab.bench import bare_swarm, targets
 from tests.lab.bench.measurements import WAITS, Table
 from tests.lab.clusters import cluster
 from tests.lab.observers.units import engine_pid
-from tests.lab.rig import images, releases
+from tests.lab.rig import images
 from tests.lab.rig.host import LabError, Waiting, run, wait_until
 from tests.lab.rig.lab import Lab, Machine
 from tests.lab.standins import debian_archive, delayed_link
@@ -77,7 +77,7 @@ class Prepared:
 
     layer: Path  # of machines without Docker
     ansible_python: Path
-    programs: Mapping[str, Path]  # nodeagent's files, by column
+    program: Path  # nodeagent's file
     environment: Mapping[str, str]  # of the laptop
 
 
@@ -86,18 +86,14 @@ def prepared(lab: Lab) -> Iterator[Prepared]:
     debian_archive.serve_archive(lab)
     for package in (lab.http_root / "debian").rglob("*.deb"):
         package.read_bytes()  # into the page cache, or the first arm would wait for the disk
-    programs = {
-        targets.LAST_RELEASE: releases.of(releases.FOURTH),
-        targets.THIS_TREE: cluster.release(),
-    }
+    program = cluster.release()
     with tempfile.TemporaryDirectory() as unpacked:
         # With a checkout in PYTHONPATH, the file of any release would run that checkout's code.
         environment = {"SHIV_ROOT": unpacked, "PYTHONPATH": "", "PYTHONDONTWRITEBYTECODE": ""}
-        for program in programs.values():
-            run(sys.executable, program, "--version", env={**os.environ, **environment})
+        run(sys.executable, program, "--version", env={**os.environ, **environment})
         run(sys.executable, "-m", "compileall", "-qq", "-j0", unpacked, timeout_s=300)  # as by pip
         layer = debian_archive.layer_without_engine(lab)
-        yield Prepared(layer, bare_swarm.ansible_python(), programs, environment)
+        yield Prepared(layer, bare_swarm.ansible_python(), program, environment)
 
 
 def measure(lab: Lab, made: Prepared, round_trip_ms: int, rounds: int) -> Iterator[Table]:
@@ -135,7 +131,7 @@ def _turn(lab: Lab, made: Prepared, network: Path, column: str, round_trip_ms: i
             elif column == targets.ANSIBLE:
                 yield from _by_ansible(laptop, machines, made.ansible_python)
             else:
-                yield from _by_nodeagent(laptop, machines, made.programs[column])
+                yield from _by_nodeagent(laptop, machines, made.program)
 
 
 @contextlib.contextmanager

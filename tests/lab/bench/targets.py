@@ -6,14 +6,7 @@ import statistics
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from tests.lab.rig import releases
-
-SCRIPT, ANSIBLE, THIS_TREE, LAST_RELEASE = COLUMNS = (
-    "script",
-    "Ansible",
-    "nodeagent",
-    releases.FOURTH[:8],
-)
+SCRIPT, ANSIBLE, THIS_TREE = COLUMNS = ("script", "Ansible", "nodeagent")
 BOOTSTRAP = "`bootstrap`"
 BEFORE_APT = "`bootstrap`: until apt has begun on all machines"
 AFTER_APT = "`bootstrap`: after apt has ended on all"
@@ -55,10 +48,8 @@ class Target:
 TARGETS = (
     Target(BOOTSTRAP, 1.3, BOOTSTRAP, SCRIPT),
     Target(BOOTSTRAP, 1, BOOTSTRAP, ANSIBLE),
-    Target(PUSH_WITH_RESTART, 0.5, PUSH_WITH_RESTART, LAST_RELEASE),
     Target(IDLE_PUSH, 3, ONE_SSH, THIS_TREE),
     Target(STATUS, 3, ONE_SSH, THIS_TREE),
-    Target(DIAGNOSE, 0.5, DIAGNOSE, LAST_RELEASE),
 )
 
 

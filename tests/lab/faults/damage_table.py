@@ -1,6 +1,6 @@
-"""What came of the damages that test_damages.py has done, and docs/diagnose-faults.md about it.
+"""What came of the damages that test_damages.py has done.
 
-`python -m tests.lab.faults.damage_table LOG` writes that page.
+`python -m tests.lab.faults.damage_table LOG` prints that as a table.
 """
 
 from __future__ import annotations
@@ -13,32 +13,8 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Literal
 
-PAGE = Path(__file__).parents[3] / "docs" / "diagnose-faults.md"
-HEAD = """# How many faults diagnose finds
-
-In each trial, a test damaged one thing that nodeagent relies on, on a healthy server or worker. For
-example, it emptied a file, masked a unit or occupied a port. In every second trial the agent was
-paused. The test then ran `diagnose`, and followed its advice to the letter.
-
-- **Named**: the first finding named what was damaged.
-- **Repaired**: the agent had repaired the damage before `diagnose` ran.
-- **Missed**: `diagnose` found nothing, or named something else.
-
-| what was damaged | trials | named | repaired | missed |
+HEAD = """| what was damaged | trials | named | repaired | missed |
 | --- | ---: | ---: | ---: | ---: |
-"""
-TAIL = """
-In {repaired} trials, the agent or the commands that `diagnose` advised made the node healthy again.
-In the others, the advice was to edit a file, restore a backup or make a decision.
-
-{ending}
-
-To repeat the trials and write this page again:
-
-```console
-NODEAGENT_DAMAGES=all NODEAGENT_DAMAGES_LOG=LOG pytest tests/campaigns/diagnose/test_damages.py
-python -m tests.lab.faults.damage_table LOG
-```
 """
 WHOLE = """No trial lost the volume or the file that stood for the owner's data, the host
 name, or the membership in the Swarm."""
@@ -100,6 +76,6 @@ if __name__ == "__main__":
     lost = [outcome.damage for outcome in outcomes if not outcome.is_whole]
     ending = LOST.format(damages=", ".join(lost)) if lost else WHOLE
     repaired = sum(outcome.is_repaired for outcome in outcomes)
-    tail = TAIL.format(repaired=repaired, ending=ending)
     by_thing = [replace(outcome, kind=outcome.kind.split()[0]) for outcome in outcomes]
-    PAGE.write_text(HEAD + table(by_thing) + tail, "utf-8")
+    print(HEAD + table(by_thing))
+    print(f"In {repaired} trials, the agent or the advice made the node healthy again. {ending}")

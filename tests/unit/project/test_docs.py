@@ -19,6 +19,7 @@ from markdown_it import MarkdownIt
 from markdown_it.token import Token
 
 from nodeagent import cli
+from nodeagent.commands import relay
 from nodeagent.spec import spec
 from nodeagent.spec.keys import Cluster
 from tests.lab.rig import pages
@@ -103,12 +104,18 @@ def parser() -> argparse.ArgumentParser:
 
 
 @pytest.mark.parametrize(("page", "call"), sorted(set(shell_commands())))
-def test_every_command_is_one(page: str, call: str, parser: argparse.ArgumentParser) -> None:
+def test_every_command_is_one(
+    page: str, call: str, parser: argparse.ArgumentParser, monkeypatch: pytest.MonkeyPatch
+) -> None:
     said = io.StringIO()
     code: object = 0
+    words = shlex.split(call.replace("VERB", "status"), comments=True)
+    monkeypatch.setattr(relay, "is_cluster_directory", lambda path: path == Path("demo"))
+    if relayed := relay.find_relay(words):
+        words = relayed.words
     with contextlib.redirect_stdout(said), contextlib.redirect_stderr(said):
         try:
-            parser.parse_args(shlex.split(call.replace("VERB", "status"), comments=True))
+            parser.parse_args(words)
         except SystemExit as ended:  # also of --help
             code = ended.code
     # Text may name a verb without all that it needs.
@@ -139,14 +146,6 @@ LISTS = [
 def test_every_example_of_a_list_of_machines_is_valid(example: str, tmp_path: Path) -> None:
     (tmp_path / "list").write_text(example)
     assert cli.main(["validate", "--machines", str(tmp_path / "list")]) == 0
-
-
-def test_the_quick_start_has_the_files_that_the_lab_tries_in_the_readme() -> None:
-    """No test on machines follows that page itself."""
-    readme = pages.steps(PROJECT / "README.md", without="## Try it and test it")
-    files = {step for step in readme if isinstance(step, pages.File)}
-    assert len(files) == 2
-    assert files <= set(pages.steps(pages.DOCS / "quick-start.md"))
 
 
 def test_every_page_is_in_the_sites_navigation() -> None:

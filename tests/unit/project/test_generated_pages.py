@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 
 from tests.lab.bench import measurements, tried_versions
-from tests.lab.faults import damage_table
 
 
 def test_tested_versions_are_those_of_the_json() -> None:
@@ -17,7 +16,3 @@ def test_the_measurements_are_those_of_the_json() -> None:
     text = measurements.DOCUMENT.read_text("utf-8")
     assert text == measurements.page(measurements.load())
     assert measurements.CAMPAIGNS_HEADING in text
-
-
-def test_the_table_of_faults_is_explained_as_its_generator_does() -> None:
-    assert damage_table.PAGE.read_text("utf-8").startswith(damage_table.HEAD)

@@ -1,11 +1,10 @@
-"""docs/security.md: its tables agree with the ACLs, the ports that listen and .gitignore."""
+"""security.md and directory.md agree with the ACLs, the ports that listen and .gitignore."""
 
 from __future__ import annotations
 
 import inspect
 import re
 from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 
@@ -14,10 +13,11 @@ from nodeagent.laptop.directory.directory import FILES_WITH_KEYS
 from nodeagent.machine.model import RESERVED_SERVICE_NAMES
 from nodeagent.shared.records import kv_keys, swarm_records
 from tests.lab.observers.listeners import LISTENERS, ON_ALL_NODES
+from tests.lab.rig.pages import DOCS
 from tests.unit.fakes import make_spec
 from tests.unit.simulation.consul_access import is_allowed
 
-PAGE = (Path(__file__).parents[3] / "docs/security.md").read_text("utf-8")
+PAGE = (DOCS / "security.md").read_text("utf-8")
 SPEC = make_spec("worker")
 NODE, OTHER = "worker21", "worker22"
 
@@ -102,5 +102,6 @@ def test_the_ports_are_those_that_listen() -> None:
 
 
 def test_the_files_that_stay_out_of_git_are_those_that_it_ignores() -> None:
-    stated = re.findall(r"^\| `([^`]+)` \|.*\| no \|$", PAGE, re.MULTILINE)
+    page = (DOCS / "directory.md").read_text("utf-8")
+    stated = re.findall(r"^\| `([^`]+)` \|.*\| \*\*no\*\* \|$", page, re.MULTILINE)
     assert {f"/{name}" for name in stated} == set(FILES_WITH_KEYS)
