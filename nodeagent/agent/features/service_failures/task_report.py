@@ -93,8 +93,9 @@ def _with_health(report: TaskReport, health: JsonObject, settings: JsonObject) -
 
 
 def _was_interrupted(result: JsonObject) -> bool:
-    # runc's exec.go, and moby daemon/errors.go
-    has_ended = re.search("stopped (state|container)|is not running", _field(result, "Output", str))
+    # runc's exec.go and process_linux.go, and moby daemon/errors.go
+    words = "stopped (state|container)|executing setns process|is not running"
+    has_ended = re.search(words, _field(result, "Output", str))
     return _field(result, "ExitCode", int) == 137 or has_ended is not None
 
 

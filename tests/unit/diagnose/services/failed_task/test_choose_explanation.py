@@ -277,6 +277,11 @@ def checked(*results: tuple[int, str], streak: int = 3) -> TaskReport:
     [
         ("health-program-missing", [(127, "/bin/sh: curl: not found\n"), (137, "")], "--no-health"),
         ("health-command-in-one-word", [(-1, 'exec: "/bin/curl -f a": no such file')], ""),
+        (
+            "health-not-ready",
+            [(7, "Failed to connect"), (-1, "executing setns process")],
+            "--health-s",
+        ),
         ("health-timeout", [(-1, "Health check exceeded timeout (1s)")], "--health-timeout 30s"),
         ("health-not-ready", [(7, "curl: (7) Failed to connect")], "--health-start-period"),
         ("health-start-period", [(1, "wait"), (0, "")], "--health-start-period"),
