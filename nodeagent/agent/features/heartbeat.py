@@ -118,7 +118,7 @@ def _backup_problems(spec: NodeSpec, host: Host) -> Iterator[str]:
     if summary is None:
         yield "this server does not know the state of the backups yet"
     elif summary.error:
-        yield f"of the backups, {summary.error}"
+        yield f"the backups fail ({summary.error})"
     elif is_backup_overdue(summary, now):
         yield "the cluster's backup is overdue"
     if not spec.backups.volumes.repository:

@@ -30,11 +30,11 @@ class HeartbeatRecord:
 
     def message(self, now: float) -> str:
         """Return when the address was last called, and why not since."""
-        text = "not called yet"
-        if self.called_at:
-            text = f"last called {format_duration(max(now - self.called_at, 0))} ago"
-        if self.checked_at and now - self.checked_at > OVERDUE_S:
-            return f"{text}, because no server is ready to call it"
-        if self.problem:
-            return f"{text}, because {self.problem}"
-        return f"{text}, by {self.server}" if self.called_at else text
+        is_overdue = self.checked_at and now - self.checked_at > OVERDUE_S
+        problem = "no server is ready to call it" if is_overdue else self.problem
+        if not self.called_at:
+            return f"not called yet, because {problem}" if problem else "not called yet"
+        last_call = f"last called {format_duration(max(now - self.called_at, 0))} ago"
+        if problem:
+            return f"stopped, because {problem}; {last_call}"
+        return f"{last_call}, by {self.server}"

@@ -189,7 +189,7 @@ def test_the_heartbeat_is_called_only_while_all_is_well(owner: Owner) -> None:
 
         cluster.on_all(servers, "touch /root/fail")
         assert not laptop.type("nodeagent backup demo --now").endswith("exit 0")
-        wait_heartbeat(owner, "because of the backups, backups.before has failed")
+        wait_heartbeat(owner, "because the backups fail .backups.before has failed")
         assert_silent_during_two_checks(owner)
         cluster.on_all(servers, "rm /root/fail")
         laptop.must("nodeagent backup demo --now")

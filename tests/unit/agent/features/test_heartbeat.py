@@ -74,8 +74,9 @@ def test_a_fault_ends_the_calls(fault: Callable[[World, Machine], None], reason:
     fault(world, server)
     called, message = check(server)
     assert called == []
-    assert message.startswith("last called 0 s ago, because")
-    assert message.endswith(reason)
+    assert message.startswith("stopped, because")
+    assert message.endswith("; last called 0 s ago")
+    assert reason in message
 
 
 @pytest.mark.parametrize("is_rehearsal", [False, True])
@@ -94,7 +95,7 @@ def test_one_server_starts_the_job_but_not_in_a_rehearsal(is_rehearsal: bool) ->
 
 def test_an_old_record_is_not_taken_for_the_present() -> None:
     record = HeartbeatRecord(checked_at=1.0, server="server11", called_at=1.0)
-    assert record.message(OVERDUE_S + 2).endswith("because no server is ready to call it")
+    assert "because no server is ready to call it" in record.message(OVERDUE_S + 2)
 
 
 @pytest.mark.parametrize(("status", "body"), [(404, b"no /secret-uuid"), (200, b"OK (not found)")])
