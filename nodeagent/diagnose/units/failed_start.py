@@ -252,6 +252,7 @@ _RUN_FAILS = re.compile(
     r"|\S+ operation timed out|Skipped due to|Failed with result '(?:resources|protocol)')"
 )
 _HELP = re.compile(r"\s*(Usage|See '|Run ')")  # follows the error about a command line
+_LOGRUS_TEXT = re.compile(r' (?:msg|error)="((?:[^"\\]|\\.)*)"')  # of dockerd and containerd
 _CRASH = re.compile("|".join(dockerd.CRASH_PATTERNS))
 
 
@@ -342,8 +343,7 @@ def _last_words(unit: Unit) -> tuple[str, bool]:
 def exit_reason_of(unit: Unit) -> Finding:
     """Return the last words of a unit's program, with the owner's settings that they mention."""
     line, has_refused_command = _last_words(unit)
-    message = re.search(r'\bmsg="((?:[^"\\]|\\.)*)"$', line)  # logrus, of dockerd and containerd
-    text = excerpt(message[1] if message else line, MAX_QUOTE_LENGTH)
+    text = excerpt(": ".join(_LOGRUS_TEXT.findall(line)) or line, MAX_QUOTE_LENGTH)
     evidence = [f"journalctl -u {unit.name}: {line if text != line else 'its last line'}"]
     if not line:
         text = f"result {unit.get('Result')}, exit status {unit.get('ExecMainStatus') or 0}"

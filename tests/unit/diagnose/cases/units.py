@@ -333,7 +333,12 @@ CASES = (
         "restored-disk",
         "unit.docker",
         "tocommit(37) is out of range",
-        failed(E, 'level=panic msg="tocommit(37) is out of range [lastIndex(24)]. Was the raft"'),
+        failed(
+            E,
+            'time="2027-01-02T09:26:52.808239035Z" level=panic msg="tocommit(37) is out of range '
+            '[lastIndex(24)]. Was the raft log corrupted, truncated, or lost?" module=raft '
+            "node.id=ucryn63z6d6uac2qa95cumzv3",
+        ),
     ),
     Case(
         "crashed",
