@@ -119,6 +119,11 @@ def test_what_is_dropped_is_named_and_the_fix_admits_only_the_peers(
     assert probe() == []
 
 
+def test_a_rule_is_quoted_with_its_table() -> None:
+    sh("iptables -t raw -A PREROUTING -p udp --dport 4789 -j DROP")
+    assert probe()[0]["rules"][0].startswith("iptables -t raw -A PREROUTING")
+
+
 def test_there_is_no_fix_that_would_not_work() -> None:
     sh(nft("udp dport 4789 drop", hook="prerouting") + "iptables -A INPUT -p 47 -j DROP")
     assert [(each["ports"], each["fix"]) for each in probe()] == [(["udp 4789"], [])]

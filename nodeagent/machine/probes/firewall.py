@@ -200,8 +200,11 @@ def _counted_drops(network: NetworkSetup) -> Iterator[str]:
     for loader in network.rules:
         program, is_iptables, _ = loader.partition("-restore")
         listed = _run_in_namespace(f"{program}-save -c", "") if is_iptables else ""
-        for rule, chain in _COUNTED_DROP.findall(listed):
-            yield f"{program} {rule or f'-P {chain} DROP'}"
+        for table in re.split(r"(?m)^\*", listed)[1:]:
+            name = table.partition("\n")[0]
+            command = program if name == "filter" else f"{program} -t {name}"
+            for rule, chain in _COUNTED_DROP.findall(table):
+                yield f"{command} {rule or f'-P {chain} DROP'}"
 
 
 def _remove_nft_tables(network: NetworkSetup) -> None:

@@ -155,8 +155,8 @@ BREAKING_CHANGES = (
     BreakingChange(
         "names-that-only-containers-miss",
         "iptables -t raw -I PREROUTING -i docker0 -p udp --dport 53 -j DROP",
-        "use.names",
-        (f"in container web, {NAME}", "PREROUTING -i docker0"),
+        "host.net.firewall",
+        ("drops containers' DNS queries", "PREROUTING -i docker0"),
         undo="iptables -t raw -D PREROUTING -i docker0 -p udp --dport 53 -j DROP",
     ),
     BreakingChange(

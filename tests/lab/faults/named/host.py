@@ -70,6 +70,21 @@ def open_legacy_tables(machine: Machine) -> None:
     machine.sh("nodeagent diagnose --only host.net.firewall; iptables-legacy -F INPUT")
 
 
+def drop_servers_answers(ports: str) -> Act:
+    """In the network, as a provider's firewall does; the machine's own is host.net.firewall's."""
+
+    def act(machine: Machine) -> None:
+        rule = f"ip saddr 10.10.6.11 ip daddr {machine.address} tcp sport {ports} drop"
+        chain = f"chain wall {{ type filter hook forward priority 0; {rule}; }};"
+        machine.lab.run("nft", f"table bridge provider {{ {chain} }}")
+
+    return act
+
+
+def pass_servers_answers(machine: Machine) -> None:
+    machine.lab.run("nft", "delete table bridge provider")
+
+
 FAULTS = (
     Fault(
         "disk-full",
@@ -272,18 +287,18 @@ FAULTS = (
     ),
     Fault(
         "server-filtered",
-        sh("iptables -I INPUT -s 10.10.6.11 -p tcp --sport 8300 -j DROP"),
+        drop_servers_answers("8300"),
         "host.net.peers",
         "no server gives an answer on port 8300",
-        sh("iptables -D INPUT -s 10.10.6.11 -p tcp --sport 8300 -j DROP"),
+        pass_servers_answers,
         on="worker",
     ),
     Fault(
         "cut-off",
-        sh("iptables -I INPUT -s 10.10.6.11 -p tcp -m tcp --sport 2000:9000 -j DROP"),
+        drop_servers_answers("2000-9000"),
         "host.net.peers",
         "this node is cut off",
-        sh("iptables -D INPUT -s 10.10.6.11 -p tcp -m tcp --sport 2000:9000 -j DROP"),
+        pass_servers_answers,
         naive=("consul.http", "consul.members"),
         on="worker",
     ),
