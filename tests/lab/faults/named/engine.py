@@ -290,7 +290,7 @@ RUNNING = (
         "containerd-down-for-a-directory",
         script(f"rm {CONTAINERD}; mkdir {CONTAINERD}; systemctl restart containerd.service"),
         "unit.containerd",
-        "containerd.sock is a directory",
+        "listener for main endpoint: is a directory",
     ),
     Fault(
         "engine-chains-flushed",
