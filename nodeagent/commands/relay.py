@@ -17,6 +17,7 @@ from nodeagent.commands.cluster_argument import is_cluster_directory, open_clust
 from nodeagent.commands.verbs import PUBLIC_VERBS
 from nodeagent.core.errors import Exit, UsageError
 
+STATE_AFTER = {"pause": "paused", "resume": "not paused"}
 OPTIONS_WITH_PATH = ("--merge", "--restore", "--root", "--secrets", "--spec", "--svg")
 
 
@@ -85,7 +86,10 @@ def _refusal(relay: Relay) -> UsageError:
     on_node = shlex.join(
         ["nodeagent", "ssh", str(relay.directory), *node, "--", "nodeagent", *relay.words]
     )
-    command = COMMANDS_FOR_A_CLUSTER.get(verb, "").replace("CLUSTER", directory) or on_node
+    # For one node, it must not be the command that resets them all.
+    command = COMMANDS_FOR_A_CLUSTER.get("leave" if verb == "reset" and node else verb, "")
+    command = command.replace("NODE", shlex.join(node) or "NODE").replace("CLUSTER", directory)
+    command = command or on_node
     verb = "secrets new" if verb == "secrets" else verb
     return UsageError(f"{verb} takes no cluster's directory; for that cluster: {command}")
 
@@ -102,7 +106,7 @@ def _run(relay: Relay, arguments: argparse.Namespace) -> int:
     cluster = open_cluster(relay.directory)
     machines = [cluster.machine(relay.node)] if relay.node else list(cluster.machines)
     if PUBLIC_VERBS[verb].with_cluster == "all nodes":
-        exit_code = laptop_relay.run_on_each(cluster, machines, words)
+        exit_code = laptop_relay.run_on_each(cluster, machines, words, STATE_AFTER[verb])
         if verb == "pause":
             option = ["--node", relay.node] if relay.node else []
             cluster.say(f"To end the pause: {command_here(cluster, 'resume', *option)}")

@@ -68,7 +68,7 @@ def push_url(
     )
     status = f"nodeagent status {directory.path}"
     say(
-        f"The heartbeat has a new address; {status} shows its calls."
+        f"The heartbeat has a new address. To see its calls: {status}"
         if text
         else "The heartbeat is off."
     )

@@ -13,7 +13,6 @@ from nodeagent.laptop.ssh.cluster import (
     describe_error,
     may_have_begun,
     run_verb,
-    say_output,
 )
 from nodeagent.machine.process.command_output import merge_lines
 
@@ -43,8 +42,10 @@ def run_on(
     return exit_code
 
 
-def run_on_each(cluster: RemoteCluster, machines: Sequence[Target], words: Sequence[str]) -> int:
-    """Print what each machine says, and return 0 only if the verb has succeeded on all."""
+def run_on_each(
+    cluster: RemoteCluster, machines: Sequence[Target], words: Sequence[str], state: str
+) -> int:
+    """Print each machine's new state or its error; return 0 only if there was no error."""
     exit_code: int = Exit.OK
     answers = cluster.on_each(lambda machine: run_verb(cluster, machine, *words), machines)
     for machine, answer in answers.items():
@@ -52,5 +53,5 @@ def run_on_each(cluster: RemoteCluster, machines: Sequence[Target], words: Seque
             cluster.say(describe_error(machine, answer))
             exit_code = answer.exit_code
         else:
-            say_output(cluster, machine, answer)
+            cluster.say(f"{machine.name}: {state}")
     return exit_code

@@ -175,6 +175,27 @@ def test_logs_changes_update_and_backup(site: Site) -> None:
     site.type("nodeagent update demo --plan")
 
 
+def test_relayed_verbs_and_reboot(site: Site) -> None:
+    site.type("nodeagent help --all")
+    site.type("nodeagent pause demo slow disks")
+    site.type("nodeagent reboot demo", Exit.BLOCKED)
+    site.type("nodeagent resume demo")
+    site.type("nodeagent timeline demo")
+    site.type("nodeagent apply demo", Exit.USAGE)
+    site.type("nodeagent reset demo --node worker1", Exit.USAGE)
+    site.type("nodeagent ssh demo worker9", Exit.USAGE)
+    site.type("nodeagent exec demo db", Exit.USAGE)
+    site.type("nodeagent reboot demo worker1", answer="y")
+    site.write("demo/heartbeat.url", "hc-ping.com\n")
+    site.type("nodeagent push demo", Exit.BAD_SPEC)
+    site.write("demo/heartbeat.url", f"{site.laptop.lab.url}/no-such-check\n")
+    site.type("nodeagent push demo")
+    wait_until(lambda: "because" in site.laptop.must("nodeagent status demo"), 90, "a check", 3)
+    site.type("nodeagent status demo")
+    site.write("demo/heartbeat.url", "")
+    site.type("nodeagent push demo")
+
+
 def test_followed_logs_begin_as_other_logs_and_go_on_without_a_gap(site: Site) -> None:
     file = site.laptop.home / "followed"
     logs = "nodeagent logs demo --unit docker --lines 10000"

@@ -91,6 +91,14 @@ def test_a_pause_that_misses_a_node_is_no_success(machines: Machines, capfd: Out
     assert "worker1: ssh: connect" in capfd.readouterr().out
 
 
+def test_a_reset_of_one_node_is_not_answered_with_one_of_all(
+    machines: Machines, capfd: Out
+) -> None:
+    assert main(["reset", "demo", "--node", "worker1"]) == Exit.USAGE
+    assert capfd.readouterr().err.endswith(": nodeagent remove demo worker1\n")
+    assert machines.calls == []
+
+
 # -- No verb that is given a cluster's directory changes the owner's computer outside of it.
 
 WRITING_EVENTS = ("os.mkdir", "os.remove", "os.rename", "os.rmdir", "os.chmod", "os.symlink")
