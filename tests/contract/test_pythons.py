@@ -74,7 +74,7 @@ def test_the_file_has_its_licence_and_none_of_the_build_tools() -> None:
 
 def test_the_verbs_for_a_laptop_work(release: Release, tmp_path: Path) -> None:
     assert release.run("--version").startswith(f"nodeagent {__version__} (build ")
-    assert "user-data" in release.run("--help")
+    assert "user-data" in release.run("help", "--all")
     schema = json.loads((PROJECT / "docs/node.schema.json").read_text("utf-8"))
     assert json.loads(release.run("schema")) == schema
 
