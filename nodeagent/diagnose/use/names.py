@@ -70,12 +70,17 @@ def _lost_name_finding(facts: Facts, errors: dict[str, str]) -> Finding:
     if name.startswith(IN_CONTAINER_PREFIX):
         keywords = f"53 {ADDRESS} {paths.DAEMON_JSON}"
         return warning(cause=f"{name} does not resolve any more: {error}", keywords=keywords)
-    uses_resolved = facts.known_object(RESOLVER).get("is_resolved")
+    resolver = facts.known_object(RESOLVER)
+    answers = resolver.get("answers", {})
+    explains: tuple[str, ...] = ("use.packages",)
+    if answers and "answers" not in answers.values():
+        error = f"the name server {', '.join(answers)} gives no answer"
+        explains += ("host.dns",)
     return failure(
         cause=f"{name} does not resolve on this machine any more: {error}",
         evidence=(f"getaddrinfo fails for {', '.join(errors)}",),
-        look=("resolvectl status" if uses_resolved else f"cat {RESOLV_CONF}",),
-        explains=("use.packages",),
+        look=("resolvectl status" if resolver.get("is_resolved") else f"cat {RESOLV_CONF}",),
+        explains=explains,
         keywords=_name_server_keywords(facts),
     )
 

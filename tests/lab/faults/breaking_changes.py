@@ -82,6 +82,13 @@ BREAKING_CHANGES = (
         undo=f"rm {RESOLVED_FILE}; {RESTART_RESOLVED}",
     ),
     BreakingChange(
+        "dead-name-server",
+        "resolvectl dns host0 10.10.99.53",
+        "use.names",
+        ("the name server 10.10.99.53 gives no answer",),
+        undo="resolvectl revert host0; networkctl reconfigure host0 || :",
+    ),
+    BreakingChange(
         "consul-345", "nodeagent consul maint -enable", "use.aside", ("maintenance since 20",)
     ),
     BreakingChange(

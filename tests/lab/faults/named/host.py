@@ -5,6 +5,7 @@ A file that a script changes is first copied to /root, and copied back by the on
 
 from __future__ import annotations
 
+from nodeagent.core import paths
 from tests.lab.faults.named import Act, Fault, follow_advice
 from tests.lab.rig.lab import Machine
 
@@ -250,7 +251,8 @@ FAULTS = (
     ),
     Fault(
         "resolver-dead",
-        sh(f"resolvectl dns {CARD} {SERVER}"),
+        # With a baseline, which only an older node has, use.names would say it.
+        sh(f"rm -f {paths.SNAPSHOTS}; resolvectl dns {CARD} {SERVER}"),
         "host.dns",
         f"the name server {SERVER}",
         sh(f"resolvectl revert {CARD}; networkctl reconfigure {CARD} || :"),

@@ -7,6 +7,7 @@ from typing import Any
 from nodeagent.diagnose.baseline import changes as baseline_changes
 from nodeagent.diagnose.baseline.snapshots import Difference, Item
 from tests.unit.diagnose.cases import NOW, Case
+from tests.unit.diagnose.cases.units import with_
 
 BASELINE_AT = NOW - 3600
 
@@ -75,6 +76,12 @@ CASES = (
         "use.names",
         "packages.example.net does not resolve",
         NO_NAMES | changed(OVER_TLS),
+    ),
+    Case(
+        "dead-server",
+        "use.names",
+        "the name server 10.10.0.1 gives no answer",
+        NO_NAMES | {"net.dns": with_(answers={"10.10.0.1": "timeout"})},
     ),
     Case(
         "inside",
