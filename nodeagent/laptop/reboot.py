@@ -26,7 +26,6 @@ from nodeagent.laptop.ssh.installer import failure_cause
 from nodeagent.laptop.ssh.node_state import NodeState
 from nodeagent.laptop.ssh.parallel import COMMAND_TIMEOUT_S
 from nodeagent.machine import polling
-from nodeagent.machine.model import short_hostname
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.records.update_records import UpdateSlot
 from nodeagent.spec.spec import Spec, parse
@@ -130,8 +129,8 @@ class _NodeReboot:
         self._show_progress("ready")
 
     @property
-    def _keys(self) -> KvKeys:
-        return KvKeys(parse(self.state.spec, str(paths.SPEC), Spec).key_prefix)
+    def _spec(self) -> Spec:
+        return parse(self.state.spec, str(paths.SPEC), Spec)
 
     def _wait_until_allowed(self) -> None:
         """Raises RefusedError while a quorum or data is at risk, or a node is being updated."""
@@ -145,14 +144,16 @@ class _NodeReboot:
                 break
         else:
             check()
-        slot = UpdateSlot.parse(self._run(GET_KEY_SCRIPT, self._keys.update_slot))
+        slot = UpdateSlot.parse(
+            self._run(GET_KEY_SCRIPT, KvKeys(self._spec.key_prefix).update_slot)
+        )
         if slot.node and slot.phase != "failed":
             watch = command_here(cluster, "status", "--watch")
             raise RefusedError(f"{slot.node} is being updated; wait for the end of that: {watch}")
 
     def _drain(self) -> None:
         self._show_progress("drain it")
-        key = self._keys.drain_request(short_hostname(self.state.hostname))
+        key = push_node.drain_request_key(self._spec, self.state)
         option = "--force" if self.request.is_forced else ""
         result = push_node.call_script(
             self.cluster, self.machine, push_node.DRAIN_SCRIPT, key, option
