@@ -1,7 +1,7 @@
 # Any machine, over SSH: afterwards it is sealed, and to be switched off and copied.
 #
 #   packer build -var host=192.0.2.7 -var key=~/.ssh/id_ed25519 \
-#     -var release=nodeagent-0.3.0-x86_64.pyz -var cluster=cluster.yaml packer/machine.pkr.hcl
+#     -var release=nodeagent-0.4.0-x86_64.pyz -var cluster=cluster.yaml packer/machine.pkr.hcl
 
 variable "release" {
   type        = string
