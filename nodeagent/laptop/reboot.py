@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
 from functools import partial
 
 from nodeagent.core import paths
@@ -34,6 +35,7 @@ REBOOT_SCRIPT = "systemctl reboot --no-block"
 BOOT_ID_SCRIPT = f"cat {paths.BOOT_ID}"
 GET_KEY_SCRIPT = f'{paths.LAUNCHER} consul kv get "$1" || true'
 POLL_S = 6.0  # `ufw limit ssh` refuses the sixth connection in 30 s
+USUAL_BOOT_S = 60.0  # until then, a login that fails is not worth a line
 SETTLE_S = 60.0  # for the other servers to notice that one has returned
 
 
@@ -99,13 +101,14 @@ def _read_states(cluster: RemoteCluster, machines: Sequence[Target]) -> dict[Tar
     return states
 
 
-@frozen_dataclass
+@dataclass
 class _NodeReboot:
     cluster: RemoteCluster
     lock: PushLock
     request: RebootRequest
     machine: Target
     state: NodeState
+    shown_activity: str = field(default="", init=False)
 
     def run(self) -> None:
         cluster = self.cluster
@@ -123,8 +126,10 @@ class _NodeReboot:
         self._wait_for_other_boot(boot_id)
         self._wait_ready()
         self._undrain()
-        timeout_s = self.request.timeout_s
-        if problem := push_node.wait_for_services(cluster, cluster.servers, services, timeout_s):
+        problem = push_node.wait_for_services(
+            cluster, cluster.servers, self.machine, services, self.request.timeout_s
+        )
+        if problem:
             raise self._not_back(problem)
         self._show_progress("ready")
 
@@ -142,6 +147,7 @@ class _NodeReboot:
             with contextlib.suppress(RefusedError):
                 check()
                 break
+            self._show_progress("wait until its reboot risks neither a quorum nor data")
         else:
             check()
         slot = UpdateSlot.parse(
@@ -158,7 +164,10 @@ class _NodeReboot:
         result = push_node.call_script(
             self.cluster, self.machine, push_node.DRAIN_SCRIPT, key, option
         )
-        if result.exit_code == 0 or self.request.is_forced:
+        if result.exit_code == 0:
+            return
+        if self.request.is_forced:
+            self.cluster.say(f"{self.machine.name} could not be drained: {failure_cause(result)}")
             return
         self._undrain()
         raise RefusedError(
@@ -176,13 +185,16 @@ class _NodeReboot:
 
     def _wait_for_other_boot(self, boot_id: str) -> None:
         timeout_s = self.request.timeout_s
-        for _ in polling.attempts(self.cluster.clock, interval_s=POLL_S, timeout_s=timeout_s):
+        clock = self.cluster.clock
+        for waited_s in polling.attempts(clock, interval_s=POLL_S, timeout_s=timeout_s):
             try:
                 if self._boot_id() != boot_id:
                     return
                 problem = "it has not shut down"
             except HostError as error:
                 problem = error.cause
+            if waited_s >= USUAL_BOOT_S:
+                self._show_progress(f"wait for its boot: {problem}")
         raise self._not_back(f"after {timeout_s:g} s, {problem}")
 
     def _wait_ready(self) -> None:
@@ -204,4 +216,6 @@ class _NodeReboot:
         )
 
     def _show_progress(self, activity: str) -> None:
-        self.cluster.say(Progress.of(self.machine.name, activity))
+        if activity != self.shown_activity:
+            self.cluster.say(Progress.of(self.machine.name, activity))
+        self.shown_activity = activity

@@ -45,6 +45,7 @@ from nodeagent.spec.spec import Spec
 
 SCRIPT_TIMEOUT_S = 600.0  # longer than `nodeagent drain` waits by itself
 SERVICES_POLL_S = 1.0
+SILENT_WAIT_S = 10.0  # a longer wait says what it is for
 
 
 @dataclass
@@ -85,7 +86,9 @@ class NodePush:
             self._roll_back(problem)
         if services:
             self._undrain()
-            problem = wait_for_services(self.cluster, self.servers, services, self.timeout_s)
+            problem = wait_for_services(
+                self.cluster, self.servers, plan.machine, services, self.timeout_s
+            )
         if problem:
             self._prepare_second_restart(problem)
             self._roll_back(problem)
@@ -319,20 +322,30 @@ def _read_services(
 
 
 def complete_services(cluster: RemoteCluster, servers: Sequence[Target]) -> dict[str, ServiceTasks]:
-    """Return the services that have all their tasks, by their ids."""
-    services = _read_services(cluster, servers) or {}
+    """Return the services that have all their tasks, by their ids.
+
+    It is no error if no server lists them, since the restart may be what mends its Docker Engine.
+    """
+    services = _read_services(cluster, servers)
+    if services is None:
+        cluster.say("No server can list the services, so their tasks are not waited for.")
+        return {}
     return {id_: each for id_, each in services.items() if each.running >= each.desired > 0}
 
 
 def wait_for_services(
     cluster: RemoteCluster,
     servers: Sequence[Target],
+    machine: Target,
     before: Mapping[str, ServiceTasks],
     timeout_s: float,
 ) -> str:
     """Wait until these services have their tasks again; return which have not, or ""."""
     awaited = dict(before)
-    for _ in polling.attempts(cluster.clock, interval_s=SERVICES_POLL_S, timeout_s=timeout_s):
+    names = shown_names = ""
+    for waited_s in polling.attempts(
+        cluster.clock, interval_s=SERVICES_POLL_S, timeout_s=timeout_s
+    ):
         present = _read_services(cluster, servers) if awaited else {}
         if present is not None:
             awaited = {
@@ -342,7 +355,10 @@ def wait_for_services(
             }
         if not awaited:
             return ""
-    names = ", ".join(one_line(service.name[:64]) for service in awaited.values())
+        names = ", ".join(one_line(service.name[:64]) for service in awaited.values())
+        if waited_s >= SILENT_WAIT_S and names != shown_names:
+            cluster.say(Progress.of(machine.name, f"wait for the tasks of {names}"))
+            shown_names = names
     return f"tasks of {names} do not run again after {timeout_s:g} s"
 
 

@@ -14,10 +14,10 @@ from tests.unit.laptop.nodes import Killed, Laptop
 NAMES = ("alder", "birch", "cedar", "daisy")
 
 
-def run(laptop: Laptop, *names: str) -> list[tuple[str, str]]:
+def run(laptop: Laptop, *names: str, is_forced: bool = False) -> list[tuple[str, str]]:
     """Return each node that was rebooted, and who had drained it."""
     request = reboot.RebootRequest(
-        names=names, is_plan=False, is_forced=False, timeout_s=60, confirm=lambda _: None
+        names=names, is_plan=False, is_forced=is_forced, timeout_s=120, confirm=lambda _: None
     )
     reboot.run(laptop.pusher.cluster, request)
     return laptop.shell.reboots
@@ -44,6 +44,15 @@ def test_a_node_that_cannot_be_drained_is_left_as_it_was() -> None:
     with pytest.raises(RefusedError, match="birch could not be drained"):
         run(laptop)
     assert (laptop.shell.reboots, laptop["birch"].drained_by) == ([], "")
+    assert [name for name, _ in run(laptop, "birch", is_forced=True)] == ["birch"]
+    assert any(line.startswith("birch could not be drained: ") for line in laptop.said)
+
+
+def test_it_is_said_if_the_services_are_not_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
+    laptop = Laptop()
+    monkeypatch.setattr(laptop.shell, "_services", lambda: "Docker does not answer")
+    run(laptop, "birch")
+    assert "No server can list the services, so their tasks are not waited for." in laptop.said
 
 
 def test_a_node_that_does_not_come_back_stops_the_others() -> None:
@@ -56,6 +65,7 @@ def test_a_node_that_does_not_come_back_stops_the_others() -> None:
     with pytest.raises(RefusedError, match="birch is not back from its reboot"):
         run(laptop)
     assert laptop.shell.reboots == [("birch", "push")]
+    assert sum(line.startswith("birch: wait for its boot: ") for line in laptop.said) == 1
     assert any("nodeagent reboot demo birch cedar alder" in line for line in laptop.said)
 
 
