@@ -3,18 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import IO, BinaryIO
+from functools import partial
+from typing import IO
 
 from nodeagent.core import paths, wrap_text
 from nodeagent.core.errors import Exit, HostError
 from nodeagent.laptop.machines.machine_list import Target
-from nodeagent.laptop.ssh.cluster import (
-    RemoteCluster,
-    describe_error,
-    may_have_begun,
-    run_verb,
-)
-from nodeagent.machine.process.command_output import merge_lines
+from nodeagent.laptop.ssh.cluster import RemoteCluster, describe_error, follow_script, run_verb
 
 # $1 is the width of this computer's terminal.
 RUN_WITH_COLUMNS = f'export COLUMNS="$1"; shift; exec {paths.LAUNCHER} "$@"'
@@ -24,22 +19,8 @@ def run_on(
     cluster: RemoteCluster, machine: Target, words: Sequence[str], stdin: IO[bytes] | None
 ) -> int:
     """Print the verb's lines as they come, and return its exit code; raises HostError."""
-
-    def attach(output: BinaryIO) -> int:
-        arguments = (str(wrap_text.columns()), *words)
-        return cluster.shell.attach(
-            machine.ssh, RUN_WITH_COLUMNS, *arguments, output=output, stdin=stdin
-        )
-
-    exit_code: int = Exit.WAITING
-    for _, event in merge_lines({machine.name: attach}):
-        if isinstance(event, HostError):
-            raise may_have_begun(machine, words[0], event) from event
-        if isinstance(event, int):
-            exit_code = event
-        else:
-            print(event, flush=True)
-    return exit_code
+    script = (RUN_WITH_COLUMNS, str(wrap_text.columns()), *words)
+    return follow_script(cluster, machine, words[0], script, stdin, partial(print, flush=True))
 
 
 def run_on_each(

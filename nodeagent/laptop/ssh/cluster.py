@@ -191,20 +191,38 @@ def follow_verb(
     cluster: RemoteCluster, machine: Target, *words: str, stdin: IO[bytes] | None = None
 ) -> int:
     """Run a verb that takes long, print each of its lines as it comes, and return its exit code."""
+    show = print if "--json" in words else cluster.say
+    return follow_script(
+        cluster,
+        machine,
+        words[0],
+        (RUN_NODEAGENT, *words),
+        stdin,
+        lambda line: show(one_line(line)),
+    )
+
+
+def follow_script(
+    cluster: RemoteCluster,
+    machine: Target,
+    verb: str,
+    script_and_arguments: Sequence[str],
+    stdin: IO[bytes] | None,
+    show: Callable[[str], object],
+) -> int:
+    """Run a script that starts this verb, show each line as it comes, and return its exit code."""
 
     def attach(output: BinaryIO) -> int:
-        return cluster.shell.attach(machine.ssh, RUN_NODEAGENT, *words, output=output, stdin=stdin)
+        return cluster.shell.attach(machine.ssh, *script_and_arguments, output=output, stdin=stdin)
 
     exit_code: int = Exit.WAITING
     for _, event in merge_lines({machine.name: attach}):
         if isinstance(event, HostError):
-            raise may_have_begun(machine, words[0], event) from event
+            raise may_have_begun(machine, verb, event) from event
         if isinstance(event, int):
             exit_code = event
-        elif "--json" in words:
-            print(one_line(event))
         else:
-            cluster.say(one_line(event))
+            show(event)
     return exit_code
 
 
