@@ -229,6 +229,15 @@ ADDED_FLAGS = {
     "validate": "--cluster-file --machines --servers",
     "volumes-here": "--tidy",
 }
+#: Those that release 0.4.0 has added, all to verbs that had none.
+NEWEST_FLAGS = {
+    "exec": "--node",
+    "help": "--all",
+    "reboot": "--plan --force --timeout --yes",
+    "restore": "--at --from --node --as --keep --empty --machines --rehearse --file --servers "
+    "--program --open --plan --yes --list --json --directory --ask",
+    "wait-for-volumes": "--directory",
+}
 
 
 def action_of(parser: Parser, typed: str) -> argparse.Action:
@@ -245,6 +254,7 @@ def action_of(parser: Parser, typed: str) -> argparse.Action:
     [
         *RELEASED_FLAGS.items(),
         *((verb, f"{RELEASED_FLAGS.get(verb, '')} {added}") for verb, added in ADDED_FLAGS.items()),
+        *NEWEST_FLAGS.items(),
     ],
 )
 def test_released_flags_keep_their_abbreviations(
