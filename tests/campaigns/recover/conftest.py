@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass, field
@@ -113,9 +114,8 @@ class Owner:
         return self.all[0].sh("nodeagent consul kv get owner", check=False)
 
 
-@pytest.fixture
-def owner(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Owner]:
-    home = tmp_path_factory.mktemp("laptop")
+@contextlib.contextmanager
+def new_owner(lab: Lab, home: Path) -> Iterator[Owner]:
     made = Owner(lab, Laptop(lab, home, {"XDG_CACHE_HOME": str(home / "cache")}), make_laptop(home))
     made.use(cluster.release())
     (home / "demo").mkdir()
@@ -125,3 +125,9 @@ def owner(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Owner]
     finally:
         made.destroy(*made.machines)
         lab.run("ip", "address", "delete", "192.0.2.1/24", "dev", BRIDGE)
+
+
+@pytest.fixture
+def owner(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Owner]:
+    with new_owner(lab, tmp_path_factory.mktemp("laptop")) as made:
+        yield made

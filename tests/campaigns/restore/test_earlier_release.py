@@ -6,14 +6,24 @@ from collections.abc import Iterator
 
 import pytest
 
+from nodeagent import __version__
 from tests.campaigns.restore import site
 from tests.lab.clusters import cluster
+from tests.lab.observers import wire
 from tests.lab.rig import releases
+from tests.lab.rig.host import wait_until
 from tests.lab.rig.lab import Lab
 from tests.lab.scenarios import volumes
 from tests.lab.scenarios.volumes import Owner
+from tests.lab.standins.reader import asking
 
 RESTORE = "nodeagent restore demo --machines machines.txt --open"
+PAGE = "marked-4711"
+WEB = (
+    "docker service create -d --no-resolve-image --stop-signal KILL --name web -p 80:80 "
+    f"--constraint node.hostname==worker1 --mount src=pages,dst=/www {cluster.BOX_IMAGE} "
+    "httpd -f -p 0.0.0.0:80 -h /www"
+)
 
 
 @pytest.fixture
@@ -83,3 +93,45 @@ def test_both_releases_take_backups_in_one_cluster(owner: Owner, lab: Lab) -> No
     owner.laptop.must("nodeagent restore demo site_db --plan")
     owner.laptop.must(f"nodeagent restore demo site_db --at {mixed}")
     assert site.rows(worker) == "production mixed"
+
+
+def test_an_encrypted_cluster_with_volumes_is_upgraded_under_a_client(
+    owner: Owner, lab: Lab
+) -> None:
+    """The client asks a server, so that each request goes through the tunnel to the worker."""
+    laptop = owner.laptop
+    owner.rent({"server1": 11, "server2": 12, "server3": 13, "worker1": 21}, for_wireguard=True)
+    server, worker = owner["server1"], owner["worker1"]
+    laptop.must("echo 'network: {encryption: wireguard}' >>demo/cluster.yaml")
+    laptop.must("nodeagent bootstrap demo machines.txt --open")
+    server.sh(WEB)
+    task = volumes.container(worker, "web")
+
+    def write_page(text: str) -> None:
+        worker.sh(f"docker exec {task} sh -c 'echo {text} >/www/index.html'")
+
+    def wait_page(text: str) -> None:
+        curl = ("curl", "-sm5", f"http://{server.address}")
+        wait_until(lambda: lab.run(*curl, check=False).stdout.strip() == text, 240, text)
+
+    write_page(PAGE)
+    wait_page(PAGE)
+    before_upgrade = site.back_up(owner)
+    assert {releases.version_on(each) for each in owner.machines.values()} == {"0.3.0"}
+
+    upgrade_laptop(owner)
+    with wire.listening(lab, PAGE) as seen, asking(lab, server.address) as answers:
+        laptop.must("time nodeagent push demo --upgrade")
+        site.back_up(owner)
+    print(f"answers: {dict(answers)}; packets with the page: {len(seen.packets)}")
+    assert set(answers) == {PAGE}
+    assert seen.packets == []
+    assert volumes.container(worker, "web") == task
+    assert {releases.version_on(each) for each in owner.machines.values()} == {__version__}
+    laptop.must("nodeagent status demo --wait")
+    assert "nothing to change" in laptop.must("nodeagent push demo")
+
+    write_page("spoilt")
+    wait_page("spoilt")
+    laptop.must(f"nodeagent restore demo web --at {before_upgrade}")
+    wait_page(PAGE)

@@ -10,13 +10,11 @@ import pytest
 import yaml
 
 from nodeagent.core import paths
-from tests.campaigns.recover.conftest import Owner
+from tests.campaigns.recover.conftest import Owner, new_owner
 from tests.lab.clusters import cluster
 from tests.lab.observers import traffic
 from tests.lab.rig.host import Waiting, wait_until
-from tests.lab.rig.lab import BRIDGE, Lab
-from tests.lab.standins.account import make_laptop
-from tests.lab.standins.laptop import Laptop
+from tests.lab.rig.lab import Lab
 from tests.lab.standins.terminal import type_in_terminal
 
 SERVERS = ("server1", "server2", "server3")
@@ -43,11 +41,7 @@ SHORT_WAITS = {"shared.records.heartbeat_records.INTERVAL_S": 10, "agent.loop.ID
 @pytest.fixture(scope="module")
 def owner(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Owner]:
     home = tmp_path_factory.mktemp("laptop")
-    made = Owner(lab, Laptop(lab, home, {"XDG_CACHE_HOME": str(home / "cache")}), make_laptop(home))
-    made.use(cluster.release())
-    (home / "demo").mkdir()
-    lab.run("ip", "address", "add", "192.0.2.1/24", "dev", BRIDGE)
-    try:
+    with new_owner(lab, home) as made:
         (home / "machines.txt").write_text("\n".join(made.rent(*NODES)) + "\n")
         settings = {
             "consul": cluster.cluster_file(lab)["consul"],
@@ -59,9 +53,6 @@ def owner(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Owner]
         made["server1"].sh("docker stack deploy --resolve-image never -c /root/stack.yaml shop")
         traffic.wait_running(made["server1"], {"shop_db": 1})
         yield made
-    finally:
-        made.destroy(*made.machines)
-        lab.run("ip", "address", "delete", "192.0.2.1/24", "dev", BRIDGE)
 
 
 def test_exec_and_ssh_change_neither_arguments_nor_bytes(owner: Owner) -> None:
@@ -141,6 +132,39 @@ def test_all_nodes_are_rebooted_under_a_client(owner: Owner) -> None:
     owner.destroy("client9")
     server.sh("docker service rm one; docker node rm -f client9")
     assert {each["Availability"] for each in cluster.swarm_nodes(server).values()} == {"Active"}
+
+
+def test_the_commands_after_a_stopped_reboot_work(owner: Owner) -> None:
+    laptop = owner.laptop
+    said = laptop.type("nodeagent reboot demo worker1 --timeout 1")
+    assert not said.endswith("exit 0")
+    again, end_drain = re.findall(r"nodeagent (?:reboot|push) demo.*", said)
+    wait_until(
+        lambda: laptop.type("nodeagent status demo").endswith("exit 0"), 180, "its boot", pause_s=5
+    )
+    assert cluster.swarm_nodes(owner["server1"])["worker1"]["Availability"] == "Drain"
+    laptop.must(end_drain)
+    traffic.wait_running(owner["server1"], {"shop_db": 1})
+    laptop.must(again)
+    assert laptop.must("nodeagent exec demo db -- cat /data/table") == "rows\nexit 0"
+
+
+def test_the_advice_for_autolock_works(owner: Owner) -> None:
+    laptop, server = owner.laptop, owner["server3"]
+    key = server.sh("docker swarm update --autolock >/dev/null; docker swarm unlock-key -q")
+    boot_id = server.sh(f"cat {paths.BOOT_ID}")
+    said = " ".join(laptop.type("nodeagent reboot demo server3").split())
+    assert said.endswith("exit 3")
+    [log_in] = re.findall(r"nodeagent ssh demo server3", said)
+    laptop.type(f"echo reboot | {log_in}")
+
+    def is_unlocked() -> bool:
+        return laptop.type(f"echo {key} | {log_in} -- docker swarm unlock").endswith("exit 0")
+
+    wait_until(is_unlocked, 180, "server3 to be unlocked", pause_s=5)
+    laptop.must("nodeagent status demo --wait")
+    assert server.sh(f"cat {paths.BOOT_ID}") != boot_id
+    server.sh("docker swarm update --autolock=false")
 
 
 def calls(lab: Lab) -> list[str]:

@@ -47,22 +47,30 @@ class Owner:
     def __getitem__(self, name: str) -> Machine:
         return self.machines[name]
 
-    def rent(self, numbers: Mapping[str, int]) -> None:
-        """Boot plain machines with the images that they would pull; list them in machines.txt."""
-        nftables = repositories.nftables_source(self.lab)
+    def rent(self, numbers: Mapping[str, int], *, for_wireguard: bool = False) -> None:
+        """Boot plain machines with the images that they would pull; list them in machines.txt.
+
+        WireGuard needs machines with their own kernel. They are slow, and get no PostgreSQL.
+        """
+        sources = [repositories.nftables_source(self.lab)]
+        archives = [images.box_archive()]
+        if for_wireguard:
+            sources.append(repositories.wireguard_source(self.lab))
+        else:
+            archives.append(standin_images.archive(POSTGRES))
         packages = self.lab.serve(images.repository(PACKAGES, "trixie"), "restic")
         lines = []
         for name, number in numbers.items():
-            machine = self.machines[name] = self.lab.machine(name, address=f"10.10.0.{number}")
+            machine = self.lab.machine(name, address=f"10.10.0.{number}", own_kernel=for_wireguard)
+            self.machines[name] = machine
             let_in(machine, f"192.0.2.{number}", self.key)
-            repositories.use_only(machine, f"deb [trusted=yes] {packages} ./\n", nftables)
+            repositories.use_only(machine, f"deb [trusted=yes] {packages} ./\n", *sources)
             machine.boot()
             lines.append(f"{name} 192.0.2.{number} {machine.address}\n")
         (self.laptop.home / "machines.txt").write_text("".join(lines))
         rented = [self[name] for name in numbers]
         for machine in rented:
             machine.wait_cloud_init(300)
-        archives = (standin_images.archive(POSTGRES), images.box_archive())
         urls = " ".join(self.lab.serve(archive) for archive in archives)
         cluster.on_all(rented, f"for url in {urls}; do curl -sSf $url | docker load; done")
 
