@@ -238,6 +238,9 @@ class Adopter:
             )
         for member in self._adopted_members(survey):
             self._run_on_member(member, "remove nodeagent", _RESET_SCRIPT)
+        for member in survey.members:
+            if not member.facts.is_adopted:
+                ssh.shell.run(member.target.ssh, _REMOVE_UPLOAD_SCRIPT, timeout_s=COMMAND_TIMEOUT_S)
 
     def _adopted_members(self, survey: SwarmSurvey) -> list[AdoptionCandidate]:
         """Return the adopted nodes of this cluster: workers first, the Swarm's leader last."""
@@ -258,6 +261,10 @@ _RESET_SCRIPT = f"""
 if [ -x {paths.LAUNCHER} ]; then exec {paths.LAUNCHER} reset --drop-secrets; fi
 rm -rf {paths.CLOUD_INIT_SCRIPT} {paths.PROGRAM} {paths.ADOPTED}
 rmdir {paths.STATE} 2>/dev/null || :
+"""
+# All machines get the program's file before the first one is adopted.
+_REMOVE_UPLOAD_SCRIPT = f"""
+[ "$(ls -A {paths.PROGRAM} 2>/dev/null)" != {paths.RELEASES.name} ] || rm -rf {paths.PROGRAM}
 """
 
 
