@@ -9,21 +9,38 @@ from __future__ import annotations
 
 import re
 from collections.abc import Collection
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from nodeagent.core import paths
 from tests.lab.clusters import cluster
-from tests.lab.rig import pages
+from tests.lab.rig import images, pages
 from tests.lab.rig.droplet import TIMEOUT_S, Droplet, Region
+from tests.lab.rig.flavours import FLAVOURS
 from tests.lab.rig.lab import Lab, Machine
 from tests.lab.standins import owners_account, standin_images
 from tests.lab.standins.laptop import Laptop
 from tests.lab.standins.reader import Reader, asking
 
-QUICK_START = pages.steps(pages.DOCS / "digitalocean.md")
 Node = Machine | Droplet
+
+
+def steps() -> list[pages.Command | pages.File]:
+    """The page's steps, with those of the README's section to which it sends its reader."""
+    own = pages.steps(pages.DOCS / "digitalocean.md")
+    readme = pages.steps(cluster.PROJECT / "README.md")
+    application = [
+        replace(step, text=step.text.replace("192.0.2.11", "$ip"))
+        for step in readme[position(readme, "# hello.yaml") : position(readme, "echo 'backups")]
+    ]
+    link = position(own, "docker context create") + 1
+    return [*own[:link], *application, *own[link:]]
+
+
+def position(steps: list[pages.Command | pages.File], words: str) -> int:
+    return next(index for index, step in enumerate(steps) if words in step.text)
 
 
 def stop_background_jobs(server: Droplet) -> None:
@@ -72,8 +89,10 @@ def test_the_quick_start_at_digitalocean_works_and_leaves_nothing(
         with capsys.disabled():
             print(f"\ndoctl is {(tmp_path / 'bin/doctl').resolve()}")
         account.virtual["server1"] = region
-        laptop = Laptop(lab, tmp_path, account.environment)
-        reader = Reader(laptop, QUICK_START, TIMEOUT_S)
+        docker = images.debian_rootfs(FLAVOURS["trixie"]) / "usr/bin/docker"
+        (tmp_path / "bin/docker").symlink_to(docker)
+        environment = {**account.environment, "DOCKER_CONFIG": str(tmp_path / "docker")}
+        reader = Reader(Laptop(lab, tmp_path, environment), steps(), TIMEOUT_S)
         reader.follow(before="nodeagent bootstrap")
         server = account.machine("server1")
         assert isinstance(server, Droplet)
