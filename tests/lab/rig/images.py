@@ -295,7 +295,9 @@ def repository(packages: Sequence[str], suite: str) -> Path:
                 shutil.move(file, part / name)
         (part / "Packages").write_text("\n".join(entries), encoding="utf-8")
 
-    return stored(f"packages-{suite}-{packages[0]}", [*packages, suite], build)
+    # Each list is a kind of its own, or building one would remove another that a lab serves.
+    names_digest = hashlib.sha256(" ".join(packages).encode()).hexdigest()[:6]
+    return stored(f"packages-{suite}-{packages[0]}-{names_digest}", [*packages, suite], build)
 
 
 def download(packages: Sequence[str], suite: str, scratch: Path) -> list[Path]:
