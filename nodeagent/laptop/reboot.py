@@ -94,8 +94,8 @@ def _read_states(cluster: RemoteCluster, machines: Sequence[Target]) -> dict[Tar
         if state.has_autolock:
             log_in = command_here(cluster, "ssh", machine.name)
             raise RefusedError(
-                f"{machine.name} needs `docker swarm unlock` after a reboot, because of autolock: "
-                f"run `reboot` and then that in {log_in}, on one server at a time"
+                "the Swarm has autolock, so reboot its servers yourself, one at a time: log in "
+                f"with {log_in}, run `reboot`, log in again, and run `docker swarm unlock`"
             )
         states[machine] = state
     return states
