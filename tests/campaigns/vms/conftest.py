@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.lab.rig import host
+from tests.lab.rig import disk, host
 from tests.lab.rig.droplet import Region
 from tests.lab.rig.lab import Lab
 
@@ -12,4 +12,5 @@ from tests.lab.rig.lab import Lab
 @pytest.fixture(scope="module")
 def region(lab: Lab) -> Region:
     host.prepare(packages=host.DROPLET_PACKAGES)
+    disk.debian()  # its first build takes longer than doctl waits for a droplet
     return Region(lab)
