@@ -55,6 +55,19 @@ def test_it_is_said_if_the_services_are_not_waited_for(monkeypatch: pytest.Monke
     assert "No server can list the services, so their tasks are not waited for." in laptop.said
 
 
+def test_a_long_wait_for_tasks_names_their_service_once() -> None:
+    laptop = Laptop()
+
+    def stop_tasks_after_reboot(_node: Node, _script: str) -> None:
+        if laptop.shell.reboots:
+            laptop.shell.stops_tasks_with = laptop["birch"].spec
+
+    laptop.shell.before_call = stop_tasks_after_reboot
+    with pytest.raises(RefusedError, match="tasks of web do not run again"):
+        run(laptop, "birch")
+    assert laptop.said.count("birch: wait for the tasks of web") == 1
+
+
 def test_a_node_that_does_not_come_back_stops_the_others() -> None:
     laptop = Laptop()
 
