@@ -10,12 +10,16 @@ from unittest.mock import Mock
 
 import pytest
 
+from nodeagent.agent.features.volumes import job
 from nodeagent.agent.features.volumes.job import Copier, Copy, NoConsistentCopy
 from nodeagent.agent.steps import swarm_mode
+from nodeagent.core.errors import HostError
 from nodeagent.machine.clock import SystemClock
 from nodeagent.machine.linux.files import LocalFiles
 from nodeagent.machine.volumes import directories
 from tests import programs
+
+FREEZE_ERROR = HostError("pause", "a container", "OCI runtime pause failed: unable to freeze")
 
 
 @pytest.fixture
@@ -70,3 +74,14 @@ def test_a_write_during_the_pause_is_noticed(volume: Path, monkeypatch: pytest.M
     monkeypatch.setattr(directories, "copy", copy_and_write)
     with pytest.raises(NoConsistentCopy, match="written to while"):
         copy(volume, lambda: None)
+
+
+def test_a_pause_that_fails_is_tried_again(volume: Path) -> None:
+    made = copy(volume, Mock(side_effect=[FREEZE_ERROR, None]))
+    assert (made.paths["db"] / "file").read_text() == "old"
+
+
+def test_a_pause_that_always_fails_is_named(volume: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(job, "PAUSE_RETRIES_S", 0)
+    with pytest.raises(NoConsistentCopy, match="unable to freeze"):
+        copy(volume, Mock(side_effect=FREEZE_ERROR))

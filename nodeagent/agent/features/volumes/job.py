@@ -23,6 +23,7 @@ from nodeagent.core.errors import CommandFailed, HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.quantities import GIB, format_size, format_time
 from nodeagent.core.redaction import safe_line, shorten
+from nodeagent.machine import polling
 from nodeagent.machine.model import Op
 from nodeagent.machine.process import subprocesses
 from nodeagent.machine.protocols import Host
@@ -406,6 +407,7 @@ class GroupBackup:
 MIN_FREE_BYTES = GIB  # what a copy or a restore leaves to the services
 COPY_TIMEOUT_S = 12 * 3600.0  # while the containers run
 TIMESTAMP_STEP_S = 1.0  # the coarsest that file systems have
+PAUSE_RETRIES_S = 3.0  # the group's other containers may be paused meanwhile
 SCANS_IN_PAUSE = 4  # one before and one after rsync, which scans both sides
 COPIES_DIRECTORY = "nodeagent-volume-copies"  # in the Engine's data-root
 
@@ -506,7 +508,7 @@ class Copier:
         with self._unpause_timer(writer_ids):
             began = clock.monotonic()
             try:
-                self.engine.pause(writer_ids)
+                self._pause(writer_ids)
                 before = _changes_while_copying(sources, since)
                 for name, files in before.items():
                     left_s = max(began + self.max_pause_s - clock.monotonic(), 0)
@@ -518,6 +520,21 @@ class Copier:
         if after != before:
             raise NoConsistentCopy("it was written to while its containers were paused")
         return paused_s if writer_ids else 0.0
+
+    def _pause(self, container_ids: Sequence[str]) -> None:
+        """With cgroup v1, runc can fail to freeze a busy container, and leaves the retry to us.
+
+        See opencontainers/runc#4388. The last try begins well before the timer unpauses them.
+        """
+        timeout_s = min(PAUSE_RETRIES_S, self.max_pause_s / 2)
+        for _ in polling.attempts(self.host.clock, interval_s=0.1, timeout_s=timeout_s):
+            try:
+                self.engine.pause(container_ids)
+            except HostError as error:
+                failure = error
+            else:
+                return
+        raise failure
 
     @contextlib.contextmanager
     def _unpause_timer(self, container_ids: Sequence[str]) -> Iterator[None]:
