@@ -165,7 +165,7 @@ def test_a_repository_that_is_away_full_or_locked_is_named(node: Node) -> None:
     store.sh("systemctl stop ssh")
     assert_problem(node, "unreachable")
     failed = node.sh("nodeagent backup --restore-object volume/notes 2>&1", check=False)
-    assert "Connection refused" in failed
+    assert "unable to start the sftp session" in failed  # restic may lose the line of ssh
     store.sh("systemctl start ssh")
     assert_mended(node)
 
