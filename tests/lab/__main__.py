@@ -34,8 +34,8 @@ def main() -> int:
             lab.detach()
         elif args.verb == "down":
             lab.down()
-            for state_dir in images.lab_dir().glob("tests*"):
-                Lab(state_dir).down()
+            for lock in images.lab_dir().glob("*/lock"):  # whatever a run's name was
+                Lab(lock.parent).down()
         elif args.verb == "list":
             for machine in lab.machines().values():
                 state = "running" if machine.running else "off"
