@@ -45,7 +45,7 @@ journeys: venv  ## the rest of the gate: all other journeys, and the slow contra
 	$(BIN)/pytest -m full -n 0 tests/journeys/readme
 	$(BIN)/pytest -m full $(STREAMS) 3 tests/contract tests/journeys --ignore=tests/journeys/readme
 
-campaign: venv  ## one of docs/campaigns.md, up to an hour: make campaign NAME=chaos (needs root)
+campaign: venv  ## one of docs/campaigns.md, up to two hours: make campaign NAME=chaos (needs root)
 	@$(BIN)/python -m tests.campaigns $(NAME)
 
 bench: venv  ## measure: docs/bench.md (needs root; 40 minutes, or less: make bench PARTS=waits DELAY=50 ROUNDS=1)

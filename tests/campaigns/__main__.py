@@ -14,7 +14,10 @@ from xml.etree import ElementTree
 PROJECT = Path(__file__).parents[2]
 PAGE = PROJECT / "docs/campaigns.md"
 NAMES = sorted(path.parent.name for path in Path(__file__).parent.glob("*/__init__.py"))
-STREAMS = ("-n", "3", "--dist", "loadgroup", "--no-loadscope-reorder")  # as in the gate
+USUAL_STREAMS = 3  # as in the gate
+#: An emulated machine takes both processors, and `volumes` measures times and pauses. Beside two
+#: other clusters, a rolling update of the Engine can take longer than its test waits.
+FEWER_STREAMS = {"vms": 0, "volumes": 0, "upgrades": 2}  # 0: pytest starts no workers
 #: Long files begin first, so that no stream has one of them left when the others have ended.
 LONGEST = {
     "applications": ("test_reports", "test_later_reports"),
@@ -78,8 +81,8 @@ def main(words: list[str]) -> int:
     commit = git("rev-parse", "--short=8", "HEAD")
     if git("status", "--porcelain", "--", ".", f":!{PAGE.relative_to(PROJECT)}"):
         commit += " with changes"
-    # An emulated machine takes both processors, and `volumes` measures times and pauses.
-    streams = () if name in ("vms", "volumes") else STREAMS
+    workers = FEWER_STREAMS.get(name, USUAL_STREAMS)
+    streams = (f"-n{workers}", "--dist=loadgroup", "--no-loadscope-reorder")
     tests = (*map(str, files_of(name)), *UNIT_TESTS.get(name, ()))
     began = time.monotonic()
     with tempfile.TemporaryDirectory() as scratch:
