@@ -15,9 +15,17 @@ T = TypeVar("T")
 
 
 def in_parallel(action: Callable[[Target], T], targets: Sequence[Target]) -> list[T]:
-    """Call `action` for all machines in parallel; return the results in the targets' order."""
+    """Call `action` for all machines in parallel; return the results in the targets' order.
+
+    After an error, the first MAX_PARALLEL calls are still made, even if a thread begins late.
+    """
     with futures.ThreadPoolExecutor(MAX_PARALLEL) as pool:
-        return list(pool.map(action, targets))
+        calls = [pool.submit(action, target) for target in targets]
+        try:
+            return [call.result() for call in calls]
+        finally:
+            for call in calls[MAX_PARALLEL:]:
+                call.cancel()
 
 
 # -- How long the laptop's verbs wait for a machine's login, its installation and its commands.
