@@ -5,12 +5,11 @@ from __future__ import annotations
 import contextlib
 import os
 import re
-import time
 from collections.abc import Generator, Iterator
 
 import pytest
 
-from tests.lab.rig import host, images
+from tests.lab.rig import images
 from tests.lab.rig.host import LabError
 from tests.lab.rig.lab import Lab, Machine
 
@@ -18,33 +17,12 @@ from tests.lab.rig.lab import Lab, Machine
 #: worker of pytest-xdist has its own. Two runs at a time need different names.
 _RUN_NAME = os.environ.get("NODEAGENT_RUN_NAME", "tests")
 TESTS = images.lab_dir() / f"{_RUN_NAME}{os.environ.get('PYTEST_XDIST_WORKER', '')}"
-#: The property of a test's last report with the processor time of the test and its machines, in s.
-PROCESSOR = "processor"
-_PROCESSOR_AT_START = pytest.StashKey[float]()
 
 
 @pytest.fixture(scope="session")
 def lab() -> Iterator[Lab]:
     with Lab(TESTS) as lab:
         yield lab
-
-
-def _processor_s() -> float:
-    return host.processor_s(Lab(TESTS).slug) + time.process_time()
-
-
-@pytest.hookimpl(wrapper=True)
-def pytest_runtest_setup(item: pytest.Item) -> Generator[None]:
-    if item.get_closest_marker("lab"):
-        item.stash[_PROCESSOR_AT_START] = _processor_s()
-    return (yield)
-
-
-@pytest.hookimpl(tryfirst=True)
-def pytest_runtest_teardown(item: pytest.Item) -> None:
-    """Note the processor time before the fixtures end, for the lab's count ends with the lab."""
-    if _PROCESSOR_AT_START in item.stash:
-        item.user_properties.append((PROCESSOR, _processor_s() - item.stash[_PROCESSOR_AT_START]))
 
 
 @pytest.hookimpl(wrapper=True)
