@@ -1,13 +1,14 @@
 """Prints how long each journey took, with its set-up and its slowest steps, at the end of a run.
 
-Other tests that boot machines have a row for each file. With `-v`, all steps are listed. The clock
-time depends on what else runs on the box, so the processor time is the better measure of what a
-test costs. It includes the machines, pytest itself, and the commands that a test runs on the box.
+A campaign has a row for each of its files. With `-v`, all steps are listed. The clock time depends
+on what else runs on the box, so the processor time is the better measure of what a test costs. It
+includes the machines, the laptop and pytest itself, but not the building of images.
 """
 
 from __future__ import annotations
 
-import os
+import re
+import time
 from collections import defaultdict
 from collections.abc import Generator, Iterable
 from dataclasses import dataclass
@@ -21,7 +22,7 @@ from tests.lab.rig.lab import Lab
 SLOWEST_STEPS = 3
 _NAME_WIDTH = 55  # so that the table fits 80 columns
 
-_PROCESSOR_S = pytest.StashKey[tuple[float, float]]()  # when the test's last phase ended
+_PROCESSOR_S = pytest.StashKey[float]()  # when the test's last phase ended
 
 
 @dataclass
@@ -33,14 +34,13 @@ class Times:
         return f"{name:{_NAME_WIDTH}.{_NAME_WIDTH}} {self.clock_s:6.0f} {self.processor_s:10.0f}"
 
 
-def _processor_s() -> tuple[float, float]:
-    """Return the processor time so far of the lab's machines, and of pytest with its commands."""
-    return host.processor_s(Lab(fixtures.TESTS).slug), sum(os.times()[:4])
+def _processor_s() -> float:
+    return host.processor_s(Lab(fixtures.TESTS).slug) + time.process_time()
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_setup(item: pytest.Item) -> Generator[None]:
-    if item.get_closest_marker("lab"):
+    if item.get_closest_marker("lab") and item.path.parent.name != "contract":
         item.stash[_PROCESSOR_S] = _processor_s()
     return (yield)
 
@@ -52,10 +52,10 @@ def pytest_runtest_makereport(
     """Add the phase's processor time to its report, which pytest-xdist sends to the controller."""
     report = yield
     if _PROCESSOR_S in item.stash:
-        machines_before, own_before = item.stash[_PROCESSOR_S]
-        machines, own = item.stash[_PROCESSOR_S] = _processor_s()
-        # The machines' count is gone after the last test, which takes the lab down.
-        vars(report)["processor_s"] = max(machines - machines_before, 0) + own - own_before
+        before_s = item.stash[_PROCESSOR_S]
+        item.stash[_PROCESSOR_S] = _processor_s()
+        # The lab's count is gone after the last test, which takes the lab down.
+        vars(report)["processor_s"] = max(item.stash[_PROCESSOR_S] - before_s, 0)
     return report
 
 
@@ -79,9 +79,7 @@ def table(reports: Iterable[pytest.TestReport], max_steps: int | None) -> list[s
     set_ups: dict[str, Times] = defaultdict(Times)
     steps: dict[str, dict[str, Times]] = defaultdict(lambda: defaultdict(Times))
     for report in reports:
-        # `--dist loadgroup` appends the group to the node id.
-        name, _, group = report.nodeid.rpartition("@")
-        path, _, step = (name or group).partition("::")
+        path, _, step = without_group(report.nodeid).partition("::")
         *_, kind, folder, file = path.split("/")
         group = folder if kind == "journeys" else f"{folder}/{file}"
         part = set_ups[group] if report.when == "setup" else steps[group][step]
@@ -96,6 +94,11 @@ def table(reports: Iterable[pytest.TestReport], max_steps: int | None) -> list[s
         for step in _longest_first(steps[group])[:max_steps]:
             lines.append(steps[group][step].row(f"  {step.removeprefix('test_')}"))
     return lines
+
+
+def without_group(node_id: str) -> str:
+    """Return a test's node id without the `@GROUP` that `--dist loadgroup` appends to it."""
+    return re.sub(r"@[\w/]+$", "", node_id)
 
 
 def _longest_first(times: dict[str, Times]) -> list[str]:

@@ -9,6 +9,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from tests.lab.rig import host
 from tests.lab.rig.lab import Lab
 
 #: For one command. `bootstrap` of a virtual machine on a busy box takes longest.
@@ -28,7 +29,8 @@ class Laptop:
     def type(self, text: str) -> str:
         """Paste it into a shell; return what that printed, and at the end `exit CODE`."""
         path = f"{self.home}/bin:{os.environ['PATH']}"
-        enter = ("nsenter", f"--net={self.network or self.lab.netns_path}", "--")
+        nsenter = ("nsenter", f"--net={self.network or self.lab.netns_path}", "--")
+        enter = host.into_groups(self.lab.make_service_groups(), *nsenter)
         done = subprocess.run(
             [*enter, "bash", "-c", self.typed_before + text],
             env={**os.environ, **self.environment, "PATH": path, "COLUMNS": "80"},
