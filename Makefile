@@ -37,7 +37,7 @@ test-unit: venv  ## the tests in memory: no root, no network, no machines
 	$(BIN)/pytest -m 'not full' -n auto --dist worksteal tests/unit
 
 test-core: venv  ## the adapters on the real Consul and Engine, and the first journey
-	$(BIN)/pytest -m 'not full' $(STREAMS) 2 tests/contract tests/journeys
+	$(BIN)/pytest -m 'not full' $(STREAMS) 3 tests/contract tests/journeys
 
 journeys: venv  ## the rest of the gate: all other journeys, and the slow contract tests (needs root)
 	$(BIN)/python -m tests.lab.rig.uml_kernel
@@ -45,14 +45,14 @@ journeys: venv  ## the rest of the gate: all other journeys, and the slow contra
 	$(BIN)/pytest -m full -n 0 tests/journeys/readme
 	$(BIN)/pytest -m full $(STREAMS) 3 tests/contract tests/journeys --ignore=tests/journeys/readme
 
-campaign: venv  ## one of docs/campaigns.md, up to two hours: make campaign NAME=chaos (needs root)
+campaign: venv  ## one of docs/campaigns.md, up to 45 minutes: make campaign NAME=crashes (needs root)
 	@$(BIN)/python -m tests.campaigns $(NAME)
 
 bench: venv  ## measure: docs/bench.md (needs root; 40 minutes, or less: make bench PARTS=waits DELAY=50 ROUNDS=1)
 	$(BIN)/python -m tests.lab.bench $(PARTS) $(if $(ROUNDS),--rounds $(ROUNDS)) $(if $(DELAY),--delay-ms $(DELAY))
 
 tried: venv  ## docs/tried.md: each kind of machine as a node (needs root; see tests/lab/rig/versions.py)
-	NODEAGENT_TRIED=write $(BIN)/pytest -n 0 tests/journeys/engines
+	NODEAGENT_TRIED=write $(BIN)/pytest -n 0 tests/campaigns/engines/test_each_engine.py
 
 demo: venv  ## four machines from user-data alone become a Swarm cluster (needs root)
 	$(BIN)/python -m tests.lab.clusters.demo

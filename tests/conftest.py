@@ -10,7 +10,7 @@ import pytest
 # A failed assert shows its values also outside test files, but only in modules imported after this.
 pytest.register_assert_rewrite("tests.lab")
 
-from tests import time_limits, timing
+from tests import shared_cluster, time_limits, timing
 from tests.journeys.budgets import BUDGETS_S, FIRST
 from tests.lab.rig import fixtures
 
@@ -20,6 +20,7 @@ TESTS = Path(__file__).parent
 def pytest_configure(config: pytest.Config) -> None:
     config.pluginmanager.register(time_limits)
     config.pluginmanager.register(fixtures)
+    config.pluginmanager.register(shared_cluster)
     config.pluginmanager.register(timing)
 
 

@@ -35,7 +35,7 @@ def _limit(item: pytest.Item) -> Generator[None, object, object]:
     now = time.clock_gettime(time.CLOCK_BOOTTIME) * os.sysconf("SC_CLK_TCK")
     began = item.stash.setdefault(_BEGAN, now)
     limit_s = LIMIT_IN_A_CAMPAIGN_S if item.get_closest_marker("campaign") else LIMIT_S
-    if item.path.parent.name == "vms":
+    if item.path.parent.name == "virtual_machines":
         limit_s = LIMIT_WITH_EMULATION_S
 
     def end(*_: object) -> None:

@@ -3,35 +3,46 @@
 from __future__ import annotations
 
 import re
+import signal
 import subprocess
 import sys
-import tempfile
 import time
-from collections import Counter
 from pathlib import Path
-from xml.etree import ElementTree
+
+import pytest
+
+from tests.campaigns import progress
 
 PROJECT = Path(__file__).parents[2]
 PAGE = PROJECT / "docs/campaigns.md"
+ALL_BUT_THE_PAGE = ("--", ".", f":!{PAGE.relative_to(PROJECT)}")
+PROGRESS = PROJECT / "build/campaigns"
+#: No test is collected if the interrupt came after the last one.
+FINISHED = (pytest.ExitCode.OK, pytest.ExitCode.TESTS_FAILED, pytest.ExitCode.NO_TESTS_COLLECTED)
 NAMES = sorted(path.parent.name for path in Path(__file__).parent.glob("*/__init__.py"))
 USUAL_STREAMS = 3  # as in the gate
-#: An emulated machine takes both processors, and `volumes` measures times and pauses. Beside two
+#: An emulated machine takes both processors, and `volume_backups` measures pauses. Beside two
 #: other clusters, a rolling update of the Engine can take longer than its test waits.
-FEWER_STREAMS = {"vms": 0, "volumes": 0, "upgrades": 2}  # 0: pytest starts no workers
+FEWER_STREAMS = {"virtual_machines": 0, "volume_backups": 0, "updates": 2}  # 0: no workers
 #: Long files begin first, so that no stream has one of them left when the others have ended.
 LONGEST = {
-    "applications": ("test_reports", "test_later_reports"),
-    "chaos": ("test_restore", "test_kills", "test_members", "test_recover", "test_hung"),
-    "diagnose": ("test_faults", "test_diagnose", "test_ordinary_week"),
-    "pages": ("test_production", "test_quick_start", "test_readme"),
-    "scale": ("test_group",),
-    "upgrades": ("test_adopt", "test_updates", "test_drain", "test_moves", "test_upgrade"),
-    "versions": ("test_engine_options", "test_encryption", "test_rented_machines"),
+    "crashes": ("test_kills", "test_soak", "test_hung"),
+    "diagnose_nodes": ("test_listed_faults", "test_hard_cases"),
+    "drains": ("test_drain", "test_moves"),
+    "engines": ("test_engine_options", "test_image_gc", "test_classic_cluster"),
+    "installation": ("test_install_ways", "test_public_addresses", "test_bootstrap_obstacles"),
+    "laptop_commands": ("test_adopt", "test_daily_commands", "test_screens"),
+    "manual_and_build": ("test_production", "test_quick_start", "test_readme"),
+    "membership": ("test_members", "test_disposable_workers"),
+    "networks": ("test_encryption", "test_ports", "test_services"),
+    "restore": ("test_from_user_data", "test_earlier_release", "test_running_cluster"),
+    "updates": ("test_updates",),
+    "upgrades": ("test_upgrade",),
 }
 #: The unit tests that are marked `full` belong to these campaigns.
 UNIT_TESTS = {
-    "chaos": ("tests/unit", "--ignore=tests/unit/project"),
-    "pages": ("tests/unit/project",),
+    "crashes": ("tests/unit", "--ignore=tests/unit/project"),
+    "manual_and_build": ("tests/unit/project",),
 }
 
 
@@ -46,22 +57,18 @@ def files_of(name: str) -> list[Path]:
     return first + sorted(set(folder.glob("test_*.py")) - set(first))
 
 
-def result_of(report: Path) -> str:
-    """The counts of a JUnit report, and the files in which a test has failed."""
-    counts: Counter[str] = Counter()
-    red_files = set()
-    for case in ElementTree.parse(report).iter("testcase"):
-        tags = {child.tag for child in case}
-        if tags & {"failure", "error"}:
-            counts["failed"] += 1
-            red_files.add(case.attrib["classname"].rpartition(".")[2] or case.attrib["name"])
-        elif case.find("skipped[@type='pytest.xfail']") is not None:
-            counts["known misses"] += 1
-        else:
-            counts["skipped" if "skipped" in tags else "passed"] += 1
-    kinds = [kind for kind in ("passed", "skipped", "known misses", "failed") if counts[kind]]
-    result = ", ".join(f"{counts[kind]} {kind}" for kind in kinds)
-    return f"{result} ({', '.join(sorted(red_files))})" if red_files else result
+def run_pytest(name: str, progress_file: Path) -> int:
+    """Run the tests of the campaign that have not passed yet, and return pytest's exit code."""
+    progress_file.parent.mkdir(parents=True, exist_ok=True)
+    workers = FEWER_STREAMS.get(name, USUAL_STREAMS)
+    command = [sys.executable, "-m", "pytest", "-m", "full", f"-n{workers}"]
+    command += ["--dist=loadgroup", "--no-loadscope-reorder"]
+    command += ["-p", progress.__name__, f"--progress={progress_file}"]
+    command += [*map(str, files_of(name)), *UNIT_TESTS.get(name, ())]
+    with subprocess.Popen(command, cwd=PROJECT) as process:
+        # Ctrl-C reaches pytest, too, which needs time to remove its machines.
+        signal.signal(signal.SIGINT, signal.SIG_IGN)
+        return process.wait()
 
 
 def with_row(page: str, name: str, *cells: str) -> str:
@@ -79,23 +86,29 @@ def main(words: list[str]) -> int:
         return 2
     [name] = words
     commit = git("rev-parse", "--short=8", "HEAD")
-    if git("status", "--porcelain", "--", ".", f":!{PAGE.relative_to(PROJECT)}"):
+    has_changes = bool(git("status", "--porcelain", *ALL_BUT_THE_PAGE))
+    file = PROGRESS / f"{name}-{commit}.jsonl"
+    if has_changes:  # its results say nothing about the commit, nor about other changes
         commit += " with changes"
-    workers = FEWER_STREAMS.get(name, USUAL_STREAMS)
-    streams = (f"-n{workers}", "--dist=loadgroup", "--no-loadscope-reorder")
-    tests = (*map(str, files_of(name)), *UNIT_TESTS.get(name, ()))
-    began = time.monotonic()
-    with tempfile.TemporaryDirectory() as scratch:
-        report = Path(scratch, "report.xml")
-        pytest = (sys.executable, "-m", "pytest", "-m", "full", f"--junit-xml={report}")
-        code = subprocess.run([*pytest, *streams, *tests], cwd=PROJECT, check=False).returncode
-        if code not in (0, 1):  # it was interrupted, or could not begin
-            return code
-        result = result_of(report)
-    minutes = f"{(time.monotonic() - began) / 60:.0f}"
+        file = PROGRESS / f"{name}-with-changes.jsonl"
+        file.unlink(missing_ok=True)
+    if file.exists():
+        print(f"Continuing the interrupted run: {progress.summary(progress.read(file))} so far.")
+
+    code = run_pytest(name, file)
+    if code not in FINISHED:
+        if code == pytest.ExitCode.INTERRUPTED and not has_changes:
+            print(f"To continue on this commit: make campaign NAME={name}", file=sys.stderr)
+        return code
+
+    results = progress.read(file)
+    summary = progress.summary(results)
+    minutes = f"{results[-1].campaign_s / 60:.0f}"
     run = f"{time.strftime('%F')}, {commit}"
-    PAGE.write_text(with_row(PAGE.read_text("utf-8"), name, run, minutes, result), "utf-8")
-    return code
+    PAGE.write_text(with_row(PAGE.read_text("utf-8"), name, run, minutes, summary), "utf-8")
+    file.unlink()
+    print(f"{name}: {summary}, in {minutes} minutes")
+    return int(any(result.outcome == "failed" for result in results))
 
 
 if __name__ == "__main__":

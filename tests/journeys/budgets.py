@@ -8,18 +8,16 @@ from collections.abc import Mapping
 FIRST = "first_cluster"
 #: In seconds of the clock, beside two other journeys on two processors. The longest begin first.
 BUDGETS_S: Mapping[str, int] = {
-    "loss": 1350,
-    "readme": 600,  # alone
-    "under_load": 750,
-    "security": 650,
-    "laptop": 650,
-    "diagnose": 600,
-    "machine_life": 550,
-    "applications": 450,
-    "volumes": 400,
-    "classic": 400,
-    "installation": 300,
-    "engines": 300,
-    "adoption": 250,
-    FIRST: 280,
+    "loss": 700,
+    "readme": 480,  # alone
+    "laptop": 420,
+    "diagnose": 400,
+    "machine_life": 350,
+    "volumes": 350,
+    FIRST: 270,  # beside the contract tests
+    "applications": 270,
+    "adoption": 180,
+    "installation": 130,
+    "classic": 80,
+    "engines": 60,
 }

@@ -475,7 +475,7 @@ def _validate_new_config(state: ConsulState, config: str) -> Plan | None:
 #
 # Each node installs the version in its spec by itself, one after another, so for a while both
 # versions run. All limits here concern servers, because workers only forward requests to them. The
-# test campaign `upgrades` upgrades whole clusters.
+# test campaign `updates` upgrades whole clusters.
 
 # With ACLs enabled, a new leader writes a Raft record of a type (31) that a server older than 1.9
 # cannot read. That server panics at once and at each start, until it is upgraded, too.

@@ -82,7 +82,7 @@ class SwarmNode:
 
 # -- Evaluates placement constraints as swarmkit's manager/constraint/constraint.go does.
 #
-# tests/campaigns/versions/test_placement.py holds this to a real Swarm.
+# tests/campaigns/drains/test_placement.py holds this to a real Swarm.
 
 NODE_LABELS = "node.labels."
 ENGINE_LABELS = "engine.labels."

@@ -1,1 +1,1 @@
-"""The campaign `restore`: the ordinary accidents after which the newest backup is the wrong one."""
+"""Backups of the cluster, and restores of clusters and databases after accidents."""

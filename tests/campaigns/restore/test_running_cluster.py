@@ -16,6 +16,8 @@ from tests.lab.scenarios import backups, volumes
 from tests.lab.scenarios.volumes import Owner
 from tests.lab.standins.terminal import Screen, type_in_terminal
 
+pytestmark = pytest.mark.in_order
+
 PINNED = "node.hostname==worker1"
 RESTORE = "nodeagent restore demo"
 

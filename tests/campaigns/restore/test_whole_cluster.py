@@ -18,6 +18,8 @@ from tests.lab.rig.lab import Lab
 from tests.lab.scenarios import backups, volumes
 from tests.lab.scenarios.volumes import Owner
 
+pytestmark = pytest.mark.in_order
+
 RESTORE = "nodeagent restore demo --machines machines.txt"
 PRODUCTION = {"server1": 11, "server2": 12, "server3": 13, "worker1": 21}
 

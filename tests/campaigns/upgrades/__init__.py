@@ -1,1 +1,1 @@
-"""Updates, upgrades, drains and adoptions under load, with their failures."""
+"""Clusters of earlier releases of nodeagent are upgraded and downgraded."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 from statistics import median
 
-from tests.campaigns.upgrades.test_moves import server_and_worker
+from tests.campaigns.drains.test_moves import server_and_worker
 from tests.lab.bench import agent_load
 from tests.lab.clusters import cluster
 from tests.lab.observers.diagnosis import wait_healthy

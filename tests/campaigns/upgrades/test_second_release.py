@@ -59,7 +59,7 @@ def test_one_server_gets_a_release_by_hand_and_all_others_follow(
         others = [machine for machine in nodes if machine is not nodes[1]]
         wait_due(others[0], others, f"nodeagent {OLD_VERSION} to {__version__}")
         nodes[0].run("nodeagent", "update", "--now")
-        wait_one_build(nodes)
+        wait_one_build(nodes[1], nodes)
     print(f"\nthree nodes in {time.monotonic() - began:.0f} s; a client: {client.summary(began)}")
     assert client.said["failed"] == client.said["turned"] == 0
     assert {m.name: (engine_pid(m), restarts_of(m)) for m in nodes} == engines

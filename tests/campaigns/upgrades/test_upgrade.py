@@ -28,6 +28,8 @@ from tests.lab.rig.lab import Lab, Machine
 from tests.lab.scenarios import backups
 from tests.lab.scenarios.soak import PORT, Client, serve, wait_serving
 
+pytestmark = pytest.mark.in_order
+
 ADDRESSES = {
     **{f"server-u{number}": f"10.10.9.{10 + number}" for number in (1, 2, 3)},
     "worker-u1": "10.10.9.21",

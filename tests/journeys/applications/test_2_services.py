@@ -4,17 +4,22 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
 import pytest
 
-from nodeagent.core import paths
 from tests.lab.clusters import cluster
-from tests.lab.observers.discovery import SERVER, SETTLE_S, passing, remove, start, wait_listed
+from tests.lab.observers.discovery import (
+    SERVER,
+    SETTLE_S,
+    passing,
+    remove,
+    remove_all,
+    start,
+    wait_listed,
+)
 from tests.lab.rig.host import wait_until
 from tests.lab.rig.lab import Machine
-from tests.lab.scenarios import backups, compose
 
 
 @pytest.fixture(autouse=True)
@@ -22,7 +27,7 @@ def cleared(pair: list[Machine]) -> Iterator[None]:
     """Leave nothing of a test that failed to the next one."""
     yield
     for machine in pair:
-        machine.sh("docker ps --quiet | xargs -r docker rm --force >/dev/null", timeout_s=300)
+        remove_all(machine)
 
 
 def test_all_nodes_list_the_services_that_run_on_any(pair: list[Machine]) -> None:
@@ -134,34 +139,6 @@ def test_each_kind_of_check_passes_or_fails_as_its_service_answers(pair: list[Ma
     assert "root" not in json.dumps(consul_says(server, "http")["Checks"]), "a word of its answer"
 
 
-def test_a_killed_engine_leaves_no_service_over_and_none_missing(pair: list[Machine]) -> None:
-    """One container stays, one ends and one begins."""
-    server, worker = pair
-    stays, ends = start(worker, "stays", 8081), start(worker, "ends", 8082)
-    wait_listed(server, {**passing("ends", ends), **passing("stays", stays)})
-    worker.sh("systemctl kill --signal=KILL docker", check=False)
-    wait_until(lambda: worker.run("docker", "info", check=False).returncode == 0, 60, "the Engine")
-    remove(worker, "ends")
-    begins = start(worker, "begins", 8083)
-    wait_listed(server, {**passing("begins", begins), **passing("stays", stays)}, 60)
-
-
-def test_a_compose_files_services_are_listed_under_compose_and_the_swarm(
-    pair: list[Machine], tmp_path: Path
-) -> None:
-    server, worker = pair
-    engine = f"unix:///proc/{worker.leader}/root/run/docker.sock"
-    with compose.up(worker.lab, tmp_path, {"DOCKER_HOST": engine}):
-        wait_listed(server, passing("shop", f"{worker.address}:{compose.PORT}"))
-    wait_listed(server, {})
-    server.write("/root/shop.yaml", compose.FILE)
-    server.run("docker", "stack", "deploy", "--resolve-image=never", "-c", "/root/shop.yaml", "it")
-    endpoints = [f"{machine.address}:{compose.PORT}" for machine in pair]
-    wait_listed(server, passing("shop", *endpoints), 60)
-    server.run("docker", "stack", "rm", "it")
-    wait_listed(server, {}, 60)
-
-
 def test_a_client_that_asks_first_meets_no_dead_task(pair: list[Machine]) -> None:
     """While a service of the Swarm is updated, task after task."""
     server = pair[0]
@@ -196,33 +173,3 @@ def test_a_client_that_asks_first_meets_no_dead_task(pair: list[Machine]) -> Non
     assert len(answers) > 20
     assert set(answers) == {"0"}
     wait_listed(server, {}, 60)
-
-
-def test_an_invalid_service_name_is_left_out_and_reported(pair: list[Machine]) -> None:
-    """On the container's own node; all nodes list the others."""
-    worker = pair[1]
-    endpoint = start(worker, "web", 8080)
-    worker.run(
-        *("docker", "run", "--detach", "--name=shop", "--publish=8081:80"),
-        *("--env=SERVICE_NAME=shop//web", cluster.BOX_IMAGE, "sh", "-c", SERVER),
-    )
-    said = "port 80 of shop is not in Consul"
-    worker.sh(f"timeout {SETTLE_S} journalctl -fu nodeagent | grep -m 1 '{said}'", timeout_s=60)
-    for machine in pair:
-        wait_listed(machine, passing("web", endpoint))
-    backups.wait_said(worker, "nodeagent diagnose", said)
-    remove(worker, "web", "shop")
-
-
-def test_with_services_off_no_container_is_registered(pair: list[Machine]) -> None:
-    worker = pair[1]
-    endpoint = start(worker, "web", 8080)
-    wait_listed(worker, passing("web", endpoint))
-    before = worker.read(str(paths.SPEC))
-    worker.write(str(paths.SPEC), f"{before}\nservices: off\n")
-    worker.sh("systemctl restart nodeagent", timeout_s=60)
-    wait_listed(worker, {})
-    worker.write(str(paths.SPEC), before)
-    worker.sh("systemctl restart nodeagent", timeout_s=60)
-    wait_listed(worker, passing("web", endpoint))
-    remove(worker, "web")

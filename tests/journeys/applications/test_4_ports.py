@@ -1,9 +1,8 @@
-"""Published ports answer only those whom the spec names, whatever is restarted."""
+"""Published ports and the cluster's own answer only those whom the spec names."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 import yaml
@@ -16,7 +15,6 @@ from tests.lab.scenarios import published_ports
 from tests.lab.scenarios.published_ports import (
     FRIEND,
     PUBLIC,
-    V4,
     as_the_page_says,
     fetches,
     scan,
@@ -49,23 +47,6 @@ def test_all_ports_are_open_without_the_key_and_two_with_it(
     assert fetches(worker, closed)
 
 
-def test_ports_stay_closed_through_a_flush_and_a_boot_without_the_agent(
-    lab: Lab, node: Machine, tmp_path: Path
-) -> None:
-    as_the_page_says(node)
-    node.sh("systemctl disable --now nodeagent")
-    try:
-        with published_ports.only_public_answer(lab, tmp_path):
-            node.sh("iptables -P FORWARD ACCEPT; iptables -F; iptables -t nat -F; ip6tables -F")
-            assert scan(lab) <= PUBLIC
-            node.sh("systemctl restart docker", timeout_s=120)
-            published_ports.wait_containers(node, len(PORTS))
-            node.reboot(180)
-            published_ports.wait_containers(node, len(PORTS))
-    finally:
-        node.sh("systemctl enable --now nodeagent", timeout_s=60)
-
-
 def test_the_clusters_own_ports_answer_only_its_nodes(
     lab: Lab, node: Machine, worker: Machine
 ) -> None:
@@ -77,11 +58,3 @@ def test_the_clusters_own_ports_answer_only_its_nodes(
     assert scan(lab, ports, at=node.address) == set()
     worker.run("bash", "-c", f": </dev/tcp/{node.address}/2377", timeout_s=10)
     cluster.wait_ready([node, worker])
-
-
-def test_without_the_key_the_firewall_is_reverted(lab: Lab, node: Machine) -> None:
-    as_the_page_says(node)
-    published_ports.give(node, {}, "published ports are open to all")
-    assert "nodeagent" not in node.sh("nft list tables")
-    assert node.sh("find /etc /run -name '*nodeagent-ports*' -o -path '*nodeagent/ports*'") == ""
-    wait_until(lambda: f"{V4} 8001/tcp" in scan(lab), 90, "a port to answer")

@@ -28,7 +28,7 @@ def test_the_first_finding_is_the_cause(server: Machine, worker: Machine, name: 
 
 
 @pytest.mark.parametrize("name", trial_table.IN_THE_GATE)
-def test_the_advice_of_diagnose_mends_each_trial(
+def test_the_advice_of_diagnose_fixes_a_failing_service(
     server: Machine, worker: Machine, name: str
 ) -> None:
     trials.assert_named(trials.Pair(server, worker), trial_table.TRIALS[name])

@@ -14,7 +14,6 @@ from nodeagent.core import paths
 from tests.lab.clusters import cluster
 from tests.lab.observers.diagnosis import paused, record_baseline
 from tests.lab.observers.units import engine_pid
-from tests.lab.rig import host
 from tests.lab.rig.lab import Machine
 
 UNITS = f"{paths.AGENT_UNIT} docker.socket {paths.ENGINE_UNIT} {paths.CONSUL_UNIT}"
@@ -44,20 +43,6 @@ def test_diagnose_answers_with_everything_hung(node: Machine) -> None:
         assert ask(node)["verdict"]["outcome"] == "fail"
     finally:
         node.sh(f"kill -CONT {pids}")
-
-
-def test_diagnose_answers_with_every_socket_black_holed(node: Machine) -> None:
-    rule = "-p tcp -j DROP"
-    node.sh(f"iptables -I INPUT {rule}; iptables -I INPUT -p udp -j DROP")
-    try:
-        assert ask(node)["verdict"]["outcome"] == "fail"
-    finally:
-        node.sh(f"iptables -D INPUT {rule}; iptables -D INPUT -p udp -j DROP")
-
-
-def test_diagnose_answers_on_a_read_only_root(node: Machine) -> None:
-    said = ask(node, "unshare", "-m", "sh", "-c", 'mount -o remount,bind,ro / && exec "$@"', "-")
-    assert said["checks"]
 
 
 def test_diagnose_answers_without_root(node: Machine) -> None:
@@ -99,43 +84,3 @@ def test_with_everything_stopped_diagnose_changes_nothing(node: Machine) -> None
         for unit in UNITS.split():
             state = node.run("systemctl", "is-active", unit, check=False).stdout.strip()
             assert state in ("inactive", "failed"), unit
-
-
-def test_the_system_calls_of_diagnose_change_nothing(node: Machine) -> None:
-    """Traced from outside: no file is opened for writing but pipes and /dev/null, none made."""
-    calls = "openat,open,creat,unlink,unlinkat,rename,renameat2,mkdir,mkdirat,chmod,fchmodat,bind"
-    trace = node.directory / "trace"
-    words = node._enter("/usr/bin/env", "-i", "PATH=/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin")
-    traced = ("nodeagent", "diagnose", "--json")
-    host.run(
-        "strace",
-        "-f",
-        "-qq",
-        "-o",
-        trace,
-        "-e",
-        f"trace={calls}",
-        *words,
-        *traced,
-        timeout_s=120,
-        check=False,
-    )
-    lines = trace.read_text("utf-8", "replace").splitlines()
-    assert len(lines) > 100
-    ours = lines[next(at for at, line in enumerate(lines) if "/opt/nodeagent" in line) :]
-    writes = [
-        line
-        for line in ours
-        if re.search(
-            r"O_(?:WRONLY|RDWR|CREAT|TRUNC|APPEND)|^\d+ +(?:unlink|rename|mkdir|chmod|creat|bind)",
-            line,
-        )
-        and "/dev/null" not in line
-        and "O_TMPFILE" not in line  # the probe of a disk: a file that never has a name
-        and "NETLINK" not in line
-        and "sun_path=@" not in line  # systemctl names its end of the call
-        # urllib3 sees by a socket that it closes at once whether this machine has IPv6.
-        and "htons(0)" not in line
-        and "ENOENT" not in line
-    ]
-    assert writes == []

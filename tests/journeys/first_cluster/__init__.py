@@ -1,1 +1,1 @@
-"""A cluster comes about from user-data, is looked at, and is restarted."""
+"""A cluster forms from user-data, keeps its secrets, gets new keys, and is restarted."""

@@ -8,7 +8,8 @@ import pytest
 
 from tests.lab.clusters import cluster, owners_machines
 from tests.lab.clusters.owners_machines import Site
-from tests.lab.rig.lab import Lab
+from tests.lab.rig.lab import Lab, Machine
+from tests.lab.scenarios.stolen_keys import Loot, search_worker
 
 SRV = "_consul._tcp.names.lab"
 
@@ -20,3 +21,9 @@ def site(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
     with owners_machines.site(lab, tmp_path_factory.mktemp("owner"), join=[SRV]) as made:
         made.begin({**cluster.SERVERS, **cluster.WORKERS})
         yield made
+
+
+@pytest.fixture(scope="module")
+def loot(four: list[Machine]) -> Loot:
+    """What root finds on the worker's disk."""
+    return search_worker(four[-1])

@@ -5,12 +5,14 @@ from __future__ import annotations
 import json
 
 from nodeagent.core import paths
+from tests.lab.bench import agent_load
 from tests.lab.clusters import cluster
 from tests.lab.observers.membership import assert_one_swarm
 from tests.lab.observers.units import restarts_of
 from tests.lab.rig.host import Waiting, wait_until
 from tests.lab.rig.lab import Machine
 
+MAX_RSS_BYTES = 48e6  # docs/decisions/0019
 # A static busybox cannot use glibc's resolver; its nslookup has one of its own.
 FETCH_BY_NAME = """
 address=$(nslookup web | awk '/^Address: /{print $2}' | tail -n 1)
@@ -25,6 +27,16 @@ def test_four_machines_form_one_swarm(four: list[Machine]) -> None:
         assert said.stdout.startswith(f"{machine.name}: ready")
         assert machine.wait_cloud_init()["errors"] == []
     assert "join Consul through" in "".join(machine.journal("nodeagent") for machine in four)
+
+
+def test_each_agent_stays_within_its_memory(four: list[Machine]) -> None:
+    """Though all have made keys, met each other and joined a Swarm."""
+    for machine in four:
+        pid = cluster.status(machine)["pid"]
+        loaded = cluster.inside(machine, f"/proc/{pid}/maps").read_text("utf-8")
+        assert "python" in loaded
+        assert "cryptography" not in loaded, machine.name
+        assert agent_load.used(machine).memory_bytes <= MAX_RSS_BYTES, machine.name
 
 
 def test_all_modules_are_compiled_with_the_first_baseline(four: list[Machine]) -> None:

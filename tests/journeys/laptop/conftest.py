@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import shutil
 from collections.abc import Iterator
 from dataclasses import dataclass, field
+from pathlib import Path
 
 import pytest
 
@@ -86,9 +88,8 @@ def bake(lab: Lab, machine: Machine) -> None:
     )
 
 
-@pytest.fixture(scope="package")
-def owner(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Owner]:
-    home = tmp_path_factory.mktemp("laptop")
+@contextlib.contextmanager
+def new_owner(lab: Lab, home: Path) -> Iterator[Owner]:
     key = make_laptop(home)
     environment = {"XDG_CACHE_HOME": str(home / "cache"), "DOCKER_CONFIG": str(home / "docker")}
     made = Owner(Laptop(lab, home, environment))
@@ -129,3 +130,9 @@ def owner(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Owner]
             machine.destroy()
         lab.run("ip", "address", "delete", "192.0.2.1/24", "dev", BRIDGE)
         shutil.rmtree(home / "venv", ignore_errors=True)
+
+
+@pytest.fixture(scope="package")
+def owner(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Owner]:
+    with new_owner(lab, tmp_path_factory.mktemp("laptop")) as made:
+        yield made

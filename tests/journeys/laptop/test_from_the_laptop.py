@@ -2,29 +2,19 @@
 
 from __future__ import annotations
 
-import contextlib
-import json
-from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
-
 import pytest
 import yaml
 
 from nodeagent.core import paths
 from tests.journeys.laptop.conftest import ADDRESSES, DATA_ROOT, OWNERS_SETTINGS, Owner
+from tests.journeys.readme.conftest import UNINSTALL
 from tests.lab.clusters import cluster
-from tests.lab.observers import traffic
 from tests.lab.observers.units import engine_pid
-from tests.lab.rig import images, releases
-from tests.lab.rig.host import wait_until
-from tests.lab.rig.lab import Lab, Machine
+from tests.lab.rig.lab import Machine
+from tests.lab.standins.reader import Reader
 
 PUSH = "nodeagent push demo"
 OPTIONS = "  options:\n"  # of the Engine, in cluster.yaml
-
-
-def daemon_json(machine: Machine) -> dict[str, object]:
-    return dict(json.loads(machine.read(str(paths.DAEMON_JSON))))
 
 
 def roles(server: Machine) -> dict[str, bool]:
@@ -52,70 +42,6 @@ def test_bootstrap_makes_a_cluster_from_an_inventory(owner: Owner) -> None:
         *("nodes/birch.yaml", "serial"),
     ]
     assert "There is nothing to change" in owner.laptop.must(PUSH)
-
-
-@contextlib.contextmanager
-def client_of_a_service(lab: Lab, owner: Owner) -> Iterator[Machine]:
-    """Run one task on birch, and a client on cedar, which joins the Swarm without nodeagent.
-
-    So the client's own Engine is not restarted by a push.
-    """
-    server, client = owner["alder"], owner["cedar"]
-    owner.edit("cluster.yaml", "cluster: closed", "cluster: open")
-    owner.laptop.must(PUSH)
-    url = lab.serve(images.box_archive(), "box.tar")
-    for machine in owner.machines.values():
-        machine.sh(f"curl -sSf {url} | docker load", timeout_s=120)
-    token = server.sh("docker swarm join-token -q worker")
-    join = f"--token {token} --advertise-addr {ADDRESSES['cedar']} {ADDRESSES['alder']}:2377"
-    client.sh(f"docker swarm join {join}", timeout_s=60)
-    try:
-        traffic.make_network(server, client)
-        server.sh("for node in alder cedar; do docker node update --availability=pause $node; done")
-        traffic.create(server, "one")
-        server.sh("docker node update --availability=active alder")
-        traffic.start_client(client, "one")
-        yield client
-    finally:
-        client.sh("systemctl stop client; docker rm -f client; docker swarm leave", check=False)
-        server.sh("docker service rm one; docker node rm -f cedar", check=False)
-        owner.edit("cluster.yaml", "cluster: open", "cluster: closed")
-
-
-def test_an_option_for_all_loses_no_request_although_the_push_is_killed(
-    lab: Lab, owner: Owner
-) -> None:
-    server, worker = owner.nodes
-    with client_of_a_service(lab, owner) as client:
-        own_edit = "# Edited here.\ndiagnose: {mute: [host.clock.sync]}\n"
-        worker.write(str(paths.SPEC), worker.read(str(paths.SPEC)) + own_edit, 0o600)
-        owner.edit("cluster.yaml", OPTIONS, f"{OPTIONS}    shutdown-timeout: 17\n")
-        engines = [engine_pid(machine) for machine in owner.nodes]
-        with traffic.counting(client) as answers, ThreadPoolExecutor(1) as pool:
-            killed = pool.submit(owner.laptop.type, f"setsid -w sh -c 'echo $$ >pid; exec {PUSH}'")
-            wait_until(
-                lambda: "shutdown-timeout" in worker.read(str(paths.SPEC)) or killed.done(),
-                300,
-                "the worker to get its new spec",
-            )
-            owner.laptop.must("kill -KILL -- -$(cat pid)")
-            assert "birch: ready" not in killed.result()
-            assert "shutdown-timeout" not in server.read(str(paths.SPEC))
-            said = owner.laptop.must(PUSH)
-        print(answers)
-        assert answers.asked["one"] > 100
-        assert not answers.failed, answers.failed
-        assert {node["Availability"] for node in cluster.swarm_nodes(server).values()} == {
-            "Active",
-            "Pause",  # cedar
-        }
-    assert "an interrupted push is continued" in said
-    assert "diagnose.mute: keeps its own [host.clock.sync]" in said
-    assert own_edit in worker.read(str(paths.SPEC))
-    assert "shutdown-timeout: 17" in owner.read("worker.yaml")
-    for machine, engine in zip(owner.nodes, engines, strict=True):
-        assert daemon_json(machine)["shutdown-timeout"] == 17
-        assert engine_pid(machine) != engine
 
 
 def test_a_bad_option_stops_at_the_first_node(owner: Owner) -> None:
@@ -150,32 +76,6 @@ def test_a_fault_on_the_worker_is_named_first(owner: Owner) -> None:
     assert "2 of 2 nodes" in owner.laptop.must("nodeagent status demo --wait --timeout 120")
 
 
-def test_nodes_of_the_last_release_are_managed_and_upgraded(owner: Owner) -> None:
-    version = owner.laptop.must("nodeagent version")
-    old_release = releases.of(releases.THIRD)
-    # That release knows none of these settings.
-    (owner.laptop.home / "demo/nodes/birch.yaml").unlink()
-    owner.edit("cluster.yaml", "ports:\n  cluster: closed\n", "")
-    for machine in owner.nodes:
-        machine.sh(f"sed -i 's,auto:public,192.0.2.0/24,' {paths.SPEC}")
-    owner.laptop.must(f"{PUSH} --program {old_release}")
-    assert daemon_json(owner["birch"])["data-root"] == DATA_ROOT
-    assert {releases.version_on(each) for each in owner.nodes} == {releases.THIRD_VERSION}
-    owner.laptop.must("nodeagent drain demo birch && nodeagent drain demo --back birch")
-    owner.laptop.must("nodeagent backup demo --now && nodeagent backup demo --download .")
-    owner.laptop.must("nodeagent backup *.backup --secrets demo/secrets.json")
-    owner.laptop.must("nodeagent changes demo")
-
-    engines = [engine_pid(machine) for machine in owner.nodes]
-    owner.edit(
-        "cluster.yaml", "backups:", "ports:\n  cluster: closed\nupdates: {window: never}\nbackups:"
-    )
-    owner.laptop.must(f"{PUSH} --upgrade")
-    assert {releases.version_on(each) for each in owner.nodes} == {version.split()[1]}
-    assert [engine_pid(machine) for machine in owner.nodes] == engines
-    assert "birch" in owner.laptop.must("nodeagent update demo")
-
-
 @pytest.fixture
 def second_server(owner: Owner) -> Machine:
     owner.laptop.must(f"nodeagent add demo cedar {ADDRESSES['cedar']} --role server --open")
@@ -198,14 +98,9 @@ def test_one_server_becomes_three_and_one_is_removed(owner: Owner, second_server
     assert "2 of 2 nodes" in owner.laptop.must("nodeagent status demo --wait --timeout 120")
 
 
-def test_uninstall_takes_nodeagent_off_all_nodes(owner: Owner) -> None:
-    keys = owner.read("secrets.json")
-    (owner.laptop.home / "demo/secrets.json").unlink()
-    advice = owner.refused("nodeagent uninstall demo").rpartition("To do it: ")[2]
-    owner.laptop.must(advice)
-    assert json.loads(owner.read("secrets.json")) == json.loads(keys)
+def test_the_readmes_last_lines_uninstall_all_nodes(owner: Owner) -> None:
+    Reader(owner.laptop, UNINSTALL, patience_s=0).follow()
     for machine in owner.nodes:
         for path in (paths.PROGRAM, paths.SPEC.parent, paths.STATE):
             assert not cluster.inside(machine, str(path)).exists(), (machine.name, path)
         assert cluster.swarm(machine)["LocalNodeState"] == "inactive"
-    assert owner["birch"].sh("docker info --format {{.DockerRootDir}}") == DATA_ROOT

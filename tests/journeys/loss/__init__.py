@@ -1,1 +1,1 @@
-"""A cluster loses more and more: its leader, addresses, members, and at last all servers."""
+"""Nodes are drained and rebooted, and then the cluster loses its leader, servers and quorum."""

@@ -1,1 +1,1 @@
-"""What a machine meets in its life: options, a pause, a clone, rotations, updates, its end."""
+"""A server and a worker of an earlier release are upgraded, and then changed in the usual ways."""

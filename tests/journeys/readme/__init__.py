@@ -1,1 +1,1 @@
-"""The README as it is printed, on machines with a kernel of their own and without Docker."""
+"""The README as it is printed, on machines with a kernel of their own."""

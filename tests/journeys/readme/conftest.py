@@ -22,10 +22,13 @@ from tests.lab.standins.laptop import Laptop
 from tests.lab.standins.reader import Reader
 
 README = pages.steps(cluster.PROJECT / "README.md", without="## Try it and test it")
+UNINSTALL = [step for step in README if step.text.startswith("nodeagent uninstall")]
 _MACHINES_TXT = next(step.text for step in README if "# machines.txt" in step.text)
 ADDRESSES = dict(re.findall(r"^(\w+) (192\.0\.2\.\d+)$", _MACHINES_TXT, re.MULTILINE))
 LAPTOP = "192.0.2.1/24"
 TIMEOUT_S = 300
+#: apt installs Docker on this machine. The others have it, which saves much of their time.
+WITHOUT_DOCKER = "server1"
 
 
 def wait_tasks(manager: Machine, service: str, count: int) -> None:
@@ -43,7 +46,7 @@ def wait_tasks(manager: Machine, service: str, count: int) -> None:
 
 @pytest.fixture(scope="package")
 def nodes(lab: Lab) -> Iterator[list[Machine]]:
-    """The servers and then the worker, switched off; apt has Docker for them."""
+    """The servers and then the worker, switched off."""
     with contextlib.ExitStack() as undo:
         lab.run("ip", "address", "add", LAPTOP, "dev", BRIDGE)
         undo.callback(lab.run, "ip", "address", "delete", LAPTOP, "dev", BRIDGE)
@@ -52,7 +55,11 @@ def nodes(lab: Lab) -> Iterator[list[Machine]]:
             private = address.replace("192.0.2", "10.10.0")
             machine = lab.machine(name, address=private, own_kernel=True)
             undo.callback(machine.destroy)
-            repositories.leave_engine_to_apt(machine)
+            if name == WITHOUT_DOCKER:
+                repositories.leave_engine_to_apt(machine)
+            else:
+                sources = (repositories.nftables_source(lab), repositories.wireguard_source(lab))
+                repositories.use_only(machine, *sources)
             machines.append(machine)
         yield machines
 
@@ -72,7 +79,8 @@ def reader(lab: Lab, nodes: list[Machine], tmp_path_factory: pytest.TempPathFact
     reader.follow(before="nodeagent bootstrap")
     for machine in nodes:
         assert machine.wait_booted(TIMEOUT_S) == "running"
-        assert machine.run("sh", "-c", "command -v dockerd", check=False).returncode
+        has_docker = bool(machine.sh("command -v dockerd", check=False))
+        assert has_docker == (machine.name != WITHOUT_DOCKER)
     reader.follow(before="# hello.yaml")
     cluster.on_all(nodes, f"curl -sSf {lab.serve(standin_images.archive('caddy:2'))} | docker load")
     reader.follow(before="sed -i")

@@ -7,7 +7,7 @@ import json
 import yaml
 
 from nodeagent.core import paths
-from tests.journeys.readme.conftest import ADDRESSES, TIMEOUT_S, wait_tasks
+from tests.journeys.readme.conftest import ADDRESSES, TIMEOUT_S, UNINSTALL, wait_tasks
 from tests.lab.clusters import cluster
 from tests.lab.observers import wire
 from tests.lab.observers.units import engine_pid
@@ -127,17 +127,15 @@ def test_a_power_cut_loses_only_what_was_not_synced(
     wait_answers(lab, 80)
 
 
-def test_a_node_is_healthy_and_all_are_uninstalled(reader: Reader, nodes: list[Machine]) -> None:
-    """One node is diagnosed, and not all as in the README; the journey `laptop` does that.
+def test_a_node_is_healthy(reader: Reader, nodes: list[Machine]) -> None:
+    """One node is diagnosed, and not all as in the README.
 
     Four at once keep these machines so busy that Consul calls its servers unhealthy.
     After the power cut, Docker has sometimes given two nodes the same address.
+    The journey `laptop` diagnoses all nodes, and types the README's last lines, which uninstall.
     """
     reader.follow(before="nodeagent diagnose")
     duplicate_addresses.mend(nodes, "hello_default")
     of_all = reader.left.pop(0)
     reader.laptop.must(f"{of_all.text} --node server1 --wait --timeout {TIMEOUT_S}")
-    reader.follow()
-    for node in nodes:
-        assert node.peek(str(paths.SPEC)) is None
-        assert cluster.swarm(node)["LocalNodeState"] == "inactive"
+    assert reader.left == UNINSTALL

@@ -11,9 +11,11 @@ import shlex
 from collections.abc import Callable
 from typing import Any
 
+import yaml
+
 from nodeagent.core import paths, port_numbers
 from tests.lab.clusters import cluster
-from tests.lab.rig import images, versions
+from tests.lab.rig import images, pages, versions
 from tests.lab.rig.host import LabError, Waiting, wait_until
 from tests.lab.rig.lab import Lab, Machine
 
@@ -32,6 +34,15 @@ def classic_file(lab: Lab, **changes: object) -> dict[str, Any]:
         "sha256": cluster.digest(archive),
     }
     return cluster.cluster_file(lab, swarm=swarm, **changes)
+
+
+def keys_of_the_page(lab: Lab) -> dict[str, Any]:
+    """The cluster file of docs/classic.md, without the keys that its reader has to fill in."""
+    keys = yaml.safe_load(pages.printed("classic.md", "cluster: doccur", {"eth1": "host0"}))
+    for readers_own in ("agent", "servers", "join"):
+        del keys[readers_own]
+    keys["swarm"] = classic_file(lab)["swarm"] | keys["swarm"]
+    return dict(keys)
 
 
 def tls(machine: Machine, port: int) -> str:

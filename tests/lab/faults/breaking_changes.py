@@ -172,7 +172,7 @@ BREAKING_CHANGES = (
 )
 
 
-#: Those that the gate tries. The campaign has all others.
+#: Those that the gate tries. The campaign `diagnose_changes` has all others.
 IN_THE_GATE = ("a-rule-that-only-others-meet",)
 
 

@@ -13,12 +13,5 @@ TRIALS: dict[str, Trial] = {
     for module in sorted(each.name for each in pkgutil.iter_modules(trials.__path__))
     for trial in importlib.import_module(f"tests.lab.faults.trials.{module}").TRIALS
 }
-#: Those that the gate tries: a service, a limit, the probe container, a name and a unit. The
-#: campaign has all others.
-IN_THE_GATE = (
-    "C2-health-check-without-curl",
-    "alone-limits-shm-of-a-container",
-    "C8-shim-not-executable",
-    "C9-hosts-files",
-    "alone-unit-condition",
-)
+#: The one that the gate tests. The campaign `diagnose_services` has all others.
+IN_THE_GATE = ("C2-health-check-without-curl",)

@@ -1,6 +1,6 @@
 """Compares how long the answers of `diagnose` are, with those of another commit on the same faults.
 
-NODEAGENT_ANSWERS=COMMIT:LOG make campaign NAME=diagnose
+NODEAGENT_ANSWERS=COMMIT:LOG make campaign NAME=diagnose_nodes
 python -m tests.lab.observers.answer_lengths LOG
 """
 

@@ -49,3 +49,9 @@ def start(machine: Machine, name: str, port: int) -> str:
 
 def remove(machine: Machine, *names: str) -> None:
     machine.run("docker", "rm", "--force", *names)
+
+
+def remove_all(machine: Machine) -> None:
+    """Remove all running containers. That fails for one that the Swarm is removing, too."""
+    script = "docker ps --quiet | xargs -r docker rm --force"
+    wait_until(lambda: machine.run("sh", "-c", script, timeout_s=300), 60, "no container to run")

@@ -13,8 +13,6 @@ from tests.lab.rig.host import Waiting, wait_until
 from tests.lab.rig.lab import Machine
 from tests.lab.scenarios import backups
 
-CLIENT = "worker-asks"  # the node of the client, which gets no tasks and stays
-
 
 @dataclass
 class Serving:
@@ -22,22 +20,23 @@ class Serving:
 
     site: owners_machines.Site
     replicas: Mapping[str, int]  # by the service; one of them is `one`, with a single task
+    client_name: str = "worker-asks"  # the node of the client, which gets no tasks and stays
 
     @property
     def nodes(self) -> list[Machine]:
         """Those that can have tasks."""
-        return [machine for machine in self.site.all if machine.name != CLIENT]
+        return [machine for machine in self.site.all if machine.name != self.client_name]
 
     @property
     def client(self) -> Machine:
-        return self.site[CLIENT]
+        return self.site[self.client_name]
 
     def begin(self) -> None:
         """Create the services, and return when the client gets answers."""
         server = self.server()
         wait_listed_ready(server, self.site.machines)
         traffic.make_network(server, self.client)
-        server.sh(f"docker node update --availability=pause {CLIENT}")
+        server.sh(f"docker node update --availability=pause {self.client_name}")
         for name, replicas in self.replicas.items():
             traffic.create(server, name, replicas=replicas)
         traffic.start_client(self.client, *self.replicas)

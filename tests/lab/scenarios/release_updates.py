@@ -31,9 +31,9 @@ def install_by_the_line(lab: Lab, node: Machine) -> None:
     wait_until(is_announced, 90, "the servers to tell all nodes of the release")
 
 
-def wait_one_build(nodes: list[Machine]) -> None:
-    """Return when all agents are of the second server's build, and the cluster lists them so."""
-    build = nodes[1].sh("nodeagent --version").rstrip(")").partition("(build ")[2]
+def wait_one_build(by_hand: Machine, nodes: list[Machine]) -> None:
+    """Return when all agents are of that server's build, and the cluster lists them so."""
+    build = by_hand.sh("nodeagent --version").rstrip(")").partition("(build ")[2]
     assert len(build) == 8
 
     def do_all_run_it() -> bool | Waiting:

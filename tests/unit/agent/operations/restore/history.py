@@ -1,7 +1,7 @@
 """A database's history in memory: its machines, their volumes, and what restic would have.
 
 The tags, the plan, the choice and the retention are the program's. restic and the exchange of
-directories are not here; the campaigns `restore` and `volumes` have the real ones.
+directories are not here; the campaigns `restore` and `volume_backups` have the real ones.
 """
 
 from __future__ import annotations

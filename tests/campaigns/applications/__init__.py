@@ -1,1 +1,0 @@
-"""`diagnose` on what people have reported in public, and each kind of its advice followed."""

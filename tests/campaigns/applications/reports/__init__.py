@@ -1,1 +1,0 @@
-"""What people who run Swarm have reported, made again on a server and a worker."""

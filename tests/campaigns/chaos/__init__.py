@@ -1,1 +1,0 @@
-"""Kills, power cuts, partitions and lost servers, in many orders."""

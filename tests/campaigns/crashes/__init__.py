@@ -1,0 +1,1 @@
+"""Kills, power cuts, partitions and hung daemons, in many orders."""

@@ -1,0 +1,1 @@
+"""`diagnose` compares a node with its baseline, after harmful and harmless changes."""

@@ -1,0 +1,1 @@
+"""Docker's options, images and classic Swarm, on each Engine that the lab has."""

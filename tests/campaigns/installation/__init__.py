@@ -1,0 +1,1 @@
+"""Each way to install nodeagent, and what can go wrong on the first run."""

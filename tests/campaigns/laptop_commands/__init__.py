@@ -1,0 +1,1 @@
+"""The commands for a whole cluster: daily work, accidents, and adoption."""

@@ -1,0 +1,1 @@
+"""Nodes join and leave, are replaced, and change their addresses."""

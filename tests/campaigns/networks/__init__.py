@@ -1,0 +1,1 @@
+"""DNS, service discovery, published ports, the MTU and encryption."""

@@ -1,1 +1,0 @@
-"""The pages, examples and builds, done as they are printed; and the lab itself."""

@@ -1,1 +1,0 @@
-"""The same features on other Engines, firewalls, networks and ways of installation."""

@@ -1,1 +1,0 @@
-"""An ordinary week from the laptop: shells, reboots, pauses and the heartbeat."""

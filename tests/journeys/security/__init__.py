@@ -1,1 +1,0 @@
-"""What workers, containers and strangers get from a cluster, and the rotation of its keys."""
