@@ -9,10 +9,7 @@ import pytest
 
 from nodeagent.core import paths, port_numbers
 from tests.lab.clusters import classic_cluster, cluster, owners_machines
-from tests.lab.clusters.classic_cluster import (
-    IS_REAL,
-    primary,
-)
+from tests.lab.clusters.classic_cluster import IS_REAL, primary
 from tests.lab.clusters.owners_machines import Site
 from tests.lab.observers.discovery import passing, wait_listed
 from tests.lab.observers.units import engine_pid

@@ -8,14 +8,7 @@ import pytest
 
 from tests.lab.clusters import cluster
 from tests.lab.observers import names
-from tests.lab.observers.discovery import (
-    SERVER,
-    SETTLE_S,
-    passing,
-    remove,
-    start,
-    wait_listed,
-)
+from tests.lab.observers.discovery import SERVER, SETTLE_S, passing, remove, start, wait_listed
 from tests.lab.rig import pages
 from tests.lab.rig.host import wait_until
 from tests.lab.rig.lab import Lab, Machine

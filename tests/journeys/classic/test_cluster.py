@@ -8,12 +8,7 @@ from nodeagent.core import paths, port_numbers
 from nodeagent.machine.pki.local_pki import LocalPki
 from nodeagent.spec import cluster_secrets
 from tests.lab.clusters import classic_cluster
-from tests.lab.clusters.classic_cluster import (
-    info,
-    reaches,
-    run_both,
-    servers,
-)
+from tests.lab.clusters.classic_cluster import info, reaches, run_both, servers
 from tests.lab.rig import pages
 from tests.lab.rig.host import Waiting, wait_until
 from tests.lab.rig.lab import Machine

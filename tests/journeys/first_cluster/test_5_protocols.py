@@ -20,13 +20,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from nodeagent.machine.pki.local_pki import LocalPki
 from tests.lab.observers.listeners import LISTENERS, listeners
-from tests.lab.observers.secret_searches import (
-    CONFIG,
-    Call,
-    ask,
-    foreign_consul,
-    socket_in,
-)
+from tests.lab.observers.secret_searches import CONFIG, Call, ask, foreign_consul, socket_in
 from tests.lab.rig import host, images
 from tests.lab.rig.lab import Lab, Machine
 from tests.lab.scenarios.stolen_keys import Loot, packed

@@ -8,11 +8,7 @@ import pytest
 
 from tests.lab.clusters import cluster
 from tests.lab.rig.lab import Lab
-from tests.lab.scenarios.installation import (
-    assert_nothing_is_installed,
-    booted,
-    refused,
-)
+from tests.lab.scenarios.installation import assert_nothing_is_installed, booted, refused
 
 
 @pytest.fixture(scope="module")

@@ -12,9 +12,7 @@ from nodeagent.machine.pki.local_pki import LocalPki
 from nodeagent.spec import cluster_secrets
 from tests.lab.clusters import cluster, servers_name
 from tests.lab.clusters.owners_machines import Site
-from tests.lab.observers.membership import (
-    voters,
-)
+from tests.lab.observers.membership import voters
 from tests.lab.observers.units import invocation
 from tests.lab.rig.host import Waiting, wait_until
 from tests.lab.rig.lab import Machine
