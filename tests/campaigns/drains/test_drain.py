@@ -6,7 +6,7 @@ Three servers and two workers have the services; a sixth machine has the client,
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Any
 
 import pytest
@@ -54,11 +54,6 @@ def six(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Serving]
         yield made
 
 
-def shut_down(six: Serving, machine: Machine) -> None:
-    machine.power_off(timeout_s=150)
-    come_back(six, machine)
-
-
 def take_away(six: Serving, machine: Machine) -> None:
     """A worker gets a provider's notice, and then loses its power. A server is made to leave."""
     if machine.name.startswith("server"):
@@ -75,15 +70,6 @@ def take_away(six: Serving, machine: Machine) -> None:
     come_back(six, machine)
 
 
-def leader_and_worker(six: Serving, event: Callable[[Serving, Machine], None]) -> None:
-    """A server that does not lead has less to give up."""
-    with no_request_lost(six):
-        for machine in (six.leader(), six.site["worker-d2"]):
-            six.bring_tasks_to(machine)
-            event(six, machine)
-            six.settle()
-
-
 def test_a_plain_drain_loses_requests(six: Serving) -> None:
     server = six.server()
     [node] = traffic.tasks(server, "one").values()
@@ -96,12 +82,23 @@ def test_a_plain_drain_loses_requests(six: Serving) -> None:
     assert any(line.startswith("one") for line in answers.failed)
 
 
-def test_no_request_is_lost_when_the_leader_and_a_worker_are_shut_down(six: Serving) -> None:
-    leader_and_worker(six, shut_down)
+def test_no_request_is_lost_when_a_worker_is_shut_down(six: Serving) -> None:
+    """The journey `loss` does that to the leader."""
+    worker = six.site["worker-d2"]
+    with no_request_lost(six):
+        six.bring_tasks_to(worker)
+        worker.power_off(timeout_s=150)
+        come_back(six, worker)
+        six.settle()
 
 
 def test_no_request_is_lost_when_the_leader_and_a_worker_are_taken_away(six: Serving) -> None:
-    leader_and_worker(six, take_away)
+    """A server that does not lead has less to give up."""
+    with no_request_lost(six):
+        for machine in (six.leader(), six.site["worker-d2"]):
+            six.bring_tasks_to(machine)
+            take_away(six, machine)
+            six.settle()
 
 
 def test_no_request_is_lost_when_all_nodes_get_a_new_kernel(lab: Lab, six: Serving) -> None:

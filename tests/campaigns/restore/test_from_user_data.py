@@ -28,11 +28,11 @@ from tests.lab.scenarios.backups import KEPT, address_plan
 MAX_RATIO = 3  # of a restore's time to that of a new cluster with the same stack
 
 
-@pytest.mark.parametrize("flavour", ["trixie", "sid"])
 def test_a_backup_restores_the_cluster_after_the_loss_of_all_nodes_and_of_the_servers(
-    lab: Lab, tmp_path: Path, flavour: str, capsys: pytest.CaptureFixture[str]
+    lab: Lab, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    with owners_machines.site(lab, tmp_path, flavour) as site:
+    """On the newest Engine; all other restores are on that of Debian 13."""
+    with owners_machines.site(lab, tmp_path, "sid") as site:
 
         def restore(backup: Path, new: dict[str, str], db_on: str) -> None:
             machines = site.to_restore(backup, new)

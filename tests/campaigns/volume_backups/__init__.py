@@ -1,1 +1,1 @@
-"""Backups of volumes: real databases under load, kills, failing storage, and their time."""
+"""Backups of volumes: real databases under load, and the time that a backup takes."""

@@ -1,6 +1,6 @@
 """A repository is created once, read a part each day, and keeps the backups of two days.
 
-The errors are those of the real restic, which the campaign `volume_backups` runs.
+The errors are those of the real restic, which the campaign `volume_failures` runs.
 """
 
 from __future__ import annotations

@@ -1,0 +1,1 @@
+"""Backups and restores of volumes that are killed, or whose storage or disk fails."""
