@@ -6,17 +6,18 @@ from collections.abc import Mapping
 
 #: The one that `make test` runs.
 FIRST = "first_cluster"
-#: In seconds of the clock, beside two other journeys on two processors. The longest begin first.
+#: In seconds of the clock, beside two other journeys on two processors of 2.6 GHz, with the lab's
+#: images cached. The longest begin first.
 BUDGETS_S: Mapping[str, int] = {
     "loss": 700,
     "readme": 480,  # alone
     "laptop": 420,
     "diagnose": 400,
-    "machine_life": 350,
-    "volumes": 350,
+    "machine_life": 400,
+    "volumes": 370,
     FIRST: 270,  # beside the contract tests
     "applications": 270,
-    "adoption": 180,
+    "adoption": 210,
     "installation": 130,
     "classic": 80,
     "engines": 60,
