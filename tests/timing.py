@@ -7,7 +7,6 @@ includes the machines, the laptop and pytest itself, but not the building of ima
 
 from __future__ import annotations
 
-import re
 import time
 from collections import defaultdict
 from collections.abc import Generator, Iterable
@@ -18,6 +17,7 @@ import pytest
 from tests.journeys.budgets import BUDGETS_S
 from tests.lab.rig import fixtures, host
 from tests.lab.rig.lab import Lab
+from tests.node_ids import without_group
 
 SLOWEST_STEPS = 3
 _NAME_WIDTH = 55  # so that the table fits 80 columns
@@ -94,11 +94,6 @@ def table(reports: Iterable[pytest.TestReport], max_steps: int | None) -> list[s
         for step in _longest_first(steps[group])[:max_steps]:
             lines.append(steps[group][step].row(f"  {step.removeprefix('test_')}"))
     return lines
-
-
-def without_group(node_id: str) -> str:
-    """Return a test's node id without the `@GROUP` that `--dist loadgroup` appends to it."""
-    return re.sub(r"@[\w/]+$", "", node_id)
 
 
 def _longest_first(times: dict[str, Times]) -> list[str]:

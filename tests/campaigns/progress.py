@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 import pytest
 
-from tests.timing import without_group
+from tests.node_ids import without_group
 
 OUTCOMES = ("passed", "skipped", "known misses", "failed")
 
