@@ -83,7 +83,7 @@ def test_a_plain_drain_loses_requests(six: Serving) -> None:
 
 
 def test_no_request_is_lost_when_a_worker_is_shut_down(six: Serving) -> None:
-    """The journey `loss` does that to the leader."""
+    """The journey `loss` reboots the leader."""
     worker = six.site["worker-d2"]
     with no_request_lost(six):
         six.bring_tasks_to(worker)

@@ -31,7 +31,7 @@ MAX_RATIO = 3  # of a restore's time to that of a new cluster with the same stac
 def test_a_backup_restores_the_cluster_after_the_loss_of_all_nodes_and_of_the_servers(
     lab: Lab, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """On the newest Engine; all other restores are on that of Debian 13."""
+    """On the newest Engine. The other tests in this file restore on that of Debian 13."""
     with owners_machines.site(lab, tmp_path, "sid") as site:
 
         def restore(backup: Path, new: dict[str, str], db_on: str) -> None:
