@@ -13,7 +13,7 @@ from nodeagent.core import json_text
 from nodeagent.core.errors import Secret
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.quantities import DAY_S
-from nodeagent.machine.model import JsonObject, Op, Policy, Service, Token
+from nodeagent.machine.model import ABSENT, JsonObject, Op, Policy, Service, Token
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService
@@ -84,12 +84,16 @@ class DeleteToken:
 
     accessor: str  # the token's id; its secret is not needed
     description: str
+    unless_changed: str = ""  # a key on which the decision rests, and its index when it was read
+    seen_index: int = 0
 
     def __str__(self) -> str:
         return f"delete Consul's token for {self.description}"
 
     def apply(self, host: Host) -> None:
-        host.consul.delete_token(self.accessor)
+        key = self.unless_changed
+        if not key or host.consul.get(key).get(key, ABSENT).index == self.seen_index:
+            host.consul.delete_token(self.accessor)
 
 
 @frozen_dataclass

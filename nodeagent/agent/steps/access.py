@@ -27,6 +27,7 @@ from nodeagent.agent.steps.acls import (
     containers_policy,
     node_policy,
     node_token_holder,
+    published_serial,
 )
 from nodeagent.agent.steps.secrets import (
     LoadedSecrets,
@@ -94,13 +95,6 @@ class AccessState:
     members: tuple[Member, ...] = ()
     tokens: Tokens = field(default_factory=dict)
     requests: OpenTokenRequests = OpenTokenRequests()
-
-
-@frozen_dataclass
-class _PublishedSecrets:
-    """The part of the workers' secrets in Consul that says whether they are up to date."""
-
-    serial: int
 
 
 def observe(spec: NodeSpec, host: Host) -> AccessState:
@@ -268,9 +262,7 @@ def _server_changes(
     yield from _answer_requests(spec, state, keys)
     yield from _add_containers_policy(spec, state.tokens)
     entry = state.entries.get(keys.worker_secrets, ABSENT)
-    published = json_records.parse(_PublishedSecrets, entry.value)
-    published_serial = published.serial if published else 0
-    if server_secrets.serial > published_serial:
+    if server_secrets.serial > published_serial(entry):
         yield PublishWorkerSecrets(keys.worker_secrets, server_secrets, spec, entry.index)
 
 

@@ -20,13 +20,16 @@ from nodeagent.agent.converge.cluster_changes import (
     PutToken,
 )
 from nodeagent.agent.steps import secrets
+from nodeagent.core import json_records
 from nodeagent.core.errors import Secret, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import (
+    ABSENT,
     ENGINE_SERVICE,
     NODE_SERVICE,
     RESERVED_SERVICE_NAMES,
     Entries,
+    Entry,
     Policy,
     Token,
 )
@@ -47,19 +50,40 @@ class AclState:
     tokens: Mapping[str, Token]  # by accessor
     shared_tokens: tuple[Token, ...]  # they derive from the secrets, and have to exist
     stale_tokens: tuple[Token, ...]  # they have to be deleted
+    secrets_index: int = 0  # of the servers' secrets in Consul, by which they are stale
 
 
 def observe_acls(spec: NodeSpec, host: Host) -> AclState:
+    """A server that lacks the newest secrets of a rotation changes no token.
+
+    It would take the other servers' new tokens for stale ones, and create revoked ones again.
+    """
     loaded, _ = secrets.read_node_secrets(spec, host)
     own_secrets = loaded.secrets
     assert isinstance(own_secrets, ServerSecrets)
-    tokens = host.consul.tokens()
+    tokens, policies = host.consul.tokens(), host.consul.policies()
+    key = KvKeys(spec.key_prefix).server_secrets
+    published = host.consul.get(key).get(key, ABSENT)
+    if published_serial(published) > own_secrets.serial:
+        return AclState(policies, tokens, shared_tokens=(), stale_tokens=())
     return AclState(
-        policies=host.consul.policies(),
-        tokens=tokens,
+        policies,
+        tokens,
         shared_tokens=shared_tokens(spec, own_secrets, host.pki),
         stale_tokens=tuple(stale_tokens(spec, own_secrets, host.pki, tokens)),
+        secrets_index=published.index,
     )
+
+
+@frozen_dataclass
+class _PublishedSecrets:
+    serial: int
+
+
+def published_serial(entry: Entry) -> int:
+    """Return the serial of the secrets that a rotation has written to this key; 0 for none."""
+    published = json_records.parse(_PublishedSecrets, entry.value)
+    return published.serial if published else 0
 
 
 def cluster_acl_changes(spec: NodeSpec, acls: AclState) -> list[Change]:
@@ -73,8 +97,11 @@ def cluster_acl_changes(spec: NodeSpec, acls: AclState) -> list[Change]:
     for token in acls.shared_tokens:
         if token.accessor not in acls.tokens:
             changes.append(PutToken(token))
+    secrets_key = KvKeys(spec.key_prefix).server_secrets
     for token in acls.stale_tokens:
-        changes.append(DeleteToken(token.accessor, token.description))
+        changes.append(
+            DeleteToken(token.accessor, token.description, secrets_key, acls.secrets_index)
+        )
     anonymous = acls.tokens.get(ANONYMOUS_ACCESSOR)
     everybody = cluster_policies[0].name
     if anonymous is not None and everybody not in anonymous.policies:

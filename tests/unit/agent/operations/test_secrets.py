@@ -121,6 +121,27 @@ def test_a_key_is_rotated_without_a_restart(purpose: Purpose) -> None:
     ]
 
 
+def test_a_late_server_leaves_the_new_tokens_of_a_rotation_alone() -> None:
+    world = cluster()
+    old = kept(world.machines["server11"])
+    assert isinstance(old, ServerSecrets)
+    command, _ = rotation(world)
+    clock, late = world.machines["server11"].clock, world.machines["server13"]
+    all_agents = clock.on_wait
+
+    def on_wait() -> None:
+        for _ in range(4):  # until the worker has its new token
+            for machine in world.machines.values():
+                if machine is not late:
+                    run_cycle(machine.spec, machine.host, STEPS, lambda _: None)
+        all_agents()
+
+    clock.on_wait = on_wait
+    command.rotate("tokens")
+    converge(world)
+    assert_all_use(world, "tokens", old)
+
+
 def test_keys_can_be_rotated_one_after_another_and_again() -> None:
     world = cluster()
     for purpose in (*PURPOSES, "tokens", "ca"):
