@@ -10,6 +10,7 @@ from dataclasses import field
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.json_records import JsonView, attribute, mapping, text, views
 from nodeagent.core.json_text import nested_object
+from nodeagent.machine.docker.timestamps import read_time
 from nodeagent.machine.model import JsonObject, short_hostname
 from nodeagent.machine.swarm.services import Platform, Resources, TaskTemplate
 
@@ -51,6 +52,7 @@ class SwarmNode:
     seen_address: str = field(default="", compare=False)
     description: NodeDescription = field(default_factory=NodeDescription, compare=False)
     is_raft_member: bool = field(default=False, compare=False)  # reachable or not
+    updated_at: float = field(default=0.0, compare=False)  # in s since 1970, by a manager's clock
 
     @classmethod
     def from_api(cls, entry: JsonObject) -> SwarmNode:
@@ -72,6 +74,7 @@ class SwarmNode:
             seen_address=seen_address,
             description=description,
             is_raft_member=bool(manager),
+            updated_at=read_time(entry.get("UpdatedAt")),
         )
 
     @property

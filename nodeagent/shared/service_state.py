@@ -1,0 +1,164 @@
+"""Decides whether a service is up, for every command that waits for one.
+
+A service is up when its update has ended, and the same tasks of its current spec have been running
+for `STABLE_S`. The Swarm calls a task running only after its health check has passed, and replaces
+it when the check fails. Jobs are not judged.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Collection, Sequence
+from typing import Literal
+
+from nodeagent.core.control_characters import one_line
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.core.redaction import safe_line
+from nodeagent.machine import polling
+from nodeagent.machine.protocols import Clock
+from nodeagent.machine.swarm.nodes import SwarmNode, meets_constraints
+from nodeagent.machine.swarm.services import SwarmService, SwarmTask
+
+STABLE_S = 10.0  # twice as long as the Swarm monitors an updated task by default
+MAX_CRASH_LIFETIME_S = 120.0  # a task that fails later than this is not part of a crash loop
+POLL_S = 1.0
+
+
+@frozen_dataclass
+class ServiceState:
+    """`settling`: all tasks run, but not for long enough. `failing`: waiting may not help."""
+
+    name: str
+    state: Literal["up", "settling", "starting", "failing"]
+    reason: str = ""
+
+    def __str__(self) -> str:
+        return one_line(f"{self.name[:64]}: {self.reason}")
+
+
+@frozen_dataclass
+class SwarmListing:
+    """What a manager lists."""
+
+    services: Sequence[SwarmService]
+    tasks: Sequence[SwarmTask]
+    nodes: Sequence[SwarmNode]
+
+    def states(self, now: float) -> dict[str, ServiceState]:
+        """Return the state of each service by its id; `now` is by a manager's clock."""
+        tasks: dict[str, list[SwarmTask]] = {}
+        for task in self.tasks:
+            tasks.setdefault(task.service_id, []).append(task)
+        ready = {node.id: node for node in self.nodes if node.state == "ready"}
+        return {
+            service.id: _judge(service, tasks.get(service.id, []), ready, now)
+            for service in self.services
+            if not service.is_job
+        }
+
+
+def _judge(
+    service: SwarmService, tasks: list[SwarmTask], ready: dict[str, SwarmNode], now: float
+) -> ServiceState:
+    if service.is_updating:
+        return ServiceState(service.name, "starting", "its update has not ended")
+    # The Swarm keeps a task if only the placement changes, and those that its updater has accepted.
+    is_completed = service.update_state.endswith("completed")
+    tasks = [
+        task
+        for task in tasks
+        if task.template.is_same_as(service.template, but_for="Placement")
+        or (is_completed and task.is_wanted)
+    ]
+    # The tasks of a lost node count as running until the Swarm has marked it as down.
+    running = [task for task in tasks if task.is_running and task.node_id in ready]
+    failures = [task for task in tasks if task.state in ("failed", "rejected")]
+    failure = max(failures, key=lambda task: task.updated_at, default=None)
+    if _lacks_tasks(service, tasks, running, ready):
+        return _judge_lacking(service, tasks, failure, ready)
+    for task in running:
+        if failure and _may_crash_again(task, failure, now):
+            return ServiceState(service.name, "starting", safe_line(failure.error))
+    # A node that has just returned may not have reported yet that its tasks are gone.
+    since = [max(task.updated_at, ready[task.node_id].updated_at) for task in running]
+    if now - max(since, default=-math.inf) < STABLE_S:
+        return ServiceState(service.name, "settling", "its tasks have only just started")
+    return ServiceState(service.name, "up")
+
+
+def _lacks_tasks(
+    service: SwarmService,
+    tasks: list[SwarmTask],
+    running: list[SwarmTask],
+    ready: dict[str, SwarmNode],
+) -> bool:
+    present = running
+    if service.template.restart_condition != "any":  # then a task may end with success
+        present = running + [task for task in tasks if task.state == "complete"]
+    if not service.is_global:
+        return len({task.slot for task in present}) < service.replicas
+    occupied = {task.node_id for task in present}
+    free = [node for node in ready.values() if node.id not in occupied]
+    active = [node for node in free if node.availability == "active"]
+    return any(meets_constraints(service.template, node) for node in active)
+
+
+def _judge_lacking(
+    service: SwarmService,
+    tasks: list[SwarmTask],
+    failure: SwarmTask | None,
+    ready: dict[str, SwarmNode],
+) -> ServiceState:
+    wanted = [task for task in tasks if task.is_wanted]
+    unplaced = [task.error for task in wanted if task.state == "pending" and task.error]
+    problem = "its update is paused" if service.is_paused else ""
+    if not any(meets_constraints(service.template, node) for node in ready.values()):
+        problem = "no ready node meets its constraints"
+    elif unplaced or failure:
+        problem = safe_line(failure.error if failure and not unplaced else unplaced[0])
+    is_starting = not problem or any(task.state in ("preparing", "starting") for task in wanted)
+    reason = problem or "it has too few running tasks"
+    return ServiceState(service.name, "starting" if is_starting else "failing", reason)
+
+
+def _may_crash_again(task: SwarmTask, failure: SwarmTask, now: float) -> bool:
+    """Whether a task replaces one that has crashed, and has not outlived it yet."""
+    is_crash = failure.has_run and failure.lifetime_s < MAX_CRASH_LIFETIME_S
+    is_successor = failure.updated_at > task.created_at - MAX_CRASH_LIFETIME_S
+    return is_crash and is_successor and now - task.updated_at < failure.lifetime_s + STABLE_S
+
+
+def wait_until_up(
+    read: Callable[[], tuple[SwarmListing, float]],
+    ids: Collection[str] | None,
+    clock: Clock,
+    report: Callable[[str], None],
+    *,
+    timeout_s: float,
+    patience_s: float,
+) -> list[ServiceState]:
+    """Wait for these services, or for all; return those that are not up in the end.
+
+    `read` returns the listing and its manager's time. The wait ends early if the same services
+    have been left for `patience_s`, and all of them fail. `report` gets their names.
+    """
+    left: list[ServiceState] = []
+    names, names_since_s, lead_s = "", 0.0, -math.inf
+    for waited_s in polling.attempts(clock, interval_s=POLL_S, timeout_s=timeout_s):
+        listing, now = read()
+        # The leader writes the timestamps, and its clock may be ahead.
+        times = [each.updated_at for each in listing.tasks] + [n.updated_at for n in listing.nodes]
+        lead_s = max(lead_s, max(times, default=now) - waited_s)
+        states = listing.states(max(now, lead_s + waited_s))
+        awaited = [states[id_] for id_ in states if ids is None or id_ in ids]
+        left = sorted((each for each in awaited if each.state != "up"), key=str)
+        if not left:
+            break
+        present_names = ", ".join(one_line(each.name[:64]) for each in left)
+        if present_names != names:
+            names, names_since_s = present_names, waited_s
+            report(names)
+        are_failing = all(each.state == "failing" for each in left)
+        if are_failing and waited_s - names_since_s >= patience_s:
+            break
+    return left
