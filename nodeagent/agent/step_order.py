@@ -50,7 +50,7 @@ _LATER_STEPS: tuple[AnyStep, ...] = (
     labels.STEP,
     volumes.STEP,
     drain.STEP,
-    defer_while_as_found(restart.STEP),
+    defer_while_as_found(restart.STEP, restart.release_lock),
     after_packages(updates.STEP),
     room.STEP,
     names.STEP,  # last, so that a lookup that times out delays no other step

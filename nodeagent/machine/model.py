@@ -10,6 +10,7 @@ secret are left out of `repr`, because these objects appear in logs and in test 
 
 from __future__ import annotations
 
+import base64
 import hashlib
 import math
 from collections.abc import Callable, Mapping
@@ -207,6 +208,11 @@ class Entry:
     index: int  # ModifyIndex: grows with every change; `Op.index` compares with it
     session: str = ""  # the session that holds the key as a lock
 
+    @classmethod
+    def from_api(cls, pair: JsonObject) -> Entry:
+        value = base64.b64decode(pair["Value"] or "").decode("utf-8", "replace")
+        return cls(value, pair["ModifyIndex"], pair.get("Session", ""))
+
     def held_by(self, node: str) -> str:
         """Return the session with which this node holds the lock; "" if it does not hold it.
 
@@ -214,6 +220,12 @@ class Entry:
         name into the locks that it acquires.
         """
         return self.session if self.value == node else ""
+
+    def unchanged(self, key: str) -> Op:
+        """Return the operation that fails a transaction if this entry has changed."""
+        if self.index:
+            return Op("check-index", key, index=self.index)
+        return Op("check-not-exists", key)
 
 
 Entries = Mapping[str, Entry]  # entries of the key-value store, by their keys
@@ -346,6 +358,17 @@ class Op:
     value: str = field(default="", repr=False)  # for set, cas and lock
     index: int = 0  # for cas and check-index: the `Entry.index` that the key must still have
     session: str = ""  # for lock
+
+    def to_json(self) -> JsonObject:
+        """Return it as `PUT /v1/txn` takes it."""
+        operation: JsonObject = {"Verb": self.verb, "Key": self.key}
+        if self.verb in ("set", "cas", "lock"):
+            operation["Value"] = base64.b64encode(self.value.encode()).decode()
+        if self.verb in ("cas", "check-index"):
+            operation["Index"] = self.index
+        if self.session:
+            operation["Session"] = self.session
+        return {"KV": operation}
 
 
 @frozen_dataclass

@@ -22,6 +22,8 @@ from nodeagent.core.quantities import duration_s
 from nodeagent.machine.consul.responses import majority
 from nodeagent.spec import engine_options, value_types
 
+KEY_PREFIX = "nodeagent/{}/"  # in Consul's KV store, with the cluster's name
+
 # -- The values of the top-level keys.
 
 MAX_SERVERS = 9
@@ -692,7 +694,7 @@ class Cluster:
     @property
     def key_prefix(self) -> str:
         """The prefix of all of this cluster's keys in Consul's KV store."""
-        return f"nodeagent/{self.cluster}/"
+        return KEY_PREFIX.format(self.cluster)
 
 
 def server_names(join: tuple[str, ...]) -> tuple[str, ...]:

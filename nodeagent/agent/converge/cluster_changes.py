@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from dataclasses import field
 from typing import ClassVar
 
-from nodeagent.agent.converge.changes import compare_and_set, renew_lock_session, try_until_success
+from nodeagent.agent.converge.changes import renew_lock_session, try_until_success
 from nodeagent.core import json_text
 from nodeagent.core.errors import Secret
 from nodeagent.core.frozen_dataclass import frozen_dataclass
@@ -231,14 +231,14 @@ class DeregisterService:
 
 @frozen_dataclass
 class TakeLock:
-    """Acquire the lock on `key` with a new session and write `value`, if the key is unchanged.
+    """Acquire the lock on `key` with a new session and write `value`, if the checks pass.
 
     The next round sees from the key's session whether that succeeded.
     """
 
     key: str
     value: str  # as a rule the name of this node: see `Entry.held_by`
-    seen_index: int  # 0: the key must not exist
+    checks: tuple[Op, ...]  # see `Entry.unchanged`
     reason: str
     ttl_s: int = 30  # the lock is free this long after its holder was killed, or up to twice that
 
@@ -247,12 +247,8 @@ class TakeLock:
 
     def apply(self, host: Host) -> None:
         session = host.consul.create_session(self.key, self.ttl_s)
-        if self.seen_index:
-            is_unchanged = Op("check-index", self.key, index=self.seen_index)
-        else:
-            is_unchanged = Op("check-not-exists", self.key)
         lock = Op("lock", self.key, self.value, session=session)
-        is_locked = host.consul.transact(is_unchanged, lock)
+        is_locked = host.consul.transact(*self.checks, lock)
         if not is_locked:  # another node was first
             host.consul.destroy_session(session)
 
@@ -283,12 +279,13 @@ class UpdateRecord:
     value: str = field(repr=False)  # it may have a service's passwords in it
     seen_index: int
     reason: str
+    checks: tuple[Op, ...] = ()  # of other keys: see `Entry.unchanged`
 
     def __str__(self) -> str:
         return self.reason
 
     def apply(self, host: Host) -> None:
-        compare_and_set(host, self.key, self.value, self.seen_index)
+        host.consul.transact(*self.checks, Op("cas", self.key, self.value, index=self.seen_index))
 
 
 @frozen_dataclass

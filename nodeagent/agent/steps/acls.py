@@ -34,7 +34,7 @@ from nodeagent.machine.model import (
     Token,
 )
 from nodeagent.machine.protocols import Host, Pki
-from nodeagent.shared.records.kv_keys import KvKeys
+from nodeagent.shared.records.kv_keys import KvKeys, readable_entries
 from nodeagent.spec import cluster_secrets
 from nodeagent.spec.cluster_secrets import ServerSecrets
 from nodeagent.spec.spec import NodeSpec, Spec
@@ -62,8 +62,7 @@ def observe_acls(spec: NodeSpec, host: Host) -> AclState:
     own_secrets = loaded.secrets
     assert isinstance(own_secrets, ServerSecrets)
     tokens, policies = host.consul.tokens(), host.consul.policies()
-    key = KvKeys(spec.key_prefix).server_secrets
-    published = host.consul.get(key).get(key, ABSENT)
+    published = readable_entries(spec, host).get(KvKeys(spec.key_prefix).server_secrets, ABSENT)
     if published_serial(published) > own_secrets.serial:
         return AclState(policies, tokens, shared_tokens=(), stale_tokens=())
     return AclState(

@@ -1,7 +1,7 @@
 """Asks on a node whether it may be restarted, rebooted or drained now, and postpones such plans.
 
 `guarded` wraps each step. It collects what shared/disruption.py needs for its answer, as do the
-verbs that disrupt a node.
+verbs that disrupt a node. A restart also waits for the maintenance lock.
 """
 
 from __future__ import annotations
@@ -21,10 +21,11 @@ from nodeagent.agent.converge.changes import (
     RunContainer,
     StopUnit,
 )
-from nodeagent.agent.converge.cluster_changes import ChangeSwarmNode, SetSwarmNode
-from nodeagent.agent.converge.plan import AnyStep, Plan, done, wait
+from nodeagent.agent.converge.cluster_changes import ChangeSwarmNode, SetSwarmNode, TakeLock
+from nodeagent.agent.converge.plan import AnyStep, Plan, change, done, wait
 from nodeagent.agent.steps import swarm_mode
 from nodeagent.agent.steps.consul_config import CONTAINER
+from nodeagent.agent.steps.quorum import uses_own_token
 from nodeagent.core import json_records, paths
 from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
@@ -42,6 +43,7 @@ from nodeagent.shared.disruption import (
     SharedStorage,
     Voters,
 )
+from nodeagent.shared.maintenance_lock import MaintenanceLock
 from nodeagent.shared.records import kv_keys
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.spec.address import node_address
@@ -50,7 +52,11 @@ from nodeagent.spec.spec import NodeSpec
 # -- Postpones any step's plan that would restart, reboot or drain a node while that does harm.
 #
 # `agent/step_order.py` puts this before the steps, so that none of them has to remember it. A step
-# that first takes a lock or reports to somebody asks `answer.objection` earlier, too.
+# that first takes the lock or reports to somebody asks `own_objection` earlier, too.
+
+# Longer than a drain, plus the time for which an Engine may hang with new options, plus its restart
+# with the old ones. A machine that dies loses its sessions at once, when its health check fails.
+LOCK_TTL_S = 600
 
 _DISRUPTION_BY_UNIT: dict[str, Disruption] = {
     paths.ENGINE_UNIT: "restart-engine",
@@ -70,9 +76,9 @@ def guarded(step: AnyStep) -> AnyStep:
     return replace(step, guard=_postpone_if_harmful)
 
 
-def disruption_of(change: Change) -> Disruption | None:
+def disruption_of(planned: Change) -> Disruption | None:
     """Return what a change does to a node's daemons or tasks; None if it leaves them running."""
-    match change:
+    match planned:
         case Reboot():
             return "reboot"
         case RestartUnit(unit=unit) | StopUnit(unit=unit) | DisableUnit(unit=unit):
@@ -81,7 +87,7 @@ def disruption_of(change: Change) -> Disruption | None:
             return "restart-consul"
         case RunContainer(container=container) if container.name == CONTAINER:
             return "restart-consul"
-        case SetSwarmNode(availability="drain") if change.node.availability != "drain":
+        case SetSwarmNode(availability="drain") if planned.node.availability != "drain":
             return "drain"
         case ChangeSwarmNode(availability="drain"):
             return "drain"
@@ -102,33 +108,78 @@ def postponed(disruption: Disruption, objection: Objection) -> Plan:
 
 
 def _postpone_if_harmful(spec: NodeSpec, host: Host, plan: Plan) -> Plan:
-    for change in plan.changes:
-        disruption = disruption_of(change)
+    for planned in plan.changes:
+        disruption = disruption_of(planned)
         if disruption is None:
             continue
-        if isinstance(change, (SetSwarmNode, ChangeSwarmNode)):
-            objection = _objection_to_drain(spec, host, change)
+        if isinstance(planned, (SetSwarmNode, ChangeSwarmNode)):
+            objection = _objection_to_drain(spec, host, planned)
         else:
             objection = own_objection(spec, host, disruption)
         if objection is not None:
             return postponed(disruption, objection)
+        if disruption == "restart-consul" and _is_consul_in_service(spec, host):
+            return _lock_for_consul(spec, host) or plan
     return plan
 
 
+def read_lock(spec: NodeSpec, host: Host) -> MaintenanceLock:
+    keys = KvKeys(spec.key_prefix)
+    return MaintenanceLock.among(keys, host.consul.get(keys.restart_lock, keys.update_slot))
+
+
+def take_lock(lock: MaintenanceLock, node: str, disruption: Disruption) -> Plan | None:
+    """Return the plan that takes the lock or waits for it; None if it is held for this node."""
+    holders = lock.holders
+    if lock.entry.session and holders[0].node == node:  # by its agent, or by a command
+        return None
+    if others := [holder for holder in holders if holder.node != node]:
+        return _wait_for_lock(disruption, str(others[0]))
+    reason = f"take the maintenance lock, for {_NAMES[disruption]}"
+    return change(TakeLock(lock.keys.restart_lock, node, lock.unchanged, reason, LOCK_TTL_S))
+
+
+def _wait_for_lock(disruption: Disruption, reason: str) -> Plan:
+    if disruption == "restart-consul":  # the later steps go on, since the holder may need them
+        notice = f"{_NAMES[disruption]} waits for the maintenance lock: {reason}"
+        return done(notice, notice=notice, is_pending=True)
+    return wait(f"the maintenance lock: {reason}")
+
+
+def _lock_for_consul(spec: NodeSpec, host: Host) -> Plan | None:
+    try:
+        lock = read_lock(spec, host)
+    except HostError:
+        return _wait_for_lock("restart-consul", "it cannot be read")
+    return take_lock(lock, host.network.hostname(), "restart-consul")
+
+
+def _is_consul_in_service(spec: NodeSpec, host: Host) -> bool:
+    """Whether this node's Consul works. If it does not, its restart is a repair, without a lock."""
+    with contextlib.suppress(HostError):
+        agent = host.consul.self() if host.files.exists(paths.SWARM_MODE) else None
+        if agent and agent.node_name == host.network.hostname() and host.consul.leader():
+            if not spec.is_secured:
+                return True
+            is_admitted = spec.is_server or uses_own_token(spec, host)
+            return is_admitted and bool(host.consul.knows_token())
+    return False
+
+
 def _objection_to_drain(
-    spec: NodeSpec, host: Host, change: SetSwarmNode | ChangeSwarmNode
+    spec: NodeSpec, host: Host, planned: SetSwarmNode | ChangeSwarmNode
 ) -> Objection | None:
     """A manager can drain any node."""
-    if change.is_forced:
+    if planned.is_forced:
         return None
-    node_id = change.node.id if isinstance(change, SetSwarmNode) else change.node_id
+    node_id = planned.node.id if isinstance(planned, SetSwarmNode) else planned.node_id
     nodes = host.engine.swarm_nodes()
     name = next((node.name for node in nodes if node.id == node_id), "")
     view = ClusterView(local_data=swarm_local_data(spec, host, nodes))
     return shared_disruption.objection(view, name, "drain")
 
 
-# -- Collects on a node what `answer.objection` needs, and keeps the records that it takes.
+# -- Collects on a node what `objection` needs, and keeps the records that it takes.
 #
 # Only a manager can list services, and only a node knows its own shared storage. So each node
 # publishes that storage, and one server publishes `LocalData` for the workers.

@@ -11,7 +11,7 @@ lost.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from dataclasses import replace
 
 from nodeagent.agent.converge.changes import (
@@ -37,15 +37,15 @@ from nodeagent.machine.protocols import Host
 from nodeagent.shared.reason_codes import ReasonCode
 from nodeagent.shared.records import kv_keys
 from nodeagent.shared.records.backup_records import RestoreProgress, RestoreRecord
+from nodeagent.shared.records.drain_records import DrainRequest
 from nodeagent.shared.records.kv_keys import readable_entries
 from nodeagent.shared.records.recovery_records import laptop_command
 from nodeagent.spec.address import node_address
 from nodeagent.spec.keys import server_names
 from nodeagent.spec.spec import NodeSpec, Spec
 
-# Machines that reboot, or are started by hand, are back within this time. `nodeagent recover` gives
-# up the servers that are not, so it is not suggested any earlier.
-SUGGEST_RECOVER_AFTER_S = 900.0
+# Machines that reboot, or are started by hand, are back within this time.
+LOST_FOR_GOOD_S = 900.0
 # Cloud auto-join also finds the node itself. Consul counts a join to itself as a success, and stops
 # retrying until it is restarted. With one restart a minute on each node, a whole cluster stays
 # within the clouds' rate limits.
@@ -78,7 +78,8 @@ class QuorumState:
     voters: tuple[str, ...] | None = None  # read only if too many members claim to be servers
     new_voter_names: str | None = None  # the new text of paths.VOTER_NAMES, if it has to be written
     key_problem: str = ""  # why this node's keys do not work with those of the others
-    leaving_key: str = ""  # the KV key that says that this node is leaving, if it is set
+    # The keys of a `leave`, or of a drain for a restart, that this node has no more use for.
+    outdated_requests: tuple[str, ...] = ()
     had_quorum: bool = False  # this is a server, and it was in the cluster when that had a quorum
     lost_grace: GracePeriod = GracePeriod(paths.QUORUM_LOST)  # runs while a majority is missing
     is_alone: bool = False  # it uses cloud auto-join, sees no other node, and never was in a Swarm
@@ -157,14 +158,22 @@ def _observe_with_leader(spec: NodeSpec, host: Host, state: QuorumState) -> Quor
             return replace(state, is_token_known=is_known, is_own_token_unknown=is_own_token)
     # SRV records are also served from stale state, so they count only together with a leader and a
     # read that went through it.
-    entries = readable_entries(spec, host)
-    leaving = kv_keys.KvKeys(spec.key_prefix).leaving(host.network.hostname())
-    is_leaving = bool(entries.get(leaving, ABSENT).value)
     return replace(
         state,
-        leaving_key=leaving if is_leaving else "",
+        outdated_requests=tuple(_outdated_requests(spec, host)),
         new_voter_names=_new_voter_names(host, state) if spec.is_server else None,
     )
+
+
+def _outdated_requests(spec: NodeSpec, host: Host) -> Iterator[str]:
+    """They are withdrawn in this step, because it also runs while the Engine's step is blocked."""
+    entries = readable_entries(spec, host)
+    keys, node = kv_keys.KvKeys(spec.key_prefix), host.network.hostname()
+    if entries.get(keys.leaving(node), ABSENT).value:  # `leave` stops the agent first
+        yield keys.leaving(node)
+    drain = DrainRequest.parse(entries.get(keys.drain_request(node), ABSENT).value)
+    if drain and drain.is_for_restart and not host.files.exists(paths.ENGINE_RESTART_PENDING):
+        yield keys.drain_request(node)
 
 
 def uses_own_token(spec: NodeSpec, host: Host) -> bool:
@@ -313,9 +322,8 @@ def _diff_with_leader(spec: NodeSpec, state: QuorumState) -> Plan:
             f"DNS to name a majority of the servers: consul.service.{spec.domain} has "
             f"{servers_in_dns} of {spec.servers}"
         )
-    if state.leaving_key:  # `leave` stops the agent first, so a running agent means that it stays
-        reason = "this node was to leave, but stays"
-        return change(DeleteKeys((state.leaving_key,), reason))
+    if state.outdated_requests:
+        return change(DeleteKeys(state.outdated_requests, "report that this node stays in service"))
     if state.new_voter_names is not None:
         return change(WriteFile(paths.VOTER_NAMES, state.new_voter_names, 0o600))
     leader = state.leader.partition(":")[0]
@@ -358,10 +366,10 @@ def _wait_for_servers(
         lost_for_s = state.lost_grace.elapsed_s()
         if lost_for_s is None:
             return change(state.lost_grace.start())
-        if lost_for_s >= SUGGEST_RECOVER_AFTER_S:
-            details += (
-                f"; if servers are gone for good, on your computer: {laptop_command(spec.cluster)}"
-            )
+        details += (
+            f"; if servers are gone for good, on your computer: {laptop_command(spec.cluster)}"
+        )
+        if lost_for_s >= LOST_FOR_GOOD_S:
             code = "quorum-lost-for-good"
     awaited = f"Consul's quorum: {server_count} of {spec.servers} servers are alive{details}"
     if state.is_alone:

@@ -3,23 +3,19 @@
 A restart is needed when the step `engine` has written new options, when `kernel` has written a new
 command line, when the Swarm has a wrong name for this node, or when the Engine keeps the Swarm
 state `error` although it has recovered. A member of the Swarm waits here until it holds the
-cluster's restart lock, restarts its Engine or reboots, and releases the lock when it is a healthy
-member again. The lock belongs to a Consul session, so a holder that dies loses it.
+maintenance lock and is drained, restarts its Engine or reboots, and releases the lock when it is a
+healthy member again. The lock belongs to a Consul session, so a holder that dies loses it.
 
-Every node may write the lock, workers too. Root on a worker can therefore delay restarts, or make
-two Engines restart together. So a server does not rely on the lock alone:
-`agent/steps/disruption.py` decides whether the quorums can spare it, and whether a service could
-lose its data.
+A lock that was taken for a restart of Consul is released here too.
 """
 
 from __future__ import annotations
 
 import contextlib
-import re
 from dataclasses import replace
 
 from nodeagent.agent.converge.changes import Change, Reboot, RestartUnit, WriteFile
-from nodeagent.agent.converge.cluster_changes import ReleaseLock, TakeLock
+from nodeagent.agent.converge.cluster_changes import DeleteKeys, ReleaseLock, UpdateRecord
 from nodeagent.agent.converge.markers import GracePeriod
 from nodeagent.agent.converge.plan import Plan, Step, change, done, wait
 from nodeagent.agent.steps import disruption, swarm_mode
@@ -33,15 +29,15 @@ from nodeagent.machine.model import ABSENT, EngineInfo, Entry
 from nodeagent.machine.protocols import Host
 from nodeagent.shared import swarm_nodes
 from nodeagent.shared.disruption import Disruption, Objection
+from nodeagent.shared.maintenance_lock import MaintenanceLock
+from nodeagent.shared.records.drain_records import (
+    NO_RESPONSE_TIMEOUT_S,
+    STOP_OLD_TASKS_S,
+    DrainRequest,
+    DrainStatus,
+)
 from nodeagent.shared.records.kv_keys import KvKeys
-from nodeagent.shared.records.update_records import UpdateSlot
 from nodeagent.spec.spec import NodeSpec
-from nodeagent.spec.value_types import NODE_NAME_PATTERN
-
-# Longer than an Engine may hang with new options, plus its restart with the old ones. Only one that
-# keeps using CPU time may take longer (`engine_state.MAX_EXTRA_S`). A machine that dies loses its
-# sessions at once, when its health check fails.
-LOCK_TTL_S = 600
 
 
 @frozen_dataclass
@@ -63,18 +59,28 @@ class HostnameState:
 
 
 @frozen_dataclass
+class OwnDrain:
+    """This node's drain, while its agent holds the lock."""
+
+    is_needed: bool = False  # it has tasks that other nodes can take
+    request: Entry = ABSENT
+    status: DrainStatus | None = None
+    now: float = 0.0  # in s since 1970
+
+
+@frozen_dataclass
 class RestartState:
     """What is pending on this node, who holds the lock, and what forbids a restart now."""
 
     node: str  # this node's name, under which it takes the lock
     pending: PendingAction | None  # what the Engine has yet to do about its options
     began_s: float  # when the Engine was started last, by the monotonic clock
-    lock: Entry | None  # None: nobody has ever taken it
+    lock: MaintenanceLock
     objection: Objection | None = None  # to the restart or reboot that is due
     needs_reboot: bool = False  # the step `kernel` needs one, and the spec allows it
     is_going_down: bool = False  # the reboot has been requested
     store_missed: bool = False  # a classic Swarm's Engine has started without its cluster store
-    updated_node: str = ""  # another node that is being updated; see agent/features/updates/
+    drain: OwnDrain = OwnDrain()
     hostname: HostnameState = HostnameState()
     has_stale_error: bool = False  # see `SwarmInfo`
 
@@ -112,7 +118,7 @@ def observe(spec: NodeSpec, host: Host) -> RestartState:
         node=host.network.hostname(),
         pending=PendingAction.parse(pending_text),
         began_s=engine.started_at_s,
-        lock=_read_lock(spec, host),
+        lock=disruption.read_lock(spec, host),
         needs_reboot=_is_reboot_due(spec, host),
         is_going_down=host.files.exists(paths.REBOOT_REQUESTED),
         hostname=_observe_hostname(host, info),
@@ -121,26 +127,27 @@ def observe(spec: NodeSpec, host: Host) -> RestartState:
     if host.files.exists(paths.CLUSTER_STORE_MISSED):
         is_classic = _is_classic(spec, host)
         state = replace(state, store_missed=is_classic)
-    has_something_to_do = state.needs_reboot or state.pending is not None
-    if has_something_to_do and spec.updates.window is not None:
-        state = replace(state, updated_node=_other_node_being_updated(spec, host))
+    if state.lock.entry.held_by(state.node):
+        state = replace(state, drain=_observe_drain(spec, host, state))
     if state.is_restarted or not (state.is_restart_due or state.needs_reboot):
         return state
     return replace(state, objection=own_objection(spec, host, state.disruption))
 
 
-def _read_lock(spec: NodeSpec, host: Host) -> Entry | None:
-    key = KvKeys(spec.key_prefix).restart_lock
-    entries = host.consul.get(key)
-    return entries.get(key)
-
-
-def _other_node_being_updated(spec: NodeSpec, host: Host) -> str:
-    """Return the other node that is being updated; "" for none, or if its update has failed."""
-    key = KvKeys(spec.key_prefix).update_slot
-    slot = UpdateSlot.parse(host.consul.get(key).get(key, ABSENT).value)
-    is_being_updated = slot.phase in ("drain", "update", "return")
-    return slot.node if is_being_updated and slot.node != host.network.hostname() else ""
+def _observe_drain(spec: NodeSpec, host: Host, state: RestartState) -> OwnDrain:
+    """A reboot has its own drain, and the servers cannot drain a node that the Swarm mistakes."""
+    keys = KvKeys(spec.key_prefix)
+    request_key, status_key = keys.drain_request(state.node), keys.drain_status(state.node)
+    entries = host.consul.get(request_key, status_key)
+    is_native = (host.files.read(paths.SWARM_MODE) or "").strip() == "native"
+    is_for_options = not (state.needs_reboot or state.has_stale_error or state.hostname.message)
+    can_drain = is_native and is_for_options and state.is_restart_due and not state.is_restarted
+    return OwnDrain(
+        is_needed=can_drain and host.engine.has_tasks() and len(host.consul.members()) > 1,
+        request=entries.get(request_key, ABSENT),
+        status=DrainStatus.parse(entries.get(status_key, ABSENT).value),
+        now=host.clock.now(),
+    )
 
 
 def _is_reboot_due(spec: NodeSpec, host: Host) -> bool:
@@ -161,7 +168,7 @@ def _is_classic(spec: NodeSpec, host: Host) -> bool:
 
 
 def diff(spec: NodeSpec, state: RestartState) -> Plan:
-    """Take the lock, restart the Engine or reboot, and release the lock: each in its own round."""
+    """Take the lock, drain, restart the Engine or reboot, and release: each in its own round."""
     if state.is_going_down:
         return wait("the reboot")
     if state.store_missed and not state.is_restart_due:  # the step `engine` handles it next round
@@ -172,52 +179,56 @@ def diff(spec: NodeSpec, state: RestartState) -> Plan:
     corrections = _plan_restart_for_hostname(hostname)
     if corrections:
         return change(*corrections)
-    key = KvKeys(spec.key_prefix).restart_lock
-    lock = state.lock or ABSENT
-    session = lock.held_by(state.node)
     if not (state.is_restart_due or state.needs_reboot):
-        if session:
-            return change(ReleaseLock(key, session))
-        summary = "no restart of the Engine is due"
-        return done(summary, is_pending=hostname.is_restart_untried, notice=hostname.message)
+        return release_lock(spec, state)
     if state.is_restarted:
         return wait("the Engine to be a healthy member again")
-    return _restart_under_lock(state, key, lock)
+    return _restart_under_lock(state)
 
 
-def _restart_under_lock(state: RestartState, key: str, lock: Entry) -> Plan:
-    session = lock.held_by(state.node)
-    awaited = _awaited_before_restart(state, lock)
-    if awaited:
-        return wait(awaited)
+def _restart_under_lock(state: RestartState) -> Plan:
     if state.objection:  # before the lock is taken, so that other nodes can have it
+        request = DrainRequest.parse(state.drain.request.value)
+        if request and request.is_for_restart:
+            key = state.lock.keys.drain_request(state.node)
+            return change(
+                DeleteKeys((key,), "end this node's drain, since its restart has to wait")
+            )
         return disruption.postponed(state.disruption, state.objection)
-    if not session:
-        reason = "take the lock for restarting the Engine"
-        return change(TakeLock(key, state.node, lock.index, reason, LOCK_TTL_S))
+    if plan := disruption.take_lock(state.lock, state.node, state.disruption) or _drain(state):
+        return plan
+    session = state.lock.entry.held_by(state.node)
     if state.needs_reboot:
         return change(Reboot(paths.REBOOT_REQUESTED, "for its new command line", session))
     return change(RestartUnit(paths.ENGINE_UNIT, state.restart_reason, session))
 
 
-def _awaited_before_restart(state: RestartState, lock: Entry) -> str:
-    """Return the restart or update of another node that this one waits for; "" for none."""
-    is_ours = bool(lock.held_by(state.node))
-    if lock.session and not is_ours:
-        return f"{_holder_name(lock)} to restart its Engine"
-    if state.updated_node and not is_ours:
-        return f"{state.updated_node} to be updated"
-    return ""
+def release_lock(_spec: NodeSpec, state: RestartState) -> Plan:
+    """Release the lock once the servers have ended the drain, which the step `quorum` cancels."""
+    session = state.lock.entry.held_by(state.node)
+    is_undraining = state.drain.status is not None and not state.drain.request.value
+    if session and not is_undraining:
+        return change(ReleaseLock(state.lock.keys.restart_lock, session))
+    is_pending = is_undraining or state.hostname.is_restart_untried
+    notice = state.hostname.message
+    return done("no restart of the Engine is due", is_pending=is_pending, notice=notice)
 
 
-def _holder_name(lock: Entry) -> str:
-    """Return the name of the node that holds the lock, or "another node" if it is no valid name.
-
-    Root on a worker can write anything into the lock.
-    """
-    if re.fullmatch(NODE_NAME_PATTERN, lock.value):
-        return lock.value
-    return "another node"
+def _drain(state: RestartState) -> Plan | None:
+    """Have the tasks moved first; None when they are, or if the servers do not answer in time."""
+    drain = state.drain
+    if not drain.is_needed:
+        return None
+    request = DrainRequest.parse(drain.request.value)
+    if request is None:
+        request = DrainRequest.for_restart(drain.now)
+        key, reason = state.lock.keys.drain_request(state.node), "request this node's drain"
+        return change(UpdateRecord(key, request.dump(), drain.request.index, reason))
+    status = drain.status if drain.status and drain.status.id == request.id else None
+    timeout_s = request.timeout_s + STOP_OLD_TASKS_S if status else NO_RESPONSE_TIMEOUT_S
+    if (status and status.state != "moving") or abs(drain.now - request.made_at) > timeout_s:
+        return None
+    return wait("this node's tasks to move to others, before its Engine restarts")
 
 
 # -- Has the Engine restarted when the Swarm lists it under another name than its machine's

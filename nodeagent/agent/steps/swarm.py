@@ -47,7 +47,7 @@ from nodeagent.core.errors import Secret
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.quantities import DAY_S
 from nodeagent.machine.consul.responses import majority
-from nodeagent.machine.model import Entry, SwarmInfo
+from nodeagent.machine.model import ABSENT, Entry, SwarmInfo
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.shared.reason_codes import ReasonCode
@@ -280,23 +280,22 @@ def _initialise(
 ) -> Plan:
     """Advance the record by one phase, unless another server holds it."""
     if record is None:
-        return _claim_init(spec, state, 0, "claim the cluster's one swarm init")
+        return _claim_init(spec, state, ABSENT, "claim the cluster's one swarm init")
     session = record.entry.session
-    index = record.entry.index
     if record.node != state.node:
         if session:
             return wait(f"{record.node} to initialise the cluster's Swarm")
         reason = f"take over swarm init from {record.node}, which is gone"
-        return _claim_init(spec, state, index, reason)
+        return _claim_init(spec, state, record.entry, reason)
     if swarm.state != "active":
         if record.phase == "intent" and session:
             return _init_swarm(spec, state, session)
-        return _claim_init(spec, state, index, "claim the cluster's swarm init again")
+        return _claim_init(spec, state, record.entry, "claim the cluster's swarm init again")
     if record.swarm_id != swarm.cluster_id:
         keys = SwarmKeys.from_spec(spec)
         initialised = record_text("initialised", state.node, swarm.cluster_id)
         reason = "record the Swarm's id"
-        return change(UpdateRecord(keys.state, initialised, index, reason))
+        return change(UpdateRecord(keys.state, initialised, record.entry.index, reason))
     if state.new_ingress is not None:  # the Engine takes the new one down with the old (20.10.24)
         return change(mark_restart_pending(), state.new_ingress)
     return change(_publish(spec, state, swarm, record))
@@ -313,11 +312,11 @@ def _init_swarm(spec: NodeSpec, state: NativeState, session: str) -> Plan:
     return change(swarm_init)
 
 
-def _claim_init(spec: NodeSpec, state: NativeState, seen_index: int, reason: str) -> Plan:
+def _claim_init(spec: NodeSpec, state: NativeState, seen: Entry, reason: str) -> Plan:
     """Write the intent to initialise the Swarm, under a new session."""
     key = SwarmKeys.from_spec(spec).state
     intent = record_text("intent", state.node)
-    return change(TakeLock(key, intent, seen_index, reason))
+    return change(TakeLock(key, intent, (seen.unchanged(key),), reason))
 
 
 def _publish(
@@ -522,7 +521,7 @@ def _join_lock_session(spec: NodeSpec, state: NativeState, max_holders: int = 1)
         return wait(f"{holders[0]} to finish joining the Swarm as manager")
     key = next(key for key, lock in locks.items() if not lock.session)
     reason = "take the managers' join lock"
-    return change(TakeLock(key, state.node, locks[key].index, reason))
+    return change(TakeLock(key, state.node, (locks[key].unchanged(key),), reason))
 
 
 def _rejoin_at_new_address(spec: NodeSpec, state: NativeState, swarm: SwarmInfo) -> Plan:

@@ -347,7 +347,7 @@ class LocalConsul:
         return entries
 
     def transact(self, *ops: Op) -> bool:
-        payload = [{"KV": _txn_operation(op)} for op in ops]
+        payload = [op.to_json() for op in ops]
         try:
             with self._call("write to") as client:
                 client.txn.put(payload)
@@ -611,19 +611,6 @@ def _policy_rules(policy: Policy) -> JsonObject:
         rules_of_kind = rules.setdefault(kind, {})
         rules_of_kind[name] = {"policy": level}
     return rules
-
-
-def _txn_operation(op: Op) -> JsonObject:
-    """Return one operation as `PUT /v1/txn` takes it."""
-    operation: JsonObject = {"Verb": op.verb, "Key": op.key}
-    if op.verb in ("set", "cas", "lock"):
-        value = base64.b64encode(op.value.encode())
-        operation["Value"] = value.decode()
-    if op.verb in ("cas", "check-index"):
-        operation["Index"] = op.index
-    if op.session:
-        operation["Session"] = op.session
-    return operation
 
 
 # -- Converts this node's services to Consul's registrations, and parses Consul's lists of services.

@@ -33,7 +33,7 @@ _MAX_MESSAGE_LENGTH = 600
 # The reasons for which a node is drained.
 MANUAL = "asked"  # by `nodeagent drain`
 LEAVE = "leave"
-OPTIONS = "options"  # an adopted Engine is restarted to get the spec's options
+OPTIONS = "options"  # its Engine is restarted to get the spec's options
 REBOOT = "reboot"
 SHUTDOWN = "shutdown"
 TERMINATION_NOTICE = "notice"  # the provider has announced that it will terminate the machine
@@ -61,6 +61,19 @@ class DrainRequest:
         MOVE_TIMEOUT_S  # for new tasks to start running
     )
     is_forced: bool = False  # drain the node even if a new task does not run, or lacks its data
+
+    @classmethod
+    def for_restart(cls, now: float) -> DrainRequest:
+        """Return an agent's own request. It is forced, as the restart would end the tasks too."""
+        return cls(str(int(now * 1000)), OPTIONS, is_forced=True)
+
+    @property
+    def is_for_restart(self) -> bool:
+        return self.reason == OPTIONS and self.is_forced
+
+    @property
+    def made_at(self) -> float:
+        return int(self.id) / 1000
 
     def dump(self) -> str:
         return json_records.dump(self)

@@ -12,6 +12,7 @@ from nodeagent.core import json_records
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import Entries
 from nodeagent.machine.protocols import Host
+from nodeagent.spec.keys import KEY_PREFIX
 from nodeagent.spec.spec import NodeSpec
 
 
@@ -169,8 +170,18 @@ class KvKeys:
 
     @property
     def restart_lock(self) -> str:
-        """The lock that a node holds while it restarts its Engine. All nodes may write it."""
+        """Which node is out of service: see shared/maintenance_lock.py. All nodes may write it."""
         return f"{self.prefix}engine-restart"
+
+    @property
+    def awaited_services(self) -> str:
+        """The services that a command has yet to see up again: see laptop/maintenance.py."""
+        return f"{self.prefix}maintenance/services"
+
+    @property
+    def unfinished_reboot(self) -> str:
+        """The nodes that `reboot` has yet to bring back."""
+        return f"{self.prefix}maintenance/reboot"
 
     def repository(self, name: str) -> str:
         """Which volumes a machine's restic repository has."""
@@ -291,6 +302,10 @@ class KvKeys:
     def engine_request(self, node: str) -> str:
         """Where a worker requests its Engine's certificate; nobody else can write there."""
         return f"{self.prefix}nodes/{node}/engine"
+
+
+def keys_of(cluster: str) -> KvKeys:
+    return KvKeys(KEY_PREFIX.format(cluster))
 
 
 # -- Reads all of the cluster's keys that this node may read, with one request.

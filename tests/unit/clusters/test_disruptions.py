@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import replace
 
 import pytest
@@ -14,12 +15,16 @@ from nodeagent.agent.converge.cycle import run_cycle
 from nodeagent.agent.converge.plan import Step, change
 from nodeagent.agent.steps.disruption import guarded, own_objection
 from nodeagent.core import paths
+from nodeagent.machine.model import Op
+from nodeagent.machine.protocols import Host
+from nodeagent.shared.records.kv_keys import keys_of
 from nodeagent.shared.records.update_records import FORCED_SUFFIX
 from tests.unit.agent.features.updates import test_updates as updates
 from tests.unit.clusters.native import converge, cycle, ready_cluster, run_until_idle
 from tests.unit.clusters.shop import START_FIRST, Shop, template
 from tests.unit.fakes import World, make_spec
 
+KEYS = keys_of("demo")
 MOUNTS = {"Mounts": [{"Type": "bind", "Source": "/srv/db"}]}
 WITH_DATA = template(container=MOUNTS)
 
@@ -123,8 +128,75 @@ def test_an_engine_is_restarted_only_once_its_service_is_pinned(node: str) -> No
     assert machine.systemd.restarts == restarts
     assert not any(entry.session for entry in world.kv.values()), "others can have the lock"
     pin_db(world, node)
-    converge(world)
+    assert "drain" in set(availabilities(world, node))
     assert machine.systemd.restarts == restarts + 1
+
+
+def availabilities(world: World, node: str) -> Iterator[str]:
+    """Let the agents and the Swarm work; yield the node's availability, which ends as `active`."""
+    [swarm] = [swarm for swarm in world.swarms.values() if swarm.managers]
+    for _ in range(15):
+        for machine in world.machines.values():
+            cycle(machine)
+        nodes = world.machines["server11"].engine.swarm_nodes()
+        swarm.orchestrator.tick(list(nodes))
+        [availability] = [each.availability for each in nodes if each.name == node]
+        yield availability
+    assert availability == "active"
+
+
+def test_the_drain_for_a_restart_ends_although_the_engine_refuses_its_options() -> None:
+    world = ready_cluster()
+    create_db(world, "worker21")
+    pin_db(world, "worker21")
+    worker = world.machines["worker21"]
+    worker.systemd.fatal_options = {"20m": "failed to start daemon"}
+    worker.spec = make_spec("worker", engine="{log: {max_size: 20m}}")
+    assert "drain" in set(availabilities(world, "worker21"))
+    assert cycle(worker).is_blocked
+
+
+def test_a_command_with_the_lock_holds_up_consuls_restarts_and_updates_of_other_nodes() -> None:
+    world = updates.updated_cluster()
+    first, second = world.machines["server11"], world.machines["server12"]
+    session = first.consul.create_session("lock", 1800)
+    first.consul.transact(Op("lock", KEYS.restart_lock, "server12 push ann", session=session))
+    updates.make_due(world, updates.ENGINE)
+    for server in (first, second):
+        server.spec = replace(server.spec, join=(*server.spec.join, "provider=aws"))
+    for _ in updates.rounds(world):
+        assert not updates.slot(world).node
+    assert "waits for the maintenance lock: server12 is out of service" in cycle(first).message
+    assert "maintenance" not in cycle(second).message
+    first.consul.destroy_session(session)
+    updates.run_until_updated(world)
+    assert "maintenance" not in cycle(first).message
+    assert not world.kv[KEYS.restart_lock].session
+
+
+def test_a_server_gives_no_slot_if_the_lock_was_taken_since_it_has_looked() -> None:
+    world = updates.updated_cluster()
+    updates.make_due(world, updates.ENGINE)
+    consul = world.machines["server12"].consul
+
+    def take_the_lock_first(planned: Change, host: Host) -> None:
+        if str(planned).endswith("the update slot"):
+            session = consul.create_session("lock", 1800)
+            consul.transact(Op("lock", KEYS.restart_lock, "server12 push ann", session=session))
+        planned.apply(host)
+
+    run_until_idle(world, run=lambda machine: cycle(machine, take_the_lock_first))
+    assert (bool(world.kv[KEYS.restart_lock].session), updates.slot(world).node) == (True, "")
+
+
+def test_a_slot_ends_when_updates_are_turned_off() -> None:
+    world = updates.updated_cluster()
+    updates.make_due(world, updates.ENGINE)
+    next(_ for _ in updates.rounds(world) if updates.slot(world).node)
+    for machine in world.machines.values():
+        machine.spec = make_spec(machine.spec.role)
+    run_until_idle(world)
+    assert not updates.slot(world).node
 
 
 def test_consul_is_restarted_only_once_the_third_server_is_back() -> None:

@@ -22,7 +22,7 @@ from nodeagent.agent.converge.plan import Plan, Step, change, done, wait
 from nodeagent.agent.features.updates.due import ENGINE_PACKAGES, choose_release
 from nodeagent.agent.steps import acting_server, swarm_mode
 from nodeagent.agent.steps.acting_server import MembersState, node_names
-from nodeagent.agent.steps.disruption import own_objection, swarm_local_data
+from nodeagent.agent.steps.disruption import own_objection, read_lock, swarm_local_data
 from nodeagent.core import paths
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import ABSENT, Entry, Unit
@@ -30,8 +30,9 @@ from nodeagent.machine.network import downloads
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.shared import disruption as shared_disruption
-from nodeagent.shared import swarm_nodes
+from nodeagent.shared import maintenance_lock, swarm_nodes
 from nodeagent.shared.disruption import LocalData, Objection
+from nodeagent.shared.maintenance_lock import MaintenanceLock
 from nodeagent.shared.reason_codes import ReasonCode
 from nodeagent.shared.records.drain_records import UPDATE, Cordon, availability_without_cordon
 from nodeagent.shared.records.kv_keys import KvKeys
@@ -80,7 +81,8 @@ def observe(spec: NodeSpec, host: Host) -> UpdatesState:
             exclusion_files[path] = files.read(path)
     has_job_state = files.exists(paths.UPDATES)
     if spec.updates.window is None:
-        return UpdatesState(node, exclusion_files, has_job_state)
+        rollout = observe_rolling_update(spec, host) if _is_slot_left(spec, host) else None
+        return UpdatesState(node, exclusion_files, has_job_state, rollout=rollout)
     keys = KvKeys(spec.key_prefix)
     unit, journal = units.observe_unit(paths.UPDATE_UNIT, host)
     engine, engine_journal = units.observe_unit(paths.ENGINE_UNIT, host)
@@ -113,6 +115,12 @@ def observe(spec: NodeSpec, host: Host) -> UpdatesState:
     return replace(state, objection=own_objection(spec, host, disruption))
 
 
+def _is_slot_left(spec: NodeSpec, host: Host) -> bool:
+    """Whether updates were turned off during a node's slot, which would hold the lock for ever."""
+    holders = read_lock(spec, host).holders if spec.is_server else []
+    return any(holder.purpose == maintenance_lock.UPDATE for holder in holders)
+
+
 def _own_release(spec: NodeSpec, host: Host) -> str:
     """Return the release that this server offers; "" on a worker, or if the spec wants none."""
     if not spec.is_server or "nodeagent" not in spec.updates.packages:
@@ -125,6 +133,8 @@ def diff(spec: NodeSpec, state: UpdatesState) -> Plan:
     changes = _update_exclusion_files(spec, state)
     if spec.updates.window is None:
         changes += _withdraw_from_updates(spec, state)
+        if state.rollout is not None:
+            changes.append(_end_slot(spec, state.rollout))
         return change(*changes) if changes else done("updates are left to you")
     if state.rollout is not None:
         changes += plan_rolling_update(spec, state.rollout)
@@ -374,9 +384,8 @@ def observe_cluster(spec: NodeSpec, host: Host, cluster: MembersState) -> Rollin
         cluster=cluster,
         now=host.clock.now(),
         slot=UpdateSlot.parse(slot_entry.value),
-        slot_index=slot_entry.index,
+        lock=MaintenanceLock.among(keys, cluster.entries),
         reports=reports,
-        restart_lock=cluster.entry(keys.restart_lock),
     )
     if is_classic or not (state.slot.node or _due_nodes(spec, state)):
         return state
@@ -521,8 +530,8 @@ def awaited_before_next_slot(spec: NodeSpec, state: RollingUpdateState) -> str:
             away.append(node)
     if away:
         return f"{', '.join(away)} to be back"
-    if state.restart_lock.session:
-        return "an Engine to be restarted"
+    if state.lock.entry.session:
+        return f"{state.lock.holders[0].node} to be in service again"
     first = _due_nodes(spec, state)[0]
     if first not in cluster.passing:
         return f"{first} to be ready"
@@ -586,7 +595,7 @@ def _advance_drain_phase(spec: NodeSpec, state: RollingUpdateState) -> Iterator[
             return
         if entry.availability != "drain" or state.tasks:
             return
-    if state.restart_lock.session:
+    if state.lock.entry.session:
         return
     yield _write_slot(spec, state, replace(slot, phase="update"), f"have {slot.node} update itself")
 
@@ -674,9 +683,8 @@ class RollingUpdateState:
     cluster: MembersState
     now: float  # in s since 1970
     slot: UpdateSlot
-    slot_index: int  # of its entry, for compare-and-set
+    lock: MaintenanceLock  # of which the slot is a part
     reports: Mapping[str, UpdateReport] = field(default_factory=dict)  # by node
-    restart_lock: Entry = ABSENT
     tasks: int = 0  # left on the node that has the slot
     missing_tasks: int = 0  # of all the Swarm's services
     local_data: tuple[LocalData, ...] = ()  # only while a node has the slot, or could get it
@@ -696,8 +704,9 @@ class RollingUpdateState:
 
 
 def _write_slot(spec: NodeSpec, state: RollingUpdateState, slot: UpdateSlot, reason: str) -> Change:
-    key = KvKeys(spec.key_prefix).update_slot
-    return UpdateRecord(key, slot.dump(), state.slot_index, reason)
+    key, lock = KvKeys(spec.key_prefix).update_slot, state.lock
+    checks = lock.unchanged if slot.node else ()
+    return UpdateRecord(key, slot.dump(), lock.slot_entry.index, reason, checks)
 
 
 def _open_requests(state: RollingUpdateState, node: str) -> list[str]:

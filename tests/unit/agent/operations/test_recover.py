@@ -27,7 +27,6 @@ from nodeagent.agent.operations.recover import (
 )
 from nodeagent.agent.step_order import STEPS
 from nodeagent.agent.steps import acls
-from nodeagent.agent.steps.quorum import SUGGEST_RECOVER_AFTER_S
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError, RefusedError
 from nodeagent.machine.model import EngineInfo, Op, Raft, RaftPeer
@@ -131,8 +130,6 @@ def test_recover_keeps_one_of_three_servers_and_two_new_ones_join() -> None:
         "waiting at quorum for Consul's quorum: 1 of 3 servers are alive; not seen: 10.10.0.12, "
         "10.10.0.13"
     )
-    assert cycles(survivor) == [waiting]
-    survivor.clock.t += SUGGEST_RECOVER_AFTER_S
     advice = "if servers are gone for good, on your computer: nodeagent recover demo"
     assert cycles(survivor) == [f"{waiting}; {advice}"]
     lines = run(survivor, asked(*BOTH))

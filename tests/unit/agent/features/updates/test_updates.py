@@ -381,7 +381,7 @@ def test_no_engine_is_restarted_for_its_options_while_another_node_is_updated() 
     updates = f"{{window: {OPEN}, packages: [engine, security]}}"
     other.spec = make_spec("worker", updates=updates, engine="{log: {max_size: 20m}}")
     messages = [cycle(other).message for _ in range(5)]
-    assert "worker21 to be updated" in messages[-1]
+    assert "worker21 is out of service for an update" in messages[-1]
     assert other.systemd.restarts == restarts
     victim.boot()
     run_until_updated(world)

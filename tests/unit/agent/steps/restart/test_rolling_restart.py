@@ -18,6 +18,9 @@ from nodeagent.core.errors import HostError
 from nodeagent.machine.model import Entry
 from nodeagent.machine.protocols import Host
 from nodeagent.shared.disruption import Objection
+from nodeagent.shared.maintenance_lock import MaintenanceLock
+from nodeagent.shared.records.kv_keys import KvKeys
+from nodeagent.shared.records.update_records import UpdateSlot
 from tests.unit.branches import Killed, killer
 from tests.unit.clusters.classic import CLASSIC_ENGINE, classic_cluster, converge_classic
 from tests.unit.clusters.native import cluster, converge, cycle, ready_cluster, run_until_idle
@@ -28,10 +31,18 @@ SERVER, WORKER = make_spec("server"), make_spec("worker")
 DUE = PendingAction("restart", 50.0)
 OBJECTION = Objection("quorum-at-risk", "server13 is away")
 POSTPONED = ["wait the restart of the Engine, which is postponed: server13 is away"]
-FREE = RestartState("server11", DUE, 10.0, None)
-MINE = replace(FREE, lock=Entry("server11", 7, "session-1"))
+KEYS = KvKeys(SERVER.key_prefix)
+
+
+def held(value: str, session: str, updated: str = "") -> MaintenanceLock:
+    slot = UpdateSlot(node=updated, phase="update")
+    return MaintenanceLock(KEYS, Entry(value, 7, session), Entry(slot.dump(), 8))
+
+
+FREE = RestartState("server11", DUE, 10.0, MaintenanceLock(KEYS))
+MINE = replace(FREE, lock=held("server11", "session-1"))
 NONE = ["done no restart of the Engine is due"]
-TAKE = ["do take the lock for restarting the Engine"]
+TAKE = ["do take the maintenance lock, for the restart of the Engine"]
 DO = ["do restart docker.service: /etc/docker/daemon.json changed"]
 
 
@@ -42,16 +53,16 @@ DO = ["do restart docker.service: /etc/docker/daemon.json changed"]
         pytest.param(replace(FREE, pending=PendingAction("reload", 50.0)), NONE, id="a-reload"),
         pytest.param(FREE, TAKE, id="free"),
         pytest.param(
-            replace(FREE, lock=Entry("server12", 7, "")), TAKE, id="its-holder-let-go-or-died"
+            replace(FREE, lock=held("server12", "")), TAKE, id="its-holder-let-go-or-died"
         ),
         pytest.param(
-            replace(FREE, lock=Entry("server12", 7, "session-2")),
-            ["wait server12 to restart its Engine"],
+            replace(FREE, lock=held("server12", "session-2")),
+            ["wait the maintenance lock: server12 is out of service for a restart"],
             id="another-holds-it",
         ),
         pytest.param(
-            replace(FREE, lock=Entry("\033[2J" * 99_999, 7, "session-2")),
-            ["wait another node to restart its Engine"],
+            replace(FREE, lock=held("\033[2J" * 99_999, "session-2")),
+            ["wait the maintenance lock: a node is out of service for a restart"],
             id="a-workers-root-holds-it",
         ),
         pytest.param(MINE, DO, id="mine"),
@@ -66,18 +77,35 @@ DO = ["do restart docker.service: /etc/docker/daemon.json changed"]
             id="proved",
         ),
         pytest.param(
-            replace(FREE, updated_node="worker21"),
-            ["wait worker21 to be updated"],
+            replace(FREE, lock=held("", "", "worker21")),
+            ["wait the maintenance lock: worker21 is out of service for an update"],
             id="another-is-updated",
         ),
         pytest.param(
-            replace(MINE, updated_node="worker21"), DO, id="its-update-waits-for-this-restart"
+            replace(MINE, lock=held("server11", "session-1", "worker21")),
+            DO,
+            id="its-update-waits-for-this-restart",
         ),
         pytest.param(replace(FREE, objection=OBJECTION), POSTPONED, id="a-server-is-away"),
         pytest.param(
             replace(MINE, objection=OBJECTION), POSTPONED, id="away-only-after-the-lock-was-taken"
         ),
-        pytest.param(replace(FREE, pending=None, needs_reboot=True), TAKE, id="a-reboot"),
+        pytest.param(
+            replace(FREE, pending=None, needs_reboot=True),
+            ["do take the maintenance lock, for the reboot"],
+            id="a-reboot",
+        ),
+        pytest.param(replace(FREE, lock=held("server11 push ann", "s")), DO, id="held-for-it"),
+        pytest.param(
+            replace(FREE, pending=None, lock=held("server11 push ann", "s")),
+            NONE,
+            id="only-the-command-releases-that",
+        ),
+        pytest.param(
+            replace(FREE, lock=held("server12 reboot ann", "s")),
+            ["wait the maintenance lock: server12 is out of service for `reboot` (ann)"],
+            id="a-command-holds-it-for-another",
+        ),
         pytest.param(
             replace(MINE, pending=None, needs_reboot=True),
             ["do reboot this machine: for its new command line"],

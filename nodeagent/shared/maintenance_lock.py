@@ -1,0 +1,81 @@
+"""The lock in Consul that lets only one node at a time be out of service.
+
+Agents, the rolling update and the commands on the owner's computer all read it here. It is stored
+in the two keys that earlier releases respect, so their nodes are excluded too:
+
+- `KvKeys.restart_lock` is held with a session. Its value is `NODE` if that node's agent restarts a
+  daemon, and `NODE COMMAND OWNER` if a command has taken the node out of service.
+- `KvKeys.update_slot` holds the lock while a node is updated. It has no session, because any server
+  can continue an update.
+
+Whoever takes the lock writes one key, in a transaction that fails if either has changed.
+
+All nodes may write the first key. Root on a worker can therefore delay maintenance, or make two
+nodes restart together. So the quorums and the data are checked as well (`disruption.py`).
+"""
+
+from __future__ import annotations
+
+import re
+
+from nodeagent.core.control_characters import one_line
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.machine.model import ABSENT, Entries, Entry, Op
+from nodeagent.shared.records.kv_keys import KvKeys
+from nodeagent.shared.records.update_records import UpdateSlot
+from nodeagent.spec.value_types import NODE_NAME_PATTERN
+
+RESTART, UPDATE = "restart", "update"
+_VALUE = re.compile(rf"(?P<node>{NODE_NAME_PATTERN})(?: (?P<command>[a-z]{{1,20}}) (?P<owner>.*))?")
+
+
+@frozen_dataclass
+class Holder:
+    """Which node is out of service, and why."""
+
+    node: str
+    purpose: str  # RESTART, UPDATE, or the name of a command
+    details: str = ""  # who runs the command, or why the update is overdue
+
+    @property
+    def is_command(self) -> bool:
+        return self.purpose not in (RESTART, UPDATE)
+
+    def __str__(self) -> str:
+        work = {RESTART: "a restart", UPDATE: "an update"}.get(self.purpose, f"`{self.purpose}`")
+        details = f" ({one_line(self.details[:150])})" if self.details else ""
+        return f"{self.node} is out of service for {work}{details}"
+
+
+@frozen_dataclass
+class MaintenanceLock:
+    """The lock as it was read. A read that has failed gives none, so it is never taken for free."""
+
+    keys: KvKeys
+    entry: Entry = ABSENT
+    slot_entry: Entry = ABSENT
+
+    @classmethod
+    def among(cls, keys: KvKeys, entries: Entries) -> MaintenanceLock:
+        entry = entries.get(keys.restart_lock, ABSENT)
+        return cls(keys, entry, entries.get(keys.update_slot, ABSENT))
+
+    @property
+    def holders(self) -> list[Holder]:
+        """There are two if a node restarts during its update, or an earlier release has raced."""
+        holders = []
+        if self.entry.session:
+            found = _VALUE.fullmatch(self.entry.value[:300])
+            parts = found.groupdict("") if found else {}
+            purpose = parts.get("command") or RESTART
+            holders.append(Holder(parts.get("node", "a node"), purpose, parts.get("owner", "")))
+        slot = UpdateSlot.parse(self.slot_entry.value)
+        if slot.node and slot.phase != "failed":
+            holders.append(Holder(slot.node, UPDATE, slot.problem))
+        return holders
+
+    @property
+    def unchanged(self) -> tuple[Op, Op]:
+        """The checks that begin the transaction in which the lock is taken."""
+        keys = self.keys
+        return self.entry.unchanged(keys.restart_lock), self.slot_entry.unchanged(keys.update_slot)
