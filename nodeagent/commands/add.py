@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import argparse
+from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -14,10 +16,12 @@ from nodeagent.commands.messages import say
 from nodeagent.commands.parser import add_verb
 from nodeagent.commands.push import make_pusher
 from nodeagent.core.errors import Exit, HostError, UsageError
+from nodeagent.core.progress import Done
 from nodeagent.machine.terminal import confirm
 
 if TYPE_CHECKING:
     from nodeagent.laptop.machines.machine_list import Target
+    from nodeagent.laptop.push.lock import PushLock
     from nodeagent.laptop.ssh.cluster import RemoteCluster
 
 
@@ -59,8 +63,13 @@ def run(arguments: argparse.Namespace) -> int:
         may_be_open=arguments.may_be_open,
         is_plan=arguments.plan,
         may_create=False,
+        is_replacement=arguments.replace,
     )
-    add = partial(add_machines, make_bootstrap(directory.path), request)
+    bootstrap = make_bootstrap(directory.path)
+
+    def add(lock: PushLock | None = None, on_checked: Callable[[], None] = lambda: None) -> None:
+        add_machines(bootstrap, replace(request, before_install=on_checked), lock)
+
     if arguments.replace:
         ask = partial(confirm, is_confirmed=arguments.yes)
         replace_machine(make_pusher(cluster), ReplaceRequest(target, add, arguments.plan, ask))
@@ -80,7 +89,7 @@ def run(arguments: argparse.Namespace) -> int:
     if arguments.plan:
         say(PLAN_ENDING)
         return Exit.OK
-    say(f"{target.name} is ready, and in {directory.machines_file}.")
+    say(Done(f"{target.name} is ready, and in {directory.machines_file}."))
     if listed and listed.login != target.login:
         _print_context_if_outdated(cluster, listed, target)
     return Exit.OK

@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -12,6 +13,7 @@ from nodeagent.commands.file_arguments import read_machine_list, release_finder
 from nodeagent.commands.messages import say
 from nodeagent.commands.parser import add_verb
 from nodeagent.core.errors import UsageError
+from nodeagent.machine.terminal import confirm
 
 if TYPE_CHECKING:
     from nodeagent.laptop.bootstrap.bootstrap import Bootstrap, BootstrapRequest
@@ -52,6 +54,8 @@ def add_to(verbs: Any) -> None:
     parser.add_argument("--plan", action="store_true", help=about)
     about = "the servers in NAME/machines.txt that do not answer are destroyed: create it anew"
     parser.add_argument("--destroyed", action="store_true", help=about)
+    about = "do not ask on a terminal before a cluster that has never been ready starts over"
+    parser.add_argument("--yes", action="store_true", help=about)
 
 
 def run(arguments: argparse.Namespace) -> int:
@@ -74,7 +78,8 @@ def run(arguments: argparse.Namespace) -> int:
     request = read_request(arguments, directory, name)
     if arguments.restore is not None:
         return make_cluster_restore(arguments, directory, request, arguments.restore).run()
-    request = replace(request, are_destroyed=arguments.destroyed)
+    ask = partial(confirm, is_confirmed=arguments.yes)
+    request = replace(request, are_destroyed=arguments.destroyed, confirm=ask)
     return bootstrap.run(make_bootstrap(directory.path), request)
 
 
@@ -96,7 +101,7 @@ def _read_targets(arguments: argparse.Namespace, directory: ClusterDirectory) ->
     from nodeagent.laptop.machines import machine_list
 
     if arguments.machines is None and not directory.files.exists(directory.machines_file):
-        raise UsageError(f"name a list of machines: nodeagent bootstrap {arguments.name} FILE")
+        raise UsageError(f"name a list of machines: {directory.command('bootstrap', 'FILE')}")
     servers = [name for name in arguments.servers.split(",") if name]
     if logins := _logins(arguments):
         return machine_list.from_logins(logins, servers, directory.machines())

@@ -40,7 +40,7 @@ def open_cluster(path: Path) -> RemoteCluster:
     if not machines:
         raise UsageError(
             f"{path} has no list of machines; this adds it, and changes no node that runs: "
-            f"nodeagent bootstrap {path} MACHINES"
+            f"{directory.command('bootstrap', 'MACHINES')}"
         )
     client = SshClient(directory.known_hosts_file)
     return RemoteCluster(directory, machines, client, SystemClock(), say, say_on_stderr)

@@ -103,7 +103,6 @@ def _cluster_and_node(arguments: argparse.Namespace) -> tuple[Path | None, str |
 def _drain_over_ssh(arguments: argparse.Namespace, directory: Path, node: str | None) -> int:
     from nodeagent.laptop.drain import drain_node
     from nodeagent.laptop.ssh.cluster import command_here
-    from nodeagent.machine.process.command_output import merge_lines
 
     cluster = open_cluster(directory)
     if node is None:
@@ -112,7 +111,6 @@ def _drain_over_ssh(arguments: argparse.Namespace, directory: Path, node: str | 
     return drain_node(
         cluster,
         node,
-        merge_lines,
         is_back=arguments.back,
         is_forced=arguments.force,
         timeout_s=arguments.timeout,

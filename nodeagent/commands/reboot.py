@@ -9,7 +9,6 @@ from typing import Any
 from nodeagent.commands.arguments import PLAN_HELP, seconds
 from nodeagent.commands.cluster_argument import add_cluster_argument, open_cluster
 from nodeagent.commands.parser import add_verb
-from nodeagent.core.errors import Exit
 from nodeagent.machine.terminal import confirm
 
 TIMEOUT_S = 900.0  # enough for the firmware of a large machine
@@ -39,5 +38,4 @@ def run(arguments: argparse.Namespace) -> int:
         timeout_s=arguments.timeout,
         confirm=partial(confirm, is_confirmed=arguments.yes),
     )
-    reboot.run(open_cluster(arguments.directory), request)
-    return Exit.OK
+    return reboot.run(open_cluster(arguments.directory), request)

@@ -21,8 +21,10 @@ def add_to(verbs: Any) -> None:
     actions.add_argument(
         "--yes", action="store_true", help="do it without asking; this cannot be undone"
     )
-    about = "go on although the directory has no keys, or an adopted Swarm could lose data"
+    about = "go on although a service of an adopted Swarm could start without its data"
     parser.add_argument("--force", action="store_true", help=about)
+    about = "go on although the directory has no keys that identify the cluster"
+    parser.add_argument("--without-keys", action="store_true", help=about)
 
 
 def run(arguments: argparse.Namespace) -> int:
@@ -34,5 +36,6 @@ def run(arguments: argparse.Namespace) -> int:
         is_plan=arguments.plan,
         is_confirmed=arguments.yes,
         is_forced=arguments.force,
+        is_keyless=arguments.without_keys,
     )
     return uninstall.run(make_pusher(open_cluster(arguments.directory)), request)

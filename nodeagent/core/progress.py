@@ -1,4 +1,4 @@
-"""Marks a line of output as a machine's progress, which that machine's next one outdates."""
+"""Marks a line of output as a machine's progress, or as the end of a command's work."""
 
 from __future__ import annotations
 
@@ -16,3 +16,7 @@ class Progress(str):
         line = cls(f"{machine}: {activity}")
         line.machine = machine
         return line
+
+
+class Done(str):
+    """The line that says that a command's work is done. Nothing interrupts the command after it."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import re
+import shlex
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -27,7 +28,13 @@ from nodeagent.laptop.ssh.cluster import (
     query_json,
     servers_first,
 )
-from nodeagent.laptop.status import ClusterState, NodeState, ask_cluster_state, listed_servers
+from nodeagent.laptop.status import (
+    ClusterState,
+    NodeState,
+    ask_cluster_state,
+    lacks_majority,
+    listed_servers,
+)
 from nodeagent.machine.model import JsonObject, short_hostname
 from nodeagent.shared.findings import (
     LAYERS,
@@ -382,8 +389,7 @@ def judge_cluster(reports: ClusterReports, *, with_notes: bool) -> ClusterVerdic
     findings = _merge_equal(_each_drained_node_once(_each_service_once(node_findings)))
     findings += _ssh_findings(reports, findings)
     findings = _without_effects(findings, reports.state)
-    listed = {reports.state.node_of(machine) for machine in reports.by_machine}
-    unlisted = [node for node in reports.state.nodes if node not in listed]
+    unlisted = reports.state.unlisted(reports.by_machine)
     return ClusterVerdict(reports, sorted(findings, key=_rank), unlisted)
 
 
@@ -520,6 +526,10 @@ def _ssh_findings(
             kind = (SSH_LOGIN, "warn", "no answer over SSH, but no other node reports it missing")
         groups.setdefault(kind, []).append(machine)
 
+    is_quorum_lost = not (is_nobody_examined or reports.state.consul_leader) and lacks_majority(
+        reports.by_machine, reports.answers
+    )
+    directory = shlex.quote(reports.directory)
     ssh_findings = []
     for (check, status, cause), machines in groups.items():
         fix = [safe(machine.login.command_line()) for machine in machines]
@@ -527,10 +537,15 @@ def _ssh_findings(
             fix = [safe(machine.login.command_line("nodeagent diagnose")) for machine in machines]
         elif status == "fail":
             fix.insert(0, safe("start each machine that is off, at its provider; then try:"))
-            if not is_nobody_examined:
+            if not (is_nobody_examined or is_quorum_lost):
                 fix.append(safe("if one is lost, rebuild it, or give the login of a new one:"))
-                add = f"nodeagent add {reports.directory}"
+                add = f"nodeagent add {directory}"
                 fix += [loses_data(f"{add} {each.name} {each.ssh} --replace") for each in machines]
+        if is_quorum_lost and status == "fail":
+            fix[:0] = [
+                safe("the quorum is lost; if its servers are destroyed or rebuilt, run:"),
+                loses_data(f"nodeagent recover {directory}"),
+            ]
         evidence = tuple(_error_evidence(machine, errors[machine]) for machine in machines)
         finding = Finding(cause=cause, evidence=evidence, fix=tuple(fix))
         ssh_findings.append(ClusterFinding(machines, check, status, finding, broken_checks=[check]))

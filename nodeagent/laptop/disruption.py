@@ -7,8 +7,8 @@ it protects nodes of every release.
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
-from dataclasses import field, replace
+from collections.abc import Sequence
+from dataclasses import replace
 
 from nodeagent.core.errors import HostError, RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
@@ -16,11 +16,6 @@ from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.push import on_node
 from nodeagent.laptop.ssh import node_state
 from nodeagent.laptop.ssh.cluster import RemoteCluster
-from nodeagent.machine.docker.responses import (
-    parse_swarm_node,
-    parse_swarm_service,
-    parse_swarm_task,
-)
 from nodeagent.machine.model import JsonObject, short_hostname
 from nodeagent.machine.ssh.remote_script import script_for
 from nodeagent.machine.swarm.nodes import SwarmNode
@@ -34,16 +29,11 @@ _ALIVE_MEMBER = re.compile(r"(?m)^(\S+) +(\S+):\d+ +alive\b")
 
 
 @frozen_dataclass
-class ServersReport:
+class ServersReport(node_state.SwarmReport):
     """What one server says. A part is empty if its daemon is down, or has no leader."""
 
-    peers: str  # the output of `consul operator raft list-peers`
-    members: str  # of `consul members`
-    nodes: tuple[JsonObject, ...] = ()  # these three as the Engine's API has them
-    services: tuple[JsonObject, ...] = ()
-    tasks: tuple[JsonObject, ...] = ()
-    # For each node that is not ready, by its id: the ids of the services that had tasks there.
-    services_of_lost_nodes: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
+    peers: str = ""  # the output of `consul operator raft list-peers`
+    members: str = ""  # of `consul members`
 
     @property
     def alive_members(self) -> dict[str, str]:
@@ -67,12 +57,8 @@ def check(
     if not planned:
         return
     report = ask_servers(cluster, cluster.servers)
-    try:
-        nodes = [parse_swarm_node(node) for node in report.nodes]
-        services = [parse_swarm_service(service) for service in report.services]
-        tasks = [parse_swarm_task(task) for task in report.tasks]
-    except (KeyError, TypeError) as error:
-        raise HostError("list the services of", "the Swarm", "unclear answer") from error
+    listing = report.listing
+    services, tasks, nodes = listing.services, listing.tasks, listing.nodes
     alive = report.alive_members
     names = {machine: _node_name(machine, alive, nodes) for machine, _ in planned}
 

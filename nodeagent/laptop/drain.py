@@ -3,17 +3,13 @@
 from __future__ import annotations
 
 import re
-from functools import partial
-from typing import BinaryIO
 
 from nodeagent.core.control_characters import one_line
-from nodeagent.core.errors import Exit, HostError, RefusedError
+from nodeagent.core.errors import RefusedError
 from nodeagent.laptop import disruption
-from nodeagent.laptop.machines.machine_list import Target
-from nodeagent.laptop.ssh.cluster import RUN_NODEAGENT, RemoteCluster, command_here, may_have_begun
+from nodeagent.laptop.ssh.cluster import RUN_NODEAGENT, RemoteCluster, command_here, follow_script
 from nodeagent.laptop.status import ClusterState, find_server
 from nodeagent.machine.model import short_hostname
-from nodeagent.machine.process.command_output import MergeLines
 from nodeagent.spec.value_types import NODE_NAME_PATTERN
 
 ON_SERVER = "sudo nodeagent drain"  # how a server's advice begins, in all releases
@@ -22,7 +18,6 @@ ON_SERVER = "sudo nodeagent drain"  # how a server's advice begins, in all relea
 def drain_node(
     cluster: RemoteCluster,
     name: str,
-    merge_lines: MergeLines,
     *,
     is_back: bool,
     is_forced: bool,
@@ -41,19 +36,10 @@ def drain_node(
         options.append("--force")
     words = ["drain", *options, _node_name(cluster, state, name, may_be_gone=is_back or is_forced)]
 
-    exit_code: int = Exit.WAITING
-    for _, event in merge_lines({server.name: partial(_attach, cluster, server, words)}):
-        if isinstance(event, HostError):
-            raise may_have_begun(server, "drain", event) from event
-        if isinstance(event, int):
-            exit_code = event
-        else:
-            cluster.say(one_line(event).replace(ON_SERVER, command_here(cluster, "drain")))
-    return exit_code
+    def show(line: str) -> None:
+        cluster.say(one_line(line).replace(ON_SERVER, command_here(cluster, "drain")))
 
-
-def _attach(cluster: RemoteCluster, server: Target, words: list[str], output: BinaryIO) -> int:
-    return cluster.shell.attach(server.ssh, RUN_NODEAGENT, *words, output=output)
+    return follow_script(cluster, server, "drain", (RUN_NODEAGENT, *words), None, show)
 
 
 def _node_name(cluster: RemoteCluster, state: ClusterState, name: str, *, may_be_gone: bool) -> str:

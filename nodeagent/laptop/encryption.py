@@ -23,7 +23,7 @@ def check_is_off(directory: ClusterDirectory) -> None:
     if is_in_settings(directory):
         raise RefusedError(
             "the Swarm's nodes would not reach each other meanwhile: first set network.encryption "
-            f"to off in {directory.cluster_yaml().path}, and run nodeagent push {directory.path}"
+            f"to off in {directory.cluster_yaml().path}, and run {directory.command('push')}"
         )
 
 

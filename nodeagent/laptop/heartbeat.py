@@ -66,7 +66,7 @@ def push_url(
     shell.run(
         server.ssh, STORE_SCRIPT, *arguments, stdin=text.encode(), timeout_s=COMMAND_TIMEOUT_S
     )
-    status = f"nodeagent status {directory.path}"
+    status = directory.command("status")
     say(
         f"The heartbeat has a new address. To see its calls: {status}"
         if text

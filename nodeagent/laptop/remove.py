@@ -9,28 +9,30 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable, Mapping
 from dataclasses import replace
+from functools import partial
 
 from nodeagent.core.control_characters import one_line
 from nodeagent.core.errors import HostError, NodeagentError, RefusedError, WrongMachine
 from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.core.progress import Done
 from nodeagent.laptop import disruption
 from nodeagent.laptop import replace as laptop_replace
 from nodeagent.laptop.directory import records
 from nodeagent.laptop.machines.machine_list import Target
+from nodeagent.laptop.maintenance import Maintenance, Outage
 from nodeagent.laptop.push import lock as push_lock
-from nodeagent.laptop.push import node
-from nodeagent.laptop.push import plan as push_plan
 from nodeagent.laptop.push.lock import PushLock
 from nodeagent.laptop.push.plan import PLAN_ENDING
 from nodeagent.laptop.push.push import Pusher, Rollout
+from nodeagent.laptop.services import ServicesDown
 from nodeagent.laptop.ssh import node_state
 from nodeagent.laptop.ssh.cluster import RemoteCluster, leave_and_reset, run_verb, save_keys
-from nodeagent.laptop.ssh.installer import failure_cause
 from nodeagent.laptop.ssh.node_state import NodeState
+from nodeagent.laptop.ssh.parallel import PUSH_TIMEOUT_S
 from nodeagent.laptop.status import find_server, listed_servers
 from nodeagent.machine import polling
-from nodeagent.machine.ssh.login import RemoteResult
-from nodeagent.shared.records.kv_keys import KvKeys
+from nodeagent.machine.model import short_hostname
+from nodeagent.shared.records.kv_keys import keys_of
 
 # Of a node that is not listed. After a restore, its checks pass for another half minute.
 REMOVAL_TIMEOUT_S = 180.0
@@ -50,7 +52,7 @@ class RemoveRequest:
 def run(pusher: Pusher, request: RemoveRequest) -> None:
     """Do what `remove_machine` does, and say how that has ended."""
     remove_machine(pusher, request)
-    pusher.cluster.say(PLAN_ENDING if request.is_plan else f"{request.name} is removed.")
+    pusher.cluster.say(PLAN_ENDING if request.is_plan else Done(f"{request.name} is removed."))
 
 
 def remove_machine(pusher: Pusher, request: RemoveRequest, held: PushLock | None = None) -> None:
@@ -85,14 +87,7 @@ def remove_machine(pusher: Pusher, request: RemoveRequest, held: PushLock | None
         if request.is_plan:
             return
         request.confirm(f"Remove {machine.name} from cluster {cluster.directory.cluster_name()}?")
-        try:
-            removal.carry_out(rollout)
-        except KeyboardInterrupt:
-            cluster.say(
-                f"Interrupted. {machine.name} is not removed yet, and may be drained. To go on, "
-                "run this again."
-            )
-            raise
+        removal.carry_out(rollout)
 
 
 def _remove_unlisted(pusher: Pusher, request: RemoveRequest) -> None:
@@ -114,8 +109,7 @@ def _remove_unlisted(pusher: Pusher, request: RemoveRequest) -> None:
             return
         request.confirm(f"Remove {lost.name} from cluster {cluster.directory.cluster_name()}?")
         server, _ = find_server(cluster)
-        states = node_state.answered(node_state.read_states(cluster, [server]))
-        key = KvKeys(pusher.read_cluster_yaml(states).key_prefix).leaving(lost.name)
+        key = keys_of(cluster.directory.cluster_name()).leaving(lost.name)
         lock.confirm()
         run_verb(cluster, server, "consul", "kv", "put", key, f"left {lost.entries[0].id}")
     for _ in polling.attempts(
@@ -124,7 +118,7 @@ def _remove_unlisted(pusher: Pusher, request: RemoveRequest) -> None:
         lost = laptop_replace.ask_about_lost_node(cluster, lost.name)
         if lost.has_quorum and not lost.entries:
             return
-    hint = f"see nodeagent diagnose {cluster.directory.path}"
+    hint = f"see {cluster.directory.command('diagnose')}"
     raise HostError("remove", lost.name, "the servers have not removed it yet", hint)
 
 
@@ -145,9 +139,8 @@ def _check_answers(
             raise RefusedError(f"{cause}; if {machine.name} is gone for good, add --destroyed")
     elif is_destroyed and answer.spec:
         raise RefusedError(f"{machine.name} answers, and is a node: leave out --destroyed")
-    elif answer.is_paused:
-        resume = machine.login.command_line("nodeagent resume")
-        raise RefusedError(f"{machine.name} is paused: run {resume}")
+    else:
+        node_state.refuse_paused(cluster, machine, answer)
     if listed_servers(cluster) == [machine]:
         raise _only_server_error(cluster, machine)
 
@@ -155,7 +148,7 @@ def _check_answers(
 def _only_server_error(cluster: RemoteCluster, machine: Target) -> RefusedError:
     return RefusedError(
         f"{machine.name} is the only server: first add another one, or remove the whole "
-        f"cluster with nodeagent uninstall {cluster.directory.path}"
+        f"cluster with {cluster.directory.command('uninstall')}"
     )
 
 
@@ -185,6 +178,13 @@ class _Removal:
     @property
     def cluster(self) -> RemoteCluster:
         return self.pusher.cluster
+
+    @property
+    def _maintenance(self) -> Maintenance:
+        is_forced = self.request.is_forced
+        return Maintenance(
+            self.cluster, self.lock, "remove", self.states, PUSH_TIMEOUT_S, is_forced
+        )
 
     def check_disruption(self) -> None:
         if self.machine in self.states and self.states[self.machine].is_node:
@@ -229,9 +229,12 @@ class _Removal:
             save_keys(cluster, list(dict.fromkeys([server, self.machine])), self.pusher.pki)
         if rollout is not None:  # first, or the others would wait for a majority of the old number
             self.pusher.carry_out(rollout, self.lock)
+        services_down = None
         if not self.request.is_destroyed:
             try:
                 self._take_out()
+            except ServicesDown as error:
+                services_down = error
             except RefusedError:
                 self._undo(rollout)
                 raise
@@ -242,7 +245,11 @@ class _Removal:
             )
         if self.request.is_destroyed:
             self._forget_host_key()
+        if self.machine not in self.states or not self.states[self.machine].is_node:
+            self._maintenance.forget(short_hostname(self.machine.name))
         cluster.directory.write_machines(remaining)
+        if services_down:
+            raise services_down
 
     def _forget_host_key(self) -> None:
         """The key stays if the machine has answered with it, or the cluster does not miss it."""
@@ -254,24 +261,21 @@ class _Removal:
                 self.cluster.shell.forget_host_key(self.machine.ssh)
 
     def _take_out(self) -> None:
-        self.check_disruption()  # again: tasks may have moved, and servers may have failed
-        self.lock.confirm()
-        state = self.states[self.machine]
-        spec = push_plan.parse_or_none(state.spec)
-        if self.request.is_forced and spec and state.status.is_running and not state.is_classic:
-            self.cluster.say(f"{self.machine.name}: drain it, in spite of any data on it")
-            result = self._call(node.DRAIN_SCRIPT, node.drain_request_key(spec, state), "--force")
-            if result.exit_code != 0:  # it may have left half way; `leave` says what is missing
-                self.cluster.say(f"{self.machine.name}: {failure_cause(result)}")
-        leave_and_reset(self.cluster, self.machine, self.pusher.pki)
+        cluster, machine, state = self.cluster, self.machine, self.states[self.machine]
+        leave = partial(leave_and_reset, cluster, machine, self.pusher.pki)
+        if not state.is_node:  # an interrupted run has got this far
+            leave()
+            return
+        outage = Outage(machine, state, ("leave",), "none")
+        if state.status.is_running and not state.is_classic:  # else it may have left half way
+            is_required = state.status.state == "ready" and not self.request.is_forced
+            outage = replace(outage, drain="required" if is_required else "attempt")
+        self._maintenance.run(outage, leave)
 
     def _undo(self, rollout: Rollout | None) -> None:
-        """After a refusal on the machine, end our drain and raise `servers` again."""
+        """After a refusal, raise `servers` again."""
         cluster = self.cluster
         try:
-            self.lock.confirm()
-            if self.request.is_forced:
-                self._call(node.UNDRAIN_SCRIPT)
             states = node_state.answered(node_state.read_states(cluster, cluster.machines))
             is_member = self.machine in states and states[self.machine].status.is_running
             if rollout is not None and is_member:
@@ -280,8 +284,5 @@ class _Removal:
                 self.pusher.check(back)
                 self.pusher.carry_out(back, self.lock)
         except NodeagentError as error:
-            push = f"nodeagent push {cluster.directory.path}"
+            push = cluster.directory.command("push")
             cluster.say(f"{error}; if {self.machine.name} is to stay in the cluster, run: {push}")
-
-    def _call(self, script: str, *arguments: str) -> RemoteResult:
-        return node.call_script(self.cluster, self.machine, script, *arguments)

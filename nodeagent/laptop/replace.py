@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 
 from nodeagent.core.control_characters import one_line
 from nodeagent.core.errors import Exit, HostError, RefusedError, UsageError
@@ -24,8 +25,8 @@ from nodeagent.laptop.ssh import node_state
 from nodeagent.laptop.ssh.cluster import RemoteCluster, VerbFailed, command_here, run_verb
 from nodeagent.laptop.ssh.installer import SshInstaller
 from nodeagent.laptop.ssh.shell import CheckedShell
+from nodeagent.laptop.status import lacks_majority
 from nodeagent.machine import polling
-from nodeagent.machine.docker.responses import parse_swarm_node, parse_swarm_service
 from nodeagent.machine.model import short_hostname
 from nodeagent.machine.ssh.client import HostKeyMismatch
 from nodeagent.machine.swarm.nodes import SwarmNode
@@ -39,7 +40,8 @@ class ReplaceRequest:
     """The arguments of one `nodeagent add --replace`."""
 
     machine: Target  # the new one
-    add: Callable[[PushLock], None]  # does what `add` does, under this lock
+    # Does what `add` does, under this lock. It calls the function once all its checks have passed.
+    add: Callable[[PushLock, Callable[[], None]], None]
     is_plan: bool = False
     confirm: Callable[[str], None] = lambda _question: None  # raises RefusedError for a no
 
@@ -56,7 +58,7 @@ def replace_machine(pusher: Pusher, request: ReplaceRequest) -> None:
     with push_lock.hold(cluster, [old] if old else [], is_plan=request.is_plan) as lock:
         if facts is not None and facts.is_node:
             cluster.say(f"{new.name}: is a node already")
-            request.add(lock)
+            request.add(lock, lambda: None)
         else:
             _replace(pusher, request, facts, lock)
 
@@ -116,14 +118,12 @@ def _replace(
         cluster.say(line)
     if request.is_plan:
         if facts is not None:
-            request.add(lock)
+            request.add(lock, lambda: None)
         return
     request.confirm(f"Replace {new.name} in cluster {cluster.directory.cluster_name()}?")
     lock.confirm()
     _check_is_new(new, facts or _trust_new_host_key(cluster, new))
-    if new.role == "worker":
-        _release_name(cluster, server, lost.name)
-    request.add(lock)
+    request.add(lock, partial(_release_name, cluster, server, new))
     for line in data_lines:  # again, since the installation has filled the screen
         cluster.say(line)
 
@@ -135,8 +135,7 @@ def _check_directory(pusher: Pusher, new: Target) -> Target:
     states = node_state.answered(node_state.read_states(cluster, others))
     written = pusher.read_cluster_yaml(states)
     pusher.check(pusher.plan_servers(states, written, written))
-    servers = pusher.running_servers(states)
-    return max(servers, key=lambda server: states[server].status.state == "ready")
+    return pusher.running_servers(states)[0]
 
 
 def _describe_data(cluster: RemoteCluster, lost: LostNode) -> list[str]:
@@ -177,8 +176,11 @@ def _check_is_new(new: Target, facts: MachineFacts) -> None:
         )
 
 
-def _release_name(cluster: RemoteCluster, server: Target, name: str) -> None:
+def _release_name(cluster: RemoteCluster, server: Target, new: Target) -> None:
     """Revoke the old worker's tokens, without which the servers admit no other of its name."""
+    if new.role != "worker":
+        return
+    name = short_hostname(new.name)
     try:
         run_verb(cluster, server, "secrets", "forget", name)
     except VerbFailed as error:
@@ -200,6 +202,7 @@ class LostNode:
 
     name: str
     has_quorum: bool  # without one, their answer may be stale
+    is_quorum_lost: bool  # so many servers are missing that no election can help
     is_up: bool  # it is alive in Consul's gossip, or ready in the Swarm
     entries: Sequence[SwarmNode]  # in the Swarm
     services: Sequence[SwarmService]  # of which the Swarm remembers a task there
@@ -221,21 +224,19 @@ def ask_about_lost_node(cluster: RemoteCluster, name: str) -> LostNode:
     name = short_hostname(name)
     others = [server for server in cluster.servers if short_hostname(server.name) != name]
     report = disruption.ask_servers(cluster, others)
-    try:
-        entries = swarm_nodes.by_name(map(parse_swarm_node, report.nodes), name)
-        services = [parse_swarm_service(service) for service in report.services]
-    except (KeyError, TypeError) as error:
-        raise HostError("list the nodes of", "the Swarm", "unclear answer") from error
-    service_ids: set[str] = set()
-    for entry in entries:
-        service_ids.update(report.services_of_lost_nodes.get(entry.id, ()))
+    listing = report.listing
+    entries = swarm_nodes.by_name(listing.nodes, name)
+    lost_ids = {entry.id for entry in entries if entry.state != swarm_nodes.READY}
+    service_ids = {task.service_id for task in listing.tasks if task.node_id in lost_ids}
+    alive = [each for each in cluster.servers if short_hostname(each.name) in report.alive_members]
     is_ready = any(entry.state == swarm_nodes.READY for entry in entries)
     return LostNode(
         name,
         has_quorum=bool(report.peers),
+        is_quorum_lost=bool(alive and not report.peers) and lacks_majority(cluster.servers, alive),
         is_up=is_ready or name in report.alive_members,
         entries=entries,
-        services=[service for service in services if service.id in service_ids],
+        services=[service for service in listing.services if service.id in service_ids],
     )
 
 
@@ -246,6 +247,8 @@ def confirm_down(cluster: RemoteCluster, name: str) -> LostNode:
         node = ask_about_lost_node(cluster, name)
         if node.is_down:
             return node
+        if node.is_quorum_lost:
+            break
         if not is_announced:
             cluster.say(f"{name}: wait for the cluster to confirm that it is down")
             is_announced = True

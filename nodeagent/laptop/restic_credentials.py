@@ -73,7 +73,7 @@ def try_storage(
     elif result.exit_code != 0:
         path = cluster.directory.path
         files = f"backups.volumes.repository in {path}/cluster.yaml, or {path}/{VARIABLES_FILE}"
-        hint = f"correct {files}, and run: nodeagent push {path}"
+        hint = f"correct {files}, and run: {cluster.directory.command('push')}"
         raise HostError("use", "the storage", failure_cause(result), hint)
 
 

@@ -9,8 +9,6 @@ from typing import NamedTuple
 
 from nodeagent.core.control_characters import one_line
 from nodeagent.core.errors import HostError, RefusedError, UsageError
-from nodeagent.laptop import disruption
-from nodeagent.laptop.disruption import ServersReport
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.ssh import node_state
 from nodeagent.laptop.ssh.cluster import (
@@ -26,6 +24,7 @@ from nodeagent.machine.model import short_hostname
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask
 from nodeagent.shared.findings import join_first
+from nodeagent.shared.service_state import SwarmListing
 
 RUN_COMMAND = 'exec "$@"'
 LOGIN_SHELL = 'cd ~root; exec "${SHELL:-sh}" -l'
@@ -92,10 +91,8 @@ def choose_task(cluster: RemoteCluster, word: str, node_name: str | None) -> Cho
     Raises UsageError for a word that means no service, or several, and RefusedError if no such
     task can be reached.
     """
-    _, report = first_answer(partial(_ask_swarm, cluster), listed_servers(cluster))
-    services = [SwarmService(each) for each in report.services]
-    nodes = {node.id: node for node in map(SwarmNode.from_api, report.nodes)}
-    service, tasks = _named_tasks(word, services, _tasks(report, services, nodes))
+    _, listing = first_answer(partial(_ask_swarm, cluster), listed_servers(cluster))
+    service, tasks = _named_tasks(word, listing.services, _tasks(listing))
     if node_name is not None:
         wanted = cluster.machine(node_name)
         tasks = [each for each in tasks if _machine_of(cluster, each.node) == wanted]
@@ -113,9 +110,10 @@ def choose_task(cluster: RemoteCluster, word: str, node_name: str | None) -> Cho
             )
         return chosen
 
-    for node_id, service_ids in report.services_of_lost_nodes.items():
-        if service.id in service_ids and node_id in nodes:
-            problems.append(f"its node {nodes[node_id].name} is {nodes[node_id].state}")
+    node_ids = {task.node_id for task in listing.tasks if task.service_id == service.id}
+    for node in listing.nodes:
+        if node.id in node_ids and node.state != "ready":
+            problems.append(f"its node {node.name} is {node.state}")
     place = f" on {node_name}" if node_name else ""
     reason = "; ".join(problems) or "none runs"
     diagnose = command_here(cluster, "diagnose", service.name)
@@ -124,19 +122,19 @@ def choose_task(cluster: RemoteCluster, word: str, node_name: str | None) -> Cho
     )
 
 
-def _ask_swarm(cluster: RemoteCluster, server: Target) -> ServersReport:
-    report = node_state.read_record(cluster, server, disruption.CLUSTER_SCRIPT, ServersReport)
+def _ask_swarm(cluster: RemoteCluster, server: Target) -> SwarmListing:
+    report = node_state.read_swarm(cluster, server)
     if not report.nodes:
         raise VerbFailed(server, "its Docker Engine is no manager of a Swarm that has a leader")
-    return report
+    return report.listing
 
 
-def _tasks(
-    report: ServersReport, services: Sequence[SwarmService], nodes: dict[str, SwarmNode]
-) -> list[_Task]:
-    by_id = {service.id: service for service in services}
+def _tasks(listing: SwarmListing) -> list[_Task]:
+    by_id = {service.id: service for service in listing.services}
     tasks = []
-    for task in sorted(map(SwarmTask, report.tasks), key=lambda each: (each.slot, each.node_id)):
+    nodes = {node.id: node for node in listing.nodes}
+    wanted = [task for task in listing.tasks if task.is_wanted and not task.is_wanted_by_job]
+    for task in sorted(wanted, key=lambda each: (each.slot, each.node_id)):
         if task.service_id in by_id and task.node_id in nodes:
             service = by_id[task.service_id]
             name = f"{service.name}.{task.slot or task.node_id}"

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import replace
 from functools import cached_property, partial
 from typing import Annotated, Any, Literal
@@ -73,6 +73,12 @@ class _HeartbeatState:
 
 
 @frozen_dataclass
+class _MaintenanceState:
+    message: Annotated[str, json_records.Key("sentence")]
+    node: str
+
+
+@frozen_dataclass
 class ClusterState:
     """What `status --cluster --json` prints: docs/cluster.schema.json."""
 
@@ -84,11 +90,17 @@ class ClusterState:
     swarm: _SwarmState | None = None
     consul_leader: str = ""
     heartbeat: _HeartbeatState | None = None
+    maintenance: _MaintenanceState | None = None
 
     def node_of(self, machine: Target) -> NodeState | None:
         """Return a listed machine's node. Its host name need not be its name in the list."""
         by_name = self._nodes_by_name.get(short_hostname(machine.name))
         return by_name or self._nodes_by_address.get(machine.address)
+
+    def unlisted(self, machines: Iterable[Target]) -> list[NodeState]:
+        """Return the nodes that are none of these machines."""
+        listed = {self.node_of(machine) for machine in machines}
+        return [node for node in self.nodes if node not in listed]
 
     @cached_property
     def _nodes_by_name(self) -> dict[str, NodeState]:
@@ -123,6 +135,27 @@ def find_server(cluster: RemoteCluster) -> tuple[Target, ClusterState]:
         with contextlib.suppress(NoMachineAnswers):
             return first_answer(ask, ready_servers)
     return server, state
+
+
+def find_unlisted_nodes(cluster: RemoteCluster, servers: Sequence[Target]) -> dict[str, str]:
+    """Return the role of each live node that the list lacks, by name, as far as servers know."""
+    for server in servers:
+        with contextlib.suppress(HostError):
+            unlisted = ask_cluster_state(cluster, server).unlisted(cluster.machines)
+            return {node.name[:64]: node.role for node in unlisted if node.state != "missing"}
+    return {}
+
+
+def describe_unlisted(cluster: RemoteCluster, names: Iterable[str], outcome: str) -> str:
+    add = cluster.directory.command("add", "NAME", "LOGIN")
+    machines_file = cluster.directory.machines_file
+    return f"{', '.join(names)}: not in {machines_file}, and {outcome}; to list a node: {add}"
+
+
+def lacks_majority(machines: Iterable[Target], answering: Collection[Target]) -> bool:
+    """Whether the servers among these machines that answer are too few for a quorum."""
+    servers = [machine for machine in machines if machine.role == "server"]
+    return 2 * sum(server in answering for server in servers) <= len(servers)
 
 
 def listed_servers(cluster: RemoteCluster) -> list[Target]:
@@ -183,10 +216,16 @@ class ClusterStatusReader:
 
     def text(self, status: JsonObject, columns: int) -> str:
         """Return the result of the last `read` for a terminal `columns` wide."""
+        recover = command_here(self._cluster, "recover")
         if self._error is not None:
             lines = [f"{self._error.cause}:"]
             for line in self._error.lines:
                 lines += [f"  {part}" for part in wrap_paragraph(line, columns - 2)]
+            answering = [
+                each for each, e in self._error.errors.items() if isinstance(e, VerbFailed)
+            ]
+            if answering and lacks_majority(self._cluster.machines, answering):
+                lines += wrap_paragraph(cluster_status.RECOVER_ADVICE.format(recover), columns)
             return _join_lines(lines)
         machine = self._machines[0]
         table = cluster_status.format_table(
@@ -194,6 +233,7 @@ class ClusterStatusReader:
             columns,
             services_command=machine.login.command_line("nodeagent services"),
             read_on=machine.name,
+            recover_command=recover,
         )
         if all(node["state"] == "ready" for node in status["nodes"]):
             return table

@@ -7,14 +7,13 @@ interruption, so this does too.
 from __future__ import annotations
 
 import contextlib
-import shlex
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 from nodeagent.core.control_characters import one_line
 from nodeagent.core.errors import Exit, HostError, RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.core.progress import Progress
+from nodeagent.core.progress import Done, Progress
 from nodeagent.laptop import disruption, encryption, remove
 from nodeagent.laptop.adopt.adopt import Adopter
 from nodeagent.laptop.bootstrap.bootstrap import Bootstrap
@@ -23,6 +22,7 @@ from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.push import lock as push_lock
 from nodeagent.laptop.push.lock import PushLock
 from nodeagent.laptop.push.push import Pusher
+from nodeagent.laptop.services import RemoteServices
 from nodeagent.laptop.ssh import node_state
 from nodeagent.laptop.ssh.cluster import (
     RESET_SCRIPT,
@@ -33,6 +33,7 @@ from nodeagent.laptop.ssh.cluster import (
 )
 from nodeagent.laptop.ssh.node_state import NodeState
 from nodeagent.laptop.ssh.parallel import in_parallel
+from nodeagent.laptop.status import find_unlisted_nodes
 from nodeagent.machine.network.http_download import WebFetcher
 from nodeagent.machine.terminal import can_ask, confirm
 from nodeagent.shared.disruption import Disruption
@@ -46,6 +47,9 @@ class UninstallRequest:
     is_plan: bool = False
     is_confirmed: bool = False  # --yes
     is_forced: bool = False  # go on in spite of data on a node
+    is_keyless: bool = (
+        False  # --without-keys: trust the list, although nothing identifies the cluster
+    )
 
 
 def run(pusher: Pusher, request: UninstallRequest) -> Exit:
@@ -62,7 +66,7 @@ def run(pusher: Pusher, request: UninstallRequest) -> Exit:
             return Exit.OK
         for paragraph in describe_uninstall(cluster, nodes, is_confirmed=request.is_confirmed):
             cluster.say(paragraph)
-        check(cluster, nodes, is_forced=request.is_forced)
+        check(cluster, nodes, request)
         if is_plan:
             cluster.say(f"Nothing was changed. To do it: {_command_to_do_it(cluster, request)}")
             return Exit.OK if request.is_plan else Exit.BLOCKED
@@ -75,17 +79,17 @@ def run(pusher: Pusher, request: UninstallRequest) -> Exit:
         else:
             _reset_all(cluster, list(nodes))
     key = ", with the cluster's key" if renewal.are_secrets_saved(directory, pusher.pki) else ""
-    cluster.say(f"nodeagent is off all these machines. {directory.path} stays{key}.")
+    cluster.say(Done(f"nodeagent is off all these machines. {directory.path} stays{key}."))
     return Exit.OK
 
 
 def _command_to_do_it(cluster: RemoteCluster, request: UninstallRequest) -> str:
-    words = ["nodeagent", "uninstall", str(cluster.directory.path)]
+    words = ["--without-keys"] if request.is_keyless else []
     for name in request.left_out:
         words += ["--without", name]
     if request.is_forced:
         words.append("--force")
-    return shlex.join([*words, "--yes"])
+    return cluster.directory.command("uninstall", *words, "--yes")
 
 
 def describe_uninstall(
@@ -109,12 +113,10 @@ def describe_uninstall(
             "stays, with its original options, its images and its volumes."
         )
     paragraphs.append(_describe_services(cluster, states))
-    download = f"nodeagent backup {cluster.directory.path} --download ."
+    download = cluster.directory.command("backup", "--download", ".")
     advice = "" if is_confirmed else f" To keep the newest one, first run: {download}"
     paragraphs.append(f"The backups on the nodes are deleted.{advice}")
-    server = next((machine for machine in states if machine.role == "server"), None)
-    unlisted = node_state.find_unlisted_nodes(cluster, server) if server else []
-    if unlisted:
+    if unlisted := find_unlisted_nodes(cluster, node_state.servers_in(states)):
         paragraphs.append(
             f"These nodes are not in {cluster.directory.machines_file}, and keep nodeagent: "
             f"{', '.join(unlisted)}."
@@ -127,7 +129,7 @@ def _describe_services(cluster: RemoteCluster, states: Mapping[Target, NodeState
         # A request to its socket would start an Engine that is stopped.
         if machine.role == "server" and state.engine_version and not state.is_classic:
             with contextlib.suppress(HostError):
-                services = node_state.read_services(cluster, machine).values()
+                services = RemoteServices(cluster, [machine]).read(timeout_s=0)[0].services
                 names = sorted(one_line(service.name[:64]) for service in services)
                 return f"Its services: {', '.join(names) or 'none'}."
     return "Its services could not be listed."
@@ -144,29 +146,31 @@ def _joined_later(states: Mapping[Target, NodeState]) -> list[Target]:
     return sorted(later, key=lambda machine: machine.role == "server")
 
 
-def check(cluster: RemoteCluster, states: Mapping[Target, NodeState], *, is_forced: bool) -> None:
+def check(
+    cluster: RemoteCluster, states: Mapping[Target, NodeState], request: UninstallRequest
+) -> None:
     """Raise RefusedError for what would stop `uninstall` halfway, or harm a Swarm that stays."""
     directory = cluster.directory
     if directory.has_other_key():
         raise directory.other_key_error()
-    if not (directory.fingerprints() or directory.has_security_off() or is_forced):
+    adopted = _adopted(states)
+    # Earlier releases had only --force for this. It still counts where it can mean nothing else.
+    is_trusted = request.is_keyless or (request.is_forced and not adopted)
+    if not (directory.fingerprints() or directory.has_security_off() or is_trusted):
         raise RefusedError(
             f"{directory.path} has neither keys nor fingerprints, so these machines could be "
             f"another cluster of its name: check their logins in {directory.machines_file}, and "
-            "add --force"
+            "add --without-keys"
         )
     for machine, state in states.items():
-        if state.is_paused:
-            resume = machine.login.command_line("nodeagent resume")
-            raise RefusedError(f"{machine.name} is paused: run {resume}")
-    adopted = _adopted(states)
+        node_state.refuse_paused(cluster, machine, state)
     if adopted:
         encryption.check_is_off(directory)
     if adopted and not any(machine.role == "server" for machine in adopted):
         raise RefusedError(
             "the adopted Swarm is to keep running, and none of these adopted nodes is a manager: "
             f"{', '.join(machine.name for machine in adopted)}. Give one the role server in "
-            f"{directory.machines_file}, and run nodeagent push {directory.path}"
+            f"{directory.machines_file}, and run {directory.command('push')}"
         )
     # A machine on which an interrupted run has stopped the agent has left already.
     running = [machine for machine, state in states.items() if state.status.is_running]
@@ -178,7 +182,7 @@ def check(cluster: RemoteCluster, states: Mapping[Target, NodeState], *, is_forc
         for machine in adopted
         if machine in running and not states[machine].is_as_found
     ]
-    disruption.check(cluster, planned, is_forced=is_forced)
+    disruption.check(cluster, planned, is_forced=request.is_forced)
 
 
 def _undo_adoption(

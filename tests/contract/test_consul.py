@@ -13,6 +13,8 @@ import re
 import shutil
 import signal
 import ssl
+import subprocess
+import sys
 import threading
 import time
 import uuid
@@ -36,11 +38,13 @@ from nodeagent.agent.steps.secrets import certificate_names
 from nodeagent.commands import services
 from nodeagent.core import paths
 from nodeagent.core.errors import AccessDenied, HostError, NoAnswer, Secret
+from nodeagent.laptop.ssh import consul as remote_consul
 from nodeagent.machine.consul import client as adapter
 from nodeagent.machine.consul.client import CHECK_META_KEY, TIMEOUT_S, LocalConsul, parse_service
 from nodeagent.machine.consul.protocol import ConsulAgent
 from nodeagent.machine.docker.containers import PublishedPort, RunningContainer
 from nodeagent.machine.model import (
+    ABSENT,
     CONTAINER_ID_PREFIX,
     DEFINITION_DIGEST_KEY,
     ContainerState,
@@ -84,6 +88,7 @@ from tests.unit.fakes import (
     server_secrets,
     worker_secrets,
 )
+from tests.unit.laptop.nodes import Laptop
 
 REAL = pytest.param("real", marks=[pytest.mark.lab, needs_root])
 CONVERGE_S = 15  # for what Consul does soon, but not before it answers
@@ -1632,3 +1637,35 @@ def test_a_watch_wakes_after_an_outage(network: None, tmp_path: Path) -> None:
         # Nothing was written: it wakes because something may have been while nobody could tell.
         assert watching.woken.wait(CONVERGE_S)
     watching.stop()
+
+
+@pytest.mark.parametrize("kind", ["model", REAL])
+def test_the_laptop_takes_the_maintenance_lock_over(kind, request) -> None:
+    """The model of the laptop's tests answers as Consul does to the script that servers run."""
+    laptop = Laptop()
+    if kind == "real":
+        tokens = request.getfixturevalue("real_rig").agent._tokens
+
+        def run_script(_server, path, body):
+            script = remote_consul.SCRIPT.replace(str(paths.CONSUL_TOKENS), str(tokens))
+            command = [sys.executable, "-", "8500", path, body]
+            return subprocess.check_output(command, input=script, text=True)
+
+        vars(laptop.shell)["_ask_consul"] = run_script
+    cluster = laptop.pusher.cluster
+    consul, key = remote_consul.RemoteConsul(cluster, cluster.servers), "maintenance/lock"
+    assert consul.get(key, "maintenance/slot") == {}
+    first, second = (consul.create_session(key, 1800) for _ in range(2))
+    assert consul.transact(ABSENT.unchanged(key), Op("lock", key, "one", session=first))
+    held, take = consul.get(key)[key], Op("lock", key, "two", session=second)
+    assert not consul.transact(take)
+    assert not consul.transact(ABSENT.unchanged(key), Op("delete", key), take)
+    assert consul.transact(Op("set", key, "one"))  # the same value keeps the index
+    assert consul.transact(held.unchanged(key), Op("delete", key), take)
+    consul.destroy_session(first)
+    consul.renew_session(first)
+    taken = consul.get(key)[key]
+    assert (taken.value, taken.session) == ("two", second)
+    consul.destroy_session(second)
+    assert not consul.get(key)[key].session
+    assert not consul.transact(taken.unchanged(key))

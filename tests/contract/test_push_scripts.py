@@ -16,6 +16,7 @@ import pytest
 
 from nodeagent.core import paths
 from nodeagent.core.errors import Exit
+from nodeagent.laptop import maintenance
 from nodeagent.laptop.push import node
 from tests.unit.laptop.cluster_model import Node
 from tests.unit.laptop.nodes import Shell
@@ -89,7 +90,9 @@ def _programs(tmp_path: Path) -> None:
 def test_an_error_of_consul_does_not_make_the_owners_drain_ours(tmp_path: Path) -> None:
     drained = Node("alder", "10.0.0.1", drained_by="owner")
     empty_archive = bytes(10240)
-    result = really_run(tmp_path, drained, node.DRAIN_SCRIPT, ("unreadable", ""), empty_archive)
+    result = really_run(
+        tmp_path, drained, maintenance.DRAIN_SCRIPT, ("unreadable", ""), empty_archive
+    )
     assert result == (Exit.WAITING, files_of(drained))
 
 
@@ -99,9 +102,9 @@ def test_each_script_of_a_push_does_what_its_copy_does(
     use_simulated_adapters(monkeypatch, tmp_path)
     names = {
         node.BEGIN_SCRIPT: "begin",
-        node.DRAIN_SCRIPT: "drain",
+        maintenance.DRAIN_SCRIPT: "drain",
         node.INSTALL_SCRIPT: "install",
-        node.UNDRAIN_SCRIPT: "undrain",
+        maintenance.UNDRAIN_SCRIPT: "undrain",
         node.FINISH_SCRIPT: "finish",
     }
     simulate, compared, differences = Shell._change, Counter[str](), []

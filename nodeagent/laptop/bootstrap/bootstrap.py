@@ -68,6 +68,9 @@ class BootstrapRequest:
     is_plan: bool = False  # --plan: only report
     may_create: bool = True  # False for `add`, which must never begin a second cluster
     are_destroyed: bool = False  # --destroyed: the listed servers that do not answer are gone
+    is_replacement: bool = False  # add --replace
+    confirm: Callable[[str], None] = lambda _question: None  # raises RefusedError for a no
+    before_install: Callable[[], None] = lambda: None  # is called when all checks have passed
 
     @property
     def servers(self) -> list[Target]:
@@ -97,8 +100,8 @@ def run(bootstrap: Bootstrap, request: BootstrapRequest) -> int:
         if exit_code:  # its way on is to be the last thing on the screen
             return exit_code
     if request.source is not None and directory.is_rehearsal():
-        say(f"The rehearsal has succeeded. To look at it: nodeagent status {directory.path}")
-        say(f"To end it, destroy its machines, or run: nodeagent uninstall {directory.path}")
+        say(f"The rehearsal has succeeded. To look at it: {directory.command('status')}")
+        say(f"To end it, destroy its machines, or run: {directory.command('uninstall')}")
         return exit_code
     restic_credentials.report_storage(cluster, (request.servers or cluster.servers)[0])
     print_next_steps(directory, say)
@@ -226,7 +229,14 @@ class Bootstrap:
             f"The cluster has never been ready, and you have changed {', '.join(changed)}. So "
             f"{', '.join(node.name for node in nodes)} will start over, and Docker restarts there."
         )
-        if request.is_plan or start_over.reset_nodes(self.installer, nodes):
+        if request.is_plan:
+            return True
+        # Consul still has its ports there, so the probe cannot judge those yet.
+        as_new = {name: replace(each, spec="", ports=frozenset()) for name, each in facts.items()}
+        trial = replace(request, targets=self._with_roles(targets, facts), is_plan=True)
+        replace(self, say=lambda _line: None)._make_nodes(trial, as_new, [])
+        request.confirm("Start over?")
+        if start_over.reset_nodes(self.installer, nodes):
             return True
         self.say("It has just formed its Swarm, so nothing starts over.")
         return False
@@ -246,7 +256,7 @@ class Bootstrap:
             if self._can_start_over(request, request.targets, facts):
                 raise start_over.with_way_on(error, self.directory) from None
             if str(self.directory.cluster_yaml().path) in error.cause:
-                error.followed_by([f"After that edit, run: nodeagent push {self.directory.path}"])
+                error.followed_by([f"After that edit, run: {self.directory.command('push')}"])
             raise
 
     def _check_which_cluster(
@@ -322,6 +332,7 @@ class Bootstrap:
         self._probe(request, cluster, targets, running, facts)
         if request.is_plan:
             return targets
+        request.before_install()
         if server is None:
             staged = self.files_for_first_nodes(
                 request, targets, cluster, facts[targets[0].name].processor
@@ -389,14 +400,17 @@ class Bootstrap:
         """Raise RefusedError if new machines cannot encrypt or close ports, or expose them."""
         cluster_yaml = self.directory.cluster_yaml().path
         spec_location = str(cluster_yaml)
-        if any(facts[server.name].is_node for server in request.servers):
-            spec_location += f" and run `nodeagent push {self.directory.path}`"
+        running = [server for server in request.servers if facts[server.name].is_node]
+        if running:
+            spec_location += f" and run `{self.directory.command('push')}`"
         for target in targets:
             ports = facts[target.name].ports
             preflight.check_consul_ports(target.name, ports, cluster, str(cluster_yaml))
         preflight.check_wireguard(cluster, targets, facts, spec_location)
         if cluster.ports.is_cluster_closed:
             preflight.check_nftables(targets, facts, spec_location)
+        elif request.is_replacement and preflight.are_exposed(self.shell, running, facts):
+            self.say("Like the running servers, the new machine may have no firewall.")
         elif not request.may_be_open:
             for line in preflight.check_firewall(
                 self.shell, cluster, targets, facts, spec_location
@@ -503,7 +517,7 @@ class Bootstrap:
             elif role != target.role and not target.is_role_unclear:
                 self.say(
                     f"{target.name}: stays a {role}; to change that, edit its role in "
-                    f"{self.directory.machines_file} and run `nodeagent push {self.directory.path}`"
+                    f"{self.directory.machines_file} and run `{self.directory.command('push')}`"
                 )
             with_roles.append(replace(target, role=role, is_role_unclear=False))
         machine_list.check_roles(with_roles)
@@ -618,7 +632,7 @@ def _check_directory_name(directory: ClusterDirectory, new_machines: Sequence[Ta
         f"{directory.path} is the directory of cluster {name}, so these machines would get the "
         f"name and the keys of {name}. For a new cluster, name a directory that does not exist "
         f"yet. To add them to {name}, call the directory {name}, or add one at a time: "
-        f"nodeagent add {directory.path} {first.name} {first.ssh}{address} --role {first.role}"
+        f"{directory.command('add')} {first.name} {first.ssh}{address} --role {first.role}"
     )
 
 
@@ -664,7 +678,7 @@ def print_next_steps(directory: ClusterDirectory, say: Callable[[str], None]) ->
         say(f"Keep {directory.secrets_file} safe: it is the cluster's key.")
     user_data = " and ".join(str(directory.user_data_file(role)) for role in ("server", "worker"))
     say(f"User-data for more machines: {user_data}")
-    push = f"nodeagent push {directory.path}"
+    push = directory.command("push")
     say(f"To change settings, edit {directory.cluster_yaml().path} and run: {push}")
     login = next(machine for machine in directory.machines() if machine.role == "server").login
     print_docker_context(directory.cluster_name(), login, say)

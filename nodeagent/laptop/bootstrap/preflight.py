@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import itertools
 import re
+import shlex
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -77,7 +78,7 @@ def check_docker(
             raise RefusedError(
                 f"{name} is in a Swarm already, and is left as it is. To take that Swarm over "
                 "with its services, name one of its managers:\n"
-                f"  nodeagent adopt {'NAME' if servers else directory} MANAGER\n"
+                f"  nodeagent adopt {'NAME' if servers else shlex.quote(str(directory))} MANAGER\n"
                 "To take this machine out of it, which stops its tasks, and ends that Swarm if it "
                 "is the last manager:\n"
                 f"  {target.login.command_line('docker swarm leave --force')}"
@@ -282,6 +283,12 @@ def check_firewall(
             f"{reached}: the cluster's ports are open to this computer, and so probably to all of "
             f"that private network. To close them, set ports.cluster to closed in {spec_location}"
         )
+
+
+def are_exposed(shell: RemoteShell, servers: Sequence[Target], facts: FactsByName) -> bool:
+    """Whether these running servers have no firewall, as in a cluster created with --open."""
+    outside = {server: _outside_addresses(server, facts[server.name]) for server in servers}
+    return bool(servers) and all(_reachable_names(shell, [s], outside.__getitem__) for s in servers)
 
 
 def _outside_addresses(target: Target, facts: MachineFacts) -> list[str]:

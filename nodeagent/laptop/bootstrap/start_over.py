@@ -99,12 +99,16 @@ def reset_nodes(installer: SshInstaller, nodes: Sequence[Target]) -> bool:
         if result.exit_code != 0:
             raise HostError("start over on", node.name, failure_cause(result), "run this again")
 
-    tell_agents("stop")
-    if not all(map(_has_nothing, installer.inspect_all(nodes).values())):
-        tell_agents("start")
-        return False
-    in_parallel(reset, nodes)
-    return True
+    are_unused = False
+    try:
+        tell_agents("stop")
+        are_unused = all(map(_has_nothing, installer.inspect_all(nodes).values()))
+    finally:
+        if not are_unused:
+            tell_agents("start")
+    if are_unused:
+        in_parallel(reset, nodes)
+    return are_unused
 
 
 def with_way_on(error: NotReady, directory: ClusterDirectory) -> NotReady:

@@ -56,6 +56,10 @@ class ClusterDirectory:
     path: Path
     files: Files
 
+    def command(self, verb: str, *words: str) -> str:
+        """Return what the owner types on this computer to run a command for this cluster."""
+        return shlex.join(["nodeagent", verb, str(self.path), *words])
+
     @property
     def machines_file(self) -> Path:
         return self.path / "machines.txt"
@@ -186,7 +190,7 @@ class ClusterDirectory:
         if not cluster_yaml.text.strip():
             raise UsageError(
                 f"there is no {cluster_yaml.path}; this writes it from the running cluster: "
-                f"nodeagent bootstrap {self.path}"
+                f"{self.command('bootstrap')}"
             )
         self.check_own_cloud_config()
         expected = {self.node_yaml(machine.name).path.name for machine in self.machines()}

@@ -166,7 +166,7 @@ def describe_for_backup(directory: ClusterDirectory, pki: Pki) -> str:
         return f"it is encrypted: keep {file}, which opens it"
     return (
         f"it is encrypted, and {file} does not have the key that opens it. This fetches the key "
-        f"from a server: nodeagent bootstrap {directory.path}"
+        f"from a server: {directory.command('bootstrap')}"
     )
 
 

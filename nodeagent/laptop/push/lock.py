@@ -50,8 +50,9 @@ done
 class PushLock:
     """The lock of one command. `id` is random, and `owner` says who runs the command, and when."""
 
-    def __init__(self, cluster: RemoteCluster) -> None:
+    def __init__(self, cluster: RemoteCluster, left_out: Sequence[Target] = ()) -> None:
         self._cluster = cluster
+        self.left_out = left_out  # the owner has said that these machines are down
         self._sessions: dict[Target, RemoteSession] = {}
         self._mutex = threading.Lock()
         self.id = secrets.token_hex(4)
@@ -125,7 +126,7 @@ def hold(
 
     Read the nodes inside of the block. With `is_plan` nothing is locked, and `confirm` fails.
     """
-    lock = PushLock(cluster)
+    lock = PushLock(cluster, left_out)
     try:
         if not is_plan:
             lock.take([server for server in cluster.servers if server not in left_out])

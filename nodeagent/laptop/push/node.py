@@ -1,4 +1,4 @@
-"""Carries out a push on one node: drain, install, wait, and roll back if it is not ready.
+"""Carries out a push on one node: install, wait, and roll back if it is not ready.
 
 It runs the verbs that a person would type there, and that every release has. What is needed to
 continue after an interruption is written to the node before it is changed (`paths.PUSH`), so any
@@ -7,45 +7,33 @@ computer with the cluster's directory can continue.
 
 from __future__ import annotations
 
-import contextlib
 import re
 from collections.abc import Mapping, Sequence
 from concurrent import futures
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import NoReturn
 
 from nodeagent.core import paths
-from nodeagent.core.control_characters import one_line
 from nodeagent.core.errors import Exit, HostError, NodeagentError, RefusedError, Secret
 from nodeagent.core.progress import Progress
-from nodeagent.laptop import disruption
 from nodeagent.laptop.directory import renewal
 from nodeagent.laptop.machines.machine_list import Target
+from nodeagent.laptop.maintenance import UNDRAIN_SCRIPT, Maintenance, Outage
 from nodeagent.laptop.push import lock
 from nodeagent.laptop.push import plan as push_plan
-from nodeagent.laptop.push.lock import Push, PushLock
+from nodeagent.laptop.push.lock import Push
 from nodeagent.laptop.push.plan import NodePlan
+from nodeagent.laptop.services import ServicesDown
 from nodeagent.laptop.ssh import node_state
-from nodeagent.laptop.ssh.cluster import RemoteCluster
+from nodeagent.laptop.ssh.cluster import SCRIPT_TIMEOUT_S, RemoteCluster
 from nodeagent.laptop.ssh.installer import (
-    MAX_MESSAGE_LENGTH,
     failure_cause,
-    relayed_line,
     tar_archive,
 )
-from nodeagent.laptop.ssh.node_state import NodeState, ServiceTasks
 from nodeagent.laptop.ssh.parallel import MAX_PARALLEL
 from nodeagent.laptop.user_data import StagedFile
-from nodeagent.machine import polling
-from nodeagent.machine.model import short_hostname
 from nodeagent.machine.ssh.login import RemoteResult
-from nodeagent.shared.records.kv_keys import KvKeys
-from nodeagent.spec.spec import Spec
-
-SCRIPT_TIMEOUT_S = 600.0  # longer than `nodeagent drain` waits by itself
-SERVICES_POLL_S = 1.0
-SILENT_WAIT_S = 10.0  # a longer wait says what it is for
 
 
 @dataclass
@@ -53,47 +41,61 @@ class NodePush:
     """The push to one node."""
 
     cluster: RemoteCluster
-    lock: PushLock
+    maintenance: Maintenance
     push: Push
     plan: NodePlan
-    servers: Sequence[Target]  # those that run, to ask about services and keys
-    timeout_s: float  # for the node to be ready, and as much for the services
-    is_forced: bool  # it goes on in spite of data on the node
-    has_drained: bool = field(default=False, init=False)  # and not seen the end of that drain
+    servers: Sequence[Target]  # those that run, to ask for keys
+    _has_only_begun: bool = field(default=False, init=False)  # and installed nothing yet
     is_done: bool = field(default=False, init=False)
     is_interrupted: bool = field(default=False, init=False)  # Python tells only the main thread
 
     def run(self) -> None:
-        """Return when the node is ready with its new spec, and services have their tasks again.
+        """Return when the node is ready with its new spec, and the services are up again.
 
         Raises RefusedError after a rollback, or if nothing was changed. Raises HostError if the
         node cannot be reached; the next push then continues with it.
         """
-        plan = self.plan
-        has_services = plan.restarts_engine and not plan.state.is_classic
-        services = complete_services(self.cluster, self.servers) if has_services else {}
-        if plan.needs_nftables:
-            self._show_progress("install the package nftables")
-            self._run(NFTABLES_SCRIPT)
-        self._begin()
-        self.has_drained = plan.state.is_drained_by_push
-        if plan.is_drained_first:
-            self._drain()
-        elif plan.can_be_drained and self.is_forced:
-            self._request_drain()  # it is not ready, perhaps because its agent waits for this
-        problem = self._install_new() or self._wait_ready()
-        if problem:
-            self._roll_back(problem)
-        if services:
-            self._undrain()
-            problem = wait_for_services(
-                self.cluster, self.servers, plan.machine, services, self.timeout_s
-            )
-        if problem:
-            self._prepare_second_restart(problem)
-            self._roll_back(problem)
+        plan, outage = self.plan, self._outage
+        if not plan.takes_node_out:
+            self._begin()
+            self._apply()
+        else:
+            try:
+                self.maintenance.run(outage, self._apply, prepare=self._begin)
+            except ServicesDown as error:
+                if not plan.restarts_engine:
+                    raise
+                self._roll_back_for(error)
+            except RefusedError:
+                if self._has_only_begun and plan.state.spec == plan.old_text:
+                    self._finish(plan.old_text)
+                raise
         self.record_base()
         self._show_progress("ready")
+
+    @property
+    def _outage(self) -> Outage:
+        plan = self.plan
+        outage = Outage(plan.machine, plan.state, [kind for _, kind in plan.disruptions], "none")
+        if plan.is_drained_first:
+            return replace(outage, drain="required")
+        # It is not ready, perhaps because its agent waits for a drain.
+        is_forced = plan.can_be_drained and self.maintenance.is_forced
+        return replace(outage, drain="attempt") if is_forced else outage
+
+    def _apply(self) -> None:
+        self._has_only_begun = False
+        if problem := self._install_new() or self._wait_ready():
+            self._roll_back(problem)
+
+    def _roll_back_for(self, error: ServicesDown) -> None:
+        """Take the node out once more. Its drain may fail for the very services that are down."""
+        outage = self._outage
+        if outage.drain == "required":
+            outage = replace(outage, drain="attempt")
+        problem = f"{error.names} did not come up again"
+        self.cluster.say(str(error))
+        self.maintenance.run(outage, lambda: self._roll_back(problem))
 
     def run_without_waiting(self) -> None:
         """Install the new spec on a node that this change alone may not make ready."""
@@ -112,16 +114,16 @@ class NodePush:
 
     def _finish(self, spec_text: str, files: Mapping[str, str] | None = None) -> None:
         self._run(FINISH_SCRIPT, node_state.spec_digest(spec_text), files=files)
-        self.has_drained = False
 
     def _begin(self) -> None:
         plan = self.plan
+        if plan.needs_nftables:
+            self._show_progress("install the package nftables")
+            self._run(NFTABLES_SCRIPT)
         if plan.release is not None:
             release = plan.release
             destination = paths.release(release.sha256)
             self.cluster.installer.upload(plan.machine, release.file, destination, release.sha256)
-        # Since the push began, tasks may have moved and servers may have failed.
-        disruption.check(self.cluster, plan.disruptions, is_forced=self.is_forced)
         files = {
             "node.yaml": plan.new_text,
             "old.yaml": plan.old_text,
@@ -136,44 +138,7 @@ class NodePush:
             hint = hint if result.exit_code == Exit.BAD_SPEC else "; push again"
             cause = push_plan.in_place_of_spec(failure_cause(result), self.cluster.directory, plan)
             raise RefusedError(f"{plan.machine.name} was not changed: {cause}{hint}")
-
-    def _drain(self) -> None:
-        name = self.plan.machine.name
-        result = self._request_drain()
-        if result.exit_code == 0:
-            return
-        for line in (result.output + result.errors).splitlines()[-2:]:
-            self.cluster.say(f"{name}: {relayed_line(line[:MAX_MESSAGE_LENGTH])}")
-        if self.plan.state.spec == self.plan.old_text:
-            self._finish(self.plan.old_text)
-        else:  # an earlier push stays unfinished
-            self._undrain()
-        force = f"nodeagent drain {self.cluster.directory.path} {name} --force"
-        raise RefusedError(
-            f"{name} could not be drained, and was not changed: correct that, or first run {force}"
-        )
-
-    def _request_drain(self) -> RemoteResult:
-        self._show_progress("drain it, because its Docker Engine restarts")
-        self.has_drained = True
-        key = drain_request_key(self.plan.old, self.plan.state)
-        return self._call(DRAIN_SCRIPT, key, "--force" if self.is_forced else "")
-
-    def _undrain(self) -> None:
-        self._run(UNDRAIN_SCRIPT)
-        self.has_drained = False
-
-    def _prepare_second_restart(self, problem: str) -> None:
-        """Check and drain again, for the rollback of a node that may have tasks again."""
-        try:
-            disruption.check(self.cluster, self.plan.disruptions, is_forced=self.is_forced)
-        except RefusedError as error:
-            raise RefusedError(
-                f"the push has stopped at {self.plan.machine.name}: {problem}. It keeps its new "
-                f"spec until the next push, and is not rolled back: {error}"
-            ) from error
-        if self.plan.is_drained_first:
-            self._request_drain()  # which may fail for the very services that have no tasks
+        self._has_only_begun = True
 
     def _install_new(self) -> str:
         """Install the new spec and release; return why that has failed, or ""."""
@@ -201,13 +166,14 @@ class NodePush:
 
     def _wait_ready(self) -> str:
         """Wait until the node is ready; return its status if it is blocked or late, else ""."""
-        for status in self.cluster.installer.watch_status(self.plan.machine, self.timeout_s):
+        may_reboot = self.plan.new.kernel.reboot == "once"
+        for status in self.maintenance.watch_status(self.plan.machine, may_reboot=may_reboot):
             if status.state == "ready":
                 return ""
             if status.state in ("blocked", "paused"):
                 return status.message_without_fix  # which is about the spec that is rolled back
             self._raise_if_interrupted()
-        return f"it is not ready after {self.timeout_s:g} s: {status.message}"
+        return f"it is not ready after {self.maintenance.timeout_s:g} s: {status.message}"
 
     def _roll_back(self, problem: str) -> NoReturn:
         """Give the node its old spec and release back, and raise RefusedError."""
@@ -228,7 +194,7 @@ class NodePush:
             result = self._install(plan.old_text, present_text, old_release)
             failure = failure_cause(result) if result.exit_code != 0 else self._wait_ready()
         if failure:
-            diagnose = f"nodeagent diagnose {directory.path}"
+            diagnose = directory.command("diagnose")
             raise RefusedError(
                 f"the push has stopped at {name}: {problem}. After the rollback it is not ready "
                 f"either: {failure}. See {diagnose}, and then push again"
@@ -244,9 +210,11 @@ class NodePush:
     def _call(
         self, script: str, *arguments: str, files: Mapping[str, str] | None = None
     ) -> RemoteResult:
+        """Run one of this module's scripts, with these files in its working directory."""
         self._raise_if_interrupted()
-        self.lock.confirm()
-        return call_script(self.cluster, self.plan.machine, script, *arguments, files=files)
+        staged = [StagedFile(name, 0o600, text) for name, text in (files or {}).items()]
+        archive = tar_archive(staged).reveal().encode("latin-1")
+        return self.maintenance.call(self.plan.machine, script, *arguments, stdin=archive)
 
     def _run(self, script: str, *arguments: str, files: Mapping[str, str] | None = None) -> None:
         """As `_call`, for a script that has to succeed; raises HostError."""
@@ -291,86 +259,7 @@ def run_in_parallel(cluster: RemoteCluster, pushes: Sequence[NodePush]) -> None:
         raise errors[0]
 
 
-def call_script(
-    cluster: RemoteCluster,
-    machine: Target,
-    script: str,
-    *arguments: str,
-    files: Mapping[str, str] | None = None,
-) -> RemoteResult:
-    """Run one of this module's scripts, with these files in its working directory."""
-    staged = [StagedFile(name, 0o600, text) for name, text in (files or {}).items()]
-    archive = tar_archive(staged).reveal().encode("latin-1")
-    return cluster.shell.call(
-        machine.ssh, script, *arguments, stdin=archive, timeout_s=SCRIPT_TIMEOUT_S
-    )
-
-
-def drain_request_key(spec: Spec, state: NodeState) -> str:
-    """Return the first argument of `DRAIN_SCRIPT`."""
-    return KvKeys(spec.key_prefix).drain_request(short_hostname(state.hostname))
-
-
-def _read_services(
-    cluster: RemoteCluster, servers: Sequence[Target]
-) -> Mapping[str, ServiceTasks] | None:
-    """Return the services as the first server that answers sees them; None if none does."""
-    for server in servers:
-        with contextlib.suppress(HostError):
-            return node_state.read_services(cluster, server)
-    return None
-
-
-def complete_services(cluster: RemoteCluster, servers: Sequence[Target]) -> dict[str, ServiceTasks]:
-    """Return the services that have all their tasks, by their ids.
-
-    It is no error if no server lists them, since the restart may be what mends its Docker Engine.
-    """
-    services = _read_services(cluster, servers)
-    if services is None:
-        cluster.say("No server can list the services, so their tasks are not waited for.")
-        return {}
-    return {id_: each for id_, each in services.items() if each.running >= each.desired > 0}
-
-
-def wait_for_services(
-    cluster: RemoteCluster,
-    servers: Sequence[Target],
-    machine: Target,
-    before: Mapping[str, ServiceTasks],
-    timeout_s: float,
-) -> str:
-    """Wait until these services have their tasks again; return which have not, or ""."""
-    awaited = dict(before)
-    names = shown_names = ""
-    for waited_s in polling.attempts(
-        cluster.clock, interval_s=SERVICES_POLL_S, timeout_s=timeout_s
-    ):
-        present = _read_services(cluster, servers) if awaited else {}
-        if present is not None:
-            awaited = {
-                id_: service
-                for id_, service in awaited.items()
-                if id_ in present and not _has_recovered(service, present[id_])
-            }
-        if not awaited:
-            return ""
-        names = ", ".join(one_line(service.name[:64]) for service in awaited.values())
-        if waited_s >= SILENT_WAIT_S and names != shown_names:
-            cluster.say(Progress.of(machine.name, f"wait for the tasks of {names}"))
-            shown_names = names
-    return f"tasks of {names} do not run again after {timeout_s:g} s"
-
-
-def _has_recovered(before: ServiceTasks, now: ServiceTasks) -> bool:
-    """Whether a service has as many tasks as before, or as many as its owner has asked for since.
-
-    A global service asks for one fewer until the Swarm has seen the end of the node's drain.
-    """
-    return now.running >= (before.running if now.is_global else min(before.running, now.desired))
-
-
-# -- The shell scripts that a push runs on a node: to begin, drain, install and finish.
+# -- The shell scripts that a push runs on a node: to begin, install and finish.
 
 UNPACKED_RELEASE = paths.PUSH / "unpacked"  # /run may be too small for it, or mounted noexec
 
@@ -416,28 +305,6 @@ export DEBIAN_FRONTEND=noninteractive
 apt-get -q update >/dev/null 2>&1
 apt-get -q -y -o DPkg::Lock::Timeout=300 install --no-install-recommends nftables >/dev/null
 """
-# $1 is the key of the node's drain request, and $2 is "--force" or "". A drain that the owner has
-# asked for is not ours to end, and only Consul's own word shows that there is none.
-DRAIN_SCRIPT = f"""{_PREAMBLE}
-if [ ! -e {paths.PUSH_DRAINED} ]; then
-    if answer=$(nodeagent consul kv get "$1" 2>&1); then
-        [ -n "$2" ] || exit 0
-    elif echo "$answer" | grep -q 'No key exists'; then
-        touch {paths.PUSH_DRAINED}
-        sync {paths.PUSH}
-    else
-        echo "$answer" >&2
-        exit {Exit.WAITING:d}
-    fi
-fi
-nodeagent drain $2
-"""
-UNDRAIN_SCRIPT = f"""{_PREAMBLE}
-if [ -e {paths.PUSH_DRAINED} ]; then
-    nodeagent drain --back
-    rm {paths.PUSH_DRAINED}
-fi
-"""
 # $2 is the file of the release to install, or "" for the installed one. `systemctl start` waits for
 # the restart that `install` has requested, so that any later status is that of the new agent.
 INSTALL_SCRIPT = f"""{_PREAMBLE_FOR_KEYS}{_CHECK_UNCHANGED}
@@ -457,7 +324,7 @@ systemctl start {paths.AGENT_UNIT}
 """
 # Every push ends with this on a node, so none leaves it drained. The old spec goes before the new
 # base comes: together, they would look like a local edit.
-FINISH_SCRIPT = f"""{UNDRAIN_SCRIPT}{_CHECK_UNCHANGED}
+FINISH_SCRIPT = f"""{_PREAMBLE}{UNDRAIN_SCRIPT}{_CHECK_UNCHANGED}
 [ ! -e changed.json ] || {{ sync changed.json; mv changed.json {paths.PUSH_CHANGED}; }}
 rm -f {paths.PUSH_OLD_SPEC}
 sync {paths.PUSH}

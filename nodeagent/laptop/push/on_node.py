@@ -1,4 +1,4 @@
-"""What `push`, `remove` and `uninstall` find out on a node before they disrupt it.
+"""What `push`, `remove` and `uninstall` find out on a node, and their requests to Consul.
 
 It runs there by itself: machine/ssh/remote_programs.py says what it may use.
 """
@@ -7,6 +7,8 @@ import glob
 import json
 import os
 import platform
+import sys
+import time
 from typing import Any
 
 from nodeagent.core import paths
@@ -49,8 +51,21 @@ def node_state() -> "dict[str, Any]":
         "engine_version": info.get("ServerVersion", ""),
         "has_autolock": has_autolock(info),
         "is_swarm_leader": _is_swarm_leader(info),
+        "boot_id": read_text(paths.BOOT_ID).strip(),
+        "services_with_volumes": _services_with_volumes() if info else [],
         "lacks_nft": not os.path.exists(paths.NFT),
     }
+
+
+def _services_with_volumes() -> "list[str]":
+    """Return the services that run here with a named volume; this needs no leader."""
+    names = {
+        container["Labels"].get("com.docker.swarm.service.name", "")
+        for container in ask_engine_or_none("/containers/json") or []
+        for mount in container["Mounts"] or []
+        if mount["Type"] == "volume" and len(mount["Name"]) != 64  # that of an anonymous one
+    }
+    return sorted(names - {""})
 
 
 def _is_swarm_leader(info: "dict[str, Any]") -> bool:
@@ -61,47 +76,43 @@ def _is_swarm_leader(info: "dict[str, Any]") -> bool:
     return bool((node.get("ManagerStatus") or {}).get("Leader"))
 
 
-def task_counts() -> "dict[str, Any]":
-    """On a manager, return a `ServiceTasks` for each service that is no job, by its id."""
-    services = {}
-    for service in ask_engine("/services?status=true"):
-        mode = service["Spec"]["Mode"]
-        if "Global" in mode or "Replicated" in mode:
-            services[service["ID"]] = {
-                "name": service["Spec"]["Name"],
-                "running": service["ServiceStatus"]["RunningTasks"],
-                "desired": service["ServiceStatus"]["DesiredTasks"],
-                "is_global": "Global" in mode,
-            }
-    return {"services": services}
+def swarm_listing() -> "dict[str, Any]":
+    """On a manager, return the Swarm's objects, without the large parts that nobody reads."""
+    nodes = ask_running_engine("/nodes")
+    if nodes is None:
+        return {}
+    services, tasks = ask_engine("/services"), ask_engine("/tasks")
+    for task in tasks:
+        task.pop("NetworksAttachments", None)
+        if task["Status"]["State"] == "shutdown":
+            task.pop("Spec", None)
+    return {"nodes": nodes, "services": services, "tasks": tasks, "now": time.time()}
 
 
 def cluster_state() -> "dict[str, Any]":
     """On a server, return Consul's members and voters, and the Swarm's objects, if it has them."""
-    from urllib.parse import quote
-
     peers = start_program(paths.LAUNCHER, "consul", "operator", "raft", "list-peers")
     members = start_program(paths.LAUNCHER, "consul", "members")
-    swarm = {}
-    nodes = ask_running_engine("/nodes")
-    if nodes is not None:
-        filters = quote(json.dumps({"desired-state": ["ready", "running"]}))
-        tasks = ask_engine(f"/tasks?filters={filters}")
-        swarm = {"nodes": nodes, "services": ask_engine("/services"), "tasks": tasks}
-        swarm["services_of_lost_nodes"] = {
-            node["ID"]: _services_with_tasks_on(node["ID"])
-            for node in nodes
-            if node["Status"]["State"] != "ready"
-        }
+    swarm = swarm_listing()
     return {"peers": peers.communicate()[0], "members": members.communicate()[0], **swarm}
 
 
-def _services_with_tasks_on(node_id: str) -> "list[str]":
-    """Return their ids. Tasks that have been replaced count, as long as the Swarm keeps them."""
-    from urllib.parse import quote
+def ask_consul() -> "dict[str, Any]":
+    """Send a PUT to this server's Consul; the arguments are its port, the path and the body."""
+    from http.client import HTTPConnection
 
-    filters = quote(json.dumps({"node": [node_id]}))
-    return [task["ServiceID"] for task in ask_engine_or_none(f"/tasks?filters={filters}") or []]
+    port, path, body = sys.argv[1:]
+    token = json.loads(read_text(paths.CONSUL_TOKENS) or "{}").get("token", "")  # noqa: TID251
+    connection = HTTPConnection("127.0.0.1", int(port), timeout=20)
+    try:
+        connection.request("GET", "/v1/status/leader")
+    except ConnectionRefusedError:
+        return {"status": 0, "body": ""}
+    if b":" not in connection.getresponse().read():  # an address and a port, or else ""
+        return {"status": 0, "body": ""}
+    connection.request("PUT", f"/v1/{path}", body.encode(), {"X-Consul-Token": token})
+    response = connection.getresponse()
+    return {"status": response.status, "body": response.read().decode("utf-8", "replace")}
 
 
 def storage() -> "dict[str, Any]":

@@ -125,6 +125,12 @@ class NodePlan:
         return self.can_be_drained and self.state.status.state == "ready"
 
     @property
+    def takes_node_out(self) -> bool:
+        """Whether it needs the maintenance lock, which an interrupted command may still have."""
+        is_unfinished = self.state.is_push_unfinished or self.state.is_drained_by_push
+        return bool(self.disruptions) or is_unfinished
+
+    @property
     def disruptions(self) -> list[tuple[Target, Disruption]]:
         """What `disruption.check` has to allow before this plan is carried out."""
         kinds: list[Disruption] = []

@@ -12,8 +12,9 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 
 from nodeagent.core.control_characters import one_line
-from nodeagent.core.errors import Exit, NodeagentError, RefusedError, Secret, SpecError
+from nodeagent.core.errors import Exit, RefusedError, Secret, SpecError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.core.progress import Done
 from nodeagent.core.quantities import version_numbers
 from nodeagent.laptop import disruption, encryption, heartbeat, restic_credentials
 from nodeagent.laptop.bootstrap import preflight
@@ -21,15 +22,18 @@ from nodeagent.laptop.bootstrap.machine_facts import top_level_value
 from nodeagent.laptop.directory import records, renewal
 from nodeagent.laptop.directory.directory import StrictCheck
 from nodeagent.laptop.machines.machine_list import Target
+from nodeagent.laptop.maintenance import Maintenance
 from nodeagent.laptop.push import lock as push_lock
 from nodeagent.laptop.push import plan as push_plan
 from nodeagent.laptop.push.lock import PushLock
 from nodeagent.laptop.push.node import NodePush, run_in_parallel
 from nodeagent.laptop.push.plan import NodePlan, Release
+from nodeagent.laptop.services import RemoteServices
 from nodeagent.laptop.ssh import node_state
 from nodeagent.laptop.ssh.cluster import RemoteCluster
 from nodeagent.laptop.ssh.node_state import NodeState
 from nodeagent.laptop.ssh.parallel import PUSH_TIMEOUT_S, in_parallel
+from nodeagent.laptop.status import describe_unlisted, find_unlisted_nodes
 from nodeagent.machine.protocols import Pki
 from nodeagent.shared.records.volume_records import Credentials
 from nodeagent.spec.keys import Cluster
@@ -64,8 +68,18 @@ class Rollout:
     has_new_heartbeat: bool = False
 
     @property
+    def states(self) -> dict[Target, NodeState]:
+        return {plan.machine: plan.state for plan in self.plans}
+
+    @property
     def changing(self) -> list[NodePlan]:
         return [plan for plan in self.plans if plan.has_work]
+
+    @property
+    def needs_check_of_services(self) -> bool:
+        """Whether a change, such as a label, can stop services although no node is taken out."""
+        in_service = [plan for plan in self.changing if not plan.takes_node_out]
+        return any(not (each.state.is_classic or _concerns_only_agent(each)) for each in in_service)
 
     @property
     def remaining_servers(self) -> list[str]:
@@ -100,7 +114,10 @@ class Pusher:
             are_new = self._push_credentials(credentials, rollout, is_plan=request.is_plan)
             has_new_url = self._push_heartbeat(url, rollout, is_plan=request.is_plan)
             if not request.is_plan:
+                services = RemoteServices(self.cluster, node_state.servers_in(rollout.states))
+                running = services.running() if rollout.needs_check_of_services else set()
                 self.carry_out(rollout, lock, request.timeout_s, is_forced=request.is_forced)
+                services.wait(running, "the nodes are changed", request.timeout_s)
         return replace(rollout, has_new_credentials=are_new, has_new_heartbeat=has_new_url)
 
     def push_servers(self, held: PushLock | None = None) -> None:
@@ -218,14 +235,17 @@ class Pusher:
         push = push_lock.begin_serial(self.cluster, plans, lock)
         records.write_servers(self.cluster.directory, rollout.written, rollout.cluster)
         servers = [plan.machine for plan in plans if plan.is_trusted_server]
+        maintenance = Maintenance(self.cluster, lock, "push", rollout.states, timeout_s, is_forced)
         return {
-            plan.machine: NodePush(self.cluster, lock, push, plan, servers, timeout_s, is_forced)
-            for plan in plans
+            plan.machine: NodePush(self.cluster, maintenance, push, plan, servers) for plan in plans
         }
 
     def running_servers(self, states: Mapping[Target, NodeState]) -> list[Target]:
-        """Return the listed servers that are servers now; raises RefusedError if there is none."""
-        servers = [each for each in states if each.role == "server" and states[each].is_server]
+        """Return the listed servers that are servers now, the ready ones first.
+
+        Raises RefusedError if there is none.
+        """
+        servers = node_state.servers_in(states)
         if not servers:
             raise RefusedError(
                 f"no server in {self.cluster.directory.machines_file} answers as one: start one, "
@@ -269,10 +289,7 @@ class Pusher:
         plans = _in_order(_with_releases(plans, request))
         self._show(plans)
         if unlisted:
-            self.cluster.say(
-                f"{', '.join(unlisted)}: not in {directory.machines_file}, and not changed; to "
-                f"list a node: nodeagent add {directory.path} NAME LOGIN"
-            )
+            self.cluster.say(describe_unlisted(self.cluster, unlisted, "not changed"))
         return Rollout(written, cluster, plans, unlisted)
 
     def _push_credentials(
@@ -315,10 +332,7 @@ class Pusher:
         )
 
     def _best_server(self, rollout: Rollout) -> Target:
-        states = {plan.machine: plan.state for plan in rollout.plans}
-        return max(
-            self.running_servers(states), key=lambda each: states[each].status.state == "ready"
-        )
+        return self.running_servers(rollout.states)[0]
 
     def _show(self, plans: Sequence[NodePlan]) -> None:
         for line in push_plan.describe_plan(plans):
@@ -336,7 +350,7 @@ class Pusher:
             if state.is_node:
                 nodes[machine] = state
             else:
-                bootstrap = f"nodeagent bootstrap {self.cluster.directory.path}"
+                bootstrap = self.cluster.directory.command("bootstrap")
                 self.cluster.say(
                     f"{machine.name}: is not a node yet, and is left out; see {bootstrap}"
                 )
@@ -386,9 +400,7 @@ class Pusher:
 
     def _find_unlisted_nodes(self, states: Mapping[Target, NodeState]) -> dict[str, str]:
         """Return their roles by their names, from a ready server if there is one."""
-        servers = self.running_servers(states)
-        server = max(servers, key=lambda each: states[each].status.state == "ready")
-        return node_state.find_unlisted_nodes(self.cluster, server)
+        return find_unlisted_nodes(self.cluster, self.running_servers(states))
 
     def _has_outdated_base(self, plan: NodePlan) -> bool:
         is_new = plan.base_text != plan.state.pushed_spec
@@ -411,14 +423,9 @@ class Pusher:
                 else:
                     node_push.run()
             run_in_parallel(self.cluster, pushes[len(in_turn) :])
-        except (NodeagentError, KeyboardInterrupt) as error:
-            if isinstance(error, KeyboardInterrupt):
-                names = ", ".join(each.plan.machine.name for each in pushes if not each.is_done)
-                self.cluster.say(f"Interrupted. Not done: {names}. To go on, run this again.")
-            for node_push in pushes:
-                if node_push.has_drained:
-                    machine = node_push.plan.machine
-                    self.cluster.say(node_state.describe_drained(self.cluster, machine))
+        except KeyboardInterrupt:
+            names = ", ".join(each.plan.machine.name for each in pushes if not each.is_done)
+            self.cluster.say(f"Not done: {names}.")
             raise
 
     def _report_nodes_behind(self, rollout: Rollout) -> None:
@@ -426,10 +433,10 @@ class Pusher:
         current += rollout.leaving
         behind = [machine.name for machine in self.cluster.machines if machine not in current]
         if behind:
-            path = self.cluster.directory.path
+            directory = self.cluster.directory
             self.cluster.say(
-                f"{', '.join(behind)}: may lack settings of {path}; see "
-                f"nodeagent push {path} --plan"
+                f"{', '.join(behind)}: may lack settings of {directory.path}; see "
+                f"{directory.command('push', '--plan')}"
             )
 
 
@@ -441,19 +448,20 @@ def run(pusher: Pusher, request: PushRequest) -> int:
     changed = rollout.changing
     is_encrypted = encryption.is_in_settings(cluster.directory)
     has_changes = bool(changed) or rollout.has_new_credentials or rollout.has_new_heartbeat
+    waits_for_encryption = is_encrypted or any(plan.old.network.is_encrypted for plan in changed)
     if has_changes and request.is_plan:
         cluster.say(push_plan.PLAN_ENDING)
     elif changed:
         nodes = "1 node is" if len(changed) == 1 else f"{len(changed)} nodes are"
-        cluster.say(f"{nodes} changed and ready, and the user-data in {path} is renewed.")
+        line = f"{nodes} changed and ready, and the user-data in {path} is renewed."
+        cluster.say(line if waits_for_encryption else Done(line))
     elif rollout.has_new_credentials:
         cluster.say("The credentials are stored, and the servers pass them on to the nodes.")
     elif is_encrypted and not encryption.is_on(cluster):
         cluster.say("The nodes have these settings already, and are still turning encryption on.")
     elif not has_changes:
         cluster.say("There is nothing to change on the nodes.")
-    was_encrypted = any(plan.old.network.is_encrypted for plan in changed)
-    if not request.is_plan and (was_encrypted or is_encrypted):
+    if waits_for_encryption and not request.is_plan:
         return encryption.wait_until_switched(cluster)
     return Exit.OK
 
@@ -511,6 +519,7 @@ def _in_order(plans: Sequence[NodePlan]) -> list[NodePlan]:
     def rank(plan: NodePlan) -> tuple[bool, ...]:
         is_demoted = plan.old.is_server and not plan.new.is_server
         return (
+            not plan.state.is_drained_by_push,
             not plan.state.is_push_unfinished,
             is_demoted,
             plan.state.status.state == "ready",
@@ -525,7 +534,7 @@ def _in_order(plans: Sequence[NodePlan]) -> list[NodePlan]:
 def _concerns_only_agent(plan: NodePlan) -> bool:
     """Whether the node is ready, and gets nothing but settings of the agent's own work."""
     state = plan.state
-    if state.status.state != "ready" or state.is_drained_by_push or plan.disruptions:
+    if state.status.state != "ready" or plan.takes_node_out:
         return False
     changed_sections = {change.key[0] for change in plan.merge.changes}
     return state.spec == plan.old_text and changed_sections.issubset(_AGENT_SECTIONS)

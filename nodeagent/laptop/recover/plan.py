@@ -7,13 +7,14 @@ logs before that, so that no interruption leaves two that could continue.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import cached_property
 
 from nodeagent.core import paths, port_numbers
 from nodeagent.core.control_characters import one_line
 from nodeagent.core.errors import RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.laptop.directory.directory import ClusterDirectory
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.machine.model import LogEnd, short_hostname
 from nodeagent.shared.records.recovery_records import Survey, SwarmEntry, SwarmSurvey, Task
@@ -25,7 +26,7 @@ Tasks = dict[Target, Task]  # they run at the same time
 class Situation:
     """What is left of a cluster."""
 
-    directory: str  # as the owner types it
+    directory: ClusterDirectory
     surveys: Mapping[Target, Survey]  # of the nodes that answer
     addresses: Mapping[Target, str]  # that those have now
     silent: Mapping[Target, str]  # the other machines of the list, each with the reason
@@ -227,11 +228,12 @@ class Situation:
 
     def check(self) -> None:
         """Raise RefusedError, with the way on, where continuing could not work or would do harm."""
-        restore = f"nodeagent restore {self.directory} --machines FILE"
+        restore = self.directory.command("restore", "--machines", "FILE")
         if not self.servers:
             raise RefusedError(
-                f"no server answers: start one, or correct its line in {self.directory}/"
-                f"machines.txt. If all are gone, list new machines in a FILE, and run: {restore}"
+                f"no server answers: start one, or correct its line in "
+                f"{self.directory.machines_file}. If all are gone, list new machines in a FILE, "
+                f"and run: {restore}"
             )
         restore = f"switch the servers off, list new machines in a FILE, and run: {restore}"
         if self.is_native and self.swarm_source is None:
@@ -261,7 +263,7 @@ class Situation:
             if survey.address and (is_consul_down or is_engine_down):
                 raise RefusedError(
                     f"{'Consul' if is_consul_down else 'Docker'} does not run on {server.name}, "
-                    f"which has to be mended first: nodeagent diagnose {self.directory}"
+                    f"which has to be fixed first: {self.directory.command('diagnose')}"
                 )
 
     def _check_connections(self) -> None:
@@ -276,7 +278,7 @@ class Situation:
                     raise RefusedError(
                         f"{names.get(address, 'a server')} answers {server.name} at {endpoint}, so "
                         "it is not gone: switch it off, or give it a line with a login that works "
-                        f"in {self.directory}/machines.txt"
+                        f"in {self.directory.machines_file}"
                     )
                 is_swarms = port == str(port_numbers.SWARM_MANAGER_PORT)
                 has_leader = self.swarm_leader if is_swarms else self.consul_leader
@@ -284,7 +286,7 @@ class Situation:
                 if owner and is_listening and not is_open and not has_leader:
                     raise RefusedError(
                         f"{server.name} cannot reach {owner.name} at {endpoint}, which has to be "
-                        f"mended first: nodeagent diagnose {self.directory}"
+                        f"fixed first: {self.directory.command('diagnose')}"
                     )
 
     # -- in words
@@ -315,22 +317,25 @@ class Situation:
         if swarm is not None:
             yield _describe_log("the Swarm", swarm.log_end, has_leader=swarm.has_leader)
 
-    def describe_plan(self) -> Iterator[str]:
+    def describe_plan(self, services_with_volumes: Mapping[Target, Sequence[str]]) -> Iterator[str]:
         """Yield a sentence for each thing that will be done."""
         yield from self._describe_consul()
         for source in self.lead_tasks():
             yield f"The Swarm continues from {source.name}, which has its newest log."
         if restarted := [*self.lead_tasks(), *self.follow_tasks()]:
-            yield (
-                f"Docker restarts on {_names(restarted)}, with the containers there. A service "
-                "that no constraint holds can then start on another node, without its volumes."
-            )
+            yield f"Docker restarts on {_names(restarted)}, with the containers there."
+        for machine in restarted:
+            if names := ", ".join(services_with_volumes[machine]):
+                yield one_line(
+                    f"These services have volumes on {machine.name}, and can start on another node "
+                    f"without them unless a constraint pins them: {names}."
+                )
         if workers := self.token_tasks():
             yield f"Consul has lost the tokens of {_names(workers)}, and issues new ones."
         if workers := self.gossip_tasks():
             yield f"The Swarm's gossip is joined by {_names(workers)} again, without a restart."
         if self.moved:
-            yield f"The new addresses are written to the nodes and to {self.directory}."
+            yield f"The new addresses are written to the nodes and to {self.directory.path}."
         if self.lost:
             yield f"These servers are removed for good: {', '.join(self.lost)}."
         yield f"What is replaced on a node is kept there, in {paths.RECOVERY_COPIES}."

@@ -7,7 +7,7 @@ like any other, and the next one goes on from its own survey. The list of machin
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import BinaryIO
@@ -16,7 +16,7 @@ from nodeagent.core import json_records, paths
 from nodeagent.core.control_characters import one_line
 from nodeagent.core.errors import Exit, HostError, LoginError, RefusedError, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.core.progress import Progress
+from nodeagent.core.progress import Done, Progress
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.push import lock as push_lock
 from nodeagent.laptop.push import plan as push_plan
@@ -25,14 +25,19 @@ from nodeagent.laptop.push.node import UNPACKED_RELEASE
 from nodeagent.laptop.push.plan import PLAN_ENDING, Release
 from nodeagent.laptop.push.push import Pusher, Rollout
 from nodeagent.laptop.recover.plan import Situation, Tasks
+from nodeagent.laptop.services import RemoteServices
 from nodeagent.laptop.ssh import node_state
 from nodeagent.laptop.ssh.cluster import RemoteCluster, command_here
+from nodeagent.laptop.ssh.consul import RemoteConsul
 from nodeagent.laptop.ssh.installer import failure_cause, relayed_line
 from nodeagent.laptop.ssh.node_state import NodeState
+from nodeagent.laptop.status import ask_cluster_state
 from nodeagent.machine import polling
-from nodeagent.machine.model import short_hostname
+from nodeagent.machine.model import Op, short_hostname
 from nodeagent.machine.process.command_output import merge_lines
+from nodeagent.machine.ssh.client import HostKeyMismatch
 from nodeagent.machine.terminal import can_ask, confirm
+from nodeagent.shared.records.kv_keys import keys_of
 from nodeagent.shared.records.recovery_records import (
     MIN_SELF_CORRECTING_SERVERS,
     Action,
@@ -44,6 +49,7 @@ from nodeagent.spec.address import IPV4
 
 ELECTION_TIMEOUT_S = 30.0  # the Swarm's managers begin one 10 to 20 s after their leader has gone
 TIMEOUT_S = 180.0  # for a daemon to have a leader after its task, or for gossip to meet
+UNLISTED_TIMEOUT_S = 60.0  # for nodes that cannot be helped from here to return by themselves
 POLL_S = 3.0
 
 
@@ -64,21 +70,29 @@ def run(pusher: Pusher, request: RecoverRequest) -> Exit:
     """
     cluster = pusher.cluster
     cluster.directory.check_files()
+    is_asked = not request.is_confirmed and can_ask()
+    is_plan = request.is_plan or not (is_asked or request.is_confirmed)
+    gone = list(filter(None, map(cluster.find_machine, request.gone)))
+    with push_lock.hold(cluster, gone, is_plan=is_plan) as lock:
+        return _recover(pusher, request, lock, is_asked=is_asked)
+
+
+def _recover(pusher: Pusher, request: RecoverRequest, lock: PushLock, *, is_asked: bool) -> Exit:
+    cluster = pusher.cluster
     recovery = Recovery.begin(pusher, request.find_release)
     situation = recovery.survey_settled()
     for line in situation.describe_machines():
         cluster.say(line)
     _check_gone(situation, request.gone)
     if situation.servers and not situation.has_work:
-        return _end_without_work(cluster, situation, recovery.states)
+        return _end_without_work(recovery, situation)
     situation.check()
     recovery.plan_specs(situation)
-    for line in situation.describe_plan():
+    for line in situation.describe_plan(recovery.services_with_volumes):
         cluster.say(line)
 
     lost = list(situation.lost)
     are_all_named = set(lost) <= set(map(short_hostname, request.gone))
-    is_asked = not request.is_confirmed and can_ask()
     if request.is_plan or not (is_asked or (request.is_confirmed and are_all_named)):
         options = [word for name in lost for word in ("--gone", name)]
         command = command_here(cluster, "recover", *options, "--yes")
@@ -92,17 +106,14 @@ def run(pusher: Pusher, request: RecoverRequest) -> Exit:
         question = f"Answer yes only if {' and '.join(lost)} will never run again. {question}"
     confirm(question, is_confirmed=request.is_confirmed)
 
-    with push_lock.hold(cluster, list(recovery.silent)) as lock:
-        if is_asked:  # the answer may have taken hours
-            recovery = Recovery.begin(pusher, request.find_release)
-            situation = recovery.survey_settled()
-            if list(situation.lost) != lost:
-                raise RefusedError("other servers answer now than before: run this again")
-            situation.check()
-        recovery.carry_out(situation, lock)
-    for line in _describe_end(cluster, situation):
-        cluster.say(line)
-    return Exit.OK
+    if is_asked:  # the answer may have taken hours
+        recovery = Recovery.begin(pusher, request.find_release)
+        situation = recovery.survey_settled()
+        if list(situation.lost) != lost:
+            raise RefusedError("other servers answer now than before: run this again")
+        situation.check()
+    recovery.carry_out(situation, lock)
+    return _finish(recovery, situation)
 
 
 def _check_gone(situation: Situation, gone: Sequence[str]) -> None:
@@ -115,32 +126,43 @@ def _check_gone(situation: Situation, gone: Sequence[str]) -> None:
             raise UsageError(f"{name} is not among the servers that do not answer: {names}")
 
 
-def _end_without_work(
-    cluster: RemoteCluster, situation: Situation, states: Mapping[Target, NodeState]
-) -> Exit:
+def _end_without_work(recovery: Recovery, situation: Situation) -> Exit:
+    cluster = recovery.cluster
     cluster.say("The cluster has its quorum, and there is nothing to recover.")
-    for machine in situation.silent:
-        remove = command_here(cluster, "remove", machine.name, "--destroyed")
-        cluster.say(f"If {machine.name} is gone for good, run: {remove}")
-    waiting = [each.name for each, state in states.items() if state.status.state != "ready"]
-    if waiting:
-        cluster.say(f"Not ready: {', '.join(waiting)}; see {command_here(cluster, 'diagnose')}")
-    return Exit.BLOCKED if waiting or situation.silent else Exit.OK
+    left = recovery.describe_left_nodes(situation, timeout_s=0)
+    states = recovery.states
+    if waiting := [each.name for each in states if states[each].status.state != "ready"]:
+        left.append(f"Not ready: {', '.join(waiting)}; see {command_here(cluster, 'diagnose')}")
+    for line in left:
+        cluster.say(line)
+    if situation.is_native and not left:  # an earlier run may have stopped for them
+        RemoteServices(cluster, situation.servers).wait(None, "the nodes are ready")
+    return Exit.BLOCKED if left else Exit.OK
 
 
-def _describe_end(cluster: RemoteCluster, situation: Situation) -> Iterator[str]:
-    names = ", ".join(machine.name for machine in situation.surveys)
-    yield f"The cluster is recovered. These nodes are ready: {names}."
-    for machine in situation.silent:
-        if machine.role == "worker":
-            yield f"When {machine.name} is back, run: {command_here(cluster, 'recover')}"
+def _finish(recovery: Recovery, situation: Situation) -> Exit:
+    """Say what is left. The cluster is recovered only if all its nodes and services are."""
+    cluster = recovery.cluster
+    cluster.say(f"These nodes are ready: {', '.join(each.name for each in situation.surveys)}.")
     if situation.lost:
-        add = command_here(cluster, "add", "NAME", "LOGIN", "--role", "server")
         count = len(situation.servers)
-        yield (
-            f"It has {count} of its {count + len(situation.lost)} servers left. For each new one, "
-            f"run: {add}"
+        cluster.say(
+            f"{count} of {count + len(situation.lost)} servers are left. To add the others:"
         )
+    for name in situation.lost:
+        machine = cluster.find_machine(name)
+        words = [name, machine.ssh if machine else "LOGIN"]
+        words += [machine.address] if machine and machine.has_separate_address else []
+        cluster.say(f"  {command_here(cluster, 'add', *words, '--role', 'server', '--replace')}")
+    left = recovery.describe_left_nodes(situation, timeout_s=UNLISTED_TIMEOUT_S)
+    for line in left:
+        cluster.say(line)
+    if left:
+        return Exit.BLOCKED
+    if situation.is_native:
+        RemoteServices(cluster, situation.servers).wait(None, "the quorum is back")
+    cluster.say(Done("The cluster is recovered."))
+    return Exit.OK
 
 
 # -- Surveys the nodes, and has them carry out their tasks.
@@ -172,22 +194,61 @@ class Recovery:
         for machine, answer in node_state.read_states(
             pusher.cluster, pusher.cluster.machines
         ).items():
-            if isinstance(answer, LoginError):
+            if isinstance(answer, (LoginError, HostKeyMismatch)):  # or it was rebuilt
                 silent[machine] = answer.cause
             elif isinstance(answer, HostError):
                 raise answer
             elif not answer.is_node:
                 silent[machine] = "the machine at its login is no node"
-            elif answer.is_paused:
-                resume = machine.login.command_line("nodeagent resume")
-                raise RefusedError(f"{machine.name} is paused: run {resume}")
             else:
+                node_state.refuse_paused(pusher.cluster, machine, answer)
                 states[machine] = answer
         return cls(pusher, find_release, states, silent)
 
     @property
     def cluster(self) -> RemoteCluster:
         return self.pusher.cluster
+
+    @property
+    def services_with_volumes(self) -> dict[Target, Sequence[str]]:
+        return {machine: state.services_with_volumes for machine, state in self.states.items()}
+
+    def describe_left_nodes(self, situation: Situation, timeout_s: float) -> list[str]:
+        """Return lines on the nodes that could not be handled, with the commands for them."""
+        cluster, recover = self.cluster, command_here(self.cluster, "recover")
+        listed = {each.name for each in self.cluster.directory.machines()}
+        lines = []
+        for name in (machine.name for machine in situation.silent if machine.name in listed):
+            remove = command_here(cluster, "remove", name, "--destroyed")
+            lines.append(
+                f"When {name} is back, run: {recover}\nIf it is gone for good, run: {remove}"
+            )
+        for _ in polling.attempts(cluster.clock, interval_s=POLL_S, timeout_s=timeout_s):
+            broken = self._broken_unlisted_nodes(situation)
+            if not broken:
+                return lines
+        machines_file = cluster.directory.machines_file
+        remove = command_here(cluster, "remove", broken[0], "--destroyed")
+        return [
+            *lines,
+            f"These nodes are not back, and are not in {machines_file}: {', '.join(broken)}",
+            f"Add a line for each to that file, and run: {recover}",
+            f"For one that is gone for good, run: {remove}",
+        ]
+
+    def _broken_unlisted_nodes(self, before: Situation) -> list[str]:
+        """Return those that are not ready in Consul or in the Swarm."""
+        in_consul = ask_cluster_state(self.cluster, before.servers[0]).nodes
+        broken = {node.name for node in in_consul if node.state != "ready"}
+        if before.is_native:
+            nodes = RemoteServices(self.cluster, before.servers).read()[0].nodes
+            ready = {node.name for node in nodes if node.state == "ready"}
+            if not (before.consul_leader or before.consul_source):  # Consul has lost all members
+                ready &= {node.name for node in in_consul}
+            broken |= {node.name for node in nodes} - ready
+        handled = {short_hostname(machine.name) for machine in self.cluster.machines}
+        handled |= {survey.name for survey in before.surveys.values()} | before.lost.keys()
+        return sorted(one_line(name[:64]) for name in broken - handled)
 
     def carry_out(self, situation: Situation, lock: PushLock) -> None:
         """Return when all nodes that answer are ready, and the directory says what they are.
@@ -216,6 +277,9 @@ class Recovery:
         run_tasks(present.forget_tasks(situation.lost))
         run_tasks(present.token_tasks())
         run_tasks(present.gossip_tasks(situation.lost.values()))
+        if not situation.has_leaders:  # its holder may be lost, and agents may need it now
+            key = keys_of(self.cluster.directory.cluster_name()).restart_lock
+            RemoteConsul(self.cluster, list(situation.servers)).transact(Op("delete", key))
         self.cluster.installer.wait_ready(list(self.states))
         self._wait_for_gossip()
         self._write_directory(situation, rollout)
@@ -254,7 +318,9 @@ class Recovery:
         for waited_s in polling.attempts(clock, interval_s=POLL_S, timeout_s=ELECTION_TIMEOUT_S):
             situation = self._survey("survey")
             is_in_vain = situation.moved or len(situation.servers) <= len(situation.lost)
-            if situation.has_leaders or is_in_vain:
+            # After an interrupted run, the agent is about to start Consul again.
+            is_starting = not situation.moved and _servers_with_stopped_consul(situation)
+            if situation.has_leaders or (is_in_vain and not is_starting):
                 break
             if waited_s < POLL_S:
                 self.cluster.say("Waiting for the servers to elect a leader by themselves.")
@@ -307,7 +373,7 @@ class Recovery:
                 raise answer
             surveys[machine] = answer
         addresses = {machine: self._address(machine, each) for machine, each in surveys.items()}
-        return Situation(str(self.cluster.directory.path), surveys, addresses, self.silent)
+        return Situation(self.cluster.directory, surveys, addresses, self.silent)
 
     def _ask(self, action: Action, machine: Target) -> Survey:
         """Return a node's survey. It is tried again, since a daemon may be starting."""

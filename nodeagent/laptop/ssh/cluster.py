@@ -119,6 +119,7 @@ class NoMachineAnswers(HostError):
     def __init__(self, errors: Mapping[Target, HostError]) -> None:
         kind = "server" if all(machine.role == "server" for machine in errors) else "machine"
         super().__init__("ask", "the cluster", f"no {kind} gives an answer")
+        self.errors = errors
         self.lines = [describe_error(machine, error) for machine, error in errors.items()]
         for error in errors.values():
             if isinstance(error, (VerbFailed, WrongMachine)):

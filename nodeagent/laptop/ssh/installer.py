@@ -312,11 +312,11 @@ class SshInstaller:
         There is at least one. If the caller goes on waiting, a new message is reported.
         """
         for waited_s in polling.attempts(self.clock, interval_s=0.5, timeout_s=timeout_s):
-            status = self._read_status(target, _progress_interval_s(waited_s))
+            status = self.read_status(target, _progress_interval_s(waited_s))
             yield status
             self._report_progress(target, status)
 
-    def _read_status(self, target: Target, wait_s: float) -> NodeStatus:
+    def read_status(self, target: Target, wait_s: float = 1.0) -> NodeStatus:
         """Return the status once the node is ready, or after `wait_s`; or why there is none."""
         try:
             answer = self.shell.call(

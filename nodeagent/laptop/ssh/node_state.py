@@ -7,7 +7,7 @@ import re
 from collections.abc import Mapping, Sequence
 from dataclasses import field
 
-from nodeagent.core import json_records, json_text
+from nodeagent.core import json_records
 from nodeagent.core.control_characters import one_line
 from nodeagent.core.errors import HostError, RefusedError, WrongMachine
 from nodeagent.core.frozen_dataclass import frozen_dataclass
@@ -17,12 +17,18 @@ from nodeagent.laptop.push import on_node
 from nodeagent.laptop.ssh.cluster import RemoteCluster
 from nodeagent.laptop.ssh.installer import NodeStatus
 from nodeagent.laptop.ssh.parallel import COMMAND_TIMEOUT_S
+from nodeagent.machine.docker.responses import (
+    parse_swarm_node,
+    parse_swarm_service,
+    parse_swarm_task,
+)
+from nodeagent.machine.model import JsonObject
 from nodeagent.machine.ssh.remote_script import script_for
 from nodeagent.shared.records.swarm_records import Adoption
+from nodeagent.shared.service_state import SwarmListing
 
 INSPECT_SCRIPT = script_for(on_node.node_state)
-SERVICES_SCRIPT = script_for(on_node.task_counts)
-CLUSTER_STATUS_SCRIPT = "nodeagent status --cluster --json"
+SWARM_SCRIPT = script_for(on_node.swarm_listing)
 
 
 @frozen_dataclass
@@ -51,6 +57,8 @@ class NodeState:
     has_autolock: bool = False  # only a manager knows
     is_swarm_leader: bool = False
     lacks_nft: bool = False
+    boot_id: str = ""
+    services_with_volumes: tuple[str, ...] = ()  # that run on it
 
     @property
     def is_node(self) -> bool:
@@ -96,18 +104,25 @@ class NodeState:
 
 
 @frozen_dataclass
-class ServiceTasks:
-    """How many tasks a service has, as `docker service ls` counts them."""
+class SwarmReport:
+    """The Swarm's objects as the Engine's API has them; none if it is down, or has no leader."""
 
-    name: str
-    running: int
-    desired: int
-    is_global: bool
+    nodes: tuple[JsonObject, ...] = ()
+    services: tuple[JsonObject, ...] = ()
+    tasks: tuple[JsonObject, ...] = ()
+    now: float = 0.0  # by the server's clock
 
-
-@frozen_dataclass
-class _ServiceList:
-    services: Mapping[str, ServiceTasks]
+    @property
+    def listing(self) -> SwarmListing:
+        """Raises HostError if they have another shape."""
+        try:
+            return SwarmListing(
+                [parse_swarm_service(service) for service in self.services],
+                [parse_swarm_task(task) for task in self.tasks],
+                [parse_swarm_node(node) for node in self.nodes],
+            )
+        except (KeyError, TypeError) as error:
+            raise HostError("list the services of", "the Swarm", "unclear answer") from error
 
 
 def spec_digest(text: str) -> str:
@@ -137,10 +152,16 @@ def answered(answers: Mapping[Target, NodeState | HostError]) -> dict[Target, No
     return {each: answer for each, answer in answers.items() if isinstance(answer, NodeState)}
 
 
+def servers_in(states: Mapping[Target, NodeState]) -> list[Target]:
+    """Return the listed servers that are servers now, the ready ones first."""
+    servers = [each for each in states if each.role == "server" and states[each].is_server]
+    return sorted(servers, key=lambda each: states[each].status.state != "ready")
+
+
 def describe_drained(cluster: RemoteCluster, machine: Target) -> str:
     return (
         f"{machine.name}: is drained by a command that has not finished; this ends the drain: "
-        f"nodeagent push {cluster.directory.path}"
+        f"{cluster.directory.command('push')}"
     )
 
 
@@ -166,32 +187,30 @@ def read_required_states(
     return states
 
 
-def read_services(cluster: RemoteCluster, server: Target) -> Mapping[str, ServiceTasks]:
-    """Return the Swarm's services by their ids; raises HostError."""
-    return read_record(cluster, server, SERVICES_SCRIPT, _ServiceList).services
+def refuse_paused(cluster: RemoteCluster, machine: Target, state: NodeState) -> None:
+    if state.is_paused:
+        resume = cluster.directory.command("resume", "--node", machine.name)
+        raise RefusedError(f"{machine.name} is paused; first run: {resume}")
 
 
-def find_unlisted_nodes(cluster: RemoteCluster, server: Target) -> dict[str, str]:
-    """Return the role of each node that the list lacks, by name, as far as this server can tell."""
-    try:
-        answer = cluster.shell.call(server.ssh, CLUSTER_STATUS_SCRIPT, timeout_s=COMMAND_TIMEOUT_S)
-        roles = {
-            one_line(node["name"][:64]): node.get("role", "")
-            for node in json_text.parse(answer.output)["nodes"]
-            if node["state"] != "missing"
-        }
-    except (HostError, ValueError, KeyError, TypeError, AttributeError):
-        return {}
-    listed = {machine.name.lower() for machine in cluster.machines}
-    return {name: role for name, role in roles.items() if name not in listed}
+def read_swarm(cluster: RemoteCluster, server: Target) -> SwarmReport:
+    return read_record(cluster, server, SWARM_SCRIPT, SwarmReport)
 
 
 def read_record(
-    cluster: RemoteCluster, machine: Target, script: str, record_type: type[json_records.Record]
+    cluster: RemoteCluster,
+    machine: Target,
+    script: str,
+    record_type: type[json_records.Record],
+    *arguments: str,
 ) -> json_records.Record:
     """Run a Python script on a machine, and return the record that it prints; raises HostError."""
     answer = cluster.shell.call(
-        machine.ssh, "python3 -", stdin=script.encode(), timeout_s=COMMAND_TIMEOUT_S
+        machine.ssh,
+        'python3 - "$@"',
+        *arguments,
+        stdin=script.encode(),
+        timeout_s=COMMAND_TIMEOUT_S,
     )
     if answer.exit_code != 0:
         raise HostError("inspect", machine.name, one_line(answer.last_line[:200]))

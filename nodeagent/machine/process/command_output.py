@@ -29,7 +29,7 @@ _Events = queue.Queue[tuple[str, Event | Exception]]
 
 
 def merge_lines(producers: Mapping[str, Producer]) -> Iterator[tuple[str, Event]]:
-    """Implements `MergeLines`.
+    """Run commands at once, and yield each event with the name of its command.
 
     The threads are daemons, so that a command that never ends does not delay the program's exit.
     """
@@ -115,5 +115,3 @@ def _sha256(path: Path) -> str:
 
 #: Runs a command with its output going to this file, and returns its exit code.
 Producer = Callable[[BinaryIO], int]
-#: Runs commands at once, and yields each event with the name of its command.
-MergeLines = Callable[[Mapping[str, Producer]], Iterator[tuple[str, Event]]]

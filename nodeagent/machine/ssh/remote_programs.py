@@ -1,6 +1,6 @@
 """What the programs share that the owner's computer runs on its machines, by `python3 -` over SSH.
 
-Such a program is a function in a verb's on_node.py, or `identity` here. It changes nothing, and
+Such a program is a function in a verb's on_node.py, or `identity` here. It changes no file, and
 returns what is then printed as JSON. A machine may have any release or none, so it uses only the
 standard library, `paths` and this file; remote_script.py joins these into one script. That has to
 start under Python 3.6, in order to report it as too old, which is why some annotations are quoted.

@@ -19,7 +19,7 @@ from dataclasses import field
 from typing import Any
 from urllib.parse import quote
 
-from nodeagent.core import paths, port_numbers
+from nodeagent.core import json_text, paths, port_numbers
 from nodeagent.core.control_characters import one_line, one_line_each
 from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
@@ -31,6 +31,7 @@ from nodeagent.machine.model import (
     MANAGER_SERVICE,
     NODE_SERVICE,
     RESERVED_SERVICE_NAMES,
+    Entry,
     JsonObject,
     service_id,
 )
@@ -38,9 +39,11 @@ from nodeagent.machine.probes.protocol import Probes
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmTask
 from nodeagent.shared.backups import backup_volumes, status_message
+from nodeagent.shared.maintenance_lock import MaintenanceLock
 from nodeagent.shared.records import encryption_records
 from nodeagent.shared.records.backup_records import BackupSummary
 from nodeagent.shared.records.heartbeat_records import HeartbeatRecord
+from nodeagent.shared.records.kv_keys import keys_of
 from nodeagent.shared.reports.node_status import SCHEMA_VERSION, notices_in
 
 CONSUL_API = f"http://127.0.0.1:{port_numbers.CONSUL_HTTP_PORT}/v1"
@@ -100,7 +103,26 @@ def read(probes: Probes) -> JsonObject:
         "backups": one_line_each(_backup_summary(probes)),
         "encryption": encryption_records.read_phase(probes),
         "heartbeat": one_line_each(_heartbeat(probes)),
+        "maintenance": one_line_each(_maintenance(probes)) if consul_leader else None,
     }
+
+
+def _maintenance(probes: Probes) -> JsonObject | None:
+    """Return who has the maintenance lock; None if it is free, or this user cannot read it."""
+    try:
+        cluster = json_text.parse(probes.read(str(paths.IDENTITY)) or "")["cluster"]
+        token = json_text.parse(probes.read(str(paths.CONSUL_TOKENS)) or "{}").get("token", "")
+        keys, entries = keys_of(cluster), {}
+        for key in (keys.restart_lock, keys.update_slot):
+            answer = probes.get(
+                f"{CONSUL_API}/kv/{key}?stale", {"X-Consul-Token": token}, TIMEOUT_S
+            )
+            if answer.status == 200:
+                entries[key] = Entry.from_api(answer.body[0])
+    except (HostError, OSError, ValueError, KeyError, TypeError):
+        return None
+    holders = MaintenanceLock.among(keys, entries).holders
+    return {"sentence": str(holders[-1]), "node": holders[-1].node} if holders else None
 
 
 def _heartbeat(probes: Probes) -> JsonObject | None:
@@ -337,6 +359,7 @@ def _state_and_message(is_alive: bool, report: str) -> tuple[str, str]:
 
 GAP = "  "  # between two columns
 UNKNOWN = "-"
+RECOVER_ADVICE = "the quorum is lost; unless the missing servers can be started again, run: {}"
 # What a worker has registered can be of any length.
 MAX_WIDTHS = {"ROLE": 6, "ADDRESS": 15, "AGENT": 11, "DOCKER": 11}
 MIN_NAME_WIDTH = 12  # before names get shorter than this, columns are left out
@@ -351,6 +374,7 @@ def format_table(
     *,
     read_on: str = "",
     services_command: str = "nodeagent services",
+    recover_command: str = "nodeagent recover CLUSTER",
 ) -> str:
     """Return the result of `cluster_status.read` for a terminal `columns` wide.
 
@@ -358,6 +382,9 @@ def format_table(
     """
     nodes = cluster["nodes"]
     summary = wrap_paragraph(cluster["sentence"], columns)
+    alive = [node["state"] != "missing" for node in nodes if node["role"] == "server"]
+    if alive and 2 * sum(alive) <= len(alive) and not cluster.get("consul_leader"):
+        summary += wrap_paragraph(RECOVER_ADVICE.format(recover_command), columns)
     facts = _cluster_facts(cluster, read_on, services_command)
     paragraphs = (
         _node_rows(nodes, columns),
@@ -464,6 +491,8 @@ def _cluster_facts(cluster: JsonObject, read_on: str, services_command: str) -> 
         facts["Encryption"] = encryption_records.MESSAGES[cluster["encryption"]]
     if cluster["backups"]:
         facts["Backups"] = cluster["backups"]["sentence"]
+    if cluster.get("maintenance"):
+        facts["Maintenance"] = cluster["maintenance"]["sentence"]
     if cluster.get("heartbeat"):
         facts["Heartbeat"] = cluster["heartbeat"]["sentence"]
     if read_on:  # the messages above may have commands for that machine

@@ -13,6 +13,7 @@ from nodeagent.core.errors import LoginError
 from nodeagent.laptop import disruption
 from nodeagent.laptop.machines import machine_list
 from nodeagent.laptop.machines.machine_list import Target
+from nodeagent.laptop.ssh import node_state
 from nodeagent.laptop.ssh.shell import IDENTITY_SCRIPT
 from nodeagent.machine.ssh.login import RemoteResult
 from tests.unit.fakes import FakeClock
@@ -71,7 +72,7 @@ class Machines:
         if stdin == IDENTITY_SCRIPT.encode():
             hostname = self.hostnames.get(name, name)
             return printed({"hostname": hostname, "spec": "cluster: demo"})
-        if stdin == disruption.CLUSTER_SCRIPT.encode():
+        if stdin.decode() in (disruption.CLUSTER_SCRIPT, node_state.SWARM_SCRIPT):
             return printed({"peers": "", "members": "", **self.swarm})
         self.calls.append((name, command))
         self.stdin += stdin

@@ -1,23 +1,33 @@
 """A cluster in memory that notes the harm which is done to it.
 
 Its nodes have no guards: they drain, restart and leave whenever they are told to, as a node of an
-old release may. Harm is judged by what then happens to tasks and votes, with none of the
-program's rules.
+old release may. They only wait for the maintenance lock: a node with OLD_DIGEST is a stand-in that
+does so as f5d88bf2 does, and the others use the program's own rule. Harm is judged by what then
+happens to tasks and votes, with none of the program's rules.
 """
 
 from __future__ import annotations
 
+import base64
 import functools
 import json
-from dataclasses import dataclass, field
+from collections.abc import Callable
+from dataclasses import dataclass, field, replace
 from typing import Any
 
+from nodeagent.agent.steps.disruption import take_lock
 from nodeagent.core import json_records, paths
 from nodeagent.core.errors import SpecError
 from nodeagent.laptop.directory import directory
 from nodeagent.laptop.ssh.node_state import spec_digest
 from nodeagent.laptop.ssh.shell import MachineIdentity
+from nodeagent.machine.model import ABSENT, Entry, Op
+from nodeagent.shared.maintenance_lock import MaintenanceLock
+from nodeagent.shared.records.kv_keys import keys_of
+from nodeagent.shared.records.update_records import UpdateSlot
 from nodeagent.spec import spec
+
+KEYS = keys_of("demo")
 
 BAD_OPTION = "no-such-bridge"  # an Engine does not start with it
 OLD_DIGEST, NEW_DIGEST = "1" * 64, "2" * 64
@@ -47,7 +57,7 @@ class Node:
     changed_json: str = ""
     serials_json: str = ""
     secrets: str = ""
-    drained_by: str = ""  # "push" or "owner"
+    drained_by: str = ""  # "push", "update" or "owner"
     is_up: bool = True
     is_installed: bool = True
     is_member: bool = True  # of Consul and the Swarm
@@ -63,6 +73,9 @@ class Node:
     has_token: bool = False  # Consul has one for its name, of an earlier machine
     lock_file: str = ""
     lock_session: object = None  # which holds the lock
+    boots: int = 0
+    booting_for: int = 0  # ticks
+    is_restart_due: bool = False  # its agent waits for the maintenance lock
 
     @property
     def settings(self) -> dict[str, Any]:
@@ -83,6 +96,10 @@ class Node:
         state = "blocked" if is_blocked else "ready"
         is_running = self.is_running and bool(self.spec)
         message = f"it is {state} with {paths.SPEC}" if is_blocked else f"it is {state}"
+        if self.is_restart_due and not is_blocked:
+            is_old = self.release == OLD_DIGEST
+            awaited = "another node to restart its Engine" if is_old else "the maintenance lock"
+            state, message = "waiting", f"waiting at restart for {awaited}"
         return json.dumps({"state": state, "sentence": message, "is_running": is_running})
 
     def state(self) -> str:
@@ -91,7 +108,7 @@ class Node:
         version = "0.2.0" if self.release == OLD_DIGEST else "0.3.0 (build beef)"
         return json.dumps(
             {name: getattr(self, name) for name in names}
-            | {"processor": "x86_64", "status_json": self.status}
+            | {"processor": "x86_64", "status_json": self.status, "boot_id": str(self.boots)}
             | {"is_drained_by_push": self.drained_by == "push"}
             | {"version_line": f"nodeagent {version}", **self.reported}
         )
@@ -139,8 +156,60 @@ class Service:
         mounts = [{"Type": "volume", "Source": self.name}] if self.has_data else []
         constraints = [f"node.hostname=={self.node}"] if self.is_pinned else []
         template = {"ContainerSpec": {"Mounts": mounts}, "Placement": {"Constraints": constraints}}
-        content = {"Name": self.name, "Mode": {"Replicated": {}}, "TaskTemplate": template}
+        content = {
+            "Name": self.name,
+            "Mode": {"Replicated": {"Replicas": 1}},
+            "TaskTemplate": template,
+        }
         return {"ID": self.name, "Version": {"Index": 1}, "Spec": content}
+
+
+@dataclass
+class ConsulStore:
+    """Consul's keys and sessions. tests/contract/test_consul.py compares it with Consul."""
+
+    kv: dict[str, Entry] = field(default_factory=dict)
+    index: int = 0
+
+    def transact(self, *ops: Op) -> bool:
+        kv = dict(self.kv)
+        self.index += 1
+        for op in ops:
+            old = kv.get(op.key, ABSENT)
+            is_compared = op.verb in ("cas", "check-index", "check-not-exists")
+            if (is_compared and old.index != op.index) or (op.verb == "lock" and old.session):
+                return False
+            new = Entry(op.value, old.index, op.session or old.session)
+            if op.verb in ("set", "cas", "lock") and new != old:
+                kv[op.key] = replace(new, index=self.index)
+            if op.verb == "delete":
+                kv.pop(op.key, None)
+        self.kv = kv
+        return True
+
+    def answer(self, path: str, body: Any) -> tuple[int, Any]:
+        """Return the status and the body of the answer to a PUT."""
+        if path == "txn?consistent":
+            prefixes = tuple(op["KV"]["Key"] for op in body)
+            found = [key for key in self.kv if key.startswith(prefixes)]
+            return 200, {"Results": [{"KV": self._pair(key)} for key in found] or None}
+        if path == "txn":
+            ops = [
+                Op(op["Verb"], op["Key"], value, op.get("Index", 0), op.get("Session", ""))
+                for op in (each["KV"] for each in body)
+                for value in [base64.b64decode(op.get("Value", "")).decode()]
+            ]
+            return (200, {}) if self.transact(*ops) else (409, {})
+        self.index += 1
+        for key, entry in self.kv.items():
+            if path == f"session/destroy/{entry.session}":
+                self.kv[key] = Entry(entry.value, self.index)
+        return 200, {"ID": f"session-{self.index}"}
+
+    def _pair(self, key: str) -> dict[str, Any]:
+        entry = self.kv[key]
+        value = base64.b64encode(entry.value.encode()).decode()
+        return {"Key": key, "Value": value, "ModifyIndex": entry.index, "Session": entry.session}
 
 
 @dataclass
@@ -151,6 +220,9 @@ class ClusterModel:
     services: list[Service] = field(default_factory=list)
     may_lose_data: bool = False  # the owner has said so, or a machine has failed
     harms: list[str] = field(default_factory=list)
+    consul: ConsulStore = field(default_factory=ConsulStore)
+    out_of_service: set[str] = field(default_factory=set)  # on purpose, and not by the owner
+    boot_ticks: int = 0
 
     @property
     def members(self) -> list[Node]:
@@ -168,7 +240,53 @@ class ClusterModel:
 
     def drain(self, node: Node, by: str) -> None:
         node.drained_by = node.drained_by or by
+        if node.drained_by != "owner":
+            self._take_out(node)
         self.end_tasks(node)
+
+    def undrain(self, node: Node, by: str) -> None:
+        node.drained_by = node.drained_by.replace(by, "")
+        if node.drained_by in ("", "owner"):
+            self.out_of_service.discard(node.hostname)
+
+    def _take_out(self, node: Node, *, for_a_moment: bool = False) -> None:
+        others = self.out_of_service - {node.hostname}
+        if others and node.hostname not in self.out_of_service:
+            self.harms.append(f"two out: {node.hostname}, while {min(others)} is out of service")
+        if not for_a_moment:
+            self.out_of_service.add(node.hostname)
+
+    def reboot(self, node: Node) -> None:
+        self._take_out(node, for_a_moment=True)
+        self._restart(node, "consul")
+        self.restart_engine(node)
+        node.boots += 1
+        node.lock_session, node.lock_file = None, ""
+        node.booting_for, node.is_up = self.boot_ticks, not self.boot_ticks
+
+    def restart_engine(self, node: Node) -> None:
+        node.is_restart_due = False
+        if node.runs_engine:
+            self._take_out(node, for_a_moment=True)
+            self._restart(node, "engine")
+            self.end_tasks(node)
+
+    def tick(self) -> None:
+        """Let a moment pass, in which machines boot, and agents restart their Engines."""
+        for node in self.members:
+            if node.booting_for:
+                node.booting_for -= 1
+                node.is_up = not node.booting_for
+            if node.is_restart_due and node.is_up and self._may_restart(node):
+                self.restart_engine(node)
+
+    def _may_restart(self, node: Node) -> bool:
+        lock = MaintenanceLock.among(KEYS, self.consul.kv)
+        if node.release != OLD_DIGEST:
+            plan = take_lock(lock, node.hostname, "restart-engine")
+            return plan is None or bool(plan.changes)
+        slot = UpdateSlot.parse(lock.slot_entry.value)
+        return not lock.entry.session and slot.node in ("", node.hostname)
 
     def end_tasks(self, node: Node) -> None:
         """Have the Swarm schedule a node's tasks anew; it prefers any other node."""
@@ -185,22 +303,27 @@ class ClusterModel:
     def install(self, node: Node, text: str, release: str = "") -> None:
         """Give a node a spec, and restart what it changes."""
         old, new = node.settings, settings_of(text)
+        node.release = release or node.release
         if old.get("engine") != new.get("engine"):
             node.restarts.append(node.drained_by)
-            if node.runs_engine:
-                self._restart(node, "engine")
-                self.end_tasks(node)
+            node.is_restart_due = node.runs_engine and BAD_OPTION not in text
+            if not node.is_restart_due or self._may_restart(node):
+                self.restart_engine(node)
         if node.is_server and old.get("consul") != new.get("consul"):
+            self._take_out(node, for_a_moment=True)
             self._restart(node, "consul")
         had_quorum = self._quorums()
         is_demoted = node.is_server and new["role"] == "worker"
         node.installed_digests += f"{spec_digest(text)}  -\n"
-        node.spec, node.release = text, release or node.release
+        node.spec = text
         node.is_member = node.is_running = node.is_installed = True
         if is_demoted:
             self._check_quorums_stay(had_quorum, node)
 
     def leave(self, node: Node) -> None:
+        if node.is_member:
+            self._take_out(node)
+        self.out_of_service.discard(node.hostname)
         self.end_tasks(node)
         had_quorum = self._quorums()
         node.is_member = node.is_running = False
@@ -232,19 +355,24 @@ class ClusterModel:
             report["peers"] = "".join(
                 f"{each.hostname} id {each.address}:8300 follower true 3\n" for each in self.servers
             )
-        if server.is_server and server.runs_engine and self.has_quorum("engine"):
-            running = {"DesiredState": "running", "Status": {"State": "running"}}
-            report["nodes"] = [node.swarm_node() for node in self.members]
-            report["services"] = [service.api_entry() for service in self.services]
-            report["tasks"] = [
-                {"ServiceID": each.name, "NodeID": each.node, **running} for each in self.services
-            ]
-            report["services_of_lost_nodes"] = {
-                node.hostname: [each.name for each in self.services if each.node == node.hostname]
-                for node in self.members
-                if not node.runs_engine
-            }
-        return json.dumps(report)
+        return json.dumps(report | self.swarm_listing(server))
+
+    def swarm_listing(
+        self, server: Node, is_running: Callable[[Service], bool] = bool
+    ) -> dict[str, Any]:
+        if not (server.is_server and server.runs_engine and self.has_quorum("engine")):
+            return {}
+        tasks = []
+        for service in self.services:
+            state = "running" if is_running(service) else "pending"
+            tasks.append(
+                {"ServiceID": service.name, "NodeID": service.node, "DesiredState": "running"}
+                | {"Spec": service.api_entry()["Spec"]["TaskTemplate"]}
+                | {"Status": {"State": state, "Err": "" if state == "running" else "no node"}}
+            )
+        services = [service.api_entry() for service in self.services]
+        nodes = [node.swarm_node() for node in self.members]
+        return {"nodes": nodes, "services": services, "tasks": tasks, "now": 1000}
 
     def cluster_status(self) -> str:
         nodes = [
@@ -253,4 +381,56 @@ class ClusterModel:
             | {"state": "ready" if node.is_up else "missing"}
             for node in self.members
         ]
-        return json.dumps({"sentence": "", "nodes": nodes})
+        leader = self.servers[0].hostname if self.has_quorum("consul") else ""
+        return json.dumps({"sentence": "", "nodes": nodes, "consul_leader": leader})
+
+
+@dataclass
+class RollingUpdate:
+    """A stand-in for the server that updates all nodes. It reads in one tick, and writes later."""
+
+    model: ClusterModel
+    due: list[Node]
+    seen: MaintenanceLock | None = None
+
+    def tick(self) -> None:
+        model, store = self.model, self.model.consul
+        if not (model.has_quorum("consul") and model.has_quorum("engine")):
+            return
+        lock = MaintenanceLock.among(KEYS, store.kv)
+        slot = UpdateSlot.parse(lock.slot_entry.value)
+        if slot.node:
+            self._advance(model.nodes[slot.node], slot.phase, lock)
+            return
+        seen, self.seen = self.seen, lock
+        self.due = [node for node in self.due if node.is_member]
+        are_all_there = all(node.runs_engine for node in model.members)
+        if seen and not seen.entry.session and self.due and are_all_there:
+            # f5d88bf2 compares only the slot itself.
+            checks = () if model.servers[0].release == OLD_DIGEST else seen.unchanged
+            if store.transact(*checks, self._write(self.due[0].hostname, "drain", seen)):
+                self._drain(self.due.pop(0))
+
+    def _drain(self, node: Node) -> None:
+        """The real one passes over a node whose services could lose their data."""
+        may_lose_data, self.model.may_lose_data = self.model.may_lose_data, True
+        self.model.drain(node, "update")
+        self.model.may_lose_data = may_lose_data
+
+    def _advance(self, node: Node, phase: str, lock: MaintenanceLock) -> None:
+        model = self.model
+        are_all_there = all(each.runs_engine for each in model.members)
+        if phase == "drain" and are_all_there and node.is_member and not lock.entry.session:
+            model.consul.transact(self._write(node.hostname, "update", lock))
+            may_lose_data, model.may_lose_data = model.may_lose_data, True
+            model.reboot(node)
+            model.may_lose_data = may_lose_data
+        elif not node.booting_for and (
+            phase == "update" or not are_all_there or not node.is_member
+        ):
+            model.undrain(node, "update")
+            model.consul.transact(self._write("", "", lock))
+
+    def _write(self, node: str, phase: str, lock: MaintenanceLock) -> Op:
+        slot = UpdateSlot(node=node, phase=phase)
+        return Op("cas", KEYS.update_slot, slot.dump(), lock.slot_entry.index)

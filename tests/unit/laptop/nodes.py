@@ -17,7 +17,7 @@ from typing import IO, Any
 
 from nodeagent.core import paths
 from nodeagent.core.errors import Exit, HostError, LoginError, Secret
-from nodeagent.laptop import disruption, reboot, remove
+from nodeagent.laptop import disruption, maintenance, reboot, remove
 from nodeagent.laptop import user_data as laptop_user_data
 from nodeagent.laptop.bootstrap import machine_facts
 from nodeagent.laptop.directory import renewal
@@ -27,16 +27,17 @@ from nodeagent.laptop.push import lock
 from nodeagent.laptop.push import node as push_node
 from nodeagent.laptop.push.plan import Release
 from nodeagent.laptop.push.push import Pusher, PushRequest
-from nodeagent.laptop.ssh import cluster, installer, node_state, probe, shell
+from nodeagent.laptop.ssh import cluster, consul, installer, node_state, probe, shell
 from nodeagent.laptop.ssh.cluster import RUN_NODEAGENT, RemoteCluster
 from nodeagent.laptop.ssh.node_state import spec_digest
+from nodeagent.machine.model import Op
 from nodeagent.machine.ssh.client import HostKeyMismatch
 from nodeagent.machine.ssh.login import RemoteResult
 from nodeagent.spec import cluster_secrets, spec
 from nodeagent.spec.keys import Cluster
 from nodeagent.spec.spec import Role
 from tests.unit.fakes import PKI, FakeClock, FakeFiles
-from tests.unit.laptop.cluster_model import NEW_DIGEST, OLD_DIGEST, ClusterModel, Node
+from tests.unit.laptop.cluster_model import NEW_DIGEST, OLD_DIGEST, ClusterModel, Node, Service
 
 CLUSTER_YAML = """\
 cluster: demo
@@ -98,7 +99,7 @@ class Shell:
     forced_drains: list[str] = field(default_factory=list)
     reboots: list[tuple[str, str]] = field(default_factory=list)  # each with who had drained it
     user_data_from: set[str] = field(default_factory=set)
-    stops_tasks_with: str = "never"  # a service has no task while a spec has this
+    stops_tasks_with: str = "never"  # no service has a task while a spec has this
 
     @property
     def nodes(self) -> dict[str, Node]:
@@ -147,7 +148,7 @@ class Shell:
             return Exit.BLOCKED
         self.before_change(node, "drain")
         if "--back" in arguments:
-            node.drained_by = ""
+            self.model.undrain(node, node.drained_by)
         else:
             self.model.drain(node, "owner")
         assert output is not None
@@ -182,6 +183,7 @@ class Shell:
 
     def _log_in(self, machine: str, script: str) -> Node:
         node = self.strangers.get(machine) or self.rebuilt.get(machine) or self.nodes[machine]
+        self.model.tick()
         self.before_call(node, script)
         if not node.is_up:
             raise LoginError("log in to", machine, "Connection timed out")
@@ -202,23 +204,31 @@ class Shell:
             shell.IDENTITY_SCRIPT: node.identity,
             machine_facts.INSPECT_SCRIPT: node.facts,
             node_state.INSPECT_SCRIPT: node.state,
-            node_state.SERVICES_SCRIPT: self._services,
-            node_state.CLUSTER_STATUS_SCRIPT: self.model.cluster_status,
+            node_state.SWARM_SCRIPT: lambda: self._swarm_listing(node),
+            consul.SCRIPT: lambda: self._ask_consul(node, *arguments[1:]),
             RUN_NODEAGENT: self.model.cluster_status,
             disruption.CLUSTER_SCRIPT: lambda: self.model.servers_report(node),
             disruption.STORAGE_SCRIPT: lambda: json.dumps({"mounts": "", "volumes": []}),
             renewal.READ_SCRIPT: lambda: node.secrets if "cluster_key" in node.secrets else "",
             installer.STATUS_SCRIPT: lambda: node.status,
             f"cat {paths.SPEC}": lambda: node.spec,
-            reboot.BOOT_ID_SCRIPT: lambda: str(len(self.reboots)),
-            reboot.GET_KEY_SCRIPT: lambda: "",
+            reboot.BOOT_ID_SCRIPT: lambda: str(node.boots),
         }
         return answers[script]() if script in answers else None
 
-    def _services(self) -> str:
-        is_running = not any(self.stops_tasks_with in each.spec for each in self.nodes.values())
-        web = {"name": "web", "running": int(is_running), "desired": 1, "is_global": False}
-        return json.dumps({"services": {"id": web}})
+    def _swarm_listing(self, server: Node) -> str:
+        def is_running(service: Service) -> bool:
+            node = self.nodes[service.node]
+            is_stopped = any(self.stops_tasks_with in each.spec for each in self.nodes.values())
+            return node.runs_engine and not (node.drained_by or is_stopped)
+
+        return json.dumps(self.model.swarm_listing(server, is_running))
+
+    def _ask_consul(self, server: Node, path: str, body: str) -> str:
+        if not (server.is_member and self.model.has_quorum("consul")):
+            return json.dumps({"status": 0, "body": ""})
+        status, answer = self.model.consul.answer(path, json.loads(body))
+        return json.dumps({"status": status, "body": json.dumps(answer)})
 
     def _change(self, node: Node, script: str, arguments: tuple[str, ...], stdin: bytes) -> int:
         match script:
@@ -246,6 +256,17 @@ class Shell:
                 blank = Node(node.hostname, node.address, is_installed=False, is_member=False)
                 vars(node).update(vars(blank), lock_session=node.lock_session)
             case _:
+                return self._take_out(node, script, arguments, stdin)
+        return 0
+
+    def _take_out(self, node: Node, script: str, arguments: tuple[str, ...], stdin: bytes) -> int:
+        match script:
+            case reboot.REBOOT_SCRIPT:
+                self.reboots.append((node.hostname, node.drained_by))
+                self.model.reboot(node)
+            case maintenance.LEGACY_RESTART_SCRIPT:
+                self.model.restart_engine(node)
+            case _:
                 return self._push(node, script, arguments, _unpack(stdin) if stdin else {})
         return 0
 
@@ -255,6 +276,9 @@ class Shell:
                 [node] = [each for each in self.rebuilt.values() if each.hostname == name]
                 had_token, node.has_token = node.has_token, False
                 return Exit.OK if had_token else Exit.USAGE
+            case "consul", "kv", "delete", key:
+                self.model.consul.transact(Op("delete", key))
+                return Exit.OK
             case "consul", "kv", "put", key, value:
                 node = self.nodes[key.split("/")[-2]]
                 if key.endswith("/leaving") and value == f"left {node.hostname}":
@@ -266,7 +290,7 @@ class Shell:
         self, node: Node, script: str, arguments: tuple[str, ...], files: dict[str, str]
     ) -> int:
         if "nodeagent drain --back" in script:
-            node.drained_by = node.drained_by.replace("push", "")
+            self.model.undrain(node, "push")
         is_checked = f"sha256sum <{paths.SPEC}" in script
         if is_checked and arguments[0] != spec_digest(node.spec):
             return Exit.BLOCKED
@@ -277,12 +301,10 @@ class Shell:
                 node.old_spec, node.old_release = files["old.yaml"], files["old-release"]
             case push_node.INSTALL_SCRIPT:
                 self._install(node, arguments[1], files)
-            case push_node.DRAIN_SCRIPT:
+            case maintenance.DRAIN_SCRIPT:
                 assert f"/{node.hostname}/" in arguments[0], "the key is not this node's"
                 return self._drain(node, is_forced=arguments[1] == "--force")
-            case reboot.REBOOT_SCRIPT:
-                self.reboots.append((node.hostname, node.drained_by))
-            case push_node.UNDRAIN_SCRIPT:
+            case maintenance.UNDRAIN_SCRIPT:
                 pass
             case push_node.FINISH_SCRIPT:
                 node.old_spec = node.old_release = node.installed_digests = ""
@@ -380,6 +402,7 @@ class Laptop:
             secrets = secrets_for(machine.role, keys)
             self.model.nodes[name] = Node(name, machine.address, text, text, secrets=secrets)
             machines.append(machine)
+        self.model.services += [Service("site", name, has_data=False) for name in names[:1]]
         self.directory.write_machines(machines)
         self.write("")
         if is_secured:

@@ -29,14 +29,25 @@ from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.push import lock
 from nodeagent.laptop.push import node as push_node
 from nodeagent.laptop.ssh import cluster
+from nodeagent.machine.model import Op
 from nodeagent.machine.protocols import Files
 from nodeagent.spec import editing, spec
 from tests.unit.cached_functions import cache_results
 from tests.unit.fakes import PKI, FakeClock, FakeFiles
-from tests.unit.laptop.cluster_model import BAD_OPTION, Node, Service, settings_of
+from tests.unit.laptop.cluster_model import (
+    BAD_OPTION,
+    KEYS,
+    NEW_DIGEST,
+    OLD_DIGEST,
+    Node,
+    RollingUpdate,
+    Service,
+    settings_of,
+)
 from tests.unit.laptop.nodes import Killed, Laptop, keys_of, secrets_for
 
 NAMES = ("alder", "birch", "cedar", "elm", "fir", "hazel")
+UPDATES = "updates: {window: 'Sun 02:00-05:00'}\n"
 STEPS = 7  # of one sequence, before the cluster is repaired
 
 
@@ -92,6 +103,8 @@ class Sequencer:
         self.running: list[_Command] = []  # the last one is at work
         self.edits = 0
         self.last_exit_code = 0
+        self.update = RollingUpdate(self.model, [])
+        self.model.boot_ticks = 3
         self.shell.before_call, self.shell.before_change = self._on_call, self._on_change
         for copy in self.copies:
             self._watch_writes(copy.laptop.directory.files)
@@ -113,6 +126,11 @@ class Sequencer:
         for name in ("web", "db", "queue")[: self.random.randint(1, 3)]:
             place, is_pinned = self.random.choice(names), self.random.random() < 0.5
             laptop.model.services.append(Service(name, place, name != "web", is_pinned))
+        laptop.model.consul.transact(Op("set", KEYS.update_slot, "{}"))
+        for node in laptop.model.members:
+            node.release = self.random.choice((OLD_DIGEST, NEW_DIGEST))
+            node.spec = node.pushed_spec = node.spec + UPDATES
+        laptop.write(UPDATES)
         for node in laptop.model.members:  # another cluster has the same name, and the same names
             secrets = secrets_for(node.settings["role"], keys_of("another"))
             stranger = Node(node.hostname, node.address, node.spec, node.spec, secrets=secrets)
@@ -126,7 +144,7 @@ class Sequencer:
     def play(self) -> list[str]:
         """Return the harms; each begins with its kind and a colon."""
         steps: list[Callable[[_Copy], None]] = [self._push] * 6
-        steps += [self._change_role, self._add, self._remove] * 2
+        steps += [self._change_role, self._add, self._remove, self._reboot, self._update] * 2
         steps += [self._drain, self._pull, self._pull, self._pin, self._uninstall]
         steps += [self._switch_machine] * 3 + [self._wrong_line] * 2 + [self._damage_keys]
         for _ in range(STEPS):
@@ -200,6 +218,18 @@ class Sequencer:
     def _drain(self, copy: _Copy) -> None:
         self._type(copy, "drain", self._listed(copy), *self._maybe("--back", 0.4))
 
+    def _reboot(self, copy: _Copy) -> None:
+        names = [self._listed(copy)] if self.random.random() < 0.5 else []
+        self._type(copy, "reboot", *names, "--timeout=120", *self._maybe("--force", 0.05))
+
+    def _update(self, copy: _Copy) -> None:
+        """Begin a rolling update, which goes on beside this command and the next ones."""
+        self.log.append("all nodes have an update")
+        self.update.due = self.model.members
+        for _ in range(self.random.randint(0, 3)):
+            self.update.tick()
+        self.random.choice((self._reboot, self._push))(copy)
+
     def _uninstall(self, copy: _Copy) -> None:
         self._type(copy, "uninstall", "--yes", *self._without(copy))
 
@@ -227,7 +257,8 @@ class Sequencer:
             self._fail(self.random.choice(self.model.members))
 
     def _fail(self, node: Node) -> None:
-        node.is_up, node.lock_session, node.lock_file = False, None, ""
+        node.is_up, node.lock_session, node.lock_file, node.booting_for = False, None, "", 0
+        self.model.out_of_service.discard(node.hostname)
         may_lose_data, self.model.may_lose_data = self.model.may_lose_data, True
         self.model.end_tasks(node)
         self.model.may_lose_data = may_lose_data
@@ -268,7 +299,11 @@ class Sequencer:
         """With all machines up, a push from the newest copy has to end what is unfinished."""
         self.log.append("repair")
         for node in self.model.members:
-            node.is_up = True
+            node.is_up, node.booting_for = True, 0
+        self.update.due = []
+        for _ in range(10):  # the update ends
+            self.update.tick()
+            self.model.tick()
         copy = max(self.copies, key=_serial)
         self._pin(copy)
         laptop = copy.laptop
@@ -309,6 +344,10 @@ class Sequencer:
         self.log.append(f"copy {self.copies.index(copy)}: {verb} {' '.join(words)}")
         may_lose_data = self.model.may_lose_data
         self.model.may_lose_data = "--force" in words
+        if "--force" in words:  # the owner gives up a node that an earlier command has left out
+            self.model.out_of_service -= {
+                n.hostname for n in self.model.members if n.drained_by == "push"
+            }
         self.running.append(command)
         try:
             said, exit_code = run_verb(verb, words)
@@ -350,6 +389,8 @@ class Sequencer:
 
     def _on_call(self, _node: Node, _script: str) -> None:
         self._kill_if_due()
+        if self.random.random() < 0.3:
+            self.update.tick()
 
     def _on_change(self, node: Node, script: str) -> None:
         command = self._command
@@ -375,7 +416,7 @@ class Sequencer:
         if accident == "sleep":
             for each in self.model.nodes.values():
                 each.lock_session = None
-        if command.words[0] in ("push", "remove") and len(self.running) == 1:
+        if command.words[0] in ("push", "remove", "reboot") and len(self.running) == 1:
             other = next(copy for copy in self.copies if copy.laptop is not command.laptop)
             self._edit(other)
             self._type(other, "push", *self._without(other), is_calm=True)

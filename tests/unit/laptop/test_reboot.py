@@ -6,8 +6,9 @@ import itertools
 
 import pytest
 
-from nodeagent.core.errors import RefusedError
+from nodeagent.core.errors import HostError, RefusedError
 from nodeagent.laptop import reboot
+from nodeagent.laptop.ssh.cluster import run_verb
 from tests.unit.laptop.cluster_model import Node
 from tests.unit.laptop.nodes import Killed, Laptop
 
@@ -50,12 +51,12 @@ def test_a_node_that_cannot_be_drained_is_left_as_it_was() -> None:
 
 def test_it_is_said_if_the_services_are_not_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
     laptop = Laptop()
-    monkeypatch.setattr(laptop.shell, "_services", lambda: "Docker does not answer")
+    monkeypatch.setattr(laptop.shell, "_swarm_listing", lambda _: "Docker does not answer")
     run(laptop, "birch")
-    assert "No server can list the services, so their tasks are not waited for." in laptop.said
+    assert "No server can list the services, so they are not waited for." in laptop.said
 
 
-def test_a_long_wait_for_tasks_names_their_service_once() -> None:
+def test_a_service_that_is_down_stops_the_next_run_too() -> None:
     laptop = Laptop()
 
     def stop_tasks_after_reboot(_node: Node, _script: str) -> None:
@@ -63,9 +64,52 @@ def test_a_long_wait_for_tasks_names_their_service_once() -> None:
             laptop.shell.stops_tasks_with = laptop["birch"].spec
 
     laptop.shell.before_call = stop_tasks_after_reboot
-    with pytest.raises(RefusedError, match="tasks of web do not run again"):
-        run(laptop, "birch")
-    assert laptop.said.count("birch: wait for the tasks of web") == 1
+    for names in ((), ("birch", "cedar", "alder"), ("cedar",)):
+        with pytest.raises(RefusedError, match="these services are not up:\n  site: no node"):
+            run(laptop, *names)
+    laptop.shell.before_call, laptop.shell.stops_tasks_with = lambda *_: None, "never"
+    assert [name for name, _ in run(laptop)] == ["birch", "cedar", "alder"]
+
+
+def test_an_unfinished_reboot_refuses_other_nodes_until_it_is_given_up() -> None:
+    laptop = Laptop()
+    laptop["cedar"].refuses_drain = True
+    with pytest.raises(RefusedError, match="cedar could not be drained"):
+        run(laptop, "birch", "cedar")
+    with pytest.raises(
+        RefusedError, match="To continue it, run: nodeagent reboot demo cedar"
+    ) as no:
+        run(laptop, "alder")
+    run_verb(
+        laptop.pusher.cluster,
+        laptop.pusher.cluster.servers[0],
+        "consul",
+        *str(no.value).split()[-3:],
+    )
+    assert [name for name, _ in run(laptop, "alder")] == ["birch", "alder"]
+
+
+def test_a_lock_that_cannot_be_read_is_not_free(monkeypatch: pytest.MonkeyPatch) -> None:
+    laptop = Laptop()
+    monkeypatch.setattr(laptop.model.consul, "answer", lambda *_: (500, "rpc error"))
+    laptop.write("engine: {log: {max_size: 1m}}")
+    for command in (laptop.push, lambda: run(laptop), lambda: laptop.remove("birch")):
+        with pytest.raises(HostError, match=r"maintenance lock .*rpc error"):
+            command()
+    assert (laptop.shell.reboots, laptop.shell.installed_on, laptop["birch"].is_member) == (
+        [],
+        [],
+        True,
+    )
+
+
+def test_only_a_push_goes_on_without_a_leader(monkeypatch: pytest.MonkeyPatch) -> None:
+    laptop = Laptop()
+    monkeypatch.setattr(laptop.model, "has_quorum", lambda daemon, **_: daemon == "engine")
+    with pytest.raises(HostError, match="it has no leader"):
+        run(laptop)
+    laptop.edit("cluster.yaml", "consul:1.22", "consul:1.22.1")
+    assert len(laptop.push()) == 3
 
 
 def test_a_node_that_does_not_come_back_stops_the_others() -> None:

@@ -31,7 +31,7 @@ from nodeagent.machine.model import Raft, RaftPeer
 from nodeagent.machine.protocols import Host
 from nodeagent.shared.records.recovery_records import Task
 from tests.unit.fakes import PKI, FakeClock, Machine, World, made_once, make_spec
-from tests.unit.laptop.cluster_model import Node
+from tests.unit.laptop.cluster_model import Node, Service
 from tests.unit.laptop.nodes import NEW_RELEASE, Killed, Laptop, Shell
 from tests.unit.laptop.sequences import use_simulated_adapters
 from tests.unit.simulation.engine import EXPIRED, SWARM_LOG
@@ -40,11 +40,12 @@ CONSULS_LOG = paths.CONSUL_DATA / "raft/raft.db"
 ADVICE = "on your computer: nodeagent recover demo"
 
 
+def merge_lines(producers: Mapping[str, Any]) -> Iterator[tuple[str, object]]:
+    return ((name, producer(io.BytesIO())) for name, producer in producers.items())
+
+
 @pytest.fixture(autouse=True)
 def _in_one_thread(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    def merge_lines(producers: Mapping[str, Any]) -> Iterator[tuple[str, object]]:
-        return ((name, producer(io.BytesIO())) for name, producer in producers.items())
-
     use_simulated_adapters(monkeypatch, tmp_path)
     monkeypatch.setattr(recover, "merge_lines", merge_lines)
 
@@ -101,8 +102,11 @@ class ShellToWorld(Shell):
     ) -> int:
         assert (script, stdin, output is None) == (recover.RELAYED_TASK_SCRIPT, None, False)
         there, task = self.world.machines[machine], json_records.load(Task, arguments[0])
+        self.before_change(self.nodes[machine], script)
         there.clock.t += 1
         recovery_tasks.carry_out(there.spec, there.host, task, print, self._apply)
+        for name in task.servers if task.action == "forget" else ():
+            self.nodes[name].is_member = False
         return 0
 
     def _apply(self, change: Change, host: Host) -> None:
@@ -126,6 +130,7 @@ class Site:
         self.world = running_world(servers)
         self.laptop = Laptop(tuple(self.world.machines), servers=servers)
         self.laptop.shell = self.shell = ShellToWorld(self.laptop.model, world=self.world)
+        self.laptop.model.services.clear()
         [self.swarm] = self.world.swarms.values()
         self.worker = list(self.world.machines)[-1]
 
@@ -148,13 +153,13 @@ class Site:
 
     def recover(self, *gone: str, **options: Any) -> Exit:
         clock, directory = FakeClock(), self.laptop.directory
-        clock.on_wait = self._pass_time
+        clock.on_wait = self.pass_time
         say = self.laptop.said.append
         cluster = RemoteCluster(directory, directory.machines(), self.shell, clock, say)
         request = recover.RecoverRequest(lambda _: NEW_RELEASE, gone, **options)
         return recover.run(Pusher(cluster, PKI), request)
 
-    def _pass_time(self) -> None:
+    def pass_time(self) -> None:
         make_rounds(self.world)
 
     def follow_plan(self) -> None:
@@ -288,18 +293,42 @@ def test_killed_at_each_change_a_second_run_finishes(
 
 def test_it_says_what_is_left_and_why_it_continues_from_there() -> None:
     site = three_of_five()
+    site.laptop["server2"].reported["services_with_volumes"] = ["db"]
     assert site.recover("server3", is_confirmed=True) == Exit.BLOCKED
     assert site.laptop.said[2:] == [
         *(f"server{number}: does not answer: Connection timed out" for number in (3, 4, 5)),
         "Consul continues from server1, which has its newest log.",
         "The Swarm continues from server2, which has its newest log.",
-        "Docker restarts on server1, server2, with the containers there. A service that no "
-        "constraint holds can then start on another node, without its volumes.",
+        "Docker restarts on server1, server2, with the containers there.",
+        "These services have volumes on server2, and can start on another node without them "
+        "unless a constraint pins them: db.",
         "These servers are removed for good: server3, server4, server5.",
         "What is replaced on a node is kept there, in /var/lib/nodeagent/cold.",
         "Nothing was changed. Once those servers are off for good, run: nodeagent recover demo "
         "--gone server3 --gone server4 --gone server5 --yes",
     ]
+
+
+def test_a_rebuilt_server_needs_no_host_key_and_its_replacement_is_printed() -> None:
+    site = two_of_three()
+    vars(site.laptop["server1"]).update(is_up=True, has_other_host_key=True)
+    site.follow_plan()
+    add = "  nodeagent add demo server1 server1 10.0.0.1 --role server --replace"
+    assert (add in site.laptop.said, site.laptop.said[-1]) == (True, "The cluster is recovered.")
+
+
+def test_a_broken_worker_that_the_list_lacks_is_named() -> None:
+    site = two_of_three()
+    site.laptop.model.nodes["auto1"] = Node("auto1", "10.0.0.9", is_up=False)
+    assert site.recover("server1", "server3", is_confirmed=True) == Exit.BLOCKED
+    assert site.laptop.said[-3].endswith("are not in demo/machines.txt: auto1")
+
+
+def test_it_has_not_recovered_while_a_service_is_down() -> None:
+    site = two_of_three()
+    site.laptop.model.services.append(Service("db", "server1", is_pinned=True))
+    with pytest.raises(RefusedError, match="db: no ready node meets its constraints"):
+        site.follow_plan()
 
 
 def without_login(site: Site) -> None:

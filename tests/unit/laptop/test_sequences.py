@@ -57,6 +57,8 @@ UNGUARDED: dict[str, tuple[str, dict[str, object]]] = {
     "identity": ("wrong machine", {"laptop.ssh.shell.CheckedShell._check": nothing}),
     "message": ("drained", {"laptop.ssh.node_state.describe_drained": nothing}),
     "undrain": ("drained", {"laptop.push.node.FINISH_SCRIPT": WITHOUT_UNDRAIN}),
+    "maintenance": ("two out", {"laptop.maintenance.Maintenance._has_to_wait": nothing}),
+    "earlier-update": ("two out", {"laptop.maintenance.Maintenance._acquire": lambda *_: True}),
     "serial": ("undone", {"laptop.push.lock.refuse_outdated_copy": nothing}),
     "lock": (
         "two at once",

@@ -36,7 +36,9 @@ def add_swarm(machines: Machines, **nodes_by_service: list[str]) -> None:
     services, tasks = [], []
     for name, names in nodes_by_service.items():
         labels = {"com.docker.stack.namespace": name.partition("_")[0]}
-        services.append({"ID": name, "Spec": {"Name": name, "Labels": labels}})
+        services.append(
+            {"ID": name, "Version": {"Index": 1}, "Spec": {"Name": name, "Labels": labels}}
+        )
         for slot, node in enumerate(names, 1):
             status = {"State": "running", "ContainerStatus": {"ContainerID": CONTAINERS[node]}}
             task = {"ID": f"{node}-of-{name}", "ServiceID": name, "NodeID": node, "Slot": slot}

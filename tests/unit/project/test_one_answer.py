@@ -51,9 +51,9 @@ ALLOWED = {
     "images": "the machine is in no cluster",
     "recover": "the quorum is lost already",
     "recovery_tasks": "the daemon has no leader, or cannot be in its Swarm",
-    "node": "`push` has asked, and the node's own verbs ask again",
+    "maintenance": "it has the lock, and asks before and after the drain",
     "cluster": "`leave` asks on the node, or the whole cluster is removed",
-    "reboot": "it asks before each node, and the node's own `drain` asks again",
+    "reboot": "it acts within the sequence of `maintenance`",
     "reset": "the node has left, or the owner has added --force",
 }
 

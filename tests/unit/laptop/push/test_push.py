@@ -15,7 +15,9 @@ from typing import Any
 import pytest
 
 from nodeagent.core.errors import NodeagentError, RefusedError
+from nodeagent.laptop import maintenance
 from nodeagent.laptop.push import node as push_node
+from nodeagent.laptop.services import ServicesDown
 from nodeagent.laptop.ssh.installer import STATUS_SCRIPT
 from nodeagent.laptop.ssh.shell import IDENTITY_SCRIPT
 from tests.unit.laptop.cluster_model import BAD_OPTION, NEW_DIGEST, OLD_DIGEST, Node, Service
@@ -394,7 +396,8 @@ def test_a_node_with_data_is_left_alone_until_the_owner_decides(verb: str, way_o
             run(is_plan=is_plan)
     laptop.shell.commands_left = float("inf")
     database.is_pinned = way_on == "pin"
-    run(is_forced=way_on == "force")
+    with contextlib.suppress(ServicesDown):  # if its node is removed
+        run(is_forced=way_on == "force")
     assert (database.node == "cedar") == database.is_pinned
     assert ("cedar" in laptop.shell.forced_drains) == (way_on == "force")
 
@@ -472,8 +475,8 @@ def test_ctrl_c_during_a_push_says_what_is_left() -> None:
     interrupt_at(laptop, push_node.INSTALL_SCRIPT, KeyboardInterrupt)
     with pytest.raises(KeyboardInterrupt):
         laptop.push()
-    assert "Not done: birch, cedar, alder" in laptop.said[-2]
-    assert re.fullmatch(r"birch: is drained .*: nodeagent push demo", laptop.said[-1])
+    assert laptop.said[-2].startswith("birch: may be drained, and keeps the maintenance lock")
+    assert laptop.said[-1] == "Not done: birch, cedar, alder."
 
 
 def test_a_directory_without_keys_knows_its_cluster_after_a_killed_push() -> None:
@@ -491,7 +494,7 @@ def test_a_directory_without_keys_knows_its_cluster_after_a_killed_push() -> Non
 def test_the_next_verb_names_a_drained_node_and_ends_the_drain(next_verb: str) -> None:
     laptop = Laptop()
     laptop.write(OPTION)
-    interrupt_at(laptop, push_node.UNDRAIN_SCRIPT, Killed)
+    interrupt_at(laptop, maintenance.UNDRAIN_SCRIPT, Killed)
     with pytest.raises(Killed):
         laptop.push()
     laptop.said.clear()

@@ -1,0 +1,372 @@
+"""Takes one node out of service and brings it back, for `push`, `reboot` and `remove`.
+
+`Maintenance.run` has the sequence. It holds the cluster's maintenance lock
+(shared/maintenance_lock.py), and keeps it if the node or the services do not come back. The next
+command then takes it over: it has the servers' `flock`, so the earlier one has ended.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import cached_property
+from typing import Literal
+
+from nodeagent.core import json_records, paths
+from nodeagent.core.errors import Exit, HostError, LoginError, NodeagentError, RefusedError
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.core.progress import Progress
+from nodeagent.core.quantities import DAY_S
+from nodeagent.laptop import disruption
+from nodeagent.laptop.machines.machine_list import Target
+from nodeagent.laptop.push import plan as push_plan
+from nodeagent.laptop.push.lock import PushLock
+from nodeagent.laptop.services import RemoteServices, ServicesDown
+from nodeagent.laptop.ssh import node_state
+from nodeagent.laptop.ssh.cluster import SCRIPT_TIMEOUT_S, RemoteCluster
+from nodeagent.laptop.ssh.consul import NoLeader, RemoteConsul
+from nodeagent.laptop.ssh.installer import NodeStatus, failure_cause
+from nodeagent.laptop.ssh.node_state import NodeState
+from nodeagent.machine import polling
+from nodeagent.machine.model import ABSENT, Op, short_hostname
+from nodeagent.machine.ssh.login import RemoteResult
+from nodeagent.shared.disruption import Disruption
+from nodeagent.shared.maintenance_lock import UPDATE, Holder, MaintenanceLock
+from nodeagent.shared.records.kv_keys import KvKeys, keys_of
+
+POLL_S = 2.0
+SETTLE_S = 60.0  # for the other servers to notice that one has returned
+LOCK_TTL_S = 1800  # it is renewed at each step; Consul may wait twice as long
+RECORD_LIFETIME_S = DAY_S  # of what an unfinished command has left for the next one
+
+# $1 is the key of the node's drain request, and $2 is "--force" or "". A drain that the owner has
+# asked for is not ours to end, and only Consul's own word shows that there is none.
+DRAIN_SCRIPT = f"""set -eu
+umask 077
+mkdir -p {paths.PUSH}
+if [ ! -e {paths.PUSH_DRAINED} ]; then
+    if answer=$(nodeagent consul kv get "$1" 2>&1); then
+        [ -n "$2" ] || exit 0
+    elif echo "$answer" | grep -q 'No key exists'; then
+        touch {paths.PUSH_DRAINED}
+        sync {paths.PUSH}
+    else
+        echo "$answer" >&2
+        exit {Exit.WAITING:d}
+    fi
+fi
+nodeagent drain $2
+"""
+UNDRAIN_SCRIPT = f"""set -eu
+if [ -e {paths.PUSH_DRAINED} ]; then
+    nodeagent drain --back
+    rm {paths.PUSH_DRAINED}
+fi
+"""
+# An agent of an earlier release waits for the lock even if it is held for its own node, and says so
+# in these words. The script does what it waits to do. $1 is "once" if its spec allows a reboot.
+LEGACY_WAIT = "another node to restart its Engine"
+LEGACY_RESTART_SCRIPT = f"""
+if [ "$1" = once ] && [ "$(cat {paths.KERNEL_REBOOT})" = "$(cat {paths.BOOT_ID})" ]; then
+    exec systemctl reboot --no-block
+fi
+exec systemctl restart --no-block {paths.ENGINE_UNIT}
+"""
+
+
+@frozen_dataclass
+class Outage:
+    """What is to happen to one node. After a failed drain, only an `attempt` goes on."""
+
+    machine: Target
+    state: NodeState
+    disruptions: Sequence[Disruption]
+    drain: Literal["none", "attempt", "required"]
+
+    @property
+    def node(self) -> str:
+        """Its name in the cluster."""
+        return short_hostname(self.state.hostname or self.machine.name)
+
+
+@frozen_dataclass
+class _AwaitedServices:
+    """`KvKeys.awaited_services`: the ids of those that ran before this node was taken out."""
+
+    node: str
+    ids: tuple[str, ...]
+    at: float
+
+
+@dataclass
+class Maintenance:
+    """The outages of one command. Its methods raise RefusedError and HostError."""
+
+    cluster: RemoteCluster
+    lock: PushLock
+    command: Literal["push", "reboot", "remove"]
+    states: Mapping[Target, NodeState]  # of the machines that answered when the command began
+    timeout_s: float  # for the lock, for a node to be ready, and for the services
+    is_forced: bool
+    _session: str = field(default="", init=False)
+    _earlier_ids: tuple[str, ...] | None = field(default=None, init=False)  # see `_take_lock`
+    _is_leaderless: bool | None = field(default=None, init=False)  # None: not known yet
+
+    @cached_property
+    def _servers(self) -> list[Target]:
+        return node_state.servers_in(self.states)
+
+    @cached_property
+    def consul(self) -> RemoteConsul:
+        return RemoteConsul(self.cluster, list(self._servers))
+
+    @cached_property
+    def services(self) -> RemoteServices:
+        return RemoteServices(self.cluster, self._servers)
+
+    @cached_property
+    def keys(self) -> KvKeys:
+        return keys_of(self.cluster.directory.cluster_name())
+
+    def run(
+        self, outage: Outage, act: Callable[[], None], prepare: Callable[[], None] = lambda: None
+    ) -> None:
+        """Check, drain, check again, act, wait for the services, and release the lock.
+
+        `prepare` runs before the drain. `act` returns when the node is ready again, or has left.
+        Raises ServicesDown if only the services are missing.
+        """
+        is_leaving = "leave" in outage.disruptions
+        context = f"{outage.machine.name} {'is removed' if is_leaving else 'is back'}"
+        has_acted = False
+        try:
+            self._earlier_ids = None
+            self._earlier_ids = self._take_lock(outage)
+            self._wait_until_allowed(outage)
+            awaited = set() if outage.state.is_classic else self.services.running()
+            awaited.update(self._earlier_ids)
+            prepare()
+            self._record_awaited(outage, awaited)
+            self._drain(outage)
+            self._confirm_lock(outage)
+            self._check(outage)
+            has_acted = True
+            act()
+            if not is_leaving:  # else it cannot be brought back for a service that needs it
+                self._undrain(outage.machine)
+                self.services.wait(awaited, context, self.timeout_s, self.timeout_s)
+            self._record_awaited(outage, ())
+            self._release()
+        except ServicesDown:
+            raise
+        except (NodeagentError, OSError, KeyboardInterrupt) as error:
+            self._put_back(outage, error, has_acted=has_acted)
+            raise
+        if is_leaving:
+            self.services.wait(awaited, context, self.timeout_s)
+
+    def forget(self, node: str) -> None:
+        """Release a lock that an earlier command has kept for a node that is gone by now."""
+        self.consul.patience_s = 0
+        with contextlib.suppress(HostError):  # it expires in any case
+            lock = MaintenanceLock.among(self.keys, self.consul.get(self.keys.restart_lock))
+            if any(holder.node == node for holder in lock.holders):
+                self.consul.destroy_session(lock.entry.session)
+                self.consul.transact(Op("delete", self.keys.awaited_services))
+
+    def watch_status(self, machine: Target, *, may_reboot: bool) -> Iterator[NodeStatus]:
+        """As `SshInstaller.watch_status`, for the node that is out of service."""
+        was_waiting = False
+        for status in self.cluster.installer.watch_status(machine, self.timeout_s):
+            is_waiting = bool(self._session) and LEGACY_WAIT in status.message
+            if is_waiting and not was_waiting:
+                with contextlib.suppress(LoginError):  # a reboot may close the connection first
+                    self.call(machine, LEGACY_RESTART_SCRIPT, "once" if may_reboot else "")
+            was_waiting = is_waiting
+            yield status
+
+    def call(
+        self, machine: Target, script: str, *arguments: str, stdin: bytes = b""
+    ) -> RemoteResult:
+        """Run a script that changes a machine, if no other command has had the servers since."""
+        self.lock.confirm()
+        return self.cluster.shell.call(
+            machine.ssh, script, *arguments, stdin=stdin, timeout_s=SCRIPT_TIMEOUT_S
+        )
+
+    # -- the lock
+
+    def _take_lock(self, outage: Outage) -> tuple[str, ...]:
+        """Wait for the lock; return the services that an earlier command has left to wait for."""
+        keys, shown = self.keys, None
+        for waited_s in polling.attempts(self.cluster.clock, interval_s=POLL_S):
+            try:
+                entries = self.consul.get(
+                    keys.restart_lock, keys.update_slot, keys.awaited_services
+                )
+            except NoLeader:
+                if self.command != "push" or self._is_leaderless is False:
+                    raise
+                self.consul.patience_s, self._is_leaderless = 0, True
+                self._show(outage, "go on without the maintenance lock: Consul has no leader")
+                return ()
+            self.consul.patience_s, self._is_leaderless = RemoteConsul.patience_s, False
+            lock = MaintenanceLock.among(keys, entries)
+            holder = next((each for each in lock.holders if self._has_to_wait(outage, each)), None)
+            if holder is None:
+                self._check_earlier_node(outage, lock)
+                record = entries.get(keys.awaited_services, ABSENT).value
+                awaited = self._earlier_services(outage, record)
+                if self._acquire(outage, lock):
+                    return awaited
+            elif holder != shown:
+                shown = holder
+                self._show(outage, f"wait for the maintenance lock: {holder}")
+            if waited_s >= self.timeout_s:
+                break
+        status = self.cluster.directory.command("status", "--watch")
+        raise RefusedError(
+            f"{outage.machine.name} was not changed, because {shown or 'the lock is contended'}: "
+            f"run this again when that has ended. To follow it: {status}"
+        )
+
+    def _has_to_wait(self, outage: Outage, holder: Holder) -> bool:
+        """A node whose own restart or update is stuck may need this very command."""
+        if holder.purpose != UPDATE:
+            return not holder.is_command and holder.node != outage.node
+        specs = [push_plan.parse_or_none(self.states[each].spec) for each in self._servers]
+        has_updates = any(spec and spec.updates.window is not None for spec in specs)
+        return has_updates and not (holder.node == outage.node and holder.details)
+
+    def _check_earlier_node(self, outage: Outage, lock: MaintenanceLock) -> None:
+        """Refuse to take a second node out, while an earlier command has left one out."""
+        is_out = outage.state.is_drained_by_push
+        holder = next((each for each in lock.holders if each.is_command), None)
+        if holder is None or holder.node == outage.node or is_out or self.is_forced:
+            return
+        earlier = self.cluster.find_machine(holder.node)
+        if earlier is None or earlier in self.lock.left_out:
+            return
+        state = node_state.answered(node_state.read_states(self.cluster, [earlier])).get(earlier)
+        if state and (
+            not state.is_node or (state.status.state == "ready" and not state.is_drained_by_push)
+        ):
+            return
+        words = () if holder.purpose == "push" else (earlier.name,)
+        command = self.cluster.directory.command(holder.purpose, *words)
+        raise RefusedError(f"{holder}, which has not finished: add --force, or first run {command}")
+
+    def _earlier_services(self, outage: Outage, text: str) -> tuple[str, ...]:
+        """Return those that this node has yet to bring back; wait here for those of another."""
+        record = json_records.parse(_AwaitedServices, text)
+        now = self.cluster.clock.now()
+        if record is None or self.is_forced or now - record.at > RECORD_LIFETIME_S:
+            return ()
+        if record.node == outage.node:
+            return record.ids
+        context = f"an earlier command has taken {record.node[:64]} out of service"
+        try:
+            self.services.wait(record.ids, context, self.timeout_s)
+        except ServicesDown as error:
+            raise RefusedError(f"{error}\nThen run this again, or add --force.") from error
+        return ()
+
+    def _acquire(self, outage: Outage, lock: MaintenanceLock) -> bool:
+        key, slot = self.keys.restart_lock, lock.slot_entry
+        self.consul.servers.sort(key=outage.machine.__eq__)  # a session ends if its server leaves
+        self.lock.confirm()
+        session = self.consul.create_session(key, LOCK_TTL_S)
+        value = f"{outage.node} {self.command} {self.lock.owner}"
+        ops = [*lock.unchanged, Op("delete", key), Op("lock", key, value, session=session)]
+        if slot.index:  # a server of an earlier release checks only this key, as it gives the slot
+            changed = slot.value.rstrip() if slot.value.endswith(" ") else f"{slot.value} "
+            ops.append(Op("set", self.keys.update_slot, changed))
+        self._session = session  # first, so that an interruption releases it
+        if not self.consul.transact(*ops):
+            self._release()
+        return bool(self._session)
+
+    def _confirm_lock(self, outage: Outage) -> None:
+        if not self._session:
+            return
+        self.consul.renew_session(self._session)
+        keys = self.keys
+        lock = MaintenanceLock.among(keys, self.consul.get(keys.restart_lock, keys.update_slot))
+        others = [str(each) for each in lock.holders if self._has_to_wait(outage, each)]
+        if others or lock.entry.session != self._session:
+            cause = others[0] if others else "this command has lost the maintenance lock"
+            raise RefusedError(f"{outage.machine.name} was not changed: {cause}; run this again")
+
+    def _record_awaited(self, outage: Outage, ids: Collection[str]) -> None:
+        if self._session:
+            key = self.keys.awaited_services
+            record = _AwaitedServices(outage.node, tuple(sorted(ids)), self.cluster.clock.now())
+            op = Op("set", key, json_records.dump(record)) if ids else Op("delete", key)
+            self.consul.transact(op)
+
+    def _release(self) -> None:
+        if self._session:
+            self.consul.destroy_session(self._session)
+        self._session = ""
+
+    # -- the node
+
+    def _check(self, outage: Outage) -> None:
+        planned = [(outage.machine, each) for each in outage.disruptions]
+        disruption.check(self.cluster, planned, is_forced=self.is_forced)
+
+    def _wait_until_allowed(self, outage: Outage) -> None:
+        """Raises RefusedError if a quorum or data stays at risk."""
+        for waited_s in polling.attempts(self.cluster.clock, interval_s=POLL_S):
+            try:
+                self._check(outage)
+                return
+            except RefusedError:
+                if waited_s >= SETTLE_S:
+                    raise
+                if waited_s < POLL_S:
+                    self._show(outage, "wait until this risks neither a quorum nor data")
+
+    def _drain(self, outage: Outage) -> None:
+        if outage.drain == "none":
+            return
+        name, key = outage.machine.name, self.keys.drain_request(outage.node)
+        self._show(outage, "drain it")
+        result = self.call(outage.machine, DRAIN_SCRIPT, key, "--force" if self.is_forced else "")
+        if result.exit_code == 0:
+            return
+        problem = f"{name} could not be drained: {failure_cause(result)}"
+        if outage.drain == "attempt":
+            self.cluster.say(problem)
+            return
+        force = self.cluster.directory.command("drain", name, "--force")
+        raise RefusedError(f"{problem}. It was not changed; correct that, or first run {force}")
+
+    def _undrain(self, machine: Target) -> None:
+        result = self.call(machine, UNDRAIN_SCRIPT)
+        if result.exit_code != 0:
+            raise HostError("end the drain of", machine.name, failure_cause(result))
+
+    def _put_back(self, outage: Outage, error: BaseException, *, has_acted: bool) -> None:
+        """End the drain and release the lock, unless the node may be on its way down, or broken."""
+        machine = outage.machine
+        if not self._session and not self._is_leaderless:
+            return
+        with contextlib.suppress(NodeagentError, KeyboardInterrupt):
+            has_ended = has_acted and isinstance(error, RefusedError)
+            is_back = has_ended and self.cluster.installer.read_status(machine).state == "ready"
+            if is_back or not has_acted:
+                self._undrain(machine)
+                if not has_acted and self._earlier_ids is not None:
+                    self._record_awaited(outage, self._earlier_ids)
+                self._release()
+                return
+        drained = "may be drained, and " if outage.drain != "none" else ""
+        self.cluster.say(
+            f"{outage.machine.name}: {drained}keeps the maintenance lock until you run this again, "
+            f"or for {LOCK_TTL_S // 60} minutes at least"
+        )
+
+    def _show(self, outage: Outage, activity: str) -> None:
+        self.cluster.say(Progress.of(outage.machine.name, activity))

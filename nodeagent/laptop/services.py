@@ -1,0 +1,88 @@
+"""Waits, from the owner's computer, until the services that ran before a change are up again."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Collection, Sequence
+
+from nodeagent.core.control_characters import one_line
+from nodeagent.core.errors import HostError, RefusedError
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.core.progress import Progress
+from nodeagent.laptop.machines.machine_list import Target
+from nodeagent.laptop.ssh import node_state
+from nodeagent.laptop.ssh.cluster import RemoteCluster
+from nodeagent.laptop.ssh.parallel import PUSH_TIMEOUT_S
+from nodeagent.machine import polling
+from nodeagent.shared import service_state
+from nodeagent.shared.service_state import ServiceState, SwarmListing
+
+PATIENCE_S = 45.0  # for services that keep failing, where nothing is left that could help them
+ELECTION_TIMEOUT_S = 120.0  # for a server to list the services again
+
+
+class ServicesDown(RefusedError):
+    """Services are not up. The last line is the command that explains the first of them."""
+
+    def __init__(self, cluster: RemoteCluster, left: Sequence[ServiceState], context: str) -> None:
+        self.names = one_line(", ".join(each.name[:64] for each in left))
+        diagnose = cluster.directory.command("diagnose", one_line(left[0].name[:64]))
+        lines = [f"{context}, but these services are not up:", *(f"  {each}" for each in left)]
+        super().__init__("\n".join([*lines, f"To see why, run: {diagnose}"]))
+
+
+@frozen_dataclass
+class RemoteServices:
+    """The services of a native Swarm, as the first of these servers that answers lists them."""
+
+    cluster: RemoteCluster
+    servers: Sequence[Target]
+
+    def running(self) -> set[str]:
+        """Return the ids of the services that have all their tasks.
+
+        It is no error if no server lists them, since the change may be what repairs the Swarm.
+        """
+        try:
+            listing, now = self.read(timeout_s=0)
+        except HostError:
+            self.cluster.say("No server can list the services, so they are not waited for.")
+            return set()
+        states = listing.states(now)
+        return {id_ for id_ in states if states[id_].state in ("up", "settling")}
+
+    def wait(
+        self,
+        ids: Collection[str] | None,
+        context: str,
+        timeout_s: float = PUSH_TIMEOUT_S,
+        patience_s: float = PATIENCE_S,
+    ) -> None:
+        """Return when these services, or all, are up; `context` begins the text of ServicesDown."""
+        if ids is not None and not ids:
+            return
+        cluster, has_waited = self.cluster, False
+
+        def report(names: str) -> None:
+            nonlocal has_waited
+            has_waited = True
+            cluster.say(Progress.of("services", f"wait for {names}"))
+
+        left = service_state.wait_until_up(
+            self.read, ids, cluster.clock, report, timeout_s=timeout_s, patience_s=patience_s
+        )
+        if left:
+            raise ServicesDown(cluster, left, context)
+        if has_waited:
+            cluster.say(Progress.of("services", "up"))
+
+    def read(self, timeout_s: float = ELECTION_TIMEOUT_S) -> tuple[SwarmListing, float]:
+        """Return the listing, and the time on its server; raises HostError."""
+        for _ in polling.attempts(self.cluster.clock, interval_s=2, timeout_s=timeout_s):
+            for server in self.servers:
+                with contextlib.suppress(HostError):
+                    report = node_state.read_swarm(self.cluster, server)
+                    if report.nodes:
+                        return report.listing, report.now
+        hint = f"see {self.cluster.directory.command('diagnose')}"
+        raise HostError("list", "the services", "no server answers for the Swarm", hint)

@@ -1,0 +1,88 @@
+"""Consul's keys and sessions, from the owner's computer: through a server of any release."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from nodeagent.core import json_text, port_numbers
+from nodeagent.core.control_characters import one_line
+from nodeagent.core.errors import HostError
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.laptop.machines.machine_list import Target
+from nodeagent.laptop.push import on_node
+from nodeagent.laptop.ssh import node_state
+from nodeagent.laptop.ssh.cluster import RemoteCluster
+from nodeagent.machine import polling
+from nodeagent.machine.model import Entries, Entry, Op
+from nodeagent.machine.ssh.remote_script import script_for
+
+SCRIPT = script_for(on_node.ask_consul)
+
+
+class NoLeader(HostError):
+    """Each server that answers says that its Consul has no leader, or does not run."""
+
+
+@frozen_dataclass
+class _Answer:
+    status: int  # of HTTP; 0 without a leader
+    body: str
+
+
+@dataclass
+class RemoteConsul:
+    """Its methods ask one server after another, and raise HostError if none answers."""
+
+    cluster: RemoteCluster
+    servers: list[Target]
+    patience_s: float = 30.0  # for an election
+
+    def get(self, *prefixes: str) -> Entries:
+        ops = [Op("get-tree", prefix).to_json() for prefix in prefixes]
+        results = self._put("txn?consistent", ops)["Results"] or ()
+        return {result["KV"]["Key"]: Entry.from_api(result["KV"]) for result in results}
+
+    def transact(self, *ops: Op) -> bool:
+        """Return False if a check has failed."""
+        return self._put("txn", [op.to_json() for op in ops], refusal=409) is not None
+
+    def create_session(self, name: str, ttl_s: int) -> str:
+        """Return a session without health checks, so that it outlasts a reboot of any server."""
+        checks: dict[str, list[str]] = {"Checks": [], "NodeChecks": []}
+        session = {"Name": name, "TTL": f"{ttl_s}s", "LockDelay": "0s", **checks}
+        return str(self._put("session/create", session)["ID"])
+
+    def renew_session(self, session: str) -> None:
+        self._put(f"session/renew/{session}", refusal=404)
+
+    def destroy_session(self, session: str) -> None:
+        self._put(f"session/destroy/{session}")
+
+    def _put(self, path: str, body: object = None, *, refusal: int = 200) -> Any:
+        """Return the answer's JSON; None if its status is `refusal`."""
+        request = (str(port_numbers.CONSUL_HTTP_PORT), path, json.dumps(body))
+        for _ in polling.attempts(self.cluster.clock, interval_s=2, timeout_s=self.patience_s):
+            answer = self._ask_servers(request, (200, refusal))
+            if isinstance(answer, _Answer):
+                return json_text.parse(answer.body) if answer.status == 200 else None
+        raise answer
+
+    def _ask_servers(self, request: Sequence[str], statuses: Sequence[int]) -> _Answer | HostError:
+        kind, cause = HostError, ""
+        for server in tuple(self.servers):
+            try:
+                answer = node_state.read_record(self.cluster, server, SCRIPT, _Answer, *request)
+            except HostError:
+                self.servers.sort(key=server.__eq__)  # it is asked last from now on
+                continue
+            if answer.status in statuses:
+                return answer
+            if answer.status:
+                kind, cause = HostError, f"{server.name} answers {one_line(answer.body[:200])}"
+            elif not cause:
+                kind, cause = NoLeader, "it has no leader"
+        hint = f"see {self.cluster.directory.command('diagnose')}"
+        return kind("use the maintenance lock in", "Consul", cause or "no server answers", hint)
