@@ -14,7 +14,9 @@ reference`, which writes docs/commands.md, and `make golden`, because tests comp
 
 from __future__ import annotations
 
+import argparse
 import atexit
+import contextlib
 import gc
 import logging
 import os
@@ -24,6 +26,7 @@ from typing import ClassVar, TextIO
 
 from nodeagent.commands.parser import make_parser, with_current_verb
 from nodeagent.commands.relay import find_relay
+from nodeagent.commands.verbs import CHANGING_VERBS
 from nodeagent.core.errors import Exit, HostError, NodeagentError
 from nodeagent.machine import standard_streams
 
@@ -35,22 +38,22 @@ log = logging.getLogger("nodeagent")
 def main(argv: Sequence[str] | None = None) -> int:
     """Run one verb and return its exit code; `argv` has no program name in front.
 
-    A reader that goes away, as in `nodeagent status | head -1`, is not an error. A full disk at
-    standard output is reported as one. Any other exception is a bug, and Python ends with its
-    traceback and exit code 1.
+    A reader that goes away, as in `nodeagent status | head -1`, is not an error. It interrupts a
+    command that changes something, as Ctrl-C does. A full disk at standard output is reported as an
+    error. Any other exception is a bug, and Python ends with its traceback and exit code 1.
     """
     if argv is None:  # the process ends with the verb
         argv = sys.argv[1:]
         atexit.register(gc.freeze)  # or Python would free each imported object before it exits
     standard_streams.prepare(_wrap_errors)
+    exit_code: int = Exit.OK
     try:
         try:
-            return _run(argv)
+            exit_code = _run(argv)
         finally:
             sys.stdout.flush()  # at its own exit, Python would report an error here in its own way
     except BrokenPipeError:
         standard_streams.discard_output()
-        return Exit.OK
     except OSError as error:
         if not standard_streams.is_output_error(error):
             raise
@@ -58,6 +61,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         failure = HostError("write to", "standard output", error.strerror)
         print(f"nodeagent: {failure}", file=sys.stderr)
         return failure.exit_code
+    return exit_code
 
 
 def _wrap_errors(text: str, columns: int) -> str:
@@ -69,20 +73,39 @@ def _wrap_errors(text: str, columns: int) -> str:
 def _run(argv: Sequence[str]) -> int:
     """Parse the command line, set up the log and call the verb's function."""
     argv = with_current_verb(argv)
-    try:
-        relay = find_relay(argv)
-        parser = make_parser(argv)
-        arguments = parser.parse_args(relay.words if relay else argv)
-        if arguments.verb is None:
-            parser.print_help(sys.stderr)
-            return Exit.USAGE
-        _set_up_log(arguments.verb, is_verbose=arguments.verbose)
-        return relay.run(arguments) if relay else int(arguments.run(arguments))
-    except NodeagentError as error:
-        print(f"nodeagent: {error}", file=sys.stderr)
-        return error.exit_code
-    except KeyboardInterrupt:
-        return 130  # as shells report SIGINT
+    is_changing = False
+    with contextlib.ExitStack() as stack:
+        try:
+            relay = find_relay(argv)
+            parser = make_parser(argv)
+            arguments = parser.parse_args(relay.words if relay else argv)
+            if arguments.verb is None:
+                parser.print_help(sys.stderr)
+                return Exit.USAGE
+            _set_up_log(arguments.verb, is_verbose=arguments.verbose)
+            is_changing = _changes_something(arguments)
+            if is_changing:
+                stack.enter_context(standard_streams.interruptions)
+            return relay.run(arguments) if relay else int(arguments.run(arguments))
+        except NodeagentError as error:
+            standard_streams.interruptions.end()
+            print(f"nodeagent: {error}", file=sys.stderr)
+            return error.exit_code
+        except KeyboardInterrupt:
+            standard_streams.interruptions.end()
+            if is_changing:
+                import shlex
+
+                again = shlex.join(["nodeagent", *argv])
+                print(f"nodeagent: interrupted. To continue, run: {again}", file=sys.stderr)
+            return 130  # as shells report SIGINT
+
+
+def _changes_something(arguments: argparse.Namespace) -> bool:
+    """A verb that only reads with some options says so with a function `only_reads`."""
+    only_reads = getattr(arguments, "only_reads", lambda _arguments: False)
+    is_plan = getattr(arguments, "plan", False)
+    return arguments.verb in CHANGING_VERBS and not is_plan and not only_reads(arguments)
 
 
 def _set_up_log(verb: str, *, is_verbose: bool) -> None:

@@ -50,6 +50,11 @@ def add_to(verbs: Any) -> None:
     about = "a backup, by its path or its name in the list; alone, say what is in it"
     parser.add_argument("file", type=Path, metavar="FILE", nargs="?", help=about)
     actions = parser.add_mutually_exclusive_group()
+    parser.set_defaults(
+        only_reads=lambda given: (
+            not (given.now or given.restore_object or given.download or given.unpack)
+        )
+    )
     actions.add_argument("--now", action="store_true", help="take one, on a server, and send it")
     about = "the same as nodeagent restore KIND/NAME; an object can come from FILE"
     actions.add_argument("--restore-object", metavar="KIND/NAME", help=about)

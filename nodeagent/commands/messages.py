@@ -9,7 +9,7 @@ import threading
 from collections.abc import Iterator
 
 from nodeagent.commands.verbs import VERBS
-from nodeagent.core.progress import Progress
+from nodeagent.core.progress import Done, Progress
 from nodeagent.core.wrap_text import wrap_command
 from nodeagent.machine import standard_streams, terminal
 from nodeagent.machine.terminal import ProgressRows
@@ -20,6 +20,8 @@ _lock = threading.Lock()  # several machines are worked on at once
 
 def say(message: str) -> None:
     """Print a message on standard output."""
+    if isinstance(message, Done):
+        standard_streams.interruptions.end()
     text = message
     if sys.stdout.isatty():
         text = wrap_message(message, standard_streams.terminal_size(sys.stdout).columns)

@@ -79,6 +79,13 @@ def add_to(verbs: Any) -> None:
         "--directory", metavar="NAME", default="", dest="called", help=argparse.SUPPRESS
     )
     parser.add_argument("--ask", action="store_true", help=argparse.SUPPRESS)
+    parser.set_defaults(only_reads=_only_lists)
+
+
+def _only_lists(arguments: argparse.Namespace) -> bool:
+    word = arguments.directory
+    has_subject = arguments.what or (word and not is_cluster_directory(Path(word)))
+    return bool(arguments.list or arguments.json or not (has_subject or arguments.machines))
 
 
 def run(arguments: argparse.Namespace) -> int:

@@ -41,6 +41,7 @@ def add_to(verbs: Any) -> None:
         action="store_true",
         help="do not wait for the window; for all nodes, but on a worker only for that one",
     )
+    parser.set_defaults(only_reads=lambda given: not given.now)
     parser.add_argument("--json", action="store_true", help="what is due, as JSON")
     about = "with --now: update a node even if a service could start elsewhere without its data"
     parser.add_argument("--force", action="store_true", help=about)

@@ -219,5 +219,13 @@ INTERNAL_VERBS = {
 PUBLIC_VERBS = dict(chain.from_iterable(group.items() for group in GROUPS.values()))
 VERBS = PUBLIC_VERBS | INTERNAL_VERBS
 
+#: The verbs that change a whole cluster. tests/unit/laptop/test_changing_commands.py runs each.
+CLUSTER_CHANGING_VERBS = ("bootstrap", "adopt", *GROUPS["change a cluster"])
+#: A closed output, SIGHUP and SIGTERM interrupt these verbs as Ctrl-C does.
+CHANGING_VERBS = (
+    *(*CLUSTER_CHANGING_VERBS, "apply", "pause", "resume", "install", "leave", "reset", "secrets"),
+    *("bake", "seal", "recovery-task", "wait-for-volumes", "wait-for-encryption"),
+)
+
 #: The names that verbs had in earlier releases. They still work, and no help lists them.
 FORMER_NAMES = {"picture": "record-baseline", "mend-rows": "repair-fdb"}

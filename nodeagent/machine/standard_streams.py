@@ -93,8 +93,23 @@ class _SanitizedStream:
         shown = sanitize(text)
         if self._wrap is not None:
             shown = self._wrap(shown, terminal_size(self._stream).columns)
-        self._stream.write(shown)
+        self._unless_closed(lambda: self._stream.write(shown))
         return len(text)
+
+    def flush(self) -> None:
+        self._unless_closed(lambda: self._stream.flush())
+
+    def _unless_closed(self, write: Callable[[], object]) -> None:
+        """If the reader of a changing command has gone, interrupt it, and write to stderr."""
+        try:
+            write()
+        except OSError as error:
+            if not interruptions.is_active or error.errno not in (errno.EPIPE, errno.EIO):
+                raise
+            discard_output(self._stream)
+            if self is sys.stdout:
+                self._stream = sys.stderr
+            interruptions.interrupt()
 
     def writelines(self, lines: Iterable[str]) -> None:
         for line in lines:
@@ -119,7 +134,58 @@ def is_output_error(error: OSError) -> bool:
     return error.filename is None and error.errno in _WRITE_ERRORS
 
 
-def discard_output() -> None:
+def discard_output(stream: TextIO | None = None) -> None:
     """Send buffered output to /dev/null, so that Python does not fail to flush it at exit."""
     null = os.open(os.devnull, os.O_WRONLY)
-    os.dup2(null, sys.stdout.fileno())
+    os.dup2(null, (stream or sys.stdout).fileno())
+
+
+class _Interruptions:
+    """In its `with` block, SIGTERM, SIGHUP and a closed output raise KeyboardInterrupt, once."""
+
+    def __init__(self) -> None:
+        self._handlers: dict[int, Any] = {}  # those from before
+        self._has_ended = False
+
+    @property
+    def is_active(self) -> bool:
+        return bool(self._handlers)
+
+    def __enter__(self) -> None:
+        import signal
+
+        self._has_ended = False
+        for number in (signal.SIGTERM, signal.SIGHUP):
+            if number == signal.SIGTERM or signal.getsignal(number) != signal.SIG_IGN:  # nohup
+                self._handlers[number] = signal.signal(number, self._raise)
+
+    def __exit__(self, *_exception: object) -> None:
+        import signal
+
+        while self._handlers:
+            signal.signal(*self._handlers.popitem())
+
+    def end(self) -> None:
+        """Let the command print its last lines, whatever happens."""
+        self._has_ended = True
+
+    def interrupt(self) -> None:
+        """Interrupt the main thread, from any thread."""
+        import signal
+        import threading
+
+        signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGTERM)
+
+    def _raise(self, *_signal: object) -> None:
+        if self._has_ended:
+            return
+        self.end()
+        import psutil
+
+        for child in psutil.Process().children():  # Ctrl-C reaches them too; threads wait for them
+            with contextlib.suppress(psutil.Error):
+                child.terminate()
+        raise KeyboardInterrupt
+
+
+interruptions = _Interruptions()

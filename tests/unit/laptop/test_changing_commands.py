@@ -1,0 +1,277 @@
+"""Every command that changes a cluster starts and finishes in the same way.
+
+The commands come from `CLUSTER_CHANGING_VERBS`. A new one is typed as `nodeagent VERB demo`, and
+has to pass these tests; give it a row in `SCENARIOS` if it needs more.
+"""
+
+from __future__ import annotations
+
+import ast
+import io
+import itertools
+import json
+import logging
+import os
+import re
+import shlex
+import signal
+import sys
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+
+from nodeagent import cli
+from nodeagent.commands.verbs import CLUSTER_CHANGING_VERBS
+from nodeagent.laptop import maintenance
+from nodeagent.laptop.adopt import adopt
+from nodeagent.laptop.ssh import consul
+from nodeagent.laptop.ssh.cluster import RUN_NODEAGENT
+from nodeagent.shared.maintenance_lock import MaintenanceLock
+from tests.unit.fakes import FakeClock
+from tests.unit.laptop import test_recover
+from tests.unit.laptop.cluster_model import KEYS, Node
+from tests.unit.laptop.nodes import Laptop
+from tests.unit.laptop.sequences import use_simulated_adapters
+
+SERVERS = ("alder", "birch", "cedar")
+NAMES = (*SERVERS, "daisy")
+
+
+def a_cluster(_monkeypatch):
+    laptop = Laptop(NAMES, servers=3)
+    laptop.model.nodes["elm"] = Node("elm", "10.0.0.5", is_installed=False, is_member=False)
+    return laptop
+
+
+def with_an_edit(monkeypatch):
+    laptop = a_cluster(monkeypatch)
+    laptop.write("engine: {log: {max_size: 1m}}\n")
+    return laptop
+
+
+def with_a_longer_list(monkeypatch):
+    laptop = a_cluster(monkeypatch)
+    Path("more.txt").write_text("elm elm 10.0.0.5 worker\n")
+    return laptop
+
+
+def with_work_on_the_nodes(monkeypatch):
+    """A node does all the work of `adopt --options`, `backup --now` and `update --now`."""
+    laptop = a_cluster(monkeypatch)
+    read, change = laptop.shell._read, laptop.shell._change
+
+    def read_more(node, script, arguments):
+        if script == RUN_NODEAGENT and arguments == ("backup", "--json"):
+            return "{}"
+        if script != adopt.INSPECT_SCRIPT:
+            return read(node, script, arguments)
+        flags = (
+            "has_ufw",
+            "is_half_installed",
+            "is_snap",
+            "has_autolock",
+            "containers",
+            "services",
+        )
+        return json.dumps(
+            dict.fromkeys(flags, 0)
+            | {"hostname": node.hostname, "node_id": node.hostname, "processor": "x86_64"}
+            | {"python": [3, 12], "addresses": [f"{node.address}/16"], "ports": [2377]}
+            | {"is_node": True, "is_adopted": True, "engine": "26.1.5", "daemon_json": ""}
+            | {"state": "active", "swarm_id": "swarm"}
+            | {"nodes": [laptop[name].swarm_node() for name in NAMES]}
+        )
+
+    def change_more(node, script, arguments, stdin):
+        if "--now" not in arguments and "--options" not in script:
+            return change(node, script, arguments, stdin)
+        node.reported["has_worked"] = True
+        return 0
+
+    monkeypatch.setattr(laptop.shell, "_read", read_more)
+    monkeypatch.setattr(laptop.shell, "_change", change_more)
+    return laptop
+
+
+def without_a_quorum(monkeypatch):
+    site, clock = test_recover.two_of_three(), FakeClock()
+    clock.on_wait = site.pass_time
+    monkeypatch.setattr("nodeagent.machine.clock.SystemClock", lambda: clock)
+    return site.laptop
+
+
+def workers_of(laptop):
+    return [name for name, node in laptop.model.nodes.items() if "has_worked" in node.reported]
+
+
+def is_listed(name):
+    return lambda laptop: laptop[name].is_member and name in laptop.read("machines.txt")
+
+
+@dataclass
+class Scenario:
+    words: str = ""  # after `nodeagent VERB demo`
+    is_done: Callable[[Laptop], bool] = lambda _laptop: True
+    prepare: Callable[[pytest.MonkeyPatch], Laptop] = a_cluster
+    needs_logins: bool = True  # it works on all nodes, so it has to name those that it cannot reach
+
+
+SCENARIOS = {
+    "bootstrap": Scenario("more.txt", is_listed("elm"), with_a_longer_list, needs_logins=False),
+    "adopt": Scenario(
+        "demo/machines.txt --options",
+        lambda laptop: len(workers_of(laptop)) == len(NAMES),
+        with_work_on_the_nodes,
+        needs_logins=False,
+    ),
+    "push": Scenario(
+        "", lambda laptop: all("1m" in laptop[name].pushed_spec for name in NAMES), with_an_edit
+    ),
+    "add": Scenario("elm elm 10.0.0.5", is_listed("elm"), needs_logins=False),
+    "remove": Scenario(
+        "cedar",
+        lambda laptop: not laptop["cedar"].spec and "cedar" not in laptop.read("machines.txt"),
+        needs_logins=False,
+    ),
+    "drain": Scenario("cedar", lambda laptop: bool(laptop["cedar"].drained_by), needs_logins=False),
+    "reboot": Scenario("", lambda laptop: [laptop[name].boots for name in NAMES] == [1] * 4),
+    "update": Scenario(
+        "--now", lambda laptop: bool(workers_of(laptop)), with_work_on_the_nodes, False
+    ),
+    "backup": Scenario(
+        "--now", lambda laptop: bool(workers_of(laptop)), with_work_on_the_nodes, False
+    ),
+    "recover": Scenario(
+        "--gone server1 --gone server3 --yes",
+        lambda laptop: "server1" not in laptop.read("machines.txt"),
+        without_a_quorum,
+    ),
+    "uninstall": Scenario("--yes", lambda laptop: not any(laptop[name].spec for name in NAMES)),
+}
+
+
+class Terminal:
+    """Types a command on the real command line, whose standard output is a pipe."""
+
+    def __init__(self, verb, monkeypatch):
+        self.scenario = SCENARIOS.get(verb, Scenario())
+        self.command = f"nodeagent {verb} demo {self.scenario.words}"
+        self.laptop = laptop = self.scenario.prepare(monkeypatch)
+        self.monkeypatch = monkeypatch
+        Path("demo/machines.txt").write_text(laptop.read("machines.txt"))
+        monkeypatch.setattr("nodeagent.machine.ssh.client.SshClient", lambda _: laptop.shell)
+        monkeypatch.setattr(
+            "nodeagent.machine.linux.files.LocalFiles", lambda: laptop.directory.files
+        )
+        monkeypatch.setattr(logging.getLogger("nodeagent"), "handlers", [])
+        monkeypatch.setattr(logging.getLogger("nodeagent"), "propagate", True)
+
+    def type(self, command):
+        """Return the exit code, and what was printed."""
+        reading, writing = os.pipe()
+        errors = io.TextIOWrapper(io.BytesIO(), write_through=True)
+        with open(reading) as self.reader, self.monkeypatch.context() as patch:
+            with open(writing, "w") as output:
+                patch.setattr(sys, "stdout", output)
+                patch.setattr(sys, "stderr", errors)
+                patch.setattr(cli, "_is_journal", lambda _stream: False)
+                exit_code = cli.main(shlex.split(command)[1:])
+            printed = "" if self.reader.closed else self.reader.read()
+        errors.seek(0)
+        return exit_code, printed + errors.read()
+
+    def at_change(self, number, accident):
+        """Requests to Consul count as changes."""
+        changes = itertools.count()
+        self.has_happened = False
+
+        def count(_node, _script):
+            if next(changes) == number:
+                self.has_happened = True
+                accident(self)
+
+        shell = self.laptop.shell
+        shell.before_change = count
+        shell.before_call = lambda node, script: script == consul.SCRIPT and count(node, script)
+
+    @property
+    def nodes_out_of_service(self):
+        model = self.laptop.model
+        holders = MaintenanceLock.among(KEYS, model.consul.kv).holders
+        drained = {node.hostname for node in model.members if node.drained_by == "push"}
+        return drained | {holder.node for holder in holders}
+
+
+@pytest.fixture(autouse=True)
+def _adapters(monkeypatch, tmp_path):
+    use_simulated_adapters(monkeypatch, tmp_path)
+    monkeypatch.setattr("psutil.Process.children", lambda _process: [])  # they are the test's own
+    monkeypatch.setattr(test_recover.recover, "merge_lines", test_recover.merge_lines)
+
+
+ACCIDENTS = {
+    "closed-output": lambda terminal: terminal.reader.close(),
+    "sigterm": lambda _terminal: os.kill(os.getpid(), signal.SIGTERM),
+}
+
+
+@pytest.mark.parametrize("accident", ACCIDENTS)
+@pytest.mark.parametrize("verb", CLUSTER_CHANGING_VERBS)
+def test_an_interrupted_command_tells_the_truth_and_continues(verb, accident, monkeypatch):
+    for number in itertools.count():
+        with monkeypatch.context() as patch:
+            terminal = Terminal(verb, patch)
+            terminal.at_change(number, ACCIDENTS[accident])
+            exit_code, said = terminal.type(terminal.command)
+            if exit_code:
+                assert (exit_code, terminal.has_happened) == (130, True), said
+                for name in terminal.nodes_out_of_service:
+                    assert f"{name}: may be drained, and keeps the maintenance lock" in said, said
+                [again] = re.findall(r"To continue, run: (.*)", said.splitlines()[-1])
+                exit_code, said = terminal.type(again)
+            assert (exit_code, terminal.scenario.is_done(terminal.laptop)) == (0, True), said
+            assert (terminal.nodes_out_of_service, terminal.laptop.model.harms) == (set(), [])
+            if not terminal.has_happened:
+                break
+    assert number, "it has changed nothing, so its scenario needs more"
+
+
+@pytest.mark.parametrize("verb", CLUSTER_CHANGING_VERBS)
+def test_a_node_that_the_list_lacks_is_named_or_needs_no_login(verb, monkeypatch):
+    terminal = Terminal(verb, monkeypatch)
+    laptop = terminal.laptop
+    unlisted = laptop.model.nodes["auto1"] = Node("auto1", "10.0.0.99", is_up=verb != "recover")
+    laptop.shell.before_call = lambda node, _script: node is not unlisted or pytest.fail("login")
+    exit_code, said = terminal.type(terminal.command)
+    assert terminal.scenario.is_done(laptop), said
+    assert "auto1" in said or not terminal.scenario.needs_logins, said
+    assert exit_code == (3 if verb in ("reboot", "recover") else 0), said
+
+
+@pytest.mark.parametrize("verb", CLUSTER_CHANGING_VERBS)
+def test_a_second_server_that_fails_during_a_drain_stops_it(verb, monkeypatch):
+    terminal = Terminal(verb, monkeypatch)
+    laptop, drained = terminal.laptop, []
+
+    def fail_another(node, script):
+        if script == maintenance.DRAIN_SCRIPT and node.is_server and not drained:
+            drained.append((node, node.spec))
+            next(each for each in laptop.model.servers if each is not node).is_up = False
+
+    laptop.shell.before_change = fail_another
+    exit_code, said = terminal.type(terminal.command)
+    assert (terminal.nodes_out_of_service, laptop.model.harms) == (set(), []), said
+    assert (exit_code, bool(drained)) == ((3, True) if drained else (0, False)), said
+    assert bool(drained) == (verb in ("push", "reboot", "remove"))
+    for node, _ in drained:
+        assert (node.boots, node.restarts, node.is_member) == (0, [], True)
+
+
+def test_no_printed_command_has_the_directory_unquoted():
+    """`ClusterDirectory.command` quotes it."""
+    unquoted = re.compile(r"nodeagent [a-z]+ \{[\w.]*(path|directory\.path)\}")
+    for file in Path(cli.__file__).parent.glob("laptop/**/*.py"):
+        strings = (n for n in ast.walk(ast.parse(file.read_text())) if isinstance(n, ast.JoinedStr))
+        assert [text for text in map(ast.unparse, strings) if unquoted.search(text)] == [], file
