@@ -136,18 +136,16 @@ def test_all_nodes_are_rebooted_under_a_client(owner: Owner) -> None:
     assert {each["Availability"] for each in cluster.swarm_nodes(server).values()} == {"Active"}
 
 
-def test_the_commands_after_a_stopped_reboot_work(owner: Owner) -> None:
+def test_the_command_after_a_stopped_reboot_works(owner: Owner) -> None:
     laptop = owner.laptop
     said = laptop.type("nodeagent reboot demo worker1 --timeout 1")
     assert not said.endswith("exit 0")
-    again, end_drain = re.findall(r"nodeagent (?:reboot|push) demo.*", said)
+    [again] = re.findall(r"nodeagent reboot demo.*", said)
     wait_until(
         lambda: laptop.type("nodeagent status demo").endswith("exit 0"), 180, "its boot", pause_s=5
     )
     assert cluster.swarm_nodes(owner["server1"])["worker1"]["Availability"] == "Drain"
-    laptop.must(end_drain)
-    traffic.wait_running(owner["server1"], {"shop_db": 1})
-    laptop.must(again)
+    assert "worker1: reboot" not in laptop.must(again)
     assert laptop.must("nodeagent exec demo db -- cat /data/table") == "rows\nexit 0"
 
 

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import re
+from functools import partial
 
 from nodeagent.core import paths
 from tests.campaigns.recover.conftest import RECOVER, Owner
 from tests.lab.clusters import cluster
-from tests.lab.rig.host import wait_until
+from tests.lab.observers.membership import voters
+from tests.lab.rig.host import Waiting, wait_until
 from tests.lab.scenarios import backups
 
 
@@ -41,9 +43,27 @@ def test_three_of_five_are_lost_and_each_log_continues_from_its_newest(owner: Ow
     for machine in (first, second):
         assert "swarm" in machine.sh(f"ls {paths.RECOVERY_COPIES}/*").split()
 
-    [add] = re.findall(r"nodeagent add .*", said)
-    [line] = owner.rent("server6")
-    owner.laptop.must(add.replace("NAME LOGIN", line) + " --open")
+
+def test_two_of_three_servers_are_replaced_by_following_what_is_printed(owner: Owner) -> None:
+    """They are rebuilt at once, so they answer with other host keys. No command is refused."""
+    owner.create(3)
+    laptop = owner.laptop
+    owner.destroy("server1", "server3")
+    owner.rent("server1", "server3")
+
+    def first_command(verb: str) -> str | Waiting:
+        said = " ".join(laptop.type(f"nodeagent {verb} demo").split())
+        commands = re.findall(r"nodeagent \w+ demo", said)
+        return commands[0] if commands[:1] == [RECOVER] else Waiting(said)
+
+    for verb in ("status", "diagnose"):
+        wait_until(partial(first_command, verb), 120, f"{verb} to name recover first", pause_s=5)
+    # On a terminal, it asks whether the servers are gone.
+    said = laptop.must(f"echo yes | script -qec '{RECOVER} | cat' /dev/null")
+    assert "The cluster is recovered." in said
+    for add in re.findall(r"nodeagent add .*--replace", said):
+        laptop.must(add)
+    assert len(voters(owner["server2"])) == 3
     owner.assert_whole()
 
 

@@ -30,6 +30,8 @@ THIRD = "3b6f613289423273b21e2bf9fe993b1dfc8d7ea5"
 FOURTH = "a60f0e9ef4b089eba141cb5a97395cd530a569e6"
 #: The fifth, the first with backups of volumes. Its snapshots have neither serials nor sizes.
 FIFTH = "ac0f0fa5a458e283b2b29e0d70d693d20ba9a090"
+#: The sixth, the last whose agents and commands have no common maintenance lock.
+SIXTH = "f5d88bf20602c25786c32a0cab1a6eeaa33dbb47"
 THIRD_VERSION = "0.2.0"  # the fourth has the same number
 DOWNLOADED_WHEELS = build_release.CACHE / release_builder.WHEELS  # by `make dist`
 PRINT_BUILT_FILE = """
