@@ -21,6 +21,7 @@ from nodeagent.machine.swarm.services import SwarmService, SwarmTask
 
 STABLE_S = 10.0  # twice as long as the Swarm monitors an updated task by default
 MAX_CRASH_LIFETIME_S = 120.0  # a task that fails later than this is not part of a crash loop
+DEFAULT_RESTART_DELAY_S = 5.0  # swarmkit api/defaults/service.go
 POLL_S = 1.0
 
 
@@ -72,13 +73,16 @@ def _judge(
     ]
     # The tasks of a lost node count as running until the Swarm has marked it as down.
     running = [task for task in tasks if task.is_running and task.node_id in ready]
-    failures = [task for task in tasks if task.state in ("failed", "rejected")]
+    failed_states = ["failed", "rejected"] + ([] if _may_complete(service) else ["complete"])
+    failures = [task for task in tasks if task.state in failed_states]
     failure = max(failures, key=lambda task: task.updated_at, default=None)
-    if _lacks_tasks(service, tasks, running, ready):
+    failed_at = failure.updated_at if failure else -math.inf
+    done = [task for task in tasks if task.state == "complete" and task.updated_at > failed_at]
+    if _lacks_tasks(service, running + done, ready):
         return _judge_lacking(service, tasks, failure, ready)
     for task in running:
         if failure and _may_crash_again(task, failure, now):
-            return ServiceState(service.name, "starting", safe_line(failure.error))
+            return ServiceState(service.name, "starting", _describe(failure))
     # A node that has just returned may not have reported yet that its tasks are gone.
     since = [max(task.updated_at, ready[task.node_id].updated_at) for task in running]
     if now - max(since, default=-math.inf) < STABLE_S:
@@ -86,15 +90,21 @@ def _judge(
     return ServiceState(service.name, "up")
 
 
+def _may_complete(service: SwarmService) -> bool:
+    """Whether its tasks are meant to exit with 0: once, or with a pause between their runs."""
+    template = service.template
+    is_server = service.ports or template.health_check
+    is_periodic = template.restart_delay_s > DEFAULT_RESTART_DELAY_S and not is_server
+    return is_periodic or template.restart_condition != "any"
+
+
+def _describe(task: SwarmTask) -> str:
+    return safe_line(task.error) or "its task has exited"
+
+
 def _lacks_tasks(
-    service: SwarmService,
-    tasks: list[SwarmTask],
-    running: list[SwarmTask],
-    ready: dict[str, SwarmNode],
+    service: SwarmService, present: list[SwarmTask], ready: dict[str, SwarmNode]
 ) -> bool:
-    present = running
-    if service.template.restart_condition != "any":  # then a task may end with success
-        present = running + [task for task in tasks if task.state == "complete"]
     if not service.is_global:
         return len({task.slot for task in present}) < service.replicas
     occupied = {task.node_id for task in present}
@@ -110,12 +120,12 @@ def _judge_lacking(
     ready: dict[str, SwarmNode],
 ) -> ServiceState:
     wanted = [task for task in tasks if task.is_wanted]
-    unplaced = [task.error for task in wanted if task.state == "pending" and task.error]
+    unplaced = [task for task in wanted if task.state == "pending" and task.error]
     problem = "its update is paused" if service.is_paused else ""
     if not any(meets_constraints(service.template, node) for node in ready.values()):
         problem = "no ready node meets its constraints"
-    elif unplaced or failure:
-        problem = safe_line(failure.error if failure and not unplaced else unplaced[0])
+    elif culprit := next(iter(unplaced), failure):
+        problem = _describe(culprit)
     is_starting = not problem or any(task.state in ("preparing", "starting") for task in wanted)
     reason = problem or "it has too few running tasks"
     return ServiceState(service.name, "starting" if is_starting else "failing", reason)

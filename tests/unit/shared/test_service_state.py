@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from datetime import datetime, timezone
+from typing import Any
 
 import pytest
 
@@ -19,17 +20,19 @@ PINNED = {**TEMPLATE, "Placement": {"Constraints": ["node.id==gone"]}}
 ALDER, BIRCH = (SwarmNode(name, name, "worker", "ready") for name in ("alder", "birch"))
 
 
-def ago(seconds):
+def ago(seconds: float) -> str:
     return datetime.fromtimestamp(NOW - seconds, timezone.utc).isoformat()
 
 
-def service(update="", template=TEMPLATE, *, is_global=False):
-    mode = {"Global": {}} if is_global else {"Replicated": {"Replicas": 1}}
+def service(update: str = "", template: Any = TEMPLATE, *, is_global: bool = False) -> SwarmService:
+    mode: Any = {"Global": {}} if is_global else {"Replicated": {"Replicas": 1}}
     spec = {"Name": "web", "Mode": mode, "TaskTemplate": template}
     return SwarmService({"ID": "web", "Spec": spec, "UpdateStatus": {"State": update}})
 
 
-def task(state="running", since=600, *, lived=1, template=TEMPLATE):
+def task(
+    state: str = "running", since: int = 600, *, lived: int = 1, template: Any = TEMPLATE
+) -> SwarmTask:
     has_ended = state in ("failed", "complete")
     return SwarmTask(
         {"ServiceID": "web", "NodeID": "alder", "Slot": 1, "Spec": template}
@@ -40,6 +43,8 @@ def task(state="running", since=600, *, lived=1, template=TEMPLATE):
 
 
 ONE_SHOT = {**TEMPLATE, "RestartPolicy": {"Condition": "none"}}
+PERIODIC = {**TEMPLATE, "RestartPolicy": {"Delay": 3600 * 10**9}}
+RAN = task("complete", template=PERIODIC)
 CASES = {
     "has run for long": (service(), [task()], "up"),
     "has just started": (service(), [task(since=3)], "settling"),
@@ -54,12 +59,19 @@ CASES = {
     "has outlived its crash": (service(), [task("failed", 50, lived=30), task(since=45)], "up"),
     "is pinned to a lost node": (service(template=PINNED), [], "failing"),
     "has done its work": (service(template=ONE_SHOT), [task("complete", template=ONE_SHOT)], "up"),
+    "waits for its next run": (service(template=PERIODIC), [RAN], "up"),
+    "has failed in its last run": (
+        service(template=PERIODIC),
+        [RAN, task("failed", 2, template=PERIODIC)],
+        "failing",
+    ),
+    "keeps exiting with 0": (service(), [task("complete", 2), task("ready", 2)], "failing"),
     "is global, and lacks a node": (service(is_global=True), [task()], "starting"),
 }
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_the_state_of_a_service_that(case):
+def test_the_state_of_a_service_that(case: str) -> None:
     judged, tasks, expected = CASES[case]
     assert SwarmListing([judged], tasks, [ALDER, BIRCH]).states(NOW)["web"].state == expected
 
@@ -71,11 +83,13 @@ def test_the_state_of_a_service_that(case):
         (SwarmNode("alder", "alder", "worker", "ready", updated_at=NOW - 1), "settling"),
     ],
 )
-def test_the_task_of_a_node_that_was_away_proves_nothing_yet(node, expected):
+def test_the_task_of_a_node_that_was_away_proves_nothing_yet(
+    node: SwarmNode, expected: str
+) -> None:
     assert SwarmListing([service()], [task()], [node, BIRCH]).states(NOW)["web"].state == expected
 
 
-def wait(tasks, now):
+def wait(tasks: list[SwarmTask], now: float) -> tuple[list[str], float]:
     clock = FakeClock()
     listing, began = SwarmListing([service()], tasks, [ALDER]), clock.monotonic()
     left = service_state.wait_until_up(
@@ -84,9 +98,9 @@ def wait(tasks, now):
     return [str(each) for each in left], clock.monotonic() - began
 
 
-def test_a_leader_whose_clock_is_ahead_does_not_prolong_the_wait():
+def test_a_leader_whose_clock_is_ahead_does_not_prolong_the_wait() -> None:
     assert wait([task(since=0)], NOW - 3600) == ([], service_state.STABLE_S)
 
 
-def test_the_wait_for_a_service_that_keeps_failing_ends_early():
+def test_the_wait_for_a_service_that_keeps_failing_ends_early() -> None:
     assert wait([task("failed", 2)], NOW) == (["web: exit 1"], 45)
