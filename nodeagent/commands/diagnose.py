@@ -39,6 +39,7 @@ if TYPE_CHECKING:
     from nodeagent.laptop.machines.machine_list import Target
     from nodeagent.laptop.ssh.cluster import RemoteCluster
     from nodeagent.machine.model import JsonObject
+    from nodeagent.machine.protocols import Clock
     from nodeagent.shared.findings import Facts, Outcome, Verdict
     from nodeagent.shared.reports.diagnose_report import ServiceVerdict, Terminal
 
@@ -165,11 +166,9 @@ def run(arguments: argparse.Namespace) -> int:
         )
         if arguments.bundle == Path("-"):  # it is on standard output, and nothing may follow it
             return EXIT_CODES[verdict.outcome]
-    if service_verdict is not None:
-        _print_service_verdict(arguments, service_verdict, _as_json(facts, verdict, took_s))
-        return _exit_code(arguments, service_verdict.outcome)
-    _print_verdict(arguments, facts, verdict, took_s)
-    return _exit_code(arguments, verdict.outcome)
+    data = _as_json(facts, verdict, took_s) if arguments.json else {}
+    _print_report(arguments, verdict, service_verdict, data, took_s)
+    return _exit_code(arguments, (service_verdict or verdict).outcome)
 
 
 def _tell_cluster_from_service(arguments: argparse.Namespace) -> None:
@@ -234,9 +233,9 @@ def _collect_and_judge(
     from nodeagent.diagnose import diagnose
     from nodeagent.diagnose.collect import Comparison, Context
     from nodeagent.diagnose.steps import query_step_states
+    from nodeagent.machine.clock import SystemClock
     from nodeagent.machine.linux.files import LocalFiles
     from nodeagent.machine.probes.local_probes import LocalProbes
-    from nodeagent.shared.reports import diagnose_report
 
     bundled_facts = None
     if arguments.facts:
@@ -246,10 +245,7 @@ def _collect_and_judge(
     else:
         require_linux("diagnose")
     comparison = Comparison(peer=read_digest(arguments.like) if arguments.like else None)
-    deadline = time.monotonic()
-    if arguments.wait and bundled_facts is None:  # the facts in a file do not change
-        deadline += arguments.timeout or math.inf
-    last_message = ""
+    wait = _Wait(arguments)
 
     def diagnose_once() -> tuple[Facts, Verdict]:
         facts = bundled_facts
@@ -266,7 +262,7 @@ def _collect_and_judge(
             facts = diagnose.collect_facts(context, only=arguments.only, wait_for_all=wait_for_all)
         return facts, diagnose.diagnose(facts, only=arguments.only)
 
-    while True:
+    for _ in wait.attempts(SystemClock(), INTERVAL_S):
         began = time.monotonic()
         if bundled_facts is None:
             is_root = LocalProbes().is_root()
@@ -276,45 +272,72 @@ def _collect_and_judge(
         else:
             facts, verdict = diagnose_once()
         service_verdict = None
-        outcome, message = verdict.outcome, diagnose_report.headline(verdict)
         if arguments.service is not None:
             service_verdict = _judge_service(arguments.service, facts, verdict)
             service_verdict = _with_task_nodes(arguments, service_verdict, verdict)
-            outcome, message = service_verdict.outcome, service_verdict.headline
-        if outcome == "ok" or time.monotonic() >= deadline:
-            return facts, verdict, service_verdict, time.monotonic() - began
-        if message != last_message:
+        if wait.is_over_on_node(verdict, service_verdict):
+            break
+    return facts, verdict, service_verdict, time.monotonic() - began
+
+
+class _Wait:
+    """Repeats a diagnosis for `--wait`, and prints each new verdict on standard error."""
+
+    def __init__(self, arguments: argparse.Namespace) -> None:
+        is_asked = arguments.wait and not arguments.facts  # the facts in a file do not change
+        self._timeout_s = (arguments.timeout or math.inf) if is_asked else 0.0
+        self._last_message = ""
+
+    def attempts(self, clock: Clock, interval_s: float) -> Iterator[float]:
+        from nodeagent.machine import polling
+
+        return polling.attempts(clock, interval_s=interval_s, timeout_s=self._timeout_s)
+
+    def is_over_on_node(self, verdict: Verdict, service: ServiceVerdict | None) -> bool:
+        from nodeagent.shared.reports.diagnose_report import headline
+
+        message = service.headline if service else headline(verdict)
+        return self.is_over((service or verdict).outcome, message, service)
+
+    def is_over(self, outcome: Outcome, message: str, service: ServiceVerdict | None) -> bool:
+        """Whether all is healthy, or a failed update is explained; otherwise print `message`."""
+        final = ("ok", "fail", "warn") if service and service.has_failed_update else ("ok",)
+        if outcome in final:
+            return True
+        if self._timeout_s and message != self._last_message:
             print(message, file=sys.stderr, flush=True)
-            last_message = message
-        _wait_for_next_attempt(deadline)
+        self._last_message = message
+        return False
 
 
-def _wait_for_next_attempt(deadline: float) -> None:
-    from nodeagent.machine.clock import SystemClock
-
-    left_s = max(deadline - time.monotonic(), 0)
-    SystemClock().wait(min(INTERVAL_S, left_s))
-
-
-def _print_verdict(
-    arguments: argparse.Namespace, facts: Facts, verdict: Verdict, took_s: float
+def _print_report(
+    arguments: argparse.Namespace,
+    verdict: Verdict,
+    service: ServiceVerdict | None,
+    data: JsonObject,
+    took_s: float,
+    command: str = "nodeagent diagnose",
+    fix_location: str = "",
 ) -> None:
-    from nodeagent.core import wrap_text
-    from nodeagent.machine.terminal import has_colours
+    """Print what one node, this one or another, says about itself or about a service."""
     from nodeagent.shared.reports import diagnose_report
 
+    terminal = _terminal()
     if arguments.json:
-        print(json.dumps(_as_json(facts, verdict, took_s), indent=2))
-        return
-    paint = diagnose_report.Paint(is_on=has_colours())
-    text = diagnose_report.as_text(
-        verdict,
-        wrap_text.columns(),
-        took_s,
-        is_all=arguments.all,
-        paint=paint,
-        fix_columns=wrap_text.fix_columns(),
-    )
+        text = json.dumps(service.in_json(data) if service else data, indent=2) + "\n"
+    elif service:
+        text = service.as_text(terminal, fix_location)
+    else:
+        text = diagnose_report.as_text(
+            verdict,
+            terminal.columns,
+            took_s,
+            is_all=arguments.all,
+            paint=terminal.paint,
+            command=command,
+            fix_location=fix_location,
+            fix_columns=terminal.fix_columns,
+        )
     sys.stdout.write(text)
 
 
@@ -390,8 +413,8 @@ def _diagnose_cluster(arguments: argparse.Namespace, cluster: RemoteCluster) -> 
     from nodeagent.laptop.diagnose import judge_cluster, judge_cluster_service
     from nodeagent.laptop.ssh.cluster import command_here
 
-    progress = _Progress(is_shown=arguments.wait)
-    for _ in _attempts(arguments, cluster):
+    wait = _Wait(arguments)
+    for _ in wait.attempts(cluster.clock, CLUSTER_INTERVAL_S):
         began = cluster.clock.monotonic()
         reports = laptop_diagnose.diagnose_all(cluster, options=_node_options(arguments))
         took_s = cluster.clock.monotonic() - began
@@ -400,9 +423,8 @@ def _diagnose_cluster(arguments: argparse.Namespace, cluster: RemoteCluster) -> 
         else:
             reports = laptop_diagnose.with_servers_advice(cluster, reports, arguments.service)
             verdict = judge_cluster_service(reports, arguments.service)
-        if verdict.outcome == "ok":
+        if wait.is_over(verdict.outcome, laptop_diagnose.headline(verdict), verdict.service):
             break
-        progress.show(laptop_diagnose.headline(verdict))
 
     if arguments.json:
         print(json.dumps(laptop_diagnose.as_json(verdict, took_s), indent=2))
@@ -421,62 +443,25 @@ def _diagnose_node(
     """Raises HostError if the node gives no report in the last attempt."""
     from nodeagent.laptop import diagnose as laptop_diagnose
     from nodeagent.laptop.ssh.cluster import command_here
-    from nodeagent.shared.reports import diagnose_report
 
-    progress = _Progress(is_shown=arguments.wait)
+    wait, options = _Wait(arguments), _node_options(arguments)
     answer: laptop_diagnose.NodeReport | HostError
-    for _ in _attempts(arguments, cluster):
+    for _ in wait.attempts(cluster.clock, CLUSTER_INTERVAL_S):
         try:
-            answer = laptop_diagnose.diagnose_node(
-                cluster, machine, options=_node_options(arguments)
-            )
+            answer = laptop_diagnose.diagnose_node(cluster, machine, options=options)
         except HostError as error:
             answer = error
-            progress.show(str(error))
+            wait.is_over("incomplete", str(error), None)
             continue
-        outcome, message = answer.verdict.outcome, diagnose_report.headline(answer.verdict)
-        if arguments.service is not None:
-            service_verdict = answer.about(arguments.service)
-            outcome, message = service_verdict.outcome, service_verdict.headline
-        if outcome == "ok":
+        service = answer.about(arguments.service) if arguments.service else None
+        if wait.is_over_on_node(answer.verdict, service):
             break
-        progress.show(message)
     if isinstance(answer, HostError):
         raise answer
-    if arguments.service is not None:
-        location = laptop_diagnose.fix_location([machine])
-        _print_service_verdict(arguments, service_verdict, answer.data, location)
-        return outcome
-
-    if arguments.json:
-        print(json.dumps(answer.data, indent=2))
-        return answer.verdict.outcome
-    terminal = _terminal()
-    text = diagnose_report.as_text(
-        answer.verdict,
-        terminal.columns,
-        answer.took_s,
-        is_all=arguments.all,
-        paint=terminal.paint,
-        command=command_here(cluster, "diagnose", "--node", machine.name),
-        fix_location=laptop_diagnose.fix_location([machine]),
-        fix_columns=terminal.fix_columns,
-    )
-    sys.stdout.write(text)
-    return answer.verdict.outcome
-
-
-def _print_service_verdict(
-    arguments: argparse.Namespace,
-    verdict: ServiceVerdict,
-    node_report: JsonObject,
-    fix_location: str = "",
-) -> None:
-    """Print what one node, this one or another, says about a service."""
-    if arguments.json:
-        print(json.dumps(verdict.in_json(node_report), indent=2))
-    else:
-        sys.stdout.write(verdict.as_text(_terminal(), fix_location))
+    command = command_here(cluster, "diagnose", "--node", machine.name)
+    location = laptop_diagnose.fix_location([machine])
+    _print_report(arguments, answer.verdict, service, answer.data, answer.took_s, command, location)
+    return (service or answer.verdict).outcome
 
 
 def _node_options(arguments: argparse.Namespace) -> list[str]:
@@ -487,29 +472,9 @@ def _node_options(arguments: argparse.Namespace) -> list[str]:
     return options
 
 
-def _attempts(arguments: argparse.Namespace, cluster: RemoteCluster) -> Iterator[float]:
-    from nodeagent.machine import polling
-
-    timeout_s = (arguments.timeout or math.inf) if arguments.wait else 0.0
-    return polling.attempts(cluster.clock, interval_s=CLUSTER_INTERVAL_S, timeout_s=timeout_s)
-
-
 def _terminal() -> Terminal:
     from nodeagent.core.wrap_text import columns, fix_columns
     from nodeagent.machine.terminal import has_colours
     from nodeagent.shared.reports.diagnose_report import Paint, Terminal
 
     return Terminal(columns(), Paint(is_on=has_colours()), fix_columns())
-
-
-class _Progress:
-    """Prints each new verdict on standard error, while `--wait` goes on."""
-
-    def __init__(self, *, is_shown: bool) -> None:
-        self._is_shown = is_shown
-        self._last_message = ""
-
-    def show(self, message: str) -> None:
-        if self._is_shown and message != self._last_message:
-            print(message, file=sys.stderr, flush=True)
-        self._last_message = message

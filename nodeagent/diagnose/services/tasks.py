@@ -32,12 +32,7 @@ from nodeagent.core.redaction import safe_line
 from nodeagent.diagnose.baseline.baseline import read_consul_key
 from nodeagent.diagnose.collect import CLOCK, HOST_NAME, Context, FactSource, map_concurrently
 from nodeagent.diagnose.engine.data_root import read_containers
-from nodeagent.diagnose.engine.facts import (
-    CALL_TIMEOUT_S,
-    REQUIRES_ENGINE,
-    query_engine,
-    try_engine_query,
-)
+from nodeagent.diagnose.engine.facts import REQUIRES_ENGINE, query_engine, try_engine_query
 from nodeagent.diagnose.services.failures import ServiceFailure, join_names, on_node, on_server
 from nodeagent.diagnose.use.containers import last_log_lines
 from nodeagent.machine.docker.timestamps import parse_timestamp
@@ -47,6 +42,7 @@ from nodeagent.machine.swarm.services import SwarmService, SwarmTask
 from nodeagent.shared.findings import Check, Facts, Finding, failure, note, post_startup_check
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.reports.diagnose_report import count_noun
+from nodeagent.shared.service_state import SwarmListing
 
 if TYPE_CHECKING:
     from nodeagent.diagnose.services.on_worker import OwnTask
@@ -130,7 +126,7 @@ TASK_RETRY_S = 20.0  # the Swarm starts the next task after 5 s, and it takes a 
 _TASK_ERROR = re.compile(r'time="([^"]+)".*"fatal task error" error="(.*)" .*service\.id=(\w+)')
 
 
-class KnownService(TypedDict):
+class KnownService(TypedDict, total=False):
     """A service. Only a manager knows all of them, and their numbers of tasks in the Swarm."""
 
     name: str
@@ -138,6 +134,8 @@ class KnownService(TypedDict):
     running: int  # on a worker, the tasks on that node
     desired: int | None  # None on a worker, and for a job
     replaced_on: list[str]  # the node of each task that `_replaced_tasks` finds
+    waits_for: str  # why it is not up; "" if it is, or if that is not known
+    has_failed_update: bool  # its update is paused, or the Swarm has recently rolled it back
 
 
 class FailureFacts(TypedDict):
@@ -195,15 +193,10 @@ def _service_facts(context: Context) -> ServiceFacts:
         failures = _explain_listed(context, record)
         reported_at = record.written_at
     is_manager = services is not None
-    unsettled = {each.service for each in failures if each.is_transient or each.severity != "info"}
-    replaced = _replaced_tasks(context, services) if services else {}
-    known = [
-        _known(each, replaced.get(each.id, []), is_settled=each.name not in unsettled)
-        for each in services or ()
-    ]
+    known = _local_services(context) if services is None else _known(context, services, failures)
     return {
         "is_manager": is_manager,
-        "known": known if is_manager else _local_services(context),
+        "known": known,
         "failures": [_failure_facts(context, each, is_manager=is_manager) for each in failures],
         "reported_at": reported_at,
     }
@@ -220,52 +213,61 @@ def _happens_here(context: Context, failure: ServiceFailure) -> bool:
     return short_hostname(context.probes.hostname()) in nodes
 
 
-def _replaced_tasks(context: Context, services: Sequence[SwarmService]) -> dict[str, list[str]]:
+def _known(
+    context: Context, services: Sequence[SwarmService], failures: Sequence[ServiceFailure]
+) -> list[KnownService]:
+    """A service that has done its work counts as a job: no task of it is to be waited for."""
+    now = context.probes.clock()["now"]
+    listed = try_engine_query(context, "/tasks") if services else None
+    nodes = try_engine_query(context, "/nodes") if listed else None
+    all_tasks = [SwarmTask(each) for each in listed or ()]
+    swarm = SwarmListing(services, all_tasks, [SwarmNode.from_api(each) for each in nodes or ()])
+    states = swarm.states(now) if nodes else {}
+    replaced = _replaced_tasks(swarm, now - REPLACED_WITHIN_S)
+    unsettled = {each.service for each in failures if each.is_transient or each.severity != "info"}
+    # The state of a rollback stays until the next update, but its warning only for an hour.
+    warned = {each.service for each in failures if each.severity == "warn"}
+    known = []
+    for each in services:
+        lacks_tasks = each.running_tasks < each.desired_tasks
+        is_job = each.is_job or (lacks_tasks and each.name not in unsettled and may_complete(each))
+        is_rolled_back = each.was_rolled_back_by_swarm and each.name in warned
+        service = KnownService(
+            name=each.name,
+            stack=each.stack,
+            running=each.running_tasks,
+            desired=None if is_job else each.desired_tasks,
+            replaced_on=replaced.get(each.id, []),
+            waits_for=states[each.id].reason if each.id in states and not is_job else "",
+            has_failed_update=each.is_paused or is_rolled_back,
+        )
+        known.append(service)
+    return known
+
+
+def _replaced_tasks(swarm: SwarmListing, since: float) -> dict[str, list[str]]:
     """Return, by the service's id, the nodes of the tasks that were recently taken from them.
 
     The Swarm records no reason. A task that has neither ended by itself nor was outdated by an
     update has lost its node, which was down or drained.
     """
-    since = context.probes.clock()["now"] - REPLACED_WITHIN_S
-    by_id = {service.id: service for service in services}
-    node_ids: dict[str, list[str]] = {}
-    listed = try_engine_query(context, "/tasks", CALL_TIMEOUT_S, **{"desired-state": ["shutdown"]})
-    for task in map(SwarmTask, listed or ()):
+    by_id = {service.id: service for service in swarm.services}
+    names = {node.id: node.name for node in swarm.nodes}
+    nodes: dict[str, list[str]] = {}
+    for task in swarm.tasks:
         service = by_id.get(task.service_id)
         if service is None or task.is_wanted or task.has_ended or not task.container_id:
             continue
-        is_recent = task.updated_at > max(since, service.updated_at)
-        if is_recent and task.template.is_same_as(service.template):
-            node_ids.setdefault(service.id, []).append(task.node_id)
-    nodes = try_engine_query(context, "/nodes") if node_ids else None
-    names = {node.id: node.name for node in map(SwarmNode.from_api, nodes or ())}
-    return {id_: [names.get(each, each) for each in ids] for id_, ids in node_ids.items()}
-
-
-def _known(service: SwarmService, replaced_on: list[str], *, is_settled: bool) -> KnownService:
-    """A service that has done its work counts as a job: no task of it is to be waited for."""
-    lacks_tasks = service.running_tasks < service.desired_tasks
-    is_job = service.is_job or (lacks_tasks and is_settled and may_complete(service))
-    return {
-        "name": service.name,
-        "stack": service.stack,
-        "running": service.running_tasks,
-        "desired": None if is_job else service.desired_tasks,
-        "replaced_on": replaced_on,
-    }
+        if task.updated_at > max(since, service.updated_at) and service.is_current(task):
+            nodes.setdefault(service.id, []).append(names.get(task.node_id, task.node_id))
+    return nodes
 
 
 def _local_services(context: Context) -> list[KnownService]:
     containers = context.cached(read_containers)
     names = [each["service"] for each in containers if each["state"] == "running"]
     return [
-        {
-            "name": name,
-            "stack": "",
-            "running": names.count(name),
-            "desired": None,
-            "replaced_on": [],
-        }
+        KnownService(name=name, stack="", running=names.count(name), desired=None, replaced_on=[])
         for name in sorted(set(names) - {""})
     ]
 

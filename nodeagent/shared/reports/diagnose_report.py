@@ -357,6 +357,8 @@ class ListedService:
     running: int
     desired: int | None
     replaced_on: tuple[str, ...] = ()
+    waits_for: str = ""
+    has_failed_update: bool = False
 
 
 @frozen_dataclass
@@ -376,6 +378,7 @@ class ServiceVerdict:
     summary: str  # the sentence for when nothing is wrong with them
     is_from_manager: bool
     not_examined: str = ""  # what could not be looked at, to follow "not looked at:"
+    has_failed_update: bool = False  # of one of them, so waiting does not help
 
     @property
     def scope(self) -> list[str]:
@@ -454,8 +457,9 @@ def judge_service(verdict: Verdict, services: ServiceList, word: str) -> Service
             "there is such a service: only a server of this release does, while its Swarm works"
         )
         results.append(Result(tasks_result.check, "unknown", reason=summary))
-    waits_for = _waits_for(results, selected)
-    return ServiceVerdict(Verdict(tuple(results), waits_for), names, summary, services.is_manager)
+    own = Verdict(tuple(results), _waits_for(results, selected))
+    has_failed = any(each.has_failed_update for each in selected)
+    return ServiceVerdict(own, names, summary, services.is_manager, has_failed_update=has_failed)
 
 
 def _select_names(verdict: Verdict, services: ServiceList, word: str) -> frozenset[str]:
@@ -532,9 +536,11 @@ def _waits_for(results: Sequence[Result], selected: Sequence[ListedService]) -> 
     for result in results:
         if result.status == "converging" and result.finding is not None:
             return f"this to end: {result.finding.cause}"
-    for service in selected:
-        if service.running < (service.desired or 0) and not any(each.is_open for each in results):
+    for service in () if any(each.is_open for each in results) else selected:
+        if service.running < (service.desired or 0):
             return (
                 f"service {service.name}, which runs {service.running} of {service.desired} tasks"
             )
+        if service.waits_for:
+            return one_line(f"service {service.name} to be up: {service.waits_for}")
     return ""
