@@ -104,10 +104,11 @@ class Restore:
             return
         self.confirm(f"Restore {self.request.name} in cluster {self.spec.cluster}?")
         self._record([*restores, *planner.superseded(restores)], records)
-        self._create_services(
-            subject, missing, {name for each in restores for name in each.services}
+        held = {name for each in restores for name in each.services}
+        self._create_services(subject, missing, held)
+        restore_volumes.until_restored(
+            self.spec, self.host, restores, self.request, self.say, missing
         )
-        restore_volumes.until_restored(self.spec, self.host, restores, self.request, self.say)
 
     # -- what is meant
 
@@ -381,6 +382,7 @@ class Restore:
         self._create_services(subject, missing, set())
         restore_volumes.until_released(self.host, names)
         self.say(f"Nothing holds {starting} any more.")
+        restore_volumes.until_up(self.host, (), names, self.request.directory, self.say)
 
 
 def _time_of(name: str) -> float:

@@ -14,15 +14,15 @@ from nodeagent.agent.features.volumes.restores import (
     Swarm,
     allowed_nodes,
 )
+from nodeagent.agent.steps import swarm_mode
 from nodeagent.core.control_characters import one_line
 from nodeagent.core.errors import Exit, HostError, RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.quantities import MINUTE_S, format_duration
-from nodeagent.core.redaction import safe_line
 from nodeagent.machine import polling
 from nodeagent.machine.protocols import Host
-from nodeagent.machine.swarm.nodes import meets_constraints
 from nodeagent.machine.swarm.services import Mount, SwarmService
+from nodeagent.shared import service_state
 from nodeagent.shared.backups import backup_volumes, choice, holds
 from nodeagent.shared.backups.backup_volumes import is_single
 from nodeagent.shared.backups.choice import Choice, Chooser, Selection
@@ -344,45 +344,29 @@ def _node_of(repository: str) -> str:
 
 # -- Waits for restores of volumes, and says how they have ended.
 #
-# It returns only if every wanted volume has its data. Otherwise the first command in its error is
-# the one that brings it.
+# It returns only if every wanted volume has its data, and the services are up. Otherwise its error
+# ends with the commands for what is left.
 
 POLL_S = 1.0
 PROGRESS_INTERVAL_S = 30.0
 RETRY_TIMEOUT_S = 45.0  # for a node to get new credentials, and to try them
-START_TIMEOUT_S = 10 * MINUTE_S  # for the services of a rehearsal, whose images are pulled first
-MAX_FAILED_TASKS = 3  # of one service in a rehearsal; its database may start later than it does
+START_TIMEOUT_S = 10 * MINUTE_S  # for the services, whose images are pulled first
+CRASH_PATIENCE_S = 45.0  # a service may fail until the database that it needs has started
 Say = Callable[[str], None]
 
 
-class NotRestored(RefusedError):
-    """Some volumes lack their data. The text says why, and how to get it."""
-
-
-class _Progress:
-    """Says what is waited for, when that changes and again after an interval."""
-
-    def __init__(self, say: Say) -> None:
-        self._say = say
-        self._said_at: dict[str, float] = {}
-
-    def report(self, line: str, waited_s: float) -> None:
-        if line not in self._said_at:
-            self._say(line)
-        elif waited_s - self._said_at[line] >= PROGRESS_INTERVAL_S:
-            self._say(f"{line}, for {format_duration(waited_s)} now")
-        else:
-            return
-        self._said_at[line] = waited_s
-
-    def report_restores(self, restores: Sequence[VolumeRestore], waited_s: float) -> None:
-        for each in restores:
-            if each.node and each.is_unfinished:
-                work = "choosing backups for" if each.state == "waiting" else each.state
-                error = f" (the last attempt has failed: {each.error})" if each.error else ""
-                self.report(
-                    one_line(f"{each.node}: {work} {', '.join(each.names)}{error}"), waited_s
-                )
+def _report_progress(
+    restores: Sequence[VolumeRestore], waited_s: float, said_at: dict[str, float], say: Say
+) -> None:
+    """Say what is waited for, when that changes and again after an interval."""
+    for each in restores:
+        work = "choosing backups for" if each.state == "waiting" else each.state
+        error = f" (the last attempt has failed: {each.error})" if each.error else ""
+        line = one_line(f"{each.node}: {work} {', '.join(each.names)}{error}")
+        is_due = line not in said_at or waited_s - said_at[line] >= PROGRESS_INTERVAL_S
+        if each.node and each.is_unfinished and is_due:
+            say(f"{line}, for {format_duration(waited_s)} now" if line in said_at else line)
+            said_at[line] = waited_s
 
 
 def until_restored(
@@ -391,19 +375,20 @@ def until_restored(
     restores: Sequence[VolumeRestore],
     request: RestoreRequest,
     say: Say,
+    created: Collection[str] = (),
 ) -> None:
-    """Follow the restores of one request; raises NotRestored and HostError."""
-    ids, progress = {restore.id for restore in restores}, _Progress(say)
+    """Wait for one request's restores and `created` services; raises RefusedError and HostError."""
+    ids = {restore.id for restore in restores}
+    said_at: dict[str, float] = {}
     for waited_s, records in poll(spec, host):
         restores = [each for each in records.restores if each.id in ids]
-        progress.report_restores(restores, waited_s)
+        _report_progress(restores, waited_s, said_at, say)
         running = [each for each in restores if each.state in ("downloading", "exchanging")]
         if not running:
             break
         for restore in running:
             if restore.node not in records.nodes:
                 raise HostError("wait for", restore.node, "it is down, and goes on when it is back")
-    swarm = Swarm.read(host)
     _say_results(restores, say)
     failed = [each for each in restores if each.error]
     if len(restores) < len(ids):
@@ -415,26 +400,23 @@ def until_restored(
             selection = replace(selection, at=holds.time_before(first))
         lines = [f"{_describe(each)}: {each.error}" for each in failed]
         lines.append("To restore the backup before it:" if first.is_damaged else "To try again:")
-        error = NotRestored(
-            "\n".join([*lines, f"  {shlex.join([*request.command, *selection.words])}"])
-        )
+        lines.append(f"  {shlex.join([*request.command, *selection.words])}")
+        error = RefusedError("\n".join(lines))
         error.exit_code = Exit.WAITING
         raise error
-    for line in _placement_advice(restores, swarm):
-        say(line)
+    until_up(host, restores, created, request.directory, say)
 
 
 def until_cluster_is_restored(spec: NodeSpec, host: Host, directory: str, say: Say) -> None:
-    """Follow the restores of a restored cluster, once all its new machines are nodes.
-
-    Raises NotRestored and HostError.
-    """
-    progress = _Progress(say)
+    """Wait for a restored cluster's volumes and services; raises RefusedError and HostError."""
+    if swarm_mode.decide(spec, host).kind == "classic":  # it has neither
+        return
+    said_at: dict[str, float] = {}
     failing_since: dict[str, float] = {}
     for waited_s, records in poll(spec, host):
-        restored = records.restored
-        if restored is None:
+        if records.restored is None:
             return
+        restored = records.restored
         members = [member for member in host.consul.members() if member.alive]
         if spec.rehearsal and restored.unassigned:  # no former node returns, and no more will come
             backups_restore.assign_all(spec, host, records, members)
@@ -446,7 +428,7 @@ def until_cluster_is_restored(spec: NodeSpec, host: Host, directory: str, say: S
             if each.is_unfinished and (each.is_automatic or each.state != "waiting")
             if each.node or each.repository not in absent
         ]
-        progress.report_restores(running, waited_s)
+        _report_progress(running, waited_s, said_at, say)
         # An early failure may be that of the credentials which the backup had.
         failing = [each.id for each in running if each.error or each.node not in records.nodes]
         failing_since = {id_: failing_since.get(id_, waited_s) for id_ in failing}
@@ -459,11 +441,10 @@ def until_cluster_is_restored(spec: NodeSpec, host: Host, directory: str, say: S
     restores = [each for each in records.restores if each.at >= records.restored_at]
     _say_results(restores, say)
     if unfinished := [each for each in restores if each.is_unfinished]:
-        raise NotRestored("\n".join(_describe_unfinished(unfinished, records, swarm, directory)))
-    for line in _placement_advice(restores, swarm):
-        say(line)
-    if spec.rehearsal:
-        _until_services_run(host, directory, say)
+        raise RefusedError("\n".join(_describe_unfinished(unfinished, records, swarm, directory)))
+    if restored.stopped:
+        say(one_line(f"Not running at the time of the backup: {', '.join(restored.stopped)}"))
+    until_up(host, restores, swarm.by_name.keys() - restored.stopped, directory, say)
 
 
 def _say_results(restores: Sequence[VolumeRestore], say: Say) -> None:
@@ -494,19 +475,6 @@ def _describe_unfinished(
     yield f"Until then, {', '.join(services)} will not start on an empty volume."
 
 
-def _placement_advice(restores: Sequence[VolumeRestore], swarm: Swarm) -> Iterator[str]:
-    """Yield what keeps a service from running on the node that has got its data."""
-    for restore in restores:
-        node = swarm.ready_node(restore.node)
-        if node is None or restore.error:
-            continue
-        users = swarm.services_of(restore) or backup_volumes.users(swarm.by_name, restore.names)
-        for service in users:
-            if commands := holds.commands_to_admit(service, node):
-                yield f"{service.name} cannot run on {node.name}, which has its data. On a server:"
-                yield from (f"  {command}" for command in commands)
-
-
 def until_released(host: Host, names: Collection[str]) -> None:
     """Return when these services have lost their constraints; raises HostError."""
     for _ in polling.attempts(host.clock, interval_s=POLL_S, timeout_s=3 * UNBLOCK_TIMEOUT_S):
@@ -517,46 +485,46 @@ def until_released(host: Host, names: Collection[str]) -> None:
     raise HostError("release", held[0], "no server has done it", "see nodeagent status")
 
 
-def _until_services_run(host: Host, directory: str, say: Say) -> None:
-    """Return when all tasks run, and have passed their health checks; raises RefusedError."""
-    progress = _Progress(say)
-    for waited_s in polling.attempts(host.clock, interval_s=POLL_S, timeout_s=START_TIMEOUT_S):
-        swarm = Swarm.read(host)
-        services = [service for service in swarm.services if not service.is_job]
-        lacking = [service for service in services if not _runs(service, swarm)]
-        if not lacking:
-            say(f"All services run: {', '.join(sorted(each.name for each in services)) or 'none'}")
-            return
-        progress.report(f"waiting for {', '.join(each.name for each in lacking)} to run", waited_s)
-        if waited_s > RETRY_TIMEOUT_S and all(_cannot_start(each, swarm) for each in lacking):
-            break
-    lines = ["the data is restored, but not all services run:"]
-    lines += [f"  {service.name}: {_last_error(service, swarm)}" for service in lacking]
-    raise RefusedError("\n".join([*lines, f"To see why: nodeagent diagnose {directory}"]))
+def until_up(
+    host: Host, restores: Sequence[VolumeRestore], others: Collection[str], directory: str, say: Say
+) -> None:
+    """Wait for the services of finished restores, and for `others`; raises RefusedError."""
+    restores = [each for each in restores if not each.error]
+    # A task that was stopped for the exchange is still listed for a moment, and a new node may
+    # lack its labels. No new task is up before this time anyway.
+    host.clock.wait(service_state.STABLE_S if restores else 0.0)
+    swarm = Swarm.read(host)
+    _check_placement(restores, swarm)
+    names = {*others, *(name for each in restores for name in each.services)}
+    awaited = {s.id: s.name for s in swarm.services if s.name in names and not s.is_job}
+    left = service_state.wait_until_up(
+        lambda: (Swarm.read(host), host.clock.now()),
+        awaited,
+        host.clock,
+        lambda names: say(f"Waiting until these services are up: {names}"),
+        timeout_s=START_TIMEOUT_S,
+        patience_s=CRASH_PATIENCE_S,
+    )
+    if left:
+        lines = ["the restore is complete, but these services are not up:"]
+        lines += [*(f"  {each}" for each in left), "To see why, and how to fix it:"]
+        lines += [f"  {shlex.join(['nodeagent', 'diagnose', directory, s.name])}" for s in left]
+        raise RefusedError("\n".join(lines))
+    if awaited:
+        say(one_line(f"Up: {', '.join(sorted(awaited.values()))}"))
 
 
-def _runs(service: SwarmService, swarm: Swarm) -> bool:
-    """Tasks on the former nodes count as running until those are down."""
-    ready = {node.id for node in swarm.nodes if node.state == "ready"}
-    tasks = [task for task in swarm.tasks_of(service) if task.node_id in ready]
-    running = sum(task.is_running for task in tasks)
-    return running >= (max(len(tasks), 1) if service.is_global else service.replicas)
-
-
-def _cannot_start(service: SwarmService, swarm: Swarm) -> bool:
-    own = [task for task in swarm.tasks if task.service_id == service.id]
-    ready = [node for node in swarm.nodes if node.state == "ready"]
-    failed = [
-        task for task in own if task.has_ended and task.node_id in {each.id for each in ready}
-    ]
-    if any(task.state in ("preparing", "starting") and task.is_wanted for task in own):
-        return False
-    is_unplaced = any(task.is_wanted and task.state == "pending" and task.error for task in own)
-    has_node = any(meets_constraints(service.template, node) for node in ready)
-    return is_unplaced or not has_node or len(failed) >= MAX_FAILED_TASKS
-
-
-def _last_error(service: SwarmService, swarm: Swarm) -> str:
-    own = [task for task in swarm.tasks if task.service_id == service.id and task.error]
-    last = max(own, key=lambda task: task.created_at, default=None)
-    return safe_line(last.error) if last else "it has too few running tasks"
+def _check_placement(restores: Sequence[VolumeRestore], swarm: Swarm) -> None:
+    """Raise RefusedError if a service that wants tasks cannot run on the node with its data."""
+    problems, commands = [], []
+    for restore in restores:
+        node = swarm.ready_node(restore.node)
+        users = swarm.services_of(restore) or backup_volumes.users(swarm.by_name, restore.names)
+        for service in users:
+            admitting = holds.commands_to_admit(service, node) if node else []
+            if admitting and (service.is_global or service.replicas):
+                problems.append(f"{service.name} cannot run on {restore.node}, which has its data")
+                commands += [f"  {command}" for command in admitting]
+    if problems:
+        heading = f"the data is restored, but {'; '.join(problems)}. Run this on a server:"
+        raise RefusedError("\n".join([heading, *dict.fromkeys(commands)]))

@@ -57,7 +57,7 @@ class _Engine(DockerDaemon):
     def contents(self) -> JsonObject:
         with self._call("list what is in the Swarm of", JOIN_TIMEOUT_S) as client:
             return {
-                "service": client.services(),
+                "service": self.query("/services?status=true"),  # ignored before API 1.41
                 "secret": client.secrets(),
                 "config": client.configs(),
                 "network": client.networks(filters={"scope": ["swarm"]}),

@@ -240,6 +240,11 @@ class SwarmService(JsonView):
         return self._max_concurrent if self._completions < 0 else self._completions
 
     @property
+    def is_stopped(self) -> bool:
+        """Whether it wants tasks and runs none; False if it was listed without their counts."""
+        return not self.is_job and self.running_tasks == 0 < self.desired_tasks
+
+    @property
     def is_updating(self) -> bool:
         return self.update_state in ("updating", "rollback_started")
 

@@ -102,6 +102,7 @@ class RestoreRecord:
     # The Consul node ids of the machines that have returned, or replace a former node.
     assigned: Annotated[tuple[str, ...], Key("seated")] = ()
     workers: tuple[str, ...] = ()  # the Swarm node ids of the backup's workers; 0.2.0 writes none
+    stopped: tuple[str, ...] = ()  # the services that wanted tasks at the backup, and ran none
 
     @classmethod
     def parse(cls, text: str) -> RestoreRecord | None:

@@ -175,7 +175,7 @@ def test_a_lost_nodes_volume_is_restored_on_another_or_given_up(owner: Owner) ->
     owner.destroy("worker1")
     said = owner.laptop.must("nodeagent remove demo worker1 --destroyed --yes")
     [advice] = [each for each in volumes.commands_in(said) if "volume/notes" in each]
-    [label] = volumes.commands_in(owner.laptop.must(advice.replace("NODE", "server1")))
+    [label] = owner.refused(advice.replace("NODE", "server1"))
     server.sh(label)
     assert server.sh(f"docker exec {volumes.container(server, 'notes')} ls /data") == "kept"
 

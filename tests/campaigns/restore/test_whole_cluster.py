@@ -80,7 +80,7 @@ def test_a_rehearsal_contacts_no_node_and_writes_nothing(owner: Owner) -> None:
     (home / "machines.txt").rename(home / "spare.txt")
     said = owner.laptop.must(pages.printed("restore.md", "--rehearse"))
     assert "services really run" in said
-    assert "All services run: notes, site_db" in said
+    assert "Up: notes, site_db" in said
     [node] = [
         owner[name]
         for name in ("server5", "worker5")
@@ -119,7 +119,7 @@ def test_four_machines_are_restored_onto_one_while_a_pipeline_deploys(owner: Own
     server.sh("systemctl stop pipeline")
 
     assert "notes" not in volumes.started_containers(server)
-    [admit] = volumes.commands_in(owner.laptop.must(volumes.commands_in(said)[0]))
+    [admit] = owner.refused(volumes.commands_in(said)[0])
     server.sh(admit)
     assert server.sh(f"docker exec {volumes.container(server, 'notes')} ls /data") == "kept"
     owner.laptop.must(RESTORE)

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from nodeagent.core import paths
 from tests.lab.clusters import cluster, owners_machines
-from tests.lab.rig import pages
+from tests.lab.rig import images, pages
 from tests.lab.rig.lab import Lab
 from tests.lab.scenarios import backups
 from tests.lab.scenarios.backups import KEPT, address_plan
@@ -36,6 +36,10 @@ def test_bootstrap_restores_a_backup_of_each_format(lab: Lab, tmp_path: Path) ->
                 site.machines[name] = lab.machine(name, address=address)
                 let_in(site[name], address.replace("10.10.", "192.0."), key)
                 site[name].boot()
+            for machine in site.machines.values():  # a restore waits for the services
+                machine.wait_cloud_init(300)
+            url = lab.serve(images.box_archive())
+            cluster.on_all(list(site.machines.values()), f"curl -sSf {url} | docker load")
             (tmp_path / "demo.backup").write_bytes(backup.read_bytes()[:-1])
             assert "demo.backup is damaged" in laptop.must(f"! {command} 2>&1")
             assert not cluster.inside(site["server-f1"], str(paths.PROGRAM)).exists()
@@ -44,7 +48,7 @@ def test_bootstrap_restores_a_backup_of_each_format(lab: Lab, tmp_path: Path) ->
             said = laptop.must(f"{released_form} --servers server-f1 2>&1")
             assert "2 services: shop_db, shop_web" in said
             assert "All 2 nodes are ready" in said
-            site.load_image(site.machines.values())
+            assert "Up: shop_db, shop_web" in said
             backups.wait_stack(site.machines.values(), "worker-f1")
             server = site["server-f1"]
             assert server.sh("docker swarm unlock-key -q") == (KEPT / "unlock-key").read_text()

@@ -52,7 +52,7 @@ def test_a_removed_object_is_restored_from_a_backup(site: Site) -> None:
     assert (again.returncode, "remove it first" in again.stderr) == (3, True)
     said = server.sh("nodeagent backup --restore-object service/shop_db")
     assert re.findall(r"^(\w+) shop_", said, re.MULTILINE) == ["config", "network", "service"]
-    server.sh("nodeagent restore demo shop")
+    assert "Up: shop_web" in server.sh("nodeagent restore demo shop")
     backups.wait_stack(site.machines.values(), "worker1")
     assert server.sh("docker stack ls --format '{{.Name}} {{.Services}}'") == "shop 2"
     server.sh("nodeagent backup --restore-object network/own")

@@ -89,6 +89,7 @@ def test_all_machines_are_lost_and_one_command_brings_the_rows_back(owner: Owner
     command = pages.printed(PAGE, "--machines machines.txt\n").strip()
     said = owner.laptop.must(f"{command} --open")
     assert "worker2: site_database is back" in said
+    assert "Up: db, files" in said
     assert "What it had before" not in said, "a task has started on an empty volume"
     server, worker = owner["server2"], owner["worker2"]
     assert query(worker, ROWS) == "kept"

@@ -275,6 +275,7 @@ class Restorer:
                 False,
                 nodes,
                 workers=tuple(node.swarm_node_id for node in manifest.nodes if not node.is_server),
+                stopped=tuple(name for name, each in backup.services.items() if each.is_stopped),
             )
             reason = "publish the address of the restored Swarm's manager to the workers"
             return change(

@@ -49,6 +49,7 @@ from nodeagent.shared.records.volume_records import (
     VolumeState,
     WantedVolume,
 )
+from nodeagent.shared.service_state import SwarmListing
 from nodeagent.spec.spec import NodeSpec
 
 # -- A server's part of a restore of volumes: takes it through its states, and holds its services.
@@ -67,12 +68,8 @@ KEEP_ENDED_S = DAY_S
 
 
 @frozen_dataclass
-class Swarm:
-    """What a manager lists."""
-
-    services: Sequence[SwarmService]
-    tasks: Sequence[SwarmTask]
-    nodes: Sequence[SwarmNode]
+class Swarm(SwarmListing):
+    """What a manager lists, with the look-ups that restores need."""
 
     @classmethod
     def read(cls, host: Host) -> Swarm:
