@@ -9,14 +9,16 @@ from __future__ import annotations
 
 import contextlib
 import shlex
+import tempfile
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import replace
+from dataclasses import field, replace
 from functools import cached_property, partial
 from pathlib import Path
 from typing import IO
 
 import yaml
 
+from nodeagent.core import paths
 from nodeagent.core.control_characters import one_line
 from nodeagent.core.errors import Exit, HostError, RefusedError, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
@@ -29,6 +31,7 @@ from nodeagent.laptop.bootstrap.bootstrap import Bootstrap, BootstrapRequest
 from nodeagent.laptop.bootstrap.machine_facts import FactsByName
 from nodeagent.laptop.directory.directory import ClusterDirectory
 from nodeagent.laptop.directory.records import servers_among
+from nodeagent.laptop.push.plan import PLAN_ENDING
 from nodeagent.laptop.ssh.cluster import (
     RUN_NODEAGENT,
     NoMachineAnswers,
@@ -46,6 +49,7 @@ from nodeagent.shared.backups.storage import Storage, StoredBackups
 from nodeagent.shared.reports import backup_list, restore_list
 from nodeagent.spec import cluster_secrets, spec
 from nodeagent.spec.cluster_secrets import ServerSecrets
+from nodeagent.spec.keys import Restore
 from nodeagent.spec.spec import Spec
 
 REHEARSAL_WARNING = (
@@ -53,6 +57,8 @@ REHEARSAL_WARNING = (
     "storage. But its services really run, with their secrets: they can send mail, call other "
     "servers and write to shared storage, as they do in {name}."
 )
+# A server has the backup under its digest until the restore is done, and then among its backups.
+READ_BACKUP_SCRIPT = f'cat {paths.RESTORE_FILES}/"$1" 2>&- || cat {paths.BACKUPS}/*"$2" 2>&-'
 
 
 def relay(cluster: RemoteCluster, words: Sequence[str], answers: IO[bytes] | None) -> int:
@@ -90,6 +96,7 @@ class ClusterRestore:
     selection: Selection = Selection()
     file: Path | None = None  # the backup to take, in place of one from the storage
     confirm: Callable[[str], None] = lambda _question: None  # raises RefusedError for a no
+    installed: list[str] = field(default_factory=list)  # the packages that reading has needed
 
     @property
     def is_rehearsal(self) -> bool:
@@ -110,20 +117,32 @@ class ClusterRestore:
         facts = self._inspect()
         preflight.check_rehearsal(self.request.targets, facts, is_rehearsal=self.is_rehearsal)
         self._check_no_server_runs()
+        begun = _begun_restore(facts)
+        recorded = Selection.parse(begun.at or "", begun.sources)
+        selection = recorded if self.selection == Selection() else self.selection
         with contextlib.ExitStack() as stack:
+            if given is None and begun.sha256 and selection == recorded:
+                given = self._open_file(stack.enter_context(self._from_servers(begun.sha256)))
             if given is None:
                 opened = self._open_storage(self._address())
                 stored = opened.read_cluster()
-                chosen = self._choose_cluster(stored, facts)
-                source = self._open_file(stack.enter_context(opened.downloaded(chosen)))
+                path = stack.enter_context(opened.downloaded(self._choose_cluster(stored)))
+                source = replace(self._open_file(path), selection=selection)
                 lines = list(self._choose_volumes(source, opened, stored))
             else:
-                source, lines = given, self._choose_volumes_of_file(given)
+                source = replace(given, selection=selection)
+                lines = self._choose_volumes_of_file(source)
+            if begun.sha256 and (begun.sha256, recorded) != (source.sha256, selection):
+                raise self._other_choice_error()
             self._say_plan(source, lines)
-            if not self.request.is_plan:
-                self.confirm(f"Restore cluster {self.request.name} onto these machines?")
-            request = replace(self.request, source=replace(source, selection=self.selection))
-            return bootstrap_verb.run(self.bootstrap, request)
+            request = replace(self.request, source=source)
+            if not request.is_plan:
+                self.confirm(f"Restore cluster {request.name} onto these machines?")
+                return bootstrap_verb.run(self.bootstrap, request)
+            bootstrap_verb.add_machines(self.bootstrap, request)
+        ending = f"Only {', '.join(self.installed)} was installed. To restore, leave out --plan."
+        self.bootstrap.say(ending if self.installed else PLAN_ENDING)
+        return Exit.OK
 
     # -- before anything is read
 
@@ -210,7 +229,9 @@ class ClusterRestore:
         reader = servers_among(self.request.targets)[0]
         remote = RemoteRestic(self.bootstrap.shell, reader.ssh)
         self.bootstrap.say(f"{reader.name}: reading the storage with restic")
-        remote.install(packages_for(address))
+        self.installed.extend(remote.install(packages_for(address)))
+        if self.installed:
+            self.bootstrap.say(f"{reader.name}: installed {', '.join(self.installed)} with apt")
         restic = storage.with_credentials(address, credentials.files)
         restic = replace(restic, is_read_only=True, run_process=remote.run)
         return Storage(restic, self._keys, partial(contents.read, self.tools, key=key))
@@ -222,27 +243,40 @@ class ClusterRestore:
         keys_file = self.directory.secrets_file
         return open_local_file(path, self.request.name, keys_file, self.tools, files, pki)
 
+    @contextlib.contextmanager
+    def _from_servers(self, sha256: str) -> Iterator[Path]:
+        """Yield a temporary copy of the backup that the new servers have begun to restore."""
+        shell, suffix = self.bootstrap.shell, backup_names.name_suffix(sha256)
+        for server in self.request.servers:
+            with tempfile.NamedTemporaryFile(prefix="nodeagent-", suffix=suffix) as file:
+                shell.attach(server.ssh, READ_BACKUP_SCRIPT, sha256, suffix, output=file)
+                if self.tools.digest(Path(file.name)) == sha256:
+                    yield Path(file.name)
+                    return
+        raise RefusedError(f"the servers no longer have their backup, *{suffix}: add --file FILE")
+
     # -- choosing
 
-    def _choose_cluster(self, stored: StoredBackups, facts: FactsByName) -> storage.ClusterBackup:
-        if not stored.cluster:
-            lines = [
-                f"there is no backup of the cluster at {redact(self._address())}",
-                *stored.problems,
-            ]
-            raise RefusedError(
-                "; ".join(lines) + ". Correct the address, or name a file with --file"
-            )
-        for backup in stored.cluster:  # an interrupted restore goes on with the one that it had
-            start_of_digest = backup.name.removesuffix(".backup").rpartition("-")[2]
-            if any(
-                f"sha256: {start_of_digest}" in each.spec.replace("'", "")
-                for each in facts.values()
-            ):
-                return backup
-        return choice.choose_cluster(
-            stored, self.selection, self.bootstrap.clock.now(), self.command
+    def _other_choice_error(self) -> RefusedError:
+        resume = list(self.command)
+        if self.file:
+            position = resume.index("--file")
+            del resume[position : position + 2]
+        return RefusedError(
+            "a restore with another --at, --from or --file has already begun on these machines.\n"
+            f"To continue it:\n  {shlex.join(resume)}\n"
+            "To remove that cluster from the machines, and restore this backup instead:\n"
+            f"  {shlex.join(['nodeagent', 'uninstall', str(self.bootstrap.directory.path)])}\n"
+            f"  {shlex.join([*self.command, *self.selection.words])}"
         )
+
+    def _choose_cluster(self, stored: StoredBackups) -> storage.ClusterBackup:
+        if not stored.cluster:
+            lack = f"there is no backup of the cluster at {redact(self._address())}"
+            causes = "; ".join([lack, *stored.problems])
+            raise RefusedError(f"{causes}. Correct the address, or name a file with --file")
+        now = self.bootstrap.clock.now()
+        return choice.choose_cluster(stored, self.selection, now, self.command)
 
     def _choose_volumes_of_file(self, source: RestoreSource) -> list[str]:
         """A file is restored also while the storage is away, or only it has the credentials."""
@@ -267,19 +301,19 @@ class ClusterRestore:
         names = {name for restore in wanted for name in restore.names}
         known = manifest.repository_names
         stored = opened.read_volumes(replace(stored, problems=()), known, names.__contains__)
-        choice.check_sources(stored, self.selection)
+        choice.check_sources(stored, source.selection)
         name = backup_names.file_name(manifest.cluster, manifest.taken_at, source.sha256)
         end = choice.end_for_volumes(stored, name, manifest.taken_at)
         own = [each for each in stored.cluster if each.lineage == manifest.lineage]
         chooser = Chooser(
-            replace(stored, cluster=own), self.selection, now, known, backup.services, end
+            replace(stored, cluster=own), source.selection, now, known, backup.services, end
         )
         choices = [chooser.choose(restore) for restore in wanted]
         whole = [each for each in choices if not each.missing]
         if reasons := [doubt.reason for each in whole for doubt in each.doubts]:
             raise RefusedError(choice.refusal(reasons, chooser.options(whole), self.command))
         yield from restore_list.plan_lines(each.restore for each in whole)
-        if not self.selection.at and any(each.taken_at > end for each in stored.volumes):
+        if not source.selection.at and any(each.taken_at > end for each in stored.volumes):
             yield f"Volumes have backups from after {format_time(end)} too, which --at can name."
         for each in choices:
             if each.missing:
@@ -292,3 +326,11 @@ class ClusterRestore:
             say(one_line(line) if not line.startswith(" ") else line)
         if self.is_rehearsal:
             say(REHEARSAL_WARNING.format(name=self.request.name))
+
+
+def _begun_restore(facts: FactsByName) -> Restore:
+    """Return the choice that an earlier run has written into a new server's spec, if any."""
+    for name, each in facts.items():
+        if each.role == "server":
+            return spec.parse(each.spec, f"the spec of {name}", Spec).restore
+    return Restore()

@@ -353,9 +353,9 @@ for each; do command -v "${{each%=*}}" >/dev/null || missing="$missing ${{each#*
 [ "$missing" ] || exit 0
 ! [ -e {paths.CLOUD_INIT_ENABLED} ] || cloud-init status --wait >/dev/null
 export DEBIAN_FRONTEND=noninteractive NEEDRESTART_SUSPEND=1
-apt-get -qq update
-exec apt-get -qq -o DPkg::Lock::Timeout={LOCK_TIMEOUT_S} install --no-install-recommends \\
-    --no-remove $missing >/dev/null
+apt-get -qq update >/dev/null
+apt-get -qq -o DPkg::Lock::Timeout={LOCK_TIMEOUT_S} install --no-install-recommends \\
+    --no-remove $missing >/dev/null && echo $missing
 """
 # The outcome follows restic's output, on a line of its own.
 _MAIN = """
@@ -378,10 +378,10 @@ class RemoteRestic:
     shell: RemoteShell
     login: str
 
-    def install(self, packages: Mapping[str, str]) -> None:
-        """Install the packages whose programs are missing; the keys are the programs' names."""
+    def install(self, packages: Mapping[str, str]) -> list[str]:
+        """Install the packages whose programs, the keys, are missing; return those packages."""
         pairs = [f"{program}={package}" for program, package in packages.items()]
-        self.shell.run(self.login, _INSTALL_SCRIPT, *pairs, timeout_s=TIMEOUT_S)
+        return self.shell.run(self.login, _INSTALL_SCRIPT, *pairs, timeout_s=TIMEOUT_S).split()
 
     def run(self, call: Call, output: IO[bytes]) -> Outcome:
         """As `restic_process.run`; raises HostError. The secrets are in no argument."""

@@ -103,7 +103,7 @@ class Option:
 
 def refusal(reasons: Iterable[str], options: Sequence[Option], command: Sequence[str]) -> str:
     """Return the text that lists the options; `command` is what was typed, without a selection."""
-    lines = ["nothing was changed, because it is not certain which backup you mean:"]
+    lines = ["nothing was restored, because it is not certain which backup you mean:"]
     lines += [f"  {reason}" for reason in dict.fromkeys(reasons)]
     return "\n".join([*lines, *option_lines(options, command)])
 

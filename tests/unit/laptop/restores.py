@@ -1,0 +1,185 @@
+"""Sets up a lost cluster, its storage and new machines, for `nodeagent restore demo --machines`.
+
+The laptop's code is real down to the shell. The storage answers restic's reading commands, and
+`wait-for-volumes` runs the nodes' real code on a simulated server.
+"""
+
+from __future__ import annotations
+
+import ast
+import functools
+import hashlib
+import json
+import re
+import tempfile
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import IO, Any
+
+import pytest
+
+from nodeagent.agent.operations import restore_volumes
+from nodeagent.core.errors import NodeagentError
+from nodeagent.core.quantities import DAY_S, exact_time
+from nodeagent.laptop import restic_credentials
+from nodeagent.laptop.ssh.cluster import RUN_NODEAGENT
+from nodeagent.machine.backup import file_format
+from nodeagent.machine.ssh.login import RemoteResult
+from nodeagent.shared.backups import backup_names, contents, storage
+from nodeagent.shared.records.backup_records import FormerNode
+from nodeagent.shared.records.volume_records import VolumeBackup
+from nodeagent.spec import cluster_secrets
+from tests.unit.agent.features.backups.test_backup_file import sample_backup
+from tests.unit.agent.operations.restore.restored_cluster import RestoredCluster, database
+from tests.unit.fakes import PKI, FakeClock
+from tests.unit.laptop.cluster_model import Node
+from tests.unit.laptop.nodes import CLUSTER_YAML, Laptop, keys_of
+
+SERVER, WORKER = "poplar", "willow"  # the new machines
+NEWEST_AT = FakeClock().now() - 600
+OLDER_AT = NEWEST_AT - 2 * DAY_S
+REPOSITORY = backup_names.repository_name("birch", "secret")
+STORAGE = "backups: {volumes: {repository: 'rest:http://storage.example/demo'}}\n"
+
+
+def prepare(laptop: Laptop, monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    """Destroy a secured laptop's cluster; return the words after `nodeagent restore demo`.
+
+    Call `use_simulated_adapters` first. Each change of a machine passes `Shell.before_change`.
+    """
+    return Site(laptop, monkeypatch).words
+
+
+@dataclass
+class Site:
+    """The new machines, and the storage with two backups of the cluster and of its volume."""
+
+    laptop: Laptop
+    monkeypatch: pytest.MonkeyPatch
+    cluster: RestoredCluster = field(default_factory=RestoredCluster)
+    with_restic: set[str] = field(default_factory=set)  # host names
+
+    def __post_init__(self) -> None:
+        laptop, patch = self.laptop, self.monkeypatch.setattr
+        for node in laptop.model.nodes.values():
+            node.is_up = node.is_member = False
+        lines = []
+        for name, address, role in ((SERVER, "10.0.1.1", "server"), (WORKER, "10.0.1.2", "worker")):
+            lines.append(f"{name} {name} {address} {role}\n")
+            laptop.model.nodes[name] = Node(name, address, is_installed=False, is_member=False)
+        laptop.write(STORAGE)
+        Path("new.txt").write_text("".join(lines))
+        Path("release").write_text("a release")
+        Path("demo/cluster.yaml").touch()  # by which the command recognises a cluster's directory
+        self.words = ["--machines", "new.txt", "--yes"]
+        self._call_others, self._attach_others = laptop.shell.call, laptop.shell.attach
+        patch(laptop.shell, "call", self._call)
+        patch(laptop.shell, "attach", self._attach)
+        patch("nodeagent.machine.ssh.client.SshClient", lambda _known_hosts: laptop.shell)
+        patch("nodeagent.machine.linux.files.LocalFiles", lambda: laptop.directory.files)
+        files, exists = laptop.directory.files, laptop.directory.files.exists
+        patch(files, "exists", lambda at: at.exists() if at.suffix == ".backup" else exists(at))
+        release = Path("release").absolute()
+        patch("nodeagent.commands.file_arguments._file_of_running_program", lambda _: release)
+        patch("nodeagent.laptop.bootstrap.preflight.release_processor", lambda _: "")
+
+    def _call(self, machine: str, script: str, *arguments: str, **options: Any) -> RemoteResult:
+        if script == restic_credentials.TRY_SCRIPT:
+            return RemoteResult(0, "", "")
+        if "restic=restic" not in arguments:
+            return self._call_others(machine, script, *arguments, **options)
+        if machine in self.with_restic:
+            return RemoteResult(0, "", "")
+        self.laptop.shell.before_change(self.laptop[machine], script)
+        self.with_restic.add(machine)
+        return RemoteResult(0, "restic\n", "")
+
+    def _attach(self, machine: str, script: str, *arguments: str, **streams: Any) -> int:
+        output = streams["output"]
+        if script == "exec python3 -":
+            assert machine in self.with_restic
+            [text] = re.findall(r"run\(json.loads\((.*)\), sys", streams["stdin"].read().decode())
+            output.write(_restic(json.loads(ast.literal_eval(text))))
+            output.write(b'\n{"exit_code": 0, "errors": ""}')
+            return 0
+        if script.startswith("cat "):
+            files = map(backup_file, (OLDER_AT, NEWEST_AT, OLDER_AT - DAY_S))
+            output.write(next(each for each in files if _digest(each) == arguments[0]))
+            output.flush()
+            return 0
+        if (script, arguments[0]) == (RUN_NODEAGENT, "wait-for-volumes"):
+            return self._wait_for_volumes(self.laptop[machine], arguments[1:], output)
+        return self._attach_others(machine, script, *arguments, **streams)
+
+    def _wait_for_volumes(self, server: Node, options: tuple[str, ...], output: IO[bytes]) -> int:
+        def say(line: str) -> None:
+            output.write(f"{line}\n".encode())
+
+        spec, host = self.cluster.start(is_rehearsal=server.settings.get("rehearsal", False))
+        directory = "".join(options).removeprefix("--directory=") or "demo"
+        try:
+            restore_volumes.until_cluster_is_restored(spec, host, directory, say)
+        except NodeagentError as error:
+            say(f"nodeagent: {error}")
+            return error.exit_code
+        return 0
+
+
+def digest_of(taken_at: float) -> str:
+    return _digest(backup_file(taken_at))
+
+
+def _digest(content: bytes) -> str:
+    return hashlib.sha256(content).hexdigest()
+
+
+@functools.cache
+def _backup(taken_at: float) -> contents.Backup:
+    sample = sample_backup()
+    nodes = (
+        FormerNode("alder", is_server=True, address="10.0.0.1", consul_id="1"),
+        FormerNode("birch", False, "10.0.0.2", "2", repository=REPOSITORY),
+    )
+    nodes = (nodes[0], replace(nodes[1], services_with_data=("db",)))
+    return replace(
+        sample,
+        manifest=replace(sample.manifest, taken_at=taken_at, nodes=nodes),
+        spec=CLUSTER_YAML.replace("security: off\n", "role: server\n") + STORAGE,
+        secrets=keys_of("demo"),
+        listed={**sample.listed, "service": [database().data]},
+    )
+
+
+@functools.cache
+def backup_file(taken_at: float) -> bytes:
+    """Return the encrypted backup of the cluster at this time."""
+    keys = cluster_secrets.parse(keys_of("demo"), "secrets.json", "server", PKI)
+    key = contents.encryption_key(keys, PKI)
+    with tempfile.TemporaryDirectory() as directory:
+        path = Path(directory, "backup")
+        parts = _backup(taken_at).parts()
+        file_format.write(path, "demo", key, parts, Path(directory, "none"), spare_bytes=0)
+        return path.read_bytes()
+
+
+def _restic(call: dict[str, Any]) -> bytes:
+    """Return restic's output. A snapshot's id is the digest of the cluster's backup of its time."""
+    times = {digest_of(at): at for at in (OLDER_AT, NEWEST_AT)}
+    is_cluster = call["environment"]["RESTIC_REPOSITORY"].endswith("/cluster")
+    match call["command"][2:]:
+        case "list", "snapshots", *_:
+            return "\n".join(times).encode()
+        case "snapshots", *_:
+            return json.dumps([_snapshot(at, is_cluster) for at in times.values()]).encode()
+        case "dump", _, snapshot_id, _:
+            return backup_file(times[snapshot_id])
+    raise AssertionError(call["command"])
+
+
+def _snapshot(at: float, is_cluster: bool) -> dict[str, Any]:
+    volume = VolumeBackup("tables", REPOSITORY, "", at, 100, "consistent", int(at), "1.0")
+    tags = storage.volume_tags(replace(volume, services=("db",)))
+    if is_cluster:
+        tags = storage.cluster_tags(_backup(at).manifest, 100, int(at))
+    name = backup_names.file_name("demo", at, digest_of(at))
+    return {"id": digest_of(at), "time": f"{exact_time(at)}Z", "tags": tags, "paths": [f"/{name}"]}

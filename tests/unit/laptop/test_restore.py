@@ -1,0 +1,153 @@
+"""`restore --machines` from the command line, on simulated machines."""
+
+from __future__ import annotations
+
+import re
+import shlex
+from pathlib import Path
+
+import pytest
+
+from nodeagent.core.errors import Exit
+from nodeagent.core.quantities import DAY_S, exact_time, format_time
+from nodeagent.laptop.ssh import installer
+from tests.unit.agent.operations.restore.restored_cluster import database
+from tests.unit.laptop.cluster_model import Node
+from tests.unit.laptop.nodes import Killed, Laptop
+from tests.unit.laptop.restores import (
+    NEWEST_AT,
+    OLDER_AT,
+    SERVER,
+    WORKER,
+    Site,
+    backup_file,
+    digest_of,
+)
+from tests.unit.laptop.sequences import run_verb, use_simulated_adapters
+
+AT_OLDER = ["--at", exact_time(OLDER_AT)]
+ONLY_IN_A_FILE = OLDER_AT - DAY_S
+
+
+@pytest.fixture
+def site(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Site:
+    use_simulated_adapters(monkeypatch, tmp_path)
+    (tmp_path / "old.backup").write_bytes(backup_file(ONLY_IN_A_FILE))
+    (tmp_path / "older.backup").write_bytes(backup_file(OLDER_AT))
+    return Site(Laptop(is_secured=True), monkeypatch)
+
+
+def restore(site: Site, *options: str) -> tuple[str, int]:
+    return run_verb("restore", [*site.words, *options])
+
+
+def interrupt(site: Site, *options: str) -> None:
+    """Run a restore until its server is installed."""
+
+    def kill_at_worker(node: Node, script: str) -> None:
+        if node.hostname == WORKER and script == installer.INSTALL_SCRIPT:
+            raise Killed
+
+    site.laptop.shell.before_change = kill_at_worker
+    restore(site, *options)
+    assert site.laptop[SERVER].spec
+    assert not site.laptop[WORKER].spec
+    site.laptop.shell.before_change = lambda _node, _script: None
+
+
+def follow(command: str) -> None:
+    _, verb, directory, *words = shlex.split(command)
+    assert directory == "demo"
+    said, exit_code = run_verb(verb, words)
+    assert exit_code == Exit.OK, said
+
+
+def restored_digest(site: Site) -> object:
+    return site.laptop[SERVER].settings["restore"]["sha256"]
+
+
+def test_a_cluster_is_restored_from_its_newest_backup(site: Site) -> None:
+    said, exit_code = restore(site)
+    assert exit_code == Exit.OK, said
+    assert restored_digest(site) == digest_of(NEWEST_AT)
+    assert "Up: db" in said
+
+
+@pytest.mark.parametrize(("lifetimes_s", "expected"), [({}, Exit.OK), ({"db": 3}, Exit.BLOCKED)])
+def test_a_rehearsal_fails_if_the_database_keeps_crashing(
+    site: Site, lifetimes_s: dict[str, int], expected: Exit
+) -> None:
+    site.cluster.lifetimes_s = lifetimes_s
+    said, exit_code = restore(site, "--rehearse")
+    assert (exit_code, "has succeeded" in said) == (expected, expected == Exit.OK), said
+    assert said.endswith("nodeagent diagnose demo/rehearsal db\n") == bool(lifetimes_s)
+
+
+def test_a_constraint_on_a_lost_machine_ends_with_its_fix(site: Site) -> None:
+    site.cluster.services = [database("node.hostname==birch")]
+    said, exit_code = restore(site)
+    assert exit_code == Exit.BLOCKED
+    assert site.cluster.waited_s < 15
+    *_, removed, _, added, name = shlex.split(said.splitlines()[-1])
+    assert (removed, name) == ("node.hostname==birch", "db")
+    site.cluster.services = [database(added)]
+    assert restore(site)[1] == Exit.OK
+
+
+@pytest.mark.parametrize(
+    ("first", "taken_at"), [(AT_OLDER, OLDER_AT), (["--file", "old.backup"], ONLY_IN_A_FILE)]
+)
+def test_without_options_it_continues_with_the_first_choice(
+    site: Site, first: list[str], taken_at: float
+) -> None:
+    interrupt(site, *first)
+    said, exit_code = restore(site)
+    assert (exit_code, restored_digest(site)) == (Exit.OK, digest_of(taken_at)), said
+    assert format_time(NEWEST_AT)[:10] not in said
+
+
+def test_the_plan_of_a_continued_restore_has_the_recorded_time_of_the_volumes(site: Site) -> None:
+    interrupt(site, "--file", "older.backup", "--at", exact_time(NEWEST_AT))
+    for options in ([], ["--file", "older.backup"], ["--at", exact_time(NEWEST_AT)]):
+        said, exit_code = restore(site, "--plan", *options)
+        assert exit_code == Exit.OK, said
+        assert re.search(rf"tables .*{format_time(NEWEST_AT)[:10]}", said), said
+
+
+@pytest.mark.parametrize(
+    ("second", "taken_at"),
+    [
+        (AT_OLDER, OLDER_AT),
+        (["--file", "old.backup"], ONLY_IN_A_FILE),
+        (["--from", "birch"], NEWEST_AT),
+    ],
+)
+def test_another_choice_is_refused_and_both_printed_ways_work(
+    site: Site, second: list[str], taken_at: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    interrupt(site)
+    changes = []
+    site.laptop.shell.before_change = lambda _node, script: changes.append(script)
+    said, exit_code = restore(site, *second)
+    assert (exit_code, changes) == (Exit.BLOCKED, [])
+    resume, uninstall, start_over = re.findall(r"(?m)^  (nodeagent .*)", said)
+
+    if second == AT_OLDER:  # the others are followed from the half-installed cluster
+        follow(resume)
+        assert restored_digest(site) == digest_of(NEWEST_AT)
+    with monkeypatch.context() as patch:  # the owner answers the question with yes
+        patch.setattr("nodeagent.laptop.uninstall.can_ask", lambda: True)
+        follow(uninstall)
+    follow(start_over)
+    assert restored_digest(site) == digest_of(taken_at)
+
+
+@pytest.mark.parametrize("option", ["--plan", "--list"])
+def test_a_preview_says_that_it_has_installed_restic(site: Site, option: str) -> None:
+    said, exit_code = restore(site, option)
+    assert (exit_code, site.with_restic) == (Exit.OK, {SERVER})
+    assert f"{SERVER}: installed restic" in said
+    assert "Nothing was changed" not in said
+    again, _ = restore(site, option)
+    assert "installed" not in again
+    assert ("Nothing was changed" in again) == (option == "--plan")
