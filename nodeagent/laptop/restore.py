@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import contextlib
 import shlex
-import tempfile
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import field, replace
 from functools import cached_property, partial
@@ -42,7 +41,7 @@ from nodeagent.laptop.ssh.cluster import (
 from nodeagent.laptop.ssh.parallel import COMMAND_TIMEOUT_S
 from nodeagent.laptop.status import find_server
 from nodeagent.machine.backup.tools import BackupTools
-from nodeagent.machine.volumes.restic import RemoteRestic, packages_for
+from nodeagent.machine.volumes.restic import RemoteRestic, packages_for, temporary_file
 from nodeagent.shared.backups import backup_names, backup_volumes, choice, contents, storage
 from nodeagent.shared.backups.choice import Chooser, RestoreSource, Selection, open_local_file
 from nodeagent.shared.backups.storage import Storage, StoredBackups
@@ -248,10 +247,10 @@ class ClusterRestore:
         """Yield a temporary copy of the backup that the new servers have begun to restore."""
         shell, suffix = self.bootstrap.shell, backup_names.name_suffix(sha256)
         for server in self.request.servers:
-            with tempfile.NamedTemporaryFile(prefix="nodeagent-", suffix=suffix) as file:
-                shell.attach(server.ssh, READ_BACKUP_SCRIPT, sha256, suffix, output=file)
-                if self.tools.digest(Path(file.name)) == sha256:
-                    yield Path(file.name)
+            cat = partial(shell.attach, server.ssh, READ_BACKUP_SCRIPT, sha256, suffix)
+            with temporary_file(f"copy{suffix}", lambda file: cat(output=file)) as path:  # noqa: B023
+                if self.tools.digest(path) == sha256:
+                    yield path
                     return
         raise RefusedError(f"the servers no longer have their backup, *{suffix}: add --file FILE")
 
@@ -287,9 +286,7 @@ class ClusterRestore:
             opened = self._open_storage(address)
             return list(self._choose_volumes(source, opened, opened.read_cluster()))
         except HostError as error:
-            return [
-                f"The new servers will choose the volumes' backups, since this has failed: {error}"
-            ]
+            return [f"The new servers will choose the volumes' backups, after an error: {error}"]
 
     def _choose_volumes(
         self, source: RestoreSource, opened: Storage, stored: StoredBackups

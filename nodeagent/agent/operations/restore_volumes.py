@@ -54,12 +54,8 @@ class RestoreRequest:
     @property
     def command(self) -> list[str]:
         """The words that the owner has typed, without the selection."""
-        words = [
-            "nodeagent",
-            "restore",
-            self.directory,
-            "/".join(filter(None, (self.kind, self.name))),
-        ]
+        what = "/".join(filter(None, (self.kind, self.name)))
+        words = ["nodeagent", "restore", self.directory, what]
         options = [("--as", self.new_name), ("--node", self.node)]
         for option, value in [*options, *(("--keep", each) for each in self.keep)]:
             words += [option, value] if value else []

@@ -202,14 +202,10 @@ class Restic:
         if count := re.search(r"There were \d+ errors", output):  # 0.11 exits with 0 then
             raise CommandFailed("restic restore", 0, count[0].lower())
 
-    @contextlib.contextmanager
-    def downloaded(self, snapshot_id: str, name: str) -> Iterator[Path]:
+    def downloaded(self, snapshot_id: str, name: str) -> contextlib.AbstractContextManager[Path]:
         """Yield a temporary copy, on this computer, of the file that a snapshot has."""
-        with tempfile.TemporaryDirectory(prefix="nodeagent-") as directory:
-            path = Path(directory, name)
-            with path.open("w+b") as file:
-                self._run_into(file, ("dump", "--no-lock", snapshot_id, f"/{name}"))
-            yield path
+        arguments = ("dump", "--no-lock", snapshot_id, f"/{name}")
+        return temporary_file(name, lambda output: self._run_into(output, arguments))
 
     # -- running
 
@@ -294,6 +290,15 @@ class Restic:
         is_summary = not fatal or re.search(r"contains errors|were \d+ errors", fatal[0])
         first = lines[:1] if is_summary else []
         return redact("; ".join(dict.fromkeys([*of_ssh, *fatal, *first]))).replace("Fatal: ", "")
+
+
+@contextlib.contextmanager
+def temporary_file(name: str, write: Callable[[IO[bytes]], object]) -> Iterator[Path]:
+    """Yield the path of a private file that `write` has filled, and remove it afterwards."""
+    with tempfile.TemporaryDirectory(prefix="nodeagent-") as directory:
+        with Path(directory, name).open("w+b") as file:
+            write(file)
+        yield Path(directory, name)
 
 
 def _last_line(output: str) -> str:

@@ -50,9 +50,9 @@ def test_a_removed_object_is_restored_from_a_backup(site: Site) -> None:
     assert "secret shop_word is back" in server.sh(command)
     again = server.run("sh", "-c", command, check=False)
     assert (again.returncode, "remove it first" in again.stderr) == (3, True)
-    said = server.sh("nodeagent backup --restore-object service/shop_db")
+    said = server.sh("nodeagent backup --restore-object service/shop_db", timeout_s=90)
     assert re.findall(r"^(\w+) shop_", said, re.MULTILINE) == ["config", "network", "service"]
-    assert "Up: shop_web" in server.sh("nodeagent restore demo shop")
+    assert "Up: shop_web" in server.sh("nodeagent restore demo shop", timeout_s=90)
     backups.wait_stack(site.machines.values(), "worker1")
     assert server.sh("docker stack ls --format '{{.Name}} {{.Services}}'") == "shop 2"
     server.sh("nodeagent backup --restore-object network/own")

@@ -105,7 +105,6 @@ class Site:
         if script.startswith("cat "):
             files = map(backup_file, (OLDER_AT, NEWEST_AT, OLDER_AT - DAY_S))
             output.write(next(each for each in files if _digest(each) == arguments[0]))
-            output.flush()
             return 0
         if (script, arguments[0]) == (RUN_NODEAGENT, "wait-for-volumes"):
             return self._wait_for_volumes(self.laptop[machine], arguments[1:], output)
