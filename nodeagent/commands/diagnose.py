@@ -189,6 +189,8 @@ def _tell_cluster_from_service(arguments: argparse.Namespace) -> None:
 def _exit_code(arguments: argparse.Namespace, outcome: Outcome) -> Exit:
     if outcome == "warn" and arguments.fail_on == "warn":
         return Exit.BLOCKED
+    if outcome == "converging" and arguments.wait and arguments.service:  # it is not up in time
+        return Exit.WAITING
     return EXIT_CODES[outcome]
 
 

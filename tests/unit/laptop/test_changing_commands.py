@@ -30,7 +30,7 @@ from nodeagent.laptop.ssh import consul
 from nodeagent.laptop.ssh.cluster import RUN_NODEAGENT
 from nodeagent.shared.maintenance_lock import MaintenanceLock
 from tests.unit.fakes import FakeClock
-from tests.unit.laptop import test_recover
+from tests.unit.laptop import restores, test_recover
 from tests.unit.laptop.cluster_model import KEYS, Node
 from tests.unit.laptop.nodes import Laptop
 from tests.unit.laptop.sequences import use_simulated_adapters
@@ -102,6 +102,12 @@ def without_a_quorum(monkeypatch):
     return site.laptop
 
 
+def with_new_machines(monkeypatch):
+    laptop = Laptop(is_secured=True)
+    restores.prepare(laptop, monkeypatch)
+    return laptop
+
+
 def workers_of(laptop):
     return [name for name, node in laptop.model.nodes.items() if "has_worked" in node.reported]
 
@@ -142,6 +148,9 @@ SCENARIOS = {
     ),
     "backup": Scenario(
         "--now", lambda laptop: bool(workers_of(laptop)), with_work_on_the_nodes, False
+    ),
+    "restore": Scenario(
+        "--machines new.txt --yes", is_listed("willow"), with_new_machines, needs_logins=False
     ),
     "recover": Scenario(
         "--gone server1 --gone server3 --yes",

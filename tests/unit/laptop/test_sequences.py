@@ -13,8 +13,8 @@ import pytest
 from nodeagent.laptop.push import node
 from tests.unit.laptop.sequences import Sequencer, use_simulated_adapters
 
-BATCH = 50
-QUICK_SEEDS, ALL_SEEDS = 50, 2000
+BATCH = 25
+QUICK_SEEDS, ALL_SEEDS = 25, 2000
 
 
 def batches() -> list[object]:
