@@ -109,6 +109,7 @@ class Maintenance:
     states: Mapping[Target, NodeState]  # of the machines that answered when the command began
     timeout_s: float  # for the lock, for a node to be ready, and for the services
     is_forced: bool
+    _phase: Literal["preparing", "acting", "acted"] = field(default="preparing", init=False)
     _session: str = field(default="", init=False)
     _earlier_ids: tuple[str, ...] | None = field(default=None, init=False)  # see `_take_lock`
     _is_leaderless: bool | None = field(default=None, init=False)  # None: not known yet
@@ -139,9 +140,8 @@ class Maintenance:
         """
         is_leaving = "leave" in outage.disruptions
         context = f"{outage.machine.name} {'is removed' if is_leaving else 'is back'}"
-        has_acted = False
+        self._earlier_ids, self._phase = None, "preparing"
         try:
-            self._earlier_ids = None
             self._earlier_ids = self._take_lock(outage)
             self._wait_until_allowed(outage)
             awaited = set() if outage.state.is_classic else self.services.running()
@@ -151,7 +151,8 @@ class Maintenance:
             self._drain(outage)
             self._confirm_lock(outage)
             self._check(outage)
-            has_acted = True
+            # It has acted once `act` has used `call`, which `leave` and a mere wait do not.
+            self._phase = "acted" if is_leaving or not outage.disruptions else "acting"
             act()
             if not is_leaving:  # else it cannot be brought back for a service that needs it
                 self._undrain(outage.machine)
@@ -161,7 +162,7 @@ class Maintenance:
         except ServicesDown:
             raise
         except (NodeagentError, OSError, KeyboardInterrupt) as error:
-            self._put_back(outage, error, has_acted=has_acted)
+            self._put_back(outage, error)
             raise
         if is_leaving:
             self.services.wait(awaited, context, self.timeout_s)
@@ -191,6 +192,8 @@ class Maintenance:
     ) -> RemoteResult:
         """Run a script that changes a machine, if no other command has had the servers since."""
         self.lock.confirm()
+        if self._phase == "acting":
+            self._phase = "acted"
         return self.cluster.shell.call(
             machine.ssh, script, *arguments, stdin=stdin, timeout_s=SCRIPT_TIMEOUT_S
         )
@@ -249,9 +252,8 @@ class Maintenance:
         if earlier is None or earlier in self.lock.left_out:
             return
         state = node_state.answered(node_state.read_states(self.cluster, [earlier])).get(earlier)
-        if state and (
-            not state.is_node or (state.status.state == "ready" and not state.is_drained_by_push)
-        ):
+        is_back = state and state.status.state == "ready" and not state.is_drained_by_push
+        if is_back or (state and not state.is_node):
             return
         words = () if holder.purpose == "push" else (earlier.name,)
         command = self.cluster.directory.command(holder.purpose, *words)
@@ -348,9 +350,9 @@ class Maintenance:
         if result.exit_code != 0:
             raise HostError("end the drain of", machine.name, failure_cause(result))
 
-    def _put_back(self, outage: Outage, error: BaseException, *, has_acted: bool) -> None:
+    def _put_back(self, outage: Outage, error: BaseException) -> None:
         """End the drain and release the lock, unless the node may be on its way down, or broken."""
-        machine = outage.machine
+        machine, has_acted = outage.machine, self._phase == "acted"
         if not self._session and not self._is_leaderless:
             return
         with contextlib.suppress(NodeagentError, KeyboardInterrupt):

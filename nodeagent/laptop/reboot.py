@@ -156,7 +156,7 @@ def _reboot_all(maintenance: Maintenance, outages: Sequence[Outage], reboots: _R
             reboots = replace(reboots, boot_ids=left)
             text = json_records.dump(reboots)
             maintenance.consul.transact(Op("set", key, text) if left else Op("delete", key))
-        except (RefusedError, HostError, KeyboardInterrupt):
+        except (RefusedError, HostError):
             names = [each.machine.name for each in outages[position:]]
             command = maintenance.cluster.directory.command("reboot", *names)
             maintenance.cluster.say(f"The reboots have stopped. To continue, run: {command}")
@@ -167,10 +167,10 @@ def _reboot(maintenance: Maintenance, outage: Outage, reboots: _Reboots) -> None
     """Reboot a node, unless that has happened, and wait until it is ready."""
     cluster, machine, timeout_s = maintenance.cluster, outage.machine, maintenance.timeout_s
     if outage.disruptions:
+        cluster.say(Progress.of(machine.name, "reboot"))
         key = maintenance.keys.unfinished_reboot
         maintenance.consul.transact(Op("set", key, json_records.dump(reboots)))
         boot_id = _boot_id(cluster, machine)  # an update may have rebooted it meanwhile
-        cluster.say(Progress.of(machine.name, "reboot"))
         with contextlib.suppress(LoginError):  # the machine may close the connection first
             maintenance.call(machine, REBOOT_SCRIPT)
         _wait_for_other_boot(cluster, machine, boot_id, timeout_s)

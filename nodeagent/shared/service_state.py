@@ -80,9 +80,9 @@ def _judge(
     done = [task for task in tasks if task.state == "complete" and task.updated_at > failed_at]
     if _lacks_tasks(service, running + done, ready):
         return _judge_lacking(service, tasks, failure, ready)
-    for task in running:
-        if failure and _may_crash_again(task, failure, now):
-            return ServiceState(service.name, "starting", _describe(failure))
+    crash = failure if failure and _is_crash(failure, ready) else None
+    if crash and any(_may_crash_again(task, crash, now) for task in running):
+        return ServiceState(service.name, "starting", _describe(crash))
     # A node that has just returned may not have reported yet that its tasks are gone.
     since = [max(task.updated_at, ready[task.node_id].updated_at) for task in running]
     if now - max(since, default=-math.inf) < STABLE_S:
@@ -131,11 +131,17 @@ def _judge_lacking(
     return ServiceState(service.name, "starting" if is_starting else "failing", reason)
 
 
-def _may_crash_again(task: SwarmTask, failure: SwarmTask, now: float) -> bool:
+def _is_crash(failure: SwarmTask, ready: dict[str, SwarmNode]) -> bool:
+    """A task that has ended with its Engine is reported as failed when its node is back."""
+    node = ready.get(failure.node_id)
+    is_its_own = node is not None and failure.updated_at > node.updated_at + STABLE_S
+    return is_its_own and failure.has_run and failure.lifetime_s < MAX_CRASH_LIFETIME_S
+
+
+def _may_crash_again(task: SwarmTask, crash: SwarmTask, now: float) -> bool:
     """Whether a task replaces one that has crashed, and has not outlived it yet."""
-    is_crash = failure.has_run and failure.lifetime_s < MAX_CRASH_LIFETIME_S
-    is_successor = failure.updated_at > task.created_at - MAX_CRASH_LIFETIME_S
-    return is_crash and is_successor and now - task.updated_at < failure.lifetime_s + STABLE_S
+    is_successor = crash.updated_at > task.created_at - MAX_CRASH_LIFETIME_S
+    return is_successor and now - task.updated_at < crash.lifetime_s + STABLE_S
 
 
 def wait_until_up(

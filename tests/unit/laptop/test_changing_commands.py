@@ -247,6 +247,13 @@ def test_an_interrupted_command_tells_the_truth_and_continues(verb, accident, mo
     assert number, "it has changed nothing, so its scenario needs more"
 
 
+def test_a_pipe_that_closes_during_a_drain_leaves_no_node_drained(monkeypatch):
+    terminal = Terminal("reboot", monkeypatch)
+    terminal.laptop.shell.before_change = lambda _node, _script: terminal.reader.close()
+    assert terminal.type("nodeagent reboot demo daisy")[0] == 130
+    assert (terminal.nodes_out_of_service, terminal.laptop.shell.reboots) == (set(), [])
+
+
 @pytest.mark.parametrize("verb", CLUSTER_CHANGING_VERBS)
 def test_a_node_that_the_list_lacks_is_named_or_needs_no_login(verb, monkeypatch):
     terminal = Terminal(verb, monkeypatch)

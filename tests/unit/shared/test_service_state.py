@@ -89,6 +89,12 @@ def test_the_task_of_a_node_that_was_away_proves_nothing_yet(
     assert SwarmListing([service()], [task()], [node, BIRCH]).states(NOW)["web"].state == expected
 
 
+def test_a_task_that_has_ended_with_its_engine_has_not_crashed() -> None:
+    returned = SwarmNode("alder", "alder", "worker", "ready", updated_at=NOW - 21)
+    tasks = [task("failed", 20, lived=90), task(since=15)]
+    assert SwarmListing([service()], tasks, [returned]).states(NOW)["web"].state == "up"
+
+
 def wait(tasks: list[SwarmTask], now: float) -> tuple[list[str], float]:
     clock = FakeClock()
     listing, began = SwarmListing([service()], tasks, [ALDER]), clock.monotonic()
