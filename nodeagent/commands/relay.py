@@ -8,7 +8,6 @@ changes the owner's computer.
 from __future__ import annotations
 
 import argparse
-import sys
 from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
@@ -30,13 +29,42 @@ class Relay(NamedTuple):
 
     def run(self, arguments: argparse.Namespace) -> int:
         """Run the verb on its nodes; `arguments` are the words, as this release parses them."""
-        return _run(self, arguments)
+        from nodeagent.commands.secrets import confirm_forget
+        from nodeagent.laptop import relay
+        from nodeagent.laptop.ssh.cluster import command_here
+        from nodeagent.laptop.status import find_server
+
+        verb, words = arguments.verb, list(self.words)
+        sub_verb = getattr(arguments, "of_secrets", "")
+        if getattr(arguments, "svg", None) not in (None, Path("-")):
+            raise UsageError("--svg would write its file on a node: use --svg - > FILE")
+        cluster = open_cluster(self.directory)
+        machines = [cluster.machine(self.node)] if self.node else list(cluster.machines)
+        if PUBLIC_VERBS[verb].with_cluster == "all nodes":
+            exit_code = relay.run_on_each(cluster, machines, words, STATE_AFTER[verb])
+            if verb == "pause":
+                option = ["--node", self.node] if self.node else []
+                cluster.say(f"To end the pause: {command_here(cluster, 'resume', *option)}")
+            return exit_code
+
+        machine = machines[0] if self.node else find_server(cluster)[0]
+        if verb == "consul":
+            return relay.run_consul(cluster, machine, arguments.words)
+        if verb == "timeline" and not (self.node or arguments.cluster or arguments.boot):
+            words.append("--cluster")
+        if sub_verb == "forget":  # the server has no terminal on which to ask
+            confirm_forget(arguments)
+        exit_code = relay.run_on(cluster, machine, words)
+        if sub_verb == "rotate" and exit_code == Exit.OK:
+            push = command_here(cluster, "push")
+            cluster.say(f"To renew the directory's keys and user-data: {push}")
+        return exit_code
 
 
 def find_relay(argv: Sequence[str]) -> Relay | None:
     """Return None unless this is a verb for one machine, with a cluster's directory.
 
-    Raises UsageError if that verb is not relayed.
+    Raises UsageError if that verb is not relayed, or if --node is empty.
     """
     operands = [word for word in argv if not word.startswith("-")]
     verb = PUBLIC_VERBS.get(operands[0]) if operands else None
@@ -49,10 +77,12 @@ def find_relay(argv: Sequence[str]) -> Relay | None:
     directory = next((word for word in candidates if is_cluster_directory(Path(word))), None)
     if directory is None:
         return None
+    if node == "":  # probably an unset variable, which must not select all nodes
+        raise UsageError("--node needs the name of a node")
     position = next(index for index, word in enumerate(words) if word in PUBLIC_VERBS)
     del words[words.index(directory, position + 1)]
     relay = Relay(Path(directory), node, words[position:])
-    if verb.with_cluster == "refused" or relay.words[:2] == ["secrets", "new"]:
+    if verb.with_cluster == "refused" or _operands(relay.words)[:2] == ["secrets", "new"]:
         raise _refusal(relay)
     return relay
 
@@ -92,35 +122,3 @@ def _refusal(relay: Relay) -> UsageError:
     command = command or on_node
     verb = "secrets new" if verb == "secrets" else verb
     return UsageError(f"{verb} takes no cluster's directory; for that cluster: {command}")
-
-
-def _run(relay: Relay, arguments: argparse.Namespace) -> int:
-    from nodeagent.laptop import relay as laptop_relay
-    from nodeagent.laptop.ssh.cluster import command_here
-    from nodeagent.laptop.status import find_server
-    from nodeagent.machine.terminal import confirm
-
-    verb, words = arguments.verb, list(relay.words)
-    if getattr(arguments, "svg", None) not in (None, Path("-")):
-        raise UsageError("--svg would write its file on a node: use --svg - > FILE")
-    cluster = open_cluster(relay.directory)
-    machines = [cluster.machine(relay.node)] if relay.node else list(cluster.machines)
-    if PUBLIC_VERBS[verb].with_cluster == "all nodes":
-        exit_code = laptop_relay.run_on_each(cluster, machines, words, STATE_AFTER[verb])
-        if verb == "pause":
-            option = ["--node", relay.node] if relay.node else []
-            cluster.say(f"To end the pause: {command_here(cluster, 'resume', *option)}")
-        return exit_code
-
-    machine = machines[0] if relay.node else find_server(cluster)[0]
-    if verb == "timeline" and not (relay.node or arguments.cluster or arguments.boot):
-        words.append("--cluster")
-    if words[:2] == ["secrets", "forget"]:  # the server has no terminal on which to ask
-        from nodeagent.commands.secrets import forget_question
-
-        confirm(forget_question(arguments.node), is_confirmed=arguments.yes)
-    stdin = sys.stdin.buffer if verb == "consul" and not sys.stdin.isatty() else None
-    exit_code = laptop_relay.run_on(cluster, machine, words, stdin)
-    if words[:2] == ["secrets", "rotate"] and exit_code == Exit.OK:
-        cluster.say(f"To renew the directory's keys and user-data: {command_here(cluster, 'push')}")
-    return exit_code

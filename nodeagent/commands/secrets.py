@@ -119,13 +119,14 @@ def run_forget(arguments: argparse.Namespace) -> int:
     spec, host = _secured_server("secrets forget")
     from nodeagent.agent.steps.acls import forget_now
 
-    confirm(forget_question(arguments.node), is_confirmed=arguments.yes)
+    confirm_forget(arguments)
     forget_now(spec, host, arguments.node, _say)
     return Exit.OK
 
 
-def forget_question(node: str) -> str:
-    return f"Revoke the tokens of {node}? If it still runs, Consul will refuse it."
+def confirm_forget(arguments: argparse.Namespace) -> None:
+    question = f"Revoke the tokens of {arguments.node}? If it still runs, Consul will refuse it."
+    confirm(question, is_confirmed=arguments.yes)
 
 
 def _secured_server(verb: str) -> tuple[Spec, Host]:

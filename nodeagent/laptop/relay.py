@@ -2,25 +2,74 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from functools import partial
+import os
+import re
+import sys
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 from typing import IO
 
 from nodeagent.core import paths, wrap_text
-from nodeagent.core.errors import Exit, HostError
+from nodeagent.core.errors import Exit, HostError, UsageError
 from nodeagent.laptop.machines.machine_list import Target
-from nodeagent.laptop.ssh.cluster import RemoteCluster, describe_error, follow_script, run_verb
+from nodeagent.laptop.ssh.cluster import (
+    RemoteCluster,
+    command_here,
+    describe_error,
+    may_have_begun,
+    run_verb,
+)
+from nodeagent.machine.process.command_output import receive_file
 
-# $1 is the width of this computer's terminal.
+# In both scripts, $1 is the width of this computer's terminal.
 RUN_WITH_COLUMNS = f'export COLUMNS="$1"; shift; exec {paths.LAUNCHER} "$@"'
+# Consul cannot write a snapshot to a pipe. Its file is in its container, if it runs in one.
+PRINT_SNAPSHOT = f"""shift; there="docker -H unix://{paths.SYSTEM_ENGINE_SOCKET} exec consul"
+$there true 2>/dev/null || there=
+directory=$($there mktemp -d) || exit
+trap '$there rm -rf "$directory"' EXIT; trap 'exit 1' HUP INT PIPE TERM
+{paths.LAUNCHER} "$@" "$directory/snapshot" >/dev/null && $there cat "$directory/snapshot"
+"""
+
+
+def _print_output(data: bytes) -> None:
+    """Write to standard output; only a terminal gets text without control characters."""
+    if sys.stdout.isatty():
+        sys.stdout.write(data.decode("utf-8", "replace"))
+    else:
+        sys.stdout.buffer.write(data)
+    sys.stdout.flush()
 
 
 def run_on(
-    cluster: RemoteCluster, machine: Target, words: Sequence[str], stdin: IO[bytes] | None
+    cluster: RemoteCluster,
+    machine: Target,
+    words: Sequence[str],
+    stdin: IO[bytes] | None = None,
+    *,
+    script: str = RUN_WITH_COLUMNS,
+    write: Callable[[bytes], object] = _print_output,
 ) -> int:
-    """Print the verb's lines as they come, and return its exit code; raises HostError."""
-    script = (RUN_WITH_COLUMNS, str(wrap_text.columns()), *words)
-    return follow_script(cluster, machine, words[0], script, stdin, partial(print, flush=True))
+    """Pass on the verb's output as it comes, and return its exit code; raises HostError.
+
+    The output goes through this process, because ssh's exit code does not show a failed write.
+    """
+    read_end, write_end = os.pipe()
+    arguments = (str(wrap_text.columns()), *words)
+
+    def attach() -> int:
+        with open(write_end, "wb") as output:
+            return cluster.shell.attach(machine.ssh, script, *arguments, output=output, stdin=stdin)
+
+    with ThreadPoolExecutor(1) as pool, open(read_end, "rb") as pipe:
+        exit_code = pool.submit(attach)
+        while data := pipe.readline(2**20):
+            write(data)
+    try:
+        return exit_code.result()
+    except HostError as error:
+        raise may_have_begun(machine, words[0], error) from error
 
 
 def run_on_each(
@@ -35,4 +84,44 @@ def run_on_each(
             exit_code = answer.exit_code
         else:
             cluster.say(f"{machine.name}: {state}")
+    return exit_code
+
+
+# -- Runs Consul's command, with the files that it names on this computer.
+
+
+def run_consul(cluster: RemoteCluster, machine: Target, words: Sequence[str]) -> int:
+    """Return Consul's exit code. A file that Consul reads is sent as its standard input."""
+    command = ["consul", *words]
+    files = {}  # by their position in the command
+    if re.match("snapshot [a-z]+ ", " ".join(words)) and not words[-1].startswith("-"):
+        if words[1] == "save":
+            return _save_snapshot(cluster, machine, command[:-1], Path(words[-1]))
+        files[len(words)] = words[-1]
+    elif re.match("acl |kv put |kv import ", " ".join(words)):  # these take @FILE
+        for position, word in enumerate(command):
+            if named := re.fullmatch(r"(?:-[\w-]+=)?@(.+)", word):
+                files[position] = named[1]
+    if not files:
+        return run_on(cluster, machine, command, None if sys.stdin.isatty() else sys.stdin.buffer)
+    position, file = files.popitem()
+    if files or os.path.isdir(file) or not os.access(file, os.R_OK):
+        problem = "only one file can be sent" if files else f"cannot read {file} on this computer"
+        on_node = command_here(cluster, "ssh", machine.name, "--", "nodeagent", *command)
+        raise UsageError(f"{problem}; for files on {machine.name}: {on_node}")
+    command[position] = command[position].removesuffix(file) + "/dev/stdin"
+    with open(file, "rb") as stdin:
+        return run_on(cluster, machine, command, stdin)
+
+
+def _save_snapshot(cluster: RemoteCluster, machine: Target, words: list[str], file: Path) -> int:
+    """Write the file with mode 600, since it has the cluster's tokens; the node keeps no copy."""
+    exit_code = 0
+
+    def write(output: IO[bytes]) -> None:
+        nonlocal exit_code
+        exit_code = run_on(cluster, machine, words, script=PRINT_SNAPSHOT, write=output.write)
+
+    if receive_file(file, write, is_intact=lambda _sha256: exit_code == 0):
+        cluster.say(f"Saved the snapshot from {machine.name} to {file}")
     return exit_code

@@ -1,0 +1,145 @@
+"""Commands for one node that are given a cluster's directory, and run over SSH.
+
+The relay's scripts run in a real shell here, with a script in place of the node's nodeagent.
+"""
+
+from __future__ import annotations
+
+import io
+import stat
+import subprocess
+import sys
+from pathlib import Path
+from typing import IO
+
+import pytest
+
+from nodeagent.cli import main
+from nodeagent.core import paths
+from nodeagent.core.errors import Exit
+from tests.unit.laptop.answering_machines import Machines, machines
+
+__all__ = ["machines"]
+Out = pytest.CaptureFixture[bytes]
+CONTENT = b"x" * 200_000 + b"\xff\x00\x1b[2J\r\nno newline at the end"
+NODEAGENT = """#!/bin/sh
+echo "$*" > ../command
+for last; do :; done
+case "$*" in
+*"snapshot save"*) cp ../content "$last"; echo Saved; [ ! -e ../fails ] ;;
+*/dev/stdin*) cat ;;
+*) cat ../content ;;
+esac
+"""
+
+
+@pytest.fixture
+def server(machines: Machines, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Return the server's directory; `home` in it is its working and its temporary directory."""
+    root = tmp_path / "server"
+    (root / "home").mkdir(parents=True)
+    (root / "content").write_bytes(CONTENT)
+    for name, text in {"nodeagent": NODEAGENT, "docker": "#!/bin/sh\nexit 1\n"}.items():
+        (root / name).write_text(text)
+        (root / name).chmod(0o755)
+
+    def attach(
+        _login: str, script: str, *arguments: str, output: IO[bytes], stdin: IO[bytes] | None
+    ) -> int:
+        script = script.replace(str(paths.LAUNCHER), "nodeagent")
+        return subprocess.call(
+            ["sh", "-c", script, "sh", *arguments],
+            stdin=stdin or subprocess.DEVNULL,
+            stdout=output,
+            cwd=root / "home",
+            env={"PATH": f"{root}:/usr/bin:/bin", "TMPDIR": str(root / "home")},
+        )
+
+    monkeypatch.setattr(machines, "attach", attach)
+    monkeypatch.setattr(sys, "stdin", io.StringIO("no\n"))
+    monkeypatch.setattr(sys.stdin, "isatty", lambda: True)
+    return root
+
+
+@pytest.mark.usefixtures("server")
+@pytest.mark.parametrize("line", ["consul demo kv export", "services demo --json"])
+def test_output_reaches_a_file_unchanged(line: str, capfdbinary: Out) -> None:
+    assert main(line.split()) == Exit.OK
+    assert capfdbinary.readouterr().out == CONTENT
+
+
+@pytest.mark.usefixtures("server")
+def test_a_terminal_gets_whole_lines_without_control_characters(
+    capfdbinary: Out, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
+    assert main(["consul", "demo", "kv", "export"]) == Exit.OK
+    shown = capfdbinary.readouterr().out.decode()
+    assert shown == "x" * 200_000 + "\ufffd\nno newline at the end"
+
+
+def test_a_snapshot_is_saved_on_this_computer_only(server: Path) -> None:
+    assert main(["consul", "-v", "demo", "snapshot", "save", "-stale", "my snap"]) == Exit.OK
+    assert list((server / "home").iterdir()) == []
+    assert Path("my snap").read_bytes() == CONTENT
+    assert stat.S_IMODE(Path("my snap").stat().st_mode) == 0o600
+    assert "snapshot save -stale /" in (server / "command").read_text()
+
+
+def test_a_failed_snapshot_keeps_the_earlier_file(server: Path, capfdbinary: Out) -> None:
+    (server / "fails").touch()
+    Path("snap").write_text("earlier")
+    assert main(["consul", "demo", "snapshot", "save", "snap"]) == 1
+    assert list((server / "home").iterdir()) == []
+    assert (Path("snap").read_text(), capfdbinary.readouterr().out) == ("earlier", b"")
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        "snapshot restore FILE",
+        "snapshot inspect FILE",
+        "kv import @FILE",
+        "kv put key @FILE",
+        "acl policy create -rules=@FILE -name web",
+    ],
+)
+def test_consul_reads_the_file_on_this_computer(server: Path, words: str, capfdbinary: Out) -> None:
+    command = ["consul", "demo", *words.split()]
+    assert main(command) == Exit.USAGE
+    assert f"ssh demo server1 -- nodeagent consul {words}".encode() in capfdbinary.readouterr().err
+    Path("FILE").write_bytes(b"local\xff")
+    assert main(command) == Exit.OK
+    assert capfdbinary.readouterr().out == b"local\xff"
+    assert (server / "command").read_text() == f"consul {words}\n".replace("FILE", "/dev/stdin")
+
+
+@pytest.mark.parametrize("words", ["kv get @key", "snapshot save -h", "snapshot"])
+def test_other_words_are_no_files(server: Path, words: str) -> None:
+    main(["consul", "demo", *words.split()])
+    assert (server / "command").read_text() == f"consul {words}\n"
+
+
+@pytest.mark.parametrize(
+    "line", ["secrets -v forget demo worker1", "secrets demo --verbose forget worker1"]
+)
+def test_forget_asks_wherever_the_options_are(server: Path, line: str) -> None:
+    assert main(line.split()) == Exit.BLOCKED
+    assert not (server / "command").exists()
+
+
+@pytest.mark.parametrize(
+    ("words", "message"),
+    [
+        (["pause", "demo", "--node", ""], "--node needs the name"),
+        (["resume", "demo", "--node="], "--node needs the name"),
+        (["reset", "demo", "--node", ""], "--node needs the name"),
+        (["secrets", "-v", "new", "demo", "keys.json"], "secrets new takes no cluster's"),
+    ],
+)
+def test_a_refused_command_reaches_no_machine(
+    machines: Machines, capfdbinary: Out, words: list[str], message: str
+) -> None:
+    assert main(words) == Exit.USAGE
+    assert message.encode() in capfdbinary.readouterr().err
+    assert machines.calls == []
