@@ -68,6 +68,7 @@ class FailurePublisher:
     _symptoms: set[Hashable] = field(default_factory=set)  # at the last read
     _new_symptom_at: float = 0.0
     _explain_due_at: float = math.inf  # even without a new symptom; infinite if all looks healthy
+    _explain_allowed_at: float = -math.inf  # by the rate limit
 
     def publish(self, keys: KvKeys, *, is_after_event: bool) -> float:
         """Update the record; return the seconds until the next call, if no event comes.
@@ -193,16 +194,19 @@ class FailurePublisher:
         """Return whether to explain now, and if so, set the next time.
 
         That takes a process. It is worth one for a new symptom, and then at growing intervals,
-        because a task that waits becomes a fault as time passes.
+        because a task that waits becomes a fault as time passes. All causes share one rate limit.
         """
         now = self.host.clock.monotonic()
         known = self._symptoms | {request.signature for request in record.requests}
         self._symptoms = symptoms
-        if symptoms - known:
+        if symptoms - known or _quotes_errors(record):
             self._new_symptom_at = now
-        elif now < self._explain_due_at and not _quotes_errors(record):
+            self._explain_due_at = max(now, self._explain_allowed_at)
+        if now < self._explain_due_at:
             return False
-        self._explain_due_at = now + _backoff_s(now - self._new_symptom_at)
+        earliest = now - (EXPLAIN_BURST - 1) * EXPLAIN_INTERVAL_S
+        self._explain_allowed_at = max(self._explain_allowed_at, earliest) + EXPLAIN_INTERVAL_S
+        self._explain_due_at = now + max(_backoff_s(now - self._new_symptom_at), EXPLAIN_INTERVAL_S)
         return True
 
 
@@ -281,26 +285,22 @@ def _runs_or_starts(swarm: Swarm, task: SwarmTask) -> bool:
 def _list_symptoms(swarm: Swarm, services: Sequence[SwarmService]) -> set[Hashable]:
     """Return what the reason codes of these services depend on, other than the time.
 
-    The values are only compared. A crash loop that goes on as before adds none.
+    The values are only compared. A crash loop that goes on as before adds none, nor does a task
+    that starts without an error.
     """
     symptoms: set[Hashable] = {frozenset(service.id for service in services)}
     for node in swarm.nodes:
         symptoms.add((node.id, node.state, node.availability, frozenset(node.labels.items())))
     for service in services:
-        symptoms.add((service.id, service.version, service.update_state))
+        troubles: set[Hashable] = set()  # one value, so that the end of a trouble is new, too
         for slot in swarm.slots_of(service):
-            symptoms.add(_replica_symptom(swarm, service, slot))
+            ended = unresolved_failures(service, slot, swarm.now)
+            troubles.add(min(len(ended), LOOP_LENGTH) or slot[-1].error)
             symptoms.update(failure_signature(task) for task in slot if task.has_ended)
+        has_recovered = tasks.is_settled(service) and troubles == {""}
+        symptoms.add((service.id, service.version, service.update_state, has_recovered))
+        symptoms.add((service.id, frozenset(troubles)))
     return symptoms
-
-
-def _replica_symptom(swarm: Swarm, service: SwarmService, slot: Sequence[SwarmTask]) -> Hashable:
-    """Return how often a replica has ended in a row; if not at all, the state of its task."""
-    last = slot[-1]
-    ended = unresolved_failures(service, slot, swarm.now)
-    if ended:
-        return service.id, min(len(ended), LOOP_LENGTH)
-    return last.id, last.state, last.error
 
 
 # -- Chooses the failed tasks that nodes are asked about, and matches the answers with tasks.
@@ -437,6 +437,8 @@ MIN_INTERVAL_S = 2.0
 MAX_INTERVAL_S = 60.0
 MAX_INTERVAL_AFTER_EVENT_S = 8.0
 MAX_INTERVAL_IF_RUNNING_S = 4.0  # no event says that a task has run long enough to count as mended
+EXPLAIN_INTERVAL_S = 10.0  # on average at least this long between two processes,
+EXPLAIN_BURST = 10  # after this many in quick succession
 MIN_REWRITE_S = 5.0  # between two writes without news
 REFRESH_S = 240.0  # after which a record with failures is written again, well before it expires
 
