@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import os
 import re
 import sys
 from collections.abc import Callable, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from typing import IO
 
@@ -20,7 +19,7 @@ from nodeagent.laptop.ssh.cluster import (
     may_have_begun,
     run_verb,
 )
-from nodeagent.machine.process.command_output import receive_file
+from nodeagent.machine.process.command_output import copy_output, open_input, receive_file
 
 # In both scripts, $1 is the width of this computer's terminal.
 RUN_WITH_COLUMNS = f'export COLUMNS="$1"; shift; exec {paths.LAUNCHER} "$@"'
@@ -55,19 +54,10 @@ def run_on(
 
     The output goes through this process, because ssh's exit code does not show a failed write.
     """
-    read_end, write_end = os.pipe()
-    arguments = (str(wrap_text.columns()), *words)
-
-    def attach() -> int:
-        with open(write_end, "wb") as output:
-            return cluster.shell.attach(machine.ssh, script, *arguments, output=output, stdin=stdin)
-
-    with ThreadPoolExecutor(1) as pool, open(read_end, "rb") as pipe:
-        exit_code = pool.submit(attach)
-        while data := pipe.readline(2**20):
-            write(data)
+    arguments = (script, str(wrap_text.columns()), *words)
+    attach = partial(cluster.shell.attach, machine.ssh, *arguments, stdin=stdin)
     try:
-        return exit_code.result()
+        return copy_output(lambda output: attach(output=output), write)
     except HostError as error:
         raise may_have_begun(machine, words[0], error) from error
 
@@ -105,12 +95,13 @@ def run_consul(cluster: RemoteCluster, machine: Target, words: Sequence[str]) ->
     if not files:
         return run_on(cluster, machine, command, None if sys.stdin.isatty() else sys.stdin.buffer)
     position, file = files.popitem()
-    if files or os.path.isdir(file) or not os.access(file, os.R_OK):
+    stdin = None if files else open_input(file)
+    if stdin is None:
         problem = "only one file can be sent" if files else f"cannot read {file} on this computer"
         on_node = command_here(cluster, "ssh", machine.name, "--", "nodeagent", *command)
         raise UsageError(f"{problem}; for files on {machine.name}: {on_node}")
     command[position] = command[position].removesuffix(file) + "/dev/stdin"
-    with open(file, "rb") as stdin:
+    with stdin:
         return run_on(cluster, machine, command, stdin)
 
 

@@ -12,6 +12,7 @@ import queue
 import subprocess
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import Future
 from pathlib import Path
 from typing import BinaryIO
 
@@ -47,17 +48,14 @@ def merge_lines(producers: Mapping[str, Producer]) -> Iterator[tuple[str, Event]
 
 
 def _produce(name: str, producer: Producer, events: _Events) -> None:
-    """Run a command with a pipe as its output; queue its lines, and then how it has ended."""
+    """Queue a command's lines, and then how it has ended."""
+
+    def put(line: bytes) -> None:
+        events.put((name, line.decode("utf-8", "replace").removesuffix("\n")))
+
     end: Event | Exception
     try:
-        read_end, write_end = os.pipe()
-        reader = threading.Thread(target=_read_lines, args=(name, read_end, events), daemon=True)
-        reader.start()
-        try:
-            with os.fdopen(write_end, "wb") as output:
-                end = producer(output)
-        finally:
-            reader.join()
+        end = copy_output(producer, put)
     except OSError as error:  # such as too many open files
         end = HostError("read the output of", name, error)
     except Exception as error:  # noqa: BLE001  `merge_lines` yields it, or raises it again
@@ -65,10 +63,32 @@ def _produce(name: str, producer: Producer, events: _Events) -> None:
     events.put((name, end))
 
 
-def _read_lines(name: str, descriptor: int, events: _Events) -> None:
-    with os.fdopen(descriptor, "rb") as pipe:
+def copy_output(producer: Producer, write: Callable[[bytes], object]) -> int:
+    """Pass a command's output to `write` unchanged and as it comes; return its exit code."""
+    read_end, write_end = os.pipe()
+    exit_code: Future[int] = Future()
+
+    def run() -> None:
+        try:
+            with os.fdopen(write_end, "wb") as output:
+                result = producer(output)
+            exit_code.set_result(result)
+        except Exception as error:  # noqa: BLE001  `result` raises it again
+            exit_code.set_exception(error)
+
+    threading.Thread(target=run, daemon=True).start()
+    with os.fdopen(read_end, "rb") as pipe:
         while line := pipe.readline(MAX_LINE_BYTES):
-            events.put((name, line.decode("utf-8", "replace").removesuffix("\n")))
+            write(line)
+    return exit_code.result()
+
+
+def open_input(path: str) -> BinaryIO | None:
+    """Open a file for a command's standard input; None if it cannot be read."""
+    try:
+        return open(path, "rb")
+    except OSError:
+        return None
 
 
 def run_into(command: Sequence[str], output: BinaryIO) -> int:

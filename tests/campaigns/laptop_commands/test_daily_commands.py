@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import json
 import re
 from collections.abc import Iterator
@@ -99,6 +100,24 @@ def test_the_verbs_for_a_node_are_relayed(owner: Owner) -> None:
     laptop.must(said.splitlines()[-2].partition(": ")[2])
     keys = json.loads((laptop.home / "demo/secrets.json").read_text("utf-8"))
     assert keys == json.loads(owner["server2"].read(str(paths.SECRETS))) != old_keys
+
+
+def test_consuls_output_and_files_are_on_the_laptop(owner: Owner) -> None:
+    laptop, consul = owner.laptop, "nodeagent consul demo"
+    value = bytes(range(256)) * 400
+    (laptop.home / "value").write_bytes(value)
+    laptop.must(f"{consul} kv put large @value && {consul} kv export large > large.json")
+    [entry] = json.loads((laptop.home / "large.json").read_bytes())
+    assert base64.b64decode(entry["value"]) == value
+
+    laptop.must(f"{consul} snapshot save consul.snap")
+    assert (laptop.home / "consul.snap").stat().st_mode & 0o777 == 0o600
+    for machine in owner.all:
+        assert not machine.sh("find /root /home /tmp -name consul.snap -o -name snapshot")
+    assert "Index" in laptop.must(f"{consul} snapshot inspect consul.snap")
+    laptop.must(f"{consul} kv delete large && {consul} snapshot restore consul.snap")
+    laptop.must(f"{consul} kv export large | cmp - large.json && {consul} kv delete large")
+    laptop.must("nodeagent status demo --wait")
 
 
 def test_all_nodes_are_rebooted_under_a_client(owner: Owner) -> None:
