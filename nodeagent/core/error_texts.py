@@ -17,6 +17,7 @@ NO_KEYS = r"key.{0,80}quota exceeded"
 DISK_FULL = rf"{NO_SPACE}|(?<!key: )disk quota exceeded"
 READ_ONLY = r"read-only file system"
 DISK_FAILED = r"input/output error|structure needs cleaning"
+NO_PERMISSION = r"permission denied|not permitted"
 NO_OPEN_FILES = r"too many open files|no file descriptors available|\bEMFILE\b"
 NO_PROCESSES = (
     r"(fork|thread|clone|spawn).{0,80}temporarily unavailable"

@@ -547,7 +547,6 @@ T = TypeVar("T")
 
 # The leader counts as lost after this long without one. An election takes about two seconds.
 LEADER_TIMEOUT_S = 10
-LOG_LINES = 200  # of Consul's log; after a crash, Go prints the stack of every goroutine
 # SwarmInfo.state of an Engine that waits for its leader and does not answer.
 UNKNOWN_SWARM_STATE = "unknown"
 
@@ -647,7 +646,7 @@ def _database_error(spec: NodeSpec, host: Host) -> str:
     lines: tuple[str, ...] = ()
     if spec.consul.runtime != "container":
         if host.systemd.unit(paths.CONSUL_UNIT).has_failed:
-            lines = host.systemd.last_lines(paths.CONSUL_UNIT, LOG_LINES)
+            lines = host.systemd.last_lines(paths.CONSUL_UNIT, responses.RUN_LOG_LINES)
     else:
         container = host.system_engine.container(CONTAINER)
         if container is not None and container.status != "running":

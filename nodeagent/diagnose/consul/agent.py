@@ -121,7 +121,7 @@ class _DataFault:
 
     pattern: str  # in Consul's log
     cause: str
-    advice: Advice | None = None  # None: recover_command() applies
+    advice: Advice
     # Consul cannot run with this fault. If it does run, a matching line is an ACL error that sounds
     # the same, or is from an earlier run.
     is_fatal: bool = False
@@ -142,7 +142,7 @@ _DATA_FAULTS = (
         f"(?i){error_texts.DISK_FAILED}", "the disk fails", Advice(look=("dmesg --level=err,crit",))
     ),
     _DataFault(
-        "permission denied|not permitted",
+        error_texts.NO_PERMISSION,
         "it has no permission to write",
         Advice(fix=(safe(f"chown -R --reference={paths.CONSUL_DATA} {paths.CONSUL_DATA}"),)),
         is_fatal=True,
@@ -158,29 +158,26 @@ _DATA_FAULTS = (
         "local.keyring is damaged",
         Advice(fix=(safe(f"mv {paths.CONSUL_KEYRING} {paths.CONSUL_KEYRING}.damaged"),)),
     ),
-    _DataFault(
-        r"start Raft|invalid database|checksum error|^panic: .*(page|bolt|freelist)|corrupt"
-        r"|unexpected fault|^fatal error: fault",
-        "its raft database is damaged (raft/raft.db or raft/wal)",
-        is_fatal=True,
-    ),
 )
 
 
 def _check_data_directory(facts: Facts) -> Iterator[Finding]:
-    """Find errors about the data directory in Consul's log. The first of _DATA_FAULTS wins."""
-    for fault in _DATA_FAULTS:
-        message = _fault_message(facts, fault)
+    """Find errors about the data directory in Consul's log. The first of them wins."""
+    faults = [(_fault_message(facts, fault), fault.cause, fault.advice) for fault in _DATA_FAULTS]
+    damage = (facts.known(CONSUL_LOG) or {}).get("damage", "")
+    # As in `recover`, a Consul that was stopped has to fail again first.
+    if is_consul_down(facts) and (facts.known(CONSUL_STATUS) or {}).get("status") != "inactive":
+        advice = Advice(look=(recover_command(facts),))
+        faults.insert(0, (damage, "its raft database or snapshot is damaged", advice))
+    for message, cause, advice in faults:
         if message and not re.search(rf"bind: |{_TLS_ERROR}", message):
-            cause = f"Consul cannot use its data in {paths.CONSUL_DATA}: {fault.cause}"
-            explains = (*BROKEN_WITHOUT_CONSUL, "host.databases")  # Consul's log is more specific
-            advice = fault.advice or Advice(look=(recover_command(facts),))
             yield failure(
-                cause=cause,
+                cause=f"Consul cannot use its data in {paths.CONSUL_DATA}: {cause}",
                 evidence=evidence_lines(log_evidence(facts, message)),
                 fix=(*advice.fix, restart_consul_command(facts)) if advice.fix else (),
                 look=advice.look,
-                explains=explains,
+                explains=BROKEN_WITHOUT_CONSUL,
+                is_persistent=message == damage,
             )
             return
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import re
-from collections.abc import Iterable
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, TypedDict
@@ -553,6 +552,7 @@ class ConsulLog(TypedDict, total=False):
     is_up: bool  # Consul runs, in which case its last line may be old
     last: float  # when that line was logged
     entries: list[LogEntry]  # the latest last
+    damage: str  # the error of the last run, if Raft's data has caused it
 
 
 def _read_log(context: Context) -> ConsulLog:
@@ -561,7 +561,9 @@ def _read_log(context: Context) -> ConsulLog:
 
 def _unit_log(context: Context) -> ConsulLog:
     """Read Consul's part of the journal: `1795487561.250000 server1 consul[70]: MESSAGE`."""
-    journal = context.journal("-u", paths.CONSUL_UNIT, lines=300, form="short-unix")
+    journal = context.journal(
+        "-u", paths.CONSUL_UNIT, lines=responses.RUN_LOG_LINES, form="short-unix"
+    )
     lines = []
     for line in journal:
         logged_at, _, rest = line.partition(" ")
@@ -581,13 +583,13 @@ def _container_log(context: Context) -> ConsulLog:
     ):
         if container["name"] == "consul":
             path = f"{paths.SYSTEM_CONTAINERS}/{container['id']}/{container['id']}-json.log"
-            records = map(parse_record, (context.probes.tail(path) or "").splitlines())
+            records = map(parse_record, (context.probes.tail(path, 2**18) or "").splitlines())
             is_up = container["state"] in ("running", "paused", "restarting")
-            return _summarise_log(filter(None, records), path, is_up=is_up)
+            return _summarise_log(list(filter(None, records)), path, is_up=is_up)
     return _summarise_log([], "", is_up=False)
 
 
-def _summarise_log(lines: Iterable[LogRecord], path: str, *, is_up: bool) -> ConsulLog:
+def _summarise_log(lines: list[LogRecord], path: str, *, is_up: bool) -> ConsulLog:
     """Return each warning or error of these lines once, with how often and when it was logged."""
     entries: dict[str, LogEntry] = {}
     logged_at = 0.0
@@ -604,7 +606,8 @@ def _summarise_log(lines: Iterable[LogRecord], path: str, *, is_up: bool) -> Con
             "times": [*earlier_times, round(logged_at)][-MAX_TIMESTAMPS:],
         }
     latest = list(entries.values())[-MAX_ENTRIES:]
-    return {"path": path, "is_up": is_up, "last": logged_at, "entries": latest}
+    damage = responses.database_damage([line for _, line in lines])
+    return {"path": path, "is_up": is_up, "last": logged_at, "entries": latest, "damage": damage}
 
 
 CONSUL_LOG = FactSource("consul.log", _read_log)

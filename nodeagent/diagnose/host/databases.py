@@ -1,4 +1,4 @@
-"""Checks the BoltDB files without which containerd, the Engines and Consul do not start.
+"""Checks the BoltDB files without which containerd and the Engines do not start.
 
 With a damaged one, the daemon exits with a panic that names no file, and a restart does not help.
 """
@@ -11,7 +11,6 @@ from typing import TypedDict
 from nodeagent.core import paths
 from nodeagent.diagnose.advice import move_away_command
 from nodeagent.diagnose.collect import Context, FactSource
-from nodeagent.diagnose.consul.facts import recover_command
 from nodeagent.diagnose.engine.data_root import data_root
 from nodeagent.machine.linux.boltdb import EMPTY
 from nodeagent.shared.findings import Check, Facts, Finding, failure
@@ -19,11 +18,6 @@ from nodeagent.shared.fixes import Fixes, restarts, safe
 
 CONTAINERD_DATABASE = "/var/lib/containerd/io.containerd.metadata.v1.bolt/meta.db"
 CONTAINERD_SNAPSHOTS = "/var/lib/containerd/io.containerd.snapshotter.v1.*/snapshots/*"
-#: The second is used by servers that were created with Consul 1.20 or newer (hashicorp/raft-wal).
-CONSUL_DATABASES = (
-    f"{paths.CONSUL_DATA}/raft/raft.db",
-    f"{paths.CONSUL_DATA}/raft/wal/wal-meta.db",
-)
 SYSTEM_ENGINE_ROOT = str(paths.SYSTEM_CONTAINERS.parent)
 CREATION_GRACE_S = 2.0
 # Below an Engine's data-root.
@@ -50,7 +44,7 @@ class Databases(TypedDict):
 
 
 def _read_databases(context: Context) -> Databases:
-    databases = [CONTAINERD_DATABASE, *CONSUL_DATABASES]
+    databases = [CONTAINERD_DATABASE]
     for root in (data_root(context), SYSTEM_ENGINE_ROOT):
         for pattern in ENGINE_DATABASES:
             databases += context.probes.glob(f"{root}/{pattern}")
@@ -78,10 +72,7 @@ def _check_databases(facts: Facts) -> Iterator[Finding]:
     for path, error in databases["troubles"].items():
         losses = [loss for end, loss in LOSSES.items() if path.endswith(end)]
         fix: Fixes = ()
-        look: tuple[str, ...] = ()
-        if path in CONSUL_DATABASES:
-            look = (recover_command(facts),)
-        elif path == CONTAINERD_DATABASE and facts[DATABASES]["has_snapshots"]:
+        if path == CONTAINERD_DATABASE and facts[DATABASES]["has_snapshots"]:
             losses.append("only a backup of it helps: images and containers are lost without it")
         else:
             fix = _new_database_commands(facts, path)
@@ -89,7 +80,6 @@ def _check_databases(facts: Facts) -> Iterator[Finding]:
             cause=f"the database {path} {error}",
             evidence=("a power cut or a full disk can do that", *losses),
             fix=fix,
-            look=look,
             explains=BROKEN_WITHOUT_DATABASE,
             is_persistent=True,
         )

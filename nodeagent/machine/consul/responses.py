@@ -12,7 +12,7 @@ import socket
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
-from nodeagent.core import port_numbers
+from nodeagent.core import error_texts, port_numbers
 from nodeagent.core.json_text import nested_object
 from nodeagent.machine.model import JsonObject, Member
 from nodeagent.machine.network.api_errors import NotConsulError
@@ -124,14 +124,16 @@ def majority(voters: int) -> int:
 
 CRASH_PATTERN = r"^panic|^fatal error|^unexpected fault"
 ADDRESS_IN_USE = "address already in use"  # follows the port that another program has bound
+RUN_LOG_LINES = 1000  # enough for a failed start; in a crash, Go prints every goroutine's stack
 
-# Errors with which Consul exits only for a damaged Raft database: its own messages, and the first
-# line of a crash in bolt.
-_DAMAGED_DATABASE = re.compile(
-    r"start Raft: .*(invalid database|checksum error|corrupt)|^panic: .*(page|bolt|freelist)"
-    r"|^fatal error: fault"
+# Why Raft can fail although its data is intact: an error of the system, a setting that Raft
+# rejects (hashicorp/raft, `ValidateConfig`), or a snapshot with a valid checksum, as a newer Consul
+# writes it.
+_OTHER_CAUSE = re.compile(
+    f"{error_texts.DISK_FULL}|{error_texts.READ_ONLY}|{error_texts.DISK_FAILED}"
+    f"|{error_texts.NO_OPEN_FILES}|{error_texts.NO_MEMORY}|{error_texts.NO_PERMISSION}"
+    r"|start Raft: (timeout|[\w ]+ (is too|must|cannot) |.*peers\.json)|failed to restore snapshot"
 )
-_FIRST_LINE = "==> Starting Consul agent"  # of each run
 
 _LINE_WITH_LEVEL = re.compile(
     r"^\s*\d{4}-\d\d-\d\dT[\d:.+-]+Z? \[(?P<level>[A-Z]+)\]\s+(?P<message>.*)"
@@ -165,20 +167,34 @@ def normalized_message(line: str) -> str:
 
 
 def database_damage(lines: Sequence[str]) -> str:
-    """Return the message with which the last run in a log reports a damaged database; else ""."""
-    damage = ""
-    for line in lines:
-        message = normalized_message(line)
-        if message.startswith(_FIRST_LINE):
-            damage = ""
-        elif _DAMAGED_DATABASE.search(message):
-            damage = message
-    return damage
+    """Return the error of the last run in a log if Raft's data has caused it; else "".
+
+    Both `diagnose` and `recover` decide by this. Damage has many messages, so what counts is where
+    Consul has failed: while it loaded Raft's data, or in the code that stores it. A file that it
+    may not read ends with the same error, and only an earlier line tells the difference.
+    """
+    run = _last_run(lines)
+    if any(map(_OTHER_CAUSE.search, run)):
+        return ""
+    for position, line in enumerate(run):
+        if "Failed to start Raft" in line:
+            return normalized_message(line)
+        if re.match(CRASH_PATTERN, line):
+            crashed_stack = "\n".join(run[position:]).split("\ngoroutine ")[:2][-1]
+            return line if re.search(r"setupRaft|bolt\.|raft-wal", crashed_stack) else ""
+    return ""
+
+
+def _last_run(lines: Sequence[str]) -> Sequence[str]:
+    """Return the end of a log from its last `==> `, with which each run begins."""
+    starts = [position for position, line in enumerate(lines) if line.startswith("==> ")]
+    return lines[max(starts, default=0) :]
 
 
 def exit_reason(lines: Sequence[str]) -> str:
     """Return the line that says why Consul exited, given the last lines that it wrote."""
-    errors = [line for line in lines if re.match(r"\*|==> (Error|error|failed)|panic", line)]
+    marked = r"\*|==> (Error|error|failed)|panic"
+    errors = [line for line in _last_run(lines) if re.match(marked, line)]
     if errors:
         return errors[-1]
     return lines[-1] if lines else "its log is empty"

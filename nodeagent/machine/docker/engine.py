@@ -63,7 +63,7 @@ WATCH_RETRY_S = 5
 DEMOTION_TIMEOUT_S = 20  # a leader first has to hand over to another manager
 DEMOTION_POLL_S = 0.05
 SAVE_CHUNK_BYTES = 1 << 20
-LOG_LINES = 20
+LOG_LINES = 1000  # of a container's log; a crash of Consul can take 500
 OVERLAY_PREFIX_LENGTH = 24  # of each overlay network that is allocated from the address pool
 
 # The label that shows whether a container matches the definition that this program would use.

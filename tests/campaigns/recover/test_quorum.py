@@ -81,6 +81,28 @@ def test_only_the_swarm_has_lost_its_quorum(owner: Owner) -> None:
     assert owner.owners_key() == "kept"
 
 
+def test_the_advice_of_diagnose_repairs_a_server_with_a_truncated_snapshot(owner: Owner) -> None:
+    owner.create(3)
+    server, laptop = owner["server2"], owner.laptop
+    # For this, that server first writes a snapshot to its own data directory.
+    laptop.must("nodeagent consul demo --node server2 snapshot save -stale consul.snap")
+    server.sh(f"truncate -s 100 {paths.CONSUL_DATA}/raft/snapshots/*/state.bin")
+    server.run("systemctl", "restart", paths.CONSUL_UNIT, check=False, timeout_s=60)
+
+    def advice() -> str | Waiting:
+        said = laptop.type("nodeagent diagnose demo")
+        command = re.search(rf"{RECOVER}.*", said)
+        return command[0] if command and "any existing snapshots" in said else Waiting(said)
+
+    plan = laptop.must(wait_until(advice, 120, "diagnose to name the damage", pause_s=5))
+    [command] = re.findall(rf"{RECOVER} .*--yes", plan)
+    laptop.must(command)
+    owner.assert_whole()
+    stale = "nodeagent consul kv get -stale owner"
+    wait_until(lambda: server.sh(stale, check=False) == "kept", 60, "the server to have the data")
+    laptop.must("nodeagent diagnose demo --wait")
+
+
 def test_all_databases_of_consul_are_damaged(owner: Owner) -> None:
     owner.create(3)
     servers, database = owner.all[:3], backups.container(owner["worker1"], "db")

@@ -751,3 +751,13 @@ def test_the_changes_are_waited_for_where_only_they_name_the_cause(
     monkeypatch.setattr(diagnose, "collect", collect)
     diagnose.collect_facts(Context(FakeProbes()))
     assert answers == [is_enough]
+
+
+@pytest.mark.parametrize(("status", "persistent"), [("activating", [True]), ("inactive", [])])
+def test_damage_is_reported_at_once_unless_consul_was_stopped(
+    status: str, persistent: list[bool]
+) -> None:
+    """The agent cannot repair it, and `recover` does not act on the log of a stopped Consul."""
+    changes = down("Failed to start Raft: failed to load any existing snapshots", status=status)
+    verdict = diagnose.diagnose(facts_of(Case("", "", "", changes)), only=["consul.disk"])
+    assert [each.finding.is_persistent for each in verdict.results if each.finding] == persistent

@@ -252,7 +252,7 @@ FAULTS = (
             f"conv=notrunc of={CONSUL_DIR}/data/raft/raft.db 2>/dev/null; {START}"
         ),
         "consul.disk",
-        "raft database is damaged",
+        "raft database or snapshot is damaged",
         restore(),
     ),
     Fault(

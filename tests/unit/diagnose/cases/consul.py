@@ -8,6 +8,7 @@ from collections.abc import Callable
 from typing import Any
 
 from nodeagent.core import paths
+from nodeagent.machine.consul import responses
 from nodeagent.machine.model import CONTAINER_ID_PREFIX as CONTAINER
 from tests.unit.diagnose.cases import NOW, Case
 from tests.unit.diagnose.cases.host import listens
@@ -38,6 +39,7 @@ def log(*texts: str, is_up: bool = True, ago_s: float = 5.0) -> dict[str, Any]:
     entries = [{"at": at, "text": text, "count": 3} for text in texts]
     path = "/var/lib/nodeagent/engine/data/containers/c1/c1-json.log"
     source = {"entries": entries, "last": at, "is_up": is_up, "path": path}
+    source["damage"] = responses.database_damage(texts)
     return {"consul.log": source, "clock": CLOCK}
 
 
@@ -210,8 +212,23 @@ ON_THIS_NODE = (
     Case(
         "raft-damaged",
         "consul.disk",
-        "its raft database is damaged",
+        "its raft database or snapshot is damaged",
         down(START + 'Failed to start Consul server: Failed to start Raft: invalid database"'),
+    ),
+    Case(
+        "snapshot-not-allowed",
+        "consul.disk",
+        "it has no permission",
+        down(
+            'failed to open state file: error="open state.bin: permission denied"',
+            START + 'Failed to start Raft: failed to load any existing snapshots"',
+        ),
+    ),
+    Case(
+        "raft-setting-is-no-damage",
+        "consul.container",
+        "SnapshotInterval is too low",
+        down(START + 'Failed to start Raft: SnapshotInterval is too low"'),
     ),
     Case(
         "read-only",

@@ -7,7 +7,6 @@ from collections.abc import Callable
 from typing import Any
 
 from nodeagent.core import paths
-from nodeagent.diagnose.host.databases import CONSUL_DATABASES
 from tests.unit.diagnose.cases import NOW, Case
 from tests.unit.diagnose.cases.units import FAILED, step, unit, with_
 
@@ -574,17 +573,6 @@ CASES = (
                     "/var/lib/docker/network/files/local-kv.db": "is cut off: 4096 bytes are "
                     "missing"
                 },
-                "has_snapshots": False,
-            }
-        },
-    ),
-    Case(
-        "database-of-a-newer-consul",
-        "host.databases",
-        "wal-meta.db is no database",
-        {
-            "databases": {
-                "troubles": {CONSUL_DATABASES[1]: "is no database"},
                 "has_snapshots": False,
             }
         },

@@ -16,6 +16,3 @@ def test_a_boltdb_file_that_cannot_be_opened_is_reported() -> None:
     assert read("databases", probes) == {"troubles": {volumes: "is empty"}, "has_snapshots": True}
     probes.stats[volumes] = Stat(0o600, 0, 0, mtime_s=probes.clock()["now"])
     assert read("databases", probes)["troubles"] == {}, "it is just being made"
-    of_newer_consul = "/var/lib/nodeagent/consul/data/raft/wal/wal-meta.db"
-    probes.boltdb_errors[of_newer_consul] = "is no database"
-    assert read("databases", probes)["troubles"] == {of_newer_consul: "is no database"}

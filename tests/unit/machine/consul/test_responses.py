@@ -53,6 +53,13 @@ def test_the_reason_why_consul_ended_is_found_in_its_log(
 START = "==> Starting Consul agent..."
 FAILED = '[ERROR] agent: Error starting agent: error="Failed to start Consul server: '
 RAFT = f"2026-12-22T07:26:04.031Z {FAILED}Failed to start Raft: "
+NO_SNAPSHOT = f'{RAFT}failed to load any existing snapshots"'
+UNREADABLE = 'failed to open state file: error="open raft/snapshots/2-20-1: permission denied"'
+IN_BOLT = ("goroutine 1 [running]:", "github.com/boltdb/bolt.(*freelist).read(0xc0004c5e60)")
+IN_RAFT = (
+    "goroutine 1 [running]:",
+    "consul/agent/consul.(*Server).setupRaft(0xc000318700)",
+)
 
 
 @pytest.mark.parametrize(
@@ -61,14 +68,38 @@ RAFT = f"2026-12-22T07:26:04.031Z {FAILED}Failed to start Raft: "
         # What 1.8.7 says of a raft.db that begins with zeros, that is cut off, or has other pages.
         pytest.param((START, f'{RAFT}invalid database"'), True, id="begins-with-zeros"),
         pytest.param((START, "unexpected fault address 0x7f41516f500a", "fatal error: fault",
-                      "goroutine 1 [running]:"), True, id="cut-off"),
-        pytest.param((START, "panic: page 72340172838076673 already freed", "",
-                      "goroutine 1 [running]:"), True, id="other-pages"),
+                      *IN_BOLT), True, id="cut-off"),
+        pytest.param((START, "panic: page 72340172838076673 already freed", "", *IN_BOLT), True,
+                     id="other-pages"),
+        # What 1.8.7 and 1.22.0 say of a truncated snapshot, an empty meta.json and a damaged WAL.
+        pytest.param((START, NO_SNAPSHOT), True, id="truncated-snapshot"),
+        pytest.param((START, "panic: log not found", *IN_RAFT), True, id="empty-meta-json"),
+        pytest.param((START, f'{RAFT}failed to get last log at index 4: log not found"'), True,
+                     id="overwritten-wal"),
         # Whose database may be whole.
         pytest.param((START, f'{RAFT}open raft.db: permission denied"'), False, id="not-allowed"),
         pytest.param((START, f'{RAFT}write raft.db: no space left on device"'), False, id="full"),
         pytest.param((START, f'{RAFT}timeout"'), False, id="another-has-it"),
         pytest.param((START, f'{RAFT}invalid database"', START), False, id="repaired-since"),
+        pytest.param((START, UNREADABLE, NO_SNAPSHOT), False, id="snapshot-not-allowed"),
+        pytest.param((START, UNREADABLE, "panic: log not found", *IN_RAFT), False,
+                     id="meta-json-not-allowed"),
+        pytest.param((START, UNREADABLE, NO_SNAPSHOT, START, NO_SNAPSHOT), True,
+                     id="allowed-since-but-damaged"),
+        pytest.param((START, 'failed to restore snapshot: error="Unrecognized msg type 31"',
+                      NO_SNAPSHOT), False, id="snapshot-of-a-newer-consul"),
+        pytest.param((START, f'{RAFT}SnapshotInterval is too low"'), False, id="raft-setting"),
+        pytest.param((START, f'{RAFT}Protocol version 9 must be >= 1 and <= 3"'), False,
+                     id="raft-protocol"),
+        pytest.param((START, f'{RAFT}recovery failed to parse peers.json: EOF"'), False,
+                     id="peers-json"),
+        pytest.param((START, f'{FAILED}Failed to start RPC layer: bind: address already in use"'),
+                     False, id="busy-port"),
+        pytest.param((START, NO_SNAPSHOT, "==> failed to parse consul.json"), False,
+                     id="bad-configuration-since"),
+        pytest.param((START, "fatal error: out of memory", *IN_RAFT), False, id="no-memory"),
+        pytest.param((START, "panic: nil map", "goroutine 9 [running]:", "agent.(*DNSServer).x()",
+                      *IN_BOLT), False, id="crash-in-another-goroutine"),
         pytest.param((), False, id="no-log"),
     ],
 )  # fmt: skip

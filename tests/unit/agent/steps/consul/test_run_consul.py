@@ -199,7 +199,7 @@ CREATE = "do run container consul (hashicorp/consul:1.21) in the System Engine"
             SPEC,
             replace(DEAD, container=replace(
                 RUNNING, status="restarting", restarts=7,
-                last_lines=("==> Starting...", "* invalid key: bogus", "==> Consul agent exited"))),
+                last_lines=("==> Starting...", "* invalid key: bogus", "Exit code: 1"))),
             ["block Consul does not start: * invalid key: bogus",
              "fix docker -H unix:///run/nodeagent-engine/docker.sock logs consul"],
             id="crash-looping-with-a-marked-cause",
