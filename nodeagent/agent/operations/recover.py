@@ -66,7 +66,7 @@ def evidence(state: RecoveryState) -> Iterator[str]:
         else:
             yield "Consul does not answer here: systemctl start nodeagent"
         return
-    leader = _without_port(state.leader) or "none"
+    leader = without_port(state.leader) or "none"
     yield f"Consul's leader: {leader}"
     peers = sorted(state.raft.peers, key=lambda peer: peer.name)
     for peer in peers:
@@ -375,7 +375,7 @@ def _continue_with_leader(spec: NodeSpec, state: RecoveryState, request: Recover
         return change(*changes)
     if not is_under_way:
         return block(
-            f"Consul has a leader, {_without_port(state.leader)}: its quorum is not lost",
+            f"Consul has a leader, {without_port(state.leader)}: its quorum is not lost",
             fix="nodeagent status says what is wrong, if anything is",
         )
     return _final_plan(state, request)
@@ -487,7 +487,7 @@ def _rejoin(spec: NodeSpec, state: RecoveryState, request: RecoveryRequest) -> P
         return change(StopEngine(), move_swarm_away, StartUnit(paths.ENGINE_UNIT))
     if not state.copies:
         return block(
-            f"this server follows Consul's leader {_without_port(state.leader)}",
+            f"this server follows Consul's leader {without_port(state.leader)}",
             fix="nodeagent status says more",
         )
     return done("the agent does the rest")
@@ -513,9 +513,8 @@ def _find_silent_servers(state: RecoveryState) -> tuple[str, ...]:
     return tuple(sorted(servers - state.answering - alive))
 
 
-def _without_port(leader: str) -> str:
-    """Return the leader's address without its port."""
-    return leader.partition(":")[0]
+def without_port(endpoint: str) -> str:
+    return endpoint.partition(":")[0]
 
 
 def _recover_command(gone: tuple[str, ...]) -> str:

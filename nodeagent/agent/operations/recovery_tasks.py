@@ -17,13 +17,14 @@ from nodeagent.agent.converge.cluster_changes import ChangeSwarmNode, RemoveSwar
 from nodeagent.agent.converge.cycle import Apply
 from nodeagent.agent.converge.pause import between_rounds, refuse_if_paused
 from nodeagent.agent.operations import recover
-from nodeagent.agent.operations.recover import CopyData, MoveDataAway, StopEngine
+from nodeagent.agent.operations.recover import CopyData, MoveDataAway, StopEngine, without_port
 from nodeagent.agent.steps import acls, quorum, swarm_mode, swarm_state, voters
 from nodeagent.core import json_text, paths, port_numbers
 from nodeagent.core.errors import HostError, NoAnswer
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine import polling
 from nodeagent.machine.consul.responses import majority
+from nodeagent.machine.docker.engine import listen_address
 from nodeagent.machine.model import JsonObject, LogEnd, RaftPeer
 from nodeagent.machine.protocols import Host
 from nodeagent.shared.records.recovery_records import (
@@ -52,7 +53,7 @@ def survey(spec: NodeSpec, host: Host, *, with_swarm: bool = True) -> Survey:
     for voter in consul.voters.values():
         connections[f"{voter}:{port_numbers.CONSUL_RPC_PORT}"] = host.consul.is_rpc_port_open(voter)
     for manager in swarm.managers if swarm and spec.is_server else ():
-        endpoint = _manager_endpoint(manager)
+        endpoint = listen_address(manager)
         connections[endpoint] = host.network.can_connect(endpoint)
     name = host.network.hostname()
     return Survey(name, spec.is_server, address, interfaces, consul, swarm, connections)
@@ -88,7 +89,7 @@ def _has_consul_leader(host: Host) -> bool:
     """
     if host.consul.self() is None:
         return False
-    leader = _without_port(host.consul.leader())
+    leader = without_port(host.consul.leader())
     addresses = [peer.address for peer in host.consul.raft().peers]
     return bool(leader) and (leader in addresses or len(addresses) >= MIN_SELF_CORRECTING_SERVERS)
 
@@ -103,7 +104,7 @@ def _survey_swarm(host: Host) -> SwarmSurvey:
         is_running,
         files,
         is_expired=files.expires_at < host.clock.now(),
-        address=_without_port(membership.get("AdvertiseAddr") or ""),
+        address=without_port(membership.get("AdvertiseAddr") or ""),
         managers=_known_managers(host, membership),
     )
     if not _has_swarm_leader(host):
@@ -131,10 +132,10 @@ def _read_membership(host: Host) -> JsonObject:
 def _known_managers(host: Host, membership: JsonObject) -> tuple[str, ...]:
     """Return the addresses of the managers that the Engine turns to when it starts."""
     if membership.get("JoinInProgress"):
-        return (_without_port(membership["RemoteAddr"]),)
+        return (without_port(membership["RemoteAddr"]),)
     try:
         listed = json_text.parse(host.files.read(_swarm_directory(host) / "state.json") or "[]")
-        return tuple(_without_port(manager["addr"]) for manager in listed or ())
+        return tuple(without_port(manager["addr"]) for manager in listed or ())
     except (ValueError, TypeError, KeyError):
         return ()
 
@@ -151,7 +152,7 @@ def _has_swarm_leader(host: Host) -> bool:
         return False
     members = [node for node in host.engine.swarm_nodes() if node.is_raft_member]
     answers = [
-        node.id == swarm.node_id or host.network.can_connect(_manager_endpoint(node.address))
+        node.id == swarm.node_id or host.network.can_connect(listen_address(node.address))
         for node in members
     ]
     return sum(answers) >= majority(len(members))
@@ -164,14 +165,6 @@ def _gossip_peers(host: Host) -> tuple[str, ...] | None:
             peers = (host.engine.query(f"/networks/{network['Id']}") or {}).get("Peers")
             return tuple(peer["IP"] for peer in peers) if peers else None
     return None
-
-
-def _manager_endpoint(address: str) -> str:
-    return f"{address}:{port_numbers.SWARM_MANAGER_PORT}"
-
-
-def _without_port(endpoint: str) -> str:
-    return endpoint.partition(":")[0]
 
 
 # -- Carries out a task.
@@ -249,7 +242,7 @@ class _Node:
         yield from self._stop_engine()
         membership = _read_membership(self.host)
         if self._at_own_address(membership) != membership:
-            yield RewriteSwarmLog(directory, _manager_endpoint(address))
+            yield RewriteSwarmLog(directory, listen_address(address))
             yield self._write_membership(self._at_own_address(membership))
             yield StartUnit(paths.ENGINE_UNIT)
             return
@@ -271,7 +264,7 @@ class _Node:
         directory = _swarm_directory(self.host)
         yield from self._stop_engine()
         membership = self._at_own_address(_read_membership(self.host))
-        membership |= {"RemoteAddr": _manager_endpoint(self.task.leader), "JoinInProgress": True}
+        membership |= {"RemoteAddr": listen_address(self.task.leader), "JoinInProgress": True}
         # This comes first: a manager with neither a log nor another manager begins an empty Swarm.
         yield self._write_membership(membership)
         log_end = self.host.engine_program.swarm_files(directory).log_end
@@ -306,12 +299,12 @@ class _Node:
 
     def _at_own_address(self, membership: JsonObject) -> JsonObject:
         """Return docker-state.json with the task's address wherever it has the advertised one."""
-        old = _without_port(membership.get("AdvertiseAddr") or "")
+        old = without_port(membership.get("AdvertiseAddr") or "")
         if not old or interface_with_address(old, self.host.network.interfaces()):
             return membership
         moved = dict(membership)
         for key in ("LocalAddr", "ListenAddr", "AdvertiseAddr", "DataPathAddr"):
-            if _without_port(moved.get(key) or "") == old:
+            if without_port(moved.get(key) or "") == old:
                 moved[key] = moved[key].replace(old, self.task.address)
         return moved
 
@@ -338,7 +331,7 @@ class _Node:
         Once a minute it tries the managers that it knew when it started, and no others (moby
         libnetwork/networkdb/cluster.go, `rejoinClusterBootStrap`).
         """
-        first_manager = _without_port(_read_membership(self.host).get("RemoteAddr") or "")
+        first_manager = without_port(_read_membership(self.host).get("RemoteAddr") or "")
         in_use = {member.address for member in self.host.consul.members() if member.alive}
         unused = tuple(sorted({first_manager, *self.task.servers} - in_use - {""}))
         if unused and not self.host.systemd.unit(paths.GOSSIP_REDIRECT_UNIT).is_active:
