@@ -413,7 +413,6 @@ def _diagnose_over_ssh(arguments: argparse.Namespace) -> Outcome:
 def _diagnose_cluster(arguments: argparse.Namespace, cluster: RemoteCluster) -> Outcome:
     from nodeagent.laptop import diagnose as laptop_diagnose
     from nodeagent.laptop.diagnose import judge_cluster, judge_cluster_service
-    from nodeagent.laptop.ssh.cluster import command_here
 
     wait = _Wait(arguments)
     for _ in wait.attempts(cluster.clock, CLUSTER_INTERVAL_S):
@@ -431,7 +430,7 @@ def _diagnose_cluster(arguments: argparse.Namespace, cluster: RemoteCluster) -> 
     if arguments.json:
         print(json.dumps(laptop_diagnose.as_json(verdict, took_s), indent=2))
         return verdict.outcome
-    command = command_here(cluster, "diagnose", *filter(None, [arguments.service]))
+    command = cluster.directory.command("diagnose", *filter(None, [arguments.service]))
     text = laptop_diagnose.as_text(
         verdict, _terminal(), took_s, is_all=arguments.all, command=command
     )
@@ -444,7 +443,6 @@ def _diagnose_node(
 ) -> Outcome:
     """Raises HostError if the node gives no report in the last attempt."""
     from nodeagent.laptop import diagnose as laptop_diagnose
-    from nodeagent.laptop.ssh.cluster import command_here
 
     wait, options = _Wait(arguments), _node_options(arguments)
     answer: laptop_diagnose.NodeReport | HostError
@@ -460,7 +458,7 @@ def _diagnose_node(
             break
     if isinstance(answer, HostError):
         raise answer
-    command = command_here(cluster, "diagnose", "--node", machine.name)
+    command = cluster.directory.command("diagnose", "--node", machine.name)
     location = laptop_diagnose.fix_location([machine])
     _print_report(arguments, answer.verdict, service, answer.data, answer.took_s, command, location)
     return (service or answer.verdict).outcome

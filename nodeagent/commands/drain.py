@@ -102,12 +102,11 @@ def _cluster_and_node(arguments: argparse.Namespace) -> tuple[Path | None, str |
 
 def _drain_over_ssh(arguments: argparse.Namespace, directory: Path, node: str | None) -> int:
     from nodeagent.laptop.drain import drain_node
-    from nodeagent.laptop.ssh.cluster import command_here
 
     cluster = open_cluster(directory)
     if node is None:
         options = ["--back"] if arguments.back else []
-        raise UsageError(f"name the node: {command_here(cluster, 'drain', *options, 'NODE')}")
+        raise UsageError(f"name the node: {cluster.directory.command('drain', *options, 'NODE')}")
     return drain_node(
         cluster,
         node,

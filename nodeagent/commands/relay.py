@@ -31,8 +31,7 @@ class Relay(NamedTuple):
         """Run the verb on its nodes; `arguments` are the words, as this release parses them."""
         from nodeagent.commands.secrets import confirm_forget
         from nodeagent.laptop import relay
-        from nodeagent.laptop.ssh.cluster import command_here
-        from nodeagent.laptop.status import find_server
+        from nodeagent.laptop.status import describe_unlisted, find_server, find_unlisted_nodes
 
         verb, words = arguments.verb, list(self.words)
         sub_verb = getattr(arguments, "of_secrets", "")
@@ -42,9 +41,11 @@ class Relay(NamedTuple):
         machines = [cluster.machine(self.node)] if self.node else list(cluster.machines)
         if PUBLIC_VERBS[verb].with_cluster == "all nodes":
             exit_code = relay.run_on_each(cluster, machines, words, STATE_AFTER[verb])
+            if unlisted := {} if self.node else find_unlisted_nodes(cluster, cluster.servers):
+                cluster.say(describe_unlisted(cluster, unlisted, "not changed"))
             if verb == "pause":
                 option = ["--node", self.node] if self.node else []
-                cluster.say(f"To end the pause: {command_here(cluster, 'resume', *option)}")
+                cluster.say(f"To end the pause: {cluster.directory.command('resume', *option)}")
             return exit_code
 
         machine = machines[0] if self.node else find_server(cluster)[0]
@@ -56,7 +57,7 @@ class Relay(NamedTuple):
             confirm_forget(arguments)
         exit_code = relay.run_on(cluster, machine, words)
         if sub_verb == "rotate" and exit_code == Exit.OK:
-            push = command_here(cluster, "push")
+            push = cluster.directory.command("push")
             cluster.say(f"To renew the directory's keys and user-data: {push}")
         return exit_code
 

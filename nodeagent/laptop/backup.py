@@ -15,7 +15,6 @@ from nodeagent.laptop.ssh.cluster import (
     NoMachineAnswers,
     RemoteCluster,
     VerbFailed,
-    command_here,
     describe_error,
     first_answer,
     query_json,
@@ -64,8 +63,9 @@ def read_missing_volumes(cluster: RemoteCluster) -> tuple[MissingVolume, ...] | 
 def listed_name(cluster: RemoteCluster, file: Path) -> str:
     """Return the name of a backup on the nodes; raises UsageError if `file` is none."""
     if backup_names.taken_at(file.name) is None or file.parent not in (Path(), paths.BACKUPS):
+        backup = cluster.directory.command("backup")
         raise UsageError(
-            f"{file} is not a name that `{command_here(cluster, 'backup')}` lists; to open a file "
+            f"{file} is not a name that `{backup}` lists; to open a file "
             "on this computer, leave out the cluster's directory and give --secrets"
         )
     return file.name
@@ -77,7 +77,7 @@ def newest_name(cluster: RemoteCluster) -> str:
     # A name becomes a path on this computer, so only well-formed ones count.
     names = backup_names.backup_names([backup.name for backup in listing.backups])
     if not names:
-        command = command_here(cluster, "backup", "--now")
+        command = cluster.directory.command("backup", "--now")
         raise RefusedError(f"{machine.name} knows of no backup: take one with {command}")
     return names[-1]
 

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import re
 
-from nodeagent.core.control_characters import one_line
 from nodeagent.core.errors import RefusedError
 from nodeagent.laptop import disruption
-from nodeagent.laptop.ssh.cluster import RUN_NODEAGENT, RemoteCluster, command_here, follow_script
+from nodeagent.laptop.ssh.cluster import RemoteCluster, follow_verb
 from nodeagent.laptop.status import ClusterState, find_server
 from nodeagent.machine.model import short_hostname
 from nodeagent.spec.value_types import NODE_NAME_PATTERN
@@ -36,10 +35,8 @@ def drain_node(
         options.append("--force")
     words = ["drain", *options, _node_name(cluster, state, name, may_be_gone=is_back or is_forced)]
 
-    def show(line: str) -> None:
-        cluster.say(one_line(line).replace(ON_SERVER, command_here(cluster, "drain")))
-
-    return follow_script(cluster, server, "drain", (RUN_NODEAGENT, *words), None, show)
+    here = cluster.directory.command("drain")
+    return follow_verb(cluster, server, *words, reword=lambda line: line.replace(ON_SERVER, here))
 
 
 def _node_name(cluster: RemoteCluster, state: ClusterState, name: str, *, may_be_gone: bool) -> str:
@@ -51,5 +48,5 @@ def _node_name(cluster: RemoteCluster, state: ClusterState, name: str, *, may_be
             node_name = node.name
     is_known = may_be_gone or any(node.name == node_name for node in state.nodes)
     if not is_known or not re.fullmatch(NODE_NAME_PATTERN, node_name):  # it could be an option
-        raise RefusedError(f"no node is called {name!r}: see {command_here(cluster, 'status')}")
+        raise RefusedError(f"no node is called {name!r}: see {cluster.directory.command('status')}")
     return node_name

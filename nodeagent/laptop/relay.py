@@ -14,7 +14,6 @@ from nodeagent.core.errors import Exit, HostError, UsageError
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.ssh.cluster import (
     RemoteCluster,
-    command_here,
     describe_error,
     may_have_begun,
     run_verb,
@@ -98,7 +97,7 @@ def run_consul(cluster: RemoteCluster, machine: Target, words: Sequence[str]) ->
     stdin = None if files else open_input(file)
     if stdin is None:
         problem = "only one file can be sent" if files else f"cannot read {file} on this computer"
-        on_node = command_here(cluster, "ssh", machine.name, "--", "nodeagent", *command)
+        on_node = cluster.directory.command("ssh", machine.name, "--", "nodeagent", *command)
         raise UsageError(f"{problem}; for files on {machine.name}: {on_node}")
     command[position] = command[position].removesuffix(file) + "/dev/stdin"
     with stdin:

@@ -22,7 +22,7 @@ from nodeagent.laptop.push import lock as push_lock
 from nodeagent.laptop.push.lock import PushLock
 from nodeagent.laptop.push.push import Pusher
 from nodeagent.laptop.ssh import node_state
-from nodeagent.laptop.ssh.cluster import RemoteCluster, VerbFailed, command_here, run_verb
+from nodeagent.laptop.ssh.cluster import RemoteCluster, VerbFailed, run_verb
 from nodeagent.laptop.ssh.installer import SshInstaller
 from nodeagent.laptop.ssh.shell import CheckedShell
 from nodeagent.laptop.status import lacks_majority
@@ -80,7 +80,7 @@ def _check_against_list(cluster: RemoteCluster, old: Target | None, new: Target)
             f"--role, and change it afterwards in {machines_file}"
         )
     if cluster.servers == [old]:
-        restore = command_here(cluster, "restore", "--machines", "FILE")
+        restore = cluster.directory.command("restore", "--machines", "FILE")
         raise RefusedError(
             f"{old.name} is the only server, so a new one needs the cluster's backup: {restore}"
         )
@@ -89,7 +89,7 @@ def _check_against_list(cluster: RemoteCluster, old: Target | None, new: Target)
         if any(facts.is_node for facts in answers.values()):
             raise RefusedError(
                 f"{old.name} answers at {old.ssh}, and is a node: destroy it first, or remove it: "
-                f"{command_here(cluster, 'remove', old.name)}"
+                f"{cluster.directory.command('remove', old.name)}"
             )
 
 
@@ -255,7 +255,7 @@ def confirm_down(cluster: RemoteCluster, name: str) -> LostNode:
     if not node.has_quorum:
         raise RefusedError(
             f"the servers have no quorum, so they cannot confirm that {name} is down: start those "
-            f"that are off. If they are lost, run: {command_here(cluster, 'recover')}"
+            f"that are off. If they are lost, run: {cluster.directory.command('recover')}"
         )
     raise RefusedError(
         f"the cluster says that {name} is running, so nothing was changed: if you have just "
@@ -276,4 +276,5 @@ def describe_backups_of(cluster: RemoteCluster, name: str, onto: str = "NODE") -
     for (repository, users), names in together.items():
         subject = users[0] if names[1:] else f"volume/{names[0]}"
         yield f"To restore the last backup of {' and '.join(names)}:"
-        yield f"  {command_here(cluster, 'restore', subject, '--from', repository, '--node', onto)}"
+        options = ("--from", repository, "--node", onto)
+        yield f"  {cluster.directory.command('restore', subject, *options)}"

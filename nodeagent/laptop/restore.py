@@ -35,7 +35,6 @@ from nodeagent.laptop.ssh.cluster import (
     RUN_NODEAGENT,
     NoMachineAnswers,
     RemoteCluster,
-    command_here,
     follow_verb,
 )
 from nodeagent.laptop.ssh.parallel import COMMAND_TIMEOUT_S
@@ -65,7 +64,7 @@ def relay(cluster: RemoteCluster, words: Sequence[str], answers: IO[bytes] | Non
     try:
         server, _ = find_server(cluster)
     except NoMachineAnswers as error:
-        command = command_here(cluster, "restore", "--machines", "FILE")
+        command = cluster.directory.command("restore", "--machines", "FILE")
         error.lines.append(f"If all are lost, list new machines in a file, and run: {command}")
         raise
     options = [f"--directory={cluster.directory.path}", *(["--ask"] if answers else [])]
@@ -75,7 +74,7 @@ def relay(cluster: RemoteCluster, words: Sequence[str], answers: IO[bytes] | Non
             server.ssh, RUN_NODEAGENT, "help", "restore", timeout_s=COMMAND_TIMEOUT_S
         )
         if known.exit_code != 0:
-            upgrade = command_here(cluster, "push", "--upgrade")
+            upgrade = cluster.directory.command("push", "--upgrade")
             raise RefusedError(f"{server.name} has an earlier release; upgrade first: {upgrade}")
     return exit_code
 

@@ -14,7 +14,6 @@ from nodeagent.laptop.ssh import node_state
 from nodeagent.laptop.ssh.cluster import (
     RemoteCluster,
     VerbFailed,
-    command_here,
     describe_error,
     first_answer,
 )
@@ -116,7 +115,7 @@ def choose_task(cluster: RemoteCluster, word: str, node_name: str | None) -> Cho
             problems.append(f"its node {node.name} is {node.state}")
     place = f" on {node_name}" if node_name else ""
     reason = "; ".join(problems) or "none runs"
-    diagnose = command_here(cluster, "diagnose", service.name)
+    diagnose = cluster.directory.command("diagnose", service.name)
     raise RefusedError(
         one_line(f"no task of {word}{place} can be reached: {reason}; see {diagnose}")
     )

@@ -17,7 +17,6 @@ from nodeagent.laptop.ssh.cluster import (
     NoMachineAnswers,
     RemoteCluster,
     VerbFailed,
-    command_here,
     first_answer,
     query_json,
     servers_first,
@@ -216,7 +215,7 @@ class ClusterStatusReader:
 
     def text(self, status: JsonObject, columns: int) -> str:
         """Return the result of the last `read` for a terminal `columns` wide."""
-        recover = command_here(self._cluster, "recover")
+        recover = self._cluster.directory.command("recover")
         if self._error is not None:
             lines = [f"{self._error.cause}:"]
             for line in self._error.lines:
@@ -237,7 +236,7 @@ class ClusterStatusReader:
         )
         if all(node["state"] == "ready" for node in status["nodes"]):
             return table
-        advice = f"to find the cause: {command_here(self._cluster, 'diagnose')}"
+        advice = f"to find the cause: {self._cluster.directory.command('diagnose')}"
         return _join_lines([table, *wrap_paragraph(advice, columns)])
 
 

@@ -11,7 +11,6 @@ from nodeagent.laptop import disruption
 from nodeagent.laptop.ssh.cluster import (
     RemoteCluster,
     VerbFailed,
-    command_here,
     query_json,
     run_verb,
 )
@@ -53,7 +52,7 @@ def read(cluster: RemoteCluster) -> UpdateList:
         file = cluster.directory.cluster_yaml().path
         raise RefusedError(
             f"{server.name} has no window for updates: add `updates: {{window: 02:00-05:00}}` to "
-            f"{file}, and run {command_here(cluster, 'push')}"
+            f"{file}, and run {cluster.directory.command('push')}"
         ) from error
     return UpdateList(
         node=listed.node,
@@ -61,7 +60,7 @@ def read(cluster: RemoteCluster) -> UpdateList:
         due_by_node={node.name: node.due for node in listed.nodes},
         held=listed.held,
         check_error=listed.trouble,
-        next_action=_next_action(listed.sentence, command_here(cluster, "update", "--now")),
+        next_action=_next_action(listed.sentence, cluster.directory.command("update", "--now")),
         updating_node=listed.turn,
         stop_reason=listed.stopped,
     )
@@ -85,4 +84,4 @@ def request_now(cluster: RemoteCluster, *, is_forced: bool) -> None:
             raise
         run_verb(cluster, server, "update", "--now")  # an earlier release, which needs no flag
     cluster.say(f"asked {server.name} for the updates of all nodes, one after another")
-    cluster.say(f"to follow them: {command_here(cluster, 'status', '--watch')}")
+    cluster.say(f"to follow them: {cluster.directory.command('status', '--watch')}")

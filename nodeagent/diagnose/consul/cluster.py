@@ -33,7 +33,7 @@ from nodeagent.diagnose.consul.facts import (
     request_error,
     warning_if_leader,
 )
-from nodeagent.diagnose.steps import find_step, step_finding
+from nodeagent.diagnose.steps import step_finding
 from nodeagent.machine.consul.responses import WRONG_GOSSIP_KEY, majority
 from nodeagent.shared.findings import (
     Facts,
@@ -324,7 +324,7 @@ def _failed_servers_finding(facts: Facts) -> Finding | None:
     return failure(
         cause=f"quorum is lost: {count}, missing: {_join_members(failed)}",
         evidence=(START_MISSING,),
-        look=(_lost_quorum_command(facts),),
+        look=(recover_command(facts), DIAGNOSE_THERE),
         explains=BROKEN_WITHOUT_CONSUL,
     )
 
@@ -375,6 +375,7 @@ def _lost_quorum_finding(facts: Facts, own: ConsulSelfFacts) -> Finding:
     # A server that has just started has met nobody yet, and its log shows RPC errors that are over.
     gone = {member["address"] for member in _all_members(facts) if member["status"] != "alive"}
     may_elect = len(set(voters) - gone) >= majority(len(voters))
+    is_lost = moved or alive < majority(len(voters))
     if moved:
         cause = f"quorum is lost because servers' addresses have changed: {_join_sorted(moved, 2)}"
     elif own["address"] not in peers:
@@ -392,7 +393,7 @@ def _lost_quorum_finding(facts: Facts, own: ConsulSelfFacts) -> Finding:
             f"raft's calls to {_join_sorted(silent)}: {rpc_error}" if silent else "",
             START_MISSING,
         ),
-        look=(recover_command(facts) if moved else _lost_quorum_command(facts),),
+        look=(recover_command(facts), DIAGNOSE_THERE) if is_lost else (DIAGNOSE_THERE,),
         confidence="proved" if missing or moved else "likely",
         explains=BROKEN_WITHOUT_CONSUL,
         is_transient=may_elect and not moved and is_electing(facts),
@@ -426,13 +427,6 @@ def _unreachable_raft_peers(facts: Facts) -> tuple[set[str], str]:
             reason = innermost_error.strip('"')
     silent = set(_other_addresses(facts, messages))
     return silent, reason
-
-
-def _lost_quorum_command(facts: Facts) -> str:
-    """Return the command to advise: a recovery only once the agent advises it too."""
-    if find_step(facts, "quorum").get("code") == "quorum-lost-for-good":
-        return recover_command(facts)
-    return DIAGNOSE_THERE
 
 
 # -- Checks that a server does not keep starting elections.

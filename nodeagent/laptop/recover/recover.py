@@ -27,7 +27,7 @@ from nodeagent.laptop.push.push import Pusher, Rollout
 from nodeagent.laptop.recover.plan import Situation, Tasks
 from nodeagent.laptop.services import RemoteServices
 from nodeagent.laptop.ssh import node_state
-from nodeagent.laptop.ssh.cluster import RemoteCluster, command_here
+from nodeagent.laptop.ssh.cluster import RemoteCluster
 from nodeagent.laptop.ssh.consul import RemoteConsul
 from nodeagent.laptop.ssh.installer import failure_cause, relayed_line
 from nodeagent.laptop.ssh.node_state import NodeState
@@ -95,7 +95,7 @@ def _recover(pusher: Pusher, request: RecoverRequest, lock: PushLock, *, is_aske
     are_all_named = set(lost) <= set(map(short_hostname, request.gone))
     if request.is_plan or not (is_asked or (request.is_confirmed and are_all_named)):
         options = [word for name in lost for word in ("--gone", name)]
-        command = command_here(cluster, "recover", *options, "--yes")
+        command = cluster.directory.command("recover", *options, "--yes")
         if lost:
             cluster.say(f"Nothing was changed. Once those servers are off for good, run: {command}")
         else:
@@ -132,7 +132,7 @@ def _end_without_work(recovery: Recovery, situation: Situation) -> Exit:
     left = recovery.describe_left_nodes(situation, timeout_s=0)
     states = recovery.states
     if waiting := [each.name for each in states if states[each].status.state != "ready"]:
-        left.append(f"Not ready: {', '.join(waiting)}; see {command_here(cluster, 'diagnose')}")
+        left.append(f"Not ready: {', '.join(waiting)}; see {cluster.directory.command('diagnose')}")
     for line in left:
         cluster.say(line)
     if situation.is_native and not left:  # an earlier run may have stopped for them
@@ -153,7 +153,9 @@ def _finish(recovery: Recovery, situation: Situation) -> Exit:
         machine = cluster.find_machine(name)
         words = [name, machine.ssh if machine else "LOGIN"]
         words += [machine.address] if machine and machine.has_separate_address else []
-        cluster.say(f"  {command_here(cluster, 'add', *words, '--role', 'server', '--replace')}")
+        cluster.say(
+            f"  {cluster.directory.command('add', *words, '--role', 'server', '--replace')}"
+        )
     left = recovery.describe_left_nodes(situation, timeout_s=UNLISTED_TIMEOUT_S)
     for line in left:
         cluster.say(line)
@@ -215,11 +217,11 @@ class Recovery:
 
     def describe_left_nodes(self, situation: Situation, timeout_s: float) -> list[str]:
         """Return lines on the nodes that could not be handled, with the commands for them."""
-        cluster, recover = self.cluster, command_here(self.cluster, "recover")
+        cluster, recover = self.cluster, self.cluster.directory.command("recover")
         listed = {each.name for each in self.cluster.directory.machines()}
         lines = []
         for name in (machine.name for machine in situation.silent if machine.name in listed):
-            remove = command_here(cluster, "remove", name, "--destroyed")
+            remove = cluster.directory.command("remove", name, "--destroyed")
             lines.append(
                 f"When {name} is back, run: {recover}\nIf it is gone for good, run: {remove}"
             )
@@ -228,7 +230,7 @@ class Recovery:
             if not broken:
                 return lines
         machines_file = cluster.directory.machines_file
-        remove = command_here(cluster, "remove", broken[0], "--destroyed")
+        remove = cluster.directory.command("remove", broken[0], "--destroyed")
         return [
             *lines,
             f"These nodes are not back, and are not in {machines_file}: {', '.join(broken)}",
@@ -354,7 +356,7 @@ class Recovery:
             for machine in set(late) - reported:
                 self.cluster.say(Progress.of(machine.name, f"wait for {awaited}"))
             reported.update(late)
-        raise _Late(late[0], awaited, command_here(self.cluster, "diagnose"))
+        raise _Late(late[0], awaited, self.cluster.directory.command("diagnose"))
 
     def _wait_for_gossip(self) -> None:
         try:
@@ -389,7 +391,7 @@ class Recovery:
             if answer.exit_code == Exit.USAGE and machine not in self._releases:
                 self._send_release(machine)
                 return self._ask(action, machine)
-        hint = f"see {command_here(self.cluster, 'diagnose')}"
+        hint = f"see {self.cluster.directory.command('diagnose')}"
         raise HostError("survey", machine.name, failure_cause(answer), hint)
 
     def _send_release(self, machine: Target) -> None:

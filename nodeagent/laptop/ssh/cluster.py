@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import shlex
 import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, wait
@@ -138,11 +137,6 @@ def describe_error(machine: Target, error: HostError) -> str:
     return one_line(f"{machine.name}: {error.cause}{hint}")
 
 
-def command_here(cluster: RemoteCluster, verb: str, *words: str) -> str:
-    """Return what the owner types on this computer to run a verb for this cluster."""
-    return shlex.join(["nodeagent", verb, str(cluster.directory.path), *words])
-
-
 def query_json(
     cluster: RemoteCluster,
     machine: Target,
@@ -189,41 +183,26 @@ def relay_verb(cluster: RemoteCluster, machine: Target, *words: str) -> int:
 
 
 def follow_verb(
-    cluster: RemoteCluster, machine: Target, *words: str, stdin: IO[bytes] | None = None
+    cluster: RemoteCluster,
+    machine: Target,
+    *words: str,
+    stdin: IO[bytes] | None = None,
+    reword: Callable[[str], str] = str,
 ) -> int:
     """Run a verb that takes long, print each of its lines as it comes, and return its exit code."""
     show = print if "--json" in words else cluster.say
-    return follow_script(
-        cluster,
-        machine,
-        words[0],
-        (RUN_NODEAGENT, *words),
-        stdin,
-        lambda line: show(one_line(line)),
-    )
-
-
-def follow_script(
-    cluster: RemoteCluster,
-    machine: Target,
-    verb: str,
-    script_and_arguments: Sequence[str],
-    stdin: IO[bytes] | None,
-    show: Callable[[str], object],
-) -> int:
-    """Run a script that starts this verb, show each line as it comes, and return its exit code."""
 
     def attach(output: BinaryIO) -> int:
-        return cluster.shell.attach(machine.ssh, *script_and_arguments, output=output, stdin=stdin)
+        return cluster.shell.attach(machine.ssh, RUN_NODEAGENT, *words, output=output, stdin=stdin)
 
     exit_code: int = Exit.WAITING
     for _, event in merge_lines({machine.name: attach}):
         if isinstance(event, HostError):
-            raise may_have_begun(machine, verb, event) from event
+            raise may_have_begun(machine, words[0], event) from event
         if isinstance(event, int):
             exit_code = event
         else:
-            show(event)
+            show(reword(one_line(event)))
     return exit_code
 
 

@@ -68,7 +68,8 @@ class RemoteConsul:
             answer = self._ask_servers(request, (200, refusal))
             if isinstance(answer, _Answer):
                 return json_text.parse(answer.body) if answer.status == 200 else None
-        raise answer
+            failure = answer
+        raise failure
 
     def _ask_servers(self, request: Sequence[str], statuses: Sequence[int]) -> _Answer | HostError:
         kind, cause = HostError, ""

@@ -261,7 +261,7 @@ class SshInstaller:
             while futures.wait([installation], timeout=interval_s).not_done:
                 with contextlib.suppress(HostError):
                     apt_error = self._report_apt_error(target, apt_error)
-                    self._report_progress(target, self._read_status(target, wait_s=0.1))
+                    self._report_progress(target, self.read_status(target, wait_s=0.1))
                 interval_s = 2 * _progress_interval_s(self.clock.monotonic() - began)
             result = installation.result()
         if result.exit_code != 0:
