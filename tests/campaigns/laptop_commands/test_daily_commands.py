@@ -103,7 +103,11 @@ def test_the_verbs_for_a_node_are_relayed(owner: Owner) -> None:
 
 
 def test_consuls_output_and_files_are_on_the_laptop(owner: Owner) -> None:
-    laptop, consul = owner.laptop, "nodeagent consul demo"
+    laptop = owner.laptop
+    # The followers of Consul 1.8 fail to forward a snapshot.
+    peers = laptop.must("nodeagent consul demo operator raft list-peers")
+    [leader] = re.findall(r"(?m)^(\S+) .* leader ", peers)
+    consul = f"nodeagent consul demo --node {leader}"
     value = bytes(range(256)) * 400
     (laptop.home / "value").write_bytes(value)
     laptop.must(f"{consul} kv put large @value && {consul} kv export large > large.json")
