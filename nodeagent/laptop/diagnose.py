@@ -536,14 +536,15 @@ def _ssh_findings(
         if check is SSH_REPORT:
             fix = [safe(machine.login.command_line("nodeagent diagnose")) for machine in machines]
         elif status == "fail":
-            fix.insert(0, safe("start each machine that is off, at its provider; then try:"))
+            start = "start each machine that is off, at its provider; then try:"
+            fix.insert(0, safe(f"otherwise {start}" if is_quorum_lost else start))
             if not (is_nobody_examined or is_quorum_lost):
                 fix.append(safe("if one is lost, rebuild it, or give the login of a new one:"))
                 add = f"nodeagent add {directory}"
                 fix += [loses_data(f"{add} {each.name} {each.ssh} --replace") for each in machines]
         if is_quorum_lost and status == "fail":
             fix[:0] = [
-                safe("the quorum is lost; if its servers are destroyed or rebuilt, run:"),
+                safe("the quorum is lost; if the servers are destroyed or rebuilt, run:"),
                 loses_data(f"nodeagent recover {directory}"),
             ]
         evidence = tuple(_error_evidence(machine, errors[machine]) for machine in machines)

@@ -160,6 +160,8 @@ class Maintenance:
             self._record_awaited(outage, ())
             self._release()
         except ServicesDown:
+            if self.command != "push":  # which may go on with a rollback
+                self._say_lock_is_kept(outage.machine, may_be_drained=False)
             raise
         except (NodeagentError, OSError, KeyboardInterrupt) as error:
             self._put_back(outage, error)
@@ -364,9 +366,12 @@ class Maintenance:
                     self._record_awaited(outage, self._earlier_ids)
                 self._release()
                 return
-        drained = "may be drained, and " if outage.drain != "none" else ""
+        self._say_lock_is_kept(machine, may_be_drained=outage.drain != "none")
+
+    def _say_lock_is_kept(self, machine: Target, *, may_be_drained: bool) -> None:
+        drained = "may be drained, and " if may_be_drained else ""
         self.cluster.say(
-            f"{outage.machine.name}: {drained}keeps the maintenance lock until you run this again, "
+            f"{machine.name}: {drained}keeps the maintenance lock until you run this again, "
             f"or for {LOCK_TTL_S // 60} minutes at least"
         )
 

@@ -85,7 +85,7 @@ def _recover(pusher: Pusher, request: RecoverRequest, lock: PushLock, *, is_aske
         cluster.say(line)
     _check_gone(situation, request.gone)
     if situation.servers and not situation.has_work:
-        return _end_without_work(recovery, situation)
+        return _end_without_work(recovery, situation, is_plan=request.is_plan)
     situation.check()
     recovery.plan_specs(situation)
     for line in situation.describe_plan(recovery.services_with_volumes):
@@ -126,7 +126,7 @@ def _check_gone(situation: Situation, gone: Sequence[str]) -> None:
             raise UsageError(f"{name} is not among the servers that do not answer: {names}")
 
 
-def _end_without_work(recovery: Recovery, situation: Situation) -> Exit:
+def _end_without_work(recovery: Recovery, situation: Situation, *, is_plan: bool) -> Exit:
     cluster = recovery.cluster
     cluster.say("The cluster has its quorum, and there is nothing to recover.")
     left = recovery.describe_left_nodes(situation, timeout_s=0)
@@ -135,7 +135,7 @@ def _end_without_work(recovery: Recovery, situation: Situation) -> Exit:
         left.append(f"Not ready: {', '.join(waiting)}; see {cluster.directory.command('diagnose')}")
     for line in left:
         cluster.say(line)
-    if situation.is_native and not left:  # an earlier run may have stopped for them
+    if situation.is_native and not (left or is_plan):  # an earlier run may have stopped for them
         RemoteServices(cluster, situation.servers).wait(None, "the nodes are ready")
     return Exit.BLOCKED if left else Exit.OK
 

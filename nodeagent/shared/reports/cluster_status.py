@@ -381,14 +381,14 @@ def format_table(
     The other arguments are for a table that is shown on another machine than it was `read_on`.
     """
     nodes = cluster["nodes"]
-    summary = wrap_paragraph(cluster["sentence"], columns)
+    summary = wrap_paragraph(cluster["sentence"], columns) + _node_notes(nodes, columns)
     alive = [node["state"] != "missing" for node in nodes if node["role"] == "server"]
     if alive and 2 * sum(alive) <= len(alive) and not cluster.get("consul_leader"):
         summary += wrap_paragraph(RECOVER_ADVICE.format(recover_command), columns)
     facts = _cluster_facts(cluster, read_on, services_command)
     paragraphs = (
         _node_rows(nodes, columns),
-        summary + _node_notes(nodes, columns),
+        summary,
         _labelled_lines(facts, columns),
     )
     return "\n\n".join("\n".join(lines) for lines in paragraphs if lines) + "\n"

@@ -167,7 +167,7 @@ def test_the_command_after_a_stopped_reboot_works(owner: Owner) -> None:
     wait_until(
         lambda: laptop.type("nodeagent status demo").endswith("exit 0"), 180, "its boot", pause_s=5
     )
-    assert cluster.swarm_nodes(owner["server1"])["worker1"]["Availability"] == "Drain"
+    assert "worker1 is out of service" in laptop.must("nodeagent status demo")
     assert "worker1: reboot" not in laptop.must(again)
     assert laptop.must("nodeagent exec demo db -- cat /data/table") == "rows\nexit 0"
 
