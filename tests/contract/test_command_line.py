@@ -12,9 +12,12 @@ from typing import Any
 import pytest
 
 from nodeagent.core.errors import Exit
+from nodeagent.laptop.directory.directory import ClusterDirectory
+from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.machine.linux.files import LocalFiles
 from nodeagent.machine.pki.local_pki import LocalPki
 from nodeagent.spec import cluster_secrets
+from tests.lab.rig.host import wait_until
 from tests.unit.commands.test_cli import SECURED
 from tests.unit.expect import GOLDEN
 from tests.unit.fakes import SPEC
@@ -257,6 +260,33 @@ def test_the_test_of_imports_can_see_them() -> None:
         f"print([name for name in {HEAVY!r} if name in sys.modules], file=sys.stderr)"
     )
     assert "'consul', 'docker', 'requests'" in command("-c", script).stderr.splitlines()[-1]
+
+
+@pytest.mark.parametrize("accident", ["sigterm", "closed-terminal"])
+def test_a_changing_command_is_interrupted_while_ssh_hangs(accident: str, tmp_path: Path) -> None:
+    """The stand-in for ssh answers only `-G`. It hangs for longer than this test waits."""
+    ssh = tmp_path / "ssh"
+    ssh.write_text('#!/bin/sh\n[ "$1" = -G ] && exit\ntouch hangs\nexec sleep 600\n')
+    ssh.chmod(0o755)
+    (tmp_path / "demo").mkdir()
+    server = Target("server1", "192.0.2.11", "192.0.2.11", "server")
+    ClusterDirectory(tmp_path / "demo", LocalFiles()).write_machines([server])
+    terminal, its_side = os.openpty()
+    command = ["setsid", "--ctty", sys.executable, "-m", "nodeagent", "push", "demo"]
+    environment = {**os.environ, "PATH": f"{tmp_path}:{os.environ['PATH']}"}
+    streams = dict.fromkeys(("stdin", "stdout", "stderr"), its_side)
+    (tmp_path / "demo/cluster.yaml").write_text("cluster: demo\n")
+    with subprocess.Popen(command, cwd=tmp_path, env=environment, **streams) as process:  # type: ignore[call-overload]
+        os.close(its_side)
+        wait_until((tmp_path / "hangs").exists, 30, "ssh to be started")
+        if accident == "sigterm":
+            process.terminate()
+        else:
+            os.close(terminal)
+        assert process.wait(timeout=60) == 130
+    if accident == "sigterm":
+        assert b"interrupted. To continue, run:" in os.read(terminal, 4096)
+        os.close(terminal)
 
 
 def test_a_reader_that_goes_away_is_no_error() -> None:

@@ -207,6 +207,15 @@ def test_the_report_says_where_to_act_and_what_was_not_examined(
     assert "not examined, since machines.txt lacks them: worker9 (ready)" in lines
 
 
+@pytest.mark.parametrize("verb", ["status", "diagnose"])
+def test_without_a_quorum_recover_is_named_first(verb: str, machines: Machines, capfd: Out) -> None:
+    break_nodes(machines, server1="off", server3="off")
+    machines.answers[STATUS] = cluster_status(server1="missing", server3="missing")
+    main([verb, "demo"])
+    commands = re.findall(r"nodeagent \w+ demo", " ".join(capfd.readouterr().out.split()))
+    assert (commands[0], "nodeagent add demo" in commands) == ("nodeagent recover demo", False)
+
+
 def test_a_machine_that_consul_misses_has_failed(machines: Machines, capfd: Out) -> None:
     break_nodes(machines, worker1="off")
     machines.answers[STATUS] = cluster_status(worker1="missing")

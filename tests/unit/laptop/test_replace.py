@@ -149,6 +149,12 @@ def test_a_changed_host_key_is_not_trusted(
     assert not new.spec
 
 
+def test_the_old_workers_tokens_stay_if_the_new_machine_is_refused(laptop: Laptop) -> None:
+    new = rebuild(laptop, "elm")
+    assert "10.9.9.9" in typed("add elm elm 10.9.9.9 --replace", Exit.BLOCKED)
+    assert new.has_token
+
+
 def test_the_lock_is_held_while_the_machine_is_installed(laptop: Laptop) -> None:
     rebuild(laptop, "elm")
     is_locked = {}

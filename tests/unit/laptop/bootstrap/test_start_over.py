@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
+from unittest.mock import Mock
 
 import pytest
 
@@ -116,6 +117,25 @@ def test_a_swarm_that_forms_before_the_agents_stop_stays(monkeypatch: pytest.Mon
     with pytest.raises(RefusedError, match="first run `nodeagent push demo`"):
         lab.run()
     assert (told, resets(lab)) == (["stop", "stop", "start", "start"], [])
+
+
+def test_machines_that_do_not_reach_each_other_are_not_reset() -> None:
+    lab, _ = failed()
+    write_line(lab, "  image: hashicorp/consul:1.20")
+    lab.shell.remotes[SERVER].closed_ports = {"tcp/2377"}
+    with pytest.raises(RefusedError, match="worker1 does not reach server1"):
+        lab.run()
+    assert not resets(lab)
+
+
+def test_the_agents_start_again_if_the_last_inspection_fails() -> None:
+    told: list[str] = []
+    installer = Mock()
+    installer.shell.run = lambda _machine, _script, command, **_: told.append(command)
+    installer.inspect_all.side_effect = HostError("log in to", "worker1", "timeout")
+    with pytest.raises(HostError):
+        start_over.reset_nodes(installer, [Mock()])
+    assert told == ["stop", "start"]
 
 
 def test_a_rehearsal_does_not_start_over() -> None:

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import base64
 import json
 import re
 from typing import Any
 
 import pytest
 
+from nodeagent.core import paths
 from nodeagent.machine.model import RESERVED_SERVICE_NAMES
 from nodeagent.machine.probes.protocol import HttpResponse
 from nodeagent.shared.reports import cluster_status
@@ -126,6 +128,20 @@ def test_every_node_is_in_the_table(scenario: str) -> None:
     cluster = cluster_status.read(SCENARIOS[scenario])
     assert_golden(f"cluster.{scenario}.txt", cluster_status.format_table(cluster, 80))
     assert_golden(f"cluster.{scenario}.json", json.dumps(cluster, indent=2) + "\n")
+    assert_fits(cluster, "cluster.schema.json")
+
+
+def test_the_holder_of_the_maintenance_lock_is_shown() -> None:
+    asked = probes(agent("server1", READY))
+    asked.files[str(paths.IDENTITY)] = '{"cluster": "demo"}'
+    value = base64.b64encode(b"worker1 reboot ann on laptop").decode()
+    held = HttpResponse(200, {}, [{"Value": value, "ModifyIndex": 7, "Session": "1"}])
+    url = f"{cluster_status.CONSUL_API}/kv/nodeagent/demo/%s?stale"
+    asked.answers[url % "engine-restart"] = held
+    asked.answers[url % "worker/updates"] = HttpResponse(404, {}, "")
+    cluster = cluster_status.read(asked)
+    line = "Maintenance: worker1 is out of service for `reboot` (ann on laptop)"
+    assert line in cluster_status.format_table(cluster, 80).splitlines()
     assert_fits(cluster, "cluster.schema.json")
 
 
