@@ -41,7 +41,7 @@ class RemoteServices:
     def running(self) -> set[str]:
         """Return the ids of the services that have all their tasks.
 
-        It is no error if no server lists them, since the change may be what repairs the Swarm.
+        If no server lists them, that is not an error: the change may be what repairs the Swarm.
         """
         try:
             listing, now = self.read(timeout_s=0)

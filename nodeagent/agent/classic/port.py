@@ -201,7 +201,7 @@ def diff(spec: NodeSpec, state: EnginePortState) -> Plan:
     """Open the port in a classic Swarm, and close it in any other.
 
     The files come first, then a daemon-reload, and then a restart of the Engine is marked as
-    pending, which the step `restart` performs once this node has the restart lock. Blocks if the
+    pending, which the step `restart` performs under the maintenance lock. Blocks if the
     Engine's unit would leave the port without TLS, or does not use socket activation.
     """
     if state.classic is None:

@@ -30,7 +30,7 @@ from nodeagent.spec.address import node_address
 from nodeagent.spec.spec import Spec, load
 
 CONSUL_LEADER_TIMEOUT_S = 20.0  # for Consul's servers to elect a leader
-READY_TIMEOUT_S = 900.0  # for a node to get the restart lock, restart its Engine and be ready
+READY_TIMEOUT_S = 900.0  # for a node to get the maintenance lock, restart its Engine and be ready
 POLL_S = 0.5
 
 

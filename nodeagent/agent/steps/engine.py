@@ -470,7 +470,7 @@ def _reload_or_restart(state: EngineState, record: EngineOptionsRecord) -> Plan 
         return None
     if action.kind == "reload":
         return _plan_reload(state, record)
-    if record.failed_attempt:  # a rollback does not wait for the restart lock
+    if record.failed_attempt:  # a rollback does not wait for the maintenance lock
         return change(_restart_engine())
     if state.info is None:
         return wait("docker.service to answer on its socket")
@@ -562,7 +562,7 @@ def _mark_pending(kind: str, state: EngineState) -> Change:
 def mark_restart_pending() -> Change:
     """Mark a restart as pending, with no time yet; this precedes the change that requires it.
 
-    In a Swarm, the step `restart` carries it out once the node holds the restart lock.
+    In a Swarm, the step `restart` carries it out once the node holds the maintenance lock.
     """
     pending = PendingAction("restart", 0)
     return WriteFile(paths.ENGINE_RESTART_PENDING, pending.dump(), 0o600)
