@@ -9,7 +9,7 @@ from nodeagent.agent.converge.plan import AnyStep
 from nodeagent.agent.features import encryption, ports, room
 from nodeagent.agent.features.drain import drain
 from nodeagent.agent.features.updates import updates
-from nodeagent.agent.features.volumes import awaited, volumes
+from nodeagent.agent.features.volumes import awaited, locations, volumes
 from nodeagent.agent.steps import (
     access,
     consul,
@@ -49,6 +49,7 @@ _LATER_STEPS: tuple[AnyStep, ...] = (
     members.STEP,
     labels.STEP,
     volumes.STEP,
+    locations.STEP,
     drain.STEP,
     defer_while_as_found(restart.STEP, restart.release_lock),
     after_packages(updates.STEP),

@@ -125,7 +125,7 @@ STEPS_FOR_TOKEN_REQUEST = frozenset({"ports", "access"})
 # A node publishes its timeline once it is ready, and nothing else announces that it has joined or
 # has rebooted. These steps of a server depend on which nodes there are.
 STEPS_FOR_READY_NODE = frozenset(
-    {"quorum", "ports", "access", "swarm", "members", "labels", "drain", "updates"}
+    {"quorum", "ports", "access", "swarm", "members", "labels", "locations", "drain", "updates"}
 )
 # A new peer has to get through the firewall, and without a tunnel its rule has to go.
 STEPS_FOR_TUNNELS = frozenset({"ports", "encryption"})
@@ -150,7 +150,7 @@ def find_readers(keys: KvKeys, changed_keys: Iterable[str]) -> Readers | None:
         node = keys.node_of(key)
         if key == keys.first_token_request(node):
             steps |= STEPS_FOR_TOKEN_REQUEST
-        elif key == keys.timeline(node):
+        elif key in (keys.timeline(node), keys.local_volumes(node)):
             steps |= STEPS_FOR_READY_NODE
         elif key in (keys.node_volumes(node), keys.volume_grant(node), keys.volumes_news):
             steps.add("volumes")

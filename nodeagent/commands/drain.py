@@ -79,9 +79,8 @@ def run(arguments: argparse.Namespace) -> int:
     if answer.state == "stopped":
         drainer.cancel_request()
         if objection := data_objection(answer.local_data):
-            print(
-                objection.describe(f"To drain it regardless: sudo nodeagent drain --force {node}")
-            )
+            force = f"To drain it regardless: sudo nodeagent drain --force {node}"
+            print(objection.describe(force, drainer.spec.cluster))
             return Exit.BLOCKED
         say(f"{node} keeps its tasks: {answer.message}")
         say(f"correct that; or: sudo nodeagent drain --force {node}")

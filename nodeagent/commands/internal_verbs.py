@@ -192,7 +192,7 @@ def run_restore_here(_arguments: argparse.Namespace) -> int:
 
 
 def run_volumes_here(arguments: argparse.Namespace) -> int:
-    from nodeagent.agent.features.volumes import job
+    from nodeagent.agent.features.volumes import group_backup
     from nodeagent.agent.features.volumes.job import VolumeJob
     from nodeagent.commands.backup import local_backup_job
     from nodeagent.machine.volumes.containers import VolumeEngine
@@ -200,7 +200,7 @@ def run_volumes_here(arguments: argparse.Namespace) -> int:
     local = local_backup_job()
     with local.host.files.try_lock(paths.VOLUMES_LOCK) as is_ours:
         if is_ours:
-            job.remove_copies(local.host)  # there may be some after a power cut, too
+            group_backup.remove_copies(local.host)  # there may be some after a power cut, too
         if is_ours and not arguments.tidy:
             VolumeJob(local.spec, local.host, VolumeEngine()).run_due_tasks()
     return Exit.OK

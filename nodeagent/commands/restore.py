@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import sys
+from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -74,12 +75,21 @@ def add_to(verbs: Any) -> None:
     parser.add_argument("--yes", action="store_true", help="do not ask first on a terminal")
     parser.add_argument("--list", action="store_true", help="list all backups, and restore none")
     parser.add_argument("--json", action="store_true", help="the same as JSON")
-    # The owner's computer gives these to a server: its word for the cluster, and a terminal.
+    add_relay_options(parser)
+    parser.set_defaults(only_reads=_only_lists)
+
+
+def add_relay_options(parser: argparse.ArgumentParser) -> None:
+    """The owner's computer gives these to a server: its word for the cluster, and a terminal."""
     parser.add_argument(
         "--directory", metavar="NAME", default="", dest="called", help=argparse.SUPPRESS
     )
     parser.add_argument("--ask", action="store_true", help=argparse.SUPPRESS)
-    parser.set_defaults(only_reads=_only_lists)
+
+
+def question_for(arguments: argparse.Namespace) -> Callable[[str], None]:
+    """Return the function that asks the owner, and raises RefusedError for a no."""
+    return _ask_owners_computer if arguments.ask else partial(confirm, is_confirmed=arguments.yes)
 
 
 def _only_lists(arguments: argparse.Namespace) -> bool:
@@ -149,7 +159,7 @@ def _relay(arguments: argparse.Namespace, selection: Selection) -> int:
     words += [f"--{flag}" for flag in ("empty", "plan", "list", "json") if getattr(arguments, flag)]
     words += [arguments.what] if arguments.what else []
     answers = sys.stdin.buffer if can_ask() and not arguments.yes else None
-    return laptop_restore.relay(open_cluster(Path(arguments.directory)), words, answers)
+    return laptop_restore.relay(open_cluster(Path(arguments.directory)), "restore", words, answers)
 
 
 def _run_here(arguments: argparse.Namespace, selection: Selection) -> int:
@@ -180,8 +190,9 @@ def _run_here(arguments: argparse.Namespace, selection: Selection) -> int:
     if not what or arguments.list or arguments.json:
         _print_list(restore.read_all(local.spec, local.host, request), arguments, directory)
         return Exit.OK
-    ask = _ask_owners_computer if arguments.ask else partial(confirm, is_confirmed=arguments.yes)
-    restore.Restore(local.spec, local.host, local.tools, request, say, ask).run()
+    restore.Restore(
+        local.spec, local.host, local.tools, request, say, question_for(arguments)
+    ).run()
     return Exit.OK
 
 

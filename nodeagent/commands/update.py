@@ -87,7 +87,7 @@ def _refuse_if_data_at_risk(spec: NodeSpec, host: Host) -> None:
 
     objection = disruption.data_objection(steps_disruption.own_swarm_view(spec, host).local_data)
     if objection is not None:
-        raise RefusedError(objection.describe(disruption.FORCE_ADVICE))
+        raise RefusedError(objection.describe(disruption.FORCE_ADVICE, spec.cluster))
 
 
 def _run_over_ssh(arguments: argparse.Namespace) -> None:

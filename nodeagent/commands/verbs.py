@@ -47,6 +47,7 @@ GROUPS = {
             takes_cluster=True,
             needs_node=True,
         ),
+        "move": Verb("move", "move a service with its volumes to another node"),
         "reboot": Verb("reboot", "reboot a cluster's nodes, one at a time"),
         "update": Verb(
             "update",
@@ -146,7 +147,7 @@ GROUPS = {
 #: What `nodeagent --help` lists, on one screen: what an owner with a laptop needs.
 EVERYDAY_VERBS = (
     *("bootstrap", "adopt", "status", "diagnose", "logs", "ssh", "exec", "push", "add", "remove"),
-    *("drain", "reboot", "update", "backup", "restore", "recover", "uninstall"),
+    *("drain", "move", "reboot", "update", "backup", "restore", "recover", "uninstall"),
 )
 
 #: The verbs that only the agent and systemd run. No help lists them, and none is ever suggested.

@@ -102,6 +102,7 @@ SOURCES: tuple[FactSource[Any], ...] = (
     overlay.UNKNOWN_TASKS,
     data.LOCAL_DATA,
     data.DATA_RISKS,
+    data.DATA_PROBLEMS,
     data.REPORT,
     nodes.HANDSHAKES,
     baseline.CHANGES,

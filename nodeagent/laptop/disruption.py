@@ -73,11 +73,12 @@ def check(
         managers=disruption.reachable_managers(nodes),
         local_data=disruption.find_local_data(services, tasks, nodes, shared),
     )
-    _refuse(view, [(names[machine], each) for machine, each in planned], is_forced=is_forced)
+    named = [(names[machine], each) for machine, each in planned]
+    _refuse(view, named, str(cluster.directory.path), is_forced=is_forced)
 
 
 def _refuse(
-    view: ClusterView, planned: Sequence[tuple[str, Disruption]], *, is_forced: bool
+    view: ClusterView, planned: Sequence[tuple[str, Disruption]], directory: str, *, is_forced: bool
 ) -> None:
     """Raise RefusedError for the first quorum at risk, or else for all services together."""
     objections = [disruption.objection(view, *each, is_forced=is_forced) for each in planned]
@@ -87,7 +88,7 @@ def _refuse(
             raise RefusedError(objection.describe(FORCE_ADVICE))
         at_risk += objection.local_data
     if objection_to_all := disruption.data_objection(list(dict.fromkeys(at_risk))):
-        raise RefusedError(objection_to_all.describe(FORCE_ADVICE))
+        raise RefusedError(objection_to_all.describe(FORCE_ADVICE, directory))
 
 
 def ask_servers(cluster: RemoteCluster, servers: Sequence[Target]) -> ServersReport:

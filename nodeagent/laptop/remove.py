@@ -15,7 +15,7 @@ from nodeagent.core.control_characters import one_line
 from nodeagent.core.errors import HostError, NodeagentError, RefusedError, WrongMachine
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.progress import Done
-from nodeagent.laptop import disruption
+from nodeagent.laptop import disruption, volumes
 from nodeagent.laptop import replace as laptop_replace
 from nodeagent.laptop.directory import records
 from nodeagent.laptop.machines.machine_list import Target
@@ -77,12 +77,12 @@ def remove_machine(pusher: Pusher, request: RemoveRequest, held: PushLock | None
         if request.is_destroyed:
             states.pop(machine, None)
         cluster.say(_describe(machine, is_destroyed=request.is_destroyed))
-        for line in laptop_replace.describe_backups_of(cluster, machine.name):
-            cluster.say(line)
         removal = _Removal(pusher, lock, request, machine, states, has_answered)
         if not request.is_destroyed:  # only a server can tell what the removal does to services
             pusher.running_servers(states)
         removal.check_disruption()
+        for line in volumes.describe_backups_of(cluster, machine.name):
+            cluster.say(line)
         rollout = removal.plan_fewer_servers()
         if request.is_plan:
             return
@@ -102,7 +102,7 @@ def _remove_unlisted(pusher: Pusher, request: RemoveRequest) -> None:
         cluster.say(f"{lost.name}: is down and not on the list; it is removed from the cluster")
         for line in (
             *lost.describe_data(),
-            *laptop_replace.describe_backups_of(cluster, lost.name),
+            *volumes.describe_backups_of(cluster, lost.name),
         ):
             cluster.say(line)
         if request.is_plan or not lost.entries:
@@ -188,8 +188,13 @@ class _Removal:
 
     def check_disruption(self) -> None:
         if self.machine in self.states and self.states[self.machine].is_node:
-            is_forced = self.request.is_forced
-            disruption.check(self.cluster, [(self.machine, "leave")], is_forced=is_forced)
+            cluster, is_forced = self.cluster, self.request.is_forced
+            if not is_forced:
+                listing = disruption.ask_servers(cluster, cluster.servers).listing
+                locations = volumes.read_locations(cluster, cluster.servers, listing)
+                name = short_hostname(self.states[self.machine].hostname or self.machine.name)
+                volumes.refuse_to_remove_data(cluster, locations, name)
+            disruption.check(cluster, [(self.machine, "leave")], is_forced=is_forced)
 
     def plan_fewer_servers(self) -> Rollout | None:
         """Return the checked change of `servers` and `join`; None if the machine is a worker.

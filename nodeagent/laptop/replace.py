@@ -8,14 +8,13 @@ down. That can be done twice, and `add` continues after an interruption, so this
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 
 from nodeagent.core.control_characters import one_line
-from nodeagent.core.errors import Exit, HostError, RefusedError, UsageError
+from nodeagent.core.errors import Exit, RefusedError, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.laptop import backup, disruption
+from nodeagent.laptop import disruption, volumes
 from nodeagent.laptop.bootstrap.machine_facts import MachineFacts
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.push import lock as push_lock
@@ -33,6 +32,8 @@ from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService
 from nodeagent.shared import swarm_nodes
 from nodeagent.shared.disruption import local_mounts
+from nodeagent.shared.records.kv_keys import keys_of
+from nodeagent.shared.volume_locations import Locations
 
 
 @frozen_dataclass
@@ -141,7 +142,7 @@ def _check_directory(pusher: Pusher, new: Target) -> Target:
 def _describe_data(cluster: RemoteCluster, lost: LostNode) -> list[str]:
     """Return the lines that say which data was on the old machine, and how to restore it."""
     lines = list(lost.describe_data())
-    restores = list(describe_backups_of(cluster, lost.name, onto=lost.name))
+    restores = list(volumes.describe_backups_of(cluster, lost.name, onto=lost.name))
     if restores:
         lines.append("No task starts on the new machine without a volume that has a backup.")
     elif lines:
@@ -205,7 +206,7 @@ class LostNode:
     is_quorum_lost: bool  # so many servers are missing that no election can help
     is_up: bool  # it is alive in Consul's gossip, or ready in the Swarm
     entries: Sequence[SwarmNode]  # in the Swarm
-    services: Sequence[SwarmService]  # of which the Swarm remembers a task there
+    services: Sequence[SwarmService]  # whose data is there, by its record or else by their tasks
 
     @property
     def is_down(self) -> bool:
@@ -228,6 +229,11 @@ def ask_about_lost_node(cluster: RemoteCluster, name: str) -> LostNode:
     entries = swarm_nodes.by_name(listing.nodes, name)
     lost_ids = {entry.id for entry in entries if entry.state != swarm_nodes.READY}
     service_ids = {task.service_id for task in listing.tasks if task.node_id in lost_ids}
+    locations = Locations(listing, keys_of(cluster.directory.cluster_name()), {})
+    for service in listing.services:
+        if location := locations.location_of_service(service):
+            service_ids.discard(service.id)
+            service_ids.update([service.id] if location.swarm_id in lost_ids else [])
     alive = [each for each in cluster.servers if short_hostname(each.name) in report.alive_members]
     is_ready = any(entry.state == swarm_nodes.READY for entry in entries)
     return LostNode(
@@ -261,20 +267,3 @@ def confirm_down(cluster: RemoteCluster, name: str) -> LostNode:
         f"the cluster says that {name} is running, so nothing was changed: if you have just "
         "destroyed it, run this again in a minute"
     )
-
-
-def describe_backups_of(cluster: RemoteCluster, name: str, onto: str = "NODE") -> Iterator[str]:
-    """Yield lines that say how the volumes of a machine that is removed get onto another one."""
-    if not cluster.directory.storage_address():
-        return
-    together: dict[tuple[str, tuple[str, ...]], list[str]] = {}
-    with contextlib.suppress(HostError):
-        for volume in backup.read_listing(cluster)[1].stored_volumes:
-            if volume.node == name.lower() and volume.taken_at:
-                users = volume.services or (f"volume/{volume.name}",)
-                together.setdefault((volume.repository, users), []).append(volume.name)
-    for (repository, users), names in together.items():
-        subject = users[0] if names[1:] else f"volume/{names[0]}"
-        yield f"To restore the last backup of {' and '.join(names)}:"
-        options = ("--from", repository, "--node", onto)
-        yield f"  {cluster.directory.command('restore', subject, *options)}"

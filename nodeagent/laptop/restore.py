@@ -59,8 +59,10 @@ REHEARSAL_WARNING = (
 READ_BACKUP_SCRIPT = f'cat {paths.RESTORE_FILES}/"$1" 2>&- || cat {paths.BACKUPS}/*"$2" 2>&-'
 
 
-def relay(cluster: RemoteCluster, words: Sequence[str], answers: IO[bytes] | None) -> int:
-    """Run `restore` on a server, and return its exit code; it reads a yes from `answers`."""
+def relay(
+    cluster: RemoteCluster, verb: str, words: Sequence[str], answers: IO[bytes] | None
+) -> int:
+    """Run `restore` or `move` on a server, and return its exit code; a yes is in `answers`."""
     try:
         server, _ = find_server(cluster)
     except NoMachineAnswers as error:
@@ -68,10 +70,10 @@ def relay(cluster: RemoteCluster, words: Sequence[str], answers: IO[bytes] | Non
         error.lines.append(f"If all are lost, list new machines in a file, and run: {command}")
         raise
     options = [f"--directory={cluster.directory.path}", *(["--ask"] if answers else [])]
-    exit_code = follow_verb(cluster, server, "restore", *options, *words, stdin=answers)
+    exit_code = follow_verb(cluster, server, verb, *options, *words, stdin=answers)
     if exit_code == Exit.USAGE:
         known = cluster.shell.call(
-            server.ssh, RUN_NODEAGENT, "help", "restore", timeout_s=COMMAND_TIMEOUT_S
+            server.ssh, RUN_NODEAGENT, "help", verb, timeout_s=COMMAND_TIMEOUT_S
         )
         if known.exit_code != 0:
             upgrade = cluster.directory.command("push", "--upgrade")
@@ -309,6 +311,8 @@ class ClusterRestore:
         if reasons := [doubt.reason for each in whole for doubt in each.doubts]:
             raise RefusedError(choice.refusal(reasons, chooser.options(whole), self.command))
         yield from restore_list.plan_lines(each.restore for each in whole)
+        for each in whole:
+            yield from (f"With --at, you can restore {option.purpose}." for option in each.skipped)
         if not source.selection.at and any(each.taken_at > end for each in stored.volumes):
             yield f"Volumes have backups from after {format_time(end)} too, which --at can name."
         for each in choices:

@@ -54,7 +54,7 @@ def cached_host(host: Host) -> Host:
 
 
 def cached_consul(host: Host) -> Host:
-    """Return a host that caches what it reads from Consul, and the Swarm's list of nodes.
+    """Return a host that caches what it reads from Consul, and the Engine's lists.
 
     Other nodes change that data too, so the cache is valid for one round at most. A key prefix
     within one that was read before is served from the cache. Steps compare the list of nodes with
@@ -80,7 +80,9 @@ def cached_consul(host: Host) -> Host:
     queries = ("members", "voters", "passing_nodes", "registrations", "tokens", "policies")
     consul = _with_cached_methods(host.consul, *queries)
     consul = with_methods(consul, get=get)
-    engine = _with_cached_methods(host.engine, "swarm_nodes")
+    engine = _with_cached_methods(
+        host.engine, "swarm_nodes", "swarm_services", "swarm_service_tasks", "volumes"
+    )
     return replace(host, consul=consul, engine=engine)
 
 

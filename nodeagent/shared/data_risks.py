@@ -15,6 +15,7 @@ from nodeagent.core.control_characters import one_line
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.swarm.nodes import SwarmNode, meets_constraints
 from nodeagent.machine.swarm.services import Mount, SwarmService, SwarmTask
+from nodeagent.shared.backups import backup_volumes
 from nodeagent.shared.disruption import SharedStorage, local_mounts
 
 #: A label of a service: several of its tasks can safely write to its volumes at the same time.
@@ -117,7 +118,12 @@ class LeftData:
 def find_left_data(
     service: SwarmService, tasks: Sequence[SwarmTask], nodes: Collection[SwarmNode]
 ) -> LeftData | None:
-    """Return the first such task of a service with local data; `tasks` has its history."""
+    """Return the first such task of a service with local data; `tasks` has its history.
+
+    This is for replicas and bind mounts. For a volume that has a record, that decides.
+    """
+    if backup_volumes.single_volumes(service):
+        return None
     nodes_by_id = {node.id: node for node in nodes}
     own = [task for task in tasks if task.service_id == service.id]
     own.sort(key=lambda task: task.created_at)

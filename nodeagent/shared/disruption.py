@@ -11,7 +11,7 @@ import shlex
 import textwrap
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import field
+from dataclasses import field, replace
 from pathlib import PurePosixPath
 from typing import Literal
 
@@ -25,6 +25,7 @@ from nodeagent.machine.swarm.nodes import SwarmNode, meets_constraints
 from nodeagent.machine.swarm.services import Mount, SwarmService, SwarmTask
 from nodeagent.shared import swarm_nodes
 from nodeagent.shared.records.kv_keys import Name
+from nodeagent.shared.records.volume_records import location_label
 
 #: What is to happen to a node. `demote` makes a server a worker, whose tasks keep running.
 Disruption = Literal["drain", "restart-consul", "restart-engine", "reboot", "demote", "leave"]
@@ -69,13 +70,19 @@ class Objection:
         """For a status line, which is too short for commands."""
         return f"{self.message}; see nodeagent diagnose" if self.local_data else self.message
 
-    def describe(self, force_advice: str) -> str:
-        """Return the lines that a command prints; the last says how to go on regardless."""
+    def describe(self, force_advice: str, directory: str = "") -> str:
+        """Return the lines that a command prints; the last says how to go on regardless.
+
+        With the name of the cluster's `directory`, they offer a move as well.
+        """
         if not self.local_data:
             return f"{self.message}: {self.fix}"
         lines = textwrap.wrap(f"{self.message}.", _COLUMNS, break_on_hyphens=False)
         for each in self._by_service:
             lines += _advice(each)
+            if directory and each.other_node:
+                move = _command("nodeagent", "move", directory, each.service, each.other_node)
+                lines += ["Or move it to another node with its data:", f"  {move}"]
         lines.append(f"If its data may be lost, give a service the label {DISPOSABLE_LABEL}=true.")
         return "\n".join([*lines, force_advice])
 
@@ -205,6 +212,8 @@ class LocalData:
     service: Name
     node: Name  # which has data of it
     hostnames: tuple[Name, ...]  # of the node of each of its tasks, as a constraint has to write it
+    label: Name = ""  # that records the node of its volume
+    other_node: Name = ""  # on which it could run
 
     @property
     def pinning(self) -> Pinning | None:
@@ -215,6 +224,8 @@ class LocalData:
         update = ("docker", "service", "update", "--detach", "--constraint-add")
         if len(tasks_by_node) == 1:
             constraint = f"node.hostname=={self.hostnames[0]}"
+            if self.label:
+                constraint = f"node.labels.{self.label}==true"
             return Pinning((_command(*update, constraint, self.service),), _placement(constraint))
         label, limit = f"{self.service}.data", tasks_by_node[self.hostnames[0]]
         commands = [
@@ -274,8 +285,25 @@ def find_local_data(
             shared = shared_by_node.get(name, NOTHING_SHARED)
             could_move = (service.id, name) in started and with_room - {name}
             if could_move and local_mounts(service, shared):
-                found.append(LocalData(service.name, name, hostnames))
+                found += _with_record(LocalData(service.name, name, hostnames), service, nodes)
     return tuple(found)
+
+
+def _with_record(
+    data: LocalData, service: SwarmService, nodes: Sequence[SwarmNode]
+) -> list[LocalData]:
+    """Add the label of its volume. A task on a stray copy has no data to leave behind."""
+    mounts = local_mounts(service) if service.replicas == 1 else []
+    for label in (location_label(mount.source.rstrip("/")) for mount in mounts):
+        homes = [node.name for node in nodes if label in node.labels]
+        if homes == [data.node]:
+            others = [n for n in nodes if n.name != data.node and n.state == "ready"]
+            others = [n for n in others if meets_constraints(service.template, n)]
+            others.sort(key=lambda n: (n.availability != "active", n.role != "worker", n.name))
+            return [replace(data, label=label, other_node=others[0].name if others else "")]
+        if homes and data.node not in homes:
+            return []
+    return [data]
 
 
 def _suitable(service: SwarmService, nodes: Sequence[SwarmNode]) -> set[str]:

@@ -12,6 +12,7 @@ from dataclasses import replace
 from nodeagent.agent.converge.changes import BackgroundJob, StartTransientUnit
 from nodeagent.agent.converge.cycle import Cycle
 from nodeagent.agent.features.service_failures.records import FailureRecord
+from nodeagent.agent.features.volumes.locations import read_locations
 from nodeagent.agent.features.volumes.restores import ClusterRecords
 from nodeagent.agent.steps import acting_server, swarm_mode
 from nodeagent.core import json_records, paths
@@ -19,7 +20,7 @@ from nodeagent.core.errors import HostError
 from nodeagent.core.redaction import safe_line
 from nodeagent.machine.model import ABSENT, NODE_SERVICE, Op
 from nodeagent.machine.protocols import Host
-from nodeagent.shared import swarm_nodes
+from nodeagent.shared import swarm_nodes, volume_locations
 from nodeagent.shared.records import heartbeat_records
 from nodeagent.shared.records.backup_records import BackupSummary, is_backup_overdue
 from nodeagent.shared.records.heartbeat_records import HeartbeatRecord
@@ -95,6 +96,7 @@ def find_problems(spec: NodeSpec, host: Host) -> Iterator[str]:
     for failure in FailureRecord.parse(host.consul.get(key).get(key, ABSENT).value).failures:
         if failure.severity == "fail" and not failure.is_transient:
             yield f"service {failure.service} is failing"
+    yield from _data_problems(spec, host)
     yield from _backup_problems(spec, host)
 
 
@@ -109,6 +111,13 @@ def _node_problems(spec: NodeSpec, host: Host) -> Iterator[str]:
         yield f"{name} is not ready"
     if len(servers.voters) < spec.servers:
         yield f"there are only {len(servers.voters)} of {spec.servers} servers"
+
+
+def _data_problems(spec: NodeSpec, host: Host) -> Iterator[str]:
+    if not swarm_mode.decide(spec, host, host.engine.info()).is_classic:
+        locations = read_locations(spec, host, host.consul.get(spec.key_prefix))
+        problems = volume_locations.find_problems(locations, spec.cluster)
+        yield from (problem.message for problem in problems if problem.is_fault)
 
 
 def _backup_problems(spec: NodeSpec, host: Host) -> Iterator[str]:

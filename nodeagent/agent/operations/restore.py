@@ -9,6 +9,7 @@ from __future__ import annotations
 import base64
 import contextlib
 import copy
+import shlex
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
@@ -20,6 +21,7 @@ from nodeagent.agent.operations import restore_volumes
 from nodeagent.agent.operations.restore_volumes import RestoreRequest, Subject, VolumePlanner
 from nodeagent.agent.steps.disruption import swarm_local_data
 from nodeagent.core import json_records, paths
+from nodeagent.core.control_characters import one_line
 from nodeagent.core.errors import RefusedError, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.quantities import format_time
@@ -28,9 +30,9 @@ from nodeagent.machine.model import JsonObject, Op
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.raft_store import SwarmStore
 from nodeagent.machine.swarm.services import SwarmService, with_constraints
-from nodeagent.shared.backups import backup_names, backup_volumes, contents, holds, storage
+from nodeagent.shared.backups import backup_names, backup_volumes, choice, contents, holds, storage
 from nodeagent.shared.backups.backup_volumes import backed_up_mounts
-from nodeagent.shared.backups.choice import CLOCK_TOLERANCE_S
+from nodeagent.shared.backups.choice import CLOCK_TOLERANCE_S, Choice
 from nodeagent.shared.backups.contents import Backup, index_by_name
 from nodeagent.shared.backups.storage import Storage, StoredBackups
 from nodeagent.shared.disruption import data_objection
@@ -93,22 +95,68 @@ class Restore:
         if self.request.is_empty:
             self._start_empty(planner, missing)
             return
+        command = (*self.request.command, *self.request.selection.words)
+        begun = [each for each in records.restores if each.is_running and each.command == command]
+        if begun and not self.request.is_plan and all(each.node in records.nodes for each in begun):
+            self.say("This restore has begun already, and continues.")
+            self._create_services(subject, missing, {name for r in begun for name in r.services})
+            self._finish(planner, begun, missing)
+        else:
+            self._restore_volumes(planner, missing)
+
+    def _restore_volumes(self, planner: VolumePlanner, missing: Sequence[str]) -> None:
+        records, swarm, subject = planner.records, planner.swarm, planner.subject
         wanted = planner.wanted() if self.spec.backups.volumes.repository else []
         if not wanted and not missing and not self.request.keep:
             raise RefusedError(self._why_nothing())
         choices = planner.choose(wanted, self._read_backups_of(wanted, records)) if wanted else []
         restores = [each.restore for each in choices]
+        superseded = planner.superseded(restores)
         self._check_replicas(restores, swarm)
-        self._say_plan(subject, missing, restores)
+        moves = list(filter(planner.leaves_node, restores))
+        for move in filter(lambda each: each.changes_node, moves):  # its services still run
+            restore_volumes.check_admitted(move, swarm)
+        self._say_plan(subject, missing, choices)
+        restores = [self._with_source_if_possible(planner, each) for each in restores]
+        for move in moves:
+            for line in restore_volumes.stack_file_lines(move, swarm):
+                self.say(line)
         if self.request.is_plan:
             return
         self.confirm(f"Restore {self.request.name} in cluster {self.spec.cluster}?")
-        self._record([*restores, *planner.superseded(restores)], records)
-        held = {name for each in restores for name in each.services}
-        self._create_services(subject, missing, held)
-        restore_volumes.until_restored(
-            self.spec, self.host, restores, self.request, self.say, missing
-        )
+        self._record([*restores, *superseded], records)
+        self._create_services(subject, missing, {name for r in restores for name in r.services})
+        for move in moves:
+            restore_volumes.pin_services(self.host, move)
+        self._finish(planner, restores, missing)
+
+    def _with_source_if_possible(
+        self, planner: VolumePlanner, restore: VolumeRestore
+    ) -> VolumeRestore:
+        """Say whether what a restore replaces is backed up first."""
+        if not restore.source:
+            return restore
+        subject = f"What {restore.source} has in {' and '.join(restore.names)} now"
+        reason = "a rehearsal writes nothing" if self.spec.rehearsal else ""
+        if reason := reason or planner.why_not_saved(restore):
+            self.say(one_line(f"{subject} CANNOT be backed up first, because {reason}."))
+            self.say("It is kept on that node, but no command can undo this restore.")
+            return replace(restore, source="", source_id="")
+        self.say(f"{subject} is backed up first, so that you can undo this.")
+        return restore
+
+    def _finish(
+        self, planner: VolumePlanner, restores: Sequence[VolumeRestore], created: Sequence[str]
+    ) -> None:
+        finished = restore_volumes.until_finished(self.spec, self.host, restores, self.say)
+        records, swarm = ClusterRecords.read(self.spec, self.host), Swarm.read(self.host)
+        planner = replace(planner, records=records, swarm=swarm)
+        for each in finished:
+            if each.saved and not each.error:
+                self.say(f"To undo the restore on {each.node}:")
+                self.say(f"  {shlex.join(restore_volumes.undo_command(each, planner))}")
+        restore_volumes.raise_failures(finished, self.request)
+        restore_volumes.until_up(self.host, finished, created, self.request.directory, self.say)
 
     # -- what is meant
 
@@ -304,22 +352,23 @@ class Restore:
             raise RefusedError(objection.describe("Then run this again: a restore replaces tasks."))
 
     def _say_plan(
-        self, subject: Subject, missing: Sequence[str], restores: Sequence[VolumeRestore]
+        self, subject: Subject, missing: Sequence[str], choices: Sequence[Choice]
     ) -> None:
         if subject.backup and missing:
             taken_at = format_time(subject.backup.manifest.taken_at)
             self.say(f"This creates {', '.join(missing)}, from the backup of {taken_at}.")
+        restores = [each.restore for each in choices]
         if not restores:
             return
         is_kept = all(restore.keeps_existing for restore in restores)
         self.say(f"This restores{', unless their nodes still have them' if is_kept else ''}:")
         for line in restore_list.plan_lines(restores):
             self.say(line)
+        for each in choices:
+            for line in choice.option_lines(each.skipped, self.request.command):
+                self.say(line)
         if running := sorted({name for each in restores for name in each.services} - set(missing)):
-            self.say(
-                f"Once all is downloaded, the tasks of {', '.join(running)} are replaced. What the "
-                "volumes have now is kept beside them."
-            )
+            self.say(f"Once all is downloaded, the tasks of {', '.join(running)} are replaced.")
 
     def _record(self, restores: Sequence[VolumeRestore], records: ClusterRecords) -> None:
         for restore in restores:
@@ -356,8 +405,14 @@ class Restore:
             for each in records.restores
             if each.state != "ended" and (names & set(each.services) or volumes & set(each.names))
         ]
+        for each in own:
+            restore_volumes.refuse_if_set_aside(each, records, self.request.directory)
         names |= {name for each in own for name in each.services}
         volumes |= {name for each in own for name in each.names}
+        locations = records.locations(planner.swarm)
+        recorded = {name for each in subject.services for name in locations.volumes_of(each)}
+        unreachable = [name for name in recorded | volumes if locations.is_unreachable(name)]
+        volumes.update(unreachable)
         if not (own or missing or volumes or any(map(holds.is_held, subject.services))):
             self.say(f"{self.request.name} waits for no volume.")
             return
@@ -374,6 +429,7 @@ class Restore:
             tuple(sorted(names)),
             state="ended",
             replaces=tuple(sorted({repository.name for repository, _ in records.lost_volumes()})),
+            forgets=tuple(sorted(unreachable)),
         )
         ended = [
             replace(each, state="ended", error=each.error or "it was given up") for each in own

@@ -5,6 +5,7 @@ from __future__ import annotations
 import shlex
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import field, replace
+from functools import cached_property
 
 from nodeagent.agent.features.backups import restore as backups_restore
 from nodeagent.agent.features.volumes.backup_state import poll
@@ -13,22 +14,33 @@ from nodeagent.agent.features.volumes.restores import (
     ClusterRecords,
     Swarm,
     allowed_nodes,
+    save_result,
 )
 from nodeagent.agent.steps import swarm_mode
 from nodeagent.core.control_characters import one_line
 from nodeagent.core.errors import Exit, HostError, RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.core.quantities import MINUTE_S, format_duration
+from nodeagent.core.quantities import MINUTE_S, exact_time, format_duration
 from nodeagent.machine import polling
+from nodeagent.machine.model import JsonObject
 from nodeagent.machine.protocols import Host
-from nodeagent.machine.swarm.services import Mount, SwarmService
+from nodeagent.machine.swarm.nodes import parse_constraints
+from nodeagent.machine.swarm.services import Mount, SwarmService, with_constraints
 from nodeagent.shared import service_state
 from nodeagent.shared.backups import backup_volumes, choice, holds
 from nodeagent.shared.backups.backup_volumes import is_single
 from nodeagent.shared.backups.choice import Choice, Chooser, Selection
 from nodeagent.shared.backups.contents import Backup
 from nodeagent.shared.backups.storage import StoredBackups
-from nodeagent.shared.records.volume_records import VolumeRestore, WantedVolume
+from nodeagent.shared.records.volume_records import (
+    MIN_RESTORE_FORMAT,
+    Location,
+    VolumeRestore,
+    WantedVolume,
+    location_constraint,
+)
+from nodeagent.shared.service_state import ServiceState
+from nodeagent.shared.volume_locations import Locations
 from nodeagent.spec.spec import NodeSpec
 
 # -- Plans a restore of volumes into a running cluster: which, from which backups, onto which nodes.
@@ -86,6 +98,10 @@ class VolumePlanner:
     def services(self) -> dict[str, SwarmService]:
         return {service.name: service for service in self.subject.services} | self.swarm.by_name
 
+    @cached_property
+    def _locations(self) -> Locations:
+        return self.records.locations(self.swarm)
+
     # -- which volumes
 
     def wanted(self) -> list[VolumeRestore]:
@@ -131,8 +147,23 @@ class VolumePlanner:
         others = set(names) - {name for restore in found for name in restore.names}
         volumes = tuple(WantedVolume(name, {"Source": name}) for name in sorted(others))
         if volumes and self.request.kind == "volume":
-            return [*found, VolumeRestore("", self.now, volumes, ())]
-        return [*found, *(VolumeRestore("", self.now, (each,), ()) for each in volumes)]
+            return [*found, self._without_service(volumes)]
+        return [*found, *(self._without_service((each,)) for each in volumes)]
+
+    def _without_service(self, volumes: tuple[WantedVolume, ...]) -> VolumeRestore:
+        restore = VolumeRestore("", self.now, volumes, ())
+        for repository, node in self._home(self._locations.location_of(volumes[0].name)).items():
+            return replace(restore, repository=repository, node=node)
+        return restore
+
+    def _home(self, location: Location | None) -> dict[str, str]:
+        """Return a recorded node by its repository; "" for one that is not live."""
+        if location is None:
+            return {}
+        if self._locations.is_lost(location):
+            return {location.repository: ""}
+        node = location.node
+        return {self.records.repository_of(node): node if node in self.records.nodes else ""}
 
     def _only_one(self, found: Sequence[VolumeRestore]) -> list[VolumeRestore]:
         """Return the one that is meant, where several nodes have a volume of one name."""
@@ -188,6 +219,8 @@ class VolumePlanner:
 
     def _present_homes(self, service: SwarmService) -> dict[str, str]:
         """Return the nodes with its data by their repositories; "" for one that is not live."""
+        if recorded := self._home(self._locations.location_of_service(service)):
+            return recorded
         names = [node.name for node in self.swarm.nodes_of(service)]
         repositories = [self.records.repository_of(name) for name in names]
         if not names and self.subject.backup and service.name not in self.swarm.by_name:
@@ -224,7 +257,10 @@ class VolumePlanner:
         choice.check_sources(stored, request.selection)
         stored = replace(stored, cluster=())
         own = self.records.repository_names | {each.repository for each in wanted}
-        chooser = Chooser(stored, request.selection, self.now, own, self.services)
+        recorded = [name for each in wanted for name in each.names if self._recorded_node(name)]
+        chooser = Chooser(
+            stored, request.selection, self.now, own, self.services, recorded=recorded
+        )
         choices = [chooser.choose(restore) for restore in wanted]
         for each in choices:
             if each.missing:
@@ -238,7 +274,14 @@ class VolumePlanner:
                 "one node would get two volumes of the same name: leave out --node, or restore "
                 "one service at a time"
             )
-        return [Choice(self._completed(restore, placed)) for restore in placed]
+        return [
+            replace(each, restore=self._completed(restore, placed))
+            for each, restore in zip(choices, placed, strict=True)
+        ]
+
+    def _recorded_node(self, volume: str) -> str:
+        location = self._locations.location_of(volume)
+        return location.node if location else ""
 
     def _with_node(self, chosen: Choice) -> VolumeRestore:
         restore, request = chosen.restore, self.request
@@ -246,6 +289,7 @@ class VolumePlanner:
         suitable = holds.suitable_nodes(services, self.swarm.nodes)
         source = chosen.backups[0].node
         is_source_meant = self._whole_sources and source in suitable and not request.new_name
+        is_source_meant = is_source_meant and not self._recorded_node(restore.names[0])
         preferred = [source] if is_source_meant and not self._superseded(restore) else []
         preferred += [restore.node, *([source] if source in suitable else [])]
         preferred += [*(suitable if len(suitable) == 1 else []), source]
@@ -259,13 +303,22 @@ class VolumePlanner:
                 f"  {' '.join(command)} --node {name}" for name in names[: choice.MAX_OPTIONS]
             ]
             raise RefusedError("\n".join(lines))
-        outdated = [*self.records.outdated_servers, *([node] if live[node].is_outdated else [])]
-        if outdated:
-            raise RefusedError(
-                f"{outdated[0]} has an earlier release, which restores in another way. First "
-                f"finish the upgrade: nodeagent push {request.directory} --upgrade"
-            )
-        return replace(restore, node=node, consul_id=live[node].consul_id)
+        refuse_outdated(self.records.outdated(node, needed=MIN_RESTORE_FORMAT), request.directory)
+        # The live copy is saved. A service with several tasks has one on each of its nodes.
+        source = restore.node if restore.node in live and all(map(is_single, services)) else node
+        return replace(restore, node=node, consul_id=live[node].consul_id, source=source)
+
+    def why_not_saved(self, restore: VolumeRestore) -> str:
+        """Return why a restore's source cannot back up what it has; "" if it is expected to."""
+        source = self.records.nodes[restore.source]
+        if outdated := self.records.outdated(restore.source, restore.node):
+            return f"{outdated[0]} has an earlier release"
+        if source.report.error:
+            return f"the backups of {restore.source} fail: {source.report.error}"
+        own = [each for each in self.records.restores if set(each.names) & set(restore.names)]
+        if own and own[-1].is_save_error and own[-1].source == restore.source:
+            return f"the last attempt has failed {own[-1].error}"
+        return ""
 
     def _completed(self, restore: VolumeRestore, batch: Sequence[VolumeRestore]) -> VolumeRestore:
         """Add what the servers need to hold its services, and no others."""
@@ -276,7 +329,8 @@ class VolumePlanner:
             service
             for service in services
             if restore.node in holds.suitable_nodes([service], self.swarm.nodes)
-            or not any(task.is_running for task in self.swarm.tasks_of(service))
+            or not self.swarm.running_tasks(service)
+            or self.leaves_node(restore)
         ]
         is_new = any(service.name not in self.swarm.by_name for service in services)
         is_held = any(map(holds.is_held, services)) and not self._is_restored_already(services)
@@ -285,6 +339,7 @@ class VolumePlanner:
             nodes = {restore.node, _node_of(restore.repository)}
             lost = {name for name in lost if _node_of(name) in nodes}
         has_options = request.selection != Selection() or request.node or request.new_name
+        source = "" if is_new and not has_options else restore.source
         return replace(
             restore,
             id=backup_volumes.new_id(self.now, restore.node, restore.names),
@@ -295,19 +350,29 @@ class VolumePlanner:
             or is_held
             or any(each.is_awaited and each.is_unfinished for each in superseded),
             keeps_existing=is_new and not has_options,
-            other_nodes={service.name: self._other_nodes(service) for service in services},
+            other_nodes={each.name: self._other_nodes(each, restore) for each in services},
             replaces=tuple(sorted(lost)),
+            source=source,
+            source_id=self.records.nodes[source].consul_id if source else "",
+            command=(*request.command, *request.selection.words),
         )
+
+    def leaves_node(self, restore: VolumeRestore) -> bool:
+        """Whether its volumes were on another node: a live one, or one that the record has."""
+        recorded = {self._recorded_node(name) for name in restore.names} - {"", restore.node}
+        return restore.changes_node or bool(recorded)
 
     def _is_restored_already(self, services: Sequence[SwarmService]) -> bool:
         names = {service.name for service in services}
         return any(names & set(each.services) for each in self.records.restores)
 
-    def _other_nodes(self, service: SwarmService) -> tuple[str, ...]:
+    def _other_nodes(self, service: SwarmService, restore: VolumeRestore) -> tuple[str, ...]:
         """Return the nodes on which it may run as it does now, while the backups are downloaded."""
+        if restore.changes_node:
+            return tuple(node.id for node in self.swarm.nodes if node.name == restore.source)
         own = [each for each in self.records.restores if service.name in each.services]
         if holding := [each for each in own if each.holds_services]:
-            return tuple(sorted(allowed_nodes(service, holding, self.swarm)))
+            return tuple(sorted(allowed_nodes(service, holding, self.swarm, self.records)))
         return tuple(sorted(node.id for node in self.swarm.nodes_of(service)))
 
     def _superseded(self, restore: VolumeRestore) -> list[VolumeRestore]:
@@ -323,19 +388,122 @@ class VolumePlanner:
         ]
 
     def superseded(self, restores: Sequence[VolumeRestore]) -> list[VolumeRestore]:
-        """Return the earlier restores that end when these begin, in their last state."""
+        """Return the earlier restores that end when these begin; raises RefusedError."""
         ended = {}
         for earlier in [each for restore in restores for each in self._superseded(restore)]:
+            refuse_if_set_aside(earlier, self.records, self.request.directory)
             if earlier.is_unfinished:
                 earlier = replace(earlier, error="another restore has taken its place", replaces=())
             ended[earlier.id] = replace(earlier, state="ended")
         return list(ended.values())
 
 
+def undo_command(done: VolumeRestore, planner: VolumePlanner) -> list[str]:
+    """Return the command that restores what a restore has replaced.
+
+    Its time and its repository name one run of backups, whatever else the storage has.
+    """
+    backup, saved = done.saved[0], {each.volume for each in done.saved}
+    selection = Selection(exact_time(backup.taken_at), (backup.repository,))
+    services = backup_volumes.users(planner.swarm.by_name, saved)[:1]
+    kind, name = ("", services[0].name) if services else ("volume", backup.volume)
+    request = RestoreRequest(kind, name, planner.request.directory, selection, done.source)
+    subject = Subject(services, volumes=() if services else sorted(saved))
+    wanted = replace(planner, request=request, subject=subject).wanted()
+    keep = sorted({name for each in wanted for name in each.names} - saved)
+    return [*replace(request, keep=tuple(keep)).command, *selection.words]
+
+
+def refuse_outdated(nodes: Sequence[str], directory: str) -> None:
+    if nodes:
+        upgrade = shlex.join(["nodeagent", "push", directory, "--upgrade"])
+        raise RefusedError(
+            f"{nodes[0]} has an earlier release. First finish the upgrade: {upgrade}"
+        )
+
+
+def refuse_if_set_aside(restore: VolumeRestore, records: ClusterRecords, directory: str) -> None:
+    """Its source would not put its volumes back if another restore took this one's place."""
+    is_live = records.report_of(restore.source, restore.source_id) is not None
+    has_returned = save_result(restore, records).state == "returned"
+    has_begun = restore.is_move or restore.state != "downloading"
+    if is_live and restore.is_running and has_begun and not has_returned:
+        raise busy_error(restore, directory)
+
+
+def busy_error(restore: VolumeRestore, directory: str) -> RefusedError:
+    command = shlex.join(restore.command) or holds.command(directory, *restore.services[:1])
+    work = "move" if restore.is_move else "restore"
+    names = " and ".join(restore.names)
+    return RefusedError(f"another {work} of {names} has not finished. To continue it:\n  {command}")
+
+
 def _node_of(repository: str) -> str:
     """Return the node in a repository's name; a node's own name stays as it is."""
     node, _, digest = repository.rpartition("-")
     return node if len(digest) == 16 else repository
+
+
+# -- The constraints of services whose volumes go to another node
+
+_KEYS_OF_ONE_NODE = ("node.hostname", "node.id")
+
+
+def check_admitted(restore: VolumeRestore, swarm: Swarm) -> None:
+    """Raise RefusedError unless its services can run on the new node once they are pinned."""
+    node, commands = swarm.ready_node(restore.node), []
+    for service in swarm.services_of(restore):
+        pinned = SwarmService.with_spec(_pinned(service, restore))
+        commands += holds.commands_to_admit(pinned, node) if node else []
+    if commands:
+        names = ", ".join(restore.services)
+        heading = f"nothing was changed, because {names} cannot run on {restore.node}."
+        lines = [f"{heading} To allow that, run this on a server first:"]
+        raise RefusedError("\n".join([*lines, *(f"  {each}" for each in dict.fromkeys(commands))]))
+
+
+def _naming_a_node(service: SwarmService) -> list[str]:
+    constraints = parse_constraints(service.template)
+    return [each.text for each in constraints if each.key in _KEYS_OF_ONE_NODE and each.wants_equal]
+
+
+def _pin_of(service: SwarmService, restore: VolumeRestore) -> str:
+    own = [name for name in backup_volumes.single_volumes(service) if name in restore.names]
+    pins = list(map(location_constraint, own))
+    present = [each.replace(" ", "") for each in service.template.constraints]
+    return next((pin for pin in pins if pin in present), "".join(pins[:1]))
+
+
+def _pinned(service: SwarmService, restore: VolumeRestore) -> JsonObject:
+    """Return its spec with the constraint of its volume, in place of one that names the node."""
+    pin, replaced = _pin_of(service, restore), _naming_a_node(service)
+    constraints = [each for each in service.template.constraints if each not in replaced]
+    if not pin or (not replaced and pin in [each.replace(" ", "") for each in constraints]):
+        return service.spec
+    return with_constraints(service, list(dict.fromkeys([*constraints, pin])))
+
+
+def pin_services(host: Host, restore: VolumeRestore) -> None:
+    """A task on the live copy meets the new constraint, and keeps running. Raises HostError."""
+    for _ in polling.attempts(host.clock, interval_s=POLL_S, timeout_s=UNBLOCK_TIMEOUT_S):
+        swarm = Swarm.read(host)
+        specs = [(each, _pinned(each, restore)) for each in swarm.services_of(restore)]
+        left = [(service, spec) for service, spec in specs if spec != service.spec]
+        if not left:
+            return
+        for service, spec in left:
+            if refusal := host.engine.swarm_update_service(service, spec):
+                raise HostError("add a constraint to", service.name, refusal)
+    raise HostError("add a constraint to", left[0][0].name, "something else keeps updating it")
+
+
+def stack_file_lines(restore: VolumeRestore, swarm: Swarm) -> Iterator[str]:
+    """Yield what the next deployment needs, in order to find the volumes."""
+    for service in backup_volumes.users(swarm.by_name, restore.names):
+        if _pinned(service, restore) != service.spec:
+            replaced, pin = _naming_a_node(service), _pin_of(service, restore)
+            advice = holds.stack_file_advice(service.name, replaced, pin)
+            yield f"{advice[0].upper()}{advice[1:]}"
 
 
 # -- Waits for restores of volumes, and says how they have ended.
@@ -349,6 +517,28 @@ RETRY_TIMEOUT_S = 45.0  # for a node to get new credentials, and to try them
 START_TIMEOUT_S = 10 * MINUTE_S  # for the services, whose images are pulled first
 CRASH_PATIENCE_S = 45.0  # a service may fail until the database that it needs has started
 Say = Callable[[str], None]
+_ACTIVITIES = {
+    "waiting": "choosing backups for",
+    "saving": "backing up",
+    "returning": "putting back",
+}
+
+
+class RestoreFailed(RefusedError):
+    """Another attempt may succeed."""
+
+    exit_code = Exit.WAITING
+
+
+class ServicesNotUp(RefusedError):
+    """The volumes are in place, but their services do not come up."""
+
+    def __init__(self, left: Sequence[ServiceState], directory: str) -> None:
+        self.reasons = list(map(str, left))
+        lines = ["the volumes are in place, but these services are not up:"]
+        lines += [*(f"  {each}" for each in left), "To see why, and how to fix it:"]
+        lines += [f"  {shlex.join(['nodeagent', 'diagnose', directory, s.name])}" for s in left]
+        super().__init__("\n".join(lines))
 
 
 def _report_progress(
@@ -356,40 +546,46 @@ def _report_progress(
 ) -> None:
     """Say what is waited for, when that changes and again after an interval."""
     for each in restores:
-        work = "choosing backups for" if each.state == "waiting" else each.state
+        work = _ACTIVITIES.get(each.state, each.state)
+        node = each.source if each.state in ("copying", "saving", "returning") else each.node
         error = f" (the last attempt has failed: {each.error})" if each.error else ""
-        line = one_line(f"{each.node}: {work} {', '.join(each.names)}{error}")
+        line = one_line(f"{node or each.node}: {work} {', '.join(each.names)}{error}")
         is_due = line not in said_at or waited_s - said_at[line] >= PROGRESS_INTERVAL_S
         if each.node and each.is_unfinished and is_due:
             say(f"{line}, for {format_duration(waited_s)} now" if line in said_at else line)
             said_at[line] = waited_s
 
 
-def until_restored(
-    spec: NodeSpec,
-    host: Host,
-    restores: Sequence[VolumeRestore],
-    request: RestoreRequest,
-    say: Say,
-    created: Collection[str] = (),
-) -> None:
-    """Wait for one request's restores and `created` services; raises RefusedError and HostError."""
+def until_finished(
+    spec: NodeSpec, host: Host, restores: Sequence[VolumeRestore], say: Say
+) -> list[VolumeRestore]:
+    """Return these restores once they have succeeded or failed; raises HostError."""
     ids = {restore.id for restore in restores}
     said_at: dict[str, float] = {}
+    returned_s: dict[str, float] = {}
     for waited_s, records in poll(spec, host):
         restores = [each for each in records.restores if each.id in ids]
         _report_progress(restores, waited_s, said_at, say)
-        running = [each for each in restores if each.state in ("downloading", "exchanging")]
+        running = []
+        for each in restores:
+            if save_result(each, records).state == "returned":  # its services may never start
+                returned_s.setdefault(each.id, waited_s)
+            if each.is_running and waited_s - returned_s.get(each.id, waited_s) < CRASH_PATIENCE_S:
+                running.append(each)
         if not running:
             break
         for restore in running:
-            if restore.node not in records.nodes:
-                raise HostError("wait for", restore.node, "it is down, and goes on when it is back")
+            node = restore.source if restore.state == "returning" else restore.node
+            if node not in records.nodes and (node == restore.source or not restore.is_move):
+                raise HostError("wait for", node, "it is down, and goes on when it is back")
     _say_results(restores, say)
-    failed = [each for each in restores if each.error]
     if len(restores) < len(ids):
         raise HostError("follow", "the restore", "Consul has lost its record", "run this again")
-    if failed:
+    return list(restores)
+
+
+def raise_failures(restores: Sequence[VolumeRestore], request: RestoreRequest) -> None:
+    if failed := [each for each in restores if each.error]:
         first = max(failed, key=lambda each: each.is_damaged)
         selection = request.selection
         if first.is_damaged:
@@ -397,10 +593,7 @@ def until_restored(
         lines = [f"{_describe(each)}: {each.error}" for each in failed]
         lines.append("To restore the backup before it:" if first.is_damaged else "To try again:")
         lines.append(f"  {shlex.join([*request.command, *selection.words])}")
-        error = RefusedError("\n".join(lines))
-        error.exit_code = Exit.WAITING
-        raise error
-    until_up(host, restores, created, request.directory, say)
+        raise RestoreFailed("\n".join(lines))
 
 
 def until_cluster_is_restored(spec: NodeSpec, host: Host, directory: str, say: Say) -> None:
@@ -502,10 +695,7 @@ def until_up(
         patience_s=CRASH_PATIENCE_S,
     )
     if left:
-        lines = ["the restore is complete, but these services are not up:"]
-        lines += [*(f"  {each}" for each in left), "To see why, and how to fix it:"]
-        lines += [f"  {shlex.join(['nodeagent', 'diagnose', directory, s.name])}" for s in left]
-        raise RefusedError("\n".join(lines))
+        raise ServicesNotUp(left, directory)
     if awaited:
         say(one_line(f"Up: {', '.join(sorted(awaited.values()))}"))
 

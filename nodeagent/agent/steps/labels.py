@@ -37,6 +37,7 @@ from nodeagent.shared.records import kv_keys
 from nodeagent.shared.records.drain_records import CORDON_LABEL, availability_without_cordon
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.records.swarm_records import DEFAULT_TRAITS, Traits
+from nodeagent.shared.records.volume_records import LOCATION_PREFIX
 from nodeagent.spec import value_types
 from nodeagent.spec.spec import NodeSpec
 
@@ -161,7 +162,9 @@ def _label_refusals(
         present = entry.labels.get(name)
         if present == value:
             continue
-        if present is not None and name not in managed:
+        if name.startswith(LOCATION_PREFIX):
+            refusals[name] = f"the label {name} says where a volume is, so a spec cannot set it"
+        elif present is not None and name not in managed:
             refusals[name] = f"the label {name} stays as somebody has set it, not {value}"
         elif not _is_allowed(spec, node, entry, name, value):
             refusals[name] = f"the label {name}={value} is not among the servers' worker_labels"
@@ -216,7 +219,7 @@ class SavedLabels:
         return cls(
             swarm_id=node.id,
             machine_id=machine_id,
-            labels={name: value for name, value in node.labels.items() if name != CORDON_LABEL},
+            labels={name: value for name, value in node.labels.items() if _is_inherited(name)},
             availability=availability_without_cordon(node),
         )
 
@@ -234,6 +237,11 @@ class SavedLabels:
     def is_default(self) -> bool:
         """Whether these are the settings of a node that has just joined."""
         return not self.labels and self.availability == "active"
+
+
+def _is_inherited(label: str) -> bool:
+    """The label of a volume goes only where its data is, which the step `locations` knows."""
+    return label != CORDON_LABEL and not label.startswith(LOCATION_PREFIX)
 
 
 def labels_key(spec: NodeSpec, node: str) -> str:
@@ -283,7 +291,7 @@ def restore_and_save(
     # What the owner has given it since then is newer, and stays.
     restored_labels = {}
     for name, value in previous.labels.items():
-        if name not in current.labels:
+        if name not in current.labels and _is_inherited(name):
             restored_labels[name] = value
     availability = current.availability
     if availability == "active":

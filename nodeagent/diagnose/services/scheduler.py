@@ -33,6 +33,7 @@ from nodeagent.shared.disruption import local_mounts
 from nodeagent.shared.findings import Advice
 from nodeagent.shared.fixes import A_SERVER, Fix, safe
 from nodeagent.shared.records.drain_records import CORDON_LABEL
+from nodeagent.shared.records.volume_records import LOCATION_PREFIX
 
 RESCHEDULE_S = 10.0  # within which a task gets a node, if there is one
 SETTLE_S = 60.0  # for nodes to report to a new leader, and for a task that was killed to end
@@ -454,6 +455,8 @@ def _unmet_constraints(swarm: Swarm, service: SwarmService, node: SwarmNode) -> 
         if constraint.text == holds.constraint(service.name):
             cause = "it waits for its volumes to be restored"
             notes = ("nodeagent status on a server says how to restore them, or to start it empty",)
+        elif constraint.key.startswith(NODE_LABELS + LOCATION_PREFIX):
+            notes = ("that label marks the node with its volume; on any other, it lacks its data",)
         yield Obstacle(
             kind="constraint",
             cause=cause,

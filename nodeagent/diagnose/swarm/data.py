@@ -4,20 +4,23 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
+from functools import partial
 
+from nodeagent.agent.features.service_failures.tasks import Swarm, read_swarm_state
 from nodeagent.agent.steps.disruption import parse_local_data
 from nodeagent.core import json_records, paths
 from nodeagent.core.quantities import format_duration
 from nodeagent.diagnose.baseline.baseline import read_consul_key
 from nodeagent.diagnose.collect import BACKUPS, CLOCK, SPEC, STATUS, Context, FactSource
+from nodeagent.diagnose.consul.facts import query_consul
 from nodeagent.diagnose.engine.facts import query_engine
 from nodeagent.diagnose.services.failures import update_command
 from nodeagent.diagnose.services.tasks import list_services
 from nodeagent.diagnose.steps import all_steps
-from nodeagent.machine.model import JsonObject, short_hostname
+from nodeagent.machine.model import Entry, JsonObject, short_hostname
 from nodeagent.machine.swarm.nodes import SwarmNode
-from nodeagent.shared import disruption
-from nodeagent.shared.backups import backup_volumes, status_message
+from nodeagent.shared import disruption, volume_locations
+from nodeagent.shared.backups import backup_volumes, holds, status_message
 from nodeagent.shared.data_risks import CONCURRENT_LABEL, DataRisk, find_risks
 from nodeagent.shared.disruption import DISPOSABLE_LABEL, NOTHING_SHARED, LocalData, SharedStorage
 from nodeagent.shared.findings import Check, Facts, Finding, note, warning
@@ -30,6 +33,8 @@ from nodeagent.shared.records.backup_records import (
 )
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.records.volume_records import NEW_REPOSITORY, VolumeReport
+from nodeagent.shared.service_state import SwarmListing
+from nodeagent.shared.volume_locations import DataProblem, Locations
 
 # -- Checks for what keeps a node from being drained, restarted or updated.
 
@@ -121,6 +126,43 @@ def _check_data_risks(facts: Facts) -> Iterator[Finding]:
             evidence=tuple(evidence),
             fix=fix,
             service=risk.service,
+            is_elsewhere=True,
+            is_persistent=True,
+            is_fix_complete=True,
+        )
+
+
+def _data_problems(context: Context) -> list[JsonObject]:
+    """Return each `DataProblem` as JSON, on a manager."""
+    services = context.cached(list_services) or ()
+    with_volumes = [each for each in services if backup_volumes.single_volumes(each)]
+    if context.spec is None or not with_volumes:
+        return []
+    query, keys = partial(query_engine, context), KvKeys(context.spec.key_prefix)
+    swarm = Swarm(read_swarm_state(query, services, with_volumes, context.probes.clock()["now"]))
+    tasks = [task for service in with_volumes for task in swarm.tasks_of(service)]
+    listed, _ = query_consul(context, f"kv/{keys.prefix}?recurse&stale", timeout_s=KV_TIMEOUT_S)
+    entries = {each["Key"]: Entry.from_api(each) for each in listed or ()}
+    locations = Locations(SwarmListing(services, tasks, swarm.nodes), keys, entries)
+    problems = volume_locations.find_problems(locations, holds.directory_name(context.spec))
+    return list(map(json_records.to_json, problems))
+
+
+KV_TIMEOUT_S = 1.5
+DATA_PROBLEMS = FactSource("swarm.locations", _data_problems)
+
+
+def _check_locations(facts: Facts) -> Iterator[Finding]:
+    for entry in facts.if_collected(DATA_PROBLEMS, []):
+        problem = json_records.from_json(DataProblem, entry)
+        yield Finding(
+            cause=problem.message,
+            evidence=problem.notes,
+            fix=problem.fix,
+            service=problem.service,
+            severity="fail" if problem.is_fault else "warn",
+            # Their fixes would pin the service to a node without its data, or let it start there.
+            explains=() if problem.kind == "stray" else ("swarm.data", "use.tasks"),
             is_elsewhere=True,
             is_persistent=True,
             is_fix_complete=True,
@@ -230,6 +272,7 @@ def _check_volume_backups(facts: Facts) -> Iterator[Finding]:
 
 
 CHECKS = (
+    Check("swarm.locations", "swarm", "each service uses its volume's live copy", _check_locations),
     Check("swarm.data", "swarm", "no service puts its data at risk", _check_data),
     Check("swarm.postponed", "swarm", "no restart or update is postponed", _check_postponed),
     Check("swarm.backups", "swarm", "the cluster has a recent backup", _check_backups),

@@ -17,6 +17,7 @@ from nodeagent.core.control_characters import one_line
 from nodeagent.core.errors import Exit, HostError, LoginError, RefusedError, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.progress import Done, Progress
+from nodeagent.laptop import volumes
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.push import lock as push_lock
 from nodeagent.laptop.push import plan as push_plan
@@ -130,6 +131,7 @@ def _end_without_work(recovery: Recovery, situation: Situation, *, is_plan: bool
     cluster = recovery.cluster
     cluster.say("The cluster has its quorum, and there is nothing to recover.")
     left = recovery.describe_left_nodes(situation, timeout_s=0)
+    left += recovery.describe_lost_volumes(situation)
     states = recovery.states
     if waiting := [each.name for each in states if states[each].status.state != "ready"]:
         left.append(f"Not ready: {', '.join(waiting)}; see {cluster.directory.command('diagnose')}")
@@ -157,6 +159,7 @@ def _finish(recovery: Recovery, situation: Situation) -> Exit:
             f"  {cluster.directory.command('add', *words, '--role', 'server', '--replace')}"
         )
     left = recovery.describe_left_nodes(situation, timeout_s=UNLISTED_TIMEOUT_S)
+    left += recovery.describe_lost_volumes(situation)
     for line in left:
         cluster.say(line)
     if left:
@@ -237,6 +240,16 @@ class Recovery:
             f"Add a line for each to that file, and run: {recover}",
             f"For one that is gone for good, run: {remove}",
         ]
+
+    def describe_lost_volumes(self, situation: Situation) -> list[str]:
+        """Return lines on the volumes that were lost with the servers, with their restores."""
+        if not situation.is_native:
+            return []
+        servers = situation.servers
+        listing, _ = RemoteServices(self.cluster, servers).read()
+        locations = volumes.read_locations(self.cluster, servers, listing)
+        onto = situation.surveys[servers[0]].name
+        return list(volumes.describe_lost_volumes(self.cluster, locations, situation.lost, onto))
 
     def _broken_unlisted_nodes(self, before: Situation) -> list[str]:
         """Return those that are not ready in Consul or in the Swarm."""

@@ -147,6 +147,12 @@ class VolumeEngine(DockerDaemon):
         if failure:
             raise failure
 
+    def stop(self, container: ListedContainer, timeout_s: float) -> None:
+        """Stop a container with its own signal, and kill it after this time."""
+        operation = "stop a container of"
+        with self._call(operation, timeout_s + JOIN_TIMEOUT_S) as client, _ignore_other_state():
+            client.stop(container.id, timeout=round(timeout_s))
+
     def restart(self, container: ListedContainer) -> None:
         """Have a container start anew, with new mounts.
 

@@ -48,6 +48,14 @@ def changes_since(top: Path, since: float) -> frozenset[ChangedFile]:
     )
 
 
+def touch(files: Iterable[ChangedFile]) -> None:
+    """Update the time of their inodes' last change, and nothing else, so that restic reads them."""
+    for file in files:
+        with _as_host_error("touch", Path(file.path)):
+            status = os.lstat(file.path)
+            os.utime(file.path, ns=(status.st_atime_ns, status.st_mtime_ns), follow_symlinks=False)
+
+
 def size(top: Path) -> int:
     """Return the bytes that it takes on the disk."""
     return sum(status.st_blocks * _BLOCK_BYTES for _, status in _walk(top))

@@ -34,6 +34,8 @@ COMMAND_TIMEOUT_S = DAY_S  # for a transfer; the next attempt does not repeat wh
 OPEN_TIMEOUT_S = 30  # since 0.17, restic retries each request for a quarter of an hour
 LIST_TIMEOUT_S = 10 * MINUTE_S
 STALE_LOCK_S = 30 * MINUTE_S  # restic internal/restic/lock.go; it renews its locks every 5 minutes
+SPARSE_SINCE = (0, 15)  # `restore --sparse`
+UPDATE_SINCE = (0, 17)  # `restore --delete`, which also downloads only what differs
 SSH_KEY_FILE = "restic.ssh-key"
 KNOWN_HOSTS_FILE = "restic.known_hosts"
 # ssh is to ask nothing, and to end when the server is gone.
@@ -190,15 +192,14 @@ class Restic:
         """Check the repository's structure, and read one of so many parts of its data, from 1."""
         self._run("check", "--quiet", "--no-lock", f"--read-data-subset={part}/{parts}")
 
-    def keeps_holes(self) -> bool:
-        """Whether `restore` can write sparse files."""
-        version = re.search(r"\d+\.\d+", self._run("version"))
-        return version is not None and version_numbers(version[0]) >= (0, 15)
+    def version(self) -> tuple[int, ...]:
+        found = re.search(r"\d+\.\d+", self._run("version"))
+        return version_numbers(found[0]) if found else ()
 
-    def restore(self, snapshot_id: str, directory: Path, *, is_sparse: bool) -> None:
+    def restore(self, snapshot_id: str, directory: Path, *more_options: str) -> None:
         """Write the files, and read them again: 0.11 leaves out damaged data without a word."""
-        options = ["--no-lock", "--verify", f"--target={directory}"]
-        output = self._run("restore", *options, *(["--sparse"] if is_sparse else []), snapshot_id)
+        options = ["--no-lock", "--verify", f"--target={directory}", *more_options]
+        output = self._run("restore", *options, snapshot_id)
         if count := re.search(r"There were \d+ errors", output):  # 0.11 exits with 0 then
             raise CommandFailed("restic restore", 0, count[0].lower())
 

@@ -37,6 +37,12 @@ def is_single(service: SwarmService) -> bool:
     return not service.is_global and service.replicas <= 1
 
 
+def single_volumes(service: SwarmService, shared: SharedStorage = NOTHING_SHARED) -> list[str]:
+    """Return the volumes of a service with one task, except those with a template in their name."""
+    sources = [mount.source.rstrip("/") for mount in backed_up_mounts(service, shared)]
+    return [name for name in dict.fromkeys(sources) if is_single(service) and "{{" not in name]
+
+
 def of_service(
     service: SwarmService, known_names: Collection[str], shared: SharedStorage = NOTHING_SHARED
 ) -> tuple[WantedVolume, ...]:
@@ -115,7 +121,7 @@ def of_cluster(backup: Backup, at: float) -> list[VolumeRestore]:
 def last_repositories(
     service: SwarmService, repositories: Iterable[Repository], of_nodes: Collection[str]
 ) -> list[str]:
-    """Return where a service without tasks has had its data, as after `docker service scale`.
+    """Return where a service without tasks has had its data, if no record says so.
 
     `of_nodes` are the repositories of the machines that are not lost.
     """
@@ -123,7 +129,8 @@ def last_repositories(
     for repository in repositories:
         for volume in repository.volumes:
             is_of_others = volume.services and service.name not in volume.services
-            if volume.taken_at and mounts(service, volume.name) and not is_of_others:
+            is_live_copy = volume.taken_at and not volume.is_stray
+            if is_live_copy and mounts(service, volume.name) and not is_of_others:
                 taken_at[repository.name] = max(taken_at.get(repository.name, 0), volume.taken_at)
     last_first = sorted(taken_at, key=lambda name: -taken_at[name])
     if service.is_replicated and service.replicas == 1:

@@ -38,6 +38,7 @@ PREFER_CONSISTENT_S = DAY_S
 MUCH_SMALLER = 0.5  # of an earlier backup's size
 CLOCK_TOLERANCE_S = 5 * MINUTE_S  # between two machines; a later backup is from the future
 SAME_ROUND_S = 10 * MINUTE_S  # `backup --now` takes all volumes and then the cluster in so long
+SHRINK_DOUBT_S = 30 * DAY_S  # a volume that has been smaller for longer is meant to be
 MAX_OPTIONS = 5
 #: The forms of --at, each with the seconds that it stands for.
 _TIME_FORMATS = {"%Y-%m-%d": DAY_S, "%Y-%m-%d %H:%M": MINUTE_S, "%Y-%m-%d %H:%M:%S": 1}
@@ -263,6 +264,7 @@ class Choice:
     restore: VolumeRestore
     doubts: Sequence[Doubt] = ()
     missing: Sequence[str] = ()  # the names of those volumes
+    skipped: Sequence[Option] = ()  # a newer backup that is not consistent
 
     @property
     def backups(self) -> list[VolumeBackup]:
@@ -279,6 +281,7 @@ class Chooser:
     own_repositories: Collection[str]  # those of another cluster are taken only if they are named
     services: Mapping[str, SwarmService]  # all of the cluster, by name
     default_end: float = math.inf  # if the selection has no time
+    recorded: Collection[str] = ()  # the volumes for which a restore's repository is not a guess
 
     def choose(self, restore: VolumeRestore) -> Choice:
         """Choose one run for all of a restore's volumes; raises HostError.
@@ -303,7 +306,15 @@ class Chooser:
             is_in_use = backup.repository == restore.repository
             doubts += self._other_volumes(backup, in_time, is_in_use=is_in_use)
             doubts += self._much_smaller(backup, in_time)
-        return Choice(replace(restore, volumes=tuple(chosen)), doubts)
+        skipped = list(self._skipped(run, in_time))
+        return Choice(replace(restore, volumes=tuple(chosen)), doubts, skipped=skipped)
+
+    def _skipped(self, chosen: Run, backups: Sequence[VolumeBackup]) -> Iterator[Option]:
+        own = runs([each for each in backups if each.repository == chosen.repository])
+        for run in [each for each in own if each.directories == chosen.directories][-1:]:
+            if run.taken_at > chosen.taken_at and not run.is_consistent:
+                purpose = f"{_describe(list(run.backups.values()))} instead, which is newer"
+                yield Option(purpose, Selection(exact_time(run.taken_at), (run.repository,)))
 
     @property
     def _end(self) -> float:
@@ -313,6 +324,7 @@ class Chooser:
         """Return the backups with its volumes' names, but for those of other tasks' volumes."""
         names = {volume.stored_name for volume in restore.volumes}
         backups = [each for each in self.stored.volumes if each.volume in names]
+        backups = [each for each in backups if self._is_offered(each, restore)]
         users = [self.services[name] for name in restore.services if name in self.services]
         single = {service.name for service in users if is_single(service)}
         if users and not single:
@@ -328,6 +340,13 @@ class Chooser:
             or not each.services
             or not others.issuperset(each.services)
         ]
+
+    def _is_offered(self, backup: VolumeBackup, restore: VolumeRestore) -> bool:
+        """A backup with a role has to be named: a stray copy by --from, any other by its second."""
+        if backup.role in ("replaced", "precopy"):
+            return self.selection.is_exact and backup.taken_at == self._end
+        is_named = self.selection.names(backup, restore.names)
+        return backup.role != "stray" or is_named or backup.repository == restore.repository
 
     def _best_run(
         self, backups: Sequence[VolumeBackup], names: Collection[str], preferred: str = ""
@@ -363,7 +382,7 @@ class Chooser:
         doubts = []
         for repository in sorted({each.repository for each in self.stored.volumes}):
             backups = [each for each in self.stored.volumes if each.repository == repository]
-            backups = [each for each in backups if each.volume in names]
+            backups = [each for each in backups if each.volume in names and not each.role]
             if run := unlimited._best_run(backups, names):
                 doubts.append(Doubt("", instead=run.backups[names[0]]))
         return Choice(restore, doubts, missing or restore.names[1:] or restore.names)
@@ -382,7 +401,8 @@ class Chooser:
     ) -> Iterator[Doubt]:
         """Yield a doubt for each other volume of its name, the one with the newest backup first.
 
-        What a restore has made takes the place of those that were there before.
+        What a restore has made takes the place of those that were there before. A copy that a task
+        has created on another node, while the recorded node had the volume, is a stray.
         """
         by_directory: dict[tuple[str, str, str], list[VolumeBackup]] = {}
         for backup in backups:
@@ -390,9 +410,13 @@ class Chooser:
                 by_directory.setdefault(directory_of(backup), []).append(backup)
         own = by_directory.pop(directory_of(chosen), [chosen])
         since, made_at = min(each.taken_at for each in own), _made_at(own)
-        for other in sorted(by_directory.values(), key=lambda each: -each[-1].taken_at):
+        others = sorted(by_directory.values(), key=lambda each: -each[-1].taken_at)
+        for other in sorted(others, key=lambda each: each[-1].repository != chosen.repository):
             last = other[-1]
             is_same_repository = last.repository == chosen.repository
+            is_later = not (is_same_repository or last.is_restored) and _made_at(other) > made_at
+            if is_later and is_in_use and chosen.volume in self.recorded:
+                continue
             has_ended = is_same_repository or last.taken_at < made_at
             is_older = has_ended or (is_in_use and _made_at(other) < made_at)
             if (self.selection.is_exact and has_ended) or (chosen.is_restored and is_older):
@@ -413,6 +437,8 @@ class Chooser:
         larger = [at for at, each in enumerate(own) if is_much_smaller(chosen, each)]
         if larger:
             before, after = own[larger[-1]], own[larger[-1] + 1]
+            if chosen.taken_at - max(before.taken_at, after.taken_at) > SHRINK_DOUBT_S:
+                return
             sizes = f"from {format_size(before.size)} to {format_size(chosen.size)}"
             yield Doubt(
                 f"{chosen.volume} on {chosen.node} has shrunk {sizes}", after.taken_at, before
@@ -440,7 +466,8 @@ class Chooser:
         times = [backup.taken_at for choice in choices for backup in choice.backups]
         times += [each.taken_at for each in self.stored.cluster if each.taken_at <= self._end][-1:]
         newest = self._selecting(max(times), doubtful, len(choices))
-        purpose = f"{_describe(doubtful[0][0].backups)}, all the same"
+        taken = replace(self, selection=newest).choose(doubtful[0][0].restore).backups
+        purpose = f"{_describe(taken or doubtful[0][0].backups)} anyway"
         return [*listed, Option(purpose, newest)]
 
     def _restorable(self, backup: VolumeBackup | None, choice: Choice) -> list[VolumeBackup]:
@@ -466,15 +493,22 @@ class Chooser:
     def _selecting(
         self, at: float, wanted: Sequence[tuple[Choice, VolumeBackup]], restores: int
     ) -> Selection:
-        """Return a selection with this time; it has a source where that is not enough."""
-        selection = replace(self.selection, at=exact_time(at))
-        for choice, backup in wanted:
-            again = replace(self, selection=selection).choose(choice.restore)
-            if not again.doubts and backup.snapshot_id in [b.snapshot_id for b in again.backups]:
-                continue
-            volume = f":{choice.restore.names[0]}" if restores > 1 else ""
-            others = [each for each in selection.sources if self._is_for_others(each, choice)]
-            selection = replace(selection, sources=(*others, f"{backup.repository}{volume}"))
+        """Return a selection that takes these backups: this time, and a source if that is needed.
+
+        A backup that is not consistent is taken only at its own second.
+        """
+        for time_ in dict.fromkeys([at, *(backup.taken_at for _, backup in wanted)]):
+            selection = replace(self.selection, at=exact_time(time_))
+            for choice, backup in wanted:
+                again = replace(self, selection=selection).choose(choice.restore)
+                if again.doubts or backup not in again.backups:
+                    volume = f":{choice.restore.names[0]}" if restores > 1 else ""
+                    others = [s for s in selection.sources if self._is_for_others(s, choice)]
+                    sources = (*others, f"{backup.repository}{volume}")
+                    selection = replace(selection, sources=sources)
+            chooser = replace(self, selection=selection)
+            if all(backup in chooser.choose(each.restore).backups for each, backup in wanted):
+                break
         return selection
 
     def _is_for_others(self, source: str, choice: Choice) -> bool:
@@ -525,7 +559,8 @@ def _describe(backups: Sequence[VolumeBackup]) -> str:
     names, first = " and ".join(each.volume for each in backups), backups[0]
     sizes = [each.size for each in backups]
     size = f" ({format_size(sum(sizes))})" if min(sizes) >= 0 else ""
-    return f"{names} as backed up on {first.node} on {format_time(first.taken_at)}{size}"
+    remark = ", NOT consistent" * any(each.consistency == "inconsistent" for each in backups)
+    return f"{names} as backed up on {first.node} on {format_time(first.taken_at)}{size}{remark}"
 
 
 def check_sources(stored: StoredBackups, selection: Selection) -> None:

@@ -7,14 +7,15 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from nodeagent.core.control_characters import one_line
 from nodeagent.core.quantities import exact_time
-from nodeagent.machine.swarm.nodes import NODE_LABELS, SwarmNode, parse_constraints
+from nodeagent.machine.swarm.nodes import NODE_LABELS, Constraint, SwarmNode, parse_constraints
 from nodeagent.machine.swarm.services import SwarmService
-from nodeagent.shared.backups.backup_volumes import is_single
-from nodeagent.shared.records.volume_records import VolumeRestore
+from nodeagent.shared.backups.backup_volumes import single_volumes
+from nodeagent.shared.records.volume_records import VolumeRestore, location_constraint
 from nodeagent.spec.keys import Cluster
 
 LABEL_PREFIX = "nodeagent.volumes."  # followed by the service's name
 LABEL_VALUE = "restored"
+MAX_CHOICES = 5  # nodes that are offered
 REHEARSAL_DIRECTORY = "rehearsal"  # in the cluster's directory
 
 
@@ -44,27 +45,49 @@ def suitable_nodes(services: Sequence[SwarmService], nodes: Iterable[SwarmNode])
     )
 
 
+def unmet_constraints(service: SwarmService, node: SwarmNode) -> list[Constraint]:
+    """Return the owner's constraints that a node does not meet, even if it gets the volumes."""
+    ours = {constraint(service.name), *map(location_constraint, single_volumes(service))}
+    return [
+        each
+        for each in parse_constraints(service.template)
+        if not each.is_met_by(node) and each.text.replace(" ", "") not in ours
+    ]
+
+
+def pin_command(service: SwarmService, unmet: Iterable[Constraint], pin: str) -> str:
+    """Return the command that replaces these constraints with `pin`, which may be ""."""
+    words = ["docker", "service", "update", "--detach"]
+    words += [word for each in unmet for word in ("--constraint-rm", each.text)]
+    if pin and pin not in service.template.constraints:
+        words += ["--constraint-add", pin]
+    return one_line(shlex.join([*words, service.name]))
+
+
+def stack_file_advice(service: str, replaced: Sequence[str], pin: str) -> str:
+    change = f"replace the constraint {' and '.join(replaced)} with" if replaced else "add"
+    return one_line(f"in the stack file of {service}, {change} this constraint: {pin}")
+
+
 def commands_to_admit(service: SwarmService, node: SwarmNode) -> list[str]:
-    """Return the commands after which a service can run on a node; none if it can."""
-    commands = []
-    for each in parse_constraints(service.template):
-        if each.is_met_by(node) or each.text == constraint(service.name):
-            continue
+    """Return the commands after which a service can run on a node with its volumes."""
+    commands, others = [], []
+    for each in unmet_constraints(service, node):
         if each.key.startswith(NODE_LABELS) and each.wants_equal:
             label = f"{each.key.removeprefix(NODE_LABELS)}={each.value}"
-            commands.append(["node", "update", "--label-add", label, node.hostname])
+            commands.append(_update_node(node, "--label-add", label))
         else:
-            pin = (
-                ["--constraint-add", f"node.hostname=={node.hostname}"]
-                if is_single(service)
-                else []
-            )
-            commands.append(
-                ["service", "update", "--detach", "--constraint-rm", each.text, *pin, service.name]
-            )
+            others.append(each)
+    if others:
+        pin = "".join(map(location_constraint, single_volumes(service)[:1]))
+        commands.append(pin_command(service, others, pin))
     if node.availability != "active":
-        commands.append(["node", "update", "--availability", "active", node.hostname])
-    return [one_line(shlex.join(["docker", *words])) for words in commands]
+        commands.append(_update_node(node, "--availability", "active"))
+    return commands
+
+
+def _update_node(node: SwarmNode, *options: str) -> str:
+    return one_line(shlex.join(["docker", "node", "update", *options, node.hostname]))
 
 
 def free_node(
@@ -123,7 +146,11 @@ def describe(
         if restore := next((each for each in own if each.is_unfinished), None):
             volumes = " and ".join(restore.names)
             error = f" ({restore.error})" if restore.error else ""
-            if restore.state != "waiting":
+            if restore.state == "returning":
+                yield f"{name} waits until {restore.source} has put {volumes} back{error}"
+            elif restore.is_move:
+                yield f"{name} waits while {volumes} moves from {restore.source} to {restore.node}"
+            elif restore.state != "waiting":
                 yield f"{name} waits while {restore.node} restores {volumes}{error}; {empty}"
             else:
                 way = fix(restore, services, nodes, restores, directory)

@@ -16,6 +16,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import field, replace
 from pathlib import Path
+from typing import get_args
 
 from nodeagent.core.errors import HostError, Problem, RefusedError, Secret, SpecError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
@@ -23,7 +24,7 @@ from nodeagent.machine.volumes.restic import NoRepository, Restic, Snapshot, add
 from nodeagent.shared.backups import backup_names
 from nodeagent.shared.backups.backup_names import CLUSTER_REPOSITORY, password
 from nodeagent.shared.backups.contents import Backup, BackupManifest
-from nodeagent.shared.records.volume_records import Consistency, VolumeBackup
+from nodeagent.shared.records.volume_records import BackupRole, Consistency, VolumeBackup
 from nodeagent.spec.cluster_secrets import ServerSecrets
 
 CONSISTENT: Consistency = "consistent"
@@ -63,13 +64,14 @@ class StoredBackups:
 
 def volume_tags(backup: VolumeBackup) -> list[str]:
     """Return a snapshot's tags. It is consistent only with that tag, which can come later."""
-    values = {
+    values: dict[str, Iterable[object]] = {
         "volume": [backup.volume],
         "with": backup.stored_with,
         "service": backup.services,
         "size": [backup.size],
         "serial": [backup.serial],
         "created": [backup.created],
+        "role": filter(None, [backup.role]),
     }
     words = [_RESTORED] if backup.is_restored else []
     if backup.consistency != "inconsistent":
@@ -122,6 +124,7 @@ def volume_backups(repository: str, snapshots: Iterable[Snapshot]) -> list[Volum
             is_restored=_RESTORED in each.tags,
             services=_values(each, "service"),
             stored_with=_values(each, "with"),
+            role=next((r for r in get_args(BackupRole) if r == _word(each, "role")), ""),
         )
         for each in snapshots
         if _word(each, "volume")

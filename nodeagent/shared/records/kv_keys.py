@@ -5,11 +5,12 @@ from __future__ import annotations
 import dataclasses
 import re
 import typing
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import Annotated, Any, Literal
 
 from nodeagent.core import json_records
 from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.core.json_records import Record
 from nodeagent.machine.model import Entries
 from nodeagent.machine.protocols import Host
 from nodeagent.spec.keys import KEY_PREFIX
@@ -149,6 +150,11 @@ class KvKeys:
         return f"{self.prefix}worker/awaited-volumes"
 
     @property
+    def volume_locations(self) -> str:
+        """Where each volume was last seen: see shared/volume_locations.py."""
+        return f"{self.prefix}volumes/locations"
+
+    @property
     def storage_maintenance(self) -> str:
         """The daily work on the repository that has the cluster's own backups."""
         return f"{self.prefix}volumes/maintenance"
@@ -198,6 +204,10 @@ class KvKeys:
     def node_volumes(self, node: str) -> str:
         """This node's report on the backups of its volumes."""
         return f"{self.node_prefix(node)}volumes"
+
+    def local_volumes(self, node: str) -> str:
+        """The names of the volumes that this node has."""
+        return f"{self.node_prefix(node)}local-volumes"
 
     def volume_grant(self, node: str) -> str:
         """The password of this node's repository, and what else the servers give it."""
@@ -306,6 +316,14 @@ class KvKeys:
 
 def keys_of(cluster: str) -> KvKeys:
     return KvKeys(KEY_PREFIX.format(cluster))
+
+
+def records_below(entries: Entries, prefix: str, record_type: type[Record]) -> Iterator[Record]:
+    """Yield the valid records in the keys with this prefix."""
+    for key, entry in entries.items():
+        record = json_records.parse(record_type, entry.value) if key.startswith(prefix) else None
+        if record is not None:
+            yield record
 
 
 # -- Reads all of the cluster's keys that this node may read, with one request.

@@ -7,6 +7,7 @@ All times are in seconds since 1970. docs/decisions/0028-volumes.md says who wri
 from __future__ import annotations
 
 import hashlib
+import re
 from collections.abc import Mapping
 from dataclasses import field
 from typing import Any, Literal
@@ -18,14 +19,69 @@ from nodeagent.shared.records.backup_records import is_overdue
 from nodeagent.shared.records.kv_keys import Name
 
 NEW_REPOSITORY = f"sudo rm {paths.VOLUMES_SECRET}"  # the command that gives a node one
-FORMAT = 2  # of these records; release 0.3.0 has 1
+FORMAT = 3  # of these records; release 0.3.0 has 1, and 0.4.0 has 2
+MIN_RESTORE_FORMAT = 2  # a node needs this to restore, and FORMAT to save or to move its volumes
+LOCATION_PREFIX = "nodeagent.data."  # of the node label that says where a volume is
 
 #: `consistent`: all files are as they were at one instant. `dump`: only the owner's dump is whole.
 Consistency = Literal["", "consistent", "dump", "inconsistent"]
 RepositoryProblem = Literal["", "unreachable", "full", "locked"]
-#: The states of a `VolumeRestore`, in their order. `waiting`: it has no backups or no node yet.
-#: `done`: the data is in place, and its services have yet to start.
-RestoreState = Literal["waiting", "downloading", "exchanging", "done", "ended"]
+#: Why a restore does not take a backup by default.
+BackupRole = Literal[
+    "",
+    "stray",  # it is of another copy than the live one
+    "replaced",  # it has what a restore has replaced
+    "precopy",  # a move has taken it while the services ran
+]
+#: The states of a `VolumeRestore`, in their order.
+RestoreState = Literal[
+    "waiting",  # it has no backups or no node yet
+    "copying",  # the source of a move stores the volumes, while the services run
+    "downloading",
+    "saving",  # the services stop, and the source sets its volumes aside and backs them up
+    "exchanging",
+    "done",  # the data is in place, and its services have yet to start
+    "returning",  # it has failed, and the source puts its volumes back
+    "ended",
+]
+
+
+def location_label(volume: str) -> str:
+    """Return the label of a volume's node. The key of a constraint cannot have a slash."""
+    if not volume.startswith("/"):
+        return f"{LOCATION_PREFIX}{volume}"
+    readable = re.sub(r"[^\w.-]", "_", volume, flags=re.ASCII)[:100]
+    return f"{LOCATION_PREFIX}{readable}-{hashlib.sha256(volume.encode()).hexdigest()[:8]}"
+
+
+def location_constraint(volume: str) -> str:
+    """Return the constraint that keeps a service with a volume, wherever that is moved."""
+    return f"node.labels.{location_label(volume)}==true"
+
+
+@frozen_dataclass
+class Location:
+    """The machine that has the live copy of a volume."""
+
+    node: str
+    swarm_id: str
+    machine_id: str = ""  # its node id in Consul, which stays if it joins the Swarm again
+    repository: str = ""
+
+
+@frozen_dataclass
+class LocationHistory:
+    """The value of `KvKeys.volume_locations`."""
+
+    volumes: Mapping[str, Location]  # the last node that has had each volume's label
+    restore_ids: tuple[str, ...]  # the restores that the labels have followed
+
+
+@frozen_dataclass
+class LocalVolumes:
+    """The value of `KvKeys.local_volumes`."""
+
+    names: tuple[str, ...]
 
 
 @frozen_dataclass
@@ -42,6 +98,7 @@ class VolumeState:
     paused_s: float = 0.0  # how long its containers were paused
     remark: str = ""  # why the last attempt has failed, or is not consistent
     dump_error: str = ""  # it may quote a password, so only `backup` shows it
+    is_stray: bool = False  # the live copy is on another node
 
     @property
     def problems(self) -> list[str]:
@@ -64,6 +121,7 @@ class VolumeBackup:
     is_restored: bool = False  # a restore has made that directory
     services: tuple[str, ...] = ()
     stored_with: tuple[str, ...] = ()  # the other volumes that were copied at the same instant
+    role: BackupRole = ""
 
     @property
     def node(self) -> str:
@@ -77,6 +135,8 @@ class Download:
     place: str
     inode: int  # of the downloaded directory, by which it is found after a kill
     line: str  # for the owner
+    snapshot_id: str = ""  # "": release 0.4.0 has downloaded it
+    is_created: bool = False  # the volume was created for it
 
 
 @frozen_dataclass
@@ -90,6 +150,19 @@ class RestoreResult:
     is_damaged: bool = False  # it has failed for its backup, and not for the storage or the node
     exchanged_at: Seconds = 0.0  # by the node's clock
     downloads: Mapping[str, Download] = field(default_factory=dict)  # by the volume's name
+
+
+@frozen_dataclass
+class SaveResult:
+    """What the source of a `VolumeRestore` has done with its volumes."""
+
+    state: Literal["pending", "copied", "saving", "saved", "returned", "failed"] = "pending"
+    at: Seconds = 0.0
+    message: str = ""
+    backups: Mapping[str, VolumeBackup] = field(default_factory=dict)  # by the volume's name
+    copied_at: Seconds = 0.0  # files that have changed since may differ from the `precopy`
+    places: Mapping[str, str] = field(default_factory=dict)  # of the directories that it sets aside
+    inodes: Mapping[str, int] = field(default_factory=dict)  # by which these are found after a kill
 
 
 @frozen_dataclass
@@ -122,6 +195,7 @@ class VolumeReport:
     error: str = ""  # why the whole attempt has failed
     problem: RepositoryProblem = ""
     restores: Mapping[str, RestoreResult] = field(default_factory=dict)  # by their ids
+    saves: Mapping[str, SaveResult] = field(default_factory=dict)  # likewise
     # `VolumeBackup.created` of each volume's directory that a restore has made, by its name.
     restored: Mapping[str, str] = field(default_factory=dict)
 
@@ -155,6 +229,7 @@ class NodeVolumes:
     format: int = 1
     consul_id: str = ""  # a machine that takes this one's name finds this record at first
     blocked: tuple[str, ...] = ()  # the awaited volumes that no container can mount here
+    free_gib: int | None = None  # on Docker's disk, rounded down
 
 
 @frozen_dataclass
@@ -203,6 +278,14 @@ class VolumeRestore:
     error: str = ""
     is_damaged: bool = False  # the error is that of its backups
     fix: tuple[str, ...] = ()  # the arguments of `nodeagent restore` that help after the error
+    # The node whose copy is backed up and set aside first, and its id in Consul.
+    source: str = ""
+    source_id: str = ""
+    is_move: bool = False  # it restores what its source has saved
+    saved: tuple[VolumeBackup, ...] = ()  # what it has replaced
+    is_save_error: bool = False  # the error is that of the source
+    forgets: tuple[str, ...] = ()  # for --empty: the volumes whose location is given up
+    command: tuple[str, ...] = ()  # as it was typed, so that the same command continues it
 
     @property
     def names(self) -> list[str]:
@@ -210,14 +293,27 @@ class VolumeRestore:
 
     @property
     def is_unfinished(self) -> bool:
-        return self.state in ("waiting", "downloading", "exchanging")
+        return self.state not in ("done", "ended")
+
+    @property
+    def is_running(self) -> bool:
+        """Whether nodes are working on it."""
+        return self.is_unfinished and self.state != "waiting"
+
+    @property
+    def has_succeeded(self) -> bool:
+        return self.state in ("done", "ended") and bool(self.message) and not self.error
+
+    @property
+    def changes_node(self) -> bool:
+        return self.source not in ("", self.node)
 
     @property
     def holds_services(self) -> bool:
         """Whether its services may run only where it says. They run on during a download."""
         if self.state == "downloading":
             return self.is_awaited
-        return self.state in ("waiting", "exchanging", "done")
+        return self.state not in ("copying", "ended")
 
 
 @frozen_dataclass
@@ -255,6 +351,20 @@ class GrantedRestore:
     keeps_existing: bool
     is_retried: bool  # only while a service waits for it, or it could surprise the owner days later
     may_exchange: bool  # all of its batch is downloaded, and its services are held
+    is_precopy: bool = False  # other backups will replace these before the exchange
+
+
+@frozen_dataclass
+class GrantedSave:
+    """What the source of a restore is to do with its volumes."""
+
+    id: str
+    names: tuple[str, ...]
+    action: Literal["wait", "copy", "save", "return"]
+    services: tuple[str, ...] = ()  # whose tasks the Swarm stops
+    stop_timeout_s: Seconds = 0.0  # for them
+    is_move: bool = False
+    changes_node: bool = False
 
 
 @frozen_dataclass
@@ -281,6 +391,8 @@ class Grant:
     requested_at: Seconds = 0.0
     orders: tuple[_GrantedOrder, ...] = ()
     restores: tuple[GrantedRestore, ...] = ()
+    saves: tuple[GrantedSave, ...] = ()
+    strays: tuple[str, ...] = ()  # the volumes whose live copy is on another node
 
 
 @frozen_dataclass

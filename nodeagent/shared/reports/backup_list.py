@@ -51,6 +51,7 @@ class ListedVolume:
     consistency: str
     paused_s: float
     problems: list[str]
+    is_stray: bool = False  # the live copy is on another node
 
 
 @frozen_dataclass
@@ -94,7 +95,7 @@ def _volume_lines(volumes: Sequence[ListedVolume], now: float) -> Iterator[str]:
         return
     rows = [("VOLUME", "NODE", "SIZE", "AGE", "BACKUP")]
     for each in volumes:
-        node = f"{each.node} (lost)" if each.is_lost else each.node
+        node = each.node + " (lost)" * each.is_lost + " (stray)" * each.is_stray
         age = format_duration(max(now - each.taken_at, 0))
         last = (format_size(each.size), age, CONSISTENCIES.get(each.consistency, ""))
         rows.append((one_line(each.name), node, *(last if each.taken_at else ("-", "-", "none"))))

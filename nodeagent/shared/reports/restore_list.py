@@ -13,6 +13,7 @@ from nodeagent.shared.records.volume_records import VolumeBackup, VolumeRestore
 from nodeagent.shared.reports.backup_list import CONSISTENCIES, table
 
 MAX_ROWS = 5  # of one volume or cluster, in the short list
+_ROLES = {"stray": "of a stray copy", "replaced": "before a restore", "precopy": "during a move"}
 
 
 def as_json(stored: StoredBackups) -> str:
@@ -49,6 +50,7 @@ def _backup_as_json(backup: VolumeBackup) -> dict[str, object]:
         "consistency": backup.consistency,
         "repository": backup.repository,
         "snapshot": backup.snapshot_id,
+        "role": backup.role,
     }
 
 
@@ -64,7 +66,7 @@ def lines(stored: StoredBackups, command: str, *, is_short: bool) -> Iterator[st
                 exact_time(each.taken_at),
                 _size(each.size),
                 each.node,
-                CONSISTENCIES[each.consistency],
+                _ROLES.get(each.role) or CONSISTENCIES[each.consistency],
             )
             for each in of_volume
         ]

@@ -120,3 +120,15 @@ def test_a_replaced_node_starts_no_task_until_its_volume_is_restored(owner: Owne
     said = owner.laptop.must(restore)
     assert "What it had before" not in said, "a task has started on an empty volume"
     assert query(owner[name], ROWS) == "kept too"
+
+
+def test_a_move_loses_no_acknowledged_row(owner: Owner) -> None:
+    *_, name = (name for name in owner.machines if name.startswith("worker"))
+    worker, server = owner[name], owner[name.replace("worker", "server")]
+    with volumes.writing([worker, server]) as writes:
+        said = owner.laptop.must(f"nodeagent move demo db {server.name}")
+    assert {row.partition("-")[0] for row in writes.rows} == {worker.name, server.name}
+    assert writes.rows <= volumes.written_rows(server)
+    assert "node.labels.nodeagent.data.site_database==true" in said
+    start = f"docker run --rm --network none -v site_database:/data {cluster.BOX_IMAGE} true 2>&1"
+    assert "_data.has-moved" in worker.sh(start, check=False)

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import contextlib
 import importlib
+import itertools
 import json
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -206,3 +207,57 @@ def query(machine: Machine, sql: str, service: str = "db") -> str:
     psql = ("psql", "--username=app", "--tuples-only", "--no-align", f"--command={sql}")
     answer = machine.run("docker", "exec", container(machine, service), *psql, timeout_s=240)
     return answer.stdout.strip()
+
+
+# -- A client that writes while a database moves
+
+#: Prints the time and the name of each row that the database on this machine has acknowledged.
+WRITER = """
+until [ -e /root/stop-writing ]; do
+    row=$(hostname)-$(date +%s%N) id=$(docker ps -qf "name=^$1[.]")
+    if [ "$id" ] && docker exec $id psql -qU app -c "INSERT INTO written VALUES ('$row')"; then
+        echo "$(date +%s.%N) $row" >>/root/acknowledged
+    fi
+    sleep 0.2
+done
+"""
+
+
+@dataclass
+class Writes:
+    """What `writing` has seen; it is filled in at the end."""
+
+    rows: set[str] = field(default_factory=set)
+    longest_gap_s: float = 0.0
+
+
+@contextlib.contextmanager
+def writing(machines: Sequence[Machine], service: str = "db") -> Iterator[Writes]:
+    """Insert rows wherever the database runs. It has to begin on the first of these machines."""
+    query(machines[0], "CREATE TABLE IF NOT EXISTS written (name text)", service)
+    for machine in machines:
+        machine.write("/root/writer", WRITER)
+        machine.sh(
+            "rm -f /root/stop-writing; : >/root/acknowledged; "
+            f"systemd-run --collect --unit writer sh /root/writer {service}"
+        )
+
+    def acknowledged() -> list[list[str]]:
+        texts = [machine.read("/root/acknowledged") for machine in machines]
+        return [line.split() for line in "".join(texts).splitlines()]
+
+    writes = Writes()
+    try:
+        wait_until(acknowledged, 60, "a first row")
+        yield writes
+        count = len(acknowledged())
+        wait_until(lambda: len(acknowledged()) > count, 120, "a last row")
+    finally:
+        cluster.on_all(machines, "touch /root/stop-writing; systemctl stop writer")
+    times = sorted(float(time) for time, _ in acknowledged())
+    writes.rows = {row for _, row in acknowledged()}
+    writes.longest_gap_s = max(later - earlier for earlier, later in itertools.pairwise(times))
+
+
+def written_rows(machine: Machine, service: str = "db") -> set[str]:
+    return set(query(machine, "SELECT name FROM written", service).split())

@@ -50,6 +50,7 @@ from nodeagent.shared.records.drain_records import CORDON_LABEL, availability_wi
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.records.swarm_records import Traits
 from nodeagent.shared.records.update_records import UpdateSlot
+from nodeagent.shared.records.volume_records import LOCATION_PREFIX
 from nodeagent.shared.reports.backup_list import BackupListing, ListedBackup
 from nodeagent.spec import cluster_secrets
 from nodeagent.spec.cluster_secrets import Secrets
@@ -457,7 +458,8 @@ def _cluster_nodes(
             labels = {
                 name: text
                 for name, text in entry.labels.items()
-                if name != CORDON_LABEL and not name.startswith(holds.LABEL_PREFIX)
+                if name != CORDON_LABEL
+                and not name.startswith((holds.LABEL_PREFIX, LOCATION_PREFIX))
             }
             node = replace(node, swarm_node_id=entry.id, availability=availability, labels=labels)
         nodes.append(node)
@@ -468,10 +470,11 @@ def _with_repositories(
     manifest: BackupManifest, records: ClusterRecords, swarm: restores.Swarm
 ) -> BackupManifest:
     """Add where each node's volumes are backed up, and which services have their data on it."""
-    nodes = []
+    nodes, locations = [], records.locations(swarm)
     for node in manifest.nodes:
         repository = records.repository_of(node.name)
-        services = restores.services_with_data(swarm, node.swarm_node_id) if repository else ()
+        services = restores.services_with_data(swarm, locations, node.swarm_node_id)
+        services = services if repository else ()
         nodes.append(replace(node, repository=repository, services_with_data=services))
     return replace(
         manifest,

@@ -3,19 +3,22 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import replace
 
 from nodeagent.agent.features.volumes import schedule
+from nodeagent.agent.features.volumes.locations import read_locations
 from nodeagent.agent.features.volumes.restores import ClusterRecords
 from nodeagent.core.errors import HostError
 from nodeagent.machine import polling
 from nodeagent.machine.model import Op
 from nodeagent.machine.protocols import Host
+from nodeagent.shared import volume_locations
 from nodeagent.shared.backups import holds
 from nodeagent.shared.backups.backup_names import CLUSTER_REPOSITORY
 from nodeagent.shared.records.volume_records import Repository, VolumeState
 from nodeagent.shared.reports.backup_list import BackupListing, ListedVolume
+from nodeagent.shared.volume_locations import Locations
 from nodeagent.spec.spec import NodeSpec
 
 # -- Reads each volume's last backup, and what is wrong with it, for `nodeagent backup`.
@@ -44,6 +47,10 @@ def add_to(listing: BackupListing, spec: NodeSpec, host: Host) -> BackupListing:
             notes += filter(None, [records.maintenance.error])
             services, nodes = host.engine.swarm_services(), host.engine.swarm_nodes()
             notes += holds.describe(services, nodes, records.restores, holds.directory_name(spec))
+            locations = read_locations(spec, host, records.entries)
+            volumes = list(_by_record(volumes, locations))
+            for problem in volume_locations.find_problems(locations, holds.directory_name(spec)):
+                notes.append(": ".join([problem.message, *map(str, problem.fix)]))
     for name, each in reports.items():
         if each.failures(name):
             failures[f"volumes on {name}"] = "; ".join(each.failures(name))
@@ -65,6 +72,20 @@ def _of_cluster(records: ClusterRecords) -> Iterator[ListedVolume]:
         yield _listed(repository, volume, is_lost=True)
 
 
+def _by_record(volumes: Iterable[ListedVolume], locations: Locations) -> Iterator[ListedVolume]:
+    """Mark the stray copies, and leave out those that a move or a restore has replaced."""
+    for volume in volumes:
+        strays = [node for node in locations.strays_of(volume.name) if node.name == volume.node]
+        location = locations.location_of(volume.name)
+        is_elsewhere = location is not None and location.repository not in ("", volume.repository)
+        if strays and not volume.is_lost:
+            reported = locations.reported_volumes(strays[0])
+            if reported is None or volume.name in reported:
+                yield replace(volume, is_stray=True)
+        elif not (volume.is_lost and is_elsewhere and volume.name in locations.users):
+            yield volume
+
+
 def _listed(repository: Repository, volume: VolumeState, *, is_lost: bool) -> ListedVolume:
     return ListedVolume(
         volume.name,
@@ -77,6 +98,7 @@ def _listed(repository: Repository, volume: VolumeState, *, is_lost: bool) -> Li
         volume.consistency,
         volume.paused_s,
         volume.problems,
+        volume.is_stray,
     )
 
 

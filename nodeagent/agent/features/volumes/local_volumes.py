@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path, PurePosixPath
 
@@ -51,10 +51,12 @@ def select(
     labels: Labels,
     shared: SharedStorage,
     now: float,
+    strays: Collection[str] = (),
 ) -> tuple[VolumeState, ...]:
     """Return the known volumes, with those that the tasks' containers add.
 
-    One that has no container any more, as after `docker service scale`, is still backed up.
+    One that has no container any more, as after `docker service scale`, is still backed up. A stray
+    copy is backed up only while a container uses it.
     """
     mounted: set[str] = set()
     services_by_name: dict[str, set[str]] = {}
@@ -72,6 +74,10 @@ def select(
     for name, services in services_by_name.items():
         state = states.get(name) or VolumeState(name, (), now)
         states[name] = replace(state, services=tuple(sorted(services)), is_active=True)
+    for name, state in states.items():
+        is_unused_stray = name in strays and not users(name, containers)
+        is_active = state.is_active and not is_unused_stray
+        states[name] = replace(state, is_active=is_active, is_stray=name in strays)
     kept = [state for state in states.values() if state.is_active or state.taken_at]
     return tuple(sorted(kept, key=lambda state: state.name))
 
@@ -126,6 +132,7 @@ def dump_commands(group: VolumeGroup, labels: Labels) -> dict[str, str]:
 log = logging.getLogger(__name__)
 
 TARGET_SUFFIX = ".awaits-a-restore"  # of the link's target, which does not exist
+SET_ASIDE_SUFFIX = ".has-moved"  # likewise, where a restore or a move has set the data aside
 EMPTY_SUFFIX = ".empty-before-restore"  # of the directory that was there
 LOCK_TIMEOUT_S = 600.0
 
@@ -161,7 +168,7 @@ def _block(host: Host, engine: VolumeEngine, volume: AwaitedVolume) -> Blocked:
     if existing is not None and (existing.is_device or existing.driver != "local"):
         return Blocked()
     place = place_of(existing.path if existing else Path("/", *volume.path))
-    if users(volume.source, engine.containers()):
+    if is_set_aside(place) or users(volume.source, engine.containers()):
         return Blocked()
     try:
         block_if_empty(host, place)
@@ -178,9 +185,9 @@ def _release(host: Host, engine: VolumeEngine, name: str, blocked: Blocked) -> N
         return
     place = Path(blocked.place)
     empty = _with_suffix(place, EMPTY_SUFFIX)
-    if is_blocked(place):
+    if is_blocked(place) and not is_set_aside(place):
         host.files.remove(place)
-    if host.files.exists(place):
+    if host.files.exists(place) or is_set_aside(place):
         host.files.remove_tree(empty)
         return
     host.files.move(empty, place)
@@ -215,11 +222,21 @@ def block_volume(host: Host, place: Path) -> None:
 
 def place_of(path: Path) -> Path:
     """Return where the directory of a volume or a bind mount is, or is blocked."""
-    return Path(str(directories.resolve(path)).removesuffix(TARGET_SUFFIX))
+    resolved = str(directories.resolve(path))
+    return Path(resolved.removesuffix(TARGET_SUFFIX).removesuffix(SET_ASIDE_SUFFIX))
 
 
 def is_blocked(place: Path) -> bool:
-    return directories.resolve(place).name.endswith(TARGET_SUFFIX)
+    return directories.resolve(place).name.endswith((TARGET_SUFFIX, SET_ASIDE_SUFFIX))
+
+
+def is_set_aside(place: Path) -> bool:
+    return directories.resolve(place).name.endswith(SET_ASIDE_SUFFIX)
+
+
+def beside(place: Path, purpose: str, restore_id: str) -> Path:
+    """Return the directory in which a restore keeps something for the volume in this place."""
+    return _with_suffix(place, f".{purpose}-{restore_id}")
 
 
 def _with_suffix(place: Path, suffix: str) -> Path:

@@ -167,11 +167,13 @@ def _companions(name: str, backups: Sequence[VolumeBackup]) -> set[str]:
 def _kept_runs(runs: Sequence[choice.Run], now: float) -> list[choice.Run]:
     """Return those of each period, and the last one before a volume was made anew or emptied.
 
-    Consistent runs count apart from the others, and so do those that lack a volume.
+    Consistent runs count apart from the others, and so do those that lack a volume or have a role.
     """
     kinds: dict[object, list[choice.Run]] = {}
     for run in runs:
-        kinds.setdefault((run.is_consistent, frozenset(run.backups)), []).append(run)
+        roles = frozenset(each.role for each in run.backups.values())
+        if "precopy" not in roles:
+            kinds.setdefault((run.is_consistent, frozenset(run.backups), roles), []).append(run)
     kept = []
     for own in kinds.values():
         kept += [

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import cached_property
@@ -19,7 +20,6 @@ from nodeagent.agent.converge.cluster_changes import (
 from nodeagent.core import json_records
 from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.core.json_records import Record
 from nodeagent.core.quantities import DAY_S
 from nodeagent.core.redaction import safe_line
 from nodeagent.machine.model import ABSENT, Entries
@@ -34,7 +34,7 @@ from nodeagent.shared.backups.holds import LABEL_PREFIX, LABEL_VALUE, constraint
 from nodeagent.shared.disruption import NOTHING_SHARED, SharedStorage
 from nodeagent.shared.records import kv_keys
 from nodeagent.shared.records.backup_records import RestoreRecord
-from nodeagent.shared.records.kv_keys import KvKeys
+from nodeagent.shared.records.kv_keys import KvKeys, records_below
 from nodeagent.shared.records.volume_records import (
     FORMAT,
     AwaitedVolume,
@@ -44,12 +44,15 @@ from nodeagent.shared.records.volume_records import (
     NodeVolumes,
     Repository,
     RestoreResult,
+    SaveResult,
+    VolumeBackup,
     VolumeReport,
     VolumeRestore,
     VolumeState,
     WantedVolume,
 )
 from nodeagent.shared.service_state import SwarmListing
+from nodeagent.shared.volume_locations import Locations
 from nodeagent.spec.spec import NodeSpec
 
 # -- A server's part of a restore of volumes: takes it through its states, and holds its services.
@@ -59,6 +62,10 @@ from nodeagent.spec.spec import NodeSpec
 # starts with these constraints. For the moments in which a service lacks it, the servers also
 # publish which volumes are awaited, and the nodes keep containers from mounting those
 # (local_volumes.py).
+#
+# Before volumes are replaced, the node that has them (the source) sets them aside and backs them
+# up. A move is a restore of that backup onto another node. If anything fails before `done`, the
+# source puts its volumes back.
 #
 # Every server makes the same changes, by compare-and-set.
 
@@ -94,14 +101,17 @@ class Swarm(SwarmListing):
         own = [task for task in self.tasks if task.service_id == service.id]
         return [task for task in own if task.is_wanted and task.node_id]
 
+    def running_tasks(self, service: SwarmService) -> list[SwarmTask]:
+        return [task for task in self.tasks_of(service) if task.is_running]
+
     def nodes_of(self, service: SwarmService) -> list[SwarmNode]:
         """Return the ready nodes that have a task of it."""
         ids = {task.node_id for task in self.tasks_of(service)}
         return [node for node in self.nodes if node.id in ids and node.state == "ready"]
 
 
-def services_with_data(swarm: Swarm, node_id: str) -> tuple[str, ...]:
-    """Return the services whose data is on this node, as far as their tasks show.
+def services_with_data(swarm: Swarm, locations: Locations, node_id: str) -> tuple[str, ...]:
+    """Return the services whose data is on this node: by the record, or else by their tasks.
 
     Earlier tasks count only for a service that has none on a node now, as when its node is down.
     Those of a held one may have failed on nodes that lack its data.
@@ -109,6 +119,9 @@ def services_with_data(swarm: Swarm, node_id: str) -> tuple[str, ...]:
     names = []
     for service in swarm.services:
         if service.is_job or not backed_up_mounts(service):
+            continue
+        if location := locations.location_of_service(service):
+            names += [service.name] if location.swarm_id == node_id else []
             continue
         tasks = [task for task in swarm.tasks if task.service_id == service.id and task.node_id]
         earlier = [task for task in tasks if task.has_run or not is_held(service)]
@@ -158,7 +171,7 @@ def _await_lost_volumes(records: ClusterRecords, swarm: Swarm, now: float) -> It
         if any(volume.name in each.names and each.node == repository.node for each in active):
             continue
         for service in backup_volumes.users(swarm.by_name, [volume.name]):
-            running_on = {task.node_id for task in swarm.tasks_of(service) if task.is_running}
+            running_on = {task.node_id for task in swarm.running_tasks(service)}
             others = {each.id for each in swarm.nodes_of(service) if each.id in running_on}
             if not (is_single(service) and others):
                 names = backup_volumes.active_names([repository], repository.name)
@@ -203,40 +216,109 @@ def _advanced(restore: VolumeRestore, records: ClusterRecords, swarm: Swarm) -> 
             _has_started(service, records, swarm) for service in swarm.services_of(restore)
         )
         return replace(restore, state="ended") if have_started else restore
-    if restore.state not in ("downloading", "exchanging"):
+    if restore.state == "returning":
+        return _after_return(restore, records, swarm)
+    if not restore.is_running:
         return restore
-    result = _result(restore, records)
+    result, save = _result(restore, records), save_result(restore, records)
     message = result.message[:MAX_MESSAGE_CHARACTERS]
     if result.state == "done":
-        return replace(restore, state="done", message=message, error="", fix=())
+        message = "\n".join(filter(None, (message, save.message[:MAX_MESSAGE_CHARACTERS])))
+        return replace(restore, state="done", message=message or "done", error="", fix=())
     if result.state == "failed":
-        return _failed(restore, safe_line(message), is_damaged=result.is_damaged)
-    if restore.state == "exchanging":
-        return restore
+        return failed(restore, safe_line(message), is_damaged=result.is_damaged)
+    if save.state == "failed":
+        error = f"on {restore.source}, nodeagent {safe_line(save.message)}"
+        return replace(failed(restore, error), is_save_error=True)
+    if node := _missing_node(restore, records):
+        return failed(restore, f"{node} has gone down")
+    return restore if restore.state == "exchanging" else _next_state(restore, records)
+
+
+def _next_state(restore: VolumeRestore, records: ClusterRecords) -> VolumeRestore:
+    """All restores of a batch stop their services together, and exchange together."""
     batch = [each for each in records.restores if restore.batch and each.batch == restore.batch]
-    if failed := [each for each in batch if each.error and each.state != "downloading"]:
-        return _failed(restore, f"the restore on {failed[0].node} has failed", is_damaged=False)
-    results = [_result(each, records).state for each in batch or [restore]]
-    if all(state in ("downloaded", "exchanging", "done") for state in results):
-        return replace(restore, state="exchanging", error="")
-    return restore
+    if errors := [each for each in batch if each.error and each.state != "downloading"]:
+        return failed(restore, f"the restore on {errors[0].node} has failed")
+    batch = batch or [restore]
+    if restore.state == "copying":
+        if save_result(restore, records).state != "copied":
+            return restore
+        return _with_saved(replace(restore, state="downloading"), records)
+    results = [_result(each, records).state for each in batch]
+    if not all(state in ("downloaded", "exchanging", "done") for state in results):
+        return restore
+    if all(save_result(each, records).state == "saved" for each in batch if each.source):
+        return _with_saved(replace(restore, state="exchanging", error=""), records)
+    return replace(restore, state="saving", error="")
+
+
+def _with_saved(restore: VolumeRestore, records: ClusterRecords) -> VolumeRestore:
+    """Add the source's backups. Root there writes these, so they cannot name another repository."""
+    repository = records.repository_of(restore.source) if restore.source else ""
+    saved: dict[str, VolumeBackup] = {}
+    for name, backup in save_result(restore, records).backups.items():
+        if name in restore.names and re.fullmatch("[0-9a-f]{8,64}", backup.snapshot_id):
+            saved[name] = replace(backup, volume=name, repository=repository)
+    if not restore.is_move:
+        return replace(restore, saved=tuple(saved.values()))
+    if missing := [name for name in restore.names if name not in saved]:
+        return failed(restore, f"{restore.source} has not stored {missing[0]}")
+    volumes = [replace(each, backup=saved[each.name]) for each in restore.volumes]
+    return replace(restore, volumes=tuple(volumes))
+
+
+def _missing_node(restore: VolumeRestore, records: ClusterRecords) -> str:
+    """Return a node that is down, if the other node's services would have to wait for it."""
+    if not restore.changes_node or (restore.state == "downloading" and not restore.is_move):
+        return ""
+    if records.report_of(restore.node, restore.consul_id) is None:
+        return restore.node
+    is_source_down = records.report_of(restore.source, restore.source_id) is None
+    return restore.source if is_source_down and restore.state != "exchanging" else ""
 
 
 def _result(restore: VolumeRestore, records: ClusterRecords) -> RestoreResult:
-    node = records.nodes.get(restore.node)
-    if node is None or node.consul_id != restore.consul_id:
-        return RestoreResult()
-    return node.report.restores.get(restore.id, RestoreResult())
+    report = records.report_of(restore.node, restore.consul_id) or VolumeReport()
+    return report.restores.get(restore.id, RestoreResult())
 
 
-def _failed(restore: VolumeRestore, error: str, *, is_damaged: bool) -> VolumeRestore:
+def save_result(restore: VolumeRestore, records: ClusterRecords) -> SaveResult:
+    report = records.report_of(restore.source, restore.source_id) or VolumeReport()
+    return report.saves.get(restore.id, SaveResult())
+
+
+def failed(restore: VolumeRestore, error: str, *, is_damaged: bool = False) -> VolumeRestore:
     """Return a restore that has failed. Its services run on, unless they lack their data."""
-    failed = replace(restore, error=error, is_damaged=is_damaged)
+    restore = replace(restore, error=error, is_damaged=is_damaged)
     if restore.is_automatic and not is_damaged:  # its node tries again
-        return failed
-    if restore.holds_services:
-        return replace(failed, state="waiting", is_awaited=True, is_automatic=False)
-    return replace(failed, state="ended", replaces=())
+        return restore
+    if restore.source and restore.state in ("saving", "exchanging"):
+        return replace(restore, state="returning")
+    if restore.holds_services and (restore.is_awaited or restore.state != "saving"):
+        return replace(restore, state="waiting", is_awaited=True, is_automatic=False)
+    return replace(restore, state="ended", replaces=())
+
+
+def _after_return(restore: VolumeRestore, records: ClusterRecords, swarm: Swarm) -> VolumeRestore:
+    """Hold the services until they run where they ran before, or they could start anywhere."""
+    if save_result(restore, records).state != "returned":
+        return restore
+    if restore.is_awaited:
+        return replace(restore, state="waiting")
+    for service in swarm.services_of(restore):
+        before = restore.other_nodes.get(service.name, ())
+        tasks = [task for task in swarm.tasks if task.service_id == service.id]
+        is_back = any(_is_started(task) and task.node_id in before for task in tasks)
+        if before and (service.is_global or service.replicas) and not is_back:
+            return restore
+    return replace(restore, state="ended", replaces=())
+
+
+def _is_started(task: SwarmTask) -> bool:
+    """Whether it runs, or is meant to run only once and has done so."""
+    is_one_shot = task.template.restart_condition != "any"
+    return task.is_running or (is_one_shot and task.state == "complete")
 
 
 def _has_started(service: SwarmService, records: ClusterRecords, swarm: Swarm) -> bool:
@@ -251,11 +333,12 @@ def _has_started(service: SwarmService, records: ClusterRecords, swarm: Swarm) -
     for restore in own:
         node = swarm.ready_node(restore.node)
         exchanged_at[node.id if node else ""] = _result(restore, records).exchanged_at
-    allowed = allowed_nodes(service, own, swarm) & {each.id for each in swarm.nodes_of(service)}
+    ready = {node.id for node in swarm.nodes if node.state == "ready"}
+    allowed = allowed_nodes(service, own, swarm, records) & ready
     running_on = [
         task.node_id
-        for task in swarm.tasks_of(service)
-        if task.is_running and task.node_id in allowed
+        for task in swarm.tasks
+        if task.service_id == service.id and _is_started(task) and task.node_id in allowed
         if task.state_since >= exchanged_at.get(task.node_id, 0.0)
     ]
     has_all_replicas = not service.is_global and len(running_on) >= service.replicas
@@ -269,20 +352,29 @@ def _holding(service: SwarmService, restores: Iterable[VolumeRestore]) -> list[V
     return [each for each in restores if each.holds_services and service.name in each.services]
 
 
-def allowed_nodes(service: SwarmService, own: Sequence[VolumeRestore], swarm: Swarm) -> set[str]:
+def allowed_nodes(
+    service: SwarmService, own: Sequence[VolumeRestore], swarm: Swarm, records: ClusterRecords
+) -> set[str]:
     """Return the ids of the nodes on which a service may run, while these restores hold it."""
     allowed = {id_ for restore in own for id_ in restore.other_nodes.get(service.name, ())}
-    if is_single(service) and any(each.state in ("exchanging", "done") for each in own):
+    stopping = [each for each in own if _stops_services(each, records)]
+    if is_single(service) and (stopping or any(each.state == "done" for each in own)):
         allowed = set()
     # The replicas of a service would all go to the first node that has the label.
     may_start = service.is_global or not any(restore.is_unfinished for restore in own)
     for restore in own:
         node = swarm.ready_node(restore.node)
-        if node and restore.state == "exchanging":
+        if node and restore in stopping:
             allowed.discard(node.id)
         elif node and restore.state == "done" and may_start:
             allowed.add(node.id)
     return allowed
+
+
+def _stops_services(restore: VolumeRestore, records: ClusterRecords) -> bool:
+    if restore.state == "returning":
+        return save_result(restore, records).state != "returned"
+    return restore.state in ("saving", "exchanging")
 
 
 def _label_nodes(records: ClusterRecords, swarm: Swarm) -> Iterator[Change]:
@@ -291,7 +383,7 @@ def _label_nodes(records: ClusterRecords, swarm: Swarm) -> Iterator[Change]:
     unchanged = set()
     for service in swarm.services:
         if own := _holding(service, records.restores):
-            allowed[f"{LABEL_PREFIX}{service.name}"] = allowed_nodes(service, own, swarm)
+            allowed[f"{LABEL_PREFIX}{service.name}"] = allowed_nodes(service, own, swarm, records)
         elif is_held(service):
             unchanged.add(f"{LABEL_PREFIX}{service.name}")
     for node in swarm.nodes:
@@ -342,15 +434,17 @@ def publish_awaited(
     records: ClusterRecords, restores: Sequence[VolumeRestore], swarm: Swarm
 ) -> Iterator[Change]:
     """Yield the write of the list of the volumes that no container is to mount empty."""
-    holding = [restore for restore in restores if restore.holds_services]
+    holding = [
+        each for each in restores if each.holds_services or (each.is_move and each.is_running)
+    ]
     awaited = {}
     for volume in [volume for restore in holding for volume in restore.volumes]:
         exempt: set[str] = set()
         for restore in [each for each in holding if volume.name in each.names]:
             exempt.update(*restore.other_nodes.values())
-            node = swarm.ready_node(restore.node)
-            if node and (restore.state == "done" or not restore.is_awaited):
-                exempt.add(node.id)
+            has_data = restore.state == "done" or not (restore.is_awaited or restore.changes_node)
+            names = (restore.source, restore.node if has_data else "")
+            exempt.update(node.id for node in swarm.nodes if node.name in names)
         awaited["", volume.name] = replace(_awaited(volume), exempt_nodes=tuple(sorted(exempt)))
     for repository, lost in records.lost_volumes():
         users = backup_volumes.users(swarm.by_name, [lost.name])
@@ -404,7 +498,8 @@ class LiveNode:
     report: VolumeReport
     blocked: tuple[str, ...] = ()  # the awaited volumes that no container can mount there
     is_server: bool = False
-    is_outdated: bool = False  # it has release 0.3.0, whose restores are other records
+    format: int = FORMAT  # of its release's records
+    free_gib: int | None = None
 
 
 @frozen_dataclass
@@ -429,7 +524,8 @@ class ClusterRecords:
                     published.report,
                     published.blocked,
                     is_server=member.server and keys.server(member.name) in entries,
-                    is_outdated=published.format < FORMAT,
+                    format=published.format,
+                    free_gib=published.free_gib,
                 )
         return cls(keys, entries, nodes)
 
@@ -477,7 +573,7 @@ class ClusterRecords:
     @cached_property
     def restores(self) -> list[VolumeRestore]:
         """The oldest first."""
-        found = self._below(self.keys.volume_restore(""), VolumeRestore)
+        found = records_below(self.entries, self.keys.volume_restore(""), VolumeRestore)
         return sorted(found, key=lambda restore: (restore.at, restore.id))
 
     @property
@@ -488,7 +584,8 @@ class ClusterRecords:
     @cached_property
     def repositories(self) -> list[Repository]:
         """All that have volumes. Those of live nodes are as the nodes report them now."""
-        stored = {each.name: each for each in self._below(self.keys.repository(""), Repository)}
+        found = records_below(self.entries, self.keys.repository(""), Repository)
+        stored = {each.name: each for each in found}
         for name, node in self.nodes.items():
             if node.report.volumes:
                 stored[node.repository] = Repository(node.repository, name, node.report.volumes)
@@ -501,9 +598,18 @@ class ClusterRecords:
         names |= {restore.repository for restore in self.restores if restore.is_awaited}
         return (names | {node.repository for node in self.nodes.values()}) - {""}
 
-    @property
-    def outdated_servers(self) -> list[str]:
-        return [name for name, node in self.nodes.items() if node.is_server and node.is_outdated]
+    def outdated(self, *names: str, needed: int = FORMAT) -> list[str]:
+        """Return the servers, and those of these nodes, whose records have an earlier format."""
+        concerned = {name: n for name, n in self.nodes.items() if n.is_server or name in names}
+        return [name for name, node in concerned.items() if node.format < needed]
+
+    def locations(self, swarm: SwarmListing) -> Locations:
+        return Locations(swarm, self.keys, self.entries)
+
+    def report_of(self, node: str, consul_id: str) -> VolumeReport | None:
+        """Return a machine's report; None if it is down, or another one has its name."""
+        live = self.nodes.get(node)
+        return live.report if live and live.consul_id == consul_id else None
 
     def repository_of(self, node: str) -> str:
         """Return the name of a node's repository, also while it is down; "" if it has none."""
@@ -531,16 +637,8 @@ class ClusterRecords:
         for repository in self.repositories:
             for volume in () if self.is_live(repository.name) else repository.volumes:
                 is_open = volume.taken_at > replaced_at.get((repository.name, volume.name), 0.0)
-                if volume.is_active and is_open:
+                if volume.is_active and is_open and not volume.is_stray:
                     yield repository, volume
-
-    def _below(self, prefix: str, record_type: type[Record]) -> Iterator[Record]:
-        for key, entry in self.entries.items():
-            record = (
-                json_records.parse(record_type, entry.value) if key.startswith(prefix) else None
-            )
-            if record is not None:
-                yield record
 
 
 def _published(keys: KvKeys, entries: Entries, node: str) -> NodeVolumes | None:

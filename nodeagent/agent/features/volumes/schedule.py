@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import json
 from collections.abc import Mapping
@@ -10,9 +11,11 @@ from typing import Literal, NamedTuple
 
 from nodeagent.agent.converge.changes import BackgroundJob, StartTransientUnit
 from nodeagent.agent.converge.cycle import Cycle
+from nodeagent.agent.steps import swarm_mode
 from nodeagent.core import json_records, paths
+from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.core.quantities import DAY_S
+from nodeagent.core.quantities import DAY_S, GIB
 from nodeagent.machine.protocols import Files, Host
 from nodeagent.shared.records.volume_records import (
     FORMAT,
@@ -20,12 +23,14 @@ from nodeagent.shared.records.volume_records import (
     Maintenance,
     NodeVolumes,
     RestoreResult,
+    SaveResult,
     VolumeReport,
 )
 from nodeagent.spec.spec import NodeSpec
 
 EXCHANGE_WAIT_S = 600.0  # after a download, no backup begins for so long: it could take hours
 RETRY_S = 60.0  # after a failure; for backups it doubles each time, up to `backups.every`
+RETURN_RETRY_S = 2.0  # for putting volumes back, since their services are stopped
 MAX_DOUBLINGS = 10
 JOB = StartTransientUnit(
     paths.VOLUMES_UNIT,
@@ -43,7 +48,7 @@ JOB = StartTransientUnit(
 class Task(NamedTuple):
     """A piece of the job's work."""
 
-    kind: Literal["download", "exchange", "discard", "refuse", "back up", "maintain"]
+    kind: Literal["download", "exchange", "discard", "refuse", "save", "back up", "maintain"]
     restore_id: str = ""
 
 
@@ -74,16 +79,36 @@ def settings_digest(spec: NodeSpec, grant: Grant) -> str:
 
 def due_task(spec: NodeSpec, grant: Grant, report: VolumeReport, now: float) -> Task | None:
     """Return what the job is to do next."""
-    if restore := _due_restore(spec, grant, report, now):
+    if restore := _due_restore(spec, grant, report, now) or _due_save(grant, report, now):
         return restore
-    results = report.restores.values()
-    if any(each.state == "downloaded" and abs(now - each.at) < EXCHANGE_WAIT_S for each in results):
-        return None
-    if spec.rehearsal:
+    if spec.rehearsal or awaits_servers(grant, report, now):
         return None
     if is_backup_due(spec, grant, report, now):
         return Task("back up")
     return Task("maintain") if is_maintenance_due(report.maintenance, now) else None
+
+
+def awaits_servers(grant: Grant, report: VolumeReport, now: float) -> bool:
+    """Whether the next part of a restore is about to be granted."""
+    times = [each.at for each in report.restores.values() if each.state == "downloaded"]
+    saves = [report.saves.get(each.id, SaveResult()) for each in grant.saves]
+    times += [each.at for each in saves if each.state in ("copied", "saved")]
+    return any(abs(now - at) < EXCHANGE_WAIT_S for at in times)
+
+
+def _due_save(grant: Grant, report: VolumeReport, now: float) -> Task | None:
+    due_states = {
+        "wait": (),
+        "copy": ("pending",),
+        "save": ("pending", "copied", "saving"),
+        "return": ("pending", "copied", "saving", "saved", "failed"),
+    }
+    for granted in grant.saves:
+        result = report.saves.get(granted.id, SaveResult())
+        is_too_soon = result.state == "failed" and abs(now - result.at) < RETURN_RETRY_S
+        if result.state in due_states[granted.action] and not is_too_soon:
+            return Task("save", granted.id)
+    return None
 
 
 def is_maintenance_due(last: Maintenance, now: float) -> bool:
@@ -168,7 +193,10 @@ def published_text(host: Host) -> str:
     if not secret:
         return ""
     consul_id = (host.files.read(paths.CONSUL_NODE_ID) or "").strip()
+    free_gib = None
+    with contextlib.suppress(HostError):
+        free_gib = host.files.free_bytes(swarm_mode.data_root(host)) // GIB
     published = NodeVolumes(
-        secret, read_report(host.files), FORMAT, consul_id, blocked_names(host.files)
+        secret, read_report(host.files), FORMAT, consul_id, blocked_names(host.files), free_gib
     )
     return json_records.dump(published)

@@ -30,6 +30,7 @@ from nodeagent.shared.records.kv_keys import KvKeys, readable_entries
 from nodeagent.shared.records.volume_records import (
     Grant,
     GrantedRestore,
+    GrantedSave,
     NodeVolumes,
     VolumeRestore,
 )
@@ -39,6 +40,7 @@ from nodeagent.spec.spec import NodeSpec
 MAX_NOTICES = 3  # of services that wait, in the status line
 # The job is started after a round, and its last run may not have ended when the servers answer it.
 RESTORE_POLL_S = 2.0
+DEFAULT_STOP_GRACE_S = 10.0  # swarmkit api/defaults/service.go
 
 
 @frozen_dataclass
@@ -104,13 +106,14 @@ def diff(spec: NodeSpec, state: VolumesState) -> Plan:
         return change(WriteSecret(paths.VOLUMES_GRANT, Secret(grant_text)))
     if state.cluster is None:
         plan = _done(state, has_grant=bool(grant_text), waiting=[])
-        is_restoring = grant_text and json_records.load(Grant, grant_text).restores
+        grant = json_records.parse(Grant, grant_text)
+        is_restoring = grant and (grant.restores or grant.saves)
         return replace(plan, is_pending=True, poll_s=RESTORE_POLL_S) if is_restoring else plan
     records, swarm, secrets = state.cluster
     changes = [*_grant_changes(records, swarm, secrets)]
     changes += restores.changes(records, swarm, state.now)
-    # A server of release 0.3.0 writes other grants, and would undo these for ever.
-    if changes and not records.outdated_servers:
+    # A server of an earlier release writes other grants, and would undo these for ever.
+    if changes and not records.outdated():
         return change(*changes)
     waiting = list(
         holds.describe(swarm.services, swarm.nodes, records.restores, holds.directory_name(spec))
@@ -157,10 +160,14 @@ def _grant_changes(
         yield from records.write(
             keys.repository(repository.name), json_records.dump(repository), reason
         )
-    running = [each for each in records.restores if each.state in ("downloading", "exchanging")]
+    running = [each for each in records.restores if each.is_running]
+    strays = _strays_by_node(records, swarm)
     news: list[object] = [records.requested_at]
     for name, node in sorted(records.nodes.items()):
-        own = [each for each in running if (each.node, each.consul_id) == (name, node.consul_id)]
+        machine = (name, node.consul_id)
+        own = [each for each in running if (each.node, each.consul_id) == machine]
+        own = [each for each in own if each.state not in ("copying", "returning")]
+        saves = [each for each in running if (each.source, each.source_id) == machine]
         grant = Grant(
             node.repository,
             password(secrets, node.repository),
@@ -168,14 +175,28 @@ def _grant_changes(
             _service_labels(name, swarm),
             records.requested_at,
             restores=tuple(_granted(restore, swarm, secrets) for restore in own),
+            saves=tuple(_granted_save(restore, swarm) for restore in saves),
+            strays=tuple(strays.get(name, ())),
         )
         news += [(each.id, each.may_exchange) for each in grant.restores]
+        news += [(each.id, each.action) for each in grant.saves]
         reason = f"give {name} what it needs to back up its volumes"
         yield from records.write(keys.volume_grant(name), json_records.dump(grant), reason)
     # Workers watch none of their own keys, and would find their grants only in their next round.
     digest = hashlib.sha256(repr(news).encode()).hexdigest()[:16]
     reason = "wake the workers for a backup or a restore of volumes"
     yield from records.write(keys.volumes_news, digest, reason)
+
+
+def _strays_by_node(records: ClusterRecords, swarm: Swarm) -> dict[str, list[str]]:
+    """A copy counts before it exists, so that even its first backup is marked."""
+    locations = records.locations(swarm)
+    strays: dict[str, list[str]] = {}
+    for volume in locations.volumes:
+        for node in locations.strays_of(volume):
+            if node.state == "ready":
+                strays.setdefault(node.name, []).append(volume)
+    return strays
 
 
 def _service_labels(node: str, swarm: Swarm) -> dict[str, dict[str, str]]:
@@ -200,7 +221,27 @@ def _granted(restore: VolumeRestore, swarm: Swarm, secrets: ServerSecrets) -> Gr
         restore.keeps_existing,
         is_retried=restore.is_automatic,
         may_exchange=restore.state == "exchanging" and are_held,
+        is_precopy=restore.is_move and restore.state != "exchanging",
     )
+
+
+def _granted_save(restore: VolumeRestore, swarm: Swarm) -> GrantedSave:
+    services = swarm.services_of(restore)
+    graces = [each.template.stop_grace_period_s or DEFAULT_STOP_GRACE_S for each in services]
+    save = GrantedSave(
+        restore.id,
+        tuple(restore.names),
+        "wait",
+        tuple(service.name for service in services),
+        max(graces, default=0.0),
+        restore.is_move,
+        restore.changes_node,
+    )
+    if restore.state == "copying":
+        return replace(save, action="copy")
+    if restore.state == "saving" and all(map(holds.is_held, services)):
+        return replace(save, action="save")
+    return replace(save, action="return") if restore.state == "returning" else save
 
 
 STEP = Step("volumes", requires=("services",), observe=observe, diff=diff, is_vital=False)

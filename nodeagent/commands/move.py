@@ -1,0 +1,58 @@
+"""The verb `move`: move a service with its volumes to another node."""
+
+from __future__ import annotations
+
+import argparse
+import sys
+from pathlib import Path
+from typing import Any
+
+from nodeagent.commands.cluster_argument import (
+    is_cluster_directory,
+    is_node,
+    not_a_cluster_error,
+    open_cluster,
+)
+from nodeagent.commands.messages import say
+from nodeagent.commands.parser import add_verb
+from nodeagent.commands.restore import add_relay_options, question_for
+from nodeagent.core.errors import Exit, UsageError
+from nodeagent.machine.terminal import can_ask
+
+
+def add_to(verbs: Any) -> None:
+    parser = add_verb(verbs, "move", run, example="nodeagent move demo site_db worker2 --plan")
+    parser.allows_options_between_positionals = True
+    about = "a cluster's directory; on a server, the cluster's name"
+    parser.add_argument("directory", metavar="CLUSTER", help=about)
+    about = "the service; those that share its volumes move too"
+    parser.add_argument("service", metavar="SERVICE", help=about)
+    parser.add_argument("node", metavar="NODE", help="the node to move it to")
+    parser.add_argument("--plan", action="store_true", help="check and describe the move, and stop")
+    parser.add_argument("--yes", action="store_true", help="do not ask first on a terminal")
+    add_relay_options(parser)
+
+
+def run(arguments: argparse.Namespace) -> int:
+    """Return the exit code; raises UsageError, RefusedError and HostError."""
+    word = arguments.directory
+    if not arguments.called and is_cluster_directory(Path(word)):
+        from nodeagent.laptop import restore as laptop_restore
+
+        words = [*["--plan"] * arguments.plan, "--", "-", arguments.service, arguments.node]
+        answers = sys.stdin.buffer if can_ask() and not arguments.yes else None
+        return laptop_restore.relay(open_cluster(Path(word)), "move", words, answers)
+    if not is_node():
+        raise not_a_cluster_error(Path(word))
+
+    from nodeagent.agent.operations.move import Move
+    from nodeagent.commands.backup import local_backup_job
+    from nodeagent.shared.backups import holds
+
+    local = local_backup_job("move")
+    directory = arguments.called or holds.directory_name(local.spec)
+    if not arguments.called and word != directory:
+        raise UsageError(f"this is cluster {directory}, and {word} is not a cluster's directory")
+    service, node, ask = arguments.service, arguments.node.lower(), question_for(arguments)
+    Move(local.spec, local.host, service, node, directory, say, ask, arguments.plan).run()
+    return Exit.OK

@@ -1,0 +1,399 @@
+"""Which node has the live copy of each volume, and what contradicts that. It has no side effects.
+
+The record is a label of that node in the Swarm (`location_label`). It exists for the volumes of
+services with one task. If several nodes have the label, the owner has given each its own copy.
+A label disappears with its node, so the servers also keep a `LocationHistory` in Consul.
+
+The step `locations` writes both. Everything that needs to know where data is asks `Locations`.
+"""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterator, Sequence
+from functools import cached_property
+from typing import Literal
+
+from nodeagent.core import json_records
+from nodeagent.core.control_characters import one_line
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.machine.model import ABSENT, Entries
+from nodeagent.machine.swarm.nodes import SwarmNode
+from nodeagent.machine.swarm.services import SwarmService, SwarmTask
+from nodeagent.shared.backups import backup_volumes, holds
+from nodeagent.shared.backups.backup_volumes import is_single
+from nodeagent.shared.disruption import NOTHING_SHARED, SharedStorage
+from nodeagent.shared.fixes import A_SERVER, LAPTOP, Fixes, loses_data, node_place, restarts
+from nodeagent.shared.records.kv_keys import KvKeys, records_below
+from nodeagent.shared.records.volume_records import (
+    LOCATION_PREFIX,
+    LocalVolumes,
+    Location,
+    LocationHistory,
+    Repository,
+    VolumeRestore,
+    location_constraint,
+    location_label,
+)
+from nodeagent.shared.service_state import SwarmListing
+
+
+@frozen_dataclass
+class Locations:
+    """The record as a manager reads it; `entries` are the cluster's keys in Consul."""
+
+    swarm: SwarmListing
+    keys: KvKeys
+    entries: Entries
+
+    def nodes_of(self, volume: str) -> list[SwarmNode]:
+        """Return the nodes that have a volume's label."""
+        label = location_label(volume)
+        return [node for node in self.swarm.nodes if label in node.labels]
+
+    def location_of(self, volume: str) -> Location | None:
+        """Return where a volume is, or was lost; None unless that is exactly one node."""
+        nodes, last = self.nodes_of(volume), self.history.volumes.get(volume)
+        if len(nodes) > 1:
+            return None
+        if nodes:
+            is_known = last is not None and last.swarm_id == nodes[0].id
+            return last if is_known else Location(nodes[0].name, nodes[0].id)
+        # If the node is still listed, the owner has removed the label.
+        return last if last and self.node_at(last) is None else None
+
+    def location_of_service(self, service: SwarmService) -> Location | None:
+        """Return where its recorded volumes are; None if there are none, or they disagree."""
+        found = {self.location_of(name) for name in self.volumes_of(service)} - {None}
+        return found.pop() if len({each.swarm_id for each in found if each}) == 1 else None
+
+    def node_at(self, location: Location) -> SwarmNode | None:
+        return next((node for node in self.swarm.nodes if node.id == location.swarm_id), None)
+
+    def is_lost(self, location: Location) -> bool:
+        """Whether its node was removed, or another machine has its name now."""
+        node = self.node_at(location)
+        ready = [each.name for each in self.swarm.nodes if each.state == "ready"]
+        return node is None or (node.state != "ready" and node.name in ready)
+
+    def is_unreachable(self, volume: str) -> bool:
+        """Whether a volume's node is lost or down."""
+        location = self.location_of(volume)
+        node = self.node_at(location) if location else None
+        return location is not None and (node is None or node.state != "ready")
+
+    def is_recorded(self, volume: str) -> bool:
+        return bool(self.nodes_of(volume) or self.location_of(volume))
+
+    def volumes_of(self, service: SwarmService) -> list[str]:
+        """Return the volumes of a service that have one live copy in the cluster."""
+        return backup_volumes.single_volumes(service, self._shared)
+
+    @cached_property
+    def users(self) -> dict[str, list[SwarmService]]:
+        """The services with one task, by the volumes that they mount."""
+        users: dict[str, list[SwarmService]] = {}
+        for service in sorted(self.swarm.services, key=lambda each: each.name):
+            for volume in self.volumes_of(service):
+                users.setdefault(volume, []).append(service)
+        return users
+
+    @cached_property
+    def volumes(self) -> list[str]:
+        """All that have a record or should have one. A bind mount's label lacks its path."""
+        labels = [label for node in self.swarm.nodes for label in node.labels]
+        named = {
+            each.removeprefix(LOCATION_PREFIX)
+            for each in labels
+            if each.startswith(LOCATION_PREFIX)
+        }
+        named = {name for name in named if not name.startswith("_")}
+        return sorted({*self.users, *self.history.volumes, *named})
+
+    @cached_property
+    def history(self) -> LocationHistory:
+        """The first one ignores the restores that have ended before it."""
+        text = self.entries.get(self.keys.volume_locations, ABSENT).value
+        ended = tuple(
+            each.id for each in self.restores if each.state == "ended" and not each.forgets
+        )
+        return json_records.parse(LocationHistory, text) or LocationHistory({}, ended)
+
+    @cached_property
+    def restores(self) -> list[VolumeRestore]:
+        found = records_below(self.entries, self.keys.volume_restore(""), VolumeRestore)
+        return sorted(found, key=lambda restore: (restore.at, restore.id))
+
+    @property
+    def unapplied_restores(self) -> list[VolumeRestore]:
+        """Those that have changed where volumes are, and whose labels have yet to follow."""
+        new = [each for each in self.restores if each.id not in self.history.restore_ids]
+        return [each for each in new if each.has_succeeded or each.forgets]
+
+    def is_being_restored(self, volume: str) -> bool:
+        active = [each for each in self.restores if each.state != "ended"]
+        return any(volume in each.names for each in (*active, *self.unapplied_restores))
+
+    # -- copies
+
+    def reported_volumes(self, node: SwarmNode) -> Sequence[str] | None:
+        """Return the volumes that a node has; None if it has not said, or is not ready."""
+        reported = self._reports.get(node.name)
+        return reported.names if reported and node.state == "ready" else None
+
+    def strays_of(self, volume: str) -> list[SwarmNode]:
+        """Return the nodes on which a copy of this volume is a stray, if they have one."""
+        by_name = {service.name: service for service in self.swarm.services}
+        if not all(map(is_single, backup_volumes.users(by_name, [volume]))):
+            return []
+        if not self.is_recorded(volume) or self.is_being_restored(volume):
+            return []
+        return [node for node in self.swarm.nodes if node not in self.nodes_of(volume)]
+
+    def candidates(self, volume: str) -> list[SwarmNode]:
+        """Return the nodes that may have the live copy of a volume without a record.
+
+        There are none until a task has used it. A copy on another node makes that ambiguous,
+        unless the constraints allow only the node on which the services run.
+        """
+        users = [each for each in self.users.get(volume, ()) if not self.wrong_nodes(each)]
+        tasks = [task for user in users for task in self._tasks_of(user) if _has_run(task)]
+        tasks = [task for task in tasks if volume in _sources(task)]
+        running_on = {task.node_id for task in tasks if task.is_running}
+        if len(running_on) == 1 and all(self._allowed_ids(user) == running_on for user in users):
+            return [node for node in self.swarm.nodes if node.id in running_on]
+        used_on = {task.node_id for task in tasks}
+        return [
+            node
+            for node in self.swarm.nodes
+            if node.id in used_on or (used_on and self._has_copy(node, volume))
+        ]
+
+    def wrong_nodes(self, service: SwarmService) -> dict[str, SwarmNode]:
+        """Return the nodes on which a service uses a copy that is not the live one, by volume.
+
+        A task that has completed, such as a job's, counts for as long as that copy exists.
+        """
+        tasks = sorted(self._tasks_of(service), key=lambda task: task.created_at)
+        wrong = {}
+        for volume in filter(self.is_recorded, self.volumes_of(service)):
+            for node in self.swarm.nodes:
+                own = [task for task in tasks if task.node_id == node.id]
+                if not own or node in self.nodes_of(volume):
+                    continue
+                is_running = any(t.is_wanted and t.state in ("starting", "running") for t in own)
+                has_completed = own[-1] is tasks[-1] and own[-1].state == "complete"
+                if is_running or (has_completed and self._has_copy(node, volume)):
+                    wrong[volume] = node
+        return wrong
+
+    def has_backup(self, volume: str, location: Location) -> bool:
+        """A volume that has only just arrived on its node has the backup that it came from."""
+        stored = records_below(self.entries, self.keys.repository(""), Repository)
+        states = [state for each in stored for state in each.volumes if not state.is_stray]
+        restored = [each for each in self.restores if each.node == location.node]
+        return any(each.name == volume and each.taken_at for each in states) or any(
+            each.has_succeeded and volume in each.names for each in restored
+        )
+
+    def _has_copy(self, node: SwarmNode, volume: str) -> bool:
+        return volume in (self.reported_volumes(node) or ())
+
+    def _allowed_ids(self, service: SwarmService) -> set[str]:
+        return {node.id for node in self.swarm.nodes if not holds.unmet_constraints(service, node)}
+
+    def _tasks_of(self, service: SwarmService) -> list[SwarmTask]:
+        return self._tasks_by_service.get(service.id, [])
+
+    @cached_property
+    def _tasks_by_service(self) -> dict[str, list[SwarmTask]]:
+        tasks: dict[str, list[SwarmTask]] = {}
+        for task in self.swarm.tasks:
+            tasks.setdefault(task.service_id, []).append(task)
+        return tasks
+
+    @cached_property
+    def _reports(self) -> dict[str, LocalVolumes | None]:
+        names = {node.name for node in self.swarm.nodes}
+        texts = {name: self.entries.get(self.keys.local_volumes(name), ABSENT) for name in names}
+        return {name: json_records.parse(LocalVolumes, texts[name].value) for name in names}
+
+    @cached_property
+    def _shared(self) -> SharedStorage:
+        keys = [self.keys.shared_storage(node.name) for node in self.swarm.nodes]
+        parsed = [
+            json_records.parse(SharedStorage, self.entries.get(k, ABSENT).value) for k in keys
+        ]
+        return SharedStorage.union([each or NOTHING_SHARED for each in parsed])
+
+
+def _has_run(task: SwarmTask) -> bool:
+    return task.state == "running" or task.has_run
+
+
+def _sources(task: SwarmTask) -> set[str]:
+    return {mount.source.rstrip("/") for mount in task.template.mounts}
+
+
+# -- Problems
+
+
+@frozen_dataclass
+class DataProblem:
+    """Something that contradicts the record, and what to do about it."""
+
+    kind: Literal["wrong-copy", "lost", "down", "ambiguous", "stray"]
+    service: str
+    volumes: tuple[str, ...]
+    message: str
+    fix: Fixes = ()
+    notes: tuple[str, ...] = ()
+
+    @property
+    def is_fault(self) -> bool:
+        return self.kind in ("wrong-copy", "lost")
+
+
+def find_problems(locations: Locations, directory: str) -> list[DataProblem]:
+    """Return at most one problem for each service, and the stray copies; the faults come first.
+
+    `directory` is what the owner calls the cluster, for the commands.
+    """
+    found = []
+    for service in sorted(locations.swarm.services, key=lambda each: each.name):
+        volumes = locations.volumes_of(service)
+        if not any(map(locations.is_being_restored, volumes)):
+            problem = (
+                _without_node(locations, service, directory)
+                or _on_wrong_copy(locations, service, directory)
+                or _ambiguous(locations, service)
+            )
+            found += [problem] if problem else []
+    in_question = {volume for problem in found for volume in problem.volumes}
+    for volume in sorted(locations.users.keys() - in_question):
+        found += _strays(locations, volume)
+    return sorted(found, key=lambda problem: not problem.is_fault)
+
+
+def _without_node(
+    locations: Locations, service: SwarmService, directory: str
+) -> DataProblem | None:
+    location = locations.location_of_service(service)
+    if location is None:
+        return None
+    home, wrong = locations.node_at(location), locations.wrong_nodes(service)
+    is_lost = locations.is_lost(location)
+    if not is_lost and (wrong or (home and home.state != "down")):
+        return None
+    volumes = tuple(filter(locations.location_of, locations.volumes_of(service)))
+    nodes = locations.swarm.nodes
+    targets = [node.name for node in wrong.values() if node.state == "ready"]
+    targets += [*holds.suitable_nodes([service], nodes), *holds.suitable_nodes([], nodes)]
+    restore = ""
+    if targets and any(locations.has_backup(volume, location) for volume in volumes):
+        restore = holds.command(directory, service.name, "--node", targets[0])
+    message = f"service {service.name} has {_names(volumes)} on {location.node}, which is"
+    if not is_lost:
+        notes = (f"if {location.node} is destroyed, restore its last backup: {restore}",)
+        return DataProblem(
+            "down", service.name, volumes, f"{message} down", (), notes * bool(restore)
+        )
+    message += " lost" + (
+        f", and runs on another copy on {targets[0]}" if wrong and targets else ""
+    )
+    empty = f"to go on without that data: {holds.command(directory, service.name, '--empty')}"
+    if not restore:
+        return DataProblem("lost", service.name, volumes, message, (), ("it has no backup", empty))
+    fix = (restarts(restore, place=LAPTOP),)
+    return DataProblem("lost", service.name, volumes, message, fix, (empty,))
+
+
+def _on_wrong_copy(
+    locations: Locations, service: SwarmService, directory: str
+) -> DataProblem | None:
+    """Also finds a service whose constraints keep it from its data, as after an old deployment."""
+    wrong, name = locations.wrong_nodes(service), service.name
+    location = locations.location_of_service(service)
+    home = locations.node_at(location) if location else None
+    unmet = holds.unmet_constraints(service, home) if home else []
+    volumes = tuple(wrong or filter(locations.is_recorded, locations.volumes_of(service)))
+    if not wrong and not (unmet and service.replicas and not service.is_job):
+        return None
+    last = locations.location_of(volumes[0])
+    homes = locations.nodes_of(volumes[0])
+    live = " and ".join(node.name for node in homes) or (last.node if last else "")
+    notes = []
+    if wrong:
+        node = wrong[volumes[0]]
+        message = f"service {name} uses a stray copy of {_names(volumes)} on {node.name}; "
+        message += f"its data is on {live}"
+        commands = [_label_command("add", volumes, node)]
+        if len(locations.users[volumes[0]]) > 1:
+            notes.append(f"if {node.name} is meant to have a copy of its own: {commands[0]}")
+        else:
+            commands += [_label_command("rm", volumes, each) for each in homes]
+            notes.append(f"to keep that copy as the live one instead: {' && '.join(commands)}")
+    else:
+        message = f"service {name} cannot run on {live}, which has {_names(volumes)}"
+    if home is None:
+        return DataProblem("wrong-copy", name, volumes, message, (), tuple(notes))
+    if home.state == "down":
+        restore = holds.command(
+            directory, name, "--node", wrong[volumes[0]].name if wrong else "NODE"
+        )
+        notes.append(f"if {home.name} is destroyed, restore its last backup instead: {restore}")
+    pin = location_constraint(volumes[0])
+    notes.insert(0, holds.stack_file_advice(name, [each.text for each in unmet], pin))
+    command = holds.pin_command(service, unmet, pin)
+    fix = (restarts(command, place=A_SERVER, updates_service=True),)
+    return DataProblem("wrong-copy", name, volumes, message, fix, tuple(notes))
+
+
+def _ambiguous(locations: Locations, service: SwarmService) -> DataProblem | None:
+    """The first of the services that share a volume stands for all."""
+    candidates = {
+        volume: locations.candidates(volume)
+        for volume in locations.volumes_of(service)
+        if not locations.is_recorded(volume) and locations.users[volume][0] is service
+    }
+    volumes = tuple(volume for volume, nodes in candidates.items() if len(nodes) > 1)
+    if not volumes:
+        return None
+    nodes = sorted(candidates[volumes[0]], key=lambda node: node.name)
+    users = _names([each.name for each in locations.users[volumes[0]]])
+    message = f"{_names([node.name for node in nodes])} each have a copy of {_names(volumes)}, "
+    message += f"and it is not known which is the live one for {users}"
+    notes = [
+        f"if it is on {node.name}: {_label_command('add', volumes, node)}"
+        for node in nodes[: holds.MAX_CHOICES]
+    ]
+    return DataProblem("ambiguous", service.name, volumes, message, (), tuple(notes))
+
+
+def _strays(locations: Locations, volume: str) -> Iterator[DataProblem]:
+    """A stray copy may be all that is left, so it is reported only while the live one is there."""
+    homes = locations.nodes_of(volume)
+    if not all(node.state == "ready" for node in homes):
+        return
+    quoted = shlex.quote(volume)
+    command = (
+        f"docker ps -aq -f volume={quoted} -f label=com.docker.swarm.task | xargs -r docker rm; "
+        f"docker volume rm {quoted}"
+    )
+    for node in locations.strays_of(volume):
+        if volume in (locations.reported_volumes(node) or ()):
+            live = _names([each.name for each in homes])
+            message = f"{node.name} has a stray copy of {volume}; the live one is on {live}"
+            fix = loses_data(command, place=node_place(node.name), comment="unless you need it")
+            yield DataProblem("stray", locations.users[volume][0].name, (volume,), message, (fix,))
+
+
+def _label_command(action: Literal["add", "rm"], volumes: Sequence[str], node: SwarmNode) -> str:
+    words = ["docker", "node", "update"]
+    for volume in volumes:
+        words += [f"--label-{action}", location_label(volume) + "=true" * (action == "add")]
+    return one_line(shlex.join([*words, node.hostname if node.state == "ready" else node.id]))
+
+
+def _names(names: Sequence[str]) -> str:
+    return one_line(" and ".join(names))

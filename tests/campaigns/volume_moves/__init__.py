@@ -1,0 +1,1 @@
+"""Moves of volumes, the record of where they are, and restores that are undone."""
