@@ -130,14 +130,19 @@ def _backup_problems(spec: NodeSpec, host: Host) -> Iterator[str]:
         yield f"the backups fail ({summary.error})"
     elif is_backup_overdue(summary, now):
         yield "the cluster's backup is overdue"
-    if not spec.backups.volumes.repository:
-        return
-    records = ClusterRecords.read(spec, host)
+    if spec.backups.volumes.repository:
+        yield from _volume_problems(spec, host)
+
+
+def _volume_problems(spec: NodeSpec, host: Host) -> Iterator[str]:
+    now, records = host.clock.now(), ClusterRecords.read(spec, host)
     if records.maintenance.damage:
         yield "the storage for backups is damaged"
     for name, node in records.nodes.items():
-        has_failed_dump = any(each.is_active and each.dump_error for each in node.report.volumes)
-        if node.report.failures(name) or has_failed_dump:
+        if node.report.failures(name):
             yield f"the backup of the volumes on {name} has failed"
+        for volume in node.report.volumes:
+            if volume.problems:
+                yield f"the volume {volume.name} on {name} has a failed or inconsistent backup"
         for volume in node.report.overdue(spec.backups.every_s, now):
             yield f"the backup of the volume {volume.name} on {name} is overdue"

@@ -82,7 +82,13 @@ def lines(listing: BackupListing, now: float) -> Iterator[str]:
         replica_holders = "".join(f" and {name}" for name in listing.replica_holders)
         yield f"kept in {paths.BACKUPS} on all servers{replica_holders}"
     yield from _volume_lines(listing.stored_volumes, now)
-    for name, failure in listing.failures.items():
+    # Those of lost machines are not among the failures, nor are any in an earlier release's list.
+    problems = {
+        f"{each.name} on {each.node}": "; ".join(each.problems)
+        for each in listing.stored_volumes
+        if each.problems
+    }
+    for name, failure in (problems | listing.failures).items():
         yield f"{name}: {failure}"
     yield from listing.notes
     if listing.volumes or not listing.stored_volumes:
@@ -90,7 +96,7 @@ def lines(listing: BackupListing, now: float) -> Iterator[str]:
 
 
 def _volume_lines(volumes: Sequence[ListedVolume], now: float) -> Iterator[str]:
-    """Yield a table, whose rows are indented, and then the problems."""
+    """Yield a table of the volumes' last backups, whose rows are indented."""
     if not volumes:
         return
     rows = [("VOLUME", "NODE", "SIZE", "AGE", "BACKUP")]
@@ -101,8 +107,6 @@ def _volume_lines(volumes: Sequence[ListedVolume], now: float) -> Iterator[str]:
         rows.append((one_line(each.name), node, *(last if each.taken_at else ("-", "-", "none"))))
     yield "volumes:"
     yield from table(rows)
-    for each in volumes:
-        yield from (f"{each.name} on {each.node}: {problem}" for problem in each.problems)
 
 
 def table(rows: Sequence[Sequence[str]]) -> Iterator[str]:

@@ -54,6 +54,9 @@ def add_to(listing: BackupListing, spec: NodeSpec, host: Host) -> BackupListing:
     for name, each in reports.items():
         if each.failures(name):
             failures[f"volumes on {name}"] = "; ".join(each.failures(name))
+        for volume in each.volumes:
+            if volume.problems:
+                failures[f"{volume.name} on {name}"] = "; ".join(volume.problems)
         if each.maintenance.error:
             notes.append(f"{name}: {each.maintenance.error}")
     return replace(

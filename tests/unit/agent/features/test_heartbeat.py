@@ -15,6 +15,7 @@ from nodeagent.agent.features.service_failures.records import (
     FailureRecord,
     ListedFailure,
 )
+from nodeagent.agent.features.volumes import backup_state
 from nodeagent.agent.status import HealthReports
 from nodeagent.core import json_records, paths
 from nodeagent.core.errors import HostError
@@ -23,7 +24,10 @@ from nodeagent.machine.network.http_download import call_secret_url
 from nodeagent.shared.records.backup_records import BackupSummary
 from nodeagent.shared.records.heartbeat_records import OVERDUE_S, HeartbeatRecord
 from nodeagent.shared.records.kv_keys import KvKeys
-from tests.unit.clusters.native import cycle, ready_cluster
+from nodeagent.shared.records.volume_records import VolumeReport, VolumeState
+from nodeagent.shared.reports import backup_list
+from tests.unit.agent.features.volumes.test_volumes import with_repository
+from tests.unit.clusters.native import cycle, ready_cluster, run_until_idle
 from tests.unit.fakes import Machine, World, make_spec
 
 URL = "https://hc.example/secret-uuid"
@@ -77,6 +81,35 @@ def test_a_fault_ends_the_calls(fault: Callable[[World, Machine], None], reason:
     assert message.startswith("stopped, because")
     assert message.endswith("; last called 0 s ago")
     assert reason in message
+
+
+@pytest.mark.parametrize(
+    ("remark", "dump_error", "is_active"),
+    [
+        pytest.param("it is not consistent, because of hunter22", "", True, id="not-consistent"),
+        pytest.param("", "no password hunter22", True, id="failed-dump"),
+        pytest.param("it is not consistent, because of hunter22", "", False, id="removed-volume"),
+    ],
+)
+def test_a_failed_volume_backup_ends_the_calls_and_is_a_failure_in_the_list(
+    remark: str, dump_error: str, is_active: bool
+) -> None:
+    world, server = cluster_with_heartbeat()
+    with_repository(world, "/mnt/away")
+    now = server.clock.now()
+    volume = VolumeState("data", ("db",), now, is_active, now, remark=remark, dump_error=dump_error)
+    report = json_records.dump(VolumeReport((volume,), started_at=now))
+    world.machines["worker21"].files.write(paths.VOLUMES_REPORT, report, 0o600)
+    run_until_idle(world)
+    summarise(server)
+
+    called, message = check(server)
+    assert called == ([] if is_active else [URL])
+    assert ("volume data on worker21" in message, "hunter22" in message) == (is_active, False)
+    listing = backup_list.BackupListing("", [], [], {})
+    listing = backup_state.add_to(listing, server.spec, server.host)
+    assert list(listing.failures) == (["data on worker21"] if is_active else [])
+    assert "".join(backup_list.lines(listing, now)).count("hunter22") == int(is_active)
 
 
 @pytest.mark.parametrize("is_rehearsal", [False, True])
