@@ -11,7 +11,6 @@ from dataclasses import replace
 
 from nodeagent.agent.converge.changes import BackgroundJob, StartTransientUnit
 from nodeagent.agent.converge.cycle import Cycle
-from nodeagent.agent.features.service_failures.records import FailureRecord
 from nodeagent.agent.features.volumes.locations import read_locations
 from nodeagent.agent.features.volumes.restores import ClusterRecords
 from nodeagent.agent.steps import acting_server, swarm_mode
@@ -92,11 +91,8 @@ def run_job(spec: NodeSpec, host: Host, call: Callable[[str], None]) -> None:
 def find_problems(spec: NodeSpec, host: Host) -> Iterator[str]:
     """Yield what is not well, each to follow "because"; raises HostError."""
     yield from _node_problems(spec, host)
-    key = KvKeys(spec.key_prefix).service_failures
-    for failure in FailureRecord.parse(host.consul.get(key).get(key, ABSENT).value).failures:
-        if failure.severity == "fail" and not failure.is_transient:
-            yield f"service {failure.service} is failing"
     yield from _data_problems(spec, host)
+    yield from _service_problems(spec, host)
     yield from _backup_problems(spec, host)
 
 
@@ -118,6 +114,16 @@ def _data_problems(spec: NodeSpec, host: Host) -> Iterator[str]:
         locations = read_locations(spec, host, host.consul.get(spec.key_prefix))
         problems = volume_locations.find_problems(locations, spec.cluster)
         yield from (problem.message for problem in problems if problem.is_fault)
+
+
+def _service_problems(spec: NodeSpec, host: Host) -> Iterator[str]:
+    from nodeagent.agent.features.service_failures.publish import FailurePublisher
+
+    if swarm_mode.decide(spec, host, host.engine.info()).is_classic:
+        return
+    for failure in FailurePublisher(host).current_failures(KvKeys(spec.key_prefix)):
+        if failure.severity == "fail" and not failure.is_transient:
+            yield f"service {failure.service} is failing"
 
 
 def _backup_problems(spec: NodeSpec, host: Host) -> Iterator[str]:

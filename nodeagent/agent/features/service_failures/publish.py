@@ -118,6 +118,20 @@ class FailurePublisher:
             self._news_at = now
         return self._read_due_at(suspects) - now if suspects else math.inf
 
+    def current_failures(self, keys: KvKeys) -> Sequence[ListedFailure]:
+        """Return the record's failures, or ask the Swarm if it is missing, damaged or expired.
+
+        A record without failures is never refreshed, so its age cannot tell a healthy Swarm from
+        servers that have stopped publishing. Nothing is written. Raises HostError.
+        """
+        key = keys.service_failures
+        record = FailureRecord.parse(self.host.consul.get(key).get(key, ABSENT).value)
+        if not record.is_expired(self.host.clock.now()):
+            return record.failures
+        services = tasks.list_services(self.host.engine.query)
+        suspects = tasks.select_suspects(services, record.service_names)
+        return (self._make_record(services, suspects, record, {}) or record).failures
+
     def _note_record(self, record: FailureRecord, index: int) -> None:
         """Note when any manager last wrote the record, and when it last had news."""
         now = self.host.clock.monotonic()

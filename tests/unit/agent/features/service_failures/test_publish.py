@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from nodeagent.agent.features import heartbeat
 from nodeagent.agent.features.service_failures import task_report
 from nodeagent.agent.features.service_failures.answers import TaskReporter
 from nodeagent.agent.features.service_failures.publish import FailurePublisher, failure_signature
@@ -189,3 +190,21 @@ def test_a_tasks_signature_is_that_of_earlier_releases() -> None:
     status = {"Err": "task t1: non-zero exit (3)", "ContainerStatus": {"ExitCode": 3}}
     task = {"ID": "t1", "ServiceID": "s1", "NodeID": "n1", "Spec": {"ForceUpdate": 0}}
     assert failure_signature(SwarmTask(task | {"Status": status})) == "93b234b87e9c"
+
+
+@pytest.mark.parametrize("record", ["absent", "damaged", "expired-empty", "expired-with-failure"])
+@pytest.mark.parametrize("is_failing", [False, True])
+def test_the_heartbeat_asks_the_swarm_unless_the_record_is_current(
+    cluster: Cluster, record: str, is_failing: bool
+) -> None:
+    server = cluster.world.machines[SERVERS[0]]
+    texts = {"damaged": '{"failures": [', "expired-empty": FailureRecord(written_at=1).dump()}
+    if record in texts:
+        server.host.consul.transact(Op("set", KEYS.service_failures, texts[record]))
+    if record == "expired-with-failure":
+        assert cluster.publish().failures
+        cluster.pass_time(EXPIRY_S + 1)
+    if not is_failing:
+        cluster.running, cluster.failed = 1, 0
+    problems = heartbeat.find_problems(server.spec, server.host)
+    assert ("service web is failing" in problems) == is_failing
