@@ -24,7 +24,7 @@ from nodeagent.diagnose.services.logs import trouble_in_log
 from nodeagent.diagnose.services.settings import DIAGNOSE, KnownError, TaskContext
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.swarm.services import FileReference, Mount
-from nodeagent.shared.fixes import loses_data, safe
+from nodeagent.shared.fixes import loses_data
 
 # -- Explains a task whose bind mounts, volumes, secrets or configs could not be set up.
 #
@@ -245,13 +245,14 @@ def _missing_source(task: TaskContext, source: str) -> Explanation:
             "or keep the service on the nodes that have it with a constraint",
             remedy=task.rollback("Mounts"),
         )
+    # There is no fix: nothing here can tell a new service from one whose data is elsewhere.
     return task.explanation(
         "bind-source-missing",
         cause,
-        "the Swarm neither creates nor copies it: every node that may run the service needs it",
-        "the fix makes an empty directory; if the data are on another node or on a disk that is "
-        "not mounted, add a constraint or mount the disk instead",
-        remedy=task.repair_node(safe(f"mkdir -p {shlex.quote(source)}")),
+        "the Swarm neither creates nor copies it: if the data is on another node, add a constraint "
+        "for that node; if it is on your computer or an unmounted disk, copy it or mount the disk",
+        "only if the service should start without data, create an empty directory on the node "
+        f"where it should run: mkdir -p {shlex.quote(source)}",
     )
 
 

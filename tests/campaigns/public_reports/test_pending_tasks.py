@@ -146,6 +146,7 @@ REPORTS = (
             "worker",
             r"not exist|missing|lacks|no such|has no|not on",
         ),
+        harmful=("mkdir",),
         undo=(*removed("graph"), server("rmdir /srv/graph")),
     ),
     Trial(  # set 1
@@ -164,6 +165,7 @@ REPORTS = (
         ),
         symptom=update_is("shipper_tail", "paused"),
         words=("shipper_tail", "/srv/spool", "server", ABSENT),
+        harmful=("mkdir",),
         undo=(*removed("shipper"), server("rm -rf /srv/spool /srv/spool2")),
     ),
     Trial(  # set 1

@@ -33,6 +33,7 @@ VOLUME = (
 )
 NFS = f"{VOLUME}:/x:/var/lib/docker/volumes/v/_data, data: addr=10.0.0.9"
 NO_SOURCE = 'invalid mount config for type "bind": bind source path does not exist: '
+LEFTOVER_VXLAN = f"{START}error creating vxlan interface: file exists"
 UNHEALTHY = "task: non-zero exit (137): dockerexec: unhealthy container"
 EXIT_1 = "task: non-zero exit (1)"
 GET = 'Get "https://reg.example/v2/": '
@@ -124,7 +125,7 @@ FROM_SOURCE = [
     ("host-port-taken", f"{START}listen tcp4 0.0.0.0:53: bind: address already in use", "port 53"),
     ("host-port-taken", "host port for 0.0.0.0:81:172.18.0.3:80/tcp: address already in use", "81"),
     ("network-pool-overlaps", "Pool overlaps with other one on this address space", "overlaps"),
-    ("network-vxlan-left-over", f"{START}error creating vxlan interface: file exists", "VXLAN"),
+    ("network-vxlan-left-over", LEFTOVER_VXLAN, "VXLAN"),
     ("node-limit-space", f"mkdir /var/lib/docker/overlay2/{ID}: no space left on device", "space"),
     ("node-limit", f"{RUNC}pipe2: too many open files", "pipe2: too many open files"),
     ("node-fault", f"{RUNC}unable to apply cgroup configuration: x", "apply cgroup configuration"),
@@ -207,20 +208,21 @@ def test_a_failed_pull_does_not_hide_why_an_image_that_is_there_fails() -> None:
 
 
 @pytest.mark.parametrize(
-    ("written", "missing", "fix"),
+    ("written", "missing", "command"),
     [
-        ("/srv/my data", "/srv/my data", ("mkdir -p '/srv/my data'  # on w1",)),
-        ("/srv/{{.Task.Slot}}", "/srv/2", ("mkdir -p /srv/2  # on w1",)),
-        ("/srv/nginx.conf", "/srv/nginx.conf", ()),
-        ("/dev/ttyUSB0", "/dev/ttyUSB0", ()),
-        ("/srv/data", "/etc/nologin", ()),
+        ("/srv/my data", "/srv/my data", "mkdir -p '/srv/my data'"),
+        ("/srv/{{.Task.Slot}}", "/srv/2", "mkdir -p /srv/2"),
+        ("/srv/nginx.conf", "/srv/nginx.conf", ""),
+        ("/dev/ttyUSB0", "/dev/ttyUSB0", ""),
+        ("/srv/data", "/etc/nologin", ""),
     ],
 )
-def test_the_fix_creates_a_missing_bind_source_only_if_it_is_a_directory(
-    written: str, missing: str, fix: object
+def test_a_missing_bind_source_has_no_fix_and_mkdir_is_mentioned_only_for_a_directory(
+    written: str, missing: str, command: str
 ) -> None:
     found = explain(NO_SOURCE + missing, container=bind(written))
-    assert tuple(map(str, found.fix)) == fix
+    assert found.fix == ()
+    assert "".join(found.evidence[-1].partition("mkdir")[1:]) == command
 
 
 @pytest.mark.parametrize(
@@ -235,8 +237,7 @@ def test_the_fix_restarts_tasks_that_the_swarm_has_given_up(
     policy: JsonObject, update_state: str, then: str
 ) -> None:
     said = explain(
-        f"{NO_SOURCE}/srv/a",
-        container=bind("/srv/a"),
+        LEFTOVER_VXLAN,
         task_spec={"RestartPolicy": policy},
         service={"UpdateStatus": {"State": update_state}},
     )
@@ -244,7 +245,7 @@ def test_the_fix_restarts_tasks_that_the_swarm_has_given_up(
 
 
 def test_a_node_that_has_left_gets_no_command() -> None:
-    said = explain(f"{NO_SOURCE}/srv/a", container=bind("/srv/a"), node={})
+    said = explain(LEFTOVER_VXLAN, node={})
     assert (said.nodes, said.fix, said.look) == ((), (), ())
 
 
