@@ -15,6 +15,7 @@ from nodeagent.core import paths
 from nodeagent.core.control_characters import one_line
 from nodeagent.core.errors import RefusedError, SpecError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.core.redaction import REDACTED
 from nodeagent.laptop.directory.directory import ClusterDirectory
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.ssh.node_state import NodeState
@@ -328,6 +329,8 @@ def _assign(settings: dict[Key, Any], key: Key, value: Any) -> None:
 # -- Words what a push would change on each node, as `push` shows it before it begins.
 
 PLAN_ENDING = "Nothing was changed. To do it, leave out --plan."
+# Narrower than `redact`, so that a plan still shows the change of any other value.
+_URL_PASSWORD = re.compile(r"(://[^/:\s]*:)(?![0-9]{1,5}/)\S*@")
 
 
 def describe_plan(plans: Sequence[NodePlan]) -> Iterator[str]:
@@ -395,7 +398,23 @@ def _name(difference: Difference) -> str:
 
 
 def _format_setting(value: object) -> str:
-    return one_line(editing.format_value(value))
+    return one_line(_URL_PASSWORD.sub(rf"\1{REDACTED}@", editing.format_value(value)))
+
+
+def describe_former_storage(plans: Sequence[NodePlan]) -> Iterator[str]:
+    """Yield a warning for each storage address that nodes stop using."""
+
+    def location(settings: Spec) -> str:
+        return _format_setting(settings.backups.volumes.repository or "").rstrip("/")
+
+    former = {location(plan.old) for plan in plans if location(plan.old) != location(plan.new)}
+    for address in sorted(former - {""}):
+        yield (
+            f"Warning: the existing backups stay at {address}, and `restore` does not look there "
+            "after this push. To keep using them, copy that directory to the new address before "
+            "you push. To restore one of them later, set backups.volumes.repository and the "
+            "credentials back, and push again (docs/backups.md)."
+        )
 
 
 # -- Refuses a push that could do harm, such as one that changes a fixed key or downgrades Consul.

@@ -335,7 +335,7 @@ class Pusher:
         return self.running_servers(rollout.states)[0]
 
     def _show(self, plans: Sequence[NodePlan]) -> None:
-        for line in push_plan.describe_plan(plans):
+        for line in (*push_plan.describe_plan(plans), *push_plan.describe_former_storage(plans)):
             self.cluster.say(line)
         if any(plan.new.servers == 2 < plan.old.servers for plan in plans):
             self.cluster.say(

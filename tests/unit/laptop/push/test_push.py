@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from nodeagent.core.errors import NodeagentError, RefusedError
-from nodeagent.laptop import maintenance
+from nodeagent.laptop import maintenance, restic_credentials
 from nodeagent.laptop.push import node as push_node
 from nodeagent.laptop.services import ServicesDown
 from nodeagent.laptop.ssh.installer import STATUS_SCRIPT
@@ -649,3 +649,28 @@ def test_a_refusal_changes_nothing_and_its_advice_helps(case: str) -> None:
     follow(laptop)
     laptop.push(**options)
     assert laptop["alder"].settings["engine"] == {"options": {"shutdown-timeout": 17}}
+
+
+@pytest.mark.parametrize("is_plan", [True, False])
+@pytest.mark.parametrize(
+    ("address", "is_warned"),
+    [
+        pytest.param("rest:https://me:hunter22@new.example/demo", True, id="another-host"),
+        pytest.param("", True, id="removed"),
+        pytest.param("rest:https://me:hunter23@old.example/demo/", False, id="another-password"),
+    ],
+)
+def test_a_push_warns_that_a_new_storage_address_hides_the_old_backups(
+    address: str, is_warned: bool, is_plan: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(restic_credentials, "try_storage", lambda *_: None)
+    laptop = Laptop(is_secured=True)
+    setting = "backups:\n  volumes:\n    repository: "
+    laptop.write(f"{setting}rest:https://me:hunter22@old.example/demo\n")
+    laptop.push()
+    assert not any(line.startswith("Warning") for line in laptop.said)
+    laptop.write(f"{setting}{address}\n" if address else "")
+    laptop.push(is_plan=is_plan)
+    warnings = [line for line in laptop.said if line.startswith("Warning")]
+    assert ["old.example/demo" in line for line in warnings] == [True] * is_warned
+    assert "hunter2" not in "".join(laptop.said)
