@@ -7,7 +7,7 @@ import json
 import os
 import sys
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TextIO
 
@@ -29,7 +29,6 @@ if TYPE_CHECKING:
     from nodeagent.agent.features.backups.job import BackupJob
     from nodeagent.shared.backups.choice import RestoreSource
     from nodeagent.shared.backups.contents import Backup
-    from nodeagent.shared.records.backup_records import MissingVolume
     from nodeagent.shared.reports.backup_list import BackupListing
 
 NOW_TIMEOUT_S = 600.0  # how long --now waits for other work on the backups to end
@@ -127,7 +126,12 @@ def _run_over_ssh(arguments: argparse.Namespace, kind: str) -> int:
     name = backup.listed_name(cluster, arguments.file) if arguments.file else ""
     if arguments.download is not None:
         backup.run(cluster, name, arguments.download)
-        _say_missing_volumes(backup.read_missing_volumes(cluster))
+        listing = backup.read_listing_if_possible(cluster)
+        note = "This file does not contain the data of volumes."
+        if listing is not None and listing.stored_volumes:
+            note += " Their backups stay in the storage at backups.volumes.repository."
+        _print_wrapped([note], sys.stderr)
+        _say_volumes(listing)
         return Exit.OK
     words = [str(paths.BACKUPS / name)] if name else []
     if arguments.restore_object is not None:
@@ -142,7 +146,7 @@ def _run_over_ssh(arguments: argparse.Namespace, kind: str) -> int:
         server, _ = find_server(cluster)
         say_output(cluster, server, run_verb(cluster, server, "backup", *words))
         if arguments.now:
-            _say_missing_volumes(backup.read_missing_volumes(cluster))
+            _say_volumes(backup.read_listing_if_possible(cluster))
         return Exit.OK
     machine, listed = backup.read_listing(cluster)
     if not arguments.json:
@@ -165,10 +169,10 @@ def local_backup_job(verb: str = "backup") -> BackupJob:
 
 def _take_now() -> None:
     """Take a backup and send it; raises HostError also if one of the spec's commands fails."""
+    from nodeagent.agent.features.backups.job import read_stored_backups
     from nodeagent.agent.features.backups.schedule import COMMANDS
-    from nodeagent.agent.features.volumes import backup_state, restores
+    from nodeagent.agent.features.volumes import backup_state
     from nodeagent.machine import polling
-    from nodeagent.shared.backups import backup_volumes
 
     job = local_backup_job()
     if not job.spec.is_server:
@@ -183,9 +187,7 @@ def _take_now() -> None:
             taken = job.take() if is_ours else None
             if taken is not None:
                 print(paths.BACKUPS / taken.name, flush=True)
-                records = restores.read_if_possible(job.spec, job.host)
-                backed_up = restores.backed_up_volumes(records)
-                _say_missing_volumes(backup_volumes.missing_in_swarm(job.host, backed_up))
+                _say_volumes(read_stored_backups(job))
                 failures = job.send().failures
                 for command in failures.keys() & COMMANDS:
                     raise HostError("run", command, failures[command].error)
@@ -195,11 +197,17 @@ def _take_now() -> None:
     raise HostError("take", "a backup", "a server is still at work on another one")
 
 
-def _say_missing_volumes(volumes: Sequence[MissingVolume] | None) -> None:
-    """Say it on stderr, since scripts take a backup's path from stdout."""
-    from nodeagent.shared.backups import backup_volumes
+def _say_volumes(listing: BackupListing | None) -> None:
+    """Print each volume's last backup, and the volumes that have none.
 
-    if sentence := backup_volumes.describe_missing(volumes):
+    This goes to stderr, since scripts take a backup's path from stdout.
+    """
+    from nodeagent.shared.backups import backup_volumes
+    from nodeagent.shared.reports import backup_list
+
+    if listing is not None:
+        _print_wrapped(backup_list.volume_lines(listing.stored_volumes, time.time()), sys.stderr)
+    if sentence := backup_volumes.describe_missing(listing.volumes if listing else None):
         _print_wrapped([sentence], sys.stderr)
 
 

@@ -25,7 +25,6 @@ from nodeagent.laptop.status import find_server
 from nodeagent.machine.pki.local_pki import LocalPki
 from nodeagent.machine.process.command_output import receive_file
 from nodeagent.shared.backups import backup_names
-from nodeagent.shared.records.backup_records import MissingVolume
 from nodeagent.shared.reports.backup_list import BackupListing
 
 HAS_FILE = 'test -f "$1"'
@@ -52,10 +51,10 @@ def read_listing(cluster: RemoteCluster) -> tuple[Target, BackupListing]:
     return first_answer(partial(query_json, cluster, words=("backup",), parse=parse), machines)
 
 
-def read_missing_volumes(cluster: RemoteCluster) -> tuple[MissingVolume, ...] | None:
-    """Return the volumes that are in no backup; None if no machine can tell."""
+def read_listing_if_possible(cluster: RemoteCluster) -> BackupListing | None:
+    """Return the list; None if no machine answers."""
     try:
-        return read_listing(cluster)[1].volumes
+        return read_listing(cluster)[1]
     except HostError:
         return None
 

@@ -81,7 +81,7 @@ def lines(listing: BackupListing, now: float) -> Iterator[str]:
     if listing.backups:
         replica_holders = "".join(f" and {name}" for name in listing.replica_holders)
         yield f"kept in {paths.BACKUPS} on all servers{replica_holders}"
-    yield from _volume_lines(listing.stored_volumes, now)
+    yield from volume_lines(listing.stored_volumes, now)
     # Those of lost machines are not among the failures, nor are any in an earlier release's list.
     problems = {
         f"{each.name} on {each.node}": "; ".join(each.problems)
@@ -95,7 +95,7 @@ def lines(listing: BackupListing, now: float) -> Iterator[str]:
         yield from filter(None, [backup_volumes.describe_missing(listing.volumes)])
 
 
-def _volume_lines(volumes: Sequence[ListedVolume], now: float) -> Iterator[str]:
+def volume_lines(volumes: Sequence[ListedVolume], now: float) -> Iterator[str]:
     """Yield a table of the volumes' last backups, whose rows are indented."""
     if not volumes:
         return

@@ -16,7 +16,7 @@ import pytest
 from nodeagent import cli
 from nodeagent.cli import main
 from nodeagent.commands.cluster_argument import open_cluster
-from nodeagent.core import paths
+from nodeagent.core import json_records, paths
 from nodeagent.core.errors import Exit, LoginError
 from nodeagent.diagnose.baseline.changes import BaselineDigest
 from nodeagent.laptop import encryption
@@ -24,6 +24,7 @@ from nodeagent.laptop.push.push import Pusher, Rollout
 from nodeagent.laptop.ssh import cluster
 from nodeagent.machine.ssh.login import RemoteResult
 from nodeagent.shared.backups import backup_names
+from nodeagent.shared.reports.backup_list import ListedVolume
 from nodeagent.spec.keys import Cluster
 from tests.unit.agent.status.test_status import assert_fits
 from tests.unit.expect import GOLDEN
@@ -364,6 +365,26 @@ def test_each_command_says_that_volumes_are_in_no_backup(
         machines.answers["backup --json"] = answer
         assert main(["backup", "demo", *options.split()]) == Exit.OK
         assert f"volumes are in no backup{end}" in "".join(capfd.readouterr())
+
+
+@pytest.mark.parametrize(
+    ("options", "output", "said"),
+    [
+        ("--now", "on server1: done\n", "shop_data  worker1"),
+        ("--download kept", f"kept/{BACKUP}\n", "does not contain the data of volumes"),
+    ],
+)
+def test_a_new_or_downloaded_backup_says_on_stderr_what_became_of_the_volumes(
+    options: str, output: str, said: str, machines: Machines, capfd: Out
+) -> None:
+    volume = ListedVolume("shop_data", "worker1", "w-1", False, (), 1.7e9, 7, "consistent", 0, [])
+    volumes = {"volumes": [json_records.to_json(volume)], "not_backed_up": []}
+    machines.answers["backup --json"] = printed(json.loads(backup_list(BACKUP).output) | volumes)
+    machines.answers["backup --now"] = DONE
+    machines.answers[BACKUP_PATH] = RemoteResult(0, "content", "")
+    assert main(["backup", "demo", *options.split()]) == Exit.OK
+    captured = capfd.readouterr()
+    assert (captured.out, said in captured.err) == (output, True)
 
 
 def test_a_download_is_intact_or_not_there(machines: Machines) -> None:
