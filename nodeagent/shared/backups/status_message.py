@@ -35,7 +35,7 @@ def _describe_sending(summary: BackupSummary, now: float) -> str:
     if summary.sent_at >= summary.taken_at:
         return "was copied off-site"
     if not summary.has_command:
-        return "is only in the cluster, because backups.send is not set"
+        return "is only in the cluster, because backups.volumes.repository is not set"
     if summary.sent_at:
         return f"was not copied off-site; the newest copy there is {_age(summary.sent_at, now)} old"
     return "was not copied off-site"

@@ -179,7 +179,7 @@ def summarise(
 
 def _has_send_command(spec: NodeSpec, index: BackupIndex) -> bool:
     """A worker's spec lacks `backups.send`, so it goes by what the servers have lately done."""
-    if spec.is_server:
+    if spec.is_server or spec.backups.volumes.repository:
         return spec.backups.send_command is not None
     has_sent = any(backup.is_sent for backup in index.backups[-2:])
     return has_sent or SEND_COMMAND in index.failures

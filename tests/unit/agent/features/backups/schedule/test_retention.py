@@ -28,7 +28,7 @@ from nodeagent.shared.records.backup_records import (
     is_backup_overdue,
 )
 from nodeagent.shared.records.kv_keys import KvKeys
-from nodeagent.spec.keys import Backups
+from nodeagent.spec.keys import Backups, Volumes
 from tests.unit.clusters.native import ready_cluster
 from tests.unit.fakes import Machine
 
@@ -200,6 +200,11 @@ def test_a_garbled_record_is_none(text: str) -> None:
     ("summary", "expected"),
     [
         (BackupSummary(HOUR), "none yet"),
+        (
+            BackupSummary(HOUR, 0, NOW),
+            "the last is 0 s old, and is only in the cluster, because "
+            "backups.volumes.repository is not set",
+        ),
         (BackupSummary(0), "none, because backups.every is never"),
         (
             BackupSummary(HOUR, 0, NOW - 600, NOW - 600),
@@ -223,3 +228,12 @@ def test_the_status_message_follows_from_the_backup_summary(
     summary: BackupSummary, expected: str
 ) -> None:
     assert status_message.message(summary, NOW) == expected
+
+
+def test_a_worker_with_storage_does_not_say_that_none_is_set() -> None:
+    spec = ready_cluster().machines["worker21"].spec
+    spec = replace(spec, backups=Backups(volumes=Volumes(repository="/mnt/away")))
+    summary = schedule.summarise(
+        spec, BackupIndex(taken_at=NOW), None, schedule.BackupState(0, 0, 0)
+    )
+    assert status_message.message(summary, NOW).endswith("was not copied off-site")
