@@ -45,8 +45,9 @@ _BUCKET_THEN_PATH = ("b2", "azure", "gs", "swift")  # their addresses are KIND:B
 _PACKAGES_BY_KIND = {"sftp": {"ssh": "openssh-client"}, "rclone": {"rclone": "rclone"}}
 _SYSTEM_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 # How the kernel, SFTP, rest-server, S3, B2, Google, Azure and Swift say that a file is not there.
+# A failed DNS lookup has similar words, and so has S3's answer to an unknown access key.
 _NO_REPOSITORY = re.compile(
-    r"(?i)repository does not exist|unable to open config file: (?!.*(lookup|dial tcp))"
+    r"(?i)repository does not exist|unable to open config file: (?!.*(lookup|dial tcp|access key))"
     r".*(no such file|does ?n[o']t exist|\b404\b|not ?found)"
 )
 

@@ -14,7 +14,7 @@ from nodeagent.agent.features.volumes import repositories
 from nodeagent.core.errors import HostError, Secret
 from nodeagent.core.quantities import HOUR_S
 from nodeagent.machine.protocols import Host
-from nodeagent.machine.volumes.restic import Restic
+from nodeagent.machine.volumes.restic import NoRepository, Restic
 from nodeagent.machine.volumes.restic_process import Call, Outcome
 from nodeagent.shared.backups.storage import ClusterBackup
 from nodeagent.shared.records.volume_records import Maintenance, VolumeBackup
@@ -55,6 +55,25 @@ def test_a_repository_is_created_once_and_only_if_it_is_not_there(host: Host) ->
     with pytest.raises(HostError, match="it is gone from the storage"):
         repositories.prepare(host, program.restic)
     assert [command[0] for command in program.commands] == ["list", "list", "init", "list"]
+
+
+@pytest.mark.parametrize(
+    ("answer", "is_missing"),
+    [
+        ("The specified key does not exist.", True),
+        ("The specified bucket does not exist", True),
+        ("The AWS Access Key Id you provided does not exist in our records.", False),
+    ],
+)
+def test_a_wrong_s3_key_is_not_a_missing_repository(answer: str, is_missing: bool) -> None:
+    """Recorded with restic 0.11 and 0.14."""
+    errors = (
+        f"Fatal: unable to open config file: Stat: {answer}\n"
+        "Is there a repository at the following location?\ns3:http://127.0.0.1:9000/bucket/demo\n"
+    )
+    with pytest.raises(HostError, match=answer) as raised:
+        Program({"list": errors}).restic.snapshots()
+    assert isinstance(raised.value, NoRepository) == is_missing
 
 
 def test_a_rehearsal_cannot_write(host: Host) -> None:
