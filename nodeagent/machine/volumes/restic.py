@@ -289,7 +289,7 @@ class Restic:
         lines = [_plain_message(line) for line in errors.splitlines() if line.strip()]
         of_ssh = [line for line in lines if line.startswith("subprocess ")][-1:]
         fatal = [line for line in lines if re.search("^Fatal: |already locked", line)][:1]
-        is_summary = not fatal or re.search(r"contains errors|were \d+ errors", fatal[0])
+        is_summary = not fatal or re.search(r"(contains|returned|were \d+) errors", fatal[0])
         first = lines[:1] if is_summary else []
         return redact("; ".join(dict.fromkeys([*of_ssh, *fatal, *first]))).replace("Fatal: ", "")
 

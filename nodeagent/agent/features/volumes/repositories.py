@@ -42,6 +42,12 @@ RETRY_S = HOUR_S  # for the daily work, if the storage is away
 MAX_ERROR_CHARACTERS = 400
 # The words of the kernel, of SFTP, of rest-server, and of S3 and its like.
 _FULL = re.compile(r"(?i)no space left|quota|insufficient storage|storage ?full|cap exceeded")
+# `restic check` ends with "contains errors" even if it could only not download a file. Its first
+# line, which the error includes, is then a failed request. Missing and truncated packs are reported
+# before any download. Wrong content and a disk's read error are damage, even if restic retries.
+_FAILED_REQUEST = re.compile(
+    r"\) returned error, retrying after \S+ (?!.*(invalid data|input/output error))(?P<reason>.*)"
+)
 
 
 def restic_for(spec: Spec, host: Host, credentials: Mapping[str, str]) -> Restic:
@@ -109,6 +115,9 @@ def maintain(
     try:
         restic.check(last.parts_read % PARTS + 1, PARTS)
     except HostError as error:
+        if failed := _FAILED_REQUEST.search(error.cause):
+            note = f"the daily check is incomplete, because a request failed: {failed['reason']}"
+            return replace(done, error=shorten(note, MAX_ERROR_CHARACTERS))
         if isinstance(error, CommandFailed) and "errors" in error.cause:
             return replace(done, damage=shorten(error.cause, MAX_ERROR_CHARACTERS))
         return replace(done, error=_describe(error))

@@ -93,6 +93,42 @@ def test_all_is_read_in_a_month_and_a_damaged_part_again(host: Host) -> None:
     assert parts == [f"{part}/30" for part in (*range(1, 9), *range(8, 31))]
 
 
+RETRY = "returned error, retrying after 552.330144ms"
+HAS_ERRORS = "Fatal: repository contains errors"
+# Recorded with restic 0.14, without the repeated lines and with shorter ids.
+CHECKS = {
+    "outage-of-data": (
+        f"Load(<data/82f1668353>, 249, 498) {RETRY}: Service Unavailable",
+        "pack 82f16683 failed to download: StreamPack: Service Unavailable",
+        HAS_ERRORS,
+    ),
+    "outage-of-index": (
+        f"Load(<index/ea03e0f789>, 0, 0) {RETRY}: Service Unavailable",
+        "error: error loading index ea03e0f7: Service Unavailable",
+        "Fatal: LoadIndex returned errors",
+    ),
+    "flipped-bit": ("Pack ID does not match, want dbe1ae8d, got 7ba6f1ed", HAS_ERRORS),
+    "truncated-pack": (
+        "pack dbe1ae8d: unexpected file size: got 100021, expected 100121",
+        f"Load(<data/dbe1ae8d01>, 100121, 0) {RETRY}: ReadFull: unexpected EOF",
+        HAS_ERRORS,
+    ),
+    "damaged-index": (
+        "error: error loading index 7ca67264: load <index/7ca6726478>: invalid data returned",
+        "Fatal: LoadIndex returned errors",
+    ),
+}
+
+
+@pytest.mark.parametrize("case", CHECKS)
+def test_an_outage_during_the_check_is_not_damage(host: Host, case: str) -> None:
+    program = Program({"check": "\n".join(CHECKS[case])})
+    done = repositories.maintain(host, program.restic, Maintenance(), list)
+    is_outage = case.startswith("outage")
+    assert (bool(done.damage), "Service Unavailable" in done.error) == (not is_outage, is_outage)
+    assert done.parts_read == 0
+
+
 NOW = 1_800_000_000.0
 HOURS = range(72, 0, -1)  # the ages of hourly backups
 
