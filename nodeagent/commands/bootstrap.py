@@ -75,7 +75,7 @@ def run(arguments: argparse.Namespace) -> int:
         )
     directory = ClusterDirectory(Path(arguments.name), LocalFiles())
     name = directory.cluster_name() if directory.machines() else arguments.name.rstrip("/")
-    request = read_request(arguments, directory, name)
+    request = read_request(arguments, directory, name, is_restore=arguments.restore is not None)
     if arguments.restore is not None:
         return make_cluster_restore(arguments, directory, request, arguments.restore).run()
     ask = partial(confirm, is_confirmed=arguments.yes)
@@ -84,20 +84,22 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 def read_request(
-    arguments: argparse.Namespace, directory: ClusterDirectory, name: str
+    arguments: argparse.Namespace, directory: ClusterDirectory, name: str, *, is_restore: bool
 ) -> BootstrapRequest:
     """Return what the options say that `bootstrap` and `restore --machines` share."""
     from nodeagent.laptop.bootstrap.bootstrap import BootstrapRequest
 
     check_cluster_name(name)
-    targets = _read_targets(arguments, directory)
+    targets = _read_targets(arguments, directory, is_restore=is_restore)
     find_program = release_finder(arguments.program)
     return BootstrapRequest(
         name, targets, find_program, arguments.may_be_open, is_plan=arguments.plan
     )
 
 
-def _read_targets(arguments: argparse.Namespace, directory: ClusterDirectory) -> tuple[Target, ...]:
+def _read_targets(
+    arguments: argparse.Namespace, directory: ClusterDirectory, *, is_restore: bool
+) -> tuple[Target, ...]:
     from nodeagent.laptop.machines import machine_list
 
     if arguments.machines is None and not directory.files.exists(directory.machines_file):
@@ -107,7 +109,7 @@ def _read_targets(arguments: argparse.Namespace, directory: ClusterDirectory) ->
         return machine_list.from_logins(logins, servers, directory.machines())
     text = read_machine_list(arguments.machines or directory.machines_file)
     if directory.machines():  # the servers may be in the directory's list
-        return machine_list.parse_lines(text, servers)
+        return machine_list.parse_lines(text, servers, is_whole_cluster=is_restore)
     return machine_list.parse(text, servers)
 
 

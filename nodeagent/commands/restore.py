@@ -223,7 +223,7 @@ def _restore_cluster(arguments: argparse.Namespace, selection: Selection) -> int
     options = _options_for_one_subject(arguments) | {arguments.what: arguments.what}
     refuse_options(options, "does not go with --machines, which restores all")
     directory = ClusterDirectory(Path(arguments.directory), LocalFiles())
-    request = read_request(arguments, directory, directory.cluster_name())
+    request = read_request(arguments, directory, directory.cluster_name(), is_restore=True)
     restore = make_cluster_restore(arguments, directory, request, arguments.file)
     if arguments.list or arguments.json:
         restore = replace(restore, bootstrap=make_bootstrap(directory.path, say_on_stderr))

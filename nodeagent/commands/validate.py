@@ -98,7 +98,8 @@ def _validate_machines(arguments: argparse.Namespace) -> None:
     from nodeagent.laptop.machines import machine_list
 
     servers = [name for name in arguments.servers.split(",") if name]
-    targets = machine_list.parse_lines(read_machine_list(arguments.machines), servers)
+    text = read_machine_list(arguments.machines)
+    targets = machine_list.parse_lines(text, servers, is_whole_cluster=True)
     machine_list.check_roles(targets)
     if arguments.json:
         print(json.dumps({"machines": _machines_as_json(targets)}, indent=2), flush=True)

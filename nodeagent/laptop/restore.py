@@ -149,7 +149,9 @@ class ClusterRestore:
     def _inspect(self) -> FactsByName:
         targets = self.request.targets
         if not servers_among(targets):
-            raise UsageError("the list has no server: name the machines that are, with --servers")
+            raise UsageError(
+                "none of the machines is a server: choose the servers with --servers NAME,…"
+            )
         self.bootstrap.shell.add_targets(targets)
         facts = self.bootstrap.installer.inspect_all(targets, waits=not self.request.is_plan)
         preflight.check_machines(targets, facts)

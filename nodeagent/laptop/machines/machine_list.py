@@ -59,7 +59,7 @@ def parse(text: str, servers: Sequence[str] = ()) -> tuple[Target, ...]:
 
     If a role is unclear, the count is deferred: the machine may already be a node with a role.
     """
-    targets = parse_lines(text, servers)
+    targets = parse_lines(text, servers, is_whole_cluster=True)
     if any(target.is_role_unclear for target in targets):
         return targets
     managers = [target.name for target in targets if _SWARM_MANAGER_NAME.fullmatch(target.name)]
@@ -132,17 +132,23 @@ def _count_servers(targets: Sequence[Target]) -> int:
     return sum(target.role == "server" for target in targets)
 
 
-def parse_lines(text: str, servers: Sequence[str] = ()) -> tuple[Target, ...]:
+def parse_lines(
+    text: str, servers: Sequence[str] = (), *, is_whole_cluster: bool = False
+) -> tuple[Target, ...]:
     """Read a list of machines in any known format; raises UsageError, with what is wrong in it.
 
     Servers are those in `servers`, by name or by address. Without any, they are those that the list
     gives this role, or else those called `server` with a number. Like host names, these names are
-    the same in upper and lower case.
+    the same in upper and lower case. The only machine of a whole cluster is its server, unless its
+    role or its name says that it is a worker.
     """
     machines = [rows.read_machine(row) for row in _read_rows(text)]
     if not machines:
         raise UsageError(f"the list of machines is empty; each line has {LINE_FORMAT}")
     decisions = _roles_by_option(machines, servers) if servers else rows.decide_roles(machines)
+    is_alone = is_whole_cluster and len(machines) == 1
+    if is_alone and not decisions[0].is_stated and "worker" not in machines[0].name.lower():
+        decisions = [rows.Decision("server", is_stated=True)]
     machines = list(map(_with_name, machines, decisions))
     _check_each_is_listed_once(machines)
     return tuple(

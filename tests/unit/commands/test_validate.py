@@ -58,7 +58,7 @@ def test_a_list_can_be_shown_as_json(encoding: str, capfd: Out) -> None:
     ],
 )
 def test_what_bootstrap_would_refuse_exits_with_2(arguments: str, cause: str, capfd: Out) -> None:
-    write({"list": "webserver 192.0.2.1"})
+    write({"list": "webserver 192.0.2.1\ndb 192.0.2.2"})
     assert main(["validate", *arguments.split()]) == Exit.USAGE
     assert cause in capfd.readouterr().err
 

@@ -73,6 +73,13 @@ def test_a_cluster_is_restored_from_its_newest_backup(site: Site) -> None:
     assert "Up: db" in said
 
 
+def test_a_list_of_one_machine_needs_no_role(site: Site) -> None:
+    Path("new.txt").write_text(f"{SERVER} {SERVER} 10.0.1.1\n")
+    said, exit_code = restore(site, "--plan")
+    assert exit_code == Exit.OK, said
+    assert f"{SERVER}: reading the storage" in said
+
+
 @pytest.mark.parametrize(("lifetimes_s", "expected"), [({}, Exit.OK), ({"db": 3}, Exit.BLOCKED)])
 def test_a_rehearsal_fails_if_the_database_keeps_crashing(
     site: Site, lifetimes_s: dict[str, int], expected: Exit

@@ -69,7 +69,9 @@ def test_a_list_written_by_hand_is_read() -> None:
         pytest.param("server1 a b c\n", (), "'b' is not an address of server1", id="too-many"),
         pytest.param("server_1 a\n", (), "'server_1' is not a host name", id="no-name"),
         pytest.param("server1 a\nserver1 b\n", (), "two machines are called server1", id="twice"),
-        pytest.param("one a\n", (), "0 of these machines would be servers", id="no-server"),
+        pytest.param("one a\ntwo b\n", (), "0 of these machines would be servers", id="no-server"),
+        pytest.param("one a worker\n", (), "0 of these machines", id="one-with-the-role-worker"),
+        pytest.param("worker4 a\n", (), "0 of these machines", id="one-called-worker"),
         pytest.param("one a\n", ("two",), "the list has no 'two'", id="not-in-the-list"),
     ],
 )
@@ -137,6 +139,11 @@ def test_logins_beside_a_directorys_list_keep_their_lines_or_are_workers() -> No
     listed = machine_list.parse("server1 192.0.2.1 10.0.0.1")
     new, known = machine_list.from_logins(["192.0.2.2", "root@192.0.2.1"], (), listed)
     assert (new.role, known) == ("worker", listed[0])
+
+
+@pytest.mark.parametrize("text", ["vps 192.0.2.1", "webserver1 192.0.2.1", "root@192.0.2.1"])
+def test_the_only_machine_of_a_new_cluster_is_its_server(text: str) -> None:
+    assert [target.role for target in machine_list.parse(text)] == ["server"]
 
 
 def test_the_advice_for_masters_names_them() -> None:
