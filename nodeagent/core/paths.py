@@ -266,7 +266,6 @@ STALE_NODE_STATUS = RUN / "unheard"  # the Swarm wrongly lists nodes as down, or
 MTU_MISMATCH = RUN / "mtu-doubt"  # the interface's MTU differs from OWN_MTU
 HOSTNAME_MISMATCH = RUN / "misnamed"  # the Swarm has another name for this node
 REQUEST_SEEN = RUN / "request-seen"  # Consul's leader has not answered a worker's request
-QUORUM_LOST = RUN / "quorum-lost"  # too few of the cluster's servers are alive
 CONSUL_LEGACY_ACLS = RUN / "consul-legacy-acls"  # a server has a leader, but no ACL system
 CONSUL_ALONE = RUN / "consul-alone"  # Consul has found no other member through cloud auto-join
 

@@ -20,7 +20,6 @@ ReasonCode = Literal[
     "other-consul-running",  # a Consul that is not this node's has its ports
     "certificate-invalid",  # missing, for another node, expired, or not valid yet
     "other-gossip-key",  # Consul's keyring lacks the key of secrets.json
-    "quorum-lost-for-good",  # for longer than a reboot takes
     # Of the Engine
     "options-record-damaged",  # it is not known which options in daemon.json are nodeagent's
     "options-rolled-back",  # the Engine did not run with the spec's options

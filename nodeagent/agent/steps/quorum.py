@@ -34,7 +34,6 @@ from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import ABSENT, Member
 from nodeagent.machine.protocols import Host
-from nodeagent.shared.reason_codes import ReasonCode
 from nodeagent.shared.records import kv_keys
 from nodeagent.shared.records.backup_records import RestoreProgress, RestoreRecord
 from nodeagent.shared.records.drain_records import DrainRequest
@@ -44,8 +43,6 @@ from nodeagent.spec.address import node_address
 from nodeagent.spec.keys import server_names
 from nodeagent.spec.spec import NodeSpec, Spec
 
-# Machines that reboot, or are started by hand, are back within this time.
-LOST_FOR_GOOD_S = 900.0
 # Cloud auto-join also finds the node itself. Consul counts a join to itself as a success, and stops
 # retrying until it is restarted. With one restart a minute on each node, a whole cluster stays
 # within the clouds' rate limits.
@@ -81,7 +78,6 @@ class QuorumState:
     # The keys of a `leave`, or of a drain for a restart, that this node has no more use for.
     outdated_requests: tuple[str, ...] = ()
     had_quorum: bool = False  # this is a server, and it was in the cluster when that had a quorum
-    lost_grace: GracePeriod = GracePeriod(paths.QUORUM_LOST)  # runs while a majority is missing
     is_alone: bool = False  # it uses cloud auto-join, sees no other node, and never was in a Swarm
     alone_grace: GracePeriod = GracePeriod(paths.CONSUL_ALONE)
     legacy_acls_grace: GracePeriod = GracePeriod(paths.CONSUL_LEGACY_ACLS)
@@ -118,7 +114,6 @@ def observe(spec: NodeSpec, host: Host) -> QuorumState:
         address,
         leader,
         members=host.consul.members() if needs_members else (),
-        lost_grace=GracePeriod.observe(host, paths.QUORUM_LOST),
         legacy_acls_grace=GracePeriod.observe(host, paths.CONSUL_LEGACY_ACLS),
     )
     # After a power cut, Raft finds its peers again. Gossip tries each only once, and Consul
@@ -303,8 +298,6 @@ def diff(spec: NodeSpec, state: QuorumState) -> Plan:
 
 def _diff_with_leader(spec: NodeSpec, state: QuorumState) -> Plan:
     """Make sure that Consul knows this node's token and the ACLs, and DNS names the servers."""
-    if state.lost_grace.is_started:
-        return change(state.lost_grace.clear())
     if state.is_token_known is None:
         return _wait_for_acls(spec, state)
     if not state.is_token_known:
@@ -361,20 +354,14 @@ def _wait_for_servers(
 ) -> Plan:
     """Wait for more servers; `missing` are the addresses in `join` at which there is no member."""
     details = f"; not seen: {', '.join(missing)}" if missing else ""
-    code: ReasonCode = ""
     if state.had_quorum and server_count < spec.majority:
-        lost_for_s = state.lost_grace.elapsed_s()
-        if lost_for_s is None:
-            return change(state.lost_grace.start())
         details += (
             f"; if servers are gone for good, on your computer: {laptop_command(spec.cluster)}"
         )
-        if lost_for_s >= LOST_FOR_GOOD_S:
-            code = "quorum-lost-for-good"
     awaited = f"Consul's quorum: {server_count} of {spec.servers} servers are alive{details}"
     if state.is_alone:
         return _retry_auto_join(spec, state, awaited)
-    return wait(awaited, code=code)
+    return wait(awaited)
 
 
 def _retry_auto_join(spec: NodeSpec, state: QuorumState, awaited: str) -> Plan:
