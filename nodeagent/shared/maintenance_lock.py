@@ -75,7 +75,19 @@ class MaintenanceLock:
         return holders
 
     @property
-    def unchanged(self) -> tuple[Op, Op]:
-        """The checks that begin the transaction in which the lock is taken."""
-        keys = self.keys
-        return self.entry.unchanged(keys.restart_lock), self.slot_entry.unchanged(keys.update_slot)
+    def unchanged(self) -> tuple[Op, ...]:
+        """The checks that begin the transaction in which the lock is taken.
+
+        Consul lets a worker check that a key does not exist only if it may write that key.
+        """
+        check = self.entry.unchanged(self.keys.restart_lock)
+        if not self.slot_entry.index:
+            return (check,)
+        return check, self.slot_entry.unchanged(self.keys.update_slot)
+
+    @property
+    def checks_for_slot(self) -> tuple[Op, ...]:
+        """As `unchanged`. Nobody checks the slot before it exists, so the other key is changed."""
+        if self.slot_entry.index or self.entry.session:
+            return self.unchanged
+        return *self.unchanged, Op("set", self.keys.restart_lock, f"{self.entry.value} ")

@@ -61,7 +61,9 @@ from nodeagent.machine.pki.local_pki import LocalPki
 from nodeagent.machine.probes.local_probes import LocalProbes
 from nodeagent.machine.probes.protocol import HttpResponse
 from nodeagent.machine.protocols import Resolver
+from nodeagent.shared.maintenance_lock import MaintenanceLock
 from nodeagent.shared.records import kv_keys
+from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.reports import cluster_status
 from nodeagent.spec import cluster_secrets
 from nodeagent.spec.cluster_secrets import node_token
@@ -592,6 +594,24 @@ def test_a_containers_service_is_distinguished_from_the_nodes(rig: Rig) -> None:
     }
     rig.agent.deregister(service["ID"])
     assert rig.agent.container_services() == {}
+
+
+def test_a_worker_may_take_the_maintenance_lock_before_any_update(rig: Rig) -> None:
+    """Consul allows `check-index` with read access, but `check-not-exists` only with write."""
+    secret, node, keys = Secret(str(uuid.uuid4())), rig.other.self(), KvKeys(SPEC.key_prefix)
+    assert node is not None
+    own = acls.node_policy(SPEC, node.node_name)
+    rig.agent.put_policy(own)
+    rig.agent.put_token(Token(str(uuid.uuid4()), (own.name,), "a worker", secret))
+    worker = rig.showing(secret)
+    rig.agent.transact(Op("delete", keys.update_slot), Op("delete", keys.restart_lock))
+    with pytest.raises(HostError, match="Permission denied"):
+        worker.transact(ABSENT.unchanged(keys.update_slot))
+    before_any_update = MaintenanceLock(keys)
+    assert worker.transact(*before_any_update.unchanged)
+    assert rig.agent.transact(*before_any_update.checks_for_slot, Op("set", keys.update_slot, "a"))
+    assert not worker.transact(*before_any_update.unchanged)
+    assert worker.transact(*MaintenanceLock.among(keys, rig.agent.get(keys.prefix)).unchanged)
 
 
 def test_a_worker_may_register_any_name_but_the_clusters(rig: Rig) -> None:
@@ -1644,10 +1664,11 @@ def test_the_laptop_takes_the_maintenance_lock_over(kind, request) -> None:
     """The model of the laptop's tests answers as Consul does to the script that servers run."""
     laptop = Laptop()
     if kind == "real":
-        tokens = request.getfixturevalue("real_rig").agent._tokens
+        rig = request.getfixturevalue("real_rig")
 
         def run_script(_server, path, body):
-            script = remote_consul.SCRIPT.replace(str(paths.CONSUL_TOKENS), str(tokens))
+            script = remote_consul.SCRIPT.replace(str(paths.CONSUL_TOKENS), str(rig.agent._tokens))
+            script = script.replace("127.0.0.1", rig.address)
             command = [sys.executable, "-", "8500", path, body]
             return subprocess.check_output(command, input=script, text=True)
 

@@ -407,7 +407,7 @@ class RollingUpdate:
         are_all_there = all(node.runs_engine for node in model.members)
         if seen and not seen.entry.session and self.due and are_all_there:
             # f5d88bf2 compares only the slot itself.
-            checks = () if model.servers[0].release == OLD_DIGEST else seen.unchanged
+            checks = () if model.servers[0].release == OLD_DIGEST else seen.checks_for_slot
             if store.transact(*checks, self._write(self.due[0].hostname, "drain", seen)):
                 self._drain(self.due.pop(0))
 

@@ -525,7 +525,7 @@ class FakeConsul:
         if values + sum(len(json.dumps(op.key)) for op in ops) > _MAX_BYTES or len(ops) > 64:
             raise HostError("write to", "Consul", "413 Request body too large")
         for op in ops:
-            level = "read" if op.verb.startswith("check") else "write"
+            level = "read" if op.verb == "check-index" else "write"
             self._require(f"key:{op.key}", level)
         if not all(self._can_do(op) for op in ops):
             return False

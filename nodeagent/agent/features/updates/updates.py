@@ -705,7 +705,7 @@ class RollingUpdateState:
 
 def _write_slot(spec: NodeSpec, state: RollingUpdateState, slot: UpdateSlot, reason: str) -> Change:
     key, lock = KvKeys(spec.key_prefix).update_slot, state.lock
-    checks = lock.unchanged if slot.node else ()
+    checks = lock.checks_for_slot if slot.node else ()
     return UpdateRecord(key, slot.dump(), lock.slot_entry.index, reason, checks)
 
 
