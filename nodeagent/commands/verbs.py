@@ -147,7 +147,7 @@ GROUPS = {
 #: What `nodeagent --help` lists, on one screen: what an owner with a laptop needs.
 EVERYDAY_VERBS = (
     *("bootstrap", "adopt", "status", "diagnose", "logs", "ssh", "exec", "push", "add", "remove"),
-    *("drain", "move", "reboot", "update", "backup", "restore", "recover", "uninstall"),
+    *("drain", "reboot", "update", "backup", "restore", "recover", "uninstall"),
 )
 
 #: The verbs that only the agent and systemd run. No help lists them, and none is ever suggested.

@@ -52,6 +52,7 @@ STEP_LAYERS = {
     "members": "swarm",
     "labels": "swarm",
     "volumes": "swarm",
+    "locations": "swarm",
     "drain": "swarm",
     "room": "use",
     "names": "use",

@@ -197,7 +197,9 @@ class Locations:
         )
 
     def _has_copy(self, node: SwarmNode, volume: str) -> bool:
-        return volume in (self.reported_volumes(node) or ())
+        """By its last report, even if it is down; a new machine with its name reports for itself."""
+        reported, is_replaced = self._reports.get(node.name), self.is_lost(Location("", node.id))
+        return reported is not None and volume in reported.names and not is_replaced
 
     def _allowed_ids(self, service: SwarmService) -> set[str]:
         return {node.id for node in self.swarm.nodes if not holds.unmet_constraints(service, node)}
@@ -228,7 +230,12 @@ class Locations:
 
 
 def _has_run(task: SwarmTask) -> bool:
-    return task.state == "running" or task.has_run
+    """Whether it has had its volumes. One that is starting may yet fail, and go elsewhere."""
+    return (
+        task.state == "running"
+        or task.has_run
+        or (task.state == "shutdown" and bool(task.container_id))
+    )
 
 
 def _sources(task: SwarmTask) -> set[str]:

@@ -1668,8 +1668,7 @@ def test_the_laptop_takes_the_maintenance_lock_over(kind, request) -> None:
 
         def run_script(_server, path, body):
             script = remote_consul.SCRIPT.replace(str(paths.CONSUL_TOKENS), str(rig.agent._tokens))
-            script = script.replace("127.0.0.1", rig.address)
-            command = [sys.executable, "-", "8500", path, body]
+            command = [sys.executable, "-", f"1850{rig.address[-1]}", path, body]
             return subprocess.check_output(command, input=script, text=True)
 
         vars(laptop.shell)["_ask_consul"] = run_script

@@ -57,6 +57,7 @@ class Move:
         records, swarm = ClusterRecords.read(self.spec, self.host), Swarm.read(self.host)
         if self.service not in swarm.by_name:
             raise UsageError(f"the Swarm has no service {self.service}: see docker service ls")
+        restore_volumes.refuse_outdated(records.outdated(*records.nodes), self.directory)
         own = [each for each in records.restores if self.service in each.services]
         if own and (own[-1].is_unfinished or own[-1].state == "done") and self._continue(own[-1]):
             return
@@ -153,7 +154,6 @@ class Move:
             if name not in records.nodes or swarm.ready_node(name) is None:
                 ready = ", ".join(filter(swarm.ready_node, sorted(records.nodes)))
                 raise RefusedError(f"{name} is not a ready node. These are: {ready}")
-        restore_volumes.refuse_outdated(records.outdated(move.node, move.source), self.directory)
         restore_volumes.check_admitted(move, swarm)
         for service in map(swarm.by_name.__getitem__, move.services):
             if service.is_updating or (service.is_job and swarm.running_tasks(service)):

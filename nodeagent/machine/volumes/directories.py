@@ -48,7 +48,7 @@ def changes_since(top: Path, since: float) -> frozenset[ChangedFile]:
     )
 
 
-def touch(files: Iterable[ChangedFile]) -> None:
+def mark_as_changed(files: Iterable[ChangedFile]) -> None:
     """Update the time of their inodes' last change, and nothing else, so that restic reads them."""
     for file in files:
         with _as_host_error("touch", Path(file.path)):

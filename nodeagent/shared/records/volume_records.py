@@ -67,6 +67,7 @@ class Location:
     swarm_id: str
     machine_id: str = ""  # its node id in Consul, which stays if it joins the Swarm again
     repository: str = ""
+    was_reported: bool = False  # the node has had the volume; the owner can label it before that
 
 
 @frozen_dataclass
@@ -281,6 +282,7 @@ class VolumeRestore:
     # The node whose copy is backed up and set aside first, and its id in Consul.
     source: str = ""
     source_id: str = ""
+    since: Seconds = 0.0  # when it has got its state, if it has a source
     is_move: bool = False  # it restores what its source has saved
     saved: tuple[VolumeBackup, ...] = ()  # what it has replaced
     is_save_error: bool = False  # the error is that of the source

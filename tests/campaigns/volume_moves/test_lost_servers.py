@@ -21,7 +21,7 @@ def test_recover_names_the_lost_volumes_with_their_restore(lab, tmp_path):
 
         recover = "nodeagent recover demo --gone server2 --gone server3 --yes"
         [restore] = [each for each in owner.refused(recover) if " restore " in each]
-        assert volumes.wait_for_notice(owner, "on server3, which is lost") == [f"{restore} "]
+        assert volumes.wait_for_notice(owner, "on server3, which is lost") == [restore]
         finding = advice.only_finding(server, "site_db", "on server3, which is lost")
         assert finding["fix"] == [f"{restore}  # on your computer"]
         assert volumes.started_containers(server) == []

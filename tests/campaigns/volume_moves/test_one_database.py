@@ -132,16 +132,15 @@ def test_a_restore_onto_another_node_is_undone(owner):
 
 
 def test_a_move_whose_target_dies_leaves_the_service_where_it_was(owner):
-    """The target is cut off once the database has stopped."""
+    """The target is cut off as the database stops. Consul still hears of it through the source."""
     server, home, target = owner["server1"], owner["worker2"], owner["worker1"]
     volumes.wait_released(server)
     held = "docker service inspect site_db | grep -q nodeagent.volumes"
     cut = f"until {held}; do sleep 0.1; done; ip route add blackhole {target.address}"
     server.sh(f"systemd-run --collect --unit cut sh -c '{cut}'")
-    home.sh(f"ip route add blackhole {target.address}")
     with volumes.writing([home], "site_db") as writes:
         said = owner.laptop.type("nodeagent move demo site_db worker1")
-    cluster.on_all([server, home], f"ip route del blackhole {target.address}")
+    server.sh(f"ip route del blackhole {target.address}")
     assert ("worker1 has gone down" in said, said.endswith("exit 6")) == (True, True), said
     assert writes.rows <= volumes.written_rows(home, "site_db")
     assert advice.labelled(server, "site_tables") == ["worker2"]

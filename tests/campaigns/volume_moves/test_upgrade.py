@@ -32,7 +32,6 @@ def test_it_gets_its_records_and_restores_its_backups(lab, tmp_path):
 
         upgrade_laptop(owner)
         releases.install(lab, server, cluster.release())
-        advice.wait_recorded(server, "site_tables", "worker1")
         assert "push demo --upgrade" in owner.laptop.type("nodeagent move demo site_db server1")
         site.insert(worker, "mixed")
         said = " ".join(owner.laptop.must("nodeagent restore demo site_db").split())
@@ -40,6 +39,7 @@ def test_it_gets_its_records_and_restores_its_backups(lab, tmp_path):
         assert site.rows(worker) == "old"
 
         owner.laptop.must("nodeagent push demo --upgrade")
+        advice.wait_recorded(server, "site_tables", "worker1")
         question = advice.only_finding(server, "notes", "it is not known which is the live one")
         assert advice.labelled(server, "notes") == []
         server.sh(question["evidence"][0].removeprefix("if it is on server1: "))

@@ -338,7 +338,7 @@ def test_tasks_are_not_listed_at_rest(monkeypatch: pytest.MonkeyPatch) -> None:
     shop = shop_with_web()
     move(shop)
     shop.round(drain_records.MAX_MOVE_TIMEOUT_S)
-    monkeypatch.delattr(type(shop["server11"].engine), "swarm_service_tasks")
+    monkeypatch.setattr(type(shop["server11"].engine), "swarm_service_tasks", lambda _: 1 / 0)
     shop.round()
     assert shop.messages["drain"] == "nothing is moved from here"
 

@@ -139,7 +139,9 @@ class Shell:
         output: IO[bytes] | None = None,
         stdin: IO[bytes] | None = None,
     ) -> int:
-        """Run `drain` on a server, for any node."""
+        """Run `drain` on a server, for any node; or `move`, which that server carries out."""
+        if arguments[:1] == ("move",):
+            return self.call(machine, script, *arguments, timeout_s=1).exit_code
         assert (script, arguments[0], stdin) == (RUN_NODEAGENT, "drain", None)
         asked, node = self._log_in(machine, script), self.nodes[arguments[-1]]
         if not asked.is_server and asked is not node:  # a worker can drain only itself

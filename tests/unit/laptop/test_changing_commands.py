@@ -58,7 +58,7 @@ def with_a_longer_list(monkeypatch):
 
 
 def with_work_on_the_nodes(monkeypatch):
-    """A node does all the work of `adopt --options`, `backup --now` and `update --now`."""
+    """A node does all the work of `adopt --options`, `move`, `backup --now` and `update --now`."""
     laptop = a_cluster(monkeypatch)
     read, change = laptop.shell._read, laptop.shell._change
 
@@ -85,7 +85,7 @@ def with_work_on_the_nodes(monkeypatch):
         )
 
     def change_more(node, script, arguments, stdin):
-        if "--now" not in arguments and "--options" not in script:
+        if {"--now", "move"}.isdisjoint(arguments) and "--options" not in script:
             return change(node, script, arguments, stdin)
         node.reported["has_worked"] = True
         return 0
@@ -142,6 +142,9 @@ SCENARIOS = {
         needs_logins=False,
     ),
     "drain": Scenario("cedar", lambda laptop: bool(laptop["cedar"].drained_by), needs_logins=False),
+    "move": Scenario(
+        "db daisy", lambda laptop: bool(workers_of(laptop)), with_work_on_the_nodes, False
+    ),
     "reboot": Scenario("", lambda laptop: [laptop[name].boots for name in NAMES] == [1] * 4),
     "update": Scenario(
         "--now", lambda laptop: bool(workers_of(laptop)), with_work_on_the_nodes, False

@@ -60,7 +60,8 @@ def observe(spec: NodeSpec, host: Host) -> AwaitedState:
         _awaited_here(published or AwaitedVolumes(), host, node_id),
         handled,
         schedule.blocked_names(host.files),
-        is_intact=all(place.name in host.files.names(place.parent) for place in places),
+        is_intact=all(place.name in host.files.names(place.parent) for place in places)
+        and not any(each.is_pending for each in handled.values()),
         is_in_swarm=bool(node_id),
         is_job_running=host.systemd.unit(JOB.unit).active != "inactive",
     )

@@ -50,7 +50,7 @@ def add_to(listing: BackupListing, spec: NodeSpec, host: Host) -> BackupListing:
             locations = read_locations(spec, host, records.entries)
             volumes = list(_by_record(volumes, locations))
             for problem in volume_locations.find_problems(locations, holds.directory_name(spec)):
-                notes.append(": ".join([problem.message, *map(str, problem.fix)]))
+                notes += [problem.message, *(f"  {fix}" for fix in problem.fix)]
     for name, each in reports.items():
         if each.failures(name):
             failures[f"volumes on {name}"] = "; ".join(each.failures(name))

@@ -147,22 +147,28 @@ def update_blocks(host: Host, engine: VolumeEngine, awaited: Sequence[AwaitedVol
             host.files.write(paths.BLOCKED_VOLUMES, text, 0o600)
 
         for name in handled.keys() - {volume.source for volume in awaited}:
+            if handled[name].is_pending:
+                blocked = _block(host, engine, AwaitedVolume(name))
+                handled[name] = replace(blocked, is_created=True)
             _release(host, engine, name, handled.pop(name))
             save()
         for volume in awaited:
             before = handled.get(volume.source, Blocked())
             place = Path(before.place)
             if not before.has_link or place.name not in host.files.names(place.parent):
-                handled[volume.source] = _block(host, engine, volume)
+                is_new = not volume.path and volume.name not in engine.volumes_by_name()
+                if is_new:  # first, so that a kill leaves no volume that nothing removes
+                    before = handled[volume.source] = Blocked(is_pending=True, is_created=True)
+                    save()
+                blocked = _block(host, engine, volume)
+                handled[volume.source] = replace(blocked, is_created=before.is_created)
                 save()
 
 
 def _block(host: Host, engine: VolumeEngine, volume: AwaitedVolume) -> Blocked:
     """A directory that is missing needs nothing: the Engine starts no task without it."""
-
     existing = engine.volumes_by_name().get(volume.name)
-    is_created = existing is None and not volume.path
-    if is_created:
+    if existing is None and not volume.path:
         mount = Mount({"VolumeOptions": {"Labels": dict(volume.labels)}})
         existing = engine.create_volume(volume.name, mount)
     if existing is not None and (existing.is_device or existing.driver != "local"):
@@ -176,7 +182,7 @@ def _block(host: Host, engine: VolumeEngine, volume: AwaitedVolume) -> Blocked:
         log.warning("%s", error)
     if host.files.exists(place):
         return Blocked()
-    return Blocked(str(place), is_blocked(place), is_created)
+    return Blocked(str(place), is_blocked(place))
 
 
 def _release(host: Host, engine: VolumeEngine, name: str, blocked: Blocked) -> None:
@@ -189,9 +195,10 @@ def _release(host: Host, engine: VolumeEngine, name: str, blocked: Blocked) -> N
         host.files.remove(place)
     if host.files.exists(place) or is_set_aside(place):
         host.files.remove_tree(empty)
-        return
-    host.files.move(empty, place)
-    if blocked.is_created and not host.files.names(place.parent)[1:]:  # and has no download
+    else:
+        host.files.move(empty, place)
+    has_nothing = directories.is_empty(place) and not host.files.names(place.parent)[1:]
+    if blocked.is_created and has_nothing:  # not even a download
         with contextlib.suppress(HostError):  # the Engine may be off
             engine.remove_volume(name)
 

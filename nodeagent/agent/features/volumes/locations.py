@@ -10,6 +10,7 @@ import contextlib
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
+from functools import cached_property
 from pathlib import Path
 
 from nodeagent.agent.converge.changes import Change
@@ -40,6 +41,7 @@ from nodeagent.shared.service_state import SwarmListing
 from nodeagent.shared.volume_locations import DataProblem, Locations
 from nodeagent.spec.spec import NodeSpec
 
+SUMMARY = "this node has reported its volumes"
 MAX_REPORTED = 2000  # volumes of one node
 _ANONYMOUS_VOLUME = re.compile(r"[0-9a-f]{64}")
 
@@ -88,20 +90,20 @@ def _own_volumes(host: Host) -> tuple[str, ...]:
 
 def diff(spec: NodeSpec, state: LocationsState) -> Plan:
     keys = KvKeys(spec.key_prefix)
-    if state.volumes is not None and (state.volumes or state.published.value):
+    if state.volumes is not None:
         text = json_records.dump(LocalVolumes(state.volumes))
         if text != state.published.value:
             key, reason = keys.local_volumes(state.node), "report which volumes this node has"
             return change(UpdateRecord(key, text, state.published.index, reason))
     if state.cluster is None:
-        return done("a server records on which node each volume is")
+        return done(SUMMARY)
     cluster, locations = state.cluster
     if changes := list(_Recorder(cluster, locations).changes()):
         return change(*changes)
     problems = volume_locations.find_problems(locations, holds.directory_name(spec))
     if notice := _notice(problems):
         return done(notice, notice=notice)
-    return done("each volume's node is recorded")
+    return done(SUMMARY)
 
 
 def _notice(problems: Sequence[DataProblem]) -> str:
@@ -111,7 +113,7 @@ def _notice(problems: Sequence[DataProblem]) -> str:
     first = problems[0]
     command = "".join(f": {fix.command}" for fix in first.fix if first.kind == "lost")
     which = f"this and {len(problems) - 1} more" if problems[1:] else "this"
-    return f"{safe_line(first.message)}{command} (nodeagent diagnose explains {which})"
+    return f"{safe_line(first.message)} (nodeagent diagnose explains {which}){command}"
 
 
 @frozen_dataclass
@@ -153,16 +155,23 @@ class _Recorder:
             return nodes
         if not nodes:
             candidates = locations.candidates(volume)
-            return candidates if len(candidates) == 1 else []
+            return candidates if len(candidates) == 1 and self._have_all_reported else []
         return [node for node in nodes if not self._is_deleted(volume, node)]
+
+    @cached_property
+    def _have_all_reported(self) -> bool:
+        """A node of an earlier release may have a copy that nothing else shows."""
+        names = self.cluster.alive.intersection(self.cluster.registered)
+        return all(self.locations.keys.local_volumes(n) in self.cluster.entries for n in names)
 
     def _is_deleted(self, volume: str, node: SwarmNode) -> bool:
         """Whether the owner has removed both the volume and its services."""
         reported = self.locations.reported_volumes(node)
-        is_absent = reported is not None and volume not in reported and not volume.startswith("/")
+        last = self.locations.location_of(volume)
+        if reported is None or volume in reported or not (last and last.was_reported):
+            return False
         services = {service.name: service for service in self.locations.swarm.services}
-        was_seen = volume in self.locations.history.volumes  # a new label comes before its volume
-        return is_absent and was_seen and not backup_volumes.users(services, [volume])
+        return not backup_volumes.users(services, [volume])
 
     def _nodes_after(self, restore: VolumeRestore) -> dict[str, list[SwarmNode]]:
         """Return the nodes that are to have the label of each of its volumes that has a record."""
@@ -238,7 +247,10 @@ class _Recorder:
         if node.state != "ready" or machine_id != self._machine_id(node.name):
             return location
         records = ClusterRecords(self.locations.keys, self.cluster.entries, {})
-        return Location(node.name, node.id, machine_id, records.repository_of(node.name))
+        reported = self.locations.reported_volumes(node) or ()
+        was_reported = location.was_reported or volume in reported
+        repository = records.repository_of(node.name)
+        return Location(node.name, node.id, machine_id, repository, was_reported)
 
 
 STEP = Step("locations", requires=("services",), observe=observe, diff=diff, is_vital=False)

@@ -111,7 +111,7 @@ class NodeRestore:
         """A newer restic brings an earlier download up to date. An older one starts again."""
         earlier, version = self.result.downloads[name], restic.version()
         files, download = self.host.files, self._beside(Path(earlier.place), "download")
-        self._record_download(name, replace(earlier, inode=0))
+        self._record_download(name, replace(earlier, inode=0, snapshot_id=backup.snapshot_id))
         options = ["--delete"]
         if not earlier.inode or version < UPDATE_SINCE:
             files.remove_tree(download)
@@ -137,10 +137,8 @@ class NodeRestore:
         line = f"{name} is back, as it was on {format_time(backup.taken_at)}"
         if backup.consistency != "consistent":
             line += f"; that backup {consequence(backup)}"
-        inode, snapshot_id = directories.inode(stored[0]), backup.snapshot_id
-        self._record_download(
-            name, replace(earlier, inode=inode, line=line, snapshot_id=snapshot_id)
-        )
+        done = replace(self.result.downloads[name], inode=directories.inode(stored[0]), line=line)
+        self._record_download(name, done)
 
     def exchange(self) -> dict[str, str]:
         """Put the downloads in their places; return `VolumeBackup.created` of each, by name."""

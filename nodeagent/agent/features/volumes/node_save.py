@@ -122,7 +122,7 @@ class NodeSave:
             return _described(backup, stored)
         self._refuse_other_containers()
         for source in sources.values():  # a write through mmap can leave a file's times unchanged
-            directories.touch(directories.changes_since(source, self.result.copied_at))
+            directories.mark_as_changed(directories.changes_since(source, self.result.copied_at))
         parent_ids = {name: each.snapshot_id for name, each in self.result.backups.items()}
         stored = replace(backup, parent_ids=parent_ids).at_rest()
         if self._containers():

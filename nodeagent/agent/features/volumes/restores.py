@@ -72,6 +72,8 @@ from nodeagent.spec.spec import NodeSpec
 MAX_MESSAGE_CHARACTERS = 4000  # of a node's result
 UNBLOCK_TIMEOUT_S = 30.0  # for the nodes to let a service start empty; one may be paused
 KEEP_ENDED_S = DAY_S
+RESPONSE_TIMEOUT_S = 120.0  # for a node to begin, while services are stopped
+_NOT_SET_ASIDE = ("pending", "copied")
 
 
 @frozen_dataclass
@@ -203,13 +205,17 @@ def _advance_restores(records: ClusterRecords, swarm: Swarm, now: float) -> Iter
         if restore.state == "ended" and now - restore.at > KEEP_ENDED_S and not is_needed:
             key = records.keys.volume_restore(restore.id)
             yield DeleteKeys((key,), "forget a restore of volumes that has ended")
-        advanced = _advanced(restore, records, swarm)
+        advanced = _advanced(restore, records, swarm, now)
+        if advanced.state != restore.state and restore.source:
+            advanced = replace(advanced, since=now)
         if advanced != restore:
             reason = f"record that a restore of volumes on {restore.node} is {advanced.state}"
             yield from records.write_restore(advanced, reason)
 
 
-def _advanced(restore: VolumeRestore, records: ClusterRecords, swarm: Swarm) -> VolumeRestore:
+def _advanced(
+    restore: VolumeRestore, records: ClusterRecords, swarm: Swarm, now: float
+) -> VolumeRestore:
     """Return a restore in the state that follows from the nodes' reports and the tasks."""
     if restore.state == "done":
         have_started = all(
@@ -230,8 +236,10 @@ def _advanced(restore: VolumeRestore, records: ClusterRecords, swarm: Swarm) -> 
     if save.state == "failed":
         error = f"on {restore.source}, nodeagent {safe_line(save.message)}"
         return replace(failed(restore, error), is_save_error=True)
-    if node := _missing_node(restore, records):
+    if node := _missing_node(restore, records, swarm):
         return failed(restore, f"{node} has gone down")
+    if now - restore.since > RESPONSE_TIMEOUT_S and (node := _idle_node(restore, records)):
+        return failed(restore, f"the agent of {node} does not respond, or is paused")
     return restore if restore.state == "exchanging" else _next_state(restore, records)
 
 
@@ -268,11 +276,25 @@ def _with_saved(restore: VolumeRestore, records: ClusterRecords) -> VolumeRestor
     return replace(restore, volumes=tuple(volumes))
 
 
-def _missing_node(restore: VolumeRestore, records: ClusterRecords) -> str:
+def _idle_node(restore: VolumeRestore, records: ClusterRecords) -> str:
+    """Return the node that has not begun its part, although the services are stopped for it."""
+    if restore.state == "saving" and restore.source:
+        return restore.source if save_result(restore, records).state in _NOT_SET_ASIDE else ""
+    if restore.state != "exchanging" or not restore.changes_node:
+        return ""
+    result = _result(restore, records)
+    downloads = result.downloads.values()
+    final_ids = {each.backup.snapshot_id for each in restore.volumes if each.backup}
+    has_begun = restore.is_move and any(each.snapshot_id in final_ids for each in downloads)
+    return restore.node if result.state == "downloaded" and not has_begun else ""
+
+
+def _missing_node(restore: VolumeRestore, records: ClusterRecords, swarm: Swarm) -> str:
     """Return a node that is down, if the other node's services would have to wait for it."""
     if not restore.changes_node or (restore.state == "downloading" and not restore.is_move):
         return ""
-    if records.report_of(restore.node, restore.consul_id) is None:
+    states = {node.state for node in swarm.nodes if node.name == restore.node}
+    if records.report_of(restore.node, restore.consul_id) is None or states <= {"down"}:
         return restore.node
     is_source_down = records.report_of(restore.source, restore.source_id) is None
     return restore.source if is_source_down and restore.state != "exchanging" else ""
@@ -302,7 +324,7 @@ def failed(restore: VolumeRestore, error: str, *, is_damaged: bool = False) -> V
 
 def _after_return(restore: VolumeRestore, records: ClusterRecords, swarm: Swarm) -> VolumeRestore:
     """Hold the services until they run where they ran before, or they could start anywhere."""
-    if save_result(restore, records).state != "returned":
+    if restore.source and save_result(restore, records).state != "returned":
         return restore
     if restore.is_awaited:
         return replace(restore, state="waiting")
@@ -373,7 +395,7 @@ def allowed_nodes(
 
 def _stops_services(restore: VolumeRestore, records: ClusterRecords) -> bool:
     if restore.state == "returning":
-        return save_result(restore, records).state != "returned"
+        return save_result(restore, records).state not in (*_NOT_SET_ASIDE, "returned")
     return restore.state in ("saving", "exchanging")
 
 

@@ -159,6 +159,7 @@ class Blocked:
     place: str = ""  # where its directory belongs; "": it has data here
     has_link: bool = False  # False: that directory is missing anyway
     is_created: bool = False  # the volume exists only for that
+    is_pending: bool = False  # the volume is about to be created and blocked
 
 
 @frozen_dataclass

@@ -66,6 +66,12 @@ def backups(hours_ago: float, **others: Any) -> dict[str, Any]:
     return {"backups": json.dumps({"every_s": 3600, "since": at, "taken_at": at, **others})}
 
 
+ON_STRAY_COPY = {
+    "kind": "wrong-copy",
+    "service": "shop_db",
+    "volumes": ["shop_data"],
+    "message": "service shop_db uses a stray copy of shop_data on worker2; its data is on worker1",
+}
 DB_ON_WORKER = {"service": "shop_db", "node": "worker1", "hostnames": ["worker1"]}
 DB_VOLUME = {"name": "shop_db", "services": ["db"], "found_at": 1, "taken_at": NOW - 4 * 3600}
 SILENT = {"is_sending": True, "silent_peers": ["worker-d1"], "are_peers_new": False}
@@ -96,6 +102,7 @@ CASES = (
         "deletes 19 backups in 2 h",
         backups(0, expiring=19, expires_at=NOW + 7200),
     ),
+    Case("stray", "swarm.locations", "uses a stray copy", {"swarm.locations": [ON_STRAY_COPY]}),
     Case("volume", "swarm.data", "shop_db has data on worker1", {"swarm.data": [DB_ON_WORKER]}),
     Case(
         "restart",

@@ -161,11 +161,11 @@ def test_a_logged_address_that_no_task_has_is_old_unless_it_is_a_clients(
     ],
     ids=["just-moved", "its-node-is-drained", "has-new-data", "moved-on-purpose"],
 )
-def test_a_task_that_has_left_its_volume_is_brought_back_only_if_that_is_safe(
+def test_a_task_that_has_left_its_bind_mount_is_brought_back_only_if_that_is_safe(
     constraints: list[str], availability: str, moved_s_ago: int, kind: str, fix: list[str] | None
 ) -> None:
     node = Node()
-    mount = {"Type": "volume", "Source": "notes", "Target": "/data"}
+    mount = {"Type": "bind", "Source": "/srv/notes", "Target": "/data"}
     node.add_service("web", container_spec={"Mounts": [mount]})
     spec, task = node.api["/services"][0]["Spec"], node.api["/tasks"][0]
     spec["Mode"] = {"Replicated": {"Replicas": 1}}

@@ -9,7 +9,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from nodeagent.agent.features.volumes import job, repositories, schedule
+from nodeagent.agent.features.volumes import node_restore, repositories, schedule
 from nodeagent.agent.features.volumes.job import VolumeJob
 from nodeagent.core import json_records, paths
 from nodeagent.core.errors import CommandFailed
@@ -47,15 +47,17 @@ class Node:
             "EXCHANGE_LOCK",
         ):
             monkeypatch.setattr(paths, name, top / name)
-        self.restic = Mock(Restic, restore=Mock(side_effect=self._download))
+        self.restic = Mock(
+            Restic, restore=Mock(side_effect=self._download), version=lambda: (0, 15)
+        )
         self.damaged = ""  # the id of a snapshot
         monkeypatch.setattr(repositories, "restic_for", Mock())
         monkeypatch.setattr(storage, "repository_below", lambda *_: self.restic)
         monkeypatch.setattr(directories, "flush", lambda _path: None)
-        monkeypatch.setattr(job, "MIN_FREE_BYTES", 0)
+        monkeypatch.setattr(node_restore, "MIN_FREE_BYTES", 0)
         self.host = Mock(files=LocalFiles(), clock=FakeClock())
 
-    def _download(self, snapshot_id: str, directory: Path, **_: bool) -> None:
+    def _download(self, snapshot_id: str, directory: Path, *_: str) -> None:
         if snapshot_id == self.damaged:
             raise CommandFailed("restic restore", 1, "ciphertext verification failed")
         (directory / snapshot_id).mkdir()
@@ -69,7 +71,7 @@ class Node:
         restore = GrantedRestore("1", volumes, "", False, False, may_exchange)
         grant = Grant("new", "", {}, {}, restores=(restore,) if is_granted else ())
         paths.VOLUMES_GRANT.write_text(json_records.dump(grant))
-        engine = Mock(VolumeEngine, containers=list)
+        engine = Mock(VolumeEngine, containers=list, volumes_by_name=dict)
         VolumeJob(replace(make_spec(), rehearsal=True), self.host, engine).run_due_tasks()
         return schedule.read_report(self.host.files).restores["1"]
 

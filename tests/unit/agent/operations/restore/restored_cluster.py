@@ -15,7 +15,7 @@ from nodeagent.machine.swarm.nodes import meets_constraints
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask
 from nodeagent.shared.records.backup_records import RestoreRecord
 from nodeagent.shared.records.kv_keys import KvKeys
-from nodeagent.shared.records.volume_records import VolumeRestore, WantedVolume
+from nodeagent.shared.records.volume_records import VolumeRestore, WantedVolume, location_label
 from nodeagent.spec.spec import NodeSpec
 from tests.unit.clusters.native import ready_cluster
 from tests.unit.fakes import Machine
@@ -66,6 +66,8 @@ class RestoredCluster:
             Op("set", keys.restored, json_records.dump(restored)),
             Op("set", keys.volume_restore("1"), json_records.dump(self.restore)),
         )
+        [node] = [each for each in server.engine.swarm_nodes() if each.name == NODE]
+        server.engine.swarm_update_node(node.id, labels={location_label("tables"): "true"})
         vars(server.engine).update(
             swarm_services=lambda: self.services,
             swarm_service_tasks=lambda: [t for each in self.services for t in self._tasks(each)],

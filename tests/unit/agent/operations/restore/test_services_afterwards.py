@@ -7,18 +7,18 @@ from typing import Any
 import pytest
 
 from nodeagent.agent.operations import restore_volumes
-from nodeagent.agent.operations.restore_volumes import RestoreRequest
 from nodeagent.core.errors import Exit, NodeagentError
 from tests.unit.agent.operations.restore.restored_cluster import RestoredCluster, database, service
 
 GONE = "node.hostname==gone"
 ZERO = {"Replicated": {"Replicas": 0}}
-FIX = f"docker service update --detach --constraint-rm {GONE} --constraint-add node.hostname=="
+PIN = "node.labels.nodeagent.data.tables==true"
+FIX = f"docker service update --detach --constraint-rm {GONE} --constraint-add {PIN} db"
 #: The cluster, and how the output ends after a restore of it all, and of the service `db`.
 CASES: dict[str, Any] = {
     "is healthy": ({}, "Up: db", "Up: db"),
     "crashes": ({"lifetimes_s": {"db": 3}}, *["nodeagent diagnose 'my demo' db"] * 2),
-    "is pinned to a lost node": ({"services": [database(GONE)]}, *[f"{FIX}worker21 db"] * 2),
+    "is pinned to a lost node": ({"services": [database(GONE)]}, *[FIX] * 2),
     "is scaled to 0": ({"services": [database(GONE, mode=ZERO)]}, "Up: db", "Up: db"),
     "has a job beside it": (
         {"services": [database(), service("job", mode={"ReplicatedJob": {}})]},
@@ -51,8 +51,7 @@ def test_the_last_line_for_a_database_that(case: str, is_whole: bool) -> None:
         if is_whole:
             restore_volumes.until_cluster_is_restored(spec, host, "my demo", said.append)
         else:
-            request = RestoreRequest("", "db", "my demo")
-            restore_volumes.until_restored(spec, host, [cluster.restore], request, said.append)
+            restore_volumes.until_up(host, [cluster.restore], (), "my demo", said.append)
     except NodeagentError as error:
         said, exit_code = str(error).splitlines(), error.exit_code
     expected = endings[not is_whole]

@@ -171,7 +171,17 @@ def test_an_engine_without_consul_runs_with_its_options_all_the_same() -> None:
         cycle = once(machine)
     states = {result.name: result.state for result in cycle.results}
     assert {name for name, state in states.items() if state != "done"} == {
-        *("swarm", "services", "members", "labels", "volumes", "drain", "restart", "room")
+        *(
+            "swarm",
+            "services",
+            "members",
+            "labels",
+            "volumes",
+            "locations",
+            "drain",
+            "restart",
+            "room",
+        )
     }
     assert cycle.message.startswith(
         f"blocked at swarm: this node's Engine runs, and can be in no classic Swarm: {NO_CONSUL}; "

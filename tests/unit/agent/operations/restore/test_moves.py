@@ -1,0 +1,298 @@
+"""Moves, stray copies, undone restores and old stack files, with kills.
+
+`MovingCluster` fails whenever a task starts on a copy that lacks an acknowledged row, unless that
+copy is a stray; the tests check that those are reported. `SEEDS=17` repeats one history.
+"""
+
+from __future__ import annotations
+
+import itertools
+import os
+import random
+import re
+
+import pytest
+
+from nodeagent.core.errors import RefusedError
+from tests.unit.agent.operations.restore.history import NAMES, service
+from tests.unit.agent.operations.restore.moving_cluster import NODES, MovingCluster
+from tests.unit.branches import Killed
+
+_FIRST, _, _LAST = os.environ.get("SEEDS", "0-59").partition("-")
+SEEDS = range(int(_FIRST), int(_LAST or _FIRST) + 1)
+QUICK_SEEDS = 1
+MOVE = "nodeagent move demo db worker22"
+RESTORE = "nodeagent restore demo db"
+
+
+@pytest.fixture
+def cluster(tmp_path, monkeypatch):
+    made = MovingCluster(tmp_path, monkeypatch)
+    yield made
+    made.stop_task()
+
+
+def commands_in(text):
+    return re.findall(r"^ +((?:nodeagent|docker) .*)$", text, re.MULTILINE)
+
+
+def advice_after(cluster, command):
+    """Type a command; if it fails, return the commands that it prints."""
+    try:
+        cluster.type(command)
+    except RefusedError as error:
+        return commands_in(str(error)) or [str(error)]
+    return []
+
+
+def assert_settled_on(cluster, node):
+    cluster.rounds()
+    assert (cluster.task_node, cluster.is_on_live_copy) == (node, True)
+    assert cluster.recorded_nodes == [node] * len(NAMES)
+    assert "nodeagent.volumes" not in str(cluster.service.spec)
+
+
+def restore_and_undo(cluster, options=""):
+    before, home = list(cluster.rows), cluster.task_node
+    cluster.said.clear()
+    cluster.may_go_back = True
+    cluster.type(f"{RESTORE} {options}")
+    assert not set(before) <= set(cluster.rows), "nothing was restored"
+    undo = commands_in("\n".join(cluster.said))[0]
+    cluster.type(undo)
+    cluster.may_go_back = False
+    assert set(before) <= set(cluster.rows), "the undo has lost rows"
+    assert_settled_on(cluster, home)
+
+
+def at_nth(number, accident):
+    """Return a callback that has the accident at that call, and a list that says if it has."""
+    calls, happened = itertools.count(), []
+
+    def callback():
+        if next(calls) == number:
+            happened.append(number)
+            accident()
+
+    return callback, happened
+
+
+def kill():
+    raise Killed("here")
+
+
+def play_each(tmp_path, monkeypatch, stride, play):
+    """Call `play` with a new cluster for each number, until it returns that nothing happened."""
+    for number in itertools.count(0, stride):
+        print(f"at {number}")
+        with monkeypatch.context() as patch:
+            cluster = MovingCluster(tmp_path / str(number), patch)
+            has_happened = play(cluster, number)
+            cluster.stop_task()
+        if not has_happened:
+            assert number
+            return
+
+
+STRIDES = [17, pytest.param(1, marks=pytest.mark.full)]
+
+
+@pytest.mark.parametrize("stride", STRIDES)
+@pytest.mark.parametrize("version", [(0, 11), (0, 18)])
+def test_a_move_survives_a_kill_at_each_change(version, stride, tmp_path, monkeypatch):
+    def play(cluster, number):
+        cluster.restic_version = version
+        cluster.changed, happened = at_nth(number, kill)
+        cluster.type(MOVE)
+        assert_settled_on(cluster, "worker22")
+        assert cluster.problems == []
+        return happened
+
+    play_each(tmp_path, monkeypatch, stride, play)
+
+
+@pytest.mark.parametrize("stride", [41, STRIDES[1]])
+def test_a_restore_and_its_undo_survive_a_kill_at_each_change(stride, tmp_path, monkeypatch):
+    def play(cluster, number):
+        cluster.back_up()
+        cluster.changed, happened = at_nth(number, kill)
+        restore_and_undo(cluster)
+        return happened
+
+    play_each(tmp_path, monkeypatch, stride, play)
+
+
+def test_a_move_whose_storage_fails_in_any_round_ends_on_one_of_its_nodes(tmp_path, monkeypatch):
+    outcomes = set()
+
+    def play(cluster, number):
+        def fail():
+            cluster.is_storage_down = True
+
+        cluster.before_round, _ = at_nth(number, fail)
+        if advice := advice_after(cluster, MOVE):
+            assert advice == [MOVE]
+            outcomes.update(["returned"] * any("putting back" in line for line in cluster.said))
+            assert_settled_on(cluster, "worker21")
+            assert cluster.problems == []
+            return True
+        assert_settled_on(cluster, "worker22")
+        return False
+
+    play_each(tmp_path, monkeypatch, 1, play)
+    assert outcomes == {"returned"}
+
+
+@pytest.mark.parametrize("node", ["worker21", "worker22"])
+def test_a_node_that_is_paused_as_the_service_stops_does_not_keep_it_stopped(cluster, node):
+    def pause():
+        if "backing up" in str(cluster.said) or not cluster.task_node:
+            cluster.idle_nodes = (
+                [] if cluster.task_node and "putting" in str(cluster.said) else [node]
+            )
+
+    cluster.before_round = pause
+    assert advice_after(cluster, MOVE) == [MOVE]
+    assert (
+        f"The move has failed: the agent of {node} does not respond, or is paused" in cluster.said
+    )
+    assert_settled_on(cluster, "worker21")
+
+
+def test_a_task_on_a_stray_copy_is_one_fault_and_its_backups_are_not_restored(cluster):
+    cluster.back_up()
+    cluster.deploy("node.hostname==worker22")
+    cluster.back_up()
+    [problem] = cluster.problems
+    assert problem.message == (
+        "service db uses a stray copy of log and tables on worker22; its data is on worker21"
+    )
+    cluster.type(problem.fix[0].command)
+    assert_settled_on(cluster, "worker21")
+    assert [(each.kind, each.fix[0].place) for each in cluster.problems] == [
+        ("stray", "worker22")
+    ] * len(NAMES)
+    restore_and_undo(cluster)
+
+
+def test_a_second_restore_does_not_take_what_the_first_has_replaced(cluster):
+    cluster.back_up()
+    cluster.may_go_back, unwanted = True, cluster.rows[-1]
+    for _ in range(2):
+        cluster.type(RESTORE)
+        assert unwanted not in cluster.rows
+
+
+@pytest.mark.parametrize("is_restored", [True, False])
+def test_a_volume_whose_node_is_lost_stays_lost_until_the_owner_decides(cluster, is_restored):
+    cluster.back_up()
+    lost = cluster.nodes["worker21"]
+    cluster.world.machines["worker21"].lose_power()
+    cluster.server.engine.swarm_remove_node(lost.id)
+    cluster.deploy()
+    cluster.rounds()
+    [problem] = cluster.problems
+    assert problem.message.endswith("worker21, which is lost, and runs on another copy on server11")
+    assert cluster.recorded_nodes == []
+    cluster.may_go_back = True
+    cluster.type(problem.fix[0].command if is_restored else problem.notes[0].partition(": ")[2])
+    cluster.rounds()
+    assert (cluster.is_on_live_copy, cluster.problems) == (is_restored, [])
+    assert cluster.recorded_nodes == ["server11"] * len(NAMES)
+
+
+def test_a_label_that_is_set_in_advance_stays_and_that_of_a_removed_volume_goes(cluster):
+    worker = cluster.nodes["worker21"]
+    cluster.server.engine.swarm_update_node(worker.id, labels={"nodeagent.data.next": "true"})
+    cluster.service = service("db")
+    cluster.stop_task()
+    cluster.rounds()
+    assert cluster.recorded_nodes == ["worker21"] * len(NAMES)
+    for name in NAMES:
+        cluster.engines["worker21"].remove_volume(name)
+    cluster.rounds()
+    assert list(cluster.nodes["worker21"].labels) == ["nodeagent.data.next"]
+
+
+def test_a_move_is_cancelled_by_naming_its_old_node_and_no_other_begins(cluster):
+    def interrupt():
+        if cluster.task_node == "":
+            raise KeyboardInterrupt
+
+    cluster.before_round = interrupt
+    with pytest.raises(KeyboardInterrupt):
+        cluster.type(MOVE)
+    cluster.before_round = lambda: None
+    for other in ("nodeagent move demo db server11", f"{RESTORE} --empty"):
+        assert advice_after(cluster, other) == [MOVE]
+    cluster.type("nodeagent move demo db worker21")
+    assert_settled_on(cluster, "worker21")
+
+
+class Play:
+    """One history. After each event, the owner follows what is reported."""
+
+    def __init__(self, cluster, generator):
+        self.cluster, self.random = cluster, generator
+        cluster.pick = generator.choice
+        cluster.restic_version = generator.choice([(0, 11), (0, 18)])
+        cluster.changed = lambda: kill() if generator.random() < 0.04 else None
+
+    def move(self):
+        node = self.random.choice(NODES)
+        advice = advice_after(self.cluster, f"nodeagent move demo db {node}")
+        assert self.cluster.recorded_nodes == [node] * len(NAMES), advice
+        for command in advice:  # an old stack file has been deployed meanwhile
+            self.cluster.type(command)
+
+    def move_beside_a_deployment(self):
+        self.cluster.before_round, _ = at_nth(self.random.randrange(10), self.deploy_old_file)
+        self.move()
+
+    def deploy_old_file(self):
+        self.cluster.deploy("node.hostname==worker21")
+
+    def deploy_elsewhere(self):
+        self.cluster.deploy(f"node.hostname=={self.random.choice(NODES)}")
+
+    def restart_unpinned(self):
+        self.cluster.deploy()
+        self.cluster.stop_task()
+
+    def restore(self):
+        self.cluster.back_up()
+        self.cluster.rounds(8)  # a backup that was killed is taken again
+        restore_and_undo(
+            self.cluster, self.random.choice(["", f"--node {self.random.choice(NODES)}"])
+        )
+
+    def follow_advice(self):
+        cluster = self.cluster
+        cluster.rounds(8)
+        [home] = set(cluster.recorded_nodes)
+        faults = [each for each in cluster.problems if each.is_fault]
+        if cluster.task_node and not cluster.is_on_live_copy:
+            assert faults, "it runs on a stray copy, and nothing says so"
+        for fault in faults:
+            cluster.type(fault.fix[0].command)
+        cluster.rounds(8)
+        if cluster.task_node != home:  # without a constraint, it may have started on a stray since
+            return self.follow_advice()
+        assert_settled_on(cluster, home)
+        strays = {n for n in NODES if n != home and cluster.engines[n].place(NAMES[0]).exists()}
+        assert {each.fix[0].place for each in cluster.problems} >= strays
+        return None
+
+
+@pytest.mark.parametrize(
+    "seed",
+    [pytest.param(n, marks=[pytest.mark.full] * (n - SEEDS[0] >= QUICK_SEEDS)) for n in SEEDS],
+)
+def test_no_history_starts_a_task_on_a_replaced_copy(cluster, seed):
+    play = Play(cluster, random.Random(seed))
+    events = [play.move, play.move_beside_a_deployment, play.deploy_old_file, play.restore]
+    events += [play.deploy_elsewhere, play.restart_unpinned, cluster.back_up]
+    for event in play.random.choices(events, k=8):
+        print(event.__name__)
+        event()
+        play.follow_advice()
