@@ -197,7 +197,7 @@ class Locations:
         )
 
     def _has_copy(self, node: SwarmNode, volume: str) -> bool:
-        """By its last report, even if it is down; a new machine with its name reports for itself."""
+        """By its last report, even if it is down, unless another machine has its name now."""
         reported, is_replaced = self._reports.get(node.name), self.is_lost(Location("", node.id))
         return reported is not None and volume in reported.names and not is_replaced
 

@@ -289,9 +289,10 @@ class VolumePlanner:
         suitable = holds.suitable_nodes(services, self.swarm.nodes)
         source = chosen.backups[0].node
         is_source_meant = self._whole_sources and source in suitable and not request.new_name
-        is_source_meant = is_source_meant and not self._recorded_node(restore.names[0])
-        preferred = [source] if is_source_meant and not self._superseded(restore) else []
-        preferred += [restore.node, *([source] if source in suitable else [])]
+        recorded = self._recorded_node(restore.names[0]) if all(map(is_single, services)) else ""
+        is_source_meant = is_source_meant and not recorded and not self._superseded(restore)
+        preferred = [source] if is_source_meant else []
+        preferred += [restore.node, recorded, *([source] if source in suitable else [])]
         preferred += [*(suitable if len(suitable) == 1 else []), source]
         live = self.records.nodes
         node = request.node or next((name for name in preferred if name in live), "")

@@ -404,7 +404,7 @@ class SwarmSurvey:
                 "servers, and take backups. Old images are removed when disk space is low."
             )
             yield (
-                "Not changed: the Swarm's id, tokens, addresses and labels, its services and "
+                "Not changed: the Swarm's id, tokens and addresses, your labels, its services and "
                 "tasks, and the Engines and their options."
             )
         if cluster is not None:

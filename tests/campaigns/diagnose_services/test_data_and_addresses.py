@@ -9,6 +9,7 @@ from collections.abc import Iterator
 
 import pytest
 
+from tests.campaigns.volume_moves import advice
 from tests.lab.clusters import cluster
 from tests.lab.faults.named import follow_advice
 from tests.lab.observers import traffic
@@ -175,13 +176,14 @@ def test_a_worker_that_was_cut_off(pair: list[Machine]) -> None:
     server.sh(f"{CREATE} --name notes --mount source=notes,target=/data {TASK}")
     traffic.wait_running(server, {"web": 1, "notes": 1})
     server.sh(f"docker node update --availability active {server.name}")
+    advice.wait_recorded(server, "notes", worker.name)
     worker.cut()
     try:
         listing = "docker ps -q --filter name=^web --filter name=^notes"
         wait_until(lambda: len(server.sh(listing).split()) == 2, 120, "the tasks to move")
     finally:
         worker.heal()
-    wait_in_status(server, f"service notes has left its data on {worker.name}")
+    wait_in_status(server, f"stray copy of notes on {server.name}; its data is on {worker.name}")
     server.sh("docker service rm notes")
     wait_healthy(server, 120)
     said = server.sh("nodeagent diagnose web", timeout_s=90)

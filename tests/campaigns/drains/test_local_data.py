@@ -34,6 +34,7 @@ volumes:
   data:
 """
 DEPLOY = "docker stack deploy --resolve-image never -c /root/stack.yaml shop"
+PIN = "node.labels.nodeagent.data.shop_data==true"
 IN_DB = "docker exec $(docker ps -q --filter name=shop_db)"
 ALWAYS = {"window": "00:00-00:00", "packages": ["security"], "reboot": "never"}
 
@@ -79,8 +80,8 @@ def assert_has_its_data(server: Machine, worker: Machine) -> None:
 
 def test_diagnose_warns_of_local_data_before_anything_has_happened(pair: list[Machine]) -> None:
     for machine in pair:
-        finding = diagnosis.finding_with(machine, "swarm.data", "shop_db has data on worker1")
-        assert "node.hostname==worker1 shop_db" in finding["fix"][0]
+        finding = diagnosis.finding_with(machine, "swarm.data", "shop_db has data on worker1", PIN)
+        assert f"{PIN} shop_db" in finding["fix"][0]
     print(pair[0].sh("nodeagent diagnose", check=False))
 
 
@@ -90,7 +91,8 @@ def test_local_data_stops_a_command_before_its_first_change(pair: list[Machine],
     refused = worker.run("nodeagent", verb, check=False, timeout_s=120)
     print(refused.stdout)
     assert refused.returncode == Exit.BLOCKED
-    assert "--constraint-add node.hostname==worker1 shop_db" in " ".join(refused.stdout.split())
+    assert f"--constraint-add {PIN} shop_db" in " ".join(refused.stdout.split())
+    assert verb == "leave" or "nodeagent move demo shop_db server1" in refused.stdout
     assert "keep new tasks off" not in server.journal("nodeagent")
     assert "worker1/drain" not in server.sh(
         "nodeagent consul kv get -keys nodeagent/demo/nodes/worker1/"
@@ -115,7 +117,7 @@ def test_an_update_and_a_restart_wait_until_the_advice_is_followed(pair: list[Ma
     assert refused.returncode == Exit.BLOCKED
     assert (update_slot(server)["number"], version(worker, LIBRARY)) == (0, "1")
 
-    command, placement = re.findall(r"(?m)^  (.*)$", refused.stderr)
+    command, placement, _move = re.findall(r"(?m)^  (.*)$", refused.stderr)
     server.sh(command)
     wait_slot_released(server, 0)
     cluster.wait_ready(pair)

@@ -96,7 +96,7 @@ def test_a_restore_fails_if_the_service_dies_on_its_data(owner: Owner) -> None:
     (owner.laptop.home / "good").write_text(site.back_up(owner))
     worker.sh(f"docker exec {volumes.container(worker, 'notes')} touch /data/poison")
     site.back_up(owner)
-    [diagnose] = owner.refused("nodeagent restore demo notes")
+    _undo, diagnose = owner.refused("nodeagent restore demo notes")
     assert "keep ending" in owner.laptop.type(diagnose)
 
 

@@ -7,7 +7,7 @@ import math
 import pytest
 
 from nodeagent.core.errors import RefusedError
-from nodeagent.core.quantities import DAY_S, HOUR_S
+from nodeagent.core.quantities import DAY_S, HOUR_S, format_time
 from nodeagent.machine.volumes.restic import Snapshot
 from nodeagent.shared.backups import choice, storage
 from nodeagent.shared.backups.choice import Chooser, Selection
@@ -85,3 +85,40 @@ def test_only_the_last_backup_of_a_cluster_takes_volumes_that_are_newer() -> Non
     stored = StoredBackups([backup("old", DAY_S), backup("last", 99), backup("x", 9, "second")])
     assert choice.end_for_volumes(stored, "old", NOW - DAY_S) == NOW - DAY_S
     assert choice.end_for_volumes(stored, "last", NOW - 99) == math.inf
+
+
+def choose_db(snapshots, selection=None):
+    backups = storage.volume_backups("w-1", snapshots)
+    chooser = Chooser(StoredBackups(volumes=backups), selection or Selection(), NOW, ["w-1"], {})
+    return chooser, chooser.choose(VolumeRestore("", NOW, (WantedVolume("db", {}),), ()))
+
+
+def test_each_printed_command_selects_the_backup_that_it_describes() -> None:
+    """The described one is not consistent, and a backup of another volume follows it."""
+    later = {"id": "other", "time": "2026-12-10T11:02:00Z", "tags": ["volume=other"]}
+    snapshots = [
+        snapshot("10T10", "consistent", "created=1", "size=39"),
+        snapshot("10T11", "created=1", "size=128"),
+        Snapshot(later),
+        snapshot("10T12", "consistent", "created=2", "size=38"),
+    ]
+    chooser, chosen = choose_db(snapshots)
+    options = chooser.options([chosen])
+    taken = [choose_db(snapshots, option.selection)[1].backups[0] for option in options]
+    assert [backup.snapshot_id for backup in taken] == ["10T11", "10T12"]
+    for option, backup in zip(options, taken, strict=True):
+        assert format_time(backup.taken_at) in option.purpose
+
+
+def test_a_newer_backup_that_is_skipped_comes_with_its_command() -> None:
+    snapshots = [snapshot("10T10", "consistent"), snapshot("10T11")]
+    [option] = choose_db(snapshots)[1].skipped
+    assert "NOT consistent" in option.purpose
+    assert choose_db(snapshots, option.selection)[1].backups[0].snapshot_id == "10T11"
+
+
+@pytest.mark.parametrize(("last", "has_doubt"), [("20T10", True), ("31T23", False)])
+def test_a_volume_that_has_shrunk_is_in_doubt_for_a_month(last: str, has_doubt: bool) -> None:
+    sizes = {"01T01": 100, "01T02": 10, last: 10}
+    snapshots = [snapshot(at, "consistent", f"size={size}") for at, size in sizes.items()]
+    assert bool(choose_db(snapshots)[1].doubts) == has_doubt

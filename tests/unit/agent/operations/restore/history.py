@@ -27,12 +27,15 @@ from nodeagent.shared.backups.storage import StoredBackups
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.records.volume_records import (
     FORMAT,
+    Location,
+    LocationHistory,
     NodeVolumes,
     Repository,
     VolumeBackup,
     VolumeReport,
     VolumeRestore,
     VolumeState,
+    location_label,
 )
 
 KEYS = KvKeys("nodeagent/demo/")
@@ -102,6 +105,7 @@ class History:
         self.services = [service("db", *NAMES)]
         self.tasks: list[SwarmTask] = []  # of the other services
         self.home = self.nodes["a"]
+        self.recorded: Machine | None = None  # None: the cluster has no record of the volumes
         self.home.data = Data(self.now - 1, 0, FULL, is_good=True)
 
     @property
@@ -186,7 +190,11 @@ class History:
         if kind == "volume":
             users = backup_volumes.users({each.name: each for each in self.services}, [name])
             subject = Subject(users, volumes=[name])
-        nodes = [SwarmNode(name, name, "worker", "ready") for name in self.nodes]
+        labels = {location_label(name): "true" for name in NAMES}
+        nodes = [
+            SwarmNode(name, name, "worker", "ready", labels=labels if it is self.recorded else {})
+            for name, it in self.nodes.items()
+        ]
         swarm = Swarm(self.services, [task("db", self.home.name), *self.tasks], nodes)
         planner = VolumePlanner(request, subject, self._records(), swarm, self.now)
         stored = StoredBackups(
@@ -201,6 +209,7 @@ class History:
         created = self.time_on(machine)
         machine.data = replace(found[0].data, created=created, is_good=True, is_restored=True)
         self.start(machine)
+        self.recorded = self.recorded and machine
         return found
 
     def _records(self) -> ClusterRecords:
@@ -210,6 +219,9 @@ class History:
             if machine.stored:
                 record = Repository(machine.repository, machine.name, volumes)
                 records[KEYS.repository(machine.repository)] = record
+        if self.recorded in self.lost:
+            lost = Location(self.recorded.name, "gone", repository=self.recorded.repository)
+            records[KEYS.volume_locations] = LocationHistory(dict.fromkeys(NAMES, lost), ())
         nodes = {}
         for name, machine in self.nodes.items():
             records[KEYS.node_volumes(name)] = NodeVolumes(machine.secret, VolumeReport(), FORMAT)

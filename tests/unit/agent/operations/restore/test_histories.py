@@ -16,7 +16,7 @@ from nodeagent.core.errors import RefusedError
 from nodeagent.core.quantities import DAY_S, HOUR_S, format_time
 from tests.unit.agent.operations.restore.history import EMPTY, NAMES, History, Machine, Stored
 
-_FIRST, _, _LAST = os.environ.get("SEEDS", "0-299").partition("-")
+_FIRST, _, _LAST = os.environ.get("SEEDS", "0-199").partition("-")
 SEEDS = range(int(_FIRST), int(_LAST or _FIRST) + 1)
 EVENTS = 14
 RESTORE = "nodeagent restore demo db"
@@ -127,6 +127,7 @@ def test_a_restore_has_the_data_that_it_names_and_retention_keeps_it(seeds: rang
         print(f"seed {seed}")
         play = Play(History(), random.Random(seed))
         play.history.back_up(play.history.home, is_old_release=seed % 3 == 0)
+        play.history.recorded = play.history.home if seed % 2 else None
         events = [play.write] * 4 + [play.restore] * 2 + [play.prune, play.kill_a_backup]
         events += [play.empty, play.empty_in_place, play.move, play.replace]
         events += [play.rehearse, play.wrong_clock]

@@ -143,13 +143,14 @@ def test_a_move_whose_storage_fails_in_any_round_ends_on_one_of_its_nodes(tmp_pa
     assert outcomes == {"returned"}
 
 
-@pytest.mark.parametrize("node", ["worker21", "worker22"])
-def test_a_node_that_is_paused_as_the_service_stops_does_not_keep_it_stopped(cluster, node):
+@pytest.mark.parametrize(("node", "phase"), [("worker21", "downloading"), ("worker22", "stopped")])
+def test_an_agent_that_stops_working_does_not_keep_the_service_stopped(cluster, node, phase):
     def pause():
-        if "backing up" in str(cluster.said) or not cluster.task_node:
-            cluster.idle_nodes = (
-                [] if cluster.task_node and "putting" in str(cluster.said) else [node]
-            )
+        phases = [*cluster.said, "running" if cluster.task_node else "stopped"]
+        if "putting back" in str(phases):
+            cluster.idle_nodes = []
+        elif phase in str(phases):
+            cluster.idle_nodes = [node]
 
     cluster.before_round = pause
     assert advice_after(cluster, MOVE) == [MOVE]
