@@ -143,12 +143,11 @@ class Locations:
 
     def strays_of(self, volume: str) -> list[SwarmNode]:
         """Return the nodes on which a copy of this volume is a stray, if they have one."""
-        by_name = {service.name: service for service in self.swarm.services}
-        if not all(map(is_single, backup_volumes.users(by_name, [volume]))):
+        if any(backup_volumes.is_source_of(source, volume) for source in self._sources_per_node):
             return []
         if not self.is_recorded(volume) or self.is_being_restored(volume):
             return []
-        return [node for node in self.swarm.nodes if node not in self.nodes_of(volume)]
+        return [node for node in self.swarm.nodes if location_label(volume) not in node.labels]
 
     def candidates(self, volume: str) -> list[SwarmNode]:
         """Return the nodes that may have the live copy of a volume without a record.
@@ -206,6 +205,12 @@ class Locations:
 
     def _tasks_of(self, service: SwarmService) -> list[SwarmTask]:
         return self._tasks_by_service.get(service.id, [])
+
+    @cached_property
+    def _sources_per_node(self) -> set[str]:
+        """The mounts of global services and of replicas, which have a copy on each node."""
+        services = [each for each in self.swarm.services if not is_single(each)]
+        return {m.source for each in services for m in backup_volumes.backed_up_mounts(each)}
 
     @cached_property
     def _tasks_by_service(self) -> dict[str, list[SwarmTask]]:

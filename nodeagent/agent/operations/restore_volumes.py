@@ -340,7 +340,8 @@ class VolumePlanner:
             nodes = {restore.node, _node_of(restore.repository)}
             lost = {name for name in lost if _node_of(name) in nodes}
         has_options = request.selection != Selection() or request.node or request.new_name
-        source = "" if is_new and not has_options else restore.source
+        is_kept = is_new and not has_options
+        source = restore.source if self._has_data_to_save(restore) and not is_kept else ""
         return replace(
             restore,
             id=backup_volumes.new_id(self.now, restore.node, restore.names),
@@ -350,13 +351,21 @@ class VolumePlanner:
             is_awaited=is_new
             or is_held
             or any(each.is_awaited and each.is_unfinished for each in superseded),
-            keeps_existing=is_new and not has_options,
+            keeps_existing=is_kept,
             other_nodes={each.name: self._other_nodes(each, restore) for each in services},
             replaces=tuple(sorted(lost)),
             source=source,
             source_id=self.records.nodes[source].consul_id if source else "",
             command=(*request.command, *request.selection.words),
         )
+
+    def _has_data_to_save(self, restore: VolumeRestore) -> bool:
+        """A node that takes the place of a lost one has none, unless it has a stray copy."""
+        node = self.swarm.ready_node(restore.source)
+        reported = self._locations.reported_volumes(node) if node else None
+        if reported is None or not all(map(self._locations.is_unreachable, restore.names)):
+            return True
+        return any(name in reported or name.startswith("/") for name in restore.names)
 
     def leaves_node(self, restore: VolumeRestore) -> bool:
         """Whether its volumes were on another node: a live one, or one that the record has."""

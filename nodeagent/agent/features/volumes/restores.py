@@ -266,7 +266,10 @@ def _with_saved(restore: VolumeRestore, records: ClusterRecords) -> VolumeRestor
     repository = records.repository_of(restore.source) if restore.source else ""
     saved: dict[str, VolumeBackup] = {}
     for name, backup in save_result(restore, records).backups.items():
-        if name in restore.names and re.fullmatch("[0-9a-f]{8,64}", backup.snapshot_id):
+        is_valid = (
+            re.fullmatch("[0-9a-f]{8,64}", backup.snapshot_id) and 0 < backup.taken_at < 2**33
+        )
+        if name in restore.names and is_valid:
             saved[name] = replace(backup, volume=name, repository=repository)
     if not restore.is_move:
         return replace(restore, saved=tuple(saved.values()))
