@@ -11,6 +11,7 @@ from tests.lab.scenarios import volumes
 DATA = "/var/lib/docker/volumes/site_database"
 #: About 1 GB of rows that compress as text does, and that the client does not change.
 FILL = (
+    "SET jit = off; "  # the stand-in for the image has no compiler
     "CREATE UNLOGGED TABLE bulk AS SELECT (SELECT string_agg(md5((row * 30 + part)::text), ' ') "
     "FROM generate_series(1, 30) part) FROM generate_series(1, 880000) row; CHECKPOINT"
 )
