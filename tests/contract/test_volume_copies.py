@@ -10,8 +10,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from nodeagent.agent.features.volumes import job
-from nodeagent.agent.features.volumes.job import Copier, Copy, NoConsistentCopy
+from nodeagent.agent.features.volumes import group_backup
+from nodeagent.agent.features.volumes.group_backup import Copier, Copy, NoConsistentCopy
 from nodeagent.agent.steps import swarm_mode
 from nodeagent.core.errors import HostError
 from nodeagent.machine.clock import SystemClock
@@ -82,6 +82,6 @@ def test_a_pause_that_fails_is_tried_again(volume: Path) -> None:
 
 
 def test_a_pause_that_always_fails_is_named(volume: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(job, "PAUSE_RETRIES_S", 0)
+    monkeypatch.setattr(group_backup, "PAUSE_RETRIES_S", 0)
     with pytest.raises(NoConsistentCopy, match="unable to freeze"):
         copy(volume, Mock(side_effect=FREEZE_ERROR))

@@ -172,7 +172,7 @@ def test_b9_services_that_share_a_volume_get_one_node_and_move_together(owner):
     stray = "share_init" if home == "worker2" else "share_app"
     advice.follow_fix(owner, server, advice.only_finding(server, stray, "uses a stray copy"))
 
-    def owner_of_files(node: str) -> str:
+    def owner_of_files(node):
         app = volumes.container(owner[node], "share_app")
         return owner[node].sh(f"docker exec {app} stat -c %u /data")
 

@@ -14,6 +14,7 @@ import shlex
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import Any
 from unittest.mock import Mock
 
 from nodeagent.agent.converge.cycle import apply_change, run_cycle
@@ -166,18 +167,20 @@ class Engine:
 class MovingCluster:
     """The database writes one row into both of its volumes in each round."""
 
-    def __init__(self, top: Path, monkeypatch, pick: Callable = min) -> None:
+    def __init__(self, top: Path, monkeypatch, pick: Callable[..., Any] = min) -> None:
         self.top, self.pick = top, pick
         self.world = three_nodes()
         self.numbers = itertools.count(1)
-        self.repositories: dict[str, dict] = {}
+        self.repositories: dict[str, dict[str, Any]] = {}
         self.restic_version, self.is_storage_down = (0, 18), False
         self.changed: Callable[[], None] = lambda: None  # is called after each change
         self.before_round: Callable[[], None] = lambda: None
         self.idle_nodes: list[str] = []  # whose agents do nothing
         self.said: list[str] = []
         self.service = service("db", *NAMES)
-        self.task_node, self._task, self._directories = "", None, []
+        self.task_node = ""
+        self._task: Any = None
+        self._directories: list[int] = []
         self.rows = [FIRST_ROW]  # that the live copy has acknowledged
         self.is_on_live_copy = False
         self.may_go_back = False  # a restore is meant to replace the rows
@@ -257,7 +260,8 @@ class MovingCluster:
 
     def _check_rows(self, places) -> None:
         """A stray copy begins empty. Any other has to have every row, in both volumes."""
-        log, tables = ((p / "rows").read_text().split() if any(p.iterdir()) else [] for p in places)
+        texts = [(place / "rows").read_text() if any(place.iterdir()) else "" for place in places]
+        log, tables = map(str.split, texts)
         assert log == tables, "its volumes are from two times"
         self.is_on_live_copy = FIRST_ROW in log
         if self.is_on_live_copy and self.may_go_back:
@@ -295,7 +299,8 @@ class MovingCluster:
             apply_change(change, changed_host)
             self.changed()
 
-        spec, engine = self.world.machines[name].spec, self.engines[name]
+        spec = self.world.machines[name].spec
+        engine: Any = self.engines[name]
         with contextlib.suppress(Killed):
             cycle = run_cycle(spec, host, STEPS, lambda _: None, apply)
             assert {result.state for result in cycle.results} == {"done"}, cycle.results
