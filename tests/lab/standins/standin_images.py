@@ -1,7 +1,7 @@
-"""Stand-ins for the public images of examples/production, which no registry here has.
+"""Stand-ins for the public images that the manual uses, which no registry here has.
 
-Each has the real program on busybox: from Debian 13's package, or from conda-forge where Debian's
-is years behind the image's. As far as the example relies on them, paths, users and entry points
+Each has the real program on busybox: from Debian's package, or from conda-forge where Debian's
+is years behind the image's. As far as the manual relies on them, paths, users and entry points
 are those of the Dockerfile that is named beside each.
 """
 
@@ -24,6 +24,7 @@ class StandIn:
     """What one image is made of. Its paths have no leading slash."""
 
     packages: tuple[str, ...] = ()  # with the libraries that the lab's machines lack
+    suite: str = "trixie"  # of the packages, and of the machine that supplies the other libraries
     # By the path in the image: that in the packages, or a function of conda.py.
     programs: Mapping[str, str | Callable[[], Path]]
     config: Mapping[str, object]  # what a Dockerfile says: `Cmd`, `User`
@@ -32,14 +33,22 @@ class StandIn:
     writable: tuple[str, ...] = ()  # directories
 
 
-_POSTGRES = "usr/lib/postgresql/17"
-_POSTGRES_PROGRAMS = ("postgres", "initdb", "pg_isready", "pg_dump", "psql", "pgbench")
+_POSTGRES_PROGRAMS = (
+    "postgres",
+    "initdb",
+    "pg_isready",
+    "pg_dump",
+    "pg_restore",
+    "psql",
+    "pgbench",
+)
 #: An empty volume gets a superuser, and a database of his name. Other machines need the password.
 _POSTGRES_ENTRYPOINT = """\
 #!/bin/sh
 set -e
 [ "$1" = postgres ] || exec "$@"
 if [ "$(id -u)" = 0 ]; then
+    mkdir -p "$PGDATA"
     chown postgres "$PGDATA"
     chmod 700 "$PGDATA"
     exec gosu postgres "$0" "$@"
@@ -53,7 +62,42 @@ fi
 exec "$@"
 """
 
-#: By the name of the image, without its tag.
+
+def _postgres(
+    major: int, *, suite: str, libraries: tuple[str, ...], volume: str, pgdata: str
+) -> StandIn:
+    """As in docker-library/postgres, MAJOR/trixie/Dockerfile and docker-entrypoint.sh."""
+    home = f"usr/lib/postgresql/{major}"
+    return StandIn(
+        packages=(
+            f"postgresql-{major}",
+            f"postgresql-client-{major}",
+            "gosu",
+            "tzdata",
+            *libraries,
+        ),
+        suite=suite,
+        programs={
+            "usr/local/bin/gosu": "usr/sbin/gosu",
+            **{f"{home}/bin/{name}": f"{home}/bin/{name}" for name in _POSTGRES_PROGRAMS},
+        },
+        data=("usr/share/postgresql/**/*", f"{home}/lib/*.so", "usr/share/zoneinfo/Etc/*"),
+        texts={
+            "usr/local/bin/docker-entrypoint.sh": _POSTGRES_ENTRYPOINT,
+            "etc/passwd": "root:x:0:0::/root:/bin/sh\npostgres:x:999:999::/:/bin/sh\n",
+        },
+        writable=("var/run/postgresql", volume.lstrip("/")),
+        config={
+            "Entrypoint": ["docker-entrypoint.sh"],
+            "Cmd": ["postgres"],
+            "Env": [f"PATH=/usr/local/bin:/bin:/{home}/bin", f"PGDATA={pgdata}"],
+            "Volumes": {volume: {}},
+            "StopSignal": "SIGINT",
+        },
+    )
+
+
+#: By the name of the image. It has a tag only where versions need different stand-ins.
 STAND_INS = {
     # caddyserver/caddy-docker, 2.11/alpine/Dockerfile
     "caddy": StandIn(
@@ -73,32 +117,19 @@ STAND_INS = {
             "User": "nobody",
         },
     ),
-    # docker-library/postgres, 17/bookworm/Dockerfile and docker-entrypoint.sh
-    "postgres": StandIn(
-        packages=(
-            *("postgresql-17", "postgresql-client-17", "gosu", "tzdata"),
-            *("libpq5", "libicu76", "libxml2"),
-        ),
-        programs={
-            "usr/local/bin/gosu": "usr/sbin/gosu",
-            **{f"{_POSTGRES}/bin/{name}": f"{_POSTGRES}/bin/{name}" for name in _POSTGRES_PROGRAMS},
-        },
-        data=("usr/share/postgresql/**/*", f"{_POSTGRES}/lib/*.so", "usr/share/zoneinfo/Etc/*"),
-        texts={
-            "usr/local/bin/docker-entrypoint.sh": _POSTGRES_ENTRYPOINT,
-            "etc/passwd": "root:x:0:0::/root:/bin/sh\npostgres:x:999:999::/:/bin/sh\n",
-        },
-        writable=("var/run/postgresql", "var/lib/postgresql/data"),
-        config={
-            "Entrypoint": ["docker-entrypoint.sh"],
-            "Cmd": ["postgres"],
-            "Env": [
-                f"PATH=/usr/local/bin:/bin:/{_POSTGRES}/bin",
-                "PGDATA=/var/lib/postgresql/data",
-            ],
-            "Volumes": {"/var/lib/postgresql/data": {}},
-            "StopSignal": "SIGINT",
-        },
+    "postgres:17": _postgres(
+        17,
+        suite="trixie",
+        libraries=("libpq5", "libicu76", "libxml2"),
+        volume="/var/lib/postgresql/data",
+        pgdata="/var/lib/postgresql/data",
+    ),
+    "postgres:18": _postgres(
+        18,
+        suite="sid",
+        libraries=("libpq5", "libicu78", "libnuma1", "liburing2"),
+        volume="/var/lib/postgresql",
+        pgdata="/var/lib/postgresql/18/docker",
     ),
     # prometheus/node_exporter, Dockerfile
     "prom/node-exporter": StandIn(
@@ -140,14 +171,14 @@ STAND_INS = {
 
 def archive(image: str, trusted: Path | None = None) -> Path:
     """The archive for `docker load` of the stand-in for NAME:TAG, which trusts this certificate."""
-    name = image.partition(":")[0]
+    name = image if image in STAND_INS else image.partition(":")[0]
     stand_in = STAND_INS[name]
     texts = dict(stand_in.texts)
     programs = {
         path: source().resolve() if callable(source) else Path(source)
         for path, source in stand_in.programs.items()
     }
-    kind = f"standin-{Path(name).name}"
+    kind = f"standin-{Path(name).name.replace(':', '')}"
     if trusted is not None:
         texts["etc/ssl/certs/ca-certificates.crt"] = trusted.read_text("ascii")
     else:
@@ -157,9 +188,8 @@ def archive(image: str, trusted: Path | None = None) -> Path:
         with tempfile.TemporaryDirectory(dir=part.parent, prefix=".part-standin-") as scratch:
             unpacked, top = Path(scratch, "unpacked"), Path(scratch, "image")
             for package in stand_in.packages:
-                run(
-                    "dpkg-deb", "--extract", _packages() / f"{package}.deb", unpacked, timeout_s=120
-                )
+                file = _packages(stand_in.suite) / f"{package}.deb"
+                run("dpkg-deb", "--extract", file, unpacked, timeout_s=120)
             for path, source in _files(stand_in, programs, unpacked).items():
                 (top / path).parent.mkdir(parents=True, exist_ok=True)
                 shutil.copy(source, top / path)
@@ -176,10 +206,10 @@ def archive(image: str, trusted: Path | None = None) -> Path:
     return images.stored(kind, recipe, build, ".tar")
 
 
-def _packages() -> Path:
-    """The directory with the packages of all stand-ins, which are fetched together."""
-    names = [name for stand_in in STAND_INS.values() for name in stand_in.packages]
-    return images.repository(names, "trixie")
+def _packages(suite: str) -> Path:
+    """The directory with the packages of all stand-ins of a suite, which are fetched together."""
+    stand_ins = [stand_in for stand_in in STAND_INS.values() if stand_in.suite == suite]
+    return images.repository([name for each in stand_ins for name in each.packages], suite)
 
 
 def _files(stand_in: StandIn, programs: Mapping[str, Path], unpacked: Path) -> dict[str, Path]:
@@ -191,7 +221,7 @@ def _files(stand_in: StandIn, programs: Mapping[str, Path], unpacked: Path) -> d
     for pattern in stand_in.data:
         for file in filter(Path.is_file, unpacked.glob(pattern)):
             files[str(file.relative_to(unpacked))] = file
-    machine = images.debian_rootfs(FLAVOURS["trixie"])
+    machine = images.debian_rootfs(FLAVOURS[stand_in.suite])
     [loader] = machine.glob("usr/lib/*-linux-gnu/ld-linux-*")
     libraries = loader.parent.relative_to(machine)
     search = ("--inhibit-cache", "--library-path", f"{unpacked / libraries}:{machine / libraries}")
