@@ -438,6 +438,12 @@ def _diagnose_cluster(arguments: argparse.Namespace, cluster: RemoteCluster) -> 
     return verdict.outcome
 
 
+def explain_service(cluster: RemoteCluster, word: str) -> None:
+    """Print what `diagnose CLUSTER SERVICE` prints."""
+    defaults = {"wait": False, "json": False, "all": False, "deep": False, "only": ()}
+    _diagnose_cluster(argparse.Namespace(service=word, **defaults), cluster)
+
+
 def _diagnose_node(
     arguments: argparse.Namespace, cluster: RemoteCluster, machine: Target
 ) -> Outcome:

@@ -38,6 +38,7 @@ GROUPS = {
         "validate": Verb("validate", "check a spec, a cluster file or a list of machines"),
     },
     "change a cluster": {
+        "deploy": Verb("deploy", "deploy a stack file, and wait until its services are up"),
         "push": Verb("push", "give all nodes what the cluster's directory says"),
         "add": Verb("add", "add a machine to a cluster, over SSH"),
         "remove": Verb("remove", "take a machine out of a cluster, and nodeagent off it"),
@@ -146,8 +147,8 @@ GROUPS = {
 
 #: What `nodeagent --help` lists, on one screen: what an owner with a laptop needs.
 EVERYDAY_VERBS = (
-    *("bootstrap", "adopt", "status", "diagnose", "logs", "ssh", "exec", "push", "add", "remove"),
-    *("drain", "reboot", "update", "backup", "restore", "recover", "uninstall"),
+    *("bootstrap", "adopt", "deploy", "status", "diagnose", "logs", "ssh", "exec", "push", "add"),
+    *("remove", "reboot", "update", "backup", "restore", "recover", "uninstall"),
 )
 
 #: The verbs that only the agent and systemd run. No help lists them, and none is ever suggested.

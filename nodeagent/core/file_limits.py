@@ -31,5 +31,6 @@ SPEC = SizeLimit(64 * 1024, "a spec has a few hundred: is this the right file?")
 USER_DATA = SizeLimit(64 * 1024, "providers take no more: have the machine download large files")
 JSON_FILE = SizeLimit(1_000_000)  # secrets.json and daemon.json
 MACHINE_LIST = SizeLimit(4_000_000)  # hcloud's JSON has several thousand bytes for each machine
+STACK_FILE = SizeLimit(1_000_000)  # also `.env`, and a config or a secret of a stack
 REPORT = SizeLimit(MAX_BYTES)  # what `diagnose --bundle` and `changes --digest` write
 ANY_YAML = SizeLimit(1_000_000, "write it as JSON")  # also with its aliases written out

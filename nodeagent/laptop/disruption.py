@@ -42,7 +42,7 @@ class ServersReport(node_state.SwarmReport):
 
 
 @frozen_dataclass
-class _StorageReport:
+class StorageReport:
     mounts: str
     volumes: tuple[JsonObject, ...]
 
@@ -118,10 +118,14 @@ def _node_name(machine: Target, alive: dict[str, str], nodes: Sequence[SwarmNode
     return at_its_address[0] if at_its_address and listed_name not in addresses else listed_name
 
 
+def read_storage(cluster: RemoteCluster, machine: Target) -> StorageReport:
+    return node_state.read_record(cluster, machine, STORAGE_SCRIPT, StorageReport)
+
+
 def _read_shared_storage(cluster: RemoteCluster, machine: Target) -> SharedStorage:
     """If the machine cannot tell, all its data counts as local."""
     try:
-        report = node_state.read_record(cluster, machine, STORAGE_SCRIPT, _StorageReport)
+        report = read_storage(cluster, machine)
         return SharedStorage.find(report.mounts, report.volumes)
     except (HostError, KeyError, TypeError, AttributeError):
         return SharedStorage()

@@ -11,8 +11,9 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.progress import Progress
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.ssh import node_state
-from nodeagent.laptop.ssh.cluster import RemoteCluster
+from nodeagent.laptop.ssh.cluster import RemoteCluster, VerbFailed, first_answer
 from nodeagent.laptop.ssh.parallel import PUSH_TIMEOUT_S
+from nodeagent.laptop.status import listed_servers
 from nodeagent.machine import polling
 from nodeagent.shared import service_state
 from nodeagent.shared.service_state import ServiceState, SwarmListing
@@ -29,6 +30,18 @@ class ServicesDown(RefusedError):
         diagnose = cluster.directory.command("diagnose", one_line(left[0].name[:64]))
         lines = [f"{context}, but these services are not up:", *(f"  {each}" for each in left)]
         super().__init__("\n".join([*lines, f"To see why, run: {diagnose}"]))
+
+
+def find_manager(cluster: RemoteCluster) -> tuple[Target, SwarmListing]:
+    """Return the first server whose Swarm has a quorum, and its listing; raises HostError."""
+
+    def ask(server: Target) -> SwarmListing:
+        report = node_state.read_swarm(cluster, server)
+        if not report.nodes:
+            raise VerbFailed(server, "its Docker Engine is no manager of a Swarm that has a leader")
+        return report.listing
+
+    return first_answer(ask, listed_servers(cluster))
 
 
 @frozen_dataclass

@@ -10,16 +10,14 @@ from typing import NamedTuple
 from nodeagent.core.control_characters import one_line
 from nodeagent.core.errors import HostError, RefusedError, UsageError
 from nodeagent.laptop.machines.machine_list import Target
-from nodeagent.laptop.ssh import node_state
+from nodeagent.laptop.services import find_manager
 from nodeagent.laptop.ssh.cluster import (
     RemoteCluster,
-    VerbFailed,
     describe_error,
     first_answer,
 )
 from nodeagent.laptop.ssh.parallel import COMMAND_TIMEOUT_S
 from nodeagent.laptop.status import listed_servers
-from nodeagent.machine.model import short_hostname
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask
 from nodeagent.shared.findings import join_first
@@ -90,11 +88,11 @@ def choose_task(cluster: RemoteCluster, word: str, node_name: str | None) -> Cho
     Raises UsageError for a word that means no service, or several, and RefusedError if no such
     task can be reached.
     """
-    _, listing = first_answer(partial(_ask_swarm, cluster), listed_servers(cluster))
+    _, listing = find_manager(cluster)
     service, tasks = _named_tasks(word, listing.services, _tasks(listing))
     if node_name is not None:
         wanted = cluster.machine(node_name)
-        tasks = [each for each in tasks if _machine_of(cluster, each.node) == wanted]
+        tasks = [each for each in tasks if cluster.machine_of(each.node) == wanted]
     running = [each for each in tasks if each.task.is_running and each.node.state == "ready"]
     problems = []
     for each in running:
@@ -119,13 +117,6 @@ def choose_task(cluster: RemoteCluster, word: str, node_name: str | None) -> Cho
     raise RefusedError(
         one_line(f"no task of {word}{place} can be reached: {reason}; see {diagnose}")
     )
-
-
-def _ask_swarm(cluster: RemoteCluster, server: Target) -> SwarmListing:
-    report = node_state.read_swarm(cluster, server)
-    if not report.nodes:
-        raise VerbFailed(server, "its Docker Engine is no manager of a Swarm that has a leader")
-    return report.listing
 
 
 def _tasks(listing: SwarmListing) -> list[_Task]:
@@ -163,14 +154,9 @@ def _named_tasks(
     raise UsageError(one_line(f"there is no service or task {word!r}; the services are: {names}"))
 
 
-def _machine_of(cluster: RemoteCluster, node: SwarmNode) -> Target | None:
-    by_address = (each for each in cluster.machines if each.address == node.address)
-    return next(by_address, None) or cluster.find_machine(short_hostname(node.name))
-
-
 def _reach(cluster: RemoteCluster, running: _Task) -> ChosenTask:
     """Raises RefusedError. The Swarm calls a node ready for some seconds after it has stopped."""
-    machine = _machine_of(cluster, running.node)
+    machine = cluster.machine_of(running.node)
     if machine is None:
         raise RefusedError(f"{cluster.directory.machines_file} lacks its node {running.node.name}")
     if not re.fullmatch("[0-9a-f]{64}", running.task.container_id):  # its node has reported it

@@ -4,17 +4,23 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Collection, Iterator, Sequence
+from dataclasses import replace
+from functools import partial
 
 from nodeagent.core.control_characters import one_line
 from nodeagent.core.errors import HostError, RefusedError
+from nodeagent.core.json_records import dump
 from nodeagent.laptop import backup
+from nodeagent.laptop.disruption import read_storage
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.ssh.cluster import RemoteCluster
 from nodeagent.laptop.ssh.consul import RemoteConsul
+from nodeagent.machine.model import MAX_OPS, Entry
 from nodeagent.shared import volume_locations
 from nodeagent.shared.backups import backup_volumes, holds
-from nodeagent.shared.disruption import FORCE_ADVICE
+from nodeagent.shared.disruption import FORCE_ADVICE, SharedStorage
 from nodeagent.shared.records.kv_keys import keys_of
+from nodeagent.shared.records.volume_records import LocalVolumes
 from nodeagent.shared.service_state import SwarmListing
 from nodeagent.shared.volume_locations import Locations
 
@@ -30,6 +36,39 @@ def read_locations(
             prefixes = (keys.volume_locations, keys.volume_restore(""), keys.repository(""))
             return Locations(listing, keys, consul.get(*prefixes))
     return Locations(listing, keys, {})
+
+
+def with_records(
+    cluster: RemoteCluster, servers: Sequence[Target], locations: Locations
+) -> Locations:
+    """Add all that Consul has on volumes. Raises HostError, since a lost one would look new."""
+    keys, names = locations.keys, {node.name for node in locations.swarm.nodes}
+    prefixes = [keys.volume_locations, keys.volume_restore(""), keys.repository("")]
+    prefixes += [*map(keys.local_volumes, names), *map(keys.shared_storage, names)]
+    consul = RemoteConsul(cluster, list(servers))
+    entries: dict[str, Entry] = {}
+    try:
+        for start in range(0, len(prefixes), MAX_OPS):
+            entries |= consul.get(*prefixes[start : start + MAX_OPS])
+    except HostError as error:
+        raise HostError(
+            "read the volumes' records in", "Consul", error.cause, error.hint
+        ) from error
+    return replace(locations, entries=entries)
+
+
+def with_present_volumes(cluster: RemoteCluster, locations: Locations) -> Locations:
+    """Ask the ready nodes for their volumes. Their reports lag, and earlier releases make none."""
+    ready = [node for node in locations.swarm.nodes if node.state == "ready"]
+    names = {machine: node.name for node in ready if (machine := cluster.machine_of(node))}
+    entries = dict(locations.entries)
+    for machine, report in cluster.on_each(partial(read_storage, cluster), list(names)).items():
+        if not isinstance(report, HostError):
+            own = LocalVolumes(tuple(str(volume.get("Name")) for volume in report.volumes))
+            shared = SharedStorage.find(report.mounts, report.volumes)
+            entries[locations.keys.local_volumes(names[machine])] = Entry(dump(own), 0)
+            entries[locations.keys.shared_storage(names[machine])] = Entry(dump(shared), 0)
+    return replace(locations, entries=entries)
 
 
 def refuse_to_remove_data(cluster: RemoteCluster, locations: Locations, node: str) -> None:

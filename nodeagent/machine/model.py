@@ -346,6 +346,9 @@ class Token:
     secret: Secret | None = None  # what a client sends; None for tokens that Consul listed
 
 
+MAX_OPS = 64  # in one transaction: https://developer.hashicorp.com/consul/api-docs/txn
+
+
 @frozen_dataclass
 class Op:
     """One operation of a transaction on Consul's key-value store.

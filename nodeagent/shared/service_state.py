@@ -8,7 +8,7 @@ it when the check fails. Jobs are not judged.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Literal
 
 from nodeagent.core.control_characters import one_line
@@ -144,6 +144,22 @@ def _may_crash_again(task: SwarmTask, crash: SwarmTask, now: float) -> bool:
     return is_successor and now - task.updated_at < crash.lifetime_s + STABLE_S
 
 
+def watch(
+    read: Callable[[], tuple[SwarmListing, float]], clock: Clock, timeout_s: float
+) -> Iterator[tuple[SwarmListing, dict[str, ServiceState], float]]:
+    """Yield each listing with its states and the seconds waited, until the timeout.
+
+    `read` returns the listing and its manager's time.
+    """
+    lead_s = -math.inf
+    for waited_s in polling.attempts(clock, interval_s=POLL_S, timeout_s=timeout_s):
+        listing, now = read()
+        # The leader writes the timestamps, and its clock may be ahead.
+        times = [each.updated_at for each in listing.tasks] + [n.updated_at for n in listing.nodes]
+        lead_s = max(lead_s, max(times, default=now) - waited_s)
+        yield listing, listing.states(max(now, lead_s + waited_s)), waited_s
+
+
 def wait_until_up(
     read: Callable[[], tuple[SwarmListing, float]],
     ids: Collection[str] | None,
@@ -155,17 +171,12 @@ def wait_until_up(
 ) -> list[ServiceState]:
     """Wait for these services, or for all; return those that are not up in the end.
 
-    `read` returns the listing and its manager's time. The wait ends early if the same services
-    have been left for `patience_s`, and all of them fail. `report` gets their names.
+    The wait ends early if the same services have been left for `patience_s`, and all of them fail.
+    `report` gets their names.
     """
     left: list[ServiceState] = []
-    names, names_since_s, lead_s = "", 0.0, -math.inf
-    for waited_s in polling.attempts(clock, interval_s=POLL_S, timeout_s=timeout_s):
-        listing, now = read()
-        # The leader writes the timestamps, and its clock may be ahead.
-        times = [each.updated_at for each in listing.tasks] + [n.updated_at for n in listing.nodes]
-        lead_s = max(lead_s, max(times, default=now) - waited_s)
-        states = listing.states(max(now, lead_s + waited_s))
+    names, names_since_s = "", 0.0
+    for _, states, waited_s in watch(read, clock, timeout_s):
         awaited = [states[id_] for id_ in states if ids is None or id_ in ids]
         left = sorted((each for each in awaited if each.state != "up"), key=str)
         if not left:

@@ -87,7 +87,7 @@ class Locations:
 
     def volumes_of(self, service: SwarmService) -> list[str]:
         """Return the volumes of a service that have one live copy in the cluster."""
-        return backup_volumes.single_volumes(service, self._shared)
+        return backup_volumes.single_volumes(service, self.shared)
 
     @cached_property
     def users(self) -> dict[str, list[SwarmService]]:
@@ -168,6 +168,16 @@ class Locations:
             if node.id in used_on or (used_on and self._has_copy(node, volume))
         ]
 
+    def nodes_with_copy(self, volume: str) -> list[SwarmNode]:
+        return [node for node in self.swarm.nodes if self._has_copy(node, volume)]
+
+    def was_never_created(self, volume: str) -> bool:
+        """Whether a volume has a record, but no node has or has had the volume itself."""
+        location = self.location_of(volume)
+        node = self.node_at(location) if location and not location.was_reported else None
+        is_known = node is not None and self.reported_volumes(node) is not None
+        return is_known and not volume.startswith("/") and not self.nodes_with_copy(volume)
+
     def wrong_nodes(self, service: SwarmService) -> dict[str, SwarmNode]:
         """Return the nodes on which a service uses a copy that is not the live one, by volume.
 
@@ -226,7 +236,7 @@ class Locations:
         return {name: json_records.parse(LocalVolumes, texts[name].value) for name in names}
 
     @cached_property
-    def _shared(self) -> SharedStorage:
+    def shared(self) -> SharedStorage:
         keys = [self.keys.shared_storage(node.name) for node in self.swarm.nodes]
         parsed = [
             json_records.parse(SharedStorage, self.entries.get(k, ABSENT).value) for k in keys
@@ -339,11 +349,11 @@ def _on_wrong_copy(
         node = wrong[volumes[0]]
         message = f"service {name} uses a stray copy of {_names(volumes)} on {node.name}; "
         message += f"its data is on {live}"
-        commands = [_label_command("add", volumes, node)]
+        commands = [label_command("add", volumes, node)]
         if len(locations.users[volumes[0]]) > 1:
             notes.append(f"if {node.name} is meant to have a copy of its own: {commands[0]}")
         else:
-            commands += [_label_command("rm", volumes, each) for each in homes]
+            commands += [label_command("rm", volumes, each) for each in homes]
             notes.append(f"to keep that copy as the live one instead: {' && '.join(commands)}")
     else:
         message = f"service {name} cannot run on {live}, which has {_names(volumes)}"
@@ -376,7 +386,7 @@ def _ambiguous(locations: Locations, service: SwarmService) -> DataProblem | Non
     message = f"{_names([node.name for node in nodes])} each have a copy of {_names(volumes)}, "
     message += f"and it is not known which is the live one for {users}"
     notes = [
-        f"if it is on {node.name}: {_label_command('add', volumes, node)}"
+        f"if it is on {node.name}: {label_command('add', volumes, node)}"
         for node in nodes[: holds.MAX_CHOICES]
     ]
     return DataProblem("ambiguous", service.name, volumes, message, (), tuple(notes))
@@ -400,7 +410,8 @@ def _strays(locations: Locations, volume: str) -> Iterator[DataProblem]:
             yield DataProblem("stray", locations.users[volume][0].name, (volume,), message, (fix,))
 
 
-def _label_command(action: Literal["add", "rm"], volumes: Sequence[str], node: SwarmNode) -> str:
+def label_command(action: Literal["add", "rm"], volumes: Sequence[str], node: SwarmNode) -> str:
+    """Return the command that adds the record of these volumes to a node, or removes it."""
     words = ["docker", "node", "update"]
     for volume in volumes:
         words += [f"--label-{action}", location_label(volume) + "=true" * (action == "add")]

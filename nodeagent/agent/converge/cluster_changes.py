@@ -13,7 +13,7 @@ from nodeagent.core import json_text
 from nodeagent.core.errors import Secret
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.quantities import DAY_S
-from nodeagent.machine.model import ABSENT, JsonObject, Op, Policy, Service, Token
+from nodeagent.machine.model import ABSENT, MAX_OPS, JsonObject, Op, Policy, Service, Token
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService
@@ -31,7 +31,6 @@ from nodeagent.machine.swarm.services import SwarmService
 #   the change fails if it has expired.
 # - `reason` is for people. If a change has no text of its own, it is the whole message.
 
-MAX_OPS = 64  # in one transaction: https://developer.hashicorp.com/consul/api-docs/txn
 MAX_BYTES = 400_000  # of keys in one: Consul takes a body of 512 KiB
 
 

@@ -28,6 +28,7 @@ from nodeagent.laptop.ssh.shell import CheckedShell
 from nodeagent.machine.process.command_output import merge_lines
 from nodeagent.machine.protocols import Clock, Pki, RemoteShell
 from nodeagent.machine.ssh.login import RemoteResult
+from nodeagent.machine.swarm.nodes import SwarmNode
 
 # -- Reaches the machines that a cluster's directory lists.
 
@@ -59,6 +60,10 @@ class RemoteCluster:
 
     def find_machine(self, name: str) -> Target | None:
         return next((each for each in self.machines if each.name.lower() == name.lower()), None)
+
+    def machine_of(self, node: SwarmNode) -> Target | None:
+        by_address = (each for each in self.machines if each.address == node.address)
+        return next(by_address, None) or self.find_machine(node.name)
 
     def machine(self, name: str) -> Target:
         """Return the machine of this name; raises UsageError if the list has none."""

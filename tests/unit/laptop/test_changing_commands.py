@@ -26,17 +26,23 @@ from nodeagent import cli
 from nodeagent.commands.verbs import CLUSTER_CHANGING_VERBS
 from nodeagent.laptop import maintenance
 from nodeagent.laptop.adopt import adopt
+from nodeagent.laptop.deploy import versions
 from nodeagent.laptop.ssh import consul
 from nodeagent.laptop.ssh.cluster import RUN_NODEAGENT
+from nodeagent.machine.docker.cli import DockerCli
 from nodeagent.shared.maintenance_lock import MaintenanceLock
 from tests.unit.fakes import FakeClock
 from tests.unit.laptop import restores, test_recover
-from tests.unit.laptop.cluster_model import KEYS, Node
+from tests.unit.laptop.cluster_model import KEYS, Node, Service
 from tests.unit.laptop.nodes import Laptop
 from tests.unit.laptop.sequences import use_simulated_adapters
 
 SERVERS = ("alder", "birch", "cedar")
 NAMES = (*SERVERS, "daisy")
+STACK = """
+services: {db: {image: db, volumes: [{type: volume, source: data, target: /data}]}}
+volumes: {data: {}}
+"""
 
 
 def a_cluster(_monkeypatch):
@@ -95,6 +101,33 @@ def with_work_on_the_nodes(monkeypatch):
     return laptop
 
 
+def with_a_stack(monkeypatch):
+    """Docker's client is a stand-in, which creates the service if its volume has a record."""
+    laptop = a_cluster(monkeypatch)
+    Path("stack.yaml").write_text(STACK)
+    read, change, labels = laptop.shell._read, laptop.shell._change, []
+
+    def read_more(node, script, arguments):
+        if script == versions.SCRIPT:
+            return json.dumps({"key": "k", "configs": {}, "secrets": {}})
+        return read(node, script, arguments)
+
+    def change_more(node, script, arguments, stdin):
+        labels.append(script)
+        return 0 if "--label-add" in script else change(node, script, arguments, stdin)
+
+    def stack_deploy(*_arguments):
+        laptop.shell.before_change(laptop["alder"], "stack deploy")
+        laptop.model.services[:] = [Service("site_db", labels[-1].split()[-1])]
+        return ""
+
+    monkeypatch.setattr(laptop.shell, "_read", read_more)
+    monkeypatch.setattr(laptop.shell, "_change", change_more)
+    monkeypatch.setattr(DockerCli, "stack_config", lambda *_arguments: STACK)
+    monkeypatch.setattr(DockerCli, "stack_deploy", stack_deploy)
+    return laptop
+
+
 def without_a_quorum(monkeypatch):
     site, clock = test_recover.two_of_three(), FakeClock()
     clock.on_wait = site.pass_time
@@ -130,6 +163,12 @@ SCENARIOS = {
         "demo/machines.txt --options",
         lambda laptop: len(workers_of(laptop)) == len(NAMES),
         with_work_on_the_nodes,
+        needs_logins=False,
+    ),
+    "deploy": Scenario(
+        "stack.yaml --name site",
+        lambda laptop: laptop.model.services == [Service("site_db", "daisy")],
+        with_a_stack,
         needs_logins=False,
     ),
     "push": Scenario(

@@ -1,0 +1,50 @@
+"""The flags of `deploy`. What it does and prints is in `laptop/deploy/`."""
+
+from __future__ import annotations
+
+import argparse
+import os
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from nodeagent.commands.arguments import PLAN_HELP, seconds
+from nodeagent.commands.cluster_argument import add_cluster_argument, open_cluster
+from nodeagent.commands.parser import add_verb
+
+TIMEOUT_S = 600.0
+
+
+def add_to(verbs: Any) -> None:
+    parser = add_verb(verbs, "deploy", run, example="nodeagent deploy demo stack.yaml")
+    parser.allows_options_between_positionals = True
+    add_cluster_argument(parser)
+    about = "a stack file; several are merged as Docker merges them"
+    parser.add_argument("files", type=Path, nargs="+", metavar="FILE", help=about)
+    about = "the stack's name; default: `name` in the file, or else the name of its directory"
+    parser.add_argument("--name", metavar="STACK", help=about)
+    parser.add_argument("--plan", action="store_true", help=PLAN_HELP)
+    about = f"how long to wait for the services; default {TIMEOUT_S:g}"
+    parser.add_argument("--timeout", type=seconds, default=TIMEOUT_S, metavar="S", help=about)
+
+
+def run(arguments: argparse.Namespace) -> int:
+    from tempfile import TemporaryDirectory
+
+    from nodeagent.commands.diagnose import explain_service
+    from nodeagent.laptop.deploy import deploy
+    from nodeagent.laptop.deploy.stack import read_stack
+    from nodeagent.laptop.deploy.stack_files import StackFiles
+    from nodeagent.machine.docker.cli import DockerCli
+
+    cluster, docker = open_cluster(arguments.directory), DockerCli()
+    files = StackFiles(arguments.files, os.environ)
+    with TemporaryDirectory(prefix="nodeagent-") as scratch:
+        request = deploy.DeployRequest(
+            stack=read_stack(files, arguments.name, docker, Path(scratch)),
+            scratch=Path(scratch),
+            is_plan=arguments.plan,
+            timeout_s=arguments.timeout,
+            explain=partial(explain_service, cluster),
+        )
+        return deploy.run(cluster, docker, request)

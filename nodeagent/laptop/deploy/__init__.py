@@ -1,0 +1,1 @@
+"""`nodeagent deploy`: checks stack files, deploys them, and waits for the result."""

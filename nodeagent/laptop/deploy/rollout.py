@@ -1,0 +1,129 @@
+"""Follows the services of a stack after a deployment, until all are up or one has failed."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Literal
+
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.core.progress import Progress
+from nodeagent.core.redaction import safe_line
+from nodeagent.machine.model import JsonObject
+from nodeagent.machine.swarm.services import SwarmService, SwarmTask
+from nodeagent.shared.service_state import ServiceState, SwarmListing
+
+# How long a service may keep failing. Tasks that exit may need another service, so their time
+# begins when no other service is starting any more.
+REJECTED_PATIENCE_S = 10.0
+EXITED_PATIENCE_S = 30.0
+
+
+@frozen_dataclass
+class Outcome:
+    """`troubled`: it may still recover. `task` is the one that has failed last."""
+
+    name: str
+    state: Literal["done", "starting", "troubled", "failed"]
+    text: str
+    task: SwarmTask | None = None
+
+
+@dataclass
+class Rollout:
+    """Judges one listing after another, and reports each service's progress when it changes."""
+
+    names: Collection[str]
+    earlier_tasks: Collection[str]  # the ids of those that had ended before the deployment
+    say: Callable[[str], None]
+    outcomes: dict[str, Outcome] = field(default_factory=dict)
+    _deployed: dict[str, JsonObject] = field(default_factory=dict)  # each container's spec
+    _troubled_since_s: dict[str, float] = field(default_factory=dict)
+
+    @property
+    def failed(self) -> list[Outcome]:
+        return [each for each in self.outcomes.values() if each.state == "failed"]
+
+    @property
+    def unfinished(self) -> list[Outcome]:
+        return [each for each in self.outcomes.values() if each.state != "done"]
+
+    def update(self, listing: SwarmListing, states: dict[str, ServiceState], now_s: float) -> None:
+        services = {service.name: service for service in listing.services}
+        outcomes = [Outcome(name, "failed", "it has been removed") for name in self.names]
+        for index, name in enumerate(self.names):
+            if service := services.get(name):
+                tasks = [task for task in listing.tasks if task.service_id == service.id]
+                outcomes[index] = self._judge(service, tasks, states.get(service.id))
+        is_any_starting = any(each.state == "starting" and not each.task for each in outcomes)
+        for found in outcomes:
+            outcome = self._after_patience(found, now_s, is_any_starting=is_any_starting)
+            previous = self.outcomes.get(outcome.name)
+            if previous is None or previous.text != outcome.text:
+                self.say(Progress.of(outcome.name, outcome.text))
+            self.outcomes[outcome.name] = outcome
+
+    def _after_patience(self, outcome: Outcome, now_s: float, *, is_any_starting: bool) -> Outcome:
+        has_exited = outcome.task is not None and outcome.task.state != "rejected"
+        if outcome.state == "done" or (has_exited and is_any_starting):
+            self._troubled_since_s.pop(outcome.name, None)
+        elif outcome.state == "troubled":
+            since_s = self._troubled_since_s.setdefault(outcome.name, now_s)
+            if now_s - since_s >= (EXITED_PATIENCE_S if has_exited else REJECTED_PATIENCE_S):
+                return replace(outcome, state="failed")
+        elif outcome.task is None:  # its pending task has found a node
+            self._troubled_since_s.pop(outcome.name, None)
+        return outcome
+
+    def _judge(
+        self, service: SwarmService, tasks: Sequence[SwarmTask], state: ServiceState | None
+    ) -> Outcome:
+        name = service.name
+        failures = [each for each in tasks if each.has_ended and each.id not in self.earlier_tasks]
+        if service.is_job:
+            tasks = [task for task in tasks if task.job_iteration == service.job_iteration]
+            failures = [task for task in failures if task in tasks and task.state != "complete"]
+        failure = max(failures, key=lambda task: task.updated_at, default=None)
+        reason = (safe_line(failure.error) or "its task has exited") if failure else ""
+        # Every deployment resets the state of the update, so this is the state of ours.
+        if service.update_state == "rollback_started":
+            return Outcome(name, "starting", "the update has failed; rolling back", failure)
+        if service.is_rolled_back or service.is_paused:
+            text = "its update is paused" if service.is_paused else "its update was rolled back"
+            return Outcome(name, "failed", text + f": {reason}" * bool(reason), failure)
+        if (
+            self._deployed.setdefault(name, service.template.container)
+            != service.template.container
+        ):
+            return Outcome(name, "failed", "another command has changed it meanwhile")
+        if state.state == "up" if state else _has_succeeded(service, tasks):
+            return Outcome(name, "done", "up" if state else "succeeded")
+        previous = self.outcomes.get(name)
+        is_new = failure and not (previous and previous.task and previous.task.id == failure.id)
+        if failure and service.is_job and service.template.restart_condition == "none":
+            return Outcome(name, "failed", f"the job has failed: {reason}", failure)
+        if unplaced := [t for t in tasks if t.is_wanted and t.state == "pending" and t.error]:
+            return Outcome(name, "troubled", safe_line(unplaced[0].error))
+        is_idle = not any(task.is_active for task in tasks)
+        if failure and (is_new or is_idle):
+            return Outcome(name, "troubled", reason, failure)
+        if state and state.state == "failing":
+            return Outcome(name, "troubled", reason or state.reason, failure)
+        return Outcome(name, "starting", reason or _progress(service, tasks, state), failure)
+
+
+def _has_succeeded(job: SwarmService, tasks: Sequence[SwarmTask]) -> bool:
+    completed = [task for task in tasks if task.state == "complete"]
+    if not job.is_global:
+        return len(completed) >= job.replicas
+    return bool(tasks) and {each.node_id for each in tasks} == {each.node_id for each in completed}
+
+
+def _progress(service: SwarmService, tasks: Sequence[SwarmTask], state: ServiceState | None) -> str:
+    if state is None:
+        return "the job is running"
+    if state.state == "settling":
+        return "running; checking that it stays up"
+    running = sum(task.is_running and service.is_current(task) for task in tasks)
+    total = "" if service.is_global else f" of {service.replicas}"
+    return f"{'updating' if service.is_updating else 'starting'}, {running}{total} tasks running"

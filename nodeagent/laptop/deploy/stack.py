@@ -1,0 +1,186 @@
+"""A stack as Docker's client has merged its files, and what would go wrong with it in a Swarm."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from functools import cached_property
+from pathlib import Path
+from typing import Any
+
+from nodeagent.core.control_characters import one_line
+from nodeagent.core.errors import Problem, SpecError, UsageError
+from nodeagent.core.file_limits import STACK_FILE
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.laptop.deploy.stack_files import FILE_SECTIONS, StackFiles
+from nodeagent.machine.docker.cli import DockerCli, DockerRefuses
+from nodeagent.machine.model import JsonObject
+from nodeagent.machine.swarm.services import STACK_LABEL, SwarmService
+from nodeagent.shared import data_risks
+from nodeagent.shared.disruption import SharedStorage
+from nodeagent.spec import document
+
+MAX_NAME_LENGTH = 63  # of a service, with its stack's name
+_MODES = {"global": "Global", "replicated-job": "ReplicatedJob", "global-job": "GlobalJob"}
+_TWO_WRITERS_FIXES = {
+    "start-first": "write `order: stop-first` in its update_config",
+    "replicas": "write `replicas: 1`; or, for a volume on each node, "
+    "`placement: {max_replicas_per_node: 1}`",
+}
+
+
+@frozen_dataclass
+class Stack:
+    """`merged` is the output of `docker stack config`."""
+
+    name: str
+    files: StackFiles
+    merged: dict[str, Any]
+
+    @cached_property
+    def services(self) -> dict[str, SwarmService]:
+        """By their keys in the files. Each has the parts of its spec that concern its data."""
+        entries = self._section("services")
+        return {key: SwarmService.with_spec(self._spec(key, entries[key])) for key in entries}
+
+    def problem(self, service: SwarmService, message: str, hint: str) -> Problem:
+        key = self.key_of(service)
+        return self.files.key_of("services", key).problem(f"service {key}", message, hint)
+
+    def key_of(self, service: SwarmService) -> str:
+        return service.name.removeprefix(f"{self.name}_")
+
+    def add_constraint(self, service: SwarmService, constraint: str) -> None:
+        entry = self.files.entry("services", self.key_of(service))
+        placement = entry.setdefault("deploy", {}).setdefault("placement", {})
+        placement.setdefault("constraints", []).append(constraint)
+
+    def two_writers(self, shared: SharedStorage) -> Iterator[Problem]:
+        for service in self.services.values():
+            for risk in data_risks.find_risks([service], shared):
+                label = f"`labels: [{data_risks.CONCURRENT_LABEL}=true]`"
+                hint = f"under deploy, {_TWO_WRITERS_FIXES[risk.kind]}; or, if it is safe, {label}"
+                yield self.problem(
+                    service, risk.message.replace(f" of service {risk.service}", ""), hint
+                )
+
+    def late_errors(self) -> Iterator[Problem]:
+        """Yield what Docker's client would find only after it has begun to deploy."""
+        for key, service in self.services.items():
+            entry = self.merged["services"][key]
+            if not entry.get("image"):
+                built = ", and deploy does not build one" * (key in self.files.built)
+                hint = f"push an image to a registry, and write `image: REGISTRY/{key}:TAG`"
+                yield self.problem(service, f"has no image{built}", hint)
+            if len(service.name) > MAX_NAME_LENGTH:
+                message = f"{service.name} has more than {MAX_NAME_LENGTH} characters"
+                yield self.problem(service, message, "shorten its name, or use --name")
+            volumes = [each for each in entry.get("volumes", ()) if each["type"] == "volume"]
+            used = [("volumes", each["source"]) for each in volumes if each.get("source")]
+            used += [("networks", name) for name in entry.get("networks", ()) if name != "default"]
+            for section in FILE_SECTIONS:
+                used += [(section, each.get("source")) for each in entry.get(section, ())]
+            for section, name in used:
+                is_reported = "$" in str(name) and not self.files.is_complete
+                if name not in self._section(section) and not is_reported:
+                    value = "{file: PATH}" if section in FILE_SECTIONS else "{}"
+                    hint = f"write `{section}: {{{name}: {value}}}` at the top level"
+                    yield self.problem(service, f"the {section[:-1]} {name} is not defined", hint)
+
+    @property
+    def external_volumes(self) -> tuple[str, ...]:
+        volumes = self._section("volumes").values()
+        return tuple(str(each["name"]) for each in volumes if each.get("external"))
+
+    def _section(self, name: str) -> dict[str, Any]:
+        return self.merged.get(name) or {}
+
+    def _spec(self, key: str, entry: JsonObject) -> JsonObject:
+        deploy = entry.get("deploy", {})
+        placement, replicas = deploy.get("placement", {}), deploy.get("replicas", 1)
+        mode = _MODES.get(deploy.get("mode"), "Replicated")
+        mounts = [self._mount(each) for each in entry.get("volumes", ())]
+        ports = [
+            {"PublishMode": each.get("mode"), "PublishedPort": each.get("published")}
+            for each in entry.get("ports", ())
+        ]
+        return {
+            "Name": f"{self.name}_{key}",
+            "Labels": {**deploy.get("labels", {}), STACK_LABEL: self.name},
+            "Mode": {mode: {"Replicas": replicas, "TotalCompletions": replicas}},
+            "UpdateConfig": {"Order": deploy.get("update_config", {}).get("order")},
+            "EndpointSpec": {"Ports": ports},
+            "TaskTemplate": {
+                "ContainerSpec": {
+                    "Image": entry.get("image"),
+                    "Labels": entry.get("labels"),
+                    "Mounts": mounts,
+                },
+                "Placement": {
+                    "Constraints": placement.get("constraints"),
+                    "MaxReplicas": placement.get("max_replicas_per_node"),
+                },
+            },
+        }
+
+    def _mount(self, entry: JsonObject) -> JsonObject:
+        source = entry.get("source", "")
+        mount = {"Type": entry["type"], "Source": source, "ReadOnly": entry.get("read_only")}
+        if entry["type"] != "volume" or not source:
+            return mount
+        volume = self._section("volumes").get(source, {})
+        driver = {"Name": volume.get("driver"), "Options": volume.get("driver_opts")}
+        return mount | {
+            "Source": volume.get("name") or f"{self.name}_{source}",
+            "VolumeOptions": {"Labels": volume.get("labels"), "DriverConfig": driver},
+        }
+
+
+def read_stack(files: StackFiles, name: str | None, docker: DockerCli, scratch: Path) -> Stack:
+    """Return the stack, or raise SpecError with all problems that show without the cluster."""
+    name = _stack_name(files, name)
+    problems = list(files.problems)
+    copies, variables = files.write(scratch)
+    try:
+        text = docker.stack_config(copies, variables)
+    except DockerRefuses as error:
+        if files.is_complete:
+            message = f"Docker's client refuses it: {one_line(error.cause)}"
+            path = _first_refused(files, docker, scratch)
+            problems.append(Problem(str(path), None, "", message))
+        raise SpecError(tuple(dict.fromkeys(problems))) from None
+    stack = Stack(name, files, document.load(text, "the merged stack", STACK_FILE))
+    if not stack.services:
+        problems.append(Problem(str(files.paths[0]), None, "", "has no services"))
+    problems += stack.late_errors()
+    if problems:
+        # Only the cluster knows whether an external volume is local.
+        problems += stack.two_writers(SharedStorage(stack.external_volumes, (str(scratch),)))
+        problems.sort(key=lambda problem: (problem.file, problem.line or 0))
+        raise SpecError(tuple(dict.fromkeys(problems)))
+    return stack
+
+
+def _first_refused(files: StackFiles, docker: DockerCli, scratch: Path) -> Path:
+    """Docker's messages do not name the file."""
+    copies, variables = files.write(scratch)
+    for path, copy in zip(files.paths[:-1], copies, strict=False):
+        try:
+            docker.stack_config([copy], variables)
+        except DockerRefuses:
+            return path
+    return files.paths[-1]
+
+
+def _stack_name(files: StackFiles, given: str | None) -> str:
+    """The directory's name is normalized as Compose does it."""
+    name = files.name if given is None else given
+    if not name and given is None:
+        directory = files.paths[0].absolute().parent.resolve().name
+        name = re.sub(r"[^a-z0-9_-]", "", directory.lower()).lstrip("_-")
+    if files.is_complete and not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9_-]*", name):
+        raise UsageError(
+            f"{name!r} cannot be the name of a stack: add --name STACK, with only letters, digits, "
+            "- and _"
+        )
+    return name

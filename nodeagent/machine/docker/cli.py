@@ -1,0 +1,101 @@
+"""Runs Docker's client on the owner's computer, for stacks."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+import socket
+import threading
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import IO
+
+from nodeagent.core.errors import Exit, HostError, UsageError
+from nodeagent.machine.process import subprocesses
+
+CONFIG_TIMEOUT_S = 60.0
+INSTALL_ADVICE = "deploy needs the docker client, version 23 or newer, but no Engine"
+# These would send the client to another Engine, or make it expect TLS.
+_CONNECTION_VARIABLES = ("DOCKER_CONTEXT", "DOCKER_TLS", "DOCKER_TLS_VERIFY", "DOCKER_CERT_PATH")
+
+#: Connects a stream to an Engine's API, and returns when either side has closed it.
+Dial = Callable[[IO[bytes]], object]
+
+
+class DockerRefuses(HostError):
+    """The client has failed, and the cause is its own message."""
+
+    exit_code = Exit.BLOCKED
+
+
+class DockerCli:
+    """Its methods raise DockerRefuses, and HostError if the client hangs."""
+
+    def stack_config(self, files: Sequence[Path], variables: Mapping[str, str]) -> str:
+        """Return the merged files as YAML; raises UsageError without a suitable client."""
+        if shutil.which("docker") is None:
+            raise UsageError(f"there is no `docker` on this computer: {INSTALL_ADVICE}")
+        words = ["stack", "config", *(f"--compose-file={file}" for file in files)]
+        try:
+            return _run(words, variables, Path(os.devnull), CONFIG_TIMEOUT_S)[0]
+        except DockerRefuses as error:
+            if "unknown flag" in error.cause:
+                raise UsageError(f"this `docker` has no `stack config`: {INSTALL_ADVICE}") from None
+            raise
+
+    def stack_deploy(
+        self,
+        name: str,
+        files: Sequence[Path],
+        variables: Mapping[str, str],
+        dial: Dial,
+        timeout_s: float,
+    ) -> str:
+        """Create and update the stack's objects without waiting for tasks; return the warnings."""
+        words = ["stack", "deploy", "--with-registry-auth"]
+        words += [*(f"--compose-file={file}" for file in files), "--", name]
+        with _socket_for(dial) as path:
+            return _run(words, variables, path, timeout_s)[1]
+
+
+def _run(
+    words: Sequence[str], variables: Mapping[str, str], engine: Path, timeout_s: float
+) -> tuple[str, str]:
+    inherited = {name: os.environ[name] for name in os.environ if name not in _CONNECTION_VARIABLES}
+    environment = {**inherited, **variables, "DOCKER_HOST": f"unix://{engine}"}
+    result = subprocesses.run_to_end(
+        "docker", ["docker", *words], timeout_s, environment=environment
+    )
+    # Version 26 and later announce a change of the default for --detach.
+    errors = "\n".join(line for line in result.stderr.splitlines() if "--detach=false" not in line)
+    if result.returncode != 0:
+        raise DockerRefuses("run", f"docker {words[0]} {words[1]}", errors)
+    return result.stdout, errors
+
+
+@contextlib.contextmanager
+def _socket_for(dial: Dial) -> Iterator[Path]:
+    """Yield a Unix socket that only this user can open, and pass each connection to `dial`."""
+
+    def serve(connection: socket.socket) -> None:
+        # ssh prints why it has failed, and the client reports the closed connection.
+        with connection, connection.makefile("rwb", 0) as stream, contextlib.suppress(HostError):
+            dial(stream)  # type: ignore[arg-type]
+
+    def accept() -> None:
+        with contextlib.suppress(OSError):  # the listener is closed
+            while True:
+                threading.Thread(target=serve, args=(listener.accept()[0],), daemon=True).start()
+
+    # In /tmp, because a socket's path may have only 104 bytes on macOS.
+    with (
+        TemporaryDirectory(prefix="nodeagent-", dir="/tmp") as directory,
+        socket.socket(socket.AF_UNIX) as listener,
+    ):
+        path = Path(directory, "docker.sock")
+        listener.bind(str(path))
+        listener.listen()
+        threading.Thread(target=accept, daemon=True).start()
+        yield path

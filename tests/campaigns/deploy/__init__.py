@@ -1,0 +1,1 @@
+"""`nodeagent deploy`: releases, failures, pinned data, public stack files and its speed."""

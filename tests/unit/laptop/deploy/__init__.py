@@ -1,0 +1,1 @@
+"""Tests of nodeagent/laptop/deploy/. Those that need Docker's client are contract tests."""
