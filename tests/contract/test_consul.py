@@ -1680,7 +1680,10 @@ def test_the_laptop_takes_the_maintenance_lock_over(kind, request) -> None:
     held, take = consul.get(key)[key], Op("lock", key, "two", session=second)
     assert not consul.transact(take)
     assert not consul.transact(ABSENT.unchanged(key), Op("delete", key), take)
-    assert consul.transact(Op("set", key, "one"))  # the same value keeps the index
+    assert consul.transact(Op("set", "maintenance/slot", "same"))
+    slot = consul.get("maintenance/slot")
+    assert consul.transact(Op("set", "maintenance/slot", "same"))
+    assert consul.get("maintenance/slot") == slot, "the same value keeps the index"
     assert consul.transact(held.unchanged(key), Op("delete", key), take)
     consul.destroy_session(first)
     consul.renew_session(first)

@@ -122,7 +122,7 @@ def test_all_problems_are_reported_at_once_and_their_advice_works():
         ["stack.yaml:12", "service db"],
     ]
     pieces = [line.split("`")[1::2] for line in lines]
-    Path(".env").write_text(lines[0].partition(".env: ")[2].partition(";")[0])
+    Path(".env").write_text(lines[0].partition(".env: ")[2].rstrip(")"))
     for old, new in {
         "    volumes:\n      - ./site.conf:/etc/site.conf": f"    {pieces[1][0]}\n    volumes:",
         "- ./site:/site": pieces[2][0],

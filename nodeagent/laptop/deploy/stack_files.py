@@ -31,6 +31,7 @@ DROPPED_KEYS = (
     *("build", "container_name", "depends_on", "develop", "expose", "platform", "pull_policy"),
     "restart",
 )
+MAX_MISSING_VARIABLES = 20  # that are reported for one value
 FILE_SECTIONS = ("configs", "secrets")
 _PORT_WITH_ADDRESS = re.compile(r"\[?(?P<address>.+?)\]?:(?P<ports>[\d-]*:[\d-]+(/\w+)?)")
 _LOCAL_VARIABLE = re.compile(r"\$\{?(PWD|HOME)\b")
@@ -144,14 +145,22 @@ class StackFiles:
             return {key: self._expand(inner, (*keys, key)) for key, inner in value.items()}
         if isinstance(value, list):
             return [self._expand(inner, keys) for inner in value]
-        try:
-            return value.with_value(expand(value, self._variables)) if "$" in value else value
-        except VariableError as error:
-            hint = f"write in {self._env_file}: {error.name}=VALUE; or " * bool(error.name)
-            subject = f"service {keys[1]}" if keys[0] == "services" and keys[1:] else keys[0]
-            self.problems.append(value.problem(subject, str(error), f"{hint}write $$ for a $"))
-            self.is_complete = False
+        if "$" not in value:
             return value
+        subject = f"service {keys[1]}" if keys[0] == "services" and keys[1:] else keys[0]
+        missing: dict[str, str] = {}
+        while len(missing) < MAX_MISSING_VARIABLES:
+            try:
+                expanded = expand(value, self._variables | missing)
+                return value if missing else value.with_value(expanded)
+            except VariableError as error:
+                self.is_complete = False
+                hint = f"write in {self._env_file}: {error.name}=VALUE" if error.name else ""
+                self.problems.append(value.problem(subject, str(error), hint or "write $$ for a $"))
+                if not error.name:
+                    break
+                missing[error.name] = "?"
+        return value
 
     def _resolve_environment(self, service: dict[str, Any]) -> None:
         """Move the variables of `env_file` to `environment`; Docker would keep their quotes."""

@@ -70,7 +70,8 @@ def _value_of(reference: str, variables: Mapping[str, str], level: int) -> str:
         return variables[name]
     if operator == "-":
         return expand(argument, variables, level + 1)
-    raise VariableError(f"the variable {name} is not set" + f": {argument}" * bool(argument), name)
+    message = f"the variable {name} is {'empty' if name in variables else 'not set'}"
+    raise VariableError(f"{message}: {argument}" if argument else message, name)
 
 
 def read_env_file(path: Path, outer: Mapping[str, str], problems: list[Problem]) -> dict[str, str]:

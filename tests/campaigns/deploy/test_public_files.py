@@ -21,7 +21,14 @@ from tests.lab.standins import docker_client
 
 CHECKOUTS = [Path(each) for each in os.environ.get("PUBLIC_STACKS", "").split(":") if each]
 REASONS = (
-    *("is not set", "has no image", "path on this computer", "cannot bind", "can write to"),
+    *(
+        "is not set",
+        "is empty",
+        "has no image",
+        "path on this computer",
+        "cannot bind",
+        "can write to",
+    ),
     *("is not defined", "cannot be read", "client refuses"),
 )
 _DROPPED = re.compile(

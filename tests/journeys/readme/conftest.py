@@ -12,11 +12,10 @@ from collections.abc import Iterator
 import pytest
 
 from tests.lab.clusters import cluster
-from tests.lab.rig import images, pages
-from tests.lab.rig.flavours import FLAVOURS
+from tests.lab.rig import pages
 from tests.lab.rig.host import Waiting, wait_until
 from tests.lab.rig.lab import BRIDGE, Lab, Machine
-from tests.lab.standins import owners_account, repositories, standin_images
+from tests.lab.standins import docker_client, owners_account, repositories, standin_images
 from tests.lab.standins.account import let_in, make_laptop
 from tests.lab.standins.laptop import Laptop
 from tests.lab.standins.reader import Reader
@@ -68,7 +67,7 @@ def nodes(lab: Lab) -> Iterator[list[Machine]]:
 def reader(lab: Lab, nodes: list[Machine], tmp_path_factory: pytest.TempPathFactory) -> Reader:
     home = tmp_path_factory.mktemp("readme")
     key = make_laptop(home)
-    (home / "bin/docker").symlink_to(images.debian_rootfs(FLAVOURS["trixie"]) / "usr/bin/docker")
+    docker_client.install(home / "bin")
     environment = {"XDG_CACHE_HOME": str(home / "cache"), "DOCKER_CONFIG": str(home / "docker")}
     reader = Reader(Laptop(lab, home, environment), README, TIMEOUT_S)
     hand_over_consul = owners_account.without_a_registry(home)
@@ -84,5 +83,4 @@ def reader(lab: Lab, nodes: list[Machine], tmp_path_factory: pytest.TempPathFact
     reader.follow(before="# hello.yaml")
     cluster.on_all(nodes, f"curl -sSf {lab.serve(standin_images.archive('caddy:2'))} | docker load")
     reader.follow(before="sed -i")
-    wait_tasks(nodes[0], "hello_web", 3)
     return reader

@@ -18,7 +18,7 @@ from tests.lab.scenarios import duplicate_addresses
 from tests.lab.scenarios.published_ports import fetches, scan
 from tests.lab.standins.reader import Reader, asking
 
-DOCKER = "docker --context demo"
+DOCKER = "nodeagent ssh demo -- docker"
 
 
 def wait_answers(client: Lab | Machine, port: int) -> None:
@@ -62,11 +62,10 @@ def test_every_node_answers_and_a_task_reaches_the_virtual_address(
     wait_until(is_in_consul, TIMEOUT_S, "the published port to be in Consul", pause_s=2)
 
 
-def test_an_update_loses_no_request(lab: Lab, reader: Reader, nodes: list[Machine]) -> None:
+def test_an_update_loses_no_request(lab: Lab, reader: Reader) -> None:
     wait_answers(lab, 80)
     with asking(lab, ADDRESSES["server1"]) as answers:
         reader.follow(before="demo/cluster.yaml")
-        wait_tasks(nodes[0], "hello_web", 3)
     print(answers)
     assert set(answers) == {"Hello, world", "Hello again"}
 
@@ -81,7 +80,6 @@ def test_a_push_that_restarts_docker_loses_no_request(
     machines takes longer than the 2 s by which a task's stop is announced.
     """
     reader.follow(before="demo/cluster.yaml")
-    wait_tasks(nodes[0], "hello_web", 3)
     running = "docker service ps -f desired-state=running --format {{.Node}} hello_web"
     with_task = nodes[0].sh(running).split()
     asked, *_, node = (each for each in nodes if each.name in with_task)

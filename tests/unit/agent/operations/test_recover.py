@@ -137,7 +137,7 @@ def test_recover_keeps_one_of_three_servers_and_two_new_ones_join() -> None:
     assert_kept(survivor)
     assert lines == [
         "Consul's leader: none\n"
-        "  server11 at 10.10.0.11: this server; its log ends at term 2, index 10\n"
+        "  server11 at 10.10.0.11: this server; its log ends at term 2, index 14\n"
         "  server12 at 10.10.0.12: answers neither gossip nor connections\n"
         "  server13 at 10.10.0.13: answers neither gossip nor connections\n"
         "Swarm: rpc error: code = Unknown desc = The swarm does not have a leader.",

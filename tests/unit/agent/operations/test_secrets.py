@@ -379,6 +379,7 @@ def test_a_node_that_was_forgotten_is_admitted_anew() -> None:
     assert lines[1:] == [
         "delete the requests of worker21",
         f"delete Consul's access policy {name}",
+        "forget worker21",
     ]
     converge(world)
     with pytest.raises(UsageError, match="no machine named nobody"):
