@@ -680,6 +680,7 @@ def print_next_steps(directory: ClusterDirectory, say: Callable[[str], None]) ->
     say(f"User-data for more machines: {user_data}")
     push = directory.command("push")
     say(f"To change settings, edit {directory.cluster_yaml().path} and run: {push}")
+    say(f"To deploy an application, run: {directory.command('deploy', 'STACK_FILE')}")
     login = next(machine for machine in directory.machines() if machine.role == "server").login
     print_docker_context(directory.cluster_name(), login, say)
 

@@ -537,7 +537,8 @@ def ways_without(chosen: Choice, selection: Selection) -> Iterator[tuple[str, li
 def missing_text(chosen: Choice, selection: Selection, command: Sequence[str]) -> str:
     """Return the refusal for volumes without a backup; `command` is as for `refusal`."""
     when = f" up to {selection.at}" if selection.at else ""
-    together = " from the same time as the others" if len(chosen.restore.volumes) > 1 else ""
+    has_others = len(chosen.missing) < len(chosen.restore.volumes)
+    together = " from the same time as the others" if has_others else ""
     lines = [
         f"nothing was changed: there is no backup of {' and '.join(chosen.missing)}{when}{together}"
     ]

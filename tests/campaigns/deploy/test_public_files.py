@@ -21,15 +21,8 @@ from tests.lab.standins import docker_client
 
 CHECKOUTS = [Path(each) for each in os.environ.get("PUBLIC_STACKS", "").split(":") if each]
 REASONS = (
-    *(
-        "is not set",
-        "is empty",
-        "has no image",
-        "path on this computer",
-        "cannot bind",
-        "can write to",
-    ),
-    *("is not defined", "cannot be read", "client refuses"),
+    *("is not set", "is empty", "has no image", "path on this computer", "cannot bind"),
+    *("can write to", "is not defined", "cannot be read", "client refuses"),
 )
 _DROPPED = re.compile(
     rf"(?m)^(?:(?:name|version):.*\n|( +)(?:{'|'.join(DROPPED_KEYS)}):.*\n(?:\1[ -].*\n)*)"

@@ -242,9 +242,11 @@ class Play:
     def move(self):
         node = self.random.choice(NODES)
         advice = advice_after(self.cluster, f"nodeagent move demo db {node}")
-        assert self.cluster.recorded_nodes == [node] * len(NAMES), advice
+        self.cluster.before_round = lambda: None
         for command in advice:  # an old stack file has been deployed meanwhile
             self.cluster.type(command)
+            self.cluster.rounds(8)
+        assert self.cluster.recorded_nodes == [node] * len(NAMES), advice
 
     def move_beside_a_deployment(self):
         self.cluster.before_round, _ = at_nth(self.random.randrange(10), self.deploy_old_file)
@@ -261,8 +263,10 @@ class Play:
         self.cluster.stop_task()
 
     def restore(self):
+        """Its backup is not killed, since the next attempt would come minutes later."""
+        may_kill, self.cluster.changed = self.cluster.changed, lambda: None
         self.cluster.back_up()
-        self.cluster.rounds(8)  # a backup that was killed is taken again
+        self.cluster.changed = may_kill
         restore_and_undo(
             self.cluster, self.random.choice(["", f"--node {self.random.choice(NODES)}"])
         )
