@@ -20,7 +20,7 @@ from nodeagent.core.redaction import redact
 from nodeagent.laptop import volumes
 from nodeagent.laptop.deploy import versions
 from nodeagent.laptop.deploy.pins import Pins
-from nodeagent.laptop.deploy.rollout import Outcome, Rollout
+from nodeagent.laptop.deploy.rollout import Outcome, Rollout, stalled_services
 from nodeagent.laptop.deploy.stack import Stack
 from nodeagent.laptop.deploy.versions import StoredFiles, Version
 from nodeagent.laptop.machines.machine_list import Target
@@ -79,6 +79,7 @@ class _Deployment:
         for service, constraint in pins.constraints:
             stack.add_constraint(service, constraint)
         self._deploy()
+        self._replace_stalled_tasks()
         after = self._wait()
         used = versions.used_versions(after.services)
         self._remove([each for each in existing if each not in used and each not in wanted])
@@ -170,6 +171,14 @@ class _Deployment:
         for warning in dict.fromkeys(" ".join(each.split()) for each in warnings.split("\n\n")):
             if warning:
                 self.cluster.say(one_line(f"Docker: {warning}"))
+
+    def _replace_stalled_tasks(self) -> None:
+        if not any(task.state == "pending" for task in self.before.tasks):
+            return
+        after, _ = RemoteServices(self.cluster, self._servers).read()
+        own = {service.name for service in self.stack.services.values()}
+        for name in own.intersection(stalled_services(self.before, after)):
+            self._run_on_server(f"docker service update --detach --force -- {shlex.quote(name)}")
 
     def _remove(self, unused: Sequence[Version]) -> None:
         """The Swarm refuses to remove one that a service has begun to use meanwhile."""

@@ -50,11 +50,19 @@ class Rollout:
 
     def update(self, listing: SwarmListing, states: dict[str, ServiceState], now_s: float) -> None:
         services = {service.name: service for service in listing.services}
-        outcomes = [Outcome(name, "failed", "it has been removed") for name in self.names]
-        for index, name in enumerate(self.names):
-            if service := services.get(name):
-                tasks = [task for task in listing.tasks if task.service_id == service.id]
-                outcomes[index] = self._judge(service, tasks, states.get(service.id))
+        ready = {node.id for node in listing.nodes if node.state == "ready"}
+        outcomes = []
+        for name in self.names:
+            service = services.get(name)
+            if service is None:
+                outcomes.append(Outcome(name, "failed", "it has been removed"))
+                continue
+            tasks = [task for task in listing.tasks if task.service_id == service.id]
+            outcome = self._judge(service, tasks, states.get(service.id))
+            stopping = [t for t in tasks if t.state == "running" and not t.is_wanted]
+            if outcome.state == "done" and any(task.node_id in ready for task in stopping):
+                outcome = Outcome(name, "starting", "its old tasks are stopping")
+            outcomes.append(outcome)
         is_any_starting = any(each.state == "starting" and not each.task for each in outcomes)
         for found in outcomes:
             outcome = self._after_patience(found, now_s, is_any_starting=is_any_starting)
@@ -110,6 +118,24 @@ class Rollout:
         if state and state.state == "failing":
             return Outcome(name, "troubled", reason or state.reason, failure)
         return Outcome(name, "starting", reason or _progress(service, tasks, state), failure)
+
+
+def stalled_services(before: SwarmListing, after: SwarmListing) -> list[str]:
+    """Return the services that only have a task which was pending before their update.
+
+    If the update does not replace it, the scheduler never assigns it, even when its node is back
+    (swarmkit, manager/scheduler/scheduler.go, `noSuitableNode`).
+    """
+    pending = {task.id for task in before.tasks if task.state == "pending"}
+    names = []
+    for service in after.services:
+        tasks = [task for task in after.tasks if task.service_id == service.id and task.is_wanted]
+        are_kept = all(
+            t.id in pending and t.state == "pending" and service.is_current(t) for t in tasks
+        )
+        if tasks and are_kept and not service.is_job:
+            names.append(service.name)
+    return names
 
 
 def _has_succeeded(job: SwarmService, tasks: Sequence[SwarmTask]) -> bool:

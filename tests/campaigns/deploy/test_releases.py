@@ -13,7 +13,6 @@ from tests.campaigns.restore import site
 from tests.campaigns.volume_moves import advice
 from tests.lab.clusters import cluster
 from tests.lab.rig.host import wait_until
-from tests.lab.scenarios import volumes
 from tests.lab.standins.terminal import type_in_terminal
 
 pytestmark = pytest.mark.in_order
@@ -122,19 +121,17 @@ def test_after_a_move_the_same_file_leaves_the_database_where_it_is(owner):
     assert (tasks_of(owner, "site_db"), site.rows(owner["server1"])) == (database, "kept")
 
 
-def test_a_stack_of_dockers_client_keeps_its_volume_and_its_task(owner):
+def test_a_stack_of_dockers_client_stays_with_its_volume(owner):
     mount = f"{{image: '{cluster.BOX_IMAGE}', command: sleep 1d, volumes: ['files:/files']"
     text = f"services: {{a: {mount}, deploy: {{endpoint_mode: dnsrr}}}}}}\nvolumes: {{files: }}"
     (owner.laptop.home / "old.yaml").write_text(text)
     owner["server1"].write("/root/old.yaml", text)
     owner["server1"].sh("docker stack deploy -qd=false -c /root/old.yaml old", timeout_s=120)
-    task = tasks_of(owner, "old_a")
-    node = owner["server1"].sh("docker service ps --format {{.Node}} old_a")
-    owner.laptop.must("nodeagent deploy demo old.yaml --name old")
-    assert (tasks_of(owner, "old_a"), advice.labelled(owner["server1"], "old_files")) == (
-        task,
-        [node],
-    )
+    running_on = "docker service ps -f desired-state=running --format {{.Node}} old_a"
+    node = owner["server1"].sh(running_on)
+    assert f"stays on {node}" in owner.laptop.must("nodeagent deploy demo old.yaml --name old")
+    assert advice.labelled(owner["server1"], "old_files") == [node]
+    assert owner["server1"].sh(running_on) == node
     assert "nodeagent.data.old_files==true" in owner["server1"].sh("docker service inspect old_a")
     owner["server1"].sh("docker stack rm old")
 
@@ -151,6 +148,5 @@ def test_without_the_first_server_it_deploys_and_the_database_waits_for_its_node
         assert owner[name].sh("docker ps -qf name=site_db") == ""
     owner["server1"].boot()
     cluster.wait_ready(list(owner.machines.values()), 300)
+    assert site.rows(owner["server1"]) == "kept"  # it starts without another deployment
     owner.laptop.must(f"TOKEN=four {DEPLOY}")
-    assert site.rows(owner["server1"]) == "kept"
-    volumes.wait_released(owner["server1"])

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from nodeagent.laptop.deploy.rollout import Rollout
+from nodeagent.laptop.deploy.rollout import Rollout, stalled_services
 from nodeagent.machine.swarm.services import SwarmService, SwarmTask
 from nodeagent.shared.service_state import SwarmListing
 from tests.unit.shared.test_service_state import ALDER, NOW, ONE_SHOT, TEMPLATE, service, task
@@ -41,6 +41,11 @@ UNPLACED = numbered("pending", Status={"State": "pending", "Err": "no suitable n
 CASES = {
     "runs": (service(), lambda _: [task()], ("done", 0)),
     "runs after a rollback": (service("rollback_completed"), lambda _: [task()], ("failed", 0)),
+    "still stops an old task": (
+        service(),
+        lambda s: [task(), *[numbered("running", DesiredState="remove")] * (s < 7)],
+        ("done", 7),
+    ),
     "is paused": (service("paused"), lambda _: [task()], ("failed", 0)),
     "starts slowly": (service(), lambda _: [task("starting")], ("waiting", None)),
     "has no image": (service(), lambda s: [numbered("rejected", s // 5)], ("failed", 10)),
@@ -61,6 +66,15 @@ CASES = {
 def test_the_result_for_a_service_that(case):
     judged, tasks_at, expected = CASES[case]
     assert play(judged, tasks_at) == expected
+
+
+def test_only_a_service_whose_pending_task_has_outlasted_the_update_is_stalled():
+    def stalled(*tasks):
+        before = SwarmListing([service()], [UNPLACED], [])
+        return stalled_services(before, SwarmListing([service()], tasks, []))
+
+    assert stalled(UNPLACED) == ["web"]
+    assert stalled(numbered("pending", 1)) == stalled(UNPLACED, task()) == stalled() == []
 
 
 def test_a_task_may_exit_while_another_service_starts_but_a_missing_image_does_not_wait():
