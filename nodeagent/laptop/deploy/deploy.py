@@ -8,7 +8,6 @@ from __future__ import annotations
 import contextlib
 import shlex
 from collections.abc import Callable, Sequence
-from functools import partial
 from pathlib import Path
 from typing import IO
 
@@ -118,6 +117,10 @@ class _Deployment:
                 say(one_line(f"The new volume {volume} will be on {node.name}."))
             else:
                 say(one_line(f"The volume {volume} stays on {node.name}."))
+        locations = pins.locations
+        for node in locations.swarm.nodes if pins.new_volumes else ():
+            if node.state == "ready" and locations.reported_volumes(node) is None:
+                say(one_line(f"Warning: it is not known which volumes {node.name} has."))
         for kind, name in new_versions:
             say(f"The {kind} {name} is new.")
         present = {each.name for each in self.before.services if each.stack == stack.name}
@@ -152,13 +155,12 @@ class _Deployment:
         def dial(stream: IO[bytes]) -> None:
             self.cluster.shell.attach(self.server.ssh, DIAL_SCRIPT, stdin=stream, output=stream)
 
-        stack, request = self.stack, self.request
+        stack = self.stack
         self.cluster.say(f"Deploying stack {stack.name} through {self.server.name}.")
-        copies, variables = stack.files.write(request.scratch)
-        deploy = partial(self.docker.stack_deploy, stack.name, copies, variables, dial)
+        copies, variables = stack.files.write(self.request.scratch)
         for attempt in range(1, MAX_ATTEMPTS + 1):
             try:
-                warnings = deploy(request.timeout_s)
+                warnings = self.docker.stack_deploy(stack.name, copies, variables, dial)
                 break
             except DockerRefuses as error:
                 if "out of sequence" in error.cause and attempt < MAX_ATTEMPTS:

@@ -6,7 +6,6 @@ disagree about `22:22` and `on`. Validating and merging the files is left to Doc
 
 from __future__ import annotations
 
-import ipaddress
 import os
 import re
 from collections.abc import Iterator, Mapping, Sequence
@@ -100,7 +99,7 @@ class StackFiles:
             if "$" not in value + getattr(value, "written", ""):
                 return value
             name = f"NODEAGENT_VALUE_{len(variables)}"
-            variables[name] = str(value)
+            variables[name] = os.fsdecode(_as_bytes(value))
             return f"${{{name}}}"
 
         for number, (section, name) in enumerate(self.contents):
@@ -226,11 +225,11 @@ class StackFiles:
             except SpecError as error:
                 self.problems.append(name.problem(f"{section}.{name}", str(error)))
         elif isinstance(entry.get("content"), Text):
-            self.contents[section, name] = os.fsencode(entry.pop("content"))
+            self.contents[section, name] = _as_bytes(entry.pop("content"))
         elif isinstance(entry.get("environment"), Text):
             variable = entry.pop("environment")
             value = self._expand(variable.with_value(f"${{{variable}:?}}"), (f"{section}.{name}",))
-            self.contents[section, name] = os.fsencode(value)
+            self.contents[section, name] = _as_bytes(value)
 
 
 def _bound_ports(service: str, ports: list[Any]) -> Iterator[Problem]:
@@ -244,11 +243,7 @@ def _bound_ports(service: str, ports: list[Any]) -> Iterator[Problem]:
             public = f'write `- "{found["ports"].lstrip(":")}"`'
         else:
             continue
-        try:
-            is_bound = not ipaddress.ip_address(address).is_unspecified
-        except ValueError:  # Docker's client says what is wrong with it
-            continue
-        if is_bound:
+        if address not in ("0.0.0.0", "::") and "$" not in address:
             message = f"a Swarm cannot bind a port to {address}, and would publish it to everyone"
             hint = f"remove the port: other services reach {service} without it; or {public}"
             yield place.problem(f"service {service}", message, hint)
@@ -334,6 +329,11 @@ def _split_assignment(entry: Text) -> tuple[str, Text]:
     if not equals:
         value.is_plain, value.written = True, ""
     return name, value
+
+
+def _as_bytes(text: str) -> bytes:
+    """In UTF-8, whatever the locale; what came from the environment keeps its bytes."""
+    return text.encode("utf-8", "surrogateescape")
 
 
 def _as_variable(value: str) -> Text:

@@ -16,6 +16,7 @@ from nodeagent.core.errors import Exit, HostError, UsageError
 from nodeagent.machine.process import subprocesses
 
 CONFIG_TIMEOUT_S = 60.0
+DEPLOY_TIMEOUT_S = 900.0  # a server asks the registry about each image, and may get no answer
 INSTALL_ADVICE = "deploy needs the docker client, version 23 or newer, but no Engine"
 # These would send the client to another Engine, or make it expect TLS.
 _CONNECTION_VARIABLES = ("DOCKER_CONTEXT", "DOCKER_TLS", "DOCKER_TLS_VERIFY", "DOCKER_CERT_PATH")
@@ -46,18 +47,13 @@ class DockerCli:
             raise
 
     def stack_deploy(
-        self,
-        name: str,
-        files: Sequence[Path],
-        variables: Mapping[str, str],
-        dial: Dial,
-        timeout_s: float,
+        self, name: str, files: Sequence[Path], variables: Mapping[str, str], dial: Dial
     ) -> str:
         """Create and update the stack's objects without waiting for tasks; return the warnings."""
         words = ["stack", "deploy", "--with-registry-auth"]
         words += [*(f"--compose-file={file}" for file in files), "--", name]
         with _socket_for(dial) as path:
-            return _run(words, variables, path, timeout_s)[1]
+            return _run(words, variables, path, DEPLOY_TIMEOUT_S)[1]
 
 
 def _run(

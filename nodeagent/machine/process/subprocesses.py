@@ -77,6 +77,7 @@ def run_to_end(
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
+            encoding="utf-8",
             errors="replace",
             env=environment,
             cwd=directory,
