@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 from unittest.mock import Mock
 
 import pytest
@@ -51,7 +52,7 @@ def plan(services, *, label="", copies=(), runs_on="", history=None, drained="",
         entries[KEYS.volume_locations] = Entry(dump(LocationHistory({"site_data": history}, ())), 1)
     present, tasks = [], []
     if runs_on:
-        template = {"ContainerSpec": {"Mounts": [{"Type": "volume", "Source": "site_data"}]}}
+        template: Any = {"ContainerSpec": {"Mounts": [{"Type": "volume", "Source": "site_data"}]}}
         template["Placement"] = {"Constraints": [holds.constraint("site_db")] * held}
         spec = {"Name": "site_db", "Mode": {"Replicated": {"Replicas": 1}}}
         present = [SwarmService({"ID": "db", "Spec": spec | {"TaskTemplate": template}})]
@@ -62,7 +63,7 @@ def plan(services, *, label="", copies=(), runs_on="", history=None, drained="",
 
 
 DB = {"db": entry()}
-RECORDS = {
+RECORDS: dict[str, Any] = {
     "is new": (DB, {}, "birch"),
     "is new, beside a drained node": (DB, {"drained": "birch"}, "cedar"),
     "is new, and shared with a constrained service": (DB | {"z": entry(on="alder")}, {}, "alder"),
@@ -105,7 +106,7 @@ def test_other_services_are_not_pinned(deploy):
 
 
 ON_ALDER = {"label": "alder", "copies": ["alder"], "runs_on": "alder"}
-REFUSALS = {
+REFUSALS: dict[str, Any] = {
     "birch and cedar each have a copy": (DB, {"copies": ["birch", "cedar"]}),
     "alder and birch each have a copy": (DB, {"copies": ["alder", "birch"], "runs_on": "alder"}),
     "nodeagent move demo site_db birch": ({"db": entry(on="birch")}, ON_ALDER),

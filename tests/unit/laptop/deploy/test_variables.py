@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from nodeagent.core.errors import Problem
 from nodeagent.laptop.deploy.variables import VariableError, expand, read_env_file
 
 VARIABLES = {"A": "a$B", "EMPTY": ""}
@@ -48,7 +49,7 @@ def test_a_value_in_an_env_file(line, expected, tmp_path):
 
 def test_a_faulty_line_is_named_without_its_value(tmp_path):
     (tmp_path / ".env").write_text("A=1\n\nPW=hunter$two\nB='hunter\n")
-    problems = []
+    problems: list[Problem] = []
     read_env_file(tmp_path / ".env", {}, problems)
     assert [each.line for each in problems] == [3, 4]
     assert "hunter" not in str(problems)
