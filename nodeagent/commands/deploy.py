@@ -29,8 +29,6 @@ def add_to(verbs: Any) -> None:
 
 
 def run(arguments: argparse.Namespace) -> int:
-    from tempfile import TemporaryDirectory
-
     from nodeagent.commands.diagnose import explain_service
     from nodeagent.laptop.deploy import deploy
     from nodeagent.laptop.deploy.stack import read_stack
@@ -38,13 +36,10 @@ def run(arguments: argparse.Namespace) -> int:
     from nodeagent.machine.docker.cli import DockerCli
 
     cluster, docker = open_cluster(arguments.directory), DockerCli()
-    files = StackFiles(arguments.files, os.environ)
-    with TemporaryDirectory(prefix="nodeagent-") as scratch:
-        request = deploy.DeployRequest(
-            stack=read_stack(files, arguments.name, docker, Path(scratch)),
-            scratch=Path(scratch),
-            is_plan=arguments.plan,
-            timeout_s=arguments.timeout,
-            explain=partial(explain_service, cluster),
-        )
-        return deploy.run(cluster, docker, request)
+    request = deploy.DeployRequest(
+        stack=read_stack(StackFiles(arguments.files, os.environ), arguments.name, docker),
+        is_plan=arguments.plan,
+        timeout_s=arguments.timeout,
+        explain=partial(explain_service, cluster),
+    )
+    return deploy.run(cluster, docker, request)

@@ -142,7 +142,7 @@ def test_a_later_file_replaces_a_mount_and_is_named_in_dockers_refusal():
     assert "colour" in line
 
 
-def test_a_pin_and_a_version_change_nothing_else(tmp_path):
+def test_a_pin_and_a_version_change_nothing_else():
     """An override file would lose one of the ports, since Docker merges them by their number."""
 
     def deployed(word, key="key"):
@@ -150,11 +150,13 @@ def test_a_pin_and_a_version_change_nothing_else(tmp_path):
         stack = read(text + "secrets: {word: {environment: WORD}}", WORD=word)
         stack.add_constraint(stack.services["web"], "node.labels.a==true")
         versions.name_versions(stack, versions.StoredFiles(key, {}, {}))
-        merged = yaml.safe_load(DockerCli().stack_config(*stack.files.write(tmp_path)))
+        merged = yaml.safe_load(DockerCli().stack_config(stack.files.copies()))
         web = merged["services"]["web"]
         assert web.pop("deploy") == {"placement": {"constraints": ["node.labels.a==true"]}}
         assert web == stack.merged["services"]["web"]
-        assert Path(merged["secrets"]["word"]["file"]).read_text() == word
+        assert stack.files.copies().other_files == {
+            Path(merged["secrets"]["word"]["file"]).name: word.encode()
+        }
         return merged["secrets"]["word"]["name"]
 
     assert deployed("1") == deployed("1")

@@ -8,7 +8,6 @@ from __future__ import annotations
 import contextlib
 import shlex
 from collections.abc import Callable, Sequence
-from pathlib import Path
 from typing import IO
 
 from nodeagent.core.control_characters import one_line
@@ -43,7 +42,6 @@ MAX_ATTEMPTS = 3  # the Swarm rejects an update if the service has changed since
 @frozen_dataclass
 class DeployRequest:
     stack: Stack
-    scratch: Path  # a private directory for the copies of the files
     is_plan: bool
     timeout_s: float
     explain: Callable[[str], None]  # prints what `diagnose` says about a service or a stack
@@ -157,10 +155,9 @@ class _Deployment:
 
         stack = self.stack
         self.cluster.say(f"Deploying stack {stack.name} through {self.server.name}.")
-        copies, variables = stack.files.write(self.request.scratch)
         for attempt in range(1, MAX_ATTEMPTS + 1):
             try:
-                warnings = self.docker.stack_deploy(stack.name, copies, variables, dial)
+                warnings = self.docker.stack_deploy(stack.name, stack.files.copies(), dial)
                 break
             except DockerRefuses as error:
                 if "out of sequence" in error.cause and attempt < MAX_ATTEMPTS:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
+from dataclasses import replace
 from functools import cached_property
 from pathlib import Path
 from typing import Any
@@ -136,17 +137,16 @@ class Stack:
         }
 
 
-def read_stack(files: StackFiles, name: str | None, docker: DockerCli, scratch: Path) -> Stack:
+def read_stack(files: StackFiles, name: str | None, docker: DockerCli) -> Stack:
     """Return the stack, or raise SpecError with all problems that show without the cluster."""
     name = _stack_name(files, name)
     problems = list(files.problems)
-    copies, variables = files.write(scratch)
     try:
-        text = docker.stack_config(copies, variables)
+        text = docker.stack_config(files.copies())
     except DockerRefuses as error:
         if files.is_complete:
             message = f"Docker's client refuses it: {one_line(error.cause)}"
-            path = _first_refused(files, docker, scratch)
+            path = _first_refused(files, docker)
             problems.append(Problem(str(path), None, "", message))
         raise SpecError(tuple(dict.fromkeys(problems))) from None
     stack = Stack(name, files, document.load(text, "the merged stack", STACK_FILE))
@@ -154,19 +154,19 @@ def read_stack(files: StackFiles, name: str | None, docker: DockerCli, scratch: 
         problems.append(Problem(str(files.paths[0]), None, "", "has no services"))
     problems += stack.late_errors()
     if problems:
-        # Only the cluster knows whether an external volume is local.
-        problems += stack.two_writers(SharedStorage(stack.external_volumes, (str(scratch),)))
+        # Only the cluster knows whether an external volume or a bind mount is local.
+        problems += stack.two_writers(SharedStorage(stack.external_volumes, ("/",)))
         problems.sort(key=lambda problem: (problem.file, problem.line or 0))
         raise SpecError(tuple(dict.fromkeys(problems)))
     return stack
 
 
-def _first_refused(files: StackFiles, docker: DockerCli, scratch: Path) -> Path:
+def _first_refused(files: StackFiles, docker: DockerCli) -> Path:
     """Docker's messages do not name the file."""
-    copies, variables = files.write(scratch)
-    for path, copy in zip(files.paths[:-1], copies, strict=False):
+    copies = files.copies()
+    for path, text in zip(files.paths[:-1], copies.stack_files, strict=False):
         try:
-            docker.stack_config([copy], variables)
+            docker.stack_config(replace(copies, stack_files=[text]))
         except DockerRefuses:
             return path
     return files.paths[-1]

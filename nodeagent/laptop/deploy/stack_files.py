@@ -1,4 +1,4 @@
-"""Reads stack files as Compose would, and writes the copies that Docker's client reads.
+"""Reads stack files as Compose would, and makes the copies that Docker's client reads.
 
 Only what has to differ is edited. Every other value stays as it was written, because YAML parsers
 disagree about `22:22` and `on`. Validating and merging the files is left to Docker's client.
@@ -23,6 +23,7 @@ from nodeagent.laptop.deploy.variables import (
     read_env_file,
     read_text,
 )
+from nodeagent.machine.docker.cli import StackInput
 from nodeagent.spec import document
 
 #: Keys of a service that have no effect in a Swarm.
@@ -84,10 +85,10 @@ class StackFiles:
         sections = [_mapping(each, section) for each in self.documents]
         return _mapping([each for each in sections if name in each][-1], name)
 
-    def write(self, directory: Path) -> tuple[list[Path], dict[str, str]]:
-        """Write the copies; return them, and the variables that Docker's client needs for them.
+    def copies(self) -> StackInput:
+        """Return the edited files, for Docker's client.
 
-        Expanded values are passed as variables, for Docker converts only those to numbers.
+        Expanded values are passed as variables, because Docker converts only those to numbers.
         """
         variables: dict[str, str] = {}
 
@@ -102,15 +103,16 @@ class StackFiles:
             variables[name] = os.fsdecode(_as_bytes(value))
             return f"${{{name}}}"
 
+        other_files = {}
         for number, (section, name) in enumerate(self.contents):
             entry = self.entry(section, name)
             if not isinstance(entry.get("file"), Text):
-                entry["file"] = str(directory / f"content-{number}")
-                Path(entry["file"]).write_bytes(self.contents[section, name])
-        copies = [directory / f"{number}.yaml" for number in range(len(self.paths))]
-        for copy, content in zip(copies, self.documents, strict=True):
-            copy.write_text(yaml.dump(prepare(content), Dumper=_Dumper, sort_keys=False), "utf-8")
-        return copies, variables
+                entry["file"] = f"content-{number}"
+                other_files[entry["file"]] = self.contents[section, name]
+        texts = [
+            yaml.dump(prepare(each), Dumper=_Dumper, sort_keys=False) for each in self.documents
+        ]
+        return StackInput(texts, other_files, variables)
 
     # -- Reading
 

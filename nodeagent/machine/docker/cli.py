@@ -8,11 +8,13 @@ import shutil
 import socket
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import field
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import IO
 
 from nodeagent.core.errors import Exit, HostError, UsageError
+from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.process import subprocesses
 
 CONFIG_TIMEOUT_S = 60.0
@@ -31,43 +33,55 @@ class DockerRefuses(HostError):
     exit_code = Exit.BLOCKED
 
 
+@frozen_dataclass
+class StackInput:
+    """What the client reads. The files exist in a private directory for as long as it runs."""
+
+    stack_files: Sequence[str]
+    other_files: Mapping[str, bytes] = field(repr=False)  # by their names, beside the stack files
+    variables: Mapping[str, str] = field(repr=False)
+
+
 class DockerCli:
     """Its methods raise DockerRefuses, and HostError if the client hangs."""
 
-    def stack_config(self, files: Sequence[Path], variables: Mapping[str, str]) -> str:
+    def stack_config(self, stack: StackInput) -> str:
         """Return the merged files as YAML; raises UsageError without a suitable client."""
         if shutil.which("docker") is None:
             raise UsageError(f"there is no `docker` on this computer: {INSTALL_ADVICE}")
-        words = ["stack", "config", *(f"--compose-file={file}" for file in files)]
         try:
-            return _run(words, variables, Path(os.devnull), CONFIG_TIMEOUT_S)[0]
+            return _run(["config"], stack, Path(os.devnull), CONFIG_TIMEOUT_S)[0]
         except DockerRefuses as error:
             if "unknown flag" in error.cause:
                 raise UsageError(f"this `docker` has no `stack config`: {INSTALL_ADVICE}") from None
             raise
 
-    def stack_deploy(
-        self, name: str, files: Sequence[Path], variables: Mapping[str, str], dial: Dial
-    ) -> str:
+    def stack_deploy(self, name: str, stack: StackInput, dial: Dial) -> str:
         """Create and update the stack's objects without waiting for tasks; return the warnings."""
-        words = ["stack", "deploy", "--with-registry-auth"]
-        words += [*(f"--compose-file={file}" for file in files), "--", name]
         with _socket_for(dial) as path:
-            return _run(words, variables, path, DEPLOY_TIMEOUT_S)[1]
+            return _run(["deploy", "--with-registry-auth", name], stack, path, DEPLOY_TIMEOUT_S)[1]
 
 
 def _run(
-    words: Sequence[str], variables: Mapping[str, str], engine: Path, timeout_s: float
+    words: Sequence[str], stack: StackInput, engine: Path, timeout_s: float
 ) -> tuple[str, str]:
+    """Run `docker stack`, and return its output and its warnings."""
     inherited = {name: os.environ[name] for name in os.environ if name not in _CONNECTION_VARIABLES}
-    environment = {**inherited, **variables, "DOCKER_HOST": f"unix://{engine}"}
-    result = subprocesses.run_to_end(
-        "docker", ["docker", *words], timeout_s, environment=environment
-    )
+    environment = {**inherited, **stack.variables, "DOCKER_HOST": f"unix://{engine}"}
+    copies = {f"{number}.yaml": text.encode() for number, text in enumerate(stack.stack_files)}
+    try:
+        with TemporaryDirectory(prefix="nodeagent-") as directory:
+            for name, content in {**copies, **stack.other_files}.items():
+                Path(directory, name).write_bytes(content)
+            options = [f"--compose-file={directory}/{name}" for name in copies]
+            command = ["docker", "stack", *words, *options]
+            result = subprocesses.run_to_end("docker", command, timeout_s, environment=environment)
+    except OSError as error:
+        raise HostError("write", "a temporary copy of the stack files", error) from error
     # Version 26 and later announce a change of the default for --detach.
     errors = "\n".join(line for line in result.stderr.splitlines() if "--detach=false" not in line)
     if result.returncode != 0:
-        raise DockerRefuses("run", f"docker {words[0]} {words[1]}", errors)
+        raise DockerRefuses("run", f"docker stack {words[0]}", errors)
     return result.stdout, errors
 
 

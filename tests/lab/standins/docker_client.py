@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import tempfile
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
@@ -19,5 +18,4 @@ def install(directory: Path) -> None:
 
 def read(paths: Sequence[Path], environment: Mapping[str, str]) -> Stack:
     """As `deploy` does it, with the `docker` in PATH."""
-    with tempfile.TemporaryDirectory() as scratch:
-        return read_stack(StackFiles(paths, environment), None, DockerCli(), Path(scratch))
+    return read_stack(StackFiles(paths, environment), None, DockerCli())
