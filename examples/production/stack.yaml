@@ -1,6 +1,6 @@
 # The stack of docs/production.md.
 # dnsrr: a service's name resolves to its healthy tasks, without a virtual IP.
-version: "3.8"
+name: site
 
 services:
   proxy:
@@ -56,11 +56,7 @@ services:
       interval: 5s
       start_period: 10m  # recovery after a crash must not be cut short
     stop_grace_period: 1m
-    deploy:
-      endpoint_mode: dnsrr
-      # Give this label to one node only: on another, it would start with an empty volume.
-      placement: {constraints: [node.labels.database == true]}
-      update_config: {order: stop-first}  # never two on one volume
+    deploy: {endpoint_mode: dnsrr}
 
   # The machine's metrics, and those that nodeagent writes to a file.
   node-exporter:
@@ -84,16 +80,14 @@ services:
       - {source: alerts, target: /etc/prometheus/alerts.yml}
     volumes: [metrics:/prometheus]
     networks: [monitoring]
-    deploy: &on-the-monitoring-node
-      endpoint_mode: dnsrr
-      placement: {constraints: [node.labels.monitoring == true]}
+    deploy: {endpoint_mode: dnsrr}
 
   alertmanager:
     image: prom/alertmanager:v0.28.1
     configs: [{source: alertmanager, target: /etc/alertmanager/alertmanager.yml}]
     volumes: [silences:/alertmanager]
     networks: [monitoring]
-    deploy: *on-the-monitoring-node
+    deploy: {endpoint_mode: dnsrr}
 
 networks:
   web:
@@ -103,16 +97,15 @@ networks:
 volumes:  # each node has its own
   certificates:
   database:
-  metrics: {labels: {nodeagent.disposable: "true"}}  # in no backup
+  metrics: {labels: {nodeagent.disposable: "true"}}  # not pinned, and in no backup
   silences:
 
 secrets:
   db_password: {file: db_password}
   admin_password: {file: admin_password}
 
-# The Swarm cannot change a config: when you edit a file, count its name up.
 configs:
-  caddyfile: {file: Caddyfile, name: caddyfile-1}
-  prometheus: {file: prometheus.yml, name: prometheus-1}
-  alerts: {file: alerts.yml, name: alerts-1}
-  alertmanager: {file: alertmanager.yml, name: alertmanager-1}
+  caddyfile: {file: Caddyfile}
+  prometheus: {file: prometheus.yml}
+  alerts: {file: alerts.yml}
+  alertmanager: {file: alertmanager.yml}

@@ -1,5 +1,7 @@
 """docs/production.md and examples/production, as they are printed, on three machines.
 
+The second site of docs/deploy.md is tested here, too, because it needs this proxy and a CA.
+
 What differs: the images are stand-ins (standin_images.py), Pebble is the CA, Consul's image comes
 from an archive, and alerts and backups go to servers of the lab's.
 """
@@ -36,7 +38,7 @@ pytestmark = pytest.mark.in_order
 PAGE = "production.md"
 EXAMPLE = cluster.PROJECT / "examples/production"
 PUBLIC = {f"server{number}": f"192.0.2.{10 + number}" for number in (1, 2, 3)}
-DOMAIN = "www.example.com"
+DOMAIN, SECOND_DOMAIN = "www.example.com", "blog.example.com"
 ACME_PORT, ROOTS_PORT, AWAY_PORT, ALERTS_PORT = 14000, 15000, 8081, 8082
 TIMEOUT_S = 420  # an order that fails is made again by Caddy after 1, 3 and 5 minutes
 #: It keeps what is posted to it in the file that is its argument, a line for each request.
@@ -63,18 +65,31 @@ class Site:
         """Ask from outside the cluster."""
         return self.laptop.lab.run("curl", "-sS", "--max-time", "20", *arguments, check=False)
 
-    def https(self, server: str, path: str, *options: str) -> str | Waiting:
+    def https(self, server: str, path: str, *options: str, domain: str = DOMAIN) -> str | Waiting:
         """What the application answers its administrator through the proxy on this server."""
         home = self.laptop.home
         password = (home / "prod/admin_password").read_text("ascii").strip()
         answer = self.curl(
             *("--fail", "--cacert", home / "root.crt", "--user", f"admin:{password}"),
-            *("--resolve", f"{DOMAIN}:443:{PUBLIC[server]}", *options, f"https://{DOMAIN}{path}"),
+            *("--resolve", f"{domain}:443:{PUBLIC[server]}", *options, f"https://{domain}{path}"),
         )
         return Waiting(answer.stderr) if answer.returncode else answer.stdout
 
-    def wait_https(self, server: str, path: str) -> str:
-        return wait_until(lambda: self.https(server, path), TIMEOUT_S, f"{path} by {server}")
+    def wait_https(self, server: str, path: str, domain: str = DOMAIN) -> str:
+        what = f"{domain}{path} by {server}"
+        return wait_until(lambda: self.https(server, path, domain=domain), TIMEOUT_S, what)
+
+    def node_of(self, service: str) -> Machine:
+        """The server that runs the service's only task."""
+        running = f"docker service ps -f desired-state=running --format {{{{.Node}}}} {service}"
+        return self.servers[self.servers["server1"].sh(running).strip()]
+
+    def open_tunnel(self) -> None:
+        """Start the page's tunnel to Prometheus, in place of an earlier one."""
+        lab = self.laptop.lab
+        _, *arguments = printed(PAGE, "ssh -N").split()
+        lab.stop("tunnel")
+        lab.start("tunnel", self.laptop.home / "bin/ssh", *arguments, listens=lambda _pid: True)
 
     def prometheus(self, path: str, *options: str) -> Any:
         """The data of an answer of its API, through the page's tunnel."""
@@ -119,7 +134,7 @@ def start_outside(stack: contextlib.ExitStack, lab: Lab, home: Path) -> None:
     lab.run("iptables", "--append", *firewall)
     stack.callback(lab.run, "iptables", "--delete", *firewall)
     # The CA always asks the same proxy, so the two others depend on being passed their challenges.
-    lab.dns(a={DOMAIN: [PUBLIC["server1"]]})
+    lab.dns(a={DOMAIN: [PUBLIC["server1"]], SECOND_DOMAIN: [PUBLIC["server1"]]})
     stack.callback(lab.dns)
 
     def start(name: str, port: int, *command: str | Path) -> None:
@@ -201,11 +216,12 @@ def deploy(stack: contextlib.ExitStack, lab: Lab, home: Path) -> Site:
     edit(prod / "alertmanager.yml", "https://alerts.example.com", f"http://{GATEWAY}:{ALERTS_PORT}")
 
     assert "All 3 nodes are ready" in laptop.must(printed(PAGE, "nodeagent bootstrap"))
-    laptop.must(printed(PAGE, "docker stack deploy"))
-    _, *tunnel = printed(PAGE, "ssh -N").split()
-    lab.start("tunnel", home / "bin/ssh", *tunnel, listens=lambda _pid: True)
+    said = laptop.must(printed(PAGE, "nodeagent deploy"))
+    site = Site(laptop, servers)
+    assert f"site_database will be on {site.node_of('site_db').name}" in said
+    site.open_tunnel()
     stack.callback(lab.stop, "tunnel")
-    return Site(laptop, servers)
+    return site
 
 
 @pytest.fixture(scope="module")
@@ -246,21 +262,25 @@ def test_prometheus_has_every_node_and_the_rules(site: Site) -> None:
 @pytest.mark.parametrize("port", [9090, 9100])
 def test_monitoring_is_closed_to_a_stranger(site: Site, port: int) -> None:
     site.wait_instances("up == 1", len(PUBLIC))
-    own_url = f"http://{site.servers['server2'].address}:{port}/metrics"
-    site.servers["server1"].run("curl", "-sSf", "--output", "/dev/null", own_url)
-    answer = site.curl("--connect-timeout", "3", f"http://{PUBLIC['server2']}:{port}/metrics")
+    node = site.node_of("site_prometheus")
+    other = next(server for server in site.servers.values() if server is not node)
+    other.run("curl", "-sSf", "--output", "/dev/null", f"http://{node.address}:{port}/metrics")
+    answer = site.curl("--connect-timeout", "3", f"http://{PUBLIC[node.name]}:{port}/metrics")
     assert answer.returncode == 28, answer.stderr  # a time-out
 
 
 def test_the_application_is_updated_without_a_failed_request(site: Site) -> None:
     site.wait_https("server3", "/healthcheck")
-    update = ("docker", "service", "update", "--force", "--quiet", "site_app")
+    tasks = "docker service ps --quiet --filter desired-state=running site_app"
+    before = site.servers["server1"].sh(tasks).split()
+    edit(site.laptop.home / "prod/stack.yaml", "memory: 256M", "memory: 300M")
     answers = []
     with ThreadPoolExecutor(1) as pool:
-        updated = pool.submit(site.servers["server1"].run, *update, timeout_s=TIMEOUT_S)
+        updated = pool.submit(site.laptop.must, printed(PAGE, "nodeagent deploy"))
         while not updated.done():
             answers.append(site.https("server3", "/healthcheck"))
     updated.result()
+    assert set(before).isdisjoint(site.servers["server1"].sh(tasks).split())
     assert len(answers) > 10
     assert [answer for answer in answers if answer != "OK"] == []
 
@@ -300,13 +320,22 @@ def test_the_operator_is_told_of_an_agent_that_has_stopped(site: Site) -> None:
     assert alert["annotations"]["summary"].startswith("nodeagent on server3.node.consul")
 
 
+def test_a_second_site_is_served_by_every_proxy(site: Site) -> None:
+    (site.laptop.home / "blog.yaml").write_text(printed("deploy.md", "# blog.yaml"))
+    site.laptop.must(printed("deploy.md", "import site"))
+    for name in site.servers:
+        assert site.wait_https(name, "/", SECOND_DOMAIN).strip() == "My blog"
+        assert json.loads(site.wait_https(name, "/v1/me"))["username"] == "admin"
+
+
 def test_a_row_survives_a_reboot_of_the_databases_node(site: Site) -> None:
     add_row(site, "written before the reboot")
     cluster.wait_ready(site.servers.values())
-    server = site.servers["server1"]
+    server = site.node_of("site_db")
     certificates = "cat /var/lib/docker/volumes/site_certificates/_data/caddy/*/*/*/*.crt"
     before = server.sh(certificates)
     server.reboot(TIMEOUT_S)
-    assert "written before the reboot" in site.wait_https("server1", "/v1/categories")
+    assert "written before the reboot" in site.wait_https(server.name, "/v1/categories")
     assert server.sh(certificates) == before, "the proxy has not ordered another"
+    site.open_tunnel()  # it may have led through that server
     site.wait_instances("up == 1", len(PUBLIC))
