@@ -35,6 +35,11 @@ def caddy() -> Path:
     return _environment("caddy", "caddy>=2.10,<3") / "bin/caddy"
 
 
+def actionlint() -> Path:
+    """The linter for GitHub's workflows. Its directory also has shellcheck, which it can call."""
+    return _environment("actionlint", "actionlint>=1.7", "shellcheck") / "bin/actionlint"
+
+
 def seaweedfs() -> Path:
     return _environment("seaweedfs", "seaweedfs") / "bin/weed"
 
