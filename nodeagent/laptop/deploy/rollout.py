@@ -60,7 +60,9 @@ class Rollout:
             tasks = [task for task in listing.tasks if task.service_id == service.id]
             outcome = self._judge(service, tasks, states.get(service.id))
             stopping = [t for t in tasks if t.state == "running" and not t.is_wanted]
-            if outcome.state == "done" and any(task.node_id in ready for task in stopping):
+            # A pending task may need the port or the memory of one that is stopping.
+            is_pending = outcome.state == "troubled" and outcome.task is None
+            if (outcome.state == "done" or is_pending) and ready & {t.node_id for t in stopping}:
                 outcome = Outcome(name, "starting", "its old tasks are stopping")
             outcomes.append(outcome)
         is_any_starting = any(each.state == "starting" and not each.task for each in outcomes)

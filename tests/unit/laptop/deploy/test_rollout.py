@@ -50,6 +50,11 @@ CASES = {
     "starts slowly": (service(), lambda _: [task("starting")], ("waiting", None)),
     "has no image": (service(), lambda s: [numbered("rejected", s // 5)], ("failed", 10)),
     "finds no node in its update": (service("updating"), lambda _: [UNPLACED], ("failed", 10)),
+    "needs the port of a task that stops slowly": (
+        service("updating"),
+        lambda _: [UNPLACED, numbered("running", 1, DesiredState="shutdown")],
+        ("waiting", None),
+    ),
     "keeps exiting": (service(), lambda s: [numbered("failed", s // 5)], ("failed", 30)),
     "has failed once": (
         service(),
