@@ -371,6 +371,7 @@ class MovingCluster:
         if verb == "move":
             Move(spec, own_host, name, words[0], directory, self.said.append).run()
             return
+        assert verb == "restore"
         options = dict(zip(words[::2], words[1::2], strict=False))
         sources = [options["--from"]] if "--from" in options else []
         selection = Selection.parse(options.get("--at", ""), sources)

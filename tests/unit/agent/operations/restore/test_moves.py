@@ -244,8 +244,9 @@ class Play:
         advice = advice_after(self.cluster, f"nodeagent move demo db {node}")
         self.cluster.before_round = lambda: None
         for command in advice:  # an old stack file has been deployed meanwhile
-            self.cluster.type(command)
-            self.cluster.rounds(8)
+            if command != "nodeagent diagnose demo db":  # `follow_advice` stands for that
+                self.cluster.type(command)
+        self.cluster.rounds(8)  # a server that was killed moves the labels later
         assert self.cluster.recorded_nodes == [node] * len(NAMES), advice
 
     def move_beside_a_deployment(self):
