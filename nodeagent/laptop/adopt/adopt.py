@@ -34,7 +34,7 @@ from nodeagent.laptop.user_data import StagedFile
 from nodeagent.machine.docker.dockerd import MIN_ENGINE_VERSION, major_minor
 from nodeagent.machine.docker.responses import parse_swarm_node
 from nodeagent.machine.model import JsonObject, short_hostname
-from nodeagent.machine.release.release_file import MIN_PYTHON, MIN_PYTHON_TEXT
+from nodeagent.machine.release.release_file import python_problem
 from nodeagent.machine.ssh.remote_script import script_for
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.terminal import confirm
@@ -476,9 +476,8 @@ def _obstacles(member: AdoptionCandidate) -> Iterator[str]:
     name, facts = member.name, member.facts
     if not re.fullmatch(NODE_NAME_PATTERN, name):
         yield f"{name!r} cannot name a node: hostnamectl set-hostname NAME"
-    if facts.python < MIN_PYTHON:
-        version = f"{facts.python[0]}.{facts.python[1]}"
-        yield f"{name} has Python {version}, and needs {MIN_PYTHON_TEXT} or newer"
+    if problem := python_problem(facts.python):
+        yield f"{name} {problem}"
     if major_minor(facts.engine) < MIN_ENGINE_VERSION:
         major, minor = MIN_ENGINE_VERSION
         yield f"{name} has Docker Engine {facts.engine}, and needs {major}.{minor} or newer"

@@ -21,7 +21,7 @@ from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.user_data import ENGINE_PACKAGE
 from nodeagent.machine.docker.dockerd import MIN_ENGINE_VERSION, major_minor
 from nodeagent.machine.protocols import RemoteShell
-from nodeagent.machine.release.release_file import MIN_PYTHON, MIN_PYTHON_TEXT, release_processor
+from nodeagent.machine.release.release_file import python_problem, release_processor
 from nodeagent.shared.reports import port_access
 from nodeagent.spec.address import IPV4, is_public
 from nodeagent.spec.keys import Cluster, server_names
@@ -34,13 +34,8 @@ MIN_LINUX_FOR_CLOSED_PORTS = (5, 13)  # the first with nftables tables that a pr
 def check_machines(targets: Sequence[Target], facts: FactsByName) -> None:
     """Refuse an old Python, and a machine that is listed twice."""
     for target in targets:
-        machine = facts[target.name]
-        if machine.python < MIN_PYTHON:
-            version = ".".join(map(str, machine.python))
-            raise RefusedError(
-                f"{target.name} has Python {version}, and nodeagent needs {MIN_PYTHON_TEXT} or "
-                "newer: create it from a newer image (Debian 12, Ubuntu 22.04 or newer)"
-            )
+        if problem := python_problem(facts[target.name].python):
+            raise RefusedError(f"{target.name} {problem}")
     for one, other in itertools.combinations(targets, 2):
         if facts[one.name] == facts[other.name]:
             raise RefusedError(

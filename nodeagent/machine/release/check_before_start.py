@@ -8,6 +8,7 @@ import os
 import sys
 
 LOWEST_PYTHON = (3, 10)
+HIGHEST_PYTHON = (3, 15)  # the file has no compiled modules for a newer one
 SOMETHING_OUTSIDE_FAILED = 6  # nodeagent.core.errors.Exit.WAITING
 
 
@@ -19,8 +20,14 @@ def obstacle(machine: str) -> str:
             f"this file is for Linux (on {here.sysname}, install the release's wheel: "
             "pipx install nodeagent-*.whl)"
         )
+    version = ".".join(map(str, sys.version_info[:3]))
+    if sys.version_info[:2] > HIGHEST_PYTHON:
+        highest = ".".join(map(str, HIGHEST_PYTHON))
+        return (
+            f"python3 is {version} here and this file needs {highest} or older (use a newer "
+            "nodeagent, or run this file with another python3)"
+        )
     if sys.version_info < LOWEST_PYTHON:
-        version = ".".join(map(str, sys.version_info[:3]))
         lowest = ".".join(map(str, LOWEST_PYTHON))
         return (
             f"python3 is {version} here and nodeagent needs {lowest} or newer (use Debian 12, "

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import zipfile
 import zlib
+from collections.abc import Sequence
 from pathlib import Path
 
 from nodeagent.core.errors import UsageError
@@ -96,9 +97,18 @@ def _read_module(file: Path, name: str) -> str:
 # -- The versions of Python and the kinds of processor that a node may have.
 
 # The lowest first: its stable-ABI modules work on all. check_before_start.py can import nothing of
-# the program, so it has the lowest once more.
-PYTHONS = ("3.10", "3.11", "3.12", "3.13", "3.14")
-MIN_PYTHON_TEXT = PYTHONS[0]
-MIN_PYTHON = version_numbers(MIN_PYTHON_TEXT)
+# the program, so it repeats the lowest and the highest.
+PYTHONS = ("3.10", "3.11", "3.12", "3.13", "3.14", "3.15")
 
 PROCESSORS = ("x86_64", "aarch64")  # as uname(2) names them
+
+
+def python_problem(version: Sequence[int]) -> str:
+    """Return why the program cannot run on this Python, to follow a machine's name; or ""."""
+    text = ".".join(map(str, version[:2]))
+    if text in PYTHONS:
+        return ""
+    problem = f"has Python {text}, and nodeagent needs {PYTHONS[0]} to {PYTHONS[-1]}"
+    if tuple(version) < version_numbers(PYTHONS[0]):
+        return f"{problem}: use Debian 12, Ubuntu 22.04 or newer"
+    return f"{problem}: use a newer nodeagent, or an older distribution"

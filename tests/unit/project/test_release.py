@@ -14,6 +14,7 @@ import pytest
 from nodeagent.core.errors import Exit
 from nodeagent.machine.release import builder as release_builder
 from nodeagent.machine.release import check_before_start
+from nodeagent.machine.release.release_file import PYTHONS
 
 HERE = platform.machine()
 PYTHON_3_10 = (3, 10, 0, "final", 0)
@@ -29,6 +30,7 @@ PYTHON_3_10 = (3, 10, 0, "final", 0)
         pytest.param(
             "Linux", "aarch64", PYTHON_3_10, {}, "and this machine is aarch64 (", id="processor"
         ),
+        pytest.param("Linux", "x86_64", (3, 16, 0), {}, "python3 is 3.16.0 here", id="too-new"),
         pytest.param("Linux", "x86_64", PYTHON_3_10, {}, "this file needs glibc", id="alpine"),
         pytest.param("Darwin", "arm64", PYTHON_3_10, {}, ": pipx install nodeagent-", id="mac"),
     ],
@@ -47,6 +49,11 @@ def test_what_keeps_the_file_from_running_is_named(
     found = check_before_start.obstacle("x86_64")
     assert says in found
     assert bool(found) == bool(says)
+
+
+def test_the_file_accepts_the_pythons_that_it_is_built_for() -> None:
+    limits = (check_before_start.LOWEST_PYTHON, check_before_start.HIGHEST_PYTHON)
+    assert [f"{major}.{minor}" for major, minor in limits] == [PYTHONS[0], PYTHONS[-1]]
 
 
 @pytest.fixture(scope="module")

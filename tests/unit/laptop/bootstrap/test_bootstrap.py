@@ -232,6 +232,7 @@ def test_a_server_that_sends_no_user_data_is_an_error(text: str) -> None:
         pytest.param(a_machine(spec="cluster: other"), "is a node of cluster other", id="anothers"),
         pytest.param(a_machine(interfaces=[]), "has no address 10.0.0.2", id="no-such-address"),
         pytest.param(a_machine(python=[3, 9]), "has Python 3.9", id="too-old"),
+        pytest.param(a_machine(python=[3, 16]), "has Python 3.16", id="too-new"),
         pytest.param(a_machine(processor="aarch64"), "another kind of processor", id="arm"),
         pytest.param(
             Remote({}, refuses=10**6, login_error="Permission denied (publickey)"),
