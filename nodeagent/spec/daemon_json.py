@@ -16,13 +16,14 @@ import hashlib
 import json
 import re
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import field, replace
 from pathlib import Path
 from typing import Annotated, Any
 
 from nodeagent.core import file_limits, json_records, paths, port_numbers
 from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.core.quantities import version_numbers
 from nodeagent.machine.docker.dockerd import major_minor
 from nodeagent.machine.model import CommandWord
 from nodeagent.spec import document
@@ -507,12 +508,22 @@ RELOADABLE = frozenset(("labels", "debug", "registry-mirrors"))
 # SIGHUP have no DNS servers, and GET /info does not show it (moby daemon/reload.go, fixed in
 # 29.3.0).
 VERSIONS_LOSING_DNS_ON_RELOAD = ((29, 0), (29, 3))
+# Likewise, after a SIGHUP GET /info has default-address-pools with an invalid prefix, on which
+# `docker info` fails (https://github.com/moby/moby/pull/53812).
+VERSIONS_LOSING_POOLS_ON_RELOAD = ((29, 0), (29, 8, 2))
 
 
 def loses_dns_in_reload(build: str) -> bool:
     """Whether a SIGHUP leaves the containers that this Engine starts later without DNS servers."""
     first, fixed = VERSIONS_LOSING_DNS_ON_RELOAD
     return first <= major_minor(build) < fixed
+
+
+def is_damaged_by_reload(build: str, options: Collection[str]) -> bool:
+    """Whether a SIGHUP damages a setting of this Engine; `options` are the names of its options."""
+    first, fixed = VERSIONS_LOSING_POOLS_ON_RELOAD
+    loses_pools = "default-address-pools" in options and first <= version_numbers(build) < fixed
+    return loses_pools or loses_dns_in_reload(build)
 
 
 def is_reloadable(old_file: Options, new_file: Options, *, has_store: bool) -> bool:

@@ -485,7 +485,8 @@ def _plan_reload(state: EngineState, record: EngineOptionsRecord) -> Plan:
         # Somebody has restarted it, with another file.
         return change(_mark_pending("restart", state))
     info = state.info
-    if info is not None and daemon_json.loses_dns_in_reload(info.version):
+    options = {*state.file_options, *daemon_json.parse_flags(state.unit.command)}
+    if info is not None and daemon_json.is_damaged_by_reload(info.version, options):
         has_started_with_file = state.confirmed_run == run_digest(state, state.file_options)
         mismatch = _first_mismatch(state, record, info)
         if has_started_with_file and mismatch is None:

@@ -894,13 +894,21 @@ def test_an_option_that_can_be_reloaded_needs_no_restart() -> None:
 
 
 @pytest.mark.parametrize(
-    ("version", "reloads"),
-    [("28.5.2", 1), ("29.0.0", 0), ("29.1.3", 0), ("29.2.1", 0), ("29.3.0", 1)],
+    ("version", "has_pools", "reloads"),
+    [
+        ("28.5.2", True, 1),
+        ("29.0.0", False, 0),
+        ("29.2.1", False, 0),
+        ("29.3.0", False, 1),
+        ("29.8.1", True, 0),
+        ("29.8.2", True, 1),
+    ],
 )
-def test_an_engine_that_loses_its_dns_servers_in_a_reload_is_restarted(
-    version: str, reloads: int
+def test_an_engine_that_loses_a_setting_in_a_reload_is_restarted(
+    version: str, has_pools: bool, reloads: int
 ) -> None:
-    machine = alone(OWNERS)
+    pools = {"default-address-pools": [{"base": "10.200.0.0/16", "size": 24}]}
+    machine = alone(OWNERS | pools if has_pools else OWNERS)
     machine.program.installed_version = version
     until_ready(machine)
     restarts = machine.systemd.restarts
