@@ -10,6 +10,7 @@ import contextlib
 import hashlib
 import os
 import shlex
+import socket
 import urllib.request
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
@@ -18,6 +19,7 @@ from typing import Any
 import docker.auth
 import docker.errors
 import requests
+import requests.adapters
 import urllib3
 
 from nodeagent.core.errors import HostError
@@ -118,8 +120,26 @@ class Repository:
         if response.status_code == requests.codes.unauthorized:
             self._log_in(response.headers.get("WWW-Authenticate", ""))
             response = send()
+        if response.status_code == requests.codes.too_many_requests and self._switch_to_ipv4():
+            with contextlib.suppress(requests.ConnectionError):  # this machine has only IPv6
+                return self._get(path, headers)
         raise_for_status(response, "pull", self._image)
         return response
+
+    def _switch_to_ipv4(self) -> bool:
+        """Use IPv4 from now on; return False if the registry was not asked over IPv6.
+
+        Docker Hub counts anonymous pulls over IPv6 by the /64, which some providers share among
+        their customers (https://github.com/docker/docs/pull/21905).
+        """
+        if isinstance(self._session.get_adapter(self._url), _Ipv4Adapter):
+            return False
+        with contextlib.suppress(OSError):  # only a proxy can resolve the name
+            family = socket.getaddrinfo(urllib3.util.parse_url(self._url).host, None)[0][0]
+            if family == socket.AF_INET6:
+                self._session.mount(self._url, _Ipv4Adapter())
+                return True
+        return False
 
     def _request(self, method: str, url: str, **options: Any) -> requests.Response:
         timeouts = (CONNECT_TIMEOUT_S, READ_TIMEOUT_S)
@@ -149,6 +169,13 @@ class Repository:
         tokens = response.json()
         token = tokens.get("token") or tokens["access_token"]
         self._session.headers["Authorization"] = f"Bearer {token}"
+
+
+class _Ipv4Adapter(requests.adapters.HTTPAdapter):
+    """urllib3 skips a host's IPv6 addresses, because it cannot bind their sockets to this one."""
+
+    def init_poolmanager(self, *arguments: Any, **options: Any) -> None:
+        super().init_poolmanager(*arguments, source_address=("0.0.0.0", 0), **options)
 
 
 class _HashingReader:

@@ -11,6 +11,7 @@ import gzip
 import hashlib
 import io
 import json
+import socket
 import tarfile
 from collections.abc import Iterator, Mapping
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -172,3 +173,32 @@ def test_an_archive_without_the_program_is_an_error(
     with pytest.raises(HostError, match=problem):
         ImageArchives().unpack_program(archive, "hashicorp/consul:1.22", tmp_path / "bin/consul")
     assert not (tmp_path / "bin/consul").exists()
+
+
+class LimitedOverIpv6(ThreadingHTTPServer):
+    address_family = socket.AF_INET6
+
+
+class RefusingHandler(RegistryHandler):
+    def do_GET(self) -> None:
+        self.answer(429, b"{}")
+
+
+@pytest.mark.parametrize("has_ipv4", [True, False])
+def test_a_pull_limit_over_ipv6_is_avoided_over_ipv4(
+    registry: Registry, has_ipv4: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    resolve = socket.getaddrinfo
+
+    def resolve_ipv6_first(host, *arguments):
+        hosts = ["::1", "127.0.0.1"][: 1 + has_ipv4] if host == "localhost" else [host]
+        return [address for each in hosts for address in resolve(each, *arguments)]
+
+    monkeypatch.setattr(socket, "getaddrinfo", resolve_ipv6_first)
+    image = f"localhost:{registry.server_port}/hashicorp/consul:1.22"
+    with serving(LimitedOverIpv6(("::1", registry.server_port), RefusingHandler)):
+        if has_ipv4:
+            assert f"sha256:{ImageArchives().id(image)}" == digest(CONFIG)
+        else:
+            with pytest.raises(HostError, match="answers 429"):
+                ImageArchives().id(image)
