@@ -100,7 +100,7 @@ write_files:
         '?not(?name("^(git|needrestart|dbus-user-session|ubuntu-fan|cgroup.*)$"))'
     )
     # What apt and dpkg say of a lock that another program has. apt waits by itself for dpkg's alone.
-    IS_LOCKED = re.compile(r"^(E: Could not get lock|dpkg: error: .* locked by another process)", re.M)
+    IS_LOCKED = re.compile(r"^(E: Could not get lock|dpkg: error: .* locked by .+ process)", re.M)
     FIRST_ERROR = re.compile(r"^(?:E|ERROR|dpkg: error): .*", re.M)  # of apt, pip and dpkg
     LOCK_PAUSE_S = 5
     ATTEMPT_TIMEOUT_S = 20
