@@ -370,7 +370,7 @@ def test_a_remote_failure_is_reported_in_one_line(owner: Owner, client: SshClien
             client.run(HERE, "echo no; printf 'x\\n%05000d' | tr 0 E >&2; exit 3", timeout_s=30)
         assert len(str(caught.value)) < 400
         (owner.home / "key.pub").write_text("")
-        with pytest.raises(LoginError, match=f"Permission denied.*try: ssh root@{HERE}"):
+        with pytest.raises(LoginError, match=f"Permission denied.*ssh-add.*try: ssh root@{HERE}"):
             SshClient(owner.cluster_hosts).run(HERE, "id", timeout_s=30)
 
 

@@ -356,7 +356,8 @@ class SshInstaller:
 def _root_denied_error(target: Target, error: LoginError) -> LoginError:
     hint = (
         f"if its image has a user such as ubuntu, debian or admin, write its login as "
-        f"USER@{target.ssh}; if it is new and does not have your key yet, run this again"
+        f"USER@{target.ssh}; if it is new and does not have your key yet, run this again; "
+        "if your key has a passphrase, run ssh-add first"
     )
     return LoginError("log in as root to", target.name, error.cause, hint)
 

@@ -120,6 +120,8 @@ class SshClient:
         if result.last_line.endswith("verification failed."):
             raise self._known_hosts_of(machine).rejection(machine, result.errors.strip())
         hint = f"try: {Login.parse(machine).command_line()}"
+        if "Permission denied" in result.last_line:
+            hint = f"run ssh-add if your key has a passphrase, or {hint}"
         raise LoginError("log in to", machine, result.last_line[:MAX_MESSAGE_CHARACTERS], hint)
 
     def _close_connection(self, command: Sequence[str]) -> None:
