@@ -112,6 +112,7 @@ SOURCES: tuple[FactSource[Any], ...] = (
     logs.LOG_LISTENERS,
     logs.DEFAULT_LOG_ERROR,
     use_disks.DISKS,
+    use_disks.OTHER_DISKS,
     use_packages.PACKAGE_SOURCES,
     use_packages.UPDATE_ERROR,
     names.CLUSTER_NAMES,
@@ -119,6 +120,7 @@ SOURCES: tuple[FactSource[Any], ...] = (
     listeners.DEAD_PORTS,
     listeners.TASK_LISTENERS,
     use_containers.CONTAINERS,
+    use_containers.LINGERING,
     aside.OUT_OF_SERVICE,
     *tasks.SOURCES,
     *connections.SOURCES,
@@ -129,7 +131,6 @@ BASELINE_PROBES = (
     names.NAMES,
     use_ports.PORTS,
     use_ports.FROM_OUTSIDE,
-    logs.LOG_LISTENERS,
     use_disks.DISKS,
     use_packages.PACKAGE_SOURCES,
 )

@@ -11,6 +11,7 @@ from nodeagent.diagnose.collect import Context
 from nodeagent.diagnose.network import firewall
 from nodeagent.diagnose.network.firewall import Dropped
 from nodeagent.machine.probes.local_probes import LocalProbes
+from nodeagent.shared.records.encryption_records import TunnelSettings
 from tests.contract.surroundings import needs_root, own_network
 from tests.unit.fakes import make_spec
 
@@ -104,8 +105,14 @@ ESTABLISHED = "ct state established accept"
             ["tcp 8310 from 10.10.0.12"],
             "inet own",
         ),
+        (
+            "iptables -A INPUT -p tcp -m recent --rcheck --name x --rsource -j DROP\n"
+            + nft("udp dport 7946 drop").replace("inet own", "ip filter"),
+            ["udp 7946 from 10.10.0.12"],
+            "ip filter",
+        ),
     ],
-    ids=["a-rule", "a-policy", "outgoing", "another-subnet", "in-two-tables"],
+    ids=["a-rule", "a-policy", "outgoing", "another-subnet", "in-two-tables", "in-iptables-table"],
 )
 def test_what_is_dropped_is_named_and_the_fix_admits_only_the_peers(
     rules: str, expected: list[str], evidence: str
@@ -116,6 +123,16 @@ def test_what_is_dropped_is_named_and_the_fix_admits_only_the_peers(
     assert evidence in " ".join([*found[0]["rules"], *found[0]["tables"]])
     assert all(peer in line and "/" not in line for peer in PEERS for line in found[0]["fix"])
     sh("\n".join(line for each in found for line in each["fix"]))
+    assert probe() == []
+
+
+def test_packets_from_the_tunnel_are_tried_on_its_interface(monkeypatch) -> None:
+    tunnel = TunnelSettings("on", 4789, 8310, "10.10.0.11", 1420, "")
+    monkeypatch.setattr(firewall, "read_sending_tunnel", lambda _: tunnel)
+    sh(nft('iifname "nodeagent-wg" drop'))
+    [dropped] = probe()
+    assert (dropped["direction"], dropped["ports"]) == (firewall.TUNNEL, ["udp 4789"])
+    sh("\n".join(dropped["fix"]))
     assert probe() == []
 
 

@@ -201,8 +201,10 @@ def run_due_probes(
     }
 
 
-def probe_connections(context: Context, endpoints: Mapping[str, tuple[str, int]]) -> ProbeResults:
-    """Connect to each address and port in `endpoints`, whose keys are the probes' names."""
+def connection_errors(
+    context: Context, endpoints: Mapping[str, tuple[str, int]], names: Iterable[str]
+) -> dict[str, str]:
+    """Connect to the named `endpoints`, each an address and a port; return an error or "" each."""
 
     def connect(name: str) -> str:
         for timeout_s in CONNECT_TIMEOUTS_S:
@@ -211,9 +213,7 @@ def probe_connections(context: Context, endpoints: Mapping[str, tuple[str, int]]
                 return ""
         return f"connect to {endpoints[name][0]}:{endpoints[name][1]}: {answer}"
 
-    return run_due_probes(
-        context, endpoints, lambda due: map_concurrently(connect, due, PROBE_TIMEOUT_S * 2)
-    )
+    return map_concurrently(connect, names, PROBE_TIMEOUT_S * 2)
 
 
 def failed_probes(facts: Facts, source: FactSource[ProbeResults]) -> dict[str, str]:

@@ -197,6 +197,10 @@ SOCKET = f"unix:{paths.ENGINE_SOCKET}:"
 CALL_TIMEOUT_S = 0.6
 
 
+# A worker's Engine refuses these, and logs an error each time.
+MANAGER_PATHS = ("/nodes", "/services", "/tasks")
+
+
 def query_engine(context: Context, path: str, timeout_s: float = CALL_TIMEOUT_S) -> Any:
     """Return the body of the Engine's answer; raises HostError for any status but 200.
 
@@ -204,6 +208,8 @@ def query_engine(context: Context, path: str, timeout_s: float = CALL_TIMEOUT_S)
     """
     if not context.is_active(paths.ENGINE_UNIT):
         raise HostError("ask", "the Docker Engine", "it does not run")
+    if path.startswith(MANAGER_PATHS) and context.spec and not context.spec.is_server:
+        raise HostError("ask the Engine for", path, "this node is a worker")
     answer = context.probes.get(f"{SOCKET}{path}", timeout_s=timeout_s)
     if answer.status != 200:
         cause = f"status {answer.status}: {answer.body}"

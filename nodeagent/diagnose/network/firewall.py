@@ -14,6 +14,7 @@ from dataclasses import replace
 from ipaddress import IPv4Address, IPv4Interface
 from typing import NamedTuple, TypedDict
 
+from nodeagent.agent.features import wireguard
 from nodeagent.agent.steps import dns
 from nodeagent.core import paths, port_numbers
 from nodeagent.core.errors import HostError
@@ -30,6 +31,7 @@ from nodeagent.shared.records.encryption_records import SENDING_PHASES, TunnelSe
 
 # The directions in which packets are tried: from other nodes, to them, and containers' DNS queries.
 INBOUND, OUTBOUND, DNS = "from", "to", "dns"
+TUNNEL = "in WireGuard's tunnel from"  # like INBOUND, on the tunnel's interface
 BRIDGE = "docker0"
 _DROPS = re.compile(r"(?i)\b(drop|reject)\b")
 _ONLY_FOR_FORWARDING = re.compile(r"(?m)^(?::|-A )(?:FORWARD|DOCKER).*$")
@@ -58,7 +60,7 @@ def _check_firewall(facts: Facts) -> Iterator[Finding]:
     tried = facts.if_collected(DROPPED, FirewallFacts())
     if "error" in tried:
         yield note(
-            cause="the firewall's rules cannot be copied, so only the other nodes try them",
+            cause="not checked: the firewall's rules cannot be copied",
             evidence=(tried["error"],),
         )
     for dropped in tried.get("dropped", ()):
@@ -68,14 +70,18 @@ def _check_firewall(facts: Facts) -> Iterator[Finding]:
             cause = f"the firewall here drops containers' DNS queries (to {dns.ADDRESS})"
         tables = [] if dropped["rules"] else dropped["tables"]
         is_only_for_downloads = ports == [f"tcp {port_numbers.FILES_PORT}"]
-        is_cut_off = dropped["is_peer_known"] and direction != DNS and not is_only_for_downloads
+        explains: tuple[str, ...] = ()
+        if direction == TUNNEL:
+            explains = ("swarm.overlay", "swarm.encryption")
+        elif direction != DNS and not is_only_for_downloads:
+            explains = ("host.net.peers", *BROKEN_WITHOUT_CLUSTER)
         finding = Finding(
             cause=cause,
             evidence=(*dropped["rules"], *(f"nftables has the table {each}" for each in tables)),
             fix=tuple(map(safe, dropped["fix"])),
             look=tuple(f"nft list table {shlex.join(each.split())}" for each in tables),
             severity="warn" if is_only_for_downloads else "fail",
-            explains=("host.net.peers", *BROKEN_WITHOUT_CLUSTER) if is_cut_off else (),
+            explains=explains,
         )
         yield finding if dropped["is_peer_known"] else replace(finding, severity="info", fix=())
 
@@ -87,22 +93,35 @@ Packets = Mapping[str, Sequence[Packet]]  # by the direction
 
 def _probe_firewall(context: Context) -> FirewallFacts:
     address, _ = read_own_address(context)
-    rule_sets = context.cached(rules.rules_by_loader)
-    if not address or not any(map(_can_drop, rule_sets.values())):
+    if error := rules.listing_error(context):
+        return {"error": error}
+    if not address or not any(map(_can_drop, context.cached(rules.rules_by_loader).values())):
         return {}
-    peers = context.cached(known_peers)
     stand_in = str(IPv4Address(int(IPv4Address(address)) ^ 2))
-    packets = _packets(context, address, peers[:MAX_PEERS] or [stand_in])
-    firewalls = _firewalls(rule_sets, packets, peers)
+    peers = context.cached(known_peers)[:MAX_PEERS] or [stand_in]
+    setup = _network_setup(context, address)
     try:
-        result = context.probes.probe_packets(
-            _network_setup(context, address),
-            [packet for direction in packets.values() for packet in direction],
-            [[line for fix in each.values() for line in fix.tried] for each in firewalls],
-        )
-    except HostError as error:
-        return {"error": str(error)}
+        found = _find_dropped(context, setup, _packets(context, address, peers))
+        if tunnel := read_sending_tunnel(context):
+            # On a second copy, whose interface to the other nodes has the tunnel's name.
+            others = {*setup.other_interfaces, setup.interface} - {wireguard.INTERFACE}
+            setup = replace(setup, interface=wireguard.INTERFACE, other_interfaces=sorted(others))
+            packets = [Packet("udp", tunnel.vxlan_port, peer, address) for peer in peers]
+            for dropped in _find_dropped(context, setup, {INBOUND: packets}):
+                found.append({**dropped, "direction": TUNNEL})
+    except HostError as problem:
+        return {"error": str(problem)}
+    return {"dropped": found}
 
+
+def _find_dropped(context: Context, setup: NetworkSetup, packets: Packets) -> list[Dropped]:
+    rule_sets, peers = context.cached(rules.rules_by_loader), context.cached(known_peers)
+    firewalls = _firewalls(rule_sets, packets, peers)
+    result = context.probes.probe_packets(
+        setup,
+        [packet for direction in packets.values() for packet in direction],
+        [[line for fix in each.values() for line in fix.tried] for each in firewalls],
+    )
     found: list[Dropped] = []
     tables = rules.nft_tables(rule_sets.get(rules.NFT_LOADER, ""))
     for direction, sent in packets.items():
@@ -122,7 +141,13 @@ def _probe_firewall(context: Context) -> FirewallFacts:
                 "fix": list(fixes[0]) if fixes else [],
             }
         )
-    return {"dropped": found}
+    return found
+
+
+def read_sending_tunnel(context: Context) -> TunnelSettings | None:
+    """Return WireGuard's settings if the overlay networks' packets go through its tunnel."""
+    tunnel = TunnelSettings.parse(context.read_text(paths.WIREGUARD_SETTINGS))
+    return tunnel if tunnel and tunnel.phase in SENDING_PHASES else None
 
 
 DROPPED = FactSource("net.dropped", _probe_firewall, is_slow=True)
@@ -141,13 +166,12 @@ def _packets(context: Context, address: str, peers: Sequence[str]) -> Packets:
     inbound = [*gossip, *((each, port_numbers.ENGINE_GOSSIP_PORT) for each in ("tcp", "udp"))]
     if context.spec and context.spec.is_server:
         inbound += [rpc, *([manager] if is_native else []), ("tcp", port_numbers.FILES_PORT)]
-    # What comes out of WireGuard's tunnel is tried between the nodes, by `swarm.encryption`.
     tunnel = TunnelSettings.parse(context.read_text(paths.WIREGUARD_SETTINGS))
     if tunnel or (context.spec and context.spec.ports.is_cluster_closed):
         inbound.append(("udp", port_numbers.FILES_PORT))
     if not is_native:
         inbound.append(("tcp", port_numbers.ENGINE_PORT))
-    elif tunnel is None or tunnel.phase not in SENDING_PHASES:
+    elif not read_sending_tunnel(context):
         inbound.append(("udp", port_numbers.VXLAN_PORT))
 
     outbound = [*gossip, rpc, manager]

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Iterator, Sequence
 from ipaddress import IPv4Address
 from typing import NamedTuple, TypedDict
 
 from nodeagent.core import paths
+from nodeagent.core.errors import CommandFailed
 from nodeagent.core.json_text import nested_object
 from nodeagent.diagnose.collect import Context, FactSource
 from nodeagent.diagnose.engine.facts import daemon_json_options, try_engine_query
@@ -65,6 +67,8 @@ def overlay_mtu_advice(underlay_mtu: int) -> str:
 # -- Checks that routes lead to the other machines, and that no subnet of Docker's overlaps them.
 
 USE_OTHER_SUBNET = "that network has to be created again, with a --subnet that nothing else uses"
+ELSEWHERE = "198.51.100.1"  # reserved for documentation, so only a default route leads there
+_DOCKER_DEVICE = re.compile(r" dev (docker0|docker_gwbridge|br-[0-9a-f]{12}|veth[0-9a-f]{7}) ")
 
 
 class Route(TypedDict):
@@ -77,6 +81,16 @@ class Route(TypedDict):
 class Routes(TypedDict):
     routes: list[Route]
     overlays: dict[str, str]
+    default_into: str  # Docker's interface that has the default route; earlier bundles lack it
+
+
+def docker_interface_towards(context: Context, address: str) -> str:
+    """Return Docker's interface into which the kernel routes an address, or ""; sends nothing."""
+    try:
+        answer = context.probes.run("ip", "route", "get", address)
+    except CommandFailed:  # there is no route
+        return ""
+    return "".join(_DOCKER_DEVICE.findall(answer)[:1])
 
 
 def _routes(context: Context) -> Routes:
@@ -90,7 +104,11 @@ def _routes(context: Context) -> Routes:
         )
         for route in parse_routes(context.read_text(ROUTE_TABLE))
     ]
-    return {"routes": routes, "overlays": _overlay_subnets(context)}
+    return {
+        "routes": routes,
+        "overlays": _overlay_subnets(context),
+        "default_into": docker_interface_towards(context, ELSEWHERE),
+    }
 
 
 def _overlay_subnets(context: Context) -> dict[str, str]:
@@ -104,7 +122,7 @@ def _overlay_subnets(context: Context) -> dict[str, str]:
     return names
 
 
-ROUTES = FactSource("net.routes", _routes)
+ROUTES = FactSource("net.routes", _routes, is_slow=True)
 
 
 def _route_to(facts: Facts, address: str) -> Route | None:
@@ -123,6 +141,13 @@ def _route_priority(route: Route) -> tuple[int, int]:
 
 def _check_routes(facts: Facts) -> Iterator[Finding]:
     """Find machines of the cluster without a usable route, and Docker networks that hide routes."""
+    if device := facts[ROUTES].get("default_into"):
+        yield failure(
+            cause=f"the default route leads into Docker's interface {device}",
+            evidence=("neither a network manager nor a gateway's subnet may use that interface",),
+            look=("ip route show default",),
+            explains=("use.names", "use.packages", "host.dns"),
+        )
     own_name, _ = cluster_interface(facts)
     asked = facts[PEERS]["asked"]
     for peer in peer_addresses(facts):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import re
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from ipaddress import IPv4Address, IPv4Interface
 from typing import TypedDict
 
@@ -17,6 +17,8 @@ from nodeagent.machine.probes.protocol import NetworkPath, NetworkSetup
 
 LEGACY_TABLES = "/proc/net/ip_tables_names"  # those that are in use
 _IPTABLES_OR_ENGINE_TABLE = re.compile(r"ip6? (filter|nat|mangle|raw|security|docker-bridges)$")
+# iptables-save leaves out the rules that were added to its tables with nft, with this comment.
+_INCOMPATIBLE = re.compile(r"(?m)^# Table `(\w+)' .*incompatible")
 
 NFT_LOADER = "nft -f -"
 MAX_LINES = 500  # of a rule set in a bundle: some have thousands of addresses to shut out
@@ -92,10 +94,31 @@ def rules_by_loader(context: Context) -> dict[str, str]:
             rules[f"{program}-restore"] = context.output(f"{program}-save")
     with contextlib.suppress(HostError):
         tables = nft_tables(context.output("nft", "list", "ruleset"))
-        third_party = "\n".join(text for name, text in tables.items() if is_third_party_table(name))
+        texts = [text for name, text in tables.items() if is_third_party_table(name)]
+        for name in _INCOMPATIBLE.findall(rules.get("iptables-restore", "")):
+            listed = iptables_tables(context).get(name, ())
+            chains = [line[1:].split()[0] for line in listed if line.startswith(":")]
+            texts.append(_without_chains(tables.get(f"ip {name}", ""), chains))
+        third_party = "\n".join(texts)
         if third_party:  # a table with an owner would end with the program that loads it
             rules[NFT_LOADER] = re.sub(r"(?m)^\s*flags owner.*$", "", third_party)
     return rules
+
+
+def _without_chains(table: str, chains: Iterable[str]) -> str:
+    for chain in chains:
+        table = re.sub(rf"(?ms)^\tchain {re.escape(chain)} \{{.*?^\t\}}", "", table)
+    return table
+
+
+def listing_error(context: Context) -> str:
+    """Return why `rules_by_loader` lacks rules that this machine may have; "" if it has all."""
+    try:
+        if _INCOMPATIBLE.search(context.output("iptables-save")):
+            context.output("nft", "list", "ruleset")
+    except HostError as error:
+        return str(error)
+    return ""
 
 
 def nft_tables(ruleset: str) -> dict[str, str]:

@@ -25,6 +25,8 @@ from nodeagent.diagnose.services.trouble import (
 from nodeagent.shared.findings import Facts, Finding, join_first, post_startup_check
 from nodeagent.shared.fixes import A_SERVER, Fixes, safe
 
+_ABOUT_PEERS_SOCKETS = ("refused", "other-network", "other-port", "loopback")
+
 
 def _check_connections(facts: Facts) -> Iterator[Finding]:
     found = facts.if_collected(TROUBLE, [])
@@ -44,7 +46,7 @@ def _check_connections(facts: Facts) -> Iterator[Finding]:
             fix=_fix(trouble),
             look=_look(trouble),
             service=trouble["client"] if trouble["is_service"] else "",
-            peer=trouble["peer"] if trouble["kind"] in ("refused", "other-network") else "",
+            peer=trouble["peer"] if trouble["kind"] in _ABOUT_PEERS_SOCKETS else "",
             nodes=(trouble["node"],) if trouble["node"] else (),
             is_elsewhere=trouble["is_elsewhere"],
             severity=severity,
@@ -179,6 +181,7 @@ def _examine_settings(context: Context, explained: Collection[str]) -> Iterator[
             if task.name not in explained:
                 unexplained.append(task)
                 yield from examine.examine_passwords(context, task)
+            yield from examine.examine_addresses(context, task)
     yield from examine.examine_routes(context, unexplained)
 
 

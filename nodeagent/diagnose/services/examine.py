@@ -15,6 +15,7 @@ from nodeagent.diagnose.collect import Context, map_concurrently, parse_json_obj
 from nodeagent.diagnose.engine.data_root import container_directory, read_containers, read_log_tails
 from nodeagent.diagnose.engine.facts import query_engine
 from nodeagent.diagnose.limits import counters
+from nodeagent.diagnose.network.routes import docker_interface_towards
 from nodeagent.diagnose.services import logs as task_logs
 from nodeagent.diagnose.services import peers
 from nodeagent.diagnose.services.logs import (
@@ -28,6 +29,7 @@ from nodeagent.diagnose.services.logs import (
 )
 from nodeagent.diagnose.services.mounts import innermost_target
 from nodeagent.diagnose.services.peers import (
+    LOCALHOST,
     Client,
     Container,
     has_no_route_out,
@@ -124,12 +126,25 @@ def _logged_trouble(client: Client, lines: Sequence[Line], now: float) -> Troubl
     # The peer may be starting, and has been tried if it is the cluster's own.
     host = logged.subject.partition(":")[0]
     is_tried = client.container.pid and host and client.find_peer(host)
+    explained = _with_cause_in_spec(client, logged, " ".join(line.text for line in lines))
+    if explained == logged and _is_about_other_site(client, logged, host):
+        persists, explained = False, logged._replace(advice="")
     kind = "repeated" if persists and not is_tried else "logged"
     if kind == "logged" and not is_thorough(client.context):
         return None
     is_new = now - client.container.began_at < STARTUP_S
-    logged = _with_cause_in_spec(client, logged, " ".join(line.text for line in lines))
-    return {"kind": kind, "detail": logged.text, "advice": logged.advice, "is_new": is_new}
+    return {"kind": kind, "detail": explained.text, "advice": explained.advice, "is_new": is_new}
+
+
+def _is_about_other_site(client: Client, logged: LogTrouble, host: str) -> bool:
+    """Whether it is a host that the task's variables do not name, as a monitor logs them."""
+    # A private address that times out can be the fault of this cluster's own network.
+    is_private = host.startswith(("10.", "172.", "192.168."))
+    is_down = logged.kind == "log-connection-refused" or (
+        logged.kind == "log-connection-timeout" and not is_private
+    )
+    is_configured = any(host in variable for variable in client.container.environment)
+    return is_down and "." in host and not is_configured and not client.may_try(Endpoint(host))
 
 
 def _with_cause_in_spec(client: Client, logged: LogTrouble, log: str) -> LogTrouble:
@@ -261,6 +276,7 @@ def _trouble_in_line(client: Client, text: str) -> Trouble | None:
 # that no container has counts too, because Docker forwards it from the container's namespace.
 
 DNS_PORT = 53
+MAX_ADDRESSES = 8  # of one task, each with a call of `ip`
 
 SAMPLE_S = 3.0  # between two readings of a counter
 
@@ -298,6 +314,27 @@ def examine_dns_servers(context: Context, task: Container) -> Iterator[Trouble]:
         client = peers.Client(context, context.cached(read_inventory), task)
         if network := peers.hiding_network(client, server, DNS_PORT):
             yield client.complete({"kind": "dns-hidden", "host": server, "detail": network})
+
+
+def examine_addresses(context: Context, task: Container) -> Iterator[Trouble]:
+    """Yield an address in a task's variables or log that this node routes into an own bridge."""
+    endpoints = endpoints_in_environment(task.environment)
+    since = context.probes.clock()["now"] - RECENT_S
+    for stored, text in context.cached(read_log_tails):
+        if stored["id"] == task.container_id:
+            for line in task_logs.parse_lines(text, since)[-TAIL_LINES:]:
+                endpoints += task_logs.failed_endpoints(line.text) or ()
+    addresses = [each.host for each in endpoints if each.is_address and each.host not in LOCALHOST]
+    for address in list(dict.fromkeys(addresses))[:MAX_ADDRESSES]:
+        if bridge := docker_interface_towards(context, address):
+            client = Client(context, context.cached(read_inventory), task)
+            local = [each for each in client.inventory.containers if each.pid]
+            is_taken = any(address in each.addresses.values() for each in local)
+            if not is_taken and not client.network_of(address):
+                yield client.complete(
+                    {"kind": "routed-into-bridge", "host": address, "detail": bridge}
+                )
+                return
 
 
 # -- Examines what the variables and arguments of running tasks name, even if no log shows trouble.
@@ -343,7 +380,7 @@ def _endpoints(service: SwarmService) -> list[Endpoint]:
     return [
         each
         for each in dict.fromkeys(endpoints_in_environment(settings))
-        if each.host not in peers.LOCALHOST
+        if each.host not in LOCALHOST
         and (each.is_address or "." not in each.host.removeprefix("tasks."))
         and (each.is_surely_host or not 0 < each.port < 80)  # postgres:16 is an image
     ]

@@ -130,8 +130,8 @@ def _ended_without_error(task: TaskContext) -> Explanation:
         return task.explanation(
             "exit-zero-shell",
             f"its program on {task.node} is a shell without input, so it ends with exit code 0",
-            "give the service a command that stays; the fix only keeps the shell waiting",
-            remedy=task.rollback("Command", "Args", "Image", "TTY") or task.update("--tty"),
+            "give the service a command that keeps running",
+            remedy=task.rollback("Command", "Args", "Image", "TTY"),
         )
     program = excerpt(printable(task.report.program))
     trouble = trouble_in_log(task.log_lines)
@@ -227,7 +227,6 @@ def _kill_events_command(task: TaskContext) -> str:
 
 # A task counts as running at its first good check, so a long start period delays nothing.
 LONG_START_PERIOD_S = 300
-LONG_TIMEOUT_S = 30  # the Engine's default
 MAX_OUTPUT_IN_CAUSE = 100
 
 _SETTINGS = ("Healthcheck", "Image")
@@ -301,6 +300,7 @@ def _waits_for_name(task: TaskContext, trouble: LogTrouble) -> Explanation:
         "health-name-unresolved",
         f"its health check on {task.node} never passes, and its log shows that {trouble.text}",
         f"the check's output: {output}" if output else "",
+        _sockets_evidence(task),
         "a service's name resolves only while one of its tasks is healthy: services that wait for "
         "each other, or for themselves, need a health check that passes without the others",
         remedy=task.rollback(*_SETTINGS, "Networks"),
@@ -308,25 +308,24 @@ def _waits_for_name(task: TaskContext, trouble: LogTrouble) -> Explanation:
 
 
 def _timed_out(task: TaskContext, result: str) -> Explanation:
-    remedy = task.rollback(*_SETTINGS)
-    if remedy is None and task.report.health_timeout_s < LONG_TIMEOUT_S:
-        remedy = task.update("--health-timeout", f"{LONG_TIMEOUT_S}s")
+    """A longer timeout is not offered: if the check hangs, the fault would only show later."""
     return task.explanation(
         "health-timeout",
         f"its health check on {task.node} takes longer than its timeout, so the Swarm stops it",
         result,
-        "the program hangs, or is slow because of its load or a limit on its CPUs",
+        "run the check by hand to see how long it takes; if it ends, raise the timeout above that",
         _log_evidence(task),
-        remedy=remedy,
+        remedy=task.rollback(*_SETTINGS),
     )
 
 
 def _not_ready(task: TaskContext, output: str, result: str) -> Explanation:
+    """A longer start period is offered only if a late check has shown that it helps."""
     start_period_s = task.report.health_start_period_s
     remedy = task.rollback(*_SETTINGS)
-    if remedy is None and start_period_s < LONG_START_PERIOD_S:
-        remedy = task.update("--health-start-period", f"{LONG_START_PERIOD_S}s")
     if task.report.has_passed_health_check:
+        if remedy is None and start_period_s < LONG_START_PERIOD_S:
+            remedy = task.update("--health-start-period", f"{LONG_START_PERIOD_S}s")
         return task.explanation(
             "health-start-period",
             f"its health check on {task.node} passes too late: a start period of "
@@ -334,17 +333,46 @@ def _not_ready(task: TaskContext, output: str, result: str) -> Explanation:
             result,
             remedy=remedy,
         )
+    if mismatch := _address_mismatch(task, output):
+        cause = f"its health check on {task.node} asks {task.report.health_address}, but {mismatch}"
+        advice = "change the address in the health check, or the one on which the program listens"
+        return task.explanation("health-not-ready", cause, result, advice, remedy=remedy)
     summary = excerpt(output, MAX_OUTPUT_IN_CAUSE) or f"exit code {task.report.health_exit_code}"
     return task.explanation(
         "health-not-ready",
         f"its health check on {task.node} does not pass before the Swarm stops it: {summary}",
         result,
-        f"either the program needs more than its start period of {start_period_s} s, or the check "
-        "asks in the wrong place: it needs the container's port, and localhost may mean ::1",
-        "the service's own name does not resolve before a task is healthy",
+        _sockets_evidence(task),
+        f"its start period is {start_period_s} s; raise it only if the log shows a slow start",
         _log_evidence(task),
         remedy=remedy,
     )
+
+
+def _address_mismatch(task: TaskContext, output: str) -> str:
+    """Return how the program's sockets miss the address that the check asks; "" if they do not."""
+    host, _, port = task.report.health_address.rpartition(":")
+    listeners = task.report.listeners
+    if not port or not listeners or (output and not re.search("(?i)refused|connect", output)):
+        return ""
+    sockets = f"the program listens on {', '.join(listeners)}"
+    addresses = {each.rpartition(":")[0] for each in listeners if each.endswith(f":{port}")}
+    if "[::]" in addresses or host in addresses:
+        return ""
+    if addresses.isdisjoint(("0.0.0.0", "127.0.0.1", "[::1]")):
+        return sockets
+    # Clients name the address when they have tried IPv4.
+    is_ipv6 = host == "[::1]" or (host == "localhost" and "127.0.0.1" not in output)
+    if is_ipv6 and "[::1]" not in addresses:
+        return f"{sockets}, and not on IPv6's ::1: ask 127.0.0.1:{port}"
+    return "" if "0.0.0.0" in addresses else sockets
+
+
+def _sockets_evidence(task: TaskContext) -> str:
+    if task.report.listeners is None:
+        return f"{task.node} has not seen the sockets of a task whose check fails"
+    listeners = ", ".join(task.report.listeners) or "no TCP port"
+    return f"while the check fails, the program listens on {listeners}"
 
 
 def _without_output(task: TaskContext) -> Explanation:
@@ -400,9 +428,8 @@ def _with_lookup(found: Explanation, resolver: PeerResolver, host: str) -> Expla
         return _with_reason(found, f"{subject} has no network in common with {resolver.own.name}")
     if outcome == "resolves":
         line = f"{subject} shares a network with it, and has a running task now"
-        if found.kind in _NOT_CONNECTED:
-            line += ": check the port, and that it listens on 0.0.0.0"
-        return replace(found, evidence=(printable(line), *found.evidence))
+        peer_name = peer.name if found.kind in _NOT_CONNECTED else ""
+        return replace(found, evidence=(printable(line), *found.evidence), peer=peer_name)
     if peer.id == resolver.own.id:
         return _with_reason(found, "its own name resolves only once one of its tasks is healthy")
     if outcome == "scaled-to-zero" and not peer.is_global:

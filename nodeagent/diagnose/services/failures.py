@@ -41,6 +41,7 @@ class Explanation:
     fix: Fixes = ()  # each has a place
     look: tuple[str, ...] = ()  # commands that only show more, from `on_server` and `on_node`
     waits_for: str = ""  # a service that it needs and that is down, whose failure comes first
+    peer: str = ""  # a running service that it does not reach
 
 
 @frozen_dataclass(kw_only=True)

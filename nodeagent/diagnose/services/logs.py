@@ -63,6 +63,7 @@ class LogTrouble(NamedTuple):
     advice: str
 
 
+_LOCALHOST_ADVICE = "in a container, localhost is that container itself"
 _PATTERNS = (
     LogPattern(
         "program-crlf",
@@ -147,7 +148,6 @@ _PATTERNS = (
         "its connection to $subject is refused",
         _ADDRESS,
         "another program",
-        "nothing listens there, or not yet; in a container, localhost is that container itself",
     ),
     LogPattern(
         "log-connection-timeout",
@@ -259,7 +259,9 @@ def trouble_in_log(lines: Sequence[str]) -> LogTrouble | None:
             if re.search(known.pattern, line):
                 subject = _subject(known, line)
                 text = Template(known.text).substitute(subject=subject or known.default_subject)
-                return LogTrouble(known.kind, text, subject, known.advice)
+                is_own = subject.startswith(("localhost", "127.", "::1", "[::1"))
+                advice = known.advice or (_LOCALHOST_ADVICE if is_own else "")
+                return LogTrouble(known.kind, text, subject, advice)
     return None
 
 

@@ -27,7 +27,14 @@ from nodeagent.machine.swarm.nodes import (
     meets_constraints,
     parse_constraints,
 )
-from nodeagent.machine.swarm.services import Platform, Port, Resources, SwarmService, SwarmTask
+from nodeagent.machine.swarm.services import (
+    DEFAULT_STOP_GRACE_S,
+    Platform,
+    Port,
+    Resources,
+    SwarmService,
+    SwarmTask,
+)
 from nodeagent.shared.backups import holds
 from nodeagent.shared.disruption import local_mounts
 from nodeagent.shared.findings import Advice
@@ -37,7 +44,6 @@ from nodeagent.shared.records.volume_records import LOCATION_PREFIX
 
 RESCHEDULE_S = 10.0  # within which a task gets a node, if there is one
 SETTLE_S = 60.0  # for nodes to report to a new leader, and for a task that was killed to end
-DEFAULT_STOP_GRACE_S = 10.0  # swarmkit api/defaults/service.go
 SAME_UPDATE_S = 2.0  # between an update of a service and the first task that it creates
 # Where several nodes are one obstacle away, the first of these is the least trouble to remove.
 PREFERRED_KINDS = ("node-unknown", "node-drained", "node-down")

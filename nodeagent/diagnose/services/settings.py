@@ -150,7 +150,7 @@ class TaskContext:
         changed = [key for key in self.changed_settings() if key in settings or not settings]
         if not self._failed.can_roll_back or not changed:
             return None
-        if self.service.is_rolled_back:
+        if self.service.is_rolled_back or self.service.is_job:  # it would run the old job again
             return None
         note = f"the service's last update has changed: {', '.join(changed)}"
         return Advice((rollback_command(self.service_name),), (note,))

@@ -34,7 +34,7 @@ from nodeagent.diagnose.collect import CLOCK, HOST_NAME, Context, FactSource, ma
 from nodeagent.diagnose.engine.data_root import read_containers
 from nodeagent.diagnose.engine.facts import REQUIRES_ENGINE, query_engine, try_engine_query
 from nodeagent.diagnose.services.failures import ServiceFailure, join_names, on_node, on_server
-from nodeagent.diagnose.use.containers import last_log_lines
+from nodeagent.diagnose.use.containers import last_log_lines, list_tasks
 from nodeagent.machine.docker.timestamps import parse_timestamp
 from nodeagent.machine.model import JsonObject, short_hostname
 from nodeagent.machine.swarm.nodes import SwarmNode
@@ -70,6 +70,7 @@ def _check_tasks(facts: Facts) -> Iterator[Finding]:
             fix=why.fix,
             look=tuple(command for command in why.look if command != this_command),
             service=failed.service,
+            peer=why.peer,
             nodes=tuple(map(short_hostname, why.nodes)),
             is_elsewhere=entry["is_elsewhere"],
             severity=failed.severity,
@@ -218,9 +219,9 @@ def _known(
 ) -> list[KnownService]:
     """A service that has done its work counts as a job: no task of it is to be waited for."""
     now = context.probes.clock()["now"]
-    listed = try_engine_query(context, "/tasks") if services else None
+    listed = context.cached(list_tasks)
     nodes = try_engine_query(context, "/nodes") if listed else None
-    all_tasks = [SwarmTask(each) for each in listed or ()]
+    all_tasks = [SwarmTask(each) for each in listed]
     swarm = SwarmListing(services, all_tasks, [SwarmNode.from_api(each) for each in nodes or ()])
     states = swarm.states(now) if nodes else {}
     replaced = _replaced_tasks(swarm, now - REPLACED_WITHIN_S)

@@ -95,7 +95,7 @@ WORDINGS = {
     ),
     "overlay": Wording(
         "does not reach {peer} on {peer_nodes}: the overlay network {detail} does not pass",
-        "its packets go between the nodes to UDP port 4789, which a firewall may block",
+        "`nodeagent diagnose --deep` on both nodes tests the overlay networks",
         "warn",
     ),
     "scaled-to-zero": Wording(
@@ -108,8 +108,7 @@ WORDINGS = {
         "change the port in the settings of one of the two",
     ),
     "refused": Wording(
-        "asks {endpoint}, but {peer} on {peer_nodes} refuses connections to port {port}",
-        "it listens on another port, or only on loopback",
+        "asks {endpoint}, but {peer} on {peer_nodes} refuses connections to port {port}"
     ),
     "loopback": Wording(
         "asks {endpoint}, but {peer} listens on port {port} only on loopback (127.0.0.1)",
@@ -126,6 +125,12 @@ WORDINGS = {
     "fixed-address": Wording(
         "asks {endpoint}, an address that no task in {detail} has",
         "each new task gets another address: put the service's name into its settings",
+    ),
+    "routed-into-bridge": Wording(
+        "uses {host}, but {node} routes that address into Docker's bridge {detail}, where no "
+        "container has it",
+        "move the bridge to an unused subnet: with `bip` in engine.options for docker0, or else by "
+        "creating its network again",
     ),
     "dns-hidden": Wording(
         "does not reach its DNS server {host}: the subnet of its network {detail} has that address",

@@ -93,7 +93,8 @@ def _check_nodes(facts: Facts) -> Iterator[Finding]:
             command = f"docker node update --availability active {shlex.quote(own_id)}"
             if held_for:
                 command = "nodeagent drain --back"
-            yield warning(
+            # Docker's manual recommends draining managers; a drain of ours is meant to end.
+            yield (warning if held_for else note)(
                 cause=f"this node takes no new tasks: its availability is {node['availability']}",
                 evidence=("docker node ls",),
                 fix=(safe(command, comment="if it is to work"),),

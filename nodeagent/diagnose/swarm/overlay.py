@@ -25,6 +25,7 @@ from nodeagent.core.quantities import version_numbers
 from nodeagent.diagnose.collect import DEEP_TIMEOUT_S, Context, FactSource, map_concurrently
 from nodeagent.diagnose.consul.facts import CONSUL_AGENT
 from nodeagent.diagnose.engine.facts import REQUIRES_ENGINE, query_engine
+from nodeagent.diagnose.network.firewall import read_sending_tunnel
 from nodeagent.diagnose.network.peers import PEERS, Peers
 from nodeagent.diagnose.network.routes import VXLAN_OVERHEAD_BYTES, check_mtu, overlay_mtu_advice
 from nodeagent.diagnose.swarm.nodes import MAX_NAMES, SWARM_NODES
@@ -42,9 +43,7 @@ MAX_ENDPOINTS = 3  # that are tried for each target
 MIN_PACKET_BYTES = 500  # a size that every network carries
 PACKET_SIZES = (1410, 1400, 1350, 1230)  # common MTUs of clouds and tunnels, less VXLAN's overhead
 HEADER_BYTES = 28  # of IP and ICMP
-OPEN_OVERLAY_PORTS = (
-    "the provider's firewall has to let UDP 4789 and TCP and UDP 7946 through between all nodes"
-)
+_OPEN_PORT = "the provider's firewall has to let {} through between all nodes"
 CAUSES_IN_ONE_NETWORK = (
     "two nodes may have the same address in it; if it is encrypted, IP protocol 50 may be dropped"
 )
@@ -93,7 +92,11 @@ def _probe_overlays(context: Context) -> JsonObject:
         # A job's container may have ended meanwhile, and its network may have left either node.
         remaining = _remote_endpoints(context)
         pinged = [name for name in pinged if endpoints[name][0] in remaining.get(name, ())]
-    return {"nodes": [results[name] for name in pinged], "left_out": len(endpoints) - len(targets)}
+    return {
+        "nodes": [results[name] for name in pinged],
+        "left_out": len(endpoints) - len(targets),
+        "is_encrypted": read_sending_tunnel(context) is not None,
+    }
 
 
 def _remote_endpoints(context: Context) -> dict[str, list[RemoteEndpoint]]:
@@ -213,7 +216,7 @@ def _check_overlay(facts: Facts) -> Iterator[Finding]:
     blocked = _nodes_without_gossip(facts[PEERS])
     if blocked:
         effect = "do not find each other: TCP 7946 is dropped on the way"
-        yield _overlay_failure(facts, blocked, effect, OPEN_OVERLAY_PORTS)
+        yield _overlay_failure(facts, blocked, effect, _OPEN_PORT.format("TCP and UDP 7946"))
         return
     overlay = facts[OVERLAY]
     if not overlay:
@@ -246,9 +249,12 @@ def _check_overlay(facts: Facts) -> Iterator[Finding]:
         elif reached.issuperset(pings):
             effect = "do not reach each other in one network, though they do in another"
             yield _overlay_failure(facts, pings, effect, CAUSES_IN_ONE_NETWORK)
+        elif overlay.get("is_encrypted"):  # the provider sees only WireGuard's packets
+            effect = "do not reach each other through WireGuard's tunnel"
+            yield _overlay_failure(facts, pings, effect, "run nodeagent diagnose there too")
         else:
             effect = "do not reach each other: VXLAN (UDP 4789) is dropped on the way"
-            yield _overlay_failure(facts, pings, effect, OPEN_OVERLAY_PORTS)
+            yield _overlay_failure(facts, pings, effect, _OPEN_PORT.format("UDP 4789"))
 
 
 def _nodes_without_gossip(peers: Peers) -> dict[str, str]:

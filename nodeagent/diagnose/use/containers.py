@@ -13,12 +13,21 @@ from nodeagent.core.quantities import format_time
 from nodeagent.core.redaction import redact, safe_line
 from nodeagent.diagnose.baseline.baseline import find_baseline
 from nodeagent.diagnose.baseline.snapshots import Item
-from nodeagent.diagnose.collect import CLOCK, Context, FactSource
+from nodeagent.diagnose.collect import CLOCK, HOST_NAME, Context, FactSource
 from nodeagent.diagnose.engine.data_root import read_containers
-from nodeagent.diagnose.engine.facts import REQUIRES_ENGINE, innermost_error, try_engine_query
+from nodeagent.diagnose.engine.facts import (
+    REQUIRES_ENGINE,
+    innermost_error,
+    query_engine,
+    try_engine_query,
+)
+from nodeagent.diagnose.services.failures import on_node
 from nodeagent.diagnose.units.facts import read_process
 from nodeagent.machine.docker.stored_containers import StoredContainer
-from nodeagent.shared.findings import Facts, Finding, post_startup_check
+from nodeagent.machine.model import JsonObject, short_hostname
+from nodeagent.machine.swarm.nodes import SwarmNode
+from nodeagent.machine.swarm.services import DEFAULT_STOP_GRACE_S, SwarmTask
+from nodeagent.shared.findings import Facts, Finding, post_startup_check, warning
 from nodeagent.shared.fixes import Fixes, safe
 
 MAX_INSPECTED = 5  # containers, each with a call of its own
@@ -32,6 +41,7 @@ MAX_LINE_LENGTH = 300  # of a line of a container's output
 _FRAME_HEADER = re.compile(r"[\0-\3]\0\0\0.{4}", re.DOTALL)
 
 JUST_EXITED_S = 10.0  # somebody, or the Engine, may be about to start it again
+STOP_MARGIN_S = 30.0  # after its grace period, for the Engine to kill a task and to report that
 MAX_RESTARTS = 2  # this many may be a coincidence
 
 
@@ -114,8 +124,37 @@ def last_log_lines(context: Context, path: str, count: int) -> list[str]:
 CONTAINERS = FactSource("meant.containers", _container_facts)
 
 
+def _lingering_tasks(context: Context) -> list[list[str]]:
+    """On a manager, return the node and container of each task that outlasts its stop order."""
+    now = context.probes.clock()["now"]
+    late = []
+    for task in map(SwarmTask, context.cached(list_tasks)):
+        limit_s = (task.template.stop_grace_period_s or DEFAULT_STOP_GRACE_S) + STOP_MARGIN_S
+        if not task.is_wanted and task.state == "running" and now - task.updated_at > limit_s:
+            late.append(task)
+    nodes = map(SwarmNode.from_api, query_engine(context, "/nodes") if late else ())
+    ready = {node.id: node.name for node in nodes if node.state == "ready"}
+    return [[ready[task.node_id], task.container_id[:12]] for task in late if task.node_id in ready]
+
+
+def list_tasks(context: Context) -> list[JsonObject]:
+    """Return all tasks; none unless this is a manager that answers. Use it with `cached`."""
+    return try_engine_query(context, "/tasks") or []
+
+
+LINGERING = FactSource("meant.lingering", _lingering_tasks, is_slow=True)
+
+
 def _check_containers(facts: Facts) -> Iterator[Finding]:
-    """Report containers that should run but do not."""
+    """Report containers that should run but do not, and the reverse."""
+    for node, container_id in facts.if_collected(LINGERING, [])[:MAX_INSPECTED]:
+        yield warning(
+            cause=f"{node} has not stopped container {container_id}, whose task has ended",
+            evidence=("the task's stop grace period has passed",),
+            look=(on_node(node, "nodeagent diagnose"),),
+            nodes=(node,),
+            is_elsewhere=node != short_hostname(facts[HOST_NAME]),
+        )
     now = facts[CLOCK]["now"]
     for container in facts.if_collected(CONTAINERS, []):
         problem = _container_problem(container)

@@ -17,7 +17,7 @@ from nodeagent.diagnose.engine.data_root import container_directory, running_con
 from nodeagent.diagnose.engine.facts import REQUIRES_ENGINE, try_engine_query
 from nodeagent.machine.docker.containers import CONFIG_FILE
 from nodeagent.machine.docker.stored_containers import StoredContainer
-from nodeagent.machine.linux.proc_net import LISTENING_STATES, Socket, parse_sockets
+from nodeagent.machine.linux.proc_net import LISTENING_STATES, Socket, parse_listeners
 from nodeagent.machine.model import JsonObject
 from nodeagent.shared.findings import (
     Facts,
@@ -33,7 +33,6 @@ STARTUP_S = 30.0  # databases listen on loopback, or not at all, while they set 
 MAX_CONTAINERS = 100
 MAX_REPORTED = 10  # containers
 FIRST_EPHEMERAL_PORT = 32768  # ip_local_port_range; a UDP socket from there on is a client's
-EMBEDDED_DNS = "127.0.0.11"  # the Engine's own sockets in a container
 _INGRESS_PORT = re.compile(r"Target: (\d+), Publish: (\d+)")  # moby daemon/libnetwork/agent.go
 
 
@@ -150,13 +149,8 @@ def _read_ingress(context: Context) -> JsonObject:
 def read_listeners(context: Context, pid: int, protocol: str) -> list[Socket]:
     listeners = []
     for file in (protocol, f"{protocol}6"):
-        table = ""
         with contextlib.suppress(HostError):  # the process has just exited
-            table = context.read_text(f"/proc/{pid}/net/{file}")
-        for socket in parse_sockets(table):
-            is_listening = socket.state == LISTENING_STATES[protocol] and not socket.peer_port
-            if is_listening and str(socket.address) != EMBEDDED_DNS:
-                listeners.append(socket)
+            listeners += parse_listeners(context.read_text(f"/proc/{pid}/net/{file}"), protocol)
     return listeners
 
 
@@ -177,9 +171,7 @@ def _task_listeners(context: Context) -> dict[str, list[str]]:
         return {}
     pids = {each["service"]: each["pid"] for each in running_containers(context) if each["service"]}
     return {
-        service: sorted(
-            {f"{each.address}:{each.port}" for each in read_listeners(context, pid, "tcp")}
-        )
+        service: sorted({each.endpoint for each in read_listeners(context, pid, "tcp")})
         for service, pid in list(pids.items())[:MAX_CONTAINERS]
     }
 

@@ -6,7 +6,12 @@ import re
 from collections.abc import Iterator
 
 from nodeagent.core import paths
-from nodeagent.diagnose.baseline.baseline import ProbeResults, failed_probes, probe_connections
+from nodeagent.diagnose.baseline.baseline import (
+    MAX_PROBES,
+    ProbeResults,
+    connection_errors,
+    failed_probes,
+)
 from nodeagent.diagnose.collect import Context, FactSource
 from nodeagent.diagnose.engine.data_root import container_title, running_containers
 from nodeagent.diagnose.engine.facts import daemon_options
@@ -15,7 +20,7 @@ from nodeagent.shared.findings import Facts, Finding, failure, post_startup_chec
 
 
 def _probe_log_listeners(context: Context) -> ProbeResults:
-    """Connect to the log drivers' endpoints: a container cannot restart while its own is down."""
+    """Connect to the log drivers' servers. A container needs its own, whatever the baseline has."""
     endpoints = {}
     for container in running_containers(context):
         driver, *addresses = container["logs"]
@@ -24,7 +29,8 @@ def _probe_log_listeners(context: Context) -> ProbeResults:
                 host,
                 int(port),
             )
-    return probe_connections(context, endpoints)
+    errors = connection_errors(context, endpoints, list(endpoints)[:MAX_PROBES])
+    return {"worked": [], "failed": {name: error for name, error in errors.items() if error}}
 
 
 LOG_LISTENERS = FactSource("try.logs", _probe_log_listeners, is_slow=True)
@@ -58,7 +64,13 @@ def _check_logs(facts: Facts) -> Iterator[Finding]:
         )
     for name, error in failed_probes(facts, LOG_LISTENERS).items():
         yield warning(
-            cause=f"nobody answers as {name}: it would not start again", evidence=(error,)
+            cause=f"nobody answers as {name}: it would not start again",
+            evidence=(
+                error,
+                "once the driver's buffer is full, the program blocks on its output",
+                "start that server, or give the container another log driver",
+            ),
+            service="".join(re.findall(r", where service (\S+) logs$", name)),
         )
 
 

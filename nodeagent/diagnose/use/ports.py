@@ -5,14 +5,15 @@ from __future__ import annotations
 import re
 import shlex
 from collections.abc import Iterator
+from functools import partial
 
 from nodeagent.diagnose.baseline.baseline import (
     IF_INTENDED,
     NO_RESULTS,
     ProbeResults,
+    connection_errors,
     failed_probes,
     find_baseline,
-    probe_connections,
     run_due_probes,
 )
 from nodeagent.diagnose.collect import CLOCK, Context, FactSource
@@ -40,7 +41,7 @@ def _probe_published_ports(context: Context) -> ProbeResults:
             if protocol == "tcp":
                 name = f"port {port} of {container_title(container)}"
                 endpoints[name] = (address or _own_address(context), int(port))
-    return probe_connections(context, endpoints)
+    return run_due_probes(context, endpoints, partial(connection_errors, context, endpoints))
 
 
 def _probe_from_outside(context: Context) -> ProbeResults:

@@ -48,6 +48,7 @@ def parse_routes(table: str) -> list[Route]:
 
 #: The state of a socket that listens: TCP_LISTEN, and TCP_CLOSE for UDP, which has no such state.
 LISTENING_STATES = {"tcp": 0x0A, "udp": 0x07}
+EMBEDDED_DNS = "127.0.0.11"  # the Engine's own sockets in a container
 _ENDPOINT = r"([0-9A-F]{8}|[0-9A-F]{32}):([0-9A-F]{4})"
 _ROW = re.compile(rf"(?m)^ *\d+: {_ENDPOINT} {_ENDPOINT} ([0-9A-F]{{2}}) ")
 
@@ -58,6 +59,12 @@ class Socket(NamedTuple):
     peer_address: IPv4Address | IPv6Address
     peer_port: int  # 0 without a peer
     state: int
+
+    @property
+    def endpoint(self) -> str:
+        """`0.0.0.0:80` or `[::]:80`."""
+        address = f"[{self.address}]" if self.address.version == 6 else self.address
+        return f"{address}:{self.port}"
 
 
 def parse_sockets(table: str) -> list[Socket]:
@@ -71,6 +78,17 @@ def parse_sockets(table: str) -> list[Socket]:
             state=int(state, 16),
         )
         for address, port, peer_address, peer_port, state in _ROW.findall(table)
+    ]
+
+
+def parse_listeners(table: str, protocol: str) -> list[Socket]:
+    """Return the sockets on which a container's programs listen."""
+    return [
+        socket
+        for socket in parse_sockets(table)
+        if socket.state == LISTENING_STATES[protocol]
+        and not socket.peer_port
+        and str(socket.address) != EMBEDDED_DNS
     ]
 
 

@@ -129,6 +129,7 @@ class LocalProbes:
                 mtime_s=file.st_mtime,
                 is_directory=file_modes.S_ISDIR(file.st_mode),
                 link=link,
+                device=file.st_dev,
             )
         return None
 
@@ -521,11 +522,9 @@ def _http_get(
 _PROBE_SCRIPT = """
 import json, os, stat, sys
 os.setgroups(())
-for path, source, uid, gid, is_written in json.loads(sys.argv[1]):
+for path, uid, gid, is_written in json.loads(sys.argv[1]):
     try:
         fd = os.open(path, os.O_PATH)
-        if source and os.stat(source).st_dev != os.fstat(fd).st_dev:
-            raise OSError(0, "the container has another disk there than this machine")
         os.setegid(gid)
         os.seteuid(uid)
         if stat.S_ISSOCK(os.fstat(fd).st_mode):

@@ -30,6 +30,7 @@ class Stat:
     mtime_s: float  # since 1970
     is_directory: bool = False
     link: str = ""  # the link's own text, if the path is one
+    device: int = 0  # of its file system
 
 
 @frozen_dataclass
@@ -57,7 +58,6 @@ class WriteTarget:
     """A directory or socket that a user must be able to write to, or only to read."""
 
     path: str
-    source: str = ""  # for a container's mount: the path on this machine that should be there
     uid: int = 0
     gid: int = 0
     is_written: bool = True

@@ -363,6 +363,7 @@ class SwarmTask(JsonView):
 # -- What a service's spec says about each of its tasks: the Engine's `TaskTemplate` and its parts.
 
 SECRETS_DIRECTORY = "/run/secrets"
+DEFAULT_STOP_GRACE_S = 10.0  # swarmkit api/defaults/service.go
 
 # The Engine's defaults for a health check (moby daemon/health.go).
 DEFAULT_HEALTH_INTERVAL_S = 30.0

@@ -504,7 +504,8 @@ def _service(result: Result) -> str:
 
 def _is_about(result: Result, names: frozenset[str]) -> bool:
     is_not_judged = result.check.id == TASKS_CHECK and result.status in _NOT_JUDGED
-    return is_not_judged or _service(result) in names
+    is_at_fault = result.finding is not None and result.finding.peer in names
+    return is_not_judged or is_at_fault or _service(result) in names
 
 
 def _without_excuse(result: Result, shown_ids: set[str]) -> Result:

@@ -54,3 +54,16 @@ def test_the_fix_is_in_the_firewall_that_drops(lab: Lab, pair: list[Machine], pr
         assert lab.run("sh", "-c", connect, check=False).returncode
     finally:
         server.sh(stop, timeout_s=120)
+
+
+def test_a_chain_that_iptables_does_not_list_is_checked_too(pair: list[Machine]) -> None:
+    """D6: it is in iptables' own table."""
+    server, worker = pair
+    chain = "chain own { type filter hook input priority 0; udp dport 4789 drop; }"
+    server.run("nft", f"table ip filter {{ {chain}; }}")
+    try:
+        finding = finding_with(server, "host.net.firewall", f"udp 4789 from {worker.address}")
+        server.sh("\n".join(finding["fix"]))
+        wait_healthy(server, 180)
+    finally:
+        server.sh("nft flush chain ip filter own; nft delete chain ip filter own")

@@ -98,6 +98,26 @@ def test_services_that_do_what_their_specs_say_are_not_blamed(pair: Pair) -> Non
     assert [looks.blamed for looks in all_looks] == [[], []]
 
 
+def test_a_deliberate_set_up_is_not_a_warning(pair: Pair) -> None:
+    """D7: a drained manager, and a monitor that logs a dead site. No run fills the journal."""
+    monitor = "while sleep 1; do echo shop is down: connect ECONNREFUSED 192.0.2.7:443; done"
+    for machine in (pair.server, pair.worker):
+        wait_healthy(machine, 120)
+    cursor = pair.worker.sh("journalctl -n 0 --show-cursor").split()[-1]
+    try:
+        pair.run([server("docker node update --availability drain $SERVER")])
+        pair.run([server(f"{CREATE} --name monitor $BOX sh -c '{monitor}'")])
+        pair.wait_for(server("[ $(docker service logs monitor | wc -l) -gt 40 ]"), "40 lines")
+        for machine in (pair.server, pair.worker):
+            wait_healthy(machine, 20)
+        wait_healthy(pair.server, 20, "monitor")
+    finally:
+        undo = "docker service rm monitor; docker node update --availability active $SERVER"
+        pair.run([server(undo)], check=False)
+    journal = pair.worker.run("journalctl", "-u", "docker", "--after-cursor", cursor).stdout
+    assert "not a swarm manager" not in journal
+
+
 def test_a_second_address_in_the_clusters_network_is_no_fault(pair: Pair) -> None:
     """C6: keepalived adds one."""
     machine = pair.worker

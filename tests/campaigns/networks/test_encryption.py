@@ -18,7 +18,7 @@ import yaml
 from nodeagent.core import paths
 from tests.lab.clusters import cluster
 from tests.lab.observers import wire
-from tests.lab.observers.diagnosis import wait_healthy
+from tests.lab.observers.diagnosis import finding_with, wait_healthy
 from tests.lab.observers.units import engine_pid
 from tests.lab.rig import images, releases
 from tests.lab.rig.host import wait_until
@@ -180,6 +180,12 @@ def test_push_switches_nothing_while_packets_are_dropped_and_then_loses_no_reque
     assert set(answers) == {WORD}
     assert list(map(engine_pid, nodes)) == engines
     assert site.in_client("wget -qO- web/large | wc -c") == str(LARGE_MB << 20)
+    admit_by_interface(site.worker)  # D5: again without the tunnel, now that it is in use
+    finding = finding_with(site.worker, "host.net.firewall", "udp 4789 in WireGuard's tunnel")
+    for node in nodes:
+        assert "provider" not in node.sh("nodeagent diagnose", check=False)
+    site.worker.sh("\n".join(finding["fix"]))
+    site.wait_answers()
     for node in nodes:
         node.sh("nft delete table inet owner")
         wait_healthy(node, TIMEOUT_S)

@@ -29,7 +29,7 @@ ADDRESSES = {"server-d1": "10.10.6.11", "worker-d1": "10.10.6.21"}
 #: The campaign `diagnose_nodes` has all others.
 IN_THE_GATE = (
     *("disk-full", "consul-config-comma", "daemon-json-trailing-comma"),
-    *("swarm-drained", "secrets-readable", "cloud-init-errors"),
+    *("swarm-certificate-cut-off", "secrets-readable", "cloud-init-errors"),
 )
 BY_NAME = {fault.name: fault for fault in FAULTS}
 

@@ -25,6 +25,7 @@ from nodeagent.diagnose.steps import STEP_LAYERS
 from nodeagent.diagnose.units import units
 from nodeagent.shared.findings import LAYERS, Check, Facts, Finding, NotKnownError, Verdict
 from nodeagent.shared.fixes import safe
+from nodeagent.shared.records import drain_records
 from nodeagent.shared.reports import diagnose_report
 from tests.unit.diagnose import cases
 from tests.unit.diagnose.cases import GONE, NOW, Case
@@ -102,6 +103,9 @@ def test_a_node_that_is_drained_for_its_updates_is_not_blamed() -> None:
     facts = healthy("server")
     for node in facts["swarm.nodes"]:
         node["availability"] = "drain"
+    assert diagnose.diagnose(facts).outcome == "ok", "Docker's manual recommends that"
+    for node in facts["swarm.nodes"]:
+        node["held_for"] = drain_records.MANUAL
     assert diagnose.diagnose(facts).outcome == "warn"
     message = "this node's tasks to move to others, before it is updated"
     facts.sources["steps"] = [step("updates", "waiting", message)]

@@ -28,6 +28,8 @@ from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.reports.diagnose_report import TASKS_CHECK
 
 EXAMINATION_S = 8.0  # for all requests together
+# For this long after a health check has ended a task, the sockets of its successors are sampled.
+SAMPLING_S = 200.0  # two lives of a task with the Engine's default of three checks in 90 s
 _CONTAINER_ID = re.compile(r"[0-9a-f]{64}")
 
 
@@ -36,7 +38,9 @@ class TaskReporter:
     """Keeps this node's reports in Consul equal to what the servers ask for."""
 
     host: Host
+    is_sampling: bool = False  # `answer` wants to be called again soon
     _answered: frozenset[ReportRequest] = frozenset()
+    _sampled_since: dict[tuple[str, int], float] = field(default_factory=dict)  # service, version
 
     def answer(self, keys: KvKeys) -> bool:
         """Write or remove the reports, and return whether there are any; raises HostError."""
@@ -46,11 +50,13 @@ class TaskReporter:
         record = FailureRecord.parse(entries.get(keys.service_failures, ABSENT).value)
         requests = [request for request in record.requests if request.node == node]
         if not requests or record.is_expired(self.host.clock.now()):
+            self._sampled_since = {}
             if key in entries:
                 self.host.consul.transact(Op("delete", key))
             return False
         stored = NodeReports.parse(entries.get(key, ABSENT).value).by_signature
         reports = self._make_reports(requests, stored)
+        reports |= self._sample_listeners(requests, reports)
         if reports != stored:
             self.host.consul.transact(Op("set", key, json_records.dump(NodeReports(reports))))
         self._answered = frozenset(requests)
@@ -89,8 +95,37 @@ class TaskReporter:
             examined = examiner.complete(report, request, container or {})
             if container is None:  # it named the bind mounts
                 examined = replace(examined, sources=report.sources or examined.sources)
+            if request.signature in stored:
+                examined = replace(examined, listeners=stored[request.signature].listeners)
             reports[request.signature] = bounded_report(examined)
         return reports
+
+    def _sample_listeners(
+        self, requests: Sequence[ReportRequest], reports: Mapping[str, TaskReport]
+    ) -> dict[str, TaskReport]:
+        """Return the reports on failed health checks for which more sockets are known now.
+
+        The sample with the most sockets counts, since a program that starts or stops has fewer.
+        """
+        from nodeagent.agent.features.service_failures.task_report import NodeExaminer
+
+        now = self.host.clock.monotonic()
+        updated = {}
+        self.is_sampling = False
+        for request in requests:
+            report = reports[request.signature]
+            if not report.is_unhealthy:
+                continue
+            since = self._sampled_since.setdefault((request.service, request.version), now)
+            if now - since > SAMPLING_S or not self.host.systemd.unit(paths.ENGINE_UNIT).is_active:
+                continue
+            self.is_sampling = True
+            sample = NodeExaminer(self.host, now + EXAMINATION_S).listeners(request.service)
+            if sample is None:
+                continue
+            if report.listeners is None or len(sample) > len(report.listeners):
+                updated[request.signature] = bounded_report(replace(report, listeners=sample))
+        return updated
 
 
 # -- Passes a node's own diagnosis to a server on which somebody asks about a service.

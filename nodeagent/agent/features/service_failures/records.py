@@ -115,6 +115,8 @@ def bounded_report(report: TaskReport) -> TaskReport:
 
 
 def _bounded(value: Any) -> Any:
+    if value is None:
+        return None
     if isinstance(value, str):
         return safe_line(value)
     if isinstance(value, tuple):
@@ -190,6 +192,9 @@ class TaskReport:
     health_start_period_s: int = 0  # of the service or else of the image
     health_timeout_s: int = 0  # likewise
     working_directory: str = ""  # likewise
+    health_address: str = ""  # on loopback, as the check's command names it: `localhost:80`
+    # The TCP sockets of a task whose check had failed, as `0.0.0.0:80`; None if none was seen.
+    listeners: tuple[str, ...] | None = None
     # What the node has of the things that the request names, with or without a container.
     port_holders: tuple[PortHolder, ...] = ()
     networks: tuple[LocalNetwork, ...] = ()

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import contextlib
 import ipaddress
+import json
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, TypeVar
+from urllib.parse import quote
 
 from nodeagent.agent.features.service_failures.records import (
     MAX_EXAMINED,
@@ -27,6 +29,7 @@ from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.json_text import nested_object
 from nodeagent.machine.linux import proc
+from nodeagent.machine.linux.proc_net import parse_listeners
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.swarm.services import DEFAULT_HEALTH_RETRIES, DEFAULT_HEALTH_TIMEOUT_S
@@ -38,6 +41,10 @@ SHELLS = ("sh", "ash", "bash", "dash", "zsh")
 # moby daemon/cluster/executor/container/controller.go, in the log formats `text` and `json`.
 _PULL_FAILED = "pulling image failed"
 _ERROR_FIELD = re.compile(r'(?: error=|"error":)(?:"((?:[^"\\]|\\.)*)|(\S+))')
+_LOOPBACK_ADDRESS = re.compile(
+    r"(?:(?P<scheme>\w+)://)?(?P<host>localhost|127\.0\.0\.1|\[::1\])(?:[: ](?P<port>\d{1,5})\b)?"
+    r"(?![\w.:])"
+)
 
 
 def make_task_report(
@@ -89,7 +96,15 @@ def _with_health(report: TaskReport, health: JsonObject, settings: JsonObject) -
         has_passed_health_check=results[-1] is not failures[-1],
         health_start_period_s=_field(settings, "StartPeriod", int) // NANOSECONDS,
         health_timeout_s=round(timeout_s),
+        health_address=_loopback_address(" ".join(map(str, _field(settings, "Test", list)))),
     )
+
+
+def _loopback_address(command: str) -> str:
+    """Return the host and port that a command asks; the rest of it may be secret."""
+    match = _LOOPBACK_ADDRESS.search(command)
+    port = match and (match["port"] or {"http": "80", "https": "443"}.get(match["scheme"]))
+    return f"{match['host']}:{port}" if match and port else ""
 
 
 def _was_interrupted(result: JsonObject) -> bool:
@@ -130,6 +145,7 @@ Subject = TypeVar("Subject")
 Found = TypeVar("Found")
 
 MAX_PROGRAMS = 3
+_SERVICE_LABEL = "com.docker.swarm.service.name"
 _VOLUME_NAME = re.compile(r"[A-Za-z0-9][\w.-]{0,199}", re.ASCII)
 _CGROUP_ROOTS = ("/sys/fs/cgroup", "/sys/fs/cgroup/unified")  # the second beside cgroup v1
 _DIFFERENT_IN_SANDBOX = ("/dev/", "/proc/", "/sys/")  # see nodeagent.service
@@ -155,6 +171,24 @@ class NodeExaminer:
             volumes=self._each(self._volume, request.volumes),
             sources=self._each(self._source, (*bind_sources, *request.volumes)),
         )
+
+    def listeners(self, service: str) -> tuple[str, ...] | None:
+        """Return the TCP sockets of a running task whose health check fails; None without one.
+
+        The sockets of the task that is reported on have ended with it, so its successor stands in.
+        """
+        filters = json.dumps({"label": [f"{_SERVICE_LABEL}={service}"]})
+        for each in self.host.engine.query(f"/containers/json?filters={quote(filters)}") or ():
+            state = _field(self.host.engine.query(f"/containers/{each['Id']}/json"), "State", dict)
+            if not _field(_field(state, "Health", dict), "FailingStreak", int):
+                continue
+            directory = Path(f"/proc/{_field(state, 'Pid', int)}/net")
+            with contextlib.suppress(HostError):  # it has just ended
+                tables = [self.host.files.read(directory / name) for name in ("tcp", "tcp6")]
+                if tables[0] is not None:
+                    sockets = parse_listeners("".join(filter(None, tables)), "tcp")
+                    return tuple(sorted({socket.endpoint for socket in sockets}))
+        return None
 
     def _each(
         self, examine: Callable[[Subject], Iterable[Found]], subjects: Iterable[Subject]
@@ -229,7 +263,7 @@ class NodeExaminer:
 
 
 def _container_as_holder(port: int, container: JsonObject) -> PortHolder:
-    service = nested_object(container, "Labels").get("com.docker.swarm.service.name") or ""
+    service = nested_object(container, "Labels").get(_SERVICE_LABEL) or ""
     return PortHolder(port=port, container=container["Names"][0].lstrip("/"), service=service)
 
 

@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 INTERVAL_S = 60.0  # between two runs if there is no event
+SAMPLE_INTERVAL_S = 2.0  # while the sockets of a task that fails its health check are sampled
 RETRY_S = 5.0  # after a failure to publish or to answer
 RETRY_FOR_S = 120.0  # after the last success; a server that is no manager then waits for events
 MIN_PUBLISH_INTERVAL_S = 2.0  # there are many events when many tasks start
@@ -110,7 +111,9 @@ class FailuresThread:
         except HostError as error:
             log.debug("%s", error)
             return RETRY_S
-        return INTERVAL_S if has_reports else math.inf
+        if not has_reports:
+            return math.inf
+        return SAMPLE_INTERVAL_S if self._reporter.is_sampling else INTERVAL_S
 
     def _publish_soon(self) -> None:
         self._has_unseen_event = True

@@ -23,6 +23,7 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.redaction import safe_line
 from nodeagent.machine.model import ABSENT, Entries
 from nodeagent.machine.protocols import Host
+from nodeagent.machine.swarm.services import DEFAULT_STOP_GRACE_S
 from nodeagent.shared.backups import holds
 from nodeagent.shared.backups.backup_names import password, repository_name
 from nodeagent.shared.backups.backup_volumes import backup_labels
@@ -40,7 +41,6 @@ from nodeagent.spec.spec import NodeSpec
 MAX_NOTICES = 3  # of services that wait, in the status line
 # The job is started after a round, and its last run may not have ended when the servers answer it.
 RESTORE_POLL_S = 2.0
-DEFAULT_STOP_GRACE_S = 10.0  # swarmkit api/defaults/service.go
 
 
 @frozen_dataclass

@@ -106,13 +106,6 @@ FAULTS = (
         on="worker",
     ),
     Fault(
-        "swarm-drained",
-        sh("docker node update --availability drain $(docker info -f '{{.Swarm.NodeID}}')"),
-        "swarm.nodes",
-        "availability is drain",
-        sh("docker node update --availability active $(docker info -f '{{.Swarm.NodeID}}')"),
-    ),
-    Fault(
         "swarm-address-of-the-past",
         move,
         "swarm.address",

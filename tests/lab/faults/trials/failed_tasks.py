@@ -154,13 +154,13 @@ TRIALS: tuple[Trial, ...] = (
         make=(
             create(
                 "slow-start",
-                f"--health-cmd 'test -e /ready' {HEALTH} \"$BOX\""
-                " sh -c 'sleep 20; touch /ready; sleep 9999'",
+                f"--health-cmd 'test -e /ready' {HEALTH} --stop-grace-period 20s \"$BOX\""
+                " sh -c 'sleep 12; touch /ready; sleep 9999'",
             ),
         ),
         symptom=has_failed("slow-start"),
         service="slow-start",
-        words=("health check", "start period"),
+        words=("health check", "passes too late"),
         mended=runs("slow-start"),
         undo=(remove("slow-start"),),
     ),
@@ -176,6 +176,8 @@ TRIALS: tuple[Trial, ...] = (
         symptom=has_failed("slow-check"),
         service="slow-check",
         words=("health check", "timeout"),
+        harmful=("health-timeout",),
+        by_hand=(server("docker service update --detach --health-timeout 5s slow-check"),),
         mended=runs("slow-check"),
         undo=(remove("slow-check"),),
     ),
@@ -202,6 +204,8 @@ TRIALS: tuple[Trial, ...] = (
         symptom=has_failed("bare-shell", "Complete"),
         service="bare-shell",
         words=("is a shell", "exit code 0"),
+        harmful=("--tty",),
+        by_hand=(server("docker service update --detach --args 'sleep 9999' bare-shell"),),
         mended=runs("bare-shell"),
         undo=(remove("bare-shell"),),
     ),

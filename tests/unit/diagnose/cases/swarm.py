@@ -211,6 +211,24 @@ CASES = (
         "worker-d1 (10.10.6.21) do not reach each other: VXLAN",
         overlay(0),
     ),
+    Case(
+        "dropped-with-encryption",
+        "swarm.overlay",
+        "do not reach each other through WireGuard's tunnel",
+        {"swarm.overlay": lambda old: overlay(0)["swarm.overlay"](old) | {"is_encrypted": True}},
+    ),
+    Case(
+        "default-route",
+        "host.net.route",
+        "the default route leads into Docker's interface docker0",
+        {"net.routes": with_(default_into="docker0")},
+    ),
+    Case(
+        "lingering",
+        "use.containers",
+        "worker-d1 has not stopped container 4f5a",
+        {"meant.lingering": [["worker-d1", "4f5a"]]},
+    ),
     Case("one-network", "swarm.overlay", "in one network, though they do in", overlay(1450, 0)),
     Case("narrow", "swarm.overlay", "lose packets of more than 1350 bytes", overlay(1350)),
     Case(

@@ -16,10 +16,13 @@ host0\t00000A0A\t00000000\t0001\t0\t0\t0\t0000FFFF\t0\t0\t0
 def test_routes_are_converted_to_dotted_form() -> None:
     probes = FakeProbes(
         files={"/proc/net/route": ROUTES},
-        commands={("systemctl", "show"): "Id=docker.service\nActiveState=inactive\n"},
+        commands={
+            ("systemctl", "show"): "Id=docker.service\nActiveState=inactive\n",
+            ("ip", "route", "get"): "198.51.100.1 dev veth0a1b2c3 src 169.254.3.4 uid 0",
+        },
     )
     found = read("net.routes", probes)
-    assert found["overlays"] == {}
+    assert (found["overlays"], found["default_into"]) == ({}, "veth0a1b2c3")
     assert [(each["card"], each["network"]) for each in found["routes"]] == [
         ("host0", "0.0.0.0/0"),
         ("host0", "10.10.0.0/16"),

@@ -296,3 +296,28 @@ def test_repeated_trouble_with_a_file_is_put_down_to_its_mount(
         "web", log=line, container_spec={"Mounts": [{"Source": "/a", "Target": target}]}
     )
     assert node.trouble()["kind"] == kind
+
+
+@pytest.mark.parametrize(
+    ("address", "device", "kind"),
+    [
+        ("172.17.5.10", "docker0", "routed-into-bridge"),
+        ("172.17.5.10", "br-lan", ""),
+        (DB_ADDRESS, "docker0", ""),
+    ],
+)
+def test_an_address_that_is_routed_into_a_bridge_needs_a_container(address, device, kind):
+    node = Node()
+    node.add_service("web", "", container_spec={"Env": [f"API_URL=http://{address}:8080/"]})
+    node.add_service("db", "")
+    node.run = lambda *_, **__: f"{address} dev {device} src 172.17.0.1"
+    assert node.trouble()["kind"] == kind
+
+
+@pytest.mark.parametrize(("variables", "kind"), [([], ""), (["DB_HOST=192.0.2.7"], "repeated")])
+def test_a_dead_site_in_a_log_is_a_fault_only_if_the_service_depends_on_it(variables, kind) -> None:
+    node = Node()
+    log = "connect ECONNREFUSED 192.0.2.7:443"
+    node.add_service("monitor", log=log, container_spec={"Env": variables})
+    assert node.trouble()["kind"] == kind
+    assert not node.trouble().get("advice")

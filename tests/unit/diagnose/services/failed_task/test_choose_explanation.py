@@ -7,6 +7,7 @@ the modules name.
 from __future__ import annotations
 
 import subprocess
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -278,13 +279,8 @@ def checked(*results: tuple[int, str], streak: int = 3) -> TaskReport:
     [
         ("health-program-missing", [(127, "/bin/sh: curl: not found\n"), (137, "")], "--no-health"),
         ("health-command-in-one-word", [(-1, 'exec: "/bin/curl -f a": no such file')], ""),
-        (
-            "health-not-ready",
-            [(7, "Failed to connect"), (-1, "executing setns process")],
-            "--health-s",
-        ),
-        ("health-timeout", [(-1, "Health check exceeded timeout (1s)")], "--health-timeout 30s"),
-        ("health-not-ready", [(7, "curl: (7) Failed to connect")], "--health-start-period"),
+        ("health-not-ready", [(7, "Failed to connect"), (-1, "executing setns process")], ""),
+        ("health-timeout", [(-1, "Health check exceeded timeout (1s)")], ""),
         ("health-start-period", [(1, "wait"), (0, "")], "--health-start-period"),
         ("health-check-failed", [(1, "wget: server returned error: HTTP/1.1 404 Not Found")], ""),
     ],
@@ -296,6 +292,27 @@ def test_a_failing_health_check_is_explained_by_its_output(
     assert said.kind == kind
     assert results[0][1].strip().replace("-f a", "…") in said.evidence[0]
     assert [flag in str(command) for command in said.fix] == ([True] if flag else [])
+
+
+@pytest.mark.parametrize(
+    ("command", "listeners", "words"),
+    [
+        ("wget http://localhost/", ("0.0.0.0:80",), "and not on IPv6's ::1: ask 127.0.0.1:80"),
+        ("curl 127.0.0.1:80/a", ("[::]:3000",), "asks 127.0.0.1:80, but the program listens on [:"),
+        ("nc -z localhost 80", ("10.0.1.4:80",), "localhost:80, but the program listens on 10.0."),
+        ("curl 127.0.0.1:80", ("[::1]:80",), "but the program listens on [::1]:80"),
+        ("curl localhost:80", ("[::]:80",), "while the check fails, the program listens on [::]"),
+        ("curl localhost:80", (), "the program listens on no TCP port"),
+        ("curl localhost:80", None, "w1 has not seen the sockets"),
+    ],
+)
+def test_a_refused_health_check_is_compared_with_the_sockets(command, listeners, words) -> None:
+    health = {"FailingStreak": 3, "Log": [{"ExitCode": 1, "Output": "Connection refused"}]}
+    config = {"Healthcheck": {"Test": ["CMD-SHELL", command]}}
+    report = make_task_report("t", {"State": {"Health": health}, "Config": config}, [])
+    said = explain(UNHEALTHY, report=replace(report, listeners=listeners))
+    assert words in " ".join((said.cause, *said.evidence))
+    assert said.fix == ()
 
 
 def test_a_spec_that_was_rolled_back_to_keeps_its_health_check() -> None:

@@ -26,6 +26,8 @@ OWN_ENDS = {
 # Overlay networks' own namespaces, each with the addresses that are on the other node.
 OTHER_ENDS = {"1-0du7vxlyjo": ("10.0.1.4", "10.0.1.5"), "1-he2tvbjnac": ("10.0.0.3",)}
 
+NO_PINGS = {"nodes": [], "left_out": 0, "is_encrypted": False}
+
 
 def interface_json(address: str, bits: int, mtu: int) -> str:
     return json.dumps([{"mtu": mtu, "addr_info": [{"local": address, "prefixlen": bits}]}])
@@ -101,7 +103,7 @@ def test_pings_find_the_biggest_packet_that_each_network_carries(
     values: dict[str, Any], most: dict[str, int]
 ) -> None:
     nodes = [{"node": NODE, "address": end, "mtu": 1450, "most": most[end]} for end in most]
-    assert overlay_facts(fake_network(**values)) == {"nodes": nodes, "left_out": 0}
+    assert overlay_facts(fake_network(**values)) == {**NO_PINGS, "nodes": nodes}
 
 
 def test_a_container_that_ends_while_it_is_pinged_is_not_judged() -> None:
@@ -118,7 +120,7 @@ def test_a_container_that_ends_while_it_is_pinged_is_not_judged() -> None:
 def test_a_node_that_is_off_is_not_judged() -> None:
     probes = fake_network(most=0)
     probes.connections.clear()
-    assert overlay_facts(probes) == overlay_facts(FakeProbes()) == {"nodes": [], "left_out": 0}
+    assert overlay_facts(probes) == overlay_facts(FakeProbes()) == NO_PINGS
 
 
 @pytest.mark.parametrize(("is_deep", "tried"), [(False, MAX_TARGETS), (True, 50)])
