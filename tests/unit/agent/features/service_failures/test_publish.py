@@ -10,7 +10,7 @@ import pytest
 
 from nodeagent.agent.features import heartbeat
 from nodeagent.agent.features.service_failures import task_report
-from nodeagent.agent.features.service_failures.answers import TaskReporter
+from nodeagent.agent.features.service_failures.answers import SAMPLING_S, TaskReporter
 from nodeagent.agent.features.service_failures.publish import FailurePublisher, failure_signature
 from nodeagent.agent.features.service_failures.records import (
     EXPIRY_S,
@@ -130,6 +130,23 @@ def test_a_report_counts_for_later_tasks_and_goes_with_the_failure(cluster: Clus
     assert not cluster.publish().failures
     assert not cluster.answer()
     assert KEYS.task_reports(WORKER) not in cluster.world.kv
+
+
+def test_the_sockets_of_an_unhealthy_service_are_sampled_for_a_limited_time(cluster, monkeypatch):
+    samples = [None, (), ("0.0.0.0:80",), ()]  # no task, starting, listening, stopping
+    unhealthy = TaskReport(task_id="t1", is_unhealthy=True)
+    monkeypatch.setattr(task_report, "make_task_report", lambda *_: unhealthy)
+    monkeypatch.setattr(task_report.NodeExaminer, "listeners", lambda *_: samples.pop(0))
+    cluster.publish()
+    reporter = TaskReporter(cluster.world.machines[WORKER].host)
+    while samples:
+        assert reporter.answer(KEYS)
+        assert reporter.is_sampling
+    cluster.pass_time(SAMPLING_S + 1)
+    assert reporter.answer(KEYS)
+    assert not reporter.is_sampling
+    stored = NodeReports.parse(cluster.world.kv[KEYS.task_reports(WORKER)].value)
+    assert [each.listeners for each in stored.by_signature.values()] == [("0.0.0.0:80",)]
 
 
 def test_only_the_node_that_ran_the_task_is_believed(cluster: Cluster) -> None:
