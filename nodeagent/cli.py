@@ -86,19 +86,26 @@ def _run(argv: Sequence[str]) -> int:
             is_changing = _changes_something(arguments)
             if is_changing:
                 stack.enter_context(standard_streams.interruptions)
-            return relay.run(arguments) if relay else int(arguments.run(arguments))
+            exit_code = relay.run(arguments) if relay else int(arguments.run(arguments))
         except NodeagentError as error:
             standard_streams.interruptions.end()
             print(f"nodeagent: {error}", file=sys.stderr)
-            return error.exit_code
+            exit_code = error.exit_code
         except KeyboardInterrupt:
-            standard_streams.interruptions.end()
-            if is_changing:
-                import shlex
+            return _report_interruption(argv, is_changing=is_changing)
+        if exit_code and standard_streams.interruptions.has_happened:  # it has ended our ssh
+            return _report_interruption(argv, is_changing=is_changing)
+        return exit_code
 
-                again = shlex.join(["nodeagent", *argv])
-                print(f"nodeagent: interrupted. To continue, run: {again}", file=sys.stderr)
-            return 130  # as shells report SIGINT
+
+def _report_interruption(argv: Sequence[str], *, is_changing: bool) -> int:
+    standard_streams.interruptions.end()
+    if is_changing:
+        import shlex
+
+        again = shlex.join(["nodeagent", *argv])
+        print(f"nodeagent: interrupted. To continue, run: {again}", file=sys.stderr)
+    return 130  # as shells report SIGINT
 
 
 def _changes_something(arguments: argparse.Namespace) -> bool:

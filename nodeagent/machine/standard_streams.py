@@ -146,6 +146,8 @@ class _Interruptions:
     def __init__(self) -> None:
         self._handlers: dict[int, Any] = {}  # those from before
         self._has_ended = False
+        self._wakeup_writer = -1
+        self.has_happened = False  # in the current block; Python ignores an exception in `__del__`
 
     @property
     def is_active(self) -> bool:
@@ -153,8 +155,13 @@ class _Interruptions:
 
     def __enter__(self) -> None:
         import signal
+        import threading
 
-        self._has_ended = False
+        self._has_ended = self.has_happened = False
+        reader, self._wakeup_writer = os.pipe()
+        os.set_blocking(self._wakeup_writer, False)
+        signal.set_wakeup_fd(self._wakeup_writer)
+        threading.Thread(target=self._wake_main_thread, args=(reader,), daemon=True).start()
         for number in (signal.SIGTERM, signal.SIGHUP):
             if number == signal.SIGTERM or signal.getsignal(number) != signal.SIG_IGN:  # nohup
                 self._handlers[number] = signal.signal(number, self._raise)
@@ -162,8 +169,19 @@ class _Interruptions:
     def __exit__(self, *_exception: object) -> None:
         import signal
 
+        self.end()
+        self.has_happened = False
+        signal.set_wakeup_fd(-1)
+        os.close(self._wakeup_writer)
         while self._handlers:
             signal.signal(*self._handlers.popitem())
+
+    def _wake_main_thread(self, reader: int) -> None:
+        """Any thread can receive a signal. Only the main thread handles it, and may be waiting."""
+        with open(reader, "rb", buffering=0) as signals:
+            while number := signals.read(1):
+                if number[0] in self._handlers and not self._has_ended:
+                    self.interrupt()
 
     def end(self) -> None:
         """Let the command print its last lines, whatever happens."""
@@ -180,6 +198,7 @@ class _Interruptions:
         if self._has_ended:
             return
         self.end()
+        self.has_happened = True
         import psutil
 
         for child in psutil.Process().children():  # Ctrl-C reaches them too; threads wait for them
