@@ -612,6 +612,7 @@ def test_a_worker_may_take_the_maintenance_lock_before_any_update(rig: Rig) -> N
     assert rig.agent.transact(*before_any_update.checks_for_slot, Op("set", keys.update_slot, "a"))
     assert not worker.transact(*before_any_update.unchanged)
     assert worker.transact(*MaintenanceLock.among(keys, rig.agent.get(keys.prefix)).unchanged)
+    rig.agent.transact(Op("delete", keys.update_slot), Op("delete", keys.restart_lock))
 
 
 def test_a_worker_may_register_any_name_but_the_clusters(rig: Rig) -> None:
@@ -1231,6 +1232,7 @@ def test_a_server_that_was_started_again_knows_its_raft_without_a_leader(
     snapshot = survivor.directory / "data/serf/local.snapshot"
 
     def has_written_members() -> bool:
+        survivor.agent.join(servers[1].address)  # serf buffers its last lines until the next one
         return all(name in snapshot.read_text("utf-8") for name in names.values())
 
     with contextlib.ExitStack() as all_run:
