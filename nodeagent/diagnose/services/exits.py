@@ -244,7 +244,9 @@ def explain_health(task: TaskContext) -> Explanation | None:
     """Return why the health check fails; None if it is not what has ended the task."""
     # A program that ends with 0 when it is stopped leaves its task without any error.
     has_ended_quietly = task.report.is_unhealthy and not task.error
-    if "unhealthy container" not in task.error and not has_ended_quietly:
+    # If the check passes while the container is being stopped, the Swarm fails to publish it.
+    is_late = task.report.has_passed_health_check and "activate service binding" in task.error
+    if "unhealthy container" not in task.error and not has_ended_quietly and not is_late:
         return None
     trouble = trouble_in_log(task.log_lines)
     # The message is that of the last state that the task has reached (swarmkit agent/exec).

@@ -154,8 +154,9 @@ TRIALS: tuple[Trial, ...] = (
         make=(
             create(
                 "slow-start",
-                f"--health-cmd 'test -e /ready' {HEALTH} --stop-grace-period 20s \"$BOX\""
-                " sh -c 'sleep 12; touch /ready; sleep 9999'",
+                f"--health-cmd 'test -e /ready' {HEALTH} --stop-grace-period 5s \"$BOX\""
+                # It is ready after 30 s, or just after the Swarm has given it up.
+                " sh -c 'trap : TERM; sleep 30 & wait; touch /ready; sleep 9999'",
             ),
         ),
         symptom=has_failed("slow-start"),

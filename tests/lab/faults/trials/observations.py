@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import shlex
+
+from tests.lab.clusters.owners_pair import AWAIT_PORT, LISTENER
 from tests.lab.faults.trials import Trial, server, worker
 from tests.lab.faults.trials.connections import CREATE
 from tests.lab.faults.trials.failed_tasks import HEALTH, create, has_failed, remove, runs
@@ -11,8 +14,11 @@ START_PERIOD = ("health-start-period",)
 ONLY_IPV6_LOCALHOST = "grep -v ^127 /etc/hosts >/tmp/h; cat /tmp/h >/etc/hosts"
 SERVE = "exec httpd -f -p 0.0.0.0:80 -h /etc"
 ASK_ITSELF = f"--health-cmd 'wget -qO/dev/null http://localhost:80/hosts' {HEALTH}"
-COLLECT = "docker run -d --name collector --network host --stop-timeout 0 $BOX "
-COLLECT += "nc -lk -p 24224 -e sh -c 'cat >/dev/null'"
+COLLECT = (
+    f"systemd-run --collect --unit collector python3 -c {shlex.quote(LISTENER)} 127.0.0.1 24224\n"
+    f"port=24224; {AWAIT_PORT}"
+)
+STOP_COLLECTOR = "systemctl stop collector"
 CHATTY = "--log-driver fluentd $BOX sh -c 'while sleep 1; do seq 2000; done'"
 
 
@@ -99,17 +105,17 @@ TRIALS: tuple[Trial, ...] = (
             worker(COLLECT),
             create("ob-chatty", CHATTY),
             server(f"until {runs('ob-chatty').text}; do sleep 1; done"),
-            worker("docker stop collector"),
+            worker(STOP_COLLECTOR),
         ),
-        symptom=worker("! nc -z 127.0.0.1 24224"),
+        symptom=worker("! ss -Hltn sport = :24224 | grep ."),
         asked_on=("worker", "server"),
         service="ob-chatty",
         words=("fluentd at localhost:24224", "blocks on its output"),
-        by_hand=(worker("docker start collector"),),
+        by_hand=(worker(COLLECT),),
         mended=server("nodeagent diagnose ob-chatty"),
         undo=(
             remove("ob-chatty"),
-            worker("while docker ps | grep ob-chatty; do sleep 1; done; docker rm -f collector"),
+            worker(f"while docker ps | grep ob-chatty; do sleep 1; done; {STOP_COLLECTOR}"),
         ),
     ),
     Trial(
@@ -122,16 +128,16 @@ TRIALS: tuple[Trial, ...] = (
             server(f"until {runs('ob-stuck').text}; do sleep 1; done"),
             worker(
                 "pid=$(docker inspect -f '{{.State.Pid}}' $(docker ps -qf name=ob-stuck))\n"
-                "docker stop collector\n"
+                f"{STOP_COLLECTOR}\n"
                 "until grep -qs pipe_write /proc/$(pgrep -P $pid seq)/wchan; do sleep 1; done"
             ),
             remove("ob-stuck"),
         ),
         symptom=worker("docker ps | grep ob-stuck"),
         words=("has not stopped container",),
-        by_hand=(worker("docker start collector"),),
+        by_hand=(worker(COLLECT),),
         mended=worker("! docker ps | grep ob-stuck"),
-        undo=(worker("docker rm -f collector"),),
+        undo=(remove("ob-stuck"), worker(STOP_COLLECTOR)),
     ),
     Trial(
         name="D4-disk-mounted-after-the-start",

@@ -315,6 +315,11 @@ def test_a_refused_health_check_is_compared_with_the_sockets(command, listeners,
     assert said.fix == ()
 
 
+def test_a_check_that_passes_while_the_task_is_stopped_shows_a_slow_start() -> None:
+    error = "failed to activate service binding for container web.1.x: network sandbox not found"
+    assert explain(error, report=checked((1, ""), (0, ""))).kind == "health-start-period"
+
+
 def test_a_spec_that_was_rolled_back_to_keeps_its_health_check() -> None:
     good = {"Spec": {"Name": "web", "TaskTemplate": {"ContainerSpec": {"Image": "app:0"}}}}
     assert explain(UNHEALTHY, service=good, report=checked((127, "sh: curl: not found"))).fix == ()
