@@ -336,6 +336,7 @@ class VolumePlanner:
         is_new = any(service.name not in self.swarm.by_name for service in services)
         is_held = any(map(holds.is_held, services)) and not self._is_restored_already(services)
         lost = {repository.name for repository, _ in self.records.lost_volumes()}
+        lost.update(name for each in superseded if each.is_unfinished for name in each.replaces)
         if not all(map(is_single, services)):
             nodes = {restore.node, _node_of(restore.repository)}
             lost = {name for name in lost if _node_of(name) in nodes}

@@ -120,6 +120,7 @@ def test_a_replaced_node_starts_no_task_until_its_volume_is_restored(owner: Owne
     said = owner.laptop.must(restore)
     assert "What it had before" not in said, "a task has started on an empty volume"
     assert query(owner[name], ROWS) == "kept too"
+    assert not [each for each in backups.listed(server)["volumes"] if each["is_lost"]]
 
 
 def test_a_move_loses_no_acknowledged_row(owner: Owner) -> None:

@@ -166,7 +166,10 @@ def _await_lost_volumes(records: ClusterRecords, swarm: Swarm, now: float) -> It
     """
     restores = []
     active = [each for each in records.restores if each.state != "ended"]
+    locations = records.locations(swarm)
     for repository, volume in records.lost_volumes():
+        if locations.location_of(volume.name) and not locations.is_unreachable(volume.name):
+            continue  # it has a live copy again, even if a move is blocking that
         node, entry = records.nodes.get(repository.node), swarm.ready_node(repository.node)
         if node is None or entry is None or volume.name not in node.blocked:
             continue

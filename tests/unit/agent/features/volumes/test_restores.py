@@ -28,6 +28,7 @@ from nodeagent.shared.records.volume_records import (
 KEYS = KvKeys("nodeagent/demo/")
 MOUNT = {"Type": "volume", "Source": "tables"}
 LABEL = {"nodeagent.volumes.db": "restored"}
+LIVE_COPY = {"nodeagent.data.tables": "true"}
 HELD = "add the constraint by which db waits for its volumes"
 RELEASED = "remove the constraint by which db has waited for its volumes"
 LABELLED = "record in the labels of a whose volumes it has"
@@ -44,6 +45,7 @@ def changes(
     *records: VolumeRestore | Repository,
     is_held: bool = True,
     is_labelled: bool = False,
+    has_live_copy: bool = False,
     running_since: str = "",
     result: RestoreResult = PENDING,
     consul_id: str = "id",
@@ -62,7 +64,7 @@ def changes(
         [SwarmTask(task)] if running_since else [],
         [
             SwarmNode("a", "a", "worker", "ready", labels=LABEL if is_labelled else {}),
-            SwarmNode("b", "b", "worker", "ready"),
+            SwarmNode("b", "b", "worker", "ready", labels=LIVE_COPY if has_live_copy else {}),
         ],
     )
     entries = {}
@@ -131,3 +133,4 @@ def test_a_machine_with_the_name_of_a_lost_one_awaits_its_volumes_once() -> None
         "record that a lacks the volumes of the machine that it replaces"
     ]
     assert changes(lost, replace(restore("ended"), replaces=("old",)), is_held=False) == []
+    assert changes(lost, is_held=False, has_live_copy=True) == []
