@@ -121,18 +121,18 @@ def _results(
 ) -> Iterator[Result]:
     """Yield a node's findings about services that it runs, but for those that a server judges."""
     results = [
-        Result(checks[each.id], each.status, _finding(node, each), safe_line(each.reason))
+        Result(checks[each.id], each.status, _finding(node, each, services), safe_line(each.reason))
         for each in answer.findings
         if each.cause and each.id in checks and each.id not in (TASKS_CHECK, "swarm.data")
     ]
     yield from select_results(Verdict(tuple(results)), frozenset(services))
 
 
-def _finding(node: str, found: NodeFinding) -> Finding:
+def _finding(node: str, found: NodeFinding, services: set[str]) -> Finding:
     """Root on a worker can report anything, so only a fix of a known form is passed on."""
     update = _SERVICE_UPDATE.fullmatch("\n".join(found.fix))
     fix: Fixes = ()
-    if update and update[2] == found.service:
+    if update and update[2] == found.service and found.service in services:
         fix = (restarts(update[1], place=A_SERVER, updates_service=True),)
     command = shlex.join(filter(None, ("nodeagent", "diagnose", found.service)))
     return Finding(

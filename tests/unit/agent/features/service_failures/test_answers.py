@@ -62,6 +62,13 @@ def test_a_workers_finding_is_the_answer_and_only_a_known_fix_is_passed_on(
     assert bool(finding.fix) == is_passed_on
 
 
+def test_a_clients_finding_is_shown_for_its_peer_but_without_a_fix(monkeypatch):
+    verdict = ask(
+        monkeypatch, {"service": "db", "peer": "web", "fix": [UPDATE.format("--force db")]}
+    )
+    assert (verdict.outcome, verdict.verdict.results[0].finding.fix) == ("fail", ())
+
+
 @pytest.mark.parametrize(
     ("finding", "outcome"),
     [({"service": "db"}, "ok"), ({"service": "", "status": "skipped", "cause": ""}, "incomplete")],
