@@ -253,7 +253,8 @@ def writing(machines: Sequence[Machine], service: str = "db") -> Iterator[Writes
         count = len(acknowledged())
         wait_until(lambda: len(acknowledged()) > count, 120, "a last row")
     finally:
-        cluster.on_all(machines, "touch /root/stop-writing; systemctl stop writer")
+        has_ended = "while systemctl is-active --quiet writer; do sleep 0.2; done"
+        cluster.on_all(machines, f"touch /root/stop-writing; {has_ended}")
     times = sorted(float(time) for time, _ in acknowledged())
     writes.rows = {row for _, row in acknowledged()}
     writes.longest_gap_s = max(later - earlier for earlier, later in itertools.pairwise(times))
