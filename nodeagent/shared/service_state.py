@@ -22,6 +22,7 @@ from nodeagent.machine.swarm.services import SwarmService, SwarmTask
 STABLE_S = 10.0  # twice as long as the Swarm monitors an updated task by default
 MAX_CRASH_LIFETIME_S = 120.0  # a task that fails later than this is not part of a crash loop
 DEFAULT_RESTART_DELAY_S = 5.0  # swarmkit api/defaults/service.go
+SHORT_RUN_S = 15.0  # a program that exits with 0 any sooner may have gone into the background
 POLL_S = 1.0
 
 
@@ -80,7 +81,9 @@ def _judge(
     done = [task for task in tasks if task.state == "complete" and task.updated_at > failed_at]
     if _lacks_tasks(service, running + done, ready):
         return _judge_lacking(service, tasks, failure, ready)
-    crash = failure if failure and _is_crash(failure, ready) else None
+    crash = None
+    if failure and _is_crash(failure, ready) and not _has_done_a_batch(service, failure):
+        crash = failure
     if crash and any(_may_crash_again(task, crash, now) for task in running):
         return ServiceState(service.name, "starting", _describe(crash))
     # A node that has just returned may not have reported yet that its tasks are gone.
@@ -136,6 +139,13 @@ def _is_crash(failure: SwarmTask, ready: dict[str, SwarmNode]) -> bool:
     node = ready.get(failure.node_id)
     is_its_own = node is not None and failure.updated_at > node.updated_at + STABLE_S
     return is_its_own and failure.has_run and failure.lifetime_s < MAX_CRASH_LIFETIME_S
+
+
+def _has_done_a_batch(service: SwarmService, task: SwarmTask) -> bool:
+    """Whether a program that is not a server has worked for a while, and then exited with 0."""
+    is_server = service.ports or service.template.health_check
+    has_worked = task.lifetime_s > service.template.restart_delay_s + SHORT_RUN_S
+    return task.state == "complete" and has_worked and not is_server
 
 
 def _may_crash_again(task: SwarmTask, crash: SwarmTask, now: float) -> bool:

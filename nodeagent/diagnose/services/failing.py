@@ -53,6 +53,7 @@ from nodeagent.machine.swarm.services import (
 from nodeagent.shared.findings import Severity
 from nodeagent.shared.fixes import Fix
 from nodeagent.shared.records.kv_keys import is_name
+from nodeagent.shared.service_state import SHORT_RUN_S
 
 SEVERITIES = ("fail", "warn", "info")
 USUAL_START_S = 30.0  # a task that has been starting for longer is worth waiting for
@@ -166,8 +167,6 @@ def _symptom(swarm: Swarm, service: SwarmService) -> str:
 #
 # The rules for restarts are those of swarmkit's manager/orchestrator/restart/restart.go. Why a
 # single task has ended is left to failed_task/.
-
-SHORT_RUN_S = 15.0  # a program that exits with 0 any sooner may have gone into the background
 
 
 def _explain_restarts(swarm: Swarm, service: SwarmService) -> list[ServiceFailure]:

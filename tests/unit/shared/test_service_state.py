@@ -66,6 +66,7 @@ CASES = {
         "failing",
     ),
     "keeps exiting with 0": (service(), [task("complete", 2), task("ready", 2)], "failing"),
+    "works in batches": (service(), [task("complete", 20, lived=25), task(since=15)], "up"),
     "is global, and lacks a node": (service(is_global=True), [task()], "starting"),
 }
 
