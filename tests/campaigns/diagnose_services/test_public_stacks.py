@@ -30,6 +30,12 @@ class Accepted(NamedTuple):
     reason: str
 
 
+ERPNEXT = (
+    *("erpnext_backend", "erpnext_frontend", "erpnext_websocket", "erpnext_scheduler"),
+    *("erpnext_queue-long", "erpnext_queue-short", "erpnext_db", "erpnext_redis-queue"),
+    *("erpnext_redis-cache", "erpnext_create-site", "erpnext_configurator"),
+)
+FOR_ONE_MACHINE = "The file is meant for one machine. On two, each has volumes of its own."
 ACCEPTED = (
     Accepted(
         "swarm.data",
@@ -41,16 +47,8 @@ ACCEPTED = (
         "The data is in a local volume, and no constraint holds the task to its node. The files of "
         "dockerswarm.rocks for Portainer and Swarmpit add such constraints.",
     ),
-    Accepted(
-        "swarm.data",
-        "local-data",
-        (
-            *("erpnext_backend", "erpnext_frontend", "erpnext_websocket", "erpnext_scheduler"),
-            *("erpnext_queue-long", "erpnext_queue-short", "erpnext_db", "erpnext_redis-queue"),
-            *("erpnext_redis-cache", "erpnext_create-site", "erpnext_configurator"),
-        ),
-        "The file is meant for one machine. On two, each has volumes of its own.",
-    ),
+    Accepted("swarm.data", "local-data", ERPNEXT, FOR_ONE_MACHINE),
+    Accepted("swarm.locations", "", ERPNEXT, FOR_ONE_MACHINE),
     Accepted(
         "swarm.data",
         "local-data",

@@ -129,6 +129,10 @@ TRIALS: tuple[Trial, ...] = (
         symptom=has_failed("given-up"),
         service="given-up",
         words=("/srv/given-up", "does not exist"),
+        by_hand=(
+            worker("mkdir /srv/given-up"),
+            server("docker service update --detach --force given-up"),
+        ),
         mended=runs("given-up"),
         undo=(
             remove("given-up"),

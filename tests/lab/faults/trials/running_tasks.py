@@ -64,7 +64,7 @@ TRIALS: tuple[Trial, ...] = (
         ),
         symptom=server(f"docker exec {_task('rt-notes')} test ! -e /data/note"),
         service="rt-notes",
-        words=("runs on server", "volume rt-notes is on worker", "node.hostname==worker"),
+        words=("stray copy of rt-notes on server", "its data is on worker"),
         mended=worker(f"docker exec {_task('rt-notes')} test -e /data/note"),
         undo=(
             server(
