@@ -310,7 +310,7 @@ def test_an_address_that_is_routed_into_a_bridge_needs_a_container(address, devi
     node = Node()
     node.add_service("web", "", container_spec={"Env": [f"API_URL=http://{address}:8080/"]})
     node.add_service("db", "")
-    node.run = lambda *_, **__: f"{address} dev {device} src 172.17.0.1"
+    vars(node)["run"] = lambda *_, **__: f"{address} dev {device} src 172.17.0.1"
     assert node.trouble()["kind"] == kind
 
 

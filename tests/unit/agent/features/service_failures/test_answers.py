@@ -66,7 +66,9 @@ def test_a_clients_finding_is_shown_for_its_peer_but_without_a_fix(monkeypatch):
     verdict = ask(
         monkeypatch, {"service": "db", "peer": "web", "fix": [UPDATE.format("--force db")]}
     )
-    assert (verdict.outcome, verdict.verdict.results[0].finding.fix) == ("fail", ())
+    finding = verdict.verdict.results[0].finding
+    assert finding is not None
+    assert (verdict.outcome, finding.fix) == ("fail", ())
 
 
 @pytest.mark.parametrize(
