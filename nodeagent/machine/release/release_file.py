@@ -110,5 +110,5 @@ def python_problem(version: Sequence[int]) -> str:
         return ""
     problem = f"has Python {text}, and nodeagent needs {PYTHONS[0]} to {PYTHONS[-1]}"
     if tuple(version) < version_numbers(PYTHONS[0]):
-        return f"{problem}: use Debian 12, Ubuntu 22.04 or newer"
+        return f"{problem}: create it from a newer image (Debian 12, Ubuntu 22.04 or newer)"
     return f"{problem}: use a newer nodeagent, or an older distribution"

@@ -16,6 +16,7 @@ from nodeagent.core import paths
 from nodeagent.core.errors import Exit
 from nodeagent.diagnose import diagnose as diagnose_checks
 from nodeagent.machine.ssh.login import RemoteResult
+from nodeagent.shared.records.drain_records import MANUAL
 from nodeagent.shared.reports import diagnose_report
 from tests.unit.agent.status.test_status import jsonschema, schema
 from tests.unit.diagnose.cases import GONE, Case
@@ -65,7 +66,7 @@ FAULTS: dict[str, dict[str, Any]] = {
         },
     },
     "no-quorum": trio(1),
-    "is-drained": own(name="server2", availability="drain"),
+    "is-drained": own(name="server2", availability="drain", held_for=MANUAL),
     "sees-server2-drained": out_of_service("node", "server2", "drain", is_new=False),
     "sees-worker-drained": out_of_service("node", "worker1", "drain", is_new=False),
     "is-newly-drained": out_of_service("node", "worker1", "drain"),
