@@ -86,26 +86,19 @@ def _run(argv: Sequence[str]) -> int:
             is_changing = _changes_something(arguments)
             if is_changing:
                 stack.enter_context(standard_streams.interruptions)
-            exit_code = relay.run(arguments) if relay else int(arguments.run(arguments))
+            return relay.run(arguments) if relay else int(arguments.run(arguments))
         except NodeagentError as error:
             standard_streams.interruptions.end()
             print(f"nodeagent: {error}", file=sys.stderr)
-            exit_code = error.exit_code
+            return error.exit_code
         except KeyboardInterrupt:
-            return _report_interruption(argv, is_changing=is_changing)
-        if exit_code and standard_streams.interruptions.has_happened:  # it has ended our ssh
-            return _report_interruption(argv, is_changing=is_changing)
-        return exit_code
+            standard_streams.interruptions.end()
+            if is_changing:
+                import shlex
 
-
-def _report_interruption(argv: Sequence[str], *, is_changing: bool) -> int:
-    standard_streams.interruptions.end()
-    if is_changing:
-        import shlex
-
-        again = shlex.join(["nodeagent", *argv])
-        print(f"nodeagent: interrupted. To continue, run: {again}", file=sys.stderr)
-    return 130  # as shells report SIGINT
+                again = shlex.join(["nodeagent", *argv])
+                print(f"nodeagent: interrupted. To continue, run: {again}", file=sys.stderr)
+            return 130  # as shells report SIGINT
 
 
 def _changes_something(arguments: argparse.Namespace) -> bool:

@@ -147,7 +147,6 @@ class _Interruptions:
         self._handlers: dict[int, Any] = {}  # those from before
         self._has_ended = False
         self._wakeup_writer = -1
-        self.has_happened = False  # in the current block; Python ignores an exception in `__del__`
 
     @property
     def is_active(self) -> bool:
@@ -157,7 +156,7 @@ class _Interruptions:
         import signal
         import threading
 
-        self._has_ended = self.has_happened = False
+        self._has_ended = False
         reader, self._wakeup_writer = os.pipe()
         os.set_blocking(self._wakeup_writer, False)
         signal.set_wakeup_fd(self._wakeup_writer)
@@ -170,7 +169,6 @@ class _Interruptions:
         import signal
 
         self.end()
-        self.has_happened = False
         signal.set_wakeup_fd(-1)
         os.close(self._wakeup_writer)
         while self._handlers:
@@ -198,7 +196,6 @@ class _Interruptions:
         if self._has_ended:
             return
         self.end()
-        self.has_happened = True
         import psutil
 
         for child in psutil.Process().children():  # Ctrl-C reaches them too; threads wait for them

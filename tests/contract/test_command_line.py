@@ -272,7 +272,8 @@ def test_a_changing_command_is_interrupted_while_ssh_hangs(accident: str, tmp_pa
     server = Target("server1", "192.0.2.11", "192.0.2.11", "server")
     ClusterDirectory(tmp_path / "demo", LocalFiles()).write_machines([server])
     terminal, its_side = os.openpty()
-    command = ["setsid", "--ctty", sys.executable, "-m", "nodeagent", "push", "demo"]
+    command = ["env", "--default-signal=HUP", "setsid", "--ctty"]  # the tests may run under nohup
+    command += [sys.executable, "-m", "nodeagent", "push", "demo"]
     environment = {**os.environ, "PATH": f"{tmp_path}:{os.environ['PATH']}"}
     streams = dict.fromkeys(("stdin", "stdout", "stderr"), its_side)
     (tmp_path / "demo/cluster.yaml").write_text("cluster: demo\n")
