@@ -129,7 +129,10 @@ def _test_packets(
     namespaces = _copy_network(network, opened, beyond)
     by_address = {address: namespaces[name] for address, name in places.items()}
     send = partial(_send_all, {**by_address, own_address: namespaces[NODE]}, namespaces[NODE])
-    if send(packets, sum(CONNECT_TIMEOUTS_S) * timeout_factor):
+    lost = frozenset(packets)
+    for timeout_s in CONNECT_TIMEOUTS_S:  # nothing else would send a UDP packet again
+        lost = send(lost, timeout_s * timeout_factor)
+    if lost:
         raise OSError("packets are lost in the copy without any rule")
 
     _load_rules(network)
