@@ -16,6 +16,7 @@ def stored_files() -> "dict[str, Any]":
 
     That key is derived from the cluster key, which only servers have and no rotation changes.
     """
+    # This runs as a script on a server, which cannot import our own JSON parser.
     secrets = json.loads(read_text(paths.SECRETS) or "{}")  # noqa: TID251
     seed = secrets.get("cluster_key") or ask_engine("/swarm")["ID"]
     found: dict[str, Any] = {"key": hmac.new(seed.encode(), b"deploy", "sha256").hexdigest()}

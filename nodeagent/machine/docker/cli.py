@@ -92,7 +92,7 @@ def _socket_for(dial: Dial) -> Iterator[Path]:
     def serve(connection: socket.socket) -> None:
         # ssh prints why it has failed, and the client reports the closed connection.
         with connection, connection.makefile("rwb", 0) as stream, contextlib.suppress(HostError):
-            dial(stream)  # type: ignore[arg-type]
+            dial(stream)  # type: ignore[arg-type]  # a SocketIO is not typed as IO[bytes]
 
     def accept() -> None:
         with contextlib.suppress(OSError):  # the listener is closed

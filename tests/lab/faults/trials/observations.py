@@ -8,6 +8,7 @@ from tests.lab.clusters.owners_pair import AWAIT_PORT, LISTENER
 from tests.lab.faults.trials import Trial, server, worker
 from tests.lab.faults.trials.connections import CREATE
 from tests.lab.faults.trials.failed_tasks import HEALTH, create, has_failed, remove, runs
+from tests.lab.faults.trials.running_tasks import remove_network
 
 UPDATE = "docker service update --detach"
 START_PERIOD = ("health-start-period",)
@@ -20,10 +21,6 @@ COLLECT = (
 )
 STOP_COLLECTOR = "systemctl stop collector"
 CHATTY = "--log-driver fluentd $BOX sh -c 'while sleep 1; do seq 2000; done'"
-
-
-def _remove_network(name: str) -> str:
-    return f"for _ in $(seq 20); do docker network rm {name} && break; sleep 1; done"
 
 
 def _waits_for(name: str, peer: str) -> str:
@@ -58,7 +55,7 @@ TRIALS: tuple[Trial, ...] = (
         service="ob-smtp",
         words=("listens on no TCP port",),
         harmful=START_PERIOD,
-        undo=(server(f"docker service rm ob-smtp ob-imap; {_remove_network('ob-mail')}"),),
+        undo=(server(f"docker service rm ob-smtp ob-imap; {remove_network('ob-mail')}"),),
     ),
     Trial(
         name="D1-asked-about-the-service-at-fault",
@@ -75,7 +72,7 @@ TRIALS: tuple[Trial, ...] = (
         symptom=server("timeout 10 docker service logs ob-web 2>&1 | grep 'remote host.*refused'"),
         service="ob-api",
         words=("ob-web asks ob-api:8080", r"ob-api listens on 127\.0\.0\.1:8080"),
-        undo=(server(f"docker service rm ob-web ob-api; {_remove_network('ob-shop')}"),),
+        undo=(server(f"docker service rm ob-web ob-api; {remove_network('ob-shop')}"),),
     ),
     Trial(
         name="D2-address-inside-a-bridge",

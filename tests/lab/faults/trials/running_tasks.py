@@ -40,7 +40,7 @@ def _last_line(service: str) -> str:
     return f"docker logs --tail 1 {_task(service)} 2>&1"
 
 
-def _remove_network(name: str) -> str:
+def remove_network(name: str) -> str:
     return f"for _ in $(seq 20); do docker network rm {name} && break; sleep 1; done"
 
 
@@ -91,7 +91,7 @@ TRIALS: tuple[Trial, ...] = (
         service="rt-proxy",
         words=("old address", "no task in rt-front"),
         mended=worker(f"{_last_line('rt-proxy')} | grep stored"),
-        undo=(server(f"docker service rm rt-proxy rt-api\n{_remove_network('rt-front')}"),),
+        undo=(server(f"docker service rm rt-proxy rt-api\n{remove_network('rt-front')}"),),
     ),
     Trial(
         name="variable-only-in-dot-env",
@@ -108,7 +108,7 @@ TRIALS: tuple[Trial, ...] = (
         words=("ADMIN_PASSWORD is empty", r"does not read \.env: export"),
         by_hand=(server(f"set -a; . /srv/rt/.env; {DEPLOY}"),),
         mended=worker(f"docker exec {_task('rt_store')} pidof sleep"),
-        undo=(server(f"docker service rm rt_store\n{_remove_network('rt_default')}"),),
+        undo=(server(f"docker service rm rt_store\n{remove_network('rt_default')}"),),
     ),
     Trial(
         name="shm-is-full-on-another-node",
@@ -151,6 +151,6 @@ TRIALS: tuple[Trial, ...] = (
         symptom=server(_runs("rt-shop", "$WORKER")),
         service="rt-shop",
         words=("localhost:8080", "rt-db"),
-        undo=(server(f"docker service rm rt-shop rt-db\n{_remove_network('rt-back')}"),),
+        undo=(server(f"docker service rm rt-shop rt-db\n{remove_network('rt-back')}"),),
     ),
 )
