@@ -48,10 +48,10 @@ journeys: venv  ## the rest of the gate: all other journeys, and the slow contra
 campaign: venv  ## one of docs/campaigns.md, up to 45 minutes: make campaign NAME=crashes (needs root)
 	@$(BIN)/python -m tests.campaigns $(NAME)
 
-bench: venv  ## measure: docs/bench.md (needs root; 40 minutes, or less: make bench PARTS=waits DELAY=50 ROUNDS=1)
+bench: venv  ## measure: docs/benchmarks.md (needs root; 40 minutes, or less: make bench PARTS=waits DELAY=50 ROUNDS=1)
 	$(BIN)/python -m tests.lab.bench $(PARTS) $(if $(ROUNDS),--rounds $(ROUNDS)) $(if $(DELAY),--delay-ms $(DELAY))
 
-tried: venv  ## docs/tried.md: each kind of machine as a node (needs root; see tests/lab/rig/versions.py)
+tried: venv  ## docs/tested-versions.md: each kind of machine as a node (needs root; see tests/lab/rig/versions.py)
 	NODEAGENT_TRIED=write $(BIN)/pytest -n 0 tests/campaigns/engines/test_each_engine.py
 
 demo: venv  ## four machines from user-data alone become a Swarm cluster (needs root)

@@ -1,4 +1,4 @@
-# The cluster of docs/production.md. docs/spec.md has all keys.
+# The cluster of docs/production-example.md. docs/spec.md has all keys.
 cluster: prod
 servers: 3              # one can be away: updated, rebooted or lost
 address: 10.10.0.0/16   # your private network; on droplets: metadata:private

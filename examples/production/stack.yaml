@@ -1,4 +1,4 @@
-# The stack of docs/production.md.
+# The stack of docs/production-example.md.
 # dnsrr: a service's name resolves to its healthy tasks, without a virtual IP.
 name: site
 

@@ -2,7 +2,7 @@
 
 A file of a few hundred bytes can stand for gigabytes through YAML's aliases, and PyYAML needs
 minutes for a few megabytes. So nothing else loads YAML, and a parser of another format counts what
-it reads with a `ValueCounter`. docs/directory.md has the limits for users.
+it reads with a `ValueCounter`. docs/cluster-directory.md has the limits for users.
 """
 
 from __future__ import annotations

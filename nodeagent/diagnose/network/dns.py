@@ -1,6 +1,6 @@
 """Checks that names resolve on this machine, and that queries for Consul's domain reach Consul.
 
-It uses the fact `net.dns`. docs/services.md says which server is asked for which name.
+It uses the fact `net.dns`. docs/service-discovery.md says which server is asked for which name.
 """
 
 from __future__ import annotations

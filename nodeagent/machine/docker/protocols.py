@@ -1,7 +1,8 @@
 """The protocols of Docker: the user's Engine, the System Engine, dockerd itself, classic Swarm.
 
-A node may have two Engines (docs/classic.md). `engine.py` implements the protocols of both with one
-class, so that they share all handling of the Engine API; each protocol has only what the program
+A node may have two Engines (docs/classic-swarm.md). `engine.py` implements the protocols of both
+with one class, so that they share all handling of the Engine API; each protocol has only what
+the program
 needs from that Engine. The rules for all protocols are in `protocols.py`.
 
 Methods marked "managers only" raise HostError on a worker, and on a manager whose Swarm has no

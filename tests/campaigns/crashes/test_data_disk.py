@@ -111,14 +111,14 @@ def mount_over_a_container(machine: Machine, mount: str) -> None:
 
 
 def lose_disk(server: Machine, machine: Machine) -> None:
-    """For good; as docs/engine.md says, it joins as a new node and has the old one's labels."""
+    """As docs/docker-engine.md says, it joins as a new node, with the labels of the old one."""
     old_id = cluster.swarm(machine)["NodeID"]
     machine.kill()
     disk_of(machine).unlink()
     machine.boot()
     assert "take it out of /etc/fstab" in wait_identity(machine, "blocked")["fix"]
-    machine.sh(f": >/etc/fstab; {printed('engine.md', 'daemon-reload')}")
-    give_up = printed("engine.md", "rm /etc")
+    machine.sh(f": >/etc/fstab; {printed('docker-engine.md', 'daemon-reload')}")
+    give_up = printed("docker-engine.md", "rm /etc")
 
     def still_asks() -> bool | Waiting:
         fix = wait_identity(machine, "blocked")["fix"]
@@ -134,7 +134,7 @@ def lose_disk(server: Machine, machine: Machine) -> None:
 
 
 def move_data(machine: Machine, node_id: str) -> None:
-    """As docs/engine.md says, and the node stays the same one."""
+    """As docs/docker-engine.md says, and the node stays the same one."""
     old, new = f"{MOUNT_POINT}/docker", "/var/lib/docker/moved"
     machine.sh(
         "nodeagent pause to move data; systemctl stop docker.socket docker; "

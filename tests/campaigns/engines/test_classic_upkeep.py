@@ -1,4 +1,4 @@
-"""The cluster of docs/classic.md runs a Compose file, gets keys and updates, and is restored."""
+"""The cluster of docs/classic-swarm.md runs Compose, gets keys and updates, and is restored."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""docs/production.md and examples/production, as they are printed, on three machines.
+"""docs/production-example.md and examples/production, as they are printed, on three machines.
 
 The second site of docs/deploy.md is tested here, too, because it needs this proxy and a CA.
 
@@ -35,7 +35,7 @@ from tests.lab.standins.laptop import Laptop
 
 pytestmark = pytest.mark.in_order
 
-PAGE = "production.md"
+PAGE = "production-example.md"
 EXAMPLE = cluster.PROJECT / "examples/production"
 PUBLIC = {f"server{number}": f"192.0.2.{10 + number}" for number in (1, 2, 3)}
 DOMAIN, SECOND_DOMAIN = "www.example.com", "blog.example.com"

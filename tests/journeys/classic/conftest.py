@@ -1,4 +1,4 @@
-"""A server and a worker from the cluster file of docs/classic.md."""
+"""A server and a worker from the cluster file of docs/classic-swarm.md."""
 
 from __future__ import annotations
 

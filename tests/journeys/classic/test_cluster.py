@@ -1,4 +1,4 @@
-"""The cluster of docs/classic.md, with one server and one worker."""
+"""The cluster of docs/classic-swarm.md, with one server and one worker."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def test_the_manager_has_both_nodes_and_is_found_by_its_srv_record(
         return found == ["primary", "2", "2"] or Waiting(said)
 
     wait_until(has_both, 60, "the manager to have both nodes")
-    name = pages.printed("classic.md", "primary.swarm", {".consul": ".example.com"})
+    name = pages.printed("classic-swarm.md", "primary.swarm", {".consul": ".example.com"})
     record = wait_until(lambda: worker.sh(f"dig +short SRV {name}"), 60, "the primary's name")
     assert record.split()[2:] == [
         str(port_numbers.CLASSIC_MANAGER_PORT),
@@ -34,7 +34,7 @@ def test_the_manager_has_both_nodes_and_is_found_by_its_srv_record(
 
 def test_a_snapshot_of_consul_is_where_the_page_says(server: Machine) -> None:
     server.sh("nodeagent consul snapshot save /tmp/consul.snap")
-    server.sh(f"gzip --test <{pages.printed('classic.md', 'consul/tmp')}/consul.snap")
+    server.sh(f"gzip --test <{pages.printed('classic-swarm.md', 'consul/tmp')}/consul.snap")
 
 
 def test_strangers_get_nothing_from_any_port(pair: list[Machine]) -> None:

@@ -1,6 +1,6 @@
 """What an owner waits for and what nodes cost, on machines booted for it: `make bench`.
 
-Each part fills tables of docs/bench.json and docs/bench.md. Other tables stay as they were.
+Each part fills tables of docs/bench.json and docs/benchmarks.md. Other tables stay as they were.
 """
 
 from __future__ import annotations

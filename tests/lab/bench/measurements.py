@@ -1,4 +1,4 @@
-"""What was measured: a table of values, and docs/bench.json and docs/bench.md, which keep them."""
+"""The table of measured values, which is stored in docs/bench.json and docs/benchmarks.md."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.lab.clusters import cluster
 from tests.lab.rig import host
 
 RESULTS = cluster.PROJECT / "docs/bench.json"
-DOCUMENT = cluster.PROJECT / "docs/bench.md"
+DOCUMENT = cluster.PROJECT / "docs/benchmarks.md"
 #: From this heading on, the page has figures that tests print, which are copied there by hand.
 CAMPAIGNS_HEADING = "## Measured by campaigns"
 WAITS = "What an owner waits for"  # how the titles of the first tables begin
@@ -38,7 +38,7 @@ short command is typed five times. Processor time is that of the laptop and all 
 
 @dataclass
 class Table:
-    """Measured values by row and column, with the texts around them in docs/bench.md."""
+    """Measured values by row and column, with the texts around them in docs/benchmarks.md."""
 
     title: str
     about: str
@@ -74,7 +74,7 @@ def save(tables: Sequence[Table]) -> None:
 
 
 def page(tables: Sequence[Table]) -> str:
-    """The text of docs/bench.md with these tables."""
+    """The text of docs/benchmarks.md with these tables."""
     _, heading, figures = DOCUMENT.read_text("utf-8").partition(CAMPAIGNS_HEADING)
     return "\n".join([INTRODUCTION, *map(section, tables), heading + figures])
 

@@ -1,4 +1,4 @@
-"""docs/tried.md: what a node was ready on: systems, Engines and Consuls. For `make tried`."""
+"""Writes docs/tested-versions.md for `make tried`: the systems, Engines and Consul versions."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.lab.rig.host import LabError, run
 from tests.lab.rig.lab import Machine
 
 RESULTS = cluster.PROJECT / "docs/tried.json"
-PAGE = cluster.PROJECT / "docs/tried.md"
+PAGE = cluster.PROJECT / "docs/tested-versions.md"
 IS_WRITING = os.environ.get("NODEAGENT_TRIED") == "write"  # as in `make tried`
 HEAD = (
     "# Tested versions\n\n"
@@ -53,7 +53,7 @@ def note(machine: Machine) -> None:
 
 
 def page(table: Table) -> str:
-    """The text of docs/tried.md."""
+    """The text of docs/tested-versions.md."""
     consuls = sorted({consul for row in table.values() for consul in row}, key=_numbers)
     headings = ["distribution", "Docker", *(f"Consul {consul}" for consul in consuls)]
     lines = [HEAD, f"| {' | '.join(headings)} |", "|" + "---|" * len(headings)]

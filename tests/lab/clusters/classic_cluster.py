@@ -37,8 +37,8 @@ def classic_file(lab: Lab, **changes: object) -> dict[str, Any]:
 
 
 def keys_of_the_page(lab: Lab) -> dict[str, Any]:
-    """The cluster file of docs/classic.md, without the keys that its reader has to fill in."""
-    keys = yaml.safe_load(pages.printed("classic.md", "cluster: doccur", {"eth1": "host0"}))
+    """The cluster file of docs/classic-swarm.md, without the keys that the reader fills in."""
+    keys = yaml.safe_load(pages.printed("classic-swarm.md", "cluster: doccur", {"eth1": "host0"}))
     for readers_own in ("agent", "servers", "join"):
         del keys[readers_own]
     keys["swarm"] = classic_file(lab)["swarm"] | keys["swarm"]

@@ -140,7 +140,11 @@ def test_every_example_of_a_spec_is_valid(page: str, example: str) -> None:
 
 
 LISTS = [
-    *(code for page, code in fences("text", "ini", "yaml", "json") if page == "docs/machines.md"),
+    *(
+        code
+        for page, code in fences("text", "ini", "yaml", "json")
+        if page == "docs/machine-lists.md"
+    ),
     *(code for _, code in fences("text") if code.startswith(("# machines.txt\n", "NAME "))),
 ]
 
