@@ -57,6 +57,7 @@ from nodeagent.shared.service_state import SHORT_RUN_S
 
 SEVERITIES = ("fail", "warn", "info")
 USUAL_START_S = 30.0  # a task that has been starting for longer is worth waiting for
+_ENDED_FROM_OUTSIDE = ("killed", "container-removed")  # a new task is all that these need
 
 
 def explain_services(state: SwarmState, names: Collection[str]) -> list[ServiceFailure]:
@@ -248,13 +249,22 @@ def _explain_abandoned_slots(swarm: Swarm, service: SwarmService) -> list[Servic
 
 
 def _with_next_attempt(service: SwarmService, failure: ServiceFailure) -> ServiceFailure:
-    """Say how to start a task again. Only its owner knows whether a job may run twice."""
+    """Say how to start a task again, and make that the fix only if it removes the cause.
+
+    Otherwise the service would just appear to be starting until its next task fails. Only its
+    owner knows whether a job may run twice.
+    """
     explanation = failure.explanation
-    if not service.is_job:
+    command = update_command(service.name, "--force")
+    if service.is_job:
+        advice = f"this runs the whole job again: {command}"
+        failure = replace(failure, severity="warn")
+    elif explanation.fix or explanation.kind in _ENDED_FROM_OUTSIDE:
         return replace(failure, explanation=with_new_tasks(service, explanation, "--force"))
-    advice = f"this runs the whole job again: {update_command(service.name, '--force')}"
+    else:
+        advice = f"once the cause is removed, this starts it again: {command}"
     explanation = replace(explanation, evidence=(*explanation.evidence, advice))
-    return replace(failure, explanation=explanation, severity="warn")
+    return replace(failure, explanation=explanation)
 
 
 def _last_tasks_of_abandoned_slots(swarm: Swarm, service: SwarmService) -> list[SwarmTask]:

@@ -119,6 +119,7 @@ TRIALS: tuple[Trial, ...] = (
     Trial(
         name="volume-device-missing-and-given-up",
         answer="A volume binds a missing directory, and the task is not restarted: do both.",
+        harmful=("--force",),  # alone, it would only hide the fault for a moment
         make=(
             create(
                 "given-up",

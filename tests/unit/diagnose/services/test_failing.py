@@ -25,6 +25,7 @@ NOW = 1_798_539_371.0
 GIB = 2**30
 PORT = {"Protocol": "tcp", "TargetPort": 80, "PublishedPort": 80, "PublishMode": "host"}
 OLD = {"ContainerSpec": {"Image": "web:1"}, "ForceUpdate": 0}
+KILLED = {"State": "failed", "Message": "started", "Err": "task: non-zero exit (137)"}
 NETWORK = {
     "Name": "small",
     "Id": "n1",
@@ -40,6 +41,8 @@ def _explain_by_node(monkeypatch: pytest.MonkeyPatch) -> None:
         name = failed.node.hostname
         fix = (safe("mkdir /data", place=name),) if failed.task.state == "rejected" else ()
         kind = "exit-zero" if failed.task.state == "complete" else "ended"
+        if "(137)" in failed.task.error:
+            kind = "killed"
         return Explanation(kind=kind, cause=f"it ends on {name}", fix=fix)
 
     monkeypatch.setattr(failing, "explain_failed_task", explain)
@@ -336,6 +339,12 @@ FAULTS: dict[str, tuple[tuple[JsonObject, ...], str, str, list[str]]] = {
         (service(RestartPolicy={"MaxAttempts": 2}), *LOOP),
         "ended",
         "max attempts of 2",
+        [],  # a new task would only hide the fault until it has failed, too
+    ),
+    "it was killed, and is not restarted": (
+        (service(RestartPolicy=NONE), task("failed", Status=KILLED)),
+        "killed",
+        "condition is none",
         [f"{UPDATE} --force web"],
     ),
     "a server has exited with 0": (
