@@ -151,13 +151,9 @@ def _killed(task: TaskContext) -> Explanation:
     cause = f"its program on {task.node} was killed (SIGKILL, exit code {KILLED})"
     limit_mib = _memory_limit_mib(task)
     limit = f"its memory limit is {limit_mib} MiB" if limit_mib else "it has no memory limit"
+    reason = f"{task.node} has not reported whether it ran out of memory"
     if task.report.has_container:
-        reason = (
-            "the Engine has seen no lack of memory: `docker kill`, a `docker stop` or a restart of "
-            "the Engine that timed out, or a program such as systemd-oomd may have done it"
-        )
-    else:
-        reason = f"most often it is out of memory, which only {task.node} can confirm"
+        reason = "the Engine has not recorded that it ran out of memory"
     return task.explanation(
         "killed",
         cause,

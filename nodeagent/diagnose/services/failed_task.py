@@ -562,8 +562,6 @@ def _unknown_pull_error(task: TaskContext) -> Explanation:
         "image-not-pulled",
         f"{task.node} could not pull the image {task.image} from {_registry(task.image)}",
         f"the reason is only in the Engine's log on {task.node}",
-        "usually the image is private and was deployed without --with-registry-auth, its name or "
-        "tag is wrong, or it was built on another node and never pushed",
         remedy=task.rollback("Image"),
         look=["journalctl -u docker.service | grep 'pulling image failed' | tail -n 3"],
     )

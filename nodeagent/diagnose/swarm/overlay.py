@@ -24,7 +24,7 @@ from nodeagent.core.errors import HostError
 from nodeagent.core.quantities import version_numbers
 from nodeagent.diagnose.collect import DEEP_TIMEOUT_S, Context, FactSource, map_concurrently
 from nodeagent.diagnose.consul.facts import CONSUL_AGENT
-from nodeagent.diagnose.engine.facts import REQUIRES_ENGINE, query_engine
+from nodeagent.diagnose.engine.facts import REQUIRES_ENGINE, query_engine, try_engine_query
 from nodeagent.diagnose.network.firewall import read_sending_tunnel
 from nodeagent.diagnose.network.peers import PEERS, Peers
 from nodeagent.diagnose.network.routes import VXLAN_OVERHEAD_BYTES, check_mtu, overlay_mtu_advice
@@ -44,9 +44,8 @@ MIN_PACKET_BYTES = 500  # a size that every network carries
 PACKET_SIZES = (1410, 1400, 1350, 1230)  # common MTUs of clouds and tunnels, less VXLAN's overhead
 HEADER_BYTES = 28  # of IP and ICMP
 _OPEN_PORT = "the provider's firewall has to let {} through between all nodes"
-CAUSES_IN_ONE_NETWORK = (
-    "two nodes may have the same address in it; if it is encrypted, IP protocol 50 may be dropped"
-)
+_ALLOW_ESP = "a network on this node has --opt encrypted, which needs IP protocol 50 (ESP)"
+_COMPARE_ADDRESSES = "check whether two nodes have the same address in that network"
 
 
 class LocalAttachment(NamedTuple):
@@ -88,7 +87,9 @@ def _probe_overlays(context: Context) -> JsonObject:
     if errors:
         return {}  # ping is not installed, for example
     pinged = [name for name in targets if results.get(name)]
+    networks: list[JsonObject] = []
     if any(results[name]["most"] < results[name]["mtu"] for name in pinged):
+        networks = try_engine_query(context, "/networks") or []
         # A job's container may have ended meanwhile, and its network may have left either node.
         remaining = _remote_endpoints(context)
         pinged = [name for name in pinged if endpoints[name][0] in remaining.get(name, ())]
@@ -96,6 +97,7 @@ def _probe_overlays(context: Context) -> JsonObject:
         "nodes": [results[name] for name in pinged],
         "left_out": len(endpoints) - len(targets),
         "is_encrypted": read_sending_tunnel(context) is not None,
+        "has_ipsec": any("encrypted" in (each.get("Options") or ()) for each in networks),
     }
 
 
@@ -248,7 +250,8 @@ def _check_overlay(facts: Facts) -> Iterator[Finding]:
             yield replace(finding, severity="warn") if is_known_mtu_problem else finding
         elif reached.issuperset(pings):
             effect = "do not reach each other in one network, though they do in another"
-            yield _overlay_failure(facts, pings, effect, CAUSES_IN_ONE_NETWORK)
+            advice = _ALLOW_ESP if overlay.get("has_ipsec") else _COMPARE_ADDRESSES
+            yield _overlay_failure(facts, pings, effect, advice)
         elif overlay.get("is_encrypted"):  # the provider sees only WireGuard's packets
             effect = "do not reach each other through WireGuard's tunnel"
             yield _overlay_failure(facts, pings, effect, "run nodeagent diagnose there too")

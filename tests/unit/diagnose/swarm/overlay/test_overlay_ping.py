@@ -26,7 +26,7 @@ OWN_ENDS = {
 # Overlay networks' own namespaces, each with the addresses that are on the other node.
 OTHER_ENDS = {"1-0du7vxlyjo": ("10.0.1.4", "10.0.1.5"), "1-he2tvbjnac": ("10.0.0.3",)}
 
-NO_PINGS = {"nodes": [], "left_out": 0, "is_encrypted": False}
+NO_PINGS = {"nodes": [], "left_out": 0, "is_encrypted": False, "has_ipsec": False}
 
 
 def interface_json(address: str, bits: int, mtu: int) -> str:
@@ -104,6 +104,15 @@ def test_pings_find_the_biggest_packet_that_each_network_carries(
 ) -> None:
     nodes = [{"node": NODE, "address": end, "mtu": 1450, "most": most[end]} for end in most]
     assert overlay_facts(fake_network(**values)) == {**NO_PINGS, "nodes": nodes}
+
+
+@pytest.mark.parametrize("options", [{}, {"encrypted": ""}])
+def test_ipsec_is_a_possible_cause_only_if_a_network_uses_it(
+    options: dict[str, str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    networks = [{"Options": None}, {"Options": options}]
+    monkeypatch.setattr("nodeagent.diagnose.swarm.overlay.try_engine_query", lambda *_: networks)
+    assert overlay_facts(fake_network(most=0))["has_ipsec"] == bool(options)
 
 
 def test_a_container_that_ends_while_it_is_pinged_is_not_judged() -> None:
