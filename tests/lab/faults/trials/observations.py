@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shlex
 
+from nodeagent.core import paths
 from tests.lab.clusters.owners_pair import AWAIT_PORT, LISTENER
 from tests.lab.faults.trials import Trial, server, worker
 from tests.lab.faults.trials.connections import CREATE
@@ -21,6 +22,19 @@ COLLECT = (
 )
 STOP_COLLECTOR = "systemctl stop collector"
 CHATTY = "--log-driver fluentd $BOX sh -c 'while sleep 1; do seq 2000; done'"
+SET_BIP = f"""
+cp -p {paths.SPEC} /root/spec-without-bip
+python3 - <<'END'
+import pathlib, yaml
+path = pathlib.Path("{paths.SPEC}")
+spec = yaml.safe_load(path.read_text())
+spec.setdefault("engine", {{}}).setdefault("options", {{}})["bip"] = "10.99.0.1/24"
+path.write_text(yaml.safe_dump(spec))
+END
+nodeagent apply
+"""
+# Without `bip`, the Engine would keep the address that its bridge has.
+UNSET_BIP = f"mv /root/spec-without-bip {paths.SPEC} && ip link delete docker0 && nodeagent apply"
 
 
 def _waits_for(name: str, peer: str) -> str:
@@ -75,7 +89,7 @@ TRIALS: tuple[Trial, ...] = (
         undo=(server(f"docker service rm ob-web ob-api; {remove_network('ob-shop')}"),),
     ),
     Trial(
-        name="D2-address-inside-a-bridge",
+        name="alone-D2-address-inside-a-bridge",
         source="https://github.com/docker/for-aws/issues/117",
         answer="The API is in a peered network, and docker0 has the same subnet.",
         make=(create("ob-peered", "-e API_URL=http://172.17.5.10:8080/ $BOX sleep 9999"),),
@@ -83,7 +97,9 @@ TRIALS: tuple[Trial, ...] = (
         asked_on=("worker", "server"),
         service="ob-peered",
         words=(r"172\.17\.5\.10", "into Docker's bridge docker0"),
-        undo=(remove("ob-peered"),),
+        by_hand=(worker(SET_BIP), worker("! ip route get 172.17.5.10 | grep docker0")),
+        mended=server("nodeagent diagnose ob-peered"),
+        undo=(remove("ob-peered"), worker(UNSET_BIP)),
     ),
     Trial(
         name="alone-D2-default-route-into-a-bridge",
