@@ -1,15 +1,16 @@
-"""The entry point: parses the command line, runs the verb, and returns its exit code.
+"""The entry point: parses the command line, runs the command, and returns its exit code.
 
-Each verb is a file in `commands/` with a function `add_to(verbs)`, which adds the verb's parser and
-sets the function to run. That function returns the exit code, or raises one of the errors in
-`errors.py`, each of which has a code of its own.
+Each command has a module in `commands/` with a function `add_to(commands)`, which adds its parser
+and sets the function to run. That function returns the exit code, or raises one of the errors in
+`core/errors.py`, each of which has its own exit code.
 
-The program has to start fast, because scripts call `status` again and again. So only the module of
-the verb that was typed is imported, and modules in `commands/` import what is heavy in the function
-that needs it, never at their top.
+The program has to start fast, because scripts call `status` repeatedly. So only the module of the
+command that was typed is imported, and modules in `commands/` import heavy dependencies inside the
+function that needs them, never at the top.
 
-To add a verb: write its file in `commands/` and name it in `commands/verbs.py`. Then run `make
-reference`, which writes docs/commands.md, and `make golden`, because tests compare the help texts.
+To add a command, write its module in `commands/` and list it in `commands/command_table.py`. Then
+run `make reference` to regenerate docs/commands.md, and `make golden` to update the help texts that
+the tests compare.
 """
 
 from __future__ import annotations
@@ -24,9 +25,9 @@ import sys
 from collections.abc import Sequence
 from typing import ClassVar, TextIO
 
-from nodeagent.commands.parser import make_parser, with_current_verb
+from nodeagent.commands.command_table import CHANGING_COMMANDS
+from nodeagent.commands.parser import make_parser, with_current_command
 from nodeagent.commands.relay import find_relay
-from nodeagent.commands.verbs import CHANGING_VERBS
 from nodeagent.core.errors import Exit, HostError, NodeagentError
 from nodeagent.machine import standard_streams
 
@@ -36,13 +37,13 @@ log = logging.getLogger("nodeagent")
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Run one verb and return its exit code; `argv` has no program name in front.
+    """Run one command and return its exit code; `argv` has no program name in front.
 
     A reader that goes away, as in `nodeagent status | head -1`, is not an error. It interrupts a
     command that changes something, as Ctrl-C does. A full disk at standard output is reported as an
     error. Any other exception is a bug, and Python ends with its traceback and exit code 1.
     """
-    if argv is None:  # the process ends with the verb
+    if argv is None:  # the process ends with the command
         argv = sys.argv[1:]
         atexit.register(gc.freeze)  # or Python would free each imported object before it exits
     standard_streams.prepare(_wrap_errors)
@@ -71,18 +72,18 @@ def _wrap_errors(text: str, columns: int) -> str:
 
 
 def _run(argv: Sequence[str]) -> int:
-    """Parse the command line, set up the log and call the verb's function."""
-    argv = with_current_verb(argv)
+    """Parse the command line, set up the log and call the command's function."""
+    argv = with_current_command(argv)
     is_changing = False
     with contextlib.ExitStack() as stack:
         try:
             relay = find_relay(argv)
             parser = make_parser(argv)
             arguments = parser.parse_args(relay.words if relay else argv)
-            if arguments.verb is None:
+            if arguments.command_name is None:
                 parser.print_help(sys.stderr)
                 return Exit.USAGE
-            _set_up_log(arguments.verb, is_verbose=arguments.verbose)
+            _set_up_log(arguments.command_name, is_verbose=arguments.verbose)
             is_changing = _changes_something(arguments)
             if is_changing:
                 stack.enter_context(standard_streams.interruptions)
@@ -102,20 +103,20 @@ def _run(argv: Sequence[str]) -> int:
 
 
 def _changes_something(arguments: argparse.Namespace) -> bool:
-    """A verb that only reads with some options says so with a function `only_reads`."""
+    """A command that only reads with some options says so with a function `only_reads`."""
     only_reads = getattr(arguments, "only_reads", lambda _arguments: False)
     is_plan = getattr(arguments, "plan", False)
-    return arguments.verb in CHANGING_VERBS and not is_plan and not only_reads(arguments)
+    return arguments.command_name in CHANGING_COMMANDS and not is_plan and not only_reads(arguments)
 
 
-def _set_up_log(verb: str, *, is_verbose: bool) -> None:
+def _set_up_log(command: str, *, is_verbose: bool) -> None:
     """Log to standard error; the agent logs to standard output, which goes to the journal.
 
     Under systemd each line has its priority in front, as sd-daemon(3) describes.
     """
-    stream: TextIO = sys.stdout if verb == "run" else sys.stderr
+    stream: TextIO = sys.stdout if command == "run" else sys.stderr
     level = logging.INFO
-    if verb in ("apply", "leave", "recover", "recovery-task"):
+    if command in ("apply", "leave", "recover", "recovery-task"):
         level = logging.WARNING  # they print each change themselves
     if is_verbose:
         level = logging.DEBUG

@@ -7,8 +7,8 @@ import json
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 
+from nodeagent.commands.command_table import GROUPS, INTERNAL_COMMANDS
 from nodeagent.commands.parser import Parser, make_parser
-from nodeagent.commands.verbs import GROUPS, INTERNAL_VERBS
 from nodeagent.spec import spec
 
 DOCS = Path(__file__).parents[1] / "docs"
@@ -16,30 +16,30 @@ MARK = "<!-- The rest is made from the program by `make reference`. -->\n"
 
 
 def parsers(parser: Parser | None = None, words: str = "") -> Iterator[tuple[str, Parser]]:
-    """Every verb with its parser: `secrets`, `secrets new`, …"""
-    for name, verb_parser in (parser or make_parser()).verb_parsers().items():
-        yield words + name, verb_parser
-        yield from parsers(verb_parser, f"{words}{name} ")
+    """Every command with its parser: `secrets`, `secrets new`, …"""
+    for name, command_parser in (parser or make_parser()).command_parsers().items():
+        yield words + name, command_parser
+        yield from parsers(command_parser, f"{words}{name} ")
 
 
 def commands() -> str:
-    """A table for each group of `nodeagent help --all`, and the names of the internal verbs."""
-    verb_parsers = make_parser().verb_parsers()
-    sections = ["## All verbs"]
-    for title, verbs in GROUPS.items():
-        rows = ["| verb | what it does, with an example |", "|---|---|"]
-        for name in verbs:
-            sub_verbs = dict(parsers(verb_parsers[name], f"{name} "))
-            shown_verbs = sub_verbs or {name: verb_parsers[name]}
-            rows += [verb_row(words, parser) for words, parser in shown_verbs.items()]
+    """A table for each group of `nodeagent help --all`, and the names of the internal commands."""
+    command_parsers = make_parser().command_parsers()
+    sections = ["## All commands"]
+    for title, commands in GROUPS.items():
+        rows = ["| command | what it does, with an example |", "|---|---|"]
+        for name in commands:
+            subcommands = dict(parsers(command_parsers[name], f"{name} "))
+            shown_commands = subcommands or {name: command_parsers[name]}
+            rows += [command_row(words, parser) for words, parser in shown_commands.items()]
         sections += [f"### {title.capitalize()}", "\n".join(rows)]
-    internal_names = ", ".join(f"`{name}`" for name in INTERNAL_VERBS)
-    sections += ["### Internal verbs", f"Only the agent and systemd run {internal_names}."]
+    internal_names = ", ".join(f"`{name}`" for name in INTERNAL_COMMANDS)
+    sections += ["### Internal commands", f"Only the agent and systemd run {internal_names}."]
     return "\n\n".join(sections)
 
 
-def verb_row(words: str, parser: Parser) -> str:
-    """A verb's row, with the first paragraph of its description."""
+def command_row(words: str, parser: Parser) -> str:
+    """A command's row, with the first paragraph of its description."""
     description = " ".join(f"{parser.description}".partition("\n\n")[0].split())
     example = f"{parser.epilog}".removeprefix("example: ")
     return f"| `{words}` | {description} <br>`{example}` |"

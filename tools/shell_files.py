@@ -8,8 +8,8 @@ from argparse_manpage.manpage import Manpage
 
 from nodeagent import __version__
 from nodeagent.commands import completion
-from nodeagent.commands import parser as parser_verb
-from nodeagent.commands.verbs import PUBLIC_VERBS
+from nodeagent.commands.command_table import PUBLIC_COMMANDS
+from nodeagent.commands.parser import EXIT_CODES, INTRODUCTION, SUMMARY, make_parser
 from nodeagent.core import paths
 from nodeagent.machine.linux.files import LocalFiles
 from tools.reference import parsers
@@ -19,16 +19,16 @@ COMPLETIONS = {"nodeagent": "bash", "_nodeagent": "zsh", "nodeagent.fish": "fish
 
 
 def manual() -> str:
-    parser = parser_verb.make_parser()
-    parser.description = f"{parser_verb.SUMMARY} {parser_verb.INTRODUCTION}"
+    parser = make_parser()
+    parser.description = f"{SUMMARY} {INTRODUCTION}"
     page = Manpage(parser)
     page.description = "create and manage a Docker Swarm cluster"
     page.source, page.manual = f"nodeagent {__version__}", "nodeagent"
-    codes = f"{parser_verb.EXIT_CODES}\n\nThe verb consul returns Consul's exit code."
+    codes = f"{EXIT_CODES}\n\nThe command consul returns Consul's exit code."
     typed = [
-        (verb.epilog or "").removeprefix("example: ")
-        for words, verb in parsers(parser)
-        if words.split()[0] in PUBLIC_VERBS
+        (command.epilog or "").removeprefix("example: ")
+        for words, command in parsers(parser)
+        if words.split()[0] in PUBLIC_COMMANDS
     ]
     files = f"{paths.SPEC}\n    the spec\n{paths.SECRETS}\n    the keys, for root alone"
     sections = {"exit status": codes, "files": files, "examples": "\n".join(dict.fromkeys(typed))}

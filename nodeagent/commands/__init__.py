@@ -1,7 +1,8 @@
-"""The verbs that people type: a module for each, or for a few small ones.
+"""The commands that people type. A module defines one command, or a few small ones.
 
-`cli.py` imports the module and calls its `add_to(verbs)`, which adds the verb's parser and names
-the function that runs it. That function gets the parsed arguments and returns an exit code. What
-the verb does is mostly in the module of the same name in one of the three programs. Everything
-heavy is imported in the function that needs it, so that the program starts fast.
+`cli.py` imports the module and calls its `add_to(commands)`, which adds the command's parser and
+sets the function that runs it. That function receives the parsed arguments and returns an exit
+code. Most of the work is done by a module of the same name in `agent/`, `diagnose/` or `laptop/`.
+Heavy dependencies are imported inside the function that needs them, so that the program starts
+fast.
 """

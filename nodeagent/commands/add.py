@@ -1,4 +1,4 @@
-"""The verb `add`: make a machine a node of a cluster, over SSH."""
+"""The command `add`: make a machine a node of a cluster, over SSH."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from nodeagent.commands.bootstrap import make_bootstrap
 from nodeagent.commands.cluster_argument import add_cluster_argument, open_cluster
 from nodeagent.commands.file_arguments import release_finder
 from nodeagent.commands.messages import say
-from nodeagent.commands.parser import add_verb
+from nodeagent.commands.parser import add_command
 from nodeagent.commands.push import make_pusher
 from nodeagent.core.errors import Exit, HostError, UsageError
 from nodeagent.core.progress import Done
@@ -25,8 +25,8 @@ if TYPE_CHECKING:
     from nodeagent.laptop.ssh.cluster import RemoteCluster
 
 
-def add_to(verbs: Any) -> None:
-    parser = add_verb(verbs, "add", run, example="nodeagent add demo worker2 192.0.2.22")
+def add_to(commands: Any) -> None:
+    parser = add_command(commands, "add", run, example="nodeagent add demo worker2 192.0.2.22")
     add_cluster_argument(parser)
     parser.add_argument("name", metavar="NAME", help="the machine's host name")
     parser.add_argument("login", metavar="LOGIN", help="where to log in: [USER@]HOST[:PORT]")

@@ -15,7 +15,7 @@ from nodeagent.commands.arguments import require_root
 from nodeagent.commands.bootstrap import check_cluster_name, make_bootstrap
 from nodeagent.commands.file_arguments import read_machine_list, release_finder
 from nodeagent.commands.messages import say
-from nodeagent.commands.parser import add_verb
+from nodeagent.commands.parser import add_command
 from nodeagent.core.errors import Exit, UsageError
 from nodeagent.machine.ssh.login import Login
 
@@ -23,8 +23,8 @@ if TYPE_CHECKING:
     from nodeagent.laptop.machines.machine_list import Target
 
 
-def add_to(verbs: Any) -> None:
-    parser = add_verb(verbs, "adopt", run, example="nodeagent adopt demo 192.0.2.11 --plan")
+def add_to(commands: Any) -> None:
+    parser = add_command(commands, "adopt", run, example="nodeagent adopt demo 192.0.2.11 --plan")
     about = "the cluster's name and directory, as for bootstrap; without it, this machine alone"
     parser.add_argument("name", nargs="?", metavar="NAME", help=about)
     about = "where to log in to a manager, as [USER@]HOST[:PORT]; or a list as for bootstrap"

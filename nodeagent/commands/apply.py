@@ -1,4 +1,4 @@
-"""The verb `apply`: bring this node in line with its spec once, with progress on the terminal.
+"""The command `apply`: bring this node in line with its spec once, with progress on the terminal.
 
 It runs the agent's own loop, but stops when the node is ready or blocked, or after `--timeout`. The
 agent may run at the same time, because a lock allows only one round at a time.
@@ -12,12 +12,12 @@ from typing import Any
 
 from nodeagent.agent.operations.progress import ProgressPrinter
 from nodeagent.commands.arguments import add_spec_option, require_root, require_spec_file, seconds
-from nodeagent.commands.parser import add_verb
+from nodeagent.commands.parser import add_command
 
 
-def add_to(verbs: Any) -> None:
-    parser = add_verb(
-        verbs,
+def add_to(commands: Any) -> None:
+    parser = add_command(
+        commands,
         "apply",
         run,
         example="sudo nodeagent apply --timeout 120",
@@ -30,7 +30,7 @@ def add_to(verbs: Any) -> None:
         default=300.0,
         help="give up waiting for others after S seconds; default 300",
     )
-    about = "show what would be changed, as the verb plan does; change nothing"
+    about = "show what would be changed, as the command plan does; change nothing"
     parser.add_argument("--plan", action="store_true", help=about)
 
 

@@ -1,4 +1,4 @@
-"""What several verbs share: their common flags, and the refusal without root or Linux."""
+"""What several commands share: their common flags, and the refusal without root or Linux."""
 
 from __future__ import annotations
 
@@ -10,18 +10,18 @@ import sys
 import time
 from pathlib import Path
 
-from nodeagent.commands.verbs import VERBS
+from nodeagent.commands.command_table import COMMANDS
 from nodeagent.core import paths
 from nodeagent.core.errors import NotRootError, UsageError
 from nodeagent.core.quantities import duration_s
 
-# -- The flags that several verbs have: --spec, --plan, and the values of --timeout and --since.
+# -- The flags that several commands have: --spec, --plan, and the values of --timeout and --since.
 
 PLAN_HELP = "show what would be done; change nothing"
 
 
 def add_spec_option(parser: argparse.ArgumentParser) -> None:
-    """Add `--spec`, for verbs that work on this node by its spec."""
+    """Add `--spec`, for commands that work on this node by its spec."""
     parser.add_argument(
         "--spec",
         type=Path,
@@ -42,7 +42,7 @@ def seconds(text: str) -> float:
 
 def parse_time(text: str) -> float:
     """Read `3d`, `2026-12-24`, `2026-12-24 18:00` (in UTC) or `@SECONDS`, as s since 1970."""
-    from datetime import datetime, timezone  # most verbs do not need it
+    from datetime import datetime, timezone  # most commands do not need it
 
     span = re.fullmatch(r"(\d{1,6}) ?([mhdw])", text)
     if span:
@@ -65,46 +65,46 @@ def require_spec_file(arguments: argparse.Namespace) -> None:
         raise UsageError("--spec needs a file here, because every round reads it again")
 
 
-# -- Refuses a verb that needs root, or a node, and says what to type instead.
+# -- Refuses a command that needs root, or a node, and says what to type instead.
 
 
-def require_root(verb: str) -> None:
+def require_root(command: str) -> None:
     """Raise NotRootError, with the command to use instead, unless this process is root.
 
     Raises UsageError on a system other than Linux, where sudo would not help.
     """
-    require_linux(verb)
+    require_linux(command)
     if os.geteuid() == 0:
-        require_node(verb)
+        require_node(command)
         return
-    if _takes_cluster(verb) and _has_no_spec():
-        raise NotRootError(_not_a_node_message(verb))
-    raise NotRootError(f"{verb} needs root: sudo nodeagent {verb}")
+    if _takes_cluster(command) and _has_no_spec():
+        raise NotRootError(_not_a_node_message(command))
+    raise NotRootError(f"{command} needs root: sudo nodeagent {command}")
 
 
-def require_node(verb: str) -> None:
-    """Raise UsageError if the verb is for nodes, and nodeagent is not installed on this machine."""
-    require_linux(verb)
-    entry = VERBS.get(verb.split()[0])
+def require_node(command: str) -> None:
+    """Raise UsageError if the command needs a node, and nodeagent is not installed here."""
+    require_linux(command)
+    entry = COMMANDS.get(command.split()[0])
     if entry and entry.needs_node and _has_no_spec() and not paths.LAUNCHER.exists():
-        raise UsageError(_not_a_node_message(verb))
+        raise UsageError(_not_a_node_message(command))
 
 
-def require_linux(verb: str) -> None:
-    """Raise UsageError where a verb that is about to work on this machine cannot, as on macOS."""
+def require_linux(command: str) -> None:
+    """Raise UsageError on a system that cannot be a node, such as macOS."""
     if sys.platform != "linux":
-        raise UsageError(_not_a_node_message(verb))
+        raise UsageError(_not_a_node_message(command))
 
 
-def _not_a_node_message(verb: str) -> str:
-    advice = f"run it on one, or see nodeagent {verb} --help"
-    if _takes_cluster(verb):
-        advice = f"name the cluster's directory, as in nodeagent {verb} CLUSTER"
+def _not_a_node_message(command: str) -> str:
+    advice = f"run it on one, or see nodeagent {command} --help"
+    if _takes_cluster(command):
+        advice = f"name the cluster's directory, as in nodeagent {command} CLUSTER"
     return f"this machine is not a node: {advice}"
 
 
-def _takes_cluster(verb: str) -> bool:
-    entry = VERBS.get(verb.split()[0])
+def _takes_cluster(command: str) -> bool:
+    entry = COMMANDS.get(command.split()[0])
     return entry is not None and entry.takes_cluster
 
 

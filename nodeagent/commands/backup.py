@@ -1,4 +1,4 @@
-"""The verb `backup`: list the cluster's backups, take one, or get something out of one."""
+"""The command `backup`: list the cluster's backups, take one, or get something out of one."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from nodeagent.commands.cluster_argument import (
     refuse_options,
 )
 from nodeagent.commands.messages import say
-from nodeagent.commands.parser import FormerOption, add_verb
+from nodeagent.commands.parser import FormerOption, add_command
 from nodeagent.core import json_records, paths
 from nodeagent.core.errors import Exit, HostError, RefusedError, UsageError
 
@@ -42,8 +42,8 @@ USAGE = """\
 VOLUME = "volume"  # a KIND of --restore-object
 
 
-def add_to(verbs: Any) -> None:
-    parser = add_verb(verbs, "backup", run, example="nodeagent backup demo --now")
+def add_to(commands: Any) -> None:
+    parser = add_command(commands, "backup", run, example="nodeagent backup demo --now")
     parser.allows_options_between_positionals = True
     add_cluster_argument(parser, is_optional=True)
     about = "a backup, by its path or its name in the list; alone, say what is in it"
@@ -154,9 +154,9 @@ def _run_over_ssh(arguments: argparse.Namespace, kind: str) -> int:
     return _print_list(listed, is_json=arguments.json)
 
 
-def local_backup_job(verb: str = "backup") -> BackupJob:
+def local_backup_job(command: str = "backup") -> BackupJob:
     """Return this node's backup job, with the spec as the agent resolves it."""
-    require_root(verb)
+    require_root(command)
     from nodeagent.agent.features.backups.job import BackupJob
     from nodeagent.agent.steps import node_spec
     from nodeagent.machine.backup.tools import LocalBackupTools

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from nodeagent.commands.file_arguments import read_machine_list, release_finder
 from nodeagent.commands.messages import say
-from nodeagent.commands.parser import add_verb
+from nodeagent.commands.parser import add_command
 from nodeagent.core.errors import UsageError
 from nodeagent.machine.terminal import confirm
 
@@ -22,9 +22,9 @@ if TYPE_CHECKING:
     from nodeagent.laptop.restore import ClusterRestore
 
 
-def add_to(verbs: Any) -> None:
-    parser = add_verb(
-        verbs,
+def add_to(commands: Any) -> None:
+    parser = add_command(
+        commands,
         "bootstrap",
         run,
         example="nodeagent bootstrap demo machines.txt",

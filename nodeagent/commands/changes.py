@@ -1,4 +1,4 @@
-"""The verb `changes`: show how a node differs from when it was last healthy."""
+"""The command `changes`: show how a node differs from when it was last healthy."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from nodeagent.commands.cluster_argument import (
     open_cluster,
     refuse_options,
 )
-from nodeagent.commands.parser import FormerOption, add_verb
+from nodeagent.commands.parser import FormerOption, add_command
 from nodeagent.core.errors import Exit, HostError, UsageError
 from nodeagent.shared.reports import node_changes
 
@@ -42,16 +42,16 @@ FORMER_OPTIONS = (
 )
 
 
-def add_to(verbs: Any) -> None:
-    verb = add_verb(verbs, "changes", run, example="sudo nodeagent changes --since 3d")
-    add_cluster_argument(verb, is_optional=True)
-    add_node_option(verb, "this node's changes; default: the last of every node")
-    verb.add_argument(
+def add_to(commands: Any) -> None:
+    parser = add_command(commands, "changes", run, example="sudo nodeagent changes --since 3d")
+    add_cluster_argument(parser, is_optional=True)
+    add_node_option(parser, "this node's changes; default: the last of every node")
+    parser.add_argument(
         "--since", type=parse_time, metavar="TIME", help="a span such as 2h or 3d, or a date"
     )
-    verb.add_argument("--json", action="store_true", help="as JSON")
-    verb.usage = USAGE
-    exclusive = verb.add_mutually_exclusive_group()
+    parser.add_argument("--json", action="store_true", help="as JSON")
+    parser.usage = USAGE
+    exclusive = parser.add_mutually_exclusive_group()
     exclusive.add_argument(
         "--cluster", action="store_true", help="the last changes of every node; on a server"
     )
@@ -67,11 +67,11 @@ def add_to(verbs: Any) -> None:
     exclusive.add_argument(
         "--revert", type=Path, metavar="FILE", help="restore a file below /etc to what it was"
     )
-    verb.former_options = FORMER_OPTIONS
+    parser.former_options = FORMER_OPTIONS
 
 
 def add_like_option(parser: Any) -> None:
-    """Add `--like`, for verbs that compare."""
+    """Add `--like`, for commands that compare."""
     parser.add_argument(
         "--like",
         type=Path,

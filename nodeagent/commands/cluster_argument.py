@@ -1,4 +1,4 @@
-"""The argument CLUSTER: a cluster's directory, with which a verb works over SSH."""
+"""The argument CLUSTER: a cluster's directory, with which a command works over SSH."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 def add_cluster_argument(parser: argparse.ArgumentParser, *, is_optional: bool = False) -> None:
-    """Add CLUSTER, as `directory`. A verb for which it is optional works on this node otherwise."""
+    """Add CLUSTER, as `directory`. If it is optional and omitted, the command runs locally."""
     about = "the directory that bootstrap or adopt has made"
     if is_optional:
         about = "a cluster's directory, to do this over SSH; left out, on this node"
@@ -46,7 +46,7 @@ def open_cluster(path: Path) -> RemoteCluster:
     return RemoteCluster(directory, machines, client, SystemClock(), say, say_on_stderr)
 
 
-# -- What the verbs share that work on this node, or with a cluster's directory over SSH.
+# -- What the commands share that work on this node, or with a cluster's directory over SSH.
 
 CLUSTER_FILES = ("machines.txt", "cluster.yaml", "secrets.json")  # any of them marks a directory
 
@@ -60,7 +60,7 @@ def check_node_option(arguments: argparse.Namespace) -> None:
     if arguments.node is None:
         return
     if arguments.directory is None:
-        command = f"nodeagent {arguments.verb} CLUSTER --node {arguments.node}"
+        command = f"nodeagent {arguments.command_name} CLUSTER --node {arguments.node}"
         raise UsageError(f"--node needs a cluster's directory: {command}")
     if getattr(arguments, "cluster", False):
         raise UsageError("--node is for one node, and --cluster for all: drop one")

@@ -1,4 +1,4 @@
-"""The verb `completion`: print a shell's script for tab completion.
+"""The command `completion`: print a shell's script for tab completion.
 
 shtab generates the script from the parsers when it is asked for, so it needs no file from a build.
 """
@@ -10,8 +10,8 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from nodeagent.commands.parser import Parser, add_verb, make_parser
-from nodeagent.commands.verbs import PUBLIC_VERBS
+from nodeagent.commands.command_table import PUBLIC_COMMANDS
+from nodeagent.commands.parser import Parser, add_command, make_parser
 from nodeagent.core.errors import Exit
 
 SHELLS = ("bash", "zsh", "fish")
@@ -25,8 +25,8 @@ To load it in every shell, add its line to that shell's file:
   ~/.config/fish/config.fish   nodeagent completion fish | source"""
 
 
-def add_to(verbs: Any) -> None:
-    parser = add_verb(verbs, "completion", run, example="nodeagent completion bash")
+def add_to(commands: Any) -> None:
+    parser = add_command(commands, "completion", run, example="nodeagent completion bash")
     parser.description = f"{parser.description}{INSTRUCTIONS}"
     parser.add_argument("shell", choices=SHELLS, metavar="SHELL", help="bash, zsh or fish")
 
@@ -37,7 +37,7 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 def script(shell: str) -> str:
-    """Return the script for one of SHELLS. It completes verbs, options, choices and paths."""
+    """Return the script for one of SHELLS. It completes commands, options, choices and paths."""
     import shtab
 
     parser = make_parser()
@@ -46,7 +46,7 @@ def script(shell: str) -> str:
 
 
 def _add_completers(parser: Parser) -> None:
-    """Tell shtab which arguments are files, directories or verbs, in this parser and below it."""
+    """Tell shtab which arguments are files, directories or commands, recursively."""
     import shtab
 
     actions: list[Any] = parser._actions  # shtab reads their attribute `complete`
@@ -55,7 +55,7 @@ def _add_completers(parser: Parser) -> None:
             action.complete = shtab.DIRECTORY
         elif action.type is Path:
             action.complete = shtab.FILE
-        elif action.metavar == "VERB" and action.choices is None:
-            action.choices = list(PUBLIC_VERBS)
-    for verb_parser in parser.verb_parsers().values():
-        _add_completers(verb_parser)
+        elif action.metavar == "COMMAND" and action.choices is None:
+            action.choices = list(PUBLIC_COMMANDS)
+    for command_parser in parser.command_parsers().values():
+        _add_completers(command_parser)

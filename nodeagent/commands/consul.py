@@ -1,4 +1,4 @@
-"""The verbs for the containers of the System Engine: `compose` and `consul`.
+"""The commands for the containers of the System Engine: `compose` and `consul`.
 
 `compose` prints what `docker ps` does not show: Consul, and a classic Swarm's containers. `consul`
 runs Consul's own command, where Consul runs: on the machine itself, or in its container.
@@ -12,7 +12,7 @@ import sys
 from typing import TYPE_CHECKING, Any
 
 from nodeagent.commands.arguments import require_root
-from nodeagent.commands.parser import add_verb
+from nodeagent.commands.parser import add_command
 from nodeagent.core import json_text, paths, port_numbers
 from nodeagent.core.errors import Exit, HostError
 
@@ -20,16 +20,16 @@ if TYPE_CHECKING:
     from nodeagent.spec.keys import Consul
 
 
-def add_to(verbs: Any) -> None:
-    compose = add_verb(
-        verbs,
+def add_to(commands: Any) -> None:
+    compose = add_command(
+        commands,
         "compose",
         run_compose,
         example="sudo nodeagent compose > docker-compose.yml",
     )
     compose.description = f"{compose.description}\n\nYour own services are not in the file."
-    consul = add_verb(
-        verbs,
+    consul = add_command(
+        commands,
         "consul",
         run_consul,
         example="sudo nodeagent consul members",

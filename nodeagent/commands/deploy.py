@@ -10,13 +10,13 @@ from typing import Any
 
 from nodeagent.commands.arguments import PLAN_HELP, seconds
 from nodeagent.commands.cluster_argument import add_cluster_argument, open_cluster
-from nodeagent.commands.parser import add_verb
+from nodeagent.commands.parser import add_command
 
 TIMEOUT_S = 600.0
 
 
-def add_to(verbs: Any) -> None:
-    parser = add_verb(verbs, "deploy", run, example="nodeagent deploy demo stack.yaml")
+def add_to(commands: Any) -> None:
+    parser = add_command(commands, "deploy", run, example="nodeagent deploy demo stack.yaml")
     parser.allows_options_between_positionals = True
     add_cluster_argument(parser)
     about = "a stack file; several are merged as Docker merges them"

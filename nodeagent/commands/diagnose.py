@@ -1,12 +1,12 @@
-"""The verb `diagnose`: say in one line why this node misbehaves, and leave it as it was.
+"""The command `diagnose`: say in one line why this node misbehaves, and leave it as it was.
 
 The work is done in `diagnose/`, in two parts: facts are collected, and checks judge them. The
 options follow that division: `--bundle` writes the facts to a file, and `--facts` judges such a
 file on any other machine.
 
-With a cluster's directory, the second half of this file runs this verb on the nodes.
+With a cluster's directory, the second half of this file runs this command on the nodes.
 
-The agent also runs this verb when its node makes no progress (agent/loop.py).
+The agent also runs this command when its node makes no progress (agent/loop.py).
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from nodeagent.commands.cluster_argument import (
     open_cluster,
     refuse_options,
 )
-from nodeagent.commands.parser import add_verb
+from nodeagent.commands.parser import add_command
 from nodeagent.core import paths
 from nodeagent.core.errors import Exit, HostError, UsageError
 
@@ -54,59 +54,59 @@ EXIT_CODES: Mapping[Outcome, Exit] = {
 INTERVAL_S = 2.0  # between two diagnoses with --wait
 
 
-def add_to(verbs: Any) -> None:
-    verb = add_verb(
-        verbs,
+def add_to(commands: Any) -> None:
+    parser = add_command(
+        commands,
         "diagnose",
         run,
         example="sudo nodeagent diagnose",
     )
     # Not a Path, which would drop the slash of `./NAME`.
     about = "a cluster's directory, to do this over SSH; left out, on this node"
-    verb.add_argument("directory", metavar="CLUSTER", nargs="?", help=about)
-    verb.add_argument(
+    parser.add_argument("directory", metavar="CLUSTER", nargs="?", help=about)
+    parser.add_argument(
         "service", metavar="SERVICE", nargs="?", help="only this service, or this stack's services"
     )
-    add_node_option(verb, "this node's own report; default: all nodes")
-    verb.add_argument("--json", action="store_true", help="as JSON")
-    verb.add_argument(
+    add_node_option(parser, "this node's own report; default: all nodes")
+    parser.add_argument("--json", action="store_true", help="as JSON")
+    parser.add_argument(
         "--all", action="store_true", help="every finding, also those for information only"
     )
-    verb.add_argument(
+    parser.add_argument(
         "--deep", action="store_true", help="try more of overlay networks, for up to 30 s"
     )
-    add_like_option(verb)
-    verb.add_argument(
+    add_like_option(parser)
+    parser.add_argument(
         "--only",
         action="append",
         default=[],
         metavar="ID",
         help="only these checks: host.dns, 'consul.*' or a layer such as swarm; can be repeated",
     )
-    verb.add_argument("--list", action="store_true", help="list all checks")
-    verb.add_argument("--explain", metavar="ID", help="what a check means, and what to do")
-    verb.add_argument("--wait", action="store_true", help="repeat until all is healthy")
+    parser.add_argument("--list", action="store_true", help="list all checks")
+    parser.add_argument("--explain", metavar="ID", help="what a check means, and what to do")
+    parser.add_argument("--wait", action="store_true", help="repeat until all is healthy")
     about = "with --wait: give up after S seconds"
-    verb.add_argument("--timeout", type=seconds, metavar="S", help=about)
-    verb.add_argument(
+    parser.add_argument("--timeout", type=seconds, metavar="S", help=about)
+    parser.add_argument(
         "--fail-on",
         choices=("warn", "fail"),
         default="fail",
         help="the lowest severity that gives exit code 3; default fail",
     )
-    verb.add_argument(
+    parser.add_argument(
         "--bundle",
         type=Path,
         metavar="FILE",
         help="write the facts, with secrets redacted, to check elsewhere; - for stdout",
     )
-    verb.add_argument(
+    parser.add_argument(
         "--facts", type=Path, metavar="FILE", help="check the facts of a bundle; - for stdin"
     )
     about = "with --bundle: include what applications have logged, which may be confidential"
-    verb.add_argument("--with-logs", action="store_true", help=about)
-    verb.rewrite_former_words = _with_timeout_option
-    verb.allows_options_between_positionals = True
+    parser.add_argument("--with-logs", action="store_true", help=about)
+    parser.rewrite_former_words = _with_timeout_option
+    parser.allows_options_between_positionals = True
 
 
 def _with_timeout_option(words: Sequence[str]) -> list[str]:
@@ -390,7 +390,7 @@ def _with_task_nodes(
     return with_peers_listeners(own, host, keys)
 
 
-# -- The verb `diagnose` with a cluster's directory: all nodes with one answer, or one node.
+# -- The command `diagnose` with a cluster's directory: all nodes with one answer, or one node.
 
 CLUSTER_INTERVAL_S = 5.0  # between two diagnoses with --wait; each one runs on every node
 

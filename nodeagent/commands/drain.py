@@ -1,4 +1,4 @@
-"""The verb `drain`: move a node's tasks to others without downtime, or end its drain."""
+"""The command `drain`: move a node's tasks to others without downtime, or end its drain."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from nodeagent.commands.cluster_argument import (
     open_cluster,
 )
 from nodeagent.commands.messages import say
-from nodeagent.commands.parser import add_verb
+from nodeagent.commands.parser import add_command
 from nodeagent.core import paths
 from nodeagent.core.errors import Exit, RefusedError, UsageError
 from nodeagent.shared.records.drain_records import MAX_MOVE_TIMEOUT_S, MOVE_TIMEOUT_S
@@ -24,8 +24,8 @@ if TYPE_CHECKING:
     from nodeagent.agent.features.drain.request import DrainClient
 
 
-def add_to(verbs: Any) -> None:
-    parser = add_verb(verbs, "drain", run, example="sudo nodeagent drain worker1")
+def add_to(commands: Any) -> None:
+    parser = add_command(commands, "drain", run, example="sudo nodeagent drain worker1")
     parser.allows_options_between_positionals = True
     add_cluster_argument(parser, is_optional=True)
     about = "with CLUSTER or on a server, any node; default: this one"

@@ -1,4 +1,4 @@
-"""The flags of the verbs for images: `bake`, `seal` and `verify-image`.
+"""The flags of the commands for images: `bake`, `seal` and `verify-image`.
 
 A machine becomes an image in that order: `bake` installs what all nodes of a cluster share, `seal`
 removes what is specific to one machine, and `verify-image` checks whether any of that is left, even
@@ -13,13 +13,13 @@ from pathlib import Path
 from typing import Any
 
 from nodeagent.commands.arguments import require_root
-from nodeagent.commands.parser import add_verb
+from nodeagent.commands.parser import add_command
 from nodeagent.core.errors import Exit
 
 
-def add_to(verbs: Any) -> None:
-    bake = add_verb(
-        verbs,
+def add_to(commands: Any) -> None:
+    bake = add_command(
+        commands,
         "bake",
         run_bake,
         example="sudo nodeagent bake cluster.yaml",
@@ -28,8 +28,8 @@ def add_to(verbs: Any) -> None:
         "cluster", type=Path, metavar="CLUSTER.yaml", help="a cluster file, as for user-data"
     )
 
-    seal = add_verb(
-        verbs,
+    seal = add_command(
+        commands,
         "seal",
         run_seal,
         example="sudo nodeagent seal",
@@ -40,8 +40,8 @@ def add_to(verbs: Any) -> None:
         help="even if this node has not left its cluster, or has the last copy of its key",
     )
 
-    verify = add_verb(
-        verbs,
+    verify = add_command(
+        commands,
         "verify-image",
         run_verify,
         example="sudo nodeagent verify-image --root /mnt",

@@ -8,14 +8,14 @@ from pathlib import Path
 from typing import Any
 
 from nodeagent.commands.arguments import require_root
-from nodeagent.commands.parser import add_verb
+from nodeagent.commands.parser import add_command
 from nodeagent.core import paths
 from nodeagent.core.errors import Exit
 
 
-def add_to(verbs: Any) -> None:
-    parser = add_verb(
-        verbs,
+def add_to(commands: Any) -> None:
+    parser = add_command(
+        commands,
         "install",
         run,
         example="sudo nodeagent install --spec node.yaml --secrets secrets.json",

@@ -1,4 +1,4 @@
-"""The verb `leave`: take this node out of its cluster.
+"""The command `leave`: take this node out of its cluster.
 
 It is the agent's loop with one step in place of all others, `agent/leave.py`. That step drains the
 node and takes it out of the Swarm and out of Consul. Each round starts from the observed state, so
@@ -15,13 +15,13 @@ from typing import Any
 
 from nodeagent.agent.operations.progress import ProgressPrinter
 from nodeagent.commands.arguments import add_spec_option, require_root, require_spec_file, seconds
-from nodeagent.commands.parser import add_verb
+from nodeagent.commands.parser import add_command
 from nodeagent.core.errors import HostError, SpecError
 
 
-def add_to(verbs: Any) -> None:
-    parser = add_verb(
-        verbs,
+def add_to(commands: Any) -> None:
+    parser = add_command(
+        commands,
         "leave",
         run,
         about="take this node out of its cluster; if interrupted, run it again to continue",

@@ -1,4 +1,4 @@
-"""The verb `logs`: show the journal of the agent, Consul or the Engine, of one node or of all."""
+"""The command `logs`: show the journal of the agent, Consul or Docker, on one node or all."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from nodeagent.commands.cluster_argument import (
     is_node,
     open_cluster,
 )
-from nodeagent.commands.parser import add_verb
+from nodeagent.commands.parser import add_command
 from nodeagent.core import paths
 from nodeagent.core.control_characters import one_line, sanitize
 from nodeagent.core.errors import Exit, HostError
@@ -40,8 +40,8 @@ _CURSOR = re.compile(r"-- cursor: ([0-9a-z=;]{1,500})")
 RunCommands = Callable[[Mapping[str, Sequence[str]]], Iterable[tuple[str, Event]]]
 
 
-def add_to(verbs: Any) -> None:
-    parser = add_verb(verbs, "logs", run, example="nodeagent logs demo --since 2h")
+def add_to(commands: Any) -> None:
+    parser = add_command(commands, "logs", run, example="nodeagent logs demo --since 2h")
     add_cluster_argument(parser, is_optional=True)
     add_node_option(parser, "only this node; default: all, merged by time")
     parser.add_argument("--unit", choices=UNITS, default="agent", help="whose log; default agent")

@@ -1,4 +1,12 @@
-"""Prints the verbs' messages: wrapped, with progress in place, on a terminal; else as they are."""
+"""Prints the commands' messages.
+
+On a terminal, a message is wrapped between words, each command in it gets its own line, and
+progress is updated in place. Pipes, the journal and other releases receive it unchanged, as one
+line.
+
+Commands are recognised by their form, since many arrive in text from another machine. A command
+that is not recognised is simply wrapped like the words around it.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +16,7 @@ import textwrap
 import threading
 from collections.abc import Iterator
 
-from nodeagent.commands.verbs import VERBS
+from nodeagent.commands.command_table import COMMANDS
 from nodeagent.core.progress import Done, Progress
 from nodeagent.core.wrap_text import wrap_command
 from nodeagent.machine import standard_streams, terminal
@@ -47,7 +55,7 @@ def say_on_stderr(message: str) -> None:
 
 MIN_LONG_HINT_CHARACTERS = 40
 _PROGRAMS = (
-    rf"nodeagent (?:--help|{'|'.join(VERBS)})(?![\w-])",
+    rf"nodeagent (?:--help|{'|'.join(COMMANDS)})(?![\w-])",
     r"ssh (?:-|\S+@)",
     r"docker (?:--|context |node |service |stack |swarm |volume |login\b)",
     r"systemctl (?:start|stop|restart|enable|disable|unmask) ",

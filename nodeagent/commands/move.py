@@ -1,4 +1,4 @@
-"""The verb `move`: move a service with its volumes to another node."""
+"""The command `move`: move a service with its volumes to another node."""
 
 from __future__ import annotations
 
@@ -14,14 +14,16 @@ from nodeagent.commands.cluster_argument import (
     open_cluster,
 )
 from nodeagent.commands.messages import say
-from nodeagent.commands.parser import add_verb
+from nodeagent.commands.parser import add_command
 from nodeagent.commands.restore import add_relay_options, question_for
 from nodeagent.core.errors import Exit, UsageError
 from nodeagent.machine.terminal import can_ask
 
 
-def add_to(verbs: Any) -> None:
-    parser = add_verb(verbs, "move", run, example="nodeagent move demo site_db worker2 --plan")
+def add_to(commands: Any) -> None:
+    parser = add_command(
+        commands, "move", run, example="nodeagent move demo site_db worker2 --plan"
+    )
     parser.allows_options_between_positionals = True
     about = "a cluster's directory; on a server, the cluster's name"
     parser.add_argument("directory", metavar="CLUSTER", help=about)

@@ -1,4 +1,4 @@
-"""The parser of the command line and of each verb, and the text of `nodeagent --help`."""
+"""The parser of the command line and of each command, and the text of `nodeagent --help`."""
 
 from __future__ import annotations
 
@@ -8,31 +8,31 @@ from importlib import import_module
 from typing import Any, NamedTuple, NoReturn
 
 from nodeagent import __build__, __version__
-from nodeagent.commands.verbs import (
-    EVERYDAY_VERBS,
+from nodeagent.commands.command_table import (
+    COMMANDS,
+    EVERYDAY_COMMANDS,
     FORMER_NAMES,
     GROUPS,
-    INTERNAL_VERBS,
-    PUBLIC_VERBS,
-    VERBS,
+    INTERNAL_COMMANDS,
+    PUBLIC_COMMANDS,
 )
 
 # -- The parser of the whole command line, and the text of `nodeagent --help`.
 
-USAGE = "nodeagent [-v] VERB ..."
+USAGE = "nodeagent [-v] COMMAND ..."
 SUMMARY = "Creates and manages a Docker Swarm cluster, with Consul, on Linux machines."
 INTRODUCTION = """\
 Begin with `nodeagent bootstrap demo machines.txt`, which creates the directory
-demo/. The other verbs take that directory, as in `nodeagent status demo`."""
-MORE_HELP = "`nodeagent help VERB` shows a verb's options, and `help --all` all verbs."
-#: For the help of a verb that commands/relay.py runs, by where it does.
+demo/. The other commands take that directory, as in `nodeagent status demo`."""
+MORE_HELP = "Use `nodeagent help COMMAND` for options, and `help --all` for all commands."
+#: For the help of a command that commands/relay.py runs, by where it does.
 RELAY_HELP = """\
 With a cluster's directory as its first argument, this runs over SSH on
 {}, or on the node that --node NAME names."""
 OPTIONS = """\
 options:
-  -h, --help     show this help; after a verb, its options and an example
-  -v, --verbose  log more; before or after the verb
+  -h, --help     show this help; after a command, its options and an example
+  -v, --verbose  log more; before or after the command
   --version      show the version of nodeagent"""
 EXIT_CODES = """\
     0  done, or ready
@@ -59,22 +59,22 @@ class Parser(argparse.ArgumentParser):
     # argparse fills all optional positionals at the first one, and would reject the NODE in
     # `drain demo --back NODE`.
     allows_options_between_positionals = False
-    takes_command = False  # the words after `--` are the argument `command`
+    takes_remote_command = False  # the words after `--` are the argument `command`
     _is_parsing_intermixed = False
 
-    def verb_parsers(self) -> Mapping[str, Parser]:
-        """Return the parsers of the verbs that were added below this one, by name."""
+    def command_parsers(self) -> Mapping[str, Parser]:
+        """Return the parsers of the commands that were added below this one, by name."""
         for action in self._actions:
             if isinstance(action, argparse._SubParsersAction):
                 return action.choices
         return {}
 
-    def verb_names(self) -> Sequence[str]:
-        """Return the verbs that people can type after this parser's own words."""
-        return list(self.verb_parsers())
+    def command_names(self) -> Sequence[str]:
+        """Return the commands that people can type after this parser's own words."""
+        return list(self.command_parsers())
 
     def parse_known_args(self, args: Any = None, namespace: Any = None) -> Any:
-        """Parse a verb's arguments, and reject unknown ones here, where its options are known.
+        """Parse a command's arguments, and reject unknown ones here, where its options are known.
 
         The former names of options are replaced first. As hidden options they would appear in error
         messages.
@@ -84,7 +84,7 @@ class Parser(argparse.ArgumentParser):
         if self.rewrite_former_words:
             args = self.rewrite_former_words(args)
         command: list[str] = []
-        if self.takes_command and "--" in args:
+        if self.takes_remote_command and "--" in args:
             args, command = args[: args.index("--")], args[args.index("--") + 1 :]
         if self.former_options:
             args = [self._with_current_name(word) for word in args]
@@ -94,7 +94,7 @@ class Parser(argparse.ArgumentParser):
             namespace, unknown_words = super().parse_known_args(args, namespace)
         if unknown_words:
             self.error(self._unknown_words_message(unknown_words))
-        if self.takes_command:
+        if self.takes_remote_command:
             namespace.command = command
         return namespace, []
 
@@ -120,26 +120,26 @@ class Parser(argparse.ArgumentParser):
         return super()._get_option_tuples(option_string)[:1]
 
     def _check_value(self, action: argparse.Action, value: Any) -> None:
-        """Reject a word that is none of the choices; argparse's message would list all verbs."""
+        """Reject a word that is none of the choices; argparse's message would list all commands."""
         if action.choices is None or value in action.choices:
             return
         from nodeagent.commands.suggestions import did_you_mean
 
         if isinstance(action, argparse._SubParsersAction):
-            self.error(self.unknown_verb_message(value))
+            self.error(self.unknown_command_message(value))
         choices = [str(choice) for choice in action.choices]
         hint = did_you_mean(str(value), choices) or f" (choose from {', '.join(choices)})"
         raise argparse.ArgumentError(action, f"invalid choice: {value!r}{hint}")
 
-    def unknown_verb_message(self, word: str) -> str:
+    def unknown_command_message(self, word: str) -> str:
         from nodeagent.commands.suggestions import did_you_mean
 
-        return f"there is no verb {word!r}{did_you_mean(word, self.verb_names())}"
+        return f"there is no command {word!r}{did_you_mean(word, self.command_names())}"
 
     def _unknown_words_message(self, words: Sequence[str]) -> str:
         from nodeagent.commands.suggestions import COMMANDS_FOR_A_CLUSTER, did_you_mean
 
-        if self.takes_command:
+        if self.takes_remote_command:
             return f"the command has to follow -- ({self.epilog})"
         for word in words:
             if word.startswith("-") and word.strip("-"):
@@ -147,64 +147,68 @@ class Parser(argparse.ArgumentParser):
                 hint = did_you_mean(option, self._option_string_actions)
                 return f"there is no option {option}{hint}"
         message = f"too many arguments: {' '.join(words)}"
-        command = COMMANDS_FOR_A_CLUSTER.get(self._verb)
-        if command and self._verb != "user-data":
-            message += f" ({self._verb} works on this node alone; for a cluster: {command})"
+        command = COMMANDS_FOR_A_CLUSTER.get(self._command_name)
+        if command and self._command_name != "user-data":
+            message += f" ({self._command_name} works on this node alone; for a cluster: {command})"
         return message
 
     @property
-    def _verb(self) -> str:
+    def _command_name(self) -> str:
         return self.prog.removeprefix("nodeagent ")
 
     def error(self, message: str) -> NoReturn:
         from nodeagent.commands.suggestions import COMMANDS_ON_A_NODE
 
-        command = COMMANDS_ON_A_NODE.get(self._verb)
+        command = COMMANDS_ON_A_NODE.get(self._command_name)
         if command and "arguments are required: CLUSTER" in message:  # argparse's words
             message += f" (on a node, for that node alone: {command})"
         super().error(f"{message}; see {self.prog} --help")
 
 
 class _MainParser(Parser):
-    """Lists the verbs from their table, since argparse has no groups for them."""
+    """Lists the commands from their table, since argparse has no groups for them."""
 
     def format_help(self) -> str:
-        verbs = "\n".join(f"  {name:<10} {VERBS[name].about}" for name in EVERYDAY_VERBS)
-        return f"usage: {USAGE}\n\n{verbs}\n\n{INTRODUCTION}\n{MORE_HELP}\n"
+        commands = "\n".join(f"  {name:<10} {COMMANDS[name].about}" for name in EVERYDAY_COMMANDS)
+        return f"usage: {USAGE}\n\n{commands}\n\n{INTRODUCTION}\n{MORE_HELP}\n"
 
-    def verb_names(self) -> Sequence[str]:
-        return list(PUBLIC_VERBS)
+    def command_names(self) -> Sequence[str]:
+        return list(PUBLIC_COMMANDS)
 
 
 def full_help() -> str:
     """Return what `help --all` prints."""
     sections = [f"usage: {USAGE}", SUMMARY, INTRODUCTION]
-    for title, verbs in GROUPS.items():
-        lines = [f"  {name:<13} {verb.about}" for name, verb in verbs.items()]
+    for title, commands in GROUPS.items():
+        lines = [f"  {name:<13} {command.about}" for name, command in commands.items()]
         sections.append("\n".join((f"{title}:", *lines)))
     sections += [OPTIONS, f"exit codes:\n{EXIT_CODES}"]
     return "\n\n".join(sections) + "\n"
 
 
 def make_parser(argv: Sequence[str] | None = None) -> Parser:
-    """Return the parser of the whole command line; with `argv`, only of the verb that it names."""
+    """Return the main parser. With `argv`, only the command named there is loaded."""
     parser = _MainParser(prog="nodeagent", usage=USAGE, description=SUMMARY)
     parser.add_argument(
-        "--version", action="version", version=version_line(), help=VERBS["version"].about
+        "--version", action="version", version=version_line(), help=COMMANDS["version"].about
     )
     parser.add_argument("-v", "--verbose", action="store_true", help="log more")
-    verbs = parser.add_subparsers(
-        title="verbs", dest="verb", metavar="VERB", prog="nodeagent", parser_class=Parser
+    commands = parser.add_subparsers(
+        title="commands",
+        dest="command_name",
+        metavar="COMMAND",
+        prog="nodeagent",
+        parser_class=Parser,
     )
-    names = list(VERBS) if argv is None else [word for word in argv if _is_operand(word)][:1]
+    names = list(COMMANDS) if argv is None else [word for word in argv if _is_operand(word)][:1]
     for name in names:
-        if name in VERBS and name not in verbs.choices:  # a module may add several verbs
-            import_module(f"nodeagent.commands.{VERBS[name].module}").add_to(verbs)
+        if name in COMMANDS and name not in commands.choices:  # a module may add several commands
+            import_module(f"nodeagent.commands.{COMMANDS[name].module}").add_to(commands)
     return parser
 
 
-def with_current_verb(argv: Sequence[str]) -> Sequence[str]:
-    """Replace a former name of the verb, which is the first non-option, with its current name."""
+def with_current_command(argv: Sequence[str]) -> Sequence[str]:
+    """Replace a command's former name, in the first non-option, with its current name."""
     for position, word in enumerate(argv):
         if _is_operand(word):
             return [*argv[:position], FORMER_NAMES.get(word, word), *argv[position + 1 :]]
@@ -221,9 +225,9 @@ def version_line() -> str:
     return f"nodeagent {__version__}{build}"
 
 
-# -- The parser class that all verbs share, and `add_verb`.
+# -- The parser class that all commands share, and `add_command`.
 
-Run = Callable[[argparse.Namespace], int]  # runs a verb and returns its exit code
+Run = Callable[[argparse.Namespace], int]  # runs a command and returns its exit code
 
 
 class FormerOption(NamedTuple):
@@ -234,27 +238,29 @@ class FormerOption(NamedTuple):
     current_name: str
 
 
-def add_verb(verbs: Any, name: str, run: Run | None, *, example: str, about: str = "") -> Parser:
-    """Add a verb to what `add_subparsers` returned, and return its parser, for its options.
+def add_command(
+    commands: Any, name: str, run: Run | None, *, example: str, about: str = ""
+) -> Parser:
+    """Add a command to what `add_subparsers` returned, and return its parser, for its options.
 
-    `run` gets the parsed arguments and returns the exit code; None for a verb that has verbs of its
-    own. `example` is shown at the end of the verb's help, and is a command that works. `about`
-    describes a sub-verb, or says more than a verb's line in commands/verbs.py.
+    `run` receives the parsed arguments and returns the exit code. It is None for a command that has
+    subcommands. `example` is a working command line, shown at the end of the help. `about`
+    describes a subcommand, or replaces the command's summary from commands/command_table.py.
 
     Add a new option after those that are released: the first one gets an ambiguous abbreviation.
     """
-    about = about or VERBS[name].about
+    about = about or COMMANDS[name].about
     description = f"{about[0].upper()}{about[1:]}."
-    if name in VERBS and VERBS[name].with_cluster in ("a server", "all nodes"):
-        description += f"\n\n{RELAY_HELP.format(VERBS[name].with_cluster)}"
-    parser: Parser = verbs.add_parser(
+    if name in COMMANDS and COMMANDS[name].with_cluster in ("a server", "all nodes"):
+        description += f"\n\n{RELAY_HELP.format(COMMANDS[name].with_cluster)}"
+    parser: Parser = commands.add_parser(
         name,
-        help=argparse.SUPPRESS if name in INTERNAL_VERBS else about,
+        help=argparse.SUPPRESS if name in INTERNAL_COMMANDS else about,
         description=description,
         formatter_class=argparse.RawDescriptionHelpFormatter,
         epilog=f"example: {example}",
     )
-    # `nodeagent --help` describes it. With a default, it would overwrite a -v before the verb.
+    # `nodeagent --help` describes it. With a default, it would overwrite a -v before the command.
     parser.add_argument(
         "-v", "--verbose", action="store_true", default=argparse.SUPPRESS, help=argparse.SUPPRESS
     )

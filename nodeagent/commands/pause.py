@@ -1,4 +1,4 @@
-"""The verbs `pause` and `resume`: the agent watches for a while, and changes nothing.
+"""The commands `pause` and `resume`: the agent watches for a while, and changes nothing.
 
 A marker file pauses the agent; see `agent/converge/pause.py`.
 """
@@ -10,21 +10,21 @@ import os
 from typing import Any
 
 from nodeagent.commands.arguments import require_root
-from nodeagent.commands.parser import add_verb
+from nodeagent.commands.parser import add_command
 from nodeagent.core import paths
 from nodeagent.core.errors import Exit
 
 
-def add_to(verbs: Any) -> None:
-    parser = add_verb(
-        verbs,
+def add_to(commands: Any) -> None:
+    parser = add_command(
+        commands,
         "pause",
         run_pause,
         example="sudo nodeagent pause looking into slow disks",
     )
     parser.add_argument("reason", nargs="*", metavar="REASON", help="why; shown with the status")
-    add_verb(
-        verbs,
+    add_command(
+        commands,
         "resume",
         run_resume,
         example="sudo nodeagent resume",

@@ -1,4 +1,4 @@
-"""The verb `plan`: show what `apply` would change.
+"""The command `plan`: show what `apply` would change.
 
 It asks each step for its plan and makes no change. So it can only report on steps whose
 requirements are done: the effects of a change that was not made are unknown.
@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from nodeagent.commands.arguments import add_spec_option, require_root
-from nodeagent.commands.parser import add_verb
+from nodeagent.commands.parser import add_command
 from nodeagent.core import paths, wrap_text
 from nodeagent.core.errors import Exit, HostError
 from nodeagent.shared.reports.node_status import SCHEMA_VERSION, pause_notice
@@ -24,9 +24,9 @@ if TYPE_CHECKING:
     from nodeagent.machine.model import JsonObject
 
 
-def add_to(verbs: Any) -> None:
-    parser = add_verb(
-        verbs,
+def add_to(commands: Any) -> None:
+    parser = add_command(
+        commands,
         "plan",
         run,
         example="sudo nodeagent plan",

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from nodeagent.commands.arguments import seconds
 from nodeagent.commands.cluster_argument import add_cluster_argument, open_cluster
 from nodeagent.commands.file_arguments import release_finder
-from nodeagent.commands.parser import add_verb
+from nodeagent.commands.parser import add_command
 from nodeagent.laptop.ssh.parallel import PUSH_TIMEOUT_S
 
 if TYPE_CHECKING:
@@ -19,8 +19,8 @@ if TYPE_CHECKING:
     from nodeagent.laptop.ssh.cluster import RemoteCluster
 
 
-def add_to(verbs: Any) -> None:
-    parser = add_verb(verbs, "push", run, example="nodeagent push demo --plan")
+def add_to(commands: Any) -> None:
+    parser = add_command(commands, "push", run, example="nodeagent push demo --plan")
     add_cluster_argument(parser)
     about = "show what would change on which node; change nothing"
     parser.add_argument("--plan", action="store_true", help=about)

@@ -8,14 +8,14 @@ from typing import Any
 
 from nodeagent.commands.arguments import PLAN_HELP, seconds
 from nodeagent.commands.cluster_argument import add_cluster_argument, open_cluster
-from nodeagent.commands.parser import add_verb
+from nodeagent.commands.parser import add_command
 from nodeagent.machine.terminal import confirm
 
 TIMEOUT_S = 900.0  # enough for the firmware of a large machine
 
 
-def add_to(verbs: Any) -> None:
-    parser = add_verb(verbs, "reboot", run, example="nodeagent reboot demo worker1")
+def add_to(commands: Any) -> None:
+    parser = add_command(commands, "reboot", run, example="nodeagent reboot demo worker1")
     parser.allows_options_between_positionals = True
     add_cluster_argument(parser)
     about = "names in the cluster's machines.txt; default: all"

@@ -12,12 +12,12 @@ from nodeagent.commands.cluster_argument import (
     open_cluster,
     refuse_options,
 )
-from nodeagent.commands.parser import add_verb
+from nodeagent.commands.parser import add_command
 from nodeagent.core.errors import Exit, UsageError
 
 
-def add_to(verbs: Any) -> None:
-    parser = add_verb(verbs, "recover", run, example="nodeagent recover demo --plan")
+def add_to(commands: Any) -> None:
+    parser = add_command(commands, "recover", run, example="nodeagent recover demo --plan")
     add_cluster_argument(parser, is_optional=True)
     parser.add_argument(
         "--gone",

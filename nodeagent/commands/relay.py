@@ -1,8 +1,9 @@
-"""What a verb for one machine does when it is given a cluster's directory.
+"""Handles a single-node command that is given a cluster directory.
 
-It runs over SSH on the nodes that commands/verbs.py names, or is refused with the command that
-does the same there. So no such verb takes the directory for an argument of its own, and then
-changes the owner's computer.
+Depending on its entry in commands/command_table.py, the command is either relayed to nodes over
+SSH, or refused with a pointer to the equivalent cluster command. This happens before the command's
+own code runs, so that it cannot mistake the directory for one of its arguments and then change the
+user's computer.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from nodeagent.commands.cluster_argument import is_cluster_directory, open_cluster
-from nodeagent.commands.verbs import PUBLIC_VERBS
+from nodeagent.commands.command_table import PUBLIC_COMMANDS
 from nodeagent.core.errors import Exit, UsageError
 
 STATE_AFTER = {"pause": "paused", "resume": "not paused"}
@@ -28,62 +29,62 @@ class Relay(NamedTuple):
     words: list[str]  # the rest, which is the command line on a node
 
     def run(self, arguments: argparse.Namespace) -> int:
-        """Run the verb on its nodes; `arguments` are the words, as this release parses them."""
+        """Run the command on its nodes; `arguments` are the words, as this release parses them."""
         from nodeagent.commands.secrets import confirm_forget
         from nodeagent.laptop import relay
         from nodeagent.laptop.status import describe_unlisted, find_server, find_unlisted_nodes
 
-        verb, words = arguments.verb, list(self.words)
-        sub_verb = getattr(arguments, "of_secrets", "")
+        command, words = arguments.command_name, list(self.words)
+        subcommand = getattr(arguments, "of_secrets", "")
         if getattr(arguments, "svg", None) not in (None, Path("-")):
             raise UsageError("--svg would write its file on a node: use --svg - > FILE")
         cluster = open_cluster(self.directory)
         machines = [cluster.machine(self.node)] if self.node else list(cluster.machines)
-        if PUBLIC_VERBS[verb].with_cluster == "all nodes":
-            exit_code = relay.run_on_each(cluster, machines, words, STATE_AFTER[verb])
+        if PUBLIC_COMMANDS[command].with_cluster == "all nodes":
+            exit_code = relay.run_on_each(cluster, machines, words, STATE_AFTER[command])
             if unlisted := {} if self.node else find_unlisted_nodes(cluster, cluster.servers):
                 cluster.say(describe_unlisted(cluster, unlisted, "not changed"))
-            if verb == "pause":
+            if command == "pause":
                 option = ["--node", self.node] if self.node else []
                 cluster.say(f"To end the pause: {cluster.directory.command('resume', *option)}")
             return exit_code
 
         machine = machines[0] if self.node else find_server(cluster)[0]
-        if verb == "consul":
+        if command == "consul":
             return relay.run_consul(cluster, machine, arguments.words)
-        if verb == "timeline" and not (self.node or arguments.cluster or arguments.boot):
+        if command == "timeline" and not (self.node or arguments.cluster or arguments.boot):
             words.append("--cluster")
-        if sub_verb == "forget":  # the server has no terminal on which to ask
+        if subcommand == "forget":  # the server has no terminal on which to ask
             confirm_forget(arguments)
         exit_code = relay.run_on(cluster, machine, words)
-        if sub_verb == "rotate" and exit_code == Exit.OK:
+        if subcommand == "rotate" and exit_code == Exit.OK:
             push = cluster.directory.command("push")
             cluster.say(f"To renew the directory's keys and user-data: {push}")
         return exit_code
 
 
 def find_relay(argv: Sequence[str]) -> Relay | None:
-    """Return None unless this is a verb for one machine, with a cluster's directory.
+    """Return None unless this is a command for one machine, with a cluster's directory.
 
-    Raises UsageError if that verb is not relayed, or if --node is empty.
+    Raises UsageError if that command is not relayed, or if --node is empty.
     """
     operands = [word for word in argv if not word.startswith("-")]
-    verb = PUBLIC_VERBS.get(operands[0]) if operands else None
-    if verb is None or verb.with_cluster == "own":
+    command = PUBLIC_COMMANDS.get(operands[0]) if operands else None
+    if command is None or command.with_cluster == "own":
         return None
     words, node = _without_node_option(argv)
     operands = _operands(words)[1:]
     # A reason for a pause and Consul's arguments can be any words.
-    candidates = operands[:1] if verb.takes_any_words else operands
+    candidates = operands[:1] if command.takes_any_words else operands
     directory = next((word for word in candidates if is_cluster_directory(Path(word))), None)
     if directory is None:
         return None
     if node == "":  # probably an unset variable, which must not select all nodes
         raise UsageError("--node needs the name of a node")
-    position = next(index for index, word in enumerate(words) if word in PUBLIC_VERBS)
+    position = next(index for index, word in enumerate(words) if word in PUBLIC_COMMANDS)
     del words[words.index(directory, position + 1)]
     relay = Relay(Path(directory), node, words[position:])
-    if verb.with_cluster == "refused" or _operands(relay.words)[:2] == ["secrets", "new"]:
+    if command.with_cluster == "refused" or _operands(relay.words)[:2] == ["secrets", "new"]:
         raise _refusal(relay)
     return relay
 
@@ -111,15 +112,15 @@ def _refusal(relay: Relay) -> UsageError:
 
     from nodeagent.commands.suggestions import COMMANDS_FOR_A_CLUSTER
 
-    verb = relay.words[0]
+    name = relay.words[0]
     directory = shlex.quote(str(relay.directory))
     node = [relay.node] if relay.node else []
     on_node = shlex.join(
         ["nodeagent", "ssh", str(relay.directory), *node, "--", "nodeagent", *relay.words]
     )
     # For one node, it must not be the command that resets them all.
-    command = COMMANDS_FOR_A_CLUSTER.get("leave" if verb == "reset" and node else verb, "")
+    command = COMMANDS_FOR_A_CLUSTER.get("leave" if name == "reset" and node else name, "")
     command = command.replace("NODE", shlex.join(node) or "NODE").replace("CLUSTER", directory)
     command = command or on_node
-    verb = "secrets new" if verb == "secrets" else verb
-    return UsageError(f"{verb} takes no cluster's directory; for that cluster: {command}")
+    name = "secrets new" if name == "secrets" else name
+    return UsageError(f"{name} takes no cluster's directory; for that cluster: {command}")

@@ -8,14 +8,14 @@ from typing import Any
 
 from nodeagent.commands.arguments import PLAN_HELP
 from nodeagent.commands.cluster_argument import add_cluster_argument, open_cluster
-from nodeagent.commands.parser import add_verb
+from nodeagent.commands.parser import add_command
 from nodeagent.commands.push import make_pusher
 from nodeagent.core.errors import Exit
 from nodeagent.machine.terminal import confirm
 
 
-def add_to(verbs: Any) -> None:
-    parser = add_verb(verbs, "remove", run, example="nodeagent remove demo worker2")
+def add_to(commands: Any) -> None:
+    parser = add_command(commands, "remove", run, example="nodeagent remove demo worker2")
     add_cluster_argument(parser)
     parser.add_argument("node", metavar="NODE", help="its name in the cluster's machines.txt")
     about = "the machine is destroyed: take it off the list, or, if unlisted, out of the Swarm"

@@ -7,13 +7,13 @@ from typing import Any
 
 from nodeagent.commands.arguments import require_root
 from nodeagent.commands.messages import say
-from nodeagent.commands.parser import add_verb
+from nodeagent.commands.parser import add_command
 from nodeagent.core import paths
 
 
-def add_to(verbs: Any) -> None:
-    parser = add_verb(
-        verbs,
+def add_to(commands: Any) -> None:
+    parser = add_command(
+        commands,
         "reset",
         run,
         example="sudo nodeagent leave; sudo nodeagent reset",

@@ -1,4 +1,4 @@
-"""The verb `restore`: list what can be restored, or restore a service, an object or the cluster."""
+"""The command `restore`: list the backups, or restore a service, an object or the cluster."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from nodeagent.commands.cluster_argument import (
     refuse_options,
 )
 from nodeagent.commands.messages import say, say_on_stderr
-from nodeagent.commands.parser import add_verb
+from nodeagent.commands.parser import add_command
 from nodeagent.core.errors import Exit, RefusedError, UsageError
 from nodeagent.machine.terminal import can_ask, confirm
 
@@ -37,8 +37,8 @@ USAGE = """\
                          [--rehearse] [--file FILE] [--plan]"""
 
 
-def add_to(verbs: Any) -> None:
-    parser = add_verb(verbs, "restore", run, example="nodeagent restore demo site_db --plan")
+def add_to(commands: Any) -> None:
+    parser = add_command(commands, "restore", run, example="nodeagent restore demo site_db --plan")
     parser.usage = USAGE
     parser.allows_options_between_positionals = True
     # A word, and no path: on a server it is WHAT, in which `volume//srv` has to keep its slashes.

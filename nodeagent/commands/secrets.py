@@ -1,4 +1,4 @@
-"""The verb `secrets` and its sub-verbs: `new`, `rotate` and `forget`.
+"""The command `secrets` and its subcommands: `new`, `rotate` and `forget`.
 
 `new` works anywhere and writes a file. The other two change the running cluster whose server they
 run on.
@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from nodeagent.commands.arguments import require_root
-from nodeagent.commands.parser import add_verb
+from nodeagent.commands.parser import add_command
 from nodeagent.core import paths
 from nodeagent.core.errors import Exit, UsageError
 from nodeagent.machine.terminal import confirm
@@ -22,18 +22,18 @@ if TYPE_CHECKING:
     from nodeagent.spec.spec import Spec
 
 
-def add_to(verbs: Any) -> None:
-    parser = add_verb(
-        verbs,
+def add_to(commands: Any) -> None:
+    parser = add_command(
+        commands,
         "secrets",
         None,
         example="nodeagent secrets new secrets.json",
     )
-    sub_verbs = parser.add_subparsers(
-        title="verbs", dest="of_secrets", required=True, metavar="VERB"
+    subcommands = parser.add_subparsers(
+        title="commands", dest="of_secrets", required=True, metavar="COMMAND"
     )
-    new = add_verb(
-        sub_verbs,
+    new = add_command(
+        subcommands,
         "new",
         run_new,
         about="write a new cluster's keys to a file",
@@ -42,8 +42,8 @@ def add_to(verbs: Any) -> None:
     about = "which must not exist yet, and gets mode 600; - for stdout"
     new.add_argument("file", type=Path, metavar="FILE", help=about)
 
-    rotate = add_verb(
-        sub_verbs,
+    rotate = add_command(
+        subcommands,
         "rotate",
         run_rotate,
         about="change keys of the running cluster, on a server; if interrupted, run it again",
@@ -64,8 +64,8 @@ def add_to(verbs: Any) -> None:
         help="do not wait for this node, which is gone: it needs new keys if it comes back",
     )
 
-    forget = add_verb(
-        sub_verbs,
+    forget = add_command(
+        subcommands,
         "forget",
         run_forget,
         about="on a server: revoke a lost node's token, so that a new one can have its name",
@@ -129,12 +129,12 @@ def confirm_forget(arguments: argparse.Namespace) -> None:
     confirm(question, is_confirmed=arguments.yes)
 
 
-def _secured_server(verb: str) -> tuple[Spec, Host]:
+def _secured_server(command: str) -> tuple[Spec, Host]:
     """Return this node's spec and host.
 
     Raises NotRootError, and UsageError anywhere but on a server of a secured cluster.
     """
-    require_root(verb)
+    require_root(command)
     from nodeagent.machine.local_host import local_host
     from nodeagent.spec import spec
 

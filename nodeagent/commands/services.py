@@ -1,4 +1,4 @@
-"""The verb `services`: list the users' services in the cluster, as Consul has them.
+"""The command `services`: list the users' services in the cluster, as Consul has them.
 
 Consul lets anybody read this, so no token is needed. The services that describe the cluster itself
 are left out. Root on a worker controls what Consul has about that worker's containers, so all of it
@@ -14,7 +14,7 @@ import urllib.parse
 from typing import TYPE_CHECKING, Any
 
 from nodeagent.commands.arguments import require_node
-from nodeagent.commands.parser import add_verb
+from nodeagent.commands.parser import add_command
 from nodeagent.core import port_numbers, wrap_text
 from nodeagent.core.control_characters import one_line_each
 from nodeagent.core.errors import Exit, HostError
@@ -40,9 +40,9 @@ NO_SERVICES_MESSAGE = (
 )
 
 
-def add_to(verbs: Any) -> None:
-    parser = add_verb(
-        verbs,
+def add_to(commands: Any) -> None:
+    parser = add_command(
+        commands,
         "services",
         run,
         example="nodeagent services",

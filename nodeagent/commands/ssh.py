@@ -7,7 +7,7 @@ import sys
 from typing import Any
 
 from nodeagent.commands.cluster_argument import add_cluster_argument, open_cluster
-from nodeagent.commands.parser import add_verb
+from nodeagent.commands.parser import add_command
 
 COMMAND_HELP = """
 COMMAND follows --, and is a shell if it is left out. It gets its arguments
@@ -15,15 +15,15 @@ unchanged, this computer's input, and a terminal if there is one. Its exit code
 is passed on."""
 
 
-def add_to(verbs: Any) -> None:
-    ssh = add_verb(verbs, "ssh", run_ssh, example="nodeagent ssh demo worker1 -- df -h")
+def add_to(commands: Any) -> None:
+    ssh = add_command(commands, "ssh", run_ssh, example="nodeagent ssh demo worker1 -- df -h")
     ssh.usage = "%(prog)s [-h] CLUSTER [NODE] [-- COMMAND ...]"
     add_cluster_argument(ssh)
     about = "its name in the cluster's machines.txt; default: a server that answers"
     ssh.add_argument("node", nargs="?", metavar="NODE", help=about)
 
     example = "nodeagent exec demo db -- pg_dump app > app.sql"
-    exec_ = add_verb(verbs, "exec", run_exec, example=example)
+    exec_ = add_command(commands, "exec", run_exec, example=example)
     exec_.usage = "%(prog)s [-h] [--node NAME] CLUSTER SERVICE [-- COMMAND ...]"
     add_cluster_argument(exec_)
     about = "a service, with or without its stack's name; or a task, such as web.2, or its id"
@@ -31,7 +31,7 @@ def add_to(verbs: Any) -> None:
     exec_.add_argument("--node", metavar="NAME", help="take the service's task on this node")
 
     for parser in (ssh, exec_):
-        parser.takes_command = True
+        parser.takes_remote_command = True
         parser.description = f"{parser.description}\n{COMMAND_HELP}"
 
 

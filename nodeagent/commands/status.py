@@ -1,7 +1,7 @@
-"""The verb `status`: show the state of this node or of all, once, until ready, or continuously.
+"""The command `status`: show the state of this node or of all, once, until ready, or continuously.
 
 The agent writes its node's state to a file (`agent/status.py`), and publishes a one-line summary in
-Consul. This verb reads the file, or with `--cluster` Consul, so it needs no root and answers at
+Consul. This command reads the file, or with `--cluster` Consul, so it needs no root and answers at
 once. With `--wait` and `--watch` it reads again and again. With a cluster's directory, it runs
 itself on one of the machines, and formats the JSON here.
 """
@@ -23,7 +23,7 @@ from nodeagent.commands.cluster_argument import (
     check_node_option,
     open_cluster,
 )
-from nodeagent.commands.parser import add_verb
+from nodeagent.commands.parser import add_command
 from nodeagent.core.errors import Exit, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 
@@ -35,9 +35,9 @@ CLUSTER_POLL_S = 1.0  # of Consul
 SSH_POLL_S = 3.0  # each time, nodeagent starts on a node
 
 
-def add_to(verbs: Any) -> None:
-    parser = add_verb(
-        verbs,
+def add_to(commands: Any) -> None:
+    parser = add_command(
+        commands,
         "status",
         run,
         example="nodeagent status --wait --timeout 120",

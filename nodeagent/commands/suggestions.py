@@ -39,13 +39,13 @@ SYNONYMS = {
 }
 
 _LEAVE_AND_RESET = "`sudo nodeagent leave`, then `sudo nodeagent reset`"
-#: For verbs that need a cluster's directory: what does the same on a node.
+#: For commands that need a cluster's directory: what does the same on a node.
 COMMANDS_ON_A_NODE = {
     "push": "`sudo nodeagent apply`",
     "remove": _LEAVE_AND_RESET,
     "uninstall": _LEAVE_AND_RESET,
 }
-#: For verbs that work only on a node: what does the same with a cluster's directory.
+#: For commands that work only on a node: what does the same with a cluster's directory.
 COMMANDS_FOR_A_CLUSTER = {
     "apply": "nodeagent push CLUSTER",
     "plan": "nodeagent push CLUSTER --plan",
@@ -61,7 +61,7 @@ NEGATION = re.compile(r"^(un|de|dis|no-?)|(?<=^with)out")
 
 
 def did_you_mean(typed: str, valid_words: Collection[str]) -> str:
-    """Return ` (did you mean …?)` for a verb, an option or a choice that is not valid, or ""."""
+    """Return ` (did you mean …?)` for a command, an option or a choice that is not valid, or ""."""
     if typed in SYNONYMS:
         closest_word = typed
     else:

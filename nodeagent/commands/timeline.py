@@ -1,4 +1,4 @@
-"""The verb `timeline`: show where the time of a boot went, until the node was ready.
+"""The command `timeline`: show where the time of a boot went, until the node was ready.
 
 `agent/timeline.py` has recorded it, here and in Consul; the second half draws it, for a terminal
 or as an SVG image.
@@ -22,7 +22,7 @@ from typing import Any, NamedTuple
 
 from nodeagent.agent.timeline import MIN_PHASE_SHARE, Boot, Phase
 from nodeagent.commands.arguments import require_node, require_root
-from nodeagent.commands.parser import add_verb
+from nodeagent.commands.parser import add_command
 from nodeagent.core import paths
 from nodeagent.core.errors import Exit, HostError, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
@@ -33,22 +33,22 @@ from nodeagent.shared.reports.diagnose_report import Paint
 MAX_COLUMNS = 80  # at most
 
 
-def add_to(verbs: Any) -> None:
-    verb = add_verb(
-        verbs,
+def add_to(commands: Any) -> None:
+    parser = add_command(
+        commands,
         "timeline",
         run,
         example="sudo nodeagent timeline --cluster --svg boot.svg",
     )
-    shown_boots = verb.add_mutually_exclusive_group()
+    shown_boots = parser.add_mutually_exclusive_group()
     shown_boots.add_argument(
         "--cluster", action="store_true", help="the last boot of every node; on a server"
     )
     shown_boots.add_argument(
         "--boot", type=int, default=0, metavar="N", help="N boots before the last one"
     )
-    verb.add_argument("--json", action="store_true", help="as JSON")
-    verb.add_argument("--svg", type=Path, metavar="FILE", help="draw an SVG image; - for stdout")
+    parser.add_argument("--json", action="store_true", help="as JSON")
+    parser.add_argument("--svg", type=Path, metavar="FILE", help="draw an SVG image; - for stdout")
 
 
 def run(arguments: argparse.Namespace) -> int:

@@ -7,12 +7,12 @@ from typing import Any
 
 from nodeagent.commands.arguments import PLAN_HELP
 from nodeagent.commands.cluster_argument import add_cluster_argument, open_cluster
-from nodeagent.commands.parser import add_verb
+from nodeagent.commands.parser import add_command
 from nodeagent.commands.push import make_pusher
 
 
-def add_to(verbs: Any) -> None:
-    parser = add_verb(verbs, "uninstall", run, example="nodeagent uninstall demo --yes")
+def add_to(commands: Any) -> None:
+    parser = add_command(commands, "uninstall", run, example="nodeagent uninstall demo --yes")
     add_cluster_argument(parser)
     about = "leave out a node that is down; can be repeated"
     parser.add_argument("--without", action="append", default=[], metavar="NODE", help=about)

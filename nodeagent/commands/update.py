@@ -1,4 +1,4 @@
-"""The verb `update`: show which updates are due in the cluster, or request them now."""
+"""The command `update`: show which updates are due in the cluster, or request them now."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from nodeagent.commands.arguments import require_root
 from nodeagent.commands.cluster_argument import add_cluster_argument, open_cluster
-from nodeagent.commands.parser import FormerOption, add_verb
+from nodeagent.commands.parser import FormerOption, add_command
 from nodeagent.core import paths
 from nodeagent.core.errors import Exit, RefusedError, UsageError
 
@@ -21,9 +21,9 @@ if TYPE_CHECKING:
 CHECK_TIMEOUT_S = 600  # how long a check for updates is waited for
 
 
-def add_to(verbs: Any) -> None:
-    parser = add_verb(
-        verbs,
+def add_to(commands: Any) -> None:
+    parser = add_command(
+        commands,
         "update",
         run,
         example="sudo nodeagent update --now",

@@ -1,4 +1,4 @@
-"""The verb `user-data`: generate the cloud-init user-data for new machines.
+"""The command `user-data`: generate the cloud-init user-data for new machines.
 
 With a cluster file it works anywhere. Without one it runs on a server, and asks the running
 cluster. With `--role` the result goes to standard output, for a provider's command line; without it
@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any
 
 from nodeagent.commands.arguments import require_root
 from nodeagent.commands.backup import open_restore_source
-from nodeagent.commands.parser import add_verb
+from nodeagent.commands.parser import add_command
 from nodeagent.core import paths
 from nodeagent.core.errors import Exit, UsageError
 
@@ -33,9 +33,9 @@ log = logging.getLogger(__name__)
 Merge = Callable[[str], str]  # adds the owner's own user-data to ours
 
 
-def add_to(verbs: Any) -> None:
-    parser = add_verb(
-        verbs,
+def add_to(commands: Any) -> None:
+    parser = add_command(
+        commands,
         "user-data",
         run,
         example="nodeagent user-data cluster.yaml",

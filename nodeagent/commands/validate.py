@@ -1,8 +1,8 @@
-"""The verbs `validate` and `schema`: check the owner's files, and print the spec's JSON Schema.
+"""The commands `validate` and `schema`: check the user's files, and print the spec's JSON Schema.
 
-`validate` takes a spec, a cluster file, a cluster's directory or a list of machines. Both verbs
-work on any machine and without root. `validate` reads a file as strictly as the verbs that make new
-machines (`file_arguments.py`), so what it accepts, they accept.
+`validate` takes a spec, a cluster file, a cluster directory or a machine list. Both commands work
+on any machine and without root. `validate` reads a file as strictly as the commands that create
+nodes (see `file_arguments.py`), so they accept whatever it accepts.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from nodeagent.commands.parser import FormerOption, add_verb
+from nodeagent.commands.parser import FormerOption, add_command
 from nodeagent.core import paths
 from nodeagent.core.errors import Exit, Problem, SpecError, UsageError
 
@@ -33,9 +33,9 @@ log = logging.getLogger(__name__)
 ADDED_BY_BOOTSTRAP = {"cluster": "demo", "servers": 1, "address": "eth0", "join": ["10.0.0.1"]}
 
 
-def add_to(verbs: Any) -> None:
-    parser = add_verb(
-        verbs,
+def add_to(commands: Any) -> None:
+    parser = add_command(
+        commands,
         "validate",
         run_validate,
         example="nodeagent validate node.yaml",
@@ -62,8 +62,8 @@ def add_to(verbs: Any) -> None:
         dest="must_try_files",
         help="also fetch what it names by URL, and compare the digests",
     )
-    add_verb(
-        verbs,
+    add_command(
+        commands,
         "schema",
         run_schema,
         example="nodeagent schema > node.schema.json",

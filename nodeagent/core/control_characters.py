@@ -3,7 +3,7 @@
 Much of what nodeagent prints comes from elsewhere: other machines, containers, logs, bundles of
 facts. Control characters in it could make a terminal erase lines, hide text, or inject input. So
 the standard streams pass everything through `sanitize` (machine/standard_streams.py), and
-no verb has to take care of it. The program marks its own sequences with `trusted`, which cannot be
+no command has to handle it. The program marks its own sequences with `trusted`, which cannot be
 forged.
 """
 

@@ -24,7 +24,7 @@ if TYPE_CHECKING:  # the helper process imports this module, and needs no paths
 
 
 class Exit(enum.IntEnum):
-    """Exit codes, the same for every verb; docs/commands.md lists them for users."""
+    """Exit codes, the same for every command; docs/commands.md lists them for users."""
 
     OK = 0
     BUG = 1
@@ -89,7 +89,7 @@ class RefusedError(NodeagentError):
 
 
 class NotRootError(NodeagentError):
-    """The verb needs root."""
+    """The command needs root."""
 
     exit_code = Exit.NOT_ROOT
 
@@ -167,7 +167,7 @@ class LoginError(HostError):
 class WrongMachine(HostError, RefusedError):
     """Another machine answers at a login than the cluster's directory means; it got no command.
 
-    A verb that only reads goes on with the other machines, as after any HostError.
+    A command that only reads goes on with the other machines, as after any HostError.
     """
 
     exit_code = Exit.BLOCKED

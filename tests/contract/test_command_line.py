@@ -164,9 +164,10 @@ def test_status_imports_a_quarter_of_the_program() -> None:
 )
 def test_only_the_typed_verb_is_loaded(argv: list[str], modules: list[str]) -> None:
     script = (
-        "import sys; from nodeagent import cli; from nodeagent.commands.verbs import VERBS\n"
+        "import sys; from nodeagent import cli\n"
+        "from nodeagent.commands.command_table import COMMANDS\n"
         f"parser = cli.make_parser({argv!r})\n"
-        "names = {verb.module for verb in VERBS.values()}\n"
+        "names = {verb.module for verb in COMMANDS.values()}\n"
         "loaded = [name for name in names if f'nodeagent.commands.{name}' in sys.modules]\n"
         "print('uninstall' in parser.format_help(), loaded)"
     )
@@ -190,8 +191,8 @@ def after_run(spec: Path, expression: str) -> str:
     """Exit code and value, in a new process whose `run` ends before its first round."""
     script = (
         "import sys; from pathlib import Path; from nodeagent import cli\n"
-        "from nodeagent.core import paths; from nodeagent.commands import internal_verbs\n"
-        "internal_verbs.require_root = lambda _: None\n"
+        "from nodeagent.core import paths; from nodeagent.commands import internal_commands\n"
+        "internal_commands.require_root = lambda _: None\n"
         "paths.AGENT_LOCK = Path('/dev/null/alive')\n"
         f"code = cli.main(['run', '--spec', {str(spec)!r}])\n"
         "from nodeagent.machine.process import helper_process\n"

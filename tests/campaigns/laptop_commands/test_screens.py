@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from nodeagent.commands.verbs import GROUPS
+from nodeagent.commands.command_table import GROUPS
 from nodeagent.core.errors import Exit
 from tests.lab.clusters import cluster
 from tests.lab.faults.trials.limits import FILLS_SHM

@@ -1,4 +1,4 @@
-"""The command line: help, exit codes, and what each verb prints."""
+"""The command line: help, exit codes, and what each command prints."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ from nodeagent.agent.converge.cycle import Cycle, StepResult
 from nodeagent.agent.status import StatusFile
 from nodeagent.agent.step_order import STEPS
 from nodeagent.cli import main
-from nodeagent.commands import parser as parser_verb
-from nodeagent.commands import verbs
+from nodeagent.commands import command_table
+from nodeagent.commands import parser as parser_module
 from nodeagent.commands.arguments import require_root
 from nodeagent.commands.parser import Parser
 from nodeagent.core import paths
@@ -38,7 +38,7 @@ from tools import reference
 
 SECURED = SPEC.replace("role: server\n", "").replace("[]\nsecurity: off", "[10.10.0.11]")
 SECURED += "agent: {package: nodeagent}\nconsul: {image: 'hashicorp/consul:2.1'}\n"
-VERBS = [*verbs.VERBS, "secrets new", "secrets rotate", "secrets forget"]
+COMMANDS = [*command_table.COMMANDS, "secrets new", "secrets rotate", "secrets forget"]
 Out = pytest.CaptureFixture[str]
 
 
@@ -73,24 +73,24 @@ def parsers() -> dict[str, Parser]:
     return dict(reference.parsers())
 
 
-def test_every_verb_is_in_the_table() -> None:
-    assert sorted(parsers()) == sorted(VERBS)
+def test_every_command_is_in_the_table() -> None:
+    assert sorted(parsers()) == sorted(COMMANDS)
 
 
-@pytest.mark.parametrize("verb", VERBS)
-def test_every_verb_has_help_with_an_example_that_is_right(
-    verb: str, capfd: Out, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("command", COMMANDS)
+def test_every_command_has_help_with_an_example_that_is_right(
+    command: str, capfd: Out, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("COLUMNS", "80")
-    text = shown(capfd, *verb.split(), "--help")
-    assert_golden(f"help.{verb.replace(' ', '-')}.txt", text)
+    text = shown(capfd, *command.split(), "--help")
+    assert_golden(f"help.{command.replace(' ', '-')}.txt", text)
     assert max(map(len, text.splitlines())) <= 80
     shell = text.rpartition("example: ")[2].replace("\\\n", "")
     example = shell.rpartition(";")[2].partition(">")[0].split()
     if example[0] == "systemctl":
         return
     words = example[2:] if example[0] == "sudo" else example[1:]
-    assert " ".join(words).startswith(verb)
+    assert " ".join(words).startswith(command)
     cli.make_parser().parse_args(words)
 
 
@@ -106,13 +106,13 @@ def test_help_lists_exit_codes_one_a_line(capfd: Out, monkeypatch: pytest.Monkey
         assert any(line.split()[:1] == [str(int(code))] for line in text.splitlines()), code
 
 
-@pytest.mark.parametrize(("former_name", "name"), verbs.FORMER_NAMES.items())
-def test_a_former_name_of_a_verb_works_and_is_in_no_help(
+@pytest.mark.parametrize(("former_name", "name"), command_table.FORMER_NAMES.items())
+def test_a_former_name_of_a_command_works_and_is_in_no_help(
     former_name: str, name: str, capfd: Out, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A running agent of an earlier release calls the new program by these names."""
     function = f"run_{name}".replace("-", "_")
-    monkeypatch.setattr(f"nodeagent.commands.internal_verbs.{function}", lambda _: 42)
+    monkeypatch.setattr(f"nodeagent.commands.internal_commands.{function}", lambda _: 42)
     assert main([former_name]) == main(["--verbose", former_name]) == main([name]) == 42
     assert shown(capfd, former_name, "--help") == shown(capfd, name, "--help")
     for parser in (cli.make_parser(), *parsers().values()):
@@ -120,15 +120,15 @@ def test_a_former_name_of_a_verb_works_and_is_in_no_help(
 
 
 def test_every_option_has_help() -> None:
-    for verb, parser in parsers().items():
+    for command, parser in parsers().items():
         for action in parser._actions:
-            has_own = isinstance(action, argparse._SubParsersAction)  # each verb below it has
-            assert action.help or has_own, f"{verb} {action.option_strings or action.dest}"
+            has_own = isinstance(action, argparse._SubParsersAction)  # each command below it has
+            assert action.help or has_own, f"{command} {action.option_strings or action.dest}"
 
 
 def test_version_prints_the_version(capfd: Out, monkeypatch: pytest.MonkeyPatch) -> None:
     assert shown(capfd, "--version") == f"nodeagent {__version__}\n"
-    monkeypatch.setattr(parser_verb, "__build__", "1a2b3c4d")
+    monkeypatch.setattr(parser_module, "__build__", "1a2b3c4d")
     assert main(["version"]) == Exit.OK
     assert capfd.readouterr().out == f"nodeagent {__version__} (build 1a2b3c4d)\n"
     assert shown(capfd, "--version") == f"nodeagent {__version__} (build 1a2b3c4d)\n"
@@ -137,13 +137,13 @@ def test_version_prints_the_version(capfd: Out, monkeypatch: pytest.MonkeyPatch)
 @pytest.mark.parametrize(
     "argv",
     [
-        pytest.param(["help", "conquer"], id="help-for-an-unknown-verb"),
+        pytest.param(["help", "conquer"], id="help-for-an-unknown-command"),
         pytest.param(["completion", "csh"], id="unknown-shell"),
         pytest.param(["recover", "--plan", "--yes"], id="preview-and-change"),
-        pytest.param(["conquer"], id="unknown-verb"),
+        pytest.param(["conquer"], id="unknown-command"),
         pytest.param(["status", "--wiat"], id="unknown-option"),
         pytest.param(["user-data", "--role", "boss", "cluster.yaml"], id="unknown-role"),
-        pytest.param(["secrets"], id="secrets-without-a-verb"),
+        pytest.param(["secrets"], id="secrets-without-a-command"),
         pytest.param(["secrets", "new"], id="secrets-for-nowhere"),
         pytest.param(["apply", "--timeout", "soon"], id="time-out-of-text"),
         pytest.param(["apply", "--timeout", "0"], id="time-out-of-nothing"),
@@ -170,10 +170,10 @@ def test_a_wrong_time_out_is_named(capfd: Out) -> None:
 
 
 @pytest.mark.parametrize(
-    "verb", ["run", "apply", "plan", "install", "before-engine", "before-daemons"]
+    "command", ["run", "apply", "plan", "install", "before-engine", "before-daemons"]
 )
-def test_a_verb_that_needs_root_exits_with_77_without_it(
-    verb: str, machine: Machine, spec: Path, capfd: Out, monkeypatch: pytest.MonkeyPatch
+def test_a_command_that_needs_root_exits_with_77_without_it(
+    command: str, machine: Machine, spec: Path, capfd: Out, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def interrupt() -> None:
         raise KeyboardInterrupt
@@ -181,14 +181,14 @@ def test_a_verb_that_needs_root_exits_with_77_without_it(
     machine.clock.on_wait = interrupt  # or `run` without its check would go on for ever
     before = dict(machine.files.texts)
     monkeypatch.setattr(os, "geteuid", lambda: 1000)
-    own = [] if verb == "before-engine" else ["--spec", str(spec)]
-    assert main([verb, *own]) == Exit.NOT_ROOT
-    assert capfd.readouterr().err == f"nodeagent: {verb} needs root: sudo nodeagent {verb}\n"
+    own = [] if command == "before-engine" else ["--spec", str(spec)]
+    assert main([command, *own]) == Exit.NOT_ROOT
+    assert capfd.readouterr().err == f"nodeagent: {command} needs root: sudo nodeagent {command}\n"
     assert machine.files.texts == before
 
 
 @pytest.mark.parametrize(
-    ("verb", "platform", "has_spec", "code", "advice"),
+    ("command", "platform", "has_spec", "code", "advice"),
     [
         ("drain", "linux", True, Exit.NOT_ROOT, "sudo nodeagent drain"),
         ("drain", "linux", False, Exit.NOT_ROOT, "directory, as in nodeagent drain CLUSTER"),
@@ -198,7 +198,7 @@ def test_a_verb_that_needs_root_exits_with_77_without_it(
     ],
 )
 def test_sudo_is_advised_only_where_it_helps(
-    verb: str,
+    command: str,
     platform: str,
     has_spec: bool,
     code: Exit,
@@ -211,7 +211,7 @@ def test_sudo_is_advised_only_where_it_helps(
         patch.setattr(os, "geteuid", lambda: 1000)
         patch.setattr(sys, "platform", platform)
         with pytest.raises(NodeagentError) as raised:
-            require_root(verb)
+            require_root(command)
     assert raised.value.exit_code == code
     assert advice in str(raised.value)
 

@@ -1,4 +1,4 @@
-"""What others have written reaches the terminal as one plain line, whatever verb prints it."""
+"""What others have written reaches the terminal as one plain line, whatever command prints it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The verb `update` on a node whose spec has no `updates`."""
+"""The command `update` on a node whose spec has no `updates`."""
 
 from __future__ import annotations
 

@@ -13,8 +13,8 @@ import pytest
 
 from nodeagent.cli import main, make_parser
 from nodeagent.commands import completion, suggestions
+from nodeagent.commands.command_table import EVERYDAY_COMMANDS, INTERNAL_COMMANDS, PUBLIC_COMMANDS
 from nodeagent.commands.parser import Parser
-from nodeagent.commands.verbs import EVERYDAY_VERBS, INTERNAL_VERBS, PUBLIC_VERBS
 from nodeagent.core.errors import Exit
 from tools import reference, shell_files
 
@@ -33,18 +33,20 @@ def error_line(words: str, capsys: Out) -> str:
     return capsys.readouterr().err.splitlines()[-1]
 
 
-def test_without_a_verb_the_everyday_verbs_are_listed(capfd: Out) -> None:
+def test_without_a_command_the_everyday_commands_are_listed(capfd: Out) -> None:
     assert main([]) == Exit.USAGE
     printed = capfd.readouterr()
     assert printed.out == ""
     listed = re.findall(r"^  ([a-z][\w-]*) ", printed.err, re.MULTILINE)
-    assert listed == list(EVERYDAY_VERBS)
+    assert listed == list(EVERYDAY_COMMANDS)
     assert main(["help", "--all"]) == Exit.OK
-    assert re.findall(r"^  ([a-z][\w-]*) ", capfd.readouterr().out, re.MULTILINE) == [*PUBLIC_VERBS]
+    assert re.findall(r"^  ([a-z][\w-]*) ", capfd.readouterr().out, re.MULTILINE) == [
+        *PUBLIC_COMMANDS
+    ]
 
 
 @pytest.mark.parametrize(
-    ("words", "verb"),
+    ("words", "command"),
     [
         ("", ""),
         ("push", "push"),
@@ -54,11 +56,11 @@ def test_without_a_verb_the_everyday_verbs_are_listed(capfd: Out) -> None:
         ("mend-rows", "repair-fdb"),
     ],
 )
-def test_help_is_the_same_as_the_option(words: str, verb: str, capfd: Out) -> None:
+def test_help_is_the_same_as_the_option(words: str, command: str, capfd: Out) -> None:
     with pytest.raises(SystemExit):
-        main([*verb.split(), "--help"])
+        main([*command.split(), "--help"])
     expected = capfd.readouterr().out
-    assert expected.startswith(f"usage: nodeagent {verb}")
+    assert expected.startswith(f"usage: nodeagent {command}")
     assert main(["help", *words.split()]) == Exit.OK
     assert capfd.readouterr().out == expected
 
@@ -74,7 +76,7 @@ def test_help_is_the_same_as_the_option(words: str, verb: str, capfd: Out) -> No
         ("consul kv get -v", False),
     ],
 )
-def test_verbose_works_before_and_after_the_verb(words: str, is_verbose: bool) -> None:
+def test_verbose_works_before_and_after_the_command(words: str, is_verbose: bool) -> None:
     assert make_parser(words.split()).parse_args(words.split()).verbose == is_verbose
 
 
@@ -115,7 +117,7 @@ def test_a_suggestion_is_what_was_meant_and_never_its_opposite(
 ) -> None:
     line = error_line(words, capsys)
     assert re.findall(r"\(did you mean (.*)\?\)", line) == ([suggestion] if suggestion else [])
-    assert "verify-image" not in line, "it lists all verbs"
+    assert "verify-image" not in line, "it lists all commands"
 
 
 @pytest.mark.parametrize(
@@ -139,10 +141,10 @@ def test_every_suggestion_exists(parsers: dict[str, Parser]) -> None:
     for synonyms in suggestions.SYNONYMS.values():
         texts += [text for text in synonyms if text not in ("new", "--plan", "--back")]
     for text in texts:
-        verb, *words = text.split()
-        assert verb in PUBLIC_VERBS, text
+        command, *words = text.split()
+        assert command in PUBLIC_COMMANDS, text
         options = {word for word in words if word.startswith("--")}
-        assert options <= parsers[verb]._option_string_actions.keys(), text
+        assert options <= parsers[command]._option_string_actions.keys(), text
 
 
 @pytest.mark.parametrize("allows_options_between_positionals", [False, True])
@@ -160,21 +162,23 @@ def test_an_unknown_option_among_positionals_is_named(
     assert parser.parse_args(["demo", "worker1", "--back"]).node == "worker1"
 
 
-#: Released spellings whose value differs from that of the same flag in other verbs.
+#: Released spellings whose value differs from that of the same flag in other commands.
 OTHER_KINDS_OF_VALUE = {
     ("diagnose", "--wait"),  # `--wait S`, for `--wait --timeout S`
 }
 
 
-def test_a_flag_takes_the_same_kind_of_value_in_every_verb(parsers: dict[str, Parser]) -> None:
+def test_a_flag_takes_the_same_kind_of_value_in_every_command(parsers: dict[str, Parser]) -> None:
     """The kind is what the help shows: nothing for a switch, else FILE, S, NODE and so on."""
     kinds: dict[str, dict[str, object]] = defaultdict(dict)
-    for verb, parser in parsers.items():
+    for command, parser in parsers.items():
         for flag, action in parser._option_string_actions.items():
-            if (verb, flag) not in OTHER_KINDS_OF_VALUE:
-                kinds[flag][verb] = "switch" if action.nargs == 0 else action.metavar or "value"
+            if (command, flag) not in OTHER_KINDS_OF_VALUE:
+                kinds[flag][command] = "switch" if action.nargs == 0 else action.metavar or "value"
     assert len(kinds["--timeout"]) > 1
-    mixed = {flag: by_verb for flag, by_verb in kinds.items() if len(set(by_verb.values())) > 1}
+    mixed = {
+        flag: by_command for flag, by_command in kinds.items() if len(set(by_command.values())) > 1
+    }
     assert mixed == {}
 
 
@@ -229,7 +233,7 @@ ADDED_FLAGS = {
     "validate": "--cluster-file --machines --servers",
     "volumes-here": "--tidy",
 }
-#: Those that release 0.4.0 has added, all to verbs that had none.
+#: Those that release 0.4.0 has added, all to commands that had none.
 NEWEST_FLAGS = {
     "exec": "--node",
     "help": "--all",
@@ -250,22 +254,25 @@ def action_of(parser: Parser, typed: str) -> argparse.Action:
 
 
 @pytest.mark.parametrize(
-    ("verb", "released"),
+    ("command", "released"),
     [
         *RELEASED_FLAGS.items(),
-        *((verb, f"{RELEASED_FLAGS.get(verb, '')} {added}") for verb, added in ADDED_FLAGS.items()),
+        *(
+            (command, f"{RELEASED_FLAGS.get(command, '')} {added}")
+            for command, added in ADDED_FLAGS.items()
+        ),
         *NEWEST_FLAGS.items(),
     ],
 )
 def test_released_flags_keep_their_abbreviations(
-    verb: str, released: str, parsers: dict[str, Parser]
+    command: str, released: str, parsers: dict[str, Parser]
 ) -> None:
     flags = ["--help", *released.split()]
     for flag in flags:
         for length in range(len("--x"), len(flag) + 1):
             typed = flag[:length]
             if [other for other in flags if other.startswith(typed)] == [flag]:
-                is_same = action_of(parsers[verb], typed) is action_of(parsers[verb], flag)
+                is_same = action_of(parsers[command], typed) is action_of(parsers[command], flag)
                 assert is_same, f"{typed} meant {flag}: add new options after the released ones"
 
 
@@ -277,15 +284,15 @@ def test_an_ambiguous_abbreviation_goes_to_the_first_option() -> None:
     assert parser.parse_args(["--p=file"]).program == "file"
 
 
-def test_the_manual_page_and_the_completions_have_no_internal_verbs() -> None:
+def test_the_manual_page_and_the_completions_have_no_internal_commands() -> None:
     for name, text in shell_files.files().items():
         # A manual page escapes its hyphens, and fish has `-l record-baseline` for that option.
         words = set(re.findall(r"[\w-]+", text.replace("\\-", "-").replace(" -l ", " --")))
-        assert words >= PUBLIC_VERBS.keys(), name
-        assert words & INTERNAL_VERBS.keys() <= {"run"}, name  # which descriptions also say
+        assert words >= PUBLIC_COMMANDS.keys(), name
+        assert words & INTERNAL_COMMANDS.keys() <= {"run"}, name  # which descriptions also say
 
 
-def test_bash_completes_verbs_options_and_directories(tmp_path: Path) -> None:
+def test_bash_completes_commands_options_and_directories(tmp_path: Path) -> None:
     (tmp_path / "demo").mkdir()
     (tmp_path / "demo.txt").touch()
     expected = {"boo": "bootstrap", "ru": "", "help pus": "push", "push --ov": "--overwrite"}

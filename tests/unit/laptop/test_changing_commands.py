@@ -1,6 +1,6 @@
 """Every command that changes a cluster starts and finishes in the same way.
 
-The commands come from `CLUSTER_CHANGING_VERBS`. A new one is typed as `nodeagent VERB demo`, and
+The commands come from `CLUSTER_CHANGING_COMMANDS`. A new one is typed as `nodeagent VERB demo`, and
 has to pass these tests; give it a row in `SCENARIOS` if it needs more.
 """
 
@@ -23,7 +23,7 @@ from pathlib import Path
 import pytest
 
 from nodeagent import cli
-from nodeagent.commands.verbs import CLUSTER_CHANGING_VERBS
+from nodeagent.commands.command_table import CLUSTER_CHANGING_COMMANDS
 from nodeagent.laptop import maintenance
 from nodeagent.laptop.adopt import adopt
 from nodeagent.laptop.deploy import versions
@@ -271,7 +271,7 @@ ACCIDENTS = {
 
 
 @pytest.mark.parametrize("accident", ACCIDENTS)
-@pytest.mark.parametrize("verb", CLUSTER_CHANGING_VERBS)
+@pytest.mark.parametrize("verb", CLUSTER_CHANGING_COMMANDS)
 def test_an_interrupted_command_tells_the_truth_and_continues(verb, accident, monkeypatch):
     for number in itertools.count():
         with monkeypatch.context() as patch:
@@ -298,7 +298,7 @@ def test_a_pipe_that_closes_during_a_drain_leaves_no_node_drained(monkeypatch):
     assert (terminal.nodes_out_of_service, terminal.laptop.shell.reboots) == (set(), [])
 
 
-@pytest.mark.parametrize("verb", CLUSTER_CHANGING_VERBS)
+@pytest.mark.parametrize("verb", CLUSTER_CHANGING_COMMANDS)
 def test_a_node_that_the_list_lacks_is_named_or_needs_no_login(verb, monkeypatch):
     terminal = Terminal(verb, monkeypatch)
     laptop = terminal.laptop
@@ -309,7 +309,7 @@ def test_a_node_that_the_list_lacks_is_named_or_needs_no_login(verb, monkeypatch
     assert exit_code == (3 if verb in ("reboot", "recover") else 0), said
 
 
-@pytest.mark.parametrize("verb", CLUSTER_CHANGING_VERBS)
+@pytest.mark.parametrize("verb", CLUSTER_CHANGING_COMMANDS)
 def test_a_second_server_that_fails_during_a_drain_stops_it(verb, monkeypatch):
     terminal = Terminal(verb, monkeypatch)
     laptop = terminal.laptop

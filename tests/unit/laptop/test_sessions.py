@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from nodeagent.cli import main
-from nodeagent.commands.verbs import PUBLIC_VERBS
+from nodeagent.commands.command_table import PUBLIC_COMMANDS
 from nodeagent.core.errors import Exit
 from nodeagent.machine.ssh.login import RemoteResult
 from tests.unit.laptop.answering_machines import ADDRESSES, Machines, machines
@@ -141,7 +141,7 @@ def recording_changes() -> Iterator[list[str]]:
 
 
 @pytest.mark.parametrize(
-    "line", [f"{verb} {rest}" for verb in PUBLIC_VERBS for rest in ARGUMENTS.get(verb, ["demo"])]
+    "line", [f"{verb} {rest}" for verb in PUBLIC_COMMANDS for rest in ARGUMENTS.get(verb, ["demo"])]
 )
 def test_a_verb_with_a_directory_changes_nothing_outside_of_it(
     machines: Machines, monkeypatch: pytest.MonkeyPatch, line: str

@@ -109,7 +109,7 @@ def test_every_command_is_one(
 ) -> None:
     said = io.StringIO()
     code: object = 0
-    words = shlex.split(call.replace("VERB", "status"), comments=True)
+    words = shlex.split(call.replace("COMMAND", "status"), comments=True)
     monkeypatch.setattr(relay, "is_cluster_directory", lambda path: path == Path("demo"))
     if relayed := relay.find_relay(words):
         words = relayed.words

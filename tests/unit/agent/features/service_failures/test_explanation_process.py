@@ -172,8 +172,8 @@ def test_the_verb_reads_its_input_as_nobody() -> None:
 
 def test_the_verb_ends_by_itself_if_it_hangs() -> None:
     script = (
-        "from nodeagent import cli; from nodeagent.commands import internal_verbs; "
-        "internal_verbs.EXPLAIN_LIMIT_S = 1; cli.main(['explain-failures'])"
+        "from nodeagent import cli; from nodeagent.commands import internal_commands; "
+        "internal_commands.EXPLAIN_LIMIT_S = 1; cli.main(['explain-failures'])"
     )
     with subprocess.Popen([sys.executable, "-c", script], stdin=subprocess.PIPE, cwd=ROOT) as verb:
         assert verb.wait(60) == -signal.SIGALRM

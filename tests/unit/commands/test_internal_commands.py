@@ -10,7 +10,7 @@ import pytest
 
 from nodeagent import cli
 from nodeagent.agent import install
-from nodeagent.commands import internal_verbs
+from nodeagent.commands import internal_commands
 from nodeagent.diagnose.baseline import record
 
 
@@ -23,9 +23,9 @@ def test_what_is_not_compiled_for_this_python_is_compiled(
         sys.executable, tmp_path, tmp_path, is_self_contained=is_release
     )
     monkeypatch.setattr(install, "running_program", lambda: program)
-    monkeypatch.setattr(internal_verbs, "require_root", lambda _verb: None)
+    monkeypatch.setattr(internal_commands, "require_root", lambda _command: None)
     monkeypatch.setattr(record, "record_under_lock", lambda **_: None)
-    internal_verbs.run_record_baseline(argparse.Namespace())
+    internal_commands.run_record_baseline(argparse.Namespace())
     compiled = tmp_path / f"__pycache__/module.{sys.implementation.cache_tag}.pyc"
     assert compiled.exists() == is_release
 

@@ -1,4 +1,4 @@
-"""The verbs that people do not type; `verbs.py` says what runs each of them.
+"""The commands that people do not type; `command_table.py` says what runs each of them.
 
 Each gives this machine's adapters to the module that does the work.
 """
@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from nodeagent.commands.arguments import add_spec_option, require_root, require_spec_file
-from nodeagent.commands.parser import Parser, Run, add_verb
+from nodeagent.commands.parser import Parser, Run, add_command
 from nodeagent.core import paths
 from nodeagent.core.errors import Exit, HostError, RefusedError, SpecError, UsageError
 
@@ -26,9 +26,9 @@ log = logging.getLogger(__name__)
 EXPLAIN_LIMIT_S = 25  # the agent waits for 30 s
 
 
-def add_to(verbs: Any) -> None:
+def add_to(commands: Any) -> None:
     def add(name: str, run: Run, example: str = "") -> Parser:
-        return add_verb(verbs, name, run, example=example or f"sudo nodeagent {name}")
+        return add_command(commands, name, run, example=example or f"sudo nodeagent {name}")
 
     parser = add("run", run_agent, "systemctl start nodeagent")
     add_spec_option(parser)
