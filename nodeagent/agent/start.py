@@ -21,13 +21,14 @@ from nodeagent.agent import step_states, timeline, wakeups
 from nodeagent.agent.converge.changes import BackgroundJob, StartTransientUnit
 from nodeagent.agent.converge.cycle import Cycle
 from nodeagent.agent.features.backups.schedule import BackupTimer
-from nodeagent.agent.features.drain import request
+from nodeagent.agent.features.drain.shutdown import ShutdownDrain
 from nodeagent.agent.features.heartbeat import HeartbeatTimer
 from nodeagent.agent.features.overlay_fdb import FdbRepairTimer
 from nodeagent.agent.features.ports import PortKnocker
 from nodeagent.agent.features.service_failures.thread import FailuresThread
-from nodeagent.agent.features.services import registration
-from nodeagent.agent.features.services.registration import IngressPublisher, Registrar, Relay
+from nodeagent.agent.features.services.external_dns import DnsForwarder, ExternalDns
+from nodeagent.agent.features.services.ingress import IngressPublisher
+from nodeagent.agent.features.services.registration import Registrar
 from nodeagent.agent.features.volumes.schedule import VolumesTimer
 from nodeagent.agent.loop import Loop
 from nodeagent.agent.steps import identity, swarm_mode
@@ -65,9 +66,7 @@ def run(loop: Loop, node_spec: Spec) -> None:
         port_knocker.update_targets(node_spec)  # the first round needs the servers already
         failures = FailuresThread(local_host.local_host())
         registrar, publisher = _make_service_discovery(loop.wakeups.wake, failures.on_swarm_event)
-        shutdown_drain = request.ShutdownDrain(
-            local_host.local_host(), TerminationNoticePoller().poll
-        )
+        shutdown_drain = ShutdownDrain(local_host.local_host(), TerminationNoticePoller().poll)
         never = threading.Event()  # nothing sets it: the threads end with the process
 
         def start_background_threads() -> None:
@@ -82,7 +81,7 @@ def run(loop: Loop, node_spec: Spec) -> None:
                 wake_publisher=failures.on_consul_event,
             )
 
-        dns_server = registration.ExternalDns(host.files, partial(_make_dns_relay, host.files))
+        dns_server = ExternalDns(host.files, partial(_make_dns_relay, host.files))
         loop.after_round = (
             artifacts.after_round,
             port_knocker.after_round,
@@ -134,7 +133,7 @@ def _make_service_discovery(
     )
 
 
-def _make_dns_relay(files: Files) -> Relay:
+def _make_dns_relay(files: Files) -> DnsForwarder:
     """Return the relay that forwards DNS queries from outside the cluster to Consul."""
     from nodeagent.machine.network.dns_relay import DnsRelay
 

@@ -138,7 +138,7 @@ def run_before_daemons(arguments: argparse.Namespace) -> int:
 def run_going_down(arguments: argparse.Namespace) -> int:
     """Return 0 when the tasks have moved, or the machine cannot wait any longer."""
     require_root("going-down")
-    from nodeagent.agent.features.drain.request import drain_at_shutdown
+    from nodeagent.agent.features.drain.shutdown import drain_at_shutdown
     from nodeagent.commands.messages import say
 
     drain_at_shutdown(say, is_reboot=arguments.reboot)
@@ -271,12 +271,12 @@ def run_install_wireguard(_arguments: argparse.Namespace) -> int:
 
 def run_wait_for_encryption(_arguments: argparse.Namespace) -> int:
     require_root("wait-for-encryption")
-    from nodeagent.agent.features import encryption
+    from nodeagent.agent.features.encryption_coordinator import wait_until_switched
     from nodeagent.machine.local_host import local_host
     from nodeagent.shared.records.encryption_records import MESSAGES
     from nodeagent.spec import spec
 
-    print(MESSAGES[encryption.wait_until_switched(spec.load(paths.SPEC, spec.Spec), local_host())])
+    print(MESSAGES[wait_until_switched(spec.load(paths.SPEC, spec.Spec), local_host())])
     return Exit.OK
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from nodeagent.agent.features.drain.request import SHUTDOWN_UNIT
+from nodeagent.agent.features.drain.shutdown import SHUTDOWN_UNIT
 from nodeagent.core import paths
 
 

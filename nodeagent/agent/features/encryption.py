@@ -3,15 +3,14 @@
 The agent only writes files. nodeagent-wireguard.service makes the tunnel from them, also at a boot
 and before the Engine starts. The step `ports` has the rule that drops packets from outside of it.
 
-The first half of this file is each node's part, and the second the servers'.
+On a server, the step also runs `encryption_coordinator.py`, which writes that record.
 docs/decisions/0029-encryption.md has the reasons.
 """
 
 from __future__ import annotations
 
 import functools
-import json
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import field, replace
 from importlib import resources
 from pathlib import Path
@@ -31,30 +30,24 @@ from nodeagent.agent.converge.cluster_changes import DeleteKeys, UpdateRecord
 from nodeagent.agent.converge.markers import PendingReload
 from nodeagent.agent.converge.plan import Plan, Step, change, done, wait
 from nodeagent.agent.features import ports, wireguard
+from nodeagent.agent.features.encryption_coordinator import ClusterTunnels, next_change
 from nodeagent.agent.features.wireguard import INTERFACE, CreateKey
 from nodeagent.agent.steps import mtu, swarm_mode
 from nodeagent.core import json_records, json_text, paths, port_numbers
-from nodeagent.core.errors import HostError, RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.core.redaction import safe_line
-from nodeagent.machine import polling
-from nodeagent.machine.model import ABSENT, Entries, Entry, Unit
+from nodeagent.machine.model import ABSENT, Entries, Unit
 from nodeagent.machine.process import subprocesses
 from nodeagent.machine.protocols import Files, Host
-from nodeagent.shared.records import kv_keys
 from nodeagent.shared.records.encryption_records import (
     MESSAGES,
-    PHASES,
     SENDING_PHASES,
-    Peer,
-    Phase,
     TunnelReport,
     Tunnels,
     TunnelSettings,
 )
 from nodeagent.shared.records.kv_keys import KvKeys, readable_entries
 from nodeagent.spec.address import node_address
-from nodeagent.spec.spec import NodeSpec, Spec
+from nodeagent.spec.spec import NodeSpec
 
 PACKAGES = {"wg": "wireguard-tools", "nft": "nftables"}  # by the program that each has
 _SCRIPT = paths.WIREGUARD / "tunnel.sh"
@@ -71,7 +64,7 @@ _INSTALL = StartTransientUnit(
 
 
 @frozen_dataclass
-class Kernel:
+class TunnelState:
     """The tunnel as it is, and the unit that makes it."""
 
     unit: Unit
@@ -95,9 +88,9 @@ class EncryptionState:
     installer: Unit | None = None  # None: the packages are installed
     problem: str = ""  # why this node cannot take part
     is_new: bool = False  # it has not been in a Swarm yet
-    kernel: Kernel | None = None
+    kernel: TunnelState | None = None
     firewall_plan: Plan = Plan()
-    cluster: ClusterState | None = None  # on a server
+    cluster: ClusterTunnels | None = None  # on a server
     vxlan_port: int = 0  # on a manager
 
 
@@ -124,7 +117,7 @@ def observe(spec: NodeSpec, host: Host) -> EncryptionState:
     if spec.is_server:
         info = host.engine.info() if host.systemd.unit(paths.ENGINE_UNIT).is_active else None
         vxlan_port = info.swarm.data_path_port if info else 0
-        state = replace(state, cluster=ClusterState.read(spec, host), vxlan_port=vxlan_port)
+        state = replace(state, cluster=ClusterTunnels.read(spec, host), vxlan_port=vxlan_port)
     _send_probes(host, state, _record(spec, state))
     return state
 
@@ -157,7 +150,7 @@ def _other_data_path(host: Host, state: EncryptionState) -> str:
     return f"its overlay networks use {address}, and not its cluster address"
 
 
-def _observe_kernel(host: Host, state: EncryptionState) -> Kernel:
+def _observe_kernel(host: Host, state: EncryptionState) -> TunnelState:
     settings = TunnelSettings.parse(state.files[paths.WIREGUARD_SETTINGS])
     flags = host.files.read(Path("/sys/class/net", INTERFACE, "flags")) or "0"
     rp_filter = host.files.read(Path("/proc/sys/net/ipv4/conf", INTERFACE, "rp_filter"))
@@ -173,7 +166,7 @@ def _observe_kernel(host: Host, state: EncryptionState) -> Kernel:
         if settings is not None and state.firewall_plan.is_done:
             listing = host.network.show(*wireguard.list_set_command(wireguard.PASSED))
             heard = wireguard.addresses_in(listing)
-    return Kernel(
+    return TunnelState(
         *units.observe_unit(paths.WIREGUARD_UNIT, host),
         PendingReload.observe(host, paths.WIREGUARD_PENDING),
         is_intact=is_up and (not is_sending or priorities >= _RULE_PRIORITIES),
@@ -218,7 +211,7 @@ def diff(spec: NodeSpec, state: EncryptionState) -> Plan:
 
 
 def _plan_tunnel(
-    spec: NodeSpec, state: EncryptionState, kernel: Kernel, record: Tunnels | None
+    spec: NodeSpec, state: EncryptionState, kernel: TunnelState, record: Tunnels | None
 ) -> tuple[Plan, TunnelReport]:
     """Return the next plan towards the record's tunnel, and the report if it has no changes.
 
@@ -254,7 +247,7 @@ def _plan_tunnel(
     return done(""), replace(report, phase=settings.phase if settings else "off")
 
 
-def _plan_files(state: EncryptionState, kernel: Kernel, record: Tunnels) -> Plan | None:
+def _plan_files(state: EncryptionState, kernel: TunnelState, record: Tunnels) -> Plan | None:
     """In a rotation, a node takes its new key when the others do: once the record has it."""
     own = record.peers.get(state.node)
     in_record = [
@@ -288,7 +281,7 @@ def _plan_files(state: EncryptionState, kernel: Kernel, record: Tunnels) -> Plan
     return None
 
 
-def _plan_kernel(state: EncryptionState, kernel: Kernel) -> Plan | None:
+def _plan_kernel(state: EncryptionState, kernel: TunnelState) -> Plan | None:
     if start := units.ensure_running(paths.WIREGUARD_UNIT, kernel.unit, kernel.journal):
         return start
     if kernel.pending_restart.is_pending or not kernel.is_intact:
@@ -297,7 +290,7 @@ def _plan_kernel(state: EncryptionState, kernel: Kernel) -> Plan | None:
     return None if state.firewall_plan.is_done else state.firewall_plan
 
 
-def wait_before_joining(state: EncryptionState, kernel: Kernel, record: Tunnels) -> Plan:
+def wait_before_joining(state: EncryptionState, kernel: TunnelState, record: Tunnels) -> Plan:
     """A new node that reaches no peer would get tasks that nobody can reach.
 
     A server counts only live peers: after a restore, all others may be lost machines.
@@ -347,204 +340,6 @@ class RemoveTunnel:
 def _static_files() -> dict[Path, str]:
     directory = resources.files("nodeagent") / "data/encryption"
     return {path: (directory / path.name).read_text("utf-8") for path in (_SCRIPT, _UNIT)}
-
-
-# -- A server's part: keeps the list of peers, and takes the cluster from one phase to the next.
-#
-# Every server does it, by compare-and-set. Only the servers' specs count, so no worker can turn
-# encryption off.
-
-POLL_S = 0.5
-FIREWALL_TIMEOUT_S = 30.0  # WireGuard tries a handshake every 5 s, and the nodes a probe
-SWITCH_TIMEOUT_S = 300.0  # for one obstacle; a node may have to install packages
-
-
-@frozen_dataclass
-class ClusterState:
-    """The record, and what the nodes report."""
-
-    key: str
-    entry: Entry
-    addresses: Mapping[str, str]  # of the nodes in Consul's catalogue, also those that are down
-    reports: Mapping[str, TunnelReport]
-    alive: frozenset[str]
-    servers: frozenset[str]  # those that are alive
-
-    @classmethod
-    def read(cls, spec: Spec, host: Host) -> ClusterState:
-        keys = KvKeys(spec.key_prefix)
-        entries, addresses = host.consul.get(keys.prefix), host.consul.nodes()
-        reports = {}
-        for name in addresses:
-            text = entries.get(keys.tunnel_report(name), ABSENT).value
-            if report := json_records.parse(TunnelReport, text):
-                reports[name] = report
-        alive = [member for member in host.consul.members() if member.alive]
-        # Any member can call itself a server in gossip, but only servers can write this key.
-        servers = [each.name for each in alive if each.server and keys.server(each.name) in entries]
-        return cls(
-            keys.tunnels,
-            entries.get(keys.tunnels, ABSENT),
-            addresses,
-            reports,
-            frozenset(member.name for member in alive),
-            frozenset(servers),
-        )
-
-    @property
-    def record(self) -> Tunnels | None:
-        return Tunnels.parse(self.entry.value)
-
-    @property
-    def phase(self) -> Phase:
-        return self.record.phase if self.record else "off"
-
-    def report(self, node: str) -> TunnelReport:
-        return self.reports.get(node, TunnelReport(False))
-
-    @property
-    def goal(self) -> Phase | None:
-        """None while the servers' specs differ, as during a push."""
-        wishes = {self.report(server).is_wanted for server in self.servers}
-        if len(wishes) != 1:
-            return None
-        return "on" if wishes.pop() else "off"
-
-    @property
-    def awaiting_probe(self) -> set[str]:
-        return {node for node in self.alive if self.report(node).awaits_probe}
-
-    @property
-    def probes_new_nodes(self) -> bool:
-        """Whether a server sends probes that is not itself waiting for one."""
-        return any(self.report(each).sends_probes for each in self.servers - self.awaiting_probe)
-
-    def obstacle(self) -> tuple[str, str]:
-        """Return what the next phase waits for, or ""; and for a firewall, what to do about it."""
-        record = self.record
-        if self.goal is None:
-            return "the servers' specs differ in network.encryption", ""
-        if record is None:
-            return (
-                "the Swarm has no manager yet, or is a classic one" if self.goal == "on" else "",
-                "",
-            )
-        is_first_phase = record.phase == "connecting"
-        if is_first_phase and self.goal == "off" and not self._is_any_sending():
-            return "", ""
-        for node in sorted(self.alive):
-            report = self.report(node)
-            if report.problem and self.goal == "on":
-                return f"{node}: {safe_line(report.problem)}", ""
-            if node not in self.reports and self.goal == "on":
-                return f"{node} has not reported a key; it may be paused, or need an upgrade", ""
-            if report.phase not in (record.phase, self.goal if self.goal == "off" else None):
-                return f"{node} has not reached the phase {record.phase}", ""
-        return self._missing_packets(record) if is_first_phase and self.goal == "on" else ("", "")
-
-    def _is_any_sending(self) -> bool:
-        return any(self.report(node).phase in ("sending", "on") for node in self.alive)
-
-    def _missing_packets(self, record: Tunnels) -> tuple[str, str]:
-        for node in sorted(self.alive):
-            report = self.report(node)
-            if node not in record.peers or report.peer_count != len(record.peers):
-                return f"{node} does not have all its peers yet", ""
-            for peer in sorted(self.alive.intersection(report.silent_peers)):
-                port = port_numbers.WIREGUARD_PORT
-                text = f"{node} and {peer} have no WireGuard handshake on UDP port {port}"
-                return text, "open that port between all nodes in the provider's firewall"
-            for peer in sorted(self.alive.intersection(report.unheard_peers)):
-                if self.report(peer).sends_probes:
-                    text = f"packets from {peer} do not reach {node} through the tunnel"
-                    return f"{text} on UDP port {record.vxlan_port}", wireguard.FIREWALL_ADVICE
-        return "", ""
-
-
-def next_change(cluster: ClusterState, vxlan_port: int) -> Change | None:
-    """Return the next write of the record. `vxlan_port` is 0 unless this is a Swarm's manager."""
-    old, goal = cluster.record, cluster.goal
-    if old is None and (goal != "on" or not vxlan_port):
-        return None
-    if old is None:  # If Consul has lost its data, the servers are in a later phase already.
-        phases = [cluster.report(server).phase for server in cluster.servers]
-        first: Phase = max(["connecting", *phases], key=PHASES.index)
-        generation = max(cluster.report(server).generation for server in cluster.servers)
-        new = Tunnels(first, vxlan_port, generation, _peers(cluster, {}))
-        return write_record(cluster, new, "have all nodes connect through WireGuard")
-    new = replace(old, peers=_peers(cluster, old.peers), vxlan_port=vxlan_port or old.vxlan_port)
-    new = replace(new, probes_new_nodes=cluster.probes_new_nodes)
-    if new != old:
-        return write_record(cluster, new, "update the list of WireGuard's peers")
-    if goal in (None, old.phase) or cluster.obstacle()[0]:
-        return None
-    phase = PHASES[PHASES.index(old.phase) + (1 if goal == "on" else -1)]
-    if phase == "off":
-        return DeleteKeys((cluster.key,), "have all nodes remove WireGuard's interface")
-    return write_record(cluster, replace(old, phase=phase), f"take encryption to the phase {phase}")
-
-
-def write_record(cluster: ClusterState, record: Tunnels, reason: str) -> Change:
-    text = json.dumps(kv_keys.to_json(record))
-    return UpdateRecord(cluster.key, text, cluster.entry.index, reason)
-
-
-def _peers(cluster: ClusterState, present: Mapping[str, Peer]) -> dict[str, Peer]:
-    """Root on a worker can report another node's key or address; a live peer keeps both."""
-    offered = {
-        name: Peer(cluster.addresses[name], report.public_key)
-        for name, report in cluster.reports.items()
-        if kv_keys.is_name(name)
-    }
-
-    def rank(name: str) -> tuple[bool, bool, str]:
-        return name not in cluster.alive, present.get(name) != offered[name], name
-
-    peers = {}
-    taken: set[str] = set()
-    for name in sorted(offered, key=rank):
-        peer = offered[name]
-        if wireguard.is_valid(peer) and taken.isdisjoint((peer.address, peer.public_key)):
-            peers[name] = peer
-            taken |= {peer.address, peer.public_key}
-    return dict(sorted(peers.items()))
-
-
-def wait_until_switched(spec: Spec, host: Host) -> Phase:
-    """Return the phase once all live nodes are as this server's spec says; raises RefusedError."""
-    goal: Phase = "on" if spec.network.is_encrypted else "off"
-
-    def obstacle(cluster: ClusterState) -> tuple[str, str]:
-        is_there = all(cluster.report(node).phase == goal for node in cluster.alive)
-        if cluster.phase == goal and is_there:
-            return "", ""
-        text, advice = cluster.obstacle()
-        return text or "the nodes to take the next step", advice
-
-    wait_for_nodes(spec, host, obstacle, f"encryption is not turned {goal}")
-    return goal
-
-
-def wait_for_nodes(
-    spec: Spec, host: Host, obstacle: Callable[[ClusterState], tuple[str, str]], failure: str
-) -> None:
-    last_text, since_s = "", 0.0
-    for waited_s in polling.attempts(host.clock, interval_s=POLL_S):
-        try:
-            text, advice = obstacle(ClusterState.read(spec, host))
-        except HostError as error:
-            text, advice = str(error), ""
-        if not text:
-            return
-        if text != last_text:
-            last_text, since_s = text, waited_s
-        if advice and waited_s - since_s > FIREWALL_TIMEOUT_S:
-            raise RefusedError(
-                f"{text}, so nothing is switched. {advice[0].upper()}{advice[1:]}; they then go on "
-                "by themselves"
-            )
-        if waited_s - since_s > SWITCH_TIMEOUT_S or waited_s > 3 * SWITCH_TIMEOUT_S:
-            raise RefusedError(f"{failure}: {text}. The nodes go on once that is corrected")
 
 
 STEP = Step("encryption", requires=("access", "ports"), observe=observe, diff=diff)

@@ -17,7 +17,11 @@ from dataclasses import replace
 from typing import Literal
 
 from nodeagent.agent.converge.cluster_changes import PublishSwarm
-from nodeagent.agent.features.encryption import ClusterState, wait_for_nodes, write_record
+from nodeagent.agent.features.encryption_coordinator import (
+    ClusterTunnels,
+    wait_for_nodes,
+    write_record,
+)
 from nodeagent.agent.steps import acting_server
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError, RefusedError, Secret, UsageError
@@ -255,13 +259,13 @@ def _without_old_key(current: ServerSecrets) -> ServerSecrets:
 
 def rotate_wireguard(spec: Spec, host: Host) -> None:
     """Have each node replace its key; one that is down does so when it is back."""
-    cluster = ClusterState.read(spec, host)
+    cluster = ClusterTunnels.read(spec, host)
     record = cluster.record
     if record is None:
         raise RefusedError("the cluster has no WireGuard keys: network.encryption is off")
     generation = record.generation + 1
 
-    def obstacle(cluster: ClusterState) -> tuple[str, str]:
+    def obstacle(cluster: ClusterTunnels) -> tuple[str, str]:
         record = cluster.record
         if record is not None and record.generation < generation:
             write_record(cluster, replace(record, generation=generation), "").apply(host)

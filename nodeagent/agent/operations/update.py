@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from functools import partial
 
-from nodeagent.agent.features.updates import updates
+from nodeagent.agent.features.updates import coordinator
 from nodeagent.agent.steps import acting_server
 from nodeagent.core import paths
 from nodeagent.machine.protocols import Host
@@ -37,9 +37,9 @@ def read(spec: NodeSpec, host: Host) -> UpdateList:
     if not spec.is_server:
         return own_list
 
-    state = updates.observe_cluster(spec, host, acting_server.observe_servers(host))
+    state = coordinator.observe_cluster(spec, host, acting_server.observe_servers(host))
     due_by_node = {}
-    for node in sorted({own_name, *state.reports}, key=partial(updates.update_order, state)):
+    for node in sorted({own_name, *state.reports}, key=partial(coordinator.update_order, state)):
         due_by_node[node] = work.due if node == own_name else state.reports[node].due
     return replace(
         own_list,
@@ -50,7 +50,7 @@ def read(spec: NodeSpec, host: Host) -> UpdateList:
     )
 
 
-def _stop_reason(state: updates.RollingUpdateState) -> str:
+def _stop_reason(state: coordinator.RollingUpdateState) -> str:
     """Return why the updates have stopped, with the node's own error; "" if they have not."""
     report = state.reports.get(state.slot.node)
     if state.slot.problem and report is not None and report.error:
@@ -58,7 +58,7 @@ def _stop_reason(state: updates.RollingUpdateState) -> str:
     return state.slot.problem
 
 
-def _next_action(spec: NodeSpec, state: updates.RollingUpdateState) -> NextAction:
+def _next_action(spec: NodeSpec, state: coordinator.RollingUpdateState) -> NextAction:
     slot = state.slot
     if slot.problem:
         message = f"updates have stopped: {_stop_reason(state)}; once that is fixed:"

@@ -16,12 +16,12 @@ from nodeagent.agent.features.service_failures.records import (
     FailureReason,
     FailureRecord,
     ListedFailure,
-    SwarmState,
+    SwarmSnapshot,
 )
 from nodeagent.agent.features.service_failures.tasks import (
     LONG_DELAY_S,
     STABLE_S,
-    Swarm,
+    SwarmIndex,
     unresolved_failures,
     waits_for_next_period,
 )
@@ -60,12 +60,12 @@ USUAL_START_S = 30.0  # a task that has been starting for longer is worth waitin
 _ENDED_FROM_OUTSIDE = ("killed", "container-removed")  # a new task is all that these need
 
 
-def explain_services(state: SwarmState, names: Collection[str]) -> list[ServiceFailure]:
+def explain_services(state: SwarmSnapshot, names: Collection[str]) -> list[ServiceFailure]:
     """Return the failures of the named services, of which the state has all tasks.
 
     The lasting ones come first, then by severity, and causes before their effects.
     """
-    swarm = Swarm(state)
+    swarm = SwarmIndex(state)
     failures = []
     for service in swarm.services.values():
         if service.name in names:
@@ -81,7 +81,7 @@ def explain_services(state: SwarmState, names: Collection[str]) -> list[ServiceF
     )
 
 
-def _explain_service(swarm: Swarm, service: SwarmService) -> list[ServiceFailure]:
+def _explain_service(swarm: SwarmIndex, service: SwarmService) -> list[ServiceFailure]:
     """Return the lasting failures of a service, or else one that is transient, if it has any."""
     failures = [
         *_explain_restarts(swarm, service),
@@ -96,7 +96,7 @@ def _explain_service(swarm: Swarm, service: SwarmService) -> list[ServiceFailure
     return [failure for failure in failures if not failure.is_transient] or failures[:1]
 
 
-def _explain_tasks_not_running(swarm: Swarm, service: SwarmService) -> list[ServiceFailure]:
+def _explain_tasks_not_running(swarm: SwarmIndex, service: SwarmService) -> list[ServiceFailure]:
     """Return the failures of the tasks that are on their way to running."""
     lasting = []
     transient = []
@@ -127,7 +127,7 @@ def _explain_tasks_not_running(swarm: Swarm, service: SwarmService) -> list[Serv
     return _merge_nodes(lasting or transient)
 
 
-def _explain_global_without_node(swarm: Swarm, service: SwarmService) -> list[ServiceFailure]:
+def _explain_global_without_node(swarm: SwarmIndex, service: SwarmService) -> list[ServiceFailure]:
     has_tasks = any(service.is_job or task.is_wanted for task in swarm.tasks_of(service))
     if not service.is_global or has_tasks or usable_nodes(swarm, service):
         return []
@@ -147,7 +147,7 @@ def _explain_global_without_node(swarm: Swarm, service: SwarmService) -> list[Se
     return [failure]
 
 
-def _symptom(swarm: Swarm, service: SwarmService) -> str:
+def _symptom(swarm: SwarmIndex, service: SwarmService) -> str:
     if service.is_job:
         return "is a job that does not start"
     slots = swarm.slots_of(service)
@@ -170,7 +170,7 @@ def _symptom(swarm: Swarm, service: SwarmService) -> str:
 # single task has ended is left to failed_task/.
 
 
-def _explain_restarts(swarm: Swarm, service: SwarmService) -> list[ServiceFailure]:
+def _explain_restarts(swarm: SwarmIndex, service: SwarmService) -> list[ServiceFailure]:
     """Return the failures of the replicas whose tasks end and are restarted, one for each kind."""
     looping: list[SwarmTask] = []
     doubtful: list[SwarmTask] = []
@@ -215,7 +215,7 @@ def _without_completed_work(
     return remaining
 
 
-def _explain_abandoned_slots(swarm: Swarm, service: SwarmService) -> list[ServiceFailure]:
+def _explain_abandoned_slots(swarm: SwarmIndex, service: SwarmService) -> list[ServiceFailure]:
     """Return the failures of the replicas that the restart policy leaves without a task."""
     last_tasks = _last_tasks_of_abandoned_slots(swarm, service)
     failed = [task for task in last_tasks if task.state in ("failed", "rejected")]
@@ -267,7 +267,7 @@ def _with_next_attempt(service: SwarmService, failure: ServiceFailure) -> Servic
     return replace(failure, explanation=explanation)
 
 
-def _last_tasks_of_abandoned_slots(swarm: Swarm, service: SwarmService) -> list[SwarmTask]:
+def _last_tasks_of_abandoned_slots(swarm: SwarmIndex, service: SwarmService) -> list[SwarmTask]:
     """Leave out the history that stays of a replica after scaling down, or of a drained node."""
     if service.template.restart_condition == "any" and not service.template.max_restarts:
         return []
@@ -293,7 +293,7 @@ def _last_tasks_of_abandoned_slots(swarm: Swarm, service: SwarmService) -> list[
 
 
 def _explain_completed(
-    swarm: Swarm, service: SwarmService, tasks: Sequence[SwarmTask]
+    swarm: SwarmIndex, service: SwarmService, tasks: Sequence[SwarmTask]
 ) -> ServiceFailure:
     """Only a published port shows that its program is not meant to run once."""
     nodes = sorted({swarm.node_of(task).name for task in tasks})
@@ -321,7 +321,7 @@ def _explain_completed(
 
 
 def _explain_tasks(
-    swarm: Swarm, service: SwarmService, tasks: Iterable[SwarmTask], symptom: str
+    swarm: SwarmIndex, service: SwarmService, tasks: Iterable[SwarmTask], symptom: str
 ) -> list[ServiceFailure]:
     """Return one failure for each kind of reason for which these tasks have ended.
 
@@ -389,7 +389,7 @@ _NO_HISTORY = "a new task ended, of which the Swarm has kept no record"
 
 
 def _explain_paused_update(
-    swarm: Swarm, service: SwarmService, failures: Sequence[ServiceFailure]
+    swarm: SwarmIndex, service: SwarmService, failures: Sequence[ServiceFailure]
 ) -> list[ServiceFailure]:
     """Return the failures of a service whose update is paused, given those of its tasks."""
     action = "rollback" if service.update_state == "rollback_paused" else "update"
@@ -431,7 +431,7 @@ def _explain_paused_update(
 
 
 def _with_way_out(
-    swarm: Swarm, service: SwarmService, explanation: Explanation, has_old_tasks: bool
+    swarm: SwarmIndex, service: SwarmService, explanation: Explanation, has_old_tasks: bool
 ) -> Explanation:
     """Have the fix end the pause: any update resumes, even one that changes nothing."""
     if not explanation.fix and settings.can_roll_back(swarm, service):
@@ -441,7 +441,7 @@ def _with_way_out(
     return explanation
 
 
-def _explain_rollback(swarm: Swarm, service: SwarmService) -> list[ServiceFailure]:
+def _explain_rollback(swarm: SwarmIndex, service: SwarmService) -> list[ServiceFailure]:
     """Return why the Swarm has recently rolled an update back, if it has."""
     completed_at = service.update_completed_at
     is_over = service.update_state == "rollback_completed"
@@ -489,7 +489,7 @@ RESERVED_ADDRESSES = 3  # of a subnet: the network's own, the gateway's, and the
 
 
 def _explain_waiting_task(
-    swarm: Swarm, service: SwarmService, task: SwarmTask
+    swarm: SwarmIndex, service: SwarmService, task: SwarmTask
 ) -> tuple[Explanation, float]:
     """Return what a task waits for, and for how many seconds in its state that is no fault."""
     if task.state == "new":
@@ -522,7 +522,7 @@ def _explain_waiting_task(
     return explanation, limit_s
 
 
-def _explain_starting_task(swarm: Swarm, task: SwarmTask) -> tuple[Explanation, float]:
+def _explain_starting_task(swarm: SwarmIndex, task: SwarmTask) -> tuple[Explanation, float]:
     """A task with a health check is `starting` until that has passed."""
     node = swarm.node_of(task).name
     check = task.template.health_check
@@ -553,7 +553,7 @@ def _explain_starting_task(swarm: Swarm, task: SwarmTask) -> tuple[Explanation, 
     return explanation, limit_s
 
 
-def _explain_new_task(swarm: Swarm, service: SwarmService) -> Explanation:
+def _explain_new_task(swarm: SwarmIndex, service: SwarmService) -> Explanation:
     """Name the fullest of a service's networks: the allocator writes its error only to its log."""
     look = on_server("journalctl -u docker.service -n 50 --no-pager --grep alloc")
     networks = [each for each in swarm.state.networks if _is_attached(service, each)]
@@ -607,7 +607,7 @@ def _count_addresses(network: JsonObject) -> int:
     return count
 
 
-def _holders(swarm: Swarm, network: JsonObject) -> Counter[str]:
+def _holders(swarm: SwarmIndex, network: JsonObject) -> Counter[str]:
     """Return how many of a network's addresses each service has, and how many the nodes have."""
     holders: Counter[str] = Counter()
     node_ids = set()

@@ -11,7 +11,7 @@ from string import Template
 from typing import Any, Literal, NamedTuple
 
 from nodeagent.agent.features.service_failures.records import TaskReport, excerpt, printable
-from nodeagent.agent.features.service_failures.tasks import STABLE_S, Swarm
+from nodeagent.agent.features.service_failures.tasks import STABLE_S, SwarmIndex
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.quantities import DAY_S
 from nodeagent.diagnose.engine.facts import innermost_error
@@ -210,7 +210,7 @@ def with_new_tasks(service: SwarmService, explanation: Explanation, *flags: str)
     return replace(explanation, fix=(*explanation.fix, update_command(service.name, *flags)))
 
 
-def can_roll_back(swarm: Swarm, service: SwarmService) -> bool:
+def can_roll_back(swarm: SwarmIndex, service: SwarmService) -> bool:
     """Whether a recent update has brought the failure, and the spec before is not known to fail."""
     previous = service.previous_template
     if not previous or service.is_rolled_back:

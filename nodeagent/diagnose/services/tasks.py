@@ -20,7 +20,7 @@ from nodeagent.agent.features.service_failures.records import (
     FailureRecord,
     ListedFailure,
     NodeReports,
-    SwarmState,
+    SwarmSnapshot,
     TaskReport,
     parse_legacy_record,
 )
@@ -424,7 +424,7 @@ LOG_TIMEOUT_S = 0.7  # a manager gets a log from the task's node, which may neve
 
 
 def _task_logs(
-    context: Context, state: SwarmState, failing: Sequence[SwarmService]
+    context: Context, state: SwarmSnapshot, failing: Sequence[SwarmService]
 ) -> dict[str, list[str]]:
     """Return the end of the log of each service's last task that has ended, by the task's id."""
     from nodeagent.agent.features.service_failures.publish import ended_tasks

@@ -10,8 +10,12 @@ import pytest
 from nodeagent.agent import leave
 from nodeagent.agent.converge.cycle import Cycle, run_cycle
 from nodeagent.agent.features.drain import moves
-from nodeagent.agent.features.drain import request as drain_request
-from nodeagent.agent.features.drain.request import SHUTDOWN_UNIT, ShutdownDrain
+from nodeagent.agent.features.drain.request import DrainClient
+from nodeagent.agent.features.drain.shutdown import (
+    SHUTDOWN_UNIT,
+    ShutdownDrain,
+    request_shutdown_drain,
+)
 from nodeagent.core import paths
 from nodeagent.machine.model import NODE_SERVICE, Op, Service, TerminationNotice, Unit, service_id
 from nodeagent.shared.records import drain_records
@@ -112,7 +116,7 @@ def test_a_worker_that_makes_all_servers_look_old_stops_no_drain() -> None:
 
 def go_down(shop: Shop, name: str, why: str) -> None:
     drainer = shop.drainer(name)
-    request = drain_request.request_shutdown_drain(drainer, why)
+    request = request_shutdown_drain(drainer, why)
     if request is not None:
         assert drainer.wait_for_drain(request, lambda _: None).state == "done"
     shop[name].lose_power()
@@ -196,13 +200,13 @@ def test_a_shutdown_that_needs_no_drain_requests_none(state: str) -> None:
     if state == "paused":
         shop.create("web", "worker21", UpdateConfig=START_FIRST)
         shop["worker21"].files.write(paths.PAUSED, "", None)
-    assert drain_request.request_shutdown_drain(shop.drainer("worker21"), "shutdown") is None
+    assert request_shutdown_drain(shop.drainer("worker21"), "shutdown") is None
     assert KEYS.drain_request("worker21") not in shop.world.kv
 
 
 def test_without_a_server_that_answers_nobody_waits_for_long() -> None:
     shop = Shop()
-    drainer = drain_request.DrainClient(shop["worker21"].spec, shop["worker21"].host, "worker21")
+    drainer = DrainClient(shop["worker21"].spec, shop["worker21"].host, "worker21")
     began = shop["worker21"].clock.t
     answer = drainer.wait_for_drain(
         drainer.request_drain("shutdown", 60, is_forced=True), lambda _: None
@@ -227,7 +231,7 @@ def test_a_disposable_machine_is_removed_from_the_cluster(
     shop.configure(machine=machine)
     shop.round()
     if why:
-        drain_request.request_shutdown_drain(shop.drainer("worker21"), why)
+        request_shutdown_drain(shop.drainer("worker21"), why)
     shop["worker21"].lose_power()
     listed_s = 0
     while "worker21" in shop.nodes and listed_s < 300:

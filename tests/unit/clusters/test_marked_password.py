@@ -21,7 +21,8 @@ from nodeagent.agent.converge.cycle import Cycle, StepResult
 from nodeagent.agent.features.backups import job
 from nodeagent.agent.features.service_failures.answers import TaskReporter
 from nodeagent.agent.features.service_failures.publish import FailurePublisher
-from nodeagent.agent.features.services.registration import IngressPublisher, Registrar
+from nodeagent.agent.features.services.ingress import IngressPublisher
+from nodeagent.agent.features.services.registration import Registrar
 from nodeagent.agent.status import HealthReports, catalogue_status_line
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError

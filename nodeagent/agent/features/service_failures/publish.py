@@ -29,12 +29,12 @@ from nodeagent.agent.features.service_failures.records import (
     ListedFailure,
     NodeReports,
     ReportRequest,
-    SwarmState,
+    SwarmSnapshot,
     TaskReport,
     parse_legacy_record,
 )
 from nodeagent.agent.features.service_failures.tasks import (
-    Swarm,
+    SwarmIndex,
     unresolved_failures,
     waits_for_next_period,
 )
@@ -185,7 +185,7 @@ class FailurePublisher:
         unhealthy: list[SwarmService] = []
         if suspects:
             query, now = self.host.engine.query, self.host.clock.now()
-            swarm = Swarm(tasks.read_swarm_state(query, services, suspects, now))
+            swarm = SwarmIndex(tasks.read_swarm_state(query, services, suspects, now))
             unhealthy = [
                 service
                 for service in suspects
@@ -277,7 +277,7 @@ USUAL_START_S = 20.0  # `diagnose` finds no fault with a younger task that has n
 LOOP_LENGTH = 3  # further tasks that end in a row change no explanation
 
 
-def looks_healthy(swarm: Swarm, service: SwarmService) -> bool:
+def looks_healthy(swarm: SwarmIndex, service: SwarmService) -> bool:
     """Whether each replica runs or starts as usual, so that there is nothing to explain."""
     slots = swarm.slots_of(service)
     if service.is_global and not slots:
@@ -291,12 +291,12 @@ def looks_healthy(swarm: Swarm, service: SwarmService) -> bool:
     return True
 
 
-def _runs_or_starts(swarm: Swarm, task: SwarmTask) -> bool:
+def _runs_or_starts(swarm: SwarmIndex, task: SwarmTask) -> bool:
     is_young = swarm.now - task.created_at < USUAL_START_S
     return swarm.is_running(task) or (task.is_active and is_young and not task.error)
 
 
-def _list_symptoms(swarm: Swarm, services: Sequence[SwarmService]) -> set[Hashable]:
+def _list_symptoms(swarm: SwarmIndex, services: Sequence[SwarmService]) -> set[Hashable]:
     """Return what the reason codes of these services depend on, other than the time.
 
     The values are only compared. A crash loop that goes on as before adds none, nor does a task
@@ -340,7 +340,7 @@ def failure_signature(task: SwarmTask) -> str:
     return _request_digest(task.service_id, task.template.data, task.node_id, task.exit_code, error)
 
 
-def ended_tasks(state: SwarmState, service_id: str = "") -> list[SwarmTask]:
+def ended_tasks(state: SwarmSnapshot, service_id: str = "") -> list[SwarmTask]:
     """Return the tasks that have ended by themselves, of one service or all, the newest first."""
     ended = [task for task in map(SwarmTask, state.tasks) if task.has_ended]
     if service_id:
@@ -349,7 +349,7 @@ def ended_tasks(state: SwarmState, service_id: str = "") -> list[SwarmTask]:
 
 
 def _choose_requests(
-    swarm: Swarm, failing: Collection[str], earlier: Sequence[ReportRequest]
+    swarm: SwarmIndex, failing: Collection[str], earlier: Sequence[ReportRequest]
 ) -> tuple[ReportRequest, ...]:
     """Return the requests about the services with these names; each service gets its turn.
 
@@ -369,7 +369,7 @@ def _choose_requests(
 
 
 def _service_requests(
-    swarm: Swarm, service: SwarmService, earlier: Sequence[ReportRequest]
+    swarm: SwarmIndex, service: SwarmService, earlier: Sequence[ReportRequest]
 ) -> list[ReportRequest]:
     name, version = service.name, service.version
     newest: dict[str, ReportRequest] = {}
@@ -433,7 +433,7 @@ def accepted_reports(
     return reports
 
 
-def with_reports(state: SwarmState, reports: Mapping[str, TaskReport]) -> SwarmState:
+def with_reports(state: SwarmSnapshot, reports: Mapping[str, TaskReport]) -> SwarmSnapshot:
     """Return the state with a report for each task whose signature has one."""
     by_task = {}
     for task in ended_tasks(state) if reports else ():

@@ -129,7 +129,7 @@ def _bounded(value: Any) -> Any:
 # -- What a manager and a node know about a failing service.
 #
 # Only a manager knows services and tasks, and only the node that ran a task knows how its container
-# ended. `SwarmState` has both.
+# ended. `SwarmSnapshot` has both.
 
 
 @frozen_dataclass(kw_only=True)
@@ -144,7 +144,7 @@ class PortHolder:
 
 
 @frozen_dataclass(kw_only=True)
-class LocalNetwork:
+class OverlappingNetwork:
     """A network that a node's Engine has."""
 
     id: str
@@ -197,13 +197,13 @@ class TaskReport:
     listeners: tuple[str, ...] | None = None
     # What the node has of the things that the request names, with or without a container.
     port_holders: tuple[PortHolder, ...] = ()
-    networks: tuple[LocalNetwork, ...] = ()
+    networks: tuple[OverlappingNetwork, ...] = ()
     volumes: tuple[LocalVolume, ...] = ()
     sources: tuple[MountSource, ...] = ()
 
 
 @frozen_dataclass(kw_only=True)
-class SwarmState:
+class SwarmSnapshot:
     """The Swarm as a manager sees it. It is in the Engine's JSON, to be passed to a process."""
 
     now: float  # in s since 1970
@@ -220,7 +220,7 @@ class ExplanationRequest:
     """What the agent gives to the verb `explain-failures`, which answers with a `FailureRecord`."""
 
     services: Sequence[str]  # the names of those to explain
-    state: SwarmState
+    state: SwarmSnapshot
 
 
 def options_text(options: JsonObject) -> str:

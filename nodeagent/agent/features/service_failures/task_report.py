@@ -15,9 +15,9 @@ from urllib.parse import quote
 from nodeagent.agent.features.service_failures.records import (
     MAX_EXAMINED,
     MAX_INPUT_LENGTH,
-    LocalNetwork,
     LocalVolume,
     MountSource,
+    OverlappingNetwork,
     PortHolder,
     ReportRequest,
     TaskReport,
@@ -231,13 +231,13 @@ class NodeExaminer:
                 names.add((self.host.files.read(Path(f"/proc/{pid}/comm")) or "").strip())
         return ", ".join(sorted(names - {""})[:MAX_PROGRAMS])
 
-    def _overlapping_networks(self, subnet: str) -> Iterator[LocalNetwork]:
+    def _overlapping_networks(self, subnet: str) -> Iterator[OverlappingNetwork]:
         wanted = ipaddress.ip_network(subnet, strict=False)
         for network in sorted(self.host.engine.query("/networks"), key=lambda each: each["Name"]):
             for pool in nested_object(network, "IPAM").get("Config") or ():
                 own = str(pool.get("Subnet") or "")
                 if own and ipaddress.ip_network(own, strict=False).overlaps(wanted):
-                    yield LocalNetwork(
+                    yield OverlappingNetwork(
                         id=network["Id"], name=network["Name"], subnet=own, overlaps=subnet
                     )
 

@@ -8,13 +8,13 @@ from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 from typing import Any
 
-from nodeagent.agent.features.service_failures.records import SwarmState
+from nodeagent.agent.features.service_failures.records import SwarmSnapshot
 from nodeagent.core.errors import HostError
 from nodeagent.machine.model import JsonObject
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import ON_NODE_STATES, SwarmService, SwarmTask
 
-# -- Reads a `SwarmState` from a manager's Engine, for the agent and for `diagnose`.
+# -- Reads a `SwarmSnapshot` from a manager's Engine, for the agent and for `diagnose`.
 
 #: Returns the body of the Engine's answer to `GET PATH`, or raises HostError.
 Query = Callable[[str], Any]
@@ -65,7 +65,7 @@ def is_suspect(service: SwarmService, *, trusts_global_counts: bool = False) -> 
 
 def read_swarm_state(
     query: Query, services: Sequence[SwarmService], suspects: Sequence[SwarmService], now: float
-) -> SwarmState:
+) -> SwarmSnapshot:
     """Return the state that explains the suspects, without reports and logs; raises HostError.
 
     The tasks of other services are by far the longest list. They are read only while a task waits
@@ -78,7 +78,7 @@ def read_swarm_state(
     if any(_is_waiting(SwarmTask(task)) for task in tasks):
         running = _list(query, "/tasks", {"desired-state": ["running"]})
         tasks += [task for task in running if SwarmTask(task).service_id not in suspect_ids]
-    return SwarmState(
+    return SwarmSnapshot(
         now=now,
         services=[service.data for service in services],
         tasks=tasks,
@@ -106,10 +106,10 @@ _REMOVED_NODE = SwarmNode("", "a node that was removed", role="", state="down")
 _REMOVED_SERVICE = SwarmService.with_spec({"Name": "that was removed"})
 
 
-class Swarm:
+class SwarmIndex:
     """All services with their tasks, and the nodes by name."""
 
-    def __init__(self, state: SwarmState) -> None:
+    def __init__(self, state: SwarmSnapshot) -> None:
         self.state = state
         self.now = state.now
         self.services = {service.id: service for service in map(SwarmService, state.services)}

@@ -33,7 +33,7 @@ class PublishedService:
     # Whether its checks should pass, as far as the Engine knows. False if it has a check of its
     # own, whose result only Consul knows.
     is_healthy: bool
-    is_ingress: bool = False  # published by the routing mesh: see registration.py
+    is_ingress: bool = False  # published by the routing mesh: see ingress.py
 
     @property
     def name(self) -> str:

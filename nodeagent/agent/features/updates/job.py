@@ -22,7 +22,6 @@ from nodeagent.agent.features.updates.due import (
     newer_consul,
     numbers_of_release,
 )
-from nodeagent.agent.features.updates.updates import CONSUL_TIMEOUT_S
 from nodeagent.agent.steps import consul_config
 from nodeagent.agent.steps.consul_binary import PullArchive
 from nodeagent.core import paths
@@ -43,6 +42,7 @@ from nodeagent.spec.keys import server_names
 from nodeagent.spec.spec import NodeSpec
 
 MAX_HISTORY_ENTRIES = 10
+CONSUL_TIMEOUT_S = 180  # how long a newer Consul may take until it has a leader
 
 log = logging.getLogger(__name__)
 

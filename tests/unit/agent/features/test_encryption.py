@@ -11,7 +11,7 @@ import pytest
 from nodeagent.agent.converge.cluster_changes import UpdateRecord
 from nodeagent.agent.converge.markers import PendingReload
 from nodeagent.agent.features import encryption, wireguard
-from nodeagent.agent.features.encryption import ClusterState
+from nodeagent.agent.features.encryption_coordinator import ClusterTunnels, next_change
 from nodeagent.core import paths
 from nodeagent.machine.model import ABSENT, Entry, Unit
 from nodeagent.shared.records.encryption_records import PHASES, Peer, TunnelReport
@@ -19,23 +19,23 @@ from nodeagent.shared.records.encryption_records import PHASES, Peer, TunnelRepo
 ADDRESSES = {"server1": "10.0.0.1", "worker1": "10.0.0.2", "worker2": "10.0.0.3"}
 
 
-def new_cluster() -> ClusterState:
+def new_cluster() -> ClusterTunnels:
     reports = {
         name: TunnelReport(True, public_key=address[-1] * 64) for name, address in ADDRESSES.items()
     }
-    return ClusterState(
+    return ClusterTunnels(
         "key", ABSENT, ADDRESSES, reports, frozenset(reports), frozenset({"server1"})
     )
 
 
-def reporting(cluster: ClusterState, node: str, **fields: Any) -> ClusterState:
+def reporting(cluster: ClusterTunnels, node: str, **fields: Any) -> ClusterTunnels:
     return replace(
         cluster, reports={**cluster.reports, node: replace(cluster.report(node), **fields)}
     )
 
 
-def after_server(cluster: ClusterState) -> ClusterState:
-    write = encryption.next_change(cluster, 4789)
+def after_server(cluster: ClusterTunnels) -> ClusterTunnels:
+    write = next_change(cluster, 4789)
     if write is None:
         return cluster
     return replace(
@@ -43,12 +43,12 @@ def after_server(cluster: ClusterState) -> ClusterState:
     )
 
 
-def after_node(cluster: ClusterState, node: str) -> ClusterState:
+def after_node(cluster: ClusterTunnels, node: str) -> ClusterTunnels:
     peer_count = len(cluster.record.peers) if cluster.record else 0
     return reporting(cluster, node, phase=cluster.phase, peer_count=peer_count)
 
 
-def settled(cluster: ClusterState) -> ClusterState:
+def settled(cluster: ClusterTunnels) -> ClusterTunnels:
     for _ in range(10):
         for node in cluster.alive:
             cluster = after_node(after_server(cluster), node)
@@ -123,9 +123,9 @@ def test_a_new_node_waits_for_a_probe_only_if_a_server_will_send_one() -> None:
     assert may_join("server1", settled(reporting(cluster, "server1", awaits_probe=True)))
 
 
-def may_join(node: str, cluster: ClusterState, **fields: Any) -> bool:
+def may_join(node: str, cluster: ClusterTunnels, **fields: Any) -> bool:
     unit, pending = Unit("loaded", "active"), PendingReload(paths.WIREGUARD_PENDING)
-    kernel = replace(encryption.Kernel(unit, (), pending, True, ()), **fields)
+    kernel = replace(encryption.TunnelState(unit, (), pending, True, ()), **fields)
     state = encryption.EncryptionState(
         node, {}, {}, cluster=cluster if node in cluster.servers else None
     )

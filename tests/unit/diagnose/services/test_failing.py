@@ -11,8 +11,8 @@ import pytest
 
 from nodeagent.agent.features.service_failures import tasks
 from nodeagent.agent.features.service_failures.publish import looks_healthy
-from nodeagent.agent.features.service_failures.records import SwarmState
-from nodeagent.agent.features.service_failures.tasks import Swarm
+from nodeagent.agent.features.service_failures.records import SwarmSnapshot
+from nodeagent.agent.features.service_failures.tasks import SwarmIndex
 from nodeagent.diagnose.services import failing
 from nodeagent.diagnose.services.failing import explain_services
 from nodeagent.diagnose.services.failures import Explanation, FailedTask, ServiceFailure
@@ -117,7 +117,7 @@ def task(
     }
 
 
-def state_of(*objects: JsonObject) -> SwarmState:
+def state_of(*objects: JsonObject) -> SwarmSnapshot:
     """Return a Swarm with these services and tasks, on `server` and `worker` or other nodes."""
     nodes = {name: node(name) for name in ("server", "worker")}
     nodes |= {each["ID"]: each for each in objects if "Description" in each}
@@ -128,7 +128,7 @@ def state_of(*objects: JsonObject) -> SwarmState:
             template = dict(services[each["ServiceID"]]["Spec"]["TaskTemplate"])
             del template["Runtime"]
             tasks.append({"Spec": template, **each})
-    return SwarmState(
+    return SwarmSnapshot(
         now=NOW,
         services=list(services.values()),
         tasks=tasks,
@@ -475,7 +475,7 @@ def test_a_fault_is_named_with_its_fix(story: str) -> None:
 
 @pytest.mark.parametrize("story", FAULTS)
 def test_the_agent_notices_each_fault_that_diagnose_names(story: str) -> None:
-    swarm = Swarm(state_of(*FAULTS[story][0]))
+    swarm = SwarmIndex(state_of(*FAULTS[story][0]))
     assert not looks_healthy(swarm, swarm.services["web"])
 
 
@@ -583,7 +583,7 @@ def test_only_diagnose_trusts_the_counts_of_a_global_service(
 
 
 def test_swarm_objects_without_any_key_raise_no_error() -> None:
-    state = SwarmState(now=NOW, services=[{}], tasks=[{}], nodes=[{}], networks=[{}])
+    state = SwarmSnapshot(now=NOW, services=[{}], tasks=[{}], nodes=[{}], networks=[{}])
     assert explain_services(state, {""}) == []
 
 

@@ -18,7 +18,7 @@ from nodeagent.agent.features.service_failures.records import (
     ExplanationRequest,
     FailureRecord,
     NodeReports,
-    SwarmState,
+    SwarmSnapshot,
     TaskReport,
 )
 from nodeagent.core import json_records
@@ -78,7 +78,7 @@ class Cluster:
             clock.t += seconds
 
 
-def explain_last_task(state: SwarmState, _names: object) -> list[ServiceFailure]:
+def explain_last_task(state: SwarmSnapshot, _names: object) -> list[ServiceFailure]:
     """Explain as the real function does, with a text that differs for each task."""
     failures = []
     for task in state.tasks:
@@ -193,7 +193,7 @@ def test_the_record_is_bounded_and_earlier_releases_can_read_it(
     failures = [replace(failure, service=name) for name in names]
     monkeypatch.setattr(failing, "explain_services", lambda *_: failures)
     services = [{"ID": name, "Spec": {"Name": name}} for name in names]
-    state = SwarmState(now=0, services=services, tasks=[], nodes=[])
+    state = SwarmSnapshot(now=0, services=services, tasks=[], nodes=[])
     text = failing.answer(json_records.dump(ExplanationRequest(names, state)))
     assert len(json.loads(text)["failures"]) == MAX_FAILURES
     assert len(text) < 40_000

@@ -14,7 +14,7 @@ from nodeagent.agent.features.service_failures.thread import (
     RETRY_S,
     FailuresThread,
 )
-from nodeagent.agent.features.services.registration import IngressPublisher
+from nodeagent.agent.features.services.ingress import IngressPublisher
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from tests.unit.clusters.native import ready_cluster

@@ -15,8 +15,9 @@ from nodeagent import __version__, cli
 from nodeagent.agent.converge.changes import RemoveFile
 from nodeagent.agent.converge.cluster_changes import UpdateRecord
 from nodeagent.agent.converge.cycle import Cycle
-from nodeagent.agent.features.updates import updates
-from nodeagent.agent.features.updates.updates import EXCLUSION_FILES, OVERDUE_S, STEP, UpdatesState
+from nodeagent.agent.features.updates import coordinator, updates
+from nodeagent.agent.features.updates.updates import EXCLUSION_FILES, STEP, UpdatesState
+from nodeagent.agent.features.updates.window import is_window_open
 from nodeagent.agent.operations import update
 from nodeagent.commands import update as update_verb
 from nodeagent.core import paths
@@ -67,7 +68,7 @@ def test_a_maintenance_window_is_open_at_its_times(text: str, at: str, *, is_ope
     days_since_thursday = ("Thu", "Fri", "Sat", "Sun", "Mon", "Tue", "Wed").index(day)  # 1970
     hours, _, minutes = time.partition(":")
     now = days_since_thursday * 86400 + int(hours) * 3600 + int(minutes) * 60
-    assert updates.is_window_open(text, now) == is_open
+    assert is_window_open(text, now) == is_open
 
 
 @made_once
@@ -359,14 +360,14 @@ def test_no_manager_goes_where_the_majority_would_go_with_it() -> None:
     world = updated_cluster()
     make_due(world, ENGINE)
     server = world.machines["server11"]
-    state = updates.observe_rolling_update(server.spec, server.host)
+    state = coordinator.observe_rolling_update(server.spec, server.host)
     assert state is not None
     only_servers = {node: report for node, report in state.reports.items() if "server" in node}
     state = replace(state, reports=only_servers)
-    assert updates.awaited_before_next_slot(server.spec, state) == ""
+    assert coordinator.awaited_before_next_slot(server.spec, state) == ""
     two = tuple(entry for entry in state.cluster.swarm if entry.name != "server13")
     state = replace(state, cluster=replace(state.cluster, swarm=two))
-    assert "only 2 of 3 Swarm managers" in updates.awaited_before_next_slot(server.spec, state)
+    assert "only 2 of 3 Swarm managers" in coordinator.awaited_before_next_slot(server.spec, state)
 
 
 def test_no_engine_is_restarted_for_its_options_while_another_node_is_updated() -> None:
@@ -481,14 +482,14 @@ def test_a_node_that_does_not_come_back_is_named_on_all_nodes() -> None:
     victim.lose_power()
     others = [machine for machine in world.machines.values() if machine is not victim]
     for machine in others:
-        machine.clock.t += OVERDUE_S
+        machine.clock.t += coordinator.OVERDUE_S
     for _ in range(5):
         messages = [cycle(machine).message for machine in others]
     assert all("worker21 has not come back from its update" in text for text in messages)
     assert not [machine.name for machine in others if machine.updater.installed]
     victim.boot()
     for machine in world.machines.values():
-        machine.clock.t -= OVERDUE_S if machine is not victim else 0
+        machine.clock.t -= coordinator.OVERDUE_S if machine is not victim else 0
     assert run_until_updated(world) == ORDER[1:]
     assert victim.updater.installed == ["docker.io"]
 
@@ -704,11 +705,11 @@ def test_a_worker_does_not_choose_the_numbers_of_slots() -> None:
     world = updated_cluster()
     make_due(world, ENGINE)
     server = world.machines["server11"]
-    state = updates.observe_rolling_update(server.spec, server.host)
+    state = coordinator.observe_rolling_update(server.spec, server.host)
     assert state is not None
     boasting = replace(state.reports["worker21"], finished_slot=2**63 - 1)
     state = replace(state, reports={**state.reports, "worker21": boasting})
-    [begin] = updates.plan_rolling_update(server.spec, state)
+    [begin] = coordinator.plan_rolling_update(server.spec, state)
     begin.apply(server.host)
     assert 0 < slot(world).number <= server.clock.now()
 

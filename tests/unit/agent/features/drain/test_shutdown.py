@@ -9,7 +9,8 @@ from dataclasses import replace
 import pytest
 
 from nodeagent.agent.converge.cycle import Cycle
-from nodeagent.agent.features.drain.request import DrainClient, ShutdownDrain
+from nodeagent.agent.features.drain.request import DrainClient
+from nodeagent.agent.features.drain.shutdown import ShutdownDrain
 from nodeagent.core import paths
 from nodeagent.machine.model import TerminationNotice
 from tests.unit.clusters.native import ready_cluster

@@ -9,14 +9,14 @@ from functools import partial
 import pytest
 
 from nodeagent.agent.converge.cycle import Cycle
-from nodeagent.agent.features.services.registration import (
-    GRACE_S,
+from nodeagent.agent.features.services.ingress import (
     INTERVAL_S,
     MIN_NODES_INTERVAL_S,
     IngressPublisher,
     dump,
     parse_ingress_list,
 )
+from nodeagent.agent.features.services.registration import GRACE_S
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.machine.docker.containers import PublishedPort, RunningContainer, ingress_service
@@ -25,7 +25,7 @@ from nodeagent.machine.swarm.services import SwarmService
 from nodeagent.shared.records import drain_records
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.records.update_records import UpdateSlot
-from tests.unit.agent.features.services.registration.test_register_containers import (
+from tests.unit.agent.features.services.test_registration import (
     FakeContainers,
     make,
 )

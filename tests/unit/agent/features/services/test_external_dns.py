@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from nodeagent.agent.converge.cycle import Cycle
-from nodeagent.agent.features.services.registration import ExternalDns
+from nodeagent.agent.features.services.external_dns import ExternalDns
 from nodeagent.core.errors import HostError
 from tests.unit.clusters.native import ready_cluster
 from tests.unit.fakes import make_spec
@@ -14,7 +14,7 @@ CLIENTS = make_spec("worker", dns="{clients: 192.0.2.0/24}")
 
 
 class FakeRelay:
-    """Fulfils `Relay`."""
+    """Fulfils `DnsForwarder`."""
 
     def __init__(self) -> None:
         self.listens: list[tuple[str, tuple[str, ...], str]] = []
