@@ -276,7 +276,7 @@ class Loop:
         No other step runs while that waits or fails. If it is blocked, the node continues in its
         old role.
         """
-        from nodeagent.agent.leave import ROLE_STEP  # most agents never need it
+        from nodeagent.agent.role import ROLE_STEP  # most agents never need it
 
         role_cycle = self._run_steps(new_spec, (ROLE_STEP,))
         if not (role_cycle.is_ready or role_cycle.is_blocked):

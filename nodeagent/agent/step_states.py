@@ -32,7 +32,7 @@ def current_steps(spec: NodeSpec, host: Host) -> Sequence[AnyStep]:
     with contextlib.suppress(HostError):  # the step `identity` says what is wrong
         present_role = recorded_role(host.files.read(paths.IDENTITY))
         if present_role not in ("", spec.role):
-            from nodeagent.agent.leave import ROLE_STEP
+            from nodeagent.agent.role import ROLE_STEP
 
             return (ROLE_STEP,)
     return STEPS

@@ -15,7 +15,7 @@ from dataclasses import replace
 from importlib import resources
 from pathlib import Path
 
-from nodeagent.agent import install, leave
+from nodeagent.agent import departure, install
 from nodeagent.agent.boot import QUARANTINE_DIRECTORY_NAME
 from nodeagent.agent.classic import classic_swarm
 from nodeagent.agent.converge import pause
@@ -184,7 +184,7 @@ def reset(host: Host, progress: ProgressCallback, apply: Apply = apply_change) -
     if spec_text is not None:
         written = spec.parse(spec_text, str(paths.SPEC), Spec)
         # Consul has been removed by now, so it does not matter what ran it.
-        node = leave.as_native_spec(NodeSpec(node_spec.with_address(written, host)))
+        node = departure.as_native_spec(NodeSpec(node_spec.with_address(written, host)))
         # There may be no servers to assign update slots, to list the nodes for closed ports, or to
         # say which volumes are awaited.
         node = replace(node, updates=Updates(), ports=Ports(), backups=Backups())
@@ -220,7 +220,7 @@ def _is_in_the_clusters_swarm(host: Host) -> bool:
     info = host.engine.info()
     if info is None or info.swarm.state == "inactive" or is_adopted(host):
         return False
-    return leave.is_registered_in_consul(host, info.swarm)
+    return departure.is_registered_in_consul(host, info.swarm)
 
 
 def is_adopted(host: Host) -> bool:

@@ -447,7 +447,7 @@ def _update_record(spec: NodeSpec, state: IdentityState, recorded: IdentityRecor
             fix=f"restore the old setting in {paths.SPEC}, or create a new cluster",
         )
 
-    # A new role or name is recorded by the step `role` (agent/leave.py), which
+    # A new role or name is recorded by the step `role` (agent/role.py), which
     # first takes the node out of the cluster under the old one.
     record = replace(record, role=recorded.role or spec.role)
     if state.keeps_recorded_name and recorded.hostname:

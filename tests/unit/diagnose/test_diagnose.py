@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from nodeagent.agent import leave
+from nodeagent.agent.role import ROLE_STEP
 from nodeagent.agent.step_order import STEPS
 from nodeagent.core import paths
 from nodeagent.core.wrap_text import wrap_command
@@ -659,7 +659,7 @@ def test_an_engine_that_apt_has_yet_to_install_is_waited_for(
 
 
 def test_every_step_has_a_layer() -> None:
-    assert set(STEP_LAYERS) == {step.name for step in (*STEPS, leave.ROLE_STEP)}
+    assert set(STEP_LAYERS) == {step.name for step in (*STEPS, ROLE_STEP)}
     assert set(STEP_LAYERS.values()) <= set(LAYERS)
 
 

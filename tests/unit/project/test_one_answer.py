@@ -30,7 +30,14 @@ COMMAND = re.compile(
 )
 JUDGED_CHANGES = set(re.findall(r"(?:case|\|) ([A-Z]\w+)\(", SOURCES["agent/steps/disruption.py"]))
 GUARDED_FOLDERS = ("agent/steps/", "agent/classic/", "agent/features/")
-OPERATIONS = ("agent/install.py", "agent/leave.py", "agent/operations/", "laptop/")
+OPERATIONS = (
+    "agent/install.py",
+    "agent/leave.py",
+    "agent/role.py",
+    "agent/departure.py",
+    "agent/operations/",
+    "laptop/",
+)
 
 _LEAVE = "`leave` asks before each plan"
 _NO_DAEMON = "the unit is none of Docker's or Consul's"
@@ -47,6 +54,7 @@ ALLOWED = {
     "Copier": _NO_DAEMON,
     "adopt": _NO_DAEMON,
     "leave": _LEAVE,
+    "departure": _LEAVE,
     "install": _NO_DAEMON,
     "images": "the machine is in no cluster",
     "recover": "the quorum is lost already",
