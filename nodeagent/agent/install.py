@@ -10,14 +10,13 @@ import contextlib
 import hashlib
 import logging
 import os
-import re
 import sys
 from collections.abc import Iterator, Sequence
 from importlib import resources
-from ipaddress import IPv4Network, collapse_addresses
 from pathlib import Path
 
 import nodeagent
+from nodeagent.agent import host_firewall
 from nodeagent.agent.converge.changes import (
     Change,
     DaemonReload,
@@ -29,14 +28,12 @@ from nodeagent.agent.converge.changes import (
     WriteSecret,
 )
 from nodeagent.agent.converge.markers import PendingReload
-from nodeagent.agent.features import ports as ports_step
-from nodeagent.agent.steps import consul_binary, consul_config, dns, identity, node_spec
-from nodeagent.core import paths, port_numbers
+from nodeagent.agent.steps import consul_binary, consul_config, identity
+from nodeagent.core import paths
 from nodeagent.core.errors import HostError, RefusedError, Secret, SpecError, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.protocols import Host
 from nodeagent.spec import cluster_secrets, document, spec
-from nodeagent.spec.address import IPV4, Interfaces, node_address, private_range, subnet_containing
 from nodeagent.spec.cluster_secrets import Secrets, ServerSecrets
 from nodeagent.spec.spec import Spec
 
@@ -89,7 +86,7 @@ def install(
     program = program or running_program()
     changes: list[Change] = []
     if node is not None and start:
-        changes += changes_to_open(node, host)
+        changes += host_firewall.changes_to_open(node, host)
     changes += plan(host, spec_text, new_secrets, start=start, program=program)
     _compile(changes, host, program)
     for change in changes:
@@ -490,134 +487,3 @@ class KeepRelease:
         location = str(self.file)
         kept_file = paths.release(self.sha256)
         host.web.fetch(location, kept_file, self.sha256, lambda: None)
-
-
-# -- Opens the machine's own firewall for the cluster, if its image has one enabled.
-#
-# That firewall is ufw. The provider's Docker image enables it with none of the cluster's ports
-# open, so a new node could not communicate with any other. `install` applies `changes_to_open`
-# before the agent first starts, and `reset` reverts them with `changes_to_close`.
-#
-# A firewall that its owner has already configured for the cluster is left alone: `diagnose` reports
-# what it drops.
-
-UFW_CONF = Path("/etc/ufw/ufw.conf")  # says whether ufw is on
-UFW_USER_RULES = Path("/etc/ufw/user.rules")  # what the owner, or an image, has allowed
-ADDED_RULES = paths.STATE / "ufw-rules"  # the rules that nodeagent has added, one per line
-
-# docs/security.md says what each port is for. Those of both kinds of Swarm are opened.
-TCP_PORTS = (
-    port_numbers.ENGINE_PORT,
-    port_numbers.SWARM_MANAGER_PORT,
-    port_numbers.CLASSIC_MANAGER_PORT,
-    port_numbers.ENGINE_GOSSIP_PORT,
-    port_numbers.CONSUL_RPC_PORT,
-    port_numbers.CONSUL_GOSSIP_PORT,
-    port_numbers.FILES_PORT,
-)
-UDP_PORTS = (
-    port_numbers.VXLAN_PORT,
-    port_numbers.ENGINE_GOSSIP_PORT,
-    port_numbers.CONSUL_GOSSIP_PORT,
-    port_numbers.WIREGUARD_PORT,
-)
-
-
-def _port_with_offset(node: Spec, port: int) -> int:
-    """Return a port with the spec's Consul offset, which `port_numbers` could not read yet."""
-    if port not in (port_numbers.CONSUL_RPC_PORT, port_numbers.CONSUL_GOSSIP_PORT):
-        return port
-    return port - port_numbers.CONSUL_OFFSET + (node.consul.port_offset or 0)
-
-
-def changes_to_open(node: Spec, host: Host) -> list[Change]:
-    """Return the changes that let other nodes reach a new node, before it first starts.
-
-    There are none if ufw is off, if it already allows Consul's gossip, or if the node has no
-    cluster address yet, which the agent then reports.
-    """
-    settings = host.files.read(UFW_CONF) or ""
-    is_on = "ENABLED=yes" in settings
-    if not is_on or host.files.exists(paths.IDENTITY):
-        return []
-    owners_rules = host.files.read(UFW_USER_RULES) or ""
-    # Rules for the Swarm's ports say nothing: their owner may never have heard of Consul.
-    gossip_port = _port_with_offset(node, port_numbers.CONSUL_GOSSIP_PORT)
-    allows_gossip = re.search(rf"\b{gossip_port}\b", owners_rules)
-    # If there is a record, an earlier run was killed after adding some rules. ufw adds no rule
-    # twice.
-    if allows_gossip and not host.files.exists(ADDED_RULES):
-        return []
-    try:
-        resolved_spec = node_spec.with_address(node, host)
-        interfaces = host.network.interfaces()
-        address = node_address(resolved_spec, host)
-    except (HostError, SpecError):
-        return []
-    rules = _ufw_rules(node, _cluster_networks(node, address, interfaces))
-    record = "".join(f"{rule}\n" for rule in rules)
-    changes: list[Change] = [WriteFile(ADDED_RULES, record, 0o600)]
-    for rule in rules:
-        changes.append(ChangeUfw(rule))
-    return changes
-
-
-def _cluster_networks(node: Spec, address: str, interfaces: Interfaces) -> list[IPv4Network]:
-    """Return the networks of the cluster's present and future nodes.
-
-    That is this node's subnet, the network that the spec gives as `address`, and the servers. Where
-    a private subnet is too small for another machine or lacks a server, it is the whole private
-    range.
-    """
-    subnet = subnet_containing(address, interfaces)
-    servers = [IPv4Network(entry) for entry in node.join if IPV4.fullmatch(entry)]
-    own_networks = [subnet]
-    with contextlib.suppress(ValueError):  # it names no network
-        own_networks.append(IPv4Network(node.address, strict=False))
-    widest = min(own_networks, key=lambda network: network.prefixlen)
-    if widest.prefixlen == 32 or not all(server.subnet_of(widest) for server in servers):
-        widest = private_range(address) or widest
-    networks = collapse_addresses([widest, *servers])
-    return [network for network in networks if network != IPv4Network(address)]
-
-
-def _ufw_rules(node: Spec, networks: list[IPv4Network]) -> list[str]:
-    """Return the ufw rules for a cluster in these networks; see ufw(8)."""
-    tcp_ports = ",".join(str(_port_with_offset(node, port)) for port in TCP_PORTS)
-    udp_ports = ",".join(str(_port_with_offset(node, port)) for port in UDP_PORTS)
-    rules = []
-    for network in networks:
-        rules += [
-            f"allow proto tcp from {network} to any port {tcp_ports}",
-            f"allow proto udp from {network} to any port {udp_ports}",
-            f"allow proto esp from {network}",  # overlay networks with --opt encrypted
-        ]
-    if node.ports.is_cluster_closed:  # a later node can be anywhere; nftables admits only nodes
-        for protocol, ports in ports_step.closed_ports(node).items():
-            listed = ",".join(map(str, ports))
-            rules.append(f"allow proto {protocol} from 0.0.0.0/0 to any port {listed}")
-        rules.append("allow proto esp from 0.0.0.0/0")
-    return [*rules, f"allow to {dns.ADDRESS} port {dns.PORT}"]
-
-
-def changes_to_close(host: Host) -> list[Change]:
-    """Return the changes that delete the rules which `changes_to_open` has added."""
-    record = host.files.read(ADDED_RULES) or ""
-    return [ChangeUfw(f"delete {rule}") for rule in record.splitlines()]
-
-
-@frozen_dataclass
-class ChangeUfw:
-    """Run ufw once. It may fail: the node then waits for others, and `diagnose` says why."""
-
-    rule: str  # in ufw's syntax, such as `allow proto esp from 10.10.0.0/16`
-
-    def __str__(self) -> str:
-        return f"ufw {self.rule}"
-
-    def apply(self, host: Host) -> None:
-        arguments = self.rule.split()
-        try:
-            host.systemd.execute("ufw", *arguments)
-        except HostError as error:
-            log.warning("%s", error)

@@ -15,6 +15,8 @@ The node stays in the Swarm throughout, and its containers keep running.
 from __future__ import annotations
 
 import json
+from dataclasses import field
+from pathlib import Path
 
 from nodeagent.agent.converge.changes import (
     Change,
@@ -39,15 +41,35 @@ from nodeagent.agent.departure import (
     start_system_engine,
 )
 from nodeagent.agent.steps.identity import recorded_role
-from nodeagent.agent.steps.secrets import ReduceSecrets
 from nodeagent.core import json_text, paths
+from nodeagent.core.frozen_dataclass import frozen_dataclass
+from nodeagent.machine.protocols import Host
 from nodeagent.shared.records.kv_keys import KvKeys
+from nodeagent.spec.cluster_secrets import ServerSecrets, dump, for_workers
 from nodeagent.spec.spec import NodeSpec
 
 _PROVIDE_SECRETS_FIX = (
     f"bring a server's secrets.json: nodeagent install --spec {paths.SPEC} --secrets FILE; or go "
     "back to role: worker"
 )
+
+
+@frozen_dataclass
+class ReduceSecrets:
+    """Reduce a server's secrets to those of a worker, when it becomes one."""
+
+    path: Path
+    secrets: ServerSecrets = field(repr=False)
+    spec: NodeSpec
+
+    def __str__(self) -> str:
+        return f"take the cluster's key out of {self.path}: a worker may not have it"
+
+    def apply(self, host: Host) -> None:
+        now = host.clock.now()
+        worker_secrets = for_workers(self.secrets, self.spec, host.pki, now)
+        text = dump(worker_secrets).reveal()
+        host.files.write(self.path, text, 0o600)
 
 
 def _diff_role_or_hostname(spec: NodeSpec, state: DepartureState) -> Plan:

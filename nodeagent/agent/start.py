@@ -8,16 +8,14 @@ from __future__ import annotations
 
 import contextlib
 import gc
-import logging
 import threading
 from collections.abc import Callable
-from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Protocol
 
 from nodeagent.agent import loop as agent_loop
 from nodeagent.agent import step_states, timeline, wakeups
+from nodeagent.agent.artifact_server import ArtifactServer, make_file_server
 from nodeagent.agent.converge.changes import BackgroundJob, StartTransientUnit
 from nodeagent.agent.converge.cycle import Cycle
 from nodeagent.agent.features.backups.schedule import BackupTimer
@@ -31,19 +29,16 @@ from nodeagent.agent.features.services.ingress import IngressPublisher
 from nodeagent.agent.features.services.registration import Registrar
 from nodeagent.agent.features.volumes.schedule import VolumesTimer
 from nodeagent.agent.loop import Loop
-from nodeagent.agent.steps import identity, swarm_mode
-from nodeagent.core import json_text, paths, port_numbers
+from nodeagent.agent.steps import swarm_mode
+from nodeagent.core import json_text, paths
 from nodeagent.core.errors import HostError
 from nodeagent.machine import local_host
 from nodeagent.machine.consul.responses import dns_endpoint
 from nodeagent.machine.docker.watcher import ContainerWatcher, healthy_container_ids
-from nodeagent.machine.linux.files import LocalFiles
 from nodeagent.machine.process import threads
 from nodeagent.machine.protocols import Files, Host
 from nodeagent.machine.provider import TerminationNoticePoller
-from nodeagent.shared.backups import backup_names
 from nodeagent.shared.records.kv_keys import KvKeys
-from nodeagent.spec.address import node_address
 from nodeagent.spec.spec import NodeSpec, Spec
 
 # The background threads start this late at most, to leave the processor to a node that is booting.
@@ -60,7 +55,7 @@ def run(loop: Loop, node_spec: Spec) -> None:
         keys = KvKeys(node_spec.key_prefix)
         timeline_key = keys.timeline(host.network.hostname())
         loop.timeline = timeline.Timeline(host, timeline_key)
-        artifacts = ArtifactServer(host.files, _make_file_server)
+        artifacts = ArtifactServer(host.files, make_file_server)
         artifacts.before_first_round(node_spec, host)
         port_knocker = PortKnocker(host)
         port_knocker.update_targets(node_spec)  # the first round needs the servers already
@@ -102,13 +97,6 @@ def run(loop: Loop, node_spec: Spec) -> None:
         gc.freeze()  # later collections skip the imported objects, too
         gc.enable()
         loop.run(until=_start_when_ready(start_background_threads))
-
-
-def _make_file_server() -> FileListener:
-    """Return the HTTP server of `ArtifactServer`."""
-    from nodeagent.machine.network.file_server import FileServer
-
-    return FileServer(partial(_artifact_paths, LocalFiles()))
 
 
 def _make_service_discovery(
@@ -204,70 +192,3 @@ class BaselineTimer:
         is_due = files_hash != self._files_hash or self._job.since_start_s >= MAX_INTERVAL_S
         if is_due and self._job.start():
             self._files_hash = files_hash
-
-
-# -- Serves the program and Consul's image to new machines, and encrypted backups to other nodes.
-#
-# Every server does so, so a cluster needs no other hosting, and no server is special. The files are
-# sent over plain HTTP to any client: user-data names them by their SHA-256, and a machine accepts
-# nothing else. `machine/network/file_server.py` is the HTTP server; this part decides where it
-# listens and which files it has.
-
-log = logging.getLogger(__name__)
-
-
-class FileListener(Protocol):
-    """An HTTP server for files, which listens on one address at a time."""
-
-    def listen(self, address: str, port: int) -> None:
-        """Listen on this address only; an empty one stops listening. Raises HostError."""
-
-
-def _artifact_paths(files: Files, sha256: str) -> tuple[Path, ...]:
-    """Return the paths at which this node may have the file with this SHA-256."""
-    backups = []
-    with contextlib.suppress(HostError):
-        names = files.names(paths.BACKUPS)
-        backups = [
-            paths.BACKUPS / name
-            for name in names
-            if name.endswith(backup_names.name_suffix(sha256))
-        ]
-    return paths.release(sha256), paths.IMAGES / sha256, paths.RESTORE_FILES / sha256, *backups
-
-
-@dataclass
-class ArtifactServer:
-    """Serves files on a server's cluster address. A worker serves none."""
-
-    files: Files
-    make_server: Callable[[], FileListener]  # called only on servers, to save memory
-    server: FileListener | None = None
-
-    def after_round(self, _spec: NodeSpec, _cycle: Cycle) -> None:
-        """Listen on this node's present address. A failure is retried after the next round."""
-        self._listen(self._server_address())
-
-    def before_first_round(self, spec: Spec, host: Host) -> None:
-        """Listen already: a new cluster's other machines wait for the program from this one."""
-        if spec.is_server:
-            with contextlib.suppress(HostError):  # the step `identity` says why
-                self._listen(node_address(spec, host))
-
-    def _listen(self, address: str) -> None:
-        if self.server is None:
-            if not address:
-                return
-            self.server = self.make_server()
-        try:
-            self.server.listen(address, port_numbers.FILES_PORT)
-        except HostError as error:
-            log.debug("%s", error)
-
-    def _server_address(self) -> str:
-        """Return this node's cluster address; "" if it is not a server."""
-        try:
-            record = identity.IdentityRecord.parse(self.files.read(paths.IDENTITY) or "{}")
-        except (HostError, ValueError, TypeError, KeyError):
-            return ""  # there is no record yet, or the step `identity` says what is wrong
-        return record.address if record.role == "server" else ""

@@ -16,19 +16,18 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import field, replace
+from pathlib import Path
 
 from nodeagent.agent.classic import port
 from nodeagent.agent.classic.port import PortIdentity, SignedCertificate
-from nodeagent.agent.converge.changes import Change, WriteFile, WriteSecret
+from nodeagent.agent.converge.changes import Change, WriteFile, WriteSecret, compare_and_set
 from nodeagent.agent.converge.cluster_changes import DeleteToken, PutPolicy, PutToken, UpdateRecord
 from nodeagent.agent.converge.plan import Plan, Step, block, change, done, wait
 from nodeagent.agent.steps import access, acls, swarm_mode
 from nodeagent.agent.steps.acls import Tokens
 from nodeagent.agent.steps.secrets import (
-    CreateEngineKey,
     LoadedSecrets,
     SendWorkerRequest,
-    SignCertificate,
     block_until_valid,
     read_node_secrets,
 )
@@ -36,6 +35,7 @@ from nodeagent.core import paths
 from nodeagent.core.errors import Secret
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import ABSENT, Entries, Member, Token
+from nodeagent.machine.pki.certificate import ENGINE_CERTIFICATE_LIFETIME_S
 from nodeagent.machine.protocols import Host
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.spec.cluster_secrets import (
@@ -116,6 +116,60 @@ class SigningState:
     @property
     def token(self) -> Secret:
         return engine_token(self.engine_secret, self.node)
+
+
+@frozen_dataclass
+class CreateEngineKey:
+    """Create a new key for this worker's Engine, and store it with its signing request."""
+
+    path: Path
+    name: str  # the node's
+    reason: str
+
+    def __str__(self) -> str:
+        return f"create a key for the Engine's port: {self.reason}"
+
+    def apply(self, host: Host) -> None:
+        key_and_request = host.pki.request(self.name)
+        text = key_and_request.reveal()
+        host.files.write(self.path, text, 0o600)
+
+
+@frozen_dataclass
+class SignCertificate:
+    """Answer a worker's request with a certificate that is valid only for its Engine's port.
+
+    The step `signing` has already checked that the node is a member with the requested address.
+    """
+
+    key: str  # of the request in Consul; the answer is written to it, too
+    request: EngineRequest = field(repr=False)
+    name: str  # the worker's
+    seed: Secret  # of the CA
+    authorities: tuple[str, ...] = field(repr=False)  # the CA, and the other one while it changes
+    seen_index: int
+
+    def __str__(self) -> str:
+        return f"sign the certificate of the Engine's port of {self.name}"
+
+    def apply(self, host: Host) -> None:
+        certificate = host.pki.sign(
+            self.seed,
+            self.authorities[0],
+            self.request.request,
+            (self.name,),
+            (self.request.address,),
+            ENGINE_CERTIFICATE_LIFETIME_S,
+            host.clock.now(),
+        )
+        answer = replace(
+            self.request,
+            refusal="",
+            certificate=certificate,
+            authorities="".join(self.authorities),
+        )
+        text = answer.dump()
+        compare_and_set(host, self.key, text, self.seen_index)
 
 
 def observe(spec: NodeSpec, host: Host) -> SigningState | None:

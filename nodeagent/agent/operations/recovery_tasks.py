@@ -18,7 +18,7 @@ from nodeagent.agent.converge.cycle import Apply
 from nodeagent.agent.converge.pause import between_rounds, refuse_if_paused
 from nodeagent.agent.operations import recover
 from nodeagent.agent.operations.recover import CopyData, MoveDataAway, StopEngine, without_port
-from nodeagent.agent.steps import acls, quorum, swarm_mode, swarm_state, voters
+from nodeagent.agent.steps import acls, quorum, surviving_worker, swarm_mode, voters
 from nodeagent.core import json_text, paths, port_numbers
 from nodeagent.core.errors import HostError, NoAnswer
 from nodeagent.core.frozen_dataclass import frozen_dataclass
@@ -335,7 +335,9 @@ class _Node:
         in_use = {member.address for member in self.host.consul.members() if member.alive}
         unused = tuple(sorted({first_manager, *self.task.servers} - in_use - {""}))
         if unused and not self.host.systemd.unit(paths.GOSSIP_REDIRECT_UNIT).is_active:
-            start = swarm_state.redirect_unit(self.task.leader, managers=(), gossip_peers=unused)
+            start = surviving_worker.redirect_unit(
+                self.task.leader, managers=(), gossip_peers=unused
+            )
             yield replace(start, unit=paths.GOSSIP_REDIRECT_UNIT)
 
 

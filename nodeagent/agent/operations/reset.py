@@ -15,7 +15,7 @@ from dataclasses import replace
 from importlib import resources
 from pathlib import Path
 
-from nodeagent.agent import departure, install
+from nodeagent.agent import departure, host_firewall
 from nodeagent.agent.boot import QUARANTINE_DIRECTORY_NAME
 from nodeagent.agent.classic import classic_swarm
 from nodeagent.agent.converge import pause
@@ -249,7 +249,7 @@ def _image_removals(host: Host) -> list[Change]:
 def _own_file_removals(host: Host) -> list[Change]:
     """Remove what the program and its installation have put on this machine, itself last."""
     changes: list[Change] = []
-    changes += install.changes_to_close(host)
+    changes += host_firewall.changes_to_close(host)
     changes += _unit_removals(host)
     for path in paths.SHELL_FILES:
         if host.files.exists(path):

@@ -16,7 +16,7 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import field, replace
 
 from nodeagent.agent.classic import port
-from nodeagent.agent.converge.changes import Change, WriteFile, WriteSecret
+from nodeagent.agent.converge.changes import Change, WriteFile, WriteSecret, compare_and_set
 from nodeagent.agent.converge.cluster_changes import PutPolicy, PutToken, UpdateRecord
 from nodeagent.agent.converge.markers import GracePeriod, PendingReload
 from nodeagent.agent.converge.plan import Plan, Step, block, change, done, wait
@@ -31,7 +31,6 @@ from nodeagent.agent.steps.acls import (
 )
 from nodeagent.agent.steps.secrets import (
     LoadedSecrets,
-    PublishWorkerSecrets,
     SendWorkerRequest,
     TokensFile,
     read_node_secrets,
@@ -95,6 +94,25 @@ class AccessState:
     members: tuple[Member, ...] = ()
     tokens: Tokens = field(default_factory=dict)
     requests: OpenTokenRequests = OpenTokenRequests()
+
+
+@frozen_dataclass
+class PublishWorkerSecrets:
+    """Write the workers' part of the secrets to a key in Consul that workers can read."""
+
+    key: str
+    secrets: ServerSecrets = field(repr=False)
+    spec: NodeSpec
+    seen_index: int
+
+    def __str__(self) -> str:
+        return f"publish the workers' part of secrets no. {self.secrets.serial}"
+
+    def apply(self, host: Host) -> None:
+        now = host.clock.now()
+        worker_secrets = cluster_secrets.for_workers(self.secrets, self.spec, host.pki, now)
+        text = cluster_secrets.dump(worker_secrets).reveal()
+        compare_and_set(host, self.key, text, self.seen_index)
 
 
 def observe(spec: NodeSpec, host: Host) -> AccessState:

@@ -40,7 +40,7 @@ from nodeagent.agent.converge.cluster_changes import (
 )
 from nodeagent.agent.converge.markers import GracePeriod
 from nodeagent.agent.converge.plan import Plan, Step, change, done, wait
-from nodeagent.agent.steps import acls, labels, mtu, swarm_mode
+from nodeagent.agent.steps import acls, mtu, saved_labels, swarm_mode
 from nodeagent.agent.steps.acting_server import (
     MembersState,
     departures,
@@ -251,7 +251,7 @@ def _restore_labels_and_report_removals(spec: NodeSpec, state: MembersState) -> 
     for node, machine_id in machine_ids.items():
         service = state.registered.get(node)  # one that was removed has none until it has joined
         own_id = swarm_nodes.registered_id(service) if service else ""
-        removal_report = labels.report_removal(spec, state.entries, node, own_id, listed_ids)
+        removal_report = saved_labels.report_removal(spec, state.entries, node, own_id, listed_ids)
         if removal_report is not None:
             yield removal_report
         own_entry = state.own_entry(node) if service else None
@@ -262,7 +262,7 @@ def _restore_labels_and_report_removals(spec: NodeSpec, state: MembersState) -> 
             service and ADOPTED_META_KEY in service.meta
         ):  # what its owner has not set again is not restored
             former = []
-        yield from labels.restore_and_save(spec, state.entries, own_entry, machine_id, former)
+        yield from saved_labels.restore_and_save(spec, state.entries, own_entry, machine_id, former)
 
 
 # -- Promotes a worker that has become a server to a manager of the Swarm.
@@ -458,7 +458,7 @@ def _remove_node(spec: NodeSpec, state: MembersState, node: str) -> list[Change]
         return [_demote(manager) for manager in managers]
     removals = [RemoveSwarmNode(entry.id, node) for entry in entries]
     changes: list[Change] = [*removals, RemoveFromConsul(node)]
-    labels_key = labels.labels_key(spec, node)
+    labels_key = saved_labels.labels_key(spec, node)
     if labels_key in state.entries:
         reason = f"forget the labels of {node}"
         changes.append(DeleteKeys((labels_key,), reason))

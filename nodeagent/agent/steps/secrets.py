@@ -30,7 +30,7 @@ from nodeagent.core import json_records, json_text, paths
 from nodeagent.core.errors import HostError, Problem, Secret, SpecError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.quantities import DAY_S
-from nodeagent.machine.pki.certificate import ENGINE_CERTIFICATE_LIFETIME_S, Certificate
+from nodeagent.machine.pki.certificate import Certificate
 from nodeagent.machine.protocols import Host
 from nodeagent.spec import cluster_secrets
 from nodeagent.spec.cluster_secrets import (
@@ -539,97 +539,6 @@ class SendWorkerRequest:
         request = replace(self.request, sealed=sealed_secret)
         text = request.dump()
         compare_and_set(host, self.key, text, self.seen_index)
-
-
-@frozen_dataclass
-class CreateEngineKey:
-    """Create a new key for this worker's Engine, and store it with its signing request."""
-
-    path: Path
-    name: str  # the node's
-    reason: str
-
-    def __str__(self) -> str:
-        return f"create a key for the Engine's port: {self.reason}"
-
-    def apply(self, host: Host) -> None:
-        key_and_request = host.pki.request(self.name)
-        text = key_and_request.reveal()
-        host.files.write(self.path, text, 0o600)
-
-
-@frozen_dataclass
-class SignCertificate:
-    """Answer a worker's request with a certificate that is valid only for its Engine's port.
-
-    The step `signing` has already checked that the node is a member with the requested address.
-    """
-
-    key: str  # of the request in Consul; the answer is written to it, too
-    request: EngineRequest = field(repr=False)
-    name: str  # the worker's
-    seed: Secret  # of the CA
-    authorities: tuple[str, ...] = field(repr=False)  # the CA, and the other one while it changes
-    seen_index: int
-
-    def __str__(self) -> str:
-        return f"sign the certificate of the Engine's port of {self.name}"
-
-    def apply(self, host: Host) -> None:
-        certificate = host.pki.sign(
-            self.seed,
-            self.authorities[0],
-            self.request.request,
-            (self.name,),
-            (self.request.address,),
-            ENGINE_CERTIFICATE_LIFETIME_S,
-            host.clock.now(),
-        )
-        answer = replace(
-            self.request,
-            refusal="",
-            certificate=certificate,
-            authorities="".join(self.authorities),
-        )
-        text = answer.dump()
-        compare_and_set(host, self.key, text, self.seen_index)
-
-
-@frozen_dataclass
-class PublishWorkerSecrets:
-    """Write the workers' part of the secrets to a key in Consul that workers can read."""
-
-    key: str
-    secrets: ServerSecrets = field(repr=False)
-    spec: NodeSpec
-    seen_index: int
-
-    def __str__(self) -> str:
-        return f"publish the workers' part of secrets no. {self.secrets.serial}"
-
-    def apply(self, host: Host) -> None:
-        now = host.clock.now()
-        worker_secrets = cluster_secrets.for_workers(self.secrets, self.spec, host.pki, now)
-        text = cluster_secrets.dump(worker_secrets).reveal()
-        compare_and_set(host, self.key, text, self.seen_index)
-
-
-@frozen_dataclass
-class ReduceSecrets:
-    """Reduce a server's secrets to those of a worker, when it becomes one."""
-
-    path: Path
-    secrets: ServerSecrets = field(repr=False)
-    spec: NodeSpec
-
-    def __str__(self) -> str:
-        return f"take the cluster's key out of {self.path}: a worker may not have it"
-
-    def apply(self, host: Host) -> None:
-        now = host.clock.now()
-        worker_secrets = cluster_secrets.for_workers(self.secrets, self.spec, host.pki, now)
-        text = cluster_secrets.dump(worker_secrets).reveal()
-        host.files.write(self.path, text, 0o600)
 
 
 STEP = Step("secrets", requires=("identity",), observe=observe, diff=diff)

@@ -38,7 +38,7 @@ from nodeagent.agent.converge.cluster_changes import (
     UpdateRecord,
 )
 from nodeagent.agent.converge.plan import Plan, Step, block, change, done, wait
-from nodeagent.agent.steps import labels, swarm_mode, swarm_state
+from nodeagent.agent.steps import saved_labels, surviving_worker, swarm_mode, swarm_state
 from nodeagent.agent.steps.engine import mark_restart_pending
 from nodeagent.agent.steps.swarm_mode import Kind, Mode
 from nodeagent.agent.steps.swarm_state import NativeState
@@ -344,14 +344,18 @@ def _plan_membership(
         return _join(spec, state, record)
     if swarm.cluster_id and swarm.cluster_id != record.swarm_id:
         return _plan_for_other_swarm(spec, state, swarm, record)
-    is_removed = labels.is_removed(state.removal_status, swarm.node_id)
+    is_removed = saved_labels.is_removed(state.removal_status, swarm.node_id)
     if is_removed and not swarm.is_manager:
         return change(LeaveSwarm("its managers have removed this node"))
     if state.restore_with_old_keys is not None:
-        return swarm_state.plan_restart_after_restore(state.restore_with_old_keys)
+        return surviving_worker.plan_restart_after_restore(state.restore_with_old_keys)
     if state.lost_managers is not None:  # a Swarm from before this node joined never answers it
-        query = labels.query_removal(spec, state.node, state.removal_status, swarm.node_id)
-        return change(query) if query else swarm_state.diff_after_restore(spec, state.lost_managers)
+        query = saved_labels.query_removal(spec, state.node, state.removal_status, swarm.node_id)
+        return (
+            change(query)
+            if query
+            else surviving_worker.diff_after_restore(spec, state.lost_managers)
+        )
     if swarm.state != "active":
         return _wait_for_managers(spec, state, swarm)
     if spec.is_server != swarm.is_manager:
@@ -371,7 +375,7 @@ def _wait_for_managers(spec: NodeSpec, state: NativeState, swarm: SwarmInfo) -> 
     A manager does not ask: it leaves its Swarm only when the owner gives that up (`recover`).
     """
     if swarm.node_id and not swarm.is_manager:
-        query = labels.query_removal(spec, state.node, state.removal_status, swarm.node_id)
+        query = saved_labels.query_removal(spec, state.node, state.removal_status, swarm.node_id)
         if query is not None:
             return change(query)
     awaited = "the Engine to reach its Swarm's managers"
@@ -426,7 +430,9 @@ def _clean_up_after_join(spec: NodeSpec, state: NativeState, record: SwarmRecord
     if state.former_entries:  # before another one joins: a former manager counts in the quorum
         changes: list[Change] = []
         for entry in state.former_entries:
-            changes += labels.save_before_removal(spec, state.entries, entry, state.machine_id)
+            changes += saved_labels.save_before_removal(
+                spec, state.entries, entry, state.machine_id
+            )
         changes += [_remove_former_entry(entry) for entry in state.former_entries]
         return change(*changes)
     join_lock = state.own_join_lock(spec)

@@ -7,22 +7,18 @@ the Engine waits for managers, it is in another Swarm, or it has just joined aga
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import field, replace
 from ipaddress import IPv4Network
 
-from nodeagent.agent.converge.changes import (
-    Change,
-    RestartContainer,
-    RestartUnit,
-    StartTransientUnit,
-    WriteFile,
+from nodeagent.agent.steps import mtu, saved_labels
+from nodeagent.agent.steps.surviving_worker import (
+    LostManagers,
+    observe_after_restore,
+    restore_with_old_keys,
+    without_ports,
 )
-from nodeagent.agent.converge.plan import Plan, change, wait
-from nodeagent.agent.steps import labels, mtu
-from nodeagent.agent.steps.consul_config import CONTAINER
-from nodeagent.agent.steps.engine import mark_restart_pending
-from nodeagent.core import paths, port_numbers
+from nodeagent.core import paths
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.consul.responses import majority
 from nodeagent.machine.model import (
@@ -40,7 +36,6 @@ from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.shared import swarm_nodes
 from nodeagent.shared.records import kv_keys
 from nodeagent.shared.records.backup_records import RestoreRecord
-from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.records.swarm_records import Adoption, SwarmKeys, SwarmRecord
 from nodeagent.spec.address import node_address
 from nodeagent.spec.spec import NodeSpec
@@ -148,7 +143,7 @@ def observe(spec: NodeSpec, host: Host, engine: EngineInfo | None) -> NativeStat
     if swarm.node_id and not swarm.is_manager:
         lost_managers = observe_after_restore(spec, host, swarm, state.entries, state.managers)
         has_lost_managers = lost_managers is not None
-        restored = _restore_with_old_keys(
+        restored = restore_with_old_keys(
             spec, host, swarm, state.entries, has_lost_managers=has_lost_managers
         )
         state = replace(state, lost_managers=lost_managers, restore_with_old_keys=restored)
@@ -164,7 +159,7 @@ def observe(spec: NodeSpec, host: Host, engine: EngineInfo | None) -> NativeStat
 def _has_lost_managers(host: Host, swarm: SwarmInfo) -> bool:
     """Whether the managers that this Engine knows would lack a quorum if all servers took part."""
     servers = {each.address for each in host.consul.members() if each.server and each.alive}
-    known = _without_ports(swarm.managers)
+    known = without_ports(swarm.managers)
     return bool(known) and len(servers.intersection(known)) < majority(len(known))
 
 
@@ -202,7 +197,7 @@ def _is_empty_swarm(host: Host, swarm: SwarmInfo) -> bool:
 
 def _with_removal_status(spec: NodeSpec, host: Host, state: NativeState) -> NativeState:
     """Add the servers' answer for an Engine that cannot query the managers itself."""
-    key = labels.removal_status_key(spec, state.node)
+    key = saved_labels.removal_status_key(spec, state.node)
     entries = host.consul.get(key)
     return replace(state, removal_status=entries.get(key, ABSENT))
 
@@ -291,120 +286,3 @@ def _enclosing_network(interface: Interface) -> IPv4Network:
     address, _, prefix_length = interface.address.partition("/")
     network_length = min(int(prefix_length), 16)
     return IPv4Network(f"{address}/{network_length}", strict=False)
-
-
-# -- Redirects a worker that has outlived all servers to the managers of the restored Swarm.
-#
-# Its Engine knows only the old managers' addresses, and accepts no others without a restart, which
-# would stop the containers. So for a while, what it sends to those addresses is redirected to a new
-# manager. That one sends it the list of all others, and adds it to their gossip cluster.
-#
-# After the restore of an old backup, the step `restart` restarts the Engine all the same, so that
-# it gets the Swarm's gossip keys.
-
-# The Engine tries its first managers' gossip once a minute (moby libnetwork/networkdb/cluster.go).
-REDIRECT_DURATION_S = 150
-# The Swarm replaces one of its three gossip keys at this interval (swarmkit manager/keymanager),
-# and a running Engine can follow a difference of only one key (moby libnetwork/agent.go,
-# `handleKeyChange`). To follow one backwards, it needs `SwarmStore.with_lamport_clock_advanced`.
-KEY_ROTATION_S = 12 * 3600
-
-
-@frozen_dataclass
-class LostManagers:
-    """The addresses involved when the Engine knows none of its Swarm's current managers."""
-
-    former: tuple[str, ...]  # the addresses that it knows
-    unused: tuple[str, ...]  # those of them that no node has now
-    manager: str  # the address of a current manager
-    is_redirected: bool
-
-
-def observe_after_restore(
-    spec: NodeSpec, host: Host, swarm: SwarmInfo, entries: Entries, managers: Mapping[str, bool]
-) -> LostManagers | None:
-    """Return None unless the Swarm was restored and the Engine knows none of its managers.
-
-    `managers` are those in Consul's catalogue by ip:port, and whether they answer.
-    """
-    restored = RestoreRecord.parse(entries.get(KvKeys(spec.key_prefix).restored, ABSENT).value)
-    if restored is None or not swarm.managers:
-        return None
-    answering_first = sorted(managers, key=lambda endpoint: not managers[endpoint])
-    present = _without_ports(answering_first) or (restored.address,)
-    former = _without_ports(swarm.managers)
-    if set(former) & set(present):
-        return None
-    in_use = {member.address for member in host.consul.members() if member.alive}
-    return LostManagers(
-        former=former,
-        unused=tuple(address for address in former if address not in in_use),
-        manager=present[0],
-        is_redirected=host.systemd.unit(paths.REDIRECT_UNIT).is_active,
-    )
-
-
-def _restore_with_old_keys(
-    spec: NodeSpec, host: Host, swarm: SwarmInfo, entries: Entries, *, has_lost_managers: bool
-) -> RestoreRecord | None:
-    """Return the restore, if it may have set this Engine's keys back by more than one rotation.
-
-    That can also happen to a worker that has not lost its managers, because a new server has an old
-    one's address.
-    """
-    restored = RestoreRecord.parse(entries.get(KvKeys(spec.key_prefix).restored, ABSENT).value)
-    if restored is None or restored.at - restored.taken_at <= KEY_ROTATION_S:
-        return None
-    # A worker that the backup does not know leaves the Swarm and joins again, with new keys.
-    is_survivor = swarm.node_id in restored.workers if restored.workers else has_lost_managers
-    if not is_survivor or host.files.read(paths.RESTORE_SEEN) == str(restored.at):
-        return None
-    running_s = host.clock.monotonic() - host.systemd.unit(paths.ENGINE_UNIT).started_at_s
-    return restored if host.clock.now() - running_s < restored.at else None
-
-
-def plan_restart_after_restore(restored: RestoreRecord) -> Plan:
-    """Have the step `restart` restart the Engine, once for each restore."""
-    return change(mark_restart_pending(), WriteFile(paths.RESTORE_SEEN, str(restored.at), 0o600))
-
-
-def _without_ports(endpoints: Collection[str]) -> tuple[str, ...]:
-    return tuple(endpoint.rpartition(":")[0] for endpoint in endpoints)
-
-
-def diff_after_restore(spec: NodeSpec, state: LostManagers) -> Plan:
-    """Redirect the Engine and restart Consul, or wait while the redirect is active."""
-    if state.is_redirected:
-        return wait(f"the Engine to reach the restored Swarm at {state.manager}")
-    # The new servers never had the lost nodes in their gossip, and so cannot take them out of it.
-    reason = "it would miss the lost nodes for three days"
-    restart: Change = RestartUnit(paths.CONSUL_UNIT, reason)
-    if spec.consul.runtime == "container":
-        restart = RestartContainer(CONTAINER, reason)
-    return change(redirect_unit(state.manager, state.former, state.unused), restart)
-
-
-def redirect_unit(
-    manager: str, managers: Sequence[str], gossip_peers: Sequence[str]
-) -> StartTransientUnit:
-    """Return a unit that redirects what the Engine sends to these former addresses to `manager`.
-
-    It has the NAT rules while it runs; they are removed however it ends.
-    """
-    ports = (
-        (managers, port_numbers.SWARM_MANAGER_PORT),
-        (gossip_peers, port_numbers.ENGINE_GOSSIP_PORT),
-    )
-    properties = []
-    for addresses, port in ports:
-        if addresses:
-            rule = f"OUTPUT -p tcp -d {','.join(addresses)} --dport {port}"
-            rule += f" -m comment --comment nodeagent -j DNAT --to-destination {manager}"
-            properties.append(f"ExecStartPre=iptables -w -t nat -I {rule}")
-            properties.append(f"ExecStopPost=-iptables -w -t nat -D {rule}")
-    return StartTransientUnit(
-        paths.REDIRECT_UNIT,
-        f"redirect the Engine from its former managers to {manager}",
-        ("sleep", str(REDIRECT_DURATION_S)),
-        tuple(properties),
-    )

@@ -380,7 +380,7 @@ _ENGINE_RULES = (
     r"-A POSTROUTING -s (?P<own>\S+) -d (?P=own) .*-j MASQUERADE$",
     r"-A PREROUTING -d \S+ ! -i (BRIDGE|lo) .*-j DROP$",
     r"-A (IN|OUT)PUT .*--dport 4789 .*-m (u32|bpf|policy)",
-    r"-A OUTPUT .*--comment nodeagent ",  # by agent/steps/swarm_state.py
+    r"-A OUTPUT .*--comment nodeagent ",  # by agent/steps/surviving_worker.py
 )
 
 

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from nodeagent.agent.steps import labels, members
+from nodeagent.agent.steps import members, saved_labels
 from nodeagent.core import paths
 from tests.unit.branches import Apply, killed_at_each_change
 from tests.unit.clusters.native import (
@@ -194,5 +194,5 @@ def test_a_worker_cannot_write_what_labels_it_gets() -> None:
     world, _ = ready_world_and_swarm()
     worker = world.machines["worker21"]
     rules = worker.consul.rules_of(worker.consul.token_in_file("token"))
-    key = labels.labels_key(worker.spec, worker.name)
+    key = saved_labels.labels_key(worker.spec, worker.name)
     assert not is_allowed(rules, f"key:{key}", "write")

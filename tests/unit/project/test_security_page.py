@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from nodeagent.agent.steps import acls, labels, swarm_mode
+from nodeagent.agent.steps import acls, saved_labels, swarm_mode
 from nodeagent.laptop.directory.directory import FILES_WITH_KEYS
 from nodeagent.machine.model import RESERVED_SERVICE_NAMES
 from nodeagent.shared.records import kv_keys, swarm_records
@@ -32,8 +32,8 @@ def every_key() -> Iterator[str]:
         yield getattr(keys, name) if isinstance(member, property) else getattr(keys, name)(NODE)
     yield from vars(swarm_records.SwarmKeys.from_spec(SPEC)).values()
     yield from (
-        labels.labels_key(SPEC, NODE),
-        labels.removal_status_key(SPEC, NODE),
+        saved_labels.labels_key(SPEC, NODE),
+        saved_labels.removal_status_key(SPEC, NODE),
         swarm_mode.cluster_mode_key(SPEC),
     )
 

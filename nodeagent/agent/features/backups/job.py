@@ -25,8 +25,7 @@ from nodeagent.agent.features.volumes.restores import (
     read_if_possible,
 )
 from nodeagent.agent.steps import acls, swarm_mode
-from nodeagent.agent.steps import labels as labels_step
-from nodeagent.agent.steps.labels import SavedLabels
+from nodeagent.agent.steps.saved_labels import SavedLabels, labels_key
 from nodeagent.core import json_records, paths
 from nodeagent.core.errors import HostError, RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
@@ -432,7 +431,7 @@ def _cluster_nodes(
     members = {member.name: member for member in host.consul.members()}
     # Gossip forgets nodes that are down, but the servers have saved the labels of those with any.
     for entry in listed_nodes:
-        saved = SavedLabels.parse(entries.get(labels_step.labels_key(spec, entry.name), ABSENT))
+        saved = SavedLabels.parse(entries.get(labels_key(spec, entry.name), ABSENT))
         if saved is not None and entry.name not in members:
             is_server = entry.role == "manager"
             members[entry.name] = Member(

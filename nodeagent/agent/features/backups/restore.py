@@ -47,8 +47,8 @@ from nodeagent.agent.features.backups import job
 from nodeagent.agent.features.volumes import awaited, repositories
 from nodeagent.agent.features.volumes import restores as volumes_restores
 from nodeagent.agent.features.volumes.restores import ClusterRecords, Swarm
-from nodeagent.agent.steps import labels, quorum, swarm_mode
-from nodeagent.agent.steps.labels import SavedLabels
+from nodeagent.agent.steps import quorum, swarm_mode
+from nodeagent.agent.steps.saved_labels import SavedLabels, labels_key
 from nodeagent.core import json_records, paths, port_numbers
 from nodeagent.core.errors import HostError, RefusedError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
@@ -837,7 +837,7 @@ def _replacement_changes(
             # because the Swarm has them, too.
             name = replacement.name
             reason = f"give {name} the labels and the availability of the former {former.name}"
-            yield SetRecord(labels.labels_key(spec, name), json_records.dump(saved), reason)
+            yield SetRecord(labels_key(spec, name), json_records.dump(saved), reason)
     if former.swarm_node_id and not former.is_server:  # so that its tasks are rescheduled at once
         yield RemoveSwarmNode(former.swarm_node_id, f"the former {former.name}")
     if replacement is None or replacement.name != former.name:

@@ -6,18 +6,12 @@ import hashlib
 import http.client
 import socket
 from collections.abc import Iterator
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
-from nodeagent.agent import start
-from nodeagent.agent.converge.cycle import Cycle
-from nodeagent.agent.steps.identity import IdentityRecord
-from nodeagent.core import paths
 from nodeagent.core.errors import HostError
 from nodeagent.machine.network.file_server import FileServer
-from tests.unit.fakes import FakeFiles, World, make_spec
 
 DATA = b"a program " * 100_000
 DIGEST = hashlib.sha256(DATA).hexdigest()
@@ -71,46 +65,3 @@ def test_a_port_that_is_taken_is_an_error(server: FileServer, port: int) -> None
         other.listen()
         with pytest.raises(HostError, match="Address already in use"):
             server.listen("127.0.0.1", port)
-
-
-class Listens:
-    """Records the addresses that it was to listen on."""
-
-    def __init__(self) -> None:
-        self.addresses: list[str] = []
-
-    def listen(self, address: str, port: int) -> None:
-        assert port == 8310
-        self.addresses.append(address)
-
-
-@pytest.mark.parametrize(
-    ("role", "address"),
-    [pytest.param("server", "10.10.0.11", id="server"), pytest.param("worker", "", id="worker")],
-)
-def test_servers_alone_serve_files(role: str, address: str) -> None:
-    record = IdentityRecord("demo", "machine", role=role, address="10.10.0.11")
-    files = FakeFiles({paths.IDENTITY: record.dump()})
-    share = start.ArtifactServer(files, Listens)
-    share.after_round(make_spec(), Cycle(()))
-    assert isinstance(share.server, Listens) == bool(address), "a worker needs none"
-    if isinstance(share.server, Listens):
-        files.write(paths.IDENTITY, replace(record, role="worker").dump(), 0o600)
-        share.after_round(make_spec(), Cycle(()))
-        assert share.server.addresses == [address, ""]
-
-
-def test_a_server_serves_files_before_its_first_round() -> None:
-    host, listener = World().machine(make_spec(), "10.10.0.11").host, Listens()
-    share = start.ArtifactServer(host.files, lambda: listener)
-    share.before_first_round(make_spec(role="worker"), host)
-    assert listener.addresses == []
-    share.before_first_round(make_spec(), host)
-    assert listener.addresses == ["10.10.0.11"]
-
-
-@pytest.mark.parametrize("text", [None, "", "{"], ids=["none", "empty", "damaged"])
-def test_a_node_without_an_identity_serves_no_files(text: str | None) -> None:
-    share = start.ArtifactServer(FakeFiles({} if text is None else {paths.IDENTITY: text}), Listens)
-    share.after_round(make_spec(), Cycle(()))
-    assert share.server is None

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from nodeagent.agent.steps import swarm_state
+from nodeagent.agent.steps import surviving_worker
 from nodeagent.core import json_records, paths
 from nodeagent.machine.model import Entry, Op, SwarmInfo
 from nodeagent.shared.records.backup_records import RestoreProgress, RestoreRecord
@@ -57,13 +57,13 @@ def worker_plan(known: str, managers: str = "", is_restored: bool = True) -> lis
     entries = {KvKeys(worker.spec.key_prefix).restored: Entry(value=restored, index=1)}
     swarm = SwarmInfo(managers=tuple(f"10.10.0.{each}:2377" for each in known.split()))
     present = {f"10.10.0.{each}:2377": True for each in managers.split()}
-    state = swarm_state.observe_after_restore(
+    state = surviving_worker.observe_after_restore(
         worker.spec, worker.host, swarm, entries if is_restored else {}, present
     )
     return (
         None
         if state is None
-        else plan_lines(swarm_state.diff_after_restore(worker.spec, state))[:-1]
+        else plan_lines(surviving_worker.diff_after_restore(worker.spec, state))[:-1]
     )
 
 

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from nodeagent.agent import install
+from nodeagent.agent import host_firewall
 from nodeagent.core import paths
 from nodeagent.machine.model import Interface
 from nodeagent.machine.protocols import Host
@@ -32,13 +32,13 @@ RULES = [
 
 def a_machine(switch: str = ON, rules: str = DOCKER_IMAGE) -> Machine:
     machine = World().machine(make_spec(), "10.10.0.11")
-    machine.files.write(install.UFW_CONF, switch, 0o644)
-    machine.files.write(install.UFW_USER_RULES, rules, 0o640)
+    machine.files.write(host_firewall.UFW_CONF, switch, 0o644)
+    machine.files.write(host_firewall.UFW_USER_RULES, rules, 0o640)
     return machine
 
 
 def opened(host: Host) -> list[str]:
-    changes = install.changes_to_open(make_spec(), host)
+    changes = host_firewall.changes_to_open(make_spec(), host)
     for change in changes:
         change.apply(host)
     return [str(change) for change in changes if "ufw " in str(change)]
@@ -49,7 +49,7 @@ def test_the_clusters_network_is_let_through_and_kept_out_again() -> None:
     assert opened(machine.host) == RULES
     assert [" ".join(each) for each in machine.systemd.executed] == RULES
     assert opened(machine.host) == RULES, "a run that was killed is made up for"
-    closings = [str(change) for change in install.changes_to_close(machine.host)]
+    closings = [str(change) for change in host_firewall.changes_to_close(machine.host)]
     assert closings == [rule.replace("ufw ", "ufw delete ") for rule in RULES]
 
 
@@ -73,7 +73,7 @@ def test_a_firewall_that_needs_no_rule_is_left_alone(
     if is_node:
         machine.files.write(paths.IDENTITY, "{}", 0o600)
     assert opened(machine.host) == []
-    assert install.changes_to_close(machine.host) == []
+    assert host_firewall.changes_to_close(machine.host) == []
 
 
 @pytest.mark.parametrize(
@@ -106,7 +106,7 @@ def test_nodes_outside_its_subnet_are_let_through(
 ) -> None:
     machine = a_machine()
     monkeypatch.setattr(machine.network, "interfaces", lambda: (Interface("eth0", own),))
-    changes = install.changes_to_open(make_spec(**{"address": "eth0", **keys}), machine.host)
+    changes = host_firewall.changes_to_open(make_spec(**{"address": "eth0", **keys}), machine.host)
     for protocol in ("tcp", "udp", "esp"):
         assert [str(each).split()[5] for each in changes if protocol in str(each)] == sources
 

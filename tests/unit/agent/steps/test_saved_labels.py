@@ -8,15 +8,22 @@ from typing import Any
 
 import pytest
 
-from nodeagent.agent.steps import labels
-from nodeagent.agent.steps.labels import SavedLabels
+from nodeagent.agent.steps.saved_labels import (
+    SavedLabels,
+    is_removed,
+    labels_key,
+    query_removal,
+    removal_status_key,
+    report_removal,
+    restore_and_save,
+)
 from nodeagent.machine.model import ABSENT, Entry
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.shared.records import kv_keys
 from tests.unit.fakes import make_spec
 
 SPEC = make_spec()
-KEY = labels.labels_key(SPEC, "worker21")
+KEY = labels_key(SPEC, "worker21")
 LEAVING = kv_keys.KvKeys(SPEC.key_prefix).leaving("worker21")
 NEW = SwarmNode("new", "worker21", "worker", "ready")
 OLD = SwarmNode("old", "worker21", "worker", "down", "drain", labels={"tier": "db"})
@@ -58,13 +65,13 @@ UNREADABLE = {KEY: Entry("[]", 5)}
 def test_labels_are_restored_and_saved(
     entries: dict[str, Entry], own: SwarmNode, former: tuple[SwarmNode, ...], messages: list[str]
 ) -> None:
-    changes = labels.restore_and_save(SPEC, entries, own, "m1", former)
+    changes = restore_and_save(SPEC, entries, own, "m1", former)
     assert [str(change) for change in changes] == messages
 
 
 def test_labels_that_the_new_entry_has_already_count_as_newer() -> None:
     own = replace(NEW, labels={"tier": "web"}, availability="pause")
-    [save] = labels.restore_and_save(SPEC, saved(), own, "m1", (OLD,))
+    [save] = restore_and_save(SPEC, saved(), own, "m1", (OLD,))
     written = Entry(vars(save)["value"], 6)
     assert SavedLabels.parse(written) == SavedLabels("new", "m1", {"tier": "web"}, "pause")
 
@@ -88,20 +95,20 @@ def test_a_removal_is_reported_to_the_node_that_asks(
 ) -> None:
     entries = {}
     if removal_status:
-        key = labels.removal_status_key(SPEC, "worker21")
+        key = removal_status_key(SPEC, "worker21")
         entries[key] = Entry(removal_status, 4)
-    message = labels.report_removal(SPEC, entries, "worker21", registered, {"id1"})
+    message = report_removal(SPEC, entries, "worker21", registered, {"id1"})
     if value is None:
         assert message is None
         return
     assert vars(message)["value"] == value
     last_id = value.split()[-1]
-    assert labels.is_removed(Entry(value, 5), last_id)
+    assert is_removed(Entry(value, 5), last_id)
 
 
 def test_a_node_asks_about_its_removal_once() -> None:
-    query = labels.query_removal(SPEC, "worker21", ABSENT, "id7")
+    query = query_removal(SPEC, "worker21", ABSENT, "id7")
     assert query is not None
     asked = Entry("asked id7", 4)
-    assert labels.query_removal(SPEC, "worker21", asked, "id7") is None
-    assert not labels.is_removed(asked, "id7")
+    assert query_removal(SPEC, "worker21", asked, "id7") is None
+    assert not is_removed(asked, "id7")
