@@ -694,7 +694,7 @@ def test_no_node_installs_what_a_worker_calls_a_release(
         machine.files.texts[paths.RELEASE_DIGEST] = sha256
     monkeypatch.setattr(updates, "_own_release", lambda *_: "")
     if acting == "of 0.1.0":
-        monkeypatch.setattr(updates, "choose_release", lambda *_: f"99.0 {sha256}")
+        monkeypatch.setattr(coordinator, "choose_release", lambda *_: f"99.0 {sha256}")
     offer_release(world, sha256)
     assert slot(world).release == (f"99.0 {sha256}" if acting == "of 0.1.0" else "")
     assert {tuple(m.updater.installed) for m in world.machines.values()} == {()}
