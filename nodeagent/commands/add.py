@@ -46,7 +46,8 @@ def add_to(commands: Any) -> None:
 
 def run(arguments: argparse.Namespace) -> int:
     """Make a machine a node and list it; one that is a node already is only listed."""
-    from nodeagent.laptop.bootstrap.bootstrap import BootstrapRequest, add_machines
+    from nodeagent.laptop.bootstrap.bootstrap import add_machines
+    from nodeagent.laptop.bootstrap.request import BootstrapRequest
     from nodeagent.laptop.push.plan import PLAN_ENDING
     from nodeagent.laptop.replace import ReplaceRequest, replace_machine
     from nodeagent.machine.ssh.client import HostKeyMismatch
@@ -96,7 +97,7 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 def _print_context_if_outdated(cluster: RemoteCluster, old: Target, new: Target) -> None:
-    from nodeagent.laptop.bootstrap.bootstrap import print_docker_context
+    from nodeagent.laptop.bootstrap.next_steps import print_docker_context
     from nodeagent.machine.docker.context import context_host
 
     name = cluster.directory.cluster_name()

@@ -16,7 +16,8 @@ from nodeagent.core.errors import UsageError
 from nodeagent.machine.terminal import confirm
 
 if TYPE_CHECKING:
-    from nodeagent.laptop.bootstrap.bootstrap import Bootstrap, BootstrapRequest
+    from nodeagent.laptop.bootstrap.bootstrap import Bootstrap
+    from nodeagent.laptop.bootstrap.request import BootstrapRequest
     from nodeagent.laptop.directory.directory import ClusterDirectory
     from nodeagent.laptop.machines.machine_list import Target
     from nodeagent.laptop.restore import ClusterRestore
@@ -87,7 +88,7 @@ def read_request(
     arguments: argparse.Namespace, directory: ClusterDirectory, name: str, *, is_restore: bool
 ) -> BootstrapRequest:
     """Return what the options say that `bootstrap` and `restore --machines` share."""
-    from nodeagent.laptop.bootstrap.bootstrap import BootstrapRequest
+    from nodeagent.laptop.bootstrap.request import BootstrapRequest
 
     check_cluster_name(name)
     targets = _read_targets(arguments, directory, is_restore=is_restore)

@@ -125,7 +125,7 @@ def run(arguments: argparse.Namespace) -> int:
 
 def _run_over_ssh(arguments: argparse.Namespace) -> None:
     """Options are sent under their former names, which nodes of all releases know."""
-    from nodeagent.laptop import diagnose
+    from nodeagent.laptop.changes import changes_of_all_nodes, changes_of_node, since_option
     from nodeagent.laptop.ssh.cluster import run_verb, say_output
 
     cluster = open_cluster(arguments.directory)
@@ -137,7 +137,7 @@ def _run_over_ssh(arguments: argparse.Namespace) -> None:
             "--revert": arguments.revert,
         }
         refuse_options(options, "is for one node: add --node NAME")
-        _print_list(diagnose.of_all_nodes(cluster, arguments.since), is_json=arguments.json)
+        _print_list(changes_of_all_nodes(cluster, arguments.since), is_json=arguments.json)
         return
 
     machine = cluster.machine(arguments.node)
@@ -148,11 +148,11 @@ def _run_over_ssh(arguments: argparse.Namespace) -> None:
     elif arguments.revert:
         if not arguments.revert.is_absolute():
             raise UsageError(f"--revert needs the full path on {machine.name}, such as /etc/hosts")
-        words = [f"--take-back={arguments.revert}", *diagnose.since_option(arguments.since)]
+        words = [f"--take-back={arguments.revert}", *since_option(arguments.since)]
         say_output(cluster, machine, run_verb(cluster, machine, "changes", *words))
     else:
         peer_digest = read_digest(arguments.like).dump() if arguments.like else ""
-        nodes = diagnose.changes_of_node(cluster, machine, arguments.since, peer_digest)
+        nodes = changes_of_node(cluster, machine, arguments.since, peer_digest)
         _print_list(nodes, is_json=arguments.json)
 
 

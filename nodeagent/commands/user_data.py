@@ -75,7 +75,7 @@ def run(arguments: argparse.Namespace) -> int:
     """Write user-data; raises UsageError where the options do not go together."""
     from nodeagent.agent.operations import user_data
     from nodeagent.commands import file_arguments
-    from nodeagent.laptop.directory import directory
+    from nodeagent.laptop.directory.directory import SECRETS_FILE_NAME
     from nodeagent.machine.network.http_download import WebFetcher
     from nodeagent.spec import spec
     from nodeagent.spec.keys import Cluster
@@ -99,7 +99,7 @@ def run(arguments: argparse.Namespace) -> int:
         cluster_file = file_arguments.load(arguments.cluster, Cluster, default_image="")
         cluster = user_data.with_agent_digest(cluster_file, WebFetcher())
         location = arguments.restore or cluster.restore.archive
-        secrets_here = secrets_file or Path(directory.SECRETS_FILE_NAME)
+        secrets_here = secrets_file or Path(SECRETS_FILE_NAME)
         if location and (arguments.restore or not cluster.restore.sha256):
             cluster, keys = with_backup(cluster, location, secrets_here)
         if not cluster.consul.image:
@@ -149,11 +149,11 @@ def default_consul_image(name: str, secrets_file: Path, *, is_new: bool) -> tupl
     A release with a newer default must not bring a newer Consul into a cluster that runs. So this
     cluster's earlier user-data counts first, in this directory or in that of its keys.
     """
-    from nodeagent.laptop.directory import directory
+    from nodeagent.laptop.directory import key_files
     from nodeagent.machine.linux.files import LocalFiles
     from nodeagent.spec.keys import NEW_CONSUL_IMAGE
 
-    for node in directory.earlier_specs((Path(), secrets_file.parent), LocalFiles()):
+    for node in key_files.earlier_specs((Path(), secrets_file.parent), LocalFiles()):
         if node.cluster != name or node.consul.archive:
             continue
         image = node.consul.image
@@ -202,7 +202,8 @@ def write_files_for_all_roles(
     `secrets_file` names the keys' file; None for secrets.json here. `keys`, if given, are used
     instead.
     """
-    from nodeagent.laptop.directory import directory
+    from nodeagent.laptop.directory import key_files
+    from nodeagent.laptop.directory.directory import SECRETS_FILE_NAME
     from nodeagent.machine.clock import SystemClock
     from nodeagent.machine.linux.files import LocalFiles
     from nodeagent.machine.pki.local_pki import LocalPki
@@ -211,14 +212,14 @@ def write_files_for_all_roles(
     pki = LocalPki()
     clock = SystemClock()
     if cluster.is_secured and keys is None:
-        file = secrets_file or Path(directory.SECRETS_FILE_NAME)
+        file = secrets_file or Path(SECRETS_FILE_NAME)
         if not files.exists(file):
             print(f"{file}: the keys of a new cluster. Keep it safe, there is no other copy")
-        keys = directory.load_or_create_keys(file, files, pki, clock)
+        keys = key_files.load_or_create_keys(file, files, pki, clock)
     elif secrets_file is not None and not cluster.is_secured:
         raise UsageError("the cluster file says `security: off`, so --secrets has no use: drop one")
     now = clock.now()
-    paths_written = directory.write_user_data(cluster, Path(), keys, pki, files, now, merge)
+    paths_written = key_files.write_user_data(cluster, Path(), keys, pki, files, now, merge)
     for path in paths_written:
         print(f"{path}: user-data for a {path.stem}")
     return Exit.OK

@@ -24,10 +24,11 @@ from nodeagent.laptop.push import plan as push_plan
 from nodeagent.laptop.push.lock import PushLock
 from nodeagent.laptop.services import RemoteServices, ServicesDown
 from nodeagent.laptop.ssh import node_state
-from nodeagent.laptop.ssh.cluster import SCRIPT_TIMEOUT_S, RemoteCluster
+from nodeagent.laptop.ssh.cluster import RemoteCluster
 from nodeagent.laptop.ssh.consul import NoLeader, RemoteConsul
 from nodeagent.laptop.ssh.installer import NodeStatus, failure_cause
 from nodeagent.laptop.ssh.node_state import NodeState
+from nodeagent.laptop.ssh.parallel import SCRIPT_TIMEOUT_S
 from nodeagent.machine import polling
 from nodeagent.machine.model import ABSENT, Op, short_hostname
 from nodeagent.machine.ssh.login import RemoteResult

@@ -15,8 +15,7 @@ from nodeagent.core.control_characters import one_line
 from nodeagent.core.errors import HostError, NodeagentError, RefusedError, WrongMachine
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.core.progress import Done
-from nodeagent.laptop import disruption, volumes
-from nodeagent.laptop import replace as laptop_replace
+from nodeagent.laptop import disruption, lost_node, volumes
 from nodeagent.laptop.directory import records
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.maintenance import Maintenance, Outage
@@ -26,10 +25,11 @@ from nodeagent.laptop.push.plan import PLAN_ENDING
 from nodeagent.laptop.push.push import Pusher, Rollout
 from nodeagent.laptop.services import ServicesDown
 from nodeagent.laptop.ssh import node_state
-from nodeagent.laptop.ssh.cluster import RemoteCluster, leave_and_reset, run_verb, save_keys
+from nodeagent.laptop.ssh.cluster import RemoteCluster, run_verb
 from nodeagent.laptop.ssh.node_state import NodeState
 from nodeagent.laptop.ssh.parallel import PUSH_TIMEOUT_S
 from nodeagent.laptop.status import find_server, listed_servers
+from nodeagent.laptop.teardown import leave_and_reset, save_keys
 from nodeagent.machine import polling
 from nodeagent.machine.model import short_hostname
 from nodeagent.shared.records.kv_keys import keys_of
@@ -63,7 +63,7 @@ def remove_machine(pusher: Pusher, request: RemoveRequest, held: PushLock | None
     """
     cluster = pusher.cluster
     is_unlisted = request.is_destroyed and cluster.find_machine(request.name) is None
-    if is_unlisted and laptop_replace.ask_about_lost_node(cluster, request.name).entries:
+    if is_unlisted and lost_node.ask_about_lost_node(cluster, request.name).entries:
         _remove_unlisted(pusher, request)
         return
     machine = cluster.machine(request.name)
@@ -98,7 +98,7 @@ def _remove_unlisted(pusher: Pusher, request: RemoveRequest) -> None:
     """
     cluster = pusher.cluster
     with push_lock.hold(cluster, is_plan=request.is_plan) as lock:
-        lost = laptop_replace.confirm_down(cluster, request.name)
+        lost = lost_node.confirm_down(cluster, request.name)
         cluster.say(f"{lost.name}: is down and not on the list; it is removed from the cluster")
         for line in (
             *lost.describe_data(),
@@ -113,9 +113,9 @@ def _remove_unlisted(pusher: Pusher, request: RemoveRequest) -> None:
         lock.confirm()
         run_verb(cluster, server, "consul", "kv", "put", key, f"left {lost.entries[0].id}")
     for _ in polling.attempts(
-        cluster.clock, interval_s=laptop_replace.POLL_S, timeout_s=REMOVAL_TIMEOUT_S
+        cluster.clock, interval_s=lost_node.POLL_S, timeout_s=REMOVAL_TIMEOUT_S
     ):
-        lost = laptop_replace.ask_about_lost_node(cluster, lost.name)
+        lost = lost_node.ask_about_lost_node(cluster, lost.name)
         if lost.has_quorum and not lost.entries:
             return
     hint = f"see {cluster.directory.command('diagnose')}"
@@ -261,7 +261,7 @@ class _Removal:
         with contextlib.suppress(HostError):
             if (
                 not self.has_answered
-                and laptop_replace.ask_about_lost_node(self.cluster, self.machine.name).is_down
+                and lost_node.ask_about_lost_node(self.cluster, self.machine.name).is_down
             ):
                 self.cluster.shell.forget_host_key(self.machine.ssh)
 

@@ -8,14 +8,14 @@ down. That can be done twice, and `add` continues after an interruption, so this
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable
 from functools import partial
 
-from nodeagent.core.control_characters import one_line
 from nodeagent.core.errors import Exit, RefusedError, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.laptop import disruption, volumes
+from nodeagent.laptop import volumes
 from nodeagent.laptop.bootstrap.machine_facts import MachineFacts
+from nodeagent.laptop.lost_node import LostNode, confirm_down
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.push import lock as push_lock
 from nodeagent.laptop.push.lock import PushLock
@@ -24,16 +24,8 @@ from nodeagent.laptop.ssh import node_state
 from nodeagent.laptop.ssh.cluster import RemoteCluster, VerbFailed, run_verb
 from nodeagent.laptop.ssh.installer import SshInstaller
 from nodeagent.laptop.ssh.shell import CheckedShell
-from nodeagent.laptop.status import lacks_majority
-from nodeagent.machine import polling
 from nodeagent.machine.model import short_hostname
 from nodeagent.machine.ssh.client import HostKeyMismatch
-from nodeagent.machine.swarm.nodes import SwarmNode
-from nodeagent.machine.swarm.services import SwarmService
-from nodeagent.shared import swarm_nodes
-from nodeagent.shared.disruption import local_mounts
-from nodeagent.shared.records.kv_keys import keys_of
-from nodeagent.shared.volume_locations import Locations
 
 
 @frozen_dataclass
@@ -189,81 +181,3 @@ def _release_name(cluster: RemoteCluster, server: Target, new: Target) -> None:
             raise
     else:
         cluster.say(f"{name}: the tokens of the old machine are revoked")
-
-
-# -- Asks the servers about a node that is lost or removed: whether it is down, and about its data.
-
-DOWN_TIMEOUT_S = 60.0  # Consul and the Swarm each miss a machine within about half a minute
-POLL_S = 3.0
-
-
-@frozen_dataclass
-class LostNode:
-    """What the servers say of the node with one name."""
-
-    name: str
-    has_quorum: bool  # without one, their answer may be stale
-    is_quorum_lost: bool  # so many servers are missing that no election can help
-    is_up: bool  # it is alive in Consul's gossip, or ready in the Swarm
-    entries: Sequence[SwarmNode]  # in the Swarm
-    services: Sequence[SwarmService]  # whose data is there, by its record or else by their tasks
-
-    @property
-    def is_down(self) -> bool:
-        return self.has_quorum and not self.is_up
-
-    def describe_data(self) -> Iterator[str]:
-        """Yield a line for each service that had volumes or bind mounts on the node."""
-        for service in self.services:
-            sources = ", ".join(mount.source for mount in local_mounts(service))
-            if sources:
-                yield one_line(f"{service.name} had data on {self.name}, in {sources}.")
-
-
-def ask_about_lost_node(cluster: RemoteCluster, name: str) -> LostNode:
-    """Ask the other servers once; raises HostError if none answers."""
-    name = short_hostname(name)
-    others = [server for server in cluster.servers if short_hostname(server.name) != name]
-    report = disruption.ask_servers(cluster, others)
-    listing = report.listing
-    entries = swarm_nodes.by_name(listing.nodes, name)
-    lost_ids = {entry.id for entry in entries if entry.state != swarm_nodes.READY}
-    service_ids = {task.service_id for task in listing.tasks if task.node_id in lost_ids}
-    locations = Locations(listing, keys_of(cluster.directory.cluster_name()), {})
-    for service in listing.services:
-        if location := locations.location_of_service(service):
-            service_ids.discard(service.id)
-            service_ids.update([service.id] if location.swarm_id in lost_ids else [])
-    alive = [each for each in cluster.servers if short_hostname(each.name) in report.alive_members]
-    is_ready = any(entry.state == swarm_nodes.READY for entry in entries)
-    return LostNode(
-        name,
-        has_quorum=bool(report.peers),
-        is_quorum_lost=bool(alive and not report.peers) and lacks_majority(cluster.servers, alive),
-        is_up=is_ready or name in report.alive_members,
-        entries=entries,
-        services=[service for service in listing.services if service.id in service_ids],
-    )
-
-
-def confirm_down(cluster: RemoteCluster, name: str) -> LostNode:
-    """Wait until the cluster misses this node; raises RefusedError if it does not, or HostError."""
-    is_announced = False
-    for _ in polling.attempts(cluster.clock, interval_s=POLL_S, timeout_s=DOWN_TIMEOUT_S):
-        node = ask_about_lost_node(cluster, name)
-        if node.is_down:
-            return node
-        if node.is_quorum_lost:
-            break
-        if not is_announced:
-            cluster.say(f"{name}: wait for the cluster to confirm that it is down")
-            is_announced = True
-    if not node.has_quorum:
-        raise RefusedError(
-            f"the servers have no quorum, so they cannot confirm that {name} is down: start those "
-            f"that are off. If they are lost, run: {cluster.directory.command('recover')}"
-        )
-    raise RefusedError(
-        f"the cluster says that {name} is running, so nothing was changed: if you have just "
-        "destroyed it, run this again in a minute"
-    )

@@ -26,8 +26,9 @@ from nodeagent.core.redaction import redact
 from nodeagent.laptop import restic_credentials
 from nodeagent.laptop.bootstrap import bootstrap as bootstrap_verb
 from nodeagent.laptop.bootstrap import preflight
-from nodeagent.laptop.bootstrap.bootstrap import Bootstrap, BootstrapRequest
+from nodeagent.laptop.bootstrap.bootstrap import Bootstrap
 from nodeagent.laptop.bootstrap.machine_facts import FactsByName
+from nodeagent.laptop.bootstrap.request import BootstrapRequest
 from nodeagent.laptop.directory.directory import ClusterDirectory
 from nodeagent.laptop.directory.records import servers_among
 from nodeagent.laptop.push.plan import PLAN_ENDING

@@ -24,16 +24,11 @@ from nodeagent.laptop.push.lock import PushLock
 from nodeagent.laptop.push.push import Pusher
 from nodeagent.laptop.services import RemoteServices
 from nodeagent.laptop.ssh import node_state
-from nodeagent.laptop.ssh.cluster import (
-    RESET_SCRIPT,
-    STOP_SCRIPT,
-    RemoteCluster,
-    run_script,
-    save_keys,
-)
+from nodeagent.laptop.ssh.cluster import RemoteCluster
 from nodeagent.laptop.ssh.node_state import NodeState
 from nodeagent.laptop.ssh.parallel import in_parallel
 from nodeagent.laptop.status import find_unlisted_nodes
+from nodeagent.laptop.teardown import RESET_SCRIPT, STOP_SCRIPT, run_script, save_keys
 from nodeagent.machine.network.http_download import WebFetcher
 from nodeagent.machine.terminal import can_ask, confirm
 from nodeagent.shared.disruption import Disruption

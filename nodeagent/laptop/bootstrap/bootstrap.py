@@ -14,20 +14,25 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import cached_property, partial
-from pathlib import Path
 
-import yaml
-
-from nodeagent.core import paths, port_numbers
 from nodeagent.core.errors import Exit, RefusedError, Secret
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop import encryption, heartbeat, restic_credentials
 from nodeagent.laptop import user_data as laptop_user_data
 from nodeagent.laptop.bootstrap import machine_facts, preflight, start_over
 from nodeagent.laptop.bootstrap.machine_facts import FactsByName, MachineFacts, check_owners_address
-from nodeagent.laptop.bootstrap.settings import NewClusterSettings, Sections, baked_sections
-from nodeagent.laptop.directory import directory, records, renewal
-from nodeagent.laptop.directory.directory import ClusterDirectory, ClusterYaml, StrictCheck
+from nodeagent.laptop.bootstrap.network_checks import (
+    check_ports,
+    probe_ports,
+    report_reachable_ports,
+)
+from nodeagent.laptop.bootstrap.next_steps import print_next_steps
+from nodeagent.laptop.bootstrap.node_files import NodeFiles
+from nodeagent.laptop.bootstrap.request import BootstrapRequest
+from nodeagent.laptop.bootstrap.settings import NewClusterSettings
+from nodeagent.laptop.bootstrap.wrong_cluster import check_which_cluster
+from nodeagent.laptop.directory import records, renewal
+from nodeagent.laptop.directory.directory import ClusterDirectory, StrictCheck
 from nodeagent.laptop.directory.records import as_listed, not_among, servers_among
 from nodeagent.laptop.machines import machine_list
 from nodeagent.laptop.machines.machine_list import Target
@@ -36,45 +41,15 @@ from nodeagent.laptop.push.lock import PushLock
 from nodeagent.laptop.push.plan import PLAN_ENDING
 from nodeagent.laptop.push.push import Pusher
 from nodeagent.laptop.ssh.cluster import RemoteCluster, follow_verb
-from nodeagent.laptop.ssh.installer import NotReady, SshInstaller, parse_user_data
-from nodeagent.laptop.ssh.parallel import in_parallel
-from nodeagent.laptop.ssh.probe import Probe, agent_ports, swarm_ports
+from nodeagent.laptop.ssh.installer import NotReady, SshInstaller
 from nodeagent.laptop.ssh.shell import CheckedShell
 from nodeagent.laptop.status import find_server
-from nodeagent.laptop.user_data import StagedFile, with_setting
-from nodeagent.machine.docker import context
 from nodeagent.machine.protocols import Clock, Pki, RemoteShell, Web
-from nodeagent.machine.ssh.login import DEFAULT_USER, Login
-from nodeagent.shared.backups.choice import RestoreSource
 from nodeagent.shared.records.volume_records import Credentials
 from nodeagent.shared.reports import port_access
-from nodeagent.spec import cluster_secrets, editing, spec
-from nodeagent.spec.keys import Agent, Cluster, Restore
-from nodeagent.spec.spec import Role, Spec
-
-FilesByRole = dict[Role, tuple[StagedFile, ...]]
-
-
-@frozen_dataclass
-class BootstrapRequest:
-    """The arguments of one `nodeagent bootstrap`."""
-
-    name: str  # the cluster's
-    targets: tuple[Target, ...]
-    # Returns the file of a release for a kind of processor. It may have to build that.
-    find_program: Callable[[str], Path]
-    may_be_open: bool = False  # --open: the cluster's ports may be reachable without a firewall
-    source: RestoreSource | None = None  # the backup to restore the cluster from
-    is_plan: bool = False  # --plan: only report
-    may_create: bool = True  # False for `add`, which must never begin a second cluster
-    are_destroyed: bool = False  # --destroyed: the listed servers that do not answer are gone
-    is_replacement: bool = False  # add --replace
-    confirm: Callable[[str], None] = lambda _question: None  # raises RefusedError for a no
-    before_install: Callable[[], None] = lambda: None  # is called when all checks have passed
-
-    @property
-    def servers(self) -> list[Target]:
-        return servers_among(self.targets)
+from nodeagent.spec import spec
+from nodeagent.spec.keys import Cluster
+from nodeagent.spec.spec import Spec
 
 
 def run(bootstrap: Bootstrap, request: BootstrapRequest) -> int:
@@ -144,6 +119,10 @@ class Bootstrap:
         reword = partial(plan.for_new_node, self.directory)
         return SshInstaller(self.shell, self.clock, self.say, reword)
 
+    @cached_property
+    def node_files(self) -> NodeFiles:
+        return NodeFiles(self.directory, self.installer, self.web, self.pki, self.clock, self.say)
+
     def listed_cluster(self) -> RemoteCluster:
         """Return the cluster with the machines that its directory lists by now."""
         machines = self.directory.machines()
@@ -169,7 +148,7 @@ class Bootstrap:
         request = replace(request, targets=self._with_roles(targets, facts))
         nodes = [target for target in request.targets if facts[target.name].is_node]
         running_servers = [server for server in request.servers if server in nodes]
-        self._check_which_cluster(request, facts, running_servers)
+        check_which_cluster(self.directory, self.installer, request, facts, running_servers)
         if running_servers:
             if self.directory.has_other_key():
                 raise self.directory.other_key_error()
@@ -194,7 +173,7 @@ class Bootstrap:
         if request.may_create:  # `add` leaves them to `push`
             self._store_secrets(credentials, url, cluster, server)
         addresses = [node.address for node in new_nodes]
-        for line in preflight.report_reachable_ports(self.shell, cluster, requested, addresses):
+        for line in report_reachable_ports(self.shell, cluster, requested, addresses):
             self.say(line)
         return bool(running_servers)
 
@@ -259,23 +238,6 @@ class Bootstrap:
                 error.followed_by([f"After that edit, run: {self.directory.command('push')}"])
             raise
 
-    def _check_which_cluster(
-        self, request: BootstrapRequest, facts: FactsByName, running_servers: Sequence[Target]
-    ) -> None:
-        """Raise RefusedError if new machines might join or duplicate a cluster by mistake."""
-        if request.source is not None:
-            _check_servers_are_new(request.source, running_servers, facts)
-            return
-        if not request.may_create:
-            return
-        new = [target for target in request.targets if not facts[target.name].is_node]
-        if new and (running_servers or self.directory.machines()):
-            _check_directory_name(self.directory, new)
-        if not running_servers:
-            _check_listed_servers_are_gone(
-                self.directory, self.installer, request.targets, are_destroyed=request.are_destroyed
-            )
-
     def _find_listed_nodes(
         self, request: BootstrapRequest, facts: dict[str, MachineFacts]
     ) -> list[Target]:
@@ -312,11 +274,13 @@ class Bootstrap:
         )
         cluster: Cluster
         if server is not None:
-            staged = self.files_from_server(as_listed(server, facts), targets)
+            staged = self.node_files.from_server(as_listed(server, facts), targets)
             node_yaml = staged[targets[0].role][0].text
             cluster = spec.parse(node_yaml, f"the user-data of {server.name}", Spec)
             targets = self._with_addresses(targets, facts, cluster.address)
-            staged = self._with_new_server_count(staged, cluster, [*running_servers, *targets])
+            staged = self.node_files.with_new_server_count(
+                staged, cluster, [*running_servers, *targets]
+            )
         else:
             targets = self._with_addresses(targets, facts, self.directory.cluster_yaml().address)
             cluster = self.new_settings(request).for_first_nodes(targets, facts)
@@ -328,21 +292,33 @@ class Bootstrap:
         self.say(self._describe_cluster(request, cluster, server))
         for line in preflight.describe_changes(targets, facts, cluster):
             self.say(line)
-        self._check_ports(request, cluster, targets, facts)
-        self._probe(request, cluster, targets, running, facts)
+        self._check_network(request, cluster, targets, running, facts)
         if request.is_plan:
             return targets
         request.before_install()
         if server is None:
-            staged = self.files_for_first_nodes(
+            staged = self.node_files.for_first_nodes(
                 request, targets, cluster, facts[targets[0].name].processor
             )
             # Before the installation, so that `diagnose` and `logs` can explain one that fails.
             nodes = [target for target in request.targets if facts[target.name].is_node]
             records.complete_cluster_yaml(self.directory, cluster)
             self._replace_list([as_listed(each, facts) for each in (*nodes, *targets)])
-        self._install_all(targets, facts, staged, cluster)
+        self.node_files.install_all(targets, facts, staged, cluster)
         return targets
+
+    def _check_network(
+        self,
+        request: BootstrapRequest,
+        cluster: Cluster,
+        targets: Sequence[Target],
+        servers: Sequence[Target],
+        facts: FactsByName,
+    ) -> None:
+        for line in check_ports(self.shell, self.directory, request, cluster, targets, facts):
+            self.say(line)
+        for line in probe_ports(self.shell, self.clock, request, cluster, targets, servers, facts):
+            self.say(line)
 
     def _describe_cluster(
         self, request: BootstrapRequest, cluster: Cluster, server: Target | None
@@ -379,71 +355,6 @@ class Bootstrap:
             self.check_strictly,
         )
 
-    def _with_new_server_count(
-        self, staged: FilesByRole, cluster: Cluster, targets: Sequence[Target]
-    ) -> FilesByRole:
-        """Raise `servers` in the new machines' specs: with 1, a new server would elect itself."""
-        servers = servers_among([*not_among(self.directory.machines(), targets), *targets])
-        if len(servers) <= cluster.servers:
-            return staged
-        return {
-            role: with_setting(files, "servers", len(servers)) for role, files in staged.items()
-        }
-
-    def _check_ports(
-        self,
-        request: BootstrapRequest,
-        cluster: Cluster,
-        targets: Sequence[Target],
-        facts: FactsByName,
-    ) -> None:
-        """Raise RefusedError if new machines cannot encrypt or close ports, or expose them."""
-        cluster_yaml = self.directory.cluster_yaml().path
-        spec_location = str(cluster_yaml)
-        running = [server for server in request.servers if facts[server.name].is_node]
-        if running:
-            spec_location += f" and run `{self.directory.command('push')}`"
-        for target in targets:
-            ports = facts[target.name].ports
-            preflight.check_consul_ports(target.name, ports, cluster, str(cluster_yaml))
-        preflight.check_wireguard(cluster, targets, facts, spec_location)
-        if cluster.ports.is_cluster_closed:
-            preflight.check_nftables(targets, facts, spec_location)
-        elif request.is_replacement and preflight.are_exposed(self.shell, running, facts):
-            self.say("Like the running servers, the new machine may have no firewall.")
-        elif not request.may_be_open:
-            for line in preflight.check_firewall(
-                self.shell, cluster, targets, facts, spec_location
-            ):
-                self.say(line)
-
-    def _probe(
-        self,
-        request: BootstrapRequest,
-        cluster: Cluster,
-        targets: Sequence[Target],
-        servers: Sequence[Target],
-        facts: FactsByName,
-    ) -> None:
-        """Raise RefusedError unless new machines and running servers reach each other."""
-        requested = {target.login: facts[target.name] for target in request.targets}
-        vxlan_ports = [requested[server.login].docker.vxlan_port for server in servers]
-        if not servers and request.source is None:  # a restored Swarm has that of its backup
-            vxlan_ports = [port_numbers.VXLAN_PORT]
-        ports = [*agent_ports(cluster), *swarm_ports(cluster, max(vxlan_ports, default=0))]
-        nodes = [server.name for server in servers]
-        # A server may have no file server yet, or admit only machines that have knocked.
-        filtered = [
-            server.name
-            for server in servers
-            if cluster.ports.is_cluster_closed
-            or port_numbers.FILES_PORT not in requested[server.login].ports
-        ]
-        filtered += [target.name for target in targets if facts[target.name].has_ufw]
-        probe = Probe(self.shell, self.clock, [*servers, *targets], ports, nodes, filtered)
-        for line in probe.run():
-            self.say(line)
-
     def _with_addresses(
         self, targets: Sequence[Target], facts: FactsByName, spec_address: str
     ) -> list[Target]:
@@ -468,26 +379,6 @@ class Bootstrap:
         warning = machine_list.role_warning(machines)
         if warning and servers_among(new_nodes):
             self.say(warning)
-
-    def _install_all(
-        self, targets: Sequence[Target], facts: FactsByName, staged: FilesByRole, cluster: Cluster
-    ) -> None:
-        images = baked_sections(targets, facts)
-        files: dict[str, Sequence[StagedFile]] = {}
-        for target in targets:
-            own_yaml = self.directory.node_yaml(facts[target.name].hostname)
-            files[target.name] = _with_own_settings(staged[target.role], own_yaml)
-            if machine_facts.resolve_address(cluster.address, facts[target.name]) != target.address:
-                files[target.name] = with_setting(files[target.name], "address", target.address)
-                self.say(
-                    f"{target.name}: gets `address: {target.address}`, which the cluster's "
-                    f"`address: {cluster.address}` does not single out there"
-                )
-            image = images.get(target.name, {})
-            self._warn_of_differences(target, facts[target.name], image, files[target.name])
-            if facts[target.name].is_booting:
-                self.say(f"{target.name}: its installation begins when cloud-init has ended")
-        self.installer.install_all(targets, files)
 
     def write_user_data(self, server: Target) -> Spec:
         """Write the user-data that this server generates, and return the spec that it has."""
@@ -522,175 +413,3 @@ class Bootstrap:
             with_roles.append(replace(target, role=role, is_role_unclear=False))
         machine_list.check_roles(with_roles)
         return tuple(with_roles)
-
-    # -- installing the nodes
-
-    def files_from_server(self, server: Target, targets: Sequence[Target]) -> FilesByRole:
-        """Return the files for new nodes of a running cluster, from a server's user-data."""
-        staged: FilesByRole = {}
-        roles = {target.role for target in targets}
-        for role in sorted(roles):
-            user_data = renewal.fetch_user_data(self.directory, self.installer, server, role)
-            staged[role] = parse_user_data(user_data, server)
-        return staged
-
-    def files_for_first_nodes(
-        self, request: BootstrapRequest, targets: Sequence[Target], cluster: Cluster, processor: str
-    ) -> FilesByRole:
-        """Return the files for a cluster's first nodes, and upload the program to each.
-
-        Keys that an interrupted call has generated are reused.
-        """
-        keys = None
-        server = servers_among(targets)[0]
-        program = None
-        # Where the owner names no source, new machines ask the cluster's servers for the program.
-        if not cluster.agent.url and not cluster.agent.package:
-            program = request.find_program(processor)
-            preflight.check_processor(server.name, processor, program)
-        self.directory.ignore_keys_in_git()
-        if request.source is not None:
-            keys = request.source.keys
-            sha256 = request.source.sha256
-            at, sources = request.source.selection.at, request.source.selection.sources
-            restore = Restore(sha256=sha256, at=f"{at} UTC" if at else None, sources=sources)
-            cluster = replace(cluster, restore=restore)
-            self.installer.upload(server, request.source.path, paths.RESTORE_FILES / sha256, sha256)
-        elif cluster.is_secured:
-            file, files = self.directory.secrets_file, self.directory.files
-            keys = directory.load_or_create_keys(file, files, self.pki, self.clock)
-        keys_text = "" if keys is None else cluster_secrets.dump(keys).reveal()
-        self.directory.record_fingerprints(directory.fingerprints_of_secrets(keys_text))
-        if program is not None:
-            digest = self.web.digest(str(program))
-            cluster = replace(cluster, agent=Agent(sha256=digest))
-            destination = paths.release(digest)
-            in_parallel(
-                lambda each: self.installer.upload(each, program, destination, digest), targets
-            )
-
-        staged: FilesByRole = {}
-        for role in {target.role for target in targets}:
-            secrets_json = None
-            if keys is not None:
-                now = self.clock.now()
-                secrets_json = laptop_user_data.secrets_text(cluster, role, keys, self.pki, now)
-            staged[role] = laptop_user_data.staged_files(cluster, role, secrets_json)
-        return staged
-
-    def _warn_of_differences(
-        self, target: Target, facts: MachineFacts, image: Sections, files: Sequence[StagedFile]
-    ) -> None:
-        """Warn if this node's name will differ from the list, or its `engine` from its image."""
-        if facts.hostname != target.name.lower():
-            self.say(
-                f"{target.name}: the cluster will call it {facts.hostname}, which is its host name"
-            )
-        if "engine" not in image:
-            return
-        node = spec.parse(files[0].text, f"node.yaml of {target.name}", Spec)
-        if spec.dump(node.engine) != image["engine"]:
-            self.say(
-                f"{target.name}: its image was baked with another `engine` than the cluster has, "
-                f"and it gets the cluster's; to keep the image's, put that into "
-                f"{self.directory.node_yaml(facts.hostname).path} and run `nodeagent push`"
-            )
-
-
-def _check_servers_are_new(
-    source: RestoreSource, servers: Sequence[Target], facts: FactsByName
-) -> None:
-    """Refuse servers that are already nodes, unless an earlier call with this backup made them."""
-    for server in servers:
-        if source.sha256 not in facts[server.name].spec:
-            raise RefusedError(
-                f"{server.name} is a server of a cluster already, and a backup is restored "
-                "onto new ones: go on from it with `nodeagent recover`, or `nodeagent reset` it"
-            )
-
-
-def _with_own_settings(files: Sequence[StagedFile], own_yaml: ClusterYaml) -> Sequence[StagedFile]:
-    """Return a new machine's files with the settings of its file in nodes/, if it has one."""
-    if not own_yaml.content:
-        return files
-    node_yaml, *others = files
-    node = spec.parse(editing.overlay(node_yaml.text, own_yaml.text), str(own_yaml.path), Spec)
-    return (replace(node_yaml, text=yaml.safe_dump(spec.dump(node), sort_keys=False)), *others)
-
-
-# -- Keeps `bootstrap` from creating or joining another cluster than its owner means.
-
-
-def _check_directory_name(directory: ClusterDirectory, new_machines: Sequence[Target]) -> None:
-    """Raise RefusedError if the directory is not named after its cluster, as a copy is not."""
-    name = directory.cluster_name()
-    if name in (directory.path.name, directory.path.resolve().name):
-        return
-    first = min(new_machines, key=lambda machine: machine.role)
-    address = f" {first.address}" if first.has_separate_address else ""
-    raise RefusedError(
-        f"{directory.path} is the directory of cluster {name}, so these machines would get the "
-        f"name and the keys of {name}. For a new cluster, name a directory that does not exist "
-        f"yet. To add them to {name}, call the directory {name}, or add one at a time: "
-        f"{directory.command('add')} {first.name} {first.ssh}{address} --role {first.role}"
-    )
-
-
-def _check_listed_servers_are_gone(
-    directory: ClusterDirectory,
-    installer: SshInstaller,
-    targets: Sequence[Target],
-    *,
-    are_destroyed: bool,
-) -> None:
-    """Before `targets` create a cluster: raise RefusedError if the directory's may still run.
-
-    `are_destroyed` is the owner's word for the servers that do not answer.
-    """
-    logins = {target.login[1:] for target in targets}
-    servers = [each for each in servers_among(directory.machines()) if each.login[1:] not in logins]
-    answers = installer.inspect_reachable(servers)
-    name = directory.cluster_name()
-    for server in servers:
-        if server.name in answers and answers[server.name].is_node:
-            raise RefusedError(
-                f"cluster {name} runs, with {server.name} at {server.ssh}, and these machines "
-                "would create a second one with its keys. For a new cluster, name a directory "
-                f"that does not exist yet. To add them to {name}, give them other names than "
-                f"those in {directory.machines_file}"
-            )
-    silent = [server.name for server in servers if server.name not in answers]
-    if silent and not are_destroyed:
-        raise RefusedError(
-            f"cluster {name} may still run, and these machines would create a second one with its "
-            f"keys: of the servers in {directory.machines_file}, {', '.join(silent)} cannot be "
-            f"reached. To add the machines to {name}, run this again when one answers. If they are "
-            "gone for good, add --destroyed"
-        )
-
-
-# -- The last lines of `bootstrap` and `adopt`: the directory's files, and Docker's context.
-
-
-def print_next_steps(directory: ClusterDirectory, say: Callable[[str], None]) -> None:
-    """Say what the files in a cluster's directory are for, and how to use Docker from here."""
-    if directory.files.exists(directory.secrets_file):
-        say(f"Keep {directory.secrets_file} safe: it is the cluster's key.")
-    user_data = " and ".join(str(directory.user_data_file(role)) for role in ("server", "worker"))
-    say(f"User-data for more machines: {user_data}")
-    push = directory.command("push")
-    say(f"To change settings, edit {directory.cluster_yaml().path} and run: {push}")
-    say(f"To deploy an application, run: {directory.command('deploy', 'STACK_FILE')}")
-    login = next(machine for machine in directory.machines() if machine.role == "server").login
-    print_docker_context(directory.cluster_name(), login, say)
-
-
-def print_docker_context(name: str, login: Login, say: Callable[[str], None]) -> None:
-    """Say how the Docker context of this name comes to reach a server; it may exist already."""
-
-    if login.user != DEFAULT_USER:
-        say(f"Docker's client does not use sudo, so {login.user} has to be allowed to use Docker:")
-        say(f"  {login.command_line(f'usermod -aG docker {login.user}')}")
-    say(f"For Docker's client on this computer, log in once ({login.command_line()}), then:")
-    verb = "create" if context.context_host(name) is None else "update"
-    say(f"  docker context {verb} {name} --docker host={login.url}")

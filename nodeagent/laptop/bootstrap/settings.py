@@ -10,10 +10,8 @@ from nodeagent.core.errors import UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop.bootstrap import machine_facts
 from nodeagent.laptop.bootstrap.machine_facts import FactsByName
-from nodeagent.laptop.bootstrap.preflight import (
-    can_close,
-    why_cannot_encrypt,
-)
+from nodeagent.laptop.bootstrap.network_checks import can_close
+from nodeagent.laptop.bootstrap.preflight import why_cannot_encrypt
 from nodeagent.laptop.directory.directory import ClusterDirectory, ClusterYaml, StrictCheck
 from nodeagent.laptop.directory.records import servers_among
 from nodeagent.laptop.machines.machine_list import Target

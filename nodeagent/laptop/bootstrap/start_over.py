@@ -16,9 +16,8 @@ from nodeagent.laptop.bootstrap.machine_facts import FactsByName, MachineFacts, 
 from nodeagent.laptop.directory.directory import ClusterDirectory, shared_settings
 from nodeagent.laptop.directory.records import not_among
 from nodeagent.laptop.machines.machine_list import Target
-from nodeagent.laptop.ssh.cluster import SCRIPT_TIMEOUT_S
 from nodeagent.laptop.ssh.installer import NotReady, SshInstaller, failure_cause
-from nodeagent.laptop.ssh.parallel import COMMAND_TIMEOUT_S, in_parallel
+from nodeagent.laptop.ssh.parallel import COMMAND_TIMEOUT_S, SCRIPT_TIMEOUT_S, in_parallel
 from nodeagent.shared.consul_version import image_tag
 from nodeagent.spec import editing, spec
 from nodeagent.spec.address import IPV4

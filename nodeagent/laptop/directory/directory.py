@@ -11,23 +11,25 @@ import dataclasses
 import itertools
 import re
 import shlex
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, get_args
+from typing import Any
 
 import yaml
 
-from nodeagent.core import json_text, paths
-from nodeagent.core.errors import HostError, RefusedError, SpecError, UsageError
+from nodeagent.core.errors import RefusedError, SpecError, UsageError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.laptop import user_data
+from nodeagent.laptop.directory.fingerprints import (
+    Fingerprints,
+    dump_fingerprints,
+    fingerprints_of_secrets,
+    parse_fingerprints,
+)
 from nodeagent.laptop.machines import machine_list
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.user_data import check_own, merge_cloud_config
-from nodeagent.machine.protocols import Clock, Files, Pki
-from nodeagent.machine.ssh import remote_programs
-from nodeagent.spec import cluster_secrets, document, editing, keys, spec
-from nodeagent.spec.cluster_secrets import ServerSecrets
+from nodeagent.machine.protocols import Files
+from nodeagent.spec import document, editing, keys, spec
 from nodeagent.spec.keys import NEW_CONSUL_IMAGE, Cluster, Restore
 from nodeagent.spec.spec import Role, Spec
 
@@ -36,6 +38,7 @@ MACHINES_HEADER = """\
 # You can edit a LOGIN, which is [USER@]HOST[:PORT], or edit a ROLE and run `nodeagent push`.
 """
 _TABLE_HEADING = re.compile(r"^NAME\s+LOGIN\s+ADDRESS\s+ROLE\s*$", re.MULTILINE)
+SECRETS_FILE_NAME = "secrets.json"
 HEARTBEAT_FILE_NAME = "heartbeat.url"
 #: As lines of .gitignore. The user-data holds keys, too.
 FILES_WITH_KEYS = (
@@ -47,6 +50,104 @@ FILES_WITH_KEYS = (
     "/heartbeat.url",
 )
 _OLD_KNOWN_HOSTS = "/known_hosts.old"  # which `ssh-keygen -R` leaves
+# These keys are not compared with a node's: they only matter when a cluster is created, or follow
+# from its machines.
+_NOT_COMPARED = ("agent", "restore", "servers", "join", "address")
+_REQUIRED_KEYS = ("cluster", "servers", "address", "join")
+#: Gets settings, their file's name and its lines; raises SpecError for valid ones that cannot work.
+StrictCheck = Callable[[Cluster, str, Mapping[str, int]], None]
+
+
+@frozen_dataclass
+class ClusterYaml:
+    """The file as it was read."""
+
+    path: Path
+    text: str  # "": there is none
+
+    @property
+    def content(self) -> dict[str, Any] | None:
+        """The parsed mapping; None if the text is not a YAML mapping.
+
+        Raises SpecError for a file that is past a limit, so that no command goes on with it.
+        """
+        try:
+            content = document.load(self.text, str(self.path)) or {}
+        except document.SpecLimitError:
+            raise
+        except SpecError:
+            return None
+        return content if isinstance(content, dict) else None
+
+    @property
+    def address(self) -> str:
+        """Its `address`; "" if it has none, or one that `parse` will reject."""
+        address = (self.content or {}).get("address")
+        return str(address) if keys.ADDRESS.error_hint(address) is None else ""
+
+    def parse(self, defaults: Mapping[str, Any]) -> Cluster:
+        """Parse it, taking the keys that it lacks from `defaults`; raises SpecError."""
+        image = defaults.get("consul", {}).get("image", NEW_CONSUL_IMAGE)
+        return spec.parse(self._text_with_defaults(defaults), str(self.path), Cluster, image)
+
+    def _text_with_defaults(self, defaults: Mapping[str, Any]) -> str:
+        """Return the text with the missing keys appended, so that line numbers stay correct.
+
+        A text that is not a mapping is returned unchanged, for the parser to report.
+        """
+        content = self.content
+        if content is None:
+            return self.text
+        missing = {key: value for key, value in defaults.items() if key not in content}
+        if self.text.lstrip().startswith("{"):  # JSON, say, to which no line can be added
+            return yaml.safe_dump({**content, **missing}, sort_keys=False)
+        if not missing:
+            return self.text
+        return f"{self.text.rstrip()}\n{yaml.safe_dump(missing, sort_keys=False)}"
+
+    def parse_for(self, node: Spec) -> Cluster:
+        """Parse it for a running cluster: a required key that it lacks is as on this node.
+
+        So is Consul's image, whose default would upgrade that cluster. Raises SpecError.
+        """
+        present = spec.dump(node)
+        text = self._text_with_defaults(
+            {key: present[key] for key in _REQUIRED_KEYS if key in present}
+        )
+        return spec.parse(text, str(self.path), Cluster, node.consul.image)
+
+    def laid_over(self, cluster: Cluster) -> Cluster:
+        """Return a cluster's settings with those of this file in their place; raises SpecError."""
+        if self.content is None:
+            self.parse({})  # raises, with the line
+        if not self.content:
+            return cluster
+        below = yaml.safe_dump(spec.dump(cluster))
+        try:
+            merged = editing.overlay(below, self.text)
+            return spec.parse(merged, str(self.path), Cluster, cluster.consul.image)
+        except SpecError as error:  # its lines are those of the merged text
+            problems = (each._replace(line=self.lines.get(each.path)) for each in error.problems)
+            raise SpecError(tuple(problems)) from error
+
+    @property
+    def lines(self) -> dict[str, int]:
+        """The line of each key, by its path such as `ports.public`."""
+        lines = editing.lines_by_key(self.text) if self.content else {}
+        return {editing.dotted(key): line for key, line in lines.items()}
+
+    @property
+    def dotted_keys(self) -> list[str]:
+        """The keys that it has, those in sections in the form `ports.public`."""
+        return _dotted_keys(self.content or {})
+
+    def differing_keys(self, node: Spec) -> list[str]:
+        """Return the keys whose values here differ from the node's; raises SpecError."""
+        defaults = spec.dump(node)
+        del defaults["role"]
+        cluster = self.parse(defaults)
+        keys = [key for key in self.dotted_keys if not key.startswith(_NOT_COMPARED)]
+        return [key for key in keys if _value_at(cluster, key) != _value_at(node, key)]
 
 
 @frozen_dataclass
@@ -139,7 +240,7 @@ class ClusterDirectory:
         return self.fingerprints_file if self._recorded_fingerprints() else self.secrets_file
 
     def _recorded_fingerprints(self) -> Fingerprints:
-        return _parse_fingerprints(self.files.read(self.fingerprints_file) or "")
+        return parse_fingerprints(self.files.read(self.fingerprints_file) or "")
 
     def _secrets_fingerprints(self) -> Fingerprints:
         return fingerprints_of_secrets(self.files.read(self.secrets_file) or "")
@@ -258,226 +359,6 @@ class ClusterDirectory:
         if missing:
             lines += missing
             self.files.write(file, "\n".join(lines) + "\n", 0o644)
-
-
-# -- Fingerprints of a cluster's keys, by which its directory tells its nodes from those of others.
-#
-# A server has the cluster key, which no rotation changes. A worker has only the CA's certificate,
-# which `secrets rotate ca` replaces. So a cluster has a set of fingerprints, and two sets are of
-# the same cluster if they have one in common. They reveal nothing, and can be kept in git.
-
-Fingerprints = frozenset[str]  # each is `key SHA256:HEX` or `ca SHA256:HEX`
-
-HEADER = """\
-# The fingerprints of the cluster's key and CA, by which nodeagent recognises its nodes.
-# They are not secret. Keep this file in git; nodeagent rewrites it.
-"""
-_FINGERPRINT = re.compile(r"\b(?:key|ca) SHA256:[0-9a-f]{64}\b")
-
-
-def fingerprints_of_secrets(text: str) -> Fingerprints:
-    """Return the fingerprints of a server's or a worker's secrets.json; none if it is damaged."""
-    try:
-        secrets = json_text.parse(text.removeprefix("\ufeff"))
-    except ValueError:
-        return frozenset()
-    return frozenset(remote_programs.fingerprints_of(secrets))
-
-
-def has_key_fingerprint(fingerprints: Fingerprints) -> bool:
-    """Whether one of them is that of a cluster key."""
-    return any(fingerprint.startswith("key ") for fingerprint in fingerprints)
-
-
-def _parse_fingerprints(text: str) -> Fingerprints:
-    return frozenset(_FINGERPRINT.findall(text))
-
-
-def dump_fingerprints(fingerprints: Fingerprints) -> str:
-    return HEADER + "".join(f"{each}\n" for each in sorted(fingerprints, reverse=True))
-
-
-# -- Writes the files that the owner of a cluster keeps: its keys, and user-data for both roles.
-#
-# `nodeagent bootstrap` keeps them in a directory of the cluster's name, `nodeagent user-data` in
-# the current one. All of them hold keys, so they are written with mode 600.
-
-SECRETS_FILE_NAME = "secrets.json"
-
-
-def load_or_create_keys(file: Path, files: Files, pki: Pki, clock: Clock) -> ServerSecrets:
-    """Return the cluster's keys from `file`; if it does not exist, generate and write new ones.
-
-    Raises SpecError if the file is accessible to other users, or invalid.
-    """
-    if not files.exists(file):
-        new_secrets = cluster_secrets.new(pki, clock.now())
-        text = cluster_secrets.dump(new_secrets)
-        files.write(file, text.reveal(), 0o600)
-    server_secrets = cluster_secrets.load(file, "server", files, pki)
-    assert isinstance(server_secrets, ServerSecrets)
-    return server_secrets
-
-
-def write_user_data(
-    cluster: Cluster,
-    directory: Path,
-    server_secrets: ServerSecrets | None,
-    pki: Pki,
-    files: Files,
-    now: float,
-    merge: Callable[[str], str] = lambda ours: ours,
-) -> list[Path]:
-    """Write `server.yaml` and `worker.yaml`, with mode 600, and return their paths.
-
-    `server_secrets` are None for a cluster without security. `merge` adds the owner's own
-    user-data. What an earlier call has written is replaced. Raises RefusedError, with nothing
-    written, where another file has such a name.
-    """
-    texts: dict[Path, str] = {}
-    for role in possible_roles(cluster):
-        secrets_json = None
-        if server_secrets is not None:
-            secrets_json = user_data.secrets_text(cluster, role, server_secrets, pki, now)
-        file = directory / f"{role}.yaml"
-        texts[file] = merge(user_data.render(cluster, role, secrets_json))
-    replace_user_data(texts, files)
-    return list(texts)
-
-
-def replace_user_data(texts: Mapping[Path, str], files: Files) -> None:
-    """Write user-data; raises RefusedError, with nothing written, if another file is there."""
-    for path in texts:
-        old_text = files.read(path)
-        if old_text is None:
-            continue
-        header = old_text[: user_data.MARKER_WITHIN]
-        if user_data.GENERATED_MARKER not in header:
-            raise RefusedError(f"{path} exists, and is not user-data: move it, or go elsewhere")
-    for path, text in texts.items():
-        files.write(path, text, 0o600)
-
-
-def earlier_specs(directories: Iterable[Path], files: Files) -> Iterator[Spec]:
-    """Yield the specs in the user-data of these directories; any other file is skipped."""
-    for directory, role in itertools.product(directories, get_args(Role)):
-        path = directory / f"{role}.yaml"
-        try:
-            for file in user_data.parse_files(files.read(path) or ""):
-                if file.path == str(paths.USER_DATA_FILES / "node.yaml"):
-                    yield spec.parse(file.text, str(path), Spec)
-        except (HostError, SpecError, LookupError, TypeError, ValueError):
-            continue
-
-
-def possible_roles(cluster: Cluster) -> tuple[Role, ...]:
-    """Return the roles that this cluster file allows: without `join`, only the first server's."""
-    if cluster.join:
-        return get_args(Role)
-    return ("server",)
-
-
-# -- Reads the files with settings in a cluster's directory, which may leave out any key.
-
-# These keys are not compared with a node's: they only matter when a cluster is created, or follow
-# from its machines.
-_NOT_COMPARED = ("agent", "restore", "servers", "join", "address")
-_REQUIRED_KEYS = ("cluster", "servers", "address", "join")
-
-#: Gets settings, their file's name and its lines; raises SpecError for valid ones that cannot work.
-StrictCheck = Callable[[Cluster, str, Mapping[str, int]], None]
-
-
-@frozen_dataclass
-class ClusterYaml:
-    """The file as it was read."""
-
-    path: Path
-    text: str  # "": there is none
-
-    @property
-    def content(self) -> dict[str, Any] | None:
-        """The parsed mapping; None if the text is not a YAML mapping.
-
-        Raises SpecError for a file that is past a limit, so that no command goes on with it.
-        """
-        try:
-            content = document.load(self.text, str(self.path)) or {}
-        except document.SpecLimitError:
-            raise
-        except SpecError:
-            return None
-        return content if isinstance(content, dict) else None
-
-    @property
-    def address(self) -> str:
-        """Its `address`; "" if it has none, or one that `parse` will reject."""
-        address = (self.content or {}).get("address")
-        return str(address) if keys.ADDRESS.error_hint(address) is None else ""
-
-    def parse(self, defaults: Mapping[str, Any]) -> Cluster:
-        """Parse it, taking the keys that it lacks from `defaults`; raises SpecError."""
-        image = defaults.get("consul", {}).get("image", NEW_CONSUL_IMAGE)
-        return spec.parse(self._text_with_defaults(defaults), str(self.path), Cluster, image)
-
-    def _text_with_defaults(self, defaults: Mapping[str, Any]) -> str:
-        """Return the text with the missing keys appended, so that line numbers stay correct.
-
-        A text that is not a mapping is returned unchanged, for the parser to report.
-        """
-        content = self.content
-        if content is None:
-            return self.text
-        missing = {key: value for key, value in defaults.items() if key not in content}
-        if self.text.lstrip().startswith("{"):  # JSON, say, to which no line can be added
-            return yaml.safe_dump({**content, **missing}, sort_keys=False)
-        if not missing:
-            return self.text
-        return f"{self.text.rstrip()}\n{yaml.safe_dump(missing, sort_keys=False)}"
-
-    def parse_for(self, node: Spec) -> Cluster:
-        """Parse it for a running cluster: a required key that it lacks is as on this node.
-
-        So is Consul's image, whose default would upgrade that cluster. Raises SpecError.
-        """
-        present = spec.dump(node)
-        text = self._text_with_defaults(
-            {key: present[key] for key in _REQUIRED_KEYS if key in present}
-        )
-        return spec.parse(text, str(self.path), Cluster, node.consul.image)
-
-    def laid_over(self, cluster: Cluster) -> Cluster:
-        """Return a cluster's settings with those of this file in their place; raises SpecError."""
-        if self.content is None:
-            self.parse({})  # raises, with the line
-        if not self.content:
-            return cluster
-        below = yaml.safe_dump(spec.dump(cluster))
-        try:
-            merged = editing.overlay(below, self.text)
-            return spec.parse(merged, str(self.path), Cluster, cluster.consul.image)
-        except SpecError as error:  # its lines are those of the merged text
-            problems = (each._replace(line=self.lines.get(each.path)) for each in error.problems)
-            raise SpecError(tuple(problems)) from error
-
-    @property
-    def lines(self) -> dict[str, int]:
-        """The line of each key, by its path such as `ports.public`."""
-        lines = editing.lines_by_key(self.text) if self.content else {}
-        return {editing.dotted(key): line for key, line in lines.items()}
-
-    @property
-    def dotted_keys(self) -> list[str]:
-        """The keys that it has, those in sections in the form `ports.public`."""
-        return _dotted_keys(self.content or {})
-
-    def differing_keys(self, node: Spec) -> list[str]:
-        """Return the keys whose values here differ from the node's; raises SpecError."""
-        defaults = spec.dump(node)
-        del defaults["role"]
-        cluster = self.parse(defaults)
-        keys = [key for key in self.dotted_keys if not key.startswith(_NOT_COMPARED)]
-        return [key for key in keys if _value_at(cluster, key) != _value_at(node, key)]
 
 
 def shared_settings(node: Cluster) -> Cluster:

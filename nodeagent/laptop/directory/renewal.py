@@ -8,8 +8,9 @@ from collections.abc import Sequence
 from nodeagent.core import json_text, paths
 from nodeagent.core.errors import HostError, RefusedError, Secret, SpecError
 from nodeagent.laptop import user_data as laptop_user_data
-from nodeagent.laptop.directory import directory as cluster_directory
-from nodeagent.laptop.directory.directory import ClusterDirectory
+from nodeagent.laptop.directory.directory import SECRETS_FILE_NAME, ClusterDirectory
+from nodeagent.laptop.directory.fingerprints import fingerprints_of_secrets
+from nodeagent.laptop.directory.key_files import replace_user_data
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.ssh.installer import SshInstaller
 from nodeagent.laptop.ssh.parallel import COMMAND_TIMEOUT_S
@@ -40,7 +41,7 @@ def renew_user_data(
     notice = _renew_secrets(directory, secrets_in_user_data(for_servers), pki)
     if notice:
         installer.say(notice)
-    cluster_directory.replace_user_data(texts, directory.files)
+    replace_user_data(texts, directory.files)
     return for_servers
 
 
@@ -71,7 +72,7 @@ def fetch_user_data(
 
 def secrets_in_user_data(user_data: str) -> str:
     """Return the text of secrets.json; "" for a cluster without security."""
-    return _staged_text(user_data, cluster_directory.SECRETS_FILE_NAME)
+    return _staged_text(user_data, SECRETS_FILE_NAME)
 
 
 def _staged_text(user_data: str, name: str) -> str:
@@ -102,7 +103,7 @@ def _renew_secrets(directory: ClusterDirectory, servers_text: str, pki: Pki) -> 
     if own_keys is not None and own_keys.cluster_key != servers_keys.cluster_key:
         raise directory.other_key_error()
     directory.ignore_keys_in_git()
-    directory.record_fingerprints(cluster_directory.fingerprints_of_secrets(servers_text))
+    directory.record_fingerprints(fingerprints_of_secrets(servers_text))
     notice = ""
     if own_text is not None and own_keys is None:
         old_file = directory.unused_name(file)
@@ -172,7 +173,7 @@ def describe_for_backup(directory: ClusterDirectory, pki: Pki) -> str:
 
 def _parse(text: str, pki: Pki) -> ServerSecrets | None:
     try:
-        keys = cluster_secrets.parse(text, cluster_directory.SECRETS_FILE_NAME, "server", pki)
+        keys = cluster_secrets.parse(text, SECRETS_FILE_NAME, "server", pki)
     except SpecError:
         return None
     assert isinstance(keys, ServerSecrets)

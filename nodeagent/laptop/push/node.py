@@ -20,18 +20,17 @@ from nodeagent.core.progress import Progress
 from nodeagent.laptop.directory import renewal
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.maintenance import UNDRAIN_SCRIPT, Maintenance, Outage
-from nodeagent.laptop.push import lock
 from nodeagent.laptop.push import plan as push_plan
-from nodeagent.laptop.push.lock import Push
 from nodeagent.laptop.push.plan import NodePlan
+from nodeagent.laptop.push.serial import Push, changed_text
 from nodeagent.laptop.services import ServicesDown
 from nodeagent.laptop.ssh import node_state
-from nodeagent.laptop.ssh.cluster import SCRIPT_TIMEOUT_S, RemoteCluster
+from nodeagent.laptop.ssh.cluster import RemoteCluster
 from nodeagent.laptop.ssh.installer import (
     failure_cause,
     tar_archive,
 )
-from nodeagent.laptop.ssh.parallel import MAX_PARALLEL
+from nodeagent.laptop.ssh.parallel import MAX_PARALLEL, SCRIPT_TIMEOUT_S
 from nodeagent.laptop.user_data import StagedFile
 from nodeagent.machine.ssh.login import RemoteResult
 
@@ -107,7 +106,7 @@ class NodePush:
 
     def record_base(self) -> None:
         """End the push on the node, and record there what the directory has asked for."""
-        changed = lock.changed_text(self.cluster.directory, self.plan, self.push)
+        changed = changed_text(self.cluster.directory, self.plan, self.push)
         files = {"pushed.yaml": self.plan.base_text, "changed.json": changed}
         self._finish(self.plan.new_text, files)
         self.is_done = True

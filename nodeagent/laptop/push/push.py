@@ -25,6 +25,7 @@ from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.maintenance import Maintenance
 from nodeagent.laptop.push import lock as push_lock
 from nodeagent.laptop.push import plan as push_plan
+from nodeagent.laptop.push import serial
 from nodeagent.laptop.push.lock import PushLock
 from nodeagent.laptop.push.node import NodePush, run_in_parallel
 from nodeagent.laptop.push.plan import NodePlan, Release
@@ -200,7 +201,7 @@ class Pusher:
     def check(self, rollout: Rollout, *, is_forced: bool = False) -> None:
         """Raise RefusedError, with the fix, if a rollout could do harm. It changes nothing."""
         directory = self.cluster.directory
-        push_lock.refuse_outdated_copy(self.cluster, rollout.plans)
+        serial.refuse_outdated_copy(self.cluster, rollout.plans)
         push_plan.refuse_harmful_changes(rollout.plans, directory, is_forced=is_forced)
         push_plan.check_server_count(rollout.plans, rollout.remaining_servers, directory)
         planned = [each for plan in rollout.changing for each in plan.disruptions]
@@ -232,7 +233,7 @@ class Pusher:
         """Write the serial and cluster.yaml, and return the push to each node."""
         plans = rollout.plans
         self.cluster.shell.record_fingerprints()
-        push = push_lock.begin_serial(self.cluster, plans, lock)
+        push = serial.begin_serial(self.cluster, plans, lock)
         records.write_servers(self.cluster.directory, rollout.written, rollout.cluster)
         servers = [plan.machine for plan in plans if plan.is_trusted_server]
         maintenance = Maintenance(self.cluster, lock, "push", rollout.states, timeout_s, is_forced)
@@ -404,7 +405,7 @@ class Pusher:
 
     def _has_outdated_base(self, plan: NodePlan) -> bool:
         is_new = plan.base_text != plan.state.pushed_spec
-        has_new_keys = bool(push_lock.pushed_keys(self.cluster.directory, plan))
+        has_new_keys = bool(serial.pushed_keys(self.cluster.directory, plan))
         return not plan.has_work and (is_new or has_new_keys)
 
     def _change_nodes(self, rollout: Rollout, pushes: Sequence[NodePush]) -> None:

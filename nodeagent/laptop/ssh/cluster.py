@@ -11,13 +11,11 @@ from typing import IO, Any, BinaryIO, TypeVar
 
 from nodeagent.core import json_text, paths
 from nodeagent.core.control_characters import one_line, one_line_each
-from nodeagent.core.errors import Exit, HostError, RefusedError, UsageError, WrongMachine
+from nodeagent.core.errors import Exit, HostError, UsageError, WrongMachine
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.core.progress import Progress
-from nodeagent.laptop.directory import renewal
 from nodeagent.laptop.directory.directory import ClusterDirectory
 from nodeagent.laptop.machines.machine_list import Target
-from nodeagent.laptop.ssh.installer import SshInstaller, failure_cause, relayed_line
+from nodeagent.laptop.ssh.installer import SshInstaller, relayed_line
 from nodeagent.laptop.ssh.parallel import (
     CHANGE_TIMEOUT_S,
     COMMAND_TIMEOUT_S,
@@ -26,7 +24,7 @@ from nodeagent.laptop.ssh.parallel import (
 )
 from nodeagent.laptop.ssh.shell import CheckedShell
 from nodeagent.machine.process.command_output import merge_lines
-from nodeagent.machine.protocols import Clock, Pki, RemoteShell
+from nodeagent.machine.protocols import Clock, RemoteShell
 from nodeagent.machine.ssh.login import RemoteResult
 from nodeagent.machine.swarm.nodes import SwarmNode
 
@@ -309,40 +307,3 @@ def _ask_in_background(ask: Callable[[Target], T], machine: Target) -> Future[T]
 
     threading.Thread(target=work, daemon=True).start()
     return future
-
-
-# -- Runs `leave` and `reset` on a machine, once the cluster's directory has its keys.
-
-SCRIPT_TIMEOUT_S = 900.0  # longer than `nodeagent leave` waits by itself
-LEAVE_SCRIPT = f"[ ! -e {paths.IDENTITY} ] || nodeagent leave --timeout 600"
-STOP_SCRIPT = (
-    f"[ ! -e {paths.UNITS / paths.AGENT_UNIT} ] || systemctl disable --now {paths.AGENT_UNIT}"
-)
-# The arguments are those of `reset`. The launcher is the last file that it removes.
-RESET_SCRIPT = f"""{STOP_SCRIPT} || exit
-[ ! -x {paths.LAUNCHER} ] || exec {paths.LAUNCHER} reset --drop-secrets "$@"
-"""
-
-
-def save_keys(cluster: RemoteCluster, machines: Sequence[Target], pki: Pki) -> None:
-    """Raise RefusedError unless the directory has, or now gets, the keys of these machines."""
-    for notice in renewal.save_before_reset(cluster.directory, cluster.shell, machines, pki):
-        cluster.say(notice)
-
-
-def leave_and_reset(cluster: RemoteCluster, machine: Target, pki: Pki) -> None:
-    save_keys(cluster, [machine], pki)
-    cluster.say(Progress.of(machine.name, "leave the cluster"))
-    run_script(cluster, machine, LEAVE_SCRIPT)
-    cluster.say(Progress.of(machine.name, "remove nodeagent"))
-    run_script(cluster, machine, RESET_SCRIPT)
-
-
-def run_script(cluster: RemoteCluster, machine: Target, script: str, *arguments: str) -> None:
-    """Run a script; raises RefusedError if the owner has to act there, and else HostError."""
-    result = cluster.shell.call(machine.ssh, script, *arguments, timeout_s=SCRIPT_TIMEOUT_S)
-    cause = failure_cause(result)
-    if result.exit_code == Exit.BLOCKED:
-        raise RefusedError(f"on {machine.name} ({machine.login.command_line()}): {cause}")
-    if result.exit_code != 0:
-        raise HostError("go on with", machine.name, cause, "run this again")

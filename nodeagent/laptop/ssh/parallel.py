@@ -43,3 +43,4 @@ RETRY_S = 7.0  # `ufw limit ssh` refuses the sixth connection in 30 s, and all a
 COMMAND_TIMEOUT_S = 60.0  # for a read-only command
 PUSH_TIMEOUT_S = 600.0  # for a node to be ready again; the default of `push --timeout`
 INSTALL_TIMEOUT_S = 1500.0  # a plain image gets a Docker Engine first
+SCRIPT_TIMEOUT_S = 900.0  # longer than `nodeagent leave` waits by itself

@@ -22,8 +22,8 @@ from nodeagent.core.control_characters import one_line
 from nodeagent.core.errors import HostError, LoginError, WrongMachine
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.laptop.bootstrap.machine_facts import top_level_value
-from nodeagent.laptop.directory import directory
-from nodeagent.laptop.directory.directory import ClusterDirectory, Fingerprints
+from nodeagent.laptop.directory.directory import ClusterDirectory
+from nodeagent.laptop.directory.fingerprints import Fingerprints, has_key_fingerprint
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.machine.model import short_hostname
 from nodeagent.machine.protocols import RemoteSession, RemoteShell
@@ -245,7 +245,7 @@ class CheckedShell:
             problem = f"has keys, and {self._cluster_yaml_path} says `security: off`"
             raise self._foreign(login, problem)
         self._learn(login, identity)
-        is_worker = not directory.has_key_fingerprint(frozenset(identity.fingerprints))
+        is_worker = not has_key_fingerprint(frozenset(identity.fingerprints))
         if is_worker and self._known.isdisjoint(identity.fingerprints):
             self._ask_servers()
         if self._known and self._known.isdisjoint(identity.fingerprints):
@@ -255,7 +255,7 @@ class CheckedShell:
         """Take a server's word for the CA. A directory without fingerprints trusts the first."""
         offered = frozenset(identity.fingerprints)
         is_listed_worker = any(line.role == "worker" for line in self._lines(login))
-        if is_listed_worker or not directory.has_key_fingerprint(offered):
+        if is_listed_worker or not has_key_fingerprint(offered):
             return
         with self._learning:
             if not self._known or self._known & offered:

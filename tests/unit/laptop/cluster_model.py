@@ -18,7 +18,7 @@ from typing import Any
 from nodeagent.agent.steps.disruption import take_lock
 from nodeagent.core import json_records, paths
 from nodeagent.core.errors import SpecError
-from nodeagent.laptop.directory import directory
+from nodeagent.laptop.directory.fingerprints import fingerprints_of_secrets
 from nodeagent.laptop.ssh.node_state import spec_digest
 from nodeagent.laptop.ssh.shell import MachineIdentity
 from nodeagent.machine.model import ABSENT, Entry, Op
@@ -115,7 +115,7 @@ class Node:
 
     def identity(self) -> str:
         record = json.dumps({"cluster": self.joined_cluster}) if self.spec else ""
-        own = tuple(sorted(directory.fingerprints_of_secrets(self.secrets)))
+        own = tuple(sorted(fingerprints_of_secrets(self.secrets)))
         return json_records.dump(
             MachineIdentity(self.hostname, (self.address,), self.spec, record, own)
         )

@@ -17,17 +17,17 @@ from typing import IO, Any
 
 from nodeagent.core import paths
 from nodeagent.core.errors import Exit, HostError, LoginError, Secret
-from nodeagent.laptop import disruption, maintenance, reboot, remove
+from nodeagent.laptop import disruption, maintenance, reboot, remove, teardown
 from nodeagent.laptop import user_data as laptop_user_data
 from nodeagent.laptop.bootstrap import machine_facts
 from nodeagent.laptop.directory import renewal
 from nodeagent.laptop.directory.directory import ClusterDirectory
 from nodeagent.laptop.machines.machine_list import Target
-from nodeagent.laptop.push import lock
+from nodeagent.laptop.push import lock, serial
 from nodeagent.laptop.push import node as push_node
 from nodeagent.laptop.push.plan import Release
 from nodeagent.laptop.push.push import Pusher, PushRequest
-from nodeagent.laptop.ssh import cluster, consul, installer, node_state, probe, shell
+from nodeagent.laptop.ssh import consul, installer, node_state, probe, shell
 from nodeagent.laptop.ssh.cluster import RUN_NODEAGENT, RemoteCluster
 from nodeagent.laptop.ssh.node_state import spec_digest
 from nodeagent.machine.model import Op
@@ -63,7 +63,7 @@ class Killed(BaseException):
 
 @dataclass
 class LockSession:
-    """What push_lock.LOCK_SCRIPT does; tests/contract/test_push_lock.py runs the real one."""
+    """What LOCK_SCRIPT does; tests/contract/test_push_lock.py runs the real one."""
 
     node: Node
     refusal: str = ""
@@ -246,15 +246,15 @@ class Shell:
                 return self._run_verb(arguments)
             case push_node.NFTABLES_SCRIPT:
                 node.reported["lacks_nft"] = False
-            case lock.RECORD_SCRIPT:
+            case serial.RECORD_SCRIPT:
                 node.serials_json = stdin.decode()
-            case cluster.STOP_SCRIPT:
+            case teardown.STOP_SCRIPT:
                 node.is_running = False
-            case cluster.LEAVE_SCRIPT:
+            case teardown.LEAVE_SCRIPT:
                 if node.refuses_leave or (node.is_member and not self.model.has_quorum("consul")):
                     return Exit.BLOCKED
                 self.model.leave(node)
-            case cluster.RESET_SCRIPT:
+            case teardown.RESET_SCRIPT:
                 blank = Node(node.hostname, node.address, is_installed=False, is_member=False)
                 vars(node).update(vars(blank), lock_session=node.lock_session)
             case _:

@@ -16,9 +16,10 @@ from nodeagent.core import paths
 from nodeagent.core.errors import LoginError
 from nodeagent.laptop import user_data
 from nodeagent.laptop.bootstrap import start_over
-from nodeagent.laptop.bootstrap.bootstrap import Bootstrap, BootstrapRequest
-from nodeagent.laptop.directory import directory
+from nodeagent.laptop.bootstrap.bootstrap import Bootstrap
+from nodeagent.laptop.bootstrap.request import BootstrapRequest
 from nodeagent.laptop.directory.directory import ClusterDirectory
+from nodeagent.laptop.directory.fingerprints import fingerprints_of_secrets
 from nodeagent.laptop.machines import machine_list
 from nodeagent.laptop.ssh import installer, probe
 from nodeagent.laptop.ssh.shell import IDENTITY_SCRIPT
@@ -212,7 +213,7 @@ def _identity(facts: dict[str, Any], secrets: str) -> str:
             "hostname": str(facts["hostname"]),
             "addresses": [str(each[1]).partition("/")[0] for each in facts["interfaces"]],
             "spec": str(facts["spec"] or ""),
-            "fingerprints": sorted(directory.fingerprints_of_secrets(secrets)),
+            "fingerprints": sorted(fingerprints_of_secrets(secrets)),
         }
     )
 

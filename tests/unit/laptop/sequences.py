@@ -23,12 +23,11 @@ import yaml
 
 from nodeagent.commands.parser import make_parser
 from nodeagent.core.errors import Exit, NodeagentError
-from nodeagent.laptop import user_data
+from nodeagent.laptop import teardown, user_data
 from nodeagent.laptop.machines import machine_list
 from nodeagent.laptop.machines.machine_list import Target
-from nodeagent.laptop.push import lock
 from nodeagent.laptop.push import node as push_node
-from nodeagent.laptop.ssh import cluster
+from nodeagent.laptop.push import serial
 from nodeagent.machine.model import Op
 from nodeagent.machine.protocols import Files
 from nodeagent.spec import editing, spec
@@ -426,14 +425,14 @@ class Sequencer:
     def _judge_change(self, command: _Command, node: Node, script: str) -> None:
         harms, name = self.model.harms, node.hostname
         is_reset = script in (
-            cluster.LEAVE_SCRIPT,
-            cluster.STOP_SCRIPT,
-            cluster.RESET_SCRIPT,
+            teardown.LEAVE_SCRIPT,
+            teardown.STOP_SCRIPT,
+            teardown.RESET_SCRIPT,
         )
         is_named = name in (command.may_reset if is_reset else command.may_change)
         if not is_named or node is not self.model.nodes[name]:
             harms.append(f"wrong machine: {name} is changed by {command.words}")
-        if script == cluster.RESET_SCRIPT and node.secrets == keys_of("demo"):
+        if script == teardown.RESET_SCRIPT and node.secrets == keys_of("demo"):
             others = [each.secrets for each in self.model.nodes.values() if each is not node]
             others += [copy.laptop.read("secrets.json") for copy in self.copies]
             if keys_of("demo") not in others:
@@ -495,7 +494,7 @@ def run_verb(verb: str, words: Sequence[str]) -> tuple[str, int]:
 
 
 def _serial(copy: _Copy) -> int:
-    return lock.read(copy.laptop.directory).serial
+    return serial.read(copy.laptop.directory).serial
 
 
 def _reaper_after(spec_text: str) -> object:

@@ -25,7 +25,7 @@ import pytest
 from nodeagent import cli
 from nodeagent.commands.command_table import CLUSTER_CHANGING_COMMANDS
 from nodeagent.laptop import maintenance
-from nodeagent.laptop.adopt import adopt
+from nodeagent.laptop.adopt import survey
 from nodeagent.laptop.deploy import versions
 from nodeagent.laptop.ssh import consul
 from nodeagent.laptop.ssh.cluster import RUN_NODEAGENT
@@ -71,7 +71,7 @@ def with_work_on_the_nodes(monkeypatch):
     def read_more(node, script, arguments):
         if script == RUN_NODEAGENT and arguments == ("backup", "--json"):
             return "{}"
-        if script != adopt.INSPECT_SCRIPT:
+        if script != survey.INSPECT_SCRIPT:
             return read(node, script, arguments)
         flags = (
             "has_ufw",

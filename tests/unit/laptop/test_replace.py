@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from nodeagent.core.errors import Exit
-from nodeagent.laptop.bootstrap.bootstrap import print_next_steps
+from nodeagent.laptop.bootstrap.next_steps import print_next_steps
 from nodeagent.laptop.push import lock as push_lock
 from nodeagent.laptop.ssh import installer
 from tests.unit.laptop.cluster_model import Node, Service

@@ -59,7 +59,7 @@ UNGUARDED: dict[str, tuple[str, dict[str, object]]] = {
     "undrain": ("drained", {"laptop.push.node.FINISH_SCRIPT": WITHOUT_UNDRAIN}),
     "maintenance": ("two out", {"laptop.maintenance.Maintenance._has_to_wait": nothing}),
     "earlier-update": ("two out", {"laptop.maintenance.Maintenance._acquire": lambda *_: True}),
-    "serial": ("undone", {"laptop.push.lock.refuse_outdated_copy": nothing}),
+    "serial": ("undone", {"laptop.push.serial.refuse_outdated_copy": nothing}),
     "lock": (
         "two at once",
         {"laptop.push.lock.PushLock.take": nothing, "laptop.push.lock.PushLock.confirm": nothing},

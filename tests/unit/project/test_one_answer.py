@@ -60,7 +60,7 @@ ALLOWED = {
     "recover": "the quorum is lost already",
     "recovery_tasks": "the daemon has no leader, or cannot be in its Swarm",
     "maintenance": "it has the lock, and asks before and after the drain",
-    "cluster": "`leave` asks on the node, or the whole cluster is removed",
+    "teardown": "`leave` asks on the node, or the whole cluster is removed",
     "reboot": "it acts within the sequence of `maintenance`",
     "reset": "the node has left, or the owner has added --force",
 }

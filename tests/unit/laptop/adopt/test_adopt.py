@@ -9,13 +9,19 @@ from unittest.mock import Mock
 import pytest
 
 from nodeagent.core.errors import HostError, RefusedError
-from nodeagent.laptop.adopt import adopt
-from nodeagent.laptop.adopt.adopt import Adopter, AdoptionCandidate, SwarmSurvey, default_cluster
+from nodeagent.laptop.adopt.adopt import Adopter
+from nodeagent.laptop.adopt.survey import (
+    AdoptionCandidate,
+    SwarmMachineFacts,
+    SwarmSurvey,
+    default_cluster,
+    parse_facts,
+)
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.machine.swarm.nodes import SwarmNode
 
 ENTRY = SwarmNode("id", "alder", "manager", "ready", address="10.0.0.1", is_reachable=True)
-FOUND = adopt.SwarmMachineFacts(
+FOUND = SwarmMachineFacts(
     name="alder",
     processor="x86_64",
     python=(3, 11),
@@ -108,4 +114,4 @@ def test_a_worker_is_either_reached_or_named_as_left_out(
 @pytest.mark.parametrize("output", ["", "Welcome!", "[]", '{"addresses": ["x"]}'])
 def test_an_unclear_answer_is_an_error(output: str) -> None:
     with pytest.raises(HostError, match="unclear answer"):
-        adopt.parse_facts("alder", output)
+        parse_facts("alder", output)

@@ -17,8 +17,8 @@ import pytest
 
 from nodeagent.core import json_records, paths
 from nodeagent.core.errors import LoginError, WrongMachine
-from nodeagent.laptop.directory import directory
 from nodeagent.laptop.directory.directory import ClusterDirectory
+from nodeagent.laptop.directory.fingerprints import dump_fingerprints, fingerprints_of_secrets
 from nodeagent.laptop.machines.machine_list import Target
 from nodeagent.laptop.ssh.shell import IDENTITY_SCRIPT, CheckedShell, MachineIdentity
 from nodeagent.machine.protocols import RemoteShell
@@ -31,12 +31,12 @@ def secrets(ca: str, key: str = "") -> str:
 
 
 def keys(ca: str, key: str = "") -> tuple[str, ...]:
-    return tuple(directory.fingerprints_of_secrets(secrets(ca, key)))
+    return tuple(fingerprints_of_secrets(secrets(ca, key)))
 
 
 ALDER = MachineIdentity("alder", ("10.0.0.1",), "cluster: demo", "", keys("ca", "key"))
 BIRCH = MachineIdentity("birch", ("10.0.0.2",), "cluster: demo", "", keys("ca"))
-RECORD = {"fingerprints": directory.dump_fingerprints(frozenset(ALDER.fingerprints))}
+RECORD = {"fingerprints": dump_fingerprints(frozenset(ALDER.fingerprints))}
 SECRETS = {"secrets.json": secrets("ca", "key")}
 DIRECTORIES = {"a-clone": RECORD, "of-the-last-release": SECRETS, "a-clone-of-that": {}}
 
@@ -221,7 +221,5 @@ def test_a_node_computes_the_same_fingerprints_and_does_not_send_its_key(tmp_pat
     script = IDENTITY_SCRIPT.replace(str(paths.SECRETS.parent), str(tmp_path))
     script = script.replace(str(paths.STATE), str(tmp_path))
     output = subprocess.check_output([sys.executable, "-"], input=script, text=True)
-    assert (
-        set(json.loads(output)["fingerprints"]) == directory.fingerprints_of_secrets(text) != set()
-    )
+    assert set(json.loads(output)["fingerprints"]) == fingerprints_of_secrets(text) != set()
     assert "the-key" not in output

@@ -1,0 +1,33 @@
+"""Prints the closing advice of `bootstrap` and `adopt`: the new files, and the Docker context."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from nodeagent.laptop.directory.directory import ClusterDirectory
+from nodeagent.machine.docker import context
+from nodeagent.machine.ssh.login import DEFAULT_USER, Login
+
+
+def print_next_steps(directory: ClusterDirectory, say: Callable[[str], None]) -> None:
+    """Say what the files in a cluster's directory are for, and how to use Docker from here."""
+    if directory.files.exists(directory.secrets_file):
+        say(f"Keep {directory.secrets_file} safe: it is the cluster's key.")
+    user_data = " and ".join(str(directory.user_data_file(role)) for role in ("server", "worker"))
+    say(f"User-data for more machines: {user_data}")
+    push = directory.command("push")
+    say(f"To change settings, edit {directory.cluster_yaml().path} and run: {push}")
+    say(f"To deploy an application, run: {directory.command('deploy', 'STACK_FILE')}")
+    login = next(machine for machine in directory.machines() if machine.role == "server").login
+    print_docker_context(directory.cluster_name(), login, say)
+
+
+def print_docker_context(name: str, login: Login, say: Callable[[str], None]) -> None:
+    """Say how the Docker context of this name comes to reach a server; it may exist already."""
+
+    if login.user != DEFAULT_USER:
+        say(f"Docker's client does not use sudo, so {login.user} has to be allowed to use Docker:")
+        say(f"  {login.command_line(f'usermod -aG docker {login.user}')}")
+    say(f"For Docker's client on this computer, log in once ({login.command_line()}), then:")
+    verb = "create" if context.context_host(name) is None else "update"
+    say(f"  docker context {verb} {name} --docker host={login.url}")

@@ -1,0 +1,96 @@
+"""Prevents `bootstrap` from joining the wrong cluster, or from creating a duplicate of one."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from nodeagent.core.errors import RefusedError
+from nodeagent.laptop.bootstrap.machine_facts import FactsByName
+from nodeagent.laptop.bootstrap.request import BootstrapRequest
+from nodeagent.laptop.directory.directory import ClusterDirectory
+from nodeagent.laptop.directory.records import servers_among
+from nodeagent.laptop.machines.machine_list import Target
+from nodeagent.laptop.ssh.installer import SshInstaller
+from nodeagent.shared.backups.choice import RestoreSource
+
+
+def check_which_cluster(
+    directory: ClusterDirectory,
+    installer: SshInstaller,
+    request: BootstrapRequest,
+    facts: FactsByName,
+    running_servers: Sequence[Target],
+) -> None:
+    """Raise RefusedError if new machines might join or duplicate a cluster by mistake."""
+    if request.source is not None:
+        _check_servers_are_new(request.source, running_servers, facts)
+        return
+    if not request.may_create:
+        return
+    new = [target for target in request.targets if not facts[target.name].is_node]
+    if new and (running_servers or directory.machines()):
+        _check_directory_name(directory, new)
+    if not running_servers:
+        _check_listed_servers_are_gone(
+            directory, installer, request.targets, are_destroyed=request.are_destroyed
+        )
+
+
+def _check_servers_are_new(
+    source: RestoreSource, servers: Sequence[Target], facts: FactsByName
+) -> None:
+    """Refuse servers that are already nodes, unless an earlier call with this backup made them."""
+    for server in servers:
+        if source.sha256 not in facts[server.name].spec:
+            raise RefusedError(
+                f"{server.name} is a server of a cluster already, and a backup is restored "
+                "onto new ones: go on from it with `nodeagent recover`, or `nodeagent reset` it"
+            )
+
+
+def _check_directory_name(directory: ClusterDirectory, new_machines: Sequence[Target]) -> None:
+    """Raise RefusedError if the directory is not named after its cluster, as a copy is not."""
+    name = directory.cluster_name()
+    if name in (directory.path.name, directory.path.resolve().name):
+        return
+    first = min(new_machines, key=lambda machine: machine.role)
+    address = f" {first.address}" if first.has_separate_address else ""
+    raise RefusedError(
+        f"{directory.path} is the directory of cluster {name}, so these machines would get the "
+        f"name and the keys of {name}. For a new cluster, name a directory that does not exist "
+        f"yet. To add them to {name}, call the directory {name}, or add one at a time: "
+        f"{directory.command('add')} {first.name} {first.ssh}{address} --role {first.role}"
+    )
+
+
+def _check_listed_servers_are_gone(
+    directory: ClusterDirectory,
+    installer: SshInstaller,
+    targets: Sequence[Target],
+    *,
+    are_destroyed: bool,
+) -> None:
+    """Before `targets` create a cluster: raise RefusedError if the directory's may still run.
+
+    `are_destroyed` is the owner's word for the servers that do not answer.
+    """
+    logins = {target.login[1:] for target in targets}
+    servers = [each for each in servers_among(directory.machines()) if each.login[1:] not in logins]
+    answers = installer.inspect_reachable(servers)
+    name = directory.cluster_name()
+    for server in servers:
+        if server.name in answers and answers[server.name].is_node:
+            raise RefusedError(
+                f"cluster {name} runs, with {server.name} at {server.ssh}, and these machines "
+                "would create a second one with its keys. For a new cluster, name a directory "
+                f"that does not exist yet. To add them to {name}, give them other names than "
+                f"those in {directory.machines_file}"
+            )
+    silent = [server.name for server in servers if server.name not in answers]
+    if silent and not are_destroyed:
+        raise RefusedError(
+            f"cluster {name} may still run, and these machines would create a second one with its "
+            f"keys: of the servers in {directory.machines_file}, {', '.join(silent)} cannot be "
+            f"reached. To add the machines to {name}, run this again when one answers. If they are "
+            "gone for good, add --destroyed"
+        )

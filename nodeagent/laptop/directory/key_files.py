@@ -1,0 +1,93 @@
+"""Reads and writes the files that contain a cluster's keys: secrets.json and the user-data.
+
+`nodeagent bootstrap` keeps them in the cluster directory, and `nodeagent user-data` in the current
+directory. They are written with mode 600.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from pathlib import Path
+from typing import get_args
+
+from nodeagent.core import paths
+from nodeagent.core.errors import HostError, RefusedError, SpecError
+from nodeagent.laptop import user_data
+from nodeagent.machine.protocols import Clock, Files, Pki
+from nodeagent.spec import cluster_secrets, spec
+from nodeagent.spec.cluster_secrets import ServerSecrets
+from nodeagent.spec.keys import Cluster
+from nodeagent.spec.spec import Role, Spec
+
+
+def load_or_create_keys(file: Path, files: Files, pki: Pki, clock: Clock) -> ServerSecrets:
+    """Return the cluster's keys from `file`; if it does not exist, generate and write new ones.
+
+    Raises SpecError if the file is accessible to other users, or invalid.
+    """
+    if not files.exists(file):
+        new_secrets = cluster_secrets.new(pki, clock.now())
+        text = cluster_secrets.dump(new_secrets)
+        files.write(file, text.reveal(), 0o600)
+    server_secrets = cluster_secrets.load(file, "server", files, pki)
+    assert isinstance(server_secrets, ServerSecrets)
+    return server_secrets
+
+
+def write_user_data(
+    cluster: Cluster,
+    directory: Path,
+    server_secrets: ServerSecrets | None,
+    pki: Pki,
+    files: Files,
+    now: float,
+    merge: Callable[[str], str] = lambda ours: ours,
+) -> list[Path]:
+    """Write `server.yaml` and `worker.yaml`, with mode 600, and return their paths.
+
+    `server_secrets` are None for a cluster without security. `merge` adds the owner's own
+    user-data. What an earlier call has written is replaced. Raises RefusedError, with nothing
+    written, where another file has such a name.
+    """
+    texts: dict[Path, str] = {}
+    for role in possible_roles(cluster):
+        secrets_json = None
+        if server_secrets is not None:
+            secrets_json = user_data.secrets_text(cluster, role, server_secrets, pki, now)
+        file = directory / f"{role}.yaml"
+        texts[file] = merge(user_data.render(cluster, role, secrets_json))
+    replace_user_data(texts, files)
+    return list(texts)
+
+
+def replace_user_data(texts: Mapping[Path, str], files: Files) -> None:
+    """Write user-data; raises RefusedError, with nothing written, if another file is there."""
+    for path in texts:
+        old_text = files.read(path)
+        if old_text is None:
+            continue
+        header = old_text[: user_data.MARKER_WITHIN]
+        if user_data.GENERATED_MARKER not in header:
+            raise RefusedError(f"{path} exists, and is not user-data: move it, or go elsewhere")
+    for path, text in texts.items():
+        files.write(path, text, 0o600)
+
+
+def earlier_specs(directories: Iterable[Path], files: Files) -> Iterator[Spec]:
+    """Yield the specs in the user-data of these directories; any other file is skipped."""
+    for directory, role in itertools.product(directories, get_args(Role)):
+        path = directory / f"{role}.yaml"
+        try:
+            for file in user_data.parse_files(files.read(path) or ""):
+                if file.path == str(paths.USER_DATA_FILES / "node.yaml"):
+                    yield spec.parse(file.text, str(path), Spec)
+        except (HostError, SpecError, LookupError, TypeError, ValueError):
+            continue
+
+
+def possible_roles(cluster: Cluster) -> tuple[Role, ...]:
+    """Return the roles that this cluster file allows: without `join`, only the first server's."""
+    if cluster.join:
+        return get_args(Role)
+    return ("server",)
