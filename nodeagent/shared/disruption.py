@@ -37,7 +37,93 @@ UNEVEN_ADVICE = "no placement can help until each of its nodes has equally many 
 _MAX_SERVICES = 5  # in one sentence
 _COLUMNS = 69  # of a terminal's 80, after "nodeagent: "
 
+#: A label of a service or of a volume: the owner can do without its data.
+DISPOSABLE_LABEL = "nodeagent.disposable"
+
+# What each machine has of its own, such as Docker's socket, or loses at a boot.
+_SYSTEM_PATHS = (
+    *("/run", "/var/run", "/dev", "/proc", "/sys", "/tmp"),
+    *("/etc/localtime", "/etc/timezone"),
+)
+# Types in the mount table, and in a volume's option `type`, that other machines can mount too.
+_SHARED_FILE_SYSTEM = re.compile(
+    r"nfs4?|cifs|smb3|ceph|glusterfs|lustre|beegfs|ocfs2|gfs2|virtiofs|9p|efs"
+    r"|fuse\.(glusterfs|ceph(-fuse)?|sshfs|s3fs|rclone|gcsfuse|juicefs|seaweedfs|mfs)"
+)
+
 Voters = Mapping[str, bool]  # the members of one quorum by name, and whether each answers
+
+
+@frozen_dataclass
+class SharedStorage:
+    """The shared storage that only a node knows of: a service's spec does not show it."""
+
+    volumes: tuple[str, ...] = ()  # by name; a stack file calls them `external`
+    paths: tuple[str, ...] = ()  # mount points of network file systems
+
+    @classmethod
+    def find(cls, mount_table: str, volumes: Iterable[JsonObject]) -> SharedStorage:
+        """Read a node's /proc/mounts, and the entries of its `GET /volumes`."""
+        paths = []
+        for mount in parse_mount_table(mount_table):
+            if _SHARED_FILE_SYSTEM.fullmatch(mount.file_system) and mount.mount_point != "/":
+                paths.append(mount.mount_point)
+        names = [
+            volume["Name"]
+            for volume in volumes
+            if not _is_local_volume(volume.get("Driver"), nested_object(volume, "Options"), paths)
+        ]
+        return cls(tuple(sorted(names)), tuple(sorted(set(paths))))
+
+    @classmethod
+    def union(cls, of_nodes: Collection[SharedStorage]) -> SharedStorage:
+        volumes = tuple(name for each in of_nodes for name in each.volumes)
+        return cls(volumes, tuple(path for each in of_nodes for path in each.paths))
+
+
+NOTHING_SHARED = SharedStorage()
+
+
+@frozen_dataclass
+class Pinning:
+    """How to hold a service's tasks to the nodes that they are on; it restarts none of them."""
+
+    commands: tuple[str, ...]  # for a server
+    stack_line: str  # for the service's `deploy`, or the next deployment would undo it
+
+
+@frozen_dataclass
+class LocalData:
+    """A service that could start away from its data. Workers read this, so it has only names."""
+
+    service: Name
+    node: Name  # which has data of it
+    hostnames: tuple[Name, ...]  # of the node of each of its tasks, as a constraint has to write it
+    label: Name = ""  # that records the node of its volume
+    other_node: Name = ""  # on which it could run
+
+    @property
+    def pinning(self) -> Pinning | None:
+        """None if its nodes have different numbers of tasks, which no placement can express."""
+        tasks_by_node = Counter(self.hostnames)
+        if len(set(tasks_by_node.values())) != 1:
+            return None
+        update = ("docker", "service", "update", "--detach", "--constraint-add")
+        if len(tasks_by_node) == 1:
+            constraint = f"node.hostname=={self.hostnames[0]}"
+            if self.label:
+                constraint = f"node.labels.{self.label}==true"
+            return Pinning((_command(*update, constraint, self.service),), _placement(constraint))
+        label, limit = f"{self.service}.data", tasks_by_node[self.hostnames[0]]
+        commands = [
+            _command("docker", "node", "update", "--label-add", f"{label}=true", hostname)
+            for hostname in tasks_by_node
+        ]
+        constraint = f"node.labels.{label}==true"
+        commands.append(
+            _command(*update, constraint, f"--replicas-max-per-node={limit}", self.service)
+        )
+        return Pinning(tuple(commands), _placement(constraint, f", max_replicas_per_node: {limit}"))
 
 
 @frozen_dataclass
@@ -197,48 +283,6 @@ def _others_answering(node: str, voters: Voters) -> list[str]:
 # finds an empty volume there, and nothing reports that as an error.
 
 
-@frozen_dataclass
-class Pinning:
-    """How to hold a service's tasks to the nodes that they are on; it restarts none of them."""
-
-    commands: tuple[str, ...]  # for a server
-    stack_line: str  # for the service's `deploy`, or the next deployment would undo it
-
-
-@frozen_dataclass
-class LocalData:
-    """A service that could start away from its data. Workers read this, so it has only names."""
-
-    service: Name
-    node: Name  # which has data of it
-    hostnames: tuple[Name, ...]  # of the node of each of its tasks, as a constraint has to write it
-    label: Name = ""  # that records the node of its volume
-    other_node: Name = ""  # on which it could run
-
-    @property
-    def pinning(self) -> Pinning | None:
-        """None if its nodes have different numbers of tasks, which no placement can express."""
-        tasks_by_node = Counter(self.hostnames)
-        if len(set(tasks_by_node.values())) != 1:
-            return None
-        update = ("docker", "service", "update", "--detach", "--constraint-add")
-        if len(tasks_by_node) == 1:
-            constraint = f"node.hostname=={self.hostnames[0]}"
-            if self.label:
-                constraint = f"node.labels.{self.label}==true"
-            return Pinning((_command(*update, constraint, self.service),), _placement(constraint))
-        label, limit = f"{self.service}.data", tasks_by_node[self.hostnames[0]]
-        commands = [
-            _command("docker", "node", "update", "--label-add", f"{label}=true", hostname)
-            for hostname in tasks_by_node
-        ]
-        constraint = f"node.labels.{label}==true"
-        commands.append(
-            _command(*update, constraint, f"--replicas-max-per-node={limit}", self.service)
-        )
-        return Pinning(tuple(commands), _placement(constraint, f", max_replicas_per_node: {limit}"))
-
-
 def _command(*words: str) -> str:
     """Root on a worker chooses its host name, so each word is quoted."""
     return one_line(shlex.join(words))
@@ -315,50 +359,6 @@ def _suitable(service: SwarmService, nodes: Sequence[SwarmNode]) -> set[str]:
 
 
 # -- Tells which mounts of a service have data that is on one node only.
-
-#: A label of a service or of a volume: the owner can do without its data.
-DISPOSABLE_LABEL = "nodeagent.disposable"
-
-# What each machine has of its own, such as Docker's socket, or loses at a boot.
-_SYSTEM_PATHS = (
-    *("/run", "/var/run", "/dev", "/proc", "/sys", "/tmp"),
-    *("/etc/localtime", "/etc/timezone"),
-)
-# Types in the mount table, and in a volume's option `type`, that other machines can mount too.
-_SHARED_FILE_SYSTEM = re.compile(
-    r"nfs4?|cifs|smb3|ceph|glusterfs|lustre|beegfs|ocfs2|gfs2|virtiofs|9p|efs"
-    r"|fuse\.(glusterfs|ceph(-fuse)?|sshfs|s3fs|rclone|gcsfuse|juicefs|seaweedfs|mfs)"
-)
-
-
-@frozen_dataclass
-class SharedStorage:
-    """The shared storage that only a node knows of: a service's spec does not show it."""
-
-    volumes: tuple[str, ...] = ()  # by name; a stack file calls them `external`
-    paths: tuple[str, ...] = ()  # mount points of network file systems
-
-    @classmethod
-    def find(cls, mount_table: str, volumes: Iterable[JsonObject]) -> SharedStorage:
-        """Read a node's /proc/mounts, and the entries of its `GET /volumes`."""
-        paths = []
-        for mount in parse_mount_table(mount_table):
-            if _SHARED_FILE_SYSTEM.fullmatch(mount.file_system) and mount.mount_point != "/":
-                paths.append(mount.mount_point)
-        names = [
-            volume["Name"]
-            for volume in volumes
-            if not _is_local_volume(volume.get("Driver"), nested_object(volume, "Options"), paths)
-        ]
-        return cls(tuple(sorted(names)), tuple(sorted(set(paths))))
-
-    @classmethod
-    def union(cls, of_nodes: Collection[SharedStorage]) -> SharedStorage:
-        volumes = tuple(name for each in of_nodes for name in each.volumes)
-        return cls(volumes, tuple(path for each in of_nodes for path in each.paths))
-
-
-NOTHING_SHARED = SharedStorage()
 
 
 def local_mounts(service: SwarmService, shared: SharedStorage = NOTHING_SHARED) -> list[Mount]:

@@ -50,10 +50,36 @@ from nodeagent.spec.address import IPV4, interface_with_address, node_address
 from nodeagent.spec.keys import Cluster, Ports, server_names
 from nodeagent.spec.spec import NodeSpec, Spec
 
+log = logging.getLogger(__name__)
+
+RULES = paths.PORTS / "rules.nft"
+
 _SCRIPT = paths.PORTS / "tables.sh"
 _UNIT = paths.UNITS / paths.PORTS_UNIT
 _DROP_IN = paths.ENGINE_DROP_IN.with_name("nodeagent-ports.conf")
 _SOURCES = {_SCRIPT: "tables.sh", _UNIT: paths.PORTS_UNIT, _DROP_IN: "docker.conf"}  # in data/ports
+
+
+_NODES_PREFIX = "# nodes:"  # begins the line of RULES that has their addresses
+_BRIDGES = '{ "docker0", "docker_gwbridge" }'  # the others are br-ID
+_MEMBERS_PREFIX = "# members:"  # begins the line of RULES that has their addresses
+
+OPEN_AFTER_KNOCK = "10m"  # how long a sender passes, as a duration of nftables
+
+DEFINE_SET = (
+    "set knocked { type ipv4_addr; flags dynamic, timeout; "
+    f"timeout {OPEN_AFTER_KNOCK}; size 65535; }}"
+)
+ACCEPT_SENDERS = "ip saddr @knocked accept"
+
+
+@frozen_dataclass
+class AllowedSenders:
+    """The values that decide whose packets pass."""
+
+    address: str  # this node's
+    keys: tuple[Secret, ...]  # gossip keys; two during a rotation
+    members: frozenset[str]  # their addresses
 
 
 @frozen_dataclass
@@ -195,9 +221,6 @@ def _rules_file(spec: NodeSpec, state: PortsState) -> str:
 # The Engine forwards published ports past any firewall of the machine (moby #22054). So separate
 # nftables tables drop the unwanted packets, whatever other tables accept. They open nothing.
 
-_NODES_PREFIX = "# nodes:"  # begins the line of RULES that has their addresses
-_BRIDGES = '{ "docker0", "docker_gwbridge" }'  # the others are br-ID
-
 
 def _node_addresses(host: Host, rules: str) -> frozenset[str]:
     """Return the live members' addresses; while Consul has no leader, those in `rules`."""
@@ -271,18 +294,6 @@ def _nft_set(elements: Iterable[str]) -> str:
 # They apply with `ports.cluster: closed`. Two kinds of sender pass: Consul's members, and machines
 # that have knocked with the gossip key. The step `ports` writes these rules;
 # docs/decisions/0025 has the reasons.
-
-RULES = paths.PORTS / "rules.nft"
-_MEMBERS_PREFIX = "# members:"  # begins the line of RULES that has their addresses
-
-
-@frozen_dataclass
-class AllowedSenders:
-    """The values that decide whose packets pass."""
-
-    address: str  # this node's
-    keys: tuple[Secret, ...]  # gossip keys; two during a rotation
-    members: frozenset[str]  # their addresses
 
 
 def closed_ports(cluster: Cluster) -> dict[str, tuple[int, ...]]:
@@ -383,14 +394,6 @@ def _cluster_port_rules(spec: NodeSpec, senders: AllowedSenders) -> list[str]:
 # The kernel itself checks a knock, so new machines also get in while the agent is stopped.
 # machine/network/firewall_knock.py has the packet.
 
-OPEN_AFTER_KNOCK = "10m"  # how long a sender passes, as a duration of nftables
-
-DEFINE_SET = (
-    "set knocked { type ipv4_addr; flags dynamic, timeout; "
-    f"timeout {OPEN_AFTER_KNOCK}; size 65535; }}"
-)
-ACCEPT_SENDERS = "ip saddr @knocked accept"
-
 
 def _rule_for_key(key: Secret, own_address: str) -> str:
     """Return the rule that adds the sender of a knock with this gossip key to the set."""
@@ -407,7 +410,6 @@ def _rule_for_key(key: Secret, own_address: str) -> str:
 # has another address. A background thread knocks, because a round can wait for a server's port for
 # a long time.
 
-log = logging.getLogger(__name__)
 
 INTERVAL_S = 3.0
 # A large cluster knocks less often, though well within `OPEN_AFTER_KNOCK`.

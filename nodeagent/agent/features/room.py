@@ -39,6 +39,134 @@ MAX_REMOVED = 10  # images, before the age of the answer is checked again
 MAX_NAMED = 5  # images in one message
 
 
+MAX_ANSWER_AGE_S = 20.0  # from the query: how long an answer is awaited, and allows a removal
+MAX_CHARACTERS = 256 * 1024  # of a query that is read: root on a worker can write anything
+
+ORIGINS_FILE = paths.STATE / "image-origins.json"
+
+HASH_DIGITS = 12
+_HASH = re.compile(f"[0-9a-f]{{{HASH_DIGITS}}}")
+
+RefHashes = frozenset[str]
+
+
+@frozen_dataclass
+class _StoredQuery:
+    """An `InUseQuery` as it is stored in Consul."""
+
+    asked_at: int
+    hashes: Annotated[list[str], json_records.Key("asked")]
+    needed: list[str] | None
+
+
+@frozen_dataclass
+class InUseQuery:
+    """Asks which of these hashes belong to images that services need."""
+
+    asked_at: int  # in s since 1970, by the worker's clock
+    hashes: RefHashes
+    needed: RefHashes | None = None  # the answer; None while there is none
+
+    @classmethod
+    def parse(cls, text: str) -> InUseQuery | None:
+        """Read what `dump` has written; return None for anything else."""
+        stored = json_records.parse(_StoredQuery, text) if len(text) <= MAX_CHARACTERS else None
+        if stored is None or not 0 <= stored.asked_at < 2**63:
+            return None
+        if not all(map(_HASH.fullmatch, (*stored.hashes, *(stored.needed or ())))):
+            return None
+        needed = None if stored.needed is None else frozenset(stored.needed)
+        return cls(stored.asked_at, frozenset(stored.hashes), needed)
+
+    def dump(self) -> str:
+        needed = None if self.needed is None else sorted(self.needed)
+        return json_records.dump(_StoredQuery(self.asked_at, sorted(self.hashes), needed))
+
+    def is_awaited(self, now: float) -> bool:
+        """Whether there is no answer yet, and one is still expected."""
+        return self.needed is None and self.is_younger_than(MAX_ANSWER_AGE_S, now)
+
+    def allows_removal(self, now: float) -> bool:
+        """Whether there is an answer that is recent enough to remove images by it."""
+        return self.needed is not None and self.is_younger_than(MAX_ANSWER_AGE_S, now)
+
+    def is_unneeded(self, image: StoredImage) -> bool:
+        """Whether the answer covers this image, and no service used any of its references."""
+        names = hash_images([image])
+        return self.needed is not None and names <= self.hashes - self.needed
+
+    def is_younger_than(self, age_s: float, now: float) -> bool:
+        """Whether it was asked less than `age_s` ago; not if the clock has been set back since."""
+        return 0 <= now - self.asked_at < age_s
+
+
+@frozen_dataclass
+class ImageOrigins:
+    """The images that have been classified, by their ids."""
+
+    # The tags of each image; the image that was pulled first comes first.
+    pulled_by_swarm: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
+    added_manually: frozenset[str] = frozenset()
+
+    @classmethod
+    def parse(cls, text: str | None) -> ImageOrigins:
+        """Read what `dump` has written. After anything else, all images are classified anew."""
+        try:
+            data = json_text.parse(text or "")
+            pulled_by_swarm = {str(id_): tuple(map(str, tags)) for id_, tags in data["brought"]}
+            return cls(pulled_by_swarm, frozenset(map(str, data["by_hand"])))
+        except (ValueError, KeyError, TypeError):
+            return cls()
+
+    def dump(self) -> str:
+        data = {
+            "brought": list(self.pulled_by_swarm.items()),
+            "by_hand": sorted(self.added_manually),
+        }
+        return f"{json.dumps(data)}\n"
+
+    @property
+    def classified_ids(self) -> frozenset[str]:
+        return self.added_manually.union(self.pulled_by_swarm)
+
+    def unclassified(self, images: Iterable[StoredImage]) -> list[StoredImage]:
+        """Return the images that are still to be classified.
+
+        Those without any name are left out: during a pull, an image is listed before its names are.
+        """
+        classified_ids = self.classified_ids
+        new_images = [image for image in images if image.id not in classified_ids]
+        return [image for image in new_images if image.is_pulled or image.tags or image.digests]
+
+    def updated(
+        self,
+        images: Sequence[StoredImage],
+        queried: RefHashes = frozenset(),
+        needed: RefHashes = frozenset(),
+    ) -> ImageOrigins:
+        """Return the origins of the images that the Engine has now.
+
+        `queried` has the hashes for which it is known whether a service uses them, and `needed`
+        those of them that one does.
+        """
+        by_id = {image.id: image for image in images}
+        pulled_by_swarm = {}
+        added_manually = set(self.added_manually.intersection(by_id))
+        for id_, tags in self.pulled_by_swarm.items():
+            if id_ not in by_id:
+                continue
+            if set(by_id[id_].tags) <= set(tags):
+                pulled_by_swarm[id_] = tags
+            else:
+                added_manually.add(id_)
+        for image in sorted(self.unclassified(images), key=lambda image: image.built_at):
+            if image.is_pulled and _matches_swarm_pull(image, needed):
+                pulled_by_swarm[image.id] = image.tags
+            elif not image.is_pulled or hash_images([image]) <= queried:
+                added_manually.add(image.id)
+        return ImageOrigins(pulled_by_swarm, frozenset(added_manually))
+
+
 @frozen_dataclass
 class RemoveImage:
     """Remove an image from the user's Engine, unless it has come into use meanwhile."""
@@ -248,63 +376,6 @@ def _unused_images(origins: ImageOrigins, images: Iterable[StoredImage]) -> list
 # its own clock. One list for all workers could show that it is up to date only by being rewritten
 # all the time, and each write would wake all of them.
 
-MAX_ANSWER_AGE_S = 20.0  # from the query: how long an answer is awaited, and allows a removal
-MAX_CHARACTERS = 256 * 1024  # of a query that is read: root on a worker can write anything
-
-
-HASH_DIGITS = 12
-_HASH = re.compile(f"[0-9a-f]{{{HASH_DIGITS}}}")
-
-
-@frozen_dataclass
-class _StoredQuery:
-    """An `InUseQuery` as it is stored in Consul."""
-
-    asked_at: int
-    hashes: Annotated[list[str], json_records.Key("asked")]
-    needed: list[str] | None
-
-
-@frozen_dataclass
-class InUseQuery:
-    """Asks which of these hashes belong to images that services need."""
-
-    asked_at: int  # in s since 1970, by the worker's clock
-    hashes: RefHashes
-    needed: RefHashes | None = None  # the answer; None while there is none
-
-    @classmethod
-    def parse(cls, text: str) -> InUseQuery | None:
-        """Read what `dump` has written; return None for anything else."""
-        stored = json_records.parse(_StoredQuery, text) if len(text) <= MAX_CHARACTERS else None
-        if stored is None or not 0 <= stored.asked_at < 2**63:
-            return None
-        if not all(map(_HASH.fullmatch, (*stored.hashes, *(stored.needed or ())))):
-            return None
-        needed = None if stored.needed is None else frozenset(stored.needed)
-        return cls(stored.asked_at, frozenset(stored.hashes), needed)
-
-    def dump(self) -> str:
-        needed = None if self.needed is None else sorted(self.needed)
-        return json_records.dump(_StoredQuery(self.asked_at, sorted(self.hashes), needed))
-
-    def is_awaited(self, now: float) -> bool:
-        """Whether there is no answer yet, and one is still expected."""
-        return self.needed is None and self.is_younger_than(MAX_ANSWER_AGE_S, now)
-
-    def allows_removal(self, now: float) -> bool:
-        """Whether there is an answer that is recent enough to remove images by it."""
-        return self.needed is not None and self.is_younger_than(MAX_ANSWER_AGE_S, now)
-
-    def is_unneeded(self, image: StoredImage) -> bool:
-        """Whether the answer covers this image, and no service used any of its references."""
-        names = hash_images([image])
-        return self.needed is not None and names <= self.hashes - self.needed
-
-    def is_younger_than(self, age_s: float, now: float) -> bool:
-        """Whether it was asked less than `age_s` ago; not if the clock has been set back since."""
-        return 0 <= now - self.asked_at < age_s
-
 
 def query_key(keys: KvKeys, node: str) -> str:
     """Return the key in Consul to which this node writes its query."""
@@ -357,75 +428,6 @@ def hash_service_images(workloads: Iterable[Workload]) -> RefHashes:
 # it came from a registry, and a task or a service names each of its tags. Any other image is never
 # removed, even if a service uses it later. Neither is one that gets another tag.
 
-ORIGINS_FILE = paths.STATE / "image-origins.json"
-
-
-@frozen_dataclass
-class ImageOrigins:
-    """The images that have been classified, by their ids."""
-
-    # The tags of each image; the image that was pulled first comes first.
-    pulled_by_swarm: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
-    added_manually: frozenset[str] = frozenset()
-
-    @classmethod
-    def parse(cls, text: str | None) -> ImageOrigins:
-        """Read what `dump` has written. After anything else, all images are classified anew."""
-        try:
-            data = json_text.parse(text or "")
-            pulled_by_swarm = {str(id_): tuple(map(str, tags)) for id_, tags in data["brought"]}
-            return cls(pulled_by_swarm, frozenset(map(str, data["by_hand"])))
-        except (ValueError, KeyError, TypeError):
-            return cls()
-
-    def dump(self) -> str:
-        data = {
-            "brought": list(self.pulled_by_swarm.items()),
-            "by_hand": sorted(self.added_manually),
-        }
-        return f"{json.dumps(data)}\n"
-
-    @property
-    def classified_ids(self) -> frozenset[str]:
-        return self.added_manually.union(self.pulled_by_swarm)
-
-    def unclassified(self, images: Iterable[StoredImage]) -> list[StoredImage]:
-        """Return the images that are still to be classified.
-
-        Those without any name are left out: during a pull, an image is listed before its names are.
-        """
-        classified_ids = self.classified_ids
-        new_images = [image for image in images if image.id not in classified_ids]
-        return [image for image in new_images if image.is_pulled or image.tags or image.digests]
-
-    def updated(
-        self,
-        images: Sequence[StoredImage],
-        queried: RefHashes = frozenset(),
-        needed: RefHashes = frozenset(),
-    ) -> ImageOrigins:
-        """Return the origins of the images that the Engine has now.
-
-        `queried` has the hashes for which it is known whether a service uses them, and `needed`
-        those of them that one does.
-        """
-        by_id = {image.id: image for image in images}
-        pulled_by_swarm = {}
-        added_manually = set(self.added_manually.intersection(by_id))
-        for id_, tags in self.pulled_by_swarm.items():
-            if id_ not in by_id:
-                continue
-            if set(by_id[id_].tags) <= set(tags):
-                pulled_by_swarm[id_] = tags
-            else:
-                added_manually.add(id_)
-        for image in sorted(self.unclassified(images), key=lambda image: image.built_at):
-            if image.is_pulled and _matches_swarm_pull(image, needed):
-                pulled_by_swarm[image.id] = image.tags
-            elif not image.is_pulled or hash_images([image]) <= queried:
-                added_manually.add(image.id)
-        return ImageOrigins(pulled_by_swarm, frozenset(added_manually))
-
 
 def _matches_swarm_pull(image: StoredImage, needed: RefHashes) -> bool:
     """Whether tasks and services account for all of the image's tags.
@@ -444,7 +446,6 @@ def _matches_swarm_pull(image: StoredImage, needed: RefHashes) -> bool:
 # servers exchange hashes in place of names. A collision only keeps an image that could have been
 # removed.
 
-RefHashes = frozenset[str]
 _ID_DIGITS = 4  # a service may name an image by the beginning of its id
 _DOCKER_HUB_PREFIX = re.compile(r"^((index\.)?docker\.io/)?(library/)?")  # the Engine omits it
 

@@ -33,6 +33,41 @@ CONSUL_LEADER_TIMEOUT_S = 20.0  # for Consul's servers to elect a leader
 READY_TIMEOUT_S = 900.0  # for a node to get the maintenance lock, restart its Engine and be ready
 POLL_S = 0.5
 
+SWARM_LEADER_TIMEOUT_S = 90.0  # for the Swarm's managers to elect a leader
+
+
+@frozen_dataclass
+class Autolock:
+    """Unlocks a manager that a command restarts. The key is held only in that command's memory."""
+
+    host: Host
+    key: Secret = Secret("")
+
+    @classmethod
+    def with_unlock_key(cls, host: Host) -> Autolock:
+        """Fetch the unlock key, waiting for a leader: another manager may just have restarted."""
+        for _ in polling.attempts(host.clock, interval_s=POLL_S, timeout_s=SWARM_LEADER_TIMEOUT_S):
+            with contextlib.suppress(HostError):
+                info = host.engine.info()
+                if info is None or not info.swarm.is_manager:
+                    break
+                return cls(host, host.engine.swarm_unlock_key())
+        return cls(host)
+
+    def unlock(self) -> None:
+        """Unlock a restarted Engine; return when it is unlocked, or after a timeout."""
+        if not self.key.reveal():
+            return
+        for _ in polling.attempts(
+            self.host.clock, interval_s=POLL_S, timeout_s=SWARM_LEADER_TIMEOUT_S
+        ):
+            with contextlib.suppress(HostError):
+                info = self.host.engine.info()
+                if info is None or info.swarm.state in ("active", "inactive"):
+                    return
+                if info.swarm.state == "locked":
+                    self.host.engine.swarm_unlock(self.key)
+
 
 def adopt(
     host: Host, spec_file: Path, secrets_file: Path | None, say: ReportProgress, *, is_plan: bool
@@ -176,41 +211,3 @@ def release(spec: Spec, host: Host) -> None:
     key = KvKeys(spec.key_prefix).leaving(host.network.hostname())
     with contextlib.suppress(HostError):  # the servers may have been removed first
         host.consul.transact(Op("set", key, "released -"))
-
-
-# -- Unlocks a manager of a Swarm with autolock, after `adopt` or `reset` has restarted its Engine.
-
-SWARM_LEADER_TIMEOUT_S = 90.0  # for the Swarm's managers to elect a leader
-
-
-@frozen_dataclass
-class Autolock:
-    """Unlocks a manager that a command restarts. The key is held only in that command's memory."""
-
-    host: Host
-    key: Secret = Secret("")
-
-    @classmethod
-    def with_unlock_key(cls, host: Host) -> Autolock:
-        """Fetch the unlock key, waiting for a leader: another manager may just have restarted."""
-        for _ in polling.attempts(host.clock, interval_s=POLL_S, timeout_s=SWARM_LEADER_TIMEOUT_S):
-            with contextlib.suppress(HostError):
-                info = host.engine.info()
-                if info is None or not info.swarm.is_manager:
-                    break
-                return cls(host, host.engine.swarm_unlock_key())
-        return cls(host)
-
-    def unlock(self) -> None:
-        """Unlock a restarted Engine; return when it is unlocked, or after a timeout."""
-        if not self.key.reveal():
-            return
-        for _ in polling.attempts(
-            self.host.clock, interval_s=POLL_S, timeout_s=SWARM_LEADER_TIMEOUT_S
-        ):
-            with contextlib.suppress(HostError):
-                info = self.host.engine.info()
-                if info is None or info.swarm.state in ("active", "inactive"):
-                    return
-                if info.swarm.state == "locked":
-                    self.host.engine.swarm_unlock(self.key)

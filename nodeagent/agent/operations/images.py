@@ -32,6 +32,8 @@ from nodeagent.spec.spec import NodeSpec, for_role
 # It gets what every node of a cluster needs, so that a clone's first boot downloads nothing and
 # restarts nothing. `seal` then removes what is specific to this machine.
 
+log = logging.getLogger(__name__)
+
 BAKE_TIMEOUT_S = 300.0  # how long `bake` retries failures and waits for the Engines
 RETRY_S = 0.5
 
@@ -116,8 +118,6 @@ _CLASSIC_SWARM_STEP = Step(
 # `seal` removes everything that is specific to this machine, such as its keys and ids, and
 # `verify-image` lists whatever of that remains. The two share one table, `_not_to_be_cloned`. Every
 # new file that the program writes on nodes has to be added there, unless clones may have it.
-
-log = logging.getLogger(__name__)
 
 
 # The units that would recreate what `seal` removes. The agent is the first to be stopped, as it

@@ -88,6 +88,62 @@ class ResetRequest:
     is_confirmed: bool  # --yes
 
 
+@frozen_dataclass
+class RemoveImages:
+    """Remove all images that the System Engine has."""
+
+    def __str__(self) -> str:
+        return "remove all images from the System Engine"
+
+    def apply(self, host: Host) -> None:
+        host.system_engine.remove_images()
+
+
+@frozen_dataclass
+class Unmount:
+    """Unmount what dockerd leaves mounted when it ends: its containers' network namespaces."""
+
+    path: Path
+
+    def __str__(self) -> str:
+        return f"unmount what is below {self.path}"
+
+    def apply(self, host: Host) -> None:
+        mounts_below = f"findmnt --raw --noheadings --output TARGET | grep '^{self.path}/'"
+        host.systemd.execute("sh", "-c", f"{mounts_below} | xargs --no-run-if-empty umount")
+
+
+@frozen_dataclass
+class RemoveIfEmpty:
+    """Remove a directory that the program may have made, unless something is in it."""
+
+    path: Path
+
+    def __str__(self) -> str:
+        return f"remove {self.path} if nothing is in it"
+
+    def apply(self, host: Host) -> None:
+        if not host.files.names(self.path):
+            host.files.remove_tree(self.path)
+
+
+@frozen_dataclass
+class RemoveProgram:
+    """Remove the program and its command.
+
+    systemd runs `rm`, so that it finishes even if this process is killed.
+    """
+
+    command: Path  # the link among the machine's commands; PROGRAM if that one is the owner's
+
+    def __str__(self) -> str:
+        return f"remove {paths.PROGRAM}"
+
+    def apply(self, host: Host) -> None:
+        remove = ("rm", "-rf", str(self.command), str(paths.PROGRAM))
+        host.systemd.execute(*subprocesses.systemd_run_command(*remove, options=("--wait",)))
+
+
 def run(host: Host, request: ResetRequest, say: Callable[[str], None]) -> Exit:
     """Print what became of each of the owner's files, and return 0 when all are restored.
 
@@ -303,59 +359,3 @@ def _unit_removals(host: Host) -> list[Change]:
             disable.append(DisableUnit(name))
         remove.append(RemoveFile(unit_file))
     return disable + remove
-
-
-@frozen_dataclass
-class RemoveImages:
-    """Remove all images that the System Engine has."""
-
-    def __str__(self) -> str:
-        return "remove all images from the System Engine"
-
-    def apply(self, host: Host) -> None:
-        host.system_engine.remove_images()
-
-
-@frozen_dataclass
-class Unmount:
-    """Unmount what dockerd leaves mounted when it ends: its containers' network namespaces."""
-
-    path: Path
-
-    def __str__(self) -> str:
-        return f"unmount what is below {self.path}"
-
-    def apply(self, host: Host) -> None:
-        mounts_below = f"findmnt --raw --noheadings --output TARGET | grep '^{self.path}/'"
-        host.systemd.execute("sh", "-c", f"{mounts_below} | xargs --no-run-if-empty umount")
-
-
-@frozen_dataclass
-class RemoveIfEmpty:
-    """Remove a directory that the program may have made, unless something is in it."""
-
-    path: Path
-
-    def __str__(self) -> str:
-        return f"remove {self.path} if nothing is in it"
-
-    def apply(self, host: Host) -> None:
-        if not host.files.names(self.path):
-            host.files.remove_tree(self.path)
-
-
-@frozen_dataclass
-class RemoveProgram:
-    """Remove the program and its command.
-
-    systemd runs `rm`, so that it finishes even if this process is killed.
-    """
-
-    command: Path  # the link among the machine's commands; PROGRAM if that one is the owner's
-
-    def __str__(self) -> str:
-        return f"remove {paths.PROGRAM}"
-
-    def apply(self, host: Host) -> None:
-        remove = ("rm", "-rf", str(self.command), str(paths.PROGRAM))
-        host.systemd.execute(*subprocesses.systemd_run_command(*remove, options=("--wait",)))

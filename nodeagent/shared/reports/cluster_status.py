@@ -56,6 +56,10 @@ GOSSIP_URL = f"{CONSUL_API}/agent/members"
 LEADER_URL = f"{CONSUL_API}/status/leader?stale"
 SERVICES_URL = f"{CONSUL_API}/catalog/services?stale"
 CRITICAL_CHECKS_URL = f"{CONSUL_API}/health/state/critical?stale"
+
+NODES_URL = f"unix:{paths.ENGINE_SOCKET}:/nodes"
+_WANTED = quote('{"desired-state":["running"]}')
+TASKS_URL = f"unix:{paths.ENGINE_SOCKET}:/tasks?filters={_WANTED}"
 TIMEOUT_S = 1.0  # for each request
 MAX_CHARACTERS = 20  # of a role, a version and a build
 MAX_REPORT_LENGTH = 4096  # Consul truncates a TTL check's output to this, but not other output
@@ -63,6 +67,15 @@ MAX_REPORT_LENGTH = 4096  # Consul truncates a TTL check's output to this, but n
 TTL_EXPIRED_PREFIX = re.compile(r"TTL expired(?: \(last output before timeout follows\): )?")
 
 Registrations = Mapping[str, JsonObject]  # the entries of /v1/health/service/NAME, by node
+
+
+@frozen_dataclass
+class ManagerView:
+    """The Swarm as a manager sees it. The mappings are by the Swarm's node ids."""
+
+    leader: str = ""  # its name
+    availability: Mapping[str, str] = field(default_factory=dict)  # active | pause | drain
+    running_tasks: Mapping[str, int] = field(default_factory=dict)
 
 
 def read(probes: Probes) -> JsonObject:
@@ -353,6 +366,30 @@ def _state_and_message(is_alive: bool, report: str) -> tuple[str, str]:
     return "waiting", report
 
 
+def _ask_manager(probes: Probes, timeout_s: float) -> ManagerView:
+    """Return the view; it is empty on a worker, without a quorum, or without access to Docker."""
+    try:
+        # A connection to its socket would start an Engine that is stopped.
+        probes.run("systemctl", "is-active", "--quiet", paths.ENGINE_UNIT)
+        nodes = [SwarmNode.from_api(entry) for entry in _list(probes, NODES_URL, timeout_s)]
+        tasks = [SwarmTask(entry) for entry in _list(probes, TASKS_URL, timeout_s)]
+    except (HostError, PermissionError):
+        return ManagerView()
+    counts = Counter(task.node_id for task in tasks if task.is_running)
+    return ManagerView(
+        leader=next((node.name for node in nodes if node.is_leader), ""),
+        availability={node.id: node.availability for node in nodes},
+        running_tasks={node.id: counts[node.id] for node in nodes},
+    )
+
+
+def _list(probes: Probes, url: str, timeout_s: float) -> list[JsonObject]:
+    answer = probes.get(url, timeout_s=timeout_s)
+    if answer.status != 200:
+        raise HostError("ask", "the Docker Engine", f"{answer.status} {answer.body}")
+    return list(answer.body)
+
+
 # -- Formats the state of a cluster for a terminal: a row for each node, and the rest below them.
 #
 # The JSON may come from a node of an earlier release, which lacks some keys.
@@ -506,43 +543,3 @@ def _labelled_lines(facts: dict[str, str], columns: int) -> list[str]:
     for label, text in facts.items():
         lines += wrap_row(f"{label}:".ljust(width), text, "", columns)
     return lines
-
-
-# -- Asks this machine's Engine what only a Swarm manager knows, for `status --cluster`.
-
-NODES_URL = f"unix:{paths.ENGINE_SOCKET}:/nodes"
-_WANTED = quote('{"desired-state":["running"]}')
-TASKS_URL = f"unix:{paths.ENGINE_SOCKET}:/tasks?filters={_WANTED}"
-
-
-@frozen_dataclass
-class ManagerView:
-    """The Swarm as a manager sees it. The mappings are by the Swarm's node ids."""
-
-    leader: str = ""  # its name
-    availability: Mapping[str, str] = field(default_factory=dict)  # active | pause | drain
-    running_tasks: Mapping[str, int] = field(default_factory=dict)
-
-
-def _ask_manager(probes: Probes, timeout_s: float) -> ManagerView:
-    """Return the view; it is empty on a worker, without a quorum, or without access to Docker."""
-    try:
-        # A connection to its socket would start an Engine that is stopped.
-        probes.run("systemctl", "is-active", "--quiet", paths.ENGINE_UNIT)
-        nodes = [SwarmNode.from_api(entry) for entry in _list(probes, NODES_URL, timeout_s)]
-        tasks = [SwarmTask(entry) for entry in _list(probes, TASKS_URL, timeout_s)]
-    except (HostError, PermissionError):
-        return ManagerView()
-    counts = Counter(task.node_id for task in tasks if task.is_running)
-    return ManagerView(
-        leader=next((node.name for node in nodes if node.is_leader), ""),
-        availability={node.id: node.availability for node in nodes},
-        running_tasks={node.id: counts[node.id] for node in nodes},
-    )
-
-
-def _list(probes: Probes, url: str, timeout_s: float) -> list[JsonObject]:
-    answer = probes.get(url, timeout_s=timeout_s)
-    if answer.status != 200:
-        raise HostError("ask", "the Docker Engine", f"{answer.status} {answer.body}")
-    return list(answer.body)

@@ -51,6 +51,15 @@ COLOURS = {
     "crash": "31;1",
 }
 
+# What the report says about checks without a finding of their own, by status; {} is the reason.
+STATUS_TEMPLATES: Mapping[Status, str] = {
+    "converging": "not ready yet, which should end by itself",
+    "explained": "follows from {}",
+    "skipped": "not checked until {} passes",
+    "muted": "{}",
+    "unknown": "could not be checked: {}",
+}
+
 
 class Paint:
     """Colours text with SGR escape sequences, if the terminal shows colours."""
@@ -257,16 +266,6 @@ def _command_lines(
 
 def _page_line(check: Check) -> str:
     return f"{INDENT}more: nodeagent diagnose --explain {check.id}"
-
-
-# What the report says about checks without a finding of their own, by status; {} is the reason.
-STATUS_TEMPLATES: Mapping[Status, str] = {
-    "converging": "not ready yet, which should end by itself",
-    "explained": "follows from {}",
-    "skipped": "not checked until {} passes",
-    "muted": "{}",
-    "unknown": "could not be checked: {}",
-}
 
 
 def _other_status_lines(verdict: Verdict, terminal: Terminal, *, is_all: bool) -> list[str]:

@@ -49,6 +49,7 @@ from nodeagent.shared.records.update_records import UpdateSlot
 from nodeagent.spec.spec import NodeSpec
 
 IDLE_SUMMARY = "nothing is moved from here"
+_MAX_NAMES = 5
 
 
 @frozen_dataclass
@@ -353,8 +354,6 @@ def _write_status(key: str, stored: Entry, status: DrainStatus, node: str) -> Ch
 #
 # A paused node gets no new tasks, and keeps those that it has. Only the tasks of a start-first
 # service that runs nowhere else move first. All others are left to the Swarm's own drain.
-
-_MAX_NAMES = 5
 
 
 def _plan_phase(drains: Sequence[Drain], updated: Sequence[Workload]) -> list[Change]:

@@ -52,6 +52,17 @@ log = logging.getLogger(__name__)
 MAX_DIGESTS = 24  # for one service
 EXPLAIN_TIMEOUT_S = 30.0
 
+# Tasks are read, and explained, again after a quarter of the time since the last change.
+BACKOFF_FACTOR = 0.25
+MIN_INTERVAL_S = 2.0
+MAX_INTERVAL_S = 60.0
+MAX_INTERVAL_AFTER_EVENT_S = 8.0
+MAX_INTERVAL_IF_RUNNING_S = 4.0  # no event says that a task has run long enough to count as mended
+EXPLAIN_INTERVAL_S = 10.0  # on average at least this long between two processes,
+EXPLAIN_BURST = 10  # after this many in quick succession
+MIN_REWRITE_S = 5.0  # between two writes without news
+REFRESH_S = 240.0  # after which a record with failures is written again, well before it expires
+
 
 @dataclass
 class FailurePublisher:
@@ -222,6 +233,10 @@ class FailurePublisher:
         self._explain_allowed_at = max(self._explain_allowed_at, earliest) + EXPLAIN_INTERVAL_S
         self._explain_due_at = now + max(_backoff_s(now - self._new_symptom_at), EXPLAIN_INTERVAL_S)
         return True
+
+
+def _backoff_s(unchanged_s: float) -> float:
+    return min(max(BACKOFF_FACTOR * unchanged_s, MIN_INTERVAL_S), MAX_INTERVAL_S)
 
 
 def _explain(request: ExplanationRequest) -> tuple[ListedFailure, ...]:
@@ -441,21 +456,3 @@ def with_reports(state: SwarmSnapshot, reports: Mapping[str, TaskReport]) -> Swa
         if report is not None:
             by_task[task.id] = replace(report, task_id=task.id)
     return replace(state, reports=by_task)
-
-
-# -- How often a server reads failing services, has them explained, and writes them again.
-
-# Tasks are read, and explained, again after a quarter of the time since the last change.
-BACKOFF_FACTOR = 0.25
-MIN_INTERVAL_S = 2.0
-MAX_INTERVAL_S = 60.0
-MAX_INTERVAL_AFTER_EVENT_S = 8.0
-MAX_INTERVAL_IF_RUNNING_S = 4.0  # no event says that a task has run long enough to count as mended
-EXPLAIN_INTERVAL_S = 10.0  # on average at least this long between two processes,
-EXPLAIN_BURST = 10  # after this many in quick succession
-MIN_REWRITE_S = 5.0  # between two writes without news
-REFRESH_S = 240.0  # after which a record with failures is written again, well before it expires
-
-
-def _backoff_s(unchanged_s: float) -> float:
-    return min(max(BACKOFF_FACTOR * unchanged_s, MIN_INTERVAL_S), MAX_INTERVAL_S)

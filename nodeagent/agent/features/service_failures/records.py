@@ -21,6 +21,21 @@ EXPIRY_S = 600.0  # after which nobody believes a record
 
 MAX_NUMBER = 2**32 - 1  # in a report
 
+# Each node reads the servers' record in each round, so it has to be small.
+MAX_FAILURES = 100
+MAX_NODES = 20
+
+MAX_REQUESTS = 40  # the answers are read in one transaction, for which Consul allows 64 keys
+MAX_REQUESTS_PER_SERVICE = 8
+
+MAX_REPORTS_BYTES = 131_072
+ENGINE_LOG_LINES = 1000  # that are searched for the errors of tasks
+MAX_FINDINGS = 100  # in a node's own diagnosis
+MAX_EXAMINED = 8  # things of each kind, for one task
+
+MAX_INPUT_LENGTH = 4096  # the Engine's own limit on a health check's output (moby daemon/health.go)
+MAX_QUOTE_LENGTH = 300
+
 
 @frozen_dataclass(kw_only=True)
 class ReportRequest:
@@ -92,38 +107,6 @@ class FailureRecord:
     def is_expired(self, now: float) -> bool:
         """Whether no server has confirmed it for too long."""
         return abs(now - self.written_at) > EXPIRY_S
-
-
-@frozen_dataclass
-class NodeReports:
-    """What a node has answered."""
-
-    by_signature: Mapping[str, TaskReport] = field(default_factory=dict)
-
-    @classmethod
-    def parse(cls, text: str) -> NodeReports:
-        """Read what root on a worker may have written. A damaged record counts as empty."""
-        parsed = json_records.parse(cls, text) if len(text) <= MAX_REPORTS_BYTES else None
-        reports = parsed.by_signature if parsed else {}
-        return cls({signature: bounded_report(each) for signature, each in reports.items()})
-
-
-def bounded_report(report: TaskReport) -> TaskReport:
-    """Return a report as it is stored: short, without secrets, and valid for any like task."""
-    bounded: TaskReport = _bounded(replace(report, task_id=""))
-    return bounded
-
-
-def _bounded(value: Any) -> Any:
-    if value is None:
-        return None
-    if isinstance(value, str):
-        return safe_line(value)
-    if isinstance(value, tuple):
-        return tuple(map(_bounded, value[:MAX_EXAMINED]))
-    if isinstance(value, int):
-        return value if abs(value) <= MAX_NUMBER else 0
-    return replace(value, **{name: _bounded(member) for name, member in vars(value).items()})
 
 
 # -- What a manager and a node know about a failing service.
@@ -202,6 +185,38 @@ class TaskReport:
     sources: tuple[MountSource, ...] = ()
 
 
+@frozen_dataclass
+class NodeReports:
+    """What a node has answered."""
+
+    by_signature: Mapping[str, TaskReport] = field(default_factory=dict)
+
+    @classmethod
+    def parse(cls, text: str) -> NodeReports:
+        """Read what root on a worker may have written. A damaged record counts as empty."""
+        parsed = json_records.parse(cls, text) if len(text) <= MAX_REPORTS_BYTES else None
+        reports = parsed.by_signature if parsed else {}
+        return cls({signature: bounded_report(each) for signature, each in reports.items()})
+
+
+def bounded_report(report: TaskReport) -> TaskReport:
+    """Return a report as it is stored: short, without secrets, and valid for any like task."""
+    bounded: TaskReport = _bounded(replace(report, task_id=""))
+    return bounded
+
+
+def _bounded(value: Any) -> Any:
+    if value is None:
+        return None
+    if isinstance(value, str):
+        return safe_line(value)
+    if isinstance(value, tuple):
+        return tuple(map(_bounded, value[:MAX_EXAMINED]))
+    if isinstance(value, int):
+        return value if abs(value) <= MAX_NUMBER else 0
+    return replace(value, **{name: _bounded(member) for name, member in vars(value).items()})
+
+
 @frozen_dataclass(kw_only=True)
 class SwarmSnapshot:
     """The Swarm as a manager sees it. It is in the Engine's JSON, to be passed to a process."""
@@ -235,23 +250,8 @@ def options_text(options: JsonObject) -> str:
 
 # -- How many failing services, nodes and tasks are listed, asked about and examined.
 
-# Each node reads the servers' record in each round, so it has to be small.
-MAX_FAILURES = 100
-MAX_NODES = 20
-
-MAX_REQUESTS = 40  # the answers are read in one transaction, for which Consul allows 64 keys
-MAX_REQUESTS_PER_SERVICE = 8
-
-MAX_REPORTS_BYTES = 131_072
-ENGINE_LOG_LINES = 1000  # that are searched for the errors of tasks
-MAX_FINDINGS = 100  # in a node's own diagnosis
-MAX_EXAMINED = 8  # things of each kind, for one task
-
 
 # -- Makes the errors of other programs fit for a message.
-
-MAX_INPUT_LENGTH = 4096  # the Engine's own limit on a health check's output (moby daemon/health.go)
-MAX_QUOTE_LENGTH = 300
 
 
 def printable(text: str) -> str:

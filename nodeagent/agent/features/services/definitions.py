@@ -20,6 +20,45 @@ from nodeagent.machine.model import (
     JsonObject,
 )
 
+MAX_NAME_LENGTH = 63  # that of a DNS label
+# A valid service name. Underscores and dots are allowed for clients of Consul's API, which cannot
+# address a name with a misplaced slash.
+NAME = re.compile(rf"[A-Za-z0-9_][A-Za-z0-9_.-]{{0,{MAX_NAME_LENGTH - 1}}}")
+# Consul's limits on metadata. It accepts any tag, and sends all tags to every client that lists
+# services.
+META_KEY = re.compile(r"(?!consul-)[A-Za-z0-9_-]{1,128}")
+MAX_META = 60
+MAX_TAGS = 60
+MAX_VALUE_BYTES = 512  # of a tag, and of a value of the metadata
+
+DEFAULT_INTERVAL = "10s"  # of a check whose settings name none
+# The interval of the TCP check on a port. That a container has stopped is noticed without it,
+# unless no agent runs here.
+PORT_INTERVAL = "30s"
+PORT_TIMEOUT = "5s"
+# The TTL of the check that mirrors a HEALTHCHECK, which is never to expire. Every change is sent to
+# Consul, and a stopped agent says nothing about the container's health.
+ENDLESS_TTL = "87600h"
+# A path has to begin with a slash, which ends the authority of a URL. What Go's net/url would
+# refuse later is invalid, too, because the check would fail for ever.
+PATH = re.compile(r"/(?:[!-$&-~]|%[0-9A-Fa-f]{2}){0,1023}")
+METHODS = ("GET", "HEAD", "OPTIONS")
+STATUSES = ("passing", "warning", "critical")
+# Durations in Go's format, such as 1m30s. Go accepts up to 292 years.
+DURATION = re.compile(r"(?:[0-9]{1,9}(?:\.[0-9]{1,9})?(?:ms|s|m|h))+")
+DURATION_PART = re.compile(r"([0-9.]+)(ms|s|m|h)")
+UNITS_S = {"ms": 0.001, "s": 1, "m": 60, "h": 3600}
+MAX_DURATION_S = 366 * DAY_S
+
+#: The settings that a check is made from. Registrator's `check_script` and `check_cmd` are not.
+CHECK_SETTINGS = (
+    *("check_http", "check_http_method", "check_https", "check_https_method", "check_tcp"),
+    *("check_grpc", "check_grpc_use_tls", "check_tls_skip_verify"),
+    *("check_interval", "check_timeout", "check_ttl", "check_initial_status"),
+)
+
+Settings = Mapping[str, str]  # by their lower-case names without SERVICE_
+
 
 @frozen_dataclass
 class PublishedService:
@@ -159,17 +198,6 @@ def _build_service(
 # accepts, so files written for it work unchanged:
 # https://gliderlabs.github.io/registrator/latest/user/services/
 
-MAX_NAME_LENGTH = 63  # that of a DNS label
-# A valid service name. Underscores and dots are allowed for clients of Consul's API, which cannot
-# address a name with a misplaced slash.
-NAME = re.compile(rf"[A-Za-z0-9_][A-Za-z0-9_.-]{{0,{MAX_NAME_LENGTH - 1}}}")
-# Consul's limits on metadata. It accepts any tag, and sends all tags to every client that lists
-# services.
-META_KEY = re.compile(r"(?!consul-)[A-Za-z0-9_-]{1,128}")
-MAX_META = 60
-MAX_TAGS = 60
-MAX_VALUE_BYTES = 512  # of a tag, and of a value of the metadata
-
 
 def _port_settings(container: RunningContainer, port: int) -> dict[str, str]:
     """Return the settings for one port, by their lower-case names without SERVICE_.
@@ -277,34 +305,6 @@ def _metadata_labels(labels: Iterable[tuple[str, str]], port: int) -> Iterator[t
 # (1.8 refuses `DisableRedirects`, known since 1.9.17). So only a response's status and its last
 # byte are stored, which is the least that Consul allows. nodeagent-consul.service has the other
 # measures that keep Consul from the metadata service.
-
-DEFAULT_INTERVAL = "10s"  # of a check whose settings name none
-# The interval of the TCP check on a port. That a container has stopped is noticed without it,
-# unless no agent runs here.
-PORT_INTERVAL = "30s"
-PORT_TIMEOUT = "5s"
-# The TTL of the check that mirrors a HEALTHCHECK, which is never to expire. Every change is sent to
-# Consul, and a stopped agent says nothing about the container's health.
-ENDLESS_TTL = "87600h"
-# A path has to begin with a slash, which ends the authority of a URL. What Go's net/url would
-# refuse later is invalid, too, because the check would fail for ever.
-PATH = re.compile(r"/(?:[!-$&-~]|%[0-9A-Fa-f]{2}){0,1023}")
-METHODS = ("GET", "HEAD", "OPTIONS")
-STATUSES = ("passing", "warning", "critical")
-# Durations in Go's format, such as 1m30s. Go accepts up to 292 years.
-DURATION = re.compile(r"(?:[0-9]{1,9}(?:\.[0-9]{1,9})?(?:ms|s|m|h))+")
-DURATION_PART = re.compile(r"([0-9.]+)(ms|s|m|h)")
-UNITS_S = {"ms": 0.001, "s": 1, "m": 60, "h": 3600}
-MAX_DURATION_S = 366 * DAY_S
-
-#: The settings that a check is made from. Registrator's `check_script` and `check_cmd` are not.
-CHECK_SETTINGS = (
-    *("check_http", "check_http_method", "check_https", "check_https_method", "check_tcp"),
-    *("check_grpc", "check_grpc_use_tls", "check_tls_skip_verify"),
-    *("check_interval", "check_timeout", "check_ttl", "check_initial_status"),
-)
-
-Settings = Mapping[str, str]  # by their lower-case names without SERVICE_
 
 
 def _check_from_settings(settings: Settings, endpoint: str) -> JsonObject:
