@@ -31,7 +31,6 @@ from nodeagent.agent.converge.markers import PendingReload
 from nodeagent.agent.converge.plan import Plan, Step, change, done, wait
 from nodeagent.agent.features import ports, wireguard
 from nodeagent.agent.features.encryption_coordinator import ClusterTunnels, next_change
-from nodeagent.agent.features.wireguard import INTERFACE, CreateKey
 from nodeagent.agent.steps import mtu, swarm_mode
 from nodeagent.core import json_records, json_text, paths, port_numbers
 from nodeagent.core.frozen_dataclass import frozen_dataclass
@@ -131,7 +130,7 @@ def _send_probes(host: Host, state: EncryptionState, record: Tunnels | None) -> 
         names &= state.cluster.awaiting_probe if state.cluster else set()
     peers = [record.peers[name] for name in sorted(names - {state.node})]
     if addresses := [peer.address for peer in peers if wireguard.is_valid(peer)]:
-        host.network.send_probes(state.address, INTERFACE, addresses, record.vxlan_port)
+        host.network.send_probes(state.address, wireguard.INTERFACE, addresses, record.vxlan_port)
 
 
 def read_files(files: Files) -> dict[Path, str | None]:
@@ -152,8 +151,8 @@ def _other_data_path(host: Host, state: EncryptionState) -> str:
 
 def _observe_kernel(host: Host, state: EncryptionState) -> TunnelState:
     settings = TunnelSettings.parse(state.files[paths.WIREGUARD_SETTINGS])
-    flags = host.files.read(Path("/sys/class/net", INTERFACE, "flags")) or "0"
-    rp_filter = host.files.read(Path("/proc/sys/net/ipv4/conf", INTERFACE, "rp_filter"))
+    flags = host.files.read(Path("/sys/class/net", wireguard.INTERFACE, "flags")) or "0"
+    rp_filter = host.files.read(Path("/proc/sys/net/ipv4/conf", wireguard.INTERFACE, "rp_filter"))
     is_up = bool(int(flags, 16) & 1) and rp_filter == "2\n"
     priorities = {rule.priority for rule in host.network.rules()}
     is_sending = settings is not None and settings.phase in SENDING_PHASES
@@ -161,7 +160,7 @@ def _observe_kernel(host: Host, state: EncryptionState) -> TunnelState:
     heard: frozenset[str] = frozenset()
     if is_up and (state.is_new or not is_sending):
         peers = state.files[paths.WIREGUARD_PEERS] or ""
-        handshakes = host.network.show("wg", "show", INTERFACE, "latest-handshakes")
+        handshakes = host.network.show("wg", "show", wireguard.INTERFACE, "latest-handshakes")
         silent_peers = tuple(wireguard.silent_peers(peers, handshakes, host.clock.now()))
         if settings is not None and state.firewall_plan.is_done:
             listing = host.network.show(*wireguard.list_set_command(wireguard.PASSED))
@@ -226,7 +225,7 @@ def _plan_tunnel(
         return wait(awaited), replace(report, problem=problem)
     generation = max([record.generation if record else 0, *state.public_keys])
     if generation not in state.public_keys:
-        return change(CreateKey(generation)), report
+        return change(wireguard.CreateKey(generation)), report
     report = replace(report, public_key=state.public_keys[generation], generation=generation)
     plan = _plan_files(state, kernel, record) if record else None
     settings = TunnelSettings.parse(state.files[paths.WIREGUARD_SETTINGS])
@@ -329,7 +328,7 @@ class RemoveTunnel:
     """Remove the interface and the routing rules, which the agent's sandbox does not allow."""
 
     def __str__(self) -> str:
-        return f"remove the interface {INTERFACE} and its routing rules"
+        return f"remove the interface {wireguard.INTERFACE} and its routing rules"
 
     def apply(self, host: Host) -> None:
         command = subprocesses.systemd_run_command("sh", str(_SCRIPT), "down", options=("--wait",))

@@ -30,7 +30,6 @@ from nodeagent.shared.records.encryption_records import (
     TunnelReport,
     Tunnels,
 )
-from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.spec.spec import Spec
 
 POLL_S = 0.5
@@ -51,7 +50,7 @@ class ClusterTunnels:
 
     @classmethod
     def read(cls, spec: Spec, host: Host) -> ClusterTunnels:
-        keys = KvKeys(spec.key_prefix)
+        keys = kv_keys.KvKeys(spec.key_prefix)
         entries, addresses = host.consul.get(keys.prefix), host.consul.nodes()
         reports = {}
         for name in addresses:

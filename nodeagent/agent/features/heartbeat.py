@@ -20,9 +20,8 @@ from nodeagent.core.redaction import safe_line
 from nodeagent.machine.model import ABSENT, NODE_SERVICE, Op
 from nodeagent.machine.protocols import Host
 from nodeagent.shared import swarm_nodes, volume_locations
-from nodeagent.shared.records import heartbeat_records
 from nodeagent.shared.records.backup_records import BackupSummary, is_backup_overdue
-from nodeagent.shared.records.heartbeat_records import HeartbeatRecord
+from nodeagent.shared.records.heartbeat_records import INTERVAL_S, HeartbeatRecord
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.spec.spec import NodeSpec
 
@@ -54,7 +53,7 @@ class HeartbeatTimer:
         record = HeartbeatRecord.parse(entries.get(keys.heartbeat_record, ABSENT).value)
         if host.files.read(paths.HEARTBEAT) != json_records.dump(record):
             host.files.write(paths.HEARTBEAT, json_records.dump(record), 0o644)
-        is_due = abs(host.clock.now() - record.checked_at) >= heartbeat_records.INTERVAL_S
+        is_due = abs(host.clock.now() - record.checked_at) >= INTERVAL_S
         if is_due and not cycle.paused:
             servers = acting_server.observe_servers(host)
             if servers.acting == servers.node:

@@ -34,7 +34,6 @@ from nodeagent.agent.converge.cycle import Cycle
 from nodeagent.agent.converge.markers import PendingReload
 from nodeagent.agent.converge.plan import Plan, Step, block, change, done
 from nodeagent.agent.features import wireguard
-from nodeagent.agent.features.wireguard import INTERFACE
 from nodeagent.agent.steps.consul_config import is_dns_name
 from nodeagent.core import paths, port_numbers
 from nodeagent.core.errors import HostError, Secret, SpecError
@@ -45,7 +44,7 @@ from nodeagent.shared.records.backup_records import RestoreRecord
 from nodeagent.shared.records.encryption_records import TunnelSettings
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.reports.port_access import CLOSED_MESSAGE, OPEN_MESSAGE, describe_access
-from nodeagent.spec import address, cluster_secrets
+from nodeagent.spec import cluster_secrets
 from nodeagent.spec.address import IPV4, interface_with_address, node_address
 from nodeagent.spec.keys import Cluster, Ports, server_names
 from nodeagent.spec.spec import NodeSpec, Spec
@@ -211,7 +210,7 @@ def _rules_file(spec: NodeSpec, state: PortsState) -> str:
     if state.tunnel.phase == "on":
         text += (
             "chain encrypted {\n    type filter hook input priority -12\n"
-            f'    udp dport {port} iifname != {{ "{INTERFACE}", "lo" }} drop\n}}\n'
+            f'    udp dport {port} iifname != {{ "{wireguard.INTERFACE}", "lo" }} drop\n}}\n'
         )
     return text
 
@@ -462,7 +461,7 @@ class PortKnocker:
             return []
         missing = restored.unassigned if restored else ()
         addresses = [node.address for node in missing if not node.is_server]
-        return list(filter(address.IPV4.fullmatch, addresses))
+        return list(filter(IPV4.fullmatch, addresses))
 
     def _knock_forever(self) -> None:
         while True:

@@ -21,7 +21,6 @@ from nodeagent.agent.converge.changes import Change
 from nodeagent.agent.converge.cluster_changes import DeleteKeys, UpdateRecord
 from nodeagent.agent.converge.plan import Plan, Step, change, done
 from nodeagent.agent.features.drain import service_updates
-from nodeagent.agent.features.drain.service_updates import Workload
 from nodeagent.agent.steps import mounts
 from nodeagent.core import json_records, json_text, paths
 from nodeagent.core.frozen_dataclass import frozen_dataclass
@@ -412,7 +411,7 @@ def _answers_to_queries(
             yield UpdateRecord(query_key(keys, node), answer.dump(), entry.index, reason)
 
 
-def hash_service_images(workloads: Iterable[Workload]) -> RefHashes:
+def hash_service_images(workloads: Iterable[service_updates.Workload]) -> RefHashes:
     """Return the hashes of the images that services use, or would use after a rollback."""
     names = []
     for workload in workloads:

@@ -15,8 +15,15 @@ from nodeagent.agent.converge.changes import DaemonReload, RemoveTree, StopUnit,
 from nodeagent.agent.converge.cycle import Apply, apply_change, run_cycle
 from nodeagent.agent.converge.plan import AnyStep, Plan, Step, done
 from nodeagent.agent.operations import reset
-from nodeagent.agent.steps import consul, consul_binary, engine, engine_state, identity, kernel
-from nodeagent.agent.steps import swarm_mode as steps_swarm_mode
+from nodeagent.agent.steps import (
+    consul,
+    consul_binary,
+    engine,
+    engine_state,
+    identity,
+    kernel,
+    swarm_mode,
+)
 from nodeagent.agent.steps.consul_config import ConsulState
 from nodeagent.core import paths
 from nodeagent.core.errors import Exit, HostError, RefusedError, UsageError
@@ -50,9 +57,9 @@ def bake(cluster: Cluster, host: Host, apply: Apply = apply_change) -> None:
     written = for_role(cluster, "worker")  # a spec needs a role, and a cluster file has none
     # An image has no address of its own.
     resolved = NodeSpec(consul_binary.resolve_runtime(written, host))
-    swarm_mode = steps_swarm_mode.decide(resolved, host)
+    mode = swarm_mode.decide(resolved, host)
     steps: tuple[AnyStep, ...] = _BAKE_STEPS
-    if swarm_mode.is_classic:
+    if mode.is_classic:
         steps = (*_BAKE_STEPS, _CLASSIC_SWARM_STEP)
     node = replace(
         resolved,
@@ -270,7 +277,7 @@ def leftovers(host: Host) -> Iterator[Leftover]:
     homes = [Path("/root")]
     for user in host.files.names(Path("/home")):
         homes.append(Path("/home") / user)
-    data_root = steps_swarm_mode.data_root(host)
+    data_root = swarm_mode.data_root(host)
     patterns_by_reason = _not_to_be_cloned(data_root, homes)
     for reason, patterns in patterns_by_reason.items():
         for pattern in patterns:
@@ -345,7 +352,7 @@ def _refuse_losses(host: Host) -> None:
     """Raise RefusedError when something would be lost that somebody may need."""
     losses = [*reset.losses(host)]
     if not host.files.exists(paths.IDENTITY):  # else `nodeagent leave` leaves the Swarm, too
-        swarm_state = steps_swarm_mode.data_root(host) / steps_swarm_mode.SWARM_STATE
+        swarm_state = swarm_mode.data_root(host) / swarm_mode.SWARM_STATE
         if host.files.exists(swarm_state):
             losses.append("this Engine is in a Swarm, which would count on it: docker swarm leave")
     if losses:

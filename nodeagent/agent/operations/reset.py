@@ -39,7 +39,6 @@ from nodeagent.agent.converge.cycle import (
 )
 from nodeagent.agent.features import encryption
 from nodeagent.agent.operations import adopt
-from nodeagent.agent.operations.adopt import Autolock
 from nodeagent.agent.step_order import STEPS
 from nodeagent.agent.steps import consul_config, node_spec, swarm_mode
 from nodeagent.core import paths
@@ -50,7 +49,6 @@ from nodeagent.machine.protocols import Host
 from nodeagent.machine.terminal import confirm
 from nodeagent.spec import cluster_secrets, spec
 from nodeagent.spec.keys import Backups, Ports, Updates
-from nodeagent.spec.spec import NodeSpec, Spec
 
 log = logging.getLogger(__name__)
 
@@ -152,10 +150,10 @@ def run(host: Host, request: ResetRequest, say: Callable[[str], None]) -> Exit:
     """
     pause.refuse_if_paused(host.files)
     _confirm_losses(set(losses(host).values()), request)
-    autolock = Autolock(host)
+    autolock = adopt.Autolock(host)
     if is_adopted(host):
         refuse_losses(host, force=request.force, drop_secrets=request.drop_secrets)
-        autolock = Autolock.with_unlock_key(host)
+        autolock = adopt.Autolock.with_unlock_key(host)
         adopt.prepare_for_reset(autolock, say)
     with host.files.try_lock(paths.AGENT_LOCK) as is_acquired:
         if not is_acquired:
@@ -238,9 +236,9 @@ def reset(host: Host, progress: ProgressCallback, apply: Apply = apply_change) -
     cycle = Cycle(())
     spec_text = host.files.read(paths.SPEC)
     if spec_text is not None:
-        written = spec.parse(spec_text, str(paths.SPEC), Spec)
+        written = spec.parse(spec_text, str(paths.SPEC), spec.Spec)
         # Consul has been removed by now, so it does not matter what ran it.
-        node = departure.as_native_spec(NodeSpec(node_spec.with_address(written, host)))
+        node = departure.as_native_spec(spec.NodeSpec(node_spec.with_address(written, host)))
         # There may be no servers to assign update slots, to list the nodes for closed ports, or to
         # say which volumes are awaited.
         node = replace(node, updates=Updates(), ports=Ports(), backups=Backups())

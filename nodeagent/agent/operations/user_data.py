@@ -24,7 +24,6 @@ from nodeagent.spec.address import (
     subnet_containing,
 )
 from nodeagent.spec.keys import Agent, Cluster, Consul, Restore
-from nodeagent.spec.spec import Spec
 
 
 def running_cluster(host: Host) -> Cluster:
@@ -56,15 +55,15 @@ def running_cluster(host: Host) -> Cluster:
     return Cluster(**values)
 
 
-def _own_spec(host: Host) -> Spec | None:
+def _own_spec(host: Host) -> spec.Spec | None:
     """Return this machine's spec; None if it is not a node."""
     text = host.files.read(paths.SPEC)
     if text is None:
         return None
-    return spec.parse(text, str(paths.SPEC), Spec)
+    return spec.parse(text, str(paths.SPEC), spec.Spec)
 
 
-def _address_for_all_nodes(node: Spec, host: Host) -> str:
+def _address_for_all_nodes(node: spec.Spec, host: Host) -> str:
     """Return this node's `address`, widened if it matches only this node or misses any member."""
     try:
         network = ipaddress.IPv4Network(node.address, strict=False)
@@ -83,7 +82,7 @@ def _address_for_all_nodes(node: Spec, host: Host) -> str:
     return wider
 
 
-def _current_join(node: Spec, host: Host) -> tuple[str, ...]:
+def _current_join(node: spec.Spec, host: Host) -> tuple[str, ...]:
     """Return the servers' DNS names from the spec, and the servers' present addresses."""
     names = [entry for entry in node.join if is_dns_name(entry)]
     addresses = []

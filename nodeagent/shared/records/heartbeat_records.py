@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from nodeagent.core import json_records
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.core.json_records import Seconds
 from nodeagent.core.quantities import format_duration
 
 INTERVAL_S = 120.0  # between two checks, each of which ends with a call if all is well
@@ -19,10 +18,10 @@ OVERDUE_S = 3 * INTERVAL_S
 class HeartbeatRecord:
     """The last check. Times are in s since 1970, and 0 for never."""
 
-    checked_at: Seconds = 0.0
+    checked_at: json_records.Seconds = 0.0
     server: str = ""  # that has made it
     problem: str = ""  # why it has ended without a call; "" if there was one
-    called_at: Seconds = 0.0  # the last call that has succeeded
+    called_at: json_records.Seconds = 0.0  # the last call that has succeeded
 
     @classmethod
     def parse(cls, text: str | None) -> HeartbeatRecord:

@@ -10,7 +10,6 @@ from typing import Annotated, Any, Literal
 
 from nodeagent.core import json_records
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.core.json_records import Record
 from nodeagent.machine.model import Entries
 from nodeagent.machine.protocols import Host
 from nodeagent.spec.keys import KEY_PREFIX
@@ -318,7 +317,9 @@ def keys_of(cluster: str) -> KvKeys:
     return KvKeys(KEY_PREFIX.format(cluster))
 
 
-def records_below(entries: Entries, prefix: str, record_type: type[Record]) -> Iterator[Record]:
+def records_below(
+    entries: Entries, prefix: str, record_type: type[json_records.Record]
+) -> Iterator[json_records.Record]:
     """Yield the valid records in the keys with this prefix."""
     for key, entry in entries.items():
         record = json_records.parse(record_type, entry.value) if key.startswith(prefix) else None

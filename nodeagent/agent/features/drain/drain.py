@@ -19,12 +19,21 @@ from dataclasses import field, replace
 from nodeagent.agent.converge.changes import Change, RemoveFile
 from nodeagent.agent.converge.cluster_changes import DeleteKeys, SetSwarmNode, UpdateRecord
 from nodeagent.agent.converge.plan import Plan, Step, change, done
-from nodeagent.agent.features.drain import moves, service_updates
-from nodeagent.agent.features.drain.moves import NO_SUITABLE_NODE, Drain
-from nodeagent.agent.features.drain.service_updates import MoveRecord, Workload
-from nodeagent.agent.steps import acting_server, disruption
-from nodeagent.agent.steps.acting_server import MembersState, is_disposable, node_names
-from nodeagent.agent.steps.disruption import own_shared_storage
+from nodeagent.agent.features.drain import moves
+from nodeagent.agent.features.drain.service_updates import (
+    MoveRecord,
+    Workload,
+    collect,
+    has_legacy_label,
+    legacy_moved_tasks,
+)
+from nodeagent.agent.steps import disruption
+from nodeagent.agent.steps.acting_server import (
+    MembersState,
+    is_disposable,
+    node_names,
+    observe_on_drain_server,
+)
 from nodeagent.core import json_records, paths
 from nodeagent.core.errors import HostError
 from nodeagent.core.frozen_dataclass import frozen_dataclass
@@ -42,8 +51,16 @@ from nodeagent.shared.disruption import (
     local_mounts,
     may_leave_data,
 )
-from nodeagent.shared.records import drain_records
-from nodeagent.shared.records.drain_records import CORDON_LABEL, Cordon, DrainRequest, DrainStatus
+from nodeagent.shared.records.drain_records import (
+    CORDON_LABEL,
+    MAX_MOVE_TIMEOUT_S,
+    SHUTDOWN_REASONS,
+    UPDATE,
+    Cordon,
+    DrainRequest,
+    DrainStatus,
+    availability_without_cordon,
+)
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.records.update_records import UpdateSlot
 from nodeagent.spec.spec import NodeSpec
@@ -81,8 +98,8 @@ def observe(spec: NodeSpec, host: Host) -> DrainState:
     keys, now = KvKeys(spec.key_prefix), host.clock.now()
     state = replace(state, own_entries=host.consul.get(keys.node_prefix(node)))
     with contextlib.suppress(HostError):  # a volume plugin that hangs must not stop the drains
-        state = replace(state, shared_storage=own_shared_storage(host))
-    cluster = acting_server.observe_on_drain_server(spec, host)
+        state = replace(state, shared_storage=disruption.own_shared_storage(host))
+    cluster = observe_on_drain_server(spec, host)
     if cluster is None:
         return state
     services = host.engine.swarm_services()
@@ -102,7 +119,7 @@ def observe(spec: NodeSpec, host: Host) -> DrainState:
         cluster=cluster,
         workloads=[
             replace(each, must_run_once=each.name in at_risk)
-            for each in service_updates.collect(services, listed, keys, cluster.entries)
+            for each in collect(services, listed, keys, cluster.entries)
         ],
         local_data=find_local_data(movable, tasks, cluster.swarm, shared),
         data_warnings=[
@@ -134,17 +151,12 @@ def _may_need_update(
     """Whether a move of this release or of 0.2.0 may have left something to do."""
     if keys.no_legacy_moves not in cluster.entries:
         return True
-    if service_updates.has_legacy_label(service.spec) or service_updates.has_legacy_label(
-        service.previous
-    ):
+    if has_legacy_label(service.spec) or has_legacy_label(service.previous):
         return True
     record = MoveRecord.parse(cluster.entry(keys.move_record(service.id)).value)
     if record is None:
         return False
-    return (
-        service.update_state != "completed"
-        or abs(now - record.since) < drain_records.MAX_MOVE_TIMEOUT_S
-    )
+    return service.update_state != "completed" or abs(now - record.since) < MAX_MOVE_TIMEOUT_S
 
 
 def diff(spec: NodeSpec, state: DrainState) -> Plan:
@@ -171,7 +183,7 @@ def _own_drain_notice(keys: KvKeys, state: DrainState) -> str:
     """Say that this node is drained, if it stays so until somebody ends that."""
     request = DrainRequest.parse(state.own_value(keys.drain_request(state.node)))
     status = DrainStatus.parse(state.own_value(keys.drain_status(state.node)))
-    if request is None or request.reason in drain_records.SHUTDOWN_REASONS:
+    if request is None or request.reason in SHUTDOWN_REASONS:
         return ""
     is_drained = status is not None and status.id == request.id and status.state != "stopped"
     return "it is drained, until: nodeagent drain --back" if is_drained else ""
@@ -239,7 +251,7 @@ def _update_records(
     if not (state.are_tasks_listed and state.workloads):
         return
     key = keys.no_legacy_moves
-    has_moved_tasks = any(map(service_updates.legacy_moved_tasks, state.workloads))
+    has_moved_tasks = any(map(legacy_moved_tasks, state.workloads))
     if has_moved_tasks and key in cluster.entries:
         yield DeleteKeys((key,), "record that release 0.2.0 has moved tasks")
     if not has_moved_tasks and key not in cluster.entries:
@@ -249,7 +261,7 @@ def _update_records(
 def _cancel_shutdown_request(keys: KvKeys, state: DrainState) -> Iterator[Change]:
     """Delete the request that this node made at its shutdown, and its marker file."""
     request = DrainRequest.parse(state.own_value(keys.drain_request(state.node)))
-    if request is not None and request.reason in drain_records.SHUTDOWN_REASONS:
+    if request is not None and request.reason in SHUTDOWN_REASONS:
         reason = "report to the servers that this node is up again"
         yield DeleteKeys((keys.drain_request(state.node),), reason)
     yield RemoveFile(paths.DRAINED_AT_SHUTDOWN)
@@ -261,7 +273,7 @@ def _requests_by_swarm_id(spec: NodeSpec, cluster: MembersState) -> dict[str, Dr
     requests = {}
     slot = UpdateSlot.parse(cluster.entry(keys.update_slot).value)
     if slot.availability and slot.phase in ("drain", "update"):
-        request = DrainRequest(str(slot.number), drain_records.UPDATE, is_forced=slot.is_forced)
+        request = DrainRequest(str(slot.number), UPDATE, is_forced=slot.is_forced)
         if entry := _swarm_entry_for_request(cluster, slot.node, request):
             requests[entry.id] = request
     for node in node_names(spec, cluster):
@@ -335,7 +347,7 @@ def _report_progress(
                     (keys.drain_status(node),), f"report to {node} that its drain is over"
                 )
             continue
-        is_shutdown = request.reason in drain_records.SHUTDOWN_REASONS
+        is_shutdown = request.reason in SHUTDOWN_REASONS
         if is_shutdown and not is_disposable(spec, cluster, node) and cluster.is_gone(node):
             # So the node gets tasks as soon as it is back, without having to cancel its request.
             yield DeleteKeys((keys.drain_request(node),), f"{node} has gone down")
@@ -356,7 +368,7 @@ def _write_status(key: str, stored: Entry, status: DrainStatus, node: str) -> Ch
 # service that runs nowhere else move first. All others are left to the Swarm's own drain.
 
 
-def _plan_phase(drains: Sequence[Drain], updated: Sequence[Workload]) -> list[Change]:
+def _plan_phase(drains: Sequence[moves.Drain], updated: Sequence[Workload]) -> list[Change]:
     """Return the changes of nodes that advance all drains.
 
     `updated` are the services that are about to be updated: a node waits for those of its drain.
@@ -371,7 +383,7 @@ def _plan_phase(drains: Sequence[Drain], updated: Sequence[Workload]) -> list[Ch
 
 
 def _plan_node(
-    drain: Drain, updated: Sequence[Workload], *, is_swarm_stable: bool
+    drain: moves.Drain, updated: Sequence[Workload], *, is_swarm_stable: bool
 ) -> Iterator[Change]:
     node, request, cordon = drain.node, drain.request, drain.cordon
     if request is None:
@@ -398,7 +410,7 @@ def _plan_node(
         yield from _end_pause(drain, cordon)
 
 
-def _end_pause(drain: Drain, cordon: Cordon) -> Iterator[Change]:
+def _end_pause(drain: moves.Drain, cordon: Cordon) -> Iterator[Change]:
     """Drain a paused node once its services have moved, or let it keep its tasks."""
     node = drain.node
     availability = drain.final_availability
@@ -416,7 +428,7 @@ def _pause(node: SwarmNode, request: DrainRequest, now: float) -> Change:
     cordon = Cordon(
         id=request.id,
         reason=request.reason,
-        original_availability=drain_records.availability_without_cordon(node),
+        original_availability=availability_without_cordon(node),
         availability="drain" if node.availability == "drain" else "pause",
         since=now,
     )
@@ -441,7 +453,7 @@ def _accept_manual_availability(node: SwarmNode, cordon: Cordon) -> Change:
 def _uncordon(node: SwarmNode) -> Change:
     """Remove a node's cordon, and restore its availability."""
     labels = {name: value for name, value in node.labels.items() if name != CORDON_LABEL}
-    availability = drain_records.availability_without_cordon(node)
+    availability = availability_without_cordon(node)
     reason = f"give {node.name} its availability back: {availability}"
     return SetSwarmNode(node, availability, labels, reason)
 
@@ -450,21 +462,23 @@ def _write_cordon(node: SwarmNode, cordon: Cordon, reason: str) -> Change:
     return SetSwarmNode(node, cordon.availability, cordon.added_to(node.labels), reason)
 
 
-def _with_unmovable_services(drain: Drain, cordon: Cordon, *, is_swarm_stable: bool) -> Cordon:
+def _with_unmovable_services(
+    drain: moves.Drain, cordon: Cordon, *, is_swarm_stable: bool
+) -> Cordon:
     """Return the cordon with the services added whose move is given up."""
     unmovable = dict(cordon.unmovable)
     problem = cordon.problem
     for workload in drain.services_to_move:
         has_target = any(map(workload.may_run_on, drain.target_nodes))
         if is_swarm_stable and (workload.has_no_suitable_node or not has_target):
-            unmovable[workload.name] = NO_SUITABLE_NODE
+            unmovable[workload.name] = moves.NO_SUITABLE_NODE
         elif failure := _move_failure(drain, workload):
             unmovable[workload.name] = failure
             problem = problem or f"{workload.name} cannot move: {failure}"
     return replace(cordon, unmovable=unmovable, problem=problem)
 
 
-def _move_failure(drain: Drain, workload: Workload) -> str:
+def _move_failure(drain: moves.Drain, workload: Workload) -> str:
     """Return why a service's move has failed; "" as long as it may still succeed.
 
     A worker reads this, so it does not quote the Swarm's errors, which may have a password.
@@ -483,7 +497,7 @@ def _move_failure(drain: Drain, workload: Workload) -> str:
     return ""
 
 
-def _drain_status(drain: Drain, updated: Sequence[Workload]) -> DrainStatus | None:
+def _drain_status(drain: moves.Drain, updated: Sequence[Workload]) -> DrainStatus | None:
     """Return the progress of a drain; None before it has begun."""
     cordon, node = drain.cordon, drain.node
     if cordon is None:

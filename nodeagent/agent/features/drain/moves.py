@@ -16,18 +16,25 @@ from typing import Annotated
 from nodeagent.agent.converge.changes import Change
 from nodeagent.agent.converge.cluster_changes import DeleteKeys, UpdateRecord
 from nodeagent.agent.converge.plan import Plan, change, done
-from nodeagent.agent.features.drain import service_updates
-from nodeagent.agent.features.drain.service_updates import BALANCE, Workload
+from nodeagent.agent.features.drain.service_updates import (
+    BALANCE,
+    PORTS,
+    Workload,
+    follow_up,
+    is_moving_off,
+    plan_legacy_cleanup,
+    replace_tasks,
+)
 from nodeagent.core import json_records
 from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine.model import Entries, Entry
 from nodeagent.machine.swarm.nodes import SwarmNode
-from nodeagent.shared import disruption, swarm_nodes
-from nodeagent.shared.disruption import LocalData
-from nodeagent.shared.records import drain_records
+from nodeagent.shared import swarm_nodes
+from nodeagent.shared.disruption import ClusterView, LocalData, Objection, objection
 from nodeagent.shared.records.drain_records import (
     CORDON_LABEL,
     MOVE_TIMEOUT_S,
+    REBOOT,
     Cordon,
     DrainRequest,
 )
@@ -63,12 +70,12 @@ class Drain:
         return self.request is not None and self.request.is_forced
 
     @property
-    def objection(self) -> disruption.Objection | None:
+    def objection(self) -> Objection | None:
         """Why the node must not be drained now; None if it may, or is drained already."""
         if self.node.availability == "drain":
             return None
-        view = disruption.ClusterView(local_data=self.local_data)
-        return disruption.objection(view, self.node.name, "drain", is_forced=self.is_forced)
+        view = ClusterView(local_data=self.local_data)
+        return objection(view, self.node.name, "drain", is_forced=self.is_forced)
 
     @property
     def cause(self) -> str:
@@ -120,7 +127,7 @@ class Drain:
         """The services that have to move, or whose tasks are being replaced for this drain."""
         names = {workload.name for workload in self.services_to_move}
         for workload in self.workloads:
-            if service_updates.is_moving_off(workload, self.node.id) or self._is_moving(workload):
+            if is_moving_off(workload, self.node.id) or self._is_moving(workload):
                 names.add(workload.name)
         return [workload for workload in self.workloads if workload.name in names]
 
@@ -135,7 +142,7 @@ class Drain:
         assert self.cordon is not None
         if self.is_stopped:
             return self.cordon.original_availability
-        if self.cordon.reason != drain_records.REBOOT:
+        if self.cordon.reason != REBOOT:
             return "drain"
         if self.has_attachments:
             return self.cordon.original_availability
@@ -168,7 +175,7 @@ class Drain:
 
     def _stays_with_its_data(self, workload: Workload) -> bool:
         """Whether the node is only rebooted, and the service would start elsewhere without data."""
-        if self.cordon is None or self.cordon.reason != drain_records.REBOOT:
+        if self.cordon is None or self.cordon.reason != REBOOT:
             return False
         return any(each.service == workload.name for each in self.local_data)
 
@@ -206,8 +213,8 @@ def plan_service_updates(
     """Return the next update of one service, if it needs any."""
     is_move_wanted = _is_move_wanted(workload, drains, now)
     return (
-        service_updates.follow_up(keys, workload, is_move_wanted=is_move_wanted)
-        or service_updates.plan_legacy_cleanup(keys, workload, now)
+        follow_up(keys, workload, is_move_wanted=is_move_wanted)
+        or plan_legacy_cleanup(keys, workload, now)
         or _move_off_drained_nodes(keys, workload, drains, now)
     )
 
@@ -251,7 +258,7 @@ def _move_off_drained_nodes(
     names = ", ".join(sorted(drain.node.name for drain in leaving))
     causes = [drain.cause for drain in leaving]
     reason = f"move the tasks of {workload.name} off {names}"
-    return service_updates.replace_tasks(keys, workload, causes, now, reason)
+    return replace_tasks(keys, workload, causes, now, reason)
 
 
 def _is_move_wanted(workload: Workload, drains: Sequence[Drain], now: float) -> bool:
@@ -260,11 +267,11 @@ def _is_move_wanted(workload: Workload, drains: Sequence[Drain], now: float) -> 
     On a node that is drained by force, a new task that is merely slow is not cancelled.
     """
     record = workload.record
-    if record is None or service_updates.PORTS in record.causes:
+    if record is None or PORTS in record.causes:
         return True  # it is the owner's update, and ends as they have configured
     if workload.has_move_failed:
         return False
-    if service_updates.BALANCE in record.causes:
+    if BALANCE in record.causes:
         return not workload.has_no_suitable_node and abs(now - record.since) < MOVE_TIMEOUT_S
     for drain in drains:
         if drain.cordon is None or drain.is_stopped or not drain.has_moved(workload):
@@ -350,7 +357,7 @@ class Rebalancer:
             reason = f"spread the tasks of {workload.name}"
             return change(
                 self._write_record(record, f"record that {workload.name} is spread"),
-                *service_updates.replace_tasks(self.keys, workload, [BALANCE], self.now, reason),
+                *replace_tasks(self.keys, workload, [BALANCE], self.now, reason),
             )
         if tried != record.tried:
             return change(

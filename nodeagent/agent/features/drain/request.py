@@ -13,13 +13,14 @@ from nodeagent.core.frozen_dataclass import frozen_dataclass
 from nodeagent.machine import local_host, polling
 from nodeagent.machine.model import ABSENT, NODE_SERVICE, Op, short_hostname
 from nodeagent.machine.protocols import Host
-from nodeagent.shared.records import drain_records
 from nodeagent.shared.records.drain_records import (
     NO_RESPONSE_TIMEOUT_S,
+    SHUTDOWN_REASONS,
     STOP_OLD_TASKS_S,
     UNDRAIN_TIMEOUT_S,
     DrainRequest,
     DrainStatus,
+    supports_drains,
 )
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.spec.spec import Spec, load
@@ -47,10 +48,7 @@ class DrainClient:
             return False
         registered = self.host.consul.registrations(NODE_SERVICE)
         servers = [member for member in self.host.consul.members() if member.server]
-        return any(
-            each.alive and drain_records.supports_drains(registered.get(each.name))
-            for each in servers
-        )
+        return any(each.alive and supports_drains(registered.get(each.name)) for each in servers)
 
     def machine_id(self) -> str:
         """Return the node's id in Consul; "" if it is not alive in gossip."""
@@ -84,7 +82,7 @@ class DrainClient:
         """
         clock = self.host.clock
         last_response_s = clock.monotonic()
-        is_shutting_down = request.reason in drain_records.SHUTDOWN_REASONS
+        is_shutting_down = request.reason in SHUTDOWN_REASONS
         last = DrainStatus(request.id, "silent", "no server answers")
         timeout_s = request.timeout_s + STOP_OLD_TASKS_S
         for _ in polling.attempts(clock, interval_s=POLL_INTERVAL_S, timeout_s=timeout_s):

@@ -16,7 +16,6 @@ from nodeagent.agent.converge.changes import Change
 from nodeagent.agent.converge.cluster_changes import UpdateRecord, UpdateService
 from nodeagent.core import json_records, json_text
 from nodeagent.core.frozen_dataclass import frozen_dataclass
-from nodeagent.core.json_text import nested_object
 from nodeagent.machine.model import ABSENT, Entries, Entry, JsonObject
 from nodeagent.machine.swarm.nodes import SwarmNode, meets_constraints
 from nodeagent.machine.swarm.services import (
@@ -444,13 +443,13 @@ _OVERRIDDEN = {"Order": "start-first", "FailureAction": "pause"}  # in `UpdateCo
 
 
 def has_legacy_label(spec: JsonObject | None) -> bool:
-    return MOVE_LABEL in nested_object(spec or {}, "Labels")
+    return MOVE_LABEL in json_text.nested_object(spec or {}, "Labels")
 
 
 def _read_legacy_label(spec: JsonObject | None) -> JsonObject:
     """Return the label's JSON; an empty object if the label is missing or damaged."""
     try:
-        label = json_text.parse(nested_object(spec or {}, "Labels").get(MOVE_LABEL, ""))
+        label = json_text.parse(json_text.nested_object(spec or {}, "Labels").get(MOVE_LABEL, ""))
     except ValueError:
         return {}
     return label if isinstance(label, dict) else {}
@@ -465,15 +464,17 @@ def _owners_spec(spec: JsonObject) -> JsonObject:
     del spec["Labels"][MOVE_LABEL]
     if label.get("phase") not in ("moving", "stopping"):
         return spec
-    placement = nested_object(spec, "TaskTemplate", "Placement")
+    placement = json_text.nested_object(spec, "TaskTemplate", "Placement")
     added = label.get("constraints", ())
     constraints = [each for each in placement.get("Constraints", ()) if each not in added]
     _set_or_remove(placement, "Constraints", constraints or None)
     if placement.get("Platforms") == _NO_PLATFORM:
-        _set_or_remove(placement, "Platforms", nested_object(label, "placement").get("Platforms"))
+        _set_or_remove(
+            placement, "Platforms", json_text.nested_object(label, "placement").get("Platforms")
+        )
     if not placement and "placement" not in label:
         spec["TaskTemplate"].pop("Placement", None)
-    if _OVERRIDDEN.items() <= nested_object(spec, "UpdateConfig").items():
+    if _OVERRIDDEN.items() <= json_text.nested_object(spec, "UpdateConfig").items():
         _set_or_remove(spec, "UpdateConfig", label.get("update"))
     return spec
 
@@ -487,7 +488,7 @@ def _previous_spec(service: SwarmService) -> JsonObject | None:
         return previous
     for spec in (service.spec, service.previous):
         if has_legacy_label(spec):
-            return nested_object(_read_legacy_label(spec), "previous") or None
+            return json_text.nested_object(_read_legacy_label(spec), "previous") or None
     return previous
 
 

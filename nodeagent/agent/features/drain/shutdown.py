@@ -20,12 +20,15 @@ from nodeagent.machine.model import TerminationNotice
 from nodeagent.machine.network import downloads
 from nodeagent.machine.protocols import Host
 from nodeagent.machine.provider import TerminationNoticePoller
-from nodeagent.shared.records import drain_records
 from nodeagent.shared.records.drain_records import (
     GIVE_UP_S,
+    REBOOT,
+    SHUTDOWN,
     SHUTDOWN_MOVE_TIMEOUT_S,
+    SHUTDOWN_REASONS,
     STOP_CONTAINERS_S,
     STOP_OLD_TASKS_S,
+    TERMINATION_NOTICE,
     DrainRequest,
 )
 from nodeagent.spec.spec import NodeSpec
@@ -131,15 +134,9 @@ class ShutdownDrain:
             if notice.reason:
                 # At each poll: a machine for a warm pool gets its notice before it has joined.
                 is_own = request is not None and request.machine_id == client.machine_id()
-                if (
-                    request is None
-                    or not is_own
-                    or request.reason not in drain_records.SHUTDOWN_REASONS
-                ):
-                    request_shutdown_drain(
-                        client, drain_records.TERMINATION_NOTICE, notice.deadline
-                    )
-            elif request and request.reason == drain_records.TERMINATION_NOTICE:
+                if request is None or not is_own or request.reason not in SHUTDOWN_REASONS:
+                    request_shutdown_drain(client, TERMINATION_NOTICE, notice.deadline)
+            elif request and request.reason == TERMINATION_NOTICE:
                 log.info("the provider has withdrawn its termination notice")
                 client.cancel_request()
             self._notice_reason = notice.reason
@@ -160,13 +157,13 @@ def request_shutdown_drain(
     if host.files.exists(paths.PAUSED) or not host.systemd.unit(paths.ENGINE_UNIT).is_active:
         return None
     has_tasks = host.engine.has_tasks()
-    is_leaving_for_good = client.spec.is_disposable and reason != drain_records.REBOOT
+    is_leaving_for_good = client.spec.is_disposable and reason != REBOOT
     if not (has_tasks or is_leaving_for_good) or not client.is_drain_supported():
         return None
     request = client.current_request()
     has_own_request = request is not None and request.machine_id == client.machine_id()
     if not has_own_request or (
-        is_leaving_for_good and request and request.reason not in drain_records.SHUTDOWN_REASONS
+        is_leaving_for_good and request and request.reason not in SHUTDOWN_REASONS
     ):
         host.files.write(paths.DRAINED_AT_SHUTDOWN, host.files.read(paths.BOOT_ID) or "", 0o600)
         left_s = deadline - host.clock.now() - STOP_CONTAINERS_S - GIVE_UP_S
@@ -184,7 +181,7 @@ def drain_at_shutdown(say: ReportProgress, *, is_reboot: bool) -> None:
         say(f"the provider takes this machine away: {termination.reason}")
         left_s = termination.deadline - drainer.host.clock.now() - STOP_CONTAINERS_S
         _exit_after(left_s, say)
-    reason = drain_records.REBOOT if is_reboot else drain_records.SHUTDOWN
+    reason = REBOOT if is_reboot else SHUTDOWN
     request = request_shutdown_drain(drainer, reason, termination.deadline)
     if request is not None:
         say(drainer.wait_for_drain(request, say).message)

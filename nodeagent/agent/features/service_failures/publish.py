@@ -19,7 +19,6 @@ import re
 from collections.abc import Collection, Hashable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
-from nodeagent.agent.features.service_failures import tasks
 from nodeagent.agent.features.service_failures.records import (
     MAX_EXAMINED,
     MAX_REQUESTS,
@@ -35,6 +34,11 @@ from nodeagent.agent.features.service_failures.records import (
 )
 from nodeagent.agent.features.service_failures.tasks import (
     SwarmIndex,
+    is_settled,
+    is_suspect,
+    list_services,
+    read_swarm_state,
+    select_suspects,
     unresolved_failures,
     waits_for_next_period,
 )
@@ -98,8 +102,8 @@ class FailurePublisher:
         entry = entries.get(keys.service_failures, ABSENT)
         before = FailureRecord.parse(entry.value)
         self._note_record(before, entry.index)
-        services = tasks.list_services(self.host.engine.query)
-        suspects = tasks.select_suspects(services, before.service_names)
+        services = list_services(self.host.engine.query)
+        suspects = select_suspects(services, before.service_names)
         reports = self._read_reports(keys, before)
         inputs = ([_progress(service) for service in suspects], set(reports))
         now = self.host.clock.monotonic()
@@ -139,8 +143,8 @@ class FailurePublisher:
         record = FailureRecord.parse(self.host.consul.get(key).get(key, ABSENT).value)
         if not record.is_expired(self.host.clock.now()):
             return record.failures
-        services = tasks.list_services(self.host.engine.query)
-        suspects = tasks.select_suspects(services, record.service_names)
+        services = list_services(self.host.engine.query)
+        suspects = select_suspects(services, record.service_names)
         return (self._make_record(services, suspects, record, {}) or record).failures
 
     def _note_record(self, record: FailureRecord, index: int) -> None:
@@ -154,12 +158,12 @@ class FailurePublisher:
     def _is_at_rest(self, suspects: Sequence[SwarmService], record: FailureRecord) -> bool:
         """Whether the suspects have long been healthy. A global service is always a suspect."""
         is_quiet = self._read_at - self._news_at > MAX_INTERVAL_S
-        return is_quiet and not record.failures and all(map(tasks.is_settled, suspects))
+        return is_quiet and not record.failures and all(map(is_settled, suspects))
 
     def _read_due_at(self, suspects: Sequence[SwarmService]) -> float:
         """Return when the tasks are to be read again."""
         limit_s = MAX_INTERVAL_AFTER_EVENT_S if self._has_unread_event else MAX_INTERVAL_S
-        if not all(map(tasks.is_suspect, suspects)):
+        if not all(map(is_suspect, suspects)):
             limit_s = MAX_INTERVAL_IF_RUNNING_S
         interval_s = min(_backoff_s(self._read_at - self._news_at), limit_s)
         return min(self._read_at + interval_s, self._explain_due_at)
@@ -196,7 +200,7 @@ class FailurePublisher:
         unhealthy: list[SwarmService] = []
         if suspects:
             query, now = self.host.engine.query, self.host.clock.now()
-            swarm = SwarmIndex(tasks.read_swarm_state(query, services, suspects, now))
+            swarm = SwarmIndex(read_swarm_state(query, services, suspects, now))
             unhealthy = [
                 service
                 for service in suspects
@@ -326,7 +330,7 @@ def _list_symptoms(swarm: SwarmIndex, services: Sequence[SwarmService]) -> set[H
             ended = unresolved_failures(service, slot, swarm.now)
             troubles.add(min(len(ended), LOOP_LENGTH) or slot[-1].error)
             symptoms.update(failure_signature(task) for task in slot if task.has_ended)
-        has_recovered = tasks.is_settled(service) and troubles == {""}
+        has_recovered = is_settled(service) and troubles == {""}
         symptoms.add((service.id, service.version, service.update_state, has_recovered))
         symptoms.add((service.id, frozenset(troubles)))
     return symptoms

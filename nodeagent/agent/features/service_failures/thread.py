@@ -98,9 +98,11 @@ class FailuresThread:
         try:
             node = short_hostname(self.host.network.hostname())
             if self.host.consul.get(keys.diagnosis_request(node)):
-                from nodeagent.agent.features.service_failures import answers
+                from nodeagent.agent.features.service_failures.answers import (
+                    answer_diagnosis_request,
+                )
 
-                answers.answer_diagnosis_request(self.host, keys, node)
+                answer_diagnosis_request(self.host, keys, node)
             if self._reporter is None:
                 if not self.host.consul.get(keys.service_failures, keys.task_reports(node)):
                     return math.inf

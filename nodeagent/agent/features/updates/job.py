@@ -13,7 +13,6 @@ from dataclasses import dataclass, replace
 
 from nodeagent import __version__
 from nodeagent.agent.converge.changes import fetch_from_servers
-from nodeagent.agent.features.updates import due as due_updates
 from nodeagent.agent.features.updates.due import (
     DuePackages,
     DueUpdates,
@@ -21,6 +20,7 @@ from nodeagent.agent.features.updates.due import (
     is_engine_outdated,
     newer_consul,
     numbers_of_release,
+    select_upgrades,
 )
 from nodeagent.agent.steps import consul_config
 from nodeagent.agent.steps.consul_binary import PullArchive
@@ -98,7 +98,7 @@ class UpdateJob:
         packages = DuePackages()
         restarts_engine = False
         if "security" in wanted or "engine" in wanted:
-            packages = due_updates.select_upgrades(self.spec.updates, self.updater)
+            packages = select_upgrades(self.spec.updates, self.updater)
             self.updater.fetch(packages.upgrades)
             restarts_engine = is_engine_outdated(self.host, self.updater)
         return DueUpdates(
@@ -204,7 +204,7 @@ class UpdateJob:
         """Return an error text if packages are still due, so that they are not tried for ever."""
         if not due.packages:
             return ""
-        still_due = due_updates.select_upgrades(self.spec.updates, self.updater)
+        still_due = select_upgrades(self.spec.updates, self.updater)
         left = {upgrade.name for upgrade in still_due.upgrades}
         names = [package.name for package in due.packages if package.name in left]
         return f"apt-get has left {', '.join(names)} as it was" if names else ""
