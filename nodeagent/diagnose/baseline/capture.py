@@ -10,7 +10,6 @@ from functools import partial
 
 from nodeagent.core import json_text, paths
 from nodeagent.core.errors import HostError
-from nodeagent.core.json_text import nested_object
 from nodeagent.core.redaction import redact
 from nodeagent.diagnose.baseline import changes
 from nodeagent.diagnose.baseline.snapshots import (
@@ -24,7 +23,7 @@ from nodeagent.diagnose.baseline.snapshots import (
 from nodeagent.diagnose.collect import Context
 from nodeagent.diagnose.engine.data_root import data_root, read_containers
 from nodeagent.diagnose.engine.facts import query_engine
-from nodeagent.diagnose.network import rules as network_rules
+from nodeagent.diagnose.network import rules
 from nodeagent.machine.linux import proc
 from nodeagent.machine.swarm.nodes import SwarmNode
 from nodeagent.machine.swarm.services import SwarmService, TaskTemplate
@@ -394,9 +393,9 @@ def capture_iptables(context: Context) -> Items:
     bridge = "|".join(("docker0", "docker_gwbridge", "br-[0-9a-f]{12}", *map(re.escape, names)))
     engine_rule = re.compile("|".join(_ENGINE_RULES).replace("BRIDGE", f"(?:{bridge})"))
     items: Items = {}
-    default, *legacy = network_rules.ipv4_programs(context)
+    default, *legacy = rules.ipv4_programs(context)
     for program in (default, "ip6tables", *legacy):
-        for table, lines in network_rules.iptables_tables(context, program).items():
+        for table, lines in rules.iptables_tables(context, program).items():
             _add_table(items, f"{program} -t {table}", lines, engine_rule)
     return items
 
@@ -422,14 +421,14 @@ def _capture_nftables(context: Context) -> Items:
     """
     has_nft = context.probes.glob("/usr/*bin/nft")
     listing = ("nft", "--handle", "--stateless", "--terse", "list", "ruleset")
-    rules = context.probes.run(*listing) if has_nft else ""
+    ruleset = context.probes.run(*listing) if has_nft else ""
     items = {}
     table = chain = ""
-    for line in rules.splitlines()[: MAX_ITEMS * 5]:
+    for line in ruleset.splitlines()[: MAX_ITEMS * 5]:
         text, _, handle = line.strip().partition(" # handle ")
         if line.startswith("table "):
             table = " ".join(text.split()[1:3])
-        if not network_rules.is_third_party_table(table) or text.startswith("#"):
+        if not rules.is_third_party_table(table) or text.startswith("#"):
             continue
         if line.startswith("table "):
             items[f"table {table}"] = Item()
@@ -531,7 +530,7 @@ def capture_maintenance(context: Context) -> Items:
     for path, file in context.files(f"{paths.CONSUL_DATA}/checks/*").items():
         if file.is_directory:
             continue
-        check = nested_object(json_text.parse(context.probes.read(path) or "{}"), "Check")
+        check = json_text.nested_object(json_text.parse(context.probes.read(path) or "{}"), "Check")
         check_id = check.get("CheckID", "")
         item = Item(check.get("Notes", ""), file.mtime_s)
         if check_id == _NODE_MAINTENANCE:

@@ -18,8 +18,8 @@ from nodeagent.core.redaction import redact, shorten
 from nodeagent.diagnose.baseline.snapshots import (
     EMPTY_TEXT,
     ENGINE_BRIDGE,
-    Difference,
     Item,
+    ItemDifference,
     Snapshot,
     SnapshotHistory,
     compare,
@@ -70,7 +70,7 @@ def recorded_changes(history: SnapshotHistory) -> list[ReportedChange]:
     return changes
 
 
-def report_difference(difference: Difference, seen_at: float) -> ReportedChange:
+def report_difference(difference: ItemDifference, seen_at: float) -> ReportedChange:
     """Describe a difference that was first seen at `seen_at` (0: now)."""
     made_at = difference.after.at if difference.after else 0.0
     return {
@@ -84,7 +84,7 @@ def report_difference(difference: Difference, seen_at: float) -> ReportedChange:
     }
 
 
-def _is_harmless(difference: Difference) -> bool:
+def _is_harmless(difference: ItemDifference) -> bool:
     subject, name, before, after = difference
     if subject in ("iptables", "nft"):
         text = f"{name} {after.value if after else ''}"
@@ -111,7 +111,7 @@ _SUBJECT_TITLES = {
 }
 
 
-def describe_change(difference: Difference) -> str:
+def describe_change(difference: ItemDifference) -> str:
     """Return `mount /data is gone: it was /dev/sdb ext4 rw`, and the like."""
     subject, name, before, after = difference
     title = f"{_SUBJECT_TITLES.get(subject, subject)} {name}".strip()
@@ -202,7 +202,7 @@ def topic_of_name(path: str) -> str:
     )
 
 
-def _topic_of_difference(difference: Difference) -> str:
+def _topic_of_difference(difference: ItemDifference) -> str:
     """Return the topic of a difference; "" where it has none."""
     subject, name, _, _ = difference
     if subject == "sysctl":
@@ -313,7 +313,7 @@ def _is_comparable(subject: str, name: str, item: Item) -> bool:
         ):
             return False
     if subject in _COMPARED_IF_IN_TOPIC:
-        return bool(_topic_of_difference(Difference(subject, name, None, item)))
+        return bool(_topic_of_difference(ItemDifference(subject, name, None, item)))
     return not ENGINE_BRIDGE.search(name)
 
 

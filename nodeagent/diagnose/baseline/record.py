@@ -10,9 +10,7 @@ from typing import Any
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError, RefusedError, UsageError
 from nodeagent.core.quantities import DAY_S
-from nodeagent.diagnose.baseline import baseline as node_baseline
-from nodeagent.diagnose.baseline import changes
-from nodeagent.diagnose.baseline.changes import BaselineDigest, ReportedChange
+from nodeagent.diagnose.baseline import baseline, changes
 from nodeagent.diagnose.baseline.snapshots import EMPTY_TEXT, Snapshot, SnapshotHistory, compare
 from nodeagent.diagnose.collect import Comparison, Context
 from nodeagent.diagnose.steps import query_step_states
@@ -39,8 +37,8 @@ def record_snapshot(context: Context, host: Host) -> Verdict | None:
     Returns None if the checks were skipped, because the node still matches a baseline that is less
     than a day old. Raises HostError if the history cannot be written.
     """
-    history = context.cached(node_baseline.load_history)
-    snapshot = context.cached(node_baseline.current_snapshot)
+    history = context.cached(baseline.load_history)
+    snapshot = context.cached(baseline.current_snapshot)
     now = history.next_snapshot_time(host.clock.now())
     matches_baseline = history.healthy_at and not compare(
         history.as_of(history.healthy_at), snapshot
@@ -52,7 +50,7 @@ def record_snapshot(context: Context, host: Host) -> Verdict | None:
         if is_healthy_verdict(verdict):
             history = replace(history, healthy_at=now, passed_probes=passed_probes)
         history = history.with_snapshot(snapshot, now)
-        if history != context.cached(node_baseline.load_history):
+        if history != context.cached(baseline.load_history):
             host.files.write(paths.SNAPSHOTS, history.dump(), 0o600)
     if context.spec is not None:
         with contextlib.suppress(HostError):  # the next run tries again
@@ -75,7 +73,7 @@ def _run_checks(context: Context) -> tuple[Verdict, tuple[str, ...]]:
     facts = diagnose.collect_facts(context)
     passed_probes: list[str] = []
     for source in checks.BASELINE_PROBES:
-        passed_probes += (facts.known(source) or node_baseline.NO_RESULTS)["worked"]
+        passed_probes += (facts.known(source) or baseline.NO_RESULTS)["worked"]
     own_facts = diagnose.without_failures_elsewhere(facts)
     return diagnose.diagnose(own_facts), tuple(passed_probes)
 
@@ -99,11 +97,11 @@ def _publish(spec: Spec, host: Host, history: SnapshotHistory, *, is_healthy: bo
         _forward_offered_digests(host, keys)
         _rewrite_workers_digest(host, keys)
     role_key = keys.peer_digest(spec.role)
-    digest = BaselineDigest.parse(host.consul.get(role_key).get(role_key, ABSENT).value)
+    digest = changes.BaselineDigest.parse(host.consul.get(role_key).get(role_key, ABSENT).value)
     now = host.clock.now()
     if not is_healthy or (digest is not None and abs(now - digest.at) < MAX_AGE_S):
         return
-    own_digest = BaselineDigest(node, now, history.latest, history.passed_probes).dump()
+    own_digest = changes.BaselineDigest(node, now, history.latest, history.passed_probes).dump()
     if spec.is_server:
         host.consul.transact(Op("set", role_key, own_digest))
         return
@@ -119,7 +117,7 @@ def _forward_offered_digests(host: Host, keys: KvKeys) -> None:
         if key != keys.offered_digest(node):
             continue
         writes = [Op("delete", key)]
-        digest = BaselineDigest.parse(entry.value)
+        digest = changes.BaselineDigest.parse(entry.value)
         if digest is not None:
             packed = replace(digest, node=node, at=host.clock.now()).dump()
             writes.append(Op("set", keys.peer_digest("worker"), packed))
@@ -130,7 +128,7 @@ def _rewrite_workers_digest(host: Host, keys: KvKeys) -> None:
     """Take out of the workers' digest what only an earlier release would have published."""
     key = keys.peer_digest("worker")
     entry = host.consul.get(key).get(key, ABSENT)
-    digest = BaselineDigest.parse(entry.value)
+    digest = changes.BaselineDigest.parse(entry.value)
     if digest is not None and digest.dump() != entry.value:
         host.consul.transact(Op("cas", key, digest.dump(), index=entry.index))
 
@@ -164,22 +162,22 @@ def record_under_lock(*, ignores_baseline: bool) -> Verdict | None:
 
 def local_changes(context: Context, since: float | None) -> NodeChanges:
     """Return how this node differs from its baseline or a peer's, or its changes since a time."""
-    history = context.cached(node_baseline.load_history)
-    baseline = context.cached(node_baseline.find_baseline)
+    history = context.cached(baseline.load_history)
+    reference = context.cached(baseline.find_baseline)
     node = short_hostname(context.probes.hostname())
     result = NodeChanges(
-        node=node, compared_with="well", sibling="", since=baseline.at, changes=[], left_out=0
+        node=node, compared_with="well", sibling="", since=reference.at, changes=[], left_out=0
     )
-    listed: list[ReportedChange] = []
-    if baseline.peer and (context.comparison.peer or not since):
-        result.update({"compared_with": "sibling", "sibling": baseline.peer})
-        listed = node_baseline.CHANGES.read(context)["since"]
+    listed: list[changes.ReportedChange] = []
+    if reference.peer and (context.comparison.peer or not since):
+        result.update({"compared_with": "sibling", "sibling": reference.peer})
+        listed = baseline.CHANGES.read(context)["since"]
     elif history.latest:
-        current = context.cached(node_baseline.current_snapshot)
-        if since or not baseline.at:
+        current = context.cached(baseline.current_snapshot)
+        if since or not reference.at:
             result.update({"compared_with": "time", "since": max(since or 0, history.first_at)})
         if result["compared_with"] == "well":
-            listed = changes.changes_since(history, baseline.at, current)
+            listed = changes.changes_since(history, reference.at, current)
         else:
             listed = [
                 each for each in changes.recorded_changes(history) if each["at"] >= result["since"]

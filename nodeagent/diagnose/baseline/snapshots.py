@@ -36,7 +36,7 @@ Items = dict[str, Item]  # by name
 Snapshot = dict[str, Items]
 
 
-class Difference(NamedTuple):
+class ItemDifference(NamedTuple):
     """An item that differs between two snapshots; None on the side that lacks it."""
 
     subject: str
@@ -45,24 +45,24 @@ class Difference(NamedTuple):
     after: Item | None
 
 
-def compare(before: Snapshot, after: Snapshot) -> list[Difference]:
+def compare(before: Snapshot, after: Snapshot) -> list[ItemDifference]:
     """Return what differs, in the subjects that both snapshots have."""
-    differences: list[Difference] = []
+    differences: list[ItemDifference] = []
     for subject in after:
         if subject in before:
             differences += _compare_items(subject, before[subject], after[subject])
     return differences
 
 
-def _compare_items(subject: str, before: Items, after: Items) -> Iterator[Difference]:
+def _compare_items(subject: str, before: Items, after: Items) -> Iterator[ItemDifference]:
     for name in {**before, **after}:
         old = before.get(name)
         new = after.get(name)
         if old is None or new is None or old.value != new.value:
-            yield Difference(subject, name, old, new)
+            yield ItemDifference(subject, name, old, new)
 
 
-def without_implied(differences: list[Difference]) -> list[Difference]:
+def without_implied(differences: list[ItemDifference]) -> list[ItemDifference]:
     """Return the differences without those that merely follow from another one.
 
     Left out are the address and route of an Engine network that was created or removed; the
@@ -109,7 +109,7 @@ class HistoryEntry(NamedTuple):
     """How one snapshot differs from the one before it."""
 
     at: float  # when it was taken, in s since 1970
-    differences: list[Difference]
+    differences: list[ItemDifference]
 
 
 @frozen_dataclass(kw_only=True)
@@ -214,7 +214,7 @@ def _parse_entry(fields: Any) -> HistoryEntry:
     differences = []
     for subject, name, before, after in stored_differences:
         old, new = (None if item is None else _parse_item(item) for item in (before, after))
-        differences.append(Difference(str(subject), str(name), old, new))
+        differences.append(ItemDifference(str(subject), str(name), old, new))
     return HistoryEntry(json_text.valid_seconds(at), differences)
 
 

@@ -43,7 +43,7 @@ from nodeagent.diagnose.consul.facts import (
 )
 from nodeagent.diagnose.engine.data_root import ingress_addresses
 from nodeagent.diagnose.engine.facts import try_engine_query
-from nodeagent.diagnose.network import rules as network_rules
+from nodeagent.diagnose.network import rules
 from nodeagent.diagnose.steps import find_step, is_step_pending, step_finding, wake_agent_command
 from nodeagent.diagnose.units.facts import ProcessFacts
 from nodeagent.machine.consul import responses
@@ -218,11 +218,11 @@ def _read_ingress(context: Context) -> dict[str, str]:
     know the names.
     """
     try:
-        rules = "\n".join(network_rules.iptables_tables(context).get("nat", ()))
+        nat_rules = "\n".join(rules.iptables_tables(context).get("nat", ()))
     except HostError:
         return {}
     names: dict[str, str] = {}
-    for port, address in _DNAT_RULE.findall(rules):
+    for port, address in _DNAT_RULE.findall(nat_rules):
         if int(port) in PORTS and address in context.cached(ingress_addresses):
             names[port] = ""
     if not names:

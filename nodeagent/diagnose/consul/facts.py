@@ -16,7 +16,6 @@ from nodeagent.agent.steps import voters
 from nodeagent.agent.steps.consul_config import CONTAINER, SYSTEM_DOCKER_COMMAND
 from nodeagent.core import json_text, paths, port_numbers
 from nodeagent.core.errors import HostError
-from nodeagent.core.json_text import nested_object
 from nodeagent.core.redaction import shorten
 from nodeagent.diagnose.collect import (
     CLOCK,
@@ -29,9 +28,7 @@ from nodeagent.diagnose.collect import (
 from nodeagent.diagnose.steps import find_step, step_finding
 from nodeagent.diagnose.units.facts import ProcessFacts, read_process
 from nodeagent.machine.consul import responses
-from nodeagent.machine.consul.responses import is_consul_page
-from nodeagent.machine.docker import stored_containers
-from nodeagent.machine.docker.stored_containers import LogRecord, parse_record
+from nodeagent.machine.docker.stored_containers import LogRecord, parse_record, read_all
 from nodeagent.machine.docker.timestamps import parse_timestamp
 from nodeagent.machine.model import (
     CONTAINER_ID_PREFIX,
@@ -218,14 +215,14 @@ def _http_listener(context: Context) -> ProcessFacts:
 
 
 def _parse_agent_self(agent_self: JsonObject) -> ConsulSelfFacts:
-    config = nested_object(agent_self, "Config")
+    config = json_text.nested_object(agent_self, "Config")
     servers = responses.raft_servers(responses.raft_stats(agent_self))
     return {
         "datacenter": config.get("Datacenter", ""),
         "node_name": config.get("NodeName", ""),
         "server": bool(config.get("Server")),
-        "address": nested_object(agent_self, "Member").get("Addr", ""),
-        "expect": nested_object(agent_self, "DebugConfig").get("BootstrapExpect", 0),
+        "address": json_text.nested_object(agent_self, "Member").get("Addr", ""),
+        "expect": json_text.nested_object(agent_self, "DebugConfig").get("BootstrapExpect", 0),
         "raft": [
             RaftServerFacts(id=server.id, address=server.address, is_voter=server.is_voter)
             for server in servers
@@ -235,7 +232,7 @@ def _parse_agent_self(agent_self: JsonObject) -> ConsulSelfFacts:
 
 def _parse_member(entry: JsonObject) -> MemberFacts:
     member = responses.parse_member(entry)
-    tags = nested_object(entry, "Tags")
+    tags = json_text.nested_object(entry, "Tags")
     return {
         "name": member.name,
         "address": member.address,
@@ -293,7 +290,7 @@ def _own_service_checks(services: JsonObject, checks: JsonObject) -> dict[str, d
 
 def _parse_node(entry: JsonObject) -> dict[str, str]:
     """Return a node of the catalog, with the cluster and version that its agent has registered."""
-    meta = nested_object(entry, "ServiceMeta")
+    meta = json_text.nested_object(entry, "ServiceMeta")
     return {
         "name": entry["Node"],
         "cluster": meta.get("cluster", ""),
@@ -364,7 +361,7 @@ def query_consul(
             page = context.probes.get(f"{HTTP}/").body
         except HostError as error:
             return None, error.cause
-        if not is_consul_page(str(page)):
+        if not responses.is_consul_page(str(page)):
             return None, "not Consul"
         context.has_seen_consul = True
     secret = str(context.cached(_read_tokens).get(token) or "")
@@ -578,9 +575,7 @@ def _container_log(context: Context) -> ConsulLog:
 
     The file itself is read, so that there is a log when that Engine does not answer.
     """
-    for container in stored_containers.read_all(
-        context.probes, str(paths.SYSTEM_CONTAINERS.parent)
-    ):
+    for container in read_all(context.probes, str(paths.SYSTEM_CONTAINERS.parent)):
         if container["name"] == "consul":
             path = f"{paths.SYSTEM_CONTAINERS}/{container['id']}/{container['id']}-json.log"
             records = map(parse_record, (context.probes.tail(path, 2**18) or "").splitlines())

@@ -49,13 +49,13 @@ from nodeagent.diagnose.steps import StepFilter, find_step, step_findings
 from nodeagent.machine.model import JsonObject
 from nodeagent.shared.findings import Check, Facts, Finding, failure, warning
 from nodeagent.shared.fixes import Fixes, safe
-from nodeagent.spec import daemon_json, engine_options, start_failures
-from nodeagent.spec.daemon_json import Options
+from nodeagent.spec import daemon_json, start_failures
 from nodeagent.spec.engine_options import (
     FLAT_OPTIONS,
     REMOVED_IN,
     TYPE_BY_KEY,
     closest_match,
+    first_problem,
 )
 
 # -- Checks that daemon.json can be read, and is JSON that this Engine accepts.
@@ -199,7 +199,7 @@ def _has_value(message: str, value: Any) -> bool:
     return any(isinstance(each, str) and len(each) > 3 and each in message for each in entries)
 
 
-def _mentioned_options(message: str, options: Options) -> Iterator[str]:
+def _mentioned_options(message: str, options: daemon_json.Options) -> Iterator[str]:
     """Yield as evidence the options whose key or value dockerd's message has."""
     for key, value in _options_by_flag_name(options):
         has_key = re.search(rf"(?<![\w-]){re.escape(key)}(?![\w-])", message)
@@ -214,9 +214,7 @@ def _foreseen_problems(facts: Facts) -> Iterator[tuple[str, str]]:
     options = daemon_json_options(facts)
     if validation_error(facts) is None:
         problems = {
-            key: engine_options.first_problem({key: value})
-            for key, value in options.items()
-            if value is not None
+            key: first_problem({key: value}) for key, value in options.items() if value is not None
         }
         for key, problem in problems.items():
             if problem:
@@ -233,7 +231,7 @@ def _foreseen_problems(facts: Facts) -> Iterator[tuple[str, str]]:
         yield LOG_OPTIONS if key.startswith("log-") else VALUE, problem
 
 
-def _options_by_flag_name(options: Options) -> Iterator[tuple[str, Any]]:
+def _options_by_flag_name(options: daemon_json.Options) -> Iterator[tuple[str, Any]]:
     """Yield keys and values as the Engine compares them with its flags.
 
     For example, `proxies: {http-proxy: …}` corresponds to the flag --http-proxy.

@@ -10,14 +10,12 @@ from nodeagent.agent.steps.swarm_mode import SWARM_STATE
 from nodeagent.core import json_text, paths
 from nodeagent.core.errors import CommandFailed, HostError
 from nodeagent.diagnose.collect import Context, FactSource
-from nodeagent.machine.docker import stored_containers
 from nodeagent.machine.docker.containers import CONFIG_FILE
-from nodeagent.machine.docker.stored_containers import StoredContainer
+from nodeagent.machine.docker.stored_containers import StoredContainer, read_all
 from nodeagent.machine.linux.proc import mounted_at_boot, parse_mount_table
 from nodeagent.machine.model import CommandWord
 from nodeagent.machine.probes.protocol import PROBE_LABEL
-from nodeagent.spec import daemon_json as spec_daemon_json
-from nodeagent.spec.daemon_json import DEFAULT_DATA_ROOT
+from nodeagent.spec import daemon_json
 
 # -- Finds the Engine's data-root and counts what is in it, which works while the Engine is down.
 
@@ -33,8 +31,8 @@ def data_root(context: Context) -> str:
         unit = context.units.get(paths.ENGINE_UNIT, {})
         start = unit.get("ExecStart", "")
     command = [CommandWord(word.rstrip(";"), source_file="") for word in start.split()]
-    daemon_json = context.read_text(paths.DAEMON_JSON)
-    root = spec_daemon_json.data_root(daemon_json, command)
+    options_text = context.read_text(paths.DAEMON_JSON)
+    root = daemon_json.data_root(options_text, command)
     return str(root)
 
 
@@ -64,9 +62,11 @@ def _inspect_data_root(context: Context) -> DataRoot:
         link = context.probes.run("readlink", "-m", root).strip()
     default_images: dict[str, int] = {}
     default_containers = 0
-    if root != str(DEFAULT_DATA_ROOT):
-        default_images = _count_images(context, str(DEFAULT_DATA_ROOT))
-        default_containers = len(context.probes.glob(f"{DEFAULT_DATA_ROOT}/containers/*"))
+    if root != str(daemon_json.DEFAULT_DATA_ROOT):
+        default_images = _count_images(context, str(daemon_json.DEFAULT_DATA_ROOT))
+        default_containers = len(
+            context.probes.glob(f"{daemon_json.DEFAULT_DATA_ROOT}/containers/*")
+        )
     return {
         "path": root,
         "is_there": is_there,
@@ -120,7 +120,7 @@ def read_containers(context: Context) -> list[StoredContainer]:
     """Return all containers that the Engine has files of; use it with `Context.cached`."""
     if not context.probes.is_root():
         raise PermissionError(1, "", f"{data_root(context)}/containers")
-    return stored_containers.read_all(context.probes, data_root(context))
+    return read_all(context.probes, data_root(context))
 
 
 def running_containers(context: Context) -> list[StoredContainer]:

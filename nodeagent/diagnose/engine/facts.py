@@ -22,7 +22,6 @@ from nodeagent.core.json_text import nested_object
 from nodeagent.core.redaction import redact_options, shorten
 from nodeagent.diagnose.collect import CLOCK, UNITS, Context, FactSource, since_boot_s
 from nodeagent.machine.docker import dockerd
-from nodeagent.machine.docker.dockerd import VALIDATE_SINCE, Dockerd, major_minor
 from nodeagent.machine.docker.timestamps import parse_timestamp
 from nodeagent.machine.model import CommandWord, JsonObject, effective_options
 from nodeagent.machine.systemd import PROPERTIES, parse_exec_start, parse_properties
@@ -34,7 +33,7 @@ from nodeagent.spec.daemon_json import EngineOptionsRecord, Options
 # -- Reads how systemd starts docker.service: the flags of dockerd, its drop-ins, and its state.
 
 
-class DockerdFlag(TypedDict):
+class DockerdFlagFacts(TypedDict):
     """An option on the Engine's command line."""
 
     values: list[str]
@@ -44,7 +43,7 @@ class DockerdFlag(TypedDict):
 class EngineService(TypedDict):
     """How systemd starts the Engine."""
 
-    flags: dict[str, DockerdFlag]  # by their names in daemon.json
+    flags: dict[str, DockerdFlagFacts]  # by their names in daemon.json
     drop_ins: list[str]
     environment_files: list[str]
     containerd: str  # the socket that it is configured to use; "" for none
@@ -68,7 +67,7 @@ def _engine_service(context: Context) -> EngineService:
     command, drop_ins, environment_files = _show_unit(context)
     flags = {}
     for key, flag in daemon_json.parse_flags(command).items():
-        flags[key] = DockerdFlag(
+        flags[key] = DockerdFlagFacts(
             values=redact_options(list(flag.values), key), place=flag.source_file
         )
     containerd = ""
@@ -114,7 +113,7 @@ def unit_event_time(facts: Facts, event: str = "ExecMainStart") -> float:
     return float(booted + event_s)
 
 
-def dockerd_flags_by_name(facts: Facts) -> dict[str, DockerdFlag]:
+def dockerd_flags_by_name(facts: Facts) -> dict[str, DockerdFlagFacts]:
     """Return the options on the Engine's command line; {} where they are not known."""
     service = facts.known(ENGINE_SERVICE)
     return service["flags"] if service else {}
@@ -323,7 +322,7 @@ def _dockerd_program(context: Context) -> DockerdProgram:
     has_consul = None
     names_store = daemon_json.has_cluster_store(context.read_text(paths.DAEMON_JSON))
     if names_store and not context.is_active(paths.ENGINE_UNIT):
-        has_consul = Dockerd().has_consul()
+        has_consul = dockerd.Dockerd().has_consul()
     refusal = _validation_error(context, program, version)
     return {"version": version, "has_consul": has_consul, "refusal": refusal}
 
@@ -336,7 +335,7 @@ def _validation_error(context: Context, program: Path, version: str) -> str | No
     """
     if not context.exists(paths.DAEMON_JSON) or not context.probes.is_root():
         return None
-    if not version or major_minor(version) < VALIDATE_SINCE:
+    if not version or dockerd.major_minor(version) < dockerd.VALIDATE_SINCE:
         return None
     if _runs_with_current_file(context):
         return ""
@@ -380,7 +379,7 @@ def installed_version(facts: Facts) -> str:
 
 def installed_version_number(facts: Facts) -> tuple[int, ...]:
     """Return (major, minor) of the installed program."""
-    return major_minor(installed_version(facts))
+    return dockerd.major_minor(installed_version(facts))
 
 
 def validation_error(facts: Facts) -> str | None:

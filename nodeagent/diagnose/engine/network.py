@@ -26,8 +26,8 @@ from nodeagent.diagnose.engine.facts import (
     running_info,
     try_engine_query,
 )
-from nodeagent.diagnose.network import rules as network_rules
 from nodeagent.diagnose.network.address import BRIDGE_NAMES, INTERFACES
+from nodeagent.diagnose.network.rules import iptables_backend, iptables_tables
 from nodeagent.machine.model import JsonObject
 from nodeagent.shared.findings import Facts, Finding, failure, post_startup_check, warning
 from nodeagent.shared.fixes import Fixes, restarts, safe
@@ -54,7 +54,7 @@ def _engine_chains(context: Context) -> Chains:
     chains: list[str] = []
     jumps: set[str] = set()
     masqueraded: list[str] = []
-    for table, lines in network_rules.iptables_tables(context).items():
+    for table, lines in iptables_tables(context).items():
         text = "\n".join(lines)
         chains += [f"{table} {chain}" for chain in re.findall(r"(?m)^:(DOCKER\S*)", text)]
         for chain, target in re.findall(r"(?m)^-A (\S+) .*-j (DOCKER\S*)", text):
@@ -83,7 +83,7 @@ def _other_rule_set(context: Context) -> OtherChains:
     if not context.is_active(paths.ENGINE_UNIT):
         return {}
     try:
-        shown = network_rules.iptables_backend(context)
+        shown = iptables_backend(context)
         other = "legacy" if shown == "nft" else "nft"
         rules = context.output(f"iptables-{other}-save")
     except HostError:  # a system with one of them

@@ -20,7 +20,7 @@ from nodeagent.diagnose.engine.data_root import read_containers
 from nodeagent.diagnose.host.disks import BROKEN_WITHOUT_DISK
 from nodeagent.diagnose.host.kernel import KERNEL_SETTINGS
 from nodeagent.diagnose.judge import BROKEN_WITHOUT_CLUSTER
-from nodeagent.diagnose.limits import counters, measurements
+from nodeagent.diagnose.limits import measurements
 from nodeagent.diagnose.limits.counters import (
     LIMITS,
     RECENT_S,
@@ -29,11 +29,11 @@ from nodeagent.diagnose.limits.counters import (
     Usage,
     daemon_units,
     find_error,
+    find_number,
     has_failed,
     is_near,
     read_errors,
 )
-from nodeagent.diagnose.limits.measurements import Program, with_owner
 from nodeagent.machine.docker.stored_containers import StoredContainer
 from nodeagent.machine.model import JsonObject
 from nodeagent.shared.findings import Advice, Check, CheckPatterns, Facts, Finding, Severity
@@ -238,19 +238,19 @@ def _node_usages(context: Context) -> list[JsonObject]:
     return [asdict(usage) for usage in usages]
 
 
-def _running_daemons(context: Context) -> Iterator[Program]:
+def _running_daemons(context: Context) -> Iterator[measurements.Program]:
     uptime_s = context.probes.clock()["uptime_s"]
     for name, unit in daemon_units(context).items():
         pid = int(unit.get("MainPID") or 0)
         if pid:
             age_s = uptime_s - since_boot_s(unit, "ExecMainStart")
             cgroups = measurements.read_cgroups(context, pid)
-            yield Program(
+            yield measurements.Program(
                 owner=Owner(unit=name), writer=name, pid=pid, age_s=age_s, cgroups=cgroups
             )
 
 
-def _shared_cgroups(context: Context, programs: Iterable[Program]) -> Iterator[Usage]:
+def _shared_cgroups(context: Context, programs: Iterable[measurements.Program]) -> Iterator[Usage]:
     """Measure the slices above these programs, and the root, which is limited in a container."""
     shared: list[measurements.Cgroup] = []
     for program in programs:
@@ -279,7 +279,7 @@ def _failed_daemons(context: Context) -> Iterator[Usage]:
         for kind in kinds:
             setting = "LimitNOFILESoft" if kind == "open-files" else LIMITS[kind].setting
             command = ("systemctl", "show", "--value", "-p", setting, name)
-            limit = counters.find_number(r"^(\d+)$", context.probes.run(*command))
+            limit = find_number(r"^(\d+)$", context.probes.run(*command))
             # A limit that was raised since, or is as high as by default, is not the cause.
             if limit and (kind == "memory" or limit < LIMITS[kind].at_least):
                 yield Usage(
@@ -311,10 +311,10 @@ def _owner(container: StoredContainer) -> Owner:
     return Owner(container=container["name"], service=container["service"])
 
 
-def _running_containers(context: Context) -> list[Program]:
+def _running_containers(context: Context) -> list[measurements.Program]:
     now = context.probes.clock()["now"]
     return [
-        Program(
+        measurements.Program(
             owner=_owner(container),
             writer=container["id"],
             pid=container["pid"],
@@ -331,14 +331,14 @@ def _container_usages(context: Context) -> list[JsonObject]:
         usages += measurements.program_usages(context, program)
         if find_error(context, "ports", program.writer):
             for usage in measurements.ephemeral_ports(context, program.pid):
-                usages.append(with_owner(usage, program.owner))
+                usages.append(measurements.with_owner(usage, program.owner))
     return [asdict(usage) for usage in usages]
 
 
 def _killed_containers(context: Context) -> Iterator[Usage]:
     """Return the memory limits that have ended containers which should run, other than tasks."""
     for container in context.cached(read_containers):
-        limit = counters.find_number(r"^(\d+)$", container["limits"]["memory"])
+        limit = find_number(r"^(\d+)$", container["limits"]["memory"])
         should_run = container["policy"] != "no" and not container["service"]
         has_ended = container["state"] in ("exited", "restarting")
         if limit and should_run and has_ended and container["is_killed"]:
@@ -358,7 +358,7 @@ def _container_spaces(context: Context) -> list[JsonObject]:
     usages = []
     for container in context.cached(_examined_containers):
         for usage in measurements.container_space_usages(context, container):
-            usages.append(asdict(with_owner(usage, _owner(container))))
+            usages.append(asdict(measurements.with_owner(usage, _owner(container))))
     return usages
 
 

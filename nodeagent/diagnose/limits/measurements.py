@@ -19,7 +19,7 @@ from nodeagent.diagnose.collect import Context
 from nodeagent.diagnose.engine.data_root import container_title, data_root, read_containers
 from nodeagent.diagnose.engine.facts import daemon_options, try_engine_query
 from nodeagent.diagnose.host.memory import read_oom_kills
-from nodeagent.diagnose.limits import counters as limits_counters
+from nodeagent.diagnose.limits import counters
 from nodeagent.diagnose.limits.counters import LIMITS, NAMESPACES, Owner, Usage, find_error, is_near
 from nodeagent.machine.docker.stored_containers import StoredContainer
 from nodeagent.machine.linux.proc import parse_mount_table, paths_by_controller
@@ -34,7 +34,7 @@ ListHolders = Callable[[], list[str]]
 
 
 def kernel_usages(context: Context) -> Iterator[Usage]:
-    yield from _counters(context)
+    yield from _kernel_counters(context)
     yield from _neighbours(context)
     yield from _keys(context)
     yield from ephemeral_ports(context)
@@ -46,7 +46,7 @@ def kernel_usages(context: Context) -> Iterator[Usage]:
 
 
 def _read_limit(context: Context, kind: str) -> int:
-    return limits_counters.read_number(context, limits_counters.sysctl_path(LIMITS[kind].setting))
+    return counters.read_number(context, counters.sysctl_path(LIMITS[kind].setting))
 
 
 def _make_usage(context: Context, kind: str, used: int | None, limit: int) -> Usage:
@@ -64,42 +64,34 @@ def _if_near(
 
 
 def _holders_by(context: Context, count: Callable[[Context, int], int]) -> ListHolders:
-    return lambda: limits_counters.describe_holders(
-        context, limits_counters.count_by_process(context, partial(count, context))
+    return lambda: counters.describe_holders(
+        context, counters.count_by_process(context, partial(count, context))
     )
 
 
-def _counters(context: Context) -> Iterator[Usage]:
-    tasks = limits_counters.find_number(
-        r"/(\d+) ", limits_counters.read(context, "/proc/loadavg")
-    )  # running/all
+def _kernel_counters(context: Context) -> Iterator[Usage]:
+    tasks = counters.find_number(r"/(\d+) ", counters.read(context, "/proc/loadavg"))  # running/all
     for kind in ("threads", "pids"):
-        yield from _if_near(
-            context, kind, tasks, _holders_by(context, limits_counters.count_threads)
-        )
-    files = limits_counters.find_number(
-        r"^(\d+)", limits_counters.read(context, "/proc/sys/fs/file-nr")
-    )
+        yield from _if_near(context, kind, tasks, _holders_by(context, counters.count_threads))
+    files = counters.find_number(r"^(\d+)", counters.read(context, "/proc/sys/fs/file-nr"))
     yield from _if_near(context, "files", files, _holders_by(context, _count_descriptors))
-    connections = limits_counters.read_number(context, "/proc/sys/net/netfilter/nf_conntrack_count")
+    connections = counters.read_number(context, "/proc/sys/net/netfilter/nf_conntrack_count")
     yield from _if_near(context, "conntrack", connections, partial(_busiest_addresses, context))
     # Containers have their own instances of devpts, which cannot use the reserve.
-    ptys = limits_counters.read_number(context, "/proc/sys/kernel/pty/nr")
+    ptys = counters.read_number(context, "/proc/sys/kernel/pty/nr")
     if ptys:
-        ptys += limits_counters.read_number(context, "/proc/sys/kernel/pty/reserve")
+        ptys += counters.read_number(context, "/proc/sys/kernel/pty/reserve")
     yield from _if_near(context, "ptys", ptys, _holders_by(context, _count_ptys))
     yield from _aio(context)
 
 
 def _count_descriptors(context: Context, pid: int) -> int:
-    return len(limits_counters.list_descriptors(context, pid))
+    return len(counters.list_descriptors(context, pid))
 
 
 def _descriptors_of(context: Context, pid: int, target: str) -> list[str]:
-    descriptors = limits_counters.list_descriptors(context, pid)[:MAX_DESCRIPTORS]
-    return [
-        path for path in descriptors if limits_counters.read_link(context, path).endswith(target)
-    ]
+    descriptors = counters.list_descriptors(context, pid)[:MAX_DESCRIPTORS]
+    return [path for path in descriptors if counters.read_link(context, path).endswith(target)]
 
 
 def _count_ptys(context: Context, pid: int) -> int:
@@ -107,14 +99,12 @@ def _count_ptys(context: Context, pid: int) -> int:
 
 
 def _count_aio_contexts(context: Context, pid: int) -> int:
-    return limits_counters.read(
-        context, f"/proc/{pid}/maps", limits_counters.MAX_TABLE_BYTES
-    ).count("/[aio]")
+    return counters.read(context, f"/proc/{pid}/maps", counters.MAX_TABLE_BYTES).count("/[aio]")
 
 
 def _aio(context: Context) -> Iterator[Usage]:
     """Programs reserve thousands of requests at once, so they are refused well below the limit."""
-    used = limits_counters.read_number(context, "/proc/sys/fs/aio-nr")
+    used = counters.read_number(context, "/proc/sys/fs/aio-nr")
     limit = _read_limit(context, "aio")
     is_refused = 0 < limit < 2 * used and bool(find_error(context, "aio"))
     if is_refused or is_near(used, limit):
@@ -127,7 +117,7 @@ def _aio(context: Context) -> Iterator[Usage]:
 
 def _busiest_addresses(context: Context) -> list[str]:
     """Return the sources and destinations of most connections in the beginning of the table."""
-    table = limits_counters.read(context, "/proc/net/nf_conntrack", CONNTRACK_SAMPLE_BYTES)
+    table = counters.read(context, "/proc/net/nf_conntrack", CONNTRACK_SAMPLE_BYTES)
     flows = re.findall(r"^.*?src=(\S+) dst=(\S+) sport=\d+ dport=(\d+)", table, re.MULTILINE)
     sources = Counter(f"those from {source}" for source, _, _ in flows)
     targets = Counter(f"those to {address}:{port}" for _, address, port in flows)
@@ -138,7 +128,7 @@ def _busiest_addresses(context: Context) -> list[str]:
 def _neighbours(context: Context) -> Iterator[Usage]:
     """Permanent entries do not count against the limit, so the table must also have overflowed."""
     for kind, name in (("neighbours", "arp_cache"), ("neighbours6", "ndisc_cache")):
-        header, _, rows = limits_counters.read(context, f"/proc/net/stat/{name}").partition("\n")
+        header, _, rows = counters.read(context, f"/proc/net/stat/{name}").partition("\n")
         by_processor = re.findall(r"^([0-9a-f]+) .* ([0-9a-f]+) *$", rows, re.MULTILINE)
         if "table_fulls" in header and any(int(fulls, 16) for _, fulls in by_processor):
             entries = int(by_processor[0][0], 16)
@@ -146,19 +136,15 @@ def _neighbours(context: Context) -> Iterator[Usage]:
 
 
 def _busiest_interfaces(context: Context) -> list[str]:
-    rows = limits_counters.read(
-        context, "/proc/net/arp", limits_counters.MAX_TABLE_BYTES
-    ).splitlines()[1:]
-    return limits_counters.describe_biggest(
-        Counter(f"interface {row.rpartition(' ')[2]}" for row in rows)
-    )
+    rows = counters.read(context, "/proc/net/arp", counters.MAX_TABLE_BYTES).splitlines()[1:]
+    return counters.describe_biggest(Counter(f"interface {row.rpartition(' ')[2]}" for row in rows))
 
 
 def _keys(context: Context) -> Iterator[Usage]:
     """runc makes a key for each container. Another user's quota matters only after an error."""
     quotas = re.findall(
         r"^ *(\d+): +\d+ \d+/\d+ (\d+)/\d+ (\d+)/",
-        limits_counters.read(context, "/proc/key-users"),
+        counters.read(context, "/proc/key-users"),
         re.M,
     )
     for uid, keys, key_bytes in quotas:
@@ -172,24 +158,22 @@ def _keys(context: Context) -> Iterator[Usage]:
 def ephemeral_ports(context: Context, pid: int = 0) -> Iterator[Usage]:
     """Measure the ports for connections to one destination, here or in a process's namespace."""
     network = f"/proc/{pid}/net" if pid else "/proc/net"
-    path = limits_counters.sysctl_path(LIMITS["ports"].setting)
+    path = counters.sysctl_path(LIMITS["ports"].setting)
     try:
         enter = ("nsenter", f"--target={pid}", "--net")
-        text = (
-            context.probes.run(*enter, "cat", path) if pid else limits_counters.read(context, path)
-        )
+        text = context.probes.run(*enter, "cat", path) if pid else counters.read(context, path)
         first, last = map(int, text.split())
     except (HostError, ValueError):
         return
     limit = last - first + 1
-    sockets = limits_counters.read(context, f"{network}/sockstat")
-    allocated = limits_counters.find_number(r"^TCP:.* alloc (\d+)", sockets)
-    if not is_near(allocated + limits_counters.find_number(r"^TCP:.* tw (\d+)", sockets), limit):
+    sockets = counters.read(context, f"{network}/sockstat")
+    allocated = counters.find_number(r"^TCP:.* alloc (\d+)", sockets)
+    if not is_near(allocated + counters.find_number(r"^TCP:.* tw (\d+)", sockets), limit):
         return
     destinations: Counter[tuple[IPv4Address, int]] = Counter()
     for name in ("tcp", "tcp6"):
         for socket in parse_sockets(
-            limits_counters.read(context, f"{network}/{name}", limits_counters.MAX_TABLE_BYTES)
+            counters.read(context, f"{network}/{name}", counters.MAX_TABLE_BYTES)
         ):
             if socket.peer_port and socket.peer_address.version == 4:
                 destinations[socket.peer_address, socket.peer_port] += first <= socket.port <= last
@@ -209,24 +193,22 @@ def _inotify(context: Context) -> Iterator[Usage]:
         instances = _descriptors_of(context, pid, "anon_inode:inotify")
         details = [path.replace("/fd/", "/fdinfo/") for path in instances]
         watches[pid] = sum(
-            limits_counters.read(context, path, limits_counters.MAX_TABLE_BYTES).count(
-                "inotify wd:"
-            )
+            counters.read(context, path, counters.MAX_TABLE_BYTES).count("inotify wd:")
             for path in details
         )
         return len(instances)
 
-    instances = limits_counters.count_by_process(context, count_instances)
+    instances = counters.count_by_process(context, count_instances)
     pids_by_user: dict[int, list[int]] = {}
     for pid in instances:
-        uid = limits_counters.find_number(
-            r"^Uid:\s+\d+\s+(\d+)", limits_counters.read(context, f"/proc/{pid}/status")
+        uid = counters.find_number(
+            r"^Uid:\s+\d+\s+(\d+)", counters.read(context, f"/proc/{pid}/status")
         )
         pids_by_user.setdefault(uid, []).append(pid)
     for kind, counts in (("inotify-instances", instances), ("inotify-watches", watches)):
         for uid, pids in pids_by_user.items():
             held = {pid: counts[pid] for pid in pids}
-            holders = partial(limits_counters.describe_holders, context, held)
+            holders = partial(counters.describe_holders, context, held)
             yield from _if_near(context, kind, sum(held.values()), holders, f"user {uid}")
 
 
@@ -234,36 +216,30 @@ def _mounts(context: Context) -> Iterator[Usage]:
     """A mount that propagates back into itself doubles the table, so half of it is enough."""
     if not find_error(context, "mounts"):
         return
-    mounts = parse_mount_table(
-        limits_counters.read(context, "/proc/1/mounts", limits_counters.MAX_TABLE_BYTES)
-    )
+    mounts = parse_mount_table(counters.read(context, "/proc/1/mounts", counters.MAX_TABLE_BYTES))
     directories = Counter("/".join(mount.mount_point.split("/")[:4]) for mount in mounts)
     used = len(mounts)
     limit = _read_limit(context, "mounts")
     if 0 < limit <= 2 * used:
-        holders = [f"those below {each}" for each in limits_counters.describe_biggest(directories)]
+        holders = [f"those below {each}" for each in counters.describe_biggest(directories)]
         yield replace(_make_usage(context, "mounts", used, limit), holders=holders, refused_s_ago=0)
 
 
 def _namespaces(context: Context) -> Iterator[Usage]:
     if not find_error(context, "net-namespaces"):
         return
-    pids = context.cached(limits_counters.list_processes)
+    pids = context.cached(counters.list_processes)
     for name in NAMESPACES:
         kind = f"{name}-namespaces"
-        text = limits_counters.read(
-            context, limits_counters.sysctl_path(LIMITS[kind].setting)
-        ).strip()
+        text = counters.read(context, counters.sysctl_path(LIMITS[kind].setting)).strip()
         if not text.isdecimal() or int(text) > len(pids):
             continue
-        members = {
-            limits_counters.read_link(context, f"/proc/{pid}/ns/{name}"): pid for pid in pids
-        }
+        members = {counters.read_link(context, f"/proc/{pid}/ns/{name}"): pid for pid in pids}
         members.pop("", None)
-        members.pop(limits_counters.read_link(context, f"/proc/1/ns/{name}"), None)
+        members.pop(counters.read_link(context, f"/proc/1/ns/{name}"), None)
         if int(text) == 0 or is_near(len(members), int(text)):
             usage = _make_usage(context, kind, len(members), int(text))
-            holders = limits_counters.describe_holders(context, dict.fromkeys(members.values(), 1))
+            holders = counters.describe_holders(context, dict.fromkeys(members.values(), 1))
             yield replace(usage, holders=holders)
 
 
@@ -332,7 +308,7 @@ class Program:
 
 def read_cgroups(context: Context, pid: int) -> tuple[Cgroup, ...]:
     """Return a process's cgroups for the controllers pids and memory, as cgroups(7) lists them."""
-    paths = paths_by_controller(limits_counters.read(context, f"/proc/{pid}/cgroup"))
+    paths = paths_by_controller(counters.read(context, f"/proc/{pid}/cgroup"))
     cgroups = []
     for controller in ("pids", "memory"):
         if controller in paths:
@@ -365,20 +341,18 @@ def cgroup_usages(context: Context, cgroup: Cgroup, program: Program | None) -> 
 def _members(context: Context, cgroup: Cgroup) -> list[int]:
     """Return the processes in a cgroup and in those directly below it."""
     below = context.probes.glob(f"{cgroup.directory}/*/cgroup.procs")
-    lists = [
-        limits_counters.read(context, path) for path in (f"{cgroup.directory}/cgroup.procs", *below)
-    ]
+    lists = [counters.read(context, path) for path in (f"{cgroup.directory}/cgroup.procs", *below)]
     return [int(pid) for pid in re.findall(r"\d+", "\n".join(lists))]
 
 
 def _tasks(context: Context, cgroup: Cgroup, program: Program | None) -> Iterator[Usage]:
     directory = cgroup.directory
-    limit = limits_counters.read_number(context, f"{directory}/pids.max")
+    limit = counters.read_number(context, f"{directory}/pids.max")
     if not limit:
         return
-    used = limits_counters.read_number(context, f"{directory}/pids.current")
-    refusals = limits_counters.find_number(
-        r"^max (\d+)", limits_counters.read(context, f"{directory}/pids.events")
+    used = counters.read_number(context, f"{directory}/pids.current")
+    refusals = counters.find_number(
+        r"^max (\d+)", counters.read(context, f"{directory}/pids.events")
     )
     if program and program.owner.container and not refusals:
         return  # a container may have been given exactly as many as it needs
@@ -386,22 +360,16 @@ def _tasks(context: Context, cgroup: Cgroup, program: Program | None) -> Iterato
     refused_s_ago = None
     if refusals and is_near(used + 1, limit):
         refused_s_ago = 0.0
-    elif (
-        refusals
-        and program
-        and limits_counters.read_number(context, f"{directory}/pids.peak") >= limit
-    ):
+    elif refusals and program and counters.read_number(context, f"{directory}/pids.peak") >= limit:
         refused_s_ago = 0.0 if error else program.age_s  # with a lower peak, it was raised since
     elif not is_near(used, limit):
         return
     members = _members(context, cgroup)
-    threads = limits_counters.count_by_process(
-        context, partial(limits_counters.count_threads, context), members
-    )
+    threads = counters.count_by_process(context, partial(counters.count_threads, context), members)
     # A zombie counts against the limit, but is not listed in cgroup.procs.
     zombies = used - sum(threads.values()) if program and len(threads) == len(members) else 0
     has_zombies = bool(members) and 2 * zombies > used
-    holders = limits_counters.describe_holders(context, threads)
+    holders = counters.describe_holders(context, threads)
     yield Usage(
         kind="tasks",
         limit=limit,
@@ -421,7 +389,7 @@ def _memory(context: Context, cgroup: Cgroup, program: Program | None) -> Iterat
         files = {"memory": "memory.limit_in_bytes"}
     for kind, name in files.items():
         source = f"{cgroup.directory}/{name}"
-        limit = limits_counters.read_number(context, source)
+        limit = counters.read_number(context, source)
         if not 0 < limit < UNLIMITED_BYTES:
             continue
         used = _memory_without_cache(context, cgroup)
@@ -429,27 +397,21 @@ def _memory(context: Context, cgroup: Cgroup, program: Program | None) -> Iterat
         if kind == "memory":
             usage = _with_last_kill(context, cgroup, usage, program)
         if is_near(used, limit):
-            pressure = limits_counters.read(context, f"{cgroup.directory}/memory.pressure")
-            percent = limits_counters.find_number(r"^full avg10=(\d+)", pressure)
+            pressure = counters.read(context, f"{cgroup.directory}/memory.pressure")
+            percent = counters.find_number(r"^full avg10=(\d+)", pressure)
             if percent >= STALLED_PERCENT:
                 refusal = f"it waits for memory {percent} % of the time"
                 usage = replace(usage, refused_s_ago=0.0, refusal=refusal)
         if usage.refusal or is_near(used, limit):
             members = _members(context, cgroup)
-            sizes = limits_counters.count_by_process(
-                context, partial(_resident_mib, context), members
-            )
-            holders = [
-                f"{each[:-1]} MiB)" for each in limits_counters.describe_holders(context, sizes)
-            ]
+            sizes = counters.count_by_process(context, partial(_resident_mib, context), members)
+            holders = [f"{each[:-1]} MiB)" for each in counters.describe_holders(context, sizes)]
             yield replace(usage, holders=holders)
 
 
 def _resident_mib(context: Context, pid: int) -> int:
     return (
-        limits_counters.find_number(
-            r"^VmRSS:\s+(\d+)", limits_counters.read(context, f"/proc/{pid}/status")
-        )
+        counters.find_number(r"^VmRSS:\s+(\d+)", counters.read(context, f"/proc/{pid}/status"))
         // 1024
     )
 
@@ -460,11 +422,11 @@ def _memory_without_cache(context: Context, cgroup: Cgroup) -> int:
     prefix = "total_" if cgroup.is_v1 else ""
     caches = re.findall(
         rf"^{prefix}(?:active_file|inactive_file|slab_reclaimable) (\d+)",
-        limits_counters.read(context, f"{cgroup.directory}/memory.stat"),
+        counters.read(context, f"{cgroup.directory}/memory.stat"),
         re.MULTILINE,
     )
     return max(
-        limits_counters.read_number(context, f"{cgroup.directory}/{name}") - sum(map(int, caches)),
+        counters.read_number(context, f"{cgroup.directory}/{name}") - sum(map(int, caches)),
         0,
     )
 
@@ -476,13 +438,11 @@ def _with_last_kill(
     events, peak = ("memory.events", "memory.peak")
     if cgroup.is_v1:
         events, peak = ("memory.oom_control", "memory.max_usage_in_bytes")
-    counters = limits_counters.read(context, f"{cgroup.directory}/{events}")
-    if not limits_counters.find_number(r"^oom_kill (\d+)", counters):
+    events_text = counters.read(context, f"{cgroup.directory}/{events}")
+    if not counters.find_number(r"^oom_kill (\d+)", events_text):
         return usage
-    peak_bytes = limits_counters.read_number(
-        context, f"{cgroup.directory}/{peak}"
-    )  # since Linux 5.19
-    if "oom 0" in counters.splitlines() or (peak_bytes and not is_near(peak_bytes, usage.limit)):
+    peak_bytes = counters.read_number(context, f"{cgroup.directory}/{peak}")  # since Linux 5.19
+    if "oom 0" in events_text.splitlines() or (peak_bytes and not is_near(peak_bytes, usage.limit)):
         return usage  # it was another limit, or this one was raised since
     try:
         kills = context.cached(read_oom_kills)
@@ -508,7 +468,7 @@ def _processes(context: Context, program: Program) -> list[int]:
 
 def _file_limits(context: Context, pid: int) -> tuple[int, int]:
     """Return a process's soft and hard RLIMIT_NOFILE; zeros if it has gone."""
-    limits = limits_counters.read(context, f"/proc/{pid}/limits")
+    limits = counters.read(context, f"/proc/{pid}/limits")
     match = re.search(r"^Max open files +(\d+) +(\d+)", limits, re.MULTILINE)
     return (int(match[1]), int(match[2])) if match else (0, 0)
 
@@ -521,10 +481,10 @@ def _open_files(context: Context, program: Program) -> Iterator[Usage]:
     for pid in _processes(context, program) if is_suspect else [program.pid]:
         limit, hard_limit = first_limits if pid == program.pid else _file_limits(context, pid)
         # The size of the table of descriptors is an upper bound that costs no listing.
-        slots = limits_counters.find_number(
-            r"^FDSize:\s+(\d+)", limits_counters.read(context, f"/proc/{pid}/status")
+        slots = counters.find_number(
+            r"^FDSize:\s+(\d+)", counters.read(context, f"/proc/{pid}/status")
         )
-        used = len(limits_counters.list_descriptors(context, pid)) if is_near(slots, limit) else 0
+        used = len(counters.list_descriptors(context, pid)) if is_near(slots, limit) else 0
         if is_near(used, limit):
             yield Usage(
                 kind="open-files",
@@ -532,7 +492,7 @@ def _open_files(context: Context, program: Program) -> Iterator[Usage]:
                 hard_limit=hard_limit,
                 used=used,
                 source=f"/proc/{pid}/limits",
-                holders=limits_counters.describe_holders(context, {pid: used}),
+                holders=counters.describe_holders(context, {pid: used}),
                 error=error,
                 pid=pid,
                 container_id=program.writer[:12] if program.owner.container else "",
@@ -545,13 +505,11 @@ def _memory_maps(context: Context, program: Program) -> Iterator[Usage]:
     if not error:
         return
     setting = LIMITS["maps"].setting
-    limit = limits_counters.read_number(context, limits_counters.sysctl_path(setting))
+    limit = counters.read_number(context, counters.sysctl_path(setting))
     for pid in _processes(context, program):
-        used = limits_counters.read(
-            context, f"/proc/{pid}/maps", limits_counters.MAX_TABLE_BYTES
-        ).count("\n")
+        used = counters.read(context, f"/proc/{pid}/maps", counters.MAX_TABLE_BYTES).count("\n")
         if is_near(used, limit):
-            holders = limits_counters.describe_holders(context, {pid: used})
+            holders = counters.describe_holders(context, {pid: used})
             source = f"sysctl {setting}"
             yield Usage(
                 kind="maps", limit=limit, used=used, source=source, holders=holders, error=error
@@ -581,7 +539,7 @@ def address_usages(context: Context) -> Iterator[Usage]:
 
 def _link_routes(context: Context) -> list[Route]:
     """Return the routes without a gateway. The Engine takes no subnet that overlaps one."""
-    routes = parse_routes(limits_counters.read(context, ROUTE_TABLE))
+    routes = parse_routes(counters.read(context, ROUTE_TABLE))
     return [route for route in routes if route.network.prefixlen and not route.has_gateway]
 
 
@@ -613,7 +571,7 @@ def _subnets(context: Context, routes: list[Route]) -> Iterator[Usage]:
         limit=limit,
         used=len(takers),
         source=f"default-address-pools in {paths.DAEMON_JSON}" if given else "the default pools",
-        holders=limits_counters.describe_biggest(holders),
+        holders=counters.describe_biggest(holders),
         error=find_error(context, "subnets"),
     )
 
@@ -641,7 +599,7 @@ def _bridge_addresses(context: Context, routes: list[Route]) -> Iterator[Usage]:
                 used=used,
                 source=f"{ip_range or subnet} on {interface}",
                 subject=name,
-                holders=limits_counters.describe_biggest(Counter(map(container_title, members))),
+                holders=counters.describe_biggest(Counter(map(container_title, members))),
                 error=error,
             )
 
@@ -726,7 +684,7 @@ def _measure(context: Context, path: str, container_id: str) -> Iterator[Usage]:
 
 
 def _tmpfs_mount_points(context: Context, pid: int) -> list[str]:
-    mounts = parse_mount_table(limits_counters.read(context, f"/proc/{pid}/mounts", MIB))
+    mounts = parse_mount_table(counters.read(context, f"/proc/{pid}/mounts", MIB))
     return [
         mount.mount_point
         for mount in mounts
@@ -743,4 +701,4 @@ def _biggest_files(context: Context, root: str, directory: str) -> list[str]:
                 if file and not file.link and file.size_bytes >= MIB:
                     sizes.append((file.size_bytes // MIB, path.removeprefix(root)))
     sizes.sort(reverse=True)
-    return [f"{path} ({size_mib} MiB)" for size_mib, path in sizes[: limits_counters.MAX_HOLDERS]]
+    return [f"{path} ({size_mib} MiB)" for size_mib, path in sizes[: counters.MAX_HOLDERS]]

@@ -10,10 +10,12 @@ from functools import partial
 from pathlib import Path
 from typing import TypedDict
 
-from nodeagent.agent.steps import dns
 from nodeagent.agent.steps.dns import (
+    ADDRESS,
     MAX_SERVERS,
+    NSSWITCH,
     RESOLV_CONF,
+    STUB_RESOLV_CONF,
     STUB_SERVERS,
     is_resolved_configured,
     parse_nameservers,
@@ -46,19 +48,19 @@ class ResolverFacts(TypedDict):
 
 def _resolver_facts(context: Context) -> ResolverFacts:
     probes = context.probes
-    resolv_conf = probes.read(str(dns.RESOLV_CONF))
+    resolv_conf = probes.read(str(RESOLV_CONF))
     servers = parse_nameservers(resolv_conf)
     is_resolved = is_resolved_configured(
-        has_stub=context.exists(dns.STUB_RESOLV_CONF),
+        has_stub=context.exists(STUB_RESOLV_CONF),
         resolv_conf=resolv_conf,
-        nsswitch=probes.read(str(dns.NSSWITCH)),
+        nsswitch=probes.read(str(NSSWITCH)),
     )
     upstreams = servers
     if is_resolved:
         upstreams = parse_nameservers(probes.read(UPSTREAM_RESOLV_CONF))
     return {
         "has_file": resolv_conf is not None,
-        "is_dangling": resolv_conf is None and bool(probes.glob(str(dns.RESOLV_CONF))),
+        "is_dangling": resolv_conf is None and bool(probes.glob(str(RESOLV_CONF))),
         "servers": list(servers),
         "is_resolved": is_resolved,
         "answers": probe_concurrently(
@@ -72,7 +74,7 @@ def _servers_to_query(servers: Iterable[str]) -> list[str]:
 
     One with a zone (`fe80::1%eth0`) is left out: it can only be reached through its interface.
     """
-    not_owners = (dns.ADDRESS, *STUB_SERVERS)
+    not_owners = (ADDRESS, *STUB_SERVERS)
     owners_servers = [server for server in servers if server not in not_owners]
     without_zone = [server for server in owners_servers if "%" not in server]
     return without_zone[:MAX_SERVERS]

@@ -20,7 +20,7 @@ from nodeagent.diagnose.collect import SPEC, Context, FactSource, retry_on_timeo
 from nodeagent.diagnose.consul.facts import CONSUL_AGENT, query_consul
 from nodeagent.diagnose.judge import BROKEN_WITHOUT_CLUSTER
 from nodeagent.diagnose.network.address import read_own_address
-from nodeagent.machine.consul import responses as consul_responses
+from nodeagent.machine.consul.responses import member_status
 from nodeagent.machine.model import JsonObject
 from nodeagent.shared.findings import Facts, Finding, failure, post_startup_check, warning
 from nodeagent.shared.fixes import safe
@@ -110,7 +110,7 @@ def _member_addresses(context: Context) -> tuple[list[str], list[str]]:
         return _members_in_serf_snapshot(context), []
     by_status: dict[str, list[str]] = {"alive": [], "failed": []}
     for entry in members:
-        addresses = by_status.setdefault(consul_responses.member_status(entry), [])
+        addresses = by_status.setdefault(member_status(entry), [])
         addresses.append(entry["Addr"])
     return by_status["alive"], by_status["failed"]
 

@@ -71,7 +71,7 @@ ELSEWHERE = "198.51.100.1"  # reserved for documentation, so only a default rout
 _DOCKER_DEVICE = re.compile(r" dev (docker0|docker_gwbridge|br-[0-9a-f]{12}|veth[0-9a-f]{7}) ")
 
 
-class Route(TypedDict):
+class RouteFacts(TypedDict):
     card: str
     network: str
     metric: int
@@ -79,7 +79,7 @@ class Route(TypedDict):
 
 
 class Routes(TypedDict):
-    routes: list[Route]
+    routes: list[RouteFacts]
     overlays: dict[str, str]
     default_into: str  # Docker's interface that has the default route; earlier bundles lack it
 
@@ -96,7 +96,7 @@ def docker_interface_towards(context: Context, address: str) -> str:
 def _routes(context: Context) -> Routes:
     """Return the kernel's main routing table (proc_pid_net(5)) and the overlays' subnets."""
     routes = [
-        Route(
+        RouteFacts(
             card=route.interface,
             network=str(route.network),
             metric=route.metric,
@@ -125,7 +125,7 @@ def _overlay_subnets(context: Context) -> dict[str, str]:
 ROUTES = FactSource("net.routes", _routes, is_slow=True)
 
 
-def _route_to(facts: Facts, address: str) -> Route | None:
+def _route_to(facts: Facts, address: str) -> RouteFacts | None:
     """Return the route that a packet takes by the main table; None if there is none."""
     target = IPv4Address(address)
     routes = facts[ROUTES]["routes"]
@@ -133,7 +133,7 @@ def _route_to(facts: Facts, address: str) -> Route | None:
     return min(matching_routes, key=_route_priority, default=None)
 
 
-def _route_priority(route: Route) -> tuple[int, int]:
+def _route_priority(route: RouteFacts) -> tuple[int, int]:
     """Sort routes as the kernel chooses them: the longest prefix, then the lowest metric."""
     network = parse_network(route["network"])
     return -network.prefixlen, route["metric"]
@@ -214,7 +214,7 @@ def _check_overlaps(facts: Facts) -> Iterator[Finding]:
                 return
 
 
-def _overlapping_route(subnet: str, routes: Iterable[Route]) -> Route | None:
+def _overlapping_route(subnet: str, routes: Iterable[RouteFacts]) -> RouteFacts | None:
     """Return the first route to other machines that overlaps a subnet."""
     subnet_network = parse_network(subnet)
     for route in routes:
@@ -225,7 +225,7 @@ def _overlapping_route(subnet: str, routes: Iterable[Route]) -> Route | None:
     return None
 
 
-def _non_default_routes(facts: Facts) -> list[Route]:
+def _non_default_routes(facts: Facts) -> list[RouteFacts]:
     """Return the routes of the main table, without the default ones."""
     routes = facts[ROUTES]["routes"]
     return [route for route in routes if not route["network"].endswith("/0")]

@@ -19,14 +19,19 @@ from nodeagent.diagnose.services.tasks import list_services
 from nodeagent.diagnose.steps import all_steps
 from nodeagent.machine.model import Entry, JsonObject, short_hostname
 from nodeagent.machine.swarm.nodes import SwarmNode
-from nodeagent.shared import disruption, volume_locations
 from nodeagent.shared.backups import backup_volumes, holds, status_message
 from nodeagent.shared.data_risks import CONCURRENT_LABEL, DataRisk, find_risks
-from nodeagent.shared.disruption import DISPOSABLE_LABEL, NOTHING_SHARED, LocalData, SharedStorage
+from nodeagent.shared.disruption import (
+    DISPOSABLE_LABEL,
+    NOTHING_SHARED,
+    UNEVEN_ADVICE,
+    LocalData,
+    SharedStorage,
+)
 from nodeagent.shared.findings import Check, Facts, Finding, note, warning
 from nodeagent.shared.fixes import A_SERVER, Fixes, safe
-from nodeagent.shared.records import backup_records
 from nodeagent.shared.records.backup_records import (
+    BEFORE_COMMAND,
     BackupSummary,
     is_backup_overdue,
     is_overdue,
@@ -34,7 +39,7 @@ from nodeagent.shared.records.backup_records import (
 from nodeagent.shared.records.kv_keys import KvKeys
 from nodeagent.shared.records.volume_records import NEW_REPOSITORY, VolumeReport
 from nodeagent.shared.service_state import SwarmListing
-from nodeagent.shared.volume_locations import DataProblem, Locations
+from nodeagent.shared.volume_locations import DataProblem, Locations, find_problems
 
 # -- Checks for what keeps a node from being drained, restarted or updated.
 
@@ -65,7 +70,7 @@ def _check_local_data(facts: Facts) -> Iterator[Finding]:
     for service, entries in by_service.items():
         nodes = tuple(data.node for data in entries)
         pinning = entries[0].pinning
-        advice = disruption.UNEVEN_ADVICE
+        advice = UNEVEN_ADVICE
         if pinning is not None:
             advice = f"add to its `deploy` in the stack file, too: {pinning.stack_line}"
         yield warning(
@@ -146,7 +151,7 @@ def _data_problems(context: Context) -> list[JsonObject]:
     listed, _ = query_consul(context, f"kv/{keys.prefix}?recurse&stale", timeout_s=KV_TIMEOUT_S)
     entries = {each["Key"]: Entry.from_api(each) for each in listed or ()}
     locations = Locations(SwarmListing(services, tasks, swarm.nodes), keys, entries)
-    problems = volume_locations.find_problems(locations, holds.directory_name(context.spec))
+    problems = find_problems(locations, holds.directory_name(context.spec))
     return list(map(json_records.to_json, problems))
 
 
@@ -213,9 +218,7 @@ def _check_last_backup(summary: BackupSummary, now: float) -> Iterator[Finding]:
     is_unsent &= is_overdue(summary.every_s, summary.sent_at, now)
     if is_backup_overdue(summary, now) or (summary.error and is_unsent):
         cause = f"backups: {status_message.message(summary, now)}"
-    elif (
-        backup_records.BEFORE_COMMAND in summary.error
-    ):  # the spec's key of the command that failed
+    elif BEFORE_COMMAND in summary.error:  # the spec's key of the command that failed
         cause = "the last backup lacks your files, for backups.before has failed"
     else:
         return

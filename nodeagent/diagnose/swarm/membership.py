@@ -38,7 +38,7 @@ from nodeagent.shared.records.swarm_records import SwarmKeys
 # the Swarm's id as O, the role as OU and the node's id as CN.
 
 
-class SwarmFiles(TypedDict, total=False):
+class MembershipFiles(TypedDict, total=False):
     """What the Engine keeps on disk of its membership in a native Swarm."""
 
     is_member: bool  # if not, there is no other key
@@ -48,7 +48,7 @@ class SwarmFiles(TypedDict, total=False):
     certificate: list[JsonObject]  # the node's or none, as Probes.certificates has it
 
 
-def _swarm_files(context: Context) -> SwarmFiles:
+def _swarm_files(context: Context) -> MembershipFiles:
     root = data_root(context)
     directory = f"{root}/swarm"
     state_file = f"{root}/{SWARM_STATE}"
@@ -58,7 +58,7 @@ def _swarm_files(context: Context) -> SwarmFiles:
     if state is None:
         return {"is_member": False}
 
-    facts: SwarmFiles = {
+    facts: MembershipFiles = {
         "is_member": True,
         "address": "",
         "problem": "",
@@ -167,7 +167,7 @@ class SwarmView(TypedDict):
     managers: list[str]  # each ip:port
 
 
-class SwarmRecord(TypedDict, total=False):
+class SwarmRecordFacts(TypedDict, total=False):
     """What Consul has of the cluster's Swarm; empty without a leader."""
 
     swarm_id: str
@@ -208,7 +208,7 @@ def _served_subject(probes: Probes, manager: str) -> str:
     return str(certificate["subject"])
 
 
-def _swarm_record(context: Context) -> SwarmRecord:
+def _swarm_record(context: Context) -> SwarmRecordFacts:
     spec = context.spec
     if spec is None:
         return {}
@@ -219,7 +219,7 @@ def _swarm_record(context: Context) -> SwarmRecord:
     record_key = keys.state if spec.is_server else keys.worker_entry
     record, _ = query_consul(context, f"kv/{record_key}?raw")
     swarm_id = parse_json_object(record).get("swarm_id", "")
-    facts: SwarmRecord = {"swarm_id": str(swarm_id)}
+    facts: SwarmRecordFacts = {"swarm_id": str(swarm_id)}
     nodes_key = classic_swarm.NODES_PREFIX.rstrip("/")
     node_keys, _ = query_consul(context, f"kv/{nodes_key}?keys")
     primary, refusal = query_consul(context, f"kv/{classic_swarm.LEADER_KEY}?raw")

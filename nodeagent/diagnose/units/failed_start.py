@@ -39,11 +39,11 @@ from nodeagent.shared.fixes import safe, stops
 _CONSEQUENT_RESULTS = ("service-start-limit-hit", "trigger-limit-hit")
 
 
-def find_unit(facts: Facts, name: str) -> Unit:
+def find_unit(facts: Facts, name: str) -> InspectedUnit:
     """Return all that the facts have of a unit."""
     details = (facts.known(UNIT_DETAILS) or {}).get(name, {})
     last_log = (facts.known(UNIT_LOGS) or {}).get(name, [])
-    return Unit(
+    return InspectedUnit(
         name=name,
         # The details are read later, when systemd may have started a failed unit again.
         properties=details.get("properties", {}) | facts[UNITS].get(name, {}),
@@ -54,7 +54,7 @@ def find_unit(facts: Facts, name: str) -> Unit:
     )
 
 
-def start_reason(facts: Facts, unit: Unit, path: Sequence[str] = ()) -> Finding | None:
+def start_reason(facts: Facts, unit: InspectedUnit, path: Sequence[str] = ()) -> Finding | None:
     """Return why a unit does not start, in the order in which systemd finds out.
 
     Returns None if neither systemd nor the unit's files know. `path` has the units that led here.
@@ -71,7 +71,7 @@ def start_reason(facts: Facts, unit: Unit, path: Sequence[str] = ()) -> Finding 
     )
 
 
-def _setting_about(unit: Unit, other: Unit, *names: str) -> Setting | None:
+def _setting_about(unit: InspectedUnit, other: InspectedUnit, *names: str) -> Setting | None:
     """Return a unit's last setting of one of these names that refers to `other`."""
     aliases = (other.name, *listed(other.properties, "Names"))
     mount_point = other.get("Where")
@@ -85,14 +85,16 @@ def _setting_about(unit: Unit, other: Unit, *names: str) -> Setting | None:
     return None
 
 
-def _dependency_evidence(unit: Unit, other: Unit, kind: str, *more_names: str) -> str:
+def _dependency_evidence(
+    unit: InspectedUnit, other: InspectedUnit, kind: str, *more_names: str
+) -> str:
     setting = _setting_about(unit, other, kind, *more_names)
     if setting:
         return as_evidence(setting)
     return f"systemctl show {unit.name}: {kind}={other.name}, which no line of its files says"
 
 
-def _requirement_reason(facts: Facts, unit: Unit, path: Sequence[str]) -> Finding | None:
+def _requirement_reason(facts: Facts, unit: InspectedUnit, path: Sequence[str]) -> Finding | None:
     """Return the first required unit that cannot be started, with its own reason."""
     for kind in REQUIREMENTS:
         for name in listed(unit.properties, kind):
@@ -116,7 +118,7 @@ def _requirement_reason(facts: Facts, unit: Unit, path: Sequence[str]) -> Findin
 
 
 def _required_unit_reason(
-    facts: Facts, unit: Unit, other: Unit, kind: str, path: Sequence[str]
+    facts: Facts, unit: InspectedUnit, other: InspectedUnit, kind: str, path: Sequence[str]
 ) -> Finding | None:
     """Return how `other`, which is down, stops `unit`, to follow "which"; None if it does not."""
     name = shlex.quote(other.name)
@@ -152,7 +154,7 @@ def _required_unit_reason(
     return replace(reason, cause=f"does not start: {reason.cause}", evidence=evidence, fix=fix)
 
 
-def _cycle_reason(facts: Facts, unit: Unit) -> Finding | None:
+def _cycle_reason(facts: Facts, unit: InspectedUnit) -> Finding | None:
     """Return the ordering cycle for which systemd has dropped the unit's start, with its lines."""
     members = [find_unit(facts, name) for name in cycle_members(list(unit.log))]
     if not members or not all(_is_after_any(member, members) for member in members):
@@ -173,12 +175,12 @@ def _cycle_reason(facts: Facts, unit: Unit) -> Finding | None:
     )
 
 
-def _is_after_any(unit: Unit, others: Sequence[Unit]) -> bool:
+def _is_after_any(unit: InspectedUnit, others: Sequence[InspectedUnit]) -> bool:
     after = listed(unit.properties, "After")
     return any(other.name in after for other in others)
 
 
-def _conflict_reason(facts: Facts, unit: Unit) -> Finding | None:
+def _conflict_reason(facts: Facts, unit: InspectedUnit) -> Finding | None:
     """Return the running unit whose start has stopped this one."""
     for name in listed(unit.properties, *CONFLICTS):
         other = find_unit(facts, name)
@@ -197,7 +199,7 @@ def _conflict_reason(facts: Facts, unit: Unit) -> Finding | None:
     return None
 
 
-def waiting_reason(facts: Facts, unit: Unit) -> Finding | None:
+def waiting_reason(facts: Facts, unit: InspectedUnit) -> Finding | None:
     """Return the job that a unit's start waits for, at the end of the queue; None if not known."""
     chain = [unit]
     evidence = []
@@ -223,7 +225,7 @@ def waiting_reason(facts: Facts, unit: Unit) -> Finding | None:
     )
 
 
-def _earlier_job(facts: Facts, chain: Sequence[Unit]) -> Unit | None:
+def _earlier_job(facts: Facts, chain: Sequence[InspectedUnit]) -> InspectedUnit | None:
     """Return a unit that has a job, and that the last of the chain is ordered after."""
     if chain[-1].get("ActiveState") in ("activating", "deactivating"):
         return None  # its job runs
@@ -256,11 +258,11 @@ _LOGRUS_TEXT = re.compile(r' (?:msg|error)="((?:[^"\\]|\\.)*)"')  # of dockerd a
 _CRASH = re.compile("|".join(dockerd.CRASH_PATTERNS))
 
 
-def _show_files_command(unit: Unit) -> str:
+def _show_files_command(unit: InspectedUnit) -> str:
     return f"systemctl cat {shlex.quote(unit.name)}"
 
 
-def _load_reason(unit: Unit) -> Finding:
+def _load_reason(unit: InspectedUnit) -> Finding:
     """Return why systemd refuses a unit whose LoadState is `bad-setting` or `error`."""
     # The last error may only follow from a line that systemd has dropped.
     errors = list(dict.fromkeys(line for line in unit.log if LOAD_ERROR.search(line)))[-2:]
@@ -275,7 +277,7 @@ def _load_reason(unit: Unit) -> Finding:
     return replace(reason, is_persistent=True)
 
 
-def _condition_reason(unit: Unit, kind: str) -> Finding | None:
+def _condition_reason(unit: InspectedUnit, kind: str) -> Finding | None:
     """Return the `Condition` or `Assert` that was not met at the last start; None if all were."""
     if not has_unmet(unit.properties, kind):
         return None
@@ -296,7 +298,7 @@ def _condition_reason(unit: Unit, kind: str) -> Finding | None:
     return _blame(unit, text, settings, () if named else unit.unmet)
 
 
-def last_run(unit: Unit) -> list[str]:
+def last_run(unit: InspectedUnit) -> list[str]:
     """Return the journal of a unit's last run that has ended.
 
     A start that the start limit has refused is no run: the failure is in the one before it.
@@ -313,7 +315,7 @@ def last_run(unit: Unit) -> list[str]:
     return list(unit.log)
 
 
-def has_hit_start_limit(unit: Unit) -> bool:
+def has_hit_start_limit(unit: InspectedUnit) -> bool:
     is_logged = any(_START_LIMIT in line for line in unit.log[-4:])
     return unit.get("ActiveState") == "failed" and is_logged
 
@@ -327,7 +329,7 @@ def program_lines(unit: str, lines: Sequence[str]) -> list[str]:
     return [line for line in lines if line.strip() and not line.startswith(systemd_prefixes)]
 
 
-def _last_words(unit: Unit) -> tuple[str, bool]:
+def _last_words(unit: InspectedUnit) -> tuple[str, bool]:
     """Return the line with which a unit's program has ended, and whether its help follows."""
     last = ""
     for line in program_lines(unit.name, last_run(unit)):
@@ -340,7 +342,7 @@ def _last_words(unit: Unit) -> tuple[str, bool]:
     return last, False
 
 
-def exit_reason_of(unit: Unit) -> Finding:
+def exit_reason_of(unit: InspectedUnit) -> Finding:
     """Return the last words of a unit's program, with the owner's settings that they mention."""
     line, has_refused_command = _last_words(unit)
     text = excerpt(": ".join(_LOGRUS_TEXT.findall(line)) or line, MAX_QUOTE_LENGTH)
@@ -361,7 +363,7 @@ def exit_reason_of(unit: Unit) -> Finding:
     return replace(reason, look=(look,), is_persistent=False)
 
 
-def _run_reason(unit: Unit) -> Finding | None:
+def _run_reason(unit: InspectedUnit) -> Finding | None:
     """Return why a unit's last run has failed, if systemd or its command line explains that."""
     run = last_run(unit)
     is_retried = unit.get("ActiveState") != "inactive" and unit.get("NRestarts") not in ("", "0")
@@ -394,7 +396,7 @@ def _run_reason(unit: Unit) -> Finding | None:
     return _blame(unit, errors[0], settings, evidence)
 
 
-def _mentioned(unit: Unit, messages: Sequence[str]) -> list[Setting]:
+def _mentioned(unit: InspectedUnit, messages: Sequence[str]) -> list[Setting]:
     """Return the settings that systemd's messages mention: by line, by value, or by name."""
     # Whatever has failed, the path of the program is in the message.
     messages = [re.sub(r" spawning [^:]+", "", message) for message in messages]
@@ -423,7 +425,7 @@ def _mentioned(unit: Unit, messages: Sequence[str]) -> list[Setting]:
     return _owners_or_all(by_line or by_both or list(filter(is_owners, by_value)) or by_name)
 
 
-def _with_value_in(unit: Unit, messages: Sequence[str]) -> list[Setting]:
+def _with_value_in(unit: InspectedUnit, messages: Sequence[str]) -> list[Setting]:
     """Return the settings of which the messages have a path, a flag, or the whole value."""
     text = " ".join(messages)
     found = []
@@ -442,7 +444,9 @@ def _owners_or_all(settings: list[Setting]) -> list[Setting]:
     return list(filter(is_owners, settings)) or settings
 
 
-def _blame(unit: Unit, text: str, settings: Sequence[Setting], evidence: Sequence[str]) -> Finding:
+def _blame(
+    unit: InspectedUnit, text: str, settings: Sequence[Setting], evidence: Sequence[str]
+) -> Finding:
     """Return a reason that names the settings which can cause it."""
     text = text.rstrip(".")
     if len(settings) == 1 and _location(settings[0]) not in text:
@@ -472,7 +476,7 @@ def _with_correction(reason: Finding, settings: Sequence[Setting]) -> Finding:
     return reason
 
 
-def control_settings(unit: Unit, state: str) -> list[Setting]:
+def control_settings(unit: InspectedUnit, state: str) -> list[Setting]:
     """Return the settings of the control commands that are `running`, or have `failed`."""
     found: list[Setting] = []
     for command in unit.commands:
@@ -493,7 +497,7 @@ _LIST_SETTING = re.compile(
 
 
 @frozen_dataclass(kw_only=True)
-class Unit:
+class InspectedUnit:
     """A unit as far as it is known. Facts of older releases have only properties and a log."""
 
     name: str

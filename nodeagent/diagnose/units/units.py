@@ -21,7 +21,7 @@ from nodeagent.diagnose.judge import PROGRESS
 from nodeagent.diagnose.steps import AGENT, layers_to_repair, wake_agent_command
 from nodeagent.diagnose.units.facts import PROCESS_STATES, RECENT_CHANGE_S
 from nodeagent.diagnose.units.failed_start import (
-    Unit,
+    InspectedUnit,
     as_evidence,
     control_settings,
     describe,
@@ -68,7 +68,7 @@ def _check_consul(facts: Facts) -> Iterator[Finding]:
     yield from _check_unit(facts, paths.CONSUL_UNIT, "Consul", BROKEN_WITHOUT_CONSUL_UNIT)
 
 
-def _lacks_own_file(unit: Unit, reason: Finding | None) -> bool:
+def _lacks_own_file(unit: InspectedUnit, reason: Finding | None) -> bool:
     """Whether Consul's unit is skipped for one of its own conditions, which are two files."""
     if unit.get("ConditionResult") != "no" or unit.get("LoadState") != "loaded" or unit.get("Job"):
         return False
@@ -78,7 +78,7 @@ def _lacks_own_file(unit: Unit, reason: Finding | None) -> bool:
     return reason is None or not (reason.is_persistent or reason.fix)
 
 
-def _check_consul_restarts(facts: Facts, unit: Unit) -> Iterator[Finding]:
+def _check_consul_restarts(facts: Facts, unit: InspectedUnit) -> Iterator[Finding]:
     """Find a Consul that keeps exiting while the findings about it count as `converging`."""
     is_coming_up = facts.known_object(PROGRESS).get("is_coming_up")
     is_excused = is_coming_up or "consul" in layers_to_repair(facts)
@@ -257,19 +257,19 @@ def _unit_failure(facts: Facts, unit: str, name: str) -> Finding | None:
     return _exited_unit_finding(facts, details, name)
 
 
-def _restart_count(unit: Unit) -> int:
+def _restart_count(unit: InspectedUnit) -> int:
     return int(unit.get("NRestarts") or 0)
 
 
-def _seconds_since(facts: Facts, unit: Unit, event: str) -> float:
+def _seconds_since(facts: Facts, unit: InspectedUnit, event: str) -> float:
     return facts[CLOCK]["uptime_s"] - since_boot_s(unit.properties, event)
 
 
-def _start_again_command(unit: Unit) -> Fix:
+def _start_again_command(unit: InspectedUnit) -> Fix:
     return safe(f"systemctl reset-failed {unit.name}; systemctl start {unit.name}")
 
 
-def _state_evidence(unit: Unit) -> str:
+def _state_evidence(unit: InspectedUnit) -> str:
     state = f"{unit.get('LoadState')}, {unit.get('ActiveState')}, result {unit.get('Result')}"
     if _restart_count(unit):
         state += f", {_restart_count(unit)} restarts"
@@ -278,7 +278,7 @@ def _state_evidence(unit: Unit) -> str:
     return f"systemctl show {unit.name}: {state}"
 
 
-def _reason_finding(unit: Unit, subject: str, reason: Finding) -> Finding:
+def _reason_finding(unit: InspectedUnit, subject: str, reason: Finding) -> Finding:
     """Return the failure for a reason that systemd has. `subject` is how its cause begins."""
     may_succeed_yet = (
         unit.get("ActiveState") == "activating" and _restart_count(unit) <= MAX_RESTARTS
@@ -301,7 +301,7 @@ def _reason_finding(unit: Unit, subject: str, reason: Finding) -> Finding:
     )
 
 
-def _pending_start_finding(facts: Facts, unit: Unit, name: str) -> Finding:
+def _pending_start_finding(facts: Facts, unit: InspectedUnit, name: str) -> Finding:
     """Return the failure for a unit that is down while systemd has a job to start it.
 
     That happens briefly in every restart. If it persists, the job is waiting for those of other
@@ -323,7 +323,7 @@ def _pending_start_finding(facts: Facts, unit: Unit, name: str) -> Finding:
     )
 
 
-def _running_unit_failure(facts: Facts, unit: Unit, name: str) -> Finding | None:
+def _running_unit_failure(facts: Facts, unit: InspectedUnit, name: str) -> Finding | None:
     """Return the failure of a running unit that is stopped, frozen, stuck or crashing, or None."""
     if facts[PROCESS_STATES].get(unit.name) == "T":
         pid = facts[UNITS][unit.name]["MainPID"]
@@ -370,18 +370,18 @@ def _running_unit_failure(facts: Facts, unit: Unit, name: str) -> Finding | None
     return replace(finding, is_transient=not is_loop)  # this start may be the one that succeeds
 
 
-def _persistent_if_endless(finding: Finding, unit: Unit) -> Finding:
+def _persistent_if_endless(finding: Finding, unit: InspectedUnit) -> Finding:
     is_endless = _restart_count(unit) >= PERSISTENT_RESTARTS
     return replace(finding, is_persistent=finding.is_persistent or is_endless)
 
 
-def _systemd_finding(facts: Facts, unit: Unit, name: str) -> Finding | None:
+def _systemd_finding(facts: Facts, unit: InspectedUnit, name: str) -> Finding | None:
     """Return the failure that systemd or the unit's files explain; None if they do not."""
     reason = start_reason(facts, unit)
     return _reason_finding(unit, f"{name} does not start", reason) if reason else None
 
 
-def _program_finding(facts: Facts, unit: Unit, subject: str) -> Finding:
+def _program_finding(facts: Facts, unit: InspectedUnit, subject: str) -> Finding:
     """Return the failure of a program that has exited by itself, in its own words."""
     reason = exit_reason_of(unit)
     engine_root = facts.known_object(DATA_ROOT).get("path", "/var/lib/docker")
@@ -391,7 +391,7 @@ def _program_finding(facts: Facts, unit: Unit, subject: str) -> Finding:
     return _reason_finding(unit, subject, reason)
 
 
-def _exited_unit_finding(facts: Facts, unit: Unit, name: str) -> Finding:
+def _exited_unit_finding(facts: Facts, unit: InspectedUnit, name: str) -> Finding:
     """Return the failure for a unit that is down: systemd's reason, or else its program's."""
     finding = _systemd_finding(facts, unit, name)
     if finding is None and _was_stopped(unit):
@@ -407,7 +407,7 @@ def _exited_unit_finding(facts: Facts, unit: Unit, name: str) -> Finding:
     return _persistent_if_endless(finding, unit)
 
 
-def _stopped_finding(unit: Unit, name: str) -> Finding:
+def _stopped_finding(unit: InspectedUnit, name: str) -> Finding:
     cause = f"{name} is stopped, and nothing starts it"
     command = "start"
     if unit.name == paths.ENGINE_UNIT and unit.get("UnitFileState") == "disabled":
@@ -420,7 +420,7 @@ def _stopped_finding(unit: Unit, name: str) -> Finding:
     )
 
 
-def _was_stopped(unit: Unit) -> bool:
+def _was_stopped(unit: InspectedUnit) -> bool:
     """Whether somebody has stopped a unit. Consul then exits with 1, and leaves its unit `failed`.
 
     If Consul exits by itself, systemd restarts it, so its unit is `activating`.

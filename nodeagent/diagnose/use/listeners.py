@@ -36,7 +36,7 @@ FIRST_EPHEMERAL_PORT = 32768  # ip_local_port_range; a UDP socket from there on 
 _INGRESS_PORT = re.compile(r"Target: (\d+), Publish: (\d+)")  # moby daemon/libnetwork/agent.go
 
 
-class Target(NamedTuple):
+class TargetPort(NamedTuple):
     """A port of a container to which published ports lead."""
 
     port: int
@@ -113,7 +113,7 @@ def _dead_ports(context: Context, container: StoredContainer) -> Iterator[DeadPo
         }
 
 
-def _host_mode_targets(context: Context, container: StoredContainer) -> dict[Target, list[int]]:
+def _host_mode_targets(context: Context, container: StoredContainer) -> dict[TargetPort, list[int]]:
     """Return the ports of this machine that lead to each port of a container."""
     if not container["ports"] or "host" in container["networks"]:
         return {}
@@ -127,17 +127,17 @@ def _host_mode_targets(context: Context, container: StoredContainer) -> dict[Tar
         if bindings and protocol in LISTENING_STATES:
             numbers = [each["HostPort"] for each in requested.get(name) or bindings]
             published = {int(number) if number.isdecimal() else 0 for number in numbers}
-            targets[Target(int(port), protocol, "host")] = sorted(published)
+            targets[TargetPort(int(port), protocol, "host")] = sorted(published)
     return targets
 
 
-def _ingress_targets(context: Context, container: StoredContainer) -> dict[Target, list[int]]:
+def _ingress_targets(context: Context, container: StoredContainer) -> dict[TargetPort, list[int]]:
     """Return the ports of the routing mesh that lead to each port of a task."""
-    targets: dict[Target, list[int]] = {}
+    targets: dict[TargetPort, list[int]] = {}
     if "ingress" in container["networks"]:
         service = nested_object(context.cached(_read_ingress), "Services", container["service"])
         for port, published in _INGRESS_PORT.findall(" ".join(service.get("Ports") or ())):
-            targets.setdefault(Target(int(port), "", "ingress"), []).append(int(published))
+            targets.setdefault(TargetPort(int(port), "", "ingress"), []).append(int(published))
     return targets
 
 

@@ -20,8 +20,8 @@ from nodeagent.agent.steps.dns import (
 )
 from nodeagent.core import paths
 from nodeagent.core.errors import HostError
-from nodeagent.diagnose.baseline import baseline
 from nodeagent.diagnose.baseline.baseline import (
+    NO_RESULTS,
     PROBE_TIMEOUT_S,
     ProbeResults,
     find_baseline,
@@ -50,11 +50,11 @@ DNS_SOURCES = ("dns", "resolve")  # the sources in nsswitch.conf(5) that lead to
 
 def _check_names(facts: Facts) -> Iterator[Finding]:
     names = facts.if_collected(CLUSTER_NAMES, ClusterNames())
-    failed = facts.known(NAMES) or baseline.NO_RESULTS
+    failed = facts.known(NAMES) or NO_RESULTS
     if names:
         yield _cluster_name_finding(facts, names, list(failed["failed"]))
         return
-    failed = facts.if_collected(NAMES, baseline.NO_RESULTS)
+    failed = facts.if_collected(NAMES, NO_RESULTS)
     if failed["failed"]:
         yield _lost_name_finding(facts, failed["failed"])
 

@@ -8,7 +8,7 @@ import pytest
 
 from nodeagent.diagnose import diagnose
 from nodeagent.diagnose.baseline import baseline
-from nodeagent.diagnose.baseline.snapshots import Difference, Item
+from nodeagent.diagnose.baseline.snapshots import Item, ItemDifference
 from nodeagent.shared.findings import Check, Facts, Finding, Result, Verdict
 from nodeagent.shared.reports import diagnose_report
 from tests.unit.diagnose.cases import NOW, Case
@@ -31,8 +31,8 @@ THIS_PORT = new_rule("INPUT -p tcp -m tcp --dport 8080 -j DROP")
 SOURCE = new_file(
     "/etc/apt/sources.list.d/a.list", "deb http://packages.example.net/debian sid main\n"
 )
-UPGRADE = Difference("package", "vim", Item("9.0"), Item("9.1"))
-READ_ONLY = Difference("mount", "/srv", Item("/dev/b ext4 rw"), Item("/dev/b ext4 ro"))
+UPGRADE = ItemDifference("package", "vim", Item("9.0"), Item("9.1"))
+READ_ONLY = ItemDifference("mount", "/srv", Item("/dev/b ext4 rw"), Item("/dev/b ext4 ro"))
 
 
 def verdict_of(changes: dict[str, Any]) -> Verdict:
@@ -53,7 +53,7 @@ def first(changes: dict[str, Any]) -> Finding:
         (CLOSED | container(), (OTHER_PORT, OVER_TLS), THIS_PORT),
         (
             {"try.disks": failed("write to /srv/www as container web", "Read-only file system")},
-            (Difference("mount", "/mnt", None, Item("/dev/c ext4 rw")),),
+            (ItemDifference("mount", "/mnt", None, Item("/dev/c ext4 rw")),),
             READ_ONLY,
         ),
         (
@@ -65,7 +65,7 @@ def first(changes: dict[str, Any]) -> Finding:
     ids=["of-its-topic", "names-its-port", "above-its-path", "in-its-mount"],
 )
 def test_the_change_that_fits_the_fault_is_named_before_earlier_ones(
-    fault: dict[str, Any], others: tuple[Difference, ...], cause: Difference
+    fault: dict[str, Any], others: tuple[ItemDifference, ...], cause: ItemDifference
 ) -> None:
     finding = first(fault | changed(*others, cause))
     assert cause.name in finding.evidence[0]
@@ -112,7 +112,7 @@ def test_a_change_is_matched_by_its_data_and_not_by_its_wording() -> None:
     assert THIS_PORT.name in first(facts).evidence[0]
 
 
-def correlated(finding: Finding, change: Difference) -> Finding:
+def correlated(finding: Finding, change: ItemDifference) -> Finding:
     """Return a finding of use.tasks on server1, after this one change."""
     result = Result(Check("use.tasks", "use", "", lambda _: ()), "fail", finding)
     facts = Facts({"host.name": "server1", **changed(change)}, {})
@@ -152,7 +152,7 @@ def test_a_change_is_guessed_only_for_a_service_that_fails_here_without_a_fix(
     ],
 )
 def test_an_ordinary_word_names_no_change(package: str, cause: str, is_named: bool) -> None:
-    finding = correlated(Finding(cause=cause), Difference("package", package, Item("1"), None))
+    finding = correlated(Finding(cause=cause), ItemDifference("package", package, Item("1"), None))
     assert bool(finding.evidence) == is_named
 
 

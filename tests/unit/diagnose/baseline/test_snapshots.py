@@ -13,8 +13,8 @@ from nodeagent.diagnose.baseline import changes, snapshots
 from nodeagent.diagnose.baseline.changes import BaselineDigest
 from nodeagent.diagnose.baseline.snapshots import (
     EMPTY_TEXT,
-    Difference,
     Item,
+    ItemDifference,
     Snapshot,
     SnapshotHistory,
     compare,
@@ -133,7 +133,10 @@ FILE = Item("644 0:0 0a", detail="a\n# b\nc\n")
     ],
 )
 def test_a_changed_file_is_described_by_what_differs(after: Item | None, message: str) -> None:
-    assert changes.describe_change(Difference("file", "/etc/f", FILE, after)) == f"/etc/f {message}"
+    assert (
+        changes.describe_change(ItemDifference("file", "/etc/f", FILE, after))
+        == f"/etc/f {message}"
+    )
 
 
 def test_a_digest_has_no_text_and_nothing_of_one_machine_or_secret() -> None:

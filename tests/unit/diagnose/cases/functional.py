@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from nodeagent.diagnose.baseline import changes as baseline_changes
-from nodeagent.diagnose.baseline.snapshots import Difference, Item
+from nodeagent.diagnose.baseline.snapshots import Item, ItemDifference
 from tests.unit.diagnose.cases import NOW, Case
 from tests.unit.diagnose.cases.units import with_
 
@@ -49,18 +49,20 @@ def failing(node: str, *, is_elsewhere: bool = False) -> dict[str, Any]:
     return {"meant.services": facts}
 
 
-def changed(*differences: Difference, earlier: bool = False, sibling: str = "") -> dict[str, Any]:
+def changed(
+    *differences: ItemDifference, earlier: bool = False, sibling: str = ""
+) -> dict[str, Any]:
     changes = [baseline_changes.report_difference(difference, 0) for difference in differences]
     lists = {"since": [], "earlier": changes} if earlier else {"since": changes, "earlier": []}
     return {"changes": {"well_at": BASELINE_AT, "sibling": sibling, **lists}}
 
 
-def new_file(path: str, text: str) -> Difference:
-    return Difference("file", path, None, Item("644 0:0 0a1b", NOW - 60, text))
+def new_file(path: str, text: str) -> ItemDifference:
+    return ItemDifference("file", path, None, Item("644 0:0 0a1b", NOW - 60, text))
 
 
-def new_rule(rule: str) -> Difference:
-    return Difference("iptables", f"iptables -t filter -A {rule}", None, Item())
+def new_rule(rule: str) -> ItemDifference:
+    return ItemDifference("iptables", f"iptables -t filter -A {rule}", None, Item())
 
 
 NO_NAMES = {"try.names": failed("packages.example.net", "Temporary failure in name resolution")}
